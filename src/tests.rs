@@ -70,7 +70,7 @@ fn secs(seconds: u64) -> Duration {
 }
 
 /// Disables probes and sync between members, because the attacker does not respond to them.
-fn quiet(config: Config) -> Config {
+fn without_probes(config: Config) -> Config {
     let day = secs(24 * 60 * 60);
     let mut config = config;
     (config.membership.probe_interval, config.membership.sync_interval) = (day, day);
@@ -118,11 +118,13 @@ struct World {
     events: Sessions,
     /// A mailbox of A whose address only the attacker has.
     victim: Mailbox<u64>,
-    /// Number of handlers of A that ran for other nodes than B.
-    runs: Arc<AtomicUsize>,
-    chatter: JoinHandle<()>,
-    said: Arc<AtomicUsize>,
-    resources: ResourceCount,
+    /// Number of handlers of A that ran for nodes other than B.
+    attacker_calls: Arc<AtomicUsize>,
+    traffic: JoinHandle<()>,
+    /// Number of completed rounds of messages and calls between A and B.
+    rounds: Arc<AtomicUsize>,
+    /// Resources of A before the attack.
+    initial_resources: ResourceCount,
 }
 
 impl World {
@@ -135,22 +137,22 @@ impl World {
         let cookie = Cookie::generate();
         let a = node(&network, &cookie, "a@10.0.0.1:4370", config).await;
         let b = node(&network, &cookie, "b@10.0.0.2:4370", Config::default()).await;
-        let runs = Arc::new(AtomicUsize::new(0));
-        let (counter, friend) = (runs.clone(), b.id());
+        let attacker_calls = Arc::new(AtomicUsize::new(0));
+        let (counter, honest) = (attacker_calls.clone(), b.id());
         let _ = a.handle(DOUBLE, move |n| {
             let call = CallContext::current().unwrap();
-            counter.fetch_add(usize::from(*call.caller() != friend), Ordering::Relaxed);
+            counter.fetch_add(usize::from(*call.caller() != honest), Ordering::Relaxed);
             async move { n.wrapping_mul(2) }
         });
-        let (counter, friend) = (runs.clone(), b.id());
+        let (counter, honest) = (attacker_calls.clone(), b.id());
         let _ = a.handle(NEVER, move |_| {
             let call = CallContext::current().unwrap();
-            counter.fetch_add(usize::from(*call.caller() != friend), Ordering::Relaxed);
+            counter.fetch_add(usize::from(*call.caller() != honest), Ordering::Relaxed);
             std::future::pending()
         });
         b.connect(a.name()).await.unwrap();
-        let said = Arc::new(AtomicUsize::new(0));
-        let chatter = tokio::spawn(chatter(a.clone(), b.clone(), said.clone()));
+        let rounds = Arc::new(AtomicUsize::new(0));
+        let traffic = tokio::spawn(exchange_traffic(a.clone(), b.clone(), rounds.clone()));
         let victim = a.mailbox();
         let mut world = Self {
             events: Sessions::of(&a),
@@ -159,14 +161,14 @@ impl World {
             a,
             b,
             victim,
-            runs,
-            chatter,
-            said,
-            resources: ResourceCount::default(),
+            attacker_calls,
+            traffic,
+            rounds,
+            initial_resources: ResourceCount::default(),
         };
         assert_eq!(world.next_event().await, SessionChange::Up(world.b.id()));
-        world.talk().await;
-        world.resources = lock(&world.a.shared().resources).to_owned();
+        world.wait_for_traffic().await;
+        world.initial_resources = lock(&world.a.shared().resources).to_owned();
         world
     }
 
@@ -175,7 +177,7 @@ impl World {
         Fake::new(&self.network, &self.cookie, "default", name)
     }
 
-    async fn dials(&self, name: &NodeName) -> Result<NodeId, ConnectError> {
+    async fn connect(&self, name: &NodeName) -> Result<NodeId, ConnectError> {
         self.a.connect(name).await
     }
 
@@ -183,59 +185,59 @@ impl World {
         timeout(secs(120), self.events.next()).await.expect("an event").unwrap()
     }
 
-    /// Waits until the attacker's session has ended.
-    async fn up_and_down(&mut self, attacker: &NodeId, reason: DisconnectReason, what: &str) {
-        assert_eq!(self.next_event().await, SessionChange::Up(attacker.clone()), "{what}");
-        assert_eq!(self.next_event().await, SessionChange::Down { node: attacker.clone(), reason }, "{what}");
+    /// Checks that the next two events are the start and the end of the attacker's session.
+    async fn expect_up_then_down(&mut self, attacker: &NodeId, reason: DisconnectReason, case: &str) {
+        assert_eq!(self.next_event().await, SessionChange::Up(attacker.clone()), "{case}");
+        assert_eq!(self.next_event().await, SessionChange::Down { node: attacker.clone(), reason }, "{case}");
     }
 
     /// Waits until A and B have exchanged more messages.
-    async fn talk(&self) {
-        let enough = self.said.load(Ordering::Relaxed) + 3;
-        let talking = async {
-            while self.said.load(Ordering::Relaxed) < enough {
-                assert!(!self.chatter.is_finished(), "the pair broke");
+    async fn wait_for_traffic(&self) {
+        let target = self.rounds.load(Ordering::Relaxed) + 3;
+        let progress = async {
+            while self.rounds.load(Ordering::Relaxed) < target {
+                assert!(!self.traffic.is_finished(), "a message or call between A and B failed");
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(secs(5), talking).await.expect("the pair fell silent");
+        timeout(secs(5), progress).await.expect("the traffic between A and B stalled");
     }
 
     /// Checks after the attack that nothing was delivered and that no state remains.
-    async fn is_unharmed(&mut self) {
-        self.talk().await;
+    async fn assert_unharmed(&mut self) {
+        self.wait_for_traffic().await;
         assert_eq!(self.a.sessions(), [self.b.id()]);
         assert_eq!(self.b.sessions(), [self.a.id()]);
         assert_eq!(self.victim.try_recv(), Err(TryRecvError::Empty));
         assert_eq!(self.victim.undecodable(), 0);
-        assert_eq!(self.runs.load(Ordering::Relaxed), 0, "a handler ran for the attacker");
-        self.has_no_event().await;
-        self.has_no_leak().await;
+        assert_eq!(self.attacker_calls.load(Ordering::Relaxed), 0, "a handler ran for the attacker");
+        self.assert_no_event().await;
+        self.assert_no_leak().await;
     }
 
-    async fn has_no_event(&mut self) {
+    async fn assert_no_event(&mut self) {
         let event = timeout(Duration::from_millis(1), self.events.next()).await;
         assert!(event.is_err(), "{event:?}");
     }
 
-    async fn has_no_leak(&self) {
-        let mut left = ResourceCount::default();
+    async fn assert_no_leak(&self) {
+        let mut current = ResourceCount::default();
         for _ in 0..100 {
-            left = ResourceCount { handshakes_most: self.resources.handshakes_most, ..self.held() };
-            if left == self.resources {
+            current = ResourceCount { handshakes_most: self.initial_resources.handshakes_most, ..self.resources() };
+            if current == self.initial_resources {
                 return;
             }
             sleep(Duration::from_millis(100)).await;
         }
-        panic!("{left:?} is not {:?}", self.resources);
+        panic!("resources leaked: {current:?}, expected {:?}", self.initial_resources);
     }
 
-    fn held(&self) -> ResourceCount {
+    fn resources(&self) -> ResourceCount {
         *lock(&self.a.shared().resources)
     }
 
-    /// Connects an honest node, calls it, and shuts it down.
-    async fn welcomes_a_newcomer(&mut self) {
+    /// Connects an honest node to A and shuts it down.
+    async fn assert_accepts_new_node(&mut self) {
         let config = Config::default();
         let c = node(&self.network, &self.cookie, "c@10.0.0.3:4370", config).await;
         assert_eq!(c.connect(self.a.name()).await, Ok(self.a.id()));
@@ -247,7 +249,7 @@ impl World {
 
 impl Drop for World {
     fn drop(&mut self) {
-        self.chatter.abort();
+        self.traffic.abort();
     }
 }
 
@@ -257,7 +259,7 @@ async fn node(network: &Network, cookie: &Cookie, name: &str, config: Config) ->
     Node::builder(name.as_str())
         .cookie(cookie.clone())
         .network(&network.host(ip))
-        .config(quiet(config))
+        .config(without_probes(config))
         .start()
         .await
         .unwrap()
@@ -265,23 +267,23 @@ async fn node(network: &Network, cookie: &Cookie, name: &str, config: Config) ->
 
 /// Panics if the future does not complete in time.
 async fn within<T>(time: Duration, future: impl Future<Output = T>) -> T {
-    timeout(time, future).await.expect("in time")
+    timeout(time, future).await.expect("timed out")
 }
 
 /// Exchanges messages and calls in both directions. Panics if one fails, is late or arrives out of order.
-async fn chatter(a: Node, b: Node, said: Arc<AtomicUsize>) {
+async fn exchange_traffic(a: Node, b: Node, rounds: Arc<AtomicUsize>) {
     let _ = b.handle(DOUBLE, |n| async move { n.wrapping_mul(2) });
-    let (mut at_a, mut at_b) = (a.mailbox::<u64>(), b.mailbox::<u64>());
-    let (to_a, to_b) = (at_a.address().bind(&b), at_b.address().bind(&a));
-    let soon = secs(1);
+    let (mut mailbox_a, mut mailbox_b) = (a.mailbox::<u64>(), b.mailbox::<u64>());
+    let (to_a, to_b) = (mailbox_a.address().bind(&b), mailbox_b.address().bind(&a));
+    let limit = secs(1);
     for n in 0.. {
         to_a.send(n).await.unwrap();
         to_b.send(n).await.unwrap();
-        assert_eq!(within(soon, at_a.recv()).await, Some(n));
-        assert_eq!(within(soon, at_b.recv()).await, Some(n));
-        assert_eq!(a.call(b.name(), DOUBLE, n).timeout(soon).await, Ok(2 * n));
-        assert_eq!(b.call(a.name(), DOUBLE, n).timeout(soon).await, Ok(2 * n));
-        said.fetch_add(1, Ordering::Relaxed);
+        assert_eq!(within(limit, mailbox_a.recv()).await, Some(n));
+        assert_eq!(within(limit, mailbox_b.recv()).await, Some(n));
+        assert_eq!(a.call(b.name(), DOUBLE, n).timeout(limit).await, Ok(2 * n));
+        assert_eq!(b.call(a.name(), DOUBLE, n).timeout(limit).await, Ok(2 * n));
+        rounds.fetch_add(1, Ordering::Relaxed);
         sleep(Duration::from_millis(200)).await;
     }
 }

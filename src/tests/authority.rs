@@ -51,7 +51,7 @@ impl Scoped {
             Node::builder(format!("n@10.0.0.{host}").as_str())
                 .cookie(cookie.clone())
                 .network(&network.host([10, 0, 0, host]))
-                .config(quiet(Config::default()))
+                .config(without_probes(Config::default()))
                 .scope("x")
                 .scope("y")
         };
@@ -80,7 +80,7 @@ impl Scoped {
         let stream = joined.open(&[StreamKind::Services.to_byte()]).await;
         let heard = loop {
             let mut heard = Frames::new(joined.connection.accept().await.unwrap(), MAX_NUMBERED);
-            heard.begin().await.unwrap();
+            heard.read_kind().await.unwrap();
             if heard.kind() == Some(StreamKind::Services) {
                 break heard;
             }
@@ -354,8 +354,8 @@ async fn sender_is_identified_by_session() {
     let _lane = joined.open(&[&[StreamKind::Messages.to_byte()], &lane[..]].concat()).await;
     let received = world.victim.recv_from().await.unwrap();
     assert_eq!((received.message, received.from), (7, fake.id.clone()));
-    assert_eq!(world.runs.load(Ordering::Relaxed), 0);
+    assert_eq!(world.attacker_calls.load(Ordering::Relaxed), 0);
     let _calls = joined.open(&[&[StreamKind::Calls.to_byte()], &call(1, "double", 1_000)[..]].concat()).await;
-    world.talk().await;
-    assert_eq!(world.runs.load(Ordering::Relaxed), 1, "it is served as another than B");
+    world.wait_for_traffic().await;
+    assert_eq!(world.attacker_calls.load(Ordering::Relaxed), 1, "it is served as another than B");
 }

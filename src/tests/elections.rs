@@ -74,7 +74,7 @@ async fn led(world: &World) -> (Election, Leadership, Fake, Joined) {
 
 #[tokio::test(start_paused = true)]
 async fn messages_of_non_voters_and_unknown_elections_are_ignored() {
-    let world = World::with(quiet(Config::default())).await;
+    let world = World::with(without_probes(Config::default())).await;
     let (election, leadership, _x, _joined) = led(&world).await;
     let (config, token) = (Config::default(), leadership.token());
     let stranger = world.member("s@10.0.0.9:4370");
@@ -118,7 +118,7 @@ async fn messages_of_non_voters_and_unknown_elections_are_ignored() {
 /// Messages of a voter with a different set of voters or with implausible terms are ignored, and do not raise the term.
 #[tokio::test(start_paused = true)]
 async fn implausible_terms_and_voter_mismatches_are_ignored() {
-    let world = World::with(quiet(Config::default())).await;
+    let world = World::with(without_probes(Config::default())).await;
     let (election, leadership, _x, joined) = led(&world).await;
     let (config, token) = (Config::default(), leadership.token());
     let own = ballot(1, &VOTERS, &config);
@@ -158,7 +158,7 @@ async fn implausible_terms_and_voter_mismatches_are_ignored() {
 /// With as many packets as the connection can carry, this election and the others continue.
 #[tokio::test(start_paused = true)]
 async fn flood_of_election_messages_does_not_disturb_others() {
-    let world = World::with(quiet(Config::default())).await;
+    let world = World::with(without_probes(Config::default())).await;
     let (election, leadership, _x, _joined) = led(&world).await;
     let stranger = world.member("s@10.0.0.9:4370");
     let joined = stranger.join(&world.a).await;
@@ -177,6 +177,6 @@ async fn flood_of_election_messages_does_not_disturb_others() {
         let _ = joined.connection.send_datagram_wait(packet.clone()).await;
     }
     counted(&election, |now| now.unknown_elections >= 40_000).await;
-    world.talk().await;
+    world.wait_for_traffic().await;
     assert!(leadership.is_current());
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::fake::{Fake, Frames, Joined, call, call_as, call_frame, closed, in_full, next_stream};
+use super::fake::{Fake, Frames, Joined, call, call_as, call_frame, closed, literal_schema, next_stream};
 use super::*;
 use crate::api::rpc::ResponseStream;
 use crate::error::{CallError, CodecError};
@@ -16,7 +16,7 @@ const LARGE: &[u8] = &[5];
 const MOST: u64 = (1 << 62) - 1;
 
 fn item(id: u64, number: u64, body: &[u8]) -> Vec<u8> {
-    call_frame(&CallHeader::StreamItem { id, number, term: in_full("") }, body)
+    call_frame(&CallHeader::StreamItem { id, number, term: literal_schema("") }, body)
 }
 
 fn end(id: u64, items: u64) -> Vec<u8> {
@@ -24,7 +24,7 @@ fn end(id: u64, items: u64) -> Vec<u8> {
 }
 
 fn answer(id: u64) -> Vec<u8> {
-    call_frame(&CallHeader::Response { id, term: in_full("") }, &[1])
+    call_frame(&CallHeader::Response { id, term: literal_schema("") }, &[1])
 }
 
 fn cancel(id: u64) -> Vec<u8> {
@@ -53,8 +53,8 @@ async fn stream(world: &World, fake: &Fake, joined: &Joined) -> (ResponseStream<
 
 async fn ends(world: &mut World, fake: &Fake, joined: Joined, what: &str, code: CloseCode, down: DisconnectReason) {
     assert_eq!(closed(&joined.connection).await.code, code, "{what}");
-    world.up_and_down(&fake.id, down, what).await;
-    world.talk().await;
+    world.expect_up_then_down(&fake.id, down, what).await;
+    world.wait_for_traffic().await;
 }
 
 /// Streamed responses without credit, duplicates, responses after the end, or several responses to a unary call end the
@@ -103,7 +103,7 @@ async fn invalid_response_sequence_ends_session() {
     )
     .await;
     assert_eq!(calling.await.unwrap(), Err(CallError::Disconnected(fake.id.clone())));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// The connection has ended, and the session has not detected it yet.
@@ -143,7 +143,7 @@ async fn unusual_response_sequences_are_accepted() {
 
     let odd: [(Vec<u8>, CallError); 4] = [
         (
-            call_frame(&CallHeader::Response { id: 0, term: in_full("") }, b"no number"),
+            call_frame(&CallHeader::Response { id: 0, term: literal_schema("") }, b"no number"),
             CallError::BadResponse { method: "double".into(), source: CodecError::TooDeep },
         ),
         (call_frame(&CallHeader::End { id: 0, status: CallStatus::Ok, items: 7 }, &[]), CallError::Cancelled),
@@ -169,11 +169,11 @@ async fn unusual_response_sequences_are_accepted() {
             expected => assert_eq!(answer, Err(expected)),
         }
     }
-    assert!(joined.answers(1).await);
+    assert!(joined.responds_to_ping(1).await);
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     joined.connection.close_as(0, b"");
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Disconnected));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A cancel that overtakes its large request still cancels it, but the number of remembered cancels is limited.
@@ -187,7 +187,7 @@ async fn cancel_that_overtakes_large_request_still_applies() {
     sleep(Duration::from_millis(100)).await;
     let _five = joined.open(&[LARGE, &call(5, "double", 1000)].concat()).await;
     sleep(Duration::from_millis(100)).await;
-    assert_eq!(world.runs.load(Ordering::Relaxed), 0);
+    assert_eq!(world.attacker_calls.load(Ordering::Relaxed), 0);
     let many: Vec<u8> = (1000..2100).flat_map(cancel).collect();
     calls.write(&many).await.unwrap();
     sleep(Duration::from_millis(100)).await;
@@ -195,11 +195,11 @@ async fn cancel_that_overtakes_large_request_still_applies() {
     let mut frames = next_stream(&joined.connection).await.unwrap();
     let CallFrame { head, body } = frames.next_call().await.unwrap();
     assert!(matches!(head, CallHeader::Response { id: 7, .. }) && body[..] == [42], "{head:?}: it was forgotten");
-    assert_eq!(world.runs.swap(0, Ordering::Relaxed), 1);
-    assert!(joined.answers(1).await);
+    assert_eq!(world.attacker_calls.swap(0, Ordering::Relaxed), 1);
+    assert!(joined.responds_to_ping(1).await);
     joined.connection.close_as(0, b"");
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Disconnected));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A large call that is reset halfway is ignored; one that ends halfway is a protocol violation.
@@ -214,9 +214,9 @@ async fn large_call_may_be_reset_but_not_truncated() {
         sleep(Duration::from_millis(50)).await;
         drop(stream);
     }
-    assert!(joined.answers(1).await);
+    assert!(joined.responds_to_ping(1).await);
     sleep(secs(1)).await;
-    assert!(joined.answers(2).await);
+    assert!(joined.responds_to_ping(2).await);
     joined.open(&whole[..50_000]).await.finish();
     ends(
         &mut world,
@@ -227,7 +227,7 @@ async fn large_call_may_be_reset_but_not_truncated() {
         DisconnectReason::ProtocolViolation,
     )
     .await;
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Floods of meaningless frames are dropped and counted. They fill no buffers, and other calls of the same peer
@@ -240,7 +240,7 @@ async fn flood_of_frames_for_unknown_calls_is_dropped() {
     let mut joined = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     let mut calls = joined.open(CALLS).await;
-    let term = || in_full("");
+    let term = || literal_schema("");
     let kinds: [&dyn Fn(u64) -> Vec<u8>; 6] = [
         &cancel,
         &|id| call_frame(&CallHeader::MaxStreamData { id, limit: MOST }, &[]),
@@ -261,11 +261,11 @@ async fn flood_of_frames_for_unknown_calls_is_dropped() {
     let CallFrame { head, .. } = frames.next_call().await.unwrap();
     assert!(matches!(head, CallHeader::Response { id: MOST, .. }), "{head:?}");
     assert_eq!(world.a.stats().calls.late_responses - before, 4 * FLOOD);
-    assert_eq!(world.runs.swap(0, Ordering::Relaxed), 1);
-    assert!(joined.answers(1).await);
+    assert_eq!(world.attacker_calls.swap(0, Ordering::Relaxed), 1);
+    assert!(joined.responds_to_ping(1).await);
     joined.connection.close_as(0, b"");
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Disconnected));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Unread streaming calls hold at most their window, and the limits per peer bound their total.
@@ -296,7 +296,7 @@ async fn unread_streaming_calls_are_bounded() {
     // Unread bytes are limited by the send buffers, regardless of the credit.
     let sent = sent.load(Ordering::Relaxed);
     assert!(sent < 8 * 11_000 + 12_000_000, "{sent}");
-    assert!(joined.answers(1).await);
+    assert!(joined.responds_to_ping(1).await);
     joined.connection.close_as(0, b"");
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Disconnected));
     for _ in 0..1000 {
@@ -306,7 +306,7 @@ async fn unread_streaming_calls_are_bounded() {
         sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(world.a.stats().calls.handlers, 0, "they end with the session");
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Four thousand concurrent calls of 32 KiB each stay within the memory limits. Runs in a process of its own, because
@@ -357,10 +357,10 @@ async fn concurrent_calls() {
     assert_eq!(stats.handlers as u64 + stats.overloaded, CROWD);
     assert!(stats.handler_bytes <= Config::default().rpc.max_request_bytes_per_peer, "{stats:?}");
     assert!(grown < 80 << 10, "memory grows with the number of calls: {grown} KiB");
-    world.talk().await;
+    world.wait_for_traffic().await;
     joined.connection.close_as(0, b"");
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Disconnected));
     sleep(secs(1)).await;
     assert_eq!(world.a.stats().calls.handler_bytes, 0);
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }

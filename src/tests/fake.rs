@@ -21,7 +21,7 @@ use crate::wire::{
 };
 
 /// Time limit for expected actions of the node.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A peer that follows only the protocol rules that a test needs.
 pub(crate) struct Fake {
@@ -62,7 +62,7 @@ impl Fake {
 
     pub(crate) async fn accept(&self) -> Connection {
         let accepting = async { self.endpoint.accept().await.unwrap().accept().await.unwrap() };
-        timeout(PATIENCE, accepting).await.expect("the node dials")
+        timeout(TIMEOUT, accepting).await.expect("the node dials")
     }
 
     /// Returns a valid HELLO for this connection.
@@ -109,40 +109,46 @@ impl Fake {
 
     /// Dials a node and completes the handshake.
     pub(crate) async fn join(&self, to: &Node) -> Joined {
-        self.join_as(to, |_| {}).await.expect("let in")
+        self.join_as(to, |_| {}).await.expect("the node accepts the HELLO")
     }
 
     /// Dials a node and sends a modified HELLO. Returns the close of the connection if the node rejects it.
-    pub(crate) async fn join_as(&self, to: &Node, alter: impl FnOnce(&mut Hello)) -> Result<Joined, Closed> {
+    pub(crate) async fn join_as(&self, to: &Node, modify: impl FnOnce(&mut Hello)) -> Result<Joined, Closed> {
         let connection = self.dial(to).await;
         let mut hello = self.hello(&connection, HandshakeRole::Dialler);
-        alter(&mut hello);
+        modify(&mut hello);
         self.prove(&connection, &mut hello);
-        let (send, mut recv) = say(&connection, &encode(&hello)).await;
-        let Some(hello) = hear(&mut recv).await else { return Err(closed(&connection).await) };
+        let (send, mut recv) = open_handshake(&connection, &encode(&hello)).await;
+        let Some(hello) = read_hello(&mut recv).await else { return Err(closed(&connection).await) };
         connection.raise_limits(1000, u64::MAX);
         let mut control = open(&connection, &[StreamKind::Control.to_byte()]).await;
         control.write(&control_frame(ControlFrame::HelloAck)).await.unwrap();
-        let theirs = connection.accept().await.map_err(|_| ());
-        let Ok(theirs) = theirs else { return Err(closed(&connection).await) };
-        Ok(Joined { connection, control, frames: Frames::new(theirs, MAX_CONTROL), hello, _greeting: (send, recv) })
+        let stream = connection.accept().await.map_err(|_| ());
+        let Ok(stream) = stream else { return Err(closed(&connection).await) };
+        Ok(Joined {
+            connection,
+            control,
+            frames: Frames::new(stream, MAX_CONTROL),
+            hello,
+            _handshake_stream: (send, recv),
+        })
     }
 
     /// Accepts a connection from a node and completes the handshake.
     pub(crate) async fn admit(&self) -> Joined {
-        self.admit_as(|_| {}).await.expect("not refused")
+        self.admit_as(|_| {}).await.expect("the node accepts the HELLO")
     }
 
     /// Accepts a connection from a node and responds with a modified HELLO. Returns the close of the connection if the
     /// node rejects it.
-    pub(crate) async fn admit_as(&self, alter: impl FnOnce(&mut Hello)) -> Result<Joined, Closed> {
+    pub(crate) async fn admit_as(&self, modify: impl FnOnce(&mut Hello)) -> Result<Joined, Closed> {
         let connection = self.accept().await;
         let (mut send, mut recv) = connection.accept_control().await.unwrap();
-        let theirs = hear(&mut recv).await.unwrap();
+        let peer_hello = read_hello(&mut recv).await.unwrap();
         let mut hello = self.hello(&connection, HandshakeRole::Responder);
-        hello.known_generation = theirs.generation;
-        (hello.sessions_ended, hello.peer_sessions_ended) = (theirs.peer_sessions_ended, theirs.sessions_ended);
-        alter(&mut hello);
+        hello.known_generation = peer_hello.generation;
+        (hello.sessions_ended, hello.peer_sessions_ended) = (peer_hello.peer_sessions_ended, peer_hello.sessions_ended);
+        modify(&mut hello);
         self.prove(&connection, &mut hello);
         send.write(&encode(&hello)).await.unwrap();
         connection.raise_limits(1000, u64::MAX);
@@ -150,7 +156,7 @@ impl Fake {
         let mut frames = Frames::new(stream, MAX_CONTROL);
         assert_eq!(frames.next_control().await, Some(ControlFrame::HelloAck));
         let control = open(&connection, &[StreamKind::Control.to_byte()]).await;
-        Ok(Joined { connection, control, frames, hello: theirs, _greeting: (send, recv) })
+        Ok(Joined { connection, control, frames, hello: peer_hello, _handshake_stream: (send, recv) })
     }
 }
 
@@ -162,7 +168,7 @@ pub(crate) struct Joined {
     /// Control stream from the node.
     pub(crate) frames: Frames,
     pub(crate) hello: Hello,
-    pub(crate) _greeting: (Sender, Receiver),
+    pub(crate) _handshake_stream: (Sender, Receiver),
 }
 
 impl Joined {
@@ -176,7 +182,7 @@ impl Joined {
     }
 
     /// Returns whether the node still responds to pings.
-    pub(crate) async fn answers(&mut self, seq: u64) -> bool {
+    pub(crate) async fn responds_to_ping(&mut self, seq: u64) -> bool {
         if self.control.write(&control_frame(ControlFrame::Ping { seq })).await.is_err() {
             return false;
         }
@@ -193,7 +199,7 @@ impl Joined {
 pub(crate) async fn next_stream(connection: &Connection) -> Option<Frames> {
     loop {
         let mut frames = Frames::new(connection.accept().await.ok()?, 1 << 20);
-        frames.begin().await?;
+        frames.read_kind().await?;
         if !matches!(frames.kind(), Some(StreamKind::Membership | StreamKind::Services)) {
             return Some(frames);
         }
@@ -212,10 +218,10 @@ pub(crate) struct Closed {
 
 /// Waits until the node closes the connection.
 pub(crate) async fn closed(connection: &Connection) -> Closed {
-    let began = Instant::now();
-    let end = timeout(PATIENCE, connection.closed()).await.expect("the node closes the connection");
+    let started = Instant::now();
+    let end = timeout(TIMEOUT, connection.closed()).await.expect("the node closes the connection");
     let CloseReason::Closed { code, reason, by_peer: true } = end else { panic!("{end:?}") };
-    Closed { code, reason, after: began.elapsed() }
+    Closed { code, reason, after: started.elapsed() }
 }
 
 pub(crate) async fn open(connection: &Connection, bytes: &[u8]) -> Sender {
@@ -226,19 +232,19 @@ pub(crate) async fn open(connection: &Connection, bytes: &[u8]) -> Sender {
 }
 
 /// Opens the handshake stream and writes to it.
-pub(crate) async fn say(connection: &Connection, bytes: &[u8]) -> (Sender, Receiver) {
+pub(crate) async fn open_handshake(connection: &Connection, bytes: &[u8]) -> (Sender, Receiver) {
     let (mut send, recv) = connection.open_control().await.unwrap();
     let _ = send.write(bytes).await;
     (send, recv)
 }
 
 /// Reads a node's HELLO. Returns `None` if there is none.
-pub(crate) async fn hear(recv: &mut Receiver) -> Option<Hello> {
-    let mut splitter = FrameReader::new(MAX_HELLO);
+pub(crate) async fn read_hello(recv: &mut Receiver) -> Option<Hello> {
+    let mut reader = FrameReader::new(MAX_HELLO);
     loop {
-        match splitter.next_frame().unwrap() {
+        match reader.next_frame().unwrap() {
             Some(frame) => return Some(Hello::decode(frame).unwrap()),
-            None => splitter.push(timeout(PATIENCE, recv.read()).await.expect("a HELLO or an end").ok()??),
+            None => reader.push(timeout(TIMEOUT, recv.read()).await.expect("a HELLO or an end").ok()??),
         }
     }
 }
@@ -246,22 +252,22 @@ pub(crate) async fn hear(recv: &mut Receiver) -> Option<Hello> {
 /// Reader for the frames of a node's stream.
 pub(crate) struct Frames {
     stream: Receiver,
-    splitter: FrameReader,
+    reader: FrameReader,
     kind: Option<u8>,
 }
 
 impl Frames {
     pub(crate) fn new(stream: Receiver, max: usize) -> Self {
-        Self { stream, splitter: FrameReader::new(max), kind: None }
+        Self { stream, reader: FrameReader::new(max), kind: None }
     }
 
     /// Waits for the first bytes, which include the kind of the stream.
-    pub(crate) async fn begin(&mut self) -> Option<()> {
-        if self.kind.is_none() { self.read_on().await } else { Some(()) }
+    pub(crate) async fn read_kind(&mut self) -> Option<()> {
+        if self.kind.is_none() { self.read_chunk().await } else { Some(()) }
     }
 
-    async fn read_on(&mut self) -> Option<()> {
-        let read = timeout(PATIENCE, self.stream.read()).await.expect("a frame or an end");
+    async fn read_chunk(&mut self) -> Option<()> {
+        let read = timeout(TIMEOUT, self.stream.read()).await.expect("a frame or an end");
         let mut chunk = match read {
             Ok(Some(chunk)) => chunk,
             Ok(None) | Err(StreamError::ConnectionEnded | StreamError::Reset) => return None,
@@ -269,17 +275,17 @@ impl Frames {
         if self.kind.is_none() {
             self.kind = Some(chunk.split_to(1)[0]);
         }
-        self.splitter.push(chunk);
+        self.reader.push(chunk);
         Some(())
     }
 
     /// Returns the next frame, or `None` at the end of the stream.
     pub(crate) async fn next(&mut self) -> Option<Frame> {
         loop {
-            if let Some(frame) = self.splitter.next_frame().unwrap() {
+            if let Some(frame) = self.reader.next_frame().unwrap() {
                 return Some(frame);
             }
-            self.read_on().await?;
+            self.read_chunk().await?;
         }
     }
 
@@ -351,7 +357,7 @@ pub(crate) fn message_frame(mailbox: u64, number: u64, schema: u64, body: &[u8])
     bytes
 }
 
-pub(crate) fn copies_frame(id: u64, schema: u64, to: Vec<(u64, u64)>, body: &[u8]) -> Vec<u8> {
+pub(crate) fn broadcast_frame(id: u64, schema: u64, to: Vec<(u64, u64)>, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     BroadcastHeader { id, schema, trace: None, to }.put(&mut bytes, body.len());
     bytes.extend_from_slice(body);
@@ -365,12 +371,17 @@ pub(crate) fn call(id: u64, method: &str, timeout_ms: u64) -> Vec<u8> {
 /// Encodes a complete call.
 pub(crate) fn call_as(id: u64, method: &str, timeout_ms: u64, mode: ResponseMode, body: &[u8]) -> Vec<u8> {
     call_frame(
-        &CallHeader::Request { id, term: in_full(method), timeout_ms, options: RequestOptions { mode, trace: None } },
+        &CallHeader::Request {
+            id,
+            term: literal_schema(method),
+            timeout_ms,
+            options: RequestOptions { mode, trace: None },
+        },
         body,
     )
 }
 
 /// Declaration of a method's requests or responses of type `u64`.
-pub(crate) fn in_full(method: &str) -> CallSchemaRef {
+pub(crate) fn literal_schema(method: &str) -> CallSchemaRef {
     CallSchemaRef::Literal(Box::new(CallSchema { method: method.to_owned(), schema: number_schema() }))
 }

@@ -2,7 +2,7 @@
 
 use tokio::time::Instant;
 
-use super::fake::{Fake, call_frame, closed, encode, message_frame, number_schema, open, say, schema_frame};
+use super::fake::{Fake, call_frame, closed, encode, message_frame, number_schema, open, open_handshake, schema_frame};
 use super::*;
 use crate::identity::HandshakeRole;
 use crate::seeds::is_long;
@@ -41,9 +41,9 @@ async fn garbage_at_the_socket_is_dropped() {
         spray(&host, world.a.local_addr(), datagrams);
         sleep(Duration::from_millis(5)).await;
     }
-    world.talk().await;
-    world.welcomes_a_newcomer().await;
-    world.is_unharmed().await;
+    world.wait_for_traffic().await;
+    world.assert_accepts_new_node().await;
+    world.assert_unharmed().await;
 }
 
 /// 12,000 first packets from addresses that never respond leave no state, and memory stays constant.
@@ -89,7 +89,7 @@ async fn half_open_handshakes() {
             sleep(Duration::from_millis(5)).await;
         }
         if wave % 10 == 1 {
-            world.talk().await;
+            world.wait_for_traffic().await;
             resident.push(resident_kib());
         }
     }
@@ -98,12 +98,12 @@ async fn half_open_handshakes() {
     );
     let (first, last) = (resident[0], resident[resident.len() - 1]);
     assert!(last < first + 8 * 1024, "memory grows with the number of unauthenticated peers");
-    let most = world.held().handshakes_most;
+    let most = world.resources().handshakes_most;
     // Above a quarter of the limit, the node keeps no state for addresses that are not validated.
     assert!((1..=Config::default().admission.max_handshakes / 4).contains(&most), "{most}");
     // An honest node is accepted during the flood, because it responds.
     let begun = Instant::now();
-    world.welcomes_a_newcomer().await;
+    world.assert_accepts_new_node().await;
     let counters = world.a.stats().admission;
     println!("a good node came and went beside them in {:?}; {counters:?}", begun.elapsed());
     assert!(begun.elapsed() < secs(2), "{:?}", begun.elapsed());
@@ -112,7 +112,7 @@ async fn half_open_handshakes() {
     world.network.heal_all();
     sleep(secs(10)).await;
     world.welcomes_a_newcomer_again().await;
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -143,7 +143,7 @@ async fn handshakes_of_strangers() {
         }
         if wave == WAVES / 2 {
             let begun = Instant::now();
-            world.welcomes_a_newcomer().await;
+            world.assert_accepts_new_node().await;
             println!("a good node came and went beside {} unauthenticated peers in {:?}", crowd.len(), begun.elapsed());
             assert!(begun.elapsed() < secs(2), "{:?}", begun.elapsed());
         }
@@ -153,18 +153,18 @@ async fn handshakes_of_strangers() {
                 "no unauthenticated peer receives a HELLO"
             );
         }
-        world.talk().await;
+        world.wait_for_traffic().await;
         resident.push(resident_kib());
     }
     let counters = world.a.stats().admission;
     println!("resident after each wave of handshakes, both ends in this process: {resident:?} KiB; {counters:?}");
     assert!(resident[WAVES - 1] < resident[1] + 8 * 1024, "memory grows with the number of unauthenticated peers");
-    let resources = world.held();
+    let resources = world.resources();
     assert!(resources.handshakes_most <= Config::default().admission.max_handshakes, "{resources:?}");
     assert!(counters.sources_throttled >= u64::from(STRANGERS), "{counters:?}");
     assert!(counters.ignored_throttled > counters.failed, "{counters:?}");
     world.welcomes_a_newcomer_again().await;
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Members that complete the TLS handshake and then send nothing.
@@ -182,13 +182,13 @@ async fn connections_without_hello_are_bounded() {
         });
     }
     sleep(secs(1)).await;
-    assert_eq!(world.held().handshakes, 32);
-    world.talk().await;
+    assert_eq!(world.resources().handshakes, 32);
+    world.wait_for_traffic().await;
     let ends = timeout(secs(30), crowd.join_all()).await.expect("all are cut off");
     assert_eq!(ends.iter().flatten().count(), 32, "the rest was turned away");
-    assert_eq!(world.held().handshakes_most, 32);
-    world.welcomes_a_newcomer().await;
-    world.is_unharmed().await;
+    assert_eq!(world.resources().handshakes_most, 32);
+    world.assert_accepts_new_node().await;
+    world.assert_unharmed().await;
 }
 
 /// Members that repeatedly stop in the middle of the HELLO exchange leave no state.
@@ -198,11 +198,12 @@ async fn abandoned_hello_exchanges_leave_no_state() {
     for n in 0..100u8 {
         let fake = Fake::new(&world.network, &world.cookie, "default", &format!("x{n}@10.0.1.{n}:4370"));
         let connection = fake.dial(&world.a).await;
-        let _greeting = say(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
+        let _handshake_stream =
+            open_handshake(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
         sleep(Duration::from_millis(u64::from(n) % 5)).await;
     }
     sleep(secs(6)).await;
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 impl World {
@@ -252,10 +253,10 @@ async fn declared_schemas_of_one_host_are_bounded() {
         let second = world.member("x2@10.0.0.9:5002").join(&world.a).await;
         let _refused = second.open(&bytes).await;
         assert_eq!(closed(&second.connection).await.code, CloseCode::LIMIT_REACHED, "{kind:?}");
-        assert!(first.answers(1).await, "{kind:?}");
+        assert!(first.responds_to_ping(1).await, "{kind:?}");
         let other = world.member("y@10.0.0.8:5003").join(&world.a).await;
         let _ = other.open(&bytes[..100_000]).await;
-        world.talk().await;
+        world.wait_for_traffic().await;
     }
 }
 
@@ -280,8 +281,8 @@ async fn early_messages_of_one_host_are_bounded() {
     let sending = open(&second.connection, &bytes);
     let (_second, end) = tokio::join!(timeout(secs(60), sending), closed(&second.connection));
     assert_eq!(end.code, CloseCode::LIMIT_REACHED);
-    assert!(first.answers(1).await);
-    world.talk().await;
+    assert!(first.responds_to_ping(1).await);
+    world.wait_for_traffic().await;
 }
 
 /// The same with almost complete frames of less than 64 KiB.
@@ -322,5 +323,5 @@ async fn begin_frames(streams_of_each: usize, body: usize, missing: usize) {
     println!("{sent} bytes were sent");
     // Half of the limit for incomplete frames, a window for each connection, and the overhead of QUIC.
     assert!((2 * MIB..6 * MIB).contains(&(sent as usize)), "{sent}");
-    world.talk().await;
+    world.wait_for_traffic().await;
 }

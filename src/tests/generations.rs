@@ -1,6 +1,6 @@
 //! Tests of generations: each name has one live generation.
 
-use super::fake::{Fake, closed, control_frame, encode, hear, open, say};
+use super::fake::{Fake, closed, control_frame, encode, open, open_handshake, read_hello};
 use super::*;
 use crate::error::SendError;
 use crate::identity::HandshakeRole;
@@ -28,7 +28,7 @@ async fn peer_with_own_node_name_is_rejected() {
     let refused = double.join_as(&world.a, |hello| hello.generation = generation).await.err().unwrap();
     assert_eq!(refused.code, CloseCode::NAME_IN_USE);
     assert_eq!(world.next_event().await, SessionChange::DuplicateRejected { live: live.clone(), rejected: live });
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A node that accepts its own dial recognizes its own key.
@@ -40,10 +40,10 @@ async fn connection_to_self_is_rejected() {
     let mut own = world.member("x@10.0.0.9:4370");
     own.tls = shared.tls.clone();
     own.id = world.a.id();
-    let _greeting = say(&connection, &encode(&own.hello(&connection, HandshakeRole::Dialler))).await;
+    let _handshake_stream = open_handshake(&connection, &encode(&own.hello(&connection, HandshakeRole::Dialler))).await;
     let code = closed(&connection).await.code;
     assert_eq!(code, CloseCode::TO_SELF);
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A second generation is rejected while the first one responds, and the event is reported. The first one is not
@@ -63,7 +63,7 @@ async fn duplicate_node_is_rejected_while_original_responds() {
         let conflict = SessionChange::DuplicateRejected { live: world.b.id(), rejected: double.id.clone() };
         assert_eq!(world.next_event().await, conflict);
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Newcomers above the limit are rejected without a probe of the old generation.
@@ -82,7 +82,7 @@ async fn concurrent_duplicate_nodes_are_rejected() {
     for _ in codes.iter().filter(|code| **code == CloseCode::NAME_IN_USE) {
         assert!(matches!(world.next_event().await, SessionChange::DuplicateRejected { .. }));
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A dead generation is superseded by the next one, after its end was reported.
@@ -104,7 +104,7 @@ async fn new_generation_supersedes_unresponsive_one() {
     next.connection.close_as(1, b"");
     assert_eq!(world.next_event().await, down(&second.id, DisconnectReason::Left));
     drop(joined);
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A newcomer that times out during the probe of the old generation does not block the next one.
@@ -119,19 +119,20 @@ async fn timed_out_generation_does_not_block_next_one() {
     world.network.cut(world.a.local_addr().ip(), first.host.ip());
     second.id = NodeId::new(name.clone(), 1_001);
     let connection = second.dial(&world.a).await;
-    let _greeting = say(&connection, &encode(&second.hello(&connection, HandshakeRole::Dialler))).await;
+    let _handshake_stream =
+        open_handshake(&connection, &encode(&second.hello(&connection, HandshakeRole::Dialler))).await;
     assert_eq!(closed(&connection).await.code, CloseCode::HELLO_TIMEOUT);
     assert_eq!(world.next_event().await, down(&first.id, DisconnectReason::Superseded));
     drop(joined);
     world.network.heal_all();
     third.id = NodeId::new(third.name().clone(), 1_002);
-    let (mut joined, dialled) = tokio::join!(third.admit(), world.dials(third.name()));
+    let (mut joined, dialled) = tokio::join!(third.admit(), world.connect(third.name()));
     assert_eq!(dialled, Ok(third.id.clone()));
-    assert!(joined.answers(1).await);
+    assert!(joined.responds_to_ping(1).await);
     assert_eq!(world.next_event().await, SessionChange::Up(third.id.clone()));
     joined.connection.close_as(1, b"");
     assert_eq!(world.next_event().await, down(&third.id, DisconnectReason::Left));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A newer process may have a lower generation, because a clock was behind. It replaces a generation that has ended.
@@ -141,16 +142,16 @@ async fn lower_generation_is_accepted_after_old_one_left() {
     let first = world.member("x@10.0.0.9:4370");
     let joined = first.join(&world.a).await;
     joined.connection.close_as(1, b"");
-    world.up_and_down(&first.id, DisconnectReason::Left, "the first generation").await;
+    world.expect_up_then_down(&first.id, DisconnectReason::Left, "the first generation").await;
     let at = "10.0.0.10:4370".parse().unwrap();
     let mut second = Fake::at(&world.network, at, &world.cookie, "default", first.name().clone());
     for generation in [1, 999, 1_001] {
         second.id = NodeId::new(second.name().clone(), generation);
         let joined = second.join(&world.a).await;
         joined.connection.close_as(1, b"");
-        world.up_and_down(&second.id, DisconnectReason::Left, "the second generation").await;
+        world.expect_up_then_down(&second.id, DisconnectReason::Left, "the second generation").await;
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A peer claims falsely that another generation of the node's own name responds. Nothing changes.
@@ -166,10 +167,10 @@ async fn invalid_generation_in_close_reason_is_ignored() {
             connection.accept_control().await.unwrap();
             connection.close_as(CloseCode::NAME_IN_USE.0.into(), reason);
         };
-        let ((), dialled) = tokio::join!(answering, world.dials(fake.name()));
+        let ((), dialled) = tokio::join!(answering, world.connect(fake.name()));
         assert!(dialled.is_err());
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
     assert_eq!(world.a.id().generation(), own);
 }
 
@@ -191,8 +192,8 @@ async fn idle_session_survives_duplicate_node() {
     }
     assert_eq!(world.next_event().await, SessionChange::Up(c.id()));
     sleep(secs(70)).await;
-    assert_eq!(world.held().entries, world.resources.entries, "the connection to C has idled out");
-    assert_eq!(world.held().sessions, world.resources.sessions + 1);
+    assert_eq!(world.resources().entries, world.initial_resources.entries, "the connection to C has idled out");
+    assert_eq!(world.resources().sessions, world.initial_resources.sessions + 1);
 
     let mut events = Sessions::of(&c);
     assert_eq!(events.next().await, Some(SessionChange::Up(world.a.id())));
@@ -212,7 +213,7 @@ async fn idle_session_survives_duplicate_node() {
     assert!(timeout(secs(1), events.next()).await.is_err());
     c.shutdown().await;
     assert_eq!(world.next_event().await, down(&c.id(), DisconnectReason::Left));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A dial that is cancelled during its handshake leaves no state.
@@ -225,7 +226,7 @@ async fn cancelled_dial_leaves_no_state() {
             let Ok(arrival) = timeout(secs(1), fake.endpoint.accept()).await else { return };
             let Ok(connection) = arrival.unwrap().accept().await else { return };
             let Ok((mut send, mut recv)) = connection.accept_control().await else { return };
-            let Some(theirs) = hear(&mut recv).await else { return };
+            let Some(theirs) = read_hello(&mut recv).await else { return };
             let mut hello = fake.hello(&connection, HandshakeRole::Responder);
             (hello.known_generation, hello.sessions_ended, hello.peer_sessions_ended) =
                 (theirs.generation, theirs.peer_sessions_ended, theirs.sessions_ended);
@@ -238,11 +239,11 @@ async fn cancelled_dial_leaves_no_state() {
             sleep(Duration::from_millis(wait)).await;
             world.a.shared().command(crate::shared::commands::SessionCommand::Disconnect { peer: name.clone() });
         };
-        let ((), dialled, ()) = tokio::join!(answering, world.dials(&name), calling_off);
+        let ((), dialled, ()) = tokio::join!(answering, world.connect(&name), calling_off);
         assert!(dialled.is_err(), "{dialled:?}");
-        world.has_no_leak().await;
+        world.assert_no_leak().await;
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// When the node closes an established connection, only the attacker's session ends.
@@ -251,8 +252,9 @@ async fn disconnect_ends_session_of_unresponsive_peer() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
     let connection = fake.dial(&world.a).await;
-    let (_send, mut recv) = say(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
-    assert!(hear(&mut recv).await.is_some());
+    let (_send, mut recv) =
+        open_handshake(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
+    assert!(read_hello(&mut recv).await.is_some());
     connection.raise_limits(1000, u64::MAX);
     let _control = open(&connection, &[&[1][..], &control_frame(ControlFrame::HelloAck)].concat()).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
@@ -260,5 +262,5 @@ async fn disconnect_ends_session_of_unresponsive_peer() {
     timeout(secs(60), world.a.disconnect(fake.name())).await.expect("a stop that is not agreed on ends");
     assert!(matches!(connection.closed().await, CloseReason::Closed { by_peer: true, .. }));
     assert!(matches!(world.next_event().await, SessionChange::Down { .. }));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::fake::{Frames, Joined, copies_frame, next_stream, number_schema, schema_frame};
+use super::fake::{Frames, Joined, broadcast_frame, next_stream, number_schema, schema_frame};
 use super::*;
 use crate::api::groups::{BroadcastReport, Delivery};
 use crate::api::message::types::{Message, schema};
@@ -272,7 +272,7 @@ async fn missing_broadcast_ack_is_reported_as_unconfirmed() {
     let mut frames = next_stream(&joined.connection).await.unwrap();
     let late = next_copies(&mut frames).await;
     joined.control(ControlFrame::BroadcastAck { id: late.head.id, closed: vec![] }).await;
-    assert!(joined.answers(1).await, "a late answer is no offence");
+    assert!(joined.responds_to_ping(1).await, "a late answer is no offence");
 
     let sending = tokio::spawn(world.a.groups().broadcast(NUMBERS, &2).timeout(secs(3600)).into_future());
     assert_eq!(next_copies(&mut frames).await.head.to, [(1, 1), (2, 1), (3, 1)]);
@@ -291,8 +291,8 @@ async fn duplicate_broadcast_ack_ends_session() {
     assert_eq!(outcomes(&sending.await.unwrap().unwrap()), [Delivery::Delivered]);
     joined.control(ControlFrame::BroadcastAck { id, closed: vec![] }).await;
     assert_eq!(fake::closed(&joined.connection).await.code, CloseCode::PROTOCOL_VIOLATION);
-    world.up_and_down(&fake.id, DisconnectReason::ProtocolViolation, "twice").await;
-    world.is_unharmed().await;
+    world.expect_up_then_down(&fake.id, DisconnectReason::ProtocolViolation, "twice").await;
+    world.assert_unharmed().await;
 }
 
 /// Unacknowledged broadcasts to a peer are limited. At the limit, broadcasts fail as full before anything is stored.
@@ -328,14 +328,14 @@ async fn unread_broadcast_acks_are_bounded() {
     stream.write(&schema_frame(0, &number_schema())).await.unwrap();
     let to: Vec<_> = (0..4096).map(|mailbox| (1 << 40 | mailbox, 0)).collect();
     for id in 0.. {
-        if stream.write(&copies_frame(id, 0, to.clone(), &[7])).await.is_err() {
+        if stream.write(&broadcast_frame(id, 0, to.clone(), &[7])).await.is_err() {
             break;
         }
         assert!(id < 10_000, "nobody minds");
     }
     assert_eq!(fake::closed(&joined.connection).await.code, CloseCode::LIMIT_REACHED);
-    world.up_and_down(&fake.id, DisconnectReason::LimitReached, "flooded").await;
-    world.is_unharmed().await;
+    world.expect_up_then_down(&fake.id, DisconnectReason::LimitReached, "flooded").await;
+    world.assert_unharmed().await;
 }
 
 /// Broadcast messages that arrive early wait for their predecessors, and then reach their mailboxes.
@@ -346,7 +346,7 @@ async fn early_broadcast_message_waits_for_predecessor() {
     let fake = world.member("x@10.0.0.9:4370");
     let mut joined = fake.join(&world.a).await;
     let to = vec![(victim, 1), (other.id().serial(), 0), (1 << 40, 5)];
-    let lane = [&[2][..], &schema_frame(0, &number_schema()), &copies_frame(9, 0, to, &[8])].concat();
+    let lane = [&[2][..], &schema_frame(0, &number_schema()), &broadcast_frame(9, 0, to, &[8])].concat();
     let mut lane = joined.open(&lane).await;
     assert_eq!(other.recv().await, Some(8));
     assert_eq!(world.victim.try_recv(), Err(TryRecvError::Empty));

@@ -1,6 +1,6 @@
 //! Tests of peers that have the cookie but violate the HELLO exchange or its time limit.
 
-use super::fake::{Closed, Fake, closed, control_frame, encode, hear, open, say};
+use super::fake::{Closed, Fake, closed, control_frame, encode, open, open_handshake, read_hello};
 use super::*;
 use crate::error::{AuthError, ConnectError};
 use crate::identity::HandshakeRole;
@@ -24,7 +24,7 @@ async fn responder_rejects_invalid_hello() {
         let connection = fake.dial(&world.a).await;
         let mut hello = fake.hello(&connection, HandshakeRole::Dialler);
         forge(&mut hello);
-        let _greeting = say(&connection, &encode(&hello)).await;
+        let _handshake_stream = open_handshake(&connection, &encode(&hello)).await;
         is_refused(&connection, code, what).await;
     }
     for (n, (what, alter, code, _)) in altered().into_iter().enumerate() {
@@ -34,10 +34,10 @@ async fn responder_rejects_invalid_hello() {
         let mut hello = fake.hello(&connection, HandshakeRole::Dialler);
         alter(&mut hello);
         fake.prove(&connection, &mut hello);
-        let _greeting = say(&connection, &encode(&hello)).await;
+        let _handshake_stream = open_handshake(&connection, &encode(&hello)).await;
         is_refused(&connection, code, what).await;
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// The dialling node checks the same, and its caller receives the reason.
@@ -46,12 +46,12 @@ async fn dialler_rejects_invalid_hello() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
     for (what, alter, code, error) in altered() {
-        let (refused, dialled) = tokio::join!(fake.admit_as(alter), world.dials(fake.name()));
+        let (refused, dialled) = tokio::join!(fake.admit_as(alter), world.connect(fake.name()));
         assert_eq!(dialled, Err(error), "{what}");
         let closed = refused.err().expect(what);
         assert_eq!((closed.code, &closed.reason[..]), (code, &b""[..]), "{what}");
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 type Alter = fn(&mut Hello);
@@ -116,11 +116,11 @@ async fn frame_other_than_hello_is_rejected() {
     ];
     for (what, bytes, code) in wrong {
         let connection = fake.dial(&world.a).await;
-        let (send, _recv) = say(&connection, &bytes(&connection)).await;
+        let (send, _recv) = open_handshake(&connection, &bytes(&connection)).await;
         send.finish();
         is_refused(&connection, code, what).await;
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A node's own HELLO is rejected when it is sent back, and so is its proof under the attacker's name.
@@ -142,16 +142,16 @@ async fn echoed_hello_or_proof_is_rejected() {
         let answering = async {
             let connection = fake.accept().await;
             let (mut send, mut recv) = connection.accept_control().await.unwrap();
-            let own = hear(&mut recv).await.unwrap();
+            let own = read_hello(&mut recv).await.unwrap();
             let mut hello = fake.hello(&connection, HandshakeRole::Responder);
             mix(&mut hello, own);
             send.write(&encode(&hello)).await.unwrap();
             closed(&connection).await.code
         };
-        let (refused, dialled) = tokio::join!(answering, world.dials(fake.name()));
+        let (refused, dialled) = tokio::join!(answering, world.connect(fake.name()));
         assert_eq!((refused, dialled), (code, Err(error)));
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Before HELLO, a peer can open only the handshake stream.
@@ -170,11 +170,11 @@ async fn peer_can_open_only_handshake_stream_before_hello() {
         tokio::task::yield_now().await;
     }
     assert_eq!(sent, 1000);
-    let (_send, _recv) = say(&connection, &[]).await;
+    let (_send, _recv) = open_handshake(&connection, &[]).await;
     assert!(timeout(secs(1), connection.open_control()).await.is_err(), "a second control stream");
-    world.talk().await;
+    world.wait_for_traffic().await;
     assert_eq!(closed(&connection).await.code, CloseCode::HELLO_TIMEOUT);
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Data that was sent before HELLO is not processed afterwards either.
@@ -186,14 +186,15 @@ async fn datagrams_before_hello_are_ignored() {
     for _ in 0..100 {
         connection.send_datagram(vec![0; 500].into());
     }
-    let (_send, mut recv) = say(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
-    assert!(hear(&mut recv).await.is_some());
+    let (_send, mut recv) =
+        open_handshake(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
+    assert!(read_hello(&mut recv).await.is_some());
     connection.raise_limits(1000, u64::MAX);
     let _control = open(&connection, &[&[1][..], &control_frame(ControlFrame::HelloAck)].concat()).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     connection.close_as(0, b"");
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Disconnected));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Every kind of delay ends at the same time limit.
@@ -206,13 +207,14 @@ async fn incomplete_hello_exchange_times_out() {
     is_timed_out(closed(&connection).await, "no stream");
 
     let connection = fake.dial(&world.a).await;
-    let _greeting = say(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))[..50]).await;
+    let _handshake_stream =
+        open_handshake(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))[..50]).await;
     is_timed_out(closed(&connection).await, "half a HELLO");
 
     let connection = fake.dial(&world.a).await;
     let hello = encode(&fake.hello(&connection, HandshakeRole::Dialler));
     let dribble = async {
-        let (mut send, _recv) = say(&connection, &[]).await;
+        let (mut send, _recv) = open_handshake(&connection, &[]).await;
         for byte in hello {
             if send.write(&[byte]).await.is_err() {
                 break;
@@ -223,18 +225,18 @@ async fn incomplete_hello_exchange_times_out() {
     is_timed_out(tokio::join!(closed(&connection), dribble).0, "a byte at a time");
 
     for (what, first) in [("no control stream", &[][..]), ("no READY", &[1]), ("half a READY", &[1, 2])] {
-        let (connection, _greeting, began) = greeted(&fake, &world).await;
+        let (connection, _handshake_stream, began) = greeted(&fake, &world).await;
         let _control = if first.is_empty() { None } else { Some(open(&connection, first).await) };
         let closed = closed(&connection).await;
         is_timed_out(Closed { after: began.elapsed(), ..closed }, what);
     }
 
     // READY arrives, but the node may not open its own control stream.
-    let (connection, _greeting, began) = greeted(&fake, &world).await;
+    let (connection, _handshake_stream, began) = greeted(&fake, &world).await;
     let _control = open(&connection, &[&[1][..], &control_frame(ControlFrame::HelloAck)].concat()).await;
     let closed = closed(&connection).await;
     is_timed_out(Closed { after: began.elapsed(), ..closed }, "no room for the node's stream");
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A dial ends within the time limit if the responder sends no HELLO, or does not accept the control stream.
@@ -246,7 +248,7 @@ async fn dial_times_out_when_responder_stalls() {
         let answering = async {
             let connection = fake.accept().await;
             let (mut send, mut recv) = connection.accept_control().await.unwrap();
-            let theirs = hear(&mut recv).await.unwrap();
+            let theirs = read_hello(&mut recv).await.unwrap();
             if answers {
                 // Valid, except that the node may not open a stream.
                 let hello =
@@ -256,13 +258,13 @@ async fn dial_times_out_when_responder_stalls() {
             closed(&connection).await.code
         };
         let began = tokio::time::Instant::now();
-        let (code, dialled) = tokio::join!(answering, world.dials(fake.name()));
+        let (code, dialled) = tokio::join!(answering, world.connect(fake.name()));
         assert_eq!(code, CloseCode::HELLO_TIMEOUT, "{answers}");
         let error = dialled.unwrap_err();
         assert!(matches!(error, ConnectError::HandshakeTimeout | ConnectError::Timeout(_)), "{error}");
         assert!(began.elapsed() < secs(5) + Duration::from_millis(20));
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A stream that is reset or carries other data is rejected at once, not at the deadline.
@@ -272,13 +274,13 @@ async fn broken_hello_exchange_is_rejected_at_once() {
     let fake = world.member("x@10.0.0.9:4370");
 
     let connection = fake.dial(&world.a).await;
-    let (send, _recv) = say(&connection, &[1]).await;
+    let (send, _recv) = open_handshake(&connection, &[1]).await;
     sleep(Duration::from_millis(10)).await;
     drop(send);
     is_refused(&connection, CloseCode::PROTOCOL_VIOLATION, "reset in HELLO").await;
 
     let connection = fake.dial(&world.a).await;
-    let (mut send, recv) = say(&connection, &[]).await;
+    let (mut send, recv) = open_handshake(&connection, &[]).await;
     recv.stop();
     sleep(Duration::from_millis(10)).await;
     send.write(&encode(&fake.hello(&connection, HandshakeRole::Dialler))).await.unwrap();
@@ -293,30 +295,30 @@ async fn broken_hello_exchange_is_rejected_at_once() {
         ("READY with a body", &[1, 0x02, 1, 0]),
     ];
     for (what, bytes) in first_streams {
-        let (connection, _greeting, _) = greeted(&fake, &world).await;
+        let (connection, _handshake_stream, _) = greeted(&fake, &world).await;
         let _stream = open(&connection, bytes).await;
         is_refused(&connection, CloseCode::PROTOCOL_VIOLATION, what).await;
     }
-    let (connection, _greeting, _) = greeted(&fake, &world).await;
+    let (connection, _handshake_stream, _) = greeted(&fake, &world).await;
     let stream = open(&connection, &[1]).await;
     sleep(Duration::from_millis(10)).await;
     drop(stream);
     is_refused(&connection, CloseCode::PROTOCOL_VIOLATION, "reset before READY").await;
-    let (connection, _greeting, _) = greeted(&fake, &world).await;
+    let (connection, _handshake_stream, _) = greeted(&fake, &world).await;
     open(&connection, &[1]).await.finish();
     is_refused(&connection, CloseCode::PROTOCOL_VIOLATION, "finished before READY").await;
 
     let answering = async {
         let connection = fake.accept().await;
         let (send, mut recv) = connection.accept_control().await.unwrap();
-        hear(&mut recv).await.unwrap();
+        read_hello(&mut recv).await.unwrap();
         drop(send);
         closed(&connection).await
     };
-    let (refused, dialled) = tokio::join!(answering, world.dials(fake.name()));
+    let (refused, dialled) = tokio::join!(answering, world.connect(fake.name()));
     assert_eq!((refused.code, dialled), (CloseCode::PROTOCOL_VIOLATION, Err(ConnectError::ProtocolViolation)));
     assert!(refused.after < secs(1));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A connection that ends at any step of the handshake leaves no state, and the next one is accepted.
@@ -330,10 +332,10 @@ async fn connection_closed_during_handshake_leaves_no_state() {
             let hello = encode(&fake.hello(&connection, HandshakeRole::Dialler));
             let mut counters = None;
             if step > 0 {
-                counters = Some(say(&connection, if step == 1 { &hello[..9] } else { &hello }).await);
+                counters = Some(open_handshake(&connection, if step == 1 { &hello[..9] } else { &hello }).await);
             }
             if step == 3 {
-                assert!(hear(&mut counters.as_mut().unwrap().1).await.is_some());
+                assert!(read_hello(&mut counters.as_mut().unwrap().1).await.is_some());
             }
             sleep(Duration::from_millis(step)).await;
             connection.close_as(close, b"for no reason");
@@ -343,15 +345,15 @@ async fn connection_closed_during_handshake_leaves_no_state() {
             connection.accept_control().await.unwrap();
             connection.close_as(close, b"for no reason");
         };
-        let ((), dialled) = tokio::join!(answering, world.dials(fake.name()));
+        let ((), dialled) = tokio::join!(answering, world.connect(fake.name()));
         assert!(dialled.is_err(), "{dialled:?}");
     }
-    world.has_no_leak().await;
+    world.assert_no_leak().await;
     let joined = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     joined.connection.close_as(0, b"");
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Disconnected));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Returns a connection whose HELLO was answered, its handshake stream, and the time at which it was established.
@@ -362,8 +364,8 @@ async fn greeted(
 {
     let connection = fake.dial(&world.a).await;
     let began = tokio::time::Instant::now();
-    let (send, mut recv) = say(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
-    assert!(hear(&mut recv).await.is_some());
+    let (send, mut recv) = open_handshake(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
+    assert!(read_hello(&mut recv).await.is_some());
     (connection, (send, recv), began)
 }
 

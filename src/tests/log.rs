@@ -7,12 +7,12 @@ use super::fake::{message_frame, number_schema, schema_frame};
 use super::*;
 use crate::wire::put_varint;
 
-const LANE: &[u8] = &[2];
+const MESSAGES: &[u8] = &[2];
 const SERVICES: &[u8] = &[7];
 
-/// Frames that end a session, and their reasons in the log.
+/// Bytes that end a session, and the expected log message.
 struct Attack {
-    what: &'static str,
+    name: &'static str,
     bytes: Vec<u8>,
     message: &'static str,
 }
@@ -23,39 +23,39 @@ struct Attack {
 async fn frame_that_ends_a_session_is_logged_once() {
     let mut world = World::new().await;
     let victim = world.victim.id().serial();
-    let mut endless = vec![0x7f];
-    put_varint(&mut endless, 1 << 40);
-    let rejected = |what, parts: &[&[u8]]| Attack { what, bytes: parts.concat(), message: "frame rejected" };
+    let mut oversized = vec![0x7f];
+    put_varint(&mut oversized, 1 << 40);
+    let rejected = |name, parts: &[&[u8]]| Attack { name, bytes: parts.concat(), message: "frame rejected" };
     let attacks = [
-        rejected("noise", &[LANE, &[0x1d; 100]]),
-        rejected("a message of a schema that was not declared", &[LANE, &message_frame(victim, 0, 0, &[7])]),
+        rejected("malformed message frame", &[MESSAGES, &[0x1d; 100]]),
+        rejected("a message of a schema that was not declared", &[MESSAGES, &message_frame(victim, 0, 0, &[7])]),
         rejected(
             "a message above its credit",
-            &[LANE, &schema_frame(0, &number_schema()), &message_frame(victim, 0, 0, &vec![0; 64 << 10])],
+            &[MESSAGES, &schema_frame(0, &number_schema()), &message_frame(victim, 0, 0, &vec![0; 64 << 10])],
         ),
-        rejected("a frame that is too large", &[LANE, &endless]),
-        rejected("noise of the services", &[SERVICES, &[0x1d; 100]]),
-        rejected("a stream of no kind", &[&[0x3f, 1, 2, 3]]),
+        rejected("a frame that is too large", &[MESSAGES, &oversized]),
+        rejected("malformed service frame", &[SERVICES, &[0x1d; 100]]),
+        rejected("a stream of an unknown kind", &[&[0x3f, 1, 2, 3]]),
         Attack {
-            what: "a schema beyond the last",
-            bytes: [LANE, &schema_frame(4096, &number_schema())].concat(),
+            name: "a schema id above the limit",
+            bytes: [MESSAGES, &schema_frame(4096, &number_schema())].concat(),
             message: "disconnecting peer",
         },
     ];
     let fake = world.member("x@10.0.0.9:4370");
-    for Attack { what, bytes, message } in attacks {
-        let (log, _listening) = Log::listen(Level::INFO);
+    for Attack { name, bytes, message } in attacks {
+        let (log, _guard) = Log::capture(Level::INFO);
         let before = world.a.stats().events;
         let joined = fake.join(&world.a).await;
         let _stream = joined.open(&bytes).await;
-        assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()), "{what}");
-        assert!(matches!(world.next_event().await, SessionChange::Down { node: id, .. } if id == fake.id), "{what}");
-        let (told, lost) = (log.only(message), log.only("session lost"));
-        for line in [&told, &lost] {
-            assert_eq!((line.level, line.field("peer")), (Level::WARN, &*fake.id.to_string()), "{what}");
+        assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()), "{name}");
+        assert!(matches!(world.next_event().await, SessionChange::Down { node: id, .. } if id == fake.id), "{name}");
+        let (cause, lost) = (log.only(message), log.only("session lost"));
+        for line in [&cause, &lost] {
+            assert_eq!((line.level, line.field("peer")), (Level::WARN, &*fake.id.to_string()), "{name}");
         }
         let warnings = log.lines().into_iter().filter(|line| line.level <= Level::WARN).count();
-        assert_eq!(warnings, 2, "{what}: {log:?}");
+        assert_eq!(warnings, 2, "{name}: {log:?}");
         let after = world.a.stats().events;
         let counted = [
             after.frames_rejected - before.frames_rejected,
@@ -63,9 +63,9 @@ async fn frame_that_ends_a_session_is_logged_once() {
             after.sessions_lost - before.sessions_lost,
         ];
         let expected = if message == "frame rejected" { [1, 0, 1] } else { [0, 1, 1] };
-        assert_eq!(counted, expected, "{what}");
+        assert_eq!(counted, expected, "{name}");
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Frames that may be skipped are counted and cause no warning.
@@ -75,18 +75,18 @@ async fn skipped_frames_are_counted_without_warning() {
     let fake = world.member("x@10.0.0.9:4370");
     let mut joined = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
-    let (log, _listening) = Log::listen(Level::TRACE);
+    let (log, _guard) = Log::capture(Level::TRACE);
     let skipped = [&[0x40, 0][..], &[0x41, 1, 7], &[0x7f, 0x4f, 0xff], &[0x55; 0xfff]].concat();
-    let _streams = [joined.open(&[LANE, &skipped].concat()).await, joined.open(&[0x40, 1, 2, 3]).await];
+    let _streams = [joined.open(&[MESSAGES, &skipped].concat()).await, joined.open(&[0x40, 1, 2, 3]).await];
     joined.control.write(&skipped).await.unwrap();
-    assert!(joined.answers(7).await, "what follows is read");
+    assert!(joined.responds_to_ping(7).await, "later frames are read");
     let counted = async {
         while world.a.stats().events.frames_skipped < 3 + 1 + 3 {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(secs(5), counted).await.expect("all are counted");
-    assert_eq!(log.of("unknown frame skipped").len(), 7);
+    timeout(secs(5), counted).await.expect("all skipped frames are counted");
+    assert_eq!(log.with_message("unknown frame skipped").len(), 7);
     assert!(log.lines().iter().all(|line| line.level > Level::WARN), "{log:?}");
-    world.talk().await;
+    world.wait_for_traffic().await;
 }

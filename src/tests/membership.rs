@@ -212,9 +212,9 @@ async fn forged_newer_generation_does_not_end_session() {
         let members = &world.a.shared().members;
         let raised = members.wait_for(|members| members.member(later[1].name()).filter(is_raised));
         assert_eq!(timeout(secs(10), raised).await.unwrap().unwrap().id, world.b.id());
-        world.talk().await;
+        world.wait_for_traffic().await;
     }
-    world.has_no_event().await;
+    world.assert_no_event().await;
 }
 
 /// An attacker connects to one node under the name of an absent node, and reports that name to another, with the
@@ -313,11 +313,11 @@ async fn malformed_packet_does_not_end_session_but_stream_does() {
     put_packet(&mut good, &vec![0x1d; crate::wire::MAX_CONTROL]);
     put_packet(&mut good, &[]);
     let stream = joined.open(&good).await;
-    assert!(joined.answers(1).await);
+    assert!(joined.responds_to_ping(1).await);
     while world.a.stats().membership.malformed < 3 {
         sleep(Duration::from_millis(10)).await;
     }
-    assert!(joined.answers(2).await);
+    assert!(joined.responds_to_ping(2).await);
     stream.finish();
     joined.connection.close_as(1, b"");
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Left));
@@ -332,9 +332,9 @@ async fn malformed_packet_does_not_end_session_but_stream_does() {
         let joined = fake.join(&world.a).await;
         let _stream = joined.open(&bytes).await;
         assert_eq!(closed(&joined.connection).await.code, code, "{what}");
-        world.up_and_down(&fake.id, DisconnectReason::ProtocolViolation, what).await;
+        world.expect_up_then_down(&fake.id, DisconnectReason::ProtocolViolation, what).await;
     }
-    world.talk().await;
+    world.wait_for_traffic().await;
 }
 
 /// A member that sends packets faster than they can be read loses only its own packets.
@@ -354,15 +354,15 @@ async fn flood_of_packets_does_not_disturb_others() {
             joined.connection.send_datagram(ping.clone().into());
         }
         stream.write(&frames).await.unwrap();
-        world.talk().await;
+        world.wait_for_traffic().await;
     }
-    assert!(joined.answers(1).await, "it is served as before");
+    assert!(joined.responds_to_ping(1).await, "it is served as before");
     // A stream loses nothing.
     while world.a.stats().membership.packets_received < 50_000 {
         sleep(Duration::from_millis(10)).await;
     }
     world.a.shared().sessions().iter().for_each(|session| assert!(session.connection().is_some()));
-    world.talk().await;
+    world.wait_for_traffic().await;
 }
 
 /// A member that reads nothing costs no more memory than the limit of its queue.
@@ -411,7 +411,7 @@ async fn oversized_packet_falls_back_to_stream() {
     let reading = async {
         loop {
             let mut frames = fake::Frames::new(joined.connection.accept().await.unwrap(), 1 << 20);
-            frames.begin().await.unwrap();
+            frames.read_kind().await.unwrap();
             if frames.kind() == Some(StreamKind::Services) {
                 tokio::spawn(async move { while frames.next().await.is_some() {} });
                 continue;

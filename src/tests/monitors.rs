@@ -78,7 +78,7 @@ async fn down_notification_waits_for_preceding_messages() {
     assert_eq!((pair.parked(), pair.held()), (0, 0));
     pair.end(Some(0));
     assert!(pair.is_empty(), "it is told once");
-    pair.world.is_unharmed().await;
+    pair.world.assert_unharmed().await;
 }
 
 /// A notification that arrives after its preceding messages is delivered at once, and so is one without a number.
@@ -142,7 +142,7 @@ async fn cancelled_down_notification_is_dropped() {
     assert_eq!((pair.parked(), pair.held()), (1, 3));
     pair.inbox = pair.world.a.mailbox();
     assert_eq!((pair.parked(), pair.held()), (0, 0));
-    pair.world.is_unharmed().await;
+    pair.world.assert_unharmed().await;
 }
 
 /// A future is notified once, and leaves no state when it is dropped. All are notified when the node stops.
@@ -161,7 +161,7 @@ async fn stopping_node_resolves_all_monitors() {
     });
     let first = pair.inbox.monitor(&pair.target, |_| 0);
     first.cancel();
-    pair.world.chatter.abort();
+    pair.world.traffic.abort();
     a.shutdown().await;
     for monitor in monitors {
         assert_eq!(monitor.await, number_of);

@@ -1,8 +1,8 @@
 //! Tests with a peer of the next minor version. It sends unknown data and stays connected.
 
 use super::fake::{
-    Fake, Frames, Joined, call, call_frame, control_frame, encode, hear, in_full, message_frame, next_stream,
-    number_schema, open, say, schema_frame,
+    Fake, Frames, Joined, call, call_frame, control_frame, encode, literal_schema, message_frame, next_stream,
+    number_schema, open, open_handshake, read_hello, schema_frame,
 };
 use super::*;
 use crate::error::ConnectError;
@@ -41,13 +41,19 @@ async fn dialler_of_newer_version_stays_connected() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
     let connection = fake.dial(&world.a).await;
-    let (send, mut recv) = say(&connection, &newer_hello(&fake, &connection, HandshakeRole::Dialler, None)).await;
-    let hello = hear(&mut recv).await.expect("let in");
+    let (send, mut recv) =
+        open_handshake(&connection, &newer_hello(&fake, &connection, HandshakeRole::Dialler, None)).await;
+    let hello = read_hello(&mut recv).await.expect("let in");
     connection.raise_limits(1000, u64::MAX);
     let first = [&[1][..], &unknown_frames(), &control_frame(ControlFrame::HelloAck), &unknown_frames()].concat();
     let control = open(&connection, &first).await;
     let frames = Frames::new(connection.accept().await.unwrap(), MAX_CONTROL);
-    works_for_a_minute(&mut world, &fake, Joined { connection, control, frames, hello, _greeting: (send, recv) }).await;
+    works_for_a_minute(
+        &mut world,
+        &fake,
+        Joined { connection, control, frames, hello, _handshake_stream: (send, recv) },
+    )
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -57,15 +63,15 @@ async fn responder_of_newer_version_stays_connected() {
     let answering = async {
         let connection = fake.accept().await;
         let (mut send, mut recv) = connection.accept_control().await.unwrap();
-        let hello = hear(&mut recv).await.unwrap();
+        let hello = read_hello(&mut recv).await.unwrap();
         send.write(&newer_hello(&fake, &connection, HandshakeRole::Responder, Some(&hello))).await.unwrap();
         connection.raise_limits(1000, u64::MAX);
         let mut frames = Frames::new(connection.accept().await.unwrap(), MAX_CONTROL);
         assert_eq!(frames.next_control().await, Some(ControlFrame::HelloAck));
         let control = open(&connection, &[&[1][..], &unknown_frames()].concat()).await;
-        Joined { connection, control, frames, hello, _greeting: (send, recv) }
+        Joined { connection, control, frames, hello, _handshake_stream: (send, recv) }
     };
-    let (joined, dialled) = tokio::join!(answering, world.dials(fake.name()));
+    let (joined, dialled) = tokio::join!(answering, world.connect(fake.name()));
     assert_eq!(dialled, Ok(fake.id.clone()));
     works_for_a_minute(&mut world, &fake, joined).await;
 }
@@ -74,7 +80,7 @@ async fn responder_of_newer_version_stays_connected() {
 async fn works_for_a_minute(world: &mut World, fake: &Fake, joined: Joined) {
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     let victim = world.victim.id().serial();
-    let Joined { connection, mut control, frames, hello, _greeting } = joined;
+    let Joined { connection, mut control, frames, hello, _handshake_stream } = joined;
     assert_eq!(hello.minor, MINOR);
     let unknown = unknown_frames();
     let mut lane = open(&connection, &[&[2][..], &unknown, &schema_frame(0, &number_schema())].concat()).await;
@@ -136,7 +142,7 @@ async fn works_for_a_minute(world: &mut World, fake: &Fake, joined: Joined) {
             let Some(CallFrame { head: CallHeader::Request { id, .. }, .. }) = questions.recv().await else {
                 panic!("no question")
             };
-            let answer = call_frame(&CallHeader::Response { id, term: in_full("") }, &[11]);
+            let answer = call_frame(&CallHeader::Response { id, term: literal_schema("") }, &[11]);
             calls.write(&[unknown.clone(), answer].concat()).await.unwrap();
         };
         let calling = async { world.a.call(fake.name(), DOUBLE, 5).await };
@@ -161,11 +167,11 @@ async fn works_for_a_minute(world: &mut World, fake: &Fake, joined: Joined) {
         control.write(&control_frame(ControlFrame::Pong { seq })).await.unwrap();
     });
     assert!(!matches!(pong, Err(ConnectError::ConnectionLost)), "{pong:?}");
-    world.has_no_event().await;
-    world.runs.store(0, Ordering::Relaxed);
+    world.assert_no_event().await;
+    world.attacker_calls.store(0, Ordering::Relaxed);
     drop((lane, calls));
     connection.close_as(1, b"");
     reader.await.unwrap();
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Left));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }

@@ -129,7 +129,7 @@ async fn extreme_numbers_in_hello_cause_no_panic() {
         let _ = world.a.call(attacker.name(), DOUBLE, 1).timeout(Duration::from_millis(10)).await;
         joined.connection.close_as(0, b"");
     }
-    world.talk().await;
+    world.wait_for_traffic().await;
     assert_eq!(panics.load(Ordering::Relaxed), 0);
 }
 
@@ -151,8 +151,10 @@ async fn excess_count_of_undecodable_messages_ends_session() {
         let frames = reasons.map(|reason| control_frame(ControlFrame::Undecodable { reason, messages })).concat();
         let _ = joined.control.write(&frames).await;
         assert_eq!(closed(&joined.connection).await.code, CloseCode::PROTOCOL_VIOLATION);
-        world.up_and_down(&attacker.id, DisconnectReason::ProtocolViolation, "refuses what it was not sent").await;
+        world
+            .expect_up_then_down(&attacker.id, DisconnectReason::ProtocolViolation, "refuses what it was not sent")
+            .await;
         assert_eq!(world.a.stats().traffic.rejected, 0);
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }

@@ -286,7 +286,7 @@ async fn queue_of_a_peer_is_bounded() {
     drop(session);
     joined.connection.close_as(0, b"");
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Disconnected));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -374,13 +374,13 @@ async fn garbage_among_service_frames_ends_the_session() {
         ends(&mut world, &fake, &joined, what, code).await;
     }
     assert_eq!(heard(&world.a), [0, 0], "the good beginnings");
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 async fn ends(world: &mut World, fake: &Fake, joined: &Joined, what: &str, code: CloseCode) {
     assert_eq!(closed(&joined.connection).await.code, code, "{what}");
-    world.up_and_down(&fake.id, DisconnectReason::ProtocolViolation, what).await;
-    world.talk().await;
+    world.expect_up_then_down(&fake.id, DisconnectReason::ProtocolViolation, what).await;
+    world.wait_for_traffic().await;
 }
 
 /// Large early frames are also limited in bytes.
@@ -404,7 +404,7 @@ async fn flood_of_early_frames_ends_the_session() {
     let written = timeout(secs(60), flooding).await.expect("it is read");
     assert!((64..256).contains(&written), "{written}");
     ends(&mut world, &fake, &joined, "a flood", CloseCode::PROTOCOL_VIOLATION).await;
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// The maximum number of early frames is accepted, and all are processed once the first frame arrives.
@@ -415,8 +415,8 @@ async fn reordered_frames_are_processed_in_order_across_streams() {
     let mut joined = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     let early = joined.open(&[SERVICES, &marks(1..4097)].concat()).await;
-    assert!(joined.answers(1).await);
-    world.talk().await;
+    assert!(joined.responds_to_ping(1).await);
+    world.wait_for_traffic().await;
     assert!(heard(&world.a).is_empty());
     let first = joined.open(&[SERVICES, &marks(0..1)].concat()).await;
     assert_eq!(hears(&world.a, 4097).await, (0..4097).collect::<Vec<_>>());
@@ -428,7 +428,7 @@ async fn reordered_frames_are_processed_in_order_across_streams() {
     early.write(&[unknown, marks(4098..4099)].concat()).await.unwrap();
     assert_eq!(hears(&world.a, 4098).await.last(), Some(&4098));
     leaves(&mut world, &fake, joined, vec![early, first]).await;
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 async fn leaves(world: &mut World, fake: &Fake, joined: Joined, streams: Vec<Sender>) {
@@ -448,7 +448,7 @@ async fn frames_of_two_connections_are_processed_in_order() {
     let known = world.a.id().generation();
     let second = fake.join_as(&world.a, |hello| hello.known_generation = known).await.expect("of the same session");
     let mut on_second = second.open(&[SERVICES, &marks(2..4)].concat()).await;
-    world.talk().await;
+    world.wait_for_traffic().await;
     assert!(heard(&world.a).is_empty(), "they are early");
     let mut on_first = first.open(&[SERVICES, &marks(0..1)].concat()).await;
     assert_eq!(hears(&world.a, 1).await, [0]);
@@ -462,7 +462,7 @@ async fn frames_of_two_connections_are_processed_in_order() {
     );
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::ProtocolViolation));
     drop((first, on_first));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// The connection that carried them has closed gracefully, and a missing frame does not arrive.
@@ -490,7 +490,7 @@ async fn missing_frame_ends_the_session() {
     }
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Disconnected));
     assert!(heard(&world.a).is_empty());
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A flood of valid frames uses no more memory than one connection may, and A and B are not affected.
@@ -504,13 +504,13 @@ async fn flood_of_valid_frames_does_not_disturb_others() {
     for turn in 0..50 {
         stream.write(&marks(1000 * turn..1000 * (turn + 1))).await.unwrap();
         if turn % 10 == 0 {
-            world.talk().await;
+            world.wait_for_traffic().await;
         }
     }
     let heard = hears(&world.a, 50_000).await;
     assert!(heard.is_sorted() && heard.len() == 50_000);
     leaves(&mut world, &fake, joined, vec![stream]).await;
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Frames from a node decode to the values that were sent.
@@ -525,7 +525,7 @@ async fn service_frames_are_numbered_from_zero() {
     session.push_service(mark(8));
     let mut frames = loop {
         let mut frames = Frames::new(joined.connection.accept().await.unwrap(), MAX_NUMBERED);
-        frames.begin().await.unwrap();
+        frames.read_kind().await.unwrap();
         if frames.kind() == Some(StreamKind::Services) {
             break frames;
         }
@@ -542,5 +542,5 @@ async fn service_frames_are_numbered_from_zero() {
     assert_eq!(read, [mark(7), mark(8)]);
     drop(session);
     leaves(&mut world, &fake, joined, vec![]).await;
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }

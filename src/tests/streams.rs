@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::fake::{
-    Fake, Joined, call, call_frame, closed, control_frame, copies_frame, in_full, message_frame, next_stream,
+    Fake, Joined, broadcast_frame, call, call_frame, closed, control_frame, literal_schema, message_frame, next_stream,
     number_schema, open, schema_frame,
 };
 use super::*;
@@ -83,8 +83,8 @@ async fn each(world: &mut World, attacks: Vec<Attack>) {
 async fn ends(world: &mut World, fake: &Fake, joined: Joined, what: &str, code: CloseCode, down: DisconnectReason) {
     let closed = closed(&joined.connection).await;
     assert_eq!((closed.code, &closed.reason[..]), (code, &b""[..]), "{what}");
-    world.up_and_down(&fake.id, down, what).await;
-    world.talk().await;
+    world.expect_up_then_down(&fake.id, down, what).await;
+    world.wait_for_traffic().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -117,30 +117,30 @@ async fn garbage_on_message_stream_ends_the_session() {
         too_large("a message over the limit", &[LANE, &huge]),
         too_large("a skippable frame over the limit", &[LANE, &announced(0x7f, 1 << 40)]),
         too_large("the longest frame of all", &[LANE, &announced(0x11, MOST)]),
-        breaks("no copies at all", &[LANE, &schema(0), &copies_frame(1, 0, vec![], &[7])]),
+        breaks("no copies at all", &[LANE, &schema(0), &broadcast_frame(1, 0, vec![], &[7])]),
         breaks("copies cut off", &[LANE, &schema(0), &frame(0x13, &[1, 0, 2, 1, 0])]),
-        breaks("too many copies", &[LANE, &schema(0), &copies_frame(1, 0, vec![(victim, 0); 4097], &[7])]),
-        breaks("copies of an undeclared schema", &[LANE, &copies_frame(1, 0, vec![(victim, 0)], &[7])]),
+        breaks("too many copies", &[LANE, &schema(0), &broadcast_frame(1, 0, vec![(victim, 0); 4097], &[7])]),
+        breaks("copies of an undeclared schema", &[LANE, &broadcast_frame(1, 0, vec![(victim, 0)], &[7])]),
         breaks(
             "copies over credit",
-            &[LANE, &schema(0), &copies_frame(1, 0, vec![(victim, 1)], &vec![0; (32 << 10) - 127])],
+            &[LANE, &schema(0), &broadcast_frame(1, 0, vec![(victim, 1)], &vec![0; (32 << 10) - 127])],
         ),
         breaks(
             "many copies over credit",
-            &[LANE, &schema(0), &copies_frame(1, 0, (1..259).map(|number| (victim, number)).collect(), &[])],
+            &[LANE, &schema(0), &broadcast_frame(1, 0, (1..259).map(|number| (victim, number)).collect(), &[])],
         ),
         breaks(
             "a copy that was there",
-            &[LANE, &schema(0), &message_frame(victim, 1, 0, &[7]), &copies_frame(1, 0, vec![(victim, 1)], &[7])],
+            &[LANE, &schema(0), &message_frame(victim, 1, 0, &[7]), &broadcast_frame(1, 0, vec![(victim, 1)], &[7])],
         ),
-        breaks("one number for two copies", &[LANE, &schema(0), &copies_frame(1, 0, vec![(victim, 1); 2], &[7])]),
+        breaks("one number for two copies", &[LANE, &schema(0), &broadcast_frame(1, 0, vec![(victim, 1); 2], &[7])]),
         too_large("copies over the limit", &[BODY, &schema(0), &announced(0x13, (16 << 20) + MAX_OVERHEAD as u64 + 1)]),
         breaks("the same on a stream of its own", &[BODY, &[0x1d; 100]]),
         too_large("a body over the limit", &[BODY, &schema(0), &huge]),
         too_large("the longest body of all", &[BODY, &schema(0), &announced(0x11, MOST)]),
     ];
     each(&mut world, attacks).await;
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -150,7 +150,7 @@ async fn repeated_message_number_ends_the_session() {
     let twice = [message_frame(victim, 0, 0, &[7]), message_frame(victim, 0, 0, &[8])].concat();
     each(&mut world, vec![breaks("a number twice", &[LANE, &schema(0), &twice])]).await;
     assert_eq!(world.victim.recv().await, Some(7));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -181,13 +181,17 @@ async fn garbage_among_calls_ends_the_session() {
         breaks("noise on a stream of its own", &[LARGE, &[0x1d; 100]]),
         breaks(
             "two frames on a stream of one",
-            &[LARGE, &call(0, "nothing", 1000), &call_frame(&CallHeader::Response { id: 0, term: in_full("") }, &[1])],
+            &[
+                LARGE,
+                &call(0, "nothing", 1000),
+                &call_frame(&CallHeader::Response { id: 0, term: literal_schema("") }, &[1]),
+            ],
         ),
         too_large("a large call over the limit", &[LARGE, &announced(0x20, (16 << 20) + MAX_OVERHEAD as u64 + 1)]),
         too_large("a call over the limit", &[CALLS, &announced(0x20, (16 << 20) + MAX_OVERHEAD as u64 + 1)]),
     ];
     each(&mut world, attacks).await;
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -234,10 +238,10 @@ async fn unknown_or_incomplete_stream_ends_the_session() {
     let mut joined = fake.join(&world.a).await;
     drop(joined.open(&[]).await);
     drop(joined.open(&[0x47]).await);
-    assert!(joined.answers(1).await);
+    assert!(joined.responds_to_ping(1).await);
     joined.connection.close_as(0, b"");
-    world.up_and_down(&fake.id, DisconnectReason::Disconnected, "taken back").await;
-    world.is_unharmed().await;
+    world.expect_up_then_down(&fake.id, DisconnectReason::Disconnected, "taken back").await;
+    world.assert_unharmed().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -273,14 +277,14 @@ async fn garbage_on_control_stream_ends_the_session() {
         ends(&mut world, &fake, joined, what, code, down).await;
     }
     for finish in [false, true] {
-        let Joined { connection, control, frames, hello, _greeting } = fake.join(&world.a).await;
+        let Joined { connection, control, frames, hello, _handshake_stream } = fake.join(&world.a).await;
         let replaced = open(&connection, &[0x47]).await;
         if finish {
             control.finish()
         } else {
             drop(control)
         }
-        let joined = Joined { connection, control: replaced, frames, hello, _greeting };
+        let joined = Joined { connection, control: replaced, frames, hello, _handshake_stream };
         ends(
             &mut world,
             &fake,
@@ -291,7 +295,7 @@ async fn garbage_on_control_stream_ends_the_session() {
         )
         .await;
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Pings that arrive faster than their responses are read do not fill memory.
@@ -303,7 +307,7 @@ async fn flood_of_pings_ends_the_session() {
     let pings: Vec<u8> = (0..1000).flat_map(|seq| control_frame(ControlFrame::Ping { seq: 1 << 30 | seq })).collect();
     while joined.control.write(&pings).await.is_ok() {}
     ends(&mut world, &fake, joined, "a flood of pings", CloseCode::LIMIT_REACHED, DisconnectReason::LimitReached).await;
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// The same for messages to unknown mailboxes and calls of unknown methods whose rejections are not read.
@@ -339,7 +343,7 @@ async fn flood_of_unread_rejections_ends_the_session() {
         assert!(sent < 1_700_000, "{what}: {sent}");
         ends(&mut world, &fake, joined, what, CloseCode::LIMIT_REACHED, DisconnectReason::LimitReached).await;
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Frames without a meaning, or that refer to something that has ended, are not violations: they may have crossed its
@@ -361,16 +365,16 @@ async fn late_frames_are_ignored() {
     }
     let calls = [
         CALLS,
-        &call_frame(&CallHeader::Response { id: 7, term: in_full("") }, &[1]),
-        &call_frame(&CallHeader::StreamItem { id: 7, number: MOST, term: in_full("") }, &[1]),
+        &call_frame(&CallHeader::Response { id: 7, term: literal_schema("") }, &[1]),
+        &call_frame(&CallHeader::StreamItem { id: 7, number: MOST, term: literal_schema("") }, &[1]),
         &call_frame(&CallHeader::End { id: MOST, status: CallStatus::Panicked, items: 0 }, &[]),
         &call_frame(&CallHeader::End { id: 7, status: CallStatus::Ok, items: MOST }, &[]),
         &call_frame(&CallHeader::MaxStreamData { id: 7, limit: MOST }, &[]),
-        &call_frame(&CallHeader::Reply { serial: 1, secret: [7; 8], term: in_full("") }, &[1]),
+        &call_frame(&CallHeader::Reply { serial: 1, secret: [7; 8], term: literal_schema("") }, &[1]),
         &call_frame(&CallHeader::Cancel { id: MOST }, &[]),
     ];
     let mut stream = joined.open(&calls.concat()).await;
-    assert!(joined.answers(1).await);
+    assert!(joined.responds_to_ping(1).await);
 
     // A call with an id that is in use does not start a second call, and a cancel ends the first.
     stream.write(&call(5, "never", MOST)).await.unwrap();
@@ -390,17 +394,17 @@ async fn late_frames_are_ignored() {
             odd = Some(frames);
         }
     }
-    assert_eq!(world.runs.load(Ordering::Relaxed), 1);
+    assert_eq!(world.attacker_calls.load(Ordering::Relaxed), 1);
     stream.write(&call_frame(&CallHeader::Cancel { id: 5 }, &[])).await.unwrap();
     stream.write(&call(5, "double", MOST)).await.unwrap();
     let answer = odd.unwrap().next_call().await;
     let CallFrame { head, body } = answer.unwrap();
     assert!(matches!(head, CallHeader::Response { id: 5, .. }) && body[..] == [42], "{head:?}");
-    assert_eq!(world.runs.load(Ordering::Relaxed), 2);
-    world.runs.store(0, Ordering::Relaxed);
+    assert_eq!(world.attacker_calls.load(Ordering::Relaxed), 2);
+    world.attacker_calls.store(0, Ordering::Relaxed);
     joined.connection.close_as(0, b"");
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Disconnected));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Single bytes do not count as progress, for any frame.
@@ -423,7 +427,7 @@ async fn frame_sent_byte_by_byte_times_out() {
         assert!((secs(29)..secs(33)).contains(&took), "{what}: {took:?}");
         dribbling.abort();
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 async fn dribble(mut stream: Sender) {
@@ -449,14 +453,14 @@ async fn invalid_goaway_ends_the_session() {
         let closed = closed(&joined.connection).await;
         assert_eq!(closed.code, CloseCode::TOO_SLOW, "{code:?}");
         assert!(closed.after < secs(35), "{code:?}: {:?}", closed.after);
-        world.up_and_down(&fake.id, DisconnectReason::LimitReached, "STOP").await;
+        world.expect_up_then_down(&fake.id, DisconnectReason::LimitReached, "STOP").await;
     }
     let mut joined = fake.join(&world.a).await;
     joined.control(ControlFrame::GoAwayAck).await;
     joined.control(ControlFrame::GoAway { code: CloseCode::NORMAL, streams: 0 }).await;
     assert_eq!(closed(&joined.connection).await.code, CloseCode::NORMAL, "STOPPED before STOP");
-    world.up_and_down(&fake.id, DisconnectReason::Disconnected, "STOPPED before STOP").await;
-    world.is_unharmed().await;
+    world.expect_up_then_down(&fake.id, DisconnectReason::Disconnected, "STOPPED before STOP").await;
+    world.assert_unharmed().await;
 }
 
 /// A peer that stops reading data it must receive loses its session.
@@ -464,7 +468,7 @@ async fn invalid_goaway_ends_the_session() {
 async fn stopped_control_stream_ends_the_session() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
-    let Joined { connection, control, frames, hello: _, _greeting } = fake.join(&world.a).await;
+    let Joined { connection, control, frames, hello: _, _handshake_stream } = fake.join(&world.a).await;
     frames.stop();
     let pinging = async {
         let mut control = control;
@@ -474,8 +478,8 @@ async fn stopped_control_stream_ends_the_session() {
     };
     let (closed, ()) = tokio::join!(closed(&connection), pinging);
     assert_eq!(closed.code, CloseCode::PROTOCOL_VIOLATION);
-    world.up_and_down(&fake.id, DisconnectReason::ProtocolViolation, "the control stream").await;
-    world.is_unharmed().await;
+    world.expect_up_then_down(&fake.id, DisconnectReason::ProtocolViolation, "the control stream").await;
+    world.assert_unharmed().await;
 }
 
 /// A peer gets no streams that the node does not read, because it could fill them.
@@ -483,15 +487,15 @@ async fn stopped_control_stream_ends_the_session() {
 async fn peer_cannot_open_second_bidirectional_stream() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
-    let Joined { connection, control, frames, hello: _, _greeting } = fake.join(&world.a).await;
-    let (send, _recv) = _greeting;
+    let Joined { connection, control, frames, hello: _, _handshake_stream } = fake.join(&world.a).await;
+    let (send, _recv) = _handshake_stream;
     send.finish();
     sleep(secs(1)).await;
     assert!(timeout(secs(10), connection.open_control()).await.is_err());
     connection.close_as(0, b"");
-    world.up_and_down(&fake.id, DisconnectReason::Disconnected, "a good one").await;
+    world.expect_up_then_down(&fake.id, DisconnectReason::Disconnected, "a good one").await;
     drop((control, frames));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// The close reason of the peer is reported, even if the node was writing at the time.
@@ -521,7 +525,7 @@ async fn close_reason_of_peer_is_reported() {
         drop((joined, fake));
         sleep(secs(10)).await;
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Any number of incomplete large frames uses at most the memory budget of the peer.
@@ -557,7 +561,7 @@ async fn incomplete_frames_are_bounded() {
     let taken = taken.load(Ordering::Relaxed);
     assert!((MIB..2 * MIB + 30 * (64 << 10)).contains(&taken), "{taken}");
     ends(&mut world, &fake, joined, "none of them ends", CloseCode::TOO_SLOW, DisconnectReason::LimitReached).await;
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// Large messages of an honest peer wait for each other, and all arrive.
@@ -591,5 +595,5 @@ async fn concurrent_large_messages_all_arrive() {
     assert_eq!(world.next_event().await, SessionChange::Up(c.id()));
     c.shutdown().await;
     assert_eq!(world.next_event().await, down(&c.id(), DisconnectReason::Left));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }

@@ -1,6 +1,6 @@
 //! Tests of changes of trust during a handshake.
 
-use super::fake::{Fake, closed, control_frame, encode, hear, open, say};
+use super::fake::{Fake, closed, control_frame, encode, open, open_handshake, read_hello};
 use super::*;
 use crate::identity::{ClusterKeys, HandshakeRole, KeyFingerprint, ProofInput};
 use crate::transport::Connection;
@@ -33,19 +33,20 @@ async fn hello_proof_matches_certificate_of_connection() {
     fake.tls.accept(&ClusterKeys::derive(&new, &fake.cluster)).unwrap();
     let connection = fake.dial(&world.a).await;
     assert!(world.a.trust().present(&new).await.unwrap().outdated.is_empty());
-    let (_send, mut recv) = say(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
-    let hello = hear(&mut recv).await.unwrap();
+    let (_send, mut recv) =
+        open_handshake(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
+    let hello = read_hello(&mut recv).await.unwrap();
     assert!(is_proved(&fake, &connection, &hello, &old));
     assert!(!is_proved(&fake, &connection, &hello, &new));
     // The next connection uses the new certificate.
     let next = fake.dial(&world.a).await;
-    let (_send, mut recv) = say(&next, &encode(&fake.hello(&next, HandshakeRole::Dialler))).await;
-    assert!(is_proved(&fake, &next, &hear(&mut recv).await.unwrap(), &new));
+    let (_send, mut recv) = open_handshake(&next, &encode(&fake.hello(&next, HandshakeRole::Dialler))).await;
+    assert!(is_proved(&fake, &next, &read_hello(&mut recv).await.unwrap(), &new));
     for connection in [connection, next] {
         connection.close_as(1, b"");
     }
     world.cookie = new;
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A peer that loses its trust at any step of the handshake is not connected.
@@ -71,10 +72,11 @@ async fn peer_that_loses_trust_during_handshake_is_rejected() {
         if step == 0 {
             forget().await;
         }
-        let (_send, mut recv) = say(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
+        let (_send, mut recv) =
+            open_handshake(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
         let mut control = None;
         if step > 0 {
-            hear(&mut recv).await.unwrap();
+            read_hello(&mut recv).await.unwrap();
             connection.raise_limits(1000, u64::MAX);
             if step == 1 {
                 forget().await;
@@ -93,7 +95,7 @@ async fn peer_that_loses_trust_during_handshake_is_rejected() {
         assert_eq!(closed(&connection).await.code, CloseCode::TRUST_CHANGED, "step {step}");
         drop(control);
         world.cookie = new;
-        world.is_unharmed().await;
+        world.assert_unharmed().await;
     }
 }
 
@@ -103,7 +105,8 @@ async fn peer_that_loses_trust_during_handshake_is_rejected() {
 async fn outbound_only_node_needs_new_cookie_to_reconnect() {
     let (network, old, new) = (Network::new(9), Cookie::generate(), Cookie::generate());
     let open = node(&network, &old, "open@10.0.0.1:4370", Config::default()).await;
-    let hidden = Node::builder("hidden@10.0.0.2:4370").cookie(old).outbound_only().config(quiet(Config::default()));
+    let hidden =
+        Node::builder("hidden@10.0.0.2:4370").cookie(old).outbound_only().config(without_probes(Config::default()));
     let hidden = hidden.network(&network.host([10, 0, 0, 2])).start().await.unwrap();
     let mut events = Sessions::of(&hidden);
     hidden.connect(open.name()).await.unwrap();
@@ -146,13 +149,13 @@ async fn blocked_peer_is_disconnected_during_graceful_close() {
     let mut joined = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     joined.control(ControlFrame::GoAway { code: CloseCode::IDLE, streams: 1000 }).await;
-    assert!(joined.answers(1).await, "the stop was read before");
+    assert!(joined.responds_to_ping(1).await, "the stop was read before");
     let changed = world.a.trust().block_key(KeyFingerprint::from_bytes(fake.tls.own_spki())).await.unwrap();
     assert_eq!(changed.disconnected, [fake.name().clone()]);
     let closed = closed(&joined.connection).await;
     assert_eq!((closed.code, closed.after < secs(1)), (CloseCode::TRUST_CHANGED, true));
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::TrustChanged));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A connection that was accepted before the change, and is established for the peer only, is included in the wait. It
@@ -168,8 +171,9 @@ async fn presenting_cookie_waits_for_pending_connections() {
         let fake = world.member("x@10.0.0.9:4370");
         fake.tls.accept(&ClusterKeys::derive(&new, &fake.cluster)).unwrap();
         let connection = fake.dial(&world.a).await;
-        let (_send, mut recv) = say(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
-        hear(&mut recv).await.unwrap();
+        let (_send, mut recv) =
+            open_handshake(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
+        read_hello(&mut recv).await.unwrap();
         let trust = world.a.trust();
         let presenting = trust.present(&new);
         tokio::pin!(presenting);
@@ -192,6 +196,6 @@ async fn presenting_cookie_waits_for_pending_connections() {
         if is_ready {
             assert!(matches!(world.next_event().await, SessionChange::Down { node: id, .. } if id == fake.id));
         }
-        world.is_unharmed().await;
+        world.assert_unharmed().await;
     }
 }

@@ -18,11 +18,11 @@ async fn wrong_cookie_or_cluster_is_rejected_in_both_directions() {
         let error = fake.endpoint.dial(&fake.tls, world.a.local_addr(), world.a.name()).await.unwrap_err();
         assert_eq!(error, ConnectError::Auth(AuthError::WrongCookie));
         let (accepted, dialled) =
-            tokio::join!(async { fake.endpoint.accept().await.unwrap().accept().await }, world.dials(fake.name()),);
+            tokio::join!(async { fake.endpoint.accept().await.unwrap().accept().await }, world.connect(fake.name()),);
         assert_eq!(accepted.unwrap_err(), Some(AuthError::WrongCookie));
         assert_eq!(dialled, Err(ConnectError::Auth(AuthError::WrongCookie)));
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// The attacker checks nothing, so it considers itself connected until the node's rejection arrives.
@@ -42,12 +42,12 @@ async fn dialler_with_wrong_certificate_or_protocol_is_rejected() {
             Err(error) => assert_eq!(error, ConnectError::Auth(expected)),
             Ok(connection) => {
                 // Data that it sends before that is ignored.
-                let _greeting = timeout(secs(1), connection.open_control()).await;
+                let _handshake_stream = timeout(secs(1), connection.open_control()).await;
                 assert_eq!(connection.closed().await, CloseReason::Auth(expected));
             }
         }
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A node that dials an impostor gets the reason of the failure.
@@ -65,11 +65,11 @@ async fn responder_with_wrong_certificate_or_protocol_is_rejected() {
     ] {
         fake.endpoint.serve_as(server);
         let (accepted, dialled) =
-            tokio::join!(async { fake.endpoint.accept().await.unwrap().accept().await }, world.dials(&node),);
+            tokio::join!(async { fake.endpoint.accept().await.unwrap().accept().await }, world.connect(&node),);
         assert_eq!(dialled, Err(ConnectError::Auth(expected.clone())));
         assert_eq!(accepted.unwrap_err(), Some(expected));
     }
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }
 
 /// A node that is dialled under another name is rejected, by the dialling node and by itself.
@@ -79,13 +79,13 @@ async fn dial_with_wrong_node_name_is_rejected() {
     let member = world.member("y@10.0.0.10:4370");
     let wrong = NodeName::parse("z@10.0.0.10:4370").unwrap();
     let (accepted, dialled) =
-        tokio::join!(async { member.endpoint.accept().await.unwrap().accept().await }, world.dials(&wrong));
+        tokio::join!(async { member.endpoint.accept().await.unwrap().accept().await }, world.connect(&wrong));
     assert_eq!(dialled, Err(ConnectError::Auth(AuthError::NameMismatch)));
     assert_eq!(accepted.unwrap_err(), Some(AuthError::NameMismatch));
     let itself = NodeName::parse("z@10.0.0.1:4370").unwrap();
-    assert_eq!(world.dials(&itself).await, Err(ConnectError::Auth(AuthError::NameMismatch)));
-    assert_eq!(world.dials(world.a.name()).await, Ok(world.a.id()));
-    world.is_unharmed().await;
+    assert_eq!(world.connect(&itself).await, Err(ConnectError::Auth(AuthError::NameMismatch)));
+    assert_eq!(world.connect(world.a.name()).await, Ok(world.a.id()));
+    world.assert_unharmed().await;
 }
 
 /// Checks the test setup: with the cookie and valid frames, the attacker is accepted.
@@ -104,8 +104,8 @@ async fn frames_of_a_valid_member_are_accepted() {
     let answer = answers.next_call().await;
     let CallFrame { head, body } = answer.unwrap();
     assert!(matches!(head, CallHeader::Response { id: 0, .. }) && body[..] == [42], "{head:?}");
-    assert_eq!(world.runs.swap(0, Ordering::Relaxed), 1);
+    assert_eq!(world.attacker_calls.swap(0, Ordering::Relaxed), 1);
     joined.connection.close_as(1, b"");
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Left));
-    world.is_unharmed().await;
+    world.assert_unharmed().await;
 }

@@ -10,7 +10,7 @@ use distribute::{Actor, ActorContext, Config, Cookie, Group, Message, Method, No
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use crate::children::{Process, live};
+use crate::children::{Process, run_child};
 use crate::common::{millis, secs};
 
 const CREW: Group<Work> = Group::new("crew");
@@ -82,7 +82,7 @@ async fn child() {
     let arguments: Vec<_> = arguments.split('|').collect();
     let [cookie, name, join, members] = arguments[..] else { panic!("four arguments") };
     let (node, _pool) = start(name, Cookie::load(cookie).unwrap(), Some(join), members.parse().unwrap()).await;
-    live(node).await;
+    run_child(node).await;
 }
 
 async fn in_time<T>(what: &str, wait: impl IntoFuture<Output = T>) -> T {

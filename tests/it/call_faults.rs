@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::common::{Sessions, World, ip, lossy, millis, next, quiet, secs, within};
+use crate::common::{Sessions, World, ip, lossy, millis, next, no_event_within, secs, within};
 
 const ECHO: Method<u64, u64> = Method::new("echo");
 const NEVER: Method<u64, u64> = Method::new("never");
@@ -299,7 +299,7 @@ async fn call_to_missing_method_fails_at_once() {
     b.handle(named.clone(), |n| async move { n + 1 }).unwrap();
     assert_eq!(a.call(b.name(), named, 1).await, Ok(2));
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
-    assert!(quiet(&mut events, secs(5)).await);
+    assert!(no_event_within(&mut events, secs(5)).await);
 }
 
 /// Calls of all kinds succeed with 5 % packet loss, jitter, reordering and duplicates while the caller's address

@@ -17,10 +17,10 @@ pub(crate) type Fields = BTreeMap<String, String>;
 
 /// Events and spans that were recorded on this thread while the subscriber was installed.
 #[derive(Clone, Default)]
-pub(crate) struct Log(Arc<Mutex<Said>>);
+pub(crate) struct Log(Arc<Mutex<Captured>>);
 
 #[derive(Default)]
-struct Said {
+struct Captured {
     lines: Vec<Line>,
     spans: Vec<(&'static str, Fields)>,
 }
@@ -44,54 +44,59 @@ impl Line {
 
 impl Log {
     /// Captures the events of the library on this thread until the guard is dropped.
-    pub(crate) fn listen(level: Level) -> (Self, DefaultGuard) {
-        Self::listen_to("distribute", level)
+    pub(crate) fn capture(level: Level) -> (Self, DefaultGuard) {
+        Self::capture_target("distribute", level)
     }
 
     /// Captures the events of all targets with this prefix.
-    pub(crate) fn listen_to(target: &str, level: Level) -> (Self, DefaultGuard) {
+    pub(crate) fn capture_target(target: &str, level: Level) -> (Self, DefaultGuard) {
         let log = Self::default();
         let filter = Targets::new().with_target(target, level);
         let subscriber = tracing_subscriber::registry().with(log.clone().with_filter(filter));
         (log, tracing::subscriber::set_default(subscriber))
     }
 
-    fn said(&self) -> MutexGuard<'_, Said> {
+    fn captured(&self) -> MutexGuard<'_, Captured> {
         self.0.lock().unwrap()
     }
 
     /// Returns all events.
     pub(crate) fn lines(&self) -> Vec<Line> {
-        self.said().lines.clone()
+        self.captured().lines.clone()
     }
 
     /// Returns the events with this message.
-    pub(crate) fn of(&self, message: &str) -> Vec<Line> {
+    pub(crate) fn with_message(&self, message: &str) -> Vec<Line> {
         self.lines().into_iter().filter(|line| line.message == message).collect()
     }
 
     /// Returns the only event with this message. Panics if there are none or several.
     pub(crate) fn only(&self, message: &str) -> Line {
-        let lines = self.of(message);
+        let lines = self.with_message(message);
         let [line] = &lines[..] else { panic!("{} times {message:?}: {lines:#?}", lines.len()) };
         line.clone()
     }
 
     /// Returns the fields of all spans with this name.
     pub(crate) fn spans(&self, name: &str) -> Vec<Fields> {
-        self.said().spans.iter().filter(|(of, _)| *of == name).map(|(_, fields)| fields.clone()).collect()
+        self.captured()
+            .spans
+            .iter()
+            .filter(|(span_name, _)| *span_name == name)
+            .map(|(_, fields)| fields.clone())
+            .collect()
     }
 
     /// Returns all events and spans as text.
     pub(crate) fn text(&self) -> String {
-        let said = self.said();
-        format!("{:?}\n{:?}", said.lines, said.spans)
+        let captured = self.captured();
+        format!("{:?}\n{:?}", captured.lines, captured.spans)
     }
 }
 
-struct Gather<'a>(&'a mut Fields);
+struct FieldVisitor<'a>(&'a mut Fields);
 
-impl Visit for Gather<'_> {
+impl Visit for FieldVisitor<'_> {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         self.0.insert(field.name().to_owned(), format!("{value:?}"));
     }
@@ -102,33 +107,34 @@ impl Visit for Gather<'_> {
 }
 
 /// Index of a span in the captured spans.
-struct At(usize);
+struct SpanIndex(usize);
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Log {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
         let mut fields = Fields::new();
-        attributes.record(&mut Gather(&mut fields));
-        let mut said = self.said();
-        said.spans.push((attributes.metadata().name(), fields));
-        context.span(id).unwrap().extensions_mut().insert(At(said.spans.len() - 1));
+        attributes.record(&mut FieldVisitor(&mut fields));
+        let mut captured = self.captured();
+        captured.spans.push((attributes.metadata().name(), fields));
+        context.span(id).unwrap().extensions_mut().insert(SpanIndex(captured.spans.len() - 1));
     }
 
     fn on_record(&self, id: &Id, values: &Record<'_>, context: Context<'_, S>) {
-        if let Some(At(at)) = context.span(id).unwrap().extensions().get() {
-            values.record(&mut Gather(&mut self.said().spans[*at].1));
+        if let Some(SpanIndex(index)) = context.span(id).unwrap().extensions().get() {
+            values.record(&mut FieldVisitor(&mut self.captured().spans[*index].1));
         }
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let mut fields = Fields::new();
-        event.record(&mut Gather(&mut fields));
-        let mut said = self.said();
-        let within = context.event_scope(event).into_iter().flat_map(|scope| scope.from_root());
-        let at: Vec<_> = within.filter_map(|span| span.extensions().get().map(|At(at)| *at)).collect();
-        let spans = at.into_iter().map(|at| said.spans[at].clone()).collect();
+        event.record(&mut FieldVisitor(&mut fields));
+        let mut captured = self.captured();
+        let enclosing = context.event_scope(event).into_iter().flat_map(|scope| scope.from_root());
+        let indices: Vec<_> =
+            enclosing.filter_map(|span| span.extensions().get().map(|SpanIndex(index)| *index)).collect();
+        let spans = indices.into_iter().map(|index| captured.spans[index].clone()).collect();
         let message = fields.remove("message").unwrap_or_default();
         let (level, target) = (*event.metadata().level(), event.metadata().target().to_owned());
-        said.lines.push(Line { level, target, message, fields, spans });
+        captured.lines.push(Line { level, target, message, fields, spans });
     }
 }
 

@@ -26,7 +26,7 @@ impl Process {
         let name = lines.find_map(|line| line.unwrap().strip_prefix("node ").map(|name| name.parse().unwrap()));
         // Read the remaining output of the test harness, so that the pipe stays open.
         std::thread::spawn(move || lines.count());
-        Self { child, name: name.expect("the child says its name") }
+        Self { child, name: name.expect("the child prints its name") }
     }
 
     pub(crate) fn signal(&self, signal: &str) {
@@ -43,7 +43,7 @@ impl Drop for Process {
 }
 
 /// Runs in the child: prints the name of the node and keeps it running until standard input ends.
-pub(crate) async fn live(node: Node) {
+pub(crate) async fn run_child(node: Node) {
     println!("\nnode {}", node.name());
     tokio::task::spawn_blocking(|| std::io::stdin().lines().count()).await.unwrap();
     node.shutdown().await;

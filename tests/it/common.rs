@@ -18,9 +18,9 @@ pub(crate) struct World {
 }
 
 /// Prints a measured value to stderr directly, because the test harness hides the output of successful tests.
-pub(crate) fn say(figure: impl std::fmt::Display) {
+pub(crate) fn print_measurement(measurement: impl std::fmt::Display) {
     use std::io::Write;
-    let _ = writeln!(std::io::stderr(), "{figure}");
+    let _ = writeln!(std::io::stderr(), "{measurement}");
 }
 
 pub(crate) const fn secs(n: u64) -> Duration {
@@ -33,7 +33,7 @@ pub(crate) const fn millis(n: u64) -> Duration {
 
 /// Panics if the future does not complete in time.
 pub(crate) async fn within<T>(time: Duration, future: impl IntoFuture<Output = T>) -> T {
-    tokio::time::timeout(time, future).await.expect("in time")
+    tokio::time::timeout(time, future).await.expect("timed out")
 }
 
 /// Sends messages in order, until one is not accepted.
@@ -82,19 +82,19 @@ impl World {
     }
 
     /// Starts a node whose host is a DNS name or an IPv6 address.
-    pub(crate) async fn at(&self, name: &str, host: IpAddr) -> Node {
+    pub(crate) async fn node_at(&self, name: &str, host: IpAddr) -> Node {
         let builder = Node::builder(name).cookie(self.cookie.clone()).network(&self.network.host(host));
         builder.start().await.unwrap()
     }
 
     /// Starts a node that does not probe other nodes.
-    pub(crate) async fn unprobing(&self, name: &str, host: u8) -> Node {
-        self.builder(name, host).config(unprobing()).start().await.unwrap()
+    pub(crate) async fn node_without_probes(&self, name: &str, host: u8) -> Node {
+        self.builder(name, host).config(config_without_probes()).start().await.unwrap()
     }
 
     /// Like [`World::pair`], but the nodes do not probe each other.
-    pub(crate) async fn unprobing_pair(&self) -> (Node, Node) {
-        (self.unprobing("a", 1).await, self.unprobing("b", 2).await)
+    pub(crate) async fn pair_without_probes(&self) -> (Node, Node) {
+        (self.node_without_probes("a", 1).await, self.node_without_probes("b", 2).await)
     }
 
     /// Starts nodes `a` and `b` on hosts 1 and 2.
@@ -105,15 +105,15 @@ impl World {
     /// Like [`World::pair`], but `a` is behind a NAT that forwards its port. [`Network::rebind`] changes the source of
     /// its packets.
     pub(crate) async fn pair_with_nat(&self) -> (Node, Node) {
-        let at = (ip(1), DEFAULT_PORT).into();
-        let home = self.network.nat(ip(1), Nat::easy().forward(DEFAULT_PORT, at));
-        let a = self.builder("a", 1).network(&home.host(ip(1)));
+        let address = (ip(1), DEFAULT_PORT).into();
+        let private_network = self.network.nat(ip(1), Nat::easy().forward(DEFAULT_PORT, address));
+        let a = self.builder("a", 1).network(&private_network.host(ip(1)));
         (a.start().await.unwrap(), self.node("b", 2).await)
     }
 }
 
 /// Configuration of a node that does not probe other nodes, so that only the test uses its connections.
-pub(crate) fn unprobing() -> Config {
+pub(crate) fn config_without_probes() -> Config {
     let day = secs(24 * 60 * 60);
     let mut config = Config::default();
     (config.membership.probe_interval, config.membership.sync_interval, config.membership.dead_retention) =
@@ -158,6 +158,6 @@ pub(crate) async fn next(events: &mut Sessions) -> SessionChange {
 }
 
 /// Returns whether no event arrives within this time.
-pub(crate) async fn quiet(events: &mut Sessions, time: Duration) -> bool {
+pub(crate) async fn no_event_within(events: &mut Sessions, time: Duration) -> bool {
     tokio::time::timeout(time, events.next()).await.is_err()
 }

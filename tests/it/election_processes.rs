@@ -11,8 +11,8 @@ use distribute::election::{Fence, FencingToken, Voters};
 use distribute::error::StaleToken;
 use distribute::{Config, Cookie, Method, Node, NodeId, NodeName};
 
-use crate::children::{Process, live};
-use crate::common::{millis, say, secs};
+use crate::children::{Process, run_child};
+use crate::common::{millis, print_measurement, secs};
 use crate::seeds::is_long;
 
 /// Makes a child join the election.
@@ -78,7 +78,7 @@ async fn child() {
         }
     })
     .unwrap();
-    live(node).await;
+    run_child(node).await;
 }
 
 /// A fenced resource that records its writes.
@@ -226,7 +226,7 @@ async fn killed_leader_is_replaced() {
         (token, leader) = (next, heir);
     }
     times.sort();
-    say(format_args!("failover times: {times:.2?}"));
+    print_measurement(format_args!("failover times: {times:.2?}"));
 }
 
 /// A leader is frozen and replaced. When it continues, its writes are rejected.

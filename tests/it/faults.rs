@@ -9,7 +9,7 @@ use distribute::sim::Conditions;
 use distribute::{Bytes, Effect, Method};
 use tokio::time::Instant;
 
-use crate::common::{Sessions, World, down, ip, lossy, millis, next, quiet, secs, within};
+use crate::common::{Sessions, World, down, ip, lossy, millis, next, no_event_within, secs, within};
 use crate::seeds::is_long;
 
 const ECHO: Method<u64, u64> = Method::new("echo");
@@ -35,7 +35,7 @@ async fn messages_arrive_once_and_in_order_under_packet_loss() {
     }
     sending.await.unwrap();
     assert_eq!(next(&mut events).await, SessionChange::Up(a.id()));
-    assert!(quiet(&mut events, secs(5)).await, "one session all along");
+    assert!(no_event_within(&mut events, secs(5)).await, "one session all along");
     let counters = world.network.stats();
     assert!(counters.lost > 100 && counters.duplicated > 20 && counters.reordered > 50, "{counters:?}");
 }
@@ -74,14 +74,14 @@ async fn address_change_loses_no_message() {
     rebinding.abort();
     assert!(rebinds.load(Ordering::Relaxed) >= 3, "{rebinds:?}");
     assert_eq!(next(&mut events).await, SessionChange::Up(a.id()));
-    assert!(quiet(&mut events, secs(5)).await);
+    assert!(no_event_within(&mut events, secs(5)).await);
 }
 
 /// A partition that is shorter than the liveness timeout delays messages and has no other effect.
 #[tokio::test(start_paused = true)]
 async fn short_partition_only_delays_messages() {
     let world = World::new(3);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     let mut inbox = b.mailbox::<u64>();
     let mut events = Sessions::of(&a);
     let there = inbox.address().bind(&a);
@@ -96,7 +96,7 @@ async fn short_partition_only_delays_messages() {
     assert_eq!(inbox.recv().await, Some(1));
     println!("a message sent into a cut of 9 s arrived {:?} after the cut began", cut.elapsed());
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
-    assert!(quiet(&mut events, secs(30)).await);
+    assert!(no_event_within(&mut events, secs(30)).await);
 }
 
 /// A longer partition ends the session on the side that waits for an acknowledgement, within the liveness timeout. The
@@ -104,7 +104,7 @@ async fn short_partition_only_delays_messages() {
 #[tokio::test(start_paused = true)]
 async fn long_partition_ends_the_session_with_an_error() {
     let world = World::new(4);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     let mut inbox = b.mailbox::<u64>();
     let mut events = Sessions::of(&a);
     let there = inbox.address().bind(&a);
@@ -130,7 +130,7 @@ async fn long_partition_ends_the_session_with_an_error() {
 #[tokio::test(start_paused = true)]
 async fn peer_is_notified_of_session_end_after_partition() {
     let world = World::new(5);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     let mut inbox = b.mailbox::<u64>();
     let (mut at_a, mut at_b) = (Sessions::of(&a), Sessions::of(&b));
     let there = inbox.address().bind(&a);
@@ -144,7 +144,7 @@ async fn peer_is_notified_of_session_end_after_partition() {
     assert_eq!(next(&mut at_a).await, SessionChange::Up(b.id()));
     assert_eq!(next(&mut at_a).await, down(&b.id(), DisconnectReason::ConnectionLost));
     assert_eq!(next(&mut at_b).await, SessionChange::Up(a.id()));
-    assert!(quiet(&mut at_b, secs(5)).await, "b has nothing outstanding and notices nothing");
+    assert!(no_event_within(&mut at_b, secs(5)).await, "b has nothing outstanding and notices nothing");
     world.network.heal_all();
     assert_eq!(there.send(2).await, Err(SendError::SessionEnded(b.id())));
     there.send(3).await.unwrap();
@@ -158,7 +158,7 @@ async fn peer_is_notified_of_session_end_after_partition() {
 #[tokio::test(start_paused = true)]
 async fn nodes_reconnect_after_one_way_partition() {
     let world = World::new(6);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     let mut inbox = b.mailbox::<u64>();
     let there = inbox.address().bind(&a);
     there.send(0).await.unwrap();
@@ -223,7 +223,7 @@ async fn simultaneous_dials_make_one_session() {
 #[tokio::test(start_paused = true)]
 async fn restarted_node_supersedes_its_old_generation() {
     let world = World::new(8);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     let mut inbox = b.mailbox::<u64>();
     let there = inbox.address().bind(&a);
     there.send(1).await.unwrap();
@@ -238,7 +238,7 @@ async fn restarted_node_supersedes_its_old_generation() {
     // The old generation needs this time to shut down and to release its socket.
     tokio::time::sleep(secs(7)).await;
     world.network.heal_all();
-    let b = world.unprobing("b", 2).await;
+    let b = world.node_without_probes("b", 2).await;
     let new = b.id();
     assert!(new > old);
     b.connect(a.name()).await.unwrap();
@@ -258,7 +258,7 @@ async fn idle_close_loses_no_message() {
     let mut rng = fastrand::Rng::with_seed(9);
     for seed in 0..if is_long() { 20 } else { 10 } {
         let world = World::new(seed);
-        let (a, b) = world.unprobing_pair().await;
+        let (a, b) = world.pair_without_probes().await;
         world.network.set_conditions(Conditions::default().latency(millis(20)));
         let mut inbox = b.mailbox::<u64>();
         let there = inbox.address().bind(&a);
@@ -278,7 +278,7 @@ async fn idle_close_loses_no_message() {
         crossed += u64::from(before.elapsed() > millis(50));
         there.send(2).await.unwrap();
         assert_eq!(within(secs(20), inbox.recv()).await, Some(2), "seed {seed}");
-        assert!(quiet(&mut events, secs(200)).await, "seed {seed}: the session goes on");
+        assert!(no_event_within(&mut events, secs(200)).await, "seed {seed}: the session goes on");
     }
     assert!(crossed >= 1, "only {crossed} sends met the close");
 }
@@ -287,7 +287,7 @@ async fn idle_close_loses_no_message() {
 #[tokio::test(start_paused = true)]
 async fn call_fails_when_its_session_ends() {
     let world = World::new(10);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     b.handle(ECHO, |n| async move { n }).unwrap();
     assert_eq!(a.call(b.name(), ECHO, 1).await, Ok(1));
     world.network.cut(ip(1), ip(2));
@@ -367,7 +367,7 @@ async fn large_and_small_messages_stay_in_order_under_loss() {
 #[tokio::test(start_paused = true)]
 async fn short_freeze_does_not_end_the_session() {
     let world = World::new(13);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     let mut inbox = b.mailbox::<u64>();
     let there = inbox.address().bind(&a);
     let mut events = Sessions::of(&a);
@@ -383,7 +383,7 @@ async fn short_freeze_does_not_end_the_session() {
         assert_eq!(within(secs(20), inbox.recv()).await, Some(n));
     }
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
-    assert!(quiet(&mut events, secs(30)).await);
+    assert!(no_event_within(&mut events, secs(30)).await);
 }
 
 /// A send to a host that drops all packets fails at the connect timeout.

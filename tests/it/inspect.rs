@@ -56,8 +56,8 @@ async fn node_describes_itself_and_its_view() {
 #[tokio::test(start_paused = true)]
 async fn events_of_a_node_can_be_followed() {
     let world = World::new(2);
-    let (a, b) = world.unprobing_pair().await;
-    let c = world.unprobing("c", 3).await;
+    let (a, b) = world.pair_without_probes().await;
+    let c = world.node_without_probes("c", 3).await;
     let inspection = InspectionClient::new(&a, b.name());
     let mut request = PageRequest::default();
     let page = inspection.events(request.clone()).await.unwrap();

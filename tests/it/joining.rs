@@ -110,8 +110,8 @@ async fn join_report_contains_discovered_addresses() {
 #[tokio::test(start_paused = true)]
 async fn waiting_for_members_is_logged_every_minute() {
     let world = World::new(9);
-    let (log, _listening) = Log::listen(Level::WARN);
-    let hints = || log.of("waiting for other members");
+    let (log, _listening) = Log::capture(Level::WARN);
+    let hints = || log.with_message("waiting for other members");
     let a = world.builder("a", 1).bootstrap_expect(2).start().await.unwrap();
     assert!(timeout(secs(59), a.ready()).await.is_err());
     assert_eq!(hints().len(), 0);

@@ -7,7 +7,7 @@ use distribute::node::{DisconnectReason, SessionChange};
 use distribute::{Cookie, Node};
 use tokio::time::Instant;
 
-use crate::common::{Sessions, World, down, ip, millis, next, quiet, secs, within};
+use crate::common::{Sessions, World, down, ip, millis, next, no_event_within, secs, within};
 
 /// Five connected nodes without load send fewer than ten packets per second each.
 #[tokio::test(start_paused = true)]
@@ -48,14 +48,14 @@ async fn ping_measures_latency_and_never_ends_session() {
     assert_eq!(a.ping(b.name()).timeout(secs(2)).await, Err(ConnectError::Timeout(secs(2))));
     world.network.heal_all();
     assert!(a.ping(b.name()).timeout(secs(9)).await.is_ok());
-    assert!(quiet(&mut events, secs(30)).await);
+    assert!(no_event_within(&mut events, secs(30)).await);
     let nobody = "nobody@10.0.0.99".parse().unwrap();
     for _ in 0..1024 {
         let error = a.ping(&nobody).timeout(millis(100)).await.unwrap_err();
         assert!(matches!(error, ConnectError::Timeout(_)), "{error:?}");
         assert!(a.ping(b.name()).timeout(secs(1)).await.is_ok());
     }
-    assert!(quiet(&mut events, secs(30)).await);
+    assert!(no_event_within(&mut events, secs(30)).await);
 }
 
 /// Connection attempts to 256 unknown nodes time out and do not delay a connection to an existing node.
@@ -87,7 +87,7 @@ async fn repeated_connect_has_no_effect() {
         assert_eq!(a.connect(b.name()).await, Ok(b.id()));
     }
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
-    assert!(quiet(&mut events, secs(1)).await);
+    assert!(no_event_within(&mut events, secs(1)).await);
 }
 
 /// After each of ten restarts, with pauses of up to 15 seconds, the peers of a node have a session with its newest
@@ -175,7 +175,7 @@ async fn duplicate_node_name_is_rejected() {
     assert_eq!(twin.name(), b.name());
     assert_eq!(twin.connect(a.name()).await, Err(ConnectError::NameInUse));
     assert_eq!(next(&mut events).await, SessionChange::DuplicateRejected { live: b.id(), rejected: twin.id() });
-    assert!(quiet(&mut events, secs(20)).await);
+    assert!(no_event_within(&mut events, secs(20)).await);
     assert_eq!(a.sessions(), [b.id()]);
     assert!(b.ping(a.name()).timeout(secs(1)).await.is_ok());
 }
@@ -291,12 +291,12 @@ async fn dns_name_is_resolved_for_each_dial() {
     let world = World::new(13);
     world.network.set_dns("b.example", &[ip(2)]);
     // Node a does not probe. Otherwise, a pending dial to the old address could delay the next one.
-    let a = world.unprobing("a", 1).await;
-    let b = world.at("b@b.example", ip(2)).await;
+    let a = world.node_without_probes("a", 1).await;
+    let b = world.node_at("b@b.example", ip(2)).await;
     a.connect(b.name()).await.unwrap();
     b.shutdown().await;
     world.network.set_dns("b.example", &[ip(3)]);
-    let moved = world.at("b@b.example", ip(3)).await;
+    let moved = world.node_at("b@b.example", ip(3)).await;
     assert_eq!(a.connect(moved.name()).await, Ok(moved.id()));
 }
 
@@ -340,7 +340,7 @@ async fn leave_is_reported_and_other_sessions_continue() {
     assert_eq!(leaver.sessions(), []);
     for events in &mut events {
         assert_eq!(next(events).await, down(&id, DisconnectReason::Left));
-        assert!(quiet(events, secs(15)).await);
+        assert!(no_event_within(events, secs(15)).await);
     }
     let again = world.node("n", 5).await;
     assert!(again.id() > id);
@@ -352,7 +352,7 @@ async fn ipv6_nodes_connect() {
     let world = World::new(14);
     let start = async |name: &str, last: u16| {
         let ip = std::net::Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, last);
-        world.at(&format!("{name}@[{ip}]"), ip.into()).await
+        world.node_at(&format!("{name}@[{ip}]"), ip.into()).await
     };
     let (a, b) = (start("a", 1).await, start("b", 2).await);
     assert_eq!(a.connect(b.name()).await, Ok(b.id()));

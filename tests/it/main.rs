@@ -15,7 +15,6 @@ mod election_processes;
 mod evolution;
 mod faults;
 mod groups;
-mod helpers;
 mod inspect;
 mod joining;
 mod lifecycle;
@@ -30,6 +29,7 @@ mod observe;
 mod partitions;
 mod processes;
 mod registry;
+mod retries;
 mod rolling;
 mod runtime;
 #[path = "../../src/seeds.rs"]

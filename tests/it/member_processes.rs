@@ -5,7 +5,7 @@ use std::time::Instant;
 use distribute::membership::{Member, MemberChange, MemberEvent, MemberState, Membership};
 use distribute::{Config, Cookie, Method, Node, NodeName, Subscription};
 
-use crate::children::{Process, live};
+use crate::children::{Process, run_child};
 use crate::common::{millis, secs};
 
 /// Returns the names of all members that the node has suspected so far.
@@ -75,7 +75,7 @@ async fn child() {
     let arguments: Vec<_> = arguments.split('|').collect();
     let [cookie, name, join, generation] = arguments[..] else { panic!("four arguments") };
     let node = start(name, Cookie::load(cookie).unwrap(), Some(join), generation.parse().ok()).await;
-    live(node).await;
+    run_child(node).await;
 }
 
 impl Cluster {

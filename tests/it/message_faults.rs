@@ -11,7 +11,9 @@ use distribute::{Address, Bytes, Config, Mailbox, Method, Node};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::common::{Sessions, World, down, ip, lossy, millis, next, quiet, secs, send_all, unprobing, within};
+use crate::common::{
+    Sessions, World, config_without_probes, down, ip, lossy, millis, next, no_event_within, secs, send_all, within,
+};
 use crate::seeds::is_long;
 
 const MIB: usize = 1 << 20;
@@ -90,7 +92,7 @@ async fn calls_stay_fast_during_bulk_transfer() {
     assert!(p99 <= millis(150), "{p99:?}");
     assert!(most <= millis(500), "a call that was dropped is repeated soon: {most:?}");
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
-    assert!(quiet(&mut events, secs(5)).await, "one session all along");
+    assert!(no_event_within(&mut events, secs(5)).await, "one session all along");
     for node in [&a, &b] {
         let counters = node.stats().membership;
         assert!(counters.probes >= whole.as_secs(), "{counters:?}");
@@ -140,7 +142,7 @@ async fn address_changes_during_transfer_lose_no_message() {
     rebinding.abort();
     assert!(rebinds.load(Ordering::Relaxed) >= 8, "{rebinds:?}");
     assert_eq!(next(&mut events).await, SessionChange::Up(a.id()));
-    assert!(quiet(&mut events, secs(5)).await);
+    assert!(no_event_within(&mut events, secs(5)).await);
 }
 
 /// A thousand sends that start during the handshake each arrive once, in the order of their start, and after the event
@@ -173,7 +175,7 @@ async fn sends_during_the_handshake_arrive_in_order() {
     while let Some(sent) = sends.join_next().await {
         assert_eq!(sent.unwrap(), Ok(()));
     }
-    assert!(quiet(&mut events, secs(5)).await);
+    assert!(no_event_within(&mut events, secs(5)).await);
     assert_eq!(inbox.try_recv(), Err(TryRecvError::Empty));
 }
 
@@ -237,7 +239,7 @@ async fn full_mailboxes_do_not_slow_down_others() {
 #[tokio::test(start_paused = true)]
 async fn frozen_peer_with_full_buffers_blocks_only_sends() {
     const NOTE: Method<u64, ()> = Method::new("note");
-    let mut config = unprobing();
+    let mut config = config_without_probes();
     // With small buffers and a single message stream, the buffers are full before the mailboxes run out of credit.
     (config.quic.message_streams, config.quic.stream_window, config.flow_control.send_buffer_size) =
         (1, 64 << 10, 64 << 10);
@@ -310,7 +312,7 @@ async fn frozen_peer_with_full_buffers_blocks_only_sends() {
     seen.sort_unstable();
     assert!(seen.into_iter().eq(0..100), "each cast ran once");
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
-    assert!(quiet(&mut events, secs(20)).await);
+    assert!(no_event_within(&mut events, secs(20)).await);
 }
 
 /// Sends that wait for credit fail when the peer vanishes, even without other traffic. The loss is detected when the
@@ -318,7 +320,7 @@ async fn frozen_peer_with_full_buffers_blocks_only_sends() {
 #[tokio::test(start_paused = true)]
 async fn waiting_sends_fail_when_connection_is_lost() {
     let world = World::new(207);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     let mut events = Sessions::of(&a);
     let (_inbox, there) = inbox(&b, &a);
     a.connect(b.name()).await.unwrap();
@@ -345,8 +347,8 @@ async fn waiting_sends_fail_when_connection_is_lost() {
 #[tokio::test(start_paused = true)]
 async fn send_beyond_mailbox_limit_fails_until_one_closes() {
     let world = World::new(209);
-    let (a, b) = world.unprobing_pair().await;
-    let c = world.unprobing("c", 3).await;
+    let (a, b) = world.pair_without_probes().await;
+    let c = world.node_without_probes("c", 3).await;
     let mut events = Sessions::of(&a);
     let lanes = Config::default().flow_control.max_mailboxes_per_peer as u64;
     let mut boxes: Vec<_> = (0..lanes + 10).map(|_| b.mailbox::<u64>()).collect();
@@ -378,7 +380,7 @@ async fn send_beyond_mailbox_limit_fails_until_one_closes() {
     again.address().bind(&a).send(8).await.unwrap();
     assert_eq!(within(secs(5), again.recv()).await, Some(8));
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
-    assert!(quiet(&mut events, secs(5)).await);
+    assert!(no_event_within(&mut events, secs(5)).await);
 }
 
 /// While a send waits for credit, the connection is checked with pings. If the peer vanishes after a long time, the

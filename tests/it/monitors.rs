@@ -75,7 +75,7 @@ fn in_life_of(mailbox_id: &MailboxId, node: &NodeId) -> MailboxId {
 #[tokio::test(start_paused = true)]
 async fn down_notification_contains_the_reason() {
     let world = World::new(501);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     for at in [&a, &b] {
         let (closes, panics, stays) = (b.mailbox::<u64>(), b.mailbox::<u64>(), b.mailbox::<u64>());
         let (mut closed, mut panicked, mut other) = (at.monitor(&closes), at.monitor(&panics), at.monitor(&stays));
@@ -189,7 +189,7 @@ async fn monitor_until_dead_continues_in_next_session() {
 #[tokio::test(start_paused = true)]
 async fn mailbox_close_during_a_partition_is_reported_after_it() {
     let world = World::new(505);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     let target = b.mailbox::<u64>();
     let mut until_dead = a.monitor_until_dead(&target);
     a.connect(b.name()).await.unwrap();
@@ -211,7 +211,7 @@ async fn mailbox_close_during_a_partition_is_reported_after_it() {
 #[tokio::test(start_paused = true)]
 async fn monitor_of_unreachable_node_fires() {
     let world = World::new(506);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     let target = b.mailbox::<u64>();
     world.network.cut(ip(1), ip(2));
     let began = Instant::now();
@@ -396,7 +396,7 @@ async fn full_connection_does_not_change_down_reason() {
 #[tokio::test(start_paused = true)]
 async fn ten_thousand_monitors_fire_with_little_traffic() {
     let world = World::new(514);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     a.connect(b.name()).await.unwrap();
     for leaves in [false, true] {
         let target = b.mailbox::<u64>();
@@ -456,7 +456,7 @@ async fn monitors_of_member_declared_dead_fire() {
 #[tokio::test(start_paused = true)]
 async fn monitors_of_nonexistent_generations_fire() {
     let world = World::new(516);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     a.connect(b.name()).await.unwrap();
     let mailbox_id = b.mailbox::<u64>().id();
     let id = serde_json::to_value(b.id()).unwrap();

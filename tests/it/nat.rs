@@ -9,7 +9,7 @@ use distribute::stats::Route;
 use distribute::{Bytes, Method, Node};
 use tokio::time::{Instant, sleep};
 
-use crate::common::{Sessions, World, ip, lossy, millis, next, quiet, say, secs, within};
+use crate::common::{Sessions, World, ip, lossy, millis, next, no_event_within, print_measurement, secs, within};
 use crate::seeds::{is_long, seeds};
 
 const ECHO: Method<u64, u64> = Method::new("echo");
@@ -129,7 +129,7 @@ async fn session_survives_change_of_nat_ports() {
             world.network.rebind(ip(HOME));
             call(&relays[0], &a).await;
         }
-        assert!(quiet(&mut sessions, secs(60)).await);
+        assert!(no_event_within(&mut sessions, secs(60)).await);
     }
 }
 
@@ -270,7 +270,7 @@ async fn relayed_session_survives_death_of_relay() {
         }
     }
     sending.await.unwrap();
-    say(format!("the death of a relay interrupts a relayed connection for {pause:?}"));
+    print_measurement(format!("the death of a relay interrupts a relayed connection for {pause:?}"));
     assert!(pause < secs(2), "{pause:?}");
     while let Ok(event) = tokio::time::timeout(millis(1), sessions.next()).await {
         assert!(!matches!(&event, Some(SessionChange::Down { node, .. }) if *node == b.id()), "{event:?}");
@@ -291,7 +291,7 @@ async fn direct_connection_recovers_from_change_of_nat_ports() {
         while a.call(b.name(), ECHO, 7).timeout(secs(1)).await != Ok(7) {
             assert!(start.elapsed() < secs(30));
         }
-        say(format!("a call after the NAT of {nat} changed its ports took {:?}", start.elapsed()));
+        print_measurement(format!("a call after the NAT of {nat} changed its ports took {:?}", start.elapsed()));
     }
 }
 
@@ -330,7 +330,7 @@ fn idle_load(members: u8, behind_nats: u8) -> [u64; 3] {
 fn nats_increase_idle_load_by_at_most_a_fifth() {
     let members = if is_long() { 200 } else { 12 };
     let (public, mixed) = (idle_load(members, 0), idle_load(members, members / 4));
-    say(format!(
+    print_measurement(format!(
         "{members} members, idle packets, bytes and connections per member and minute: {public:?}, with NATs {mixed:?}"
     ));
     assert!(public.iter().zip(mixed).all(|(public, mixed)| mixed * 5 <= public * 6), "{public:?}, with NATs {mixed:?}");

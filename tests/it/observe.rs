@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use tracing::Level;
 
 use crate::captured::Log;
-use crate::common::{Sessions, World, down, ip, millis, next, secs, unprobing};
+use crate::common::{Sessions, World, config_without_probes, down, ip, millis, next, secs};
 use crate::stats::{peer, retyped, until};
 
 const NOTE: Method<u64, ()> = Method::new("note");
@@ -39,7 +39,7 @@ async fn trace_id_is_propagated_over_three_nodes() {
     const ORDER: Method<(), ()> = Method::new("order");
     const STOCK: Method<(), String> = Method::new("stock");
     let world = World::new(1);
-    let (log, _listening) = Log::listen(Level::INFO);
+    let (log, _listening) = Log::capture(Level::INFO);
     let (a, b, c) = (world.node("a", 1).await, world.node("b", 2).await, world.node("c", 3).await);
     let mut questions = a.mailbox::<Question>();
     let mut parcels = c.mailbox::<u64>();
@@ -109,8 +109,8 @@ async fn handler_logs_within_the_span_of_its_call() {
     const MANY: Method<u64, u64> = Method::new("many");
     const PANICS: Method<u64, u64> = Method::new("panics");
     let world = World::new(2);
-    let (log, _listening) = Log::listen(Level::INFO);
-    let (a, b) = world.unprobing_pair().await;
+    let (log, _listening) = Log::capture(Level::INFO);
+    let (a, b) = world.pair_without_probes().await;
     let say = |n: u64| tracing::info!(target: "distribute::test", n, "said");
     b.handle(LATER, move |n| async move {
         // Two handlers run at a time, and alternate.
@@ -133,7 +133,7 @@ async fn handler_logs_within_the_span_of_its_call() {
     let mut items = ids[4].scope(a.call_stream(b.name(), MANY, 4).into_future()).await.unwrap();
     assert_eq!((items.next().await, items.next().await), (Some(Ok(4)), None));
 
-    let said = log.of("said");
+    let said = log.with_message("said");
     assert_eq!(said.len(), 3 + 3 + 1 + 1);
     for line in said {
         let n: usize = line.field("n").parse().unwrap();
@@ -155,8 +155,8 @@ async fn handler_logs_within_the_span_of_its_call() {
 async fn connections_and_claims_have_spans() {
     const DESK: Name<u64> = Name::new("desk");
     let world = World::new(3);
-    let (log, _listening) = Log::listen(Level::DEBUG);
-    let (a, b) = (world.unprobing("a", 1).await, world.unprobing("b", 2).await);
+    let (log, _listening) = Log::capture(Level::DEBUG);
+    let (a, b) = (world.node_without_probes("a", 1).await, world.node_without_probes("b", 2).await);
     b.connect(a.name()).await.unwrap();
     until(&a, |stats| stats.peers.len() == 1).await;
     let connections = log.spans("connection");
@@ -180,7 +180,7 @@ async fn connections_and_claims_have_spans() {
 #[tokio::test(start_paused = true)]
 async fn node_logs_five_events_from_start_to_stop() {
     let world = World::new(4);
-    let (log, _listening) = Log::listen(Level::INFO);
+    let (log, _listening) = Log::capture(Level::INFO);
     let (a, b) = world.pair().await;
     b.connect(a.name()).await.unwrap();
     b.shutdown().await;
@@ -209,8 +209,8 @@ async fn node_logs_five_events_from_start_to_stop() {
 #[tokio::test(start_paused = true)]
 async fn lost_session_is_logged_once() {
     let world = World::new(5);
-    let (log, _listening) = Log::listen(Level::INFO);
-    let (a, b) = world.unprobing_pair().await;
+    let (log, _listening) = Log::capture(Level::INFO);
+    let (a, b) = world.pair_without_probes().await;
     let mut events = Sessions::of(&a);
     let there = b.mailbox::<u64>().address().bind(&a);
     a.connect(b.name()).await.unwrap();
@@ -224,15 +224,15 @@ async fn lost_session_is_logged_once() {
     let incidents = a.stats().events;
     assert_eq!((incidents.sessions_started, incidents.sessions_ended, incidents.sessions_lost), (1, 1, 1));
     assert_eq!((incidents.forced_disconnects, incidents.frames_rejected), (0, 0));
-    assert!(log.of("session ended").is_empty() && log.of("disconnecting peer").is_empty());
+    assert!(log.with_message("session ended").is_empty() && log.with_message("disconnecting peer").is_empty());
 }
 
 /// A node that forces a disconnect logs a warning. Its peer logs none.
 #[tokio::test(start_paused = true)]
 async fn forced_disconnect_is_logged_once() {
     let world = World::new(6);
-    let (log, _listening) = Log::listen(Level::INFO);
-    let (a, b) = world.unprobing_pair().await;
+    let (log, _listening) = Log::capture(Level::INFO);
+    let (a, b) = world.pair_without_probes().await;
     let mut events = Sessions::of(&b);
     a.connect(b.name()).await.unwrap();
     tokio::join!(a.disconnect(b.name()), a.disconnect(b.name()));
@@ -242,7 +242,7 @@ async fn forced_disconnect_is_logged_once() {
     let forced = log.only("disconnecting peer");
     assert_eq!((forced.level, forced.field("peer")), (Level::WARN, b.name().as_str()));
     assert_eq!(forced.field("cause"), "user request");
-    assert_eq!(log.of("session ended").len(), 2, "one at each end");
+    assert_eq!(log.with_message("session ended").len(), 2, "one at each end");
     assert_eq!([&a, &b].map(|node| node.stats().events.forced_disconnects), [1, 0]);
     assert_eq!([&a, &b].map(|node| node.stats().events.sessions_lost), [0, 0]);
 }
@@ -251,15 +251,15 @@ async fn forced_disconnect_is_logged_once() {
 #[tokio::test(start_paused = true)]
 async fn evicted_session_is_logged_once() {
     let world = World::new(17);
-    let mut config = unprobing();
+    let mut config = config_without_probes();
     config.max_sessions = 1;
     let a = world.builder("a", 1).config(config).start().await.unwrap();
-    let (b, c) = (world.unprobing("b", 2).await, world.unprobing("c", 3).await);
+    let (b, c) = (world.node_without_probes("b", 2).await, world.node_without_probes("c", 3).await);
     b.connect(a.name()).await.unwrap();
     // The idle connection closes, and the session continues.
     sleep(secs(90)).await;
     assert_eq!(a.stats().peers.len(), 1);
-    let (log, _listening) = Log::listen(Level::WARN);
+    let (log, _listening) = Log::capture(Level::WARN);
     c.connect(a.name()).await.unwrap();
     until(&a, |stats| stats.peers.iter().any(|peer| peer.id == c.id())).await;
     let forced = log.only("disconnecting peer");
@@ -274,7 +274,7 @@ async fn evicted_session_is_logged_once() {
 #[tokio::test(start_paused = true)]
 async fn duplicate_node_is_logged_once() {
     let world = World::new(7);
-    let (log, _listening) = Log::listen(Level::INFO);
+    let (log, _listening) = Log::capture(Level::INFO);
     let (a, b) = world.pair().await;
     b.connect(a.name()).await.unwrap();
     let twin = world.builder("b", 2).network(&world.network.host(ip(9))).bind((ip(9), 4370).into());
@@ -294,7 +294,7 @@ async fn duplicate_node_is_logged_once() {
 async fn name_conflict_is_logged_once() {
     const DESK: Name<u64> = Name::new("desk");
     let world = World::new(8);
-    let (log, _listening) = Log::listen(Level::INFO);
+    let (log, _listening) = Log::capture(Level::INFO);
     let (a, b) = (world.node("a", 1).await, world.node("b", 2).await);
     let (one, other) = (a.mailbox::<u64>(), b.mailbox::<u64>());
     let first = a.registry().register(DESK, &one).await.unwrap();
@@ -319,9 +319,9 @@ async fn name_conflict_is_logged_once() {
 #[tokio::test(start_paused = true)]
 async fn rejections_are_counted_and_logged_as_warning_once_per_second() {
     let world = World::new(9);
-    let (log, _listening) = Log::listen(Level::DEBUG);
-    let a = world.unprobing("a", 1).await;
-    let mut config = unprobing();
+    let (log, _listening) = Log::capture(Level::DEBUG);
+    let a = world.node_without_probes("a", 1).await;
+    let mut config = config_without_probes();
     config.max_handlers = 1;
     let b = world.builder("b", 2).config(config).start().await.unwrap();
     let mut numbers = b.mailbox::<u64>();
@@ -331,7 +331,7 @@ async fn rejections_are_counted_and_logged_as_warning_once_per_second() {
     }
     numbers.address().bind(&a).send(7).await.unwrap();
     assert_eq!(numbers.recv().await, Some(7), "the mailbox stays open");
-    let told = log.of("undecodable message");
+    let told = log.with_message("undecodable message");
     assert_eq!(told.len(), 100);
     assert_eq!(told.iter().filter(|line| line.level == Level::WARN).count(), 1);
     assert_eq!((told[0].field("from"), told[0].field("tag")), (&*a.id().to_string(), "string"));
@@ -347,7 +347,7 @@ async fn rejections_are_counted_and_logged_as_warning_once_per_second() {
     }
     sleep(secs(1)).await;
     assert_eq!(a.call(b.name(), NEVER, 2).await, Err(CallError::Overloaded));
-    let told = log.of("call rejected");
+    let told = log.with_message("call rejected");
     let warned = told.iter().filter(|line| line.level == Level::WARN).count();
     assert_eq!((told.len(), warned), (11, 2), "a second later the next is a warning again");
     assert_eq!((told[0].field("method"), told[0].field("status")), ("never", "Overloaded"));
@@ -360,7 +360,7 @@ async fn rejections_are_counted_and_logged_as_warning_once_per_second() {
         a.call(b.name(), NOTE, 1).cast().await.unwrap();
     }
     until(&b, |stats| stats.calls.failed_casts == 5).await;
-    let told = log.of("cast failed");
+    let told = log.with_message("cast failed");
     assert_eq!((told.len(), told[0].field("method"), told[0].field("status")), (5, "note", "NoSuchMethod"));
 }
 
@@ -368,9 +368,10 @@ async fn rejections_are_counted_and_logged_as_warning_once_per_second() {
 #[tokio::test(start_paused = true)]
 async fn rejected_connection_is_logged_once() {
     let world = World::new(10);
-    let (log, _listening) = Log::listen(Level::INFO);
-    let a = world.unprobing("a", 1).await;
-    let stranger = world.builder("b", 2).cookie(Cookie::generate()).config(unprobing()).start().await.unwrap();
+    let (log, _listening) = Log::capture(Level::INFO);
+    let a = world.node_without_probes("a", 1).await;
+    let stranger =
+        world.builder("b", 2).cookie(Cookie::generate()).config(config_without_probes()).start().await.unwrap();
     assert!(matches!(stranger.connect(a.name()).await, Err(ConnectError::Auth(_))));
     sleep(secs(1)).await;
     let refused = log.only("connection rejected");
@@ -443,7 +444,7 @@ async fn in_a_process_of_its_own_all_is_heard() {
     const DESK: Name<String> = Name::new("desk");
     const NEWS: Topic<String> = Topic::new("news");
     let world = World::new(11);
-    let (log, _listening) = Log::listen_to("", Level::TRACE);
+    let (log, _listening) = Log::capture_target("", Level::TRACE);
     let cookie = || Cookie::from_passphrase(SECRET).unwrap();
     let a = world.builder("a", 1).cookie(cookie()).start().await.unwrap();
     let b = world.builder("b", 2).cookie(cookie()).join(a.name()).start().await.unwrap();
@@ -511,7 +512,7 @@ async fn in_a_process_of_its_own_all_is_heard() {
     assert!(lines.iter().any(|line| line.level == Level::TRACE && line.target.starts_with("distribute")));
     let occasions = ["undecodable message", "handler panicked", "call rejected", "connection rejected"];
     for message in occasions.into_iter().chain(["actor panicked", "actor restarting", "actor stopped"]) {
-        assert!(!log.of(message).is_empty(), "{message}");
+        assert!(!log.with_message(message).is_empty(), "{message}");
     }
     for forbidden in [PAYLOAD, SECRET, OTHER_SECRET] {
         let hex: String = forbidden.bytes().map(|byte| format!("{byte:02x}")).collect();

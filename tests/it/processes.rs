@@ -7,8 +7,8 @@ use distribute::error::CallError;
 use distribute::node::{DisconnectReason, SessionChange};
 use distribute::{Address, Config, Cookie, Effect, Method, Node};
 
-use crate::children::{Process, live};
-use crate::common::{Sessions, millis, next, quiet, secs};
+use crate::children::{Process, run_child};
+use crate::common::{Sessions, millis, next, no_event_within, secs};
 
 const ECHO: Method<u64, u64> = Method::new("echo");
 const SLEEP: Method<(), ()> = Method::new("sleep");
@@ -46,7 +46,7 @@ async fn child() {
     node.handle(SLEEP, |()| std::future::pending()).unwrap();
     node.handle(COUNTER, move |()| std::future::ready(address.clone())).unwrap();
     node.handle(SUM, move |()| std::future::ready(*seen.borrow())).unwrap();
-    live(node).await;
+    run_child(node).await;
 }
 
 fn start(cookie_file: &Path) -> Process {
@@ -111,7 +111,7 @@ async fn stopped_process_loses_session_and_reconnects() {
 
     other.signal("STOP");
     let slow = tokio::spawn(node.call(&other.name, ECHO, 2).timeout(secs(60)).into_future());
-    assert!(quiet(&mut events, secs(1)).await);
+    assert!(no_event_within(&mut events, secs(1)).await);
     other.signal("CONT");
     assert_eq!(slow.await.unwrap(), Ok(2));
 

@@ -15,7 +15,7 @@ use distribute::{Cookie, Error, Method, Name, Node, NodeName, Retry};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::common::{Sessions, World, millis, say, secs};
+use crate::common::{Sessions, World, millis, print_measurement, secs};
 
 const NODES: usize = 5;
 /// Does the work item with this number, which takes a moment.
@@ -262,7 +262,7 @@ async fn roll(builder: impl Fn(Option<&NodeName>, usize) -> NodeBuilder, observe
     assert!(outcomes.iter().all(|(id, outcome)| outcome.as_ref().is_ok_and(|answer| answer == id)));
     let absent = absent.lock().unwrap().clone();
     for (name, times) in &absent {
-        say(format_args!("{name} was nobody's for {times:?}"));
+        print_measurement(format_args!("{name} was nobody's for {times:?}"));
     }
     assert_eq!(absent.iter().filter(|(name, _)| name.starts_with("worker/")).count(), NODES);
     assert!(absent.contains_key(FOREMAN.name()), "the foreman was restarted, too");

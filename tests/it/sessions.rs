@@ -10,7 +10,7 @@ use distribute::sim::Conditions;
 use distribute::{Address, Bytes, Effect, Group, Mailbox, Method, Name, Node, ReplyTo, Retry};
 use tokio::time::{Instant, sleep};
 
-use crate::common::{Sessions, World, ip, millis, next, quiet, secs, unprobing};
+use crate::common::{Sessions, World, config_without_probes, ip, millis, next, no_event_within, secs};
 use crate::seeds::is_long;
 
 const NAME: Name<u64> = Name::new("name");
@@ -22,8 +22,8 @@ const LARGE: Method<(u64, Bytes), ()> = Method::new("large");
 /// Starts nodes `a` and `b` on hosts 1 and 2, which are members of one cluster. Without probes, the connection between
 /// them carries only the traffic of the test.
 async fn two(world: &World) -> (Node, Node) {
-    let a = world.unprobing("a", 1).await;
-    let b = world.builder("b", 2).config(unprobing()).join(a.name()).start().await.unwrap();
+    let a = world.node_without_probes("a", 1).await;
+    let b = world.builder("b", 2).config(config_without_probes()).join(a.name()).start().await.unwrap();
     b.ready().await.unwrap();
     a.membership().wait_for_alive(2).await.unwrap();
     (a, b)
@@ -98,7 +98,7 @@ async fn operations_wait_while_a_session_closes() {
             received.insert(mailbox.recv().await.unwrap());
         }
         assert_eq!(received, BTreeSet::from([0, 2, 3, 4]));
-        assert!(quiet(&mut events, secs(1)).await, "connect returned the session that lasts");
+        assert!(no_event_within(&mut events, secs(1)).await, "connect returned the session that lasts");
     }
 }
 
@@ -133,7 +133,7 @@ async fn send_loop_does_not_spin_during_peer_shutdown() {
 async fn session_survives_packet_loss_during_idle_close() {
     let world = World::new(3);
     world.network.set_conditions(Conditions::default().latency(millis(20)));
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     let mailbox = b.mailbox::<u64>();
     let there = mailbox.address().bind(&a);
     there.send(0).await.unwrap();
@@ -149,7 +149,7 @@ async fn session_survives_packet_loss_during_idle_close() {
             sleep(secs(1)).await;
             world.network.heal_all();
             for events in &mut events {
-                let is_quiet = quiet(events, secs(15)).await;
+                let is_quiet = no_event_within(events, secs(15)).await;
                 assert!(is_quiet, "packets from host {from} are lost {lost} ms after the connection became idle");
             }
         }
@@ -235,7 +235,7 @@ async fn unsent_requests_fail_as_not_done_when_session_ends() {
 async fn retry_continues_until_node_is_reachable() {
     for has_session in [false, true] {
         let world = World::new(6);
-        let (a, b) = world.unprobing_pair().await;
+        let (a, b) = world.pair_without_probes().await;
         let handled = serve(&b);
         if has_session {
             assert_eq!(a.call(b.name(), ECHO, 0).await, Ok(0));
@@ -260,7 +260,7 @@ async fn retry_continues_until_node_is_reachable() {
 async fn request_reported_as_not_done_never_runs() {
     for (size, calls) in [(48 * 1024, 400), (2 << 20, 20)] {
         let world = World::new(7);
-        let (a, b) = world.unprobing_pair().await;
+        let (a, b) = world.pair_without_probes().await;
         let handled = serve(&b);
         assert_eq!(a.call(b.name(), ECHO, 1000).await, Ok(1000));
         world.network.freeze(ip(2));
@@ -291,7 +291,7 @@ async fn request_reported_as_not_done_never_runs() {
 #[tokio::test(start_paused = true)]
 async fn call_timeout_during_dial_reports_not_connected() {
     let world = World::new(8);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     world.network.cut(ip(1), ip(2));
     let called = a.call(b.name(), ECHO, 1).timeout(secs(1)).await;
     let source = Some(ConnectError::Timeout(secs(1)));

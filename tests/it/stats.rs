@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::Level;
 
 use crate::captured::Log;
-use crate::common::{World, millis, secs, unprobing};
+use crate::common::{World, config_without_probes, millis, secs};
 
 const ECHO: Method<Bytes, Bytes> = Method::new("echo");
 const NOTE: Method<u64, ()> = Method::new("note");
@@ -60,7 +60,7 @@ async fn stats_count_user_traffic_exactly() {
     const WHAT: Group<Bytes> = Group::new("what");
     const LARGE: usize = 100 << 10;
     let world = World::new(12);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     a.connect(b.name()).await.unwrap();
     let body = |size: usize| Bytes::from(vec![7; size]);
 
@@ -190,8 +190,8 @@ async fn stats_count_user_traffic_exactly() {
 #[tokio::test(start_paused = true)]
 async fn blocked_peer_is_logged_once_per_episode() {
     let world = World::new(13);
-    let (log, _listening) = Log::listen(Level::DEBUG);
-    let (a, b) = world.unprobing_pair().await;
+    let (log, _listening) = Log::capture(Level::DEBUG);
+    let (a, b) = world.pair_without_probes().await;
     a.connect(b.name()).await.unwrap();
     let mut inbox = b.mailbox::<Bytes>();
     let there = inbox.address().bind(&a);
@@ -228,7 +228,7 @@ async fn blocked_peer_is_logged_once_per_episode() {
         assert!(blocked >= 3 * waited && blocked < 3 * waited + millis(100), "{blocked:?}");
         assert!(!after.is_blocked());
         assert_eq!(after.traffic.blocked, episode);
-        assert_eq!(["peer blocked", "peer unblocked"].map(|what| log.of(what).len() as u64), [episode; 2]);
+        assert_eq!(["peer blocked", "peer unblocked"].map(|what| log.with_message(what).len() as u64), [episode; 2]);
         until(&a, |stats| stats.peers[0].queues.send_buffer == 0).await;
         assert_eq!((peer(&b).queues.unread, b.stats().unread_messages), (0, 0));
         sleep(secs(1)).await;
@@ -240,10 +240,10 @@ async fn blocked_peer_is_logged_once_per_episode() {
 #[tokio::test(start_paused = true)]
 async fn gauges_count_open_items_only() {
     let world = World::new(14);
-    let mut config = unprobing();
+    let mut config = config_without_probes();
     config.flow_control.send_buffer_size = 4096;
     let a = world.builder("a", 1).config(config).start().await.unwrap();
-    let b = world.unprobing("b", 2).await;
+    let b = world.node_without_probes("b", 2).await;
     a.connect(b.name()).await.unwrap();
     const STREAM: Method<u64, u64> = Method::new("stream");
     b.handle(NEVER, |_| std::future::pending()).unwrap();
@@ -384,7 +384,7 @@ async fn stats_are_exported_periodically_and_at_shutdown() {
     let recorder = Recorder::default();
     let _recording = metrics::set_default_local_recorder(&recorder);
     let world = World::new(16);
-    let (a, b) = world.unprobing_pair().await;
+    let (a, b) = world.pair_without_probes().await;
     let mut inbox = b.mailbox::<Bytes>();
     let there = inbox.address().bind(&a);
     for _ in 0..10 {

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tracing::Level;
 
 use crate::captured::Log;
-use crate::common::{Sessions, down, ip, millis, next, quiet, secs, unprobing, within};
+use crate::common::{Sessions, config_without_probes, down, ip, millis, next, no_event_within, secs, within};
 
 #[path = "../../src/transport/tls/tests/ca.rs"]
 mod ca;
@@ -142,7 +142,7 @@ async fn cookie_rotation_keeps_sessions_under_load() {
         traffic.goes_on().await;
     }
     for events in events.iter_mut().chain([&mut late_events]) {
-        assert!(quiet(events, millis(100)).await, "no session has ended until here");
+        assert!(no_event_within(events, millis(100)).await, "no session has ended until here");
     }
     for node in &nodes {
         let changed = node.trust().forget(&old).await.unwrap();
@@ -152,7 +152,7 @@ async fn cookie_rotation_keeps_sessions_under_load() {
     traffic.end().await;
     for events in &mut events {
         assert_eq!(next(events).await, down(&late.id(), DisconnectReason::TrustChanged));
-        assert!(quiet(events, secs(2)).await, "and no other session");
+        assert!(no_event_within(events, secs(2)).await, "and no other session");
     }
     for _ in 0..5 {
         assert!(matches!(
@@ -180,7 +180,11 @@ async fn nodes_one_rotation_step_apart_can_connect() {
     let (old, new) = (Cookie::generate(), Cookie::generate());
     let mut nodes = Vec::new();
     for (host, steps) in (1..).zip([0, 1, 2, 3]) {
-        let node = builder(&network, &format!("n{host}"), host, old.clone()).config(unprobing()).start().await.unwrap();
+        let node = builder(&network, &format!("n{host}"), host, old.clone())
+            .config(config_without_probes())
+            .start()
+            .await
+            .unwrap();
         if steps > 0 {
             node.trust().accept(&new).await.unwrap();
         }
@@ -256,7 +260,7 @@ async fn cookie_rotation_keeps_sessions_of_outbound_only_node() {
     }
     traffic.end().await;
     for events in &mut events {
-        assert!(quiet(events, secs(1)).await);
+        assert!(no_event_within(events, secs(1)).await);
     }
 }
 
@@ -329,7 +333,7 @@ async fn ca_rotation_keeps_sessions_under_load() {
     }
     traffic.end().await;
     for events in &mut events {
-        assert!(quiet(events, secs(2)).await);
+        assert!(no_event_within(events, secs(2)).await);
     }
     assert_eq!(nodes.iter().map(Node::id).collect::<Vec<_>>(), ids);
     let stranger = old.start(&network, "stranger", 6).await;
@@ -375,7 +379,7 @@ async fn revoked_node_is_disconnected() {
     assert_eq!(dial(&b, &a).await, refused(AuthError::Revoked));
     assert_eq!(dial(&a, &b).await, refused(AuthError::Revoked));
     dial(&c, &a).await.unwrap();
-    assert!(quiet(&mut events, secs(2)).await);
+    assert!(no_event_within(&mut events, secs(2)).await);
 
     // Invalid files change nothing.
     write("a.pem", "junk".to_owned());
@@ -389,7 +393,7 @@ async fn revoked_node_is_disconnected() {
 /// A blocked key is disconnected at once, and can connect again when it is unblocked.
 #[tokio::test(start_paused = true)]
 async fn node_with_blocked_key_is_disconnected() {
-    let (log, _listening) = Log::listen(Level::DEBUG);
+    let (log, _listening) = Log::capture(Level::DEBUG);
     let network = Network::new(7);
     let cookie = Cookie::generate();
     let secret = cookie.reveal();
@@ -408,7 +412,7 @@ async fn node_with_blocked_key_is_disconnected() {
     assert_eq!((&*told.target, told.level), ("distribute::session", Level::WARN));
     assert_eq!(told.field("peer"), b.name().as_str());
     assert!(told.field("cause").contains("trusted") && told.field("error").contains("blocked"), "{told:?}");
-    let what: Vec<_> = log.of("trust changed").iter().map(|line| line.field("change").to_owned()).collect();
+    let what: Vec<_> = log.with_message("trust changed").iter().map(|line| line.field("change").to_owned()).collect();
     assert_eq!(what, ["a key is blocked", "a key is blocked no longer"]);
     assert_eq!(a.stats().events.forced_disconnects, 1);
     assert!(!log.text().contains(&secret) && !log.text().contains(&key.to_string()));
@@ -422,7 +426,7 @@ async fn allow_list_change_takes_effect_at_once() {
     let only = |nodes: &[&Node]| {
         nodes.iter().fold(AllowList::new(), |allowed, node| allowed.name(NodeName::clone(node.name())))
     };
-    let calm = |local, host| builder(&network, local, host, cookie.clone()).config(unprobing());
+    let calm = |local, host| builder(&network, local, host, cookie.clone()).config(config_without_probes());
     let (b, c) = (calm("b", 2).start().await.unwrap(), calm("c", 3).start().await.unwrap());
     let a = calm("a", 1).allow(only(&[&b])).start().await.unwrap();
     assert_eq!(a.trust().allow_list(), Some(only(&[&b])));
@@ -478,7 +482,7 @@ async fn cookie_as_second_factor_is_required_on_both_sides() {
     let (cookie, other) = (Cookie::generate(), Cookie::generate());
     let with = |local: &str, host, cookie: &Cookie| {
         let identity = pki.identity(&pki.sign(local, host)).with_cookie(cookie.clone());
-        builder(&network, local, host, identity).config(unprobing()).start()
+        builder(&network, local, host, identity).config(config_without_probes()).start()
     };
     let (a, b) = (with("a", 1, &cookie).await.unwrap(), with("b", 2, &cookie).await.unwrap());
     let (wrong, without) = (with("wrong", 3, &other).await.unwrap(), pki.start(&network, "without", 4).await);
@@ -505,7 +509,7 @@ async fn cookie_as_second_factor_is_required_on_both_sides() {
     assert_eq!(a.trust().forget(&cookie).await.unwrap().disconnected, [c.name().clone()]);
     assert!(b.trust().forget(&cookie).await.unwrap().disconnected.is_empty());
     assert_eq!(next(&mut events).await, down(&c.id(), DisconnectReason::TrustChanged));
-    assert!(quiet(&mut events, secs(1)).await);
+    assert!(no_event_within(&mut events, secs(1)).await);
     assert_eq!(dial(&c, &a).await, refused(AuthError::InvalidProof));
     dial(&wrong, &a).await.unwrap();
 }
@@ -585,7 +589,7 @@ async fn connection_closes_after_certificate_expires() {
         params.not_after = rcgen::date_time_ymd(year, month, day) + std::time::Duration::from_secs(expires % 86_400);
     });
     let config = || {
-        let mut config: Config = unprobing();
+        let mut config: Config = config_without_probes();
         config.connection.trust_recheck_interval = secs(20);
         config
     };
@@ -596,7 +600,7 @@ async fn connection_closes_after_certificate_expires() {
     let mut b_events = Sessions::of(&b);
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
     assert_eq!(next(&mut b_events).await, SessionChange::Up(a.id()));
-    assert!(quiet(&mut events, secs(25)).await, "it is good yet");
+    assert!(no_event_within(&mut events, secs(25)).await, "it is good yet");
     // Wait in real time, because certificates use the system clock.
     while soon > std::time::SystemTime::now() {
         std::thread::sleep(millis(50));
