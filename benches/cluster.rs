@@ -16,7 +16,7 @@ use distribute::{Cookie, Node};
 
 const SETTLE: Duration = Duration::from_secs(75);
 const MEASURE: Duration = Duration::from_secs(30);
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn main() {
     let arguments: Vec<_> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
@@ -29,7 +29,7 @@ fn main() {
     println!("cluster: default settings, one process, loopback; after {settle:?} without traffic, over {measure:?}\n");
     println!(
         "{:>6} {:>12} {:>14} {:>12} {:>12} {:>8} {:>10} {:>10}",
-        "nodes", "full view", "bytes/s/node", "packets/s", "membership", "links", "ms CPU/s", "alarms"
+        "nodes", "full view", "bytes/s/node", "packets/s", "membership", "conns", "ms CPU/s", "suspicions"
     );
     for size in sizes {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
@@ -39,7 +39,7 @@ fn main() {
 
 async fn cluster(size: usize, settle: Duration, measure: Duration) {
     let cookie = Cookie::generate();
-    let began = Instant::now();
+    let started = Instant::now();
     let seed = Node::builder("n0@127.0.0.1:0").cookie(cookie.clone()).start().await.unwrap();
     let mut nodes = vec![seed];
     for n in 1..size {
@@ -47,15 +47,15 @@ async fn cluster(size: usize, settle: Duration, measure: Duration) {
         nodes.push(builder.start().await.unwrap());
     }
     for node in &nodes {
-        let full = node.membership();
-        tokio::time::timeout(PATIENCE, full.wait_for_alive(size)).await.expect("a full view in time");
+        let membership = node.membership();
+        tokio::time::timeout(TIMEOUT, membership.wait_for_alive(size)).await.expect("a full view in time");
     }
-    let full_view = began.elapsed();
+    let full_view = started.elapsed();
     tokio::time::sleep(settle).await;
-    let (before, lo, cpu, since) = (total(&nodes), loopback(), cpu_time(), Instant::now());
+    let (before, bytes_before, cpu, since) = (total(&nodes), loopback_bytes(), cpu_time(), Instant::now());
     tokio::time::sleep(measure).await;
     let time = since.elapsed().as_secs_f64() * size as f64;
-    let (after, bytes, cpu) = (total(&nodes), loopback() - lo, cpu_time() - cpu);
+    let (after, bytes, cpu) = (total(&nodes), loopback_bytes() - bytes_before, cpu_time() - cpu);
     let mut connections = 0;
     for node in &nodes {
         connections += node.stats().peers.iter().filter(|peer| peer.connection.is_some()).count();
@@ -70,9 +70,9 @@ async fn cluster(size: usize, settle: Duration, measure: Duration) {
         cpu.as_secs_f64() * 1e3 / time,
         after.suspicions,
     );
-    let ends: Vec<_> = nodes.into_iter().map(|node| tokio::spawn(async move { node.shutdown().await })).collect();
-    for end in ends {
-        end.await.unwrap();
+    let shutdowns: Vec<_> = nodes.into_iter().map(|node| tokio::spawn(async move { node.shutdown().await })).collect();
+    for shutdown in shutdowns {
+        shutdown.await.unwrap();
     }
 }
 
@@ -89,7 +89,7 @@ fn total(nodes: &[Node]) -> MembershipStats {
 }
 
 /// Returns the number of bytes sent on the loopback device, by all processes. The machine should be idle.
-fn loopback() -> u64 {
+fn loopback_bytes() -> u64 {
     let devices = std::fs::read_to_string("/proc/net/dev").unwrap();
     let line = devices.lines().find_map(|line| line.trim().strip_prefix("lo:")).expect("a loopback device");
     line.split_whitespace().nth(8).unwrap().parse().unwrap()

@@ -12,7 +12,7 @@ use distribute::{Bytes, Config, Cookie, Group, Mailbox, Node, sim};
 
 use crate::measure::median;
 
-#[allow(dead_code, reason = "each benchmark takes what it needs")]
+#[allow(dead_code, reason = "other benchmarks use the rest")]
 mod measure;
 
 const GROUP: Group<Bytes> = Group::new("bench");
@@ -24,13 +24,13 @@ fn main() {
     println!("groups: broadcasts of {BODY} bytes, {rounds} rounds each; one process, current-thread runtime\n");
     println!(
         "{:>6} {:>8} {:>14} {:>14} {:>14} {:>12} {:>14}",
-        "nodes", "members", "answered p50", "p99", "read p50", "bytes", "bytes/node"
+        "nodes", "members", "acked p50", "p99", "read p50", "bytes", "bytes/node"
     );
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     for members in [10, 100, 1000] {
         for nodes in 1..=5 {
-            let bytes = runtime.block_on(wire(nodes, members));
-            runtime.block_on(times(nodes, members, rounds, bytes));
+            let bytes = runtime.block_on(bytes_per_broadcast(nodes, members));
+            runtime.block_on(print_times(nodes, members, rounds, bytes));
         }
     }
 }
@@ -72,17 +72,17 @@ impl World {
     /// read it.
     async fn round(&mut self) -> (f64, f64) {
         let body = Bytes::from_static(&[7; BODY]);
-        let begun = Instant::now();
+        let started = Instant::now();
         let report = self.sender.groups().broadcast(GROUP, &body).await.unwrap();
-        let answered = begun.elapsed();
+        let acked = started.elapsed();
         assert!(report.is_complete() && report.len() == self.members.len());
         for member in &mut self.members {
             assert_eq!(member.recv().await.map(|body| body.len()), Some(BODY));
         }
-        (answered.as_secs_f64() * 1e6, begun.elapsed().as_secs_f64() * 1e6)
+        (acked.as_secs_f64() * 1e6, started.elapsed().as_secs_f64() * 1e6)
     }
 
-    async fn end(self) {
+    async fn shutdown(self) {
         self.sender.shutdown().await;
         for node in self.nodes {
             node.shutdown().await;
@@ -90,30 +90,30 @@ impl World {
     }
 }
 
-async fn times(nodes: usize, members: usize, rounds: usize, bytes: u64) {
+async fn print_times(nodes: usize, members: usize, rounds: usize, bytes: u64) {
     let mut world = World::new(nodes, members, |n| (format!("n{n}@127.0.0.1:0"), None)).await;
     for _ in 0..WARM_UP {
         world.round().await;
     }
-    let (mut answered, mut read) = (Vec::new(), Vec::new());
+    let (mut acked, mut read) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
-        let (one, other) = world.round().await;
-        answered.push(one);
-        read.push(other);
+        let (until_acked, until_read) = world.round().await;
+        acked.push(until_acked);
+        read.push(until_read);
     }
-    answered.sort_by(f64::total_cmp);
-    let p99 = answered[answered.len() * 99 / 100];
+    acked.sort_by(f64::total_cmp);
+    let p99 = acked[acked.len() * 99 / 100];
     println!(
         "{nodes:>6} {members:>8} {:>11.0} us {p99:>11.0} us {:>11.0} us {bytes:>12} {:>14}",
-        median(answered),
+        median(acked),
         median(read),
         bytes / nodes as u64,
     );
-    world.end().await;
+    world.shutdown().await;
 }
 
 /// Returns the average number of bytes per broadcast.
-async fn wire(nodes: usize, members: usize) -> u64 {
+async fn bytes_per_broadcast(nodes: usize, members: usize) -> u64 {
     const ROUNDS: usize = 20;
     let network = sim::Network::new(1);
     let host = |n: usize| (format!("n{n}@10.0.0.{}:4370", n + 1), Some(network.host([10, 0, 0, n as u8 + 1])));
@@ -126,6 +126,6 @@ async fn wire(nodes: usize, members: usize) -> u64 {
         world.round().await;
     }
     let bytes = network.stats().bytes_delivered - before.bytes_delivered;
-    world.end().await;
+    world.shutdown().await;
     bytes / ROUNDS as u64
 }

@@ -113,7 +113,7 @@ fn decode_mailbox_id(bencher: Bencher<'_, '_>) {
 
 /// Splits a stream of a thousand messages, which arrives in chunks of the size of packets.
 #[divan::bench(args = [64, 1024])]
-fn split_a_lane(bencher: Bencher<'_, '_>, body: usize) {
+fn split_message_stream(bencher: Bencher<'_, '_>, body: usize) {
     const MESSAGES: u64 = 1000;
     let flow = flow(MESSAGES, body);
     bencher.counter(ItemsCount::new(MESSAGES)).bench_local(|| split(divan::black_box(&flow), 1400));

@@ -26,7 +26,7 @@ const NUMBERS: NameFamily<u64> = NameFamily::new("number");
 const MANY: usize = 100_000;
 /// Number of parallel registrations.
 const PARALLEL: usize = 64;
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn main() {
     let part = std::env::args().skip(1).find(|argument| !argument.starts_with("--"));
@@ -60,18 +60,18 @@ fn name(n: usize) -> Name<u64> {
 }
 
 async fn monitors() {
-    const WATCHES: usize = 10_000;
+    const MONITORS: usize = 10_000;
     let cookie = Cookie::generate();
-    let there = Node::builder("there@127.0.0.1:0").cookie(cookie.clone()).start().await.unwrap();
-    let here = Node::builder("here@127.0.0.1:0").cookie(cookie).join(there.name()).start().await.unwrap();
-    here.ready().await.unwrap();
+    let remote = Node::builder("remote@127.0.0.1:0").cookie(cookie.clone()).start().await.unwrap();
+    let local = Node::builder("local@127.0.0.1:0").cookie(cookie).join(remote.name()).start().await.unwrap();
+    local.ready().await.unwrap();
     let mut rounds = Vec::new();
     for _ in 0..5 {
-        let watched = there.mailbox::<u64>();
-        let mailbox_id = watched.id();
-        let mut notices: JoinSet<Instant> = (0..WATCHES)
+        let monitored = remote.mailbox::<u64>();
+        let mailbox_id = monitored.id();
+        let mut downs: JoinSet<Instant> = (0..MONITORS)
             .map(|_| {
-                let monitor = here.monitor(&mailbox_id);
+                let monitor = local.monitor(&mailbox_id);
                 async move {
                     assert_eq!(monitor.await.reason, distribute::monitor::DownReason::Closed);
                     Instant::now()
@@ -79,22 +79,19 @@ async fn monitors() {
             })
             .collect();
         // This request is handled after the monitors, so its response shows that they are active.
-        let end = here.registry().unregister(name(0), &mailbox_id).await;
-        assert!(end.is_err(), "nobody has it");
-        let began = Instant::now();
-        drop(watched);
-        let mut last = began;
-        while let Some(told) = notices.join_next().await {
-            last = last.max(told.unwrap());
+        let result = local.registry().unregister(name(0), &mailbox_id).await;
+        assert!(result.is_err(), "the name is not registered");
+        let started = Instant::now();
+        drop(monitored);
+        let mut last = started;
+        while let Some(notified) = downs.join_next().await {
+            last = last.max(notified.unwrap());
         }
-        rounds.push((last - began).as_secs_f64() * 1e3);
+        rounds.push((last - started).as_secs_f64() * 1e3);
     }
-    println!(
-        "\nmonitors: {WATCHES} watches of one mailbox: all told {:.1} ms after it closed (median of 5)",
-        median(rounds)
-    );
-    here.shutdown().await;
-    there.shutdown().await;
+    println!("\nmonitors: {MONITORS} of one mailbox, all fired {:.1} ms after it closed (median of 5)", median(rounds));
+    local.shutdown().await;
+    remote.shutdown().await;
 }
 
 async fn lookup() {
@@ -109,27 +106,27 @@ async fn lookup() {
     for (n, name) in names.iter().enumerate() {
         set_name(&node, name.name(), Some(n as u64 + 1));
     }
-    let measured = |among: usize| {
+    let measure = |among: usize| {
         let rounds = (0..ROUNDS).map(|round| {
             let mut rng = fastrand::Rng::with_seed(round);
             let registry = node.registry();
             // The names are built before the measurement, because callers usually have them.
             let wanted: Vec<_> = (0..LOOKUPS).map(|_| NUMBERS.name(rng.usize(..among)).unwrap()).collect();
-            let began = Instant::now();
+            let started = Instant::now();
             for name in wanted {
                 assert!(std::hint::black_box(registry.lookup(name)).is_ok());
             }
-            began.elapsed().as_secs_f64() * 1e9 / f64::from(LOOKUPS)
+            started.elapsed().as_secs_f64() * 1e9 / f64::from(LOOKUPS)
         });
         median(rounds.collect())
     };
-    let alone = [FEW, MANY].map(&measured);
-    let is_over = Arc::new(AtomicBool::new(false));
+    let alone = [FEW, MANY].map(&measure);
+    let is_stopped = Arc::new(AtomicBool::new(false));
     let writer = std::thread::spawn({
-        let (node, is_over, names) = (node.clone(), is_over.clone(), names.clone());
+        let (node, is_stopped, names) = (node.clone(), is_stopped.clone(), names.clone());
         move || {
             let mut changes = 0_u64;
-            while !is_over.load(Ordering::Relaxed) {
+            while !is_stopped.load(Ordering::Relaxed) {
                 // The owner differs each time, so that each call is a change.
                 set_name(&node, names[changes as usize % MANY].name(), Some(changes + (1 << 20)));
                 changes += 1;
@@ -137,14 +134,14 @@ async fn lookup() {
             changes
         }
     });
-    let began = Instant::now();
-    let beside = [FEW, MANY].map(&measured);
-    let time = began.elapsed().as_secs_f64();
-    is_over.store(true, Ordering::Relaxed);
+    let started = Instant::now();
+    let beside = [FEW, MANY].map(&measure);
+    let time = started.elapsed().as_secs_f64();
+    is_stopped.store(true, Ordering::Relaxed);
     let changes = writer.join().unwrap() as f64 / time;
     println!("{:<24}{:>10} {:>16} {:>8}", "", "alone", "beside a writer", "ratio");
-    for (what, alone, beside) in [("100 of them", alone[0], beside[0]), ("any of them", alone[1], beside[1])] {
-        println!("{what:<24}{alone:>7.0} ns {beside:>13.0} ns {:>7.2}x", beside / alone);
+    for (case, alone, beside) in [("100 of them", alone[0], beside[0]), ("any of them", alone[1], beside[1])] {
+        println!("{case:<24}{alone:>7.0} ns {beside:>13.0} ns {:>7.2}x", beside / alone);
     }
     println!("{:<24}{:>10.2} M changes/s", "the writer", changes / 1e6);
     node.shutdown().await;
@@ -158,45 +155,45 @@ async fn cluster(cookie: &Cookie, size: usize) -> Vec<Node> {
         nodes.push(builder.start().await.unwrap());
     }
     for node in &nodes {
-        tokio::time::timeout(PATIENCE, node.ready()).await.expect("ready in time").unwrap();
-        tokio::time::timeout(PATIENCE, node.membership().wait_for_alive(size)).await.expect("a full view in time");
+        tokio::time::timeout(TIMEOUT, node.ready()).await.expect("ready in time").unwrap();
+        tokio::time::timeout(TIMEOUT, node.membership().wait_for_alive(size)).await.expect("a full view in time");
     }
     nodes
 }
 
 async fn claims(size: usize) {
-    const ALONE: usize = 300;
-    const TOGETHER: usize = 6_400;
+    const SEQUENTIAL: usize = 300;
+    const CONCURRENT: usize = 6_400;
     let nodes = cluster(&Cookie::generate(), size).await;
     let mailboxes: Vec<_> = nodes.iter().map(|node| node.mailbox::<u64>()).collect();
-    let mut watches: Vec<_> = nodes.iter().map(|node| node.registry().subscribe(NameFilter::all())).collect();
-    for watch in &mut watches {
-        assert!(matches!(watch.next().await, Some(NameEvent::Snapshot(_))));
+    let mut subscriptions: Vec<_> = nodes.iter().map(|node| node.registry().subscribe(NameFilter::all())).collect();
+    for subscription in &mut subscriptions {
+        assert!(matches!(subscription.next().await, Some(NameEvent::Snapshot(_))));
     }
     let (mut latencies, mut everywhere) = (Vec::new(), Vec::new());
-    for n in 0..ALONE {
+    for n in 0..SEQUENTIAL {
         let (name, at) = (name(n), n % size);
-        let began = Instant::now();
+        let started = Instant::now();
         nodes[at].registry().register(name.clone(), &mailboxes[at]).await.unwrap();
-        latencies.push(began.elapsed().as_secs_f64() * 1e6);
-        for watch in &mut watches {
+        latencies.push(started.elapsed().as_secs_f64() * 1e6);
+        for subscription in &mut subscriptions {
             loop {
-                match watch.next().await {
+                match subscription.next().await {
                     Some(NameEvent::Change(change)) if *change.name == *name.name() => break,
                     Some(_) => {}
-                    None => panic!("a node is gone"),
+                    None => panic!("a node has stopped"),
                 }
             }
         }
-        everywhere.push(began.elapsed().as_secs_f64() * 1e6);
+        everywhere.push(started.elapsed().as_secs_f64() * 1e6);
     }
-    drop(watches);
-    let began = Instant::now();
-    register_all(&nodes, &mailboxes, ALONE..ALONE + TOGETHER).await;
-    let rate = TOGETHER as f64 / began.elapsed().as_secs_f64();
-    let worst = percentile(latencies.clone(), 99);
-    println!("{size:>6} {:>9.0} us {worst:>9.0} us {:>13.0} us {rate:>16.0}", median(latencies), median(everywhere));
-    end(nodes).await;
+    drop(subscriptions);
+    let started = Instant::now();
+    register_all(&nodes, &mailboxes, SEQUENTIAL..SEQUENTIAL + CONCURRENT).await;
+    let rate = CONCURRENT as f64 / started.elapsed().as_secs_f64();
+    let p99 = percentile(latencies.clone(), 99);
+    println!("{size:>6} {:>9.0} us {p99:>9.0} us {:>13.0} us {rate:>16.0}", median(latencies), median(everywhere));
+    shutdown(nodes).await;
 }
 
 /// Registers names in parallel, with a limit of [`PARALLEL`], on each node in turn.
@@ -207,7 +204,7 @@ async fn register_all(nodes: &[Node], mailboxes: &[Mailbox<u64>], numbers: std::
             claims.join_next().await.unwrap().unwrap();
         }
         let at = n % nodes.len();
-        let claim = nodes[at].registry().register(name(n), &mailboxes[at]).timeout(PATIENCE);
+        let claim = nodes[at].registry().register(name(n), &mailboxes[at]).timeout(TIMEOUT);
         claims.spawn(async move { drop(claim.await.unwrap()) });
     }
     claims.join_all().await;
@@ -219,25 +216,25 @@ async fn many() {
     let nodes = cluster(&cookie, 3).await;
     let mailboxes: Vec<_> = nodes.iter().map(|node| node.mailbox::<u64>()).collect();
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let (bytes, memory) = (loopback(), resident_kib());
+    let (bytes, memory) = (loopback_bytes(), resident_kib());
     tokio::time::sleep(IDLE).await;
-    let idle = loopback() - bytes;
-    let began = Instant::now();
+    let idle = loopback_bytes() - bytes;
+    let started = Instant::now();
     register_all(&nodes, &mailboxes, 0..MANY).await;
     for node in &nodes {
-        let mut watch = node.registry().subscribe(NameFilter::all());
+        let mut subscription = node.registry().subscribe(NameFilter::all());
         while node.registry().count() < MANY {
-            tokio::time::timeout(PATIENCE, watch.next()).await.expect("in time");
+            tokio::time::timeout(TIMEOUT, subscription.next()).await.expect("in time");
         }
     }
-    println!("  registered, and known to all, in        {:>10.1} s", began.elapsed().as_secs_f64());
+    println!("  registered, and known to all, in        {:>10.1} s", started.elapsed().as_secs_f64());
     let per_name = (resident_kib() - memory) * 1024.0 / (MANY * nodes.len()) as f64;
     println!("  memory per name and node                {per_name:>10.0} B");
 
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let bytes = loopback();
+    let bytes = loopback_bytes();
     tokio::time::sleep(IDLE).await;
-    let idle_with = loopback() - bytes;
+    let idle_with = loopback_bytes() - bytes;
     let per_second = |bytes: u64| bytes as f64 / IDLE.as_secs_f64() / nodes.len() as f64;
     println!(
         "  an idle second of one node              {:>10.0} B, {:.0} B without names",
@@ -245,31 +242,31 @@ async fn many() {
         per_second(idle)
     );
 
-    let bytes = loopback();
-    let began = Instant::now();
+    let bytes = loopback_bytes();
+    let started = Instant::now();
     let late = Node::builder("late@127.0.0.1:0").cookie(cookie).join(nodes[0].name()).start().await.unwrap();
-    tokio::time::timeout(PATIENCE, late.ready()).await.expect("ready in time").unwrap();
-    println!("  a new node is ready after               {:>10.2} s", began.elapsed().as_secs_f64());
+    tokio::time::timeout(TIMEOUT, late.ready()).await.expect("ready in time").unwrap();
+    println!("  a new node is ready after               {:>10.2} s", started.elapsed().as_secs_f64());
     assert_eq!(late.registry().count(), MANY);
-    let per_name = (loopback() - bytes) as f64 / MANY as f64;
-    println!("  bytes per name that it took             {per_name:>10.0} B");
+    let per_name = (loopback_bytes() - bytes) as f64 / MANY as f64;
+    println!("  bytes per name for the join             {per_name:>10.0} B");
     late.shutdown().await;
-    end(nodes).await;
+    shutdown(nodes).await;
 }
 
-async fn end(nodes: Vec<Node>) {
-    let ends: JoinSet<_> = nodes.into_iter().map(|node| async move { node.shutdown().await }).collect();
-    ends.join_all().await;
+async fn shutdown(nodes: Vec<Node>) {
+    let shutdowns: JoinSet<_> = nodes.into_iter().map(|node| async move { node.shutdown().await }).collect();
+    shutdowns.join_all().await;
 }
 
 /// Returns a percentile of the values.
-fn percentile(mut values: Vec<f64>, of_hundred: usize) -> f64 {
+fn percentile(mut values: Vec<f64>, percent: usize) -> f64 {
     values.sort_by(f64::total_cmp);
-    values[(values.len() * of_hundred / 100).min(values.len() - 1)]
+    values[(values.len() * percent / 100).min(values.len() - 1)]
 }
 
 /// Returns the number of bytes sent on the loopback device, by all processes. The machine should be idle.
-fn loopback() -> u64 {
+fn loopback_bytes() -> u64 {
     let devices = std::fs::read_to_string("/proc/net/dev").unwrap();
     let line = devices.lines().find_map(|line| line.trim().strip_prefix("lo:")).expect("a loopback device");
     line.split_whitespace().nth(8).unwrap().parse().unwrap()

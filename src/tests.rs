@@ -4,12 +4,12 @@
 //! may lose its own session, but must never reach a mailbox or handler, or disturb A and B.
 
 mod authority;
+mod calls;
 #[allow(dead_code, reason = "each test uses a part")]
 #[path = "../tests/it/captured.rs"]
 mod captured;
 mod closing;
 mod elections;
-mod exchanges;
 mod fake;
 mod flood;
 mod generations;
@@ -237,9 +237,8 @@ impl World {
     }
 
     /// Connects an honest node to A and shuts it down.
-    async fn assert_accepts_new_node(&mut self) {
-        let config = Config::default();
-        let c = node(&self.network, &self.cookie, "c@10.0.0.3:4370", config).await;
+    async fn assert_accepts_node(&mut self, name: &str) {
+        let c = node(&self.network, &self.cookie, name, Config::default()).await;
         assert_eq!(c.connect(self.a.name()).await, Ok(self.a.id()));
         assert_eq!(self.next_event().await, SessionChange::Up(c.id()));
         c.shutdown().await;

@@ -43,7 +43,7 @@ impl Identity for Name {
 struct Host {
     outputs: VecDeque<Output>,
     timers: BinaryHeap<Reverse<(Instant, Timer<Name>, u64)>>,
-    planned: u64,
+    timer_count: u64,
     now: Option<Instant>,
     /// The latest identity of each node that was declared down.
     down: BTreeMap<u32, u32>,
@@ -86,9 +86,9 @@ impl Runtime<Name> for Host {
     }
 
     fn submit_after(&mut self, event: Timer<Name>, after: Duration) {
-        let now = self.now.expect("the host says what time it is first");
-        self.planned += 1;
-        self.timers.push(Reverse((now + after, event, self.planned)));
+        let now = self.now.expect("the time is set before each call of foca");
+        self.timer_count += 1;
+        self.timers.push(Reverse((now + after, event, self.timer_count)));
     }
 }
 
@@ -128,7 +128,7 @@ impl Machine for FocaMachine {
         let mut this = Self::alone(&self.config, id, self.nodes, seed, now);
         let others = (0..self.nodes).filter(|node| *node != id.node);
         let members = others.map(|node| Member::alive(Name { node, generation: FIRST_GENERATION }));
-        this.foca.apply_many(members, false, &mut this.host).expect("members with good names");
+        this.foca.apply_many(members, false, &mut this.host).expect("valid members");
         this.host.outputs.clear();
         this
     }

@@ -2,7 +2,7 @@
 
 use distribute::pieces::membership::Tuning;
 
-use crate::{Options, ours, secs, shown};
+use crate::{Options, format_secs, our_sim, secs};
 
 pub(crate) fn run(options: &Options) {
     println!("\njoin: all but one join at once through that one");
@@ -15,14 +15,14 @@ pub(crate) fn run(options: &Options) {
     );
     let sizes: &[u32] = if options.is_quick { &[100, 300] } else { &[100, 1_000, 2_000] };
     for nodes in sizes {
-        let mut sim = ours(3, *nodes, Tuning::default());
+        let mut sim = our_sim(3, *nodes, Tuning::default());
         sim.start_alone(*nodes);
         (1..*nodes).for_each(|node| sim.join(node, 0));
-        let took = sim.run_until(|sim| sim.is_converged(), secs(300));
+        let elapsed = sim.run_until(|sim| sim.is_converged(), secs(300));
         let report = sim.report();
         println!(
             "{nodes:>6} {:>8} {:>7} {:>12.1} {:>10} {:>9}",
-            shown(took),
+            format_secs(elapsed),
             report.view_sizes.len(),
             report.bytes_all() as f64 / f64::from(*nodes) / 1_000.0,
             report.handshakes,

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use distribute::pieces::membership::{Tuning, percentile};
 
-use crate::{Options, ours_checked, secs, shown};
+use crate::{Options, format_secs, our_checked_sim, secs};
 
 /// Argument that starts this program as the measured process.
 pub(crate) const CHILD: &str = "large-child";
@@ -21,10 +21,10 @@ pub(crate) fn run(options: &Options) {
 
 pub(crate) fn child() {
     let nodes: u32 = std::env::args().skip_while(|argument| argument != CHILD).nth(1).unwrap().parse().unwrap();
-    let began = Instant::now();
-    let mut sim = ours_checked(11, nodes, Tuning::default());
+    let start = Instant::now();
+    let mut sim = our_checked_sim(11, nodes, Tuning::default());
     sim.start(nodes);
-    let started = began.elapsed();
+    let started = start.elapsed();
     sim.run_for(secs(10));
     (0..5).for_each(|node| sim.crash(node));
     sim.run_for(secs(50));
@@ -33,7 +33,7 @@ pub(crate) fn child() {
     println!(
         "{:.1} s to start, {:.1} s in all; {peak:.0} MiB at the peak, {:.1} KiB per member; {} events",
         started.as_secs_f64(),
-        began.elapsed().as_secs_f64(),
+        start.elapsed().as_secs_f64(),
         peak * 1_024.0 / f64::from(nodes),
         report.events,
     );
@@ -46,9 +46,9 @@ pub(crate) fn child() {
         report.false_positives,
     );
     println!(
-        "of 5 crashes the first to know knew after {} s, all after {} s (medians)",
-        shown(percentile(&mut report.first_detections(), 0.5)),
-        shown(percentile(&mut report.full_detections(), 0.5)),
+        "5 crashes were detected by the first member after {} s, by all after {} s (medians)",
+        format_secs(percentile(&mut report.first_detections(), 0.5)),
+        format_secs(percentile(&mut report.full_detections(), 0.5)),
     );
 }
 

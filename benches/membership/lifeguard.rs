@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use distribute::pieces::membership::{Machine, Sim, Tuning, percentile};
 
-use crate::{Options, ours, secs, shown, theirs, warm};
+use crate::{Options, foca_sim, format_secs, our_sim, secs, warmed_up};
 
 const NODES: u32 = 128;
 const BLOCKED: [u32; 3] = [4, 16, 32];
-const FOR: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(8), Duration::from_secs(32)];
+const DURATIONS: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(8), Duration::from_secs(32)];
 /// Intervals between two blocks. `None` means a single block.
-const BETWEEN: [Option<Duration>; 3] = [None, Some(Duration::from_millis(256)), Some(Duration::from_secs(4))];
+const INTERVALS: [Option<Duration>; 3] = [None, Some(Duration::from_millis(256)), Some(Duration::from_secs(4))];
 const LENGTH: Duration = Duration::from_secs(120);
 
 /// Counts over all cells of the grid.
@@ -46,7 +46,9 @@ pub(crate) fn run(options: &Options) {
         ("our defaults", Some(Tuning::default())),
         ("foca 2.0", None),
     ];
-    println!("\nlifeguard: {NODES} members, C of {BLOCKED:?}, D of {FOR:?}, I of {BETWEEN:?}, {seeds} seeds each");
+    println!(
+        "\nlifeguard: {NODES} members, C of {BLOCKED:?}, D of {DURATIONS:?}, I of {INTERVALS:?}, {seeds} seeds each"
+    );
     println!("the first five with the paper's alpha 5, beta 6, K 3, S 8; the defaults have alpha 4, K 2");
     println!(
         "{:<13} {:>9} {:>6} {:>10} {:>6} {:>9} | {:>8} {:>5} {:>8} {:>5} {:>10} {:>5} | {:>5} {:>5} {:>5} {:>5}",
@@ -61,7 +63,7 @@ pub(crate) fn run(options: &Options) {
         "MiB",
         "%",
         "handshakes",
-        "links",
+        "conns",
         "T1 50",
         "T1 99",
         "Ta 50",
@@ -71,34 +73,34 @@ pub(crate) fn run(options: &Options) {
     for (name, tuning) in variants {
         let mut row = Row::default();
         match tuning {
-            Some(tuning) => measure(&mut row, seeds, |seed| ours(seed, NODES, tuning)),
-            None => measure(&mut row, seeds, |seed| theirs(seed, NODES)),
+            Some(tuning) => measure(&mut row, seeds, |seed| our_sim(seed, NODES, tuning)),
+            None => measure(&mut row, seeds, |seed| foca_sim(seed, NODES)),
         }
-        let share = |mine: u64, whole: u64| {
-            if whole == 0 { "-".into() } else { format!("{:.1}", 100.0 * mine as f64 / whole as f64) }
+        let share = |part: u64, whole: u64| {
+            if whole == 0 { "-".into() } else { format!("{:.1}", 100.0 * part as f64 / whole as f64) }
         };
-        let mut first = |at| shown(percentile(&mut row.first, at));
-        let (first_half, first_most) = (first(0.5), first(0.99));
-        let mut all = |at| shown(percentile(&mut row.all, at));
-        let (all_half, all_most) = (all(0.5), all(0.99));
-        let of = base.as_ref().unwrap_or(&row);
+        let mut first = |quantile| format_secs(percentile(&mut row.first, quantile));
+        let (first_p50, first_p99) = (first(0.5), first(0.99));
+        let mut all = |quantile| format_secs(percentile(&mut row.all, quantile));
+        let (all_p50, all_p99) = (all(0.5), all(0.99));
+        let swim = base.as_ref().unwrap_or(&row);
         println!(
             "{name:<13} {:>9} {:>6} {:>10} {:>6} {:>9} | {:>8} {:>5} {:>8.1} {:>5} {:>10} {:>5} | {:>5} {:>5} {:>5} {:>5}",
             row.about_healthy,
-            share(row.about_healthy, of.about_healthy),
+            share(row.about_healthy, swim.about_healthy),
             row.among_healthy,
-            share(row.among_healthy, of.among_healthy),
+            share(row.among_healthy, swim.among_healthy),
             row.about_blocked,
             row.messages,
-            share(row.messages, of.messages),
+            share(row.messages, swim.messages),
             row.bytes as f64 / f64::from(1 << 20),
-            share(row.bytes, of.bytes),
+            share(row.bytes, swim.bytes),
             row.handshakes,
             row.max_connections,
-            first_half,
-            first_most,
-            all_half,
-            all_most,
+            first_p50,
+            first_p99,
+            all_p50,
+            all_p99,
         );
         base.get_or_insert(row);
     }
@@ -111,8 +113,8 @@ pub(crate) fn run(options: &Options) {
 fn measure<M: Machine>(row: &mut Row, seeds: u64, sim: impl Fn(u64) -> Sim<M>) {
     for seed in 0..seeds {
         for blocked in BLOCKED {
-            for duration in FOR {
-                BETWEEN.iter().for_each(|between| block(row, sim(seed), blocked, duration, *between));
+            for duration in DURATIONS {
+                INTERVALS.iter().for_each(|interval| block(row, sim(seed), blocked, duration, *interval));
             }
         }
         eprint!(".");
@@ -124,12 +126,12 @@ fn measure<M: Machine>(row: &mut Row, seeds: u64, sim: impl Fn(u64) -> Sim<M>) {
 }
 
 /// Runs one cell of the grid.
-fn block<M: Machine>(row: &mut Row, sim: Sim<M>, blocked: u32, duration: Duration, between: Option<Duration>) {
-    let mut sim = warm(sim, NODES, secs(15));
-    let began = sim.time();
-    while sim.time() < began + LENGTH {
+fn block<M: Machine>(row: &mut Row, sim: Sim<M>, blocked: u32, duration: Duration, interval: Option<Duration>) {
+    let mut sim = warmed_up(sim, NODES, secs(15));
+    let start = sim.time();
+    while sim.time() < start + LENGTH {
         (0..blocked).for_each(|node| sim.block(node, duration));
-        sim.run_for(duration + between.unwrap_or(LENGTH));
+        sim.run_for(duration + interval.unwrap_or(LENGTH));
     }
     let report = sim.report();
     row.about_healthy += report.false_positives_healthy;
@@ -143,7 +145,7 @@ fn block<M: Machine>(row: &mut Row, sim: Sim<M>, blocked: u32, duration: Duratio
 
 /// Crashes nodes one after another, without other faults.
 fn crash<M: Machine>(row: &mut Row, sim: Sim<M>) {
-    let mut sim = warm(sim, NODES, secs(15));
+    let mut sim = warmed_up(sim, NODES, secs(15));
     for node in 0..8 {
         sim.crash(node);
         sim.run_for(secs(30));

@@ -62,32 +62,32 @@ fn main() {
     ];
     for (name, run) in parts {
         if options.only.as_ref().is_none_or(|only| only == name) {
-            let began = Instant::now();
+            let start = Instant::now();
             run(&options);
-            eprintln!("{name}: {:.1} s", began.elapsed().as_secs_f64());
+            eprintln!("{name}: {:.1} s", start.elapsed().as_secs_f64());
         }
     }
 }
 
 /// Creates a simulation of this library's membership.
-pub(crate) fn ours(seed: u64, nodes: u32, tuning: Tuning) -> Sim<Ours> {
+pub(crate) fn our_sim(seed: u64, nodes: u32, tuning: Tuning) -> Sim<Ours> {
     Sim::new(seed, Setup::new(tuning, nodes), Settings::default(), Instant::now())
 }
 
-/// Like [`ours`], but checks the invariants at each event.
-pub(crate) fn ours_checked(seed: u64, nodes: u32, tuning: Tuning) -> Sim<Ours> {
+/// Like [`our_sim`], but checks the invariants at each event.
+pub(crate) fn our_checked_sim(seed: u64, nodes: u32, tuning: Tuning) -> Sim<Ours> {
     let rules = Rules { max_suspicion: 2 * tuning.max_suspicion(nodes), max_score: tuning.max_score() };
     let settings = Settings { rules: Some(rules), ..Settings::default() };
     Sim::new(seed, Setup::new(tuning, nodes), settings, Instant::now())
 }
 
 /// Creates a simulation of foca.
-pub(crate) fn theirs(seed: u64, nodes: u32) -> Sim<foca::FocaMachine> {
+pub(crate) fn foca_sim(seed: u64, nodes: u32) -> Sim<foca::FocaMachine> {
     Sim::new(seed, foca::config(nodes), Settings::default(), Instant::now())
 }
 
 /// Starts nodes that know each other, and runs them for the warm-up time.
-pub(crate) fn warm<M: Machine>(mut sim: Sim<M>, nodes: u32, warm_up: Duration) -> Sim<M> {
+pub(crate) fn warmed_up<M: Machine>(mut sim: Sim<M>, nodes: u32, warm_up: Duration) -> Sim<M> {
     sim.start(nodes);
     sim.run_for(warm_up);
     sim.clear_report();
@@ -95,7 +95,7 @@ pub(crate) fn warm<M: Machine>(mut sim: Sim<M>, nodes: u32, warm_up: Duration) -
 }
 
 /// Formats a duration in seconds for a table.
-pub(crate) fn shown(duration: Option<Duration>) -> String {
+pub(crate) fn format_secs(duration: Option<Duration>) -> String {
     duration.map_or_else(|| "-".into(), |duration| format!("{:.2}", duration.as_secs_f64()))
 }
 

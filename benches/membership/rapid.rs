@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distribute::pieces::membership::{Machine, Sim, State, Tuning};
 
-use crate::{Options, ours, secs, theirs, warm};
+use crate::{Options, foca_sim, our_sim, secs, warmed_up};
 
 const FAULTY: u32 = 10;
 
@@ -30,15 +30,15 @@ pub(crate) fn run(options: &Options) {
         (Fault::LosesOut, "80 % of out is lost"),
     ] {
         let seed = options.seeds.unwrap_or(1);
-        print(name, "our defaults", fault, ours(seed, nodes, Tuning::default()), nodes, length);
-        print(name, "foca 2.0", fault, theirs(seed, nodes), nodes, length);
+        print(name, "our defaults", fault, our_sim(seed, nodes, Tuning::default()), nodes, length);
+        print(name, "foca 2.0", fault, foca_sim(seed, nodes), nodes, length);
     }
 }
 
 fn print<M: Machine>(fault_name: &str, name: &str, fault: Fault, sim: Sim<M>, nodes: u32, length: Duration) {
-    let mut sim = warm(sim, nodes, secs(30));
-    let began = sim.time();
-    while sim.time() < began + length {
+    let mut sim = warmed_up(sim, nodes, secs(30));
+    let start = sim.time();
+    while sim.time() < start + length {
         for node in 0..FAULTY {
             match fault {
                 Fault::Flips => sim.loss_in(node, 1.0),

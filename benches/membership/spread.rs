@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distribute::pieces::membership::{Tuning, percentile};
 
-use crate::{Options, ours, secs, shown, warm};
+use crate::{Options, format_secs, our_sim, secs, warmed_up};
 
 pub(crate) fn run(options: &Options) {
     println!("\nspread: one publication at a time; medians over all publications, in seconds, by gossip alone");
@@ -22,7 +22,7 @@ pub(crate) fn run(options: &Options) {
     for (nodes, rounds) in sizes {
         for loss in [0.0, 0.25, 0.5] {
             // Only gossip is lost, because failed probes would create further updates.
-            let mut sim = warm(ours(7, *nodes, Tuning::default()), *nodes, secs(62));
+            let mut sim = warmed_up(our_sim(7, *nodes, Tuning::default()), *nodes, secs(62));
             sim.network().gossip_loss = loss;
             let mut sends = 0;
             for round in 0..*rounds {
@@ -35,7 +35,7 @@ pub(crate) fn run(options: &Options) {
             let at = |share: f64| {
                 let mut times: Vec<Duration> =
                     publications.iter().filter_map(|publication| publication.until(share)).collect();
-                shown(percentile(&mut times, 0.5).filter(|_| times.len() * 2 >= publications.len()))
+                format_secs(percentile(&mut times, 0.5).filter(|_| times.len() * 2 >= publications.len()))
             };
             let complete = publications.iter().filter(|publication| publication.is_complete()).count();
             let reached: f64 = publications

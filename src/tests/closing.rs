@@ -80,7 +80,7 @@ async fn request_after_a_failed_dial_dials_again() {
 /// A send may be dropped while it waits because its task has used up its coop budget.
 #[tokio::test(start_paused = true)]
 async fn dropped_send_keeps_the_error_of_an_ended_session() {
-    let (_fabric, _cookie, a, b) = pair(Config::default()).await;
+    let (_network, _cookie, a, b) = pair(Config::default()).await;
     let inbox = b.mailbox::<u64>();
     let address = inbox.address().bind(&a);
     address.send(0).await.unwrap();
@@ -98,7 +98,7 @@ async fn dropped_send_keeps_the_error_of_an_ended_session() {
 /// One message was accepted in the session that has ended. Another one waits and is accepted in the next session.
 #[tokio::test(start_paused = true)]
 async fn session_end_is_reported_after_blocked_send() {
-    let (_fabric, _cookie, a, b) = pair(Config::default()).await;
+    let (_network, _cookie, a, b) = pair(Config::default()).await;
     let mut inbox = b.mailbox::<Bytes>();
     let address = inbox.address().bind(&a);
     // More than the initial credit.
@@ -129,7 +129,7 @@ impl Wake for Writer {
 }
 
 /// Runs the writer at the moment when the caller cancels the queued request.
-fn write_when_unwanted(session: &Arc<Session>) {
+fn run_writer_on_cancel(session: &Arc<Session>) {
     let connection = session.connection().unwrap().id();
     let mut request = session.take_large_call(connection).unwrap().expect("a large request");
     let writer = Waker::from(Arc::new(Writer { session: session.clone(), connection }));
@@ -140,16 +140,16 @@ fn write_when_unwanted(session: &Arc<Session>) {
 
 #[tokio::test(start_paused = true)]
 async fn request_dropped_by_writer_counts_as_unsent() {
-    let (_fabric, _cookie, a, b) = pair(Config::default()).await;
+    let (_network, _cookie, a, b) = pair(Config::default()).await;
     let session = a.shared().session(b.name()).unwrap();
     let large = Bytes::from(vec![7; 1 << 20]);
     let question = content(&large).unwrap();
     let room = session.try_call_room(question.body.len()).unwrap();
-    let ask = OutgoingRequest { method: "large", question: &question, timeout_ms: 1000, trace: None };
-    let mut answer = session.request(room, ask).unwrap();
-    write_when_unwanted(&session);
-    assert!(answer.cancel_call(), "a call");
+    let request = OutgoingRequest { method: "large", question: &question, timeout_ms: 1000, trace: None };
+    let mut response = session.request(room, request).unwrap();
+    run_writer_on_cancel(&session);
+    assert!(response.cancel_call(), "a call");
     let mut stream = a.call_stream(b.name(), STREAM, large).await.unwrap();
-    write_when_unwanted(&session);
+    run_writer_on_cancel(&session);
     assert!(stream.cancel(), "a stream");
 }

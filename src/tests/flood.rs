@@ -42,7 +42,7 @@ async fn garbage_at_the_socket_is_dropped() {
         sleep(Duration::from_millis(5)).await;
     }
     world.wait_for_traffic().await;
-    world.assert_accepts_new_node().await;
+    world.assert_accepts_node("c@10.0.0.3:4370").await;
     world.assert_unharmed().await;
 }
 
@@ -50,22 +50,22 @@ async fn garbage_at_the_socket_is_dropped() {
 /// `LONG_TESTS=1` sends 100,000.
 #[test]
 fn half_open_handshakes_are_bounded() {
-    alone("tests::flood::half_open_handshakes");
+    run_in_child("tests::flood::half_open_handshakes");
 }
 
 /// Complete handshakes of peers with another cookie are rejected, and memory stays constant. Addresses that fail too
 /// often are ignored, and an honest node is accepted.
 #[test]
 fn handshakes_with_wrong_cookie_are_bounded() {
-    alone("tests::flood::handshakes_of_strangers");
+    run_in_child("tests::flood::handshakes_with_wrong_cookie");
 }
 
 /// Runs a test in a process of its own, because other tests also allocate memory.
-fn alone(test: &str) {
+fn run_in_child(test: &str) {
     run_alone(test, |command| command.env(ALONE, "1"));
 }
 
-/// Set in the process that [`alone`] starts.
+/// Set in the process that [`run_in_child`] starts.
 const ALONE: &str = "DISTRIBUTE_TEST_ALONE";
 
 #[tokio::test(start_paused = true)]
@@ -78,14 +78,14 @@ async fn half_open_handshakes() {
     let fake = world.member("x@10.0.0.9:4370");
     let (a, attacker) = (world.a.local_addr(), fake.host.ip());
     world.network.cut_one_way(a.ip(), attacker);
-    let mut knocks = Vec::new();
+    let mut dials = Vec::new();
     let mut resident = Vec::new();
     for wave in 0..waves {
         // The attacker's side drops its cancelled handshakes, so that only the memory of the node is measured.
-        knocks.clear();
+        dials.clear();
         sleep(secs(4)).await;
         for _ in 0..20 {
-            knocks.extend((0..50).map(|_| fake.endpoint.knock(&fake.tls, a, world.a.name())));
+            dials.extend((0..50).map(|_| fake.endpoint.knock(&fake.tls, a, world.a.name())));
             sleep(Duration::from_millis(5)).await;
         }
         if wave % 10 == 1 {
@@ -98,56 +98,60 @@ async fn half_open_handshakes() {
     );
     let (first, last) = (resident[0], resident[resident.len() - 1]);
     assert!(last < first + 8 * 1024, "memory grows with the number of unauthenticated peers");
-    let most = world.resources().handshakes_most;
+    let max = world.resources().handshakes_most;
     // Above a quarter of the limit, the node keeps no state for addresses that are not validated.
-    assert!((1..=Config::default().admission.max_handshakes / 4).contains(&most), "{most}");
+    assert!((1..=Config::default().admission.max_handshakes / 4).contains(&max), "{max}");
     // An honest node is accepted during the flood, because it responds.
-    let begun = Instant::now();
-    world.assert_accepts_new_node().await;
+    let started = Instant::now();
+    world.assert_accepts_node("c@10.0.0.3:4370").await;
     let counters = world.a.stats().admission;
-    println!("a good node came and went beside them in {:?}; {counters:?}", begun.elapsed());
-    assert!(begun.elapsed() < secs(2), "{:?}", begun.elapsed());
-    assert_eq!(counters.failed, 0, "who does not answer has not failed");
-    drop(knocks);
+    println!("an honest node connected and left during the flood in {:?}; {counters:?}", started.elapsed());
+    assert!(started.elapsed() < secs(2), "{:?}", started.elapsed());
+    assert_eq!(counters.failed, 0, "half-open handshakes do not count as failed");
+    drop(dials);
     world.network.heal_all();
     sleep(secs(10)).await;
-    world.welcomes_a_newcomer_again().await;
+    world.assert_accepts_node("d@10.0.0.4:4370").await;
     world.assert_unharmed().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn handshakes_of_strangers() {
-    const STRANGERS: u8 = 8;
+async fn handshakes_with_wrong_cookie() {
+    const OUTSIDERS: u8 = 8;
     const WAVES: usize = 6;
     if std::env::var_os(ALONE).is_none() {
         return;
     }
     let mut world = World::new().await;
     let cookie = Cookie::generate();
-    let strangers =
-        (0..STRANGERS).map(|n| Fake::new(&world.network, &cookie, "default", &format!("s@10.0.2.{n}:4370")));
-    let strangers: Vec<_> = strangers.map(Arc::new).collect();
+    let outsiders =
+        (0..OUTSIDERS).map(|n| Fake::new(&world.network, &cookie, "default", &format!("s@10.0.2.{n}:4370")));
+    let outsiders: Vec<_> = outsiders.map(Arc::new).collect();
     let mut resident = Vec::new();
     for wave in 0..WAVES {
-        let mut crowd = tokio::task::JoinSet::new();
-        for stranger in &strangers {
+        let mut dials = tokio::task::JoinSet::new();
+        for outsider in &outsiders {
             for _ in 0..32 {
-                let (stranger, to) = (stranger.clone(), world.a.local_addr());
-                crowd.spawn(async move {
-                    // It checks nothing itself, so the handshake is completed.
+                let (outsider, to) = (outsider.clone(), world.a.local_addr());
+                dials.spawn(async move {
+                    // The client verifies nothing, so it completes its side of the handshake.
                     let connection =
-                        stranger.endpoint.dial_as(rogue_client(Some(&stranger.tls), &[ALPN]), to).await.ok()?;
+                        outsider.endpoint.dial_as(rogue_client(Some(&outsider.tls), &[ALPN]), to).await.ok()?;
                     Some(connection.closed().await)
                 });
             }
         }
         if wave == WAVES / 2 {
-            let begun = Instant::now();
-            world.assert_accepts_new_node().await;
-            println!("a good node came and went beside {} unauthenticated peers in {:?}", crowd.len(), begun.elapsed());
-            assert!(begun.elapsed() < secs(2), "{:?}", begun.elapsed());
+            let started = Instant::now();
+            world.assert_accepts_node("c@10.0.0.3:4370").await;
+            println!(
+                "an honest node connected and left beside {} unauthenticated peers in {:?}",
+                dials.len(),
+                started.elapsed()
+            );
+            assert!(started.elapsed() < secs(2), "{:?}", started.elapsed());
         }
-        while let Some(end) = crowd.join_next().await {
+        while let Some(end) = dials.join_next().await {
             assert!(
                 !matches!(end.unwrap(), Some(CloseReason::Closed { .. })),
                 "no unauthenticated peer receives a HELLO"
@@ -161,9 +165,9 @@ async fn handshakes_of_strangers() {
     assert!(resident[WAVES - 1] < resident[1] + 8 * 1024, "memory grows with the number of unauthenticated peers");
     let resources = world.resources();
     assert!(resources.handshakes_most <= Config::default().admission.max_handshakes, "{resources:?}");
-    assert!(counters.sources_throttled >= u64::from(STRANGERS), "{counters:?}");
+    assert!(counters.sources_throttled >= u64::from(OUTSIDERS), "{counters:?}");
     assert!(counters.ignored_throttled > counters.failed, "{counters:?}");
-    world.welcomes_a_newcomer_again().await;
+    world.assert_accepts_node("d@10.0.0.4:4370").await;
     world.assert_unharmed().await;
 }
 
@@ -173,10 +177,10 @@ async fn connections_without_hello_are_bounded() {
     let config = Config::with(|config| config.admission.max_handshakes = 32);
     let mut world = World::with(config).await;
     let fake = Arc::new(world.member("x@10.0.0.9:4370"));
-    let mut crowd = tokio::task::JoinSet::new();
+    let mut dials = tokio::task::JoinSet::new();
     for _ in 0..100 {
         let (fake, address, name) = (fake.clone(), world.a.local_addr(), world.a.name().clone());
-        crowd.spawn(async move {
+        dials.spawn(async move {
             let connection = fake.endpoint.dial(&fake.tls, address, &name).await.ok()?;
             Some(connection.closed().await)
         });
@@ -184,10 +188,10 @@ async fn connections_without_hello_are_bounded() {
     sleep(secs(1)).await;
     assert_eq!(world.resources().handshakes, 32);
     world.wait_for_traffic().await;
-    let ends = timeout(secs(30), crowd.join_all()).await.expect("all are cut off");
-    assert_eq!(ends.iter().flatten().count(), 32, "the rest was turned away");
+    let ends = timeout(secs(30), dials.join_all()).await.expect("all connections are closed");
+    assert_eq!(ends.iter().flatten().count(), 32, "the other dials are rejected");
     assert_eq!(world.resources().handshakes_most, 32);
-    world.assert_accepts_new_node().await;
+    world.assert_accepts_node("c@10.0.0.3:4370").await;
     world.assert_unharmed().await;
 }
 
@@ -206,16 +210,6 @@ async fn abandoned_hello_exchanges_leave_no_state() {
     world.assert_unharmed().await;
 }
 
-impl World {
-    async fn welcomes_a_newcomer_again(&mut self) {
-        let d = node(&self.network, &self.cookie, "d@10.0.0.4:4370", Config::default()).await;
-        assert_eq!(d.connect(self.a.name()).await, Ok(self.a.id()));
-        assert_eq!(self.next_event().await, SessionChange::Up(d.id()));
-        d.shutdown().await;
-        assert_eq!(self.next_event().await, down(&d.id(), DisconnectReason::Left));
-    }
-}
-
 pub(crate) fn resident_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
@@ -226,7 +220,7 @@ pub(crate) fn resident_kib() -> u64 {
 /// that is never completed.
 #[tokio::test(start_paused = true)]
 async fn unfinished_frames_of_one_host_are_bounded() {
-    begin_frames(20, (1 << 20) - 1000, 9_000).await;
+    send_unfinished_frames(20, (1 << 20) - 1000, 9_000).await;
 }
 
 /// Each session declares nearly the maximum number of types or methods, with long names.
@@ -251,7 +245,7 @@ async fn declared_schemas_of_one_host_are_bounded() {
         let _declared = first.open(&bytes).await;
         sleep(secs(1)).await;
         let second = world.member("x2@10.0.0.9:5002").join(&world.a).await;
-        let _refused = second.open(&bytes).await;
+        let _rejected = second.open(&bytes).await;
         assert_eq!(closed(&second.connection).await.code, CloseCode::LIMIT_REACHED, "{kind:?}");
         assert!(first.responds_to_ping(1).await, "{kind:?}");
         let other = world.member("y@10.0.0.8:5003").join(&world.a).await;
@@ -285,13 +279,13 @@ async fn early_messages_of_one_host_are_bounded() {
     world.wait_for_traffic().await;
 }
 
-/// The same with almost complete frames of less than 64 KiB.
+/// One host leaves many frames of less than 64 KiB almost complete.
 #[tokio::test(start_paused = true)]
 async fn small_unfinished_frames_of_one_host_are_bounded() {
-    begin_frames(50, 30_000, 500).await;
+    send_unfinished_frames(50, 30_000, 500).await;
 }
 
-async fn begin_frames(streams_of_each: usize, body: usize, missing: usize) {
+async fn send_unfinished_frames(streams_per_name: usize, body: usize, missing: usize) {
     const NAMES: u16 = 6;
     const MIB: usize = 1 << 20;
     let config = Config::with(|config| {
@@ -307,7 +301,7 @@ async fn begin_frames(streams_of_each: usize, body: usize, missing: usize) {
     for n in 0..NAMES {
         let fake = world.member(&format!("x{n}@10.0.0.9:{}", 5000 + n));
         let connection = fake.join(&world.a).await;
-        for _ in 0..streams_of_each {
+        for _ in 0..streams_per_name {
             let mut bytes = [vec![StreamKind::LargeMessage.to_byte()], message_frame(1, 0, 0, &vec![0; body])].concat();
             bytes.truncate(body - missing);
             let connection = connection.connection.clone();

@@ -10,23 +10,23 @@ use crate::wire::{CloseCode, ControlFrame};
 /// Ten years in microseconds.
 const DECADE: u64 = 10 * 365 * 86_400 * 1_000_000;
 
-/// Another process uses the node's own name, and the node dials itself.
+/// Another process uses the node's own name.
 #[tokio::test(start_paused = true)]
 async fn peer_with_own_node_name_is_rejected() {
     let mut world = World::new().await;
     let at = "10.0.0.9:4370".parse().unwrap();
-    let double = Fake::at(&world.network, at, &world.cookie, "default", world.a.name().clone());
-    let refused = double.join_as(&world.a, |_| {}).await.err().unwrap();
-    assert_eq!(refused.code, CloseCode::NAME_IN_USE);
+    let duplicate = Fake::at(&world.network, at, &world.cookie, "default", world.a.name().clone());
+    let close = duplicate.join_as(&world.a, |_| {}).await.err().unwrap();
+    assert_eq!(close.code, CloseCode::NAME_IN_USE);
     let live = world.a.id();
     assert_eq!(
         world.next_event().await,
-        SessionChange::DuplicateRejected { live: live.clone(), rejected: double.id.clone() }
+        SessionChange::DuplicateRejected { live: live.clone(), rejected: duplicate.id.clone() }
     );
     // Even with the same generation it is not the same node, because its key differs.
     let generation = world.a.id().generation();
-    let refused = double.join_as(&world.a, |hello| hello.generation = generation).await.err().unwrap();
-    assert_eq!(refused.code, CloseCode::NAME_IN_USE);
+    let close = duplicate.join_as(&world.a, |hello| hello.generation = generation).await.err().unwrap();
+    assert_eq!(close.code, CloseCode::NAME_IN_USE);
     assert_eq!(world.next_event().await, SessionChange::DuplicateRejected { live: live.clone(), rejected: live });
     world.assert_unharmed().await;
 }
@@ -52,32 +52,32 @@ async fn connection_to_self_is_rejected() {
 async fn duplicate_node_is_rejected_while_original_responds() {
     let mut world = World::new().await;
     let at = "10.0.0.9:4370".parse().unwrap();
-    let mut double = Fake::at(&world.network, at, &world.cookie, "default", world.b.name().clone());
+    let mut duplicate = Fake::at(&world.network, at, &world.cookie, "default", world.b.name().clone());
     for generation in [1, world.b.id().generation(), world.a.id().generation() + DECADE] {
-        double.id = NodeId::new(world.b.name().clone(), generation);
-        let refused = double.join_as(&world.a, |_| {}).await.err().unwrap();
+        duplicate.id = NodeId::new(world.b.name().clone(), generation);
+        let close = duplicate.join_as(&world.a, |_| {}).await.err().unwrap();
         // An older generation receives the number of the live generation.
         let live = world.b.id().generation();
         let reason = if generation < live { live.to_be_bytes().to_vec() } else { Vec::new() };
-        assert_eq!((refused.code, refused.reason), (CloseCode::NAME_IN_USE, reason));
-        let conflict = SessionChange::DuplicateRejected { live: world.b.id(), rejected: double.id.clone() };
+        assert_eq!((close.code, close.reason), (CloseCode::NAME_IN_USE, reason));
+        let conflict = SessionChange::DuplicateRejected { live: world.b.id(), rejected: duplicate.id.clone() };
         assert_eq!(world.next_event().await, conflict);
     }
     world.assert_unharmed().await;
 }
 
-/// Newcomers above the limit are rejected without a probe of the old generation.
+/// Many processes use the name of B at once. Each is rejected as a duplicate or by a limit.
 #[tokio::test(start_paused = true)]
 async fn concurrent_duplicate_nodes_are_rejected() {
     let mut world = World::new().await;
-    let mut crowd = tokio::task::JoinSet::new();
+    let mut dials = tokio::task::JoinSet::new();
     for n in 0..20u8 {
         let at = ([10, 0, 1, n], 4370).into();
-        let double = Fake::at(&world.network, at, &world.cookie, "default", world.b.name().clone());
+        let duplicate = Fake::at(&world.network, at, &world.cookie, "default", world.b.name().clone());
         let a = world.a.clone();
-        crowd.spawn(async move { double.join_as(&a, |_| {}).await.err().unwrap().code });
+        dials.spawn(async move { duplicate.join_as(&a, |_| {}).await.err().unwrap().code });
     }
-    let codes = crowd.join_all().await;
+    let codes = dials.join_all().await;
     assert!(codes.iter().all(|code| [CloseCode::NAME_IN_USE, CloseCode::LIMIT_REACHED].contains(code)), "{codes:?}");
     for _ in codes.iter().filter(|code| **code == CloseCode::NAME_IN_USE) {
         assert!(matches!(world.next_event().await, SessionChange::DuplicateRejected { .. }));
@@ -96,9 +96,9 @@ async fn new_generation_supersedes_unresponsive_one() {
     let at = "10.0.0.10:4370".parse().unwrap();
     let mut second = Fake::at(&world.network, at, &world.cookie, "default", first.name().clone());
     second.id = NodeId::new(first.name().clone(), 1_001);
-    let began = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let next = second.join(&world.a).await;
-    assert!(began.elapsed() < Duration::from_millis(1100), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_millis(1100), "{:?}", started.elapsed());
     assert_eq!(world.next_event().await, down(&first.id, DisconnectReason::Superseded));
     assert_eq!(world.next_event().await, SessionChange::Up(second.id.clone()));
     next.connection.close_as(1, b"");
@@ -162,12 +162,12 @@ async fn invalid_generation_in_close_reason_is_ignored() {
     let own = world.a.id().generation();
     let reasons: [&[u8]; 5] = [&[], &[1; 7], &[1; 9], &[0; 8], &[0xff; 8]];
     for reason in reasons {
-        let answering = async {
+        let responding = async {
             let connection = fake.accept().await;
             connection.accept_control().await.unwrap();
             connection.close_as(CloseCode::NAME_IN_USE.0.into(), reason);
         };
-        let ((), dialled) = tokio::join!(answering, world.connect(fake.name()));
+        let ((), dialled) = tokio::join!(responding, world.connect(fake.name()));
         assert!(dialled.is_err());
     }
     world.assert_unharmed().await;
@@ -198,11 +198,11 @@ async fn idle_session_survives_duplicate_node() {
     let mut events = Sessions::of(&c);
     assert_eq!(events.next().await, Some(SessionChange::Up(world.a.id())));
     let at = "10.0.0.9:4370".parse().unwrap();
-    let mut double = Fake::at(&world.network, at, &world.cookie, "default", c.name().clone());
-    double.id = NodeId::new(c.name().clone(), c.id().generation() + 1);
-    let refused = double.join_as(&world.a, |_| {}).await.err().unwrap();
-    assert_eq!(refused.code, CloseCode::NAME_IN_USE);
-    let conflict = SessionChange::DuplicateRejected { live: c.id(), rejected: double.id.clone() };
+    let mut duplicate = Fake::at(&world.network, at, &world.cookie, "default", c.name().clone());
+    duplicate.id = NodeId::new(c.name().clone(), c.id().generation() + 1);
+    let close = duplicate.join_as(&world.a, |_| {}).await.err().unwrap();
+    assert_eq!(close.code, CloseCode::NAME_IN_USE);
+    let conflict = SessionChange::DuplicateRejected { live: c.id(), rejected: duplicate.id.clone() };
     assert_eq!(world.next_event().await, conflict);
     // The session continues at both ends.
     from_c.send(4).await.unwrap();
@@ -222,24 +222,24 @@ async fn cancelled_dial_leaves_no_state() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
     for wait in 0..5 {
-        let answering = async {
-            let Ok(arrival) = timeout(secs(1), fake.endpoint.accept()).await else { return };
-            let Ok(connection) = arrival.unwrap().accept().await else { return };
+        let responding = async {
+            let Ok(incoming) = timeout(secs(1), fake.endpoint.accept()).await else { return };
+            let Ok(connection) = incoming.unwrap().accept().await else { return };
             let Ok((mut send, mut recv)) = connection.accept_control().await else { return };
-            let Some(theirs) = read_hello(&mut recv).await else { return };
+            let Some(peer_hello) = read_hello(&mut recv).await else { return };
             let mut hello = fake.hello(&connection, HandshakeRole::Responder);
             (hello.known_generation, hello.sessions_ended, hello.peer_sessions_ended) =
-                (theirs.generation, theirs.peer_sessions_ended, theirs.sessions_ended);
+                (peer_hello.generation, peer_hello.peer_sessions_ended, peer_hello.sessions_ended);
             fake.prove(&connection, &mut hello);
             send.write(&encode(&hello)).await.unwrap();
             let _ = timeout(secs(1), connection.closed()).await;
         };
         let name = fake.name().clone();
-        let calling_off = async {
+        let cancelling = async {
             sleep(Duration::from_millis(wait)).await;
             world.a.shared().command(crate::shared::commands::SessionCommand::Disconnect { peer: name.clone() });
         };
-        let ((), dialled, ()) = tokio::join!(answering, world.connect(&name), calling_off);
+        let ((), dialled, ()) = tokio::join!(responding, world.connect(&name), cancelling);
         assert!(dialled.is_err(), "{dialled:?}");
         world.assert_no_leak().await;
     }
@@ -259,7 +259,7 @@ async fn disconnect_ends_session_of_unresponsive_peer() {
     let _control = open(&connection, &[&[1][..], &control_frame(ControlFrame::HelloAck)].concat()).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     // The attacker reads nothing, acknowledges nothing and keeps running.
-    timeout(secs(60), world.a.disconnect(fake.name())).await.expect("a stop that is not agreed on ends");
+    timeout(secs(60), world.a.disconnect(fake.name())).await.expect("the disconnect ends without the peer's response");
     assert!(matches!(connection.closed().await, CloseReason::Closed { by_peer: true, .. }));
     assert!(matches!(world.next_event().await, SessionChange::Down { .. }));
     world.assert_unharmed().await;

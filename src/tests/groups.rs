@@ -1,5 +1,4 @@
-//! Tests of broadcasts between real nodes, and to a misbehaving peer. Members on other nodes are reported in the same
-//! way as by the node task.
+//! Tests of broadcasts between real nodes, and to a misbehaving peer.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -29,8 +28,8 @@ impl Message for Part {
     const VERSION: u32 = 1;
 }
 
-/// Reports members on other nodes to a node.
-fn tell<M: Message>(node: &Node, group: &Group<M>, members: impl IntoIterator<Item = MailboxId>) {
+/// Adds remote members to a node's view of a group, as the node task does.
+fn add_remote_members<M: Message>(node: &Node, group: &Group<M>, members: impl IntoIterator<Item = MailboxId>) {
     for mailbox_id in members {
         let tag = schema::<M>().tag.into();
         node.shared().groups.apply("", group.name().into(), mailbox_id, tag, 1, ChangeCause::Written);
@@ -63,7 +62,7 @@ async fn broadcasts_and_sends_arrive_in_sending_order() {
         let (a, b) = pair(Config::default()).await;
         let members = [a.mailbox::<Part>(), b.mailbox(), b.mailbox(), b.mailbox()];
         a.groups().join(PARTS, &members[0]).unwrap();
-        tell(&a, &PARTS, members[1..].iter().map(Mailbox::id));
+        add_remote_members(&a, &PARTS, members[1..].iter().map(Mailbox::id));
         let addresses: Vec<_> = members.iter().map(|member| member.address().bind(&a)).collect();
         let readers = members.map(|mut member| {
             tokio::spawn(async move {
@@ -103,18 +102,21 @@ async fn broadcasts_and_sends_arrive_in_sending_order() {
                 sent.iter_mut().for_each(|sent| sent.push((number, Some(reports.len() - 1))));
             }
         }
-        let mut told = Vec::new();
+        let mut results = Vec::new();
         for report in reports {
-            told.push(report.await.unwrap().unwrap());
+            results.push(report.await.unwrap().unwrap());
         }
         for address in &addresses {
             address.send(Part { number: u64::MAX, filler: Bytes::new() }).await.unwrap();
         }
-        assert!(told.iter().any(BroadcastReport::is_complete), "seed {seed}");
+        assert!(results.iter().any(BroadcastReport::is_complete), "seed {seed}");
         for ((reader, sent), address) in readers.into_iter().zip(sent).zip(addresses) {
-            let has_it = |report: usize| told[report].get(address.id()) == Some(Delivery::Delivered);
-            let expected: Vec<_> =
-                sent.into_iter().filter(|(_, report)| report.is_none_or(has_it)).map(|(number, _)| number).collect();
+            let is_delivered = |report: usize| results[report].get(address.id()) == Some(Delivery::Delivered);
+            let expected: Vec<_> = sent
+                .into_iter()
+                .filter(|(_, report)| report.is_none_or(is_delivered))
+                .map(|(number, _)| number)
+                .collect();
             assert_eq!(reader.await.unwrap(), expected, "seed {seed}");
         }
     }
@@ -125,50 +127,50 @@ async fn broadcasts_and_sends_arrive_in_sending_order() {
 #[tokio::test(start_paused = true)]
 async fn blocked_member_does_not_delay_others() {
     let (a, b) = pair(Config::default()).await;
-    let (mut stuck, mut reads) = (b.mailbox::<u64>(), b.mailbox::<u64>());
-    tell(&a, &NUMBERS, [stuck.id(), reads.id()]);
-    let mut had = 0;
+    let (mut stuck, mut reader) = (b.mailbox::<u64>(), b.mailbox::<u64>());
+    add_remote_members(&a, &NUMBERS, [stuck.id(), reader.id()]);
+    let mut delivered = 0;
     for number in 0..1000 {
         let report = broadcast(&a, number).await;
-        assert_eq!(report.get(&reads.id()), Some(Delivery::Delivered));
+        assert_eq!(report.get(&reader.id()), Some(Delivery::Delivered));
         match report.get(&stuck.id()) {
-            Some(Delivery::Delivered) => had += 1,
+            Some(Delivery::Delivered) => delivered += 1,
             outcome => assert_eq!(outcome, Some(Delivery::Full)),
         }
-        assert_eq!(reads.recv().await, Some(number));
+        assert_eq!(reader.recv().await, Some(number));
     }
-    assert!((200..=(32 << 10) / 128).contains(&had), "{had} messages");
-    for number in 0..had {
+    assert!((200..=(32 << 10) / 128).contains(&delivered), "{delivered} messages");
+    for number in 0..delivered {
         assert_eq!(stuck.try_recv(), Ok(number));
     }
     assert_eq!(stuck.try_recv(), Err(TryRecvError::Empty));
 }
 
-/// The first time, the node reports that the mailbox is closed; the second time, this is already known. One member has
-/// a newer type.
+/// The first broadcast learns from the peer that a mailbox is closed, and the second knows it already. A member of
+/// another message type is skipped.
 #[tokio::test(start_paused = true)]
 async fn broadcast_reports_delivery_per_member() {
     let (a, b) = pair(Config::default()).await;
-    let (mut open, closed, mut here) = (b.mailbox::<u64>(), b.mailbox::<u64>(), a.mailbox::<u64>());
+    let (mut open, closed, mut local) = (b.mailbox::<u64>(), b.mailbox::<u64>(), a.mailbox::<u64>());
     let (open_id, closed_id) = (open.id(), closed.id());
     let other = b.mailbox::<String>();
     drop(closed);
-    a.groups().join(NUMBERS, &here).unwrap();
-    tell(&a, &NUMBERS, [open_id.clone(), closed_id.clone()]);
-    tell(&a, &Group::<String>::new("numbers"), [other.id()]);
+    a.groups().join(NUMBERS, &local).unwrap();
+    add_remote_members(&a, &NUMBERS, [open_id.clone(), closed_id.clone()]);
+    add_remote_members(&a, &Group::<String>::new("numbers"), [other.id()]);
     assert_eq!(a.groups().count(NUMBERS), 4);
     for number in [1, 2] {
         let report = broadcast(&a, number).await;
         assert_eq!(report.get(&closed_id), Some(Delivery::MailboxClosed));
-        assert_eq!([&open_id, &here.id()].map(|mailbox_id| report.get(mailbox_id)), [Some(Delivery::Delivered); 2]);
+        assert_eq!([&open_id, &local.id()].map(|mailbox_id| report.get(mailbox_id)), [Some(Delivery::Delivered); 2]);
         assert_eq!((report.get(&other.id()), report.len(), report.is_complete()), (None, 3, false));
-        assert_eq!((open.recv().await, here.recv().await), (Some(number), Some(number)));
+        assert_eq!((open.recv().await, local.recv().await), (Some(number), Some(number)));
     }
     let report = a.groups().broadcast(NUMBERS, &3).local().await.unwrap();
     assert_eq!((report.len(), report.delivered(), open.try_recv()), (1, 1, Err(TryRecvError::Empty)));
-    let report = a.groups().broadcast(NUMBERS, &4).except(&here).except(&closed_id).await.unwrap();
+    let report = a.groups().broadcast(NUMBERS, &4).except(&local).except(&closed_id).await.unwrap();
     assert_eq!((outcomes(&report), open.recv().await), (vec![Delivery::Delivered], Some(4)));
-    assert_eq!((here.try_recv(), here.try_recv()), (Ok(3), Err(TryRecvError::Empty)));
+    assert_eq!((local.try_recv(), local.try_recv()), (Ok(3), Err(TryRecvError::Empty)));
 }
 
 /// Nodes without a session are dialled, while the others receive the message. One node does not exist, which is
@@ -180,20 +182,20 @@ async fn nodes_without_a_session_are_dialled() {
     let b = node(&network, &cookie, "b@10.0.0.2:4370", Config::default()).await;
     let c = node(&network, &cookie, "c@10.0.0.3:4370", Config::default()).await;
     a.connect(b.name()).await.unwrap();
-    let (mut near, mut far) = (b.mailbox::<u64>(), c.mailbox::<u64>());
-    let nowhere = MailboxId::new(NodeId::new("x@10.0.0.9:4370".parse().unwrap(), 1), 1);
+    let (mut connected, mut unconnected) = (b.mailbox::<u64>(), c.mailbox::<u64>());
+    let unreachable = MailboxId::new(NodeId::new("x@10.0.0.9:4370".parse().unwrap(), 1), 1);
     let earlier = MailboxId::new(NodeId::new(b.name().clone(), 1), 1);
-    tell(&a, &NUMBERS, [near.id(), far.id(), nowhere.clone(), earlier.clone()]);
+    add_remote_members(&a, &NUMBERS, [connected.id(), unconnected.id(), unreachable.clone(), earlier.clone()]);
     let sending = tokio::spawn(a.groups().broadcast(NUMBERS, &7).timeout(secs(2)).into_future());
-    assert_eq!(near.recv().await, Some(7));
-    assert_eq!(far.recv().await, Some(7));
+    assert_eq!(connected.recv().await, Some(7));
+    assert_eq!(unconnected.recv().await, Some(7));
     assert!(!sending.is_finished());
-    let began = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let report = sending.await.unwrap().unwrap();
-    assert!(began.elapsed() <= secs(2));
-    let of = |mailbox_id: &MailboxId| report.get(mailbox_id).unwrap();
-    assert_eq!([of(&near.id()), of(&far.id())], [Delivery::Delivered; 2]);
-    assert_eq!([of(&nowhere), of(&earlier)], [Delivery::NotConnected; 2]);
+    assert!(started.elapsed() <= secs(2));
+    let delivery = |mailbox_id: &MailboxId| report.get(mailbox_id).unwrap();
+    assert_eq!([delivery(&connected.id()), delivery(&unconnected.id())], [Delivery::Delivered; 2]);
+    assert_eq!([delivery(&unreachable), delivery(&earlier)], [Delivery::NotConnected; 2]);
 }
 
 /// The number of broadcast messages in a frame is limited by the peer's maximum frame size. Here the payload has the
@@ -208,7 +210,7 @@ async fn broadcast_of_largest_message_reaches_all_members() {
     let (a, b) = pair(config).await;
     let mut members: Vec<_> = (0..130).map(|_| b.mailbox::<Bytes>()).collect();
     let group = Group::<Bytes>::new("large");
-    tell(&a, &group, members.iter().map(Mailbox::id));
+    add_remote_members(&a, &group, members.iter().map(Mailbox::id));
     let body = Bytes::from(vec![7; 100_000]);
     let report = a.groups().broadcast(group.clone(), &body).await.unwrap();
     assert_eq!((report.len(), report.delivered()), (130, 130));
@@ -221,22 +223,22 @@ async fn broadcast_of_largest_message_reaches_all_members() {
 }
 
 /// Returns the next broadcast frame of a message stream.
-async fn next_copies(frames: &mut Frames) -> BroadcastFrame {
+async fn next_broadcast(frames: &mut Frames) -> BroadcastFrame {
     loop {
         match MessageStreamFrame::decode(frames.next().await.unwrap()).unwrap() {
-            Some(MessageStreamFrame::Broadcast(copies)) => return copies,
+            Some(MessageStreamFrame::Broadcast(frame)) => return frame,
             Some(MessageStreamFrame::Schema { .. }) => {}
             other => panic!("{other:?}"),
         }
     }
 }
 
-/// Creates a peer with `n` members, and returns the stream of the first broadcast.
+/// Connects a peer and adds `members` of its mailboxes to the group.
 async fn with_members(world: &World, members: u64) -> (Fake, Joined, Vec<MailboxId>) {
     let fake = world.member("x@10.0.0.9:4370");
     let joined = fake.join(&world.a).await;
     let mailbox_ids: Vec<_> = (1..=members).map(|serial| MailboxId::new(fake.id.clone(), serial)).collect();
-    tell(&world.a, &NUMBERS, mailbox_ids.clone());
+    add_remote_members(&world.a, &NUMBERS, mailbox_ids.clone());
     (fake, joined, mailbox_ids)
 }
 
@@ -248,7 +250,7 @@ async fn members_on_one_node_share_one_broadcast_frame() {
     let sending = tokio::spawn(world.a.groups().broadcast(NUMBERS, &300).into_future());
     let mut frames = next_stream(&joined.connection).await.unwrap();
     assert_eq!(frames.kind(), Some(StreamKind::Messages));
-    let (first, second) = (next_copies(&mut frames).await, next_copies(&mut frames).await);
+    let (first, second) = (next_broadcast(&mut frames).await, next_broadcast(&mut frames).await);
     assert_eq!(first.head.to, (1..=4096).map(|mailbox| (mailbox, 0)).collect::<Vec<_>>());
     assert_eq!(second.head.to, [(4097, 0)]);
     assert!(first.body.len() < 8 && first.body == second.body);
@@ -262,7 +264,7 @@ async fn members_on_one_node_share_one_broadcast_frame() {
     );
 }
 
-/// A missing response at the deadline and the earlier end of a session are reported differently.
+/// A broadcast is unconfirmed if its ack is missing at the deadline or when the session ends.
 #[tokio::test(start_paused = true)]
 async fn missing_broadcast_ack_is_reported_as_unconfirmed() {
     let world = World::new().await;
@@ -270,28 +272,28 @@ async fn missing_broadcast_ack_is_reported_as_unconfirmed() {
     let report = world.a.groups().broadcast(NUMBERS, &1).timeout(secs(1)).await.unwrap();
     assert_eq!(outcomes(&report), [Delivery::Unconfirmed; 3]);
     let mut frames = next_stream(&joined.connection).await.unwrap();
-    let late = next_copies(&mut frames).await;
+    let late = next_broadcast(&mut frames).await;
     joined.control(ControlFrame::BroadcastAck { id: late.head.id, closed: vec![] }).await;
-    assert!(joined.responds_to_ping(1).await, "a late answer is no offence");
+    assert!(joined.responds_to_ping(1).await, "a late ack is no protocol violation");
 
     let sending = tokio::spawn(world.a.groups().broadcast(NUMBERS, &2).timeout(secs(3600)).into_future());
-    assert_eq!(next_copies(&mut frames).await.head.to, [(1, 1), (2, 1), (3, 1)]);
+    assert_eq!(next_broadcast(&mut frames).await.head.to, [(1, 1), (2, 1), (3, 1)]);
     joined.connection.close_as(0, b"");
     assert_eq!(outcomes(&sending.await.unwrap().unwrap()), [Delivery::Unconfirmed; 3]);
 }
 
-/// Two responses to one frame are a protocol violation.
+/// Two acks of one frame are a protocol violation.
 #[tokio::test(start_paused = true)]
 async fn duplicate_broadcast_ack_ends_session() {
     let mut world = World::new().await;
     let (fake, mut joined, _) = with_members(&world, 1).await;
     let sending = tokio::spawn(world.a.groups().broadcast(NUMBERS, &1).into_future());
-    let id = next_copies(&mut next_stream(&joined.connection).await.unwrap()).await.head.id;
+    let id = next_broadcast(&mut next_stream(&joined.connection).await.unwrap()).await.head.id;
     joined.control(ControlFrame::BroadcastAck { id, closed: vec![] }).await;
     assert_eq!(outcomes(&sending.await.unwrap().unwrap()), [Delivery::Delivered]);
     joined.control(ControlFrame::BroadcastAck { id, closed: vec![] }).await;
     assert_eq!(fake::closed(&joined.connection).await.code, CloseCode::PROTOCOL_VIOLATION);
-    world.expect_up_then_down(&fake.id, DisconnectReason::ProtocolViolation, "twice").await;
+    world.expect_up_then_down(&fake.id, DisconnectReason::ProtocolViolation, "duplicate ack").await;
     world.assert_unharmed().await;
 }
 
@@ -331,7 +333,7 @@ async fn unread_broadcast_acks_are_bounded() {
         if stream.write(&broadcast_frame(id, 0, to.clone(), &[7])).await.is_err() {
             break;
         }
-        assert!(id < 10_000, "nobody minds");
+        assert!(id < 10_000, "the limit is never reached");
     }
     assert_eq!(fake::closed(&joined.connection).await.code, CloseCode::LIMIT_REACHED);
     world.expect_up_then_down(&fake.id, DisconnectReason::LimitReached, "flooded").await;
@@ -346,17 +348,17 @@ async fn early_broadcast_message_waits_for_predecessor() {
     let fake = world.member("x@10.0.0.9:4370");
     let mut joined = fake.join(&world.a).await;
     let to = vec![(victim, 1), (other.id().serial(), 0), (1 << 40, 5)];
-    let lane = [&[2][..], &schema_frame(0, &number_schema()), &broadcast_frame(9, 0, to, &[8])].concat();
-    let mut lane = joined.open(&lane).await;
+    let stream = [&[2][..], &schema_frame(0, &number_schema()), &broadcast_frame(9, 0, to, &[8])].concat();
+    let mut stream = joined.open(&stream).await;
     assert_eq!(other.recv().await, Some(8));
     assert_eq!(world.victim.try_recv(), Err(TryRecvError::Empty));
-    lane.write(&fake::message_frame(victim, 0, 0, &[7])).await.unwrap();
+    stream.write(&fake::message_frame(victim, 0, 0, &[7])).await.unwrap();
     assert_eq!((world.victim.recv().await, world.victim.recv().await), (Some(7), Some(8)));
-    let mut answered = None;
-    while answered.is_none() {
+    let mut ack = None;
+    while ack.is_none() {
         if let Some(ControlFrame::BroadcastAck { id, closed }) = joined.frames.next_control().await {
-            answered = Some((id, closed));
+            ack = Some((id, closed));
         }
     }
-    assert_eq!(answered, Some((9, vec![1 << 40])));
+    assert_eq!(ack, Some((9, vec![1 << 40])));
 }

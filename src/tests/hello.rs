@@ -7,35 +7,35 @@ use crate::identity::HandshakeRole;
 use crate::transport::Connection;
 use crate::wire::{CloseCode, ControlFrame, Hello, Mode, StreamKind};
 
-/// Covers every invalid field of a HELLO, and data that is no HELLO.
+/// Covers an invalid proof and each invalid field of a HELLO.
 #[tokio::test(start_paused = true)]
 async fn responder_rejects_invalid_hello() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
-    let elsewhere = fake.hello(&fake.dial(&world.b).await, HandshakeRole::Dialler).proof;
+    let other_proof = fake.hello(&fake.dial(&world.b).await, HandshakeRole::Dialler).proof;
     type Forge<'a> = &'a dyn Fn(&mut Hello);
     let forged: [(&str, Forge<'_>, CloseCode); 4] = [
         ("no proof", &|hello| hello.proof = [0; 32], CloseCode::INVALID_PROOF),
         ("a bit is wrong", &|hello| hello.proof[31] ^= 1, CloseCode::INVALID_PROOF),
-        ("the proof of another connection", &|hello| hello.proof = elsewhere, CloseCode::INVALID_PROOF),
+        ("the proof of another connection", &|hello| hello.proof = other_proof, CloseCode::INVALID_PROOF),
         ("another generation than proved", &|hello| hello.generation += 1, CloseCode::INVALID_PROOF),
     ];
-    for (what, forge, code) in forged {
+    for (case, forge, code) in forged {
         let connection = fake.dial(&world.a).await;
         let mut hello = fake.hello(&connection, HandshakeRole::Dialler);
         forge(&mut hello);
         let _handshake_stream = open_handshake(&connection, &encode(&hello)).await;
-        is_refused(&connection, code, what).await;
+        assert_rejected(&connection, code, case).await;
     }
-    for (n, (what, alter, code, _)) in altered().into_iter().enumerate() {
+    for (n, (case, modify, code, _)) in invalid_hellos().into_iter().enumerate() {
         // Each from another address, because ten rejections block an address.
         let fake = world.member(&format!("x@10.0.3.{n}:4370"));
         let connection = fake.dial(&world.a).await;
         let mut hello = fake.hello(&connection, HandshakeRole::Dialler);
-        alter(&mut hello);
+        modify(&mut hello);
         fake.prove(&connection, &mut hello);
         let _handshake_stream = open_handshake(&connection, &encode(&hello)).await;
-        is_refused(&connection, code, what).await;
+        assert_rejected(&connection, code, case).await;
     }
     world.assert_unharmed().await;
 }
@@ -45,19 +45,19 @@ async fn responder_rejects_invalid_hello() {
 async fn dialler_rejects_invalid_hello() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
-    for (what, alter, code, error) in altered() {
-        let (refused, dialled) = tokio::join!(fake.admit_as(alter), world.connect(fake.name()));
-        assert_eq!(dialled, Err(error), "{what}");
-        let closed = refused.err().expect(what);
-        assert_eq!((closed.code, &closed.reason[..]), (code, &b""[..]), "{what}");
+    for (case, modify, code, error) in invalid_hellos() {
+        let (rejected, dialled) = tokio::join!(fake.admit_as(modify), world.connect(fake.name()));
+        assert_eq!(dialled, Err(error), "{case}");
+        let closed = rejected.err().expect(case);
+        assert_eq!((closed.code, &closed.reason[..]), (code, &b""[..]), "{case}");
     }
     world.assert_unharmed().await;
 }
 
-type Alter = fn(&mut Hello);
+type Modify = fn(&mut Hello);
 
 /// HELLOs with a valid proof of invalid content: the field, the close code, and the error for the caller of a dial.
-fn altered() -> Vec<(&'static str, Alter, CloseCode, ConnectError)> {
+fn invalid_hellos() -> Vec<(&'static str, Modify, CloseCode, ConnectError)> {
     let protocol = ConnectError::ProtocolViolation;
     let mismatch = ConnectError::Auth(AuthError::NameMismatch);
     vec![
@@ -78,10 +78,20 @@ fn altered() -> Vec<(&'static str, Alter, CloseCode, ConnectError)> {
         ),
         ("no codec", |hello| hello.codecs.clear(), CloseCode::UNSUPPORTED_VERSION, protocol.clone()),
         ("no generation", |hello| hello.generation = 0, CloseCode::PROTOCOL_VIOLATION, protocol.clone()),
-        ("no possible generation", |hello| hello.generation = 1 << 62, CloseCode::PROTOCOL_VIOLATION, protocol.clone()),
-        ("no possible count", |hello| hello.sessions_ended = u64::MAX, CloseCode::PROTOCOL_VIOLATION, protocol.clone()),
         (
-            "no possible count of ours",
+            "generation out of range",
+            |hello| hello.generation = 1 << 62,
+            CloseCode::PROTOCOL_VIOLATION,
+            protocol.clone(),
+        ),
+        (
+            "session count out of range",
+            |hello| hello.sessions_ended = u64::MAX,
+            CloseCode::PROTOCOL_VIOLATION,
+            protocol.clone(),
+        ),
+        (
+            "peer session count out of range",
             |hello| hello.peer_sessions_ended = u64::MAX,
             CloseCode::PROTOCOL_VIOLATION,
             protocol,
@@ -111,14 +121,14 @@ async fn frame_other_than_hello_is_rejected() {
         ("no magic", &|connection| reframed(&whole(connection), |body| body[0] = 0), CloseCode::PROTOCOL_VIOLATION),
         ("too large", &|_| [&[1][..], &0x8000_1001u32.to_be_bytes()].concat(), CloseCode::FRAME_TOO_LARGE),
         ("far too large", &|_| [[1].as_slice(), &[0xff; 8]].concat(), CloseCode::FRAME_TOO_LARGE),
-        ("READY first", &|_| control_frame(ControlFrame::HelloAck), CloseCode::PROTOCOL_VIOLATION),
+        ("HELLO_ACK first", &|_| control_frame(ControlFrame::HelloAck), CloseCode::PROTOCOL_VIOLATION),
         ("a frame that could be skipped elsewhere", &|_| vec![0x41, 0], CloseCode::PROTOCOL_VIOLATION),
     ];
-    for (what, bytes, code) in wrong {
+    for (case, bytes, code) in wrong {
         let connection = fake.dial(&world.a).await;
         let (send, _recv) = open_handshake(&connection, &bytes(&connection)).await;
         send.finish();
-        is_refused(&connection, code, what).await;
+        assert_rejected(&connection, code, case).await;
     }
     world.assert_unharmed().await;
 }
@@ -139,7 +149,7 @@ async fn echoed_hello_or_proof_is_rejected() {
         (|echo, own| echo.proof = own.proof, CloseCode::INVALID_PROOF, ConnectError::Auth(AuthError::InvalidProof)),
     ];
     for (mix, code, error) in mixes {
-        let answering = async {
+        let responding = async {
             let connection = fake.accept().await;
             let (mut send, mut recv) = connection.accept_control().await.unwrap();
             let own = read_hello(&mut recv).await.unwrap();
@@ -148,8 +158,8 @@ async fn echoed_hello_or_proof_is_rejected() {
             send.write(&encode(&hello)).await.unwrap();
             closed(&connection).await.code
         };
-        let (refused, dialled) = tokio::join!(answering, world.connect(fake.name()));
-        assert_eq!((refused, dialled), (code, Err(error)));
+        let (rejected, dialled) = tokio::join!(responding, world.connect(fake.name()));
+        assert_eq!((rejected, dialled), (code, Err(error)));
     }
     world.assert_unharmed().await;
 }
@@ -204,16 +214,16 @@ async fn incomplete_hello_exchange_times_out() {
     let fake = world.member("x@10.0.0.9:4370");
 
     let connection = fake.dial(&world.a).await;
-    is_timed_out(closed(&connection).await, "no stream");
+    assert_timed_out(closed(&connection).await, "no stream");
 
     let connection = fake.dial(&world.a).await;
     let _handshake_stream =
         open_handshake(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))[..50]).await;
-    is_timed_out(closed(&connection).await, "half a HELLO");
+    assert_timed_out(closed(&connection).await, "half a HELLO");
 
     let connection = fake.dial(&world.a).await;
     let hello = encode(&fake.hello(&connection, HandshakeRole::Dialler));
-    let dribble = async {
+    let trickle = async {
         let (mut send, _recv) = open_handshake(&connection, &[]).await;
         for byte in hello {
             if send.write(&[byte]).await.is_err() {
@@ -222,20 +232,20 @@ async fn incomplete_hello_exchange_times_out() {
             sleep(Duration::from_millis(100)).await;
         }
     };
-    is_timed_out(tokio::join!(closed(&connection), dribble).0, "a byte at a time");
+    assert_timed_out(tokio::join!(closed(&connection), trickle).0, "a byte at a time");
 
-    for (what, first) in [("no control stream", &[][..]), ("no READY", &[1]), ("half a READY", &[1, 2])] {
-        let (connection, _handshake_stream, began) = greeted(&fake, &world).await;
+    for (case, first) in [("no control stream", &[][..]), ("no HELLO_ACK", &[1]), ("half a HELLO_ACK", &[1, 2])] {
+        let (connection, _handshake_stream, started) = exchange_hellos(&fake, &world).await;
         let _control = if first.is_empty() { None } else { Some(open(&connection, first).await) };
         let closed = closed(&connection).await;
-        is_timed_out(Closed { after: began.elapsed(), ..closed }, what);
+        assert_timed_out(Closed { after: started.elapsed(), ..closed }, case);
     }
 
-    // READY arrives, but the node may not open its own control stream.
-    let (connection, _handshake_stream, began) = greeted(&fake, &world).await;
+    // HELLO_ACK arrives, but the node may not open its own control stream.
+    let (connection, _handshake_stream, started) = exchange_hellos(&fake, &world).await;
     let _control = open(&connection, &[&[1][..], &control_frame(ControlFrame::HelloAck)].concat()).await;
     let closed = closed(&connection).await;
-    is_timed_out(Closed { after: began.elapsed(), ..closed }, "no room for the node's stream");
+    assert_timed_out(Closed { after: started.elapsed(), ..closed }, "no room for the node's stream");
     world.assert_unharmed().await;
 }
 
@@ -244,25 +254,27 @@ async fn incomplete_hello_exchange_times_out() {
 async fn dial_times_out_when_responder_stalls() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
-    for answers in [false, true] {
-        let answering = async {
+    for sends_hello in [false, true] {
+        let responding = async {
             let connection = fake.accept().await;
             let (mut send, mut recv) = connection.accept_control().await.unwrap();
-            let theirs = read_hello(&mut recv).await.unwrap();
-            if answers {
+            let peer_hello = read_hello(&mut recv).await.unwrap();
+            if sends_hello {
                 // Valid, except that the node may not open a stream.
-                let hello =
-                    Hello { known_generation: theirs.generation, ..fake.hello(&connection, HandshakeRole::Responder) };
+                let hello = Hello {
+                    known_generation: peer_hello.generation,
+                    ..fake.hello(&connection, HandshakeRole::Responder)
+                };
                 send.write(&encode(&hello)).await.unwrap();
             }
             closed(&connection).await.code
         };
-        let began = tokio::time::Instant::now();
-        let (code, dialled) = tokio::join!(answering, world.connect(fake.name()));
-        assert_eq!(code, CloseCode::HELLO_TIMEOUT, "{answers}");
+        let started = tokio::time::Instant::now();
+        let (code, dialled) = tokio::join!(responding, world.connect(fake.name()));
+        assert_eq!(code, CloseCode::HELLO_TIMEOUT, "{sends_hello}");
         let error = dialled.unwrap_err();
         assert!(matches!(error, ConnectError::HandshakeTimeout | ConnectError::Timeout(_)), "{error}");
-        assert!(began.elapsed() < secs(5) + Duration::from_millis(20));
+        assert!(started.elapsed() < secs(5) + Duration::from_millis(20));
     }
     world.assert_unharmed().await;
 }
@@ -277,47 +289,47 @@ async fn broken_hello_exchange_is_rejected_at_once() {
     let (send, _recv) = open_handshake(&connection, &[1]).await;
     sleep(Duration::from_millis(10)).await;
     drop(send);
-    is_refused(&connection, CloseCode::PROTOCOL_VIOLATION, "reset in HELLO").await;
+    assert_rejected(&connection, CloseCode::PROTOCOL_VIOLATION, "reset in HELLO").await;
 
     let connection = fake.dial(&world.a).await;
     let (mut send, recv) = open_handshake(&connection, &[]).await;
     recv.stop();
     sleep(Duration::from_millis(10)).await;
     send.write(&encode(&fake.hello(&connection, HandshakeRole::Dialler))).await.unwrap();
-    is_refused(&connection, CloseCode::PROTOCOL_VIOLATION, "will not hear the answer").await;
+    assert_rejected(&connection, CloseCode::PROTOCOL_VIOLATION, "the response is not read").await;
 
     let first_streams: [(&str, &[u8]); 6] = [
         ("a message stream", &[2]),
         ("calls", &[3]),
-        ("a body", &[4]),
+        ("a large message", &[4]),
         ("a stream of a later version", &[0x47]),
-        ("something else than READY", &[1, 0x06, 1, 9]),
-        ("READY with a body", &[1, 0x02, 1, 0]),
+        ("a frame other than HELLO_ACK", &[1, 0x06, 1, 9]),
+        ("HELLO_ACK with a body", &[1, 0x02, 1, 0]),
     ];
-    for (what, bytes) in first_streams {
-        let (connection, _handshake_stream, _) = greeted(&fake, &world).await;
+    for (case, bytes) in first_streams {
+        let (connection, _handshake_stream, _) = exchange_hellos(&fake, &world).await;
         let _stream = open(&connection, bytes).await;
-        is_refused(&connection, CloseCode::PROTOCOL_VIOLATION, what).await;
+        assert_rejected(&connection, CloseCode::PROTOCOL_VIOLATION, case).await;
     }
-    let (connection, _handshake_stream, _) = greeted(&fake, &world).await;
+    let (connection, _handshake_stream, _) = exchange_hellos(&fake, &world).await;
     let stream = open(&connection, &[1]).await;
     sleep(Duration::from_millis(10)).await;
     drop(stream);
-    is_refused(&connection, CloseCode::PROTOCOL_VIOLATION, "reset before READY").await;
-    let (connection, _handshake_stream, _) = greeted(&fake, &world).await;
+    assert_rejected(&connection, CloseCode::PROTOCOL_VIOLATION, "reset before HELLO_ACK").await;
+    let (connection, _handshake_stream, _) = exchange_hellos(&fake, &world).await;
     open(&connection, &[1]).await.finish();
-    is_refused(&connection, CloseCode::PROTOCOL_VIOLATION, "finished before READY").await;
+    assert_rejected(&connection, CloseCode::PROTOCOL_VIOLATION, "finished before HELLO_ACK").await;
 
-    let answering = async {
+    let responding = async {
         let connection = fake.accept().await;
         let (send, mut recv) = connection.accept_control().await.unwrap();
         read_hello(&mut recv).await.unwrap();
         drop(send);
         closed(&connection).await
     };
-    let (refused, dialled) = tokio::join!(answering, world.connect(fake.name()));
-    assert_eq!((refused.code, dialled), (CloseCode::PROTOCOL_VIOLATION, Err(ConnectError::ProtocolViolation)));
-    assert!(refused.after < secs(1));
+    let (rejected, dialled) = tokio::join!(responding, world.connect(fake.name()));
+    assert_eq!((rejected.code, dialled), (CloseCode::PROTOCOL_VIOLATION, Err(ConnectError::ProtocolViolation)));
+    assert!(rejected.after < secs(1));
     world.assert_unharmed().await;
 }
 
@@ -330,22 +342,22 @@ async fn connection_closed_during_handshake_leaves_no_state() {
         for step in 0..4 {
             let connection = fake.dial(&world.a).await;
             let hello = encode(&fake.hello(&connection, HandshakeRole::Dialler));
-            let mut counters = None;
+            let mut streams = None;
             if step > 0 {
-                counters = Some(open_handshake(&connection, if step == 1 { &hello[..9] } else { &hello }).await);
+                streams = Some(open_handshake(&connection, if step == 1 { &hello[..9] } else { &hello }).await);
             }
             if step == 3 {
-                assert!(read_hello(&mut counters.as_mut().unwrap().1).await.is_some());
+                assert!(read_hello(&mut streams.as_mut().unwrap().1).await.is_some());
             }
             sleep(Duration::from_millis(step)).await;
             connection.close_as(close, b"for no reason");
         }
-        let answering = async {
+        let responding = async {
             let connection = fake.accept().await;
             connection.accept_control().await.unwrap();
             connection.close_as(close, b"for no reason");
         };
-        let ((), dialled) = tokio::join!(answering, world.connect(fake.name()));
+        let ((), dialled) = tokio::join!(responding, world.connect(fake.name()));
         assert!(dialled.is_err(), "{dialled:?}");
     }
     world.assert_no_leak().await;
@@ -357,36 +369,36 @@ async fn connection_closed_during_handshake_leaves_no_state() {
 }
 
 /// Returns a connection whose HELLO was answered, its handshake stream, and the time at which it was established.
-async fn greeted(
+async fn exchange_hellos(
     fake: &Fake,
     world: &World,
 ) -> (Connection, (crate::transport::connection::Sender, crate::transport::connection::Receiver), tokio::time::Instant)
 {
     let connection = fake.dial(&world.a).await;
-    let began = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let (send, mut recv) = open_handshake(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
     assert!(read_hello(&mut recv).await.is_some());
-    (connection, (send, recv), began)
+    (connection, (send, recv), started)
 }
 
-async fn is_refused(connection: &Connection, code: CloseCode, what: &str) {
+async fn assert_rejected(connection: &Connection, code: CloseCode, case: &str) {
     let closed = closed(connection).await;
-    assert_eq!((closed.code, &closed.reason[..]), (code, &b""[..]), "{what}");
-    assert!(closed.after < secs(1), "{what}: {:?}", closed.after);
+    assert_eq!((closed.code, &closed.reason[..]), (code, &b""[..]), "{case}");
+    assert!(closed.after < secs(1), "{case}: {:?}", closed.after);
 }
 
-fn is_timed_out(closed: Closed, what: &str) {
-    assert_eq!((closed.code, &closed.reason[..]), (CloseCode::HELLO_TIMEOUT, &b""[..]), "{what}");
+fn assert_timed_out(closed: Closed, case: &str) {
+    assert_eq!((closed.code, &closed.reason[..]), (CloseCode::HELLO_TIMEOUT, &b""[..]), "{case}");
     // The two ends complete TLS half a round trip apart.
-    let (least, most) = (secs(5) - Duration::from_millis(5), secs(5) + Duration::from_millis(5));
-    assert!((least..=most).contains(&closed.after), "{what}: {:?}", closed.after);
+    let (min, max) = (secs(5) - Duration::from_millis(5), secs(5) + Duration::from_millis(5));
+    assert!((min..=max).contains(&closed.after), "{case}: {:?}", closed.after);
 }
 
 /// Returns the same frame with another body.
-fn reframed(frame: &[u8], alter: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+fn reframed(frame: &[u8], modify: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     // The length of a HELLO takes two bytes.
     let mut body = frame[3..].to_vec();
-    alter(&mut body);
+    modify(&mut body);
     let len = (body.len() as u16 | 0x4000).to_be_bytes();
     [&frame[..1], &len, &body].concat()
 }

@@ -10,32 +10,32 @@ use crate::views::members::MemberEvent;
 use crate::wire::membership::{MemberInfo, SwimFrame};
 use crate::wire::{CloseCode, NodeFlags, StreamKind, put_packet};
 
-/// Enables frequent probes, so that nodes become members as soon as they know each other.
-async fn three() -> (Network, Cookie, [Node; 3]) {
+/// Starts three nodes with probes enabled, and waits until they see each other.
+async fn three_members() -> (Network, Cookie, [Node; 3]) {
     let network = Network::new(7);
     let cookie = Cookie::generate();
     let mut nodes = Vec::new();
     for n in 1..=3 {
-        nodes.push(member(&network, &cookie, &format!("n{n}@10.0.0.{n}:4370")).await);
+        nodes.push(probing_node(&network, &cookie, &format!("n{n}@10.0.0.{n}:4370")).await);
     }
     let nodes: [Node; 3] = nodes.try_into().unwrap();
     // The third node learns of the first from the second.
     nodes[0].connect(nodes[1].name()).await.unwrap();
     nodes[2].connect(nodes[1].name()).await.unwrap();
     for node in &nodes {
-        sees(node, nodes.iter().map(|other| (other, MemberState::Alive))).await;
+        wait_for_members(node, nodes.iter().map(|other| (other, MemberState::Alive))).await;
     }
     (network, cookie, nodes)
 }
 
-async fn member(network: &Network, cookie: &Cookie, name: &str) -> Node {
+async fn probing_node(network: &Network, cookie: &Cookie, name: &str) -> Node {
     let name = NodeName::parse(name).unwrap();
     let crate::id::HostName::Ip(ip) = name.host_name() else { panic!("{name} has no address") };
     Node::builder(name.as_str()).cookie(cookie.clone()).network(&network.host(ip)).start().await.unwrap()
 }
 
 /// Waits until a node knows exactly these members, in these states.
-async fn sees<'a>(node: &Node, expected: impl IntoIterator<Item = (&'a Node, MemberState)>) {
+async fn wait_for_members<'a>(node: &Node, expected: impl IntoIterator<Item = (&'a Node, MemberState)>) {
     let mut expected: Vec<_> = expected.into_iter().map(|(node, state)| (node.id(), state)).collect();
     expected.sort();
     let view = || {
@@ -49,7 +49,7 @@ async fn sees<'a>(node: &Node, expected: impl IntoIterator<Item = (&'a Node, Mem
 }
 
 /// Sends a packet on a membership stream.
-async fn tell(joined: &Joined, frames: &[SwimFrame]) -> crate::transport::connection::Sender {
+async fn send_packet(joined: &Joined, frames: &[SwimFrame]) -> crate::transport::connection::Sender {
     let mut packet = Vec::new();
     frames.iter().for_each(|frame| frame.put(&mut packet));
     let mut bytes = vec![StreamKind::Membership.to_byte()];
@@ -57,7 +57,7 @@ async fn tell(joined: &Joined, frames: &[SwimFrame]) -> crate::transport::connec
     joined.open(&bytes).await
 }
 
-fn introduction(id: &NodeId) -> SwimFrame {
+fn member_info(id: &NodeId) -> SwimFrame {
     SwimFrame::MemberInfo(MemberInfo {
         id: id.clone(),
         state: MemberState::Alive,
@@ -69,14 +69,14 @@ fn introduction(id: &NodeId) -> SwimFrame {
     })
 }
 
-/// A node that joins one member joins all, and connections carry responses beyond the idle timeout.
+/// A node that joins one member joins all. Probes keep succeeding for longer than the idle timeout.
 #[tokio::test(start_paused = true)]
 async fn three_nodes_stay_connected_without_suspicion() {
-    let (_fabric, _cookie, nodes) = three().await;
+    let (_network, _cookie, nodes) = three_members().await;
     let mut events = nodes[0].shared().members.subscribe();
     sleep(secs(180)).await;
     for node in &nodes {
-        sees(node, nodes.iter().map(|other| (other, MemberState::Alive))).await;
+        wait_for_members(node, nodes.iter().map(|other| (other, MemberState::Alive))).await;
         let counters = node.stats().membership;
         assert!(counters.acks > 170 && counters.failures == 0 && counters.suspicions == 0, "{counters:?}");
         assert_eq!(counters.malformed, 0, "{counters:?}");
@@ -91,40 +91,40 @@ async fn three_nodes_stay_connected_without_suspicion() {
 /// The sessions of a dead member end.
 #[tokio::test(start_paused = true)]
 async fn partitioned_node_is_declared_dead_until_heal() {
-    let (network, _cookie, nodes) = three().await;
+    let (network, _cookie, nodes) = three_members().await;
     nodes[0].connect(nodes[2].name()).await.unwrap();
     let mut events = Sessions::of(&nodes[0]);
     network.cut(nodes[0].local_addr().ip(), nodes[2].local_addr().ip());
     network.cut(nodes[1].local_addr().ip(), nodes[2].local_addr().ip());
     for node in &nodes[..2] {
         let states = [MemberState::Alive, MemberState::Alive, MemberState::Dead];
-        sees(node, nodes.iter().zip(states)).await;
+        wait_for_members(node, nodes.iter().zip(states)).await;
         assert!(!node.sessions().contains(&nodes[2].id()));
     }
     let mut reason = None;
     while let Ok(Some(event)) = timeout(secs(1), events.next()).await {
-        if let SessionChange::Down { node: id, reason: why } = event {
+        if let SessionChange::Down { node: id, reason: cause } = event {
             assert_eq!(id, nodes[2].id());
-            reason = Some(why);
+            reason = Some(cause);
         }
     }
     assert!(matches!(reason, Some(DisconnectReason::Dead | DisconnectReason::ConnectionLost)), "{reason:?}");
     // It is found again once it is reachable.
     network.heal_all();
     for node in &nodes {
-        sees(node, nodes.iter().map(|other| (other, MemberState::Alive))).await;
+        wait_for_members(node, nodes.iter().map(|other| (other, MemberState::Alive))).await;
     }
 }
 
 /// A node that shuts down notifies the others, so that they need not detect it.
 #[tokio::test(start_paused = true)]
 async fn shutdown_marks_member_as_left() {
-    let (_fabric, _cookie, nodes) = three().await;
-    let began = tokio::time::Instant::now();
+    let (_network, _cookie, nodes) = three_members().await;
+    let started = tokio::time::Instant::now();
     nodes[2].shutdown().await;
-    assert!(began.elapsed() < secs(1), "{:?}", began.elapsed());
+    assert!(started.elapsed() < secs(1), "{:?}", started.elapsed());
     for node in &nodes[..2] {
-        sees(node, nodes.iter().zip([MemberState::Alive, MemberState::Alive, MemberState::Left])).await;
+        wait_for_members(node, nodes.iter().zip([MemberState::Alive, MemberState::Alive, MemberState::Left])).await;
         let counters = node.stats().membership;
         assert_eq!((counters.suspicions, counters.deaths), (0, 0), "{counters:?}");
     }
@@ -134,13 +134,13 @@ async fn shutdown_marks_member_as_left() {
 #[tokio::test(start_paused = true)]
 async fn restarted_node_supersedes_its_last_generation() {
     for is_graceful in [true, false] {
-        let (network, cookie, [one, two, three]) = three().await;
-        let moving = |n: u8| {
+        let (network, cookie, [one, two, three]) = three_members().await;
+        let start_on = |n: u8| {
             network.set_dns("moving", &[[10, 0, 1, n].into()]);
             let host = network.host([10, 0, 1, n]);
             Node::builder("four@moving:4370").cookie(cookie.clone()).network(&host).start()
         };
-        let first = moving(1).await.unwrap();
+        let first = start_on(1).await.unwrap();
         first.connect(one.name()).await.unwrap();
         let is_seen = |id: NodeId, node: &Node| {
             let members = &node.shared().members;
@@ -150,7 +150,7 @@ async fn restarted_node_supersedes_its_last_generation() {
             let seen = node.shared().members.wait_for(|_| is_seen(id.clone(), &node).then_some(())).await;
             assert_eq!(seen, Some(()));
         };
-        timeout(secs(10), seen(first.id(), two.clone())).await.expect("it is a member");
+        timeout(secs(10), seen(first.id(), two.clone())).await.expect("the first generation is a member");
         if is_graceful {
             first.shutdown().await;
         } else {
@@ -158,11 +158,13 @@ async fn restarted_node_supersedes_its_last_generation() {
                 network.cut(first.local_addr().ip(), other.local_addr().ip());
             }
         }
-        let second = moving(2).await.unwrap();
+        let second = start_on(2).await.unwrap();
         assert!(second.id() > first.id());
         second.connect(one.name()).await.unwrap();
         for node in [&one, &two] {
-            timeout(secs(10), seen(second.id(), node.clone())).await.expect("it took the place of the first");
+            timeout(secs(10), seen(second.id(), node.clone()))
+                .await
+                .expect("the second generation supersedes the first");
         }
     }
 }
@@ -173,22 +175,22 @@ async fn duplicate_of_unconnected_member_is_rejected() {
     let mut world = World::new().await;
     let c = node(&world.network, &world.cookie, "c@10.0.0.3:4370", Config::default()).await;
     c.connect(world.b.name()).await.unwrap();
-    sees(&world.a, [&world.a, &world.b, &c].map(|node| (node, MemberState::Alive))).await;
+    wait_for_members(&world.a, [&world.a, &world.b, &c].map(|node| (node, MemberState::Alive))).await;
     assert_eq!(world.a.sessions(), [world.b.id()]);
     let at = "10.0.0.9:4370".parse().unwrap();
-    let mut double = Fake::at(&world.network, at, &world.cookie, "default", c.name().clone());
+    let mut duplicate = Fake::at(&world.network, at, &world.cookie, "default", c.name().clone());
     for generation in [1, c.id().generation() + 1] {
-        double.id = NodeId::new(c.name().clone(), generation);
-        let refused = double.join_as(&world.a, |_| {}).await.err().unwrap();
-        assert_eq!(refused.code, CloseCode::NAME_IN_USE);
-        let conflict = SessionChange::DuplicateRejected { live: c.id(), rejected: double.id.clone() };
+        duplicate.id = NodeId::new(c.name().clone(), generation);
+        let close = duplicate.join_as(&world.a, |_| {}).await.err().unwrap();
+        assert_eq!(close.code, CloseCode::NAME_IN_USE);
+        let conflict = SessionChange::DuplicateRejected { live: c.id(), rejected: duplicate.id.clone() };
         assert_eq!(world.next_event().await, conflict);
     }
     // The name no longer responds.
     world.network.cut(world.a.local_addr().ip(), c.local_addr().ip());
-    double.id = NodeId::new(c.name().clone(), 1);
-    let joined = double.join(&world.a).await;
-    assert_eq!(world.next_event().await, SessionChange::Up(double.id.clone()));
+    duplicate.id = NodeId::new(c.name().clone(), 1);
+    let joined = duplicate.join(&world.a).await;
+    assert_eq!(world.next_event().await, SessionChange::Up(duplicate.id.clone()));
     drop(joined);
 }
 
@@ -203,7 +205,7 @@ async fn forged_newer_generation_does_not_end_session() {
     let mut streams = Vec::new();
     for _ in 0..3 {
         let later = [&world.a, &world.b].map(|node| NodeId::new(node.name().clone(), node.id().generation() + 1));
-        streams.push(tell(&joined, &later.each_ref().map(introduction)).await);
+        streams.push(send_packet(&joined, &later.each_ref().map(member_info)).await);
         match world.next_event().await {
             SessionChange::GenerationChanged(id) => assert_eq!(id.generation(), later[0].generation() + 1),
             event => panic!("{event:?}"),
@@ -222,44 +224,44 @@ async fn forged_newer_generation_does_not_end_session() {
 #[tokio::test(start_paused = true)]
 async fn forged_high_generation_does_not_lock_out_node() {
     const DECADE: i64 = 10 * 365 * 86_400 * 1_000_000;
-    for clock in [0, -DECADE, DECADE] {
-        let (network, cookie, nodes) = three().await;
+    for offset in [0, -DECADE, DECADE] {
+        let (network, cookie, nodes) = three_members().await;
         let now = nodes[0].id().generation();
         let victim = NodeName::parse("x@10.0.0.8:4370").unwrap();
         let at = "10.0.0.9:4370".parse().unwrap();
         let mut fake = Fake::at(&network, at, &cookie, "default", victim.clone());
-        let refused = fake.join_as(&nodes[0], |hello| hello.generation = (1 << 62) - 1).await.err().unwrap();
-        assert_eq!(refused.code, CloseCode::PROTOCOL_VIOLATION);
+        let rejected = fake.join_as(&nodes[0], |hello| hello.generation = (1 << 62) - 1).await.err().unwrap();
+        assert_eq!(rejected.code, CloseCode::PROTOCOL_VIOLATION);
         fake.id = NodeId::new(victim.clone(), max_generation(now));
         let joined = fake.join(&nodes[0]).await;
-        let liar =
+        let forger =
             Fake::at(&network, "10.0.0.10:4370".parse().unwrap(), &cookie, "default", "y@10.0.0.10".parse().unwrap());
-        let lying = liar.join(&nodes[1]).await;
-        let lies = [(1 << 62) - 1, u64::MAX, max_generation(now)].map(|generation| {
+        let forging = forger.join(&nodes[1]).await;
+        let forged = [(1 << 62) - 1, u64::MAX, max_generation(now)].map(|generation| {
             let id = NodeId::new(victim.clone(), generation);
-            [introduction(&id), introduction(&NodeId::new(victim.clone(), now).raised_to(generation))]
+            [member_info(&id), member_info(&NodeId::new(victim.clone(), now).raised_to(generation))]
         });
-        let _stream = tell(&lying, lies.as_flattened()).await;
+        let _stream = send_packet(&forging, forged.as_flattened()).await;
         sleep(secs(1)).await;
         joined.connection.close_as(1, b"");
-        lying.connection.close_as(1, b"");
-        drop((joined, lying, fake, liar));
+        forging.connection.close_as(1, b"");
+        drop((joined, forging, fake, forger));
 
         let builder = Node::builder(victim.as_str()).cookie(cookie.clone()).network(&network.host([10, 0, 0, 8]));
-        let builder = builder.join(nodes[0].name()).generation(now.saturating_add_signed(clock));
+        let builder = builder.join(nodes[0].name()).generation(now.saturating_add_signed(offset));
         let honest = builder.start().await.unwrap();
-        let began = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         for node in &nodes {
             let is_back = |member: &Member| member.id == honest.id() && member.state == MemberState::Alive;
             let seen = node.shared().members.wait_for(|members| members.member(&victim).filter(is_back));
-            assert!(timeout(secs(15), seen).await.is_ok(), "{clock}: {:?}", node.shared().members.member(&victim));
-            assert_eq!(node.connect(&victim).await, Ok(honest.id()), "{clock}");
+            assert!(timeout(secs(15), seen).await.is_ok(), "{offset}: {:?}", node.shared().members.member(&victim));
+            assert_eq!(node.connect(&victim).await, Ok(honest.id()), "{offset}");
         }
-        println!("a clock {clock} us off: seen by all after {:?}", began.elapsed());
+        println!("a clock {offset} us off: seen by all after {:?}", started.elapsed());
         sleep(secs(60)).await;
         for node in &nodes {
             let member = node.shared().members.member(&victim).unwrap();
-            assert_eq!((member.id, member.state), (honest.id(), MemberState::Alive), "{clock}");
+            assert_eq!((member.id, member.state), (honest.id(), MemberState::Alive), "{offset}");
         }
     }
 }
@@ -269,20 +271,20 @@ async fn forged_high_generation_does_not_lock_out_node() {
 async fn superseded_node_stops_after_heal() {
     let network = Network::new(7);
     let cookie = Cookie::generate();
-    let one = member(&network, &cookie, "n1@10.0.0.1:4370").await;
-    let moving = |n: u8, generation| {
+    let one = probing_node(&network, &cookie, "n1@10.0.0.1:4370").await;
+    let start_on = |n: u8, generation| {
         network.set_dns("moving", &[[10, 0, 1, n].into()]);
         let builder = Node::builder("two@moving:4370").cookie(cookie.clone()).network(&network.host([10, 0, 1, n]));
         builder.join(one.name().as_str()).generation(generation).start()
     };
-    let first = moving(1, 1000).await.unwrap();
-    sees(&one, [(&one, MemberState::Alive), (&first, MemberState::Alive)]).await;
+    let first = start_on(1, 1000).await.unwrap();
+    wait_for_members(&one, [(&one, MemberState::Alive), (&first, MemberState::Alive)]).await;
     let mut events = Sessions::of(&first);
     network.cut(one.local_addr().ip(), first.local_addr().ip());
-    let second = moving(2, 2000).await.unwrap();
-    sees(&one, [(&one, MemberState::Alive), (&second, MemberState::Alive)]).await;
+    let second = start_on(2, 2000).await.unwrap();
+    wait_for_members(&one, [(&one, MemberState::Alive), (&second, MemberState::Alive)]).await;
     sleep(secs(60)).await;
-    assert!(!first.shared().is_stopping(), "it cannot know");
+    assert!(!first.shared().is_stopping(), "the partitioned node keeps running");
     network.heal_all();
     let superseded = async {
         while let Some(event) = events.next().await {
@@ -292,9 +294,9 @@ async fn superseded_node_stops_after_heal() {
         }
         None
     };
-    assert_eq!(timeout(secs(60), superseded).await.expect("it is told"), Some(second.id()));
-    timeout(secs(10), first.shared().stopped()).await.expect("it stops");
-    sees(&one, [(&one, MemberState::Alive), (&second, MemberState::Alive)]).await;
+    assert_eq!(timeout(secs(60), superseded).await.expect("the node is notified"), Some(second.id()));
+    timeout(secs(10), first.shared().stopped()).await.expect("the node stops");
+    wait_for_members(&one, [(&one, MemberState::Alive), (&second, MemberState::Alive)]).await;
     assert!(!second.shared().is_stopping());
 }
 
@@ -324,15 +326,15 @@ async fn malformed_packet_does_not_end_session_but_stream_does() {
 
     let mut too_large = vec![kind];
     put_packet(&mut too_large, &vec![0; crate::wire::MAX_CONTROL + 1]);
-    for (what, bytes, code) in [
+    for (case, bytes, code) in [
         ("an unknown frame", vec![kind, 0x3e, 0], CloseCode::PROTOCOL_VIOLATION),
         ("a frame of calls", vec![kind, 0x22, 1, 0], CloseCode::PROTOCOL_VIOLATION),
         ("a packet too large", too_large, CloseCode::FRAME_TOO_LARGE),
     ] {
         let joined = fake.join(&world.a).await;
         let _stream = joined.open(&bytes).await;
-        assert_eq!(closed(&joined.connection).await.code, code, "{what}");
-        world.expect_up_then_down(&fake.id, DisconnectReason::ProtocolViolation, what).await;
+        assert_eq!(closed(&joined.connection).await.code, code, "{case}");
+        world.expect_up_then_down(&fake.id, DisconnectReason::ProtocolViolation, case).await;
     }
     world.wait_for_traffic().await;
 }
@@ -356,7 +358,7 @@ async fn flood_of_packets_does_not_disturb_others() {
         stream.write(&frames).await.unwrap();
         world.wait_for_traffic().await;
     }
-    assert!(joined.responds_to_ping(1).await, "it is served as before");
+    assert!(joined.responds_to_ping(1).await, "the node still responds");
     // A stream loses nothing.
     while world.a.stats().membership.packets_received < 50_000 {
         sleep(Duration::from_millis(10)).await;
@@ -434,20 +436,20 @@ async fn membership_and_gossip_work_over_real_sockets() {
     let two = Node::builder("two@127.0.0.1:0").cookie(cookie).join(one.name().as_str()).start().await.unwrap();
     let publications = one.shared().publications.subscribe("t").unwrap();
     for node in [&one, &two] {
-        sees(node, [&one, &two].map(|other| (other, MemberState::Alive))).await;
+        wait_for_members(node, [&one, &two].map(|other| (other, MemberState::Alive))).await;
     }
-    let (done, taken) = tokio::sync::oneshot::channel();
-    let body = bytes::Bytes::from_static(b"fact");
+    let (done, accepted) = tokio::sync::oneshot::channel();
+    let body = bytes::Bytes::from_static(b"text");
     two.shared().command(crate::shared::commands::MemberCommand::Publish {
         topic: "t".to_owned(),
         body: body.clone(),
         done,
     });
-    assert_eq!(taken.await, Ok(true));
-    let fact = std::future::poll_fn(|context| publications.poll_next(context));
-    let fact = timeout(secs(10), fact).await.unwrap().unwrap();
-    assert_eq!((fact.from, fact.body), (two.id(), body));
+    assert_eq!(accepted.await, Ok(true));
+    let publication = std::future::poll_fn(|context| publications.poll_next(context));
+    let publication = timeout(secs(10), publication).await.unwrap().unwrap();
+    assert_eq!((publication.from, publication.body), (two.id(), body));
     two.shutdown().await;
-    sees(&one, [(&one, MemberState::Alive), (&two, MemberState::Left)]).await;
+    wait_for_members(&one, [(&one, MemberState::Alive), (&two, MemberState::Left)]).await;
     one.shutdown().await;
 }

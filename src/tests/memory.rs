@@ -22,14 +22,14 @@ const MIB: usize = 1024 * KIB;
 
 const MEASURE: Method<Bytes, u64> = Method::new("measure");
 
-/// Set in the processes that [`alone`] starts.
+/// Set in the processes that [`run_in_child`] starts.
 const ALONE: &str = "DISTRIBUTE_TEST_ALONE";
 
-fn alone(test: &str) {
+fn run_in_child(test: &str) {
     run_alone(&format!("tests::memory::{test}"), |command| command.env(ALONE, "1"));
 }
 
-fn is_alone() -> bool {
+fn is_child() -> bool {
     std::env::var_os(ALONE).is_some()
 }
 
@@ -64,12 +64,12 @@ async fn nodes(count: usize) -> Vec<Node> {
 }
 
 /// Sends a message repeatedly, up to a total size in bytes, and returns the number of accepted messages.
-async fn offer(there: &Address<Bytes>, body: &Bytes, total: usize) -> usize {
+async fn offer(remote: &Address<Bytes>, body: &Bytes, total: usize) -> usize {
     let mut accepted = 0;
     for n in 0..total / body.len() {
-        match there.try_send(body.clone()) {
+        match remote.try_send(body.clone()) {
             Ok(()) => accepted += 1,
-            Err(refused) => assert_eq!(refused.error, SendError::Full),
+            Err(rejected) => assert_eq!(rejected.error, SendError::Full),
         }
         if n % 500 == 0 {
             sleep(Duration::from_millis(1)).await;
@@ -79,13 +79,13 @@ async fn offer(there: &Address<Bytes>, body: &Bytes, total: usize) -> usize {
 }
 
 /// Measures the duration of small messages, large messages and calls from a peer to a mailbox of its own.
-async fn converse(from: &Node, to: &Node) -> Duration {
-    let began = tokio::time::Instant::now();
+async fn time_traffic(from: &Node, to: &Node) -> Duration {
+    let started = tokio::time::Instant::now();
     let mut inbox = to.mailbox::<Bytes>();
-    let there = inbox.address().bind(from);
+    let remote = inbox.address().bind(from);
     let sending = async {
         for n in 0..1000usize {
-            there.send(vec![n as u8; if n % 250 == 0 { MIB } else { 1000 }].into()).await.unwrap();
+            remote.send(vec![n as u8; if n % 250 == 0 { MIB } else { 1000 }].into()).await.unwrap();
         }
     };
     let reading = async {
@@ -100,7 +100,7 @@ async fn converse(from: &Node, to: &Node) -> Duration {
         }
     };
     tokio::join!(sending, reading, calling);
-    began.elapsed()
+    started.elapsed()
 }
 
 /// Ten gigabytes are offered to unread mailboxes, followed by a thousand blocked sends. Only messages within the limits
@@ -108,12 +108,12 @@ async fn converse(from: &Node, to: &Node) -> Duration {
 /// messages, then the remaining traffic.
 #[test]
 fn memory_of_an_unread_mailbox_is_bounded() {
-    alone("unread_mailboxes");
+    run_in_child("unread_mailboxes");
 }
 
 #[tokio::test(start_paused = true)]
 async fn unread_mailboxes() {
-    if !is_alone() {
+    if !is_child() {
         return;
     }
     let nodes = nodes(2).await;
@@ -122,36 +122,33 @@ async fn unread_mailboxes() {
     let before = resident_kib();
     for (size, total) in [(MIB, 5_000_000_000), (64 * KIB, 5_000_000_000), (1000, 100_000_000)] {
         let mut inbox = b.mailbox::<Bytes>();
-        let there = inbox.address().bind(a);
+        let remote = inbox.address().bind(a);
         let body = Bytes::from(vec![7; size]);
-        let mut accepted = offer(&there, &body, total / 10).await;
+        let mut accepted = offer(&remote, &body, total / 10).await;
         let early = resident_kib();
-        accepted += offer(&there, &body, total - total / 10).await;
+        accepted += offer(&remote, &body, total - total / 10).await;
         let late = resident_kib();
         println!(
             "{total} bytes offered in messages of {size}: {accepted} accepted; resident {before} KiB before, {early} KiB \
              after a tenth, {late} KiB after all"
         );
         assert!((1..=window / size + 1).contains(&accepted), "{accepted}");
-        assert!(late < early + 2 * 1024, "memory grows with what is offered");
-        assert!(late < before + 16 * 1024, "more is held than a window and a message");
+        assert!(late < early + 2 * 1024, "memory grows with the rejected messages");
+        assert!(late < before + 16 * 1024, "more than a window and a message is buffered");
 
         let waiting = Bytes::from(vec![8; size]);
         let mut sends = tokio::task::JoinSet::new();
         for _ in 0..1000 {
-            let (there, waiting) = (there.clone(), waiting.clone());
-            sends.spawn(async move { there.send(waiting).await });
+            let (remote, waiting) = (remote.clone(), waiting.clone());
+            sends.spawn(async move { remote.send(waiting).await });
         }
         sleep(secs(20)).await;
-        assert!(sends.try_join_next().is_none(), "they wait");
-        let parked = resident_kib();
+        assert!(sends.try_join_next().is_none(), "the sends wait");
+        let blocked = resident_kib();
         sends.shutdown().await;
-        println!(
-            "resident {parked} KiB with a thousand of them waiting, {} KiB after they were given up",
-            resident_kib()
-        );
-        assert!(parked < late + 6 * 1024, "6 KiB for a task that waits to send");
-        assert!(waiting.is_unique(), "all is given back");
+        println!("resident {blocked} KiB with 1,000 blocked sends, {} KiB after they were cancelled", resident_kib());
+        assert!(blocked < late + 6 * 1024, "a blocked send takes more than 6 KiB");
+        assert!(waiting.is_unique(), "cancelled sends release their messages");
 
         for _ in 0..accepted {
             assert_eq!(within(secs(5), inbox.recv()).await.as_ref(), Some(&body));
@@ -159,7 +156,7 @@ async fn unread_mailboxes() {
         assert_eq!(inbox.try_recv(), Err(TryRecvError::Empty));
         let sending = async {
             for _ in 0..100 {
-                there.send(waiting.clone()).await.unwrap();
+                remote.send(waiting.clone()).await.unwrap();
             }
         };
         let reading = async {
@@ -177,30 +174,30 @@ async fn unread_mailboxes() {
 /// traffic to other mailboxes is as fast as before.
 #[test]
 fn thousand_unread_mailboxes_are_bounded_and_delay_no_other() {
-    alone("stuffed_mailboxes");
+    run_in_child("full_mailboxes");
 }
 
 #[tokio::test(start_paused = true)]
-async fn stuffed_mailboxes() {
-    if !is_alone() {
+async fn full_mailboxes() {
+    if !is_child() {
         return;
     }
     const MAILBOXES: usize = 1000;
     let nodes = nodes(4).await;
     let [target, peers @ ..] = &nodes[..] else { unreachable!() };
     // The first exchange warms up one-time allocations.
-    converse(&peers[0], target).await;
-    let idle = converse(&peers[0], target).await;
+    time_traffic(&peers[0], target).await;
+    let idle = time_traffic(&peers[0], target).await;
     let before = resident_kib();
     let inboxes: Vec<_> = (0..MAILBOXES).map(|_| target.mailbox::<Bytes>()).collect();
-    let lanes: Vec<Address<Bytes>> =
+    let flows: Vec<Address<Bytes>> =
         peers.iter().flat_map(|peer| inboxes.iter().map(|inbox| inbox.address().bind(peer))).collect();
     let body = Bytes::from(vec![7; 1000]);
     let mut accepted = 0;
-    let stuff = async || {
+    let fill = async || {
         let mut more = 0;
-        for there in &lanes {
-            while there.try_send(body.clone()).is_ok() {
+        for remote in &flows {
+            while remote.try_send(body.clone()).is_ok() {
                 more += 1;
             }
         }
@@ -208,32 +205,32 @@ async fn stuffed_mailboxes() {
         more
     };
     loop {
-        let more = stuff().await;
+        let more = fill().await;
         accepted += more;
         if more == 0 {
             break;
         }
     }
     sleep(secs(1)).await;
-    let stuffed = resident_kib();
+    let filled = resident_kib();
     for _ in 0..20 {
-        assert_eq!(stuff().await, 0);
+        assert_eq!(fill().await, 0);
     }
     let late = resident_kib();
-    let bound = (lanes.len() * target.shared().config.flow_control.initial_window / KIB) as u64;
+    let bound = (flows.len() * target.shared().config.flow_control.initial_window / KIB) as u64;
     println!(
-        "{} lanes took {accepted} messages of {} bytes; resident {before} KiB before, {stuffed} KiB stuffed, {late} KiB \
+        "{} flows accepted {accepted} messages of {} bytes; resident {before} KiB before, {filled} KiB when full, {late} KiB \
          after as many offers again; the windows are {bound} KiB",
-        lanes.len(),
+        flows.len(),
         body.len()
     );
-    assert_eq!(accepted, lanes.len() * (target.shared().config.flow_control.initial_window / (body.len() + 128)));
-    assert!(stuffed < before + bound + bound / 4, "the flows hold more than their windows");
-    assert!(late < stuffed + 2 * 1024, "memory grows with what is offered");
+    assert_eq!(accepted, flows.len() * (target.shared().config.flow_control.initial_window / (body.len() + 128)));
+    assert!(filled < before + bound + bound / 4, "the flows hold more than their windows");
+    assert!(late < filled + 2 * 1024, "memory grows with the rejected messages");
 
     for peer in peers {
-        let busy = converse(peer, target).await;
-        println!("a conversation took {idle:?} before and {busy:?} beside");
+        let busy = time_traffic(peer, target).await;
+        println!("the traffic took {idle:?} before and {busy:?} beside full mailboxes");
         assert!(busy <= idle + idle / 2, "{idle:?} became {busy:?}");
     }
     for mut inbox in inboxes {
@@ -247,12 +244,12 @@ async fn stuffed_mailboxes() {
 /// remains, and sends to them fail as closed.
 #[test]
 fn closed_mailboxes_leave_no_state() {
-    alone("many_mailboxes");
+    run_in_child("many_mailboxes");
 }
 
 #[tokio::test(start_paused = true)]
 async fn many_mailboxes() {
-    if !is_alone() {
+    if !is_child() {
         return;
     }
     const BATCHES: usize = 50;
@@ -260,11 +257,11 @@ async fn many_mailboxes() {
     let nodes = nodes(2).await;
     let [b, a] = &nodes[..] else { unreachable!() };
     let mut resident = Vec::new();
-    let mut first_of_all = None;
+    let mut first_address = None;
     for batch in 0..BATCHES {
         let mut inboxes: Vec<_> = (0..BATCH).map(|_| b.mailbox::<u64>()).collect();
-        let there: Vec<_> = inboxes.iter().map(|inbox| inbox.address().bind(a)).collect();
-        for (n, to) in there.iter().enumerate() {
+        let addresses: Vec<_> = inboxes.iter().map(|inbox| inbox.address().bind(a)).collect();
+        for (n, to) in addresses.iter().enumerate() {
             for _ in 0..=n % 2 {
                 to.send(n as u64).await.unwrap();
             }
@@ -275,10 +272,10 @@ async fn many_mailboxes() {
             }
         }
         drop(inboxes);
-        for to in there.iter().step_by(10) {
-            is_closed(to).await;
+        for to in addresses.iter().step_by(10) {
+            expect_closed(to).await;
         }
-        first_of_all.get_or_insert_with(|| there[0].clone());
+        first_address.get_or_insert_with(|| addresses[0].clone());
         if batch % 10 == 9 {
             resident.push(resident_kib());
         }
@@ -287,34 +284,34 @@ async fn many_mailboxes() {
     let (first, last) = (resident[0], resident[resident.len() - 1]);
     assert!(last < first + 2 * 1024, "memory grows with the number of mailboxes");
     // The record of the closed mailbox has been dropped, so the peer reports it again.
-    is_closed(&first_of_all.unwrap()).await;
-    converse(a, b).await;
+    expect_closed(&first_address.unwrap()).await;
+    time_traffic(a, b).await;
 }
 
-/// A send fails as closed, at the latest when the peer has reported it.
-async fn is_closed(there: &Address<u64>) {
-    let asking = async {
+/// Checks that sends fail as closed, at the latest when the peer has reported the close.
+async fn expect_closed(remote: &Address<u64>) {
+    let sending = async {
         loop {
-            match there.send(0).await {
+            match remote.send(0).await {
                 Ok(()) => sleep(Duration::from_millis(1)).await,
                 Err(error) => return error,
             }
         }
     };
-    let error = timeout(secs(1), asking).await.expect("it is told");
-    assert_eq!(error, SendError::MailboxClosed(there.id().clone()));
+    let error = timeout(secs(1), sending).await.expect("the send fails");
+    assert_eq!(error, SendError::MailboxClosed(remote.id().clone()));
 }
 
 /// Five thousand small messages arrive intact and in order during large messages to another mailbox, and memory stays
 /// constant.
 #[test]
 fn small_messages_arrive_during_large_messages() {
-    alone("bulk_beside");
+    run_in_child("small_and_large_messages");
 }
 
 #[tokio::test(start_paused = true)]
-async fn bulk_beside() {
-    if !is_alone() {
+async fn small_and_large_messages() {
+    if !is_child() {
         return;
     }
     const SMALL: u64 = 5000;
@@ -365,28 +362,28 @@ async fn bulk_beside() {
     assert_eq!(sent, read);
     assert!(sent > 50, "only {sent} MiB passed");
     let (first, last) = (resident[1], resident[resident.len() - 1]);
-    assert!(last < first + 8 * 1024, "memory grows with what passes");
+    assert!(last < first + 8 * 1024, "memory grows with the transferred bytes");
 }
 
 /// Opens as many sessions as there may be members. Most of them have no connection at any time.
 #[test]
 fn idle_sessions_take_little_memory() {
-    alone("idle_sessions");
+    run_in_child("idle_sessions");
 }
 
 #[tokio::test(start_paused = true)]
 async fn idle_sessions() {
-    if !is_alone() {
+    if !is_child() {
         return;
     }
     const SESSIONS: u64 = 16 * 1024;
     let nodes = nodes(2).await;
     let [b, a] = &nodes[..] else { unreachable!() };
-    converse(a, b).await;
+    time_traffic(a, b).await;
     sleep(secs(120)).await;
     for (node, peer) in [(a, b), (b, a)] {
         let session = node.shared().session(peer.name()).unwrap();
-        assert!(session.connection().is_none(), "its connection has been idle");
+        assert!(session.connection().is_none(), "the idle connection is closed");
         assert_eq!(session.buffer_capacity(), 0);
     }
     let before = resident_kib();
@@ -453,12 +450,12 @@ async fn closing_unused_mailbox_does_not_wait_for_session() {
     assert_eq!(used.recv().await, Some(1));
     let session = a.shared().session(b.name()).unwrap();
     let busy = lock(&session.inbox);
-    let (closed, is_closed) = std::sync::mpsc::channel();
+    let (closed, done) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         drop(unused);
         closed.send(()).unwrap();
     });
-    is_closed.recv_timeout(secs(60)).expect("the mailbox waits for the session");
+    done.recv_timeout(secs(60)).expect("the mailbox waits for the session");
     drop(busy);
     drop(used);
     sleep(secs(1)).await;
@@ -472,8 +469,8 @@ async fn unread_service_frames_of_one_host_are_bounded() {
     let (network, cookie) = (Network::new(7), Cookie::generate());
     let config = Config::with(|config| config.flow_control.large_message_budget = 32 * MIB);
     let a = node(&network, &cookie, "a@10.0.0.1:4370", config).await;
-    let held = LogSummary { owner: a.id(), version: 1, digest: 1 };
-    let logs = vec![held; 1000];
+    let summary = LogSummary { owner: a.id(), version: 1, digest: 1 };
+    let logs = vec![summary; 1000];
     let bytes = logs.len() * logs[0].size_bound();
     let frame = || {
         ServiceFrame::Replication(ReplicationFrame::LogVector {
@@ -500,7 +497,7 @@ async fn receive_windows_of_one_host_are_bounded() {
     let windows: Vec<_> = (0..1000).map(|_| window(9)).collect();
     let sum: usize = windows.iter().map(|(bytes, _)| *bytes as usize).sum();
     assert!(sum <= a.shared().config.flow_control.large_message_budget / 2 + 1000 * 64 * KIB, "{sum}");
-    assert!(window(8).0 > MIB as u64, "others have room");
+    assert!(window(8).0 > MIB as u64, "other hosts are not limited");
     drop(windows);
     assert_eq!(window(9).0, u64::from(Config::default().quic.send_window));
 }

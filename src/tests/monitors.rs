@@ -10,44 +10,44 @@ struct MonitoredPair {
     world: World,
     inbox: Mailbox<u64>,
     target: Mailbox<u64>,
-    watching: MonitorHandle,
+    handle: MonitorHandle,
 }
 
 impl MonitoredPair {
     async fn new() -> Self {
         let world = World::new().await;
         let (inbox, target) = (world.a.mailbox(), world.b.mailbox());
-        let watching = inbox.monitor(&target, number_of);
-        Self { world, inbox, target, watching }
+        let handle = inbox.monitor(&target, number_of);
+        Self { world, inbox, target, handle }
     }
 
-    /// Sends `n` messages from B to the mailbox.
+    /// Sends these numbers from B to the mailbox.
     async fn send(&self, messages: std::ops::Range<u64>) {
-        let here = self.inbox.address().bind(&self.world.b);
+        let address = self.inbox.address().bind(&self.world.b);
         for message in messages {
-            here.send(message).await.unwrap();
+            address.send(message).await.unwrap();
         }
     }
 
     /// Ends the monitor, after the messages of B below that number.
     fn end(&self, number: Option<u64>) {
-        self.end_monitor(self.watching.id(), number);
+        self.end_monitor(self.handle.id(), number);
     }
 
     fn end_monitor(&self, monitor: MonitorId, number: Option<u64>) {
-        let cut = number.map(|number| (self.world.b.id(), number));
-        self.world.a.shared().on_down(monitor, DownReason::Closed, cut);
+        let delivery_point = number.map(|number| (self.world.b.id(), number));
+        self.world.a.shared().on_down(monitor, DownReason::Closed, delivery_point);
     }
 
-    fn parked(&self) -> usize {
+    fn deferred(&self) -> usize {
         self.world.a.shared().session(self.world.b.name()).unwrap().deferred_downs()
     }
 
-    fn held(&self) -> usize {
+    fn entries(&self) -> usize {
         self.world.a.shared().monitors.held()
     }
 
-    async fn reads(&mut self, messages: impl IntoIterator<Item = u64>) {
+    async fn expect_messages(&mut self, messages: impl IntoIterator<Item = u64>) {
         for message in messages {
             assert_eq!(within(secs(5), self.inbox.recv()).await, Some(message));
         }
@@ -70,14 +70,14 @@ async fn down_notification_waits_for_preceding_messages() {
     pair.end(Some(3));
     assert!(pair.is_empty());
     pair.send(0..2).await;
-    pair.reads(0..2).await;
+    pair.expect_messages(0..2).await;
     assert!(pair.is_empty());
-    assert_eq!(pair.parked(), 1);
+    assert_eq!(pair.deferred(), 1);
     pair.send(2..3).await;
-    pair.reads([2, 1000]).await;
-    assert_eq!((pair.parked(), pair.held()), (0, 0));
+    pair.expect_messages([2, 1000]).await;
+    assert_eq!((pair.deferred(), pair.entries()), (0, 0));
     pair.end(Some(0));
-    assert!(pair.is_empty(), "it is told once");
+    assert!(pair.is_empty(), "the monitor fires once");
     pair.world.assert_unharmed().await;
 }
 
@@ -87,10 +87,10 @@ async fn late_down_notification_is_delivered_at_once() {
     for number in [Some(0), Some(2), Some(3), None] {
         let mut pair = MonitoredPair::new().await;
         pair.send(0..3).await;
-        pair.reads(0..3).await;
+        pair.expect_messages(0..3).await;
         pair.end(number);
         assert_eq!(pair.inbox.try_recv(), Ok(1000), "{number:?}");
-        assert_eq!((pair.parked(), pair.held()), (0, 0));
+        assert_eq!((pair.deferred(), pair.entries()), (0, 0));
     }
 }
 
@@ -99,15 +99,15 @@ async fn late_down_notification_is_delivered_at_once() {
 async fn down_notification_does_not_wait_for_lost_messages() {
     let mut pair = MonitoredPair::new().await;
     pair.send(0..2).await;
-    pair.reads(0..1).await;
+    pair.expect_messages(0..1).await;
     pair.end(Some(9));
     pair.world.a.disconnect(pair.world.b.name()).await;
-    pair.reads([1, 1000]).await;
-    assert_eq!(pair.held(), 0);
+    pair.expect_messages([1, 1000]).await;
+    assert_eq!(pair.entries(), 0);
     // That session no longer exists, and the next one has its own numbers.
     let second = pair.inbox.monitor(&pair.target, number_of);
     pair.end_monitor(second.id(), Some(9));
-    pair.reads([1000]).await;
+    pair.expect_messages([1000]).await;
 }
 
 /// A notification is dropped in every state if it is cancelled or its mailbox is closed.
@@ -115,33 +115,33 @@ async fn down_notification_does_not_wait_for_lost_messages() {
 async fn cancelled_down_notification_is_dropped() {
     let mut pair = MonitoredPair::new().await;
     // Before the end.
-    pair.watching.cancel();
+    pair.handle.cancel();
     pair.end(None);
     assert!(pair.is_empty());
     // While it waits.
-    pair.watching = pair.inbox.monitor(&pair.target, number_of);
+    pair.handle = pair.inbox.monitor(&pair.target, number_of);
     pair.end(Some(1));
     let other = pair.inbox.monitor(&pair.target, number_of);
     pair.end_monitor(other.id(), Some(1));
-    assert_eq!(pair.parked(), 2);
-    pair.watching.cancel();
-    pair.watching.cancel();
-    assert_eq!(pair.parked(), 1);
+    assert_eq!(pair.deferred(), 2);
+    pair.handle.cancel();
+    pair.handle.cancel();
+    assert_eq!(pair.deferred(), 1);
     pair.send(0..1).await;
-    pair.reads([0, 1000]).await;
+    pair.expect_messages([0, 1000]).await;
     other.cancel();
     // In the queue.
-    pair.watching = pair.inbox.monitor(&pair.target, number_of);
+    pair.handle = pair.inbox.monitor(&pair.target, number_of);
     pair.end(None);
-    pair.watching.cancel();
+    pair.handle.cancel();
     assert!(pair.is_empty());
-    assert_eq!((pair.parked(), pair.held()), (0, 0));
+    assert_eq!((pair.deferred(), pair.entries()), (0, 0));
     // With its mailbox.
-    let watching = [pair.inbox.monitor(&pair.target, number_of), pair.inbox.monitor(&pair.target, number_of)];
-    pair.end_monitor(watching[0].id(), Some(9));
-    assert_eq!((pair.parked(), pair.held()), (1, 3));
+    let handle = [pair.inbox.monitor(&pair.target, number_of), pair.inbox.monitor(&pair.target, number_of)];
+    pair.end_monitor(handle[0].id(), Some(9));
+    assert_eq!((pair.deferred(), pair.entries()), (1, 3));
     pair.inbox = pair.world.a.mailbox();
-    assert_eq!((pair.parked(), pair.held()), (0, 0));
+    assert_eq!((pair.deferred(), pair.entries()), (0, 0));
     pair.world.assert_unharmed().await;
 }
 
@@ -150,12 +150,12 @@ async fn cancelled_down_notification_is_dropped() {
 async fn stopping_node_resolves_all_monitors() {
     let mut pair = MonitoredPair::new().await;
     let a = pair.world.a.clone();
-    let there = pair.target.id();
-    let mut monitors: Vec<_> = (0..3).map(|_| a.monitor(&there)).collect();
+    let target_id = pair.target.id();
+    let mut monitors: Vec<_> = (0..3).map(|_| a.monitor(&target_id)).collect();
     drop(monitors.pop());
-    assert_eq!(pair.held(), 4, "two futures, and one in band for one mailbox");
-    let number_of = Down { target: MonitorTarget::Mailbox(there.clone()), reason: DownReason::Disconnected };
-    pair.watching = pair.inbox.monitor(&pair.target, |down| {
+    assert_eq!(pair.entries(), 4, "three monitors and one monitoring mailbox");
+    let expected = Down { target: MonitorTarget::Mailbox(target_id.clone()), reason: DownReason::Disconnected };
+    pair.handle = pair.inbox.monitor(&pair.target, |down| {
         assert_eq!(down.reason, DownReason::Disconnected);
         2000
     });
@@ -164,10 +164,10 @@ async fn stopping_node_resolves_all_monitors() {
     pair.world.traffic.abort();
     a.shutdown().await;
     for monitor in monitors {
-        assert_eq!(monitor.await, number_of);
+        assert_eq!(monitor.await, expected);
     }
-    assert_eq!(pair.held(), 0);
-    assert_eq!(a.monitor(&there).await, number_of, "and so is who comes later");
+    assert_eq!(pair.entries(), 0);
+    assert_eq!(a.monitor(&target_id).await, expected, "a monitor created after the shutdown fires too");
     let never = a.monitor(MonitorTarget::Name { scope: String::new(), name: "nobody".into() });
     assert_eq!(never.await.reason, DownReason::NotFound);
 }
@@ -179,8 +179,8 @@ async fn monitors_of_ended_generations_leave_no_state() {
     let live = world.b.id();
     for n in 1..=20_000 {
         let old = NodeId::new(live.name().clone(), live.generation() - n);
-        let number_of = timeout(secs(5), world.a.monitor(MailboxId::new(old, n))).await;
-        assert_eq!(number_of.expect("a notice").reason, DownReason::Superseded);
+        let down = timeout(secs(5), world.a.monitor(MailboxId::new(old, n))).await;
+        assert_eq!(down.expect("a down notification").reason, DownReason::Superseded);
     }
     assert_eq!(world.a.shared().monitors.held(), 0);
 }

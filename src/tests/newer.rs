@@ -14,15 +14,15 @@ fn newer_hello(
     fake: &Fake,
     connection: &crate::transport::Connection,
     role: HandshakeRole,
-    theirs: Option<&crate::wire::Hello>,
+    peer_hello: Option<&crate::wire::Hello>,
 ) -> Vec<u8> {
     let mut hello = fake.hello(connection, role);
     hello.minor = MINOR + 1;
     hello.capabilities = u64::MAX;
     hello.codecs.extend([9, 77, 255]);
-    if let Some(theirs) = theirs {
+    if let Some(peer_hello) = peer_hello {
         (hello.known_generation, hello.sessions_ended, hello.peer_sessions_ended) =
-            (theirs.generation, theirs.peer_sessions_ended, theirs.sessions_ended);
+            (peer_hello.generation, peer_hello.peer_sessions_ended, peer_hello.sessions_ended);
     }
     fake.prove(connection, &mut hello);
     let frame = encode(&hello);
@@ -43,12 +43,12 @@ async fn dialler_of_newer_version_stays_connected() {
     let connection = fake.dial(&world.a).await;
     let (send, mut recv) =
         open_handshake(&connection, &newer_hello(&fake, &connection, HandshakeRole::Dialler, None)).await;
-    let hello = read_hello(&mut recv).await.expect("let in");
+    let hello = read_hello(&mut recv).await.expect("the node accepts the HELLO");
     connection.raise_limits(1000, u64::MAX);
     let first = [&[1][..], &unknown_frames(), &control_frame(ControlFrame::HelloAck), &unknown_frames()].concat();
     let control = open(&connection, &first).await;
     let frames = Frames::new(connection.accept().await.unwrap(), MAX_CONTROL);
-    works_for_a_minute(
+    exchange_for_a_minute(
         &mut world,
         &fake,
         Joined { connection, control, frames, hello, _handshake_stream: (send, recv) },
@@ -60,7 +60,7 @@ async fn dialler_of_newer_version_stays_connected() {
 async fn responder_of_newer_version_stays_connected() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
-    let answering = async {
+    let responding = async {
         let connection = fake.accept().await;
         let (mut send, mut recv) = connection.accept_control().await.unwrap();
         let hello = read_hello(&mut recv).await.unwrap();
@@ -71,24 +71,24 @@ async fn responder_of_newer_version_stays_connected() {
         let control = open(&connection, &[&[1][..], &unknown_frames()].concat()).await;
         Joined { connection, control, frames, hello, _handshake_stream: (send, recv) }
     };
-    let (joined, dialled) = tokio::join!(answering, world.connect(fake.name()));
+    let (joined, dialled) = tokio::join!(responding, world.connect(fake.name()));
     assert_eq!(dialled, Ok(fake.id.clone()));
-    works_for_a_minute(&mut world, &fake, joined).await;
+    exchange_for_a_minute(&mut world, &fake, joined).await;
 }
 
 /// Messages and calls in both directions, mixed with unknown frames and streams, for longer than any timeout.
-async fn works_for_a_minute(world: &mut World, fake: &Fake, joined: Joined) {
+async fn exchange_for_a_minute(world: &mut World, fake: &Fake, joined: Joined) {
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     let victim = world.victim.id().serial();
     let Joined { connection, mut control, frames, hello, _handshake_stream } = joined;
     assert_eq!(hello.minor, MINOR);
     let unknown = unknown_frames();
-    let mut lane = open(&connection, &[&[2][..], &unknown, &schema_frame(0, &number_schema())].concat()).await;
+    let mut messages = open(&connection, &[&[2][..], &unknown, &schema_frame(0, &number_schema())].concat()).await;
     let mut calls = open(&connection, &[&[3][..], &unknown].concat()).await;
 
     // The peer responds to the node's messages and calls.
     let (from_a, mut arrived) = tokio::sync::mpsc::unbounded_channel();
-    let (asked, mut questions) = tokio::sync::mpsc::unbounded_channel();
+    let (call_sender, mut call_frames) = tokio::sync::mpsc::unbounded_channel();
     let mut streams = tokio::task::JoinSet::new();
     let accepting = connection.clone();
     let (pings, mut pinged) = tokio::sync::mpsc::unbounded_channel();
@@ -103,14 +103,14 @@ async fn works_for_a_minute(world: &mut World, fake: &Fake, joined: Joined) {
     let reader = tokio::spawn(async move {
         let mut readers = tokio::task::JoinSet::new();
         while let Some(mut frames) = next_stream(&accepting).await {
-            let (from_a, asked) = (from_a.clone(), asked.clone());
+            let (from_a, call_sender) = (from_a.clone(), call_sender.clone());
             readers.spawn(async move {
                 while let Some(frame) = frames.next().await {
                     match frames.kind() {
                         Some(StreamKind::Messages) => drop(from_a.send(MessageStreamFrame::decode(frame).unwrap())),
                         Some(StreamKind::Calls) => match CallFrame::decode(frame).unwrap().unwrap() {
                             CallFrame { head: CallHeader::Schema { .. }, .. } => {}
-                            frame => drop(asked.send(frame)),
+                            frame => drop(call_sender.send(frame)),
                         },
                         kind => panic!("{kind:?}"),
                     }
@@ -118,17 +118,17 @@ async fn works_for_a_minute(world: &mut World, fake: &Fake, joined: Joined) {
             });
         }
     });
-    let there = crate::id::MailboxId::new(fake.id.clone(), 1);
-    let there = crate::api::message::mailbox::Address::<u64>::bound(there, world.a.shared());
-    let began = tokio::time::Instant::now();
+    let remote = crate::id::MailboxId::new(fake.id.clone(), 1);
+    let remote = crate::api::message::mailbox::Address::<u64>::bound(remote, world.a.shared());
+    let started = tokio::time::Instant::now();
     let mut number = 0;
-    while began.elapsed() < secs(60) {
-        lane.write(&[unknown.clone(), message_frame(victim, number, 0, &[7])].concat()).await.unwrap();
+    while started.elapsed() < secs(60) {
+        messages.write(&[unknown.clone(), message_frame(victim, number, 0, &[7])].concat()).await.unwrap();
         assert_eq!(within(secs(1), world.victim.recv()).await, Some(7));
         calls.write(&[unknown.clone(), call(number, "double", 1000)].concat()).await.unwrap();
-        let answer = timeout(secs(1), questions.recv()).await.unwrap().unwrap();
-        assert!(matches!(answer.head, CallHeader::Response { .. }) && answer.body[..] == [42], "{answer:?}");
-        there.send(9).await.unwrap();
+        let response = timeout(secs(1), call_frames.recv()).await.unwrap().unwrap();
+        assert!(matches!(response.head, CallHeader::Response { .. }) && response.body[..] == [42], "{response:?}");
+        remote.send(9).await.unwrap();
         let message = async {
             loop {
                 if let Some(Some(MessageStreamFrame::Message(message))) = arrived.recv().await {
@@ -138,21 +138,21 @@ async fn works_for_a_minute(world: &mut World, fake: &Fake, joined: Joined) {
         };
         let message = timeout(secs(1), message).await.unwrap();
         assert_eq!((message.head.mailbox, message.head.number, &message.body[..]), (1, number, &[9][..]));
-        let answering = async {
-            let Some(CallFrame { head: CallHeader::Request { id, .. }, .. }) = questions.recv().await else {
-                panic!("no question")
+        let responding = async {
+            let Some(CallFrame { head: CallHeader::Request { id, .. }, .. }) = call_frames.recv().await else {
+                panic!("expected a request")
             };
-            let answer = call_frame(&CallHeader::Response { id, term: literal_schema("") }, &[11]);
-            calls.write(&[unknown.clone(), answer].concat()).await.unwrap();
+            let response = call_frame(&CallHeader::Response { id, term: literal_schema("") }, &[11]);
+            calls.write(&[unknown.clone(), response].concat()).await.unwrap();
         };
         let calling = async { world.a.call(fake.name(), DOUBLE, 5).await };
-        let ((), answer) = tokio::join!(answering, calling);
-        assert_eq!(answer, Ok(11));
-        // Streams of unknown kinds: one stays open, one ends, one is reset.
+        let ((), response) = tokio::join!(responding, calling);
+        assert_eq!(response, Ok(11));
+        // Streams of unknown kinds: one is finished, and one is reset.
         for kind in [0x40, 0x47, 0x7f, 0xc1] {
-            let going_on = open(&connection, &[&[kind][..], &unknown].concat()).await;
+            let unfinished = open(&connection, &[&[kind][..], &unknown].concat()).await;
             open(&connection, &[kind]).await.finish();
-            drop(going_on);
+            drop(unfinished);
         }
         control.write(&unknown).await.unwrap();
         while let Ok(seq) = pinged.try_recv() {
@@ -169,7 +169,7 @@ async fn works_for_a_minute(world: &mut World, fake: &Fake, joined: Joined) {
     assert!(!matches!(pong, Err(ConnectError::ConnectionLost)), "{pong:?}");
     world.assert_no_event().await;
     world.attacker_calls.store(0, Ordering::Relaxed);
-    drop((lane, calls));
+    drop((messages, calls));
     connection.close_as(1, b"");
     reader.await.unwrap();
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Left));

@@ -16,10 +16,10 @@ use crate::wire::{CallHeader, CallSchema, CloseCode, ControlFrame, DecodeFailure
 /// Counts the panics of this thread and of the tasks that it runs from now on.
 fn count_panics() -> Arc<AtomicUsize> {
     let (panics, own) = (Arc::new(AtomicUsize::new(0)), thread::current().id());
-    let (count, report) = (panics.clone(), panic::take_hook());
+    let (count, previous_hook) = (panics.clone(), panic::take_hook());
     panic::set_hook(Box::new(move |info| {
         count.fetch_add(usize::from(thread::current().id() == own), Ordering::Relaxed);
-        report(info);
+        previous_hook(info);
     }));
     panics
 }
@@ -33,7 +33,7 @@ struct Attack {
 
 impl Attack {
     /// Starts a session, and sends the declarations that the frames refer to.
-    async fn begin(attacker: &Fake, node: &Node) -> Self {
+    async fn start(attacker: &Fake, node: &Node) -> Self {
         let joined = attacker.join(node).await;
         let mut attack = Self { joined, streams: HashMap::new(), services: 0 };
         attack.write(StreamKind::Messages, &schema_frame(3, &number_schema())).await;
@@ -61,7 +61,7 @@ impl Attack {
                 bytes.extend_from_slice(&body);
                 self.services += 1;
             }
-            // Their counts are added up.
+            // Repeated, because the node adds up the counts of some control frames.
             StreamKind::Control => bytes = frame.repeat(5),
             _ => bytes.extend_from_slice(frame),
         }
@@ -87,13 +87,13 @@ impl Attack {
 #[tokio::test(start_paused = true)]
 async fn largest_numbers_in_frames_cause_no_panic() {
     let panics = count_panics();
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     let world = World::new().await;
     let attacker = world.member("x@10.0.0.9:4370");
     let (mut attack, mut frames, mut sessions) = (None, 0, 0);
     for (kind, frame) in greatest_numbers(&world.a.id()) {
         if attack.is_none() {
-            attack = Some(Attack::begin(&attacker, &world.a).await);
+            attack = Some(Attack::start(&attacker, &world.a).await);
             sessions += 1;
         }
         let is_open = attack.as_mut().unwrap().send(kind, &frame).await;
@@ -102,7 +102,7 @@ async fn largest_numbers_in_frames_cause_no_panic() {
         attack = attack.filter(|_| is_open);
     }
     drop(attack);
-    println!("{frames} frames in {sessions} sessions took {:?}", began.elapsed());
+    println!("{frames} frames in {sessions} sessions took {:?}", started.elapsed());
     world.a.stats();
     let newcomer = node(&world.network, &world.cookie, "c@10.0.0.3:4370", Config::default()).await;
     assert_eq!(newcomer.call(world.a.name(), DOUBLE, 21).await, Ok(42));
@@ -122,9 +122,9 @@ async fn extreme_numbers_in_hello_cause_no_panic() {
             (hello.sessions_ended, hello.peer_sessions_ended) = ((1 << 62) - 1, (1 << 62) - 1);
         });
         let joined = joined.await.unwrap();
-        let there = Address::<Vec<u8>>::bound(MailboxId::new(attacker.id.clone(), u64::MAX >> 2), world.a.shared());
+        let remote = Address::<Vec<u8>>::bound(MailboxId::new(attacker.id.clone(), u64::MAX >> 2), world.a.shared());
         for size in [0, 1, 100_000] {
-            let _ = there.try_send(vec![0; size]);
+            let _ = remote.try_send(vec![0; size]);
         }
         let _ = world.a.call(attacker.name(), DOUBLE, 1).timeout(Duration::from_millis(10)).await;
         joined.connection.close_as(0, b"");
@@ -152,7 +152,7 @@ async fn excess_count_of_undecodable_messages_ends_session() {
         let _ = joined.control.write(&frames).await;
         assert_eq!(closed(&joined.connection).await.code, CloseCode::PROTOCOL_VIOLATION);
         world
-            .expect_up_then_down(&attacker.id, DisconnectReason::ProtocolViolation, "refuses what it was not sent")
+            .expect_up_then_down(&attacker.id, DisconnectReason::ProtocolViolation, "more rejections than messages")
             .await;
         assert_eq!(world.a.stats().traffic.rejected, 0);
     }

@@ -27,8 +27,8 @@ async fn restarted_node_resets_old_connections() {
         let restarted = start("b@10.0.0.2", 2).await;
         restarted.handle(DOUBLE, |n| async move { 2 * n }).unwrap();
 
-        let begun = Instant::now();
+        let started = Instant::now();
         while a.call(restarted.name(), DOUBLE, 2).await != Ok(4) {}
-        assert!(begun.elapsed() < secs(1), "{:?}, dialled by the killed node: {has_dialled}", begun.elapsed());
+        assert!(started.elapsed() < secs(1), "{:?}, dialled by the killed node: {has_dialled}", started.elapsed());
     }
 }

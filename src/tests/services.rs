@@ -15,7 +15,7 @@ use crate::wire::{CloseCode, ControlFrame, StreamKind, put_varint};
 
 const SERVICES: &[u8] = &[7];
 
-/// A monitor id that does not exist. The receiver ignores it, and the test recognizes it.
+/// Returns a mark: a frame that cancels a monitor that does not exist. It has no effect, and tests recognize it.
 fn mark(n: u64) -> ServiceFrame {
     ServiceFrame::Monitor(MonitorFrame::Unwatch { serial: n, mailbox: None })
 }
@@ -25,45 +25,45 @@ fn marks(numbers: std::ops::Range<u64>) -> Vec<u8> {
 }
 
 /// The marks that a node has received, from all peers.
-fn heard(node: &Node) -> Vec<u64> {
+fn received_marks(node: &Node) -> Vec<u64> {
     marks_of(&node.shared().service_inputs.borrow())
 }
 
-fn marks_of(service_inputs: &[Input]) -> Vec<u64> {
+fn marks_of(inputs: &[Input]) -> Vec<u64> {
     let mark = |input: &Input| match input {
         Input::Frame { frame: ServiceFrame::Monitor(MonitorFrame::Unwatch { serial, mailbox: None }), .. } => {
             Some(*serial)
         }
         _ => None,
     };
-    service_inputs.iter().filter_map(mark).collect()
+    inputs.iter().filter_map(mark).collect()
 }
 
-/// Waits until a node has received `n` marks.
-async fn hears(node: &Node, many: usize) -> Vec<u64> {
-    let mut service_inputs = node.shared().service_inputs.subscribe();
-    let heard = service_inputs.wait_for(|service_inputs| marks_of(service_inputs).len() >= many);
-    let heard = timeout(secs(60), heard).await.expect("the marks arrive").unwrap();
-    marks_of(&heard)
+/// Waits until a node has received `count` marks.
+async fn wait_for_marks(node: &Node, count: usize) -> Vec<u64> {
+    let mut inputs = node.shared().service_inputs.subscribe();
+    let received = inputs.wait_for(|inputs| marks_of(inputs).len() >= count);
+    let received = timeout(secs(60), received).await.expect("the marks arrive").unwrap();
+    marks_of(&received)
 }
 
-/// Waits until a node is notified that one of its monitored mailboxes has closed.
-async fn told_closed(node: &Node, mailbox: u64) -> MailboxEnd {
-    let closed = |service_inputs: &[Input]| {
-        service_inputs.iter().find_map(|input| match input {
+/// Waits until the node task is notified that a tracked mailbox has closed.
+async fn wait_for_close(node: &Node, mailbox: u64) -> MailboxEnd {
+    let closed = |inputs: &[Input]| {
+        inputs.iter().find_map(|input| match input {
             Input::Closed { serial, gone, .. } if *serial == mailbox => Some(*gone),
             _ => None,
         })
     };
-    let mut service_inputs = node.shared().service_inputs.subscribe();
-    let service_inputs = timeout(secs(60), service_inputs.wait_for(|service_inputs| closed(service_inputs).is_some()))
+    let mut inputs = node.shared().service_inputs.subscribe();
+    let inputs = timeout(secs(60), inputs.wait_for(|inputs| closed(inputs).is_some()))
         .await
-        .expect("it is told")
+        .expect("the close is reported")
         .unwrap();
-    closed(&service_inputs).unwrap()
+    closed(&inputs).unwrap()
 }
 
-async fn two() -> (Network, Node, Node) {
+async fn pair() -> (Network, Node, Node) {
     let network = Network::new(7);
     let cookie = Cookie::generate();
     let a = node(&network, &cookie, "a@10.0.0.1:4370", Config::default()).await;
@@ -74,142 +74,142 @@ async fn two() -> (Network, Node, Node) {
     (network, a, b)
 }
 
-fn session(of: &Node, with: &Node) -> Arc<Session> {
-    of.shared().session(with.name()).expect("a session")
+fn session(node: &Node, peer: &Node) -> Arc<Session> {
+    node.shared().session(peer.name()).expect("a session")
 }
 
 /// Waits until the session has a connection, or has none.
-async fn is_linked(session: &Session, expected: bool) {
+async fn wait_until_connected(session: &Session, expected: bool) {
     let waiting = async {
         while session.connection().is_some() != expected {
             sleep(Duration::from_millis(100)).await;
         }
     };
-    timeout(secs(120), waiting).await.expect("it comes, or goes");
+    timeout(secs(120), waiting).await.expect("the connection state changes");
 }
 
 /// The first connection reaches its idle timeout. Frames that are sent afterwards cause a new dial.
 #[tokio::test(start_paused = true)]
 async fn frames_keep_their_order_after_reconnect() {
-    let (_fabric, a, b) = two().await;
+    let (_network, a, b) = pair().await;
     let to_a = session(&b, &a);
     for n in 0..300 {
         assert!(to_a.push_service(mark(n)));
     }
-    assert_eq!(hears(&a, 300).await, (0..300).collect::<Vec<_>>());
-    is_linked(&to_a, false).await;
+    assert_eq!(wait_for_marks(&a, 300).await, (0..300).collect::<Vec<_>>());
+    wait_until_connected(&to_a, false).await;
     for n in 300..600 {
         assert!(to_a.push_service(mark(n)));
     }
-    assert_eq!(hears(&a, 600).await, (0..600).collect::<Vec<_>>());
-    assert!(Arc::ptr_eq(&to_a, &session(&b, &a)), "it is one session");
+    assert_eq!(wait_for_marks(&a, 600).await, (0..600).collect::<Vec<_>>());
+    assert!(Arc::ptr_eq(&to_a, &session(&b, &a)), "the session is the same");
 }
 
 /// Frames are queued shortly before the connection reaches its idle timeout, while it closes, and afterwards.
 #[tokio::test(start_paused = true)]
 async fn frames_sent_during_graceful_close_arrive() {
-    let (_fabric, a, b) = two().await;
+    let (_network, a, b) = pair().await;
     let to_a = session(&b, &a);
     let mut connections = BTreeSet::new();
-    let mut said = 0;
+    let mut sent = 0;
     for round in 0..30 {
         for _ in 0..20 {
-            to_a.push_service(mark(said));
-            said += 1;
+            to_a.push_service(mark(sent));
+            sent += 1;
             tokio::task::yield_now().await;
         }
-        is_linked(&to_a, true).await;
-        assert_eq!(hears(&a, said as usize).await, (0..said).collect::<Vec<_>>());
+        wait_until_connected(&to_a, true).await;
+        assert_eq!(wait_for_marks(&a, sent as usize).await, (0..sent).collect::<Vec<_>>());
         connections.extend(to_a.connection().map(|connection| connection.id()));
         sleep(Duration::from_millis(59_850 + 10 * round)).await;
     }
     assert!(
         (2..30).contains(&connections.len()),
-        "some found the connection at work, and some did not: {}",
+        "expected some rounds with and some without a reconnect: {}",
         connections.len()
     );
-    assert!(Arc::ptr_eq(&to_a, &session(&b, &a)), "it is one session");
+    assert!(Arc::ptr_eq(&to_a, &session(&b, &a)), "the session is the same");
 }
 
 /// A node sends its last frames and leaves gracefully. All of them are received before its session ends.
 #[tokio::test(start_paused = true)]
 async fn sent_frames_are_processed_before_the_session_ends() {
-    let (_fabric, a, b) = two().await;
+    let (_network, a, b) = pair().await;
     let mut events = Sessions::of(&a);
     let to_a = session(&b, &a);
     for n in 0..2000 {
         to_a.push_service(mark(n));
     }
-    let gone = b.id();
+    let id = b.id();
     b.shutdown().await;
     loop {
-        if timeout(secs(60), events.next()).await.unwrap().unwrap() == down(&gone, DisconnectReason::Left) {
+        if timeout(secs(60), events.next()).await.unwrap().unwrap() == down(&id, DisconnectReason::Left) {
             break;
         }
     }
-    assert_eq!(heard(&a), (0..2000).collect::<Vec<_>>());
+    assert_eq!(received_marks(&a), (0..2000).collect::<Vec<_>>());
 }
 
 /// The node task is kept busy until the connection that carried the frames has ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn busy_node_processes_frames_before_session_end() {
-    let (_fabric, a, b) = two().await;
+    let (_network, a, b) = pair().await;
     let mut events = Sessions::of(&a);
-    let (to_a, gone) = (session(&b, &a), b.id());
+    let (to_a, id) = (session(&b, &a), b.id());
     let connection = session(&a, &b).connection().unwrap().transport().clone();
     // The connection's tasks are running, and none of them waits for the thread that is about to be blocked.
     to_a.push_service(mark(20));
-    assert_eq!(hears(&a, 1).await, [20]);
+    assert_eq!(wait_for_marks(&a, 1).await, [20]);
     a.ping(b.name()).timeout(secs(60)).await.unwrap();
     b.ping(a.name()).timeout(secs(60)).await.unwrap();
     let (release, released) = std::sync::mpsc::channel::<()>();
-    let (held, is_held) = tokio::sync::oneshot::channel();
+    let (locked, is_locked) = tokio::sync::oneshot::channel();
     let shared = a.shared().clone();
     let holder = std::thread::spawn(move || {
-        let _wanted = lock(&shared.sessions.requested);
-        held.send(()).unwrap();
+        let _guard = lock(&shared.sessions.requested);
+        locked.send(()).unwrap();
         let _ = released.recv();
     });
-    is_held.await.unwrap();
+    is_locked.await.unwrap();
     a.shared().command(SessionCommand::Connect { peer: b.name().clone(), urgent: false, done: None });
     for n in 0..20 {
         to_a.push_service(mark(n));
     }
     let stopping = tokio::spawn(async move { b.shutdown().await });
-    timeout(secs(60), connection.closed()).await.expect("it ends without the node task");
-    // Its task reports that right away; should it be late, there is nothing to see.
+    timeout(secs(60), connection.closed()).await.expect("the connection closes without the node task");
+    // Give the connection's task time to report the close. If it is late, the test passes without covering the race.
     sleep(Duration::from_millis(50)).await;
-    assert_eq!(heard(&a), [20]);
+    assert_eq!(received_marks(&a), [20]);
     release.send(()).unwrap();
     holder.join().unwrap();
-    let end = SessionChange::Down { node: gone, reason: DisconnectReason::Left };
-    while timeout(secs(60), events.next()).await.expect("it ends").unwrap() != end {}
-    assert_eq!(heard(&a)[1..], (0..20).collect::<Vec<_>>());
+    let end = SessionChange::Down { node: id, reason: DisconnectReason::Left };
+    while timeout(secs(60), events.next()).await.expect("the session ends").unwrap() != end {}
+    assert_eq!(received_marks(&a)[1..], (0..20).collect::<Vec<_>>());
     stopping.await.unwrap();
 }
 
-/// A cut contains the number of messages in the flow of a mailbox.
+/// A delivery point contains the number of messages in the flow of a mailbox.
 #[tokio::test(start_paused = true)]
 async fn down_frame_contains_message_count_of_each_flow() {
-    let (_fabric, a, b) = two().await;
-    let (mut talked_to, silent) = (a.mailbox::<u64>(), a.mailbox::<u64>());
-    let to = talked_to.address().bind(&b);
+    let (_network, a, b) = pair().await;
+    let (mut used, unused) = (a.mailbox::<u64>(), a.mailbox::<u64>());
+    let to = used.address().bind(&b);
     for n in 0..3 {
         to.send(n).await.unwrap();
     }
-    let cut = |mailbox: &Mailbox<u64>| DeliveryPoint { mailbox: mailbox.id().serial(), number: 99 };
-    let cuts = vec![cut(&talked_to), cut(&silent)];
+    let point = |mailbox: &Mailbox<u64>| DeliveryPoint { mailbox: mailbox.id().serial(), number: 99 };
+    let points = vec![point(&used), point(&unused)];
     let down = |gone, delivery_points| ServiceFrame::Monitor(MonitorFrame::Down { serial: 5, gone, delivery_points });
     let to_a = session(&b, &a);
-    to_a.push_service(down(MailboxEnd::Panicked, cuts));
+    to_a.push_service(down(MailboxEnd::Panicked, points));
     to.send(3).await.unwrap();
-    to_a.push_service(down(MailboxEnd::Closed, vec![cut(&talked_to)]));
+    to_a.push_service(down(MailboxEnd::Closed, vec![point(&used)]));
     to_a.push_service(down(MailboxEnd::Closed, vec![]));
     // More than fit one frame.
     let many = (0..=MAX_CUTS as u64).map(|n| DeliveryPoint { mailbox: 1000 + n, number: 0 }).collect::<Vec<_>>();
     to_a.push_service(down(MailboxEnd::Closed, many.clone()));
     to_a.push_service(mark(0));
-    hears(&a, 1).await;
+    wait_for_marks(&a, 1).await;
     let downs: Vec<_> = a
         .shared()
         .service_inputs
@@ -224,26 +224,26 @@ async fn down_frame_contains_message_count_of_each_flow() {
             _ => None,
         })
         .collect();
-    let at = |mailbox: &Mailbox<u64>, number| DeliveryPoint { mailbox: mailbox.id().serial(), number };
+    let point_at = |mailbox: &Mailbox<u64>, number| DeliveryPoint { mailbox: mailbox.id().serial(), number };
     assert_eq!(
         downs,
         [
-            down(MailboxEnd::Panicked, vec![at(&talked_to, 3), at(&silent, 0)]),
-            down(MailboxEnd::Closed, vec![at(&talked_to, 4)]),
+            down(MailboxEnd::Panicked, vec![point_at(&used, 3), point_at(&unused, 0)]),
+            down(MailboxEnd::Closed, vec![point_at(&used, 4)]),
             down(MailboxEnd::Closed, vec![]),
             down(MailboxEnd::Closed, many[..MAX_CUTS].to_vec()),
             down(MailboxEnd::Closed, many[MAX_CUTS..].to_vec()),
         ]
     );
     for n in 0..4 {
-        assert_eq!(talked_to.recv().await, Some(n));
+        assert_eq!(used.recv().await, Some(n));
     }
 }
 
 /// The connection sends pings as long as a monitor exists. Then it reaches its idle timeout.
 #[tokio::test(start_paused = true)]
 async fn connection_with_monitors_is_kept_alive() {
-    let (network, a, b) = two().await;
+    let (network, a, b) = pair().await;
     let to_b = session(&a, &b);
     to_b.set_monitor_count(2);
     let connection = to_b.connection().unwrap().id();
@@ -251,19 +251,19 @@ async fn connection_with_monitors_is_kept_alive() {
     assert_eq!(to_b.connection().map(|connection| connection.id()), Some(connection), "neither side has closed it");
     assert!(session(&b, &a).connection().is_some());
     to_b.set_monitor_count(0);
-    is_linked(&to_b, false).await;
+    wait_until_connected(&to_b, false).await;
 
     // The reverse case: monitors that start without a connection cause a dial, and its loss is detected.
     to_b.set_monitor_count(1);
     to_b.push_service(mark(0));
-    is_linked(&to_b, true).await;
-    hears(&b, 1).await;
+    wait_until_connected(&to_b, true).await;
+    wait_for_marks(&b, 1).await;
     let mut events = Sessions::of(&a);
     network.cut(a.local_addr().ip(), b.local_addr().ip());
     let lost = timeout(secs(20), async {
         while events.next().await.unwrap() != down(&b.id(), DisconnectReason::ConnectionLost) {}
     });
-    lost.await.expect("the connection is asked, and does not answer");
+    lost.await.expect("the pings fail");
 }
 
 /// Frames to a peer that reads nothing are limited.
@@ -277,12 +277,12 @@ async fn queue_of_a_peer_is_bounded() {
     let large = ServiceFrame::Replication(ReplicationFrame::Status {
         scopes: vec![OwnLogSummary { scope: "s".repeat(60).into(), version: 1, digest: 1 }; 900],
     });
-    let mut taken = 0;
+    let mut accepted = 0;
     while session.push_service(large.clone()) {
-        taken += 1;
-        assert!(taken < 1000, "there is no end");
+        accepted += 1;
+        assert!(accepted < 1000, "the queue has no limit");
     }
-    assert!(taken > 200, "{taken}");
+    assert!(accepted > 200, "{accepted}");
     drop(session);
     joined.connection.close_as(0, b"");
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Disconnected));
@@ -291,7 +291,7 @@ async fn queue_of_a_peer_is_bounded() {
 
 #[tokio::test(start_paused = true)]
 async fn close_of_a_tracked_mailbox_is_reported() {
-    let (_fabric, a, _b) = two().await;
+    let (_network, a, _b) = pair().await;
     let (tracked, other, panics) = (a.mailbox::<u64>(), a.mailbox::<u64>(), a.mailbox::<u64>());
     let [tracked_serial, other_serial, panics_serial] =
         [&tracked, &other, &panics].map(|mailbox| mailbox.id().serial());
@@ -299,23 +299,23 @@ async fn close_of_a_tracked_mailbox_is_reported() {
     assert!(mailboxes.track(tracked_serial) && mailboxes.track(tracked_serial) && mailboxes.track(panics_serial));
     drop(other);
     drop(tracked);
-    assert_eq!(told_closed(&a, tracked_serial).await, MailboxEnd::Closed);
-    assert!(!mailboxes.track(tracked_serial) && !mailboxes.track(other_serial), "they are gone");
+    assert_eq!(wait_for_close(&a, tracked_serial).await, MailboxEnd::Closed);
+    assert!(!mailboxes.track(tracked_serial) && !mailboxes.track(other_serial), "closed mailboxes cannot be tracked");
     let panicked = std::thread::spawn(move || {
         let _panics = panics;
         std::panic::resume_unwind(Box::new(()));
     });
     assert!(panicked.join().is_err());
-    assert_eq!(told_closed(&a, panics_serial).await, MailboxEnd::Panicked);
-    let service_inputs =
+    assert_eq!(wait_for_close(&a, panics_serial).await, MailboxEnd::Panicked);
+    let closed =
         a.shared().service_inputs.borrow().iter().filter(|input| matches!(input, Input::Closed { .. })).count();
-    assert_eq!(service_inputs, 2, "each once, and nothing of who was not asked for");
+    assert_eq!(closed, 2, "only tracked mailboxes are reported, each once");
 }
 
 /// Either the mailbox was tracked and its end is reported, or it was already closed.
 #[tokio::test(start_paused = true)]
 async fn mailbox_that_closes_while_being_tracked_is_reported_or_rejected() {
-    let (_fabric, a, _b) = two().await;
+    let (_network, a, _b) = pair().await;
     let mut tracked = Vec::new();
     for _ in 0..300 {
         let mailbox = a.mailbox::<u64>();
@@ -327,11 +327,11 @@ async fn mailbox_that_closes_while_being_tracked_is_reported_or_rejected() {
         closing.join().unwrap();
     }
     for serial in &tracked {
-        told_closed(&a, *serial).await;
+        wait_for_close(&a, *serial).await;
     }
-    let service_inputs =
+    let closed =
         a.shared().service_inputs.borrow().iter().filter(|input| matches!(input, Input::Closed { .. })).count();
-    assert_eq!(service_inputs, tracked.len());
+    assert_eq!(closed, tracked.len());
 }
 
 /// A member sends invalid data on its service stream. Its session ends, and other nodes are not affected.
@@ -344,42 +344,42 @@ async fn garbage_among_service_frames_ends_the_session() {
         put_varint(&mut bytes, body.len() as u64);
         [&bytes, body].concat()
     };
-    let announced = |len: u64| {
+    let header = |len: u64| {
         let mut bytes = vec![0x8f];
         put_varint(&mut bytes, len);
         bytes
     };
-    let protocol = |what, parts: &[&[u8]]| (what, parts.concat(), CloseCode::PROTOCOL_VIOLATION);
+    let protocol = |case, parts: &[&[u8]]| (case, parts.concat(), CloseCode::PROTOCOL_VIOLATION);
     let attacks = vec![
-        protocol("noise", &[&[0x1d; 100]]),
+        protocol("malformed data", &[&[0x1d; 100]]),
         protocol("an empty frame", &[&framed(0x8f, &[])]),
         protocol("a number and nothing else", &[&framed(0x8f, &[0])]),
         protocol("a service frame without its number", &[&framed(0x80, &[])]),
         protocol("an unknown service", &[&framed(0x8f, &[0, 0xa3, 0])]),
         protocol("a length beyond the frame", &[&framed(0x8f, &[0, 0x80, 1])]),
-        protocol("a frame that goes on", &[&framed(0x8f, &[0, 0x80, 0, 0])]),
-        protocol("READY that says more", &[&framed(0x8f, &[0, 0x80, 1, 0])]),
-        protocol("a name without letters", &[&framed(0x8f, &[0, 0x90, 6, 0, 0, 3, 0, 0, 9])]),
-        protocol("entries that go back", &[&framed(0x8f, &[0, 0x82, 4, 0, 0, 5, 4])]),
-        protocol("a good one and a bad one", &[&marks(0..1), &framed(0x8f, &[1, 0xa0, 1, 5])]),
-        protocol("the first again", &[&marks(0..1), &marks(0..1)]),
-        protocol("an early one again", &[&marks(5..6), &marks(5..6)]),
-        protocol("4097 early ones", &[&marks(1..4098)]),
-        ("a frame over the limit", announced(MAX_NUMBERED as u64 + 1), CloseCode::FRAME_TOO_LARGE),
-        ("the longest of all", announced((1 << 62) - 1), CloseCode::FRAME_TOO_LARGE),
+        protocol("a frame with trailing bytes", &[&framed(0x8f, &[0, 0x80, 0, 0])]),
+        protocol("READY with a body", &[&framed(0x8f, &[0, 0x80, 1, 0])]),
+        protocol("an empty name", &[&framed(0x8f, &[0, 0x90, 6, 0, 0, 3, 0, 0, 9])]),
+        protocol("entries with a reversed version range", &[&framed(0x8f, &[0, 0x82, 4, 0, 0, 5, 4])]),
+        protocol("a valid frame, then an invalid one", &[&marks(0..1), &framed(0x8f, &[1, 0xa0, 1, 5])]),
+        protocol("a repeated frame", &[&marks(0..1), &marks(0..1)]),
+        protocol("a repeated early frame", &[&marks(5..6), &marks(5..6)]),
+        protocol("4097 early frames", &[&marks(1..4098)]),
+        ("a frame over the limit", header(MAX_NUMBERED as u64 + 1), CloseCode::FRAME_TOO_LARGE),
+        ("the maximum length", header((1 << 62) - 1), CloseCode::FRAME_TOO_LARGE),
     ];
-    for (what, bytes, code) in attacks {
+    for (case, bytes, code) in attacks {
         let joined = fake.join(&world.a).await;
         let _stream = joined.open(&[SERVICES, &bytes].concat()).await;
-        ends(&mut world, &fake, &joined, what, code).await;
+        expect_close(&mut world, &fake, &joined, case, code).await;
     }
-    assert_eq!(heard(&world.a), [0, 0], "the good beginnings");
+    assert_eq!(received_marks(&world.a), [0, 0], "only the valid first frames are processed");
     world.assert_unharmed().await;
 }
 
-async fn ends(world: &mut World, fake: &Fake, joined: &Joined, what: &str, code: CloseCode) {
-    assert_eq!(closed(&joined.connection).await.code, code, "{what}");
-    world.expect_up_then_down(&fake.id, DisconnectReason::ProtocolViolation, what).await;
+async fn expect_close(world: &mut World, fake: &Fake, joined: &Joined, case: &str, code: CloseCode) {
+    assert_eq!(closed(&joined.connection).await.code, code, "{case}");
+    world.expect_up_then_down(&fake.id, DisconnectReason::ProtocolViolation, case).await;
     world.wait_for_traffic().await;
 }
 
@@ -399,11 +399,11 @@ async fn flood_of_early_frames_ends_the_session() {
                 return number;
             }
         }
-        panic!("it is taken without end");
+        panic!("early frames have no limit");
     };
-    let written = timeout(secs(60), flooding).await.expect("it is read");
+    let written = timeout(secs(60), flooding).await.expect("the writes complete");
     assert!((64..256).contains(&written), "{written}");
-    ends(&mut world, &fake, &joined, "a flood", CloseCode::PROTOCOL_VIOLATION).await;
+    expect_close(&mut world, &fake, &joined, "a flood", CloseCode::PROTOCOL_VIOLATION).await;
     world.assert_unharmed().await;
 }
 
@@ -417,21 +417,21 @@ async fn reordered_frames_are_processed_in_order_across_streams() {
     let early = joined.open(&[SERVICES, &marks(1..4097)].concat()).await;
     assert!(joined.responds_to_ping(1).await);
     world.wait_for_traffic().await;
-    assert!(heard(&world.a).is_empty());
+    assert!(received_marks(&world.a).is_empty());
     let first = joined.open(&[SERVICES, &marks(0..1)].concat()).await;
-    assert_eq!(hears(&world.a, 4097).await, (0..4097).collect::<Vec<_>>());
+    assert_eq!(wait_for_marks(&world.a, 4097).await, (0..4097).collect::<Vec<_>>());
     // A frame that may be skipped also has its place in the order.
     let mut unknown = vec![0x8f, 5];
     put_varint(&mut unknown, 4097);
     unknown.extend([0xc3, 1, 7]);
     let mut early = early;
     early.write(&[unknown, marks(4098..4099)].concat()).await.unwrap();
-    assert_eq!(hears(&world.a, 4098).await.last(), Some(&4098));
-    leaves(&mut world, &fake, joined, vec![early, first]).await;
+    assert_eq!(wait_for_marks(&world.a, 4098).await.last(), Some(&4098));
+    disconnect(&mut world, &fake, joined, vec![early, first]).await;
     world.assert_unharmed().await;
 }
 
-async fn leaves(world: &mut World, fake: &Fake, joined: Joined, streams: Vec<Sender>) {
+async fn disconnect(world: &mut World, fake: &Fake, joined: Joined, streams: Vec<Sender>) {
     drop(streams);
     joined.connection.close_as(0, b"");
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Disconnected));
@@ -446,14 +446,17 @@ async fn frames_of_two_connections_are_processed_in_order() {
     let first = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     let known = world.a.id().generation();
-    let second = fake.join_as(&world.a, |hello| hello.known_generation = known).await.expect("of the same session");
+    let second = fake
+        .join_as(&world.a, |hello| hello.known_generation = known)
+        .await
+        .expect("a second connection of the session");
     let mut on_second = second.open(&[SERVICES, &marks(2..4)].concat()).await;
     world.wait_for_traffic().await;
-    assert!(heard(&world.a).is_empty(), "they are early");
+    assert!(received_marks(&world.a).is_empty(), "early frames wait");
     let mut on_first = first.open(&[SERVICES, &marks(0..1)].concat()).await;
-    assert_eq!(hears(&world.a, 1).await, [0]);
+    assert_eq!(wait_for_marks(&world.a, 1).await, [0]);
     on_first.write(&marks(1..2)).await.unwrap();
-    assert_eq!(hears(&world.a, 4).await, [0, 1, 2, 3]);
+    assert_eq!(wait_for_marks(&world.a, 4).await, [0, 1, 2, 3]);
     on_second.write(&marks(3..4)).await.unwrap();
     assert_eq!(
         closed(&second.connection).await.code,
@@ -465,15 +468,15 @@ async fn frames_of_two_connections_are_processed_in_order() {
     world.assert_unharmed().await;
 }
 
-/// The connection that carried them has closed gracefully, and a missing frame does not arrive.
+/// The session ends if a frame is still missing after its connection has closed gracefully.
 #[tokio::test(start_paused = true)]
 async fn missing_frame_ends_the_session() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
     let mut joined = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
-    for turn in 0..2 {
-        let bytes = if turn == 0 { marks(1..2) } else { Vec::new() };
+    for round in 0..2 {
+        let bytes = if round == 0 { marks(1..2) } else { Vec::new() };
         joined.open(&[SERVICES, &bytes].concat()).await.finish();
         joined.control(ControlFrame::GoAway { code: CloseCode::IDLE, streams: 1 }).await;
         while let Some(frame) = joined.frames.next_control().await {
@@ -483,13 +486,13 @@ async fn missing_frame_ends_the_session() {
                 _ => {}
             }
         }
-        if turn == 0 {
-            // The node may still expect the frame, and requests it.
+        if round == 0 {
+            // The node dials again, because it still expects the frame.
             joined = fake.admit().await;
         }
     }
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Disconnected));
-    assert!(heard(&world.a).is_empty());
+    assert!(received_marks(&world.a).is_empty());
     world.assert_unharmed().await;
 }
 
@@ -501,19 +504,18 @@ async fn flood_of_valid_frames_does_not_disturb_others() {
     let joined = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     let mut stream = joined.open(SERVICES).await;
-    for turn in 0..50 {
-        stream.write(&marks(1000 * turn..1000 * (turn + 1))).await.unwrap();
-        if turn % 10 == 0 {
+    for round in 0..50 {
+        stream.write(&marks(1000 * round..1000 * (round + 1))).await.unwrap();
+        if round % 10 == 0 {
             world.wait_for_traffic().await;
         }
     }
-    let heard = hears(&world.a, 50_000).await;
-    assert!(heard.is_sorted() && heard.len() == 50_000);
-    leaves(&mut world, &fake, joined, vec![stream]).await;
+    let received = wait_for_marks(&world.a, 50_000).await;
+    assert!(received.is_sorted() && received.len() == 50_000);
+    disconnect(&mut world, &fake, joined, vec![stream]).await;
     world.assert_unharmed().await;
 }
 
-/// Frames from a node decode to the values that were sent.
 #[tokio::test(start_paused = true)]
 async fn service_frames_are_numbered_from_zero() {
     let mut world = World::new().await;
@@ -541,6 +543,6 @@ async fn service_frames_are_numbered_from_zero() {
     }
     assert_eq!(read, [mark(7), mark(8)]);
     drop(session);
-    leaves(&mut world, &fake, joined, vec![]).await;
+    disconnect(&mut world, &fake, joined, vec![]).await;
     world.assert_unharmed().await;
 }

@@ -14,45 +14,45 @@ use crate::wire::{
     Schema, StreamKind, put_varint,
 };
 
-const LANE: &[u8] = &[2];
+const MESSAGES: &[u8] = &[2];
 const CALLS: &[u8] = &[3];
-const BODY: &[u8] = &[4];
-const LARGE: &[u8] = &[5];
+const LARGE_MESSAGE: &[u8] = &[4];
+const LARGE_CALL: &[u8] = &[5];
 
 /// The largest varint.
-const MOST: u64 = (1 << 62) - 1;
+const MAX_VARINT: u64 = (1 << 62) - 1;
 
 /// Data on one stream, and the close code with which the node ends the session.
 struct Attack {
-    what: &'static str,
+    name: &'static str,
     bytes: Vec<u8>,
     code: CloseCode,
     down: DisconnectReason,
 }
 
-fn breaks(what: &'static str, parts: &[&[u8]]) -> Attack {
+fn violation(name: &'static str, parts: &[&[u8]]) -> Attack {
     Attack {
-        what,
+        name,
         bytes: parts.concat(),
         code: CloseCode::PROTOCOL_VIOLATION,
         down: DisconnectReason::ProtocolViolation,
     }
 }
 
-fn too_large(what: &'static str, parts: &[&[u8]]) -> Attack {
-    Attack { code: CloseCode::FRAME_TOO_LARGE, ..breaks(what, parts) }
+fn too_large(name: &'static str, parts: &[&[u8]]) -> Attack {
+    Attack { code: CloseCode::FRAME_TOO_LARGE, ..violation(name, parts) }
 }
 
-fn overloads(what: &'static str, parts: &[&[u8]]) -> Attack {
-    Attack { code: CloseCode::LIMIT_REACHED, down: DisconnectReason::LimitReached, ..breaks(what, parts) }
+fn over_limit(name: &'static str, parts: &[&[u8]]) -> Attack {
+    Attack { code: CloseCode::LIMIT_REACHED, down: DisconnectReason::LimitReached, ..violation(name, parts) }
 }
 
-/// Encodes any frame, with the given length.
+/// Encodes a frame of any kind.
 fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
-    [&announced(kind, body.len() as u64)[..], body].concat()
+    [&header(kind, body.len() as u64)[..], body].concat()
 }
 
-fn announced(kind: u8, len: u64) -> Vec<u8> {
+fn header(kind: u8, len: u64) -> Vec<u8> {
     let mut bytes = vec![kind];
     put_varint(&mut bytes, len);
     bytes
@@ -62,7 +62,7 @@ fn schema(id: u64) -> Vec<u8> {
     schema_frame(id, &number_schema())
 }
 
-fn term(method: &str) -> CallSchema {
+fn call_schema(method: &str) -> CallSchema {
     CallSchema { method: method.to_owned(), schema: number_schema() }
 }
 
@@ -71,19 +71,26 @@ fn tagged(tag: &str) -> Schema {
 }
 
 /// Runs each attack on a stream of its own, in a session of its own.
-async fn each(world: &mut World, attacks: Vec<Attack>) {
+async fn run_attacks(world: &mut World, attacks: Vec<Attack>) {
     let fake = world.member("x@10.0.0.9:4370");
-    for Attack { what, bytes, code, down } in attacks {
+    for Attack { name, bytes, code, down } in attacks {
         let joined = fake.join(&world.a).await;
         let _stream = joined.open(&bytes).await;
-        ends(world, &fake, joined, what, code, down).await;
+        expect_close(world, &fake, joined, name, code, down).await;
     }
 }
 
-async fn ends(world: &mut World, fake: &Fake, joined: Joined, what: &str, code: CloseCode, down: DisconnectReason) {
+async fn expect_close(
+    world: &mut World,
+    fake: &Fake,
+    joined: Joined,
+    name: &str,
+    code: CloseCode,
+    down: DisconnectReason,
+) {
     let closed = closed(&joined.connection).await;
-    assert_eq!((closed.code, &closed.reason[..]), (code, &b""[..]), "{what}");
-    world.expect_up_then_down(&fake.id, down, what).await;
+    assert_eq!((closed.code, &closed.reason[..]), (code, &b""[..]), "{name}");
+    world.expect_up_then_down(&fake.id, down, name).await;
     world.wait_for_traffic().await;
 }
 
@@ -92,54 +99,68 @@ async fn garbage_on_message_stream_ends_the_session() {
     let mut world = World::new().await;
     let victim = world.victim.id().serial();
     let many_schemas: Vec<u8> = (0..4097).flat_map(|id| schema_frame(id, &tagged(&id.to_string()))).collect();
-    let huge = announced(0x11, (16 << 20) + MAX_OVERHEAD as u64 + 1);
+    let huge = header(0x11, (16 << 20) + MAX_OVERHEAD as u64 + 1);
     let attacks = vec![
-        breaks("noise", &[LANE, &[0x1d; 100]]),
-        breaks("an empty message", &[LANE, &frame(0x11, &[])]),
-        breaks("an empty traced message", &[LANE, &frame(0x12, &[])]),
-        breaks("an empty schema", &[LANE, &frame(0x10, &[])]),
-        breaks("a trace cut off", &[LANE, &schema(0), &frame(0x12, &[1, 0, 0, 7, 7])]),
-        breaks("an unknown frame", &[LANE, &frame(0x15, &[])]),
-        breaks("a frame of the control stream", &[LANE, &control_frame(ControlFrame::Ping { seq: 1 })]),
-        breaks("a frame of calls", &[LANE, &call(0, "double", 1000)]),
-        breaks("HELLO again", &[LANE, &frame(0x01, &[0; 100])]),
-        breaks("a schema that goes on", &[LANE, &frame(0x10, &[0, 1, b'x', 1, 1, 1, 0])]),
-        breaks("a tag that is no text", &[LANE, &frame(0x10, &[0, 1, 0xff, 1, 1, 1])]),
-        breaks("an undeclared schema", &[LANE, &message_frame(victim, 0, 0, &[7])]),
-        breaks("a schema declared twice", &[LANE, &schema(0), &schema_frame(0, &tagged("u32"))]),
-        overloads("a schema beyond the last", &[LANE, &schema_frame(4096, &number_schema())]),
-        overloads("4097 schemas", &[LANE, &many_schemas]),
-        breaks(
-            "a gap is not filled by a repetition",
-            &[LANE, &schema(0), &message_frame(victim, 1, 0, &[7]), &message_frame(victim, 1, 0, &[7])],
+        violation("malformed data", &[MESSAGES, &[0x1d; 100]]),
+        violation("an empty message", &[MESSAGES, &frame(0x11, &[])]),
+        violation("an empty traced message", &[MESSAGES, &frame(0x12, &[])]),
+        violation("an empty schema", &[MESSAGES, &frame(0x10, &[])]),
+        violation("a trace cut off", &[MESSAGES, &schema(0), &frame(0x12, &[1, 0, 0, 7, 7])]),
+        violation("an unknown frame", &[MESSAGES, &frame(0x15, &[])]),
+        violation("a frame of the control stream", &[MESSAGES, &control_frame(ControlFrame::Ping { seq: 1 })]),
+        violation("a frame of calls", &[MESSAGES, &call(0, "double", 1000)]),
+        violation("HELLO again", &[MESSAGES, &frame(0x01, &[0; 100])]),
+        violation("a schema with trailing bytes", &[MESSAGES, &frame(0x10, &[0, 1, b'x', 1, 1, 1, 0])]),
+        violation("a tag that is not UTF-8", &[MESSAGES, &frame(0x10, &[0, 1, 0xff, 1, 1, 1])]),
+        violation("an undeclared schema", &[MESSAGES, &message_frame(victim, 0, 0, &[7])]),
+        violation("a schema declared twice", &[MESSAGES, &schema(0), &schema_frame(0, &tagged("u32"))]),
+        over_limit("a schema above the limit", &[MESSAGES, &schema_frame(4096, &number_schema())]),
+        over_limit("4097 schemas", &[MESSAGES, &many_schemas]),
+        violation(
+            "a repeated early message",
+            &[MESSAGES, &schema(0), &message_frame(victim, 1, 0, &[7]), &message_frame(victim, 1, 0, &[7])],
         ),
-        breaks("over credit", &[LANE, &schema(0), &message_frame(victim, 1, 0, &vec![0; 64 << 10])]),
-        too_large("a message over the limit", &[LANE, &huge]),
-        too_large("a skippable frame over the limit", &[LANE, &announced(0x7f, 1 << 40)]),
-        too_large("the longest frame of all", &[LANE, &announced(0x11, MOST)]),
-        breaks("no copies at all", &[LANE, &schema(0), &broadcast_frame(1, 0, vec![], &[7])]),
-        breaks("copies cut off", &[LANE, &schema(0), &frame(0x13, &[1, 0, 2, 1, 0])]),
-        breaks("too many copies", &[LANE, &schema(0), &broadcast_frame(1, 0, vec![(victim, 0); 4097], &[7])]),
-        breaks("copies of an undeclared schema", &[LANE, &broadcast_frame(1, 0, vec![(victim, 0)], &[7])]),
-        breaks(
-            "copies over credit",
-            &[LANE, &schema(0), &broadcast_frame(1, 0, vec![(victim, 1)], &vec![0; (32 << 10) - 127])],
+        violation("over credit", &[MESSAGES, &schema(0), &message_frame(victim, 1, 0, &vec![0; 64 << 10])]),
+        too_large("a message over the limit", &[MESSAGES, &huge]),
+        too_large("a skippable frame over the limit", &[MESSAGES, &header(0x7f, 1 << 40)]),
+        too_large("the maximum length", &[MESSAGES, &header(0x11, MAX_VARINT)]),
+        violation("a broadcast without receivers", &[MESSAGES, &schema(0), &broadcast_frame(1, 0, vec![], &[7])]),
+        violation("a truncated broadcast", &[MESSAGES, &schema(0), &frame(0x13, &[1, 0, 2, 1, 0])]),
+        violation(
+            "a broadcast with too many receivers",
+            &[MESSAGES, &schema(0), &broadcast_frame(1, 0, vec![(victim, 0); 4097], &[7])],
         ),
-        breaks(
-            "many copies over credit",
-            &[LANE, &schema(0), &broadcast_frame(1, 0, (1..259).map(|number| (victim, number)).collect(), &[])],
+        violation("a broadcast of an undeclared schema", &[MESSAGES, &broadcast_frame(1, 0, vec![(victim, 0)], &[7])]),
+        violation(
+            "a broadcast over credit",
+            &[MESSAGES, &schema(0), &broadcast_frame(1, 0, vec![(victim, 1)], &vec![0; (32 << 10) - 127])],
         ),
-        breaks(
-            "a copy that was there",
-            &[LANE, &schema(0), &message_frame(victim, 1, 0, &[7]), &broadcast_frame(1, 0, vec![(victim, 1)], &[7])],
+        violation(
+            "many broadcast messages over credit",
+            &[MESSAGES, &schema(0), &broadcast_frame(1, 0, (1..259).map(|number| (victim, number)).collect(), &[])],
         ),
-        breaks("one number for two copies", &[LANE, &schema(0), &broadcast_frame(1, 0, vec![(victim, 1); 2], &[7])]),
-        too_large("copies over the limit", &[BODY, &schema(0), &announced(0x13, (16 << 20) + MAX_OVERHEAD as u64 + 1)]),
-        breaks("the same on a stream of its own", &[BODY, &[0x1d; 100]]),
-        too_large("a body over the limit", &[BODY, &schema(0), &huge]),
-        too_large("the longest body of all", &[BODY, &schema(0), &announced(0x11, MOST)]),
+        violation(
+            "a broadcast that repeats a message number",
+            &[
+                MESSAGES,
+                &schema(0),
+                &message_frame(victim, 1, 0, &[7]),
+                &broadcast_frame(1, 0, vec![(victim, 1)], &[7]),
+            ],
+        ),
+        violation(
+            "a number twice in a broadcast",
+            &[MESSAGES, &schema(0), &broadcast_frame(1, 0, vec![(victim, 1); 2], &[7])],
+        ),
+        too_large(
+            "a broadcast over the limit",
+            &[LARGE_MESSAGE, &schema(0), &header(0x13, (16 << 20) + MAX_OVERHEAD as u64 + 1)],
+        ),
+        violation("a malformed large message", &[LARGE_MESSAGE, &[0x1d; 100]]),
+        too_large("a large message over the limit", &[LARGE_MESSAGE, &schema(0), &huge]),
+        too_large("a large message of the maximum length", &[LARGE_MESSAGE, &schema(0), &header(0x11, MAX_VARINT)]),
     ];
-    each(&mut world, attacks).await;
+    run_attacks(&mut world, attacks).await;
     world.assert_unharmed().await;
 }
 
@@ -148,7 +169,7 @@ async fn repeated_message_number_ends_the_session() {
     let mut world = World::new().await;
     let victim = world.victim.id().serial();
     let twice = [message_frame(victim, 0, 0, &[7]), message_frame(victim, 0, 0, &[8])].concat();
-    each(&mut world, vec![breaks("a number twice", &[LANE, &schema(0), &twice])]).await;
+    run_attacks(&mut world, vec![violation("a number twice", &[MESSAGES, &schema(0), &twice])]).await;
     assert_eq!(world.victim.recv().await, Some(7));
     world.assert_unharmed().await;
 }
@@ -157,40 +178,40 @@ async fn repeated_message_number_ends_the_session() {
 async fn garbage_among_calls_ends_the_session() {
     let mut world = World::new().await;
     let bad_flag = frame(0x20, &[0, 0, 1, b'x', 1, b'x', 1, 1, 1, 1, 6]);
-    let term = |number, method: &str| call_frame(&CallHeader::Schema { number, term: term(method) }, &[]);
-    let many_terms: Vec<u8> = (1..4098).flat_map(|number| term(number, &number.to_string())).collect();
+    let declare = |number, method: &str| call_frame(&CallHeader::Schema { number, term: call_schema(method) }, &[]);
+    let many_schemas: Vec<u8> = (1..4098).flat_map(|number| declare(number, &number.to_string())).collect();
     let undeclared = |number| call_frame(&CallHeader::Response { id: 0, term: CallSchemaRef::Indexed(number) }, &[1]);
     let attacks = vec![
-        breaks("noise", &[CALLS, &[0x1d; 100]]),
-        breaks("an empty call", &[CALLS, &frame(0x20, &[])]),
-        breaks("an empty answer", &[CALLS, &frame(0x21, &[])]),
-        breaks("an empty cancel", &[CALLS, &frame(0x22, &[])]),
-        breaks("a cancel that goes on", &[CALLS, &frame(0x22, &[0, 0])]),
-        breaks("an unknown frame", &[CALLS, &frame(0x28, &[])]),
-        breaks("a frame of message streams", &[CALLS, &schema(0)]),
-        breaks("an unknown status", &[CALLS, &frame(0x21, &[0, 99])]),
-        breaks("call flags that are none", &[CALLS, &bad_flag]),
-        breaks("an undeclared term", &[CALLS, &undeclared(1)]),
-        breaks("the greatest undeclared term", &[CALLS, &undeclared(MOST)]),
-        breaks("a term without a number", &[CALLS, &frame(0x24, &[0, 0, 1, b'x', 1, 1, 1])]),
-        breaks("a method declared twice", &[CALLS, &term(1, "double"), &term(1, "never")]),
-        overloads("a term beyond the last", &[CALLS, &term(4097, "double")]),
-        overloads("the greatest term", &[CALLS, &term(MOST, "double")]),
-        overloads("4097 terms", &[CALLS, &many_terms]),
-        breaks("a cancel on a stream of its own", &[LARGE, &call_frame(&CallHeader::Cancel { id: 1 }, &[])]),
-        breaks("noise on a stream of its own", &[LARGE, &[0x1d; 100]]),
-        breaks(
-            "two frames on a stream of one",
+        violation("malformed data", &[CALLS, &[0x1d; 100]]),
+        violation("an empty call", &[CALLS, &frame(0x20, &[])]),
+        violation("an empty response", &[CALLS, &frame(0x21, &[])]),
+        violation("an empty cancel", &[CALLS, &frame(0x22, &[])]),
+        violation("a cancel with trailing bytes", &[CALLS, &frame(0x22, &[0, 0])]),
+        violation("an unknown frame", &[CALLS, &frame(0x28, &[])]),
+        violation("a frame of message streams", &[CALLS, &schema(0)]),
+        violation("an unknown status", &[CALLS, &frame(0x21, &[0, 99])]),
+        violation("unknown call flags", &[CALLS, &bad_flag]),
+        violation("an undeclared schema", &[CALLS, &undeclared(1)]),
+        violation("the greatest undeclared schema", &[CALLS, &undeclared(MAX_VARINT)]),
+        violation("a schema without a number", &[CALLS, &frame(0x24, &[0, 0, 1, b'x', 1, 1, 1])]),
+        violation("a method declared twice", &[CALLS, &declare(1, "double"), &declare(1, "never")]),
+        over_limit("a schema above the limit", &[CALLS, &declare(4097, "double")]),
+        over_limit("the greatest schema", &[CALLS, &declare(MAX_VARINT, "double")]),
+        over_limit("4097 schemas", &[CALLS, &many_schemas]),
+        violation("a cancel on a stream of its own", &[LARGE_CALL, &call_frame(&CallHeader::Cancel { id: 1 }, &[])]),
+        violation("malformed data on a stream of its own", &[LARGE_CALL, &[0x1d; 100]]),
+        violation(
+            "two frames on the stream of a large call",
             &[
-                LARGE,
+                LARGE_CALL,
                 &call(0, "nothing", 1000),
                 &call_frame(&CallHeader::Response { id: 0, term: literal_schema("") }, &[1]),
             ],
         ),
-        too_large("a large call over the limit", &[LARGE, &announced(0x20, (16 << 20) + MAX_OVERHEAD as u64 + 1)]),
-        too_large("a call over the limit", &[CALLS, &announced(0x20, (16 << 20) + MAX_OVERHEAD as u64 + 1)]),
+        too_large("a large call over the limit", &[LARGE_CALL, &header(0x20, (16 << 20) + MAX_OVERHEAD as u64 + 1)]),
+        too_large("a call over the limit", &[CALLS, &header(0x20, (16 << 20) + MAX_OVERHEAD as u64 + 1)]),
     ];
-    each(&mut world, attacks).await;
+    run_attacks(&mut world, attacks).await;
     world.assert_unharmed().await;
 }
 
@@ -198,13 +219,13 @@ async fn garbage_among_calls_ends_the_session() {
 async fn unknown_or_incomplete_stream_ends_the_session() {
     let mut world = World::new().await;
     let attacks = vec![
-        breaks("kind 0", &[&[0]]),
-        breaks("kind 8", &[&[8, 1, 2, 3]]),
-        breaks("kind 0x80", &[&[0x80]]),
-        breaks("a second control stream", &[&[1]]),
-        breaks("READY again", &[&[1], &control_frame(ControlFrame::HelloAck)]),
+        violation("kind 0", &[&[0]]),
+        violation("kind 8", &[&[8, 1, 2, 3]]),
+        violation("kind 0x80", &[&[0x80]]),
+        violation("a second control stream", &[&[1]]),
+        violation("HELLO_ACK again", &[&[1], &control_frame(ControlFrame::HelloAck)]),
     ];
-    each(&mut world, attacks).await;
+    run_attacks(&mut world, attacks).await;
 
     // The attacker responds to pings only, and not to the graceful close of its idle connection.
     let fake = world.member("z@10.0.0.11:4370");
@@ -214,16 +235,16 @@ async fn unknown_or_incomplete_stream_ends_the_session() {
             joined.control(ControlFrame::Pong { seq }).await;
         }
     }
-    ends(&mut world, &fake, joined, "silence", CloseCode::TOO_SLOW, DisconnectReason::LimitReached).await;
+    expect_close(&mut world, &fake, joined, "no GOAWAY_ACK", CloseCode::TOO_SLOW, DisconnectReason::LimitReached).await;
 
     let fake = world.member("y@10.0.0.10:4370");
-    let ways: [(&str, &[u8], bool); 4] = [
-        ("ends without a word", &[], true),
+    let cases: [(&str, &[u8], bool); 4] = [
+        ("ends without data", &[], true),
         ("is reset before its first frame", &[2], false),
         ("is reset in the middle of a frame", &[2, 0x11, 40, 1, 2], false),
         ("ends in the middle of a frame", &[2, 0x11, 40, 1, 2], true),
     ];
-    for (what, bytes, finish) in ways {
+    for (name, bytes, finish) in cases {
         let joined = fake.join(&world.a).await;
         let stream = joined.open(bytes).await;
         sleep(Duration::from_millis(20)).await;
@@ -232,7 +253,15 @@ async fn unknown_or_incomplete_stream_ends_the_session() {
         } else {
             drop(stream)
         }
-        ends(&mut world, &fake, joined, what, CloseCode::PROTOCOL_VIOLATION, DisconnectReason::ProtocolViolation).await;
+        expect_close(
+            &mut world,
+            &fake,
+            joined,
+            name,
+            CloseCode::PROTOCOL_VIOLATION,
+            DisconnectReason::ProtocolViolation,
+        )
+        .await;
     }
     // A stream that was reset before it was read may have contained anything.
     let mut joined = fake.join(&world.a).await;
@@ -240,7 +269,7 @@ async fn unknown_or_incomplete_stream_ends_the_session() {
     drop(joined.open(&[0x47]).await);
     assert!(joined.responds_to_ping(1).await);
     joined.connection.close_as(0, b"");
-    world.expect_up_then_down(&fake.id, DisconnectReason::Disconnected, "taken back").await;
+    world.expect_up_then_down(&fake.id, DisconnectReason::Disconnected, "reset streams").await;
     world.assert_unharmed().await;
 }
 
@@ -249,32 +278,35 @@ async fn garbage_on_control_stream_ends_the_session() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
     let victim = world.victim.id().serial();
-    let need = |limit| control_frame(ControlFrame::Blocked { mailbox: victim, seq: 1, sent: 0, limit });
-    let back = |limit| control_frame(ControlFrame::CreditReturned { mailbox: victim, seq: 2, limit });
+    let blocked = |limit| control_frame(ControlFrame::Blocked { mailbox: victim, seq: 1, sent: 0, limit });
+    let returned = |limit| control_frame(ControlFrame::CreditReturned { mailbox: victim, seq: 2, limit });
     let attacks = vec![
-        breaks("noise", &[&[0x1d; 100]]),
-        breaks("READY again", &[&control_frame(ControlFrame::HelloAck)]),
-        breaks("an unknown frame", &[&frame(0x3f, &[])]),
-        breaks("an answer to copies that were never sent", &[&frame(0x0e, &[1, 0])]),
-        breaks("an answer that goes on", &[&frame(0x0e, &[1, 0, 0])]),
-        breaks("an empty ping", &[&frame(0x06, &[])]),
-        breaks("a ping that goes on", &[&frame(0x06, &[1, 1])]),
-        breaks("a STOP of no code", &[&frame(0x08, &[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0])]),
-        too_large("a frame over the limit", &[&announced(0x06, MAX_CONTROL as u64 + 1)]),
-        breaks("credit beyond a message", &[&need((16 << 20) + (32 << 10) + 129)]),
-        breaks("all credit there is", &[&need(MOST)]),
-        breaks(
+        violation("malformed data", &[&[0x1d; 100]]),
+        violation("HELLO_ACK again", &[&control_frame(ControlFrame::HelloAck)]),
+        violation("an unknown frame", &[&frame(0x3f, &[])]),
+        violation("an ack of an unknown broadcast", &[&frame(0x0e, &[1, 0])]),
+        violation("an ack with trailing bytes", &[&frame(0x0e, &[1, 0, 0])]),
+        violation("an empty ping", &[&frame(0x06, &[])]),
+        violation("a ping with trailing bytes", &[&frame(0x06, &[1, 1])]),
+        violation(
+            "a GOAWAY with an invalid code",
+            &[&frame(0x08, &[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0])],
+        ),
+        too_large("a frame over the limit", &[&header(0x06, MAX_CONTROL as u64 + 1)]),
+        violation("credit beyond a message", &[&blocked((16 << 20) + (32 << 10) + 129)]),
+        violation("the maximum credit", &[&blocked(MAX_VARINT)]),
+        violation(
             "more sent than asked for",
             &[&control_frame(ControlFrame::Blocked { mailbox: victim, seq: 1, sent: 2, limit: 1 })],
         ),
-        breaks("a shortage that is neither", &[&frame(0x0b, &[1, 2])]),
-        breaks("a refusal for no reason", &[&frame(0x0d, &[0, 1])]),
-        breaks("credit given back that it never had", &[&need(1 << 20), &back(MOST)]),
+        violation("an invalid boolean", &[&frame(0x0b, &[1, 2])]),
+        violation("an unknown decode failure", &[&frame(0x0d, &[0, 1])]),
+        violation("more credit returned than granted", &[&blocked(1 << 20), &returned(MAX_VARINT)]),
     ];
-    for Attack { what, bytes, code, down } in attacks {
+    for Attack { name, bytes, code, down } in attacks {
         let mut joined = fake.join(&world.a).await;
         joined.control.write(&bytes).await.unwrap();
-        ends(&mut world, &fake, joined, what, code, down).await;
+        expect_close(&mut world, &fake, joined, name, code, down).await;
     }
     for finish in [false, true] {
         let Joined { connection, control, frames, hello, _handshake_stream } = fake.join(&world.a).await;
@@ -285,7 +317,7 @@ async fn garbage_on_control_stream_ends_the_session() {
             drop(control)
         }
         let joined = Joined { connection, control: replaced, frames, hello, _handshake_stream };
-        ends(
+        expect_close(
             &mut world,
             &fake,
             joined,
@@ -306,7 +338,15 @@ async fn flood_of_pings_ends_the_session() {
     let mut joined = fake.join(&world.a).await;
     let pings: Vec<u8> = (0..1000).flat_map(|seq| control_frame(ControlFrame::Ping { seq: 1 << 30 | seq })).collect();
     while joined.control.write(&pings).await.is_ok() {}
-    ends(&mut world, &fake, joined, "a flood of pings", CloseCode::LIMIT_REACHED, DisconnectReason::LimitReached).await;
+    expect_close(
+        &mut world,
+        &fake,
+        joined,
+        "a flood of pings",
+        CloseCode::LIMIT_REACHED,
+        DisconnectReason::LimitReached,
+    )
+    .await;
     world.assert_unharmed().await;
 }
 
@@ -315,23 +355,23 @@ async fn flood_of_pings_ends_the_session() {
 async fn flood_of_unread_rejections_ends_the_session() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
-    for what in ["messages to nobody", "requests of credit at nobody", "calls of nothing"] {
+    for name in ["messages to unknown mailboxes", "BLOCKED for unknown mailboxes", "calls of an unknown method"] {
         let mut joined = fake.join(&world.a).await;
-        let mut lane = joined.open(&[LANE, &schema(0)].concat()).await;
+        let mut messages = joined.open(&[MESSAGES, &schema(0)].concat()).await;
         let mut calls = joined.open(CALLS).await;
         let mut at = 1_000_000;
         let written = async {
             loop {
-                let frames = (at..at + 1000).flat_map(|n| match what {
-                    "messages to nobody" => message_frame(n, 0, 0, &[]),
-                    "calls of nothing" => call(n, "nothing", MOST),
+                let frames = (at..at + 1000).flat_map(|n| match name {
+                    "messages to unknown mailboxes" => message_frame(n, 0, 0, &[]),
+                    "calls of an unknown method" => call(n, "nothing", MAX_VARINT),
                     _ => control_frame(ControlFrame::Blocked { mailbox: n, seq: 1, sent: 0, limit: 1 << 20 }),
                 });
                 let frames: Vec<u8> = frames.collect();
                 at += 1000;
-                let stream = match what {
-                    "messages to nobody" => &mut lane,
-                    "calls of nothing" => &mut calls,
+                let stream = match name {
+                    "messages to unknown mailboxes" => &mut messages,
+                    "calls of an unknown method" => &mut calls,
                     _ => &mut joined.control,
                 };
                 if stream.write(&frames).await.is_err() {
@@ -339,9 +379,9 @@ async fn flood_of_unread_rejections_ends_the_session() {
                 }
             }
         };
-        let sent = timeout(secs(300), written).await.expect(what);
-        assert!(sent < 1_700_000, "{what}: {sent}");
-        ends(&mut world, &fake, joined, what, CloseCode::LIMIT_REACHED, DisconnectReason::LimitReached).await;
+        let sent = timeout(secs(300), written).await.expect(name);
+        assert!(sent < 1_700_000, "{name}: {sent}");
+        expect_close(&mut world, &fake, joined, name, CloseCode::LIMIT_REACHED, DisconnectReason::LimitReached).await;
     }
     world.assert_unharmed().await;
 }
@@ -355,50 +395,50 @@ async fn late_frames_are_ignored() {
     let mut joined = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     for frame in [
-        ControlFrame::MaxData { mailbox: 77, seq: 1, limit: MOST },
+        ControlFrame::MaxData { mailbox: 77, seq: 1, limit: MAX_VARINT },
         ControlFrame::MailboxClosed { mailbox: 77 },
-        ControlFrame::CreditReturned { mailbox: 77, seq: 1, limit: MOST },
+        ControlFrame::CreditReturned { mailbox: 77, seq: 1, limit: MAX_VARINT },
         ControlFrame::Pong { seq: 77 },
-        ControlFrame::Pong { seq: MOST },
+        ControlFrame::Pong { seq: MAX_VARINT },
     ] {
         joined.control(frame).await;
     }
     let calls = [
         CALLS,
         &call_frame(&CallHeader::Response { id: 7, term: literal_schema("") }, &[1]),
-        &call_frame(&CallHeader::StreamItem { id: 7, number: MOST, term: literal_schema("") }, &[1]),
-        &call_frame(&CallHeader::End { id: MOST, status: CallStatus::Panicked, items: 0 }, &[]),
-        &call_frame(&CallHeader::End { id: 7, status: CallStatus::Ok, items: MOST }, &[]),
-        &call_frame(&CallHeader::MaxStreamData { id: 7, limit: MOST }, &[]),
+        &call_frame(&CallHeader::StreamItem { id: 7, number: MAX_VARINT, term: literal_schema("") }, &[1]),
+        &call_frame(&CallHeader::End { id: MAX_VARINT, status: CallStatus::Panicked, items: 0 }, &[]),
+        &call_frame(&CallHeader::End { id: 7, status: CallStatus::Ok, items: MAX_VARINT }, &[]),
+        &call_frame(&CallHeader::MaxStreamData { id: 7, limit: MAX_VARINT }, &[]),
         &call_frame(&CallHeader::Reply { serial: 1, secret: [7; 8], term: literal_schema("") }, &[1]),
-        &call_frame(&CallHeader::Cancel { id: MOST }, &[]),
+        &call_frame(&CallHeader::Cancel { id: MAX_VARINT }, &[]),
     ];
     let mut stream = joined.open(&calls.concat()).await;
     assert!(joined.responds_to_ping(1).await);
 
     // A call with an id that is in use does not start a second call, and a cancel ends the first.
-    stream.write(&call(5, "never", MOST)).await.unwrap();
+    stream.write(&call(5, "never", MAX_VARINT)).await.unwrap();
     stream.write(&call(5, "double", 1000)).await.unwrap();
-    stream.write(&call(6, "nothing", MOST)).await.unwrap();
+    stream.write(&call(6, "nothing", MAX_VARINT)).await.unwrap();
     stream.write(&call(7, "nothing", 0)).await.unwrap();
-    let mut odd = None;
+    let mut odd_stream = None;
     for _ in 0..2 {
         let mut frames = next_stream(&joined.connection).await.unwrap();
         let Some(CallFrame { head: CallHeader::End { id, status: CallStatus::NoSuchMethod, .. }, .. }) =
             frames.next_call().await
         else {
-            panic!("no refusal")
+            panic!("expected a rejection")
         };
         assert_eq!(frames.kind(), Some(StreamKind::Calls));
         if id == 7 {
-            odd = Some(frames);
+            odd_stream = Some(frames);
         }
     }
     assert_eq!(world.attacker_calls.load(Ordering::Relaxed), 1);
     stream.write(&call_frame(&CallHeader::Cancel { id: 5 }, &[])).await.unwrap();
-    stream.write(&call(5, "double", MOST)).await.unwrap();
-    let answer = odd.unwrap().next_call().await;
-    let CallFrame { head, body } = answer.unwrap();
+    stream.write(&call(5, "double", MAX_VARINT)).await.unwrap();
+    let response = odd_stream.unwrap().next_call().await;
+    let CallFrame { head, body } = response.unwrap();
     assert!(matches!(head, CallHeader::Response { id: 5, .. }) && body[..] == [42], "{head:?}");
     assert_eq!(world.attacker_calls.load(Ordering::Relaxed), 2);
     world.attacker_calls.store(0, Ordering::Relaxed);
@@ -412,25 +452,25 @@ async fn late_frames_are_ignored() {
 async fn frame_sent_byte_by_byte_times_out() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
-    for (what, begin) in [
-        ("a message stream", [LANE, &announced(0x11, 1 << 20)].concat()),
-        ("calls", [CALLS, &announced(0x20, 1 << 20)].concat()),
-        ("a body", [BODY, &announced(0x11, 1 << 20)].concat()),
-        ("something to be skipped", [LANE, &announced(0x7f, 1 << 20)].concat()),
+    for (name, prefix) in [
+        ("a message stream", [MESSAGES, &header(0x11, 1 << 20)].concat()),
+        ("calls", [CALLS, &header(0x20, 1 << 20)].concat()),
+        ("a large message", [LARGE_MESSAGE, &header(0x11, 1 << 20)].concat()),
+        ("a skippable frame", [MESSAGES, &header(0x7f, 1 << 20)].concat()),
     ] {
         let joined = fake.join(&world.a).await;
-        let stream = joined.open(&begin).await;
-        let dribbling = tokio::spawn(dribble(stream));
-        let began = tokio::time::Instant::now();
-        ends(&mut world, &fake, joined, what, CloseCode::TOO_SLOW, DisconnectReason::LimitReached).await;
-        let took = began.elapsed();
-        assert!((secs(29)..secs(33)).contains(&took), "{what}: {took:?}");
-        dribbling.abort();
+        let stream = joined.open(&prefix).await;
+        let trickling = tokio::spawn(trickle(stream));
+        let started = tokio::time::Instant::now();
+        expect_close(&mut world, &fake, joined, name, CloseCode::TOO_SLOW, DisconnectReason::LimitReached).await;
+        let elapsed = started.elapsed();
+        assert!((secs(29)..secs(33)).contains(&elapsed), "{name}: {elapsed:?}");
+        trickling.abort();
     }
     world.assert_unharmed().await;
 }
 
-async fn dribble(mut stream: Sender) {
+async fn trickle(mut stream: Sender) {
     while stream.write(&[0]).await.is_ok() {
         sleep(Duration::from_millis(500)).await;
     }
@@ -449,17 +489,17 @@ async fn invalid_goaway_ends_the_session() {
         CloseCode(u32::MAX),
     ] {
         let mut joined = fake.join(&world.a).await;
-        joined.control(ControlFrame::GoAway { code, streams: MOST }).await;
+        joined.control(ControlFrame::GoAway { code, streams: MAX_VARINT }).await;
         let closed = closed(&joined.connection).await;
         assert_eq!(closed.code, CloseCode::TOO_SLOW, "{code:?}");
         assert!(closed.after < secs(35), "{code:?}: {:?}", closed.after);
-        world.expect_up_then_down(&fake.id, DisconnectReason::LimitReached, "STOP").await;
+        world.expect_up_then_down(&fake.id, DisconnectReason::LimitReached, "GOAWAY").await;
     }
     let mut joined = fake.join(&world.a).await;
     joined.control(ControlFrame::GoAwayAck).await;
     joined.control(ControlFrame::GoAway { code: CloseCode::NORMAL, streams: 0 }).await;
-    assert_eq!(closed(&joined.connection).await.code, CloseCode::NORMAL, "STOPPED before STOP");
-    world.expect_up_then_down(&fake.id, DisconnectReason::Disconnected, "STOPPED before STOP").await;
+    assert_eq!(closed(&joined.connection).await.code, CloseCode::NORMAL, "GOAWAY_ACK before GOAWAY");
+    world.expect_up_then_down(&fake.id, DisconnectReason::Disconnected, "GOAWAY_ACK before GOAWAY").await;
     world.assert_unharmed().await;
 }
 
@@ -493,7 +533,7 @@ async fn peer_cannot_open_second_bidirectional_stream() {
     sleep(secs(1)).await;
     assert!(timeout(secs(10), connection.open_control()).await.is_err());
     connection.close_as(0, b"");
-    world.expect_up_then_down(&fake.id, DisconnectReason::Disconnected, "a good one").await;
+    world.expect_up_then_down(&fake.id, DisconnectReason::Disconnected, "normal close").await;
     drop((control, frames));
     world.assert_unharmed().await;
 }
@@ -513,7 +553,7 @@ async fn close_reason_of_peer_is_reported() {
         fake.id = NodeId::new(fake.name().clone(), id);
         let joined = fake.join(&world.a).await;
         assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
-        // The fake peer grants credit and reads nothing, so the node is blocked in the middle of a stream.
+        // The fake peer reads nothing, so the node is blocked in the middle of a stream.
         let session = world.a.shared().session(fake.name()).unwrap();
         let number = session.declare(&number_schema());
         for mailbox in 0..400 {
@@ -542,25 +582,26 @@ async fn incomplete_frames_are_bounded() {
     let fake = world.member("x@10.0.0.9:4370");
     let joined = fake.join(&world.a).await;
     let mut streams = tokio::task::JoinSet::new();
-    let taken = Arc::new(AtomicUsize::new(0));
+    let written = Arc::new(AtomicUsize::new(0));
     for n in 0..30 {
-        let mut stream = joined.open(if n % 2 == 0 { LANE } else { CALLS }).await;
-        let taken = taken.clone();
+        let mut stream = joined.open(if n % 2 == 0 { MESSAGES } else { CALLS }).await;
+        let written = written.clone();
         streams.spawn(async move {
-            stream.write(&announced(if n % 2 == 0 { 0x11 } else { 0x20 }, MIB as u64)).await.unwrap();
+            stream.write(&header(if n % 2 == 0 { 0x11 } else { 0x20 }, MIB as u64)).await.unwrap();
             for _ in 0..MIB / 1024 - 1 {
                 if stream.write(&[1; 1024]).await.is_err() {
                     break;
                 }
-                taken.fetch_add(1024, Ordering::Relaxed);
+                written.fetch_add(1024, Ordering::Relaxed);
             }
             std::future::pending::<()>().await;
         });
     }
     sleep(secs(10)).await;
-    let taken = taken.load(Ordering::Relaxed);
-    assert!((MIB..2 * MIB + 30 * (64 << 10)).contains(&taken), "{taken}");
-    ends(&mut world, &fake, joined, "none of them ends", CloseCode::TOO_SLOW, DisconnectReason::LimitReached).await;
+    let written = written.load(Ordering::Relaxed);
+    assert!((MIB..2 * MIB + 30 * (64 << 10)).contains(&written), "{written}");
+    expect_close(&mut world, &fake, joined, "incomplete frames", CloseCode::TOO_SLOW, DisconnectReason::LimitReached)
+        .await;
     world.assert_unharmed().await;
 }
 
@@ -580,18 +621,18 @@ async fn concurrent_large_messages_all_arrive() {
     let mut work = tokio::task::JoinSet::new();
     for n in 0..12 {
         let mut inbox = world.a.mailbox::<Bytes>();
-        let there = inbox.address().bind(&c);
+        let remote = inbox.address().bind(&c);
         work.spawn(async move {
-            there.send(vec![n; 900_000].into()).await.unwrap();
+            remote.send(vec![n; 900_000].into()).await.unwrap();
             assert_eq!(inbox.recv().await.map(|bytes| bytes.len()), Some(900_000));
         });
         let (c, a, length) = (c.clone(), world.a.name().clone(), length.clone());
         work.spawn(async move {
-            let answer = c.call(&a, length, vec![n; 900_000].into()).timeout(secs(60)).await;
-            assert_eq!(answer, Ok(900_000));
+            let response = c.call(&a, length, vec![n; 900_000].into()).timeout(secs(60)).await;
+            assert_eq!(response, Ok(900_000));
         });
     }
-    timeout(secs(60), work.join_all()).await.expect("the request does not wait for ever");
+    timeout(secs(60), work.join_all()).await.expect("all messages and calls complete");
     assert_eq!(world.next_event().await, SessionChange::Up(c.id()));
     c.shutdown().await;
     assert_eq!(world.next_event().await, down(&c.id(), DisconnectReason::Left));

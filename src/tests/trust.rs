@@ -7,7 +7,7 @@ use crate::transport::Connection;
 use crate::wire::{CloseCode, ControlFrame, Hello, StreamKind};
 
 /// Returns whether a node's HELLO was made with this cookie, for this connection.
-fn is_proved(fake: &Fake, connection: &Connection, hello: &Hello, cookie: &Cookie) -> bool {
+fn has_valid_proof(fake: &Fake, connection: &Connection, hello: &Hello, cookie: &Cookie) -> bool {
     let key = ClusterKeys::derive(cookie, &fake.cluster).hello;
     let peer = connection.peer(&fake.tls).unwrap();
     let input = ProofInput {
@@ -36,12 +36,12 @@ async fn hello_proof_matches_certificate_of_connection() {
     let (_send, mut recv) =
         open_handshake(&connection, &encode(&fake.hello(&connection, HandshakeRole::Dialler))).await;
     let hello = read_hello(&mut recv).await.unwrap();
-    assert!(is_proved(&fake, &connection, &hello, &old));
-    assert!(!is_proved(&fake, &connection, &hello, &new));
+    assert!(has_valid_proof(&fake, &connection, &hello, &old));
+    assert!(!has_valid_proof(&fake, &connection, &hello, &new));
     // The next connection uses the new certificate.
     let next = fake.dial(&world.a).await;
     let (_send, mut recv) = open_handshake(&next, &encode(&fake.hello(&next, HandshakeRole::Dialler))).await;
-    assert!(is_proved(&fake, &next, &read_hello(&mut recv).await.unwrap(), &new));
+    assert!(has_valid_proof(&fake, &next, &read_hello(&mut recv).await.unwrap(), &new));
     for connection in [connection, next] {
         connection.close_as(1, b"");
     }
@@ -81,13 +81,16 @@ async fn peer_that_loses_trust_during_handshake_is_rejected() {
             if step == 1 {
                 forget().await;
             }
-            let ready = [&[StreamKind::Control.to_byte()], &control_frame(ControlFrame::HelloAck)[..]].concat();
-            control = Some(open(&connection, &ready).await);
+            let hello_ack = [&[StreamKind::Control.to_byte()], &control_frame(ControlFrame::HelloAck)[..]].concat();
+            control = Some(open(&connection, &hello_ack).await);
             if step == 2 {
                 // The connection was established and is closed again.
                 assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
-                for (node, gone) in [(&world.a, true), (&world.b, false)] {
-                    assert_eq!(node.trust().forget(&old).await.unwrap().disconnected.len(), usize::from(gone));
+                for (node, is_disconnected) in [(&world.a, true), (&world.b, false)] {
+                    assert_eq!(
+                        node.trust().forget(&old).await.unwrap().disconnected.len(),
+                        usize::from(is_disconnected)
+                    );
                 }
                 assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::TrustChanged));
             }
@@ -105,18 +108,18 @@ async fn peer_that_loses_trust_during_handshake_is_rejected() {
 async fn outbound_only_node_needs_new_cookie_to_reconnect() {
     let (network, old, new) = (Network::new(9), Cookie::generate(), Cookie::generate());
     let open = node(&network, &old, "open@10.0.0.1:4370", Config::default()).await;
-    let hidden =
-        Node::builder("hidden@10.0.0.2:4370").cookie(old).outbound_only().config(without_probes(Config::default()));
-    let hidden = hidden.network(&network.host([10, 0, 0, 2])).start().await.unwrap();
-    let mut events = Sessions::of(&hidden);
-    hidden.connect(open.name()).await.unwrap();
+    let outbound =
+        Node::builder("outbound@10.0.0.2:4370").cookie(old).outbound_only().config(without_probes(Config::default()));
+    let outbound = outbound.network(&network.host([10, 0, 0, 2])).start().await.unwrap();
+    let mut events = Sessions::of(&outbound);
+    outbound.connect(open.name()).await.unwrap();
     assert_eq!(events.next().await, Some(SessionChange::Up(open.id())));
     open.trust().accept(&new).await.unwrap();
     open.trust().present(&new).await.unwrap();
     assert_eq!(timeout(secs(30), events.next()).await, Ok(Some(down(&open.id(), DisconnectReason::ConnectionLost))));
-    assert!(hidden.connect(open.name()).await.is_err());
-    hidden.trust().accept(&new).await.unwrap();
-    hidden.connect(open.name()).await.unwrap();
+    assert!(outbound.connect(open.name()).await.is_err());
+    outbound.trust().accept(&new).await.unwrap();
+    outbound.connect(open.name()).await.unwrap();
     assert_eq!(events.next().await, Some(SessionChange::Up(open.id())));
 }
 
@@ -149,7 +152,7 @@ async fn blocked_peer_is_disconnected_during_graceful_close() {
     let mut joined = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     joined.control(ControlFrame::GoAway { code: CloseCode::IDLE, streams: 1000 }).await;
-    assert!(joined.responds_to_ping(1).await, "the stop was read before");
+    assert!(joined.responds_to_ping(1).await, "the node has read the GOAWAY");
     let changed = world.a.trust().block_key(KeyFingerprint::from_bytes(fake.tls.own_spki())).await.unwrap();
     assert_eq!(changed.disconnected, [fake.name().clone()]);
     let closed = closed(&joined.connection).await;
@@ -162,7 +165,7 @@ async fn blocked_peer_is_disconnected_during_graceful_close() {
 /// uses the former cookie, which may be removed next.
 #[tokio::test(start_paused = true)]
 async fn presenting_cookie_waits_for_pending_connections() {
-    for is_ready in [false, true] {
+    for is_established in [false, true] {
         let mut world = World::new().await;
         let new = Cookie::generate();
         for node in [&world.a, &world.b] {
@@ -177,23 +180,23 @@ async fn presenting_cookie_waits_for_pending_connections() {
         let trust = world.a.trust();
         let presenting = trust.present(&new);
         tokio::pin!(presenting);
-        let soon = Duration::from_millis(100);
-        assert!(timeout(soon, &mut presenting).await.is_err(), "it has greeted, and nothing more");
+        let short = Duration::from_millis(100);
+        assert!(timeout(short, &mut presenting).await.is_err(), "`present` waits for the handshake");
         let mut control = None;
-        if is_ready {
+        if is_established {
             connection.raise_limits(1000, u64::MAX);
-            let ready = [&[StreamKind::Control.to_byte()], &control_frame(ControlFrame::HelloAck)[..]].concat();
-            control = Some(open(&connection, &ready).await);
+            let hello_ack = [&[StreamKind::Control.to_byte()], &control_frame(ControlFrame::HelloAck)[..]].concat();
+            control = Some(open(&connection, &hello_ack).await);
             assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
-            assert!(timeout(soon, &mut presenting).await.is_err(), "it is up, and is to be exchanged");
+            assert!(timeout(short, &mut presenting).await.is_err(), "`present` waits until the connection is replaced");
         }
-        let begun = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         connection.close_as(1, b"");
-        assert_eq!(presenting.await.unwrap().outdated, [], "it is gone");
-        assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+        assert_eq!(presenting.await.unwrap().outdated, [], "a closed connection is not outdated");
+        assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
         drop(control);
         world.cookie = new.clone();
-        if is_ready {
+        if is_established {
             assert!(matches!(world.next_event().await, SessionChange::Down { node: id, .. } if id == fake.id));
         }
         world.assert_unharmed().await;

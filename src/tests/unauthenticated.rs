@@ -97,12 +97,12 @@ async fn frames_of_a_valid_member_are_accepted() {
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     let victim = world.victim.id().serial();
     let message = [&[2][..], &schema_frame(0, &number_schema()), &message_frame(victim, 0, 0, &[7])].concat();
-    let _lane = joined.open(&message).await;
+    let _stream = joined.open(&message).await;
     assert_eq!(world.victim.recv().await, Some(7));
     let _calls = joined.open(&[&[3][..], &call(0, "double", 1000)].concat()).await;
-    let mut answers = next_stream(&joined.connection).await.unwrap();
-    let answer = answers.next_call().await;
-    let CallFrame { head, body } = answer.unwrap();
+    let mut responses = next_stream(&joined.connection).await.unwrap();
+    let response = responses.next_call().await;
+    let CallFrame { head, body } = response.unwrap();
     assert!(matches!(head, CallHeader::Response { id: 0, .. }) && body[..] == [42], "{head:?}");
     assert_eq!(world.attacker_calls.swap(0, Ordering::Relaxed), 1);
     joined.connection.close_as(1, b"");

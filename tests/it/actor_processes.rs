@@ -13,18 +13,18 @@ use tokio::task::JoinSet;
 use crate::children::{Process, run_child};
 use crate::common::{millis, secs};
 
-const CREW: Group<Work> = Group::new("crew");
+const WORKERS: Group<Work> = Group::new("workers");
 
 /// Waits until the local members of the pool have restarted this often, and returns their number of restarts.
 const RESTARTS: Method<u64, u64> = Method::new("restarts");
 
-const CHILD: &str = "DISTRIBUTE_TEST_CREW";
+const CHILD: &str = "DISTRIBUTE_TEST_POOL";
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Work {
     Double(u64, ReplyTo<u64>),
     Never(ReplyTo<u64>),
-    Poison,
+    Panic,
 }
 
 impl Message for Work {
@@ -43,7 +43,7 @@ impl Actor for Worker {
             Work::Double(number, reply_to) => drop(reply_to.reply(2 * number).await),
             Work::Never(reply_to) => self.0.push(reply_to),
             // Panics without printing a message, because there are hundreds of panics.
-            Work::Poison => std::panic::resume_unwind(Box::new("as it should")),
+            Work::Panic => std::panic::resume_unwind(Box::new("deliberate panic")),
         }
     }
 }
@@ -60,12 +60,12 @@ async fn start(name: &str, cookie: Cookie, join: Option<&str>, members: usize) -
     let node = builder.start().await.unwrap();
     node.ready().await.unwrap();
     let policy = Restart::on_panic().backoff(millis(10), millis(100));
-    let pool = node.spawn_pool(CREW, members, |_| Worker(Vec::new())).restart(policy).await.unwrap();
-    let of_pool = pool.clone();
-    node.handle(RESTARTS, move |least| {
-        let pool = of_pool.clone();
+    let pool = node.spawn_pool(WORKERS, members, |_| Worker(Vec::new())).restart(policy).await.unwrap();
+    let handler_pool = pool.clone();
+    node.handle(RESTARTS, move |min| {
+        let pool = handler_pool.clone();
         async move {
-            while pool.restarts() < least {
+            while pool.restarts() < min {
                 tokio::time::sleep(millis(5)).await;
             }
             pool.restarts()
@@ -85,31 +85,31 @@ async fn child() {
     run_child(node).await;
 }
 
-async fn in_time<T>(what: &str, wait: impl IntoFuture<Output = T>) -> T {
-    tokio::time::timeout(secs(120), wait).await.unwrap_or_else(|_| panic!("{what} took too long"))
+async fn within_limit<T>(case: &str, wait: impl IntoFuture<Output = T>) -> T {
+    tokio::time::timeout(secs(120), wait).await.unwrap_or_else(|_| panic!("{case} took too long"))
 }
 
 /// Waits until this node lists `members` members.
-async fn until_count(node: &Node, members: usize) {
-    let mut changes = node.groups().subscribe(CREW);
+async fn wait_for_members(node: &Node, members: usize) {
+    let mut changes = node.groups().subscribe(WORKERS);
     let seen = async {
-        while node.groups().count(CREW) != members {
+        while node.groups().count(WORKERS) != members {
             changes.next().await.expect("the node is running");
         }
     };
-    in_time(&format!("{members} members"), seen).await;
+    within_limit(&format!("{members} members"), seen).await;
 }
 
 /// Calls each member and returns the results with the node of the member.
-async fn ask_all(node: &Node) -> Vec<(NodeName, Result<(), CallError>)> {
-    let mut asking = JoinSet::new();
-    for (number, member) in (0..).zip(node.groups().members(CREW)) {
-        asking.spawn(async move {
+async fn call_all(node: &Node) -> Vec<(NodeName, Result<(), CallError>)> {
+    let mut calls = JoinSet::new();
+    for (number, member) in (0..).zip(node.groups().members(WORKERS)) {
+        calls.spawn(async move {
             let doubled = member.call(move |reply_to| Work::Double(number, reply_to)).timeout(secs(120)).await;
             (member.node().name().clone(), doubled.map(|doubled| assert_eq!(doubled, 2 * number)))
         });
     }
-    asking.join_all().await
+    calls.join_all().await
 }
 
 /// A thousand workers run in three processes. Workers that panic restart once and are counted on their own node. Then
@@ -117,7 +117,7 @@ async fn ask_all(node: &Node) -> Vec<(NodeName, Result<(), CallError>)> {
 /// workers leave the group.
 #[tokio::test]
 async fn killed_process_fails_only_calls_to_its_workers() {
-    let began = Instant::now();
+    let started = Instant::now();
     let directory = tempfile::tempdir().unwrap();
     let cookie_file = directory.path().join("cookie");
     let cookie = Cookie::load_or_generate(&cookie_file).unwrap();
@@ -130,32 +130,32 @@ async fn killed_process_fails_only_calls_to_its_workers() {
     };
     let (one, two) = (child("one@127.0.0.1:0", "333"), child("two@127.0.0.1:0", "333"));
     let (one, mut two) = (one.await.unwrap(), two.await.unwrap());
-    until_count(&node, 1000).await;
-    let all = ask_all(&node).await;
-    assert_eq!((all.len(), all.iter().filter(|(_, answer)| answer.is_err()).count()), (1000, 0));
-    println!("a thousand answered {:?} after the start", began.elapsed());
+    wait_for_members(&node, 1000).await;
+    let all = call_all(&node).await;
+    assert_eq!((all.len(), all.iter().filter(|(_, result)| result.is_err()).count()), (1000, 0));
+    println!("1,000 workers replied {:?} after the start", started.elapsed());
 
     // Every third worker panics, on all nodes.
-    let members = node.groups().members(CREW);
+    let members = node.groups().members(WORKERS);
     for member in members.iter().step_by(3) {
-        member.send(Work::Poison).await.unwrap();
+        member.send(Work::Panic).await.unwrap();
     }
     let mut restarts = 0;
-    for at in [node.name(), &one.name, &two.name] {
-        let poisoned = members.iter().step_by(3).filter(|member| member.node().name() == at).count() as u64;
-        let counted = node.call(at, RESTARTS, poisoned).timeout(secs(120)).await.unwrap();
-        assert_eq!(counted, poisoned, "{at}");
+    for node_name in [node.name(), &one.name, &two.name] {
+        let panicked = members.iter().step_by(3).filter(|member| member.node().name() == node_name).count() as u64;
+        let counted = node.call(node_name, RESTARTS, panicked).timeout(secs(120)).await.unwrap();
+        assert_eq!(counted, panicked, "{node_name}");
         restarts += counted;
     }
     assert_eq!(restarts, 334);
-    let again = ask_all(&node).await;
-    assert_eq!((again.len(), again.iter().filter(|(_, answer)| answer.is_err()).count()), (1000, 0), "in their places");
+    let again = call_all(&node).await;
+    assert_eq!((again.len(), again.iter().filter(|(_, result)| result.is_err()).count()), (1000, 0), "after restarts");
     assert!(pool.members().iter().all(|member| member.exit().is_none()));
-    println!("all answered again {:?} after the start", began.elapsed());
+    println!("all workers replied again {:?} after the start", started.elapsed());
 
     // Calls without a response are pending at all workers of the process that is killed, and at one other worker.
     let on_two = |mailbox_id: &distribute::MailboxId| *mailbox_id.node().name() == two.name;
-    let watch = node.monitor(members.iter().find(|member| on_two(member.id())).unwrap());
+    let monitor = node.monitor(members.iter().find(|member| on_two(member.id())).unwrap());
     let mut waiting = JoinSet::new();
     for member in members.iter().filter(|member| on_two(member.id())) {
         let member = member.clone();
@@ -164,34 +164,41 @@ async fn killed_process_fails_only_calls_to_its_workers() {
     let survivor = members.iter().find(|member| *member.node().name() == one.name).cloned().unwrap();
     let mut unaffected = tokio::spawn(async move { survivor.call(Work::Never).timeout(secs(3)).await });
     // The pending calls have arrived, because later messages to the same mailboxes have been handled.
-    assert!(ask_all(&node).await.iter().all(|(_, answer)| answer.is_ok()));
+    assert!(call_all(&node).await.iter().all(|(_, result)| result.is_ok()));
     two.child.kill().unwrap();
     let killed = Instant::now();
-    let outcomes = in_time("the end of all questions", waiting.join_all()).await;
+    let outcomes = within_limit("the pending calls", waiting.join_all()).await;
     assert_eq!(outcomes.len(), 333);
     for outcome in outcomes {
         assert!(matches!(&outcome, Err(CallError::Disconnected(node)) if *node.name() == two.name), "{outcome:?}");
     }
-    assert!(matches!(in_time("a notice", watch).await.reason, DownReason::Disconnected | DownReason::NodeDead));
-    println!("all who waited were told {:?} after the kill", killed.elapsed());
+    assert!(matches!(
+        within_limit("the down notification", monitor).await.reason,
+        DownReason::Disconnected | DownReason::NodeDead
+    ));
+    println!("all pending calls failed {:?} after the kill", killed.elapsed());
 
     // New calls succeed for the remaining workers and fail with a typed error for the dead ones.
-    for (at, answer) in ask_all(&node).await {
-        let is_right = if at == two.name {
-            matches!(answer, Err(CallError::NotSent(_) | CallError::Disconnected(_)))
+    for (node_name, result) in call_all(&node).await {
+        let is_expected = if node_name == two.name {
+            matches!(result, Err(CallError::NotSent(_) | CallError::Disconnected(_)))
         } else {
-            answer.is_ok()
+            result.is_ok()
         };
-        assert!(is_right, "{at}: {answer:?}");
+        assert!(is_expected, "{node_name}: {result:?}");
     }
-    until_count(&node, 667).await;
-    println!("its workers were no members any more {:?} after the kill", killed.elapsed());
+    wait_for_members(&node, 667).await;
+    println!("the dead workers left the group {:?} after the kill", killed.elapsed());
     let survivors: BTreeSet<_> =
         members.iter().map(|member| member.id()).filter(|mailbox_id| !on_two(mailbox_id)).cloned().collect();
-    let left = node.groups().members(CREW);
-    assert_eq!(left.iter().map(|member| member.id().clone()).collect::<BTreeSet<_>>(), survivors);
-    assert!(ask_all(&node).await.iter().all(|(_, answer)| answer.is_ok()));
-    let asked: Result<u64, CallError> = in_time("a timeout", &mut unaffected).await.unwrap();
-    assert_eq!(asked, Err(CallError::Timeout(Duration::from_secs(3))), "nobody else's question ended");
-    println!("the whole took {:?}", began.elapsed());
+    let remaining = node.groups().members(WORKERS);
+    assert_eq!(remaining.iter().map(|member| member.id().clone()).collect::<BTreeSet<_>>(), survivors);
+    assert!(call_all(&node).await.iter().all(|(_, result)| result.is_ok()));
+    let survivor_result: Result<u64, CallError> = within_limit("a timeout", &mut unaffected).await.unwrap();
+    assert_eq!(
+        survivor_result,
+        Err(CallError::Timeout(Duration::from_secs(3))),
+        "a call to a live worker stays pending"
+    );
+    println!("total time: {:?}", started.elapsed());
 }

@@ -19,29 +19,29 @@ async fn wrong_cookie_does_not_throttle_other_nodes_at_address() {
     let neighbour = start(&cookie).await.unwrap();
     assert_eq!(neighbour.connect(hub.name()).await, Ok(hub.id()));
 
-    let (is_over, refused) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-    let stranger = start(&Cookie::generate()).await.unwrap();
-    let mut tries = JoinSet::new();
+    let (is_done, rejected) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let outsider = start(&Cookie::generate()).await.unwrap();
+    let mut retries = JoinSet::new();
     for _ in 0..2 {
-        let (stranger, hub, is_over, refused) =
-            (stranger.clone(), hub.name().clone(), is_over.clone(), refused.clone());
-        tries.spawn(async move {
-            while !is_over.load(Ordering::Relaxed) {
-                let error = stranger.connect(&hub).await.unwrap_err();
+        let (outsider, hub, is_done, rejected) =
+            (outsider.clone(), hub.name().clone(), is_done.clone(), rejected.clone());
+        retries.spawn(async move {
+            while !is_done.load(Ordering::Relaxed) {
+                let error = outsider.connect(&hub).await.unwrap_err();
                 assert!(
                     matches!(error, ConnectError::Auth(AuthError::WrongCookie) | ConnectError::Timeout(_)),
                     "{error:?}"
                 );
-                refused.fetch_add(1, Ordering::Relaxed);
+                rejected.fetch_add(1, Ordering::Relaxed);
             }
         });
     }
-    while refused.load(Ordering::Relaxed) < 30 {
+    while rejected.load(Ordering::Relaxed) < 30 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 
     let mut dials = JoinSet::new();
-    let begun = Instant::now();
+    let started = Instant::now();
     for _ in 0..NODES {
         let node = start(&cookie).await.unwrap();
         let hub = hub.name().clone();
@@ -52,18 +52,18 @@ async fn wrong_cookie_does_not_throttle_other_nodes_at_address() {
         });
     }
     let dialled = dials.join_all().await;
-    is_over.store(true, Ordering::Relaxed);
-    let slowest = dialled.iter().map(|(_, _, took)| *took).max().unwrap();
+    is_done.store(true, Ordering::Relaxed);
+    let slowest = dialled.iter().map(|(_, _, elapsed)| *elapsed).max().unwrap();
     let counters = hub.stats().admission;
     println!(
-        "{NODES} nodes were connected within {:?}, the slowest dial took {slowest:?}, beside {refused:?} failures; {counters:?}",
-        begun.elapsed()
+        "{NODES} nodes were connected within {:?}, the slowest dial took {slowest:?}, beside {rejected:?} failures; {counters:?}",
+        started.elapsed()
     );
     for (_, connected, _) in &dialled {
         assert_eq!(connected.as_ref(), Ok(&hub.id()));
     }
     assert!(counters.sources_throttled > 0, "the failing source was noticed: {counters:?}");
-    assert_eq!(counters.ignored_throttled, 0, "and a member is known at its address: {counters:?}");
+    assert_eq!(counters.ignored_throttled, 0, "an address with a member is exempt: {counters:?}");
     for (node, ..) in dialled {
         drop(node);
     }

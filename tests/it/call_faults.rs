@@ -21,9 +21,9 @@ const NEVER: Method<u64, u64> = Method::new("never");
 const COUNT: Method<u64, u64> = Method::new("count");
 
 /// Sends a message when it is dropped.
-struct Dropped(mpsc::UnboundedSender<()>);
+struct DropSignal(mpsc::UnboundedSender<()>);
 
-impl Drop for Dropped {
+impl Drop for DropSignal {
     fn drop(&mut self) {
         let _ = self.0.send(());
     }
@@ -33,7 +33,7 @@ fn serve_all(node: &Node) -> mpsc::UnboundedReceiver<()> {
     let (drops, dropped) = mpsc::unbounded_channel();
     node.handle(ECHO, |n| async move { n }).unwrap();
     node.handle(NEVER, move |_| {
-        let dropped = Dropped(drops.clone());
+        let dropped = DropSignal(drops.clone());
         async move {
             let _dropped = dropped;
             pending().await
@@ -52,7 +52,7 @@ fn serve_all(node: &Node) -> mpsc::UnboundedReceiver<()> {
 }
 
 /// Waits up to a virtual minute until the node has no pending calls and no running handlers.
-async fn settles(node: &Node) {
+async fn wait_until_idle(node: &Node) {
     let deadline = Instant::now() + secs(60);
     loop {
         let stats = node.stats().calls;
@@ -70,57 +70,57 @@ async fn frozen_callee_delays_no_call_beyond_its_timeout() {
     let world = World::new(101);
     let (a, b) = world.pair().await;
     serve_all(&b);
-    let inbox: Mailbox<Question> = b.mailbox();
-    let there = inbox.address().bind(&a);
+    let inbox: Mailbox<Request> = b.mailbox();
+    let remote = inbox.address().bind(&a);
     assert_eq!(a.call(b.name(), ECHO, 1).await, Ok(1));
     world.network.freeze(ip(2));
-    for patience in [millis(1), millis(500), secs(3)] {
-        let begun = Instant::now();
-        let in_time = |what: &str| {
-            let took = begun.elapsed();
-            assert!(took >= patience && took <= patience + millis(200), "{what}: {took:?} of {patience:?}");
+    for timeout in [millis(1), millis(500), secs(3)] {
+        let started = Instant::now();
+        let check_elapsed = |case: &str| {
+            let elapsed = started.elapsed();
+            assert!(elapsed >= timeout && elapsed <= timeout + millis(200), "{case}: {elapsed:?} of {timeout:?}");
         };
         let call = async {
-            let error = a.call(b.name(), ECHO, 2).timeout(patience).await;
-            assert_eq!(error, Err(CallError::Timeout(patience)));
-            in_time("call");
+            let error = a.call(b.name(), ECHO, 2).timeout(timeout).await;
+            assert_eq!(error, Err(CallError::Timeout(timeout)));
+            check_elapsed("call");
         };
         let large = async {
             let echo = Method::<Bytes, u64>::new("echo");
-            let error = a.call(b.name(), echo, vec![0; 10 << 20].into()).timeout(patience).await;
-            assert_eq!(error, Err(CallError::Timeout(patience)));
-            in_time("large call");
+            let error = a.call(b.name(), echo, vec![0; 10 << 20].into()).timeout(timeout).await;
+            assert_eq!(error, Err(CallError::Timeout(timeout)));
+            check_elapsed("large call");
         };
-        let many = async {
-            let answers = a.multicall([b.name(), a.name(), b.name()], ECHO, 2).timeout(patience).await;
-            assert_eq!(answers[0], Err(CallError::Timeout(patience)));
-            assert_eq!(answers[1], Err(CallError::NoSuchMethod("echo".to_owned())));
-            in_time("multicall");
+        let multicall = async {
+            let responses = a.multicall([b.name(), a.name(), b.name()], ECHO, 2).timeout(timeout).await;
+            assert_eq!(responses[0], Err(CallError::Timeout(timeout)));
+            assert_eq!(responses[1], Err(CallError::NoSuchMethod("echo".to_owned())));
+            check_elapsed("multicall");
         };
         let stream = async {
-            let mut stream = a.call_stream(b.name(), COUNT, 3).timeout(patience).await.unwrap();
-            assert_eq!(stream.next().await, Some(Err(CallError::Timeout(patience))));
-            in_time("stream");
+            let mut stream = a.call_stream(b.name(), COUNT, 3).timeout(timeout).await.unwrap();
+            assert_eq!(stream.next().await, Some(Err(CallError::Timeout(timeout))));
+            check_elapsed("stream");
         };
-        let question = async {
-            let asked = there.call(|reply_to| Question { n: 1, reply_to }).timeout(patience).await;
-            assert_eq!(asked, Err(CallError::Timeout(patience)));
-            in_time("question");
+        let mailbox_call = async {
+            let result = remote.call(|reply_to| Request { n: 1, reply_to }).timeout(timeout).await;
+            assert_eq!(result, Err(CallError::Timeout(timeout)));
+            check_elapsed("mailbox call");
         };
-        let waits = async {
+        let spawned = async {
             let waiting = tokio::spawn({
                 let (a, to) = (a.clone(), b.name().clone());
-                async move { a.call(&to, ECHO, 2).timeout(patience).await }
+                async move { a.call(&to, ECHO, 2).timeout(timeout).await }
             });
-            assert_eq!(waiting.await.unwrap(), Err(CallError::Timeout(patience)));
-            in_time("a call in a task");
+            assert_eq!(waiting.await.unwrap(), Err(CallError::Timeout(timeout)));
+            check_elapsed("a call in a task");
         };
-        tokio::join!(call, large, many, stream, question, waits);
+        tokio::join!(call, large, multicall, stream, mailbox_call, spawned);
     }
     world.network.thaw(ip(2));
     assert_eq!(a.call(b.name(), ECHO, 3).await, Ok(3));
-    settles(&a).await;
-    settles(&b).await;
+    wait_until_idle(&a).await;
+    wait_until_idle(&b).await;
 }
 
 /// A thousand calls time out, and then all responses arrive late. They are dropped, and no state remains.
@@ -141,10 +141,10 @@ async fn late_responses_are_dropped() {
     }
     world.network.heal_all();
     for n in 5000..5100 {
-        assert_eq!(a.call(b.name(), ECHO, n).await, Ok(n), "no late answer is taken for another");
+        assert_eq!(a.call(b.name(), ECHO, n).await, Ok(n), "a late response completes no other call");
     }
-    settles(&a).await;
-    settles(&b).await;
+    wait_until_idle(&a).await;
+    wait_until_idle(&b).await;
     let stats = a.stats().calls;
     println!("{stats:?}");
     assert_eq!((stats.timed_out, stats.late_responses), (1000, 1000));
@@ -158,7 +158,7 @@ async fn calls_fail_when_callee_dies_and_finish_when_it_stops() {
     let world = World::new(103);
     let (a, b) = world.pair().await;
     let mut dropped = serve_all(&b);
-    let begun = Instant::now();
+    let started = Instant::now();
     let call = tokio::spawn(a.call(b.name(), NEVER, 1).timeout(secs(60)).into_future());
     let stream = a.call_stream(b.name(), COUNT, 1_000_000).timeout(secs(60));
     let stream = tokio::spawn(async move {
@@ -169,23 +169,23 @@ async fn calls_fail_when_callee_dies_and_finish_when_it_stops() {
             }
             tokio::time::sleep(millis(1)).await;
         }
-        panic!("it has no end")
+        panic!("the stream ended without an error")
     });
     tokio::time::sleep(secs(1)).await;
     world.network.cut(ip(1), ip(2));
     assert_eq!(call.await.unwrap(), Err(CallError::Disconnected(b.id())));
     assert_eq!(stream.await.unwrap(), CallError::Disconnected(b.id()));
-    println!("a call into a dead node was lost {:?} after it began", begun.elapsed());
-    assert!(begun.elapsed() <= secs(15), "{:?}", begun.elapsed());
+    println!("a call to a dead node failed after {:?}", started.elapsed());
+    assert!(started.elapsed() <= secs(15), "{:?}", started.elapsed());
     tokio::time::timeout(secs(14), dropped.recv()).await.expect("the handler ends as well").unwrap();
     world.network.heal_all();
-    settles(&a).await;
-    settles(&b).await;
+    wait_until_idle(&a).await;
+    wait_until_idle(&b).await;
 
     let c = world.node("c", 3).await;
-    let (begins, mut began) = mpsc::unbounded_channel();
+    let (start_sender, mut starts) = mpsc::unbounded_channel();
     c.handle(SLOW, move |n| {
-        let _ = begins.send(());
+        let _ = start_sender.send(());
         async move {
             tokio::time::sleep(secs(2)).await;
             n
@@ -193,17 +193,17 @@ async fn calls_fail_when_callee_dies_and_finish_when_it_stops() {
     })
     .unwrap();
     let running = tokio::spawn(a.call(c.name(), SLOW, 7).timeout(secs(60)).into_future());
-    began.recv().await.unwrap();
+    starts.recv().await.unwrap();
     let stopping = tokio::spawn({
         let c = c.clone();
         async move { c.shutdown().await }
     });
     tokio::time::sleep(millis(100)).await;
-    let refused = a.call(c.name(), SLOW, 8).timeout(secs(60)).await;
-    assert_eq!(refused, Err(CallError::ShuttingDown));
-    assert_eq!(running.await.unwrap(), Ok(7), "it drains");
+    let rejected = a.call(c.name(), SLOW, 8).timeout(secs(60)).await;
+    assert_eq!(rejected, Err(CallError::ShuttingDown));
+    assert_eq!(running.await.unwrap(), Ok(7), "the running call finishes");
     stopping.await.unwrap();
-    settles(&a).await;
+    wait_until_idle(&a).await;
 }
 
 /// A call to a node that does not exist or cannot be reached fails with `NotConnected` within the connect timeout.
@@ -212,15 +212,15 @@ async fn call_to_unreachable_node_fails_as_not_connected() {
     let world = World::new(104);
     let (a, b) = world.pair().await;
     serve_all(&b);
-    let nobody: NodeName = "nobody@10.0.0.99".parse().unwrap();
+    let absent: NodeName = "nobody@10.0.0.99".parse().unwrap();
     let no_host: NodeName = "nobody@no.such.host".parse().unwrap();
     world.network.cut(ip(1), ip(2));
-    for name in [&nobody, &no_host, b.name()] {
-        let begun = Instant::now();
+    for name in [&absent, &no_host, b.name()] {
+        let started = Instant::now();
         let error = a.call(name, ECHO, 1).timeout(secs(60)).await.unwrap_err();
         assert!(matches!(error, CallError::NotSent(SendError::NotConnected { .. })), "{error:?}");
         assert_eq!(error.effect(), Effect::NotDone);
-        assert!(begun.elapsed() <= secs(5) + millis(10), "{:?}", begun.elapsed());
+        assert!(started.elapsed() <= secs(5) + millis(10), "{:?}", started.elapsed());
         let opened = a.call_stream(name, COUNT, 1).timeout(secs(60)).await;
         assert!(matches!(opened, Err(CallError::NotSent(SendError::NotConnected { .. }))), "{opened:?}");
     }
@@ -237,8 +237,8 @@ async fn call_to_unreachable_node_fails_as_not_connected() {
     let error = a.call(&old, ECHO, 3).await;
     let source = Some(ConnectError::Superseded(old.clone()));
     assert_eq!(error, Err(CallError::NotSent(SendError::NotConnected { node: b.name().clone(), source })));
-    settles(&a).await;
-    settles(&b).await;
+    wait_until_idle(&a).await;
+    wait_until_idle(&b).await;
 }
 
 /// A handler is dropped when its caller times out, drops the call or dies. The same applies to handlers of streaming
@@ -251,7 +251,7 @@ async fn handler_is_dropped_when_its_call_ends() {
     let mut dropped = serve_all(&b);
     let (drops, mut streams_dropped) = mpsc::unbounded_channel();
     b.handle_stream(ENDLESS, move |_, mut sink| {
-        let dropped = Dropped(drops.clone());
+        let dropped = DropSignal(drops.clone());
         async move {
             let _dropped = dropped;
             let _ = sink.send(1).await;
@@ -259,10 +259,10 @@ async fn handler_is_dropped_when_its_call_ends() {
         }
     })
     .unwrap();
-    let soon = secs(1);
-    let _ = a.call(b.name(), NEVER, 1).timeout(soon).await;
+    let short = secs(1);
+    let _ = a.call(b.name(), NEVER, 1).timeout(short).await;
     tokio::time::timeout(millis(200), dropped.recv()).await.expect("at the deadline").unwrap();
-    let call = tokio::time::timeout(soon, a.call(b.name(), NEVER, 1).timeout(secs(60)).into_future()).await;
+    let call = tokio::time::timeout(short, a.call(b.name(), NEVER, 1).timeout(secs(60)).into_future()).await;
     assert!(call.is_err());
     tokio::time::timeout(millis(200), dropped.recv()).await.expect("when the call is dropped").unwrap();
     let mut stream = a.call_stream(b.name(), ENDLESS, 1).await.unwrap();
@@ -276,7 +276,7 @@ async fn handler_is_dropped_when_its_call_ends() {
     world.network.cut(ip(1), ip(2));
     tokio::time::timeout(secs(14), dropped.recv()).await.expect("when the node is lost").unwrap();
     tokio::time::timeout(secs(14), streams_dropped.recv()).await.expect("when the node is lost").unwrap();
-    settles(&b).await;
+    wait_until_idle(&b).await;
 }
 
 /// A call to a missing method fails at once, however often it is repeated, and the connection stays open.
@@ -287,11 +287,11 @@ async fn call_to_missing_method_fails_at_once() {
     serve_all(&b);
     let mut events = Sessions::of(&a);
     for n in 0..5000 {
-        let begun = Instant::now();
+        let started = Instant::now();
         let method = Method::<u64, u64>::parse(format!("missing.{n}")).unwrap();
         let error = a.call(b.name(), method, n).timeout(secs(60)).await;
         assert_eq!(error, Err(CallError::NoSuchMethod(format!("missing.{n}"))));
-        assert!(begun.elapsed() < secs(1));
+        assert!(started.elapsed() < secs(1));
     }
     // There were more method names than a connection can number. Known methods still work.
     assert_eq!(a.call(b.name(), ECHO, 1).await, Ok(1));
@@ -318,25 +318,25 @@ async fn calls_succeed_despite_loss_and_address_changes() {
     })
     .unwrap();
     world.network.set_conditions(lossy());
-    let mut inbox: Mailbox<Question> = b.mailbox();
-    let there = inbox.address().bind(&a);
+    let mut inbox: Mailbox<Request> = b.mailbox();
+    let remote = inbox.address().bind(&a);
     let replying = tokio::spawn(async move {
-        while let Some(Question { n, reply_to }) = inbox.recv().await {
+        while let Some(Request { n, reply_to }) = inbox.recv().await {
             reply_to.reply(n).await.unwrap();
         }
     });
-    let patience = secs(60);
+    let timeout = secs(60);
     let mut work = tokio::task::JoinSet::new();
     for n in 0..300 {
-        let (a, to, there, large) = (a.clone(), b.name().clone(), there.clone(), large.clone());
+        let (a, to, remote, large) = (a.clone(), b.name().clone(), remote.clone(), large.clone());
         work.spawn(async move {
             tokio::time::sleep(millis(30 * n)).await;
-            assert_eq!(a.call(&to, ECHO, n).timeout(patience).await, Ok(n));
-            assert_eq!(there.call(move |reply_to| Question { n, reply_to }).timeout(patience).await, Ok(n));
+            assert_eq!(a.call(&to, ECHO, n).timeout(timeout).await, Ok(n));
+            assert_eq!(remote.call(move |reply_to| Request { n, reply_to }).timeout(timeout).await, Ok(n));
             if n % 30 == 0 {
-                let answer = a.call(&to, large, vec![n as u8; 200_000]).timeout(patience).await.unwrap();
-                assert!(answer.len() == 200_000 && answer[0] == n as u8);
-                let mut stream = a.call_stream(&to, COUNT, 5000).timeout(patience).await.unwrap();
+                let response = a.call(&to, large, vec![n as u8; 200_000]).timeout(timeout).await.unwrap();
+                assert!(response.len() == 200_000 && response[0] == n as u8);
+                let mut stream = a.call_stream(&to, COUNT, 5000).timeout(timeout).await.unwrap();
                 for n in 0..5000 {
                     assert_eq!(stream.next().await, Some(Ok(n)));
                 }
@@ -356,10 +356,10 @@ async fn calls_succeed_despite_loss_and_address_changes() {
     }
     rebinding.abort();
     replying.abort();
-    assert_eq!(runs.load(Ordering::Relaxed), 10, "each ran once");
+    assert_eq!(runs.load(Ordering::Relaxed), 10, "each handler ran once");
     assert_eq!(b.stats().calls.handled, 300 + 10 + 10);
-    settles(&a).await;
-    settles(&b).await;
+    wait_until_idle(&a).await;
+    wait_until_idle(&b).await;
 }
 
 /// Connections that are closed when idle, or dialled from both sides at once, do not disturb pending calls of any kind.
@@ -380,8 +380,8 @@ async fn pending_calls_survive_connection_changes() {
         }
         let later = async |from: &Node, to: &Node| {
             tokio::time::sleep(millis(round)).await;
-            let patience = secs(200);
-            let call = from.call(to.name(), LATER, round).timeout(patience).await;
+            let timeout = secs(200);
+            let call = from.call(to.name(), LATER, round).timeout(timeout).await;
             assert_eq!(call, Ok(round), "round {round}");
         };
         let streams = async |from: &Node, to: &Node| {
@@ -399,8 +399,8 @@ async fn pending_calls_survive_connection_changes() {
         // The connection has been idle until now, and this call starts while it is being closed.
         tokio::time::sleep(secs(60) + millis(20 * round)).await;
         assert_eq!(a.call(b.name(), ECHO, round).await, Ok(round));
-        settles(&a).await;
-        settles(&b).await;
+        wait_until_idle(&a).await;
+        wait_until_idle(&b).await;
         a.shutdown().await;
         b.shutdown().await;
         world.network.set_conditions(Conditions::default());
@@ -412,21 +412,21 @@ async fn pending_calls_survive_connection_changes() {
 #[tokio::test(start_paused = true)]
 async fn reply_message_does_not_overtake_earlier_messages() {
     #[derive(Serialize, Deserialize)]
-    enum News {
+    enum Update {
         State(u64, Vec<u8>),
         Reply(u64),
     }
-    impl Message for News {
-        const TAG: &'static str = "test.news";
+    impl Message for Update {
+        const TAG: &'static str = "test.update";
         const VERSION: u32 = 1;
     }
-    const SUBSCRIBE: Method<(u64, distribute::Address<News>), ()> = Method::new("subscribe");
+    const SUBSCRIBE: Method<(u64, distribute::Address<Update>), ()> = Method::new("subscribe");
     let world = World::new(109);
     let (a, b) = world.pair().await;
     world.network.set_conditions(lossy());
     b.handle(SUBSCRIBE, |(n, to)| async move {
-        to.send(News::State(n, vec![0; if n % 2 == 0 { 100_000 } else { 10 }])).await.unwrap();
-        to.send(News::Reply(n)).await.unwrap();
+        to.send(Update::State(n, vec![0; if n % 2 == 0 { 100_000 } else { 10 }])).await.unwrap();
+        to.send(Update::Reply(n)).await.unwrap();
     })
     .unwrap();
     let mut inbox = a.mailbox();
@@ -434,8 +434,8 @@ async fn reply_message_does_not_overtake_earlier_messages() {
         let call = a.call(b.name(), SUBSCRIBE, (n, inbox.address())).timeout(secs(60)).into_future();
         // The mailbox must be read during the call, because a large state uses the credit that the reply needs.
         let (called, ()) = tokio::join!(call, async {
-            assert!(matches!(within(secs(60), inbox.recv()).await, Some(News::State(seen, _)) if seen == n));
-            assert!(matches!(within(secs(60), inbox.recv()).await, Some(News::Reply(seen)) if seen == n));
+            assert!(matches!(within(secs(60), inbox.recv()).await, Some(Update::State(seen, _)) if seen == n));
+            assert!(matches!(within(secs(60), inbox.recv()).await, Some(Update::Reply(seen)) if seen == n));
         });
         called.unwrap();
     }
@@ -462,9 +462,9 @@ async fn large_calls_do_not_delay_small_ones() {
     let mut worst = millis(0);
     let mut calls = 0;
     while !large.is_empty() {
-        let begun = Instant::now();
+        let started = Instant::now();
         assert_eq!(a.call(b.name(), ECHO, 1).await, Ok(1));
-        worst = worst.max(begun.elapsed());
+        worst = worst.max(started.elapsed());
         calls += 1;
         tokio::time::sleep(millis(50)).await;
         while let Some(done) = large.try_join_next() {
@@ -476,61 +476,61 @@ async fn large_calls_do_not_delay_small_ones() {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Question {
+struct Request {
     n: u64,
     reply_to: ReplyTo<u64>,
 }
 
-impl Message for Question {
-    const TAG: &'static str = "test.question";
+impl Message for Request {
+    const TAG: &'static str = "test.request";
     const VERSION: u32 = 1;
 }
 
 /// Ten thousand pending calls do not delay another call. Calls beyond the limit are rejected, not queued.
 #[tokio::test(start_paused = true)]
 async fn pending_calls_do_not_delay_other_calls() {
-    const CROWD: usize = 10_000;
+    const CALLS: usize = 10_000;
     let world = World::new(113);
-    let mut roomy = Config::default();
-    (roomy.max_handlers, roomy.rpc.max_handlers_per_peer) = (20_000, 20_000);
+    let mut config = Config::default();
+    (config.max_handlers, config.rpc.max_handlers_per_peer) = (20_000, 20_000);
     let a = world.node("a", 1).await;
-    let b = world.builder("b", 2).config(roomy).start().await.unwrap();
+    let b = world.builder("b", 2).config(config).start().await.unwrap();
     let c = world.node("c", 3).await;
     let _drops = [serve_all(&b), serve_all(&c)];
     let slowest_of = async |rounds: u64| {
         let mut slowest = Duration::ZERO;
         for n in 0..rounds {
-            let began = Instant::now();
+            let started = Instant::now();
             assert_eq!(a.call(b.name(), ECHO, n).await, Ok(n));
-            slowest = slowest.max(began.elapsed());
+            slowest = slowest.max(started.elapsed());
         }
         slowest
     };
     slowest_of(1).await; // connects
     let idle = slowest_of(100).await;
-    let crowd = |to: &Node| {
+    let start_calls = |to: &Node| {
         let mut calls = tokio::task::JoinSet::new();
-        for n in 0..CROWD as u64 {
+        for n in 0..CALLS as u64 {
             calls.spawn(a.call(to.name(), NEVER, n).timeout(secs(600)).into_future());
         }
         calls
     };
-    let waiting = crowd(&b);
-    while b.stats().calls.handlers < CROWD {
+    let waiting = start_calls(&b);
+    while b.stats().calls.handlers < CALLS {
         tokio::time::sleep(millis(1)).await;
     }
     let busy = slowest_of(100).await;
     assert!(busy <= idle + millis(1), "{idle:?} became {busy:?}");
     drop(waiting);
-    settles(&b).await;
+    wait_until_idle(&b).await;
 
-    let mut waiting = crowd(&c);
+    let mut waiting = start_calls(&c);
     let limit = Config::default().rpc.max_handlers_per_peer;
-    for _ in 0..CROWD - limit {
+    for _ in 0..CALLS - limit {
         assert_eq!(waiting.join_next().await.unwrap().unwrap(), Err(CallError::Overloaded));
     }
     assert_eq!(c.stats().calls.handlers, limit);
     drop(waiting);
-    settles(&c).await;
-    settles(&a).await;
+    wait_until_idle(&c).await;
+    wait_until_idle(&a).await;
 }

@@ -47,6 +47,12 @@ pub(crate) async fn send_all<M: Message>(
     Ok(())
 }
 
+/// Returns the address with another message type, as a node with a different binary would see it.
+pub(crate) fn retype<A: Message, B: Message>(address: &Address<A>, node: &Node) -> Address<B> {
+    let text = serde_json::to_string(address).unwrap();
+    serde_json::from_str::<Address<B>>(&text).unwrap().bind(node)
+}
+
 /// Returns the IP address of a host number.
 pub(crate) fn ip(host: u8) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, host).into()

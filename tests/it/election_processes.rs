@@ -35,7 +35,7 @@ fn config() -> Config {
 }
 
 /// Writes with the token of a leadership for ever, like a thread that does not notice the end of the leadership.
-async fn write_on(node: Node, resource: NodeName, token: FencingToken) {
+async fn write_forever(node: Node, resource: NodeName, token: FencingToken) {
     loop {
         let _ = node.call(&resource, WRITE, (node.id(), token)).timeout(secs(1)).await;
         tokio::time::sleep(millis(10)).await;
@@ -53,24 +53,25 @@ async fn child() {
     let node = builder.start().await.unwrap();
     let resource: NodeName = join.parse().unwrap();
     let losses = Arc::new(Mutex::new(Vec::new()));
-    let known = losses.clone();
-    node.handle(LOSSES, move |()| std::future::ready(known.lock().unwrap().clone())).unwrap();
-    let (opening, has_begun) = (node.clone(), Arc::new(AtomicBool::new(false)));
+    let recorded = losses.clone();
+    node.handle(LOSSES, move |()| std::future::ready(recorded.lock().unwrap().clone())).unwrap();
+    let (handler_node, is_open) = (node.clone(), Arc::new(AtomicBool::new(false)));
     node.handle(OPEN, move |voters| {
-        let (node, resource, losses) = (opening.clone(), resource.clone(), losses.clone());
-        let is_first = !has_begun.swap(true, Ordering::SeqCst);
+        let (node, resource, losses) = (handler_node.clone(), resource.clone(), losses.clone());
+        let is_first = !is_open.swap(true, Ordering::SeqCst);
         async move {
             if !is_first {
                 return;
             }
-            let election = node.election("chair", Voters::new(1, &voters)).await.unwrap();
-            let asked = election.clone();
-            let _ = node
-                .handle(LEADER, move |()| std::future::ready(asked.leader().map(|leader| (leader.token, leader.node))));
+            let election = node.election("leader", Voters::new(1, &voters)).await.unwrap();
+            let observer = election.clone();
+            let _ = node.handle(LEADER, move |()| {
+                std::future::ready(observer.leader().map(|leader| (leader.token, leader.node)))
+            });
             tokio::spawn(async move {
                 loop {
                     let leadership = election.campaign().await.unwrap();
-                    tokio::spawn(write_on(node.clone(), resource.clone(), leadership.token()));
+                    tokio::spawn(write_forever(node.clone(), resource.clone(), leadership.token()));
                     let lost = leadership.lost().await;
                     losses.lock().unwrap().push(format!("{lost:?}"));
                 }
@@ -88,7 +89,7 @@ struct Resource {
     /// For each token: the writer, and the times of its first and last write.
     writers: BTreeMap<FencingToken, (NodeId, Instant, Instant)>,
     /// Number of rejected writes for each token.
-    refused: BTreeMap<FencingToken, u64>,
+    rejected: BTreeMap<FencingToken, u64>,
 }
 
 impl Resource {
@@ -97,12 +98,12 @@ impl Resource {
             Ok(()) => {
                 let now = Instant::now();
                 let (writer, _, last) = self.writers.entry(token).or_insert_with(|| (by.clone(), now, now));
-                assert_eq!(*writer, by, "{token} has come twice");
+                assert_eq!(*writer, by, "two nodes wrote with {token}");
                 *last = now;
                 true
             }
             Err(StaleToken { token, .. }) => {
-                *self.refused.entry(token).or_default() += 1;
+                *self.rejected.entry(token).or_default() += 1;
                 false
             }
         }
@@ -128,7 +129,7 @@ impl Cluster {
         node.handle(WRITE, write).unwrap();
         let mut cluster = Self { node, resource, children: Vec::new(), directory };
         for local in ["a", "b", "c"] {
-            std::fs::create_dir(cluster.votes_of(local)).unwrap();
+            std::fs::create_dir(cluster.vote_dir(local)).unwrap();
             let child = cluster.start(&format!("{local}@127.0.0.1:0"));
             cluster.children.push(child);
         }
@@ -136,72 +137,72 @@ impl Cluster {
         cluster
     }
 
-    fn votes_of(&self, local: &str) -> PathBuf {
+    fn vote_dir(&self, local: &str) -> PathBuf {
         self.directory.path().join(local)
     }
 
     fn start(&self, name: &str) -> Process {
-        let directory = self.votes_of(name.split('@').next().unwrap());
+        let directory = self.vote_dir(name.split('@').next().unwrap());
         let cookie = self.directory.path().join("cookie");
         let (cookie, directory) = (cookie.to_str().unwrap(), directory.to_str().unwrap());
         let arguments = [cookie, name, self.node.name().as_str(), directory].join("|");
         Process::start("election_processes::child", CHILD, arguments)
     }
 
-    async fn open(&self, at: usize) {
+    async fn open(&self, index: usize) {
         let voters: Vec<_> = self.children.iter().map(|child| child.name.clone()).collect();
-        let began = Instant::now();
+        let started = Instant::now();
         // The session with the previous generation may end during the call.
-        while let Err(error) = self.node.call(&self.children[at].name, OPEN, voters.clone()).await {
-            assert!(began.elapsed() < secs(20), "{error}");
+        while let Err(error) = self.node.call(&self.children[index].name, OPEN, voters.clone()).await {
+            assert!(started.elapsed() < secs(20), "{error}");
         }
     }
 
     async fn open_all(&self) {
-        for at in 0..self.children.len() {
-            self.open(at).await;
+        for index in 0..self.children.len() {
+            self.open(index).await;
         }
     }
 
     /// Kills a child without a shutdown.
-    fn kill(&mut self, at: usize) {
-        self.children[at].child.kill().unwrap();
-        self.children[at].child.wait().unwrap();
+    fn kill(&mut self, index: usize) {
+        self.children[index].child.kill().unwrap();
+        self.children[index].child.wait().unwrap();
     }
 
     /// Restarts a child with the same name and its stored vote.
-    async fn restart(&mut self, at: usize) {
-        let name = self.children[at].name.to_string();
-        self.children[at] = self.start(&name);
-        self.open(at).await;
+    async fn restart(&mut self, index: usize) {
+        let name = self.children[index].name.to_string();
+        self.children[index] = self.start(&name);
+        self.open(index).await;
     }
 
     /// Waits for a write with a newer token. Returns the token, the index of the writer and the time of its first
     /// write.
-    async fn written_after(&self, token: Option<FencingToken>) -> (FencingToken, usize, Instant) {
-        let began = Instant::now();
+    async fn wait_for_write_after(&self, token: Option<FencingToken>) -> (FencingToken, usize, Instant) {
+        let started = Instant::now();
         loop {
             let last = self.resource.lock().unwrap().writers.iter().next_back().map(|(t, w)| (*t, w.clone()));
             if let Some((last, (by, first, _))) = last
                 && token.is_none_or(|token| last > token)
             {
-                let at = self.children.iter().position(|child| child.name == *by.name()).unwrap();
-                return (last, at, first);
+                let index = self.children.iter().position(|child| child.name == *by.name()).unwrap();
+                return (last, index, first);
             }
-            assert!(began.elapsed() < secs(30), "nobody leads");
+            assert!(started.elapsed() < secs(30), "no leader writes");
             tokio::time::sleep(millis(2)).await;
         }
     }
 
     /// Waits until a child has observed this leadership or a newer one.
-    async fn until_known(&self, at: usize, token: FencingToken) {
-        let began = Instant::now();
+    async fn wait_until_observed(&self, index: usize, token: FencingToken) {
+        let started = Instant::now();
         loop {
-            let known = self.node.call(&self.children[at].name, LEADER, ()).await;
+            let known = self.node.call(&self.children[index].name, LEADER, ()).await;
             if known.is_ok_and(|known| known.is_some_and(|(known, _)| known >= token)) {
                 return;
             }
-            assert!(began.elapsed() < secs(30), "it does not learn who leads");
+            assert!(started.elapsed() < secs(30), "the child does not observe the leader");
             tokio::time::sleep(millis(20)).await;
         }
     }
@@ -212,18 +213,18 @@ impl Cluster {
 async fn killed_leader_is_replaced() {
     let kills = if is_long() { 20 } else { 2 };
     let mut cluster = Cluster::new().await;
-    let (mut token, mut leader, _) = cluster.written_after(None).await;
+    let (mut token, mut leader, _) = cluster.wait_for_write_after(None).await;
     let mut times = Vec::new();
     for _ in 0..kills {
-        for at in 0..3 {
-            cluster.until_known(at, token).await;
+        for index in 0..3 {
+            cluster.wait_until_observed(index, token).await;
         }
         let killed = Instant::now();
         cluster.kill(leader);
-        let (next, heir, first) = cluster.written_after(Some(token)).await;
+        let (next, successor, first) = cluster.wait_for_write_after(Some(token)).await;
         times.push(first - killed);
         cluster.restart(leader).await;
-        (token, leader) = (next, heir);
+        (token, leader) = (next, successor);
     }
     times.sort();
     print_measurement(format_args!("failover times: {times:.2?}"));
@@ -233,49 +234,49 @@ async fn killed_leader_is_replaced() {
 #[tokio::test]
 async fn frozen_leader_cannot_write_after_it_is_replaced() {
     let cluster = Cluster::new().await;
-    let (old, frozen, _) = cluster.written_after(None).await;
+    let (old, frozen, _) = cluster.wait_for_write_after(None).await;
     cluster.children[frozen].signal("STOP");
-    let (new, heir, _) = cluster.written_after(Some(old)).await;
-    assert!(new > old && heir != frozen);
-    assert_eq!(cluster.resource.lock().unwrap().refused.get(&old), None);
+    let (new, successor, _) = cluster.wait_for_write_after(Some(old)).await;
+    assert!(new > old && successor != frozen);
+    assert_eq!(cluster.resource.lock().unwrap().rejected.get(&old), None);
     cluster.children[frozen].signal("CONT");
-    let woken = Instant::now();
+    let resumed = Instant::now();
     // The writer continues with the old token.
-    while cluster.resource.lock().unwrap().refused.get(&old).copied().unwrap_or_default() < 10 {
-        assert!(woken.elapsed() < secs(30), "no write of the old leader has come");
+    while cluster.resource.lock().unwrap().rejected.get(&old).copied().unwrap_or_default() < 10 {
+        assert!(resumed.elapsed() < secs(30), "no write of the old leader arrived");
         tokio::time::sleep(millis(10)).await;
     }
-    cluster.until_known(frozen, new).await;
-    let of = |token| cluster.resource.lock().unwrap().writers[&token].clone();
-    assert!(of(old).2 < of(new).1, "none was admitted after the new leader's first");
+    cluster.wait_until_observed(frozen, new).await;
+    let writer_of = |token| cluster.resource.lock().unwrap().writers[&token].clone();
+    assert!(writer_of(old).2 < writer_of(new).1, "an old write was accepted after the first new one");
     let losses = cluster.node.call(&cluster.children[frozen].name, LOSSES, ()).await.unwrap();
-    assert_eq!(losses, ["LeaseExpired"], "it knows by its own clock");
+    assert_eq!(losses, ["LeaseExpired"], "the lease expires by the leader's own clock");
 }
 
 /// Processes are killed and restarted, one by one and all at once. No two leaderships have the same token.
 #[tokio::test]
 async fn fencing_tokens_are_unique_across_process_kills() {
     let mut cluster = Cluster::new().await;
-    let (mut token, _, _) = cluster.written_after(None).await;
+    let (mut token, _, _) = cluster.wait_for_write_after(None).await;
     for is_together in [false, true] {
         if is_together {
-            (0..3).for_each(|at| cluster.kill(at));
-            for at in 0..3 {
-                let name = cluster.children[at].name.to_string();
-                cluster.children[at] = cluster.start(&name);
+            (0..3).for_each(|index| cluster.kill(index));
+            for index in 0..3 {
+                let name = cluster.children[index].name.to_string();
+                cluster.children[index] = cluster.start(&name);
             }
             cluster.open_all().await;
             // The resource panics if two nodes write with the same token.
-            let (next, _, _) = cluster.written_after(Some(token)).await;
+            let (next, _, _) = cluster.wait_for_write_after(Some(token)).await;
             token = next;
         } else {
-            for at in 0..3 {
-                cluster.kill(at);
-                cluster.restart(at).await;
+            for index in 0..3 {
+                cluster.kill(index);
+                cluster.restart(index).await;
             }
             let latest = cluster.resource.lock().unwrap().fence.newest().unwrap();
-            for at in 0..3 {
-                cluster.until_known(at, latest).await;
+            for index in 0..3 {
+                cluster.wait_until_observed(index, latest).await;
             }
             token = latest;
         }

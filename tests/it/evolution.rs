@@ -2,10 +2,10 @@
 
 use distribute::error::{CallError, CodecError};
 use distribute::message::Envelope;
-use distribute::{Address, Bytes, Effect, Message, Method, Node};
+use distribute::{Bytes, Effect, Message, Method};
 use serde::{Deserialize, Serialize};
 
-use crate::common::World;
+use crate::common::{World, retype};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct OrderV1 {
@@ -47,30 +47,24 @@ impl Message for OrderV3 {
     const VERSION: u32 = 3;
 }
 
-/// Returns the address of a mailbox as seen by a binary with other types.
-fn known_as<A: Message, B: Message>(address: &Address<A>, node: &Node) -> Address<B> {
-    let text = serde_json::to_string(address).unwrap();
-    serde_json::from_str::<Address<B>>(&text).unwrap().bind(node)
-}
-
 #[tokio::test(start_paused = true)]
 async fn mailbox_decodes_only_compatible_versions() {
     let world = World::new(1);
     let (a, b) = world.pair().await;
     let mut old = b.mailbox::<OrderV1>();
     let to_old = old.address();
-    known_as::<_, OrderV1>(&to_old, &a).send(OrderV1 { id: 1 }).await.unwrap();
+    retype::<_, OrderV1>(&to_old, &a).send(OrderV1 { id: 1 }).await.unwrap();
     assert_eq!(old.recv().await, Some(OrderV1 { id: 1 }));
-    known_as::<_, OrderV2>(&to_old, &a).send(OrderV2 { id: 2, note: "soon".into() }).await.unwrap();
+    retype::<_, OrderV2>(&to_old, &a).send(OrderV2 { id: 2, note: "soon".into() }).await.unwrap();
     assert_eq!(old.recv().await, Some(OrderV1 { id: 2 }));
-    known_as::<_, OrderV3>(&to_old, &a).send(OrderV3 { note: String::new(), id: 3 }).await.unwrap();
-    known_as::<_, Vec<OrderV1>>(&to_old, &a).send(vec![]).await.unwrap();
-    known_as::<_, OrderV1>(&to_old, &a).send(OrderV1 { id: 4 }).await.unwrap();
+    retype::<_, OrderV3>(&to_old, &a).send(OrderV3 { note: String::new(), id: 3 }).await.unwrap();
+    retype::<_, Vec<OrderV1>>(&to_old, &a).send(vec![]).await.unwrap();
+    retype::<_, OrderV1>(&to_old, &a).send(OrderV1 { id: 4 }).await.unwrap();
     assert_eq!(old.recv().await, Some(OrderV1 { id: 4 }));
     assert_eq!(old.undecodable(), 2);
 
     let mut new = b.mailbox::<OrderV2>();
-    known_as::<_, OrderV1>(&new.address(), &a).send(OrderV1 { id: 5 }).await.unwrap();
+    retype::<_, OrderV1>(&new.address(), &a).send(OrderV1 { id: 5 }).await.unwrap();
     assert_eq!(new.recv().await, Some(OrderV2 { id: 5, note: String::new() }));
     assert_eq!(new.undecodable(), 0);
 }
@@ -81,7 +75,7 @@ async fn list_of_newer_type_is_undecodable() {
     let world = World::new(1);
     let (a, b) = world.pair().await;
     let mut old = b.mailbox::<Vec<OrderV1>>();
-    let to_new = known_as::<_, Vec<OrderV2>>(&old.address(), &a);
+    let to_new = retype::<_, Vec<OrderV2>>(&old.address(), &a);
     to_new.send(vec![OrderV2 { id: 1, note: "\u{2}".into() }]).await.unwrap();
     old.address().bind(&a).send(vec![OrderV1 { id: 2 }]).await.unwrap();
     assert_eq!(old.recv().await, Some(vec![OrderV1 { id: 2 }]));
@@ -93,22 +87,22 @@ async fn call_requires_compatible_request_and_response_types() {
     const V1: Method<OrderV1, u64> = Method::new("price");
     const V2: Method<OrderV2, u64> = Method::new("price");
     const V3: Method<OrderV3, u64> = Method::new("price");
-    const OTHER_ANSWER: Method<OrderV1, u32> = Method::new("price");
+    const OTHER_RESPONSE: Method<OrderV1, u32> = Method::new("price");
     let world = World::new(1);
     let (a, b) = world.pair().await;
     b.handle(V1, |order| async move { 10 * order.id }).unwrap();
     assert_eq!(a.call(b.name(), V1, OrderV1 { id: 1 }).await, Ok(10));
     assert_eq!(a.call(b.name(), V2, OrderV2 { id: 2, note: "soon".into() }).await, Ok(20));
-    let unread = a.call(b.name(), V3, OrderV3 { note: String::new(), id: 3 }).await.unwrap_err();
+    let mismatch = a.call(b.name(), V3, OrderV3 { note: String::new(), id: 3 }).await.unwrap_err();
     let (expected, found) = ("shop.order version 3".into(), "shop.order version 1".into());
-    assert_eq!(unread, CallError::TypeMismatch { method: "price".into(), expected, found });
-    assert_eq!(unread.effect(), Effect::NotDone);
-    let misunderstood = a.call(b.name(), OTHER_ANSWER, OrderV1 { id: 4 }).await;
+    assert_eq!(mismatch, CallError::TypeMismatch { method: "price".into(), expected, found });
+    assert_eq!(mismatch.effect(), Effect::NotDone);
+    let bad_response = a.call(b.name(), OTHER_RESPONSE, OrderV1 { id: 4 }).await;
     let source = CodecError::Tag { expected: "u32".into(), found: "u64".into() };
-    assert_eq!(misunderstood, Err(CallError::BadResponse { method: "price".into(), source }));
+    assert_eq!(bad_response, Err(CallError::BadResponse { method: "price".into(), source }));
 }
 
-/// Requests with excessive nesting or memory use fail at the caller, and the callee continues to work.
+/// The callee rejects requests with excessive nesting or memory use, and continues to work.
 #[tokio::test(start_paused = true)]
 async fn request_with_excessive_nesting_or_size_is_undecodable() {
     #[derive(Serialize, Deserialize)]
@@ -167,9 +161,9 @@ async fn undecodable_envelope_can_be_forwarded() {
     let (mut middle, mut end) = (b.mailbox::<Envelope>(), c.mailbox::<Envelope>());
     let order = OrderV3 { note: "soon".into(), id: 7 };
     middle.address().bind(&a).send(Envelope::new(&order).unwrap()).await.unwrap();
-    let passing = middle.recv().await.unwrap();
-    assert!(passing.is::<OrderV1>());
-    assert_eq!(passing.decode::<OrderV1>(), Err(CodecError::Version { expected: 1, found: 3 }));
-    end.address().bind(&b).send(passing).await.unwrap();
+    let envelope = middle.recv().await.unwrap();
+    assert!(envelope.is::<OrderV1>());
+    assert_eq!(envelope.decode::<OrderV1>(), Err(CodecError::Version { expected: 1, found: 3 }));
+    end.address().bind(&b).send(envelope).await.unwrap();
     assert_eq!(end.recv().await.unwrap().decode(), Ok(order));
 }

@@ -24,10 +24,10 @@ async fn messages_arrive_once_and_in_order_under_packet_loss() {
     let mut inbox = b.mailbox::<u64>();
     let mut events = Sessions::of(&b);
     world.network.set_conditions(lossy());
-    let there = inbox.address().bind(&a);
+    let remote = inbox.address().bind(&a);
     let sending = tokio::spawn(async move {
         for n in 0..messages {
-            there.send(n).await.unwrap();
+            remote.send(n).await.unwrap();
         }
     });
     for n in 0..messages {
@@ -35,7 +35,7 @@ async fn messages_arrive_once_and_in_order_under_packet_loss() {
     }
     sending.await.unwrap();
     assert_eq!(next(&mut events).await, SessionChange::Up(a.id()));
-    assert!(no_event_within(&mut events, secs(5)).await, "one session all along");
+    assert!(no_event_within(&mut events, secs(5)).await, "the session stays open");
     let counters = world.network.stats();
     assert!(counters.lost > 100 && counters.duplicated > 20 && counters.reordered > 50, "{counters:?}");
 }
@@ -51,10 +51,10 @@ async fn address_change_loses_no_message() {
     let mut events = Sessions::of(&b);
     // 100 KB/s: the messages take long enough to be affected by many address changes.
     world.network.set_conditions(Conditions::default().latency(millis(5)).bandwidth(100_000));
-    let there = inbox.address().bind(&a);
+    let remote = inbox.address().bind(&a);
     let sending = tokio::spawn(async move {
         for n in 0..MESSAGES {
-            there.send(n).await.unwrap();
+            remote.send(n).await.unwrap();
         }
     });
     let network = world.network.clone();
@@ -84,13 +84,13 @@ async fn short_partition_only_delays_messages() {
     let (a, b) = world.pair_without_probes().await;
     let mut inbox = b.mailbox::<u64>();
     let mut events = Sessions::of(&a);
-    let there = inbox.address().bind(&a);
-    there.send(0).await.unwrap();
+    let remote = inbox.address().bind(&a);
+    remote.send(0).await.unwrap();
     assert_eq!(inbox.recv().await, Some(0));
 
     world.network.cut(ip(1), ip(2));
     let cut = Instant::now();
-    there.send(1).await.unwrap();
+    remote.send(1).await.unwrap();
     tokio::time::sleep(secs(9)).await;
     world.network.heal_all();
     assert_eq!(inbox.recv().await, Some(1));
@@ -107,22 +107,22 @@ async fn long_partition_ends_the_session_with_an_error() {
     let (a, b) = world.pair_without_probes().await;
     let mut inbox = b.mailbox::<u64>();
     let mut events = Sessions::of(&a);
-    let there = inbox.address().bind(&a);
-    there.send(0).await.unwrap();
+    let remote = inbox.address().bind(&a);
+    remote.send(0).await.unwrap();
     assert_eq!(inbox.recv().await, Some(0));
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
 
     world.network.cut(ip(1), ip(2));
     tokio::time::sleep(millis(1500)).await;
     let sent = Instant::now();
-    there.send(1).await.unwrap();
+    remote.send(1).await.unwrap();
     assert_eq!(next(&mut events).await, down(&b.id(), DisconnectReason::ConnectionLost));
     println!("a session with a write outstanding was lost after {:?}", sent.elapsed());
     assert!(sent.elapsed() >= secs(7) && sent.elapsed() <= secs(12), "{:?}", sent.elapsed());
-    assert_eq!(there.send(2).await, Err(SendError::SessionEnded(b.id())));
+    assert_eq!(remote.send(2).await, Err(SendError::SessionEnded(b.id())));
     world.network.heal_all();
-    there.send(3).await.unwrap();
-    assert_eq!(inbox.recv().await, Some(3), "what was lost stays lost");
+    remote.send(3).await.unwrap();
+    assert_eq!(inbox.recv().await, Some(3), "the lost message is not resent");
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
 }
 
@@ -133,21 +133,21 @@ async fn peer_is_notified_of_session_end_after_partition() {
     let (a, b) = world.pair_without_probes().await;
     let mut inbox = b.mailbox::<u64>();
     let (mut at_a, mut at_b) = (Sessions::of(&a), Sessions::of(&b));
-    let there = inbox.address().bind(&a);
-    there.send(0).await.unwrap();
+    let remote = inbox.address().bind(&a);
+    remote.send(0).await.unwrap();
     assert_eq!(inbox.recv().await, Some(0));
     // Wait until node b has no unacknowledged data.
     tokio::time::sleep(secs(8)).await;
 
     world.network.cut(ip(1), ip(2));
-    there.send(1).await.unwrap();
+    remote.send(1).await.unwrap();
     assert_eq!(next(&mut at_a).await, SessionChange::Up(b.id()));
     assert_eq!(next(&mut at_a).await, down(&b.id(), DisconnectReason::ConnectionLost));
     assert_eq!(next(&mut at_b).await, SessionChange::Up(a.id()));
     assert!(no_event_within(&mut at_b, secs(5)).await, "b has nothing outstanding and notices nothing");
     world.network.heal_all();
-    assert_eq!(there.send(2).await, Err(SendError::SessionEnded(b.id())));
-    there.send(3).await.unwrap();
+    assert_eq!(remote.send(2).await, Err(SendError::SessionEnded(b.id())));
+    remote.send(3).await.unwrap();
     assert_eq!(inbox.recv().await, Some(3));
     assert_eq!(next(&mut at_b).await, down(&a.id(), DisconnectReason::EndedByPeer));
     assert_eq!(next(&mut at_b).await, SessionChange::Up(a.id()));
@@ -160,18 +160,18 @@ async fn nodes_reconnect_after_one_way_partition() {
     let world = World::new(6);
     let (a, b) = world.pair_without_probes().await;
     let mut inbox = b.mailbox::<u64>();
-    let there = inbox.address().bind(&a);
-    there.send(0).await.unwrap();
+    let remote = inbox.address().bind(&a);
+    remote.send(0).await.unwrap();
     assert_eq!(inbox.recv().await, Some(0));
     world.network.cut_one_way(ip(2), ip(1));
     let mut events = Sessions::of(&a);
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
-    there.send(1).await.unwrap();
+    remote.send(1).await.unwrap();
     assert_eq!(next(&mut events).await, down(&b.id(), DisconnectReason::ConnectionLost));
     world.network.heal_all();
-    assert_eq!(there.send(2).await, Err(SendError::SessionEnded(b.id())));
-    there.send(3).await.unwrap();
-    // The first message arrived, because only the direction from b to a was cut. Node a could not know this.
+    assert_eq!(remote.send(2).await, Err(SendError::SessionEnded(b.id())));
+    remote.send(3).await.unwrap();
+    // Message 1 arrived although its session was lost, because only the direction from b to a was cut.
     assert_eq!(inbox.recv().await, Some(1));
     assert_eq!(inbox.recv().await, Some(3));
 }
@@ -225,8 +225,8 @@ async fn restarted_node_supersedes_its_old_generation() {
     let world = World::new(8);
     let (a, b) = world.pair_without_probes().await;
     let mut inbox = b.mailbox::<u64>();
-    let there = inbox.address().bind(&a);
-    there.send(1).await.unwrap();
+    let remote = inbox.address().bind(&a);
+    remote.send(1).await.unwrap();
     assert_eq!(inbox.recv().await, Some(1));
     let mut events = Sessions::of(&a);
     let old = b.id();
@@ -245,8 +245,8 @@ async fn restarted_node_supersedes_its_old_generation() {
     assert_eq!(next(&mut events).await, down(&old, DisconnectReason::Superseded));
     assert_eq!(next(&mut events).await, SessionChange::Up(new.clone()));
     assert_eq!(a.sessions(), [new]);
-    assert_eq!(there.send(2).await, Err(SendError::SessionEnded(old)));
-    let error = there.send(3).await.unwrap_err();
+    assert_eq!(remote.send(2).await, Err(SendError::SessionEnded(old)));
+    let error = remote.send(3).await.unwrap_err();
     assert!(matches!(error, SendError::NotConnected { .. }), "{error:?}");
 }
 
@@ -261,26 +261,26 @@ async fn idle_close_loses_no_message() {
         let (a, b) = world.pair_without_probes().await;
         world.network.set_conditions(Conditions::default().latency(millis(20)));
         let mut inbox = b.mailbox::<u64>();
-        let there = inbox.address().bind(&a);
+        let remote = inbox.address().bind(&a);
         let mut events = Sessions::of(&b);
-        there.send(0).await.unwrap();
+        remote.send(0).await.unwrap();
         assert_eq!(inbox.recv().await, Some(0));
         assert_eq!(next(&mut events).await, SessionChange::Up(a.id()));
         // Wait until the membership lists are synchronized.
         tokio::time::sleep(secs(20)).await;
-        there.send(0).await.unwrap();
+        remote.send(0).await.unwrap();
         assert_eq!(inbox.recv().await, Some(0));
         // The connection is idle from now on. Its close starts after about 60 s and takes four times 20 ms.
         tokio::time::sleep(secs(60) + millis(rng.u64(0..150))).await;
         let before = Instant::now();
-        there.send(1).await.unwrap();
+        remote.send(1).await.unwrap();
         assert_eq!(within(secs(20), inbox.recv()).await, Some(1), "seed {seed}");
         crossed += u64::from(before.elapsed() > millis(50));
-        there.send(2).await.unwrap();
+        remote.send(2).await.unwrap();
         assert_eq!(within(secs(20), inbox.recv()).await, Some(2), "seed {seed}");
-        assert!(no_event_within(&mut events, secs(200)).await, "seed {seed}: the session goes on");
+        assert!(no_event_within(&mut events, secs(200)).await, "seed {seed}: the session stays open");
     }
-    assert!(crossed >= 1, "only {crossed} sends met the close");
+    assert!(crossed >= 1, "no send coincided with the close");
 }
 
 /// A call to an unreachable node fails when the session ends, not at its own later deadline. It may have run.
@@ -291,19 +291,19 @@ async fn call_fails_when_its_session_ends() {
     b.handle(ECHO, |n| async move { n }).unwrap();
     assert_eq!(a.call(b.name(), ECHO, 1).await, Ok(1));
     world.network.cut(ip(1), ip(2));
-    let begun = Instant::now();
+    let started = Instant::now();
     let error = a.call(b.name(), ECHO, 2).timeout(secs(60)).await.unwrap_err();
     assert_eq!(error, CallError::Disconnected(b.id()));
     assert_eq!(error.effect(), Effect::Unknown);
-    assert!(begun.elapsed() <= secs(12), "{:?}", begun.elapsed());
+    assert!(started.elapsed() <= secs(12), "{:?}", started.elapsed());
 }
 
 /// A handler is dropped when its caller cancels the call, and when the node of its caller is lost.
 #[tokio::test(start_paused = true)]
 async fn handler_is_dropped_when_its_call_ends() {
     const WAIT: Method<(), ()> = Method::new("wait");
-    struct Dropped(tokio::sync::mpsc::UnboundedSender<()>);
-    impl Drop for Dropped {
+    struct DropSignal(tokio::sync::mpsc::UnboundedSender<()>);
+    impl Drop for DropSignal {
         fn drop(&mut self) {
             let _ = self.0.send(());
         }
@@ -313,7 +313,7 @@ async fn handler_is_dropped_when_its_call_ends() {
     let (dropped, mut ends) = tokio::sync::mpsc::unbounded_channel();
     let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
     b.handle(WAIT, move |()| {
-        let (dropped, started) = (Dropped(dropped.clone()), started.clone());
+        let (dropped, started) = (DropSignal(dropped.clone()), started.clone());
         async move {
             let _dropped = dropped;
             let _ = started.send(());
@@ -339,19 +339,19 @@ async fn large_and_small_messages_stay_in_order_under_loss() {
     let world = World::new(12);
     let (a, b) = world.pair().await;
     world.network.set_conditions(lossy());
-    let stuffed = b.mailbox::<Bytes>();
-    let blocked = stuffed.address().bind(&a);
-    let stuffing = tokio::spawn(async move {
+    let full = b.mailbox::<Bytes>();
+    let blocked = full.address().bind(&a);
+    let filling = tokio::spawn(async move {
         loop {
             blocked.send(vec![0; 10_000].into()).await.unwrap();
         }
     });
     let mut inbox = b.mailbox::<Bytes>();
-    let there = inbox.address().bind(&a);
+    let remote = inbox.address().bind(&a);
     let sending = tokio::spawn(async move {
         for n in 0..200u8 {
             let size = if n % 5 == 0 { 200_000 } else { 1 + usize::from(n) };
-            there.send(vec![n; size].into()).await.unwrap();
+            remote.send(vec![n; size].into()).await.unwrap();
         }
     });
     for n in 0..200u8 {
@@ -360,7 +360,7 @@ async fn large_and_small_messages_stay_in_order_under_loss() {
         assert!(message.iter().all(|byte| *byte == n));
     }
     sending.await.unwrap();
-    stuffing.abort();
+    filling.abort();
 }
 
 /// A frozen node is not declared lost before the liveness timeout, and continues after it thaws.
@@ -369,13 +369,13 @@ async fn short_freeze_does_not_end_the_session() {
     let world = World::new(13);
     let (a, b) = world.pair_without_probes().await;
     let mut inbox = b.mailbox::<u64>();
-    let there = inbox.address().bind(&a);
+    let remote = inbox.address().bind(&a);
     let mut events = Sessions::of(&a);
-    there.send(0).await.unwrap();
+    remote.send(0).await.unwrap();
     assert_eq!(inbox.recv().await, Some(0));
     world.network.freeze(ip(2));
     for n in 1..100 {
-        there.send(n).await.unwrap();
+        remote.send(n).await.unwrap();
     }
     tokio::time::sleep(secs(8)).await;
     world.network.thaw(ip(2));
@@ -393,12 +393,12 @@ async fn send_to_unreachable_peer_fails_at_connect_timeout() {
     let (a, b) = world.pair().await;
     let inbox = b.mailbox::<u64>();
     world.network.cut(ip(1), ip(2));
-    let there = inbox.address().bind(&a);
-    let begun = Instant::now();
-    let error = there.send(1).await.unwrap_err();
+    let remote = inbox.address().bind(&a);
+    let started = Instant::now();
+    let error = remote.send(1).await.unwrap_err();
     assert!(matches!(error, SendError::NotConnected { .. }), "{error:?}");
-    assert!(begun.elapsed() <= secs(5) + millis(2), "{:?}", begun.elapsed());
-    let error = there.try_send(2).unwrap_err();
+    assert!(started.elapsed() <= secs(5) + millis(2), "{:?}", started.elapsed());
+    let error = remote.try_send(2).unwrap_err();
     assert!(matches!(error.error, SendError::NotConnected { .. }), "{error:?}");
     assert_eq!(error.message, 2);
 }

@@ -15,50 +15,50 @@ const NUMBERS: Group<u64> = Group::new("numbers");
 const OTHERS: Group<u64> = Group::new("others");
 
 /// Time limit until all nodes have a change of a group, including the death of a node.
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Ask {
+struct Request {
     reply_to: ReplyTo<u64>,
 }
 
-impl Message for Ask {
-    const TAG: &'static str = "test.ask";
+impl Message for Request {
+    const TAG: &'static str = "test.request";
     const VERSION: u32 = 1;
 }
 
-const ASKED: Group<Ask> = Group::new("asked");
+const SERVERS: Group<Request> = Group::new("servers");
 
 /// Returns the members of a group and how often each has joined.
-fn listed(node: &Node, group: &Group<u64>) -> Vec<(MailboxId, u32)> {
+fn listing_of(node: &Node, group: &Group<u64>) -> Vec<(MailboxId, u32)> {
     node.groups().entries(group.clone()).into_iter().map(|member| (member.mailbox, member.count)).collect()
 }
 
 /// Returns the expected listing of these mailboxes, in order.
-fn counted<'a>(mailboxes: impl IntoIterator<Item = (&'a Mailbox<u64>, u32)>) -> Vec<(MailboxId, u32)> {
-    let mut counted: Vec<_> = mailboxes.into_iter().map(|(mailbox, count)| (mailbox.id(), count)).collect();
-    counted.sort();
-    counted
+fn listing<'a>(mailboxes: impl IntoIterator<Item = (&'a Mailbox<u64>, u32)>) -> Vec<(MailboxId, u32)> {
+    let mut listing: Vec<_> = mailboxes.into_iter().map(|(mailbox, count)| (mailbox.id(), count)).collect();
+    listing.sort();
+    listing
 }
 
 /// Waits until a node lists exactly these members.
-async fn lists(node: &Node, group: &Group<u64>, expected: Vec<(MailboxId, u32)>) {
+async fn wait_for_listing(node: &Node, group: &Group<u64>, expected: Vec<(MailboxId, u32)>) {
     let mut events = node.groups().subscribe(group.clone());
-    let listing = async {
-        while listed(node, group) != expected {
+    let waiting = async {
+        while listing_of(node, group) != expected {
             events.next().await.expect("the node is running");
         }
     };
-    let done = timeout(SOON, listing).await;
-    assert!(done.is_ok(), "{node:?} lists {:?}, not {expected:?}", listed(node, group));
+    let done = timeout(TIMEOUT, waiting).await;
+    assert!(done.is_ok(), "{node:?} lists {:?}, not {expected:?}", listing_of(node, group));
 }
 
 async fn next(events: &mut Subscription<GroupEvent>) -> GroupEvent {
-    timeout(SOON, events.next()).await.expect("an event").expect("the node is running")
+    timeout(TIMEOUT, events.next()).await.expect("an event").expect("the node is running")
 }
 
 /// Returns the member, the change of its count, its new count, and the reason if it left.
-fn read(event: GroupEvent) -> (MailboxId, i64, u32, Option<LeaveReason>) {
+fn parse_change(event: GroupEvent) -> (MailboxId, i64, u32, Option<LeaveReason>) {
     match event {
         GroupEvent::Change(GroupChange::Joined { member, times, .. }) => {
             (member.mailbox, times.into(), member.count, None)
@@ -99,17 +99,17 @@ async fn membership_ends_after_as_many_leaves_as_joins() {
     let member = node.mailbox();
     for count in 1..=3 {
         groups.join(NUMBERS, &member).unwrap();
-        assert_eq!(listed(&node, &NUMBERS), [(member.id(), count)]);
+        assert_eq!(listing_of(&node, &NUMBERS), [(member.id(), count)]);
     }
     assert_eq!((groups.members(NUMBERS), groups.count(NUMBERS)), (vec![member.address()], 1));
     assert_eq!(groups.names().iter().map(|name| &**name).collect::<Vec<_>>(), ["numbers"]);
     assert_eq!(groups.broadcast(NUMBERS, &7).await.unwrap().len(), 1, "one message, however often it joined");
     for count in [2, 1] {
         groups.leave(NUMBERS, &member).unwrap();
-        assert_eq!(listed(&node, &NUMBERS), [(member.id(), count)]);
+        assert_eq!(listing_of(&node, &NUMBERS), [(member.id(), count)]);
     }
     groups.leave(NUMBERS, &member).unwrap();
-    assert_eq!((listed(&node, &NUMBERS), groups.names().len()), (vec![], 0));
+    assert_eq!((listing_of(&node, &NUMBERS), groups.names().len()), (vec![], 0));
     assert_eq!(groups.leave(NUMBERS, &member), Err(RegistryError::NotJoined(member.id())));
     assert_eq!(groups.leave(OTHERS, &member), Err(RegistryError::NotJoined(member.id())));
 }
@@ -124,7 +124,7 @@ async fn mailbox_can_leave_group_by_address() {
     let reading = tokio::spawn(async move { (member.recv().await, member.recv().await) });
     assert_eq!(a.groups().broadcast(NUMBERS, &7).await.unwrap().len(), 1);
     let elsewhere = b.groups().leave(NUMBERS, &address);
-    assert_eq!(elsewhere, Err(RegistryError::NotJoined(address.id().clone())), "its own node alone takes it out");
+    assert_eq!(elsewhere, Err(RegistryError::NotJoined(address.id().clone())), "only its own node can remove it");
     a.groups().leave(NUMBERS, &address).unwrap();
     assert_eq!(a.groups().broadcast(NUMBERS, &8).await.unwrap().len(), 0);
     address.send(9).await.unwrap();
@@ -185,7 +185,7 @@ async fn subscribers_read_each_change_once() {
         (two_id.clone(), -2, 0, left),
     ];
     for expected in expected {
-        assert_eq!(read(next(&mut events).await), expected);
+        assert_eq!(parse_change(next(&mut events).await), expected);
     }
     assert_eq!(snapshot(next(&mut all).await), [(one_id, 1)]);
     let mut names = Vec::new();
@@ -215,7 +215,7 @@ async fn slow_subscriber_receives_lagged_and_new_snapshot() {
     (0..3).for_each(|_| node.groups().join(NUMBERS, &member).unwrap());
     assert_eq!(snapshot(next(&mut events).await), []);
     for count in 1..=3 {
-        assert_eq!(read(next(&mut events).await).2, count);
+        assert_eq!(parse_change(next(&mut events).await).2, count);
     }
     (0..5).for_each(|_| node.groups().join(NUMBERS, &member).unwrap());
     assert_eq!(next(&mut events).await, GroupEvent::Lagged);
@@ -231,7 +231,7 @@ async fn broadcast_to_empty_group_is_empty() {
     assert!(node.groups().pick(NUMBERS, Pick::First).is_none());
     assert!(node.groups().pick(NUMBERS, Pick::Random).is_none());
     assert!(node.groups().pick(NUMBERS, Pick::Nearest).is_none());
-    assert_eq!(node.groups().gather(ASKED, |reply_to| Ask { reply_to }).await, []);
+    assert_eq!(node.groups().gather(SERVERS, |reply_to| Request { reply_to }).await, []);
 }
 
 /// A full local mailbox is skipped, like a full remote one.
@@ -241,14 +241,14 @@ async fn broadcast_reports_full_local_mailbox() {
     config.mailbox_capacity = 2;
     config.flow_control.mailbox_capacity_bytes = 32;
     let node = World::new(1).builder("a", 1).config(config).start().await.unwrap();
-    let (mut full, mut reads) = (node.mailbox(), node.mailbox());
+    let (mut full, mut reader) = (node.mailbox(), node.mailbox());
     node.groups().join(NUMBERS, &full).unwrap();
-    node.groups().join(NUMBERS, &reads).unwrap();
+    node.groups().join(NUMBERS, &reader).unwrap();
     for number in 0..3 {
         let report = node.groups().broadcast(NUMBERS, &number).await.unwrap();
         let expected = if number < 2 { Delivery::Delivered } else { Delivery::Full };
         assert_eq!(report.get(&full.id()), Some(expected));
-        assert_eq!(reads.recv().await, Some(number));
+        assert_eq!(reader.recv().await, Some(number));
     }
     assert_eq!((full.try_recv(), full.try_recv(), full.try_recv()), (Ok(0), Ok(1), Err(TryRecvError::Empty)));
 }
@@ -262,20 +262,20 @@ async fn join_count_is_replicated_to_other_nodes() {
     for _ in 0..16 {
         nodes[1].groups().join(NUMBERS, &member).unwrap();
     }
-    lists(&nodes[0], &NUMBERS, counted([(&member, 16)])).await;
+    wait_for_listing(&nodes[0], &NUMBERS, listing([(&member, 16)])).await;
     let mut events = nodes[0].groups().subscribe(NUMBERS);
-    assert_eq!(snapshot(next(&mut events).await), counted([(&member, 16)]));
+    assert_eq!(snapshot(next(&mut events).await), listing([(&member, 16)]));
     for _ in 0..4 {
         nodes[1].groups().leave(NUMBERS, &member).unwrap();
     }
-    lists(&nodes[0], &NUMBERS, counted([(&member, 12)])).await;
+    wait_for_listing(&nodes[0], &NUMBERS, listing([(&member, 12)])).await;
     world.network.freeze(ip(2));
-    lists(&nodes[0], &NUMBERS, vec![]).await;
+    wait_for_listing(&nodes[0], &NUMBERS, vec![]).await;
     assert_eq!(nodes[0].groups().names().len(), 0);
     // The leaves may be reported one by one or together. The rest is reported with the death of the node.
     let mut left = 0;
     loop {
-        let (mailbox_id, change, count, reason) = read(next(&mut events).await);
+        let (mailbox_id, change, count, reason) = parse_change(next(&mut events).await);
         assert_eq!((mailbox_id, count), (member.id(), (16 + left + change) as u32));
         left += change;
         if count == 0 {
@@ -295,17 +295,17 @@ async fn broadcast_reaches_each_member_once() {
     let mut members: Vec<Mailbox<u64>> = nodes.iter().flat_map(|node| [node.mailbox(), node.mailbox()]).collect();
     let mut outsider = nodes[1].mailbox::<u64>();
     nodes[1].groups().join(OTHERS, &outsider).unwrap();
-    for (at, member) in members.iter().enumerate() {
-        nodes[at / 2].groups().join(NUMBERS, member).unwrap();
+    for (index, member) in members.iter().enumerate() {
+        nodes[index / 2].groups().join(NUMBERS, member).unwrap();
     }
     for node in &nodes {
-        lists(node, &NUMBERS, counted(members.iter().map(|member| (member, 1)))).await;
+        wait_for_listing(node, &NUMBERS, listing(members.iter().map(|member| (member, 1)))).await;
     }
     for (number, node) in nodes.iter().enumerate() {
         let report = node.groups().broadcast(NUMBERS, &(number as u64)).await.unwrap();
         assert_eq!((report.len(), report.delivered()), (6, 6));
         for member in &mut members {
-            assert_eq!(within(SOON, member.recv()).await, Some(number as u64));
+            assert_eq!(within(TIMEOUT, member.recv()).await, Some(number as u64));
             assert_eq!(member.try_recv(), Err(TryRecvError::Empty));
         }
     }
@@ -314,8 +314,8 @@ async fn broadcast_reaches_each_member_once() {
     assert_eq!(outsider.try_recv(), Err(TryRecvError::Empty));
     let firsts = nodes.iter().map(|node| node.groups().pick(NUMBERS, Pick::First).unwrap());
     assert!(firsts.into_iter().all(|first| first == members[0].address()));
-    for (at, node) in nodes.iter().enumerate() {
-        let own = [members[2 * at].id(), members[2 * at + 1].id()];
+    for (index, node) in nodes.iter().enumerate() {
+        let own = [members[2 * index].id(), members[2 * index + 1].id()];
         assert!(own.contains(node.groups().pick(NUMBERS, Pick::Nearest).unwrap().id()));
         assert_eq!(node.groups().local_members(NUMBERS).len(), 2);
     }
@@ -332,7 +332,7 @@ async fn pick_nearest_selects_lowest_round_trip_time() {
     let (near, far) = (nodes[1].mailbox(), nodes[2].mailbox());
     nodes[2].groups().join(NUMBERS, &far).unwrap();
     nodes[1].groups().join(NUMBERS, &near).unwrap();
-    lists(&nodes[0], &NUMBERS, counted([(&near, 1), (&far, 1)])).await;
+    wait_for_listing(&nodes[0], &NUMBERS, listing([(&near, 1), (&far, 1)])).await;
     for node in &nodes[1..] {
         nodes[0].connect(node.name()).await.unwrap();
         nodes[0].ping(node.name()).timeout(secs(5)).await.unwrap();
@@ -349,25 +349,25 @@ async fn groups_contain_changes_of_both_sides_after_a_partition() {
     const THIRD: Group<u64> = Group::new("third");
     let world = World::new(5);
     let nodes = cluster(&world, 2).await;
-    let (here, there, dies) = (nodes[0].mailbox(), nodes[1].mailbox(), nodes[1].mailbox());
-    nodes[1].groups().join(NUMBERS, &there).unwrap();
-    nodes[1].groups().join(OTHERS, &dies).unwrap();
-    lists(&nodes[0], &NUMBERS, counted([(&there, 1)])).await;
-    lists(&nodes[0], &OTHERS, counted([(&dies, 1)])).await;
+    let (local, remote, closing) = (nodes[0].mailbox(), nodes[1].mailbox(), nodes[1].mailbox());
+    nodes[1].groups().join(NUMBERS, &remote).unwrap();
+    nodes[1].groups().join(OTHERS, &closing).unwrap();
+    wait_for_listing(&nodes[0], &NUMBERS, listing([(&remote, 1)])).await;
+    wait_for_listing(&nodes[0], &OTHERS, listing([(&closing, 1)])).await;
     world.network.cut(ip(1), ip(2));
-    lists(&nodes[0], &NUMBERS, vec![]).await;
-    nodes[1].groups().leave(NUMBERS, &there).unwrap();
-    drop(dies);
-    nodes[1].groups().join(OTHERS, &there).unwrap();
-    nodes[1].groups().join(THIRD, &there).unwrap();
-    nodes[0].groups().join(THIRD, &here).unwrap();
-    assert_eq!(nodes[0].groups().leave(OTHERS, &here), Err(RegistryError::NotJoined(here.id())));
-    assert_eq!(listed(&nodes[1], &THIRD), counted([(&there, 1)]));
+    wait_for_listing(&nodes[0], &NUMBERS, vec![]).await;
+    nodes[1].groups().leave(NUMBERS, &remote).unwrap();
+    drop(closing);
+    nodes[1].groups().join(OTHERS, &remote).unwrap();
+    nodes[1].groups().join(THIRD, &remote).unwrap();
+    nodes[0].groups().join(THIRD, &local).unwrap();
+    assert_eq!(nodes[0].groups().leave(OTHERS, &local), Err(RegistryError::NotJoined(local.id())));
+    assert_eq!(listing_of(&nodes[1], &THIRD), listing([(&remote, 1)]));
     world.network.heal(ip(1), ip(2));
     for node in &nodes {
-        lists(node, &THIRD, counted([(&here, 1), (&there, 1)])).await;
-        lists(node, &OTHERS, counted([(&there, 1)])).await;
-        lists(node, &NUMBERS, vec![]).await;
+        wait_for_listing(node, &THIRD, listing([(&local, 1), (&remote, 1)])).await;
+        wait_for_listing(node, &OTHERS, listing([(&remote, 1)])).await;
+        wait_for_listing(node, &NUMBERS, vec![]).await;
     }
 }
 
@@ -380,42 +380,41 @@ async fn members_of_remaining_nodes_never_leave_their_group() {
     for (node, member) in nodes.iter().zip(&members) {
         node.groups().join(NUMBERS, member).unwrap();
     }
-    lists(&nodes[0], &NUMBERS, counted(members.iter().map(|member| (member, 1)))).await;
-    lists(&nodes[1], &NUMBERS, counted(members.iter().map(|member| (member, 1)))).await;
+    wait_for_listing(&nodes[0], &NUMBERS, listing(members.iter().map(|member| (member, 1)))).await;
+    wait_for_listing(&nodes[1], &NUMBERS, listing(members.iter().map(|member| (member, 1)))).await;
     let mut events = nodes[0].groups().subscribe(NUMBERS);
     snapshot(next(&mut events).await);
     nodes[2].shutdown().await;
     world.network.freeze(ip(4));
-    let mut left = vec![read(next(&mut events).await), read(next(&mut events).await)];
+    let mut left = vec![parse_change(next(&mut events).await), parse_change(next(&mut events).await)];
     left.sort_by(|one, other| one.0.cmp(&other.0));
     let expected =
         [(members[2].id(), -1, 0, Some(LeaveReason::NodeLeft)), (members[3].id(), -1, 0, Some(LeaveReason::NodeDead))];
     assert_eq!(left, expected);
-    assert!(timeout(secs(30), events.next()).await.is_err(), "nobody else went");
-    lists(&nodes[1], &NUMBERS, counted([(&members[0], 1), (&members[1], 1)])).await;
+    assert!(timeout(secs(30), events.next()).await.is_err(), "no other member left");
+    wait_for_listing(&nodes[1], &NUMBERS, listing([(&members[0], 1), (&members[1], 1)])).await;
 }
 
-/// A gather returns the replies that arrive in time and lists the other members as unresponsive. Late replies are
-/// dropped.
+/// A gather returns the replies that arrive in time, and a timeout for the other members. Late replies are dropped.
 #[tokio::test(start_paused = true)]
 async fn gather_returns_partial_replies_at_deadline() {
     let node = World::new(7).node("a", 1).await;
-    let (mut prompt, mut slow) = (node.mailbox::<Ask>(), node.mailbox::<Ask>());
-    let (closed, full) = (node.mailbox::<Ask>(), node.mailbox::<u64>());
+    let (mut prompt, mut slow) = (node.mailbox::<Request>(), node.mailbox::<Request>());
+    let (closed, full) = (node.mailbox::<Request>(), node.mailbox::<u64>());
     for member in [&prompt, &slow, &closed] {
-        node.groups().join(ASKED, member).unwrap();
+        node.groups().join(SERVERS, member).unwrap();
     }
     node.groups().join(NUMBERS, &full).unwrap();
     drop(closed);
     let prompt_id = prompt.id();
     tokio::spawn(async move {
-        while let Some(Ask { reply_to }) = prompt.recv().await {
+        while let Some(Request { reply_to }) = prompt.recv().await {
             reply_to.reply(7).await.unwrap();
         }
     });
-    let began = Instant::now();
-    let gathered = node.groups().gather(ASKED, |reply_to| Ask { reply_to }).timeout(millis(100)).await;
-    assert_eq!(began.elapsed(), millis(100));
+    let started = Instant::now();
+    let gathered = node.groups().gather(SERVERS, |reply_to| Request { reply_to }).timeout(millis(100)).await;
+    assert_eq!(started.elapsed(), millis(100));
     assert_eq!(gathered, [(prompt_id, Ok(7)), (slow.id(), Err(CallError::Timeout(millis(100))))]);
     let before = node.stats().calls;
     assert_eq!((before.pending_mailbox_calls, before.late_responses), (0, 0));
@@ -423,7 +422,7 @@ async fn gather_returns_partial_replies_at_deadline() {
     assert_eq!(node.stats().calls.late_responses, 1);
     // A cancelled gather leaves no pending calls.
     let groups = node.groups();
-    let gather = groups.gather(ASKED, |reply_to| Ask { reply_to });
+    let gather = groups.gather(SERVERS, |reply_to| Request { reply_to });
     assert!(timeout(millis(10), gather).await.is_err());
     sleep(millis(1)).await;
     assert_eq!(node.stats().calls.pending_mailbox_calls, 0);

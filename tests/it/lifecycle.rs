@@ -28,7 +28,7 @@ async fn idle_nodes_send_few_packets() {
     println!("five idle nodes sent {sent} datagrams in a minute");
     assert!(sent < 5 * 60 * 10, "{sent}");
     for node in &nodes {
-        assert_eq!(node.sessions().len(), 4, "sessions go on");
+        assert_eq!(node.sessions().len(), 4, "the sessions stay open");
     }
 }
 
@@ -42,16 +42,16 @@ async fn ping_measures_latency_and_never_ends_session() {
     a.connect(b.name()).await.unwrap();
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
     world.network.set_conditions(distribute::sim::Conditions::default().latency(millis(50)));
-    let took = a.ping(b.name()).timeout(secs(1)).await.unwrap();
-    assert!((100..=110).contains(&took.as_millis()), "{took:?}");
+    let elapsed = a.ping(b.name()).timeout(secs(1)).await.unwrap();
+    assert!((100..=110).contains(&elapsed.as_millis()), "{elapsed:?}");
     world.network.cut(ip(1), ip(2));
     assert_eq!(a.ping(b.name()).timeout(secs(2)).await, Err(ConnectError::Timeout(secs(2))));
     world.network.heal_all();
     assert!(a.ping(b.name()).timeout(secs(9)).await.is_ok());
     assert!(no_event_within(&mut events, secs(30)).await);
-    let nobody = "nobody@10.0.0.99".parse().unwrap();
+    let absent = "nobody@10.0.0.99".parse().unwrap();
     for _ in 0..1024 {
-        let error = a.ping(&nobody).timeout(millis(100)).await.unwrap_err();
+        let error = a.ping(&absent).timeout(millis(100)).await.unwrap_err();
         assert!(matches!(error, ConnectError::Timeout(_)), "{error:?}");
         assert!(a.ping(b.name()).timeout(secs(1)).await.is_ok());
     }
@@ -97,7 +97,7 @@ async fn peers_keep_only_newest_generation_after_restart() {
     let world = World::new(5);
     let (a, c) = (world.node("a", 1).await, world.node("c", 3).await);
     let mut rng = fastrand::Rng::with_seed(5);
-    let mut lives = Vec::new();
+    let mut generations = Vec::new();
     for round in 0..10 {
         let b = world.node("b", 2).await;
         for peer in [&a, &c] {
@@ -106,8 +106,8 @@ async fn peers_keep_only_newest_generation_after_restart() {
             assert_eq!(peer.sessions().iter().filter(|peer| peer.name() == b.name()).count(), 1);
             assert!(peer.sessions().contains(&b.id()), "round {round}");
         }
-        assert!(!lives.contains(&b.id()));
-        lives.push(b.id());
+        assert!(!generations.contains(&b.id()));
+        generations.push(b.id());
         if rng.bool() {
             b.shutdown().await;
         }
@@ -124,10 +124,10 @@ async fn session_up_and_down_events_alternate() {
     let (a, b) = world.pair().await;
     let mut subscribers: Vec<_> = (0..10_000).map(|_| Sessions::of(&a)).collect();
     let mut inbox = b.mailbox::<u64>();
-    let there = inbox.address().bind(&a);
-    let spamming = tokio::spawn(async move {
+    let remote = inbox.address().bind(&a);
+    let sending = tokio::spawn(async move {
         loop {
-            if there.send(0).await.is_err() {
+            if remote.send(0).await.is_err() {
                 tokio::time::sleep(millis(1)).await;
             }
         }
@@ -139,7 +139,7 @@ async fn session_up_and_down_events_alternate() {
         }
         a.disconnect(b.name()).await;
     }
-    spamming.abort();
+    sending.abort();
     reading.abort();
     a.shutdown().await;
     for events in &mut subscribers {
@@ -170,11 +170,11 @@ async fn duplicate_node_name_is_rejected() {
     let mut events = Sessions::of(&a);
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
     // A node on another host uses the same name.
-    let twin =
+    let duplicate =
         world.builder("b", 2).network(&world.network.host(ip(9))).bind((ip(9), 4370).into()).start().await.unwrap();
-    assert_eq!(twin.name(), b.name());
-    assert_eq!(twin.connect(a.name()).await, Err(ConnectError::NameInUse));
-    assert_eq!(next(&mut events).await, SessionChange::DuplicateRejected { live: b.id(), rejected: twin.id() });
+    assert_eq!(duplicate.name(), b.name());
+    assert_eq!(duplicate.connect(a.name()).await, Err(ConnectError::NameInUse));
+    assert_eq!(next(&mut events).await, SessionChange::DuplicateRejected { live: b.id(), rejected: duplicate.id() });
     assert!(no_event_within(&mut events, secs(20)).await);
     assert_eq!(a.sessions(), [b.id()]);
     assert!(b.ping(a.name()).timeout(secs(1)).await.is_ok());
@@ -193,9 +193,9 @@ async fn shutdown_delivers_messages_and_reports_leave() {
     let mut inbox = b.mailbox::<u64>();
     let mut own = a.mailbox::<u64>();
     let mut events = Sessions::of(&b);
-    let there = inbox.address().bind(&a);
+    let remote = inbox.address().bind(&a);
     for n in 0..500 {
-        there.send(n).await.unwrap();
+        remote.send(n).await.unwrap();
     }
     let stopping = Instant::now();
     a.shutdown().await;
@@ -206,8 +206,8 @@ async fn shutdown_delivers_messages_and_reports_leave() {
     assert_eq!(next(&mut events).await, SessionChange::Up(a.id()));
     assert_eq!(next(&mut events).await, down(&a.id(), DisconnectReason::Left));
     assert_eq!(own.recv().await, None);
-    assert!(matches!(there.send(1).await, Err(SendError::SessionEnded(_))));
-    assert_eq!(there.send(1).await, Err(SendError::Shutdown));
+    assert!(matches!(remote.send(1).await, Err(SendError::SessionEnded(_))));
+    assert_eq!(remote.send(1).await, Err(SendError::Shutdown));
     assert_eq!(a.connect(b.name()).await, Err(ConnectError::Shutdown));
     a.shutdown().await;
 }
@@ -218,13 +218,13 @@ async fn shutdown_with_unreachable_peer_keeps_deadline() {
     let world = World::new(9);
     let (a, b) = world.pair().await;
     let inbox = b.mailbox::<u64>();
-    let there = inbox.address().bind(&a);
-    there.send(0).await.unwrap();
+    let remote = inbox.address().bind(&a);
+    remote.send(0).await.unwrap();
     world.network.cut(ip(1), ip(2));
-    there.send(1).await.unwrap();
-    let begun = Instant::now();
+    remote.send(1).await.unwrap();
+    let started = Instant::now();
     a.shutdown().await;
-    assert!(begun.elapsed() <= secs(6) + millis(10), "{:?}", begun.elapsed());
+    assert!(started.elapsed() <= secs(6) + millis(10), "{:?}", started.elapsed());
 }
 
 /// A shutdown leaves no tasks, and the process can start a node again with the same or another name.
@@ -235,8 +235,8 @@ async fn shutdown_leaves_no_tasks() {
     for name in ["a", "a", "other"] {
         let (a, b) = (world.node(name, 1).await, world.node("b", 2).await);
         let mut inbox = b.mailbox::<Vec<u8>>();
-        let there = inbox.address().bind(&a);
-        there.send(vec![1; 300_000]).await.unwrap();
+        let remote = inbox.address().bind(&a);
+        remote.send(vec![1; 300_000]).await.unwrap();
         assert_eq!(inbox.recv().await.map(|message| message.len()), Some(300_000));
         a.shutdown().await;
         b.shutdown().await;
@@ -269,20 +269,20 @@ async fn dropping_last_handle_stops_node() {
 async fn outbound_only_node_keeps_connections_open() {
     let world = World::new(12);
     let a = world.node("a", 1).await;
-    let hidden = world.builder("hidden", 2).outbound_only().start().await.unwrap();
-    let mut inbox = hidden.mailbox::<u64>();
-    let there = inbox.address().bind(&a);
-    hidden.connect(a.name()).await.unwrap();
+    let outbound = world.builder("outbound", 2).outbound_only().start().await.unwrap();
+    let mut inbox = outbound.mailbox::<u64>();
+    let remote = inbox.address().bind(&a);
+    outbound.connect(a.name()).await.unwrap();
     tokio::time::sleep(secs(300)).await;
-    there.send(1).await.unwrap();
+    remote.send(1).await.unwrap();
     assert_eq!(inbox.recv().await, Some(1));
-    hidden.disconnect(a.name()).await;
+    outbound.disconnect(a.name()).await;
     let mut events = Sessions::of(&a);
     while !a.sessions().is_empty() {
         next(&mut events).await;
     }
-    let error = a.connect(hidden.name()).await.unwrap_err();
-    assert_eq!(error, ConnectError::OutboundOnly(hidden.name().clone()));
+    let error = a.connect(outbound.name()).await.unwrap_err();
+    assert_eq!(error, ConnectError::OutboundOnly(outbound.name().clone()));
 }
 
 /// DNS names are resolved for every dial, so a node that moves is found again.
@@ -305,14 +305,14 @@ async fn dns_name_is_resolved_for_each_dial() {
 async fn advertised_address_is_dialled() {
     let world = World::new(15);
     let a = world.node("a", 1).await;
-    let behind = world.builder("b", 2).network(&world.network.host(ip(5))).bind((ip(5), 77).into());
-    let b = behind.advertise((ip(5), 77).into()).start().await.unwrap();
-    assert!(matches!(a.connect(b.name()).await, Err(ConnectError::Timeout(_))), "nobody is at its name");
+    let builder = world.builder("b", 2).network(&world.network.host(ip(5))).bind((ip(5), 77).into());
+    let b = builder.advertise((ip(5), 77).into()).start().await.unwrap();
+    assert!(matches!(a.connect(b.name()).await, Err(ConnectError::Timeout(_))), "the address in its name is unused");
     b.ping(a.name()).timeout(secs(5)).await.unwrap();
     a.disconnect(b.name()).await;
-    let begun = Instant::now();
+    let started = Instant::now();
     assert_eq!(a.connect(b.name()).await, Ok(b.id()));
-    assert!(begun.elapsed() < millis(300), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < millis(300), "{:?}", started.elapsed());
 }
 
 /// One of five nodes leaves. The others are notified of the leave and keep their sessions.
@@ -378,7 +378,7 @@ async fn start_with_invalid_settings_returns_error() {
 /// The error message explains how to bind and advertise other addresses.
 #[tokio::test]
 async fn undialable_addresses_are_rejected_at_start() {
-    let good = || Node::builder("a@127.0.0.1:0").cookie(Cookie::generate());
+    let valid = || Node::builder("a@127.0.0.1:0").cookie(Cookie::generate());
     let hosts = ["0.0.0.0", "0.1.2.3", "224.0.0.1", "239.1.1.1", "255.255.255.255", "[::]", "[ff02::1]", "[fe80::1]"];
     let mapped = ["[::ffff:0.0.0.0]", "[::ffff:224.0.0.1]", "[::ffff:255.255.255.255]"];
     for host in hosts.into_iter().chain(mapped) {
@@ -387,25 +387,25 @@ async fn undialable_addresses_are_rejected_at_start() {
         let builders = [
             Node::builder(&name).cookie(Cookie::generate()),
             Node::builder(format!("a@{host}:0")).cookie(Cookie::generate()),
-            good().join(&name),
-            good().advertise(address),
+            valid().join(&name),
+            valid().advertise(address),
         ];
         for builder in builders {
             let error = builder.start().await.unwrap_err();
-            assert!(matches!(error, StartError::InvalidAddress(refused) if refused == address), "{host}: {error:?}");
+            assert!(matches!(error, StartError::InvalidAddress(rejected) if rejected == address), "{host}: {error:?}");
             let text = error.to_string();
             assert!(text.contains("Builder::bind") && text.contains("Builder::advertise"), "{text}");
         }
     }
     for name in ["b@localhost:0", "b@example.org:0"] {
-        let error = good().join(name).start().await.unwrap_err();
+        let error = valid().join(name).start().await.unwrap_err();
         assert!(
             matches!(error, StartError::InvalidName { source: ParseError::InvalidFormat { .. }, .. }),
             "{name}: {error:?}"
         );
     }
     assert!(distribute::discovery::Dns::new("example.org:0").is_err());
-    let no_port = good().advertise("10.0.0.1:0".parse().unwrap()).start().await;
+    let no_port = valid().advertise("10.0.0.1:0".parse().unwrap()).start().await;
     assert!(matches!(no_port, Err(StartError::InvalidAddress(_))), "{no_port:?}");
 }
 
@@ -416,35 +416,35 @@ async fn each_session_end_is_reported_to_a_shared_address() {
     let world = World::new(1);
     let (a, b) = world.pair().await;
     let inbox = b.mailbox::<Vec<u8>>();
-    let there = inbox.address().bind(&a);
+    let remote = inbox.address().bind(&a);
     let ended = Err(SendError::SessionEnded(b.id()));
-    there.send(vec![0; 20_000]).await.unwrap();
-    let mut early = Box::pin(there.send(vec![0; 20_000]));
-    let mut late = Box::pin(there.send(vec![0; 20_000]));
+    remote.send(vec![0; 20_000]).await.unwrap();
+    let mut early = Box::pin(remote.send(vec![0; 20_000]));
+    let mut late = Box::pin(remote.send(vec![0; 20_000]));
     assert!(tokio::time::timeout(millis(100), &mut early).await.is_err(), "no credit");
     assert!(tokio::time::timeout(millis(100), &mut late).await.is_err(), "no credit");
     a.disconnect(b.name()).await;
     assert_eq!(early.await, ended);
-    there.send(vec![1]).await.unwrap();
+    remote.send(vec![1]).await.unwrap();
     assert_eq!(late.await, ended);
     a.disconnect(b.name()).await;
-    assert_eq!(there.send(vec![2]).await, ended, "what was sent in the second session may be lost too");
-    there.send(vec![3]).await.unwrap();
+    assert_eq!(remote.send(vec![2]).await, ended, "the end of the second session is reported too");
+    remote.send(vec![3]).await.unwrap();
 }
 
 #[derive(Debug, PartialEq, serde::Serialize)]
-struct Odd(u64);
+struct PanicsOnOne(u64);
 
-impl<'de> serde::Deserialize<'de> for Odd {
+impl<'de> serde::Deserialize<'de> for PanicsOnOne {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let n = u64::deserialize(deserializer)?;
-        assert_ne!(n, 1, "as told");
+        assert_ne!(n, 1, "deliberate panic");
         Ok(Self(n))
     }
 }
 
-impl distribute::Message for Odd {
-    const TAG: &'static str = "odd";
+impl distribute::Message for PanicsOnOne {
+    const TAG: &'static str = "panics-on-one";
     const VERSION: u32 = 1;
 }
 
@@ -453,15 +453,15 @@ impl distribute::Message for Odd {
 async fn panicking_decoder_loses_only_its_own_message() {
     let world = World::new(1);
     let (a, b) = world.pair().await;
-    let mut inbox = b.mailbox::<Odd>();
-    let there = inbox.address().bind(&a);
+    let mut inbox = b.mailbox::<PanicsOnOne>();
+    let remote = inbox.address().bind(&a);
     for n in 0..4 {
-        there.send(Odd(n)).await.unwrap();
+        remote.send(PanicsOnOne(n)).await.unwrap();
     }
-    assert_eq!(inbox.recv().await, Some(Odd(0)));
+    assert_eq!(inbox.recv().await, Some(PanicsOnOne(0)));
     let read = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| inbox.try_recv()));
     assert!(read.is_err());
     for n in 2..4 {
-        assert_eq!(within(secs(1), inbox.recv()).await, Some(Odd(n)));
+        assert_eq!(within(secs(1), inbox.recv()).await, Some(PanicsOnOne(n)));
     }
 }

@@ -23,8 +23,8 @@ async fn two_nodes_connect() {
     let mut events = Sessions::of(&b);
     assert_eq!(events.next().await, Some(SessionChange::Up(a.id())));
     assert_eq!(b.sessions(), [a.id()]);
-    let took = b.ping(a.name()).timeout(Duration::from_secs(1)).await.unwrap();
-    assert!(took < Duration::from_secs(1));
+    let elapsed = b.ping(a.name()).timeout(Duration::from_secs(1)).await.unwrap();
+    assert!(elapsed < Duration::from_secs(1));
     a.shutdown().await;
     assert_eq!(events.next().await, Some(down(&a.id(), distribute::node::DisconnectReason::Left)));
     b.shutdown().await;
@@ -53,18 +53,18 @@ async fn shutdown_immediately_after_connect_notifies_peer() {
 async fn forwarded_address_still_reaches_its_mailbox() {
     let cookie = Cookie::generate();
     let (a, b, c) = (node("a", &cookie).await, node("b", &cookie).await, node("c", &cookie).await);
-    let mut home = a.mailbox::<String>();
+    let mut origin = a.mailbox::<String>();
     let mut relay = b.mailbox::<Address<String>>();
     let mut end = c.mailbox::<Address<String>>();
 
-    let there = relay.address().bind(&a);
-    there.send(home.address()).await.unwrap();
-    let carried = relay.recv().await.unwrap();
-    end.address().bind(&b).send(carried).await.unwrap();
-    let carried = end.recv().await.unwrap();
-    assert_eq!(carried, home.address());
-    carried.send("hello".into()).await.unwrap();
-    assert_eq!(home.recv().await.as_deref(), Some("hello"));
+    let remote = relay.address().bind(&a);
+    remote.send(origin.address()).await.unwrap();
+    let forwarded = relay.recv().await.unwrap();
+    end.address().bind(&b).send(forwarded).await.unwrap();
+    let forwarded = end.recv().await.unwrap();
+    assert_eq!(forwarded, origin.address());
+    forwarded.send("hello".into()).await.unwrap();
+    assert_eq!(origin.recv().await.as_deref(), Some("hello"));
 }
 
 /// A thousand concurrent calls, a panic, a missing method and a timeout.
@@ -77,7 +77,7 @@ async fn calls_return_response_or_typed_error() {
     let cookie = Cookie::generate();
     let (a, b) = (node("a", &cookie).await, node("b", &cookie).await);
     b.handle(DOUBLE, |n| async move { 2 * n }).unwrap();
-    b.handle(PANIC, |_| async move { panic!("as told") }).unwrap();
+    b.handle(PANIC, |_| async move { panic!("deliberate panic") }).unwrap();
     b.handle(NEVER, |_| std::future::pending()).unwrap();
 
     let mut calls = tokio::task::JoinSet::new();
@@ -86,14 +86,14 @@ async fn calls_return_response_or_typed_error() {
         calls.spawn(async move { (n, a.call(&to, DOUBLE, n).await) });
     }
     while let Some(done) = calls.join_next().await {
-        let (n, answer) = done.unwrap();
-        assert_eq!(answer, Ok(2 * n));
+        let (n, response) = done.unwrap();
+        assert_eq!(response, Ok(2 * n));
     }
     assert_eq!(a.call(b.name(), PANIC, 1).await, Err(CallError::Panicked));
     assert_eq!(a.call(b.name(), MISSING, 1).await, Err(CallError::NoSuchMethod("missing".into())));
-    let soon = Duration::from_millis(50);
-    let late = a.call(b.name(), NEVER, 1).timeout(soon).await.unwrap_err();
-    assert_eq!(late, CallError::Timeout(soon));
+    let short = Duration::from_millis(50);
+    let late = a.call(b.name(), NEVER, 1).timeout(short).await.unwrap_err();
+    assert_eq!(late, CallError::Timeout(short));
     assert_eq!(late.effect(), Effect::Unknown);
     assert_eq!(a.call(b.name(), DOUBLE, 4).await, Ok(8));
     b.shutdown().await;
@@ -105,11 +105,11 @@ async fn small_and_large_messages_arrive_in_order() {
     let cookie = Cookie::generate();
     let (a, b) = (node("a", &cookie).await, node("b", &cookie).await);
     let mut inbox = b.mailbox::<distribute::Bytes>();
-    let there = inbox.address().bind(&a);
+    let remote = inbox.address().bind(&a);
     let sending = tokio::spawn(async move {
         for n in 0..60u8 {
             let size = if n % 3 == 0 { 2_000_000 } else { 1 };
-            there.send(vec![n; size].into()).await.unwrap();
+            remote.send(vec![n; size].into()).await.unwrap();
         }
     });
     for n in 0..60u8 {
@@ -125,12 +125,12 @@ async fn send_after_session_end_fails_once() {
     let cookie = Cookie::generate();
     let (a, b) = (node("a", &cookie).await, node("b", &cookie).await);
     let mut inbox = b.mailbox::<u64>();
-    let there = inbox.address().bind(&a);
-    there.send(1).await.unwrap();
+    let remote = inbox.address().bind(&a);
+    remote.send(1).await.unwrap();
     assert_eq!(inbox.recv().await, Some(1));
     a.disconnect(b.name()).await;
-    assert_eq!(there.send(2).await, Err(SendError::SessionEnded(b.id())));
-    there.send(3).await.unwrap();
+    assert_eq!(remote.send(2).await, Err(SendError::SessionEnded(b.id())));
+    remote.send(3).await.unwrap();
     assert_eq!(inbox.recv().await, Some(3));
 }
 

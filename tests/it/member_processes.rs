@@ -12,7 +12,7 @@ use crate::common::{millis, secs};
 const SUSPECTED: Method<(), Vec<String>> = Method::new("suspected");
 /// Responds once the node sees the member in the given state, with at least this generation and incarnation. Returns
 /// both.
-const UNTIL: Method<(NodeName, String, u64, u64), (u64, u64)> = Method::new("until");
+const WAIT_FOR: Method<(NodeName, String, u64, u64), (u64, u64)> = Method::new("wait_for");
 
 const CHILD: &str = "DISTRIBUTE_TEST_MEMBER";
 
@@ -49,7 +49,7 @@ async fn start(name: &str, cookie: Cookie, join: Option<&str>, generation: Optio
         }
     });
     node.handle(SUSPECTED, move |()| std::future::ready(suspected.lock().unwrap().clone())).unwrap();
-    node.handle(UNTIL, move |(name, state, generation, incarnation)| {
+    node.handle(WAIT_FOR, move |(name, state, generation, incarnation)| {
         let membership = membership.clone();
         async move {
             let is_wanted = move |member: &&Member| {
@@ -93,13 +93,13 @@ impl Cluster {
     }
 
     /// Starts the parent and two children. Returns when all see each other.
-    async fn three() -> (Self, Process, Process) {
+    async fn with_two_children() -> (Self, Process, Process) {
         let cluster = Self::new().await;
         let (one, two) = (cluster.child("one@127.0.0.1:0", None), cluster.child("two@127.0.0.1:0", None));
-        in_time("three to see each other", cluster.membership().wait_for_alive(3)).await;
+        within_limit("forming the cluster", cluster.membership().wait_for_alive(3)).await;
         for child in [&one, &two] {
-            for of in [&one, &two] {
-                cluster.until_seen(&child.name, &of.name, "Alive").await;
+            for target in [&one, &two] {
+                cluster.wait_for_state(&child.name, &target.name, "Alive").await;
             }
         }
         (cluster, one, two)
@@ -110,29 +110,36 @@ impl Cluster {
     }
 
     /// Waits until a child sees a member in the given state. Returns its generation and incarnation.
-    async fn until_seen(&self, at: &NodeName, of: &NodeName, state: &str) -> (u64, u64) {
-        self.until(at, of, state, 0, 0).await
+    async fn wait_for_state(&self, observer: &NodeName, target: &NodeName, state: &str) -> (u64, u64) {
+        self.wait_for_member(observer, target, state, 0, 0).await
     }
 
-    /// Like `until_seen`, with a minimum generation and incarnation.
-    async fn until(&self, at: &NodeName, of: &NodeName, state: &str, generation: u64, incarnation: u64) -> (u64, u64) {
-        let wanted = (of.clone(), state.to_owned(), generation, incarnation);
-        let seen = self.node.call(at, UNTIL, wanted).timeout(secs(40)).await;
-        seen.unwrap_or_else(|error| panic!("{at} does not see {of} {state}: {error}"))
+    /// Like `wait_for_state`, with a minimum generation and incarnation.
+    async fn wait_for_member(
+        &self,
+        observer: &NodeName,
+        target: &NodeName,
+        state: &str,
+        generation: u64,
+        incarnation: u64,
+    ) -> (u64, u64) {
+        let wanted = (target.clone(), state.to_owned(), generation, incarnation);
+        let seen = self.node.call(observer, WAIT_FOR, wanted).timeout(secs(40)).await;
+        seen.unwrap_or_else(|error| panic!("{observer} does not see {target} {state}: {error}"))
     }
 
-    async fn suspected(&self, at: &NodeName) -> Vec<String> {
-        self.node.call(at, SUSPECTED, ()).await.unwrap()
+    async fn suspected(&self, observer: &NodeName) -> Vec<String> {
+        self.node.call(observer, SUSPECTED, ()).await.unwrap()
     }
 }
 
-async fn in_time<T>(what: &str, wait: impl IntoFuture<Output = T>) -> T {
-    tokio::time::timeout(secs(40), wait).await.unwrap_or_else(|_| panic!("{what} took too long"))
+async fn within_limit<T>(case: &str, wait: impl IntoFuture<Output = T>) -> T {
+    tokio::time::timeout(secs(40), wait).await.unwrap_or_else(|_| panic!("{case} took too long"))
 }
 
 /// Waits for a change of one member.
-async fn change_of(changes: &mut Subscription<MemberEvent>, name: &NodeName) -> MemberChange {
-    in_time("a change", async {
+async fn next_change_of(changes: &mut Subscription<MemberEvent>, name: &NodeName) -> MemberChange {
+    within_limit("a change", async {
         loop {
             let MemberEvent::Change(change) = changes.next().await.unwrap() else { continue };
             if member_of(&change).is_some_and(|member| member.id.name() == name) {
@@ -160,15 +167,15 @@ fn member_of(change: &MemberChange) -> Option<&Member> {
 /// One of three nodes is killed. The other two declare it dead, and suspect no other node.
 #[tokio::test]
 async fn killed_member_is_declared_dead() {
-    let (cluster, one, mut two) = Cluster::three().await;
+    let (cluster, one, mut two) = Cluster::with_two_children().await;
     let mut changes = cluster.membership().subscribe();
     two.child.kill().unwrap();
     let killed = Instant::now();
-    assert!(matches!(change_of(&mut changes, &two.name).await, MemberChange::Suspected { .. }));
+    assert!(matches!(next_change_of(&mut changes, &two.name).await, MemberChange::Suspected { .. }));
     let suspected = killed.elapsed();
-    assert!(matches!(change_of(&mut changes, &two.name).await, MemberChange::Died { .. }));
+    assert!(matches!(next_change_of(&mut changes, &two.name).await, MemberChange::Died { .. }));
     let dead = killed.elapsed();
-    cluster.until_seen(&one.name, &two.name, "Dead").await;
+    cluster.wait_for_state(&one.name, &two.name, "Dead").await;
     println!("suspected after {suspected:?}, dead after {dead:?}, by both after {:?}", killed.elapsed());
     assert_eq!(cluster.suspected(&one.name).await, [two.name.to_string()]);
 }
@@ -176,34 +183,34 @@ async fn killed_member_is_declared_dead() {
 /// A process that is stopped for less than the shortest suspicion is not declared dead.
 #[tokio::test]
 async fn briefly_stopped_process_refutes_suspicion() {
-    let (cluster, one, two) = Cluster::three().await;
+    let (cluster, one, two) = Cluster::with_two_children().await;
     let mut changes = cluster.membership().subscribe();
     two.signal("STOP");
-    assert!(matches!(change_of(&mut changes, &two.name).await, MemberChange::Suspected { .. }));
+    assert!(matches!(next_change_of(&mut changes, &two.name).await, MemberChange::Suspected { .. }));
     two.signal("CONT");
-    let change = change_of(&mut changes, &two.name).await;
+    let change = next_change_of(&mut changes, &two.name).await;
     assert!(matches!(change, MemberChange::Refuted(_)), "{change:?}");
-    cluster.until(&one.name, &two.name, "Alive", 0, 1).await;
+    cluster.wait_for_member(&one.name, &two.name, "Alive", 0, 1).await;
 }
 
 /// A process that is stopped for longer is declared dead. When it continues, it refutes its death and returns with the
 /// same generation.
 #[tokio::test]
 async fn resumed_process_refutes_death_and_keeps_generation() {
-    let (cluster, one, two) = Cluster::three().await;
-    let before = cluster.until_seen(&one.name, &two.name, "Alive").await;
+    let (cluster, one, two) = Cluster::with_two_children().await;
+    let before = cluster.wait_for_state(&one.name, &two.name, "Alive").await;
     two.signal("STOP");
-    cluster.until_seen(&one.name, &two.name, "Dead").await;
-    let here = cluster.membership();
+    cluster.wait_for_state(&one.name, &two.name, "Dead").await;
+    let membership = cluster.membership();
     let name = two.name.clone();
     let is_dead = move |member: &Member| *member.id.name() == name && member.state == MemberState::Dead;
-    in_time("the parent to see it dead", here.wait_until(move |members| members.iter().any(&is_dead))).await;
-    let mut changes = here.subscribe();
+    within_limit("detecting the death", membership.wait_until(move |members| members.iter().any(&is_dead))).await;
+    let mut changes = membership.subscribe();
     two.signal("CONT");
     let continued = Instant::now();
-    assert!(matches!(change_of(&mut changes, &two.name).await, MemberChange::Returned(_)));
-    let after = cluster.until(&one.name, &two.name, "Alive", 0, before.1 + 1).await;
-    println!("back {:?} after it went on", continued.elapsed());
+    assert!(matches!(next_change_of(&mut changes, &two.name).await, MemberChange::Returned(_)));
+    let after = cluster.wait_for_member(&one.name, &two.name, "Alive", 0, before.1 + 1).await;
+    println!("alive {:?} after SIGCONT", continued.elapsed());
     assert_eq!(after.0, before.0, "the same generation");
 }
 
@@ -211,19 +218,19 @@ async fn resumed_process_refutes_death_and_keeps_generation() {
 #[tokio::test]
 async fn clock_that_stepped_back_does_not_block_a_restart() {
     const HOUR: u64 = 3_600_000_000;
-    let (cluster, one, mut two) = Cluster::three().await;
-    let (before, _) = cluster.until_seen(&one.name, &two.name, "Alive").await;
+    let (cluster, one, mut two) = Cluster::with_two_children().await;
+    let (before, _) = cluster.wait_for_state(&one.name, &two.name, "Alive").await;
     two.child.kill().unwrap();
     two.child.wait().unwrap();
     let restarted = Instant::now();
-    let again = cluster.child(two.name.as_str(), Some(before - HOUR));
-    cluster.until(&one.name, &again.name, "Alive", before + 1, 0).await;
+    let successor = cluster.child(two.name.as_str(), Some(before - HOUR));
+    cluster.wait_for_member(&one.name, &successor.name, "Alive", before + 1, 0).await;
     let is_back = move |member: &Member| member.id.generation() > before && member.state == MemberState::Alive;
-    let (membership, name) = (cluster.membership(), again.name.clone());
-    in_time(
-        "the parent to see it",
+    let (membership, name) = (cluster.membership(), successor.name.clone());
+    within_limit(
+        "detecting the restart",
         membership.wait_until(move |members| members.iter().any(|m| *m.id.name() == name && is_back(m))),
     )
     .await;
-    println!("back everywhere {:?} after the restart began", restarted.elapsed());
+    println!("alive on all nodes {:?} after the restart", restarted.elapsed());
 }

@@ -22,19 +22,19 @@ async fn cluster(world: &World, size: u8) -> Vec<Node> {
     for host in 2..=size {
         nodes.push(world.builder("n", host).join(nodes[0].name()).start().await.unwrap());
     }
-    all_see(&nodes, size.into()).await;
+    wait_for_alive_exactly(&nodes, size.into()).await;
     nodes
 }
 
 /// Configuration of a node that is dropped without a shutdown, and whose port must be free soon.
-fn hasty() -> Config {
+fn short_shutdown() -> Config {
     let mut config = Config::default();
     config.shutdown_timeout = millis(100);
     config
 }
 
 /// Waits until each node sees exactly `alive` live members.
-async fn all_see(nodes: &[Node], alive: usize) {
+async fn wait_for_alive_exactly(nodes: &[Node], alive: usize) {
     for node in nodes {
         let membership = node.membership();
         let seen = membership.wait_until(move |members| members.iter().filter(|m| m.state.is_live()).count() == alive);
@@ -44,7 +44,7 @@ async fn all_see(nodes: &[Node], alive: usize) {
 }
 
 /// Waits for a change of the given node's member.
-async fn change_of(changes: &mut Subscription<MemberEvent>, node: &Node) -> MemberChange {
+async fn next_change_of(changes: &mut Subscription<MemberEvent>, node: &Node) -> MemberChange {
     let waiting = async {
         loop {
             if let MemberEvent::Change(change) = changes.next().await.unwrap()
@@ -71,8 +71,8 @@ fn is_about(change: &MemberChange, node: &Node) -> bool {
     }
 }
 
-fn state(at: &Node, of: &Node) -> MemberState {
-    at.membership().member(of.name()).unwrap().state
+fn state(observer: &Node, target: &Node) -> MemberState {
+    observer.membership().member(target.name()).unwrap().state
 }
 
 fn suspicions(nodes: &[Node]) -> u64 {
@@ -88,10 +88,10 @@ fn suspicions(nodes: &[Node]) -> u64 {
 #[tokio::test(start_paused = true)]
 async fn nodes_joined_through_one_seed_see_each_other() {
     let world = World::new(301);
-    let began = Instant::now();
+    let started = Instant::now();
     let nodes = cluster(&world, 8).await;
-    println!("eight nodes saw each other after {:?}", began.elapsed());
-    assert!(began.elapsed() < secs(5));
+    println!("eight nodes saw each other after {:?}", started.elapsed());
+    assert!(started.elapsed() < secs(5));
     tokio::time::sleep(secs(200)).await;
     let alive = nodes[0].membership().alive();
     assert_eq!(alive.len(), 8);
@@ -105,7 +105,7 @@ async fn nodes_joined_through_one_seed_see_each_other() {
     }
 }
 
-/// A node is ready when it sees the configured number of members, and not before.
+/// `wait_for_alive` returns when the node sees the given number of members, and not before.
 #[tokio::test(start_paused = true)]
 async fn wait_for_alive_ends_when_enough_members_joined() {
     let world = World::new(302);
@@ -113,8 +113,8 @@ async fn wait_for_alive_ends_when_enough_members_joined() {
     let membership = one.membership();
     let mut ready = tokio::spawn(async move { membership.wait_for_alive(3).await });
     let two = world.builder("n", 2).join(one.name()).start().await.unwrap();
-    all_see(&[one.clone(), two.clone()], 2).await;
-    assert!(tokio::time::timeout(secs(30), &mut ready).await.is_err(), "two are not three");
+    wait_for_alive_exactly(&[one.clone(), two.clone()], 2).await;
+    assert!(tokio::time::timeout(secs(30), &mut ready).await.is_err(), "only two members are alive");
     let three = world.builder("n", 3).join(two.name()).start().await.unwrap();
     let seen = tokio::time::timeout(secs(10), ready).await.unwrap().unwrap().unwrap();
     assert_eq!(seen, [one.id(), two.id(), three.id()]);
@@ -126,22 +126,22 @@ async fn unresponsive_node_is_declared_dead_by_all() {
     let world = World::new(303);
     let nodes = cluster(&world, 5).await;
     tokio::time::sleep(secs(20)).await;
-    let (dead, living) = nodes.split_last().unwrap();
-    let mut changes: Vec<_> = living.iter().map(|node| node.membership().subscribe()).collect();
+    let (dead, survivors) = nodes.split_last().unwrap();
+    let mut changes: Vec<_> = survivors.iter().map(|node| node.membership().subscribe()).collect();
     world.network.freeze(ip(5));
-    let began = Instant::now();
+    let started = Instant::now();
     for changes in &mut changes {
-        assert!(matches!(change_of(changes, dead).await, MemberChange::Suspected { .. }));
+        assert!(matches!(next_change_of(changes, dead).await, MemberChange::Suspected { .. }));
     }
-    println!("all suspected it after {:?}", began.elapsed());
-    assert!(began.elapsed() < secs(10));
+    println!("all suspected it after {:?}", started.elapsed());
+    assert!(started.elapsed() < secs(10));
     for changes in &mut changes {
-        assert!(matches!(change_of(changes, dead).await, MemberChange::Died { .. }));
+        assert!(matches!(next_change_of(changes, dead).await, MemberChange::Died { .. }));
     }
-    println!("all declared it dead after {:?}", began.elapsed());
-    assert!(began.elapsed() < secs(30));
-    for node in living {
-        assert!(living.iter().all(|other| state(node, other) == MemberState::Alive));
+    println!("all declared it dead after {:?}", started.elapsed());
+    assert!(started.elapsed() < secs(30));
+    for node in survivors {
+        assert!(survivors.iter().all(|other| state(node, other) == MemberState::Alive));
         assert!(matches!(node.health(), Health::Degraded(_)));
         assert_eq!(node.membership().alive().len(), 4);
     }
@@ -155,8 +155,8 @@ async fn members_return_after_partition_heals() {
     let nodes = cluster(&world, 5).await;
     tokio::time::sleep(secs(20)).await;
     let before = nodes[0].membership().alive();
-    let (few, many): (Vec<_>, Vec<_>) = ((1..=2).map(ip).collect(), (3..=5).map(ip).collect());
-    world.network.partition(&few, &many);
+    let (minority, majority): (Vec<_>, Vec<_>) = ((1..=2).map(ip).collect(), (3..=5).map(ip).collect());
+    world.network.partition(&minority, &majority);
     tokio::time::sleep(secs(3)).await;
     world.network.heal_all();
     tokio::time::sleep(secs(40)).await;
@@ -165,16 +165,16 @@ async fn members_return_after_partition_heals() {
         assert_eq!(counters.deaths, 0, "{} {counters:?}", node.name());
         assert_eq!(node.membership().alive(), before);
     }
-    world.network.partition(&few, &many);
-    all_see(&nodes[..2], 2).await;
-    all_see(&nodes[2..], 3).await;
+    world.network.partition(&minority, &majority);
+    wait_for_alive_exactly(&nodes[..2], 2).await;
+    wait_for_alive_exactly(&nodes[2..], 3).await;
     assert!(!nodes[0].membership().has_quorum(5) && nodes[4].membership().has_quorum(5));
     tokio::time::sleep(secs(120)).await;
     world.network.heal_all();
-    let began = Instant::now();
-    all_see(&nodes, 5).await;
-    println!("healed after {:?}", began.elapsed());
-    assert!(began.elapsed() < secs(60), "within two sync intervals: {:?}", began.elapsed());
+    let started = Instant::now();
+    wait_for_alive_exactly(&nodes, 5).await;
+    println!("healed after {:?}", started.elapsed());
+    assert!(started.elapsed() < secs(60), "within two sync intervals: {:?}", started.elapsed());
     for node in &nodes {
         assert_eq!(node.membership().alive(), before, "the same generations");
     }
@@ -186,12 +186,12 @@ async fn two_isolated_nodes_reconnect_after_heal() {
     let world = World::new(305);
     let nodes = cluster(&world, 2).await;
     world.network.cut(ip(1), ip(2));
-    all_see(&nodes, 1).await;
+    wait_for_alive_exactly(&nodes, 1).await;
     assert_eq!(nodes[0].health(), Health::Isolated(vec![HealthIssue::Alone, died(&nodes[1])]));
     world.network.heal_all();
-    let began = Instant::now();
-    all_see(&nodes, 2).await;
-    assert!(began.elapsed() < secs(60), "{:?}", began.elapsed());
+    let started = Instant::now();
+    wait_for_alive_exactly(&nodes, 2).await;
+    assert!(started.elapsed() < secs(60), "{:?}", started.elapsed());
 }
 
 fn died(node: &Node) -> HealthIssue {
@@ -212,7 +212,6 @@ async fn member_reachable_through_others_stays_alive() {
     }
 }
 
-/// Bad network conditions cause no deaths either.
 #[tokio::test(start_paused = true)]
 async fn packet_loss_causes_no_deaths() {
     let world = World::new(307);
@@ -236,21 +235,21 @@ async fn leave_is_visible_at_once() {
     let suspicions_before = suspicions(&nodes);
     let mut changes: Vec<_> = nodes[..3].iter().map(|node| node.membership().subscribe()).collect();
     let leaver = nodes.pop().unwrap();
-    let (old, began) = (leaver.id(), Instant::now());
+    let (old, started) = (leaver.id(), Instant::now());
     leaver.shutdown().await;
     for changes in &mut changes {
-        assert!(matches!(change_of(changes, &leaver).await, MemberChange::Left(_)));
+        assert!(matches!(next_change_of(changes, &leaver).await, MemberChange::Left(_)));
     }
-    assert!(began.elapsed() < secs(2), "{:?}", began.elapsed());
+    assert!(started.elapsed() < secs(2), "{:?}", started.elapsed());
     // Generations come from the system clock, which a paused test does not advance.
-    let again = world.builder("n", 4).join(nodes[0].name()).generation(old.generation() + 1).start().await.unwrap();
+    let restarted = world.builder("n", 4).join(nodes[0].name()).generation(old.generation() + 1).start().await.unwrap();
     for changes in &mut changes {
-        let MemberChange::Joined(member) = change_of(changes, &again).await else { panic!("it joins again") };
-        assert_eq!(member.id, again.id());
+        let MemberChange::Joined(member) = next_change_of(changes, &restarted).await else { panic!("expected a join") };
+        assert_eq!(member.id, restarted.id());
     }
     tokio::time::sleep(secs(60)).await;
     assert_eq!(suspicions(&nodes), suspicions_before);
-    assert!(nodes.iter().all(|node| state(node, &again) == MemberState::Alive));
+    assert!(nodes.iter().all(|node| state(node, &restarted) == MemberState::Alive));
 }
 
 /// A node that restarts before its failure is detected supersedes its old generation at once on all nodes, even if its
@@ -260,8 +259,8 @@ async fn restarted_node_supersedes_old_generation() {
     for step in [1, -3_600_000_000_i64] {
         let world = World::new(309);
         let mut nodes = cluster(&world, 3).await;
-        nodes.push(world.builder("n", 4).join(nodes[0].name()).config(hasty()).start().await.unwrap());
-        all_see(&nodes, 4).await;
+        nodes.push(world.builder("n", 4).join(nodes[0].name()).config(short_shutdown()).start().await.unwrap());
+        wait_for_alive_exactly(&nodes, 4).await;
         tokio::time::sleep(secs(10)).await;
         let mut changes: Vec<_> = nodes[..3].iter().map(|node| node.membership().subscribe()).collect();
         let old = nodes.pop().unwrap();
@@ -271,11 +270,11 @@ async fn restarted_node_supersedes_old_generation() {
         // Its last packets are lost, and its port is free for the next generation.
         tokio::time::sleep(millis(2500)).await;
         world.network.thaw(ip(4));
-        let again = world.builder("n", 4).join(nodes[0].name()).generation(generation).start().await.unwrap();
-        let began = Instant::now();
+        let restarted = world.builder("n", 4).join(nodes[0].name()).generation(generation).start().await.unwrap();
+        let started = Instant::now();
         for changes in &mut changes {
             loop {
-                match change_of(changes, &again).await {
+                match next_change_of(changes, &restarted).await {
                     MemberChange::Superseded { member, .. } | MemberChange::Joined(member) => {
                         assert_eq!(member.state, MemberState::Alive);
                         break;
@@ -285,12 +284,12 @@ async fn restarted_node_supersedes_old_generation() {
                 }
             }
         }
-        println!("the new generation was seen by all after {:?}", began.elapsed());
-        assert!(began.elapsed() < secs(5), "{:?}", began.elapsed());
+        println!("the new generation was seen by all after {:?}", started.elapsed());
+        assert!(started.elapsed() < secs(5), "{:?}", started.elapsed());
         tokio::time::sleep(secs(60)).await;
         for node in &nodes {
-            assert_eq!(node.membership().member(again.name()).unwrap().id, again.id());
-            assert_eq!(state(node, &again), MemberState::Alive);
+            assert_eq!(node.membership().member(restarted.name()).unwrap().id, restarted.id());
+            assert_eq!(state(node, &restarted), MemberState::Alive);
         }
     }
 }
@@ -305,30 +304,30 @@ async fn addresses_work_after_generation_is_raised() {
     let world = World::new(311);
     let one = world.node("n", 1).await;
     let first = world.builder("n", 2).join(one.name()).start().await.unwrap();
-    all_see(std::slice::from_ref(&one), 2).await;
+    wait_for_alive_exactly(std::slice::from_ref(&one), 2).await;
     let before = first.id().generation();
     first.shutdown().await;
 
-    let again = world.builder("n", 2).generation(1).start().await.unwrap();
-    let mut inbox = again.mailbox::<u64>();
+    let restarted = world.builder("n", 2).generation(1).start().await.unwrap();
+    let mut inbox = restarted.mailbox::<u64>();
     let (address, mailbox_id) = (inbox.address(), inbox.id());
-    let _registration = again.registry().register(COUNTER, &inbox).await.unwrap();
-    again.groups().join(COUNTERS, &inbox).unwrap();
-    let mut monitors = vec![again.monitor(&address)];
-    again
+    let _registration = restarted.registry().register(COUNTER, &inbox).await.unwrap();
+    restarted.groups().join(COUNTERS, &inbox).unwrap();
+    let mut monitors = vec![restarted.monitor(&address)];
+    restarted
         .handle(WAIT, |n| async move {
             tokio::time::sleep(secs(2)).await;
             n
         })
         .unwrap();
-    let mut events = Sessions::of(&again);
-    one.connect(again.name()).await.unwrap();
+    let mut events = Sessions::of(&restarted);
+    one.connect(restarted.name()).await.unwrap();
     monitors.push(one.monitor(&address.bind(&one)));
     let call = tokio::spawn({
-        let (one, again) = (one.clone(), again.id());
-        async move { one.call(&again, WAIT, 7).await }
+        let (one, restarted) = (one.clone(), restarted.id());
+        async move { one.call(&restarted, WAIT, 7).await }
     });
-    let renewed = async {
+    let raised = async {
         loop {
             match events.next().await.unwrap() {
                 SessionChange::Up(_) => {}
@@ -337,10 +336,10 @@ async fn addresses_work_after_generation_is_raised() {
             }
         }
     };
-    let renewed = tokio::time::timeout(secs(15), renewed).await.expect("a greater generation");
-    assert!(renewed.generation() > before && again.id().generation() > before);
-    assert_eq!((&renewed, mailbox_id.node()), (&again.id(), &again.id()), "it is the same generation");
-    assert_eq!(call.await.unwrap(), Ok(7), "a call that was open");
+    let raised = tokio::time::timeout(secs(15), raised).await.expect("a greater generation");
+    assert!(raised.generation() > before && restarted.id().generation() > before);
+    assert_eq!((&raised, mailbox_id.node()), (&restarted.id(), &restarted.id()), "the old and the raised id are equal");
+    assert_eq!(call.await.unwrap(), Ok(7), "a pending call completes");
 
     let found = tokio::time::timeout(secs(15), one.registry().wait_for(COUNTER)).await.unwrap().unwrap();
     assert_eq!(found.id(), &mailbox_id);
@@ -348,9 +347,9 @@ async fn addresses_work_after_generation_is_raised() {
         address.send(n as u64).await.unwrap();
         assert_eq!(inbox.recv().await, Some(n as u64));
     }
-    assert_eq!(again.groups().members(COUNTERS).len(), 1);
+    assert_eq!(restarted.groups().members(COUNTERS).len(), 1);
     let membership = one.membership();
-    let is_seen = move |members: &[Member]| members.iter().any(|member| member.id == renewed);
+    let is_seen = move |members: &[Member]| members.iter().any(|member| member.id == raised);
     assert!(membership.wait_until(is_seen).timeout(secs(15)).await.is_some());
     tokio::time::sleep(secs(60)).await;
     assert_eq!(one.groups().members(COUNTERS).len(), 1);
@@ -397,13 +396,14 @@ async fn publication_reaches_each_node_once() {
     for reader in &mut readers {
         let mut seen = Vec::new();
         while seen.len() < nodes.len() {
-            let fact = tokio::time::timeout(secs(30), reader.next()).await.expect("every fact").unwrap();
-            assert_eq!(fact.from, nodes[fact.value as usize].id());
-            seen.push(fact.value);
+            let publication =
+                tokio::time::timeout(secs(30), reader.next()).await.expect("every publication arrives").unwrap();
+            assert_eq!(publication.from, nodes[publication.value as usize].id());
+            seen.push(publication.value);
         }
         seen.sort_unstable();
         assert_eq!(seen, [0, 1, 2, 3, 4, 5]);
-        assert!(tokio::time::timeout(secs(30), reader.next()).await.is_err(), "each once");
+        assert!(tokio::time::timeout(secs(30), reader.next()).await.is_err(), "no publication arrives twice");
     }
     const LONG: Topic<Vec<u8>> = Topic::new("long");
     let error = nodes[0].gossip().publish(LONG, &vec![0; 1024]).await.unwrap_err();
@@ -416,10 +416,10 @@ async fn publish_beyond_limit_is_rejected() {
     let world = World::new(312);
     let nodes = cluster(&world, 3).await;
     let gossip = nodes[0].gossip();
-    let mut taken = 0;
+    let mut accepted = 0;
     while gossip.publish(NEWS, &1).await.is_ok() {
-        taken += 1;
-        assert!(taken <= 256);
+        accepted += 1;
+        assert!(accepted <= 256);
     }
     assert!(matches!(gossip.publish(NEWS, &1).await, Err(SendError::Full)));
     tokio::time::sleep(secs(30)).await;
@@ -432,19 +432,19 @@ async fn publish_beyond_limit_is_rejected() {
 async fn node_of_other_cluster_at_member_address_is_rejected() {
     let world = World::new(313);
     let nodes = cluster(&world, 2).await;
-    let gone = world.builder("n", 3).join(nodes[0].name()).config(hasty()).start().await.unwrap();
-    all_see(&nodes, 3).await;
+    let crashed = world.builder("n", 3).join(nodes[0].name()).config(short_shutdown()).start().await.unwrap();
+    wait_for_alive_exactly(&nodes, 3).await;
     world.network.freeze(ip(3));
-    all_see(&nodes, 2).await;
-    drop(gone);
+    wait_for_alive_exactly(&nodes, 2).await;
+    drop(crashed);
     tokio::time::sleep(secs(3)).await;
     world.network.thaw(ip(3));
-    let stranger = world.builder("n", 3).cluster("other").join(nodes[0].name()).start().await.unwrap();
-    let error = nodes[0].connect(stranger.name()).await.unwrap_err();
+    let outsider = world.builder("n", 3).cluster("other").join(nodes[0].name()).start().await.unwrap();
+    let error = nodes[0].connect(outsider.name()).await.unwrap_err();
     assert!(matches!(error, ConnectError::Auth(_)), "{error:?}");
     tokio::time::sleep(secs(120)).await;
-    assert_eq!(stranger.membership().alive(), [stranger.id()]);
-    all_see(&nodes, 2).await;
+    assert_eq!(outsider.membership().alive(), [outsider.id()]);
+    wait_for_alive_exactly(&nodes, 2).await;
 }
 
 /// An outbound-only node is a normal member. It keeps connections open, and is declared dead when none of them
@@ -453,42 +453,42 @@ async fn node_of_other_cluster_at_member_address_is_rejected() {
 async fn outbound_only_node_is_a_member() {
     let world = World::new(314);
     let mut nodes = cluster(&world, 4).await;
-    let hidden = world.builder("hidden", 9).outbound_only().join(nodes[0].name()).start().await.unwrap();
-    nodes.push(hidden.clone());
-    all_see(&nodes, 5).await;
+    let outbound = world.builder("outbound", 9).outbound_only().join(nodes[0].name()).start().await.unwrap();
+    nodes.push(outbound.clone());
+    wait_for_alive_exactly(&nodes, 5).await;
     tokio::time::sleep(secs(300)).await;
-    all_see(&nodes, 5).await;
-    let linked = hidden.stats().peers.iter().filter(|peer| peer.connection.is_some()).count();
-    assert!(linked >= 3, "{linked} connections are kept");
+    wait_for_alive_exactly(&nodes, 5).await;
+    let connected = outbound.stats().peers.iter().filter(|peer| peer.connection.is_some()).count();
+    assert!(connected >= 3, "{connected} connections are kept");
     assert_eq!(suspicions(&nodes), 0);
     // One of its connections stops responding, but other members still reach it.
     world.network.cut(ip(1), ip(9));
     tokio::time::sleep(secs(60)).await;
-    assert_eq!(state(&nodes[2], &hidden), MemberState::Alive);
+    assert_eq!(state(&nodes[2], &outbound), MemberState::Alive);
     world.network.freeze(ip(9));
-    all_see(&nodes[..4], 4).await;
+    wait_for_alive_exactly(&nodes[..4], 4).await;
 }
 
 /// All members move to other addresses, one after the other, with new names. Nodes still find them through a DNS name.
 #[tokio::test(start_paused = true)]
 async fn moved_node_is_found_through_dns() {
     let world = World::new(315);
-    let points_to =
+    let set_dns =
         |hosts: &[u8]| world.network.set_dns("shop.internal", &hosts.iter().copied().map(ip).collect::<Vec<IpAddr>>());
     let start = |host: u8| world.builder("n", host).discover(Dns::new("shop.internal:4370").unwrap()).start();
-    points_to(&[1]);
+    set_dns(&[1]);
     let (one, two) = (start(1).await.unwrap(), start(2).await.unwrap());
-    all_see(&[one.clone(), two.clone()], 2).await;
+    wait_for_alive_exactly(&[one.clone(), two.clone()], 2).await;
     // The two nodes are cut off from each other, and one moves to an address that the other has never seen.
     world.network.cut(ip(1), ip(2));
-    all_see(&[one.clone(), two.clone()], 1).await;
+    wait_for_alive_exactly(&[one.clone(), two.clone()], 1).await;
     one.shutdown().await;
     let moved = start(7).await.unwrap();
-    points_to(&[7]);
-    let began = Instant::now();
-    all_see(&[two, moved], 2).await;
-    println!("found after {:?}", began.elapsed());
-    assert!(began.elapsed() < secs(30), "{:?}", began.elapsed());
+    set_dns(&[7]);
+    let started = Instant::now();
+    wait_for_alive_exactly(&[two, moved], 2).await;
+    println!("found after {:?}", started.elapsed());
+    assert!(started.elapsed() < secs(30), "{:?}", started.elapsed());
 }
 
 /// A health check pings all members concurrently and returns which of them responded in time.
@@ -497,9 +497,9 @@ async fn health_check_pings_all_members() {
     let world = World::new(316);
     let nodes = cluster(&world, 5).await;
     world.network.freeze(ip(5));
-    let began = Instant::now();
+    let started = Instant::now();
     let results = nodes[0].membership().ping_all().timeout(secs(2)).await;
-    assert!(began.elapsed() <= millis(2100), "{:?}", began.elapsed());
+    assert!(started.elapsed() <= millis(2100), "{:?}", started.elapsed());
     let responded: Vec<_> = results.iter().map(|(_, result)| result.is_ok()).collect();
     assert_eq!(responded, [true, true, true, false]);
 }

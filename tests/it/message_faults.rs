@@ -28,24 +28,24 @@ fn numbered(n: u64, size: usize) -> Bytes {
 }
 
 fn is_numbered(body: &Bytes, n: u64, size: usize) -> bool {
-    let is_whole = body.iter().skip(8).step_by(4093).take_while(|byte| **byte == n as u8).count();
+    let matching = body.iter().skip(8).step_by(4093).take_while(|byte| **byte == n as u8).count();
     body.len() == size
         && body[..8] == n.to_le_bytes()
         && body[size - 8..] == n.to_le_bytes()
-        && is_whole + 1 >= (size - 8).div_ceil(4093)
+        && matching + 1 >= (size - 8).div_ceil(4093)
 }
 
 /// Sends `count` numbered bodies from a new task, and returns the task.
-fn send_numbered(there: &Address<Bytes>, count: u64, size: usize) -> tokio::task::JoinHandle<()> {
-    let there = there.clone();
-    tokio::spawn(async move { send_all(&there, (0..count).map(|n| numbered(n, size))).await.unwrap() })
+fn send_numbered(remote: &Address<Bytes>, count: u64, size: usize) -> tokio::task::JoinHandle<()> {
+    let remote = remote.clone();
+    tokio::spawn(async move { send_all(&remote, (0..count).map(|n| numbered(n, size))).await.unwrap() })
 }
 
 /// Opens a mailbox on one node and binds its address to another.
-fn inbox(at: &Node, from: &Node) -> (Mailbox<Bytes>, Address<Bytes>) {
-    let inbox = at.mailbox();
-    let there = inbox.address().bind(from);
-    (inbox, there)
+fn inbox(owner: &Node, from: &Node) -> (Mailbox<Bytes>, Address<Bytes>) {
+    let inbox = owner.mailbox();
+    let remote = inbox.address().bind(from);
+    (inbox, remote)
 }
 
 /// A bulk transfer over a path of 100 Mbit/s with a queue of 100 ms: no message is lost, the session stays up, and a
@@ -60,43 +60,44 @@ async fn calls_stay_fast_during_bulk_transfer() {
     let mut events = Sessions::of(&a);
     assert_eq!(a.call(b.name(), ECHO, 0).await, Ok(0));
     world.network.set_conditions(Conditions::default().latency(millis(10)).bandwidth(12_500_000).queue(1_250_000));
-    let (mut inbox, there) = inbox(&b, &a);
-    let began = Instant::now();
-    let sending = send_numbered(&there, messages, MIB);
+    let (mut inbox, remote) = inbox(&b, &a);
+    let started = Instant::now();
+    let sending = send_numbered(&remote, messages, MIB);
     let reading = tokio::spawn(async move {
         for n in 0..messages {
             let body = within(secs(10), inbox.recv()).await.unwrap();
             assert!(is_numbered(&body, n, MIB), "message {n}");
         }
-        began.elapsed()
+        started.elapsed()
     });
-    let mut took = Vec::new();
+    let mut latencies = Vec::new();
     while !reading.is_finished() {
-        let asked = Instant::now();
+        let called = Instant::now();
         assert_eq!(a.call(b.name(), ECHO, 1).await, Ok(1));
-        took.push(asked.elapsed());
+        latencies.push(called.elapsed());
         tokio::time::sleep(millis(50)).await;
     }
     sending.await.unwrap();
-    let whole = reading.await.unwrap();
-    took.sort_unstable();
-    let [p50, p99, most] = [took.len() / 2, took.len() * 99 / 100, took.len() - 1].map(|at| took[at]);
-    let rate = messages as f64 * MIB as f64 * 8.0 / whole.as_secs_f64() / 1e6;
+    let total = reading.await.unwrap();
+    latencies.sort_unstable();
+    let [p50, p99, max] =
+        [latencies.len() / 2, latencies.len() * 99 / 100, latencies.len() - 1].map(|at| latencies[at]);
+    let rate = messages as f64 * MIB as f64 * 8.0 / total.as_secs_f64() / 1e6;
     println!(
-        "{messages} MiB in {whole:?}, {rate:.1} Mbit/s; {} calls beside it: p50 {p50:?}, p99 {p99:?}, most {most:?}; {:?}",
-        took.len(),
+        "{messages} MiB in {total:?}, {rate:.1} Mbit/s; {} calls beside it: p50 {p50:?}, p99 {p99:?}, max {max:?}; {:?}",
+        latencies.len(),
         world.network.stats()
     );
     assert!(rate > 80.0, "{rate} Mbit/s");
     // The queue delay is 100 ms, and the round trip 20 ms.
     assert!(p99 <= millis(150), "{p99:?}");
-    assert!(most <= millis(500), "a call that was dropped is repeated soon: {most:?}");
+    assert!(max <= millis(500), "lost packets of a call are resent soon: {max:?}");
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
-    assert!(no_event_within(&mut events, secs(5)).await, "one session all along");
+    assert!(no_event_within(&mut events, secs(5)).await, "the session stays open");
     for node in [&a, &b] {
         let counters = node.stats().membership;
-        assert!(counters.probes >= whole.as_secs(), "{counters:?}");
-        assert_eq!((counters.failures, counters.suspicions), (0, 0), "probes pass beside bulk: {counters:?}");
+        assert!(counters.probes >= total.as_secs(), "{counters:?}");
+        assert_eq!((counters.failures, counters.suspicions), (0, 0), "no probe fails: {counters:?}");
     }
 }
 
@@ -105,10 +106,10 @@ async fn calls_stay_fast_during_bulk_transfer() {
 async fn small_and_large_messages_keep_order_under_packet_loss() {
     let world = World::new(202);
     let (a, b) = world.pair().await;
-    let (mut inbox, there) = inbox(&b, &a);
+    let (mut inbox, remote) = inbox(&b, &a);
     world.network.set_conditions(lossy());
     let body = |n: u8| if n.is_multiple_of(2) { Bytes::from(vec![n]) } else { numbered(n.into(), 8 * MIB) };
-    let sending = tokio::spawn(async move { send_all(&there, (0..8).map(body)).await });
+    let sending = tokio::spawn(async move { send_all(&remote, (0..8).map(body)).await });
     for n in 0..8 {
         assert!(within(secs(300), inbox.recv()).await.unwrap() == body(n), "message {n}");
     }
@@ -123,9 +124,9 @@ async fn address_changes_during_transfer_lose_no_message() {
     let world = World::new(203);
     let (a, b) = world.pair_with_nat().await;
     let mut events = Sessions::of(&b);
-    let (mut inbox, there) = inbox(&b, &a);
+    let (mut inbox, remote) = inbox(&b, &a);
     world.network.set_conditions(Conditions::default().latency(millis(5)).bandwidth(2_000_000));
-    let sending = send_numbered(&there, 20, MIB);
+    let sending = send_numbered(&remote, 20, MIB);
     let (network, rebinds) = (world.network.clone(), Arc::new(AtomicU64::new(0)));
     let count = rebinds.clone();
     let rebinding = tokio::spawn(async move {
@@ -153,22 +154,22 @@ async fn sends_during_the_handshake_arrive_in_order() {
     let (a, b) = world.pair().await;
     world.network.set_conditions(Conditions::default().latency(millis(50)));
     let mut inbox = b.mailbox::<u64>();
-    let there = inbox.address().bind(&a);
+    let remote = inbox.address().bind(&a);
     let mut events = Sessions::of(&b);
     let mut sends = JoinSet::new();
     for n in 0..1000 {
-        let there = there.clone();
-        sends.spawn(async move { there.send(n).await });
+        let remote = remote.clone();
+        sends.spawn(async move { remote.send(n).await });
         // The handshake takes about 300 ms.
         if n % 20 == 0 {
             tokio::time::sleep(millis(1)).await;
         }
     }
-    assert_eq!(a.sessions(), [], "the handshake goes on");
+    assert_eq!(a.sessions(), [], "the handshake is not complete");
     assert!(sends.try_join_next().is_none());
     assert_eq!(inbox.recv().await, Some(0));
     let event = tokio::time::timeout(Duration::ZERO, events.next()).await;
-    assert_eq!(event, Ok(Some(SessionChange::Up(a.id()))), "told before the first message");
+    assert_eq!(event, Ok(Some(SessionChange::Up(a.id()))), "the event precedes the first message");
     for n in 1..1000 {
         assert_eq!(within(secs(5), inbox.recv()).await, Some(n));
     }
@@ -189,13 +190,13 @@ async fn full_mailboxes_do_not_slow_down_others() {
     world.network.set_conditions(Conditions::default().latency(millis(10)).bandwidth(12_500_000).queue(1_250_000));
     // As many mailboxes as message streams, so that one of them shares its stream with a full mailbox.
     let transfer = async |size: usize| {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut readers = JoinSet::new();
         let mut senders = Vec::new();
         for _ in 0..Config::default().quic.message_streams {
-            let (mut inbox, there) = inbox(&b, &a);
+            let (mut inbox, remote) = inbox(&b, &a);
             let count = (2 * MIB / size) as u64;
-            senders.push(send_numbered(&there, count, size));
+            senders.push(send_numbered(&remote, count, size));
             readers.spawn(async move {
                 for n in 0..count {
                     assert!(is_numbered(&within(secs(60), inbox.recv()).await.unwrap(), n, size), "message {n}");
@@ -205,32 +206,32 @@ async fn full_mailboxes_do_not_slow_down_others() {
         while let Some(read) = readers.join_next().await {
             read.unwrap();
         }
-        began.elapsed()
+        started.elapsed()
     };
     let call = async || {
-        let asked = Instant::now();
+        let called = Instant::now();
         assert_eq!(a.call(b.name(), ECHO, 1).await, Ok(1));
-        asked.elapsed()
+        called.elapsed()
     };
     transfer(10_000).await;
-    let alone = [transfer(10_000).await, transfer(256 << 10).await, call().await];
-    let stuffed = [inbox(&b, &a), inbox(&b, &a)];
-    let mut stuffing = JoinSet::new();
-    for ((_, there), size) in stuffed.iter().zip([1000, MIB]) {
+    let baseline = [transfer(10_000).await, transfer(256 << 10).await, call().await];
+    let full = [inbox(&b, &a), inbox(&b, &a)];
+    let mut filling = JoinSet::new();
+    for ((_, remote), size) in full.iter().zip([1000, MIB]) {
         for _ in 0..100 {
-            let there = there.clone();
-            stuffing.spawn(async move { there.send(numbered(7, size)).await });
+            let remote = remote.clone();
+            filling.spawn(async move { remote.send(numbered(7, size)).await });
         }
     }
     tokio::time::sleep(secs(5)).await;
-    let beside = [transfer(10_000).await, transfer(256 << 10).await, call().await];
+    let loaded = [transfer(10_000).await, transfer(256 << 10).await, call().await];
     println!(
-        "16 MiB in small messages, in large ones, and a call: {alone:?} alone, {beside:?} beside stuffed mailboxes"
+        "16 MiB in small messages, in large ones, and a call: {baseline:?} alone, {loaded:?} beside full mailboxes"
     );
-    for (alone, beside) in alone.into_iter().zip(beside) {
-        assert!(beside <= alone + alone / 10 + millis(2), "{alone:?} became {beside:?}");
+    for (baseline, loaded) in baseline.into_iter().zip(loaded) {
+        assert!(loaded <= baseline + baseline / 10 + millis(2), "{baseline:?} became {loaded:?}");
     }
-    assert!(stuffing.len() > 100, "the sends wait");
+    assert!(filling.len() > 100, "the sends wait");
 }
 
 /// The peer is frozen and all buffers are full. `try_send` returns `Full` at once, and `send` waits and can be
@@ -257,53 +258,53 @@ async fn frozen_peer_with_full_buffers_blocks_only_sends() {
     tokio::time::sleep(secs(10)).await;
     world.network.freeze(ip(2));
     let frozen = Instant::now();
-    let mut boxes: Vec<_> = (0..20).map(|_| inbox(&b, &a)).collect();
-    let mut accepted = vec![0; boxes.len()];
+    let mut mailboxes: Vec<_> = (0..20).map(|_| inbox(&b, &a)).collect();
+    let mut accepted = vec![0; mailboxes.len()];
     for round in 0..3 {
-        for ((_, there), accepted) in boxes.iter().zip(&mut accepted) {
-            while there.try_send(numbered(*accepted, 1000)).is_ok() {
+        for ((_, remote), accepted) in mailboxes.iter().zip(&mut accepted) {
+            while remote.try_send(numbered(*accepted, 1000)).is_ok() {
                 *accepted += 1;
             }
         }
         assert!(round == 2 || frozen.elapsed() <= millis(2 * round));
         tokio::time::sleep(millis(1)).await;
     }
-    let (held, fresh) = (accepted.iter().sum::<u64>(), boxes.last().unwrap());
-    assert!((100..=300).contains(&held), "{held}");
-    assert!(accepted.ends_with(&[0]), "the buffers are full before all have their credit: {accepted:?}");
+    let (buffered, fresh) = (accepted.iter().sum::<u64>(), mailboxes.last().unwrap());
+    assert!((100..=300).contains(&buffered), "{buffered}");
+    assert!(accepted.ends_with(&[0]), "the buffers are full before the credit is used: {accepted:?}");
     assert_eq!(fresh.1.try_send(numbered(0, 8)).unwrap_err().error, SendError::Full);
     let mut waiting = JoinSet::new();
     for n in 0..100 {
-        let there = fresh.1.clone();
-        waiting.spawn(async move { there.send(numbered(1_000_000 + n, 8)).await });
+        let remote = fresh.1.clone();
+        waiting.spawn(async move { remote.send(numbered(1_000_000 + n, 8)).await });
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     for n in 0..100 {
         a.call(b.name(), NOTE, n).cast().await.unwrap();
     }
     let (own, to_own) = inbox(&a, &a);
     to_own.send(numbered(0, 8)).await.unwrap();
     a.handle(ECHO, |n| async move { n }).unwrap();
-    let watching = Sessions::of(&a);
+    let subscription = Sessions::of(&a);
     assert_eq!(a.sessions(), [b.id()]);
-    assert_eq!(begun.elapsed(), Duration::ZERO, "nothing of this waits");
-    drop((own, watching));
+    assert_eq!(started.elapsed(), Duration::ZERO, "none of these operations waits");
+    drop((own, subscription));
     tokio::time::sleep(secs(2)).await;
-    assert!(waiting.try_join_next().is_none(), "these wait");
+    assert!(waiting.try_join_next().is_none(), "the sends wait");
     waiting.shutdown().await;
 
     world.network.thaw(ip(2));
     let last = tokio::spawn({
-        let there = fresh.1.clone();
-        async move { there.send(numbered(0, 8)).await }
+        let remote = fresh.1.clone();
+        async move { remote.send(numbered(0, 8)).await }
     });
-    for ((inbox, _), accepted) in boxes.iter_mut().zip(&accepted) {
+    for ((inbox, _), accepted) in mailboxes.iter_mut().zip(&accepted) {
         for n in 0..*accepted {
             assert!(is_numbered(&within(secs(20), inbox.recv()).await.unwrap(), n, 1000));
         }
     }
-    let (inbox, _) = boxes.last_mut().unwrap();
-    assert_eq!(within(secs(5), inbox.recv()).await, Some(numbered(0, 8)), "what was given up is not sent");
+    let (inbox, _) = mailboxes.last_mut().unwrap();
+    assert_eq!(within(secs(5), inbox.recv()).await, Some(numbered(0, 8)), "cancelled messages are not sent");
     last.await.unwrap().unwrap();
     let mut seen = Vec::new();
     for _ in 0..100 {
@@ -315,21 +316,20 @@ async fn frozen_peer_with_full_buffers_blocks_only_sends() {
     assert!(no_event_within(&mut events, secs(20)).await);
 }
 
-/// Sends that wait for credit fail when the peer vanishes, even without other traffic. The loss is detected when the
-/// idle connection is closed and the peer does not respond.
+/// Sends that wait for credit fail when the peer becomes unreachable, even without other traffic.
 #[tokio::test(start_paused = true)]
 async fn waiting_sends_fail_when_connection_is_lost() {
     let world = World::new(207);
     let (a, b) = world.pair_without_probes().await;
     let mut events = Sessions::of(&a);
-    let (_inbox, there) = inbox(&b, &a);
+    let (_inbox, remote) = inbox(&b, &a);
     a.connect(b.name()).await.unwrap();
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
-    while there.try_send(numbered(0, 1000)).is_ok() {}
+    while remote.try_send(numbered(0, 1000)).is_ok() {}
     let mut waiting = JoinSet::new();
     for size in [8, 1000, MIB] {
-        let there = there.clone();
-        waiting.spawn(async move { there.send(numbered(0, size)).await });
+        let remote = remote.clone();
+        waiting.spawn(async move { remote.send(numbered(0, size)).await });
     }
     tokio::time::sleep(secs(5)).await;
     world.network.cut(ip(1), ip(2));
@@ -337,7 +337,7 @@ async fn waiting_sends_fail_when_connection_is_lost() {
     while let Some(sent) = waiting.join_next().await {
         assert_eq!(sent.unwrap(), Err(SendError::SessionEnded(b.id())));
     }
-    println!("sends that wait were told of a peer that vanished after {:?}", cut.elapsed());
+    println!("waiting sends failed {:?} after the cut", cut.elapsed());
     assert!(cut.elapsed() <= secs(75), "{:?}", cut.elapsed());
     assert_eq!(next(&mut events).await, down(&b.id(), DisconnectReason::ConnectionLost));
 }
@@ -350,31 +350,31 @@ async fn send_beyond_mailbox_limit_fails_until_one_closes() {
     let (a, b) = world.pair_without_probes().await;
     let c = world.node_without_probes("c", 3).await;
     let mut events = Sessions::of(&a);
-    let lanes = Config::default().flow_control.max_mailboxes_per_peer as u64;
-    let mut boxes: Vec<_> = (0..lanes + 10).map(|_| b.mailbox::<u64>()).collect();
-    let there: Vec<_> = boxes.iter().map(|inbox| inbox.address().bind(&a)).collect();
+    let limit = Config::default().flow_control.max_mailboxes_per_peer as u64;
+    let mut mailboxes: Vec<_> = (0..limit + 10).map(|_| b.mailbox::<u64>()).collect();
+    let addresses: Vec<_> = mailboxes.iter().map(|inbox| inbox.address().bind(&a)).collect();
     let too_many = SendError::TooManyMailboxes(b.name().clone());
-    for n in 0..lanes {
-        there[n as usize].send(n).await.unwrap();
+    for n in 0..limit {
+        addresses[n as usize].send(n).await.unwrap();
     }
-    for n in lanes..lanes + 10 {
-        assert_eq!(there[n as usize].send(n).await, Err(too_many.clone()));
-        assert_eq!(there[n as usize].try_send(n).unwrap_err().error, too_many);
+    for n in limit..limit + 10 {
+        assert_eq!(addresses[n as usize].send(n).await, Err(too_many.clone()));
+        assert_eq!(addresses[n as usize].try_send(n).unwrap_err().error, too_many);
         // The limit applies to each peer separately.
-        boxes[n as usize].address().bind(&c).send(n).await.unwrap();
-        assert_eq!(within(secs(5), boxes[n as usize].recv()).await, Some(n));
+        mailboxes[n as usize].address().bind(&c).send(n).await.unwrap();
+        assert_eq!(within(secs(5), mailboxes[n as usize].recv()).await, Some(n));
     }
     // A closed mailbox makes room for another.
-    drop(boxes.remove(0));
-    let last = (lanes + 9) as usize;
+    drop(mailboxes.remove(0));
+    let last = (limit + 9) as usize;
     a.ping(b.name()).timeout(secs(5)).await.unwrap();
-    there[last].send(7).await.unwrap();
-    assert_eq!(there[last - 1].send(7).await, Err(too_many.clone()));
-    assert_eq!(within(secs(5), boxes[last - 1].recv()).await, Some(7));
-    for (n, inbox) in (1..lanes).zip(&mut boxes) {
+    addresses[last].send(7).await.unwrap();
+    assert_eq!(addresses[last - 1].send(7).await, Err(too_many.clone()));
+    assert_eq!(within(secs(5), mailboxes[last - 1].recv()).await, Some(7));
+    for (n, inbox) in (1..limit).zip(&mut mailboxes) {
         assert_eq!(within(secs(5), inbox.recv()).await, Some(n));
     }
-    drop(boxes);
+    drop(mailboxes);
     a.ping(b.name()).timeout(secs(5)).await.unwrap();
     let mut again = b.mailbox::<u64>();
     again.address().bind(&a).send(8).await.unwrap();
@@ -390,10 +390,10 @@ async fn send_that_waited_long_fails_when_the_session_ends() {
     let world = World::new(131);
     let (a, b) = world.pair().await;
     let inbox = b.mailbox::<Vec<u8>>();
-    let there = inbox.address().bind(&a);
+    let remote = inbox.address().bind(&a);
     a.connect(b.name()).await.unwrap();
-    while there.try_send(vec![0; 1000]).is_ok() {}
-    let waiting = tokio::spawn(async move { there.send(vec![0; 1000]).await });
+    while remote.try_send(vec![0; 1000]).is_ok() {}
+    let waiting = tokio::spawn(async move { remote.send(vec![0; 1000]).await });
     tokio::time::sleep(secs(600)).await;
     assert!(!waiting.is_finished());
     world.network.cut(ip(1), ip(2));

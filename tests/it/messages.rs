@@ -14,9 +14,9 @@ use distribute::{Address, Bytes, Config, Cookie, Effect, Mailbox, Message, Metho
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use crate::common::{Sessions, down, send_all, within};
+use crate::common::{Sessions, down, retype, send_all, within};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn node(name: &str, cookie: &Cookie) -> Node {
     node_with(name, cookie, Config::default()).await
@@ -32,12 +32,6 @@ async fn pair() -> (Node, Node) {
     (node("a", &cookie).await, node("b", &cookie).await)
 }
 
-/// Returns the address with another message type, as a node with a different binary would see it.
-fn known_as<A: Message, B: Message>(address: &Address<A>, node: &Node) -> Address<B> {
-    let text = serde_json::to_string(address).unwrap();
-    serde_json::from_str::<Address<B>>(&text).unwrap().bind(node)
-}
-
 /// Sends 64 messages of 32 KiB, then 32 of 64 KiB, which are below and above the size limit for a stream of their own.
 /// The counts of messages and bytes are exact.
 #[tokio::test]
@@ -45,11 +39,11 @@ async fn messages_below_and_above_stream_limit_arrive_once() {
     let (a, b) = pair().await;
     for (count, size) in [(64, 32 << 10), (32, 64 << 10)] {
         let mut inbox = b.mailbox::<Vec<u8>>();
-        let there = inbox.address().bind(&a);
-        let sending = tokio::spawn(async move { send_all(&there, (0..count).map(|n| vec![n; size])).await });
+        let remote = inbox.address().bind(&a);
+        let sending = tokio::spawn(async move { send_all(&remote, (0..count).map(|n| vec![n; size])).await });
         let mut bytes = 0;
         for n in 0..count {
-            let message = within(SOON, inbox.recv()).await.unwrap();
+            let message = within(TIMEOUT, inbox.recv()).await.unwrap();
             assert!(message.iter().all(|byte| *byte == n));
             bytes += message.len();
         }
@@ -64,13 +58,13 @@ async fn messages_below_and_above_stream_limit_arrive_once() {
 async fn message_with_many_chunks_is_echoed_unchanged() {
     type Chunks = Vec<Vec<u8>>;
     let (a, b) = pair().await;
-    let (mut home, mut mirror) = (a.mailbox::<Chunks>(), b.mailbox::<(Address<Chunks>, Chunks)>());
+    let (mut home, mut echo) = (a.mailbox::<Chunks>(), b.mailbox::<(Address<Chunks>, Chunks)>());
     let mut rng = fastrand::Rng::with_seed(83);
     let chunks: Chunks = (0..16_384).map(|_| (0..65).map(|_| rng.u8(..)).collect()).collect();
-    mirror.address().bind(&a).send((home.address(), chunks.clone())).await.unwrap();
-    let (back, seen) = within(SOON, mirror.recv()).await.unwrap();
+    echo.address().bind(&a).send((home.address(), chunks.clone())).await.unwrap();
+    let (back, seen) = within(TIMEOUT, echo.recv()).await.unwrap();
     back.send(seen).await.unwrap();
-    assert!(within(SOON, home.recv()).await.unwrap() == chunks);
+    assert!(within(TIMEOUT, home.recv()).await.unwrap() == chunks);
 }
 
 /// Messages of 1 B and 8 MiB in turn, to one mailbox, arrive in the order of sending.
@@ -78,11 +72,11 @@ async fn message_with_many_chunks_is_echoed_unchanged() {
 async fn small_and_large_messages_keep_order() {
     let (a, b) = pair().await;
     let mut inbox = b.mailbox::<Bytes>();
-    let there = inbox.address().bind(&a);
+    let remote = inbox.address().bind(&a);
     let body = |n: u8| Bytes::from(vec![n; if n.is_multiple_of(2) { 1 } else { 8 << 20 }]);
-    let sending = tokio::spawn(async move { send_all(&there, (0..20).map(body)).await });
+    let sending = tokio::spawn(async move { send_all(&remote, (0..20).map(body)).await });
     for n in 0..20 {
-        assert!(within(SOON, inbox.recv()).await.unwrap() == body(n), "message {n}");
+        assert!(within(TIMEOUT, inbox.recv()).await.unwrap() == body(n), "message {n}");
     }
     sending.await.unwrap().unwrap();
 }
@@ -122,7 +116,7 @@ fn rich(home: &Mailbox<u64>) -> Rich {
         maybe: Some(None),
         map: [(String::new(), vec![]), ("ß".to_owned(), vec!['\u{10ffff}', 'a'])].into(),
         shapes: [Shape::Nothing, Shape::Polygon(vec![(i32::MIN, 0), (7, i32::MAX)]), group],
-        outcome: Err("as told".to_owned()),
+        outcome: Err("failure".to_owned()),
         bytes: vec![0xff; 70_000].into(),
         time: Duration::new(7, 999_999_999),
         home: home.address(),
@@ -135,34 +129,34 @@ fn rich(home: &Mailbox<u64>) -> Rich {
 async fn message_arrives_unchanged_in_first_and_later_sessions() {
     let (a, b) = pair().await;
     let (mut home, mut inbox) = (a.mailbox::<u64>(), b.mailbox::<Rich>());
-    let there = inbox.address().bind(&a);
-    let stored = serde_json::to_string(&there).unwrap();
+    let remote = inbox.address().bind(&a);
+    let stored = serde_json::to_string(&remote).unwrap();
     let message = rich(&home);
     let mut events = Sessions::of(&a);
-    let mut arrives = async |n: u64| {
-        let received = within(SOON, inbox.recv()).await.unwrap();
+    let mut expect_echo = async |n: u64| {
+        let received = within(TIMEOUT, inbox.recv()).await.unwrap();
         assert_eq!(received, message);
         received.home.send(n).await.unwrap();
-        assert_eq!(within(SOON, home.recv()).await, Some(n), "the address in it works");
+        assert_eq!(within(TIMEOUT, home.recv()).await, Some(n), "the address in it works");
     };
     assert_eq!(a.sessions(), []);
-    there.send(message.clone()).await.unwrap();
-    arrives(1).await;
-    there.send(message.clone()).await.unwrap();
-    arrives(2).await;
+    remote.send(message.clone()).await.unwrap();
+    expect_echo(1).await;
+    remote.send(message.clone()).await.unwrap();
+    expect_echo(2).await;
 
     b.disconnect(a.name()).await;
     assert_eq!(events.next().await, Some(SessionChange::Up(b.id())));
     assert_eq!(events.next().await, Some(down(&b.id(), DisconnectReason::Disconnected)));
-    assert_eq!(there.send(message.clone()).await, Err(SendError::SessionEnded(b.id())));
-    there.send(message.clone()).await.unwrap();
-    arrives(3).await;
+    assert_eq!(remote.send(message.clone()).await, Err(SendError::SessionEnded(b.id())));
+    remote.send(message.clone()).await.unwrap();
+    expect_echo(3).await;
 
     b.disconnect(a.name()).await;
     while events.next().await != Some(down(&b.id(), DisconnectReason::Disconnected)) {}
     let restored: Address<Rich> = serde_json::from_str(&stored).unwrap();
     restored.bind(&a).send(message.clone()).await.unwrap();
-    arrives(4).await;
+    expect_echo(4).await;
 }
 
 /// A message of the maximum size arrives. One more byte is rejected by the sender, even if only the peer's limit is
@@ -171,30 +165,30 @@ async fn message_arrives_unchanged_in_first_and_later_sessions() {
 async fn oversized_message_is_rejected_by_sender() {
     const MIB: usize = 1 << 20;
     let cookie = Cookie::generate();
-    let mut less = Config::default();
-    less.max_message_size = MIB;
+    let mut small_limit = Config::default();
+    small_limit.max_message_size = MIB;
     let a = node("a", &cookie).await;
-    for (config, max) in [(Config::default(), 16 * MIB), (less, MIB)] {
+    for (config, max) in [(Config::default(), 16 * MIB), (small_limit, MIB)] {
         let b = node_with("b", &cookie, config).await;
         let mut inbox = b.mailbox::<Bytes>();
-        let there = inbox.address().bind(&a);
+        let remote = inbox.address().bind(&a);
         let too_large = Bytes::from(vec![1; max + 1]);
         let error = SendError::TooLarge { size: max + 1, max };
         for _ in 0..2 {
-            assert_eq!(there.send(too_large.clone()).await.as_ref(), Err(&error));
+            assert_eq!(remote.send(too_large.clone()).await.as_ref(), Err(&error));
             assert_eq!(error.effect(), Effect::NotDone);
         }
         if max == 16 * MIB {
-            assert_eq!(a.sessions(), [], "for that nobody is dialled");
+            assert_eq!(a.sessions(), [], "the local limit is checked before a dial");
         }
         let largest = Bytes::from(vec![2; max]);
-        there.send(largest.clone()).await.unwrap();
-        let refused = there.try_send(too_large.clone()).unwrap_err();
-        assert_eq!(refused.error, error);
-        assert_eq!(refused.message, too_large);
-        there.send(Bytes::from_static(b"end")).await.unwrap();
-        assert!(within(SOON, inbox.recv()).await.unwrap() == largest);
-        assert_eq!(within(SOON, inbox.recv()).await.as_deref(), Some(&b"end"[..]));
+        remote.send(largest.clone()).await.unwrap();
+        let rejected = remote.try_send(too_large.clone()).unwrap_err();
+        assert_eq!(rejected.error, error);
+        assert_eq!(rejected.message, too_large);
+        remote.send(Bytes::from_static(b"end")).await.unwrap();
+        assert!(within(TIMEOUT, inbox.recv()).await.unwrap() == largest);
+        assert_eq!(within(TIMEOUT, inbox.recv()).await.as_deref(), Some(&b"end"[..]));
     }
 }
 
@@ -204,7 +198,7 @@ async fn unencodable_message_is_not_sent() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Even(#[serde(serialize_with = "only_even")] u64);
     fn only_even<S: serde::Serializer>(n: &u64, serializer: S) -> Result<S::Ok, S::Error> {
-        if n.is_multiple_of(2) { serializer.serialize_u64(*n) } else { Err(serde::ser::Error::custom("it is odd")) }
+        if n.is_multiple_of(2) { serializer.serialize_u64(*n) } else { Err(serde::ser::Error::custom("odd number")) }
     }
     impl Message for Even {
         const TAG: &'static str = "test.even";
@@ -212,14 +206,14 @@ async fn unencodable_message_is_not_sent() {
     }
     let (a, b) = pair().await;
     let mut inbox = b.mailbox::<Even>();
-    let there = inbox.address().bind(&a);
-    there.send(Even(2)).await.unwrap();
-    let error = there.send(Even(3)).await.unwrap_err();
-    assert!(matches!(&error, SendError::Codec(why) if why.to_string().contains("odd")), "{error:?}");
-    assert_eq!(there.try_send(Even(5)).unwrap_err().message, Even(5));
-    there.send(Even(4)).await.unwrap();
-    assert_eq!(within(SOON, inbox.recv()).await, Some(Even(2)));
-    assert_eq!(within(SOON, inbox.recv()).await, Some(Even(4)));
+    let remote = inbox.address().bind(&a);
+    remote.send(Even(2)).await.unwrap();
+    let error = remote.send(Even(3)).await.unwrap_err();
+    assert!(matches!(&error, SendError::Codec(source) if source.to_string().contains("odd")), "{error:?}");
+    assert_eq!(remote.try_send(Even(5)).unwrap_err().message, Even(5));
+    remote.send(Even(4)).await.unwrap();
+    assert_eq!(within(TIMEOUT, inbox.recv()).await, Some(Even(2)));
+    assert_eq!(within(TIMEOUT, inbox.recv()).await, Some(Even(4)));
 }
 
 /// A message with an optional field before other fields, which some values omit.
@@ -233,7 +227,7 @@ struct Payment {
 }
 
 impl Payment {
-    fn by(customer: u8) -> Self {
+    fn new(customer: u8) -> Self {
         Self { discount: None, customer, items: vec![2, 0], reply_to: None }
     }
 }
@@ -250,33 +244,33 @@ async fn message_with_skipped_field_is_refused() {
     const PAY: Method<Payment, ()> = Method::new("pay");
     let (a, b) = pair().await;
     let mut inbox = b.mailbox::<Payment>();
-    let there = inbox.address().bind(&a);
-    let names_field = |why: &CodecError| why.to_string().contains("field `discount` of `Payment` was skipped");
-    let error = there.send(Payment::by(1)).await.unwrap_err();
-    assert!(matches!(&error, SendError::Codec(why) if names_field(why)), "{error:?}");
+    let remote = inbox.address().bind(&a);
+    let names_field = |source: &CodecError| source.to_string().contains("field `discount` of `Payment` was skipped");
+    let error = remote.send(Payment::new(1)).await.unwrap_err();
+    assert!(matches!(&error, SendError::Codec(source) if names_field(source)), "{error:?}");
     b.handle(PAY, |_| async {}).unwrap();
-    let error = a.call(b.name(), PAY, Payment::by(1)).await.unwrap_err();
-    assert!(matches!(&error, CallError::NotSent(SendError::Codec(why)) if names_field(why)), "{error:?}");
-    there.send(Payment { discount: Some(5), ..Payment::by(1) }).await.unwrap();
-    assert_eq!(within(SOON, inbox.recv()).await.map(|payment| payment.discount), Some(Some(5)));
+    let error = a.call(b.name(), PAY, Payment::new(1)).await.unwrap_err();
+    assert!(matches!(&error, CallError::NotSent(SendError::Codec(source)) if names_field(source)), "{error:?}");
+    remote.send(Payment { discount: Some(5), ..Payment::new(1) }).await.unwrap();
+    assert_eq!(within(TIMEOUT, inbox.recv()).await.map(|payment| payment.discount), Some(Some(5)));
 }
 
 #[tokio::test]
 async fn local_messages_are_encoded_if_configured() {
     let moving = node("a", &Cookie::generate()).await;
     let mut inbox = moving.mailbox::<Payment>();
-    inbox.address().send(Payment::by(1)).await.unwrap();
+    inbox.address().send(Payment::new(1)).await.unwrap();
     assert_eq!(inbox.recv().await.map(|payment| payment.customer), Some(1));
 
     let mut config = Config::default();
     (config.encode_local, config.mailbox_capacity) = (true, 1);
     let encoding = node_with("b", &Cookie::generate(), config).await;
     let mut inbox = encoding.mailbox::<Payment>();
-    let there = inbox.address();
-    assert!(matches!(there.send(Payment::by(1)).await, Err(SendError::Codec(_))));
-    let refused = there.try_send(Payment::by(2)).unwrap_err();
-    assert!(matches!(refused.error, SendError::Codec(_)));
-    assert_eq!(refused.message.customer, 2);
+    let remote = inbox.address();
+    assert!(matches!(remote.send(Payment::new(1)).await, Err(SendError::Codec(_))));
+    let rejected = remote.try_send(Payment::new(2)).unwrap_err();
+    assert!(matches!(rejected.error, SendError::Codec(_)));
+    assert_eq!(rejected.message.customer, 2);
 
     // A decoded `ReplyTo` is bound to the node.
     let reader = tokio::spawn(async move {
@@ -284,13 +278,14 @@ async fn local_messages_are_encoded_if_configured() {
         payment.reply_to.unwrap().reply(payment.customer).await.unwrap();
         inbox
     });
-    let asked = there.call(|reply_to| Payment { discount: Some(5), reply_to: Some(reply_to), ..Payment::by(3) }).await;
+    let asked =
+        remote.call(|reply_to| Payment { discount: Some(5), reply_to: Some(reply_to), ..Payment::new(3) }).await;
     assert_eq!(asked, Ok(3));
     let _inbox = reader.await.unwrap();
-    there.try_send(Payment { discount: Some(5), ..Payment::by(4) }).unwrap();
-    let refused = there.try_send(Payment { discount: Some(5), ..Payment::by(5) }).unwrap_err();
-    assert_eq!(refused.error, SendError::Full);
-    assert_eq!(refused.message.customer, 5);
+    remote.try_send(Payment { discount: Some(5), ..Payment::new(4) }).unwrap();
+    let rejected = remote.try_send(Payment { discount: Some(5), ..Payment::new(5) }).unwrap_err();
+    assert_eq!(rejected.error, SendError::Full);
+    assert_eq!(rejected.message.customer, 5);
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -319,7 +314,7 @@ impl Message for Garbled {
 }
 
 /// Returns the number of messages from one node that another one could not decode. `None` without a session.
-fn rejected(from: &Node, to: &Node) -> Option<RejectedMessages> {
+fn rejected_messages(from: &Node, to: &Node) -> Option<RejectedMessages> {
     from.stats().peers.into_iter().find(|peer| peer.id == to.id()).map(|peer| peer.rejected)
 }
 
@@ -329,45 +324,45 @@ fn rejected(from: &Node, to: &Node) -> Option<RejectedMessages> {
 async fn undecodable_message_is_skipped_and_counted_once() {
     let cookie = Cookie::generate();
     let a = node("a", &cookie).await;
-    let (tells, mut told) = mpsc::unbounded_channel();
-    let hook = move |refused: &UndecodableMessage| tells.send(refused.clone()).unwrap();
+    let (sender, mut reports) = mpsc::unbounded_channel();
+    let hook = move |message: &UndecodableMessage| sender.send(message.clone()).unwrap();
     let b = Node::builder("b@127.0.0.1:0").cookie(cookie).on_undecodable(hook).start().await.unwrap();
     let mut events = Sessions::of(&a);
     let mut inbox = b.mailbox::<Note>();
-    let there = inbox.address().bind(&a);
-    assert_eq!(rejected(&a, &b), None, "there is no session");
-    let note = |id| Note { id, text: "legible".to_owned() };
-    there.send(note(1)).await.unwrap();
-    known_as::<_, Garbled>(&there, &a).send(Garbled).await.unwrap();
-    there.send(note(2)).await.unwrap();
-    known_as::<_, u64>(&there, &a).send(7).await.unwrap();
-    there.send(note(3)).await.unwrap();
+    let remote = inbox.address().bind(&a);
+    assert_eq!(rejected_messages(&a, &b), None, "there is no session");
+    let note = |id| Note { id, text: "valid".to_owned() };
+    remote.send(note(1)).await.unwrap();
+    retype::<_, Garbled>(&remote, &a).send(Garbled).await.unwrap();
+    remote.send(note(2)).await.unwrap();
+    retype::<_, u64>(&remote, &a).send(7).await.unwrap();
+    remote.send(note(3)).await.unwrap();
     for id in 1..=3 {
-        assert_eq!(within(SOON, inbox.recv()).await, Some(note(id)));
+        assert_eq!(within(TIMEOUT, inbox.recv()).await, Some(note(id)));
     }
     assert_eq!(inbox.undecodable(), 2);
-    let garbled = told.recv().await.unwrap();
-    assert_eq!((&garbled.mailbox, &garbled.from, &garbled.tag[..]), (there.id(), &a.id(), "test.note"));
+    let garbled = reports.recv().await.unwrap();
+    assert_eq!((&garbled.mailbox, &garbled.from, &garbled.tag[..]), (remote.id(), &a.id(), "test.note"));
     assert!(matches!(garbled.error, CodecError::Malformed(_)), "{:?}", garbled.error);
-    let other = told.recv().await.unwrap();
+    let other = reports.recv().await.unwrap();
     assert_eq!((&other.tag[..], other.version), ("u64", 1));
     assert!(matches!(other.error, CodecError::Tag { .. }), "{:?}", other.error);
-    assert!(told.try_recv().is_err());
+    assert!(reports.try_recv().is_err());
 
     // The peer is notified soon after. The response to a ping arrives after all earlier notifications.
-    let refusals = async {
+    let counted = async {
         loop {
-            let seen = rejected(&a, &b).unwrap();
+            let seen = rejected_messages(&a, &b).unwrap();
             if (seen.malformed, seen.tag, seen.version) == (1, 1, 0) {
                 return;
             }
             assert!(seen.malformed <= 1 && seen.tag <= 1, "{seen:?}");
-            a.ping(b.name()).timeout(SOON).await.unwrap();
+            a.ping(b.name()).timeout(TIMEOUT).await.unwrap();
         }
     };
-    tokio::time::timeout(SOON, refusals).await.expect("the sender is told");
+    tokio::time::timeout(TIMEOUT, counted).await.expect("the sender is notified");
     assert_eq!(events.next().await, Some(SessionChange::Up(b.id())));
-    assert!(tokio::time::timeout(Duration::ZERO, events.next()).await.is_err(), "the session goes on");
+    assert!(tokio::time::timeout(Duration::ZERO, events.next()).await.is_err(), "the session stays open");
 }
 
 /// 16,384 messages to an open mailbox all arrive in order, from its own node and from another.
@@ -376,12 +371,12 @@ async fn every_send_to_open_mailbox_arrives_in_order() {
     let (a, b) = pair().await;
     let mut inbox = b.mailbox::<(bool, u64)>();
     let sends = [&a, &b].map(|from| {
-        let (there, is_local) = (inbox.address().bind(from), from.id() == b.id());
-        tokio::spawn(async move { send_all(&there, (0..16_384).map(|n| (is_local, n))).await })
+        let (remote, is_local) = (inbox.address().bind(from), from.id() == b.id());
+        tokio::spawn(async move { send_all(&remote, (0..16_384).map(|n| (is_local, n))).await })
     });
     let mut next = [0; 2];
     for _ in 0..2 * 16_384 {
-        let (is_local, n) = within(SOON, inbox.recv()).await.unwrap();
+        let (is_local, n) = within(TIMEOUT, inbox.recv()).await.unwrap();
         assert_eq!(n, std::mem::replace(&mut next[usize::from(is_local)], n + 1));
     }
     for sending in sends {
@@ -397,53 +392,53 @@ async fn send_to_closed_mailbox_fails_locally_and_remotely() {
     let (a, b) = pair().await;
     for from in [&b, &a] {
         let inbox = b.mailbox::<Vec<u8>>();
-        let there = inbox.address().bind(from);
+        let remote = inbox.address().bind(from);
         // Fill the window, then add one send that waits.
         from.connect(b.name()).await.unwrap();
-        while there.try_send(vec![0; 1000]).is_ok() {}
-        let waits = tokio::spawn({
-            let there = there.clone();
-            async move { there.send(vec![0; 1000]).await }
+        while remote.try_send(vec![0; 1000]).is_ok() {}
+        let waiting = tokio::spawn({
+            let remote = remote.clone();
+            async move { remote.send(vec![0; 1000]).await }
         });
         tokio::task::yield_now().await;
-        let closed = SendError::MailboxClosed(there.id().clone());
+        let closed = SendError::MailboxClosed(remote.id().clone());
         drop(inbox);
-        assert_eq!(waits.await.unwrap(), Err(closed.clone()), "from {from:?}");
+        assert_eq!(waiting.await.unwrap(), Err(closed.clone()), "from {from:?}");
         for n in 0..16_384 {
-            let refused = there.try_send(vec![n as u8]).unwrap_err();
-            assert_eq!(refused.error, closed);
-            assert_eq!(refused.message, [n as u8]);
+            let rejected = remote.try_send(vec![n as u8]).unwrap_err();
+            assert_eq!(rejected.error, closed);
+            assert_eq!(rejected.message, [n as u8]);
         }
     }
     // If the sender does not know yet that the mailbox is closed, an accepted send reveals it.
-    let there = b.mailbox::<u64>().address();
-    assert_eq!(there.send(1).await, Err(SendError::MailboxClosed(there.id().clone())));
-    let there = there.bind(&a);
-    let finding_out = async {
-        while there.send(1).await.is_ok() {
-            a.ping(b.name()).timeout(SOON).await.unwrap();
+    let remote = b.mailbox::<u64>().address();
+    assert_eq!(remote.send(1).await, Err(SendError::MailboxClosed(remote.id().clone())));
+    let remote = remote.bind(&a);
+    let sending = async {
+        while remote.send(1).await.is_ok() {
+            a.ping(b.name()).timeout(TIMEOUT).await.unwrap();
         }
-        there.send(1).await
+        remote.send(1).await
     };
-    let found = tokio::time::timeout(SOON, finding_out).await.expect("it is told");
-    assert_eq!(found, Err(SendError::MailboxClosed(there.id().clone())));
+    let found = tokio::time::timeout(TIMEOUT, sending).await.expect("the sender is notified");
+    assert_eq!(found, Err(SendError::MailboxClosed(remote.id().clone())));
 }
 
 /// A message that is too large for the peer is not sent. The others arrive in order.
 #[tokio::test]
 async fn message_above_limit_of_the_peer_is_rejected() {
     let cookie = Cookie::generate();
-    let mut less = Config::default();
-    less.max_message_size = 1000;
-    let (a, b) = (node("a", &cookie).await, node_with("b", &cookie, less).await);
+    let mut small_limit = Config::default();
+    small_limit.max_message_size = 1000;
+    let (a, b) = (node("a", &cookie).await, node_with("b", &cookie, small_limit).await);
     let mut inbox = b.mailbox::<Bytes>();
-    let there = inbox.address().bind(&a);
+    let remote = inbox.address().bind(&a);
     for size in [1, 1000, 1001, 0] {
         let expected = if size > 1000 { Err(SendError::TooLarge { size, max: 1000 }) } else { Ok(()) };
-        assert_eq!(there.send(vec![7; size].into()).await, expected);
+        assert_eq!(remote.send(vec![7; size].into()).await, expected);
     }
     for size in [1, 1000, 0] {
-        assert_eq!(within(SOON, inbox.recv()).await.unwrap().len(), size);
+        assert_eq!(within(TIMEOUT, inbox.recv()).await.unwrap().len(), size);
     }
 }
 
@@ -455,12 +450,12 @@ async fn message_carries_its_sender_and_trace() {
     let trace: TraceContext = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".parse().unwrap();
     let mut inbox = b.mailbox::<Vec<u8>>();
     for from in [&a, &b] {
-        let there = inbox.address().bind(from);
+        let remote = inbox.address().bind(from);
         for size in [1, 200_000] {
             let sending = async {
-                there.send(vec![1; size]).await.unwrap();
-                trace.scope(there.send(vec![2; size])).await.unwrap();
-                trace.scope(send_all(&there, [vec![3; size], vec![4; size]])).await.unwrap();
+                remote.send(vec![1; size]).await.unwrap();
+                trace.scope(remote.send(vec![2; size])).await.unwrap();
+                trace.scope(send_all(&remote, [vec![3; size], vec![4; size]])).await.unwrap();
             };
             let reading = async {
                 for (first, expected) in [(1, None), (2, Some(trace)), (3, Some(trace)), (4, Some(trace))] {
@@ -471,11 +466,11 @@ async fn message_carries_its_sender_and_trace() {
             };
             tokio::join!(sending, reading);
         }
-        trace.scope(async { there.try_send(vec![5]) }).await.unwrap();
+        trace.scope(async { remote.try_send(vec![5]) }).await.unwrap();
         let received = inbox.recv_from().await.unwrap();
         assert_eq!(received.trace, Some(trace));
         // Plain reads discard this information.
-        trace.scope(there.send(vec![6])).await.unwrap();
+        trace.scope(remote.send(vec![6])).await.unwrap();
         assert_eq!(inbox.recv().await, Some(vec![6]));
     }
 }
@@ -497,22 +492,22 @@ async fn local_send_moves_value_without_encoding() {
     }
     let (a, b) = pair().await;
     let mut inbox = a.mailbox::<Counted>();
-    let there = inbox.address();
-    let place = |message: &Counted| std::ptr::from_ref(&*message.0).addr();
+    let remote = inbox.address();
+    let pointer = |message: &Counted| std::ptr::from_ref(&*message.0).addr();
     let (one, two) = (Counted(Box::new(1)), Counted(Box::new(2)));
-    let places = [place(&one), place(&two)];
-    there.send(one).await.unwrap();
-    there.try_send(two).unwrap();
-    for (n, at) in (1..).zip(places) {
+    let pointers = [pointer(&one), pointer(&two)];
+    remote.send(one).await.unwrap();
+    remote.try_send(two).unwrap();
+    for (n, at) in (1..).zip(pointers) {
         let message = inbox.recv().await.unwrap();
-        assert_eq!((*message.0, place(&message)), (n, at));
+        assert_eq!((*message.0, pointer(&message)), (n, at));
     }
     assert_eq!(ENCODED.load(Ordering::Relaxed), 0);
-    there.bind(&b).send(Counted(Box::new(3))).await.unwrap();
-    assert_eq!(within(SOON, inbox.recv()).await.map(|message| *message.0), Some(3));
+    remote.bind(&b).send(Counted(Box::new(3))).await.unwrap();
+    assert_eq!(within(TIMEOUT, inbox.recv()).await.map(|message| *message.0), Some(3));
     assert_eq!(ENCODED.load(Ordering::Relaxed), 1);
     // A local send with the wrong message type is not even attempted.
-    let wrong = known_as::<_, u64>(&there, &a);
+    let wrong = retype::<_, u64>(&remote, &a);
     let mismatch = SendError::TypeMismatch { expected: "u64".into(), found: Counted::TAG.into() };
     assert_eq!(wrong.send(1).await, Err(mismatch.clone()));
     assert_eq!(wrong.try_send(1).unwrap_err().error, mismatch);
@@ -530,13 +525,13 @@ async fn decoded_address_is_bound_to_decoding_node() {
     let (mut at_a, mut at_b) = (a.mailbox::<Option<Address<u64>>>(), b.mailbox::<Option<Address<u64>>>());
     at_a.address().bind(&c).send(Some(home.address())).await.unwrap();
     at_b.address().bind(&c).send(Some(home.address())).await.unwrap();
-    senders.push(within(SOON, at_a.recv()).await.unwrap().unwrap());
-    senders.push(within(SOON, at_b.recv()).await.unwrap().unwrap());
+    senders.push(within(TIMEOUT, at_a.recv()).await.unwrap().unwrap());
+    senders.push(within(TIMEOUT, at_b.recv()).await.unwrap().unwrap());
     // An address inside a local message keeps its binding.
     at_b.address().send(Some(senders[0].clone())).await.unwrap();
-    senders.push(within(SOON, at_b.recv()).await.unwrap().unwrap());
-    for (n, (there, from)) in (0..).zip(senders.iter().zip([&a, &b, &a])) {
-        there.send(n).await.unwrap();
+    senders.push(within(TIMEOUT, at_b.recv()).await.unwrap().unwrap());
+    for (n, (remote, from)) in (0..).zip(senders.iter().zip([&a, &b, &a])) {
+        remote.send(n).await.unwrap();
         let received = home.recv_from().await.unwrap();
         assert_eq!((received.message, &received.from), (n, &from.id()));
     }
@@ -557,19 +552,19 @@ async fn flood_of_undecodable_messages_does_not_starve_others() {
     const FLOOD: u64 = 100_000;
     let cookie = Cookie::generate();
     let (a, c) = (node("a", &cookie).await, node("c", &cookie).await);
-    let hooked = Arc::new(AtomicU64::new(0));
-    let counter = hooked.clone();
+    let hook_calls = Arc::new(AtomicU64::new(0));
+    let counter = hook_calls.clone();
     let hook = move |_: &UndecodableMessage| {
         counter.fetch_add(1, Ordering::Relaxed);
     };
     let b = Node::builder("b@127.0.0.1:0").cookie(cookie).on_undecodable(hook).start().await.unwrap();
     let (mut same, mut other) = (b.mailbox::<Note>(), b.mailbox::<Note>());
-    let flood = known_as::<_, Garbled>(&same.address(), &a);
+    let flood = retype::<_, Garbled>(&same.address(), &a);
     let flooding = tokio::spawn(async move { send_all(&flood, (0..FLOOD).map(|_| Garbled)).await });
-    let note = |id| Note { id, text: "legible".to_owned() };
-    let mut legit = Vec::new();
-    for there in [same.address().bind(&c), other.address().bind(&a), other.address().bind(&c)] {
-        legit.push(tokio::spawn(async move { send_all(&there, (0..1000).map(note)).await }));
+    let note = |id| Note { id, text: "valid".to_owned() };
+    let mut valid_senders = Vec::new();
+    for remote in [same.address().bind(&c), other.address().bind(&a), other.address().bind(&c)] {
+        valid_senders.push(tokio::spawn(async move { send_all(&remote, (0..1000).map(note)).await }));
     }
     let reading = tokio::spawn(async move {
         let mut next = BTreeMap::new();
@@ -581,15 +576,15 @@ async fn flood_of_undecodable_messages_does_not_starve_others() {
         }
     });
     for n in 0..1000 {
-        assert_eq!(within(SOON, same.recv()).await, Some(note(n)));
+        assert_eq!(within(TIMEOUT, same.recv()).await, Some(note(n)));
     }
     let before_the_end = same.undecodable();
-    for sending in legit {
+    for sending in valid_senders {
         sending.await.unwrap().unwrap();
     }
     reading.await.unwrap();
-    println!("a thousand good messages were through after {before_the_end} of {FLOOD} that did not decode");
-    assert!(before_the_end < FLOOD, "they waited for the end of the flood");
+    println!("1,000 valid messages arrived after {before_the_end} of {FLOOD} undecodable ones");
+    assert!(before_the_end < FLOOD, "valid messages waited for the end of the flood");
     // The flood ends while the mailbox is read.
     let mut sent = false;
     tokio::pin!(flooding);
@@ -599,11 +594,11 @@ async fn flood_of_undecodable_messages_does_not_starve_others() {
             message = tokio::time::timeout(Duration::from_millis(1), same.recv()) => assert!(message.is_err()),
         }
     }
-    assert_eq!(hooked.load(Ordering::Relaxed), FLOOD);
-    let told = async {
-        while rejected(&a, &b).unwrap().malformed != FLOOD {
-            a.ping(b.name()).timeout(SOON).await.unwrap();
+    assert_eq!(hook_calls.load(Ordering::Relaxed), FLOOD);
+    let counted = async {
+        while rejected_messages(&a, &b).unwrap().malformed != FLOOD {
+            a.ping(b.name()).timeout(TIMEOUT).await.unwrap();
         }
     };
-    tokio::time::timeout(SOON, told).await.expect("the sender is told of each");
+    tokio::time::timeout(TIMEOUT, counted).await.expect("the sender counts each rejection");
 }

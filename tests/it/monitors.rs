@@ -15,7 +15,7 @@ use crate::common::{Sessions, World, down, ip, lossy, millis, next, secs, within
 /// Messages of a monitoring mailbox.
 #[derive(Debug, Serialize, Deserialize)]
 enum Event {
-    Said(u64),
+    Number(u64),
     #[serde(skip)]
     Down(Down),
 }
@@ -26,28 +26,28 @@ impl Message for Event {
 }
 
 /// Waits for the down notification and returns its reason.
-async fn fate(monitor: impl Future<Output = Down>) -> DownReason {
-    timeout(secs(120), monitor).await.expect("a notice").reason
+async fn down_reason(monitor: impl Future<Output = Down>) -> DownReason {
+    timeout(secs(120), monitor).await.expect("a down notification").reason
 }
 
 /// Returns whether the monitor is still pending after a while.
-async fn is_armed(monitor: &mut (impl Future<Output = Down> + Unpin)) -> bool {
+async fn is_pending(monitor: &mut (impl Future<Output = Down> + Unpin)) -> bool {
     timeout(secs(30), monitor).await.is_err()
 }
 
-async fn reads(inbox: &mut Mailbox<Event>, numbers: std::ops::Range<u64>) {
+async fn expect_numbers(inbox: &mut Mailbox<Event>, numbers: std::ops::Range<u64>) {
     for number in numbers {
         match within(secs(300), inbox.recv()).await {
-            Some(Event::Said(said)) => assert_eq!(said, number),
-            other => panic!("{other:?} in place of {number}"),
+            Some(Event::Number(received)) => assert_eq!(received, number),
+            other => panic!("expected {number}, got {other:?}"),
         }
     }
 }
 
-async fn is_told(inbox: &mut Mailbox<Event>) -> DownReason {
+async fn recv_down_reason(inbox: &mut Mailbox<Event>) -> DownReason {
     match within(secs(300), inbox.recv()).await {
-        Some(Event::Down(notice)) => notice.reason,
-        other => panic!("{other:?} in place of a notice"),
+        Some(Event::Down(down)) => down.reason,
+        other => panic!("expected a down notification, got {other:?}"),
     }
 }
 
@@ -64,7 +64,7 @@ async fn cluster(world: &World, size: u8) -> Vec<Node> {
 }
 
 /// Returns the mailbox id with the same serial number on another generation of the node.
-fn in_life_of(mailbox_id: &MailboxId, node: &NodeId) -> MailboxId {
+fn with_node(mailbox_id: &MailboxId, node: &NodeId) -> MailboxId {
     let mut value = serde_json::to_value(mailbox_id).unwrap();
     value["node"] = serde_json::to_value(node).unwrap();
     serde_json::from_value(value).unwrap()
@@ -76,30 +76,31 @@ fn in_life_of(mailbox_id: &MailboxId, node: &NodeId) -> MailboxId {
 async fn down_notification_contains_the_reason() {
     let world = World::new(501);
     let (a, b) = world.pair_without_probes().await;
-    for at in [&a, &b] {
+    for observer in [&a, &b] {
         let (closes, panics, stays) = (b.mailbox::<u64>(), b.mailbox::<u64>(), b.mailbox::<u64>());
-        let (mut closed, mut panicked, mut other) = (at.monitor(&closes), at.monitor(&panics), at.monitor(&stays));
-        let name = MonitorTarget::Mailbox(closes.id());
-        assert!(is_armed(&mut closed).await && is_armed(&mut panicked).await);
+        let (mut closed, mut panicked, mut other) =
+            (observer.monitor(&closes), observer.monitor(&panics), observer.monitor(&stays));
+        let target = MonitorTarget::Mailbox(closes.id());
+        assert!(is_pending(&mut closed).await && is_pending(&mut panicked).await);
         tokio::time::sleep(secs(300)).await;
         drop(closes);
-        assert_eq!(timeout(secs(1), &mut closed).await.expect("soon").target, name);
+        assert_eq!(timeout(secs(1), &mut closed).await.expect("a down notification").target, target);
         let task = tokio::spawn(async move {
             let _held = panics;
-            panic!("as it should");
+            panic!("deliberate panic");
         });
         assert!(task.await.unwrap_err().is_panic());
-        assert_eq!(fate(&mut panicked).await, DownReason::Panicked);
-        assert!(is_armed(&mut other).await);
+        assert_eq!(down_reason(&mut panicked).await, DownReason::Panicked);
+        assert!(is_pending(&mut other).await);
     }
     let last = b.mailbox::<u64>();
-    let (of_node, of_mailbox) = (a.monitor(b.id()), a.monitor(&last));
+    let (node_monitor, mailbox_monitor) = (a.monitor(b.id()), a.monitor(&last));
     // A leave is only sent over an open connection, and the last one was closed as idle.
     a.ping(b.name()).timeout(secs(5)).await.unwrap();
     b.ping(a.name()).timeout(secs(5)).await.unwrap();
     b.shutdown().await;
-    assert_eq!(fate(of_node).await, DownReason::NodeLeft);
-    assert_eq!(fate(of_mailbox).await, DownReason::NodeLeft);
+    assert_eq!(down_reason(node_monitor).await, DownReason::NodeLeft);
+    assert_eq!(down_reason(mailbox_monitor).await, DownReason::NodeLeft);
 }
 
 /// A monitor of a target that has already ended fires soon. So does one of an unregistered name.
@@ -107,24 +108,24 @@ async fn down_notification_contains_the_reason() {
 async fn monitor_of_an_ended_target_resolves_at_once() {
     let world = World::new(502);
     let (a, b) = world.pair().await;
-    for (at, there) in [(&a, &b), (&a, &a)] {
-        let gone = there.mailbox::<u64>().id();
-        let began = Instant::now();
-        assert_eq!(fate(at.monitor(&gone)).await, DownReason::NotFound);
-        assert_eq!(fate(at.monitor_until_dead(&gone)).await, DownReason::NotFound);
-        let mut inbox = at.mailbox::<Event>();
-        inbox.monitor(&gone, Event::Down);
-        assert_eq!(is_told(&mut inbox).await, DownReason::NotFound);
-        assert!(began.elapsed() < secs(1), "{:?}", began.elapsed());
+    for (observer, owner) in [(&a, &b), (&a, &a)] {
+        let closed = owner.mailbox::<u64>().id();
+        let started = Instant::now();
+        assert_eq!(down_reason(observer.monitor(&closed)).await, DownReason::NotFound);
+        assert_eq!(down_reason(observer.monitor_until_dead(&closed)).await, DownReason::NotFound);
+        let mut inbox = observer.mailbox::<Event>();
+        inbox.monitor(&closed, Event::Down);
+        assert_eq!(recv_down_reason(&mut inbox).await, DownReason::NotFound);
+        assert!(started.elapsed() < secs(1), "{:?}", started.elapsed());
     }
-    let nobody = MonitorTarget::Name { scope: String::new(), name: "nobody".into() };
-    let notice = a.monitor(nobody.clone()).await;
-    assert_eq!((notice.target, notice.reason), (nobody.clone(), DownReason::NotFound));
+    let absent = MonitorTarget::Name { scope: String::new(), name: "nobody".into() };
+    let down = a.monitor(absent.clone()).await;
+    assert_eq!((down.target, down.reason), (absent.clone(), DownReason::NotFound));
     let mut inbox = a.mailbox::<Event>();
-    inbox.monitor(nobody, Event::Down);
-    assert_eq!(is_told(&mut inbox).await, DownReason::NotFound);
-    let stranger: NodeName = "x@10.0.0.9:4370".parse().unwrap();
-    assert_eq!(fate(a.monitor(&stranger)).await, DownReason::Disconnected);
+    inbox.monitor(absent, Event::Down);
+    assert_eq!(recv_down_reason(&mut inbox).await, DownReason::NotFound);
+    let outsider: NodeName = "x@10.0.0.9:4370".parse().unwrap();
+    assert_eq!(down_reason(a.monitor(&outsider)).await, DownReason::Disconnected);
 }
 
 /// A node stops responding. `monitor` fires when the connection is lost, and `monitor_until_dead` when the members
@@ -142,21 +143,21 @@ async fn unresponsive_node_is_reported_by_session_and_membership() {
     let node = nodes[1].monitor(&id);
     tokio::time::sleep(secs(5)).await;
     world.network.freeze(ip(4));
-    let began = Instant::now();
-    assert!(matches!(fate(node).await, DownReason::Disconnected | DownReason::NodeDead));
-    assert!(matches!(is_told(&mut inbox).await, DownReason::Disconnected | DownReason::NodeDead));
-    assert_eq!(fate(until_dead).await, DownReason::NodeDead);
-    assert_eq!(fate(node_until_dead).await, DownReason::NodeDead);
-    println!("told of a silent node after {:?}", began.elapsed());
-    assert!(began.elapsed() < secs(30), "{:?}", began.elapsed());
-    assert_eq!(fate(nodes[0].monitor(&id)).await, DownReason::NodeDead, "it is known");
+    let started = Instant::now();
+    assert!(matches!(down_reason(node).await, DownReason::Disconnected | DownReason::NodeDead));
+    assert!(matches!(recv_down_reason(&mut inbox).await, DownReason::Disconnected | DownReason::NodeDead));
+    assert_eq!(down_reason(until_dead).await, DownReason::NodeDead);
+    assert_eq!(down_reason(node_until_dead).await, DownReason::NodeDead);
+    println!("the monitors of an unresponsive node fired after {:?}", started.elapsed());
+    assert!(started.elapsed() < secs(30), "{:?}", started.elapsed());
+    assert_eq!(down_reason(nodes[0].monitor(&id)).await, DownReason::NodeDead, "a new monitor fires too");
 
     let leaves = nodes.remove(2);
-    let (prompt, until_dead) = (nodes[0].monitor(leaves.id()), nodes[0].monitor_until_dead(leaves.id()));
+    let (plain, until_dead) = (nodes[0].monitor(leaves.id()), nodes[0].monitor_until_dead(leaves.id()));
     tokio::time::sleep(secs(1)).await;
     leaves.shutdown().await;
-    assert_eq!(fate(prompt).await, DownReason::NodeLeft);
-    assert_eq!(fate(until_dead).await, DownReason::NodeLeft);
+    assert_eq!(down_reason(plain).await, DownReason::NodeLeft);
+    assert_eq!(down_reason(until_dead).await, DownReason::NodeLeft);
 }
 
 /// A forced disconnect fires `monitor`. `monitor_until_dead` continues in the next session, and reports there how the
@@ -167,7 +168,7 @@ async fn monitor_until_dead_continues_in_next_session() {
     let (a, b) = world.pair().await;
     let target = b.mailbox::<u64>();
     let mut inbox = a.mailbox::<Event>();
-    let prompt = a.monitor(&target);
+    let plain = a.monitor(&target);
     let mut until_dead = a.monitor_until_dead(&target);
     inbox.monitor_until_dead(&target, Event::Down);
     let node = a.monitor(b.id());
@@ -175,17 +176,17 @@ async fn monitor_until_dead_continues_in_next_session() {
     let mut events = Sessions::of(&a);
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
     a.disconnect(b.name()).await;
-    assert_eq!(fate(prompt).await, DownReason::Disconnected);
-    assert_eq!(fate(node).await, DownReason::Disconnected);
+    assert_eq!(down_reason(plain).await, DownReason::Disconnected);
+    assert_eq!(down_reason(node).await, DownReason::Disconnected);
     assert_eq!(next(&mut events).await, down(&b.id(), DisconnectReason::Disconnected));
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
-    assert!(is_armed(&mut until_dead).await);
+    assert!(is_pending(&mut until_dead).await);
     drop(target);
-    assert_eq!(fate(until_dead).await, DownReason::Closed);
-    assert_eq!(is_told(&mut inbox).await, DownReason::Closed);
+    assert_eq!(down_reason(until_dead).await, DownReason::Closed);
+    assert_eq!(recv_down_reason(&mut inbox).await, DownReason::Closed);
 }
 
-/// The target closes during a partition. `monitor_until_dead` fires after the heal, with the true reason.
+/// The target closes during a partition. `monitor_until_dead` fires after the heal, with the reason `NotFound`.
 #[tokio::test(start_paused = true)]
 async fn mailbox_close_during_a_partition_is_reported_after_it() {
     let world = World::new(505);
@@ -195,16 +196,16 @@ async fn mailbox_close_during_a_partition_is_reported_after_it() {
     a.connect(b.name()).await.unwrap();
     // Both nodes are members, so the end of a session alone does not declare one of them dead.
     a.membership().wait_for_alive(2).await.unwrap();
-    assert!(is_armed(&mut until_dead).await);
+    assert!(is_pending(&mut until_dead).await);
     let lost = a.monitor(&target);
     let mut events = Sessions::of(&a);
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
     world.network.cut(ip(1), ip(2));
     drop(target);
     assert!(matches!(next(&mut events).await, SessionChange::Down { .. }));
-    assert_eq!(fate(lost).await, DownReason::Disconnected);
+    assert_eq!(down_reason(lost).await, DownReason::Disconnected);
     world.network.heal_all();
-    assert_eq!(fate(until_dead).await, DownReason::NotFound);
+    assert_eq!(down_reason(until_dead).await, DownReason::NotFound);
 }
 
 /// A monitor of an unreachable node fires within the connect timeout.
@@ -214,12 +215,12 @@ async fn monitor_of_unreachable_node_fires() {
     let (a, b) = world.pair_without_probes().await;
     let target = b.mailbox::<u64>();
     world.network.cut(ip(1), ip(2));
-    let began = Instant::now();
-    let (prompt, until_dead) = (a.monitor(&target), a.monitor_until_dead(&target));
-    assert_eq!(fate(prompt).await, DownReason::Disconnected);
-    assert_eq!(fate(until_dead).await, DownReason::NodeDead);
+    let started = Instant::now();
+    let (plain, until_dead) = (a.monitor(&target), a.monitor_until_dead(&target));
+    assert_eq!(down_reason(plain).await, DownReason::Disconnected);
+    assert_eq!(down_reason(until_dead).await, DownReason::NodeDead);
     let limit = Config::default().connect_timeout + secs(1);
-    assert!(began.elapsed() <= limit, "{:?}", began.elapsed());
+    assert!(started.elapsed() <= limit, "{:?}", started.elapsed());
 }
 
 /// An address of an earlier generation is never valid again: neither monitors nor messages reach a new mailbox with
@@ -237,17 +238,17 @@ async fn address_of_earlier_generation_stays_invalid() {
     a.connect(b.name()).await.unwrap();
     let mut inbox = b.mailbox::<u64>();
     assert_eq!(inbox.id().serial(), serial);
-    let mut present = a.monitor(&inbox);
+    let mut current = a.monitor(&inbox);
     for _ in 0..2 {
-        assert_eq!(fate(a.monitor(&kept)).await, DownReason::Superseded);
-        assert_eq!(fate(a.monitor_until_dead(&old)).await, DownReason::Superseded);
+        assert_eq!(down_reason(a.monitor(&kept)).await, DownReason::Superseded);
+        assert_eq!(down_reason(a.monitor_until_dead(&old)).await, DownReason::Superseded);
     }
     let mut events = a.mailbox::<Event>();
     events.monitor(kept.id(), Event::Down);
-    assert_eq!(is_told(&mut events).await, DownReason::Superseded);
+    assert_eq!(recv_down_reason(&mut events).await, DownReason::Superseded);
     assert!(matches!(kept.send(2).await, Err(SendError::SessionEnded(_))));
     assert!(matches!(kept.send(3).await, Err(SendError::NotConnected { .. })));
-    assert!(is_armed(&mut present).await);
+    assert!(is_pending(&mut current).await);
     assert_eq!(inbox.try_recv(), Err(TryRecvError::Empty));
 }
 
@@ -261,16 +262,16 @@ async fn monitor_of_name_stays_with_owner_when_name_moves() {
     let registry = nodes[1].registry();
     let first = registry.register(NAME, &p).await.unwrap();
     nodes[0].registry().wait_for(NAME).await.unwrap();
-    let of_p = nodes[0].monitor(&NAME);
-    assert_eq!(*of_p.target(), MonitorTarget::Mailbox(p.id()));
+    let monitor_p = nodes[0].monitor(&NAME);
+    assert_eq!(*monitor_p.target(), MonitorTarget::Mailbox(p.id()));
     let second = registry.register(NAME, &q).replace(p.id()).everywhere().await.unwrap();
-    let mut of_q = nodes[0].monitor(&NAME);
-    assert_eq!(*of_q.target(), MonitorTarget::Mailbox(q.id()));
+    let mut monitor_q = nodes[0].monitor(&NAME);
+    assert_eq!(*monitor_q.target(), MonitorTarget::Mailbox(q.id()));
     drop(p);
-    assert_eq!(timeout(secs(5), of_p).await.expect("a notice").reason, DownReason::Closed);
-    assert!(is_armed(&mut of_q).await);
+    assert_eq!(timeout(secs(5), monitor_p).await.expect("a down notification").reason, DownReason::Closed);
+    assert!(is_pending(&mut monitor_q).await);
     drop(q);
-    assert_eq!(fate(of_q).await, DownReason::Closed);
+    assert_eq!(down_reason(monitor_q).await, DownReason::Closed);
     // The name is free when the notification arrives.
     let r = nodes[0].mailbox::<u64>();
     nodes[0].registry().register(NAME, &r).await.unwrap();
@@ -283,28 +284,28 @@ async fn monitor_of_name_stays_with_owner_when_name_moves() {
 async fn cancelled_monitor_is_not_notified() {
     let world = World::new(508);
     let (a, b) = world.pair().await;
-    for there in [&a, &b] {
-        let target = there.mailbox::<u64>();
+    for owner in [&a, &b] {
+        let target = owner.mailbox::<u64>();
         let mut inboxes: Vec<_> = (0..4).map(|_| a.mailbox::<Event>()).collect();
-        let watching: Vec<_> = inboxes.iter().map(|inbox| inbox.monitor(&target, Event::Down)).collect();
+        let handles: Vec<_> = inboxes.iter().map(|inbox| inbox.monitor(&target, Event::Down)).collect();
         let mut seen = a.monitor(&target);
         drop(a.monitor(&target));
-        watching[0].cancel();
-        assert!(is_armed(&mut seen).await);
+        handles[0].cancel();
+        assert!(is_pending(&mut seen).await);
         drop(target);
-        assert_eq!(fate(seen).await, DownReason::Closed);
+        assert_eq!(down_reason(seen).await, DownReason::Closed);
         tokio::time::sleep(secs(1)).await;
-        watching[2].cancel();
-        watching[2].cancel();
+        handles[2].cancel();
+        handles[2].cancel();
         for (n, inbox) in inboxes.iter_mut().enumerate() {
             if n % 2 == 0 {
                 assert!(matches!(inbox.try_recv(), Err(TryRecvError::Empty)), "{n}");
             } else {
-                assert_eq!(is_told(inbox).await, DownReason::Closed);
-                assert!(matches!(inbox.try_recv(), Err(TryRecvError::Empty)), "{n} is told once");
+                assert_eq!(recv_down_reason(inbox).await, DownReason::Closed);
+                assert!(matches!(inbox.try_recv(), Err(TryRecvError::Empty)), "mailbox {n} is notified once");
             }
         }
-        watching.iter().for_each(distribute::monitor::MonitorHandle::cancel);
+        handles.iter().for_each(distribute::monitor::MonitorHandle::cancel);
     }
 }
 
@@ -312,52 +313,51 @@ async fn cancelled_monitor_is_not_notified() {
 /// them in order, and then the notification. This holds with and without packet loss, and within one node.
 #[tokio::test(start_paused = true)]
 async fn down_notification_arrives_after_all_messages() {
-    for (seed, conditions, is_own) in
+    for (seed, conditions, is_local) in
         [(509, Conditions::default(), false), (510, lossy(), false), (511, Conditions::default(), true)]
     {
         let world = World::new(seed);
         let (a, b) = world.pair().await;
         world.network.set_conditions(conditions);
-        let sender = if is_own { &a } else { &b };
+        let sender = if is_local { &a } else { &b };
         let mut inbox = a.mailbox::<Event>();
         let target = sender.mailbox::<u64>();
         inbox.monitor(&target, Event::Down);
-        let prompt = a.monitor(&target);
+        let plain = a.monitor(&target);
         let addresses: [Address<Event>; 2] = [inbox.address().bind(sender), inbox.address().bind(sender)];
         let sending = tokio::spawn(async move {
             for n in 0..1000 {
-                addresses[n as usize % 2].send(Event::Said(n)).await.unwrap();
+                addresses[n as usize % 2].send(Event::Number(n)).await.unwrap();
             }
             drop(target);
         });
-        reads(&mut inbox, 0..1000).await;
-        assert_eq!(is_told(&mut inbox).await, DownReason::Closed);
+        expect_numbers(&mut inbox, 0..1000).await;
+        assert_eq!(recv_down_reason(&mut inbox).await, DownReason::Closed);
         sending.await.unwrap();
-        assert_eq!(fate(prompt).await, DownReason::Closed);
+        assert_eq!(down_reason(plain).await, DownReason::Closed);
     }
 }
 
-/// The monitoring mailbox is read late. Its flow is full, and the notification arrives after the messages that wait
-/// for credit.
+/// The monitoring mailbox is read late. Its window is full, and the notification arrives after all accepted messages.
 #[tokio::test(start_paused = true)]
 async fn down_notification_follows_messages_of_full_flow() {
     let world = World::new(512);
     let (a, b) = world.pair().await;
     let mut inbox = a.mailbox::<Event>();
-    let here = inbox.address().bind(&b);
+    let address = inbox.address().bind(&b);
     let target = b.mailbox::<u64>();
     inbox.monitor(&target, Event::Down);
-    let mut prompt = a.monitor(&target);
-    assert!(is_armed(&mut prompt).await);
+    let mut plain = a.monitor(&target);
+    assert!(is_pending(&mut plain).await);
     let mut sent = 0;
-    here.send(Event::Said(0)).await.unwrap();
-    while here.try_send(Event::Said(sent + 1)).is_ok() {
+    address.send(Event::Number(0)).await.unwrap();
+    while address.try_send(Event::Number(sent + 1)).is_ok() {
         sent += 1;
     }
     drop(target);
-    assert_eq!(fate(prompt).await, DownReason::Closed);
-    reads(&mut inbox, 0..sent + 1).await;
-    assert_eq!(is_told(&mut inbox).await, DownReason::Closed);
+    assert_eq!(down_reason(plain).await, DownReason::Closed);
+    expect_numbers(&mut inbox, 0..sent + 1).await;
+    assert_eq!(recv_down_reason(&mut inbox).await, DownReason::Closed);
 }
 
 /// The connection is full of large messages and the monitoring node is frozen when the target closes and another
@@ -369,21 +369,21 @@ async fn full_connection_does_not_change_down_reason() {
     let (a, b) = world.pair().await;
     let bulk = a.mailbox::<Vec<u8>>();
     let (target, other) = (b.mailbox::<u64>(), b.mailbox::<u64>());
-    let told = a.monitor(&target);
+    let plain = a.monitor(&target);
     let mut inbox = a.mailbox::<Event>();
     inbox.monitor(&target, Event::Down);
-    let given_up = inbox.monitor(&other, Event::Down);
+    let cancelled = inbox.monitor(&other, Event::Down);
     tokio::time::sleep(secs(1)).await;
-    let there = bulk.address().bind(&b);
-    let flood = tokio::spawn(async move { while there.send(vec![7; 1 << 20]).await.is_ok() {} });
+    let remote = bulk.address().bind(&b);
+    let flood = tokio::spawn(async move { while remote.send(vec![7; 1 << 20]).await.is_ok() {} });
     world.network.freeze(ip(1));
     tokio::time::sleep(millis(500)).await;
     drop(target);
-    given_up.cancel();
+    cancelled.cancel();
     tokio::time::sleep(secs(1)).await;
     world.network.thaw(ip(1));
-    assert_eq!(fate(told).await, DownReason::Closed);
-    assert_eq!(is_told(&mut inbox).await, DownReason::Closed);
+    assert_eq!(down_reason(plain).await, DownReason::Closed);
+    assert_eq!(recv_down_reason(&mut inbox).await, DownReason::Closed);
     drop(other);
     tokio::time::sleep(secs(5)).await;
     assert!(matches!(inbox.try_recv(), Err(TryRecvError::Empty)));
@@ -403,8 +403,8 @@ async fn ten_thousand_monitors_fire_with_little_traffic() {
         let before = world.network.stats().bytes_delivered;
         let monitors: Vec<_> = (0..10_000).map(|_| a.monitor(&target)).collect();
         let mut last = a.monitor(&target);
-        assert!(is_armed(&mut last).await);
-        let began = Instant::now();
+        assert!(is_pending(&mut last).await);
+        let started = Instant::now();
         let expected = if leaves { DownReason::NodeLeft } else { DownReason::Closed };
         if leaves {
             b.shutdown().await;
@@ -412,10 +412,10 @@ async fn ten_thousand_monitors_fire_with_little_traffic() {
             drop(target);
         }
         for monitor in monitors {
-            assert_eq!(fate(monitor).await, expected);
+            assert_eq!(down_reason(monitor).await, expected);
         }
-        assert_eq!(fate(last).await, expected);
-        assert!(began.elapsed() < secs(3), "{:?}", began.elapsed());
+        assert_eq!(down_reason(last).await, expected);
+        assert!(started.elapsed() < secs(3), "{:?}", started.elapsed());
         let bytes = world.network.stats().bytes_delivered - before;
         assert!(bytes < 100_000, "{bytes} B");
     }
@@ -428,28 +428,28 @@ async fn monitors_of_member_declared_dead_fire() {
     let world = World::new(515);
     let nodes = cluster(&world, 4).await;
     let (a, x) = (&nodes[0], &nodes[3]);
-    let runs_on = x.mailbox::<u64>();
+    let target = x.mailbox::<u64>();
     let mut inbox = a.mailbox::<Event>();
-    let given_up = inbox.monitor_until_dead(x.id(), Event::Down);
-    let (of_node, of_mailbox) = (a.monitor_until_dead(x.id()), a.monitor_until_dead(&runs_on));
-    given_up.cancel();
+    let cancelled = inbox.monitor_until_dead(x.id(), Event::Down);
+    let (node_monitor, mailbox_monitor) = (a.monitor_until_dead(x.id()), a.monitor_until_dead(&target));
+    cancelled.cancel();
     world.network.partition(&[ip(1), ip(2), ip(3)], &[ip(4)]);
-    assert_eq!(fate(of_node).await, DownReason::NodeDead);
-    assert_eq!(fate(of_mailbox).await, DownReason::NodeDead);
-    let began = Instant::now();
-    assert_eq!(fate(a.monitor(x.id())).await, DownReason::NodeDead);
-    assert_eq!(fate(a.monitor_until_dead(&runs_on)).await, DownReason::NodeDead);
-    assert!(began.elapsed() < millis(1), "{:?}", began.elapsed());
+    assert_eq!(down_reason(node_monitor).await, DownReason::NodeDead);
+    assert_eq!(down_reason(mailbox_monitor).await, DownReason::NodeDead);
+    let started = Instant::now();
+    assert_eq!(down_reason(a.monitor(x.id())).await, DownReason::NodeDead);
+    assert_eq!(down_reason(a.monitor_until_dead(&target)).await, DownReason::NodeDead);
+    assert!(started.elapsed() < millis(1), "{:?}", started.elapsed());
     assert!(matches!(inbox.try_recv(), Err(TryRecvError::Empty)));
     // The node returns, and can be monitored again.
     world.network.heal_all();
     for node in &nodes {
         node.membership().wait_for_alive(4).await.unwrap();
     }
-    let mut again = a.monitor(&runs_on);
-    assert!(is_armed(&mut again).await);
-    drop(runs_on);
-    assert_eq!(fate(again).await, DownReason::Closed);
+    let mut again = a.monitor(&target);
+    assert!(is_pending(&mut again).await);
+    drop(target);
+    assert_eq!(down_reason(again).await, DownReason::Closed);
 }
 
 /// Monitors of generations that never existed all fire.
@@ -466,8 +466,8 @@ async fn monitors_of_nonexistent_generations_fire() {
         other["generation"] = n.into();
         let other: NodeId = serde_json::from_value(other).unwrap();
         let expected = if n < live { DownReason::Superseded } else { DownReason::Disconnected };
-        assert_eq!(fate(a.monitor(in_life_of(&mailbox_id, &other))).await, expected);
-        assert_eq!(fate(a.monitor(other)).await, expected);
+        assert_eq!(down_reason(a.monitor(with_node(&mailbox_id, &other))).await, expected);
+        assert_eq!(down_reason(a.monitor(other)).await, expected);
     }
 }
 
@@ -476,16 +476,16 @@ async fn monitors_of_nonexistent_generations_fire() {
 async fn monitors_fire_when_monitoring_node_shuts_down() {
     let world = World::new(517);
     let (a, b) = world.pair().await;
-    let (there, here) = (b.mailbox::<u64>(), a.mailbox::<u64>());
-    let monitors = [a.monitor(&there), a.monitor(&here), a.monitor_until_dead(b.id())];
+    let (remote, local) = (b.mailbox::<u64>(), a.mailbox::<u64>());
+    let monitors = [a.monitor(&remote), a.monitor(&local), a.monitor_until_dead(b.id())];
     let mut inbox = a.mailbox::<Event>();
-    inbox.monitor(&there, Event::Down);
+    inbox.monitor(&remote, Event::Down);
     tokio::time::sleep(secs(1)).await;
     a.shutdown().await;
     for monitor in monitors {
-        assert_eq!(fate(monitor).await, DownReason::Disconnected);
+        assert_eq!(down_reason(monitor).await, DownReason::Disconnected);
     }
-    assert_eq!(is_told(&mut inbox).await, DownReason::Disconnected);
+    assert_eq!(recv_down_reason(&mut inbox).await, DownReason::Disconnected);
     assert!(inbox.recv().await.is_none());
-    assert_eq!(fate(a.monitor(&there)).await, DownReason::Disconnected);
+    assert_eq!(down_reason(a.monitor(&remote)).await, DownReason::Disconnected);
 }

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::common::{World, ip, secs};
 
 /// Time limit after a partition until all nodes see each other again, with the default configuration.
-const HEALED: Duration = secs(15);
+const HEAL_TIMEOUT: Duration = secs(15);
 
 /// Starts nodes on hosts 1 to `size`, joined through the first. Returns when all see each other.
 async fn cluster(world: &World, size: u8, config: &Config) -> Vec<Node> {
@@ -20,31 +20,31 @@ async fn cluster(world: &World, size: u8, config: &Config) -> Vec<Node> {
         let builder = nodes.first().map(Node::name).into_iter().fold(builder, |builder, first| builder.join(first));
         nodes.push(builder.start().await.unwrap());
     }
-    all_see_all(&nodes, secs(60)).await;
+    wait_for_all_alive(&nodes, secs(60)).await;
     nodes
 }
 
 /// Heals the network and returns the time until each node saw all others. Also checks that this still holds later, at
-/// [`HEALED`] and 30 s after it.
+/// [`HEAL_TIMEOUT`] and 30 s after it.
 async fn heal(world: &World, nodes: &[Node]) -> Duration {
     let healed = Instant::now();
     world.network.heal_all();
-    all_see_all(nodes, HEALED).await;
-    let took = healed.elapsed();
+    wait_for_all_alive(nodes, HEAL_TIMEOUT).await;
+    let elapsed = healed.elapsed();
     // A suspicion from before the heal may still end in a death.
-    for later in [HEALED, HEALED + secs(30)] {
+    for later in [HEAL_TIMEOUT, HEAL_TIMEOUT + secs(30)] {
         sleep_until(healed + later).await;
-        all_see_all(nodes, Duration::ZERO).await;
+        wait_for_all_alive(nodes, Duration::ZERO).await;
     }
-    took
+    elapsed
 }
 
 /// Waits until each node sees all others.
-async fn all_see_all(nodes: &[Node], limit: Duration) {
-    let began = Instant::now();
+async fn wait_for_all_alive(nodes: &[Node], limit: Duration) {
+    let started = Instant::now();
     for node in nodes {
-        let left = limit.saturating_sub(began.elapsed());
-        let seen = timeout(left, node.membership().wait_for_alive(nodes.len())).await;
+        let remaining = limit.saturating_sub(started.elapsed());
+        let seen = timeout(remaining, node.membership().wait_for_alive(nodes.len())).await;
         assert!(seen.is_ok(), "after {limit:?} {} sees only {:?}", node.name(), node.membership().alive());
     }
 }
@@ -62,11 +62,11 @@ async fn halves_see_each_other_after_each_of_five_partitions() {
         world.network.partition(&ips(&[1, 2]), &ips(&[3, 4]));
         sleep(secs(30)).await;
         assert!(nodes.iter().all(|node| node.membership().alive().len() == 2), "each half is alone");
-        let took = heal(&world, &nodes).await;
-        println!("partition {round}: healed after {took:?}");
+        let elapsed = heal(&world, &nodes).await;
+        println!("partition {round}: healed after {elapsed:?}");
         for node in &nodes {
-            let status = node.health();
-            assert!(!status.issues().iter().any(|reason| matches!(reason, HealthIssue::Died(_))), "{status:?}");
+            let health = node.health();
+            assert!(!health.issues().iter().any(|issue| matches!(issue, HealthIssue::Died(_))), "{health:?}");
         }
     }
 }
@@ -82,7 +82,7 @@ async fn members_return_after_short_and_long_partitions() {
     for (length, side, others) in [(11, &[1][..], &[2, 3, 4][..]), (95, &[1, 4], &[2, 3]), (200, &[3, 4], &[1, 2])] {
         world.network.partition(&ips(side), &ips(others));
         sleep(secs(length)).await;
-        let took = heal(&world, &nodes).await;
-        println!("a partition of {length} s with {side:?} on one side: healed after {took:?}");
+        let elapsed = heal(&world, &nodes).await;
+        println!("a partition of {length} s with {side:?} on one side: healed after {elapsed:?}");
     }
 }

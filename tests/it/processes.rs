@@ -73,7 +73,7 @@ async fn messages_and_calls_work_between_processes() {
     }
     let deadline = Instant::now() + secs(120);
     while node.call(&other.name, SUM, ()).await != Ok(50_005_000) {
-        assert!(Instant::now() < deadline, "not all has arrived");
+        assert!(Instant::now() < deadline, "messages are missing");
     }
     drop(other.child.stdin.take());
     assert!(matches!(next(&mut events).await, SessionChange::Down { reason: DisconnectReason::Left, .. }));
@@ -122,7 +122,7 @@ async fn stopped_process_loses_session_and_reconnects() {
     other.signal("CONT");
     let deadline = Instant::now() + secs(120);
     while node.call(&other.name, ECHO, 4).await != Ok(4) {
-        assert!(Instant::now() < deadline, "the process does not come back");
+        assert!(Instant::now() < deadline, "the process does not reconnect");
     }
     assert!(matches!(next(&mut events).await, SessionChange::Up(_)));
 }

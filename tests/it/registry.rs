@@ -20,13 +20,15 @@ use tokio::time::Instant;
 use crate::common::{World, ip, lossy, millis, secs, within};
 use crate::seeds::{is_long, seeds};
 
-const DESK: Name<u64> = Name::new("desk");
+const SERVICE: Name<u64> = Name::new("service");
 const NUMBERS: NameFamily<u64> = NameFamily::new("number");
 
-/// Time in which a change reaches all nodes, or a partition is detected or healed, with a margin.
-const SPREAD: Duration = Duration::from_secs(2);
-const NOTICED: Duration = Duration::from_secs(60);
-const HEALED: Duration = Duration::from_secs(90);
+/// Time limit until a change has reached all nodes.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit until an unreachable node is declared dead.
+const DEATH_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit until all nodes agree after a partition.
+const HEAL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Starts nodes `n` on hosts 1 to `size`, joined through the first. Returns when all are ready and see each other.
 async fn cluster_with(world: &World, size: u8, builder: impl Fn(NodeBuilder) -> NodeBuilder) -> Vec<Node> {
@@ -54,7 +56,7 @@ fn owner(node: &Node, name: &Name<u64>) -> Option<MailboxId> {
 }
 
 /// Waits until all nodes see the expected owner.
-async fn all_see(nodes: &[Node], name: Name<u64>, expected: Option<MailboxId>, patience: Duration) {
+async fn wait_for_owner(nodes: &[Node], name: Name<u64>, expected: Option<MailboxId>, timeout: Duration) {
     for node in nodes {
         let seen = async {
             let mut changes = node.registry().subscribe(name.clone());
@@ -62,13 +64,13 @@ async fn all_see(nodes: &[Node], name: Name<u64>, expected: Option<MailboxId>, p
                 changes.next().await.expect("the node is running");
             }
         };
-        let seen = tokio::time::timeout(patience, seen).await;
+        let seen = tokio::time::timeout(timeout, seen).await;
         assert!(seen.is_ok(), "{} sees {:?} as {name}, not {expected:?}", node.name(), owner(node, &name));
     }
 }
 
 /// Waits until each node knows exactly `names` names.
-async fn all_count(nodes: &[Node], names: usize, patience: Duration) {
+async fn wait_for_count(nodes: &[Node], names: usize, timeout: Duration) {
     for node in nodes {
         let mut changes = node.registry().subscribe(NameFilter::all());
         let seen = async {
@@ -76,13 +78,13 @@ async fn all_count(nodes: &[Node], names: usize, patience: Duration) {
                 changes.next().await.expect("the node is running");
             }
         };
-        let seen = tokio::time::timeout(patience, seen).await;
-        assert!(seen.is_ok(), "{} knows {} names, not {names}", node.name(), node.registry().count());
+        let seen = tokio::time::timeout(timeout, seen).await;
+        assert!(seen.is_ok(), "{} has {} names, not {names}", node.name(), node.registry().count());
     }
 }
 
 /// Asserts that all nodes know the same names with the same owners, and that the owners are alive.
-fn agree(nodes: &[Node]) {
+fn assert_agreement(nodes: &[Node]) {
     let entries = nodes[0].registry().entries();
     for node in nodes {
         assert_eq!(node.registry().entries(), entries, "{}", node.name());
@@ -94,14 +96,14 @@ fn agree(nodes: &[Node]) {
 }
 
 /// Subscribes to a name and reads the first snapshot.
-async fn watch(node: &Node, name: Name<u64>) -> Subscription<NameEvent> {
+async fn subscribe(node: &Node, name: Name<u64>) -> Subscription<NameEvent> {
     let mut changes = node.registry().subscribe(name);
     assert!(matches!(changes.next().await, Some(NameEvent::Snapshot(_))));
     changes
 }
 
 async fn next_change(changes: &mut Subscription<NameEvent>) -> NameChange {
-    match within(NOTICED, changes.next()).await {
+    match within(DEATH_TIMEOUT, changes.next()).await {
         Some(NameEvent::Change(change)) => change,
         event => panic!("{event:?}"),
     }
@@ -112,7 +114,7 @@ async fn next_reason(changes: &mut Subscription<NameEvent>) -> NameChangeReason 
 }
 
 /// Returns whether no event arrives within `time`.
-async fn is_quiet(changes: &mut Subscription<NameEvent>, time: Duration) -> bool {
+async fn no_event_within(changes: &mut Subscription<NameEvent>, time: Duration) -> bool {
     tokio::time::timeout(time, changes.next()).await.is_err()
 }
 
@@ -122,13 +124,13 @@ async fn is_quiet(changes: &mut Subscription<NameEvent>, time: Duration) -> bool
 async fn registered_name_is_visible_on_all_nodes() {
     let world = World::new(701);
     let nodes = cluster(&world, 4).await;
-    let desk = nodes[0].mailbox::<u64>();
-    let registration = register(&nodes[0], DESK, &desk).await.unwrap();
-    assert_eq!((registration.mailbox(), registration.is_lost()), (&desk.id(), false));
-    assert_eq!(nodes[0].registry().lookup(DESK), Ok(desk.address()));
-    all_see(&nodes, DESK, Some(desk.id()), SPREAD).await;
+    let service = nodes[0].mailbox::<u64>();
+    let registration = register(&nodes[0], SERVICE, &service).await.unwrap();
+    assert_eq!((registration.mailbox(), registration.is_lost()), (&service.id(), false));
+    assert_eq!(nodes[0].registry().lookup(SERVICE), Ok(service.address()));
+    wait_for_owner(&nodes, SERVICE, Some(service.id()), SPREAD_TIMEOUT).await;
     for node in &nodes {
-        assert_eq!(node.registry().entries().iter().map(|entry| &*entry.name).collect::<Vec<_>>(), ["desk"]);
+        assert_eq!(node.registry().entries().iter().map(|entry| &*entry.name).collect::<Vec<_>>(), ["service"]);
     }
     for (n, node) in nodes.iter().enumerate() {
         let number = node.mailbox::<u64>();
@@ -145,24 +147,24 @@ async fn registered_name_is_visible_on_all_nodes() {
 async fn claim_of_taken_name_is_rejected() {
     let world = World::new(702);
     let nodes = cluster(&world, 3).await;
-    let desk = nodes[0].mailbox::<u64>();
-    register(&nodes[0], DESK, &desk).await.unwrap();
-    all_see(&nodes, DESK, Some(desk.id()), SPREAD).await;
-    let mut watches = Vec::new();
+    let service = nodes[0].mailbox::<u64>();
+    register(&nodes[0], SERVICE, &service).await.unwrap();
+    wait_for_owner(&nodes, SERVICE, Some(service.id()), SPREAD_TIMEOUT).await;
+    let mut subscriptions = Vec::new();
     for node in &nodes {
-        watches.push(watch(node, DESK).await);
+        subscriptions.push(subscribe(node, SERVICE).await);
     }
     for node in &nodes {
         let other = node.mailbox::<u64>();
-        let error = register(node, DESK, &other).await.unwrap_err();
-        assert_eq!(error, RegistryError::Taken { owner: desk.id(), is_confirmed: true });
+        let error = register(node, SERVICE, &other).await.unwrap_err();
+        assert_eq!(error, RegistryError::Taken { owner: service.id(), is_confirmed: true });
     }
     // The owner may repeat its claim, because the first response may have been late.
-    assert_eq!(register(&nodes[0], DESK, &desk).await.unwrap().mailbox(), &desk.id());
-    for changes in &mut watches {
-        assert!(is_quiet(changes, secs(5)).await);
+    assert_eq!(register(&nodes[0], SERVICE, &service).await.unwrap().mailbox(), &service.id());
+    for changes in &mut subscriptions {
+        assert!(no_event_within(changes, secs(5)).await);
     }
-    agree(&nodes);
+    assert_agreement(&nodes);
 }
 
 /// Of many concurrent claims exactly one succeeds. The others return its owner.
@@ -181,12 +183,12 @@ async fn exactly_one_concurrent_claim_is_granted() {
             claims.spawn(async move { (mailbox_id, claim.await.map(drop)) });
         }
         let outcomes = within(secs(60), claims.join_all()).await;
-        let (granted, refused): (Vec<_>, Vec<_>) = outcomes.into_iter().partition(|(_, outcome)| outcome.is_ok());
+        let (granted, rejected): (Vec<_>, Vec<_>) = outcomes.into_iter().partition(|(_, outcome)| outcome.is_ok());
         let [(winner, _)] = &granted[..] else { panic!("{granted:?}") };
-        for (_, outcome) in refused {
+        for (_, outcome) in rejected {
             assert!(matches!(outcome, Err(RegistryError::Taken { owner, .. }) if owner == *winner));
         }
-        all_see(&nodes, name, Some(winner.clone()), SPREAD).await;
+        wait_for_owner(&nodes, name, Some(winner.clone()), SPREAD_TIMEOUT).await;
     }
 }
 
@@ -197,25 +199,25 @@ async fn name_is_released_when_mailbox_closes() {
     let nodes = cluster(&world, 3).await;
     // The first contact with a node delivers its names as a snapshot, not as events. So the nodes exchange state
     // first.
-    let met = [&nodes[0], &nodes[1], &nodes[2]].map(|node| node.mailbox::<u64>());
-    for (n, (node, mailbox)) in nodes.iter().zip(&met).enumerate() {
+    let mailboxes = [&nodes[0], &nodes[1], &nodes[2]].map(|node| node.mailbox::<u64>());
+    for (n, (node, mailbox)) in nodes.iter().zip(&mailboxes).enumerate() {
         register(node, NUMBERS.name(n).unwrap(), mailbox).await.unwrap();
-        all_see(&nodes, NUMBERS.name(n).unwrap(), Some(mailbox.id()), SPREAD).await;
+        wait_for_owner(&nodes, NUMBERS.name(n).unwrap(), Some(mailbox.id()), SPREAD_TIMEOUT).await;
     }
-    let mut changes = watch(&nodes[2], DESK).await;
+    let mut changes = subscribe(&nodes[2], SERVICE).await;
     for node in &nodes {
-        let desk = node.mailbox::<u64>();
-        register(node, DESK, &desk).await.unwrap();
-        all_see(&nodes, DESK, Some(desk.id()), SPREAD).await;
-        drop(desk);
-        assert_eq!(owner(node, &DESK), None, "on its own node it is never found again");
-        all_see(&nodes, DESK, None, SPREAD).await;
+        let service = node.mailbox::<u64>();
+        register(node, SERVICE, &service).await.unwrap();
+        wait_for_owner(&nodes, SERVICE, Some(service.id()), SPREAD_TIMEOUT).await;
+        drop(service);
+        assert_eq!(owner(node, &SERVICE), None, "the owner's node removes the name at once");
+        wait_for_owner(&nodes, SERVICE, None, SPREAD_TIMEOUT).await;
     }
     for _ in &nodes {
         assert_eq!(next_reason(&mut changes).await, NameChangeReason::Registered);
         assert_eq!(next_reason(&mut changes).await, NameChangeReason::MailboxClosed);
     }
-    assert!(is_quiet(&mut changes, secs(5)).await);
+    assert!(no_event_within(&mut changes, secs(5)).await);
 }
 
 /// A name moves from one node to another without a moment without an owner: messages of a third node reach only the
@@ -225,27 +227,27 @@ async fn replace_moves_name_to_new_owner() {
     let world = World::new(705);
     let nodes = cluster(&world, 3).await;
     let (mut old, mut next) = (nodes[0].mailbox::<u64>(), nodes[1].mailbox::<u64>());
-    let registration = register(&nodes[0], DESK, &old).await.unwrap();
-    all_see(&nodes, DESK, Some(old.id()), SPREAD).await;
+    let registration = register(&nodes[0], SERVICE, &old).await.unwrap();
+    wait_for_owner(&nodes, SERVICE, Some(old.id()), SPREAD_TIMEOUT).await;
     let registry = nodes[1].registry();
-    let wrong = within(secs(30), registry.register(DESK, &next).replace(&next).into_future()).await.unwrap_err();
+    let wrong = within(secs(30), registry.register(SERVICE, &next).replace(&next).into_future()).await.unwrap_err();
     assert_eq!(wrong, RegistryError::NotOwner { owner: Some(old.id()) });
-    let nobody = within(secs(30), registry.register(NUMBERS.name(1).unwrap(), &next).replace(&old).into_future()).await;
-    assert_eq!(nobody.unwrap_err(), RegistryError::NotOwner { owner: None });
+    let absent = within(secs(30), registry.register(NUMBERS.name(1).unwrap(), &next).replace(&old).into_future()).await;
+    assert_eq!(absent.unwrap_err(), RegistryError::NotOwner { owner: None });
 
-    let mut changes = watch(&nodes[2], DESK).await;
-    nodes[2].registry().send(DESK, 1).await.unwrap();
-    let replacing = registry.register(DESK, &next).replace(&old).metadata("second");
+    let mut changes = subscribe(&nodes[2], SERVICE).await;
+    nodes[2].registry().send(SERVICE, 1).await.unwrap();
+    let replacing = registry.register(SERVICE, &next).replace(&old).metadata("second");
     within(secs(30), replacing.into_future()).await.unwrap();
-    all_see(&nodes, DESK, Some(next.id()), SPREAD).await;
-    nodes[2].registry().send(DESK, 2).await.unwrap();
+    wait_for_owner(&nodes, SERVICE, Some(next.id()), SPREAD_TIMEOUT).await;
+    nodes[2].registry().send(SERVICE, 2).await.unwrap();
     assert_eq!((old.recv().await, next.recv().await), (Some(1), Some(2)));
-    assert!(tokio::time::timeout(secs(5), old.recv()).await.is_err(), "nothing more");
+    assert!(tokio::time::timeout(secs(5), old.recv()).await.is_err(), "the old owner receives no more messages");
 
     let change = next_change(&mut changes).await;
     assert_eq!(change.reason, NameChangeReason::Replaced);
     assert_eq!((change.before.unwrap().owner, change.after.unwrap().metadata), (old.id(), Bytes::from("second")));
-    assert!(is_quiet(&mut changes, secs(5)).await);
+    assert!(no_event_within(&mut changes, secs(5)).await);
     assert_eq!((within(secs(5), registration.lost()).await, registration.is_lost()), (None, false));
 }
 
@@ -254,24 +256,24 @@ async fn replace_moves_name_to_new_owner() {
 async fn name_can_be_unregistered_from_any_node() {
     let world = World::new(706);
     let nodes = cluster(&world, 3).await;
-    let (desk, other) = (nodes[0].mailbox::<u64>(), nodes[0].mailbox::<u64>());
-    register(&nodes[0], DESK, &desk).await.unwrap();
-    all_see(&nodes, DESK, Some(desk.id()), SPREAD).await;
-    let mut changes = watch(&nodes[2], DESK).await;
+    let (service, other) = (nodes[0].mailbox::<u64>(), nodes[0].mailbox::<u64>());
+    register(&nodes[0], SERVICE, &service).await.unwrap();
+    wait_for_owner(&nodes, SERVICE, Some(service.id()), SPREAD_TIMEOUT).await;
+    let mut changes = subscribe(&nodes[2], SERVICE).await;
     let unregister = |node: &Node, mailbox: &Mailbox<u64>| {
         let (registry, mailbox_id) = (node.registry(), mailbox.id());
-        async move { within(secs(30), registry.unregister(DESK, mailbox_id)).await }
+        async move { within(secs(30), registry.unregister(SERVICE, mailbox_id)).await }
     };
     let wrong = unregister(&nodes[1], &other).await;
-    assert_eq!(wrong, Err(RegistryError::NotOwner { owner: Some(desk.id()) }));
-    assert_eq!(unregister(&nodes[1], &desk).await, Ok(()));
-    all_see(&nodes, DESK, None, SPREAD).await;
-    assert_eq!(unregister(&nodes[1], &desk).await, Err(RegistryError::NotOwner { owner: None }));
-    assert_eq!(unregister(&nodes[0], &desk).await, Err(RegistryError::NotOwner { owner: None }));
+    assert_eq!(wrong, Err(RegistryError::NotOwner { owner: Some(service.id()) }));
+    assert_eq!(unregister(&nodes[1], &service).await, Ok(()));
+    wait_for_owner(&nodes, SERVICE, None, SPREAD_TIMEOUT).await;
+    assert_eq!(unregister(&nodes[1], &service).await, Err(RegistryError::NotOwner { owner: None }));
+    assert_eq!(unregister(&nodes[0], &service).await, Err(RegistryError::NotOwner { owner: None }));
     assert_eq!(next_reason(&mut changes).await, NameChangeReason::Unregistered);
-    desk.address().send(1).await.unwrap();
-    drop(desk);
-    assert!(is_quiet(&mut changes, secs(10)).await);
+    service.address().send(1).await.unwrap();
+    drop(service);
+    assert!(no_event_within(&mut changes, secs(10)).await);
 }
 
 /// A mailbox may have several names. They can be released separately, and all end with the mailbox.
@@ -279,17 +281,17 @@ async fn name_can_be_unregistered_from_any_node() {
 async fn mailbox_can_have_several_names() {
     let world = World::new(707);
     let nodes = cluster(&world, 2).await;
-    let desk = nodes[0].mailbox::<u64>();
+    let service = nodes[0].mailbox::<u64>();
     let [one, two, three] = [1, 2, 3].map(|n| NUMBERS.name(n).unwrap());
     for name in [&one, &two, &three] {
-        register(&nodes[0], name.clone(), &desk).await.unwrap();
+        register(&nodes[0], name.clone(), &service).await.unwrap();
     }
-    all_count(&nodes, 3, SPREAD).await;
-    within(secs(30), nodes[1].registry().unregister(one.clone(), &desk)).await.unwrap();
-    all_see(&nodes, one, None, SPREAD).await;
-    assert_eq!(owner(&nodes[1], &two), Some(desk.id()));
-    drop(desk);
-    all_count(&nodes, 0, SPREAD).await;
+    wait_for_count(&nodes, 3, SPREAD_TIMEOUT).await;
+    within(secs(30), nodes[1].registry().unregister(one.clone(), &service)).await.unwrap();
+    wait_for_owner(&nodes, one, None, SPREAD_TIMEOUT).await;
+    assert_eq!(owner(&nodes[1], &two), Some(service.id()));
+    drop(service);
+    wait_for_count(&nodes, 0, SPREAD_TIMEOUT).await;
 }
 
 /// The names of a node are released at once when it leaves.
@@ -298,14 +300,14 @@ async fn names_are_released_when_node_leaves() {
     let world = World::new(708);
     let mut nodes = cluster(&world, 4).await;
     let leaver = nodes.pop().unwrap();
-    let desk = leaver.mailbox::<u64>();
+    let service = leaver.mailbox::<u64>();
     for n in 0..100 {
-        register(&leaver, NUMBERS.name(n).unwrap(), &desk).await.unwrap();
+        register(&leaver, NUMBERS.name(n).unwrap(), &service).await.unwrap();
     }
-    all_count(&nodes, 100, SPREAD).await;
-    let mut changes = watch(&nodes[0], NUMBERS.name(7).unwrap()).await;
+    wait_for_count(&nodes, 100, SPREAD_TIMEOUT).await;
+    let mut changes = subscribe(&nodes[0], NUMBERS.name(7).unwrap()).await;
     leaver.shutdown().await;
-    all_count(&nodes, 0, SPREAD).await;
+    wait_for_count(&nodes, 0, SPREAD_TIMEOUT).await;
     assert_eq!(next_reason(&mut changes).await, NameChangeReason::NodeLeft);
     let again = nodes[1].mailbox::<u64>();
     register(&nodes[1], NUMBERS.name(7).unwrap(), &again).await.unwrap();
@@ -318,25 +320,25 @@ async fn names_are_released_when_node_leaves() {
 async fn names_are_released_when_node_is_declared_dead() {
     let world = World::new(709);
     let nodes = cluster(&world, 4).await;
-    let desk = nodes[3].mailbox::<u64>();
+    let service = nodes[3].mailbox::<u64>();
     for n in 0..100 {
-        register(&nodes[3], NUMBERS.name(n).unwrap(), &desk).await.unwrap();
+        register(&nodes[3], NUMBERS.name(n).unwrap(), &service).await.unwrap();
     }
-    all_count(&nodes, 100, SPREAD).await;
-    let living = &nodes[..3];
-    let mut changes = watch(&nodes[0], NUMBERS.name(7).unwrap()).await;
+    wait_for_count(&nodes, 100, SPREAD_TIMEOUT).await;
+    let survivors = &nodes[..3];
+    let mut changes = subscribe(&nodes[0], NUMBERS.name(7).unwrap()).await;
     world.network.freeze(ip(4));
     let early = nodes[1].mailbox::<u64>();
     let claim = nodes[1].registry().register(NUMBERS.name(7).unwrap(), &early).timeout(secs(2));
     match within(secs(3), claim.into_future()).await {
-        Err(RegistryError::Taken { owner, is_confirmed: false }) => assert_eq!(owner, desk.id()),
+        Err(RegistryError::Taken { owner, is_confirmed: false }) => assert_eq!(owner, service.id()),
         Err(RegistryError::Timeout(_)) => {}
         outcome => panic!("{outcome:?}"),
     }
-    all_count(living, 0, NOTICED).await;
+    wait_for_count(survivors, 0, DEATH_TIMEOUT).await;
     assert_eq!(next_reason(&mut changes).await, NameChangeReason::NodeDead);
     register(&nodes[1], NUMBERS.name(7).unwrap(), &early).await.unwrap();
-    all_see(living, NUMBERS.name(7).unwrap(), Some(early.id()), SPREAD).await;
+    wait_for_owner(survivors, NUMBERS.name(7).unwrap(), Some(early.id()), SPREAD_TIMEOUT).await;
     assert_eq!(next_reason(&mut changes).await, NameChangeReason::Registered);
 }
 
@@ -346,18 +348,18 @@ async fn restarted_node_has_no_old_names() {
     let world = World::new(710);
     let nodes = cluster(&world, 3).await;
     let old = nodes[2].mailbox::<u64>();
-    register(&nodes[2], DESK, &old).await.unwrap();
-    all_see(&nodes, DESK, Some(old.id()), SPREAD).await;
+    register(&nodes[2], SERVICE, &old).await.unwrap();
+    wait_for_owner(&nodes, SERVICE, Some(old.id()), SPREAD_TIMEOUT).await;
     nodes[2].shutdown().await;
-    let reborn = world.builder("n", 3).join(nodes[0].name()).start().await.unwrap();
-    within(secs(30), reborn.ready()).await.unwrap();
-    assert_eq!(owner(&reborn, &DESK), None);
-    let next = reborn.mailbox::<u64>();
-    register(&reborn, DESK, &next).await.unwrap();
-    all_see(&[nodes[0].clone(), nodes[1].clone(), reborn], DESK, Some(next.id()), SPREAD).await;
+    let restarted = world.builder("n", 3).join(nodes[0].name()).start().await.unwrap();
+    within(secs(30), restarted.ready()).await.unwrap();
+    assert_eq!(owner(&restarted, &SERVICE), None);
+    let next = restarted.mailbox::<u64>();
+    register(&restarted, SERVICE, &next).await.unwrap();
+    wait_for_owner(&[nodes[0].clone(), nodes[1].clone(), restarted], SERVICE, Some(next.id()), SPREAD_TIMEOUT).await;
 }
 
-/// A joining node knows all names when it is ready. Claims before that are rejected.
+/// A joining node has all names when it is ready. Claims before that are rejected.
 #[tokio::test(start_paused = true)]
 async fn ready_node_has_all_names() {
     const NAMES: usize = 1_000;
@@ -368,17 +370,17 @@ async fn ready_node_has_all_names() {
         register(&nodes[n % 3], NUMBERS.name(n).unwrap(), &mailboxes[n % 3]).await.unwrap();
     }
     let late = world.builder("n", 4).join(nodes[0].name()).start().await.unwrap();
-    let desk = late.mailbox::<u64>();
+    let service = late.mailbox::<u64>();
     assert!(!late.is_ready());
-    assert_eq!(register(&late, DESK, &desk).await.unwrap_err(), RegistryError::NotReady);
+    assert_eq!(register(&late, SERVICE, &service).await.unwrap_err(), RegistryError::NotReady);
     within(secs(30), late.ready()).await.unwrap();
     assert!(late.is_ready());
     for n in 0..NAMES {
         assert_eq!(owner(&late, &NUMBERS.name(n).unwrap()), Some(mailboxes[n % 3].id()), "{n}");
     }
-    all_count(&nodes, NAMES, SPREAD).await;
-    agree(&[nodes, vec![late.clone()]].concat());
-    register(&late, DESK, &desk).await.unwrap();
+    wait_for_count(&nodes, NAMES, SPREAD_TIMEOUT).await;
+    assert_agreement(&[nodes, vec![late.clone()]].concat());
+    register(&late, SERVICE, &service).await.unwrap();
 }
 
 /// Nodes that start together form one cluster, with an expected number of nodes or with each other as seeds.
@@ -393,7 +395,7 @@ async fn nodes_started_together_form_one_cluster() {
             if expects { builder.bootstrap_expect(3) } else { builder }.start()
         };
         let mut nodes = vec![start(3).await.unwrap(), start(2).await.unwrap()];
-        assert!(tokio::time::timeout(secs(30), nodes[0].ready()).await.is_err(), "two are not all");
+        assert!(tokio::time::timeout(secs(30), nodes[0].ready()).await.is_err(), "the third node is missing");
         nodes.push(start(1).await.unwrap());
         for node in &nodes {
             within(secs(60), node.ready()).await.unwrap();
@@ -401,7 +403,7 @@ async fn nodes_started_together_form_one_cluster() {
         let mut claims = JoinSet::new();
         let mailboxes: Vec<_> = nodes.iter().map(|node| (node, node.mailbox::<u64>())).collect();
         for (node, mailbox) in &mailboxes {
-            claims.spawn(node.registry().register(DESK, mailbox).into_future());
+            claims.spawn(node.registry().register(SERVICE, mailbox).into_future());
         }
         let outcomes = within(secs(60), claims.join_all()).await;
         assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 1, "{outcomes:?}");
@@ -416,7 +418,7 @@ async fn claim_at_the_start(builders: Vec<NodeBuilder>) -> Vec<(Node, Mailbox<u6
             let node = builder.start().await.unwrap();
             node.ready().await.unwrap();
             let mailbox = node.mailbox::<u64>();
-            let outcome = node.registry().register(DESK, &mailbox).await.map(drop);
+            let outcome = node.registry().register(SERVICE, &mailbox).await.map(drop);
             (node, mailbox, outcome)
         });
     }
@@ -430,15 +432,15 @@ async fn assert_one_owner(seed: u64, claims: Vec<(Node, Mailbox<u64>, Result<(),
         outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(mailbox_id, _)| mailbox_id).collect();
     assert_eq!(owners.len(), 1, "seed {seed}: {outcomes:?}");
     for (_, outcome) in &outcomes {
-        let is_told = match outcome {
+        let is_expected = match outcome {
             Ok(()) => true,
             Err(RegistryError::Taken { owner, .. }) => owner == owners[0],
             Err(_) => false,
         };
-        assert!(is_told, "seed {seed}: {outcomes:?}");
+        assert!(is_expected, "seed {seed}: {outcomes:?}");
     }
     let nodes: Vec<Node> = claims.iter().map(|(node, _, _)| node.clone()).collect();
-    all_see(&nodes, DESK, Some(owners[0].clone()), SPREAD).await;
+    wait_for_owner(&nodes, SERVICE, Some(owners[0].clone()), SPREAD_TIMEOUT).await;
 }
 
 /// `SEEDS=n` starts `n` clusters of each size. `LONG_TESTS=1` includes clusters of 16 nodes.
@@ -473,7 +475,7 @@ async fn one_of_two_concurrent_replacements_succeeds() {
             let name = NUMBERS.name(round).unwrap();
             let old = nodes[round % 4].mailbox::<u64>();
             register(&nodes[round % 4], name.clone(), &old).await.unwrap();
-            all_see(&nodes, name.clone(), Some(old.id()), SPREAD).await;
+            wait_for_owner(&nodes, name.clone(), Some(old.id()), SPREAD_TIMEOUT).await;
             let [one, other] = [1, 2].map(|next| {
                 let node = &nodes[(round + next) % 4];
                 (node, node.mailbox::<u64>())
@@ -488,7 +490,7 @@ async fn one_of_two_concurrent_replacements_succeeds() {
                 outcomes => panic!("seed {seed}, {name}: {outcomes:?}"),
             };
             assert_eq!(rejection, RegistryError::NotOwner { owner: Some(winner.clone()) }, "seed {seed}, {name}");
-            all_see(&nodes, name, Some(winner), SPREAD).await;
+            wait_for_owner(&nodes, name, Some(winner), SPREAD_TIMEOUT).await;
         }
     }
 }
@@ -513,16 +515,16 @@ async fn nodes_agree_on_owner_after_concurrent_changes() {
     for seed in seeds(720..721) {
         let world = World::new(seed);
         let nodes = cluster(&world, 4).await;
-        let mut contenders = JoinSet::new();
-        for (at, node) in nodes.iter().cloned().enumerate() {
-            contenders.spawn(async move {
-                let mut rng = fastrand::Rng::with_seed(seed * 10 + at as u64);
+        let mut claimants = JoinSet::new();
+        for (index, node) in nodes.iter().cloned().enumerate() {
+            claimants.spawn(async move {
+                let mut rng = fastrand::Rng::with_seed(seed * 10 + index as u64);
                 let mut mailbox = node.mailbox::<u64>();
                 for _ in 0..100 {
-                    match node.registry().register(DESK, &mailbox).timeout(secs(30)).await {
+                    match node.registry().register(SERVICE, &mailbox).timeout(secs(30)).await {
                         Ok(_) | Err(RegistryError::Timeout(_)) => {}
                         Err(RegistryError::Taken { owner, .. }) => {
-                            let _ = node.registry().unregister(DESK, owner).await;
+                            let _ = node.registry().unregister(SERVICE, owner).await;
                         }
                         Err(error) => panic!("{error:?}"),
                     }
@@ -534,10 +536,10 @@ async fn nodes_agree_on_owner_after_concurrent_changes() {
                 mailbox
             });
         }
-        let mailboxes = within(secs(36_000), contenders.join_all()).await;
+        let mailboxes = within(secs(36_000), claimants.join_all()).await;
         tokio::time::sleep(secs(10)).await;
-        agree(&nodes);
-        let last = owner(&nodes[0], &DESK);
+        assert_agreement(&nodes);
+        let last = owner(&nodes[0], &SERVICE);
         assert!(last.is_none_or(|last| mailboxes.iter().any(|mailbox| mailbox.id() == last)), "seed {seed}");
     }
 }
@@ -548,16 +550,16 @@ async fn names_are_released_when_all_mailboxes_close() {
     let world = World::new(723);
     let nodes = cluster(&world, 5).await;
     let mut mailboxes = Vec::new();
-    for (at, node) in nodes.iter().enumerate() {
+    for (index, node) in nodes.iter().enumerate() {
         for n in 0..40 {
             let mailbox = node.mailbox::<u64>();
-            register(node, NUMBERS.name(at * 40 + n).unwrap(), &mailbox).await.unwrap();
+            register(node, NUMBERS.name(index * 40 + n).unwrap(), &mailbox).await.unwrap();
             mailboxes.push(mailbox);
         }
     }
-    all_count(&nodes, 200, SPREAD).await;
+    wait_for_count(&nodes, 200, SPREAD_TIMEOUT).await;
     drop(mailboxes);
-    all_count(&nodes, 0, secs(10)).await;
+    wait_for_count(&nodes, 0, secs(10)).await;
 }
 
 /// Names of a scope are visible only to the nodes in it, and counts are exact.
@@ -570,15 +572,15 @@ async fn names_are_visible_only_in_their_scope() {
     for node in [&a, &b, &c] {
         within(secs(30), node.ready()).await.unwrap();
     }
-    let (desk, other) = (a.mailbox::<u64>(), c.mailbox::<u64>());
+    let (service, other) = (a.mailbox::<u64>(), c.mailbox::<u64>());
     let [ax, bx] = [&a, &b].map(|node| node.registry().in_scope("x").unwrap());
     let [by, cy] = [&b, &c].map(|node| node.registry().in_scope("y").unwrap());
-    within(secs(30), ax.register(DESK, &desk).everywhere().into_future()).await.unwrap();
-    within(secs(30), cy.register(DESK, &other).everywhere().into_future()).await.unwrap();
-    assert_eq!((bx.lookup(DESK).unwrap().id(), by.lookup(DESK).unwrap().id()), (&desk.id(), &other.id()));
+    within(secs(30), ax.register(SERVICE, &service).everywhere().into_future()).await.unwrap();
+    within(secs(30), cy.register(SERVICE, &other).everywhere().into_future()).await.unwrap();
+    assert_eq!((bx.lookup(SERVICE).unwrap().id(), by.lookup(SERVICE).unwrap().id()), (&service.id(), &other.id()));
     assert_eq!([ax.count(), bx.count(), by.count(), cy.count()], [1; 4]);
     for node in [&a, &b, &c] {
-        assert_eq!((node.registry().count(), node.registry().lookup(DESK)), (0, Err(RegistryError::NotFound)));
+        assert_eq!((node.registry().count(), node.registry().lookup(SERVICE)), (0, Err(RegistryError::NotFound)));
     }
     assert!(c.registry().in_scope("x").is_err());
 }
@@ -589,9 +591,9 @@ async fn names_are_visible_only_in_their_scope() {
 async fn concurrent_metadata_updates_are_not_lost() {
     let world = World::new(725);
     let nodes = cluster(&world, 3).await;
-    let desk = nodes[0].mailbox::<u64>();
-    within(secs(30), nodes[0].registry().register(DESK, &desk).metadata("0").into_future()).await.unwrap();
-    all_see(&nodes, DESK, Some(desk.id()), SPREAD).await;
+    let service = nodes[0].mailbox::<u64>();
+    within(secs(30), nodes[0].registry().register(SERVICE, &service).metadata("0").into_future()).await.unwrap();
+    wait_for_owner(&nodes, SERVICE, Some(service.id()), SPREAD_TIMEOUT).await;
     let add = |metadata: &Bytes| {
         let text = std::str::from_utf8(metadata).unwrap();
         Some(Bytes::from((text.parse::<u64>().unwrap() + 1).to_string()))
@@ -600,24 +602,24 @@ async fn concurrent_metadata_updates_are_not_lost() {
     for registry in nodes.iter().map(Node::registry) {
         updaters.spawn(async move {
             for _ in 0..100 {
-                registry.update(DESK, add).await.unwrap();
+                registry.update(SERVICE, add).await.unwrap();
             }
         });
     }
     within(secs(600), updaters.join_all()).await;
     for node in &nodes {
-        let mut changes = node.registry().subscribe(DESK);
-        while node.registry().entry(DESK).unwrap().metadata != "300" {
-            within(SPREAD, changes.next()).await.unwrap();
+        let mut changes = node.registry().subscribe(SERVICE);
+        while node.registry().entry(SERVICE).unwrap().metadata != "300" {
+            within(SPREAD_TIMEOUT, changes.next()).await.unwrap();
         }
     }
-    let mut changes = watch(&nodes[1], DESK).await;
-    assert_eq!(nodes[2].registry().update(DESK, |_| None).await, Err(RegistryError::Aborted));
-    assert_eq!(nodes[2].registry().update(DESK, |same| Some(same.clone())).await, Ok("300".into()));
+    let mut changes = subscribe(&nodes[1], SERVICE).await;
+    assert_eq!(nodes[2].registry().update(SERVICE, |_| None).await, Err(RegistryError::Aborted));
+    assert_eq!(nodes[2].registry().update(SERVICE, |same| Some(same.clone())).await, Ok("300".into()));
     let unknown = nodes[2].registry().update(NUMBERS.name(1).unwrap(), |same| Some(same.clone())).await;
     assert_eq!(unknown, Err(RegistryError::NotFound));
-    assert!(is_quiet(&mut changes, secs(5)).await);
-    within(secs(30), nodes[2].registry().update(DESK, add)).await.unwrap();
+    assert!(no_event_within(&mut changes, secs(5)).await);
+    within(secs(30), nodes[2].registry().update(SERVICE, add)).await.unwrap();
     let change = next_change(&mut changes).await;
     assert_eq!((change.reason, change.after.unwrap().metadata), (NameChangeReason::Updated, Bytes::from("301")));
 }
@@ -628,31 +630,31 @@ async fn concurrent_metadata_updates_are_not_lost() {
 async fn update_waits_while_name_moves_to_new_owner() {
     let world = World::new(746);
     let nodes = cluster(&world, 2).await;
-    let (desk, next) = (nodes[0].mailbox::<u64>(), nodes[1].mailbox::<u64>());
-    register(&nodes[0], DESK, &desk).await.unwrap();
-    all_see(&nodes, DESK, Some(desk.id()), SPREAD).await;
+    let (service, next) = (nodes[0].mailbox::<u64>(), nodes[1].mailbox::<u64>());
+    register(&nodes[0], SERVICE, &service).await.unwrap();
+    wait_for_owner(&nodes, SERVICE, Some(service.id()), SPREAD_TIMEOUT).await;
     world.network.set_conditions(Conditions::default().latency(millis(200)));
-    let replacing = tokio::spawn(nodes[1].registry().register(DESK, &next).replace(&desk).into_future());
-    let mut most = 0;
+    let replacing = tokio::spawn(nodes[1].registry().register(SERVICE, &next).replace(&service).into_future());
+    let mut max_tries = 0;
     for n in 0_u64.. {
         let calls = Arc::new(AtomicUsize::new(0));
         let counter = calls.clone();
-        let update = nodes[0].registry().update(DESK, move |_| {
+        let update = nodes[0].registry().update(SERVICE, move |_| {
             counter.fetch_add(1, Ordering::Relaxed);
             Some(Bytes::from(n.to_string()))
         });
         let updated = within(secs(30), update).await;
         let tries = calls.load(Ordering::Relaxed);
-        let sees = nodes.iter().map(|node| owner(node, &DESK)).collect::<Vec<_>>();
-        assert!(updated.is_ok(), "{n}: {updated:?} after {tries} tries, of {desk:?} or {next:?}: {sees:?}");
-        most = most.max(tries);
-        if owner(&nodes[0], &DESK) == Some(next.id()) {
+        let owners = nodes.iter().map(|node| owner(node, &SERVICE)).collect::<Vec<_>>();
+        assert!(updated.is_ok(), "{n}: {updated:?} after {tries} tries, of {service:?} or {next:?}: {owners:?}");
+        max_tries = max_tries.max(tries);
+        if owner(&nodes[0], &SERVICE) == Some(next.id()) {
             break;
         }
         tokio::time::sleep(millis(5)).await;
     }
     within(secs(30), replacing).await.unwrap().unwrap();
-    assert!((2..50).contains(&most), "{most} tries");
+    assert!((2..50).contains(&max_tries), "{max_tries} tries");
 }
 
 /// Both sides of a partition continue alone. Each side sees its own names, and after the heal also the names of the
@@ -666,49 +668,49 @@ async fn names_of_unreachable_nodes_are_hidden_until_heal() {
     let name = |n: usize| NUMBERS.name(n).unwrap();
     for n in [0, 2] {
         register(&nodes[n], name(n), &mailboxes[n]).await.unwrap();
-        all_see(&nodes, name(n), Some(mailboxes[n].id()), SPREAD).await;
+        wait_for_owner(&nodes, name(n), Some(mailboxes[n].id()), SPREAD_TIMEOUT).await;
     }
-    let mut changes = watch(&nodes[0], name(2)).await;
+    let mut changes = subscribe(&nodes[0], name(2)).await;
     world.network.partition(&[ip(1), ip(2)], &[ip(3), ip(4)]);
-    all_see(left, name(2), None, NOTICED).await;
-    all_see(right, name(0), None, NOTICED).await;
+    wait_for_owner(left, name(2), None, DEATH_TIMEOUT).await;
+    wait_for_owner(right, name(0), None, DEATH_TIMEOUT).await;
     assert_eq!(owner(&nodes[1], &name(0)), Some(mailboxes[0].id()), "its own side's names stay");
     for n in [1, 3] {
         register(&nodes[n], name(n), &mailboxes[n]).await.unwrap();
     }
     world.network.heal_all();
     for (n, mailbox) in mailboxes.iter().enumerate() {
-        all_see(&nodes, name(n), Some(mailbox.id()), HEALED).await;
+        wait_for_owner(&nodes, name(n), Some(mailbox.id()), HEAL_TIMEOUT).await;
     }
     let reasons = [next_reason(&mut changes).await, next_reason(&mut changes).await];
     assert_eq!(reasons, [NameChangeReason::NodeDead, NameChangeReason::Synced]);
     drop(mailboxes);
-    all_count(&nodes, 0, SPREAD).await;
+    wait_for_count(&nodes, 0, SPREAD_TIMEOUT).await;
     assert!(nodes.iter().all(|node| node.stats().registry.lost == 0));
 }
 
 /// Behaviour of the application's conflict resolver.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Mood {
+enum Behaviour {
     Older,
     Newer,
     Neither,
     Panics,
-    Sleeps,
+    Hangs,
 }
 
-struct Moody(Mood, Arc<AtomicUsize>);
+struct Resolver(Behaviour, Arc<AtomicUsize>);
 
-impl ConflictResolver for Moody {
+impl ConflictResolver for Resolver {
     async fn resolve(&self, conflict: Conflict) -> Resolution {
         self.1.fetch_add(1, Ordering::Relaxed);
-        assert_eq!((&*conflict.scope, &*conflict.name), ("", "desk"));
+        assert_eq!((&*conflict.scope, &*conflict.name), ("", "service"));
         match self.0 {
-            Mood::Older => Resolution::KeepOlder,
-            Mood::Newer => Resolution::KeepNewer,
-            Mood::Neither => Resolution::KeepNeither,
-            Mood::Panics => panic!("a user's mistake"),
-            Mood::Sleeps => std::future::pending().await,
+            Behaviour::Older => Resolution::KeepOlder,
+            Behaviour::Newer => Resolution::KeepNewer,
+            Behaviour::Neither => Resolution::KeepNeither,
+            Behaviour::Panics => panic!("deliberate panic"),
+            Behaviour::Hangs => std::future::pending().await,
         }
     }
 }
@@ -729,12 +731,12 @@ impl Split {
         for node in &nodes {
             let membership = node.membership();
             let seen = membership.wait_until(move |members| members.iter().filter(|m| m.state.is_live()).count() == 2);
-            within(NOTICED, seen).await.unwrap();
+            within(DEATH_TIMEOUT, seen).await.unwrap();
         }
         let mailboxes = [nodes[0].mailbox::<u64>(), nodes[2].mailbox::<u64>()];
         let mut registrations = Vec::new();
         for (node, mailbox) in [&nodes[0], &nodes[2]].into_iter().zip(&mailboxes) {
-            let register = node.registry().register(DESK, mailbox);
+            let register = node.registry().register(SERVICE, mailbox);
             let register = if closes_on_loss { register.close_on_loss() } else { register };
             registrations.push(within(secs(60), register).await.unwrap());
             // The start times of the nodes come from the clock of the machine, which does not follow the paused clock.
@@ -749,29 +751,29 @@ impl Split {
 /// losers are notified. Their mailboxes close only with `close_on_loss`.
 #[tokio::test(start_paused = true)]
 async fn conflict_outcome_is_the_same_on_all_nodes() {
-    let asked = Arc::new(AtomicUsize::new(0));
-    let ask = |mood| ConflictPolicy::custom(Moody(mood, asked.clone()));
+    let resolver_calls = Arc::new(AtomicUsize::new(0));
+    let custom = |behaviour| ConflictPolicy::custom(Resolver(behaviour, resolver_calls.clone()));
     let third = "n@10.0.0.3".parse().unwrap();
     let cases: [(ConflictPolicy, Option<usize>, u64); 8] = [
         (ConflictPolicy::oldest(), Some(0), 0),
         (ConflictPolicy::newest(), Some(1), 0),
         (ConflictPolicy::priority([third]), Some(1), 0),
-        (ask(Mood::Older), Some(0), 0),
-        (ask(Mood::Newer), Some(1), 0),
-        (ask(Mood::Neither), None, 0),
-        (ask(Mood::Panics), Some(0), 1),
-        (ask(Mood::Sleeps), Some(0), 1),
+        (custom(Behaviour::Older), Some(0), 0),
+        (custom(Behaviour::Newer), Some(1), 0),
+        (custom(Behaviour::Neither), None, 0),
+        (custom(Behaviour::Panics), Some(0), 1),
+        (custom(Behaviour::Hangs), Some(0), 1),
     ];
-    for (at, (rule, winner, failures)) in cases.into_iter().enumerate() {
-        let closes_on_loss = at % 2 == 0;
-        asked.store(0, Ordering::Relaxed);
-        let is_asked = at >= 3;
-        let split = Split::new(730 + at as u64, closes_on_loss, |builder| match at % 2 {
-            0 => builder.conflict_policy(rule.clone()),
+    for (index, (policy, winner, failures)) in cases.into_iter().enumerate() {
+        let closes_on_loss = index % 2 == 0;
+        resolver_calls.store(0, Ordering::Relaxed);
+        let is_custom = index >= 3;
+        let split = Split::new(730 + index as u64, closes_on_loss, |builder| match index % 2 {
+            0 => builder.conflict_policy(policy.clone()),
             // The policy applies to this name only; other names have another one.
             _ => {
-                let other = if at == 1 { ConflictPolicy::oldest() } else { ConflictPolicy::newest() };
-                builder.conflict_policy(other).conflict_policy_for(DESK, rule.clone())
+                let other = if index == 1 { ConflictPolicy::oldest() } else { ConflictPolicy::newest() };
+                builder.conflict_policy(other).conflict_policy_for(SERVICE, policy.clone())
             }
         });
         let split = split.await;
@@ -782,24 +784,24 @@ async fn conflict_outcome_is_the_same_on_all_nodes() {
         register(&nodes[1], NUMBERS.name(1).unwrap(), &other).await.unwrap();
         let expected = winner.map(|winner| mailboxes[winner].id());
         for loser in [0, 1].into_iter().filter(|side| Some(*side) != winner) {
-            let lost_to = within(HEALED, registrations[loser].lost()).await;
-            assert_eq!(lost_to, Some(mailboxes[1 - loser].id()), "{rule:?}");
+            let lost_to = within(HEAL_TIMEOUT, registrations[loser].lost()).await;
+            assert_eq!(lost_to, Some(mailboxes[1 - loser].id()), "{policy:?}");
             assert!(registrations[loser].is_lost());
             let is_closed = tokio::time::timeout(secs(1), mailboxes[loser].recv()).await == Ok(None);
-            assert_eq!(is_closed, closes_on_loss, "{rule:?}");
+            assert_eq!(is_closed, closes_on_loss, "{policy:?}");
         }
-        all_see(&nodes, DESK, expected, HEALED).await;
+        wait_for_owner(&nodes, SERVICE, expected, HEAL_TIMEOUT).await;
         tokio::time::sleep(secs(20)).await;
-        all_see(&nodes, DESK, winner.map(|winner| mailboxes[winner].id()), millis(1)).await;
+        wait_for_owner(&nodes, SERVICE, winner.map(|winner| mailboxes[winner].id()), millis(1)).await;
         if let Some(winner) = winner {
             assert!(!registrations[winner].is_lost());
         }
-        agree(&nodes);
+        assert_agreement(&nodes);
         let counters: Vec<_> = nodes.iter().map(|node| node.stats().registry).collect();
-        assert_eq!(counters.iter().map(|counters| counters.resolver_failures).sum::<u64>(), failures, "{rule:?}");
+        assert_eq!(counters.iter().map(|counters| counters.resolver_failures).sum::<u64>(), failures, "{policy:?}");
         let losers = if winner.is_some() { 1 } else { 2 };
-        assert_eq!(counters.iter().map(|counters| counters.lost).sum::<u64>(), losers, "{rule:?}");
-        assert_eq!(asked.load(Ordering::Relaxed), usize::from(is_asked), "{rule:?}");
+        assert_eq!(counters.iter().map(|counters| counters.lost).sum::<u64>(), losers, "{policy:?}");
+        assert_eq!(resolver_calls.load(Ordering::Relaxed), usize::from(is_custom), "{policy:?}");
     }
 }
 
@@ -809,14 +811,14 @@ async fn conflict_outcome_is_the_same_on_all_nodes() {
 async fn changes_bypass_cut_connection_through_third_node() {
     const TEAM: Group<u64> = Group::new("team");
     let (one, other) = (ip(1), ip(2));
-    for (at, cut) in [vec![(one, other)], vec![(other, one)], vec![(one, other), (other, one)]].iter().enumerate() {
-        let world = World::new(760 + at as u64);
+    for (index, cut) in [vec![(one, other)], vec![(other, one)], vec![(one, other), (other, one)]].iter().enumerate() {
+        let world = World::new(760 + index as u64);
         let nodes = cluster(&world, 3).await;
         let old = nodes[0].mailbox::<u64>();
-        register(&nodes[0], DESK, &old).await.unwrap();
+        register(&nodes[0], SERVICE, &old).await.unwrap();
         nodes[0].groups().join(TEAM, &old).unwrap();
-        all_see(&nodes, DESK, Some(old.id()), SPREAD).await;
-        let gone = nodes[1].monitor(&old);
+        wait_for_owner(&nodes, SERVICE, Some(old.id()), SPREAD_TIMEOUT).await;
+        let monitor = nodes[1].monitor(&old);
         let mut changes = nodes[1].groups().subscribe(TEAM);
         // Leave the connection idle for a while.
         tokio::time::sleep(secs(20)).await;
@@ -827,19 +829,20 @@ async fn changes_bypass_cut_connection_through_third_node() {
         nodes[0].groups().join(TEAM, &new).unwrap();
         let name = NUMBERS.name(1).unwrap();
         register(&nodes[0], name.clone(), &new).await.unwrap();
-        let is_team = |node: &Node| node.groups().members(TEAM).iter().map(|member| member.id().clone()).eq([new.id()]);
-        let news = async {
-            all_see(&nodes, DESK, None, secs(60)).await;
-            all_see(&nodes, name, Some(new.id()), secs(60)).await;
-            while !is_team(&nodes[1]) {
+        let has_new_member =
+            |node: &Node| node.groups().members(TEAM).iter().map(|member| member.id().clone()).eq([new.id()]);
+        let updated = async {
+            wait_for_owner(&nodes, SERVICE, None, secs(60)).await;
+            wait_for_owner(&nodes, name, Some(new.id()), secs(60)).await;
+            while !has_new_member(&nodes[1]) {
                 changes.next().await.expect("the node is running");
             }
             start.elapsed()
         };
-        let (news, notice) =
-            within(secs(100), async { tokio::join!(news, async { (gone.await, start.elapsed()) }) }).await;
-        assert!(news <= secs(12), "{cut:?}: {news:?}");
-        assert!(notice.1 <= secs(12), "{cut:?}: {notice:?}");
+        let (updated, down) =
+            within(secs(100), async { tokio::join!(updated, async { (monitor.await, start.elapsed()) }) }).await;
+        assert!(updated <= secs(12), "{cut:?}: {updated:?}");
+        assert!(down.1 <= secs(12), "{cut:?}: {down:?}");
     }
 }
 
@@ -851,13 +854,13 @@ async fn conflict_is_resolved_without_direct_connection() {
     world.network.heal_all();
     world.network.cut(ip(1), ip(3));
     let winner = mailboxes[0].id();
-    assert_eq!(within(HEALED, registrations[1].lost()).await, Some(winner.clone()));
-    assert_eq!(within(secs(1), mailboxes[1].recv()).await, None, "it is closed");
-    all_see(&nodes, DESK, Some(winner), secs(12)).await;
+    assert_eq!(within(HEAL_TIMEOUT, registrations[1].lost()).await, Some(winner.clone()));
+    assert_eq!(within(secs(1), mailboxes[1].recv()).await, None, "the loser's mailbox is closed");
+    wait_for_owner(&nodes, SERVICE, Some(winner), secs(12)).await;
     assert!(!registrations[0].is_lost());
 }
 
-/// The same for two outbound-only nodes, which can never connect to each other.
+/// A conflict between two outbound-only nodes is resolved, although neither can dial the other.
 #[tokio::test(start_paused = true)]
 async fn conflict_between_outbound_only_nodes_is_resolved() {
     let world = World::new(771);
@@ -874,15 +877,15 @@ async fn conflict_between_outbound_only_nodes_is_resolved() {
     for node in &nodes {
         let membership = node.membership();
         let seen = membership.wait_until(move |members| members.iter().filter(|m| m.state.is_live()).count() == 2);
-        within(NOTICED, seen).await.unwrap();
+        within(DEATH_TIMEOUT, seen).await.unwrap();
     }
     let mailboxes = [nodes[2].mailbox::<u64>(), nodes[3].mailbox::<u64>()];
-    let winner = register(&nodes[2], DESK, &mailboxes[0]).await.unwrap();
+    let winner = register(&nodes[2], SERVICE, &mailboxes[0]).await.unwrap();
     tokio::time::sleep(secs(60)).await;
-    let loser = register(&nodes[3], DESK, &mailboxes[1]).await.unwrap();
+    let loser = register(&nodes[3], SERVICE, &mailboxes[1]).await.unwrap();
     world.network.heal_all();
-    assert_eq!(within(HEALED, loser.lost()).await, Some(mailboxes[0].id()));
-    all_see(&nodes, DESK, Some(mailboxes[0].id()), secs(12)).await;
+    assert_eq!(within(HEAL_TIMEOUT, loser.lost()).await, Some(mailboxes[0].id()));
+    wait_for_owner(&nodes, SERVICE, Some(mailboxes[0].id()), secs(12)).await;
     assert!(!winner.is_lost());
 }
 
@@ -891,21 +894,21 @@ async fn conflict_between_outbound_only_nodes_is_resolved() {
 #[tokio::test(start_paused = true)]
 async fn partition_with_one_owner_causes_no_conflict() {
     let world = World::new(740);
-    let asked = Arc::new(AtomicUsize::new(0));
+    let resolver_calls = Arc::new(AtomicUsize::new(0));
     let nodes = cluster_with(&world, 4, |builder| {
-        builder.conflict_policy(ConflictPolicy::custom(Moody(Mood::Neither, asked.clone())))
+        builder.conflict_policy(ConflictPolicy::custom(Resolver(Behaviour::Neither, resolver_calls.clone())))
     })
     .await;
-    let desk = nodes[0].mailbox::<u64>();
-    register(&nodes[0], DESK, &desk).await.unwrap();
-    all_see(&nodes, DESK, Some(desk.id()), SPREAD).await;
-    let mut changes = watch(&nodes[1], DESK).await;
+    let service = nodes[0].mailbox::<u64>();
+    register(&nodes[0], SERVICE, &service).await.unwrap();
+    wait_for_owner(&nodes, SERVICE, Some(service.id()), SPREAD_TIMEOUT).await;
+    let mut changes = subscribe(&nodes[1], SERVICE).await;
     world.network.partition(&[ip(1), ip(2)], &[ip(3), ip(4)]);
-    all_see(&nodes[2..], DESK, None, NOTICED).await;
+    wait_for_owner(&nodes[2..], SERVICE, None, DEATH_TIMEOUT).await;
     world.network.heal_all();
-    all_see(&nodes, DESK, Some(desk.id()), HEALED).await;
-    assert!(is_quiet(&mut changes, secs(60)).await);
-    assert_eq!(asked.load(Ordering::Relaxed), 0);
+    wait_for_owner(&nodes, SERVICE, Some(service.id()), HEAL_TIMEOUT).await;
+    assert!(no_event_within(&mut changes, secs(60)).await);
+    assert_eq!(resolver_calls.load(Ordering::Relaxed), 0);
 }
 
 /// Six clusters of one node each, which all own the same name, merge one by one.
@@ -918,9 +921,9 @@ async fn merging_clusters_agree_on_one_owner() {
         for host in 1..=6 {
             let node = world.node("n", host).await;
             within(secs(5), node.ready()).await.unwrap();
-            let desk = node.mailbox::<u64>();
-            let registration = register(&node, DESK, &desk).await.unwrap();
-            owners.push((desk, registration));
+            let service = node.mailbox::<u64>();
+            let registration = register(&node, SERVICE, &service).await.unwrap();
+            owners.push((service, registration));
             nodes.push(node);
         }
         let mut dials = JoinSet::new();
@@ -929,18 +932,18 @@ async fn merging_clusters_agree_on_one_owner() {
         }
         within(secs(60), dials.join_all()).await;
         for node in &nodes {
-            within(HEALED, node.membership().wait_for_alive(6)).await.unwrap();
+            within(HEAL_TIMEOUT, node.membership().wait_for_alive(6)).await.unwrap();
         }
-        let is_settled = async {
-            let mut changes = nodes[0].registry().subscribe(DESK);
+        let settled = async {
+            let mut changes = nodes[0].registry().subscribe(SERVICE);
             while owners.iter().filter(|(_, registration)| registration.is_lost()).count() < 5 {
                 let _ = tokio::time::timeout(secs(1), changes.next()).await;
             }
         };
-        within(HEALED, is_settled).await;
-        let winner = owners.iter().find(|(_, registration)| !registration.is_lost()).expect("one keeps it");
-        all_see(&nodes, DESK, Some(winner.0.id()), HEALED).await;
-        agree(&nodes);
+        within(HEAL_TIMEOUT, settled).await;
+        let winner = owners.iter().find(|(_, registration)| !registration.is_lost()).expect("one registration remains");
+        wait_for_owner(&nodes, SERVICE, Some(winner.0.id()), HEAL_TIMEOUT).await;
+        assert_agreement(&nodes);
     }
 }
 
@@ -960,32 +963,32 @@ async fn older_claims_win_after_partition() {
         let registration = register(node, NUMBERS.name(n).unwrap(), &mailbox).await.unwrap();
         owners.entry(n).or_default().push((mailbox, registration));
     }
-    all_count(&nodes, NAMES, SPREAD).await;
+    wait_for_count(&nodes, NAMES, SPREAD_TIMEOUT).await;
     world.network.partition(&[ip(1), ip(2)], &[ip(3), ip(4)]);
-    all_count(&nodes, NAMES / 2, NOTICED).await;
+    wait_for_count(&nodes, NAMES / 2, DEATH_TIMEOUT).await;
     // Every second missing name gets a new owner.
-    let mut contested = 0;
+    let mut conflicts = 0;
     for n in (0..NAMES).filter(|n| n % 8 < 4) {
         let node = if n % 4 < 2 { &nodes[3] } else { &nodes[0] };
         let mailbox = node.mailbox::<u64>();
         let registration = register(node, NUMBERS.name(n).unwrap(), &mailbox).await.unwrap();
         owners.entry(n).or_default().push((mailbox, registration));
-        contested += 1;
+        conflicts += 1;
     }
     world.network.heal_all();
     for (n, owners) in &owners {
         let oldest = owners[0].0.id();
-        all_see(&nodes, NUMBERS.name(n).unwrap(), Some(oldest), HEALED).await;
+        wait_for_owner(&nodes, NUMBERS.name(n).unwrap(), Some(oldest), HEAL_TIMEOUT).await;
     }
     for (n, owners) in &owners {
         assert!(!owners[0].1.is_lost(), "{n} is the older claim");
         if let Some((_, later)) = owners.get(1) {
-            assert_eq!(within(HEALED, later.lost()).await, Some(owners[0].0.id()), "{n}");
+            assert_eq!(within(HEAL_TIMEOUT, later.lost()).await, Some(owners[0].0.id()), "{n}");
         }
     }
-    agree(&nodes);
+    assert_agreement(&nodes);
     let lost: u64 = nodes.iter().map(|node| node.stats().registry.lost).sum();
-    assert_eq!((lost, nodes[0].registry().count()), (contested, NAMES));
+    assert_eq!((lost, nodes[0].registry().count()), (conflicts, NAMES));
 }
 
 /// A lookup never waits for the network. On a node that is cut off from all others, it returns the last known owner
@@ -994,19 +997,19 @@ async fn older_claims_win_after_partition() {
 async fn lookups_do_not_block() {
     let world = World::new(745);
     let nodes = cluster(&world, 3).await;
-    let desk = nodes[0].mailbox::<u64>();
-    register(&nodes[0], DESK, &desk).await.unwrap();
-    all_see(&nodes, DESK, Some(desk.id()), SPREAD).await;
+    let service = nodes[0].mailbox::<u64>();
+    register(&nodes[0], SERVICE, &service).await.unwrap();
+    wait_for_owner(&nodes, SERVICE, Some(service.id()), SPREAD_TIMEOUT).await;
     for host in [1, 3] {
         world.network.cut(ip(2), ip(host));
     }
-    let began = Instant::now();
+    let started = Instant::now();
     for _ in 0..1_000 {
-        assert_eq!(nodes[1].registry().lookup(DESK).unwrap().id(), &desk.id());
+        assert_eq!(nodes[1].registry().lookup(SERVICE).unwrap().id(), &service.id());
         tokio::task::yield_now().await;
     }
-    assert!(began.elapsed() < millis(1), "no time passes");
-    all_see(&nodes[1..2], DESK, None, NOTICED).await;
+    assert!(started.elapsed() < millis(1), "no time passes");
+    wait_for_owner(&nodes[1..2], SERVICE, None, DEATH_TIMEOUT).await;
 }
 
 /// Basic registration over real sockets.
@@ -1019,19 +1022,19 @@ async fn names_work_over_real_sockets() {
     for node in [&a, &b] {
         within(secs(30), node.ready()).await.unwrap();
     }
-    let waits = tokio::spawn(b.registry().wait_for(DESK).timeout(secs(30)).into_future());
-    let mut desk = a.mailbox::<u64>();
-    let registration = register(&a, DESK, &desk).await.unwrap();
-    let there = waits.await.unwrap().unwrap();
-    assert_eq!(there, desk.address());
-    there.send(1).await.unwrap();
-    b.registry().send(DESK, 2).await.unwrap();
-    assert_eq!((desk.recv().await, desk.recv().await), (Some(1), Some(2)));
+    let waiting = tokio::spawn(b.registry().wait_for(SERVICE).timeout(secs(30)).into_future());
+    let mut service = a.mailbox::<u64>();
+    let registration = register(&a, SERVICE, &service).await.unwrap();
+    let remote = waiting.await.unwrap().unwrap();
+    assert_eq!(remote, service.address());
+    remote.send(1).await.unwrap();
+    b.registry().send(SERVICE, 2).await.unwrap();
+    assert_eq!((service.recv().await, service.recv().await), (Some(1), Some(2)));
     within(secs(30), registration.unregister()).await.unwrap();
-    all_see(&[a.clone(), b.clone()], DESK, None, secs(30)).await;
+    wait_for_owner(&[a.clone(), b.clone()], SERVICE, None, secs(30)).await;
     let next = b.mailbox::<u64>();
-    within(secs(30), b.registry().register(DESK, &next).everywhere().into_future()).await.unwrap();
-    assert_eq!(a.registry().lookup(DESK), Ok(next.address()), "on return");
+    within(secs(30), b.registry().register(SERVICE, &next).everywhere().into_future()).await.unwrap();
+    assert_eq!(a.registry().lookup(SERVICE), Ok(next.address()), "on return");
     b.shutdown().await;
     a.shutdown().await;
 }

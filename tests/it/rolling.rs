@@ -24,18 +24,18 @@ const WORK: Method<u64, u64> = Method::new("work");
 const RELAY: Method<u64, Result<u64, String>> = Method::new("relay");
 
 /// The owner of this name does the work that is sent by name.
-const FOREMAN: Name<u64> = Name::new("foreman");
+const PRIMARY: Name<u64> = Name::new("primary");
 
 /// How often each work item was done.
-type Done = Arc<Mutex<HashMap<u64, u32>>>;
+type RunCounts = Arc<Mutex<HashMap<u64, u32>>>;
 
 /// Retries calls that were not done, for as long as a restart may take.
 fn retry() -> Retry {
     Retry::new().attempts(1000).max_elapsed(secs(20)).backoff(millis(10), millis(100))
 }
 
-fn name_of(at: usize) -> Name<u64> {
-    Name::parse(format!("worker/{at}")).unwrap()
+fn name_of(index: usize) -> Name<u64> {
+    Name::parse(format!("worker/{index}")).unwrap()
 }
 
 /// One generation of a node of the service.
@@ -45,7 +45,7 @@ struct Worker {
 }
 
 impl Worker {
-    async fn start(builder: NodeBuilder, at: usize, done: &Done) -> Self {
+    async fn start(builder: NodeBuilder, index: usize, done: &RunCounts) -> Self {
         let node = builder.start().await.unwrap();
         let counter = done.clone();
         let work = move |id: u64| {
@@ -61,7 +61,7 @@ impl Worker {
         let relay = move |id: u64| {
             let (caller, membership, own) = (caller.clone(), membership.clone(), own.clone());
             async move {
-                let asked = retry().run(async || {
+                let call = retry().run(async || {
                     let others = membership.alive().into_iter().map(|node| node.name().clone());
                     let others: Vec<_> = others.filter(|name| name.local() == own.local() && *name != own).collect();
                     match others.len() {
@@ -69,26 +69,26 @@ impl Worker {
                         all => caller.call(&others[id as usize % all], WORK, id).await,
                     }
                 });
-                asked.await.map_err(|error| error.to_string())
+                call.await.map_err(|error| error.to_string())
             }
         };
         node.handle(RELAY, relay).unwrap();
         node.ready().await.unwrap();
         let mut tasks = JoinSet::new();
         let own = node.mailbox::<u64>();
-        node.registry().register(name_of(at), &own).await.unwrap();
-        let (registry, desk) = (node.registry(), node.mailbox::<u64>());
+        node.registry().register(name_of(index), &own).await.unwrap();
+        let (registry, mailbox) = (node.registry(), node.mailbox::<u64>());
         tasks.spawn(async move {
             let _own = own;
             // The first node to register the name after its release keeps it until it stops.
             loop {
-                match registry.register(FOREMAN, &desk).await {
+                match registry.register(PRIMARY, &mailbox).await {
                     Ok(registration) => return drop(registration.lost().await),
                     Err(RegistryError::Taken { .. }) => {}
                     Err(_) => return,
                 }
-                let mut changes = registry.subscribe(FOREMAN);
-                while registry.entry(FOREMAN).is_some() {
+                let mut changes = registry.subscribe(PRIMARY);
+                while registry.entry(PRIMARY).is_some() {
                     if changes.next().await.is_none() {
                         return;
                     }
@@ -105,21 +105,21 @@ impl Worker {
 }
 
 /// Records how long each name had no owner, as seen by one node.
-fn absences(node: &Node) -> Arc<Mutex<BTreeMap<String, Vec<Duration>>>> {
-    let absent = Arc::new(Mutex::new(BTreeMap::<_, Vec<_>>::new()));
-    let (mut changes, result) = (node.registry().subscribe(NameFilter::all()), absent.clone());
+fn record_gaps(node: &Node) -> Arc<Mutex<BTreeMap<String, Vec<Duration>>>> {
+    let gaps = Arc::new(Mutex::new(BTreeMap::<_, Vec<_>>::new()));
+    let (mut changes, result) = (node.registry().subscribe(NameFilter::all()), gaps.clone());
     tokio::spawn(async move {
-        let mut gone = HashMap::new();
+        let mut released = HashMap::new();
         while let Some(event) = changes.next().await {
             let NameEvent::Change(change) = event else { continue };
             match (&change.before, &change.after) {
                 (Some(_), None) => {
                     assert_eq!(change.reason, NameChangeReason::NodeLeft, "{change:?}");
-                    gone.insert(change.name.clone(), Instant::now());
+                    released.insert(change.name.clone(), Instant::now());
                 }
                 (None, Some(_)) => {
-                    if let Some(since) = gone.remove(&change.name) {
-                        absent.lock().unwrap().entry(change.name.to_string()).or_default().push(since.elapsed());
+                    if let Some(since) = released.remove(&change.name) {
+                        gaps.lock().unwrap().entry(change.name.to_string()).or_default().push(since.elapsed());
                     }
                 }
                 _ => {}
@@ -132,21 +132,21 @@ fn absences(node: &Node) -> Arc<Mutex<BTreeMap<String, Vec<Duration>>>> {
 /// Records events that a rolling restart must not cause: dead or superseded members, and lost sessions.
 fn alarms(node: &Node) -> Arc<Mutex<Vec<String>>> {
     let alarms = Arc::new(Mutex::new(Vec::new()));
-    let (mut members, of_members) = (node.membership().subscribe(), alarms.clone());
+    let (mut members, member_alarms) = (node.membership().subscribe(), alarms.clone());
     tokio::spawn(async move {
         while let Some(event) = members.next().await {
             if let MemberEvent::Change(event @ (MemberChange::Died { .. } | MemberChange::Superseded { .. })) = event {
-                of_members.lock().unwrap().push(format!("{event:?}"));
+                member_alarms.lock().unwrap().push(format!("{event:?}"));
             }
         }
     });
-    let (mut sessions, of_sessions) = (Sessions::of(node), alarms.clone());
+    let (mut sessions, session_alarms) = (Sessions::of(node), alarms.clone());
     tokio::spawn(async move {
         while let Some(event) = sessions.next().await {
             match event {
                 SessionChange::Up(_)
                 | SessionChange::Down { reason: DisconnectReason::Left | DisconnectReason::Shutdown, .. } => {}
-                event => of_sessions.lock().unwrap().push(format!("{event:?}")),
+                event => session_alarms.lock().unwrap().push(format!("{event:?}")),
             }
         }
     });
@@ -156,35 +156,35 @@ fn alarms(node: &Node) -> Arc<Mutex<Vec<String>>> {
 /// Callers on a node that is not restarted. They call nodes directly, by name, and through another node.
 struct Load {
     callers: JoinSet<Vec<(u64, Result<u64, Error>)>>,
-    is_over: Arc<AtomicBool>,
+    is_stopped: Arc<AtomicBool>,
 }
 
 impl Load {
     fn start(node: &Node, names: &[NodeName], callers: usize, next: &Arc<AtomicU64>) -> Self {
-        let is_over = Arc::new(AtomicBool::new(false));
+        let is_stopped = Arc::new(AtomicBool::new(false));
         let mut load = JoinSet::new();
         for _ in 0..callers {
-            for way in 0..3 {
+            for route in 0..3 {
                 let (node, registry, names) = (node.clone(), node.registry(), names.to_vec());
-                let (next, is_over) = (next.clone(), is_over.clone());
+                let (next, is_stopped) = (next.clone(), is_stopped.clone());
                 load.spawn(async move {
                     let mut outcomes = vec![];
-                    while !is_over.load(Ordering::Relaxed) {
+                    while !is_stopped.load(Ordering::Relaxed) {
                         let id = next.fetch_add(1, Ordering::Relaxed);
                         let to = &names[id as usize % names.len()];
-                        let outcome = match way {
+                        let outcome = match route {
                             0 => retry().run(async || Ok(node.call(to, WORK, id).await?)).await,
                             1 => {
                                 let by_name = async || {
-                                    let foreman = registry.entry(FOREMAN).ok_or(RegistryError::NotFound)?;
-                                    Ok(node.call(foreman.owner.node(), WORK, id).await?)
+                                    let primary = registry.entry(PRIMARY).ok_or(RegistryError::NotFound)?;
+                                    Ok(node.call(primary.owner.node(), WORK, id).await?)
                                 };
                                 retry().run(by_name).await
                             }
                             _ => {
                                 let relayed = retry().run(async || node.call(to, RELAY, id).timeout(secs(20)).await);
                                 match relayed.await {
-                                    Ok(answer) => Ok(answer.expect("what is relayed is done")),
+                                    Ok(response) => Ok(response.expect("the relayed call succeeds")),
                                     Err(error) => Err(error.into()),
                                 }
                             }
@@ -195,17 +195,17 @@ impl Load {
                 });
             }
         }
-        Self { callers: load, is_over }
+        Self { callers: load, is_stopped }
     }
 
     async fn stop(self) -> Vec<(u64, Result<u64, Error>)> {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.is_stopped.store(true, Ordering::Relaxed);
         self.callers.join_all().await.into_iter().flatten().collect()
     }
 }
 
 /// Waits until the callers have made 20 more calls per node.
-async fn used_again(next: &AtomicU64) {
+async fn wait_for_calls(next: &AtomicU64) {
     let before = next.load(Ordering::Relaxed);
     while next.load(Ordering::Relaxed) < before + 20 * NODES as u64 {
         tokio::time::sleep(millis(10)).await;
@@ -213,39 +213,43 @@ async fn used_again(next: &AtomicU64) {
 }
 
 /// Restarts all nodes one after the other, and checks the results of the callers and the events on the observers.
-async fn roll(builder: impl Fn(Option<&NodeName>, usize) -> NodeBuilder, observers: &[Node], callers: usize) {
-    let done = Done::default();
+async fn rolling_restart(
+    builder: impl Fn(Option<&NodeName>, usize) -> NodeBuilder,
+    observers: &[Node],
+    callers: usize,
+) {
+    let done = RunCounts::default();
     let mut workers = Vec::new();
     let mut names = Vec::new();
-    for at in 0..NODES {
-        let worker = Worker::start(builder(None, at).join(observers[0].name()), at, &done).await;
+    for index in 0..NODES {
+        let worker = Worker::start(builder(None, index).join(observers[0].name()), index, &done).await;
         names.push(worker.node.name().clone());
         workers.push(worker);
     }
     for observer in observers {
         observer.ready().await.unwrap();
         observer.membership().wait_for_alive(NODES + observers.len()).await.unwrap();
-        observer.registry().wait_for(FOREMAN).await.unwrap();
+        observer.registry().wait_for(PRIMARY).await.unwrap();
     }
-    let (absent, alarms) = (absences(&observers[0]), observers.iter().map(alarms).collect::<Vec<_>>());
+    let (gaps, alarms) = (record_gaps(&observers[0]), observers.iter().map(alarms).collect::<Vec<_>>());
     let next = Arc::new(AtomicU64::new(0));
     let loads: Vec<_> = observers.iter().map(|node| Load::start(node, &names, callers, &next)).collect();
-    used_again(&next).await;
+    wait_for_calls(&next).await;
 
-    for (at, name) in names.iter().enumerate() {
+    for (index, name) in names.iter().enumerate() {
         let old = workers.remove(0);
-        let watches: Vec<_> = observers.iter().map(|node| node.monitor(old.node.id())).collect();
-        let begun = Instant::now();
+        let monitors: Vec<_> = observers.iter().map(|node| node.monitor(old.node.id())).collect();
+        let started = Instant::now();
         old.stop().await;
-        let stopped = begun.elapsed();
-        let new = Worker::start(builder(Some(name), at).join(observers[0].name()), at, &done).await;
-        println!("{name} stopped within {stopped:?}, and was back after {:?}", begun.elapsed());
-        for watch in watches {
-            assert_eq!(watch.await.reason, DownReason::NodeLeft);
+        let stopped = started.elapsed();
+        let new = Worker::start(builder(Some(name), index).join(observers[0].name()), index, &done).await;
+        println!("{name} stopped within {stopped:?}, and was back after {:?}", started.elapsed());
+        for monitor in monitors {
+            assert_eq!(monitor.await.reason, DownReason::NodeLeft);
         }
         workers.push(new);
         // Wait for more calls before the next restart.
-        used_again(&next).await;
+        wait_for_calls(&next).await;
     }
 
     let mut outcomes = Vec::new();
@@ -257,16 +261,16 @@ async fn roll(builder: impl Fn(Option<&NodeName>, usize) -> NodeBuilder, observe
     let twice = done.iter().filter(|(_, times)| **times != 1).count();
     println!("{} calls, {} pieces of work done, {twice} not once, {} failed", outcomes.len(), done.len(), failed.len());
     assert!(failed.is_empty(), "{failed:?}");
-    assert_eq!(twice, 0, "nothing is done twice");
-    assert_eq!(done.len(), outcomes.len(), "what is answered was done, and nothing else");
-    assert!(outcomes.iter().all(|(id, outcome)| outcome.as_ref().is_ok_and(|answer| answer == id)));
-    let absent = absent.lock().unwrap().clone();
-    for (name, times) in &absent {
-        print_measurement(format_args!("{name} was nobody's for {times:?}"));
+    assert_eq!(twice, 0, "work was done twice");
+    assert_eq!(done.len(), outcomes.len(), "each work item has one response");
+    assert!(outcomes.iter().all(|(id, outcome)| outcome.as_ref().is_ok_and(|response| response == id)));
+    let gaps = gaps.lock().unwrap().clone();
+    for (name, times) in &gaps {
+        print_measurement(format_args!("{name} had no owner for {times:?}"));
     }
-    assert_eq!(absent.iter().filter(|(name, _)| name.starts_with("worker/")).count(), NODES);
-    assert!(absent.contains_key(FOREMAN.name()), "the foreman was restarted, too");
-    assert!(absent.values().flatten().all(|time| *time < secs(8)), "{absent:?}");
+    assert_eq!(gaps.iter().filter(|(name, _)| name.starts_with("worker/")).count(), NODES);
+    assert!(gaps.contains_key(PRIMARY.name()), "the primary was restarted too");
+    assert!(gaps.values().flatten().all(|time| *time < secs(8)), "{gaps:?}");
     for alarms in alarms {
         let alarms = alarms.lock().unwrap().clone();
         assert!(alarms.is_empty(), "{alarms:?}");
@@ -281,8 +285,8 @@ async fn roll(builder: impl Fn(Option<&NodeName>, usize) -> NodeBuilder, observe
 async fn rolling_restart_causes_no_failed_calls() {
     let world = World::new(1);
     let observers = [world.node("x", 11).await, world.builder("y", 12).join("x@10.0.0.11").start().await.unwrap()];
-    let builder = |_: Option<&NodeName>, at: usize| world.builder("n", at as u8 + 1);
-    roll(builder, &observers, 3).await;
+    let builder = |_: Option<&NodeName>, index: usize| world.builder("n", index as u8 + 1);
+    rolling_restart(builder, &observers, 3).await;
 }
 
 /// The same over real sockets, where the port must be free for the next generation at once.
@@ -292,7 +296,7 @@ async fn rolling_restart_over_real_sockets_causes_no_failed_calls() {
     let start = |name: &str| Node::builder(name).cookie(cookie.clone());
     let x = start("x@127.0.0.1:0").start().await.unwrap();
     let builder = |name: Option<&NodeName>, _: usize| start(name.map_or("n@127.0.0.1:0", NodeName::as_str));
-    roll(builder, &[x], 2).await;
+    rolling_restart(builder, &[x], 2).await;
 }
 
 /// Without retries, callers see errors when a node stops, and these say that the call was not done. This includes
@@ -302,18 +306,18 @@ async fn calls_without_retry_fail_as_not_done_on_shutdown() {
     let world = World::new(2);
     world.network.set_conditions(Conditions::default().latency(millis(40)));
     let x = world.node("x", 11).await;
-    let done = Done::default();
+    let done = RunCounts::default();
     let worker = Worker::start(world.builder("n", 1).join(x.name()), 0, &done).await;
     let (to, next) = (worker.node.name().clone(), Arc::new(AtomicU64::new(0)));
     let mut callers = JoinSet::new();
     for _ in 0..50 {
         let (x, to, next) = (x.clone(), to.clone(), next.clone());
         callers.spawn(async move {
-            for answered in 0.. {
+            for completed in 0.. {
                 let id = next.fetch_add(1, Ordering::Relaxed);
                 match x.call(&to, WORK, id).await {
                     Ok(_) => {}
-                    Err(error) => return (id, answered, error),
+                    Err(error) => return (id, completed, error),
                 }
                 tokio::time::sleep(millis(id % 7)).await;
             }
@@ -323,9 +327,9 @@ async fn calls_without_retry_fail_as_not_done_on_shutdown() {
     tokio::time::sleep(secs(2)).await;
     worker.stop().await;
     let ends = callers.join_all().await;
-    let answered: usize = ends.iter().map(|(_, answered, _)| answered).sum();
-    let shutting = ends.iter().filter(|(_, _, error)| *error == CallError::ShuttingDown).count();
-    println!("{answered} calls were answered; of {} that were not, {shutting} were refused", ends.len());
+    let completed: usize = ends.iter().map(|(_, completed, _)| completed).sum();
+    let rejected = ends.iter().filter(|(_, _, error)| *error == CallError::ShuttingDown).count();
+    println!("{completed} calls succeeded and {} failed, {rejected} of them with ShuttingDown", ends.len());
     let done = done.lock().unwrap();
     for (id, _, error) in &ends {
         assert!(
@@ -334,5 +338,5 @@ async fn calls_without_retry_fail_as_not_done_on_shutdown() {
         );
         assert!(!done.contains_key(id), "{error:?}, but it was done");
     }
-    assert_eq!(done.len(), answered);
+    assert_eq!(done.len(), completed);
 }

@@ -19,31 +19,31 @@ use tokio::runtime::Runtime;
 use crate::common::{Sessions, World};
 use crate::seeds::is_long;
 
-const DESK: Name<u64> = Name::new("desk");
-const NOBODY: Name<u64> = Name::new("nobody");
-const ASKED: Group<Ask> = Group::new("asked");
+const SERVICE: Name<u64> = Name::new("service");
+const UNUSED: Name<u64> = Name::new("unused");
+const SERVERS: Group<Request> = Group::new("servers");
 const DOUBLE: Method<u64, u64> = Method::new("double");
 const COUNT: Method<u64, u64> = Method::new("count");
-const STUCK: Method<u64, u64> = Method::new("stuck");
-const STUCK_STREAM: Method<u64, u64> = Method::new("stuck.stream");
+const NEVER: Method<u64, u64> = Method::new("never");
+const NEVER_STREAM: Method<u64, u64> = Method::new("never.stream");
 
 /// Time after which a wait counts as endless.
-const ENDLESS: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Serialize, Deserialize)]
-struct Ask(ReplyTo<u64>);
+struct Request(ReplyTo<u64>);
 
-impl Message for Ask {
-    const TAG: &'static str = "test.ask";
+impl Message for Request {
+    const TAG: &'static str = "test.request";
     const VERSION: u32 = 1;
 }
 
-async fn reply(_: &mut (), Ask(reply_to): Ask, _: &ActorContext<Ask>) {
+async fn reply(_: &mut (), Request(reply_to): Request, _: &ActorContext<Request>) {
     reply_to.reply(1).await.unwrap();
 }
 
 /// Runs a future on this thread, without a runtime.
-fn run<F: Future>(future: F) -> F::Output {
+fn block_on<F: Future>(future: F) -> F::Output {
     struct Unpark(Thread);
     impl Wake for Unpark {
         fn wake(self: Arc<Self>) {
@@ -51,22 +51,22 @@ fn run<F: Future>(future: F) -> F::Output {
         }
     }
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
-    let (mut future, begun) = (pin!(future), Instant::now());
+    let (mut future, started) = (pin!(future), Instant::now());
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return output;
         }
-        assert!(begun.elapsed() < ENDLESS, "it waits for ever");
-        thread::park_timeout(ENDLESS);
+        assert!(started.elapsed() < TIMEOUT, "the future never completes");
+        thread::park_timeout(TIMEOUT);
     }
 }
 
 /// Polls a future once on this thread, and continues it on another.
-fn wait(future: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+fn spawn_pending(future: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     let mut future = Box::pin(future);
     let polled = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-    assert!(polled.is_pending(), "it does not wait");
-    thread::spawn(move || run(future))
+    assert!(polled.is_pending(), "the future is ready too early");
+    thread::spawn(move || block_on(future))
 }
 
 /// Starts two connected nodes of one cluster, on loopback.
@@ -83,8 +83,8 @@ async fn pair() -> [Node; 2] {
             }
         });
         counting.unwrap();
-        node.handle(STUCK, |_| std::future::pending()).unwrap();
-        node.handle_stream(STUCK_STREAM, |_, _| std::future::pending()).unwrap();
+        node.handle(NEVER, |_| std::future::pending()).unwrap();
+        node.handle_stream(NEVER_STREAM, |_, _| std::future::pending()).unwrap();
     }
     [a, b]
 }
@@ -97,17 +97,17 @@ fn is_free(address: SocketAddr) -> bool {
 fn operations_work_outside_of_a_runtime() {
     let runtime = Runtime::new().unwrap();
     let [a, b] = runtime.block_on(pair());
-    run(async {
+    block_on(async {
         a.disconnect(b.name()).await;
         a.connect(b.name()).await.unwrap();
-        a.ping(b.name()).timeout(ENDLESS).await.unwrap();
-        assert!(a.membership().ping_all().timeout(ENDLESS).await.iter().all(|(_, result)| result.is_ok()));
-        a.join_report().timeout(ENDLESS).await;
+        a.ping(b.name()).timeout(TIMEOUT).await.unwrap();
+        assert!(a.membership().ping_all().timeout(TIMEOUT).await.iter().all(|(_, result)| result.is_ok()));
+        a.join_report().timeout(TIMEOUT).await;
 
         let mut inbox = b.mailbox::<u64>();
-        let registration = b.registry().register(DESK, &inbox).await.unwrap();
-        let there = a.registry().wait_for(DESK).timeout(ENDLESS).await.unwrap();
-        there.send(1).await.unwrap();
+        let registration = b.registry().register(SERVICE, &inbox).await.unwrap();
+        let remote = a.registry().wait_for(SERVICE).timeout(TIMEOUT).await.unwrap();
+        remote.send(1).await.unwrap();
         assert_eq!(inbox.recv().await, Some(1));
         registration.unregister().await.unwrap();
 
@@ -120,9 +120,9 @@ fn operations_work_outside_of_a_runtime() {
         }
         assert_eq!(a.multicall([a.name(), b.name()], DOUBLE, 3).await, [Ok(6), Ok(6)]);
 
-        let actor = a.spawn(from_fn((), reply)).in_group(ASKED).await.unwrap();
-        assert_eq!(actor.address().call(Ask).await, Ok(1));
-        assert_eq!(a.groups().gather(ASKED, Ask).await.len(), 1);
+        let actor = a.spawn(from_fn((), reply)).in_group(SERVERS).await.unwrap();
+        assert_eq!(actor.address().call(Request).await, Ok(1));
+        assert_eq!(a.groups().gather(SERVERS, Request).await.len(), 1);
         actor.stop().await;
 
         let election = a.election("sole", Voters::new(1, [a.name()]).in_memory(1)).await.unwrap();
@@ -143,31 +143,33 @@ fn operations_fail_when_the_runtime_of_their_node_has_ended() {
     let runtime = Runtime::new().unwrap();
     let [a, b] = runtime.block_on(pair());
     let mut inbox = a.mailbox::<u64>();
-    let theirs = b.mailbox::<u64>();
-    let there = theirs.address().bind(&a);
+    let remote_inbox = b.mailbox::<u64>();
+    let address = remote_inbox.address().bind(&a);
     let registration = runtime.block_on(async {
-        there.send(1).await.unwrap();
-        a.registry().register(DESK, &inbox).await.unwrap()
+        address.send(1).await.unwrap();
+        a.registry().register(SERVICE, &inbox).await.unwrap()
     });
-    let asked = b.mailbox::<Ask>();
-    let question = asked.address().bind(&a);
-    let mut numbers = runtime.block_on(async { a.call_stream(b.name(), STUCK_STREAM, 1).await.unwrap() });
-    let (wait_for, monitor) = (a.registry().wait_for(NOBODY), a.monitor(b.id()));
-    let [local, remote] = [&a, &b].map(|callee| a.call(callee.name(), STUCK, 1).timeout(2 * ENDLESS));
+    let requests = b.mailbox::<Request>();
+    let to_requests = requests.address().bind(&a);
+    let mut numbers = runtime.block_on(async { a.call_stream(b.name(), NEVER_STREAM, 1).await.unwrap() });
+    let (wait_for, monitor) = (a.registry().wait_for(UNUSED), a.monitor(b.id()));
+    let [local, remote] = [&a, &b].map(|callee| a.call(callee.name(), NEVER, 1).timeout(2 * TIMEOUT));
     let (mut sessions, mut members) = (Sessions::of(&a), a.membership().subscribe());
     let (mut names, mut groups) = (a.registry().subscribe(NameFilter::all()), a.groups().subscribe_all());
     let waiting = [
-        wait(async move { assert!(matches!(wait_for.await, Err(RegistryError::Shutdown))) }),
-        wait(async move { assert_eq!(monitor.await.reason, DownReason::Disconnected) }),
-        wait(async move { assert_eq!(inbox.recv().await, None) }),
-        wait(async move { assert!(matches!(numbers.next().await, Some(Err(CallError::Disconnected(_))))) }),
-        wait(async move { assert!(matches!(question.call(Ask).await, Err(CallError::Disconnected(_)))) }),
-        wait(async move { assert!(matches!(remote.await, Err(CallError::Disconnected(_)))) }),
-        wait(async move { assert!(local.await.is_err()) }),
-        wait(async move { while sessions.next().await.is_some() {} }),
-        wait(async move { while members.next().await.is_some() {} }),
-        wait(async move { while names.next().await.is_some() {} }),
-        wait(async move { while groups.next().await.is_some() {} }),
+        spawn_pending(async move { assert!(matches!(wait_for.await, Err(RegistryError::Shutdown))) }),
+        spawn_pending(async move { assert_eq!(monitor.await.reason, DownReason::Disconnected) }),
+        spawn_pending(async move { assert_eq!(inbox.recv().await, None) }),
+        spawn_pending(async move { assert!(matches!(numbers.next().await, Some(Err(CallError::Disconnected(_))))) }),
+        spawn_pending(
+            async move { assert!(matches!(to_requests.call(Request).await, Err(CallError::Disconnected(_)))) },
+        ),
+        spawn_pending(async move { assert!(matches!(remote.await, Err(CallError::Disconnected(_)))) }),
+        spawn_pending(async move { assert!(local.await.is_err()) }),
+        spawn_pending(async move { while sessions.next().await.is_some() {} }),
+        spawn_pending(async move { while members.next().await.is_some() {} }),
+        spawn_pending(async move { while names.next().await.is_some() {} }),
+        spawn_pending(async move { while groups.next().await.is_some() {} }),
     ];
     let leadership = runtime.block_on(async {
         let election = a.election("sole", Voters::new(1, [a.name()]).in_memory(1)).await.unwrap();
@@ -180,39 +182,39 @@ fn operations_fail_when_the_runtime_of_their_node_has_ended() {
         assert!(loss.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     }
     drop(runtime);
-    losses.into_iter().for_each(|loss| assert_eq!(run(loss), StepDownReason::Shutdown));
+    losses.into_iter().for_each(|loss| assert_eq!(block_on(loss), StepDownReason::Shutdown));
     assert!(is_free(a.local_addr()) && is_free(b.local_addr()), "a port is in use");
     waiting.into_iter().for_each(|waiting| waiting.join().unwrap());
 
     let operations = async {
-        assert!(matches!(there.send(1).await, Err(SendError::SessionEnded(_) | SendError::Shutdown)));
-        assert_eq!(there.send(1).await, Err(SendError::Shutdown));
+        assert!(matches!(address.send(1).await, Err(SendError::SessionEnded(_) | SendError::Shutdown)));
+        assert_eq!(address.send(1).await, Err(SendError::Shutdown));
         assert_eq!(a.connect(b.name()).await, Err(ConnectError::Shutdown));
-        assert_eq!(a.ping(b.name()).timeout(ENDLESS).await, Err(ConnectError::Shutdown));
+        assert_eq!(a.ping(b.name()).timeout(TIMEOUT).await, Err(ConnectError::Shutdown));
         a.disconnect(b.name()).await;
         a.membership().leave().await;
-        assert!(a.stats().peers.is_empty() && a.membership().ping_all().timeout(ENDLESS).await.is_empty());
+        assert!(a.stats().peers.is_empty() && a.membership().ping_all().timeout(TIMEOUT).await.is_empty());
 
         let mut mailbox = a.mailbox::<u64>();
         assert_eq!(mailbox.recv().await, None);
-        assert_eq!(a.registry().register(NOBODY, &mailbox).await.unwrap_err(), RegistryError::Shutdown);
+        assert_eq!(a.registry().register(UNUSED, &mailbox).await.unwrap_err(), RegistryError::Shutdown);
         assert_eq!(registration.unregister().await, Err(RegistryError::Shutdown));
-        assert!(matches!(a.registry().wait_for(DESK).await, Err(RegistryError::Shutdown)));
+        assert!(matches!(a.registry().wait_for(SERVICE).await, Err(RegistryError::Shutdown)));
         assert_eq!(a.monitor(b.id()).await.reason, DownReason::Disconnected);
         assert!(a.ready().await.is_err());
 
         let stopped = Err(CallError::NotSent(SendError::Shutdown));
         assert_eq!(a.call(b.name(), DOUBLE, 2).await, stopped);
         assert_eq!(a.call(a.name(), DOUBLE, 2).await, Err(CallError::ShuttingDown));
-        let answers = a.multicall([b.name(), a.name()], DOUBLE, 2).await;
-        assert_eq!(answers, [stopped, Err(CallError::ShuttingDown)]);
+        let responses = a.multicall([b.name(), a.name()], DOUBLE, 2).await;
+        assert_eq!(responses, [stopped, Err(CallError::ShuttingDown)]);
         assert!(matches!(a.spawn(from_fn((), reply)).await, Err(RegistryError::Shutdown)));
         assert!(a.election("sole", Voters::new(1, [a.name()]).in_memory(1)).await.is_err());
         assert!(matches!(a.trust().accept(&Cookie::generate()).await, Err(IdentityError::Shutdown)));
         assert_eq!(a.drain().await, 0);
         a.shutdown().await;
     };
-    run(operations);
+    block_on(operations);
     // The same operations inside another runtime.
     Runtime::new().unwrap().block_on(async {
         assert_eq!(b.connect(a.name()).await, Err(ConnectError::Shutdown));

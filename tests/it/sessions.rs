@@ -21,7 +21,7 @@ const LARGE: Method<(u64, Bytes), ()> = Method::new("large");
 
 /// Starts nodes `a` and `b` on hosts 1 and 2, which are members of one cluster. Without probes, the connection between
 /// them carries only the traffic of the test.
-async fn two(world: &World) -> (Node, Node) {
+async fn two_members(world: &World) -> (Node, Node) {
     let a = world.node_without_probes("a", 1).await;
     let b = world.builder("b", 2).config(config_without_probes()).join(a.name()).start().await.unwrap();
     b.ready().await.unwrap();
@@ -34,14 +34,14 @@ type Handled = Arc<Mutex<Vec<u64>>>;
 
 fn serve(node: &Node) -> Handled {
     let handled = Handled::default();
-    let (calls, items, large) = (handled.clone(), handled.clone(), handled.clone());
+    let (calls, streams, large) = (handled.clone(), handled.clone(), handled.clone());
     let handle = move |n| {
         calls.lock().unwrap().push(n);
         std::future::ready(n)
     };
     node.handle(ECHO, handle).unwrap();
     let stream = move |n, mut sink: distribute::rpc::StreamSender<u64>| {
-        items.lock().unwrap().push(n);
+        streams.lock().unwrap().push(n);
         async move { drop(sink.send(n).await) }
     };
     node.handle_stream(STREAM, stream).unwrap();
@@ -59,37 +59,37 @@ async fn operations_wait_while_a_session_closes() {
     for by_peer in [true, false] {
         let world = World::new(1);
         world.network.set_conditions(Conditions::default().latency(millis(100)));
-        let (a, b) = two(&world).await;
+        let (a, b) = two_members(&world).await;
         serve(&b);
         let mut mailbox = b.mailbox::<u64>();
         b.registry().register(NAME, &mailbox).everywhere().await.unwrap();
-        let mut questions = b.mailbox::<ReplyTo<u64>>();
+        let mut requests = b.mailbox::<ReplyTo<u64>>();
         let (used, fresh) = (mailbox.address().bind(&a), mailbox.address().bind(&a));
-        let question = questions.address().bind(&a);
+        let to_requests = requests.address().bind(&a);
         used.send(0).await.unwrap();
         let mut events = Sessions::of(&a);
         assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
 
         tokio::spawn(if by_peer { b.disconnect(a.name()) } else { a.disconnect(b.name()) });
         sleep(millis(150)).await;
-        assert_eq!(a.sessions(), [b.id()], "it still closes");
+        assert_eq!(a.sessions(), [b.id()], "the session is still closing");
 
         assert_eq!(used.send(1).await, Err(SendError::SessionEnded(b.id())));
         assert!(matches!(used.try_send(1).unwrap_err().error, SendError::NotConnected { .. }));
-        let replying = async { questions.recv().await.unwrap().reply(7).await };
+        let replying = async { requests.recv().await.unwrap().reply(7).await };
         let registry = a.registry();
-        let (again, first, named, called, cast, asked, replied, connected) = tokio::join!(
+        let (again, first, named, called, cast, mailbox_call, replied, connected) = tokio::join!(
             used.send(2),
             fresh.send(3),
             registry.send(NAME, 4),
             a.call(b.name(), ECHO, 5),
             a.call(b.name(), ECHO, 6).cast(),
-            question.call(|reply_to| reply_to),
+            to_requests.call(|reply_to| reply_to),
             replying,
             a.connect(b.name()).into_future(),
         );
         assert_eq!((again, first, named), (Ok(()), Ok(()), Ok(())), "by the peer: {by_peer}");
-        assert_eq!((called, cast, asked, replied), (Ok(5), Ok(()), Ok(7), Ok(())), "by the peer: {by_peer}");
+        assert_eq!((called, cast, mailbox_call, replied), (Ok(5), Ok(()), Ok(7), Ok(())), "by the peer: {by_peer}");
         assert_eq!(connected, Ok(b.id()));
         assert!(matches!(next(&mut events).await, SessionChange::Down { node, .. } if node == b.id()));
         assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
@@ -98,7 +98,7 @@ async fn operations_wait_while_a_session_closes() {
             received.insert(mailbox.recv().await.unwrap());
         }
         assert_eq!(received, BTreeSet::from([0, 2, 3, 4]));
-        assert!(no_event_within(&mut events, secs(1)).await, "connect returned the session that lasts");
+        assert!(no_event_within(&mut events, secs(1)).await, "the new session stays open");
     }
 }
 
@@ -107,22 +107,22 @@ async fn operations_wait_while_a_session_closes() {
 async fn send_loop_does_not_spin_during_peer_shutdown() {
     let world = World::new(2);
     world.network.set_conditions(Conditions::default().latency(millis(20)));
-    let (a, b) = two(&world).await;
-    let there = b.mailbox::<u64>().address().bind(&a);
+    let (a, b) = two_members(&world).await;
+    let remote = b.mailbox::<u64>().address().bind(&a);
     let mailbox: Mailbox<u64> = b.mailbox();
     let address = mailbox.address().bind(&a);
-    drop(there);
+    drop(remote);
     address.send(0).await.unwrap();
     let stopping = tokio::spawn(async move { b.shutdown().await });
-    let (mut ended, mut refused) = (0, 0);
-    let begun = Instant::now();
-    while begun.elapsed() < secs(30) {
+    let (mut ended, mut rejected) = (0, 0);
+    let started = Instant::now();
+    while started.elapsed() < secs(30) {
         match address.send(1).await {
             Ok(()) => {}
             Err(SendError::SessionEnded(_)) => ended += 1,
-            Err(_) => refused += 1,
+            Err(_) => rejected += 1,
         }
-        assert!(ended + refused < 1000, "{ended} and {refused} errors in {:?}", begun.elapsed());
+        assert!(ended + rejected < 1000, "{ended} and {rejected} errors in {:?}", started.elapsed());
     }
     assert_eq!(ended, 1);
     stopping.await.unwrap();
@@ -135,15 +135,15 @@ async fn session_survives_packet_loss_during_idle_close() {
     world.network.set_conditions(Conditions::default().latency(millis(20)));
     let (a, b) = world.pair_without_probes().await;
     let mailbox = b.mailbox::<u64>();
-    let there = mailbox.address().bind(&a);
-    there.send(0).await.unwrap();
+    let remote = mailbox.address().bind(&a);
+    remote.send(0).await.unwrap();
     let mut events = [Sessions::of(&a), Sessions::of(&b)];
     for events in &mut events {
         assert!(matches!(next(events).await, SessionChange::Up(_)));
     }
     for lost in (0..160).step_by(if is_long() { 10 } else { 30 }) {
         for (from, to) in [(1, 2), (2, 1)] {
-            there.send(lost).await.unwrap();
+            remote.send(lost).await.unwrap();
             sleep(secs(60) + millis(lost)).await;
             world.network.cut_one_way(ip(from), ip(to));
             sleep(secs(1)).await;
@@ -157,10 +157,10 @@ async fn session_survives_packet_loss_during_idle_close() {
 }
 
 /// Sends requests of every kind to an unreachable node, and checks that none took effect.
-async fn ask_in_vain(a: &Node, b: &Node, question: &Address<ReplyTo<u64>>, time: Duration) {
-    let begun = Instant::now();
+async fn assert_requests_not_done(a: &Node, b: &Node, to_requests: &Address<ReplyTo<u64>>, time: Duration) {
+    let started = Instant::now();
     let call = async { a.call(b.name(), ECHO, 1).timeout(time).await.unwrap_err().effect() };
-    let many = async { a.multicall([b.name()], ECHO, 2).timeout(time).await.remove(0).unwrap_err().effect() };
+    let multicall = async { a.multicall([b.name()], ECHO, 2).timeout(time).await.remove(0).unwrap_err().effect() };
     let stream = async {
         match a.call_stream(b.name(), STREAM, 4).timeout(time).await {
             Ok(mut stream) => stream.next().await.unwrap().unwrap_err().effect(),
@@ -169,16 +169,16 @@ async fn ask_in_vain(a: &Node, b: &Node, question: &Address<ReplyTo<u64>>, time:
     };
     let large =
         async { a.call(b.name(), LARGE, (5, vec![0; 1 << 20].into())).timeout(time).await.unwrap_err().effect() };
-    let asked = async { question.call(|reply_to| reply_to).timeout(time).await.unwrap_err().effect() };
-    let given_up = async {
+    let mailbox_call = async { to_requests.call(|reply_to| reply_to).timeout(time).await.unwrap_err().effect() };
+    let cancelled = async {
         let call = tokio::time::timeout(millis(500), a.call(b.name(), ECHO, 6));
         assert!(call.await.is_err());
         Effect::NotDone
     };
-    let effects = tokio::join!(call, many, stream, large, asked, given_up);
+    let effects = tokio::join!(call, multicall, stream, large, mailbox_call, cancelled);
     let effects = [effects.0, effects.1, effects.2, effects.3, effects.4, effects.5];
-    assert_eq!(effects, [Effect::NotDone; 6], "call, multicall, stream, large call, question, dropped call");
-    assert!(begun.elapsed() < time + millis(10), "{:?}", begun.elapsed());
+    assert_eq!(effects, [Effect::NotDone; 6], "call, multicall, stream, large call, mailbox call, dropped call");
+    assert!(started.elapsed() < time + millis(10), "{:?}", started.elapsed());
 }
 
 /// A request that was never handed to a connection fails as not done, and is not sent later. This holds without a
@@ -187,12 +187,12 @@ async fn ask_in_vain(a: &Node, b: &Node, question: &Address<ReplyTo<u64>>, time:
 async fn unsent_requests_fail_as_not_done() {
     for has_session in [false, true] {
         let world = World::new(4);
-        let (a, b) = two(&world).await;
+        let (a, b) = two_members(&world).await;
         let handled = serve(&b);
-        let (mut mailbox, mut questions) = (b.mailbox::<u64>(), b.mailbox::<ReplyTo<u64>>());
+        let (mut mailbox, mut requests) = (b.mailbox::<u64>(), b.mailbox::<ReplyTo<u64>>());
         b.groups().join(GROUP, &mailbox).unwrap();
-        let (there, question) = (mailbox.address().bind(&a), questions.address().bind(&a));
-        there.send(0).await.unwrap();
+        let (remote, to_requests) = (mailbox.address().bind(&a), requests.address().bind(&a));
+        remote.send(0).await.unwrap();
         assert_eq!(mailbox.recv().await, Some(0));
         if has_session {
             sleep(secs(90)).await;
@@ -201,7 +201,7 @@ async fn unsent_requests_fail_as_not_done() {
         }
         assert_eq!(a.sessions().len(), usize::from(has_session));
         world.network.cut(ip(1), ip(2));
-        ask_in_vain(&a, &b, &question, secs(1)).await;
+        assert_requests_not_done(&a, &b, &to_requests, secs(1)).await;
         if has_session {
             let report = a.groups().broadcast(GROUP, &1).timeout(secs(1)).await.unwrap();
             assert_eq!((report.len(), report.count(distribute::groups::Delivery::NotConnected)), (1, 1));
@@ -213,7 +213,7 @@ async fn unsent_requests_fail_as_not_done() {
         sleep(secs(30)).await;
         assert_eq!(a.call(b.name(), ECHO, 7).await, Ok(7));
         assert_eq!(*handled.lock().unwrap(), [7], "session: {has_session}");
-        assert!(mailbox.try_recv().is_err() && questions.try_recv().is_err());
+        assert!(mailbox.try_recv().is_err() && requests.try_recv().is_err());
     }
 }
 
@@ -221,13 +221,13 @@ async fn unsent_requests_fail_as_not_done() {
 #[tokio::test(start_paused = true)]
 async fn unsent_requests_fail_as_not_done_when_session_ends() {
     let world = World::new(5);
-    let (a, b) = two(&world).await;
-    let questions = b.mailbox::<ReplyTo<u64>>();
-    let question = questions.address().bind(&a);
+    let (a, b) = two_members(&world).await;
+    let requests = b.mailbox::<ReplyTo<u64>>();
+    let to_requests = requests.address().bind(&a);
     sleep(secs(90)).await;
     assert_eq!(a.sessions(), [b.id()]);
     world.network.cut(ip(1), ip(2));
-    ask_in_vain(&a, &b, &question, secs(20)).await;
+    assert_requests_not_done(&a, &b, &to_requests, secs(20)).await;
 }
 
 /// Calls that time out before the node is reachable again are retried.
@@ -281,9 +281,9 @@ async fn request_reported_as_not_done_never_runs() {
         }
         world.network.thaw(ip(2));
         assert_eq!(a.call(b.name(), ECHO, 1001).await, Ok(1001));
-        assert!(!unsent.is_empty() && unknown > 0, "{} of {calls} never left", unsent.len());
+        assert!(!unsent.is_empty() && unknown > 0, "{} of {calls} were not sent", unsent.len());
         let ran: BTreeSet<_> = handled.lock().unwrap().iter().copied().filter(|n| *n < 1000).collect();
-        assert!(ran.is_disjoint(&unsent), "{ran:?} ran, {unsent:?} never left");
+        assert!(ran.is_disjoint(&unsent), "{ran:?} ran, {unsent:?} were not sent");
     }
 }
 

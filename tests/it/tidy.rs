@@ -78,8 +78,8 @@ const SHARED_IN_PROTO: &str = "std::sync::Arc";
 #[test]
 fn imports_obey_layers() {
     let imports = Sources::of_crate().imports();
-    let complaints: Vec<_> = imports.iter().filter_map(breach_of_layers).collect();
-    assert!(complaints.is_empty(), "\n{}\n", complaints.join("\n"));
+    let violations: Vec<_> = imports.iter().filter_map(layer_violation).collect();
+    assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
 }
 
 /// The imports of files form no cycle. A module may import from the modules that contain it, even if they use it. Unit
@@ -93,44 +93,44 @@ fn imports_form_no_cycle() {
 /// Some crates and items are used in one place only, and protocols are free of I/O.
 #[test]
 fn confined_items_stay_in_their_place() {
-    let complaints = Sources::of_crate().misplaced_items();
-    assert!(complaints.is_empty(), "\n{}\n", complaints.join("\n"));
+    let violations = Sources::of_crate().misplaced_items();
+    assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
 }
 
 /// Each rule reports violations with their location.
 #[test]
 fn layer_check_reports_violations() {
-    let breaches = |files: &[(&str, &str)]| -> Vec<String> {
-        Sources::read(files).imports().iter().filter_map(breach_of_layers).collect()
+    let violations = |files: &[(&str, &str)]| -> Vec<String> {
+        Sources::read(files).imports().iter().filter_map(layer_violation).collect()
     };
-    let fine: [&str; 0] = [];
+    let none: [&str; 0] = [];
     let lib = ("lib.rs", "mod api;\npub use crate::api::node::{Builder, Node};\npub mod sim { }");
     let (node, shared) = (("api/node.rs", ""), ("shared.rs", "pub use crate::control::Command;"));
     let (control, wire) = (("control.rs", "fn f(n: &crate::Node) {}"), ("wire.rs", ""));
 
-    assert_eq!(breaches(&[wire, ("id.rs", ""), ("wire/frame.rs", "use crate::{id::NodeId, wire};")]), fine);
+    assert_eq!(violations(&[wire, ("id.rs", ""), ("wire/frame.rs", "use crate::{id::NodeId, wire};")]), none);
     assert_eq!(
-        breaches(&[lib, node, control]),
+        violations(&[lib, node, control]),
         ["src/control.rs:1: crate::api::node::Node: `control` must not import from `api`"]
     );
     assert_eq!(
-        breaches(&[shared, ("control.rs", ""), ("wire.rs", "\nuse crate::shared::Command;")]),
+        violations(&[shared, ("control.rs", ""), ("wire.rs", "\nuse crate::shared::Command;")]),
         [
             "src/shared.rs:1: crate::control::Command: `shared` must not import from `control`",
             "src/wire.rs:2: crate::control::Command: `wire` must not import from `control`",
         ]
     );
     assert_eq!(
-        breaches(&[("attic.rs", ""), ("id.rs", "use crate::attic::Box;")]),
+        violations(&[("attic.rs", ""), ("id.rs", "use crate::attic::Box;")]),
         ["src/id.rs:1: crate::attic::Box: `attic.rs` is in no layer: add it to LAYERS in tests/it/tidy.rs"]
     );
     let (hello, flow) = (("proto/hello.rs", ""), ("proto/flow.rs", "mod tests {\n    use super::super::hello::X;\n}"));
     assert_eq!(
-        breaches(&[hello, flow]),
+        violations(&[hello, flow]),
         ["src/proto/flow.rs:2: crate::proto::hello::X: `proto/flow` must not import from `proto/hello`"]
     );
     assert_eq!(
-        breaches(&[hello, ("transport/socket.rs", "let x = super::super::proto::hello::x();")]),
+        violations(&[hello, ("transport/socket.rs", "let x = super::super::proto::hello::x();")]),
         ["src/transport/socket.rs:1: crate::proto::hello::x: `transport` must not import from `proto/hello`"]
     );
 }
@@ -139,12 +139,12 @@ fn layer_check_reports_violations() {
 #[test]
 fn cycle_check_reports_files_and_names() {
     let cycles = |files: &[(&str, &str)]| cycles(&Sources::read(files).imports());
-    let fine: [&str; 0] = [];
+    let none: [&str; 0] = [];
     let parent = ("a.rs", "mod b;\nmod c;\npub use b::B;\nstruct A;");
-    assert_eq!(cycles(&[parent, ("a/b.rs", "use super::A;"), ("a/c.rs", "use crate::a::{A, B};")]), fine);
+    assert_eq!(cycles(&[parent, ("a/b.rs", "use super::A;"), ("a/c.rs", "use crate::a::{A, B};")]), none);
     assert_eq!(
         cycles(&[parent, ("a/b.rs", "mod tests {\n    use super::super::c::C;\n}"), ("a/c.rs", "use super::B;")]),
-        fine
+        none
     );
     assert_eq!(
         cycles(&[parent, ("a/b.rs", "use super::c;\nfn f() { c::C }"), ("a/c.rs", "use super::B;")]),
@@ -156,7 +156,7 @@ fn cycle_check_reports_files_and_names() {
 #[test]
 fn misplaced_items_are_reported() {
     let misplaced = |file, source| Sources::read(&[(file, source)]).misplaced_items();
-    let fine: [&str; 0] = [];
+    let none: [&str; 0] = [];
     assert_eq!(
         misplaced("proto/peer.rs", "use std::{sync::Mutex, time::Instant};\nlet now = Instant::now();"),
         [
@@ -164,8 +164,8 @@ fn misplaced_items_are_reported() {
             "src/proto/peer.rs:2: Instant::now: `proto` must not use `Instant::now`",
         ]
     );
-    assert_eq!(misplaced("proto/peer.rs", "mod tests {\n    let start = Instant::now();\n}"), fine);
-    assert_eq!(misplaced("proto/peer.rs", "use std::sync::Arc;"), fine);
+    assert_eq!(misplaced("proto/peer.rs", "mod tests {\n    let start = Instant::now();\n}"), none);
+    assert_eq!(misplaced("proto/peer.rs", "use std::sync::Arc;"), none);
     assert_eq!(
         misplaced("proto/peer.rs", "use std::sync::atomic::AtomicU8;"),
         ["src/proto/peer.rs:1: std::sync::atomic::AtomicU8: `proto` must not use `std::sync`"]
@@ -183,7 +183,7 @@ fn misplaced_items_are_reported() {
         "/* bincode::y */ let s = \"crate::node::Node\";",
         "let r = r#\"rcgen::\"z\"\"#; let c = ['\"', '\\'', 'x'];",
     ];
-    assert_eq!(misplaced("id.rs", &words.join("\n")), fine);
+    assert_eq!(misplaced("id.rs", &words.join("\n")), none);
 }
 
 /// `ARCHITECTURE.md` is short and names every unit.
@@ -201,7 +201,7 @@ fn architecture_names_every_unit() {
 #[test]
 fn each_public_item_has_one_path() {
     let lib = &Sources::of_crate().files[&Vec::new()];
-    let is_public = |path: &&Named| path.is_use && path.module.first().is_none_or(|module| module != "__private");
+    let is_public = |path: &&SourcePath| path.is_use && path.module.first().is_none_or(|module| module != "__private");
     let exports: Vec<_> = lib.paths.iter().filter(is_public).collect();
     let root: BTreeSet<_> =
         exports.iter().filter(|path| path.module.is_empty()).filter_map(|path| path.segments.last()).collect();
@@ -230,10 +230,13 @@ fn every_example_is_run_and_explained() {
     let mut examples: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     examples.retain(|name| !matches!(name.as_str(), "Cargo.toml" | "README.md" | "common"));
     assert!(examples.contains(&"node.rs".to_owned()) && examples.contains(&"two_nodes".to_owned()), "{examples:?}");
-    assert_eq!(unnamed(&examples, &read("examples/README.md"), &read(".ci/run")), [""; 0]);
+    assert_eq!(unlisted_examples(&examples, &read("examples/README.md"), &read(".ci/run")), [""; 0]);
 
-    let found =
-        unnamed(&["one.rs".into(), "two.sh".into(), "three".into()], "`one`(one.rs), three", "example one\n# three");
+    let found = unlisted_examples(
+        &["one.rs".into(), "two.sh".into(), "three".into()],
+        "`one`(one.rs), three",
+        "example one\n# three",
+    );
     assert_eq!(
         found,
         [
@@ -244,18 +247,19 @@ fn every_example_is_run_and_explained() {
     );
 }
 
-fn unnamed(examples: &[String], explained: &str, run: &str) -> Vec<String> {
+fn unlisted_examples(examples: &[String], explained: &str, run: &str) -> Vec<String> {
     let code: String =
         run.lines().filter(|line| !line.starts_with('#')).fold(String::new(), |code, line| code + line + "\n");
-    let names =
+    let mentions =
         |text: &str, name: &str| text.split(|c: char| !c.is_alphanumeric() && c != '_').any(|word| word == name);
-    let complaints = examples.iter().flat_map(|example| {
+    let violations = examples.iter().flat_map(|example| {
         let name = example.split('.').next().unwrap_or_default();
-        let explained = (!names(explained, name)).then(|| format!("{example} is not explained in examples/README.md"));
-        let run = (!names(&code, name)).then(|| format!("{example} is not run by .ci/run"));
+        let explained =
+            (!mentions(explained, name)).then(|| format!("{example} is not explained in examples/README.md"));
+        let run = (!mentions(&code, name)).then(|| format!("{example} is not run by .ci/run"));
         explained.into_iter().chain(run)
     });
-    complaints.collect()
+    violations.collect()
 }
 
 /// The source files of the crate, by the path of their module.
@@ -268,7 +272,7 @@ struct Sources {
 struct Source {
     /// Path below `src`.
     file: String,
-    paths: Vec<Named>,
+    paths: Vec<SourcePath>,
 }
 
 /// Import of one file from another.
@@ -299,7 +303,7 @@ impl Sources {
         let files = files.iter().map(|(file, source)| {
             let stem = file.strip_suffix(".rs").unwrap();
             let module: Vec<String> = stem.split('/').filter(|part| *part != "lib").map(str::to_owned).collect();
-            let paths = paths(&without_text(source), &module);
+            let paths = paths(&strip_comments_and_strings(source), &module);
             (module, Source { file: (*file).to_owned(), paths })
         });
         let mut sources = Self { files: files.collect(), aliases: BTreeMap::new() };
@@ -314,7 +318,7 @@ impl Sources {
     }
 
     /// Resolves a path to start at the root of the crate. Returns `None` for paths of other crates and local items.
-    fn absolute(&self, path: &Named) -> Option<Vec<String>> {
+    fn absolute(&self, path: &SourcePath) -> Option<Vec<String>> {
         let mut segments = path.segments.iter().map(String::as_str).peekable();
         let mut base = path.module.clone();
         match *segments.peek()? {
@@ -370,7 +374,7 @@ impl Sources {
 
     /// Returns the violations of [`CONFINED`] and [`NOT_IN_PROTO`].
     fn misplaced_items(&self) -> Vec<String> {
-        let mut complaints = Vec::new();
+        let mut violations = Vec::new();
         for Source { file, paths } in self.files.values() {
             for path in paths {
                 let text = match self.absolute(path) {
@@ -381,11 +385,11 @@ impl Sources {
                 // The long search also measures its duration.
                 let is_test = path.is_test() || file == "proto/sim/search.rs";
                 if let Some(rule) = misplaced(file, &text).filter(|_| !(is_test && text == "Instant::now")) {
-                    complaints.push(format!("src/{file}:{}: {text}: {rule}", path.line));
+                    violations.push(format!("src/{file}:{}: {text}: {rule}", path.line));
                 }
             }
         }
-        complaints
+        violations
     }
 }
 
@@ -399,16 +403,16 @@ fn unit(file: &str) -> Option<(usize, &'static str)> {
     units.into_iter().find(|(_, unit)| unit.split(' ').any(contains))
 }
 
-fn breach_of_layers(import: &Import) -> Option<String> {
+fn layer_violation(import: &Import) -> Option<String> {
     let Import { from, to, line, path, .. } = import;
-    let complain = |rule: String| Some(format!("src/{from}:{line}: {path}: {rule}"));
-    let unplaced = |file| complain(format!("`{file}` is in no layer: add it to LAYERS in tests/it/tidy.rs"));
-    let Some((layer, here)) = unit(from) else { return unplaced(from) };
-    let Some((below, there)) = unit(to) else { return unplaced(to) };
-    if here == there || below < layer {
+    let violation = |rule: String| Some(format!("src/{from}:{line}: {path}: {rule}"));
+    let unplaced = |file| violation(format!("`{file}` is in no layer: add it to LAYERS in tests/it/tidy.rs"));
+    let Some((from_layer, from_unit)) = unit(from) else { return unplaced(from) };
+    let Some((to_layer, to_unit)) = unit(to) else { return unplaced(to) };
+    if from_unit == to_unit || to_layer < from_layer {
         return None;
     }
-    complain(format!("`{here}` must not import from `{there}`"))
+    violation(format!("`{from_unit}` must not import from `{to_unit}`"))
 }
 
 /// Returns the cycles among the imports, as one line per import.
@@ -453,17 +457,17 @@ fn cycles(imports: &[Import]) -> Vec<String> {
 
 /// Returns the rule that forbids this file to use the item, if any.
 fn misplaced(file: &str, text: &str) -> Option<String> {
-    let is_in = |what: &str| text.strip_prefix(what).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"));
-    if let Some((what, place)) = CONFINED.iter().find(|(what, place)| is_in(what) && !file.starts_with(place)) {
-        return Some(format!("`{what}` is used only in src/{place}"));
+    let is_in = |item: &str| text.strip_prefix(item).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"));
+    if let Some((item, module)) = CONFINED.iter().find(|(item, module)| is_in(item) && !file.starts_with(module)) {
+        return Some(format!("`{item}` is used only in src/{module}"));
     }
     let in_proto = file.starts_with("proto/") && !is_in(SHARED_IN_PROTO);
-    let what = NOT_IN_PROTO.iter().find(|what| in_proto && is_in(what))?;
-    Some(format!("`proto` must not use `{what}`"))
+    let item = NOT_IN_PROTO.iter().find(|item| in_proto && is_in(item))?;
+    Some(format!("`proto` must not use `{item}`"))
 }
 
 /// A path in the source.
-struct Named {
+struct SourcePath {
     line: usize,
     /// The module that contains the path, also if it is an inline module.
     module: Vec<String>,
@@ -471,14 +475,14 @@ struct Named {
     is_use: bool,
 }
 
-impl Named {
+impl SourcePath {
     fn is_test(&self) -> bool {
         self.module.iter().any(|module| module == "tests")
     }
 }
 
 /// Returns all paths of a file, ordered by line.
-fn paths(code: &str, file: &[String]) -> Vec<Named> {
+fn paths(code: &str, file: &[String]) -> Vec<SourcePath> {
     let mut found = Vec::new();
     let (mut rest, mut counted, mut line) = (code, code, 1);
     let mut module = file.to_vec();
@@ -507,7 +511,7 @@ fn paths(code: &str, file: &[String]) -> Vec<Named> {
         if word == "use" && after.starts_with(char::is_whitespace) {
             let (tree, tail) = after.split_once(';').unwrap_or((after, ""));
             let tree: String = tree.split_whitespace().collect::<Vec<_>>().join(" ");
-            found.extend(expand(&tree).into_iter().map(|segments| Named {
+            found.extend(expand(&tree).into_iter().map(|segments| SourcePath {
                 line,
                 module: module.clone(),
                 segments,
@@ -524,7 +528,7 @@ fn paths(code: &str, file: &[String]) -> Vec<Named> {
                 rest = after;
             }
             if starts_path && segments.len() > 1 {
-                found.push(Named { line, module: module.clone(), segments, is_use: false });
+                found.push(SourcePath { line, module: module.clone(), segments, is_use: false });
             }
         }
         before = Some('a');
@@ -559,15 +563,15 @@ fn expand(tree: &str) -> Vec<Vec<String>> {
 }
 
 /// Replaces comments and strings by blanks and keeps the line numbers.
-fn without_text(source: &str) -> String {
+fn strip_comments_and_strings(source: &str) -> String {
     let mut code = String::new();
     let mut rest = source;
     while let Some(first) = rest.chars().next() {
         let end = match first {
             '/' if rest.starts_with("//") => Some(rest.find('\n').unwrap_or(rest.len())),
             '/' if rest.starts_with("/*") => rest.find("*/").map(|at| at + 2),
-            '"' => text_end(rest),
-            'r' if !code.ends_with(|c: char| c.is_alphanumeric() || c == '_') => raw_text_end(rest),
+            '"' => string_end(rest),
+            'r' if !code.ends_with(|c: char| c.is_alphanumeric() || c == '_') => raw_string_end(rest),
             // A character literal, not a lifetime.
             '\'' if rest.starts_with("'\\") => rest.get(3..).and_then(|tail| tail.find('\'')).map(|at| at + 4),
             '\'' => rest.char_indices().nth(2).filter(|(_, c)| *c == '\'').map(|(at, _)| at + 1),
@@ -584,7 +588,7 @@ fn without_text(source: &str) -> String {
     code
 }
 
-fn text_end(text: &str) -> Option<usize> {
+fn string_end(text: &str) -> Option<usize> {
     let mut is_escaped = true; // Skips the opening quote.
     let end = text.bytes().position(|b| {
         let ends = b == b'"' && !is_escaped;
@@ -594,7 +598,7 @@ fn text_end(text: &str) -> Option<usize> {
     end.map(|at| at + 1)
 }
 
-fn raw_text_end(text: &str) -> Option<usize> {
+fn raw_string_end(text: &str) -> Option<usize> {
     let hashes = text[1..].bytes().take_while(|b| *b == b'#').count();
     let body = text[1 + hashes..].strip_prefix('"')?;
     let end = body.find(&format!("\"{}", "#".repeat(hashes)))?;

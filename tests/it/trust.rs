@@ -38,20 +38,20 @@ async fn dial(from: &Node, to: &Node) -> Result<(), ConnectError> {
     from.connect(to.name()).await.map(drop)
 }
 
-fn refused(why: AuthError) -> Result<(), ConnectError> {
-    Err(ConnectError::Auth(why))
+fn rejected(error: AuthError) -> Result<(), ConnectError> {
+    Err(ConnectError::Auth(error))
 }
 
 /// Continuous messages and calls between each pair of nodes. Lost, late or reordered messages fail the test.
 struct Traffic {
     tasks: JoinSet<()>,
-    is_over: Arc<AtomicBool>,
-    said: Arc<AtomicU64>,
+    is_stopped: Arc<AtomicBool>,
+    rounds: Arc<AtomicU64>,
 }
 
 impl Traffic {
     fn between(nodes: &[Node]) -> Self {
-        let mut this = Self { tasks: JoinSet::new(), is_over: Arc::default(), said: Arc::default() };
+        let mut this = Self { tasks: JoinSet::new(), is_stopped: Arc::default(), rounds: Arc::default() };
         for node in nodes {
             node.handle(ECHO, |n| async move { n }).unwrap();
         }
@@ -64,29 +64,29 @@ impl Traffic {
     }
 
     fn add(&mut self, from: Node, to: Node) {
-        let (is_over, said) = (self.is_over.clone(), self.said.clone());
+        let (is_stopped, rounds) = (self.is_stopped.clone(), self.rounds.clone());
         let mut inbox = to.mailbox::<u64>();
-        let there = inbox.address().bind(&from);
+        let remote = inbox.address().bind(&from);
         self.tasks.spawn(async move {
             for n in 0.. {
-                if is_over.load(Ordering::Relaxed) {
+                if is_stopped.load(Ordering::Relaxed) {
                     return;
                 }
-                there.send(n).await.unwrap_or_else(|error| panic!("{from:?} to {to:?}: {error:?}"));
-                let got = within(secs(5), inbox.recv()).await;
-                assert_eq!(got, Some(n), "{from:?} to {to:?}");
-                let answer = from.call(to.name(), ECHO, n).timeout(secs(5)).await;
-                assert_eq!(answer, Ok(n), "{from:?} calls {to:?}");
-                said.fetch_add(1, Ordering::Relaxed);
+                remote.send(n).await.unwrap_or_else(|error| panic!("{from:?} to {to:?}: {error:?}"));
+                let received = within(secs(5), inbox.recv()).await;
+                assert_eq!(received, Some(n), "{from:?} to {to:?}");
+                let response = from.call(to.name(), ECHO, n).timeout(secs(5)).await;
+                assert_eq!(response, Ok(n), "{from:?} calls {to:?}");
+                rounds.fetch_add(1, Ordering::Relaxed);
                 tokio::time::sleep(millis(40)).await;
             }
         });
     }
 
     /// Waits until each pair has completed several more rounds.
-    async fn goes_on(&mut self) {
-        let goal = self.said.load(Ordering::Relaxed) + 5 * self.tasks.len() as u64;
-        while self.said.load(Ordering::Relaxed) < goal {
+    async fn wait_for_progress(&mut self) {
+        let goal = self.rounds.load(Ordering::Relaxed) + 5 * self.tasks.len() as u64;
+        while self.rounds.load(Ordering::Relaxed) < goal {
             tokio::select! {
                 Some(ended) = self.tasks.join_next() => panic!("the traffic ended: {ended:?}"),
                 () = tokio::time::sleep(millis(10)) => {}
@@ -95,7 +95,7 @@ impl Traffic {
     }
 
     async fn end(mut self) {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.is_stopped.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {
             ended.unwrap();
         }
@@ -118,7 +118,7 @@ async fn cookie_rotation_keeps_sessions_under_load() {
     for node in &nodes {
         dial(node, &late).await.unwrap();
     }
-    traffic.goes_on().await;
+    traffic.wait_for_progress().await;
     let mut events: Vec<_> = nodes.iter().map(Sessions::of).collect();
     for events in &mut events {
         // Four of the five nodes, and the late one.
@@ -134,25 +134,25 @@ async fn cookie_rotation_keeps_sessions_under_load() {
     for node in &nodes {
         let changed = node.trust().accept(&new).await.unwrap();
         assert!(changed.disconnected.is_empty() && changed.outdated.is_empty(), "{changed:?}");
-        traffic.goes_on().await;
+        traffic.wait_for_progress().await;
     }
     for node in &nodes {
         let changed = node.trust().present(&new).await.unwrap();
         assert_eq!((changed.disconnected, changed.outdated), (vec![], vec![late.name().clone()]));
-        traffic.goes_on().await;
+        traffic.wait_for_progress().await;
     }
     for events in events.iter_mut().chain([&mut late_events]) {
-        assert!(no_event_within(events, millis(100)).await, "no session has ended until here");
+        assert!(no_event_within(events, millis(100)).await, "no session has ended so far");
     }
     for node in &nodes {
         let changed = node.trust().forget(&old).await.unwrap();
         assert_eq!(changed.disconnected, [late.name().clone()]);
-        traffic.goes_on().await;
+        traffic.wait_for_progress().await;
     }
     traffic.end().await;
     for events in &mut events {
         assert_eq!(next(events).await, down(&late.id(), DisconnectReason::TrustChanged));
-        assert!(no_event_within(events, secs(2)).await, "and no other session");
+        assert!(no_event_within(events, secs(2)).await, "no other session ends");
     }
     for _ in 0..5 {
         assert!(matches!(
@@ -163,12 +163,12 @@ async fn cookie_rotation_keeps_sessions_under_load() {
     let now: Vec<_> = nodes.iter().map(|node| node.trust().fingerprint()).collect();
     assert_eq!(now, keys, "a node keeps its key until it stops");
 
-    let stranger = start(&network, "stranger", 7, old).await;
+    let outsider = start(&network, "outsider", 7, old).await;
     let newcomer = start(&network, "newcomer", 8, new).await;
     for node in &nodes {
-        assert_eq!(dial(&stranger, node).await, refused(AuthError::WrongCookie));
-        assert_eq!(dial(node, &stranger).await, refused(AuthError::WrongCookie));
-        assert_eq!(dial(&late, node).await, refused(AuthError::WrongCookie));
+        assert_eq!(dial(&outsider, node).await, rejected(AuthError::WrongCookie));
+        assert_eq!(dial(node, &outsider).await, rejected(AuthError::WrongCookie));
+        assert_eq!(dial(&late, node).await, rejected(AuthError::WrongCookie));
         dial(&newcomer, node).await.unwrap();
     }
 }
@@ -199,7 +199,7 @@ async fn nodes_one_rotation_step_apart_can_connect() {
     assert_eq!(nodes.iter().map(|node| node.trust().cookie_count()).collect::<Vec<_>>(), [1, 2, 2, 1]);
     for (i, from) in nodes.iter().enumerate() {
         for (j, to) in nodes.iter().enumerate().filter(|(j, _)| *j != i) {
-            let expected = if i.abs_diff(j) == 1 { Ok(()) } else { refused(AuthError::WrongCookie) };
+            let expected = if i.abs_diff(j) == 1 { Ok(()) } else { rejected(AuthError::WrongCookie) };
             assert_eq!(dial(from, to).await, expected, "{i} dials {j}");
             from.disconnect(to.name()).await;
         }
@@ -228,9 +228,9 @@ async fn invalid_cookie_rotation_steps_are_rejected() {
     trust.accept(&cookies[4]).await.unwrap();
     assert!(matches!(trust.reload_files().await, Err(IdentityError::NoCertificates)));
     assert_eq!(trust.expires_at(), None);
-    let (shut, also) = (start(&network, "b", 2, cookies[0].clone()).await, cookies[0].clone());
-    shut.shutdown().await;
-    assert!(matches!(shut.trust().accept(&also).await, Err(IdentityError::Shutdown)));
+    let (stopped, first_cookie) = (start(&network, "b", 2, cookies[0].clone()).await, cookies[0].clone());
+    stopped.shutdown().await;
+    assert!(matches!(stopped.trust().accept(&first_cookie).await, Err(IdentityError::Shutdown)));
 }
 
 /// An outbound-only node and the nodes it has dialled rotate their cookie, and its sessions continue.
@@ -239,9 +239,9 @@ async fn cookie_rotation_keeps_sessions_of_outbound_only_node() {
     let network = Network::new(4);
     let (old, new) = (Cookie::generate(), Cookie::generate());
     let open = start(&network, "open", 1, old.clone()).await;
-    let hidden = builder(&network, "hidden", 2, old.clone()).outbound_only().start().await.unwrap();
-    dial(&hidden, &open).await.unwrap();
-    let nodes = [open, hidden];
+    let outbound = builder(&network, "outbound", 2, old.clone()).outbound_only().start().await.unwrap();
+    dial(&outbound, &open).await.unwrap();
+    let nodes = [open, outbound];
     let mut events: Vec<_> = nodes.iter().map(Sessions::of).collect();
     for events in &mut events {
         assert!(matches!(next(events).await, SessionChange::Up(_)));
@@ -252,11 +252,11 @@ async fn cookie_rotation_keeps_sessions_of_outbound_only_node() {
     }
     for node in &nodes {
         assert!(node.trust().present(&new).await.unwrap().outdated.is_empty());
-        traffic.goes_on().await;
+        traffic.wait_for_progress().await;
     }
     for node in &nodes {
         assert!(node.trust().forget(&old).await.unwrap().disconnected.is_empty());
-        traffic.goes_on().await;
+        traffic.wait_for_progress().await;
     }
     traffic.end().await;
     for events in &mut events {
@@ -307,38 +307,38 @@ async fn ca_rotation_keeps_sessions_under_load() {
     }
     let ids: Vec<_> = nodes.iter().map(Node::id).collect();
     let mut traffic = Traffic::between(&nodes);
-    traffic.goes_on().await;
+    traffic.wait_for_progress().await;
     let mut events: Vec<_> = nodes.iter().map(Sessions::of).collect();
     for events in &mut events {
         for _ in 0..4 {
             assert!(matches!(next(events).await, SessionChange::Up(_)));
         }
     }
-    for (node, (former, _)) in nodes.iter().zip(&certificates) {
-        let changed = node.trust().reload(identity(&both, former)).await.unwrap();
+    for (node, (previous, _)) in nodes.iter().zip(&certificates) {
+        let changed = node.trust().reload(identity(&both, previous)).await.unwrap();
         assert!(changed.disconnected.is_empty() && changed.outdated.is_empty(), "{changed:?}");
-        traffic.goes_on().await;
+        traffic.wait_for_progress().await;
     }
     for (node, (_, next)) in nodes.iter().zip(&certificates) {
         let key = node.trust().fingerprint();
         let changed = node.trust().reload(identity(&both, next)).await.unwrap();
         assert!(changed.disconnected.is_empty() && changed.outdated.is_empty(), "{changed:?}");
         assert_ne!(node.trust().fingerprint(), key);
-        traffic.goes_on().await;
+        traffic.wait_for_progress().await;
     }
     for (node, (_, next)) in nodes.iter().zip(&certificates) {
         let changed = node.trust().reload(new.identity(next)).await.unwrap();
         assert!(changed.disconnected.is_empty() && changed.outdated.is_empty(), "{changed:?}");
-        traffic.goes_on().await;
+        traffic.wait_for_progress().await;
     }
     traffic.end().await;
     for events in &mut events {
         assert!(no_event_within(events, secs(2)).await);
     }
     assert_eq!(nodes.iter().map(Node::id).collect::<Vec<_>>(), ids);
-    let stranger = old.start(&network, "stranger", 6).await;
-    assert_eq!(dial(&stranger, &nodes[0]).await, refused(AuthError::UnknownIssuer));
-    assert_eq!(dial(&nodes[0], &stranger).await, refused(AuthError::UnknownIssuer));
+    let outsider = old.start(&network, "outsider", 6).await;
+    assert_eq!(dial(&outsider, &nodes[0]).await, rejected(AuthError::UnknownIssuer));
+    assert_eq!(dial(&nodes[0], &outsider).await, rejected(AuthError::UnknownIssuer));
 }
 
 /// A revocation list disconnects only the revoked node. The node reloads it from the same files.
@@ -376,8 +376,8 @@ async fn revoked_node_is_disconnected() {
     assert_eq!(a.trust().reload_files().await.unwrap().disconnected, [b.name().clone()]);
     assert_eq!(next(&mut events).await, down(&b.id(), DisconnectReason::TrustChanged));
     while next(&mut b_events).await != down(&a.id(), DisconnectReason::TrustChanged) {}
-    assert_eq!(dial(&b, &a).await, refused(AuthError::Revoked));
-    assert_eq!(dial(&a, &b).await, refused(AuthError::Revoked));
+    assert_eq!(dial(&b, &a).await, rejected(AuthError::Revoked));
+    assert_eq!(dial(&a, &b).await, rejected(AuthError::Revoked));
     dial(&c, &a).await.unwrap();
     assert!(no_event_within(&mut events, secs(2)).await);
 
@@ -386,14 +386,14 @@ async fn revoked_node_is_disconnected() {
     let error = a.trust().reload_files().await.unwrap_err();
     let IdentityError::InvalidCertificate { place, reason } = error else { panic!("{error:?}") };
     assert_eq!((place, &*reason), (chain.display().to_string(), "there is no certificate in it"));
-    assert_eq!(dial(&a, &b).await, refused(AuthError::Revoked));
+    assert_eq!(dial(&a, &b).await, rejected(AuthError::Revoked));
     dial(&a, &c).await.unwrap();
 }
 
 /// A blocked key is disconnected at once, and can connect again when it is unblocked.
 #[tokio::test(start_paused = true)]
 async fn node_with_blocked_key_is_disconnected() {
-    let (log, _listening) = Log::capture(Level::DEBUG);
+    let (log, _guard) = Log::capture(Level::DEBUG);
     let network = Network::new(7);
     let cookie = Cookie::generate();
     let secret = cookie.reveal();
@@ -402,18 +402,19 @@ async fn node_with_blocked_key_is_disconnected() {
     let key = b.trust().fingerprint();
     assert_eq!(a.trust().block_key(key).await.unwrap().disconnected, [b.name().clone()]);
     assert_eq!(a.trust().block_key(key).await.unwrap().disconnected, []);
-    assert_eq!(dial(&b, &a).await, refused(AuthError::Revoked));
-    assert_eq!(dial(&a, &b).await, refused(AuthError::Revoked));
+    assert_eq!(dial(&b, &a).await, rejected(AuthError::Revoked));
+    assert_eq!(dial(&a, &b).await, rejected(AuthError::Revoked));
     a.trust().unblock_key(key).await.unwrap();
     dial(&b, &a).await.unwrap();
 
     // The disconnect is logged once with its reason, and counted.
-    let told = log.only("disconnecting peer");
-    assert_eq!((&*told.target, told.level), ("distribute::session", Level::WARN));
-    assert_eq!(told.field("peer"), b.name().as_str());
-    assert!(told.field("cause").contains("trusted") && told.field("error").contains("blocked"), "{told:?}");
-    let what: Vec<_> = log.with_message("trust changed").iter().map(|line| line.field("change").to_owned()).collect();
-    assert_eq!(what, ["a key is blocked", "a key is blocked no longer"]);
+    let logged = log.only("disconnecting peer");
+    assert_eq!((&*logged.target, logged.level), ("distribute::session", Level::WARN));
+    assert_eq!(logged.field("peer"), b.name().as_str());
+    assert!(logged.field("cause").contains("trusted") && logged.field("error").contains("blocked"), "{logged:?}");
+    let changes: Vec<_> =
+        log.with_message("trust changed").iter().map(|line| line.field("change").to_owned()).collect();
+    assert_eq!(changes, ["a key is blocked", "a key is blocked no longer"]);
     assert_eq!(a.stats().events.forced_disconnects, 1);
     assert!(!log.text().contains(&secret) && !log.text().contains(&key.to_string()));
 }
@@ -426,13 +427,13 @@ async fn allow_list_change_takes_effect_at_once() {
     let only = |nodes: &[&Node]| {
         nodes.iter().fold(AllowList::new(), |allowed, node| allowed.name(NodeName::clone(node.name())))
     };
-    let calm = |local, host| builder(&network, local, host, cookie.clone()).config(config_without_probes());
-    let (b, c) = (calm("b", 2).start().await.unwrap(), calm("c", 3).start().await.unwrap());
-    let a = calm("a", 1).allow(only(&[&b])).start().await.unwrap();
+    let without_probes = |local, host| builder(&network, local, host, cookie.clone()).config(config_without_probes());
+    let (b, c) = (without_probes("b", 2).start().await.unwrap(), without_probes("c", 3).start().await.unwrap());
+    let a = without_probes("a", 1).allow(only(&[&b])).start().await.unwrap();
     assert_eq!(a.trust().allow_list(), Some(only(&[&b])));
     dial(&b, &a).await.unwrap();
-    assert_eq!(dial(&c, &a).await, refused(AuthError::NotAllowed));
-    assert_eq!(dial(&a, &c).await, refused(AuthError::NotAllowed));
+    assert_eq!(dial(&c, &a).await, rejected(AuthError::NotAllowed));
+    assert_eq!(dial(&a, &c).await, rejected(AuthError::NotAllowed));
 
     let mut events = Sessions::of(&a);
     let mut b_events = Sessions::of(&b);
@@ -441,14 +442,14 @@ async fn allow_list_change_takes_effect_at_once() {
     assert_eq!(a.trust().set_allow_list(Some(only(&[&c]))).await.unwrap().disconnected, [b.name().clone()]);
     assert_eq!(next(&mut events).await, down(&b.id(), DisconnectReason::TrustChanged));
     assert_eq!(next(&mut b_events).await, down(&a.id(), DisconnectReason::TrustChanged));
-    assert_eq!(dial(&b, &a).await, refused(AuthError::NotAllowed));
+    assert_eq!(dial(&b, &a).await, rejected(AuthError::NotAllowed));
     dial(&c, &a).await.unwrap();
     assert_eq!(next(&mut events).await, SessionChange::Up(c.id()));
     // This includes a peer whose connection is idle.
     tokio::time::sleep(secs(70)).await;
     assert_eq!(a.trust().set_allow_list(Some(only(&[&b]))).await.unwrap().disconnected, [c.name().clone()]);
     assert_eq!(next(&mut events).await, down(&c.id(), DisconnectReason::TrustChanged));
-    assert_eq!(dial(&a, &c).await, refused(AuthError::NotAllowed));
+    assert_eq!(dial(&a, &c).await, rejected(AuthError::NotAllowed));
 
     a.trust().set_allow_list(None).await.unwrap();
     dial(&a, &b).await.unwrap();
@@ -468,8 +469,8 @@ async fn allow_list_can_bind_name_to_key() {
     dial(&b, &a).await.unwrap();
     b.trust().reload(pki.identity(&pki.sign("b", 2))).await.unwrap();
     a.disconnect(&name).await;
-    assert_eq!(dial(&a, &b).await, refused(AuthError::NotAllowed));
-    assert_eq!(dial(&b, &a).await, refused(AuthError::NotAllowed));
+    assert_eq!(dial(&a, &b).await, rejected(AuthError::NotAllowed));
+    assert_eq!(dial(&b, &a).await, rejected(AuthError::NotAllowed));
     a.trust().set_allow_list(Some(AllowList::new().name_with_key(name, b.trust().fingerprint()))).await.unwrap();
     dial(&b, &a).await.unwrap();
 }
@@ -487,10 +488,10 @@ async fn cookie_as_second_factor_is_required_on_both_sides() {
     let (a, b) = (with("a", 1, &cookie).await.unwrap(), with("b", 2, &cookie).await.unwrap());
     let (wrong, without) = (with("wrong", 3, &other).await.unwrap(), pki.start(&network, "without", 4).await);
     dial(&a, &b).await.unwrap();
-    assert_eq!(dial(&a, &wrong).await, refused(AuthError::InvalidProof));
-    assert_eq!(dial(&wrong, &a).await, refused(AuthError::InvalidProof));
-    assert_eq!(dial(&a, &without).await, refused(AuthError::ModeMismatch));
-    assert_eq!(dial(&without, &a).await, refused(AuthError::ModeMismatch));
+    assert_eq!(dial(&a, &wrong).await, rejected(AuthError::InvalidProof));
+    assert_eq!(dial(&wrong, &a).await, rejected(AuthError::InvalidProof));
+    assert_eq!(dial(&a, &without).await, rejected(AuthError::ModeMismatch));
+    assert_eq!(dial(&without, &a).await, rejected(AuthError::ModeMismatch));
     let none = without.trust().accept(&cookie).await;
     assert!(matches!(none, Err(IdentityError::NoCookie)), "{none:?}");
 
@@ -510,7 +511,7 @@ async fn cookie_as_second_factor_is_required_on_both_sides() {
     assert!(b.trust().forget(&cookie).await.unwrap().disconnected.is_empty());
     assert_eq!(next(&mut events).await, down(&c.id(), DisconnectReason::TrustChanged));
     assert!(no_event_within(&mut events, secs(1)).await);
-    assert_eq!(dial(&c, &a).await, refused(AuthError::InvalidProof));
+    assert_eq!(dial(&c, &a).await, rejected(AuthError::InvalidProof));
     dial(&wrong, &a).await.unwrap();
 }
 
@@ -526,10 +527,11 @@ async fn node_name_must_match_certificate() {
     assert!(reason.contains("the URI distribute://default/x@10.0.0.2:4370"), "{reason}");
     // With the host policy, a node may use any name on its host. Peers with the other policy reject it, in both
     // directions.
-    let cheat = pki.identity(&pki.sign("b", 2)).certificate_names(CertificateNames::Host);
-    let cheat = builder(&network, "x", 2, cheat).allow(AllowList::new().name(a.name().clone())).start().await.unwrap();
-    assert_eq!(dial(&a, &cheat).await, refused(AuthError::NameMismatch));
-    assert_eq!(dial(&cheat, &a).await, refused(AuthError::NameMismatch));
+    let impostor = pki.identity(&pki.sign("b", 2)).certificate_names(CertificateNames::Host);
+    let impostor =
+        builder(&network, "x", 2, impostor).allow(AllowList::new().name(a.name().clone())).start().await.unwrap();
+    assert_eq!(dial(&a, &impostor).await, rejected(AuthError::NameMismatch));
+    assert_eq!(dial(&impostor, &a).await, rejected(AuthError::NameMismatch));
 }
 
 /// A certificate that expires soon is reported as a health issue until it is renewed.
@@ -538,28 +540,28 @@ async fn certificate_expiry_is_reported_as_health_issue() {
     let network = Network::new(12);
     let pki = Pki::new();
     // The certificates expire in about ten and about twenty days.
-    let until = |days: u64| {
+    let valid_for = |days: u64| {
         let at = std::time::SystemTime::now() + secs(days * 24 * 60 * 60);
         let seconds = at.duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
-        let (year, month, day) = civil(seconds / (24 * 60 * 60));
+        let (year, month, day) = date_of(seconds / (24 * 60 * 60));
         pki.ca.sign_altered(&[], &["distribute://default/a@10.0.0.1:4370"], move |params| {
             params.not_after = rcgen::date_time_ymd(year, month, day);
         })
     };
-    let a = start(&network, "a", 1, pki.identity(&until(10))).await;
+    let a = start(&network, "a", 1, pki.identity(&valid_for(10))).await;
     let at = a.trust().expires_at().unwrap();
     let left = at.duration_since(std::time::SystemTime::now()).unwrap();
     assert!((9..=10).contains(&(left.as_secs() / (24 * 60 * 60))), "{left:?}");
-    let told = HealthIssue::CertificateExpires { at };
-    assert!(a.health().issues().contains(&told), "{:?}", a.health());
-    a.trust().reload(pki.identity(&until(20))).await.unwrap();
+    let issue = HealthIssue::CertificateExpires { at };
+    assert!(a.health().issues().contains(&issue), "{:?}", a.health());
+    a.trust().reload(pki.identity(&valid_for(20))).await.unwrap();
     assert!(a.trust().expires_at().unwrap() > at);
-    let reasons = a.health();
-    assert!(!reasons.issues().iter().any(|reason| matches!(reason, HealthIssue::CertificateExpires { .. })));
+    let health = a.health();
+    assert!(!health.issues().iter().any(|reason| matches!(reason, HealthIssue::CertificateExpires { .. })));
 }
 
 /// Converts days since 1970 to a date.
-fn civil(days: u64) -> (i32, u8, u8) {
+fn date_of(days: u64) -> (i32, u8, u8) {
     let mut left = days;
     for year in 1970.. {
         let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
@@ -585,7 +587,7 @@ async fn connection_closes_after_certificate_expires() {
     let soon = std::time::SystemTime::now() + secs(3);
     let expires = soon.duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
     let signed = pki.ca.sign_altered(&[], &["distribute://default/b@10.0.0.2:4370"], move |params| {
-        let (year, month, day) = civil(expires / (24 * 60 * 60));
+        let (year, month, day) = date_of(expires / (24 * 60 * 60));
         params.not_after = rcgen::date_time_ymd(year, month, day) + std::time::Duration::from_secs(expires % 86_400);
     });
     let config = || {
@@ -600,7 +602,7 @@ async fn connection_closes_after_certificate_expires() {
     let mut b_events = Sessions::of(&b);
     assert_eq!(next(&mut events).await, SessionChange::Up(b.id()));
     assert_eq!(next(&mut b_events).await, SessionChange::Up(a.id()));
-    assert!(no_event_within(&mut events, secs(25)).await, "it is good yet");
+    assert!(no_event_within(&mut events, secs(25)).await, "the certificate is still valid");
     // Wait in real time, because certificates use the system clock.
     while soon > std::time::SystemTime::now() {
         std::thread::sleep(millis(50));
@@ -608,8 +610,8 @@ async fn connection_closes_after_certificate_expires() {
     std::thread::sleep(millis(1100));
     assert_eq!(next(&mut events).await, down(&b.id(), DisconnectReason::TrustChanged));
     assert_eq!(next(&mut b_events).await, down(&a.id(), DisconnectReason::TrustChanged));
-    assert_eq!(dial(&b, &a).await, refused(AuthError::Expired));
-    assert_eq!(dial(&a, &b).await, refused(AuthError::Expired));
+    assert_eq!(dial(&b, &a).await, rejected(AuthError::Expired));
+    assert_eq!(dial(&a, &b).await, rejected(AuthError::Expired));
     let HealthIssue::CertificateExpires { at } = b.health().issues().last().unwrap().clone() else {
         panic!("{:?}", b.health())
     };
@@ -617,7 +619,7 @@ async fn connection_closes_after_certificate_expires() {
 }
 
 /// Loads the identity of one of the two nodes of the development PKI.
-fn development(node: &str) -> Identity {
+fn development_identity(node: &str) -> Identity {
     let file = |name: &str| std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("certs").join(name);
     // The file modes of a checkout depend on the user's umask, so the key may be readable by others.
     Identity::from_pem_shared(file("ca.pem"), file(&format!("{node}.pem")), file(&format!("{node}.key"))).unwrap()
@@ -628,13 +630,13 @@ fn development(node: &str) -> Identity {
 async fn development_certificates_work_with_host_names() {
     let cookie = Cookie::generate();
     let start = async |name: &str, file: &str| {
-        Node::builder(name).identity(development(file).with_cookie(cookie.clone())).start().await.unwrap()
+        Node::builder(name).identity(development_identity(file).with_cookie(cookie.clone())).start().await.unwrap()
     };
     let a = start("a@127.0.0.1:0", "a@127.0.0.1").await;
     let b = start("b@localhost:0", "b@127.0.0.1_4371").await;
     dial(&a, &b).await.unwrap();
     let in_a_year = std::time::SystemTime::now() + secs(365 * 24 * 60 * 60);
-    assert!(a.trust().expires_at().unwrap() > in_a_year, "there is time to make others");
+    assert!(a.trust().expires_at().unwrap() > in_a_year, "the certificates in certs/ expire within a year; renew them");
 }
 
 /// The development certificates also work with node URIs, without a cookie.
@@ -643,7 +645,7 @@ async fn development_certificates_work_with_node_uris() {
     let network = Network::new(14);
     let host = network.host([127, 0, 0, 1]);
     let start = async |name: &str, file: &str| {
-        let identity = development(file).certificate_names(CertificateNames::Uri);
+        let identity = development_identity(file).certificate_names(CertificateNames::Uri);
         Node::builder(name).identity(identity).network(&host).start().await
     };
     let a = start("a@127.0.0.1", "a@127.0.0.1").await.unwrap();

@@ -22,8 +22,11 @@ async fn cluster(world: &World, size: u8) -> Vec<Node> {
         nodes.push(world.builder("n", host).join(nodes[0].name()).start().await.unwrap());
     }
     for node in &nodes {
-        timeout(secs(60), node.membership().wait_for_alive(size.into())).await.expect("they meet").unwrap();
-        timeout(secs(60), node.ready()).await.expect("it is ready").unwrap();
+        timeout(secs(60), node.membership().wait_for_alive(size.into()))
+            .await
+            .expect("the nodes see each other")
+            .unwrap();
+        timeout(secs(60), node.ready()).await.expect("the node is ready").unwrap();
     }
     sleep(secs(30)).await;
     nodes
@@ -41,31 +44,31 @@ impl Observer {
     }
 
     /// Waits for the death of this member. Panics if another member dies or leaves.
-    async fn sees_the_death_of(&mut self, gone: &NodeId) {
+    async fn wait_for_death(&mut self, lost: &NodeId) {
         loop {
             match self.members.next().await.expect("the node is running") {
-                MemberEvent::Change(MemberChange::Died { member, .. }) if member.id == *gone => return,
-                event => is_no_end(&event),
+                MemberEvent::Change(MemberChange::Died { member, .. }) if member.id == *lost => return,
+                event => assert_not_dead_or_left(&event),
             }
         }
     }
 
     /// Panics if another member has died or left, or if a session with another node has ended.
-    async fn saw_no_other_end(&mut self, gone: &NodeId) {
+    async fn assert_no_other_loss(&mut self, lost: &NodeId) {
         while let Ok(event) = timeout(millis(1), self.members.next()).await {
-            is_no_end(&event.expect("the node is running"));
+            assert_not_dead_or_left(&event.expect("the node is running"));
         }
         while let Ok(event) = timeout(millis(1), self.sessions.next()).await {
             match event.expect("the node is running") {
                 SessionChange::Up(_) => {}
-                SessionChange::Down { node, .. } if node == *gone => {}
+                SessionChange::Down { node, .. } if node == *lost => {}
                 event => panic!("{event:?}"),
             }
         }
     }
 }
 
-fn is_no_end(event: &MemberEvent) {
+fn assert_not_dead_or_left(event: &MemberEvent) {
     use MemberChange::{Joined, Refuted, Suspected, Updated};
     match event {
         MemberEvent::Snapshot(_) | MemberEvent::Change(Refuted(_) | Joined(_) | Suspected { .. } | Updated(_)) => {}
@@ -75,7 +78,7 @@ fn is_no_end(event: &MemberEvent) {
 
 /// Traffic of several nodes.
 #[derive(Clone, Copy, Debug)]
-struct Effort {
+struct Traffic {
     /// Membership packets.
     packets: u64,
     /// Connections that the membership protocol requested.
@@ -83,10 +86,10 @@ struct Effort {
     /// Datagrams of all kinds.
     datagrams: u64,
     /// Datagrams that were dropped by a partition.
-    into_the_cut: u64,
+    dropped: u64,
 }
 
-impl Effort {
+impl Traffic {
     fn of(world: &World, nodes: &[Node]) -> Self {
         let counters = world.network.stats();
         let (mut packets, mut dials) = (0, 0);
@@ -95,7 +98,7 @@ impl Effort {
             packets += counters.packets_sent;
             dials += counters.dials;
         }
-        Self { packets, dials, datagrams: counters.sent, into_the_cut: counters.cut }
+        Self { packets, dials, datagrams: counters.sent, dropped: counters.cut }
     }
 
     fn since(self, before: Self) -> Self {
@@ -103,7 +106,7 @@ impl Effort {
             packets: self.packets - before.packets,
             dials: self.dials - before.dials,
             datagrams: self.datagrams - before.datagrams,
-            into_the_cut: self.into_the_cut - before.into_the_cut,
+            dropped: self.dropped - before.dropped,
         }
     }
 }
@@ -113,30 +116,30 @@ impl Effort {
 async fn one_drops_out(world: World, host: u8, drop_out: impl AsyncFnOnce(&World)) {
     let mut nodes = cluster(&world, NODES).await;
     let (index, others) = (usize::from(host - 1), u64::from(NODES - 1));
-    let gone = nodes.remove(index);
-    let before = Effort::of(&world, &nodes);
+    let lost = nodes.remove(index);
+    let before = Traffic::of(&world, &nodes);
     sleep(secs(60)).await;
-    let quiet = Effort::of(&world, &nodes).since(before);
+    let baseline = Traffic::of(&world, &nodes).since(before);
 
     let mut observers: Vec<_> = nodes.iter().map(Observer::of).collect();
-    let (before, began) = (Effort::of(&world, &nodes), Instant::now());
+    let (before, started) = (Traffic::of(&world, &nodes), Instant::now());
     drop_out(&world).await;
     for observer in &mut observers {
-        timeout(secs(60), observer.sees_the_death_of(&gone.id())).await.expect("it is told");
+        timeout(secs(60), observer.wait_for_death(&lost.id())).await.expect("the death is reported");
     }
-    println!("all were told after {:?}", began.elapsed());
-    sleep(secs(60) - began.elapsed()).await;
-    let minute = Effort::of(&world, &nodes).since(before);
-    println!("a quiet minute: {quiet:?}\nthe minute of the fall: {minute:?}");
+    println!("all nodes reported the death after {:?}", started.elapsed());
+    sleep(secs(60) - started.elapsed()).await;
+    let minute = Traffic::of(&world, &nodes).since(before);
+    println!("idle minute: {baseline:?}\nminute of the failure: {minute:?}");
     sleep(secs(60)).await;
     for (node, observer) in nodes.iter().zip(&mut observers) {
-        observer.saw_no_other_end(&gone.id()).await;
+        observer.assert_no_other_loss(&lost.id()).await;
         assert_eq!(node.membership().alive().len(), nodes.len());
-        assert!(!node.sessions().contains(&gone.id()));
+        assert!(!node.sessions().contains(&lost.id()));
     }
-    assert!(minute.dials <= quiet.dials + 4 * others, "no storm of dials: {minute:?}");
-    assert!(minute.packets <= quiet.packets + 60 * others, "news in proportion to the nodes: {minute:?}");
-    assert!(minute.into_the_cut <= quiet.into_the_cut + 200 * others, "few words to the dead: {minute:?}");
+    assert!(minute.dials <= baseline.dials + 4 * others, "too many dials: {minute:?}");
+    assert!(minute.packets <= baseline.packets + 60 * others, "too many membership packets: {minute:?}");
+    assert!(minute.dropped <= baseline.dropped + 200 * others, "too many datagrams to the dead node: {minute:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -164,11 +167,11 @@ async fn only_crashed_node_is_declared_dead_under_packet_loss() {
 }
 
 /// Sends messages for ever, and continues after errors.
-async fn chatter(there: distribute::Address<u64>, ends: Arc<AtomicU64>) {
+async fn send_forever(remote: distribute::Address<u64>, session_ends: Arc<AtomicU64>) {
     for n in 0.. {
-        match there.send(n).await {
+        match remote.send(n).await {
             Ok(()) => {}
-            Err(SendError::SessionEnded(_)) => drop(ends.fetch_add(1, Ordering::Relaxed)),
+            Err(SendError::SessionEnded(_)) => drop(session_ends.fetch_add(1, Ordering::Relaxed)),
             Err(SendError::NotConnected { .. }) => {}
             Err(error) => panic!("{error:?}"),
         }
@@ -182,15 +185,15 @@ async fn chatter(there: distribute::Address<u64>, ends: Arc<AtomicU64>) {
 #[tokio::test(start_paused = true)]
 async fn flapping_connection_does_not_affect_other_nodes() {
     const FLAPS: u64 = 250;
-    const USUAL: Duration = Duration::from_secs(2);
+    const MAX_REGISTRATION_TIME: Duration = Duration::from_secs(2);
     let names: NameFamily<u64> = NameFamily::new("number");
     let world = World::new(153);
     let nodes = cluster(&world, 4).await;
     let (a, b) = (&nodes[0], &nodes[1]);
     let (mut at_a, mut at_b) = (a.mailbox::<u64>(), b.mailbox::<u64>());
-    let ends = Arc::new(AtomicU64::new(0));
-    let chatters =
-        [(&at_a, b), (&at_b, a)].map(|(inbox, from)| tokio::spawn(chatter(inbox.address().bind(from), ends.clone())));
+    let session_ends = Arc::new(AtomicU64::new(0));
+    let senders = [(&at_a, b), (&at_b, a)]
+        .map(|(inbox, from)| tokio::spawn(send_forever(inbox.address().bind(from), session_ends.clone())));
     sleep(secs(5)).await;
     let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
     let usual_tasks = tasks();
@@ -203,22 +206,22 @@ async fn flapping_connection_does_not_affect_other_nodes() {
             let mailboxes = others.each_ref().map(|node| node.mailbox::<u64>());
             for n in 0..usize::MAX {
                 let (node, mailbox) = (&others[n % 2], &mailboxes[n % 2]);
-                let began = Instant::now();
+                let started = Instant::now();
                 let registration = node.registry().register(names.name(n).unwrap(), mailbox).await.unwrap();
-                slowest = slowest.max(began.elapsed());
+                slowest = slowest.max(started.elapsed());
                 if n >= 300 {
                     return (n, slowest);
                 }
                 registration.unregister().await.unwrap();
-                sleep(millis(100) - began.elapsed().min(millis(100))).await;
+                sleep(millis(100) - started.elapsed().min(millis(100))).await;
             }
             (0, slowest)
         })
     };
 
     let mut rng = fastrand::Rng::with_seed(153);
-    let (mut last, mut most_tasks, mut heard) = ([None; 2], 0, 0);
-    let began = Instant::now();
+    let (mut last, mut max_tasks, mut received) = ([None; 2], 0, 0);
+    let started = Instant::now();
     for flap in 0..FLAPS {
         match flap % 4 {
             0 => a.disconnect(b.name()).await,
@@ -229,35 +232,35 @@ async fn flapping_connection_does_not_affect_other_nodes() {
                 world.network.heal(ip(1), ip(2));
             }
         }
-        sleep_until_flap(began, flap + 1).await;
-        most_tasks = most_tasks.max(tasks());
+        sleep_until_flap(started, flap + 1).await;
+        max_tasks = max_tasks.max(tasks());
         for (inbox, last) in [&mut at_a, &mut at_b].into_iter().zip(&mut last) {
             while let Ok(n) = inbox.try_recv() {
                 assert!(last.replace(n).is_none_or(|last| last < n), "{n} after {last:?}");
-                heard += 1;
+                received += 1;
             }
         }
     }
-    assert!(began.elapsed() < secs(31), "{:?}", began.elapsed());
+    assert!(started.elapsed() < secs(31), "{:?}", started.elapsed());
     let (registered, slowest) = registering.await.unwrap();
     println!("{registered} names were registered, the slowest in {slowest:?}");
-    assert!(slowest < USUAL, "{slowest:?}");
-    println!("{heard} messages arrived, {ends:?} ends were told; {usual_tasks} tasks, at most {most_tasks}");
-    assert!(ends.load(Ordering::Relaxed) >= FLAPS / 4 && heard > 500);
-    assert!(most_tasks < usual_tasks + 50, "{most_tasks} tasks, of {usual_tasks}");
+    assert!(slowest < MAX_REGISTRATION_TIME, "{slowest:?}");
+    println!("{received} messages arrived, {session_ends:?} sessions ended; {usual_tasks} tasks, at most {max_tasks}");
+    assert!(session_ends.load(Ordering::Relaxed) >= FLAPS / 4 && received > 500);
+    assert!(max_tasks < usual_tasks + 50, "{max_tasks} tasks, of {usual_tasks}");
 
     // Afterwards, the two nodes exchange messages again and all nodes agree.
-    let patience = Instant::now() + secs(10);
-    let connection = async {
+    let deadline = Instant::now() + secs(10);
+    let exchange = async {
         let (n, m) = tokio::join!(at_a.recv(), at_b.recv());
         assert!(n.is_some() && m.is_some());
     };
-    timeout(secs(10), connection).await.expect("they talk again");
-    chatters.iter().for_each(tokio::task::JoinHandle::abort);
+    timeout(secs(10), exchange).await.expect("messages arrive again");
+    senders.iter().for_each(tokio::task::JoinHandle::abort);
     let entries = nodes[2].registry().entries();
     for (node, observer) in nodes.iter().zip(&mut observers) {
         while node.registry().entries() != entries || tasks() >= usual_tasks + 50 {
-            assert!(Instant::now() < patience, "{} tasks, {:?}", tasks(), node.registry().entries());
+            assert!(Instant::now() < deadline, "{} tasks, {:?}", tasks(), node.registry().entries());
             sleep(millis(100)).await;
         }
         assert_eq!(node.membership().members().len(), nodes.len());
@@ -275,13 +278,13 @@ async fn flapping_connection_does_not_affect_other_nodes() {
             }
         }
         assert_eq!(up.into_iter().collect::<Vec<_>>(), node.sessions());
-        let is_concerned = [a.id(), b.id()].contains(&node.id());
-        assert!(if is_concerned { downs >= FLAPS / 4 } else { downs == 0 }, "{node:?} was told of {downs} ends");
-        observer.saw_no_other_end(&node.id()).await;
+        let is_affected = [a.id(), b.id()].contains(&node.id());
+        assert!(if is_affected { downs >= FLAPS / 4 } else { downs == 0 }, "{node:?} reported {downs} ended sessions");
+        observer.assert_no_other_loss(&node.id()).await;
     }
 }
 
 /// Waits for the start of a flap. Flaps start 120 ms apart.
-async fn sleep_until_flap(began: Instant, flap: u64) {
-    tokio::time::sleep_until(began + millis(120 * flap)).await;
+async fn sleep_until_flap(started: Instant, flap: u64) {
+    tokio::time::sleep_until(started + millis(120 * flap)).await;
 }

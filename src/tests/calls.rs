@@ -13,7 +13,7 @@ const CALLS: &[u8] = &[3];
 const LARGE: &[u8] = &[5];
 
 /// The largest varint.
-const MOST: u64 = (1 << 62) - 1;
+const MAX_VARINT: u64 = (1 << 62) - 1;
 
 fn item(id: u64, number: u64, body: &[u8]) -> Vec<u8> {
     call_frame(&CallHeader::StreamItem { id, number, term: literal_schema("") }, body)
@@ -23,7 +23,7 @@ fn end(id: u64, items: u64) -> Vec<u8> {
     call_frame(&CallHeader::End { id, status: CallStatus::Ok, items }, &[])
 }
 
-fn answer(id: u64) -> Vec<u8> {
+fn response(id: u64) -> Vec<u8> {
     call_frame(&CallHeader::Response { id, term: literal_schema("") }, &[1])
 }
 
@@ -32,7 +32,7 @@ fn cancel(id: u64) -> Vec<u8> {
 }
 
 /// Waits for a call from the node. Dropping the stream would reset it, which also ends the session.
-async fn asked(joined: &Joined) -> (u64, ResponseMode, Frames) {
+async fn next_request(joined: &Joined) -> (u64, ResponseMode, Frames) {
     loop {
         let mut frames = next_stream(&joined.connection).await.unwrap();
         let frame = frames.next_call().await;
@@ -43,17 +43,24 @@ async fn asked(joined: &Joined) -> (u64, ResponseMode, Frames) {
     }
 }
 
-/// Waits for a stream from the node.
+/// Makes a streaming call from A to the peer. Returns its responses, its id and the peer's reader.
 async fn stream(world: &World, fake: &Fake, joined: &Joined) -> (ResponseStream<u64>, u64, Frames) {
     let stream = world.a.call_stream(fake.name(), DOUBLE, 1).timeout(secs(60)).await.unwrap();
-    let (id, mode, frames) = asked(joined).await;
+    let (id, mode, frames) = next_request(joined).await;
     assert_eq!(mode, ResponseMode::Stream { limit: Config::default().rpc.stream_window as u64 });
     (stream, id, frames)
 }
 
-async fn ends(world: &mut World, fake: &Fake, joined: Joined, what: &str, code: CloseCode, down: DisconnectReason) {
-    assert_eq!(closed(&joined.connection).await.code, code, "{what}");
-    world.expect_up_then_down(&fake.id, down, what).await;
+async fn expect_close(
+    world: &mut World,
+    fake: &Fake,
+    joined: Joined,
+    case: &str,
+    code: CloseCode,
+    down: DisconnectReason,
+) {
+    assert_eq!(closed(&joined.connection).await.code, code, "{case}");
+    world.expect_up_then_down(&fake.id, down, case).await;
     world.wait_for_traffic().await;
 }
 
@@ -74,30 +81,38 @@ async fn invalid_response_sequence_ends_session() {
         ("an item after the end", Box::new(|id| [end(id, 1), item(id, 1, &[1])].concat())),
         ("an end before its items", Box::new(|id| [item(id, 5, &[1]), end(id, 5)].concat())),
         ("two ends", Box::new(|id| [end(id, 3), end(id, 3)].concat())),
-        ("one answer for many", Box::new(answer)),
-        ("the last number of all, and its end", Box::new(|id| [item(id, MOST, &[1]), end(id, MOST)].concat())),
+        ("a unary response to a streaming call", Box::new(response)),
+        ("the highest number, then the end", Box::new(|id| [item(id, MAX_VARINT, &[1]), end(id, MAX_VARINT)].concat())),
     ];
-    for (what, attack) in attacks {
+    for (case, attack) in attacks {
         let joined = fake.join(&world.a).await;
         let (mut stream, id, _frames) = stream(&world, &fake, &joined).await;
         let _calls = joined.open(&[CALLS, &attack(id)].concat()).await;
-        ends(&mut world, &fake, joined, what, CloseCode::PROTOCOL_VIOLATION, DisconnectReason::ProtocolViolation).await;
+        expect_close(
+            &mut world,
+            &fake,
+            joined,
+            case,
+            CloseCode::PROTOCOL_VIOLATION,
+            DisconnectReason::ProtocolViolation,
+        )
+        .await;
         let mut last = stream.next().await;
         while let Some(Ok(_) | Err(CallError::BadResponse { .. })) = last {
             last = stream.next().await;
         }
-        assert!(matches!(last, Some(Err(CallError::Disconnected(_))) | None), "{what}: {last:?}");
+        assert!(matches!(last, Some(Err(CallError::Disconnected(_))) | None), "{case}: {last:?}");
     }
     let joined = fake.join(&world.a).await;
     let calling = tokio::spawn(world.a.call(fake.name(), DOUBLE, 1).timeout(secs(60)).into_future());
-    let (id, mode, _frames) = asked(&joined).await;
+    let (id, mode, _frames) = next_request(&joined).await;
     assert_eq!(mode, ResponseMode::Unary);
     let _calls = joined.open(&[CALLS, &item(id, 0, &[1])].concat()).await;
-    ends(
+    expect_close(
         &mut world,
         &fake,
         joined,
-        "many answers for one",
+        "a streamed response to a unary call",
         CloseCode::PROTOCOL_VIOLATION,
         DisconnectReason::ProtocolViolation,
     )
@@ -141,7 +156,7 @@ async fn unusual_response_sequences_are_accepted() {
     }
     assert_eq!(first.next().await, None);
 
-    let odd: [(Vec<u8>, CallError); 4] = [
+    let cases: [(Vec<u8>, CallError); 4] = [
         (
             call_frame(&CallHeader::Response { id: 0, term: literal_schema("") }, b"no number"),
             CallError::BadResponse { method: "double".into(), source: CodecError::TooDeep },
@@ -153,20 +168,20 @@ async fn unusual_response_sequences_are_accepted() {
             CallError::Timeout(secs(60)),
         ),
     ];
-    for (at, (bytes, expected)) in odd.into_iter().enumerate() {
+    for (index, (bytes, expected)) in cases.into_iter().enumerate() {
         // Ids increase by one and take one byte. The id follows the type and the length.
         let mut bytes = bytes;
-        bytes[2] = (id + 1) as u8 + at as u8;
-        let answering = calls.write(&bytes);
-        let (answer, _) = tokio::join!(world.a.call(fake.name(), DOUBLE, 1).timeout(secs(60)).into_future(), async {
+        bytes[2] = (id + 1) as u8 + index as u8;
+        let responding = calls.write(&bytes);
+        let (result, _) = tokio::join!(world.a.call(fake.name(), DOUBLE, 1).timeout(secs(60)).into_future(), async {
             sleep(Duration::from_millis(100)).await;
-            answering.await.unwrap();
+            responding.await.unwrap();
         });
         match expected {
             CallError::BadResponse { .. } => {
-                assert!(matches!(answer, Err(CallError::BadResponse { .. })), "{answer:?}")
+                assert!(matches!(result, Err(CallError::BadResponse { .. })), "{result:?}")
             }
-            expected => assert_eq!(answer, Err(expected)),
+            expected => assert_eq!(result, Err(expected)),
         }
     }
     assert!(joined.responds_to_ping(1).await);
@@ -194,7 +209,10 @@ async fn cancel_that_overtakes_large_request_still_applies() {
     let _seven = joined.open(&[LARGE, &call(7, "double", 1000)].concat()).await;
     let mut frames = next_stream(&joined.connection).await.unwrap();
     let CallFrame { head, body } = frames.next_call().await.unwrap();
-    assert!(matches!(head, CallHeader::Response { id: 7, .. }) && body[..] == [42], "{head:?}: it was forgotten");
+    assert!(
+        matches!(head, CallHeader::Response { id: 7, .. }) && body[..] == [42],
+        "the cancel is forgotten, so the call runs: {head:?}"
+    );
     assert_eq!(world.attacker_calls.swap(0, Ordering::Relaxed), 1);
     assert!(joined.responds_to_ping(1).await);
     joined.connection.close_as(0, b"");
@@ -218,7 +236,7 @@ async fn large_call_may_be_reset_but_not_truncated() {
     sleep(secs(1)).await;
     assert!(joined.responds_to_ping(2).await);
     joined.open(&whole[..50_000]).await.finish();
-    ends(
+    expect_close(
         &mut world,
         &fake,
         joined,
@@ -243,8 +261,8 @@ async fn flood_of_frames_for_unknown_calls_is_dropped() {
     let term = || literal_schema("");
     let kinds: [&dyn Fn(u64) -> Vec<u8>; 6] = [
         &cancel,
-        &|id| call_frame(&CallHeader::MaxStreamData { id, limit: MOST }, &[]),
-        &answer,
+        &|id| call_frame(&CallHeader::MaxStreamData { id, limit: MAX_VARINT }, &[]),
+        &response,
         &|id| item(id, id, &[1]),
         &|id| end(id, id),
         &|serial| call_frame(&CallHeader::Reply { serial, secret: serial.to_be_bytes(), term: term() }, &[1]),
@@ -256,10 +274,10 @@ async fn flood_of_frames_for_unknown_calls_is_dropped() {
             calls.write(&frames).await.unwrap();
         }
     }
-    calls.write(&call(MOST, "double", 1000)).await.unwrap();
+    calls.write(&call(MAX_VARINT, "double", 1000)).await.unwrap();
     let mut frames = next_stream(&joined.connection).await.unwrap();
     let CallFrame { head, .. } = frames.next_call().await.unwrap();
-    assert!(matches!(head, CallHeader::Response { id: MOST, .. }), "{head:?}");
+    assert!(matches!(head, CallHeader::Response { id: MAX_VARINT, .. }), "{head:?}");
     assert_eq!(world.a.stats().calls.late_responses - before, 4 * FLOOD);
     assert_eq!(world.attacker_calls.swap(0, Ordering::Relaxed), 1);
     assert!(joined.responds_to_ping(1).await);
@@ -287,8 +305,8 @@ async fn unread_streaming_calls_are_bounded() {
     let fake = world.member("x@10.0.0.9:4370");
     let mut joined = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
-    let ask = |id, limit| call_as(id, "flood", MOST, ResponseMode::Stream { limit }, &[1]);
-    let frames: Vec<u8> = (0..100).flat_map(|id| ask(id, if id < 8 { 10_000 } else { MOST })).collect();
+    let request = |id, limit| call_as(id, "flood", MAX_VARINT, ResponseMode::Stream { limit }, &[1]);
+    let frames: Vec<u8> = (0..100).flat_map(|id| request(id, if id < 8 { 10_000 } else { MAX_VARINT })).collect();
     let _calls = joined.open(&[CALLS, &frames].concat()).await;
     sleep(secs(5)).await;
     let stats = world.a.stats().calls;
@@ -305,7 +323,7 @@ async fn unread_streaming_calls_are_bounded() {
         }
         sleep(Duration::from_millis(10)).await;
     }
-    assert_eq!(world.a.stats().calls.handlers, 0, "they end with the session");
+    assert_eq!(world.a.stats().calls.handlers, 0, "the handlers end with the session");
     world.assert_unharmed().await;
 }
 
@@ -313,7 +331,7 @@ async fn unread_streaming_calls_are_bounded() {
 /// other tests also allocate memory.
 #[test]
 fn memory_of_concurrent_calls_is_bounded() {
-    run_alone("tests::exchanges::concurrent_calls", |command| command.env(ALONE, "1"));
+    run_alone("tests::calls::concurrent_calls", |command| command.env(ALONE, "1"));
 }
 
 /// Set in the process that [`memory_of_concurrent_calls_is_bounded`] starts.
@@ -322,7 +340,7 @@ const ALONE: &str = "DISTRIBUTE_TEST_ALONE";
 #[tokio::test(start_paused = true)]
 async fn concurrent_calls() {
     const HOLD: Method<Bytes, ()> = Method::new("hold");
-    const CROWD: u64 = 4_000;
+    const CONCURRENT_CALLS: u64 = 4_000;
     if std::env::var_os(ALONE).is_none() {
         return;
     }
@@ -340,12 +358,12 @@ async fn concurrent_calls() {
     crate::Message::encode(&Bytes::from(vec![7; 32 << 10]), &mut body).unwrap();
     let mut calls = joined.open(&[CALLS, &call_frame(&CallHeader::Schema { number: 1, term }, &[])].concat()).await;
     let before = flood::resident_kib();
-    for id in 0..CROWD {
+    for id in 0..CONCURRENT_CALLS {
         let term = crate::wire::CallSchemaRef::Indexed(1);
         let head = CallHeader::Request {
             id,
             term,
-            timeout_ms: MOST,
+            timeout_ms: MAX_VARINT,
             options: RequestOptions { mode: ResponseMode::Unary, trace: None },
         };
         calls.write(&call_frame(&head, &body)).await.unwrap();
@@ -353,8 +371,8 @@ async fn concurrent_calls() {
     sleep(secs(1)).await;
     let stats = world.a.stats().calls;
     let grown = flood::resident_kib() - before;
-    println!("{CROWD} calls of 32 KiB at once: {} KiB more, both ends in this process; {stats:?}", grown);
-    assert_eq!(stats.handlers as u64 + stats.overloaded, CROWD);
+    println!("{CONCURRENT_CALLS} calls of 32 KiB at once: {} KiB more, both ends in this process; {stats:?}", grown);
+    assert_eq!(stats.handlers as u64 + stats.overloaded, CONCURRENT_CALLS);
     assert!(stats.handler_bytes <= Config::default().rpc.max_request_bytes_per_peer, "{stats:?}");
     assert!(grown < 80 << 10, "memory grows with the number of calls: {grown} KiB");
     world.wait_for_traffic().await;

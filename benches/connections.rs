@@ -50,8 +50,8 @@ async fn setup() {
     for round in 1..=ROUNDS {
         let (mut raw_times, mut our_times) = (Vec::new(), Vec::new());
         for _ in 0..DIALS {
-            raw_times.push(us(raw_dial(&raw, &raw_a, &raw_b).await));
-            our_times.push(us(dial(&a, &b, &mut events).await));
+            raw_times.push(micros(raw_dial(&raw, &raw_a, &raw_b).await));
+            our_times.push(micros(dial(&a, &b, &mut events).await));
         }
         let (raw, our) = (median(raw_times), median(our_times));
         println!("  round {round}: raw {raw:>6.0} us  distribute {our:>6.0} us  {:.2}x", our / raw);
@@ -69,25 +69,25 @@ async fn node(cookie: &Cookie, n: usize) -> Node {
 }
 
 async fn dial(a: &Node, b: &Node, events: &mut Subscription<SessionEvent>) -> Duration {
-    let begun = Instant::now();
+    let started = Instant::now();
     a.connect(b.name()).await.unwrap();
     assert!(matches!(events.next().await, Some(Event::Change(SessionChange::Up(_)))));
-    let took = begun.elapsed();
+    let elapsed = started.elapsed();
     a.disconnect(b.name()).await;
     assert!(matches!(events.next().await, Some(Event::Change(SessionChange::Down { .. }))));
-    took
+    elapsed
 }
 
 async fn raw_dial(raw: &Raw, a: &quinn::Endpoint, b: &quinn::Endpoint) -> Duration {
     let address = b.local_addr().unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     let dialling = a.connect_with(raw.client(), address, "localhost").unwrap();
     let accepting = async { b.accept().await.unwrap().await.unwrap() };
     let (dialled, accepted) = tokio::join!(dialling, accepting);
-    let took = begun.elapsed();
+    let elapsed = started.elapsed();
     dialled.unwrap().close(0u32.into(), b"");
     accepted.closed().await;
-    took
+    elapsed
 }
 
 async fn memory_ours() {
@@ -126,11 +126,11 @@ fn report(before: f64) {
     println!("{}", (resident_kib() - before) / sides);
 }
 
-fn child(what: &str) -> f64 {
-    let output = std::process::Command::new(std::env::current_exe().unwrap()).arg(what).output().unwrap();
+fn child(mode: &str) -> f64 {
+    let output = std::process::Command::new(std::env::current_exe().unwrap()).arg(mode).output().unwrap();
     String::from_utf8(output.stdout).unwrap().trim().parse().expect("the child prints a number")
 }
 
-fn us(time: Duration) -> f64 {
+fn micros(time: Duration) -> f64 {
     time.as_secs_f64() * 1e6
 }
