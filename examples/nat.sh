@@ -155,7 +155,7 @@ for kinds in "easy easy direct" "easy hard relayed" "hard hard relayed"; do
         done
     elif [ "$kinds" = "hard hard relayed" ]; then
         relay=$(ask a route "${name[b]}")
-        [ "$relay" = "route relayed by ${name[c]}" ] && relay=c || relay=d
+        [[ $relay == "route relayed by ${name[c]}: "* ]] && relay=c || relay=d
         crash "$relay"
         recovers "death of the relay $relay"
         ! said a "session ${name[b]} down" || fail "the session has ended with the relay"

@@ -269,9 +269,9 @@ impl Prompt {
         let peer = self.node.stats().peers.into_iter().find(|peer| *peer.id.name() == node);
         Ok(vec![match peer.and_then(|peer| peer.route) {
             None => "none".to_owned(),
-            Some(Route::Relayed { relay }) => match relay {
-                Some(relay) => format!("relayed by {relay}"),
-                None => "relayed".to_owned(),
+            Some(Route::Relayed { relay, reason }) => match relay {
+                Some(relay) => format!("relayed by {relay}: {reason}"),
+                None => format!("relayed: {reason}"),
             },
             Some(_) => "direct".to_owned(),
         }])

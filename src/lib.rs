@@ -419,6 +419,7 @@ pub mod stats {
     pub use crate::proto::admission::AdmissionStats;
     pub use crate::proto::membership::member::MembershipStats;
     pub use crate::proto::node::services::RegistryStats;
+    pub use crate::proto::punch::RelayReason;
     pub use crate::proto::relay::RelayStats;
     pub use crate::session::traffic::{MessageStats, QueueStats, TrafficStats};
     pub use crate::views::elections::ElectionStats;

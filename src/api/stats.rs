@@ -15,6 +15,7 @@ use crate::id::{NodeId, NodeName};
 use crate::proto::admission::AdmissionStats;
 use crate::proto::membership::{MemberState, MembershipStats};
 use crate::proto::node::services::RegistryStats;
+use crate::proto::punch::RelayReason;
 use crate::proto::relay::RelayStats;
 use crate::session::Session;
 use crate::session::traffic::{ProtocolStats, QueueStats, TrafficStats};
@@ -184,6 +185,8 @@ pub enum Route {
     Relayed {
         /// The member that forwards the packets. `None` after the loss of the last relay, until another one is connected.
         relay: Option<NodeName>,
+        /// Reason why the connection is not direct.
+        reason: RelayReason,
     },
 }
 
@@ -279,7 +282,7 @@ pub(crate) fn peer_stats(shared: &Shared, session: &Session, traffic: TrafficSta
             return Route::Direct;
         }
         let relay = shared.endpoint().and_then(|endpoint| endpoint.relayed_socket().relay_of(connection.address()));
-        Route::Relayed { relay }
+        Route::Relayed { relay, reason: lock(&shared.punching).reason(session.peer.name()) }
     });
     let rejected = |reason| session.refusals.count(reason);
     PeerStats {

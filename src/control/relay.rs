@@ -247,12 +247,10 @@ impl NodeTask {
     /// Handles the first or another connection of a session. A relayed one should be replaced by a direct one.
     pub(super) fn path_changed(&self, peer: &NodeName, connection: &Connection) {
         let peer = peer.clone();
-        let input = if !connection.is_relayed() {
-            punch::Input::Direct { peer }
-        } else if self.shared.config.relay.hole_punching {
+        let input = if connection.is_relayed() {
             punch::Input::Relayed { peer, rtt: connection.path().rtt }
         } else {
-            return;
+            punch::Input::Direct { peer }
         };
         let mut punching = lock(&self.shared.punching);
         if connection.is_relayed() {

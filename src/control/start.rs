@@ -131,7 +131,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         last_request: AtomicU64::default(),
         node_balancer: Mutex::default(),
         mailbox_balancer: Mutex::default(),
-        punching: Mutex::new(HolePunching::new(id.name().clone())),
+        punching: Mutex::new(HolePunching::new(id.name().clone(), config.relay.hole_punching)),
         relay: Mutex::new(Relay::new((&config.relay).into(), now())),
         config,
         cluster,

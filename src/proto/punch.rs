@@ -16,6 +16,7 @@
 //! A peer could name the addresses of others, so the number of attempts is limited, per peer and in total.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -37,6 +38,38 @@ const MAX_DIALS: usize = 16;
 
 /// Maximum number of peers that report the address of this node.
 const MAX_OBSERVERS: usize = 16;
+
+/// Reason why two nodes are connected through a relay and not directly. `Display` explains it in a few words.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RelayReason {
+    /// Hole punching is in progress, or waits because the number of attempts is limited.
+    Pending,
+    /// [`RelayConfig::hole_punching`](crate::config::RelayConfig::hole_punching) is off on this node.
+    Disabled,
+    /// The NAT of this node uses another port for each destination.
+    HardNat,
+    /// The NAT of the peer uses another port for each destination.
+    PeerHardNat,
+    /// The peer offers no address that this node can dial: it has another IP version, or its hole punching is off.
+    NoAddress,
+    /// The peer did not respond at its addresses. A hard NAT has this effect too if the cluster has only one relay,
+    /// because two are needed to detect it. The attempt is repeated after 1, 5 and then every 30 minutes.
+    PunchFailed,
+}
+
+impl fmt::Display for RelayReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Pending => "hole punching has not finished",
+            Self::Disabled => "hole punching is off on this node",
+            Self::HardNat => "the NAT of this node uses another port for each destination",
+            Self::PeerHardNat => "the NAT of the peer uses another port for each destination",
+            Self::NoAddress => "the peer has another IP version, or its hole punching is off",
+            Self::PunchFailed => "a NAT or firewall dropped the direct packets",
+        })
+    }
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Input {
@@ -76,6 +109,8 @@ pub(crate) enum Output {
 #[derive(Debug)]
 pub(crate) struct HolePunching {
     own: NodeName,
+    /// If `false`, this node offers no candidates and dials none.
+    is_enabled: bool,
     /// Addresses of this machine.
     local: Vec<SocketAddr>,
     observed: BTreeMap<NodeName, SocketAddr>,
@@ -90,6 +125,7 @@ pub(crate) struct HolePunching {
 #[derive(Debug)]
 struct Peer {
     is_relayed: bool,
+    reason: RelayReason,
     rtt: Duration,
     attempt: Option<Attempt>,
     failures: usize,
@@ -115,9 +151,10 @@ enum Step {
 }
 
 impl HolePunching {
-    pub(crate) fn new(own: NodeName) -> Self {
+    pub(crate) fn new(own: NodeName, is_enabled: bool) -> Self {
         Self {
             own,
+            is_enabled,
             local: Vec::new(),
             observed: BTreeMap::new(),
             peers: BTreeMap::new(),
@@ -136,6 +173,11 @@ impl HolePunching {
     /// Returns the numbers of successful and failed attempts.
     pub(crate) fn counts(&self) -> (u64, u64) {
         (self.succeeded, self.failed)
+    }
+
+    /// Returns why the connection to a peer is relayed.
+    pub(crate) fn reason(&self, peer: &NodeName) -> RelayReason {
+        self.peers.get(peer).map_or(RelayReason::Pending, |peer| peer.reason)
     }
 
     pub(crate) fn has_output(&self) -> bool {
@@ -163,7 +205,10 @@ impl HolePunching {
                 }
                 Some(Step::Wait) => self.dial(&name, now),
                 Some(step) => {
-                    self.failed += u64::from(step == Step::Dial);
+                    if step == Step::Dial {
+                        self.failed += 1;
+                        peer.reason = RelayReason::PunchFailed;
+                    }
                     peer.fail(self.own < name, now);
                 }
             }
@@ -174,14 +219,15 @@ impl HolePunching {
         match input {
             Input::Relayed { peer, rtt } => {
                 self.peers.retain(|_, peer| peer.is_relayed || peer.not_before > now);
-                let new = Peer { is_relayed: true, rtt, attempt: None, failures: 0, not_before: now };
+                let reason = RelayReason::Pending;
+                let new = Peer { is_relayed: true, reason, rtt, attempt: None, failures: 0, not_before: now };
                 let peer = self.peers.entry(peer).or_insert(new);
                 (peer.is_relayed, peer.rtt) = (true, rtt);
             }
             Input::Direct { peer } => {
                 let Some(peer) = self.peers.get_mut(&peer) else { return };
                 self.succeeded += u64::from(peer.attempt.take().is_some_and(|attempt| attempt.step == Step::Dial));
-                (peer.is_relayed, peer.failures) = (false, 0);
+                (peer.is_relayed, peer.reason, peer.failures) = (false, RelayReason::Pending, 0);
             }
             Input::Disconnected { peer } => {
                 self.observed.remove(&peer);
@@ -208,18 +254,28 @@ impl HolePunching {
     }
 
     fn on_candidates(&mut self, name: &NodeName, is_hard_nat: bool, addresses: &[SocketAddr], now: Instant) {
-        let candidates = self.usable(addresses);
-        let is_possible = !is_hard_nat && !self.is_hard_nat() && !candidates.is_empty();
+        let mut candidates = self.usable(addresses);
+        let obstacles = [
+            (!self.is_enabled, RelayReason::Disabled),
+            (self.is_hard_nat(), RelayReason::HardNat),
+            (is_hard_nat, RelayReason::PeerHardNat),
+            (candidates.is_empty(), RelayReason::NoAddress),
+        ];
+        let obstacle = obstacles.into_iter().find_map(|(applies, reason)| applies.then_some(reason));
+        if obstacle.is_some() {
+            candidates.clear();
+        }
         let shares_nat = self.shares_nat(&candidates);
         let is_initiator = self.own < *name;
         let Some(peer) = self.peers.get_mut(name).filter(|peer| peer.is_relayed) else { return };
+        peer.reason = obstacle.unwrap_or(RelayReason::Pending);
         match &mut peer.attempt {
             Some(attempt) if attempt.step == Step::Exchange => {
                 attempt.candidates = candidates;
                 if !is_initiator {
                     return;
                 }
-                if !is_possible {
+                if obstacle.is_some() {
                     // The networks may change later.
                     peer.failures = RETRY_DELAYS.len();
                     return peer.fail(true, now);
@@ -261,7 +317,7 @@ impl HolePunching {
         let shares_nat = theirs.is_some_and(|attempt| self.shares_nat(&attempt.candidates));
         let local = self.local.iter().filter(|address| shares_nat || !is_private(address.ip()));
         let addresses: BTreeSet<_> = self.observed.values().chain(local).copied().collect();
-        let addresses = addresses.into_iter().take(MAX_CANDIDATES).collect();
+        let addresses = addresses.into_iter().filter(|_| self.is_enabled).take(MAX_CANDIDATES).collect();
         let is_hard_nat = self.is_hard_nat();
         self.outputs.push_back(Output::SendCandidates { peer: name.clone(), is_hard_nat, addresses });
     }
@@ -284,7 +340,10 @@ impl HolePunching {
     fn usable(&self, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
         let is_private_network = self.observed.values().any(|own| is_private(own.ip()));
         let may_be_private = is_private_network || self.shares_nat(addresses);
-        let usable = addresses.iter().copied().filter(|address| is_dialable(*address));
+        let has_version = |address: &SocketAddr| {
+            self.observed.values().chain(&self.local).any(|own| own.is_ipv4() == address.is_ipv4())
+        };
+        let usable = addresses.iter().copied().filter(|address| is_dialable(*address) && has_version(address));
         usable.filter(|address| may_be_private || !is_private(address.ip())).take(MAX_CANDIDATES).collect()
     }
 }
@@ -350,7 +409,7 @@ mod tests {
     impl Pair {
         fn new(observed: [&[&str]; 2]) -> Self {
             let now = Instant::now();
-            let mut nodes = [1, 2].map(|host| HolePunching::new(name(host)));
+            let mut nodes = [1, 2].map(|host| HolePunching::new(name(host), true));
             for (node, (observed, peer)) in nodes.iter_mut().zip(observed.into_iter().zip([2, 1])) {
                 node.set_local(vec![address("192.168.1.5:4370"), address("[2001:db8::5]:4370")]);
                 for (observer, observed) in (10..).zip(observed) {
@@ -441,11 +500,30 @@ mod tests {
         }
     }
 
+    #[test]
+    fn both_nodes_know_why_the_connection_stays_relayed() {
+        use RelayReason::*;
+        let reasons = |second: &[&str], change: fn(&mut [HolePunching; 2])| {
+            let mut pair = Pair::new([&["203.0.113.1:5000"], second]);
+            change(&mut pair.nodes);
+            assert_eq!(pair.nodes[0].reason(&name(2)), Pending);
+            pair.run(Duration::from_secs(10));
+            ([pair.nodes[0].reason(&name(2)), pair.nodes[1].reason(&name(1))], pair.dials.len())
+        };
+        let easy = "198.51.100.1:6000";
+        assert_eq!(reasons(&[easy], |_| {}), ([PunchFailed; 2], 2));
+        assert_eq!(reasons(&[easy, "198.51.100.1:6001"], |_| {}), ([PeerHardNat, HardNat], 0));
+        assert_eq!(reasons(&[easy], |nodes| nodes[0].is_enabled = false), ([Disabled, NoAddress], 0));
+        assert_eq!(reasons(&[easy], |nodes| nodes[1].is_enabled = false), ([NoAddress, Disabled], 0));
+        let one_version = |nodes: &mut [HolePunching; 2]| nodes.iter_mut().for_each(|node| node.local.clear());
+        assert_eq!(reasons(&["[2001:db8::7]:6000"], one_version), ([NoAddress; 2], 0));
+    }
+
     /// A hostile peer repeats all frames. It can neither choose private addresses nor cause more attempts.
     #[test]
     fn peer_cannot_direct_traffic_at_others() {
         let start = Instant::now();
-        let mut node = HolePunching::new(name(200));
+        let mut node = HolePunching::new(name(200), true);
         node.handle(Input::Observed { observer: name(250), address: address("203.0.113.1:5000") }, start);
         let mut dials = Vec::new();
         for step in 0..10_000 {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use distribute::node::SessionChange;
 use distribute::sim::{Conditions, Nat, Network};
-use distribute::stats::Route;
+use distribute::stats::{RelayReason, Route};
 use distribute::{Bytes, Method, Node};
 use tokio::time::{Instant, sleep};
 
@@ -161,10 +161,12 @@ async fn nodes_behind_easy_nats_connect_directly() {
 #[tokio::test(start_paused = true)]
 async fn nodes_behind_hard_nats_connect_through_relay() {
     for nats in [[Nat::easy(), Nat::hard()], [Nat::hard(), Nat::easy()], [Nat::hard(), Nat::hard()]] {
+        let expected = if nats[0].hard { RelayReason::HardNat } else { RelayReason::PeerHardNat };
         let world = World::new(505);
         let _relays = relays(&world).await;
         let [a, b] = behind(&world, nats).await;
         connects(&a, &b, false).await;
+        assert!(matches!(route(&a, &b), Some(Route::Relayed { reason, .. }) if reason == expected));
     }
 }
 
