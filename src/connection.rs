@@ -336,8 +336,8 @@ impl ConnectionDriver {
                     self.signal_all();
                     self.start.notify_one();
                 }
-                Output::SendStop { code, streams } => self.push_control(ControlFrame::GoAway { code, streams }),
-                Output::SendStopped => self.push_control(ControlFrame::GoAwayAck),
+                Output::SendGoAway { code, streams } => self.push_control(ControlFrame::GoAway { code, streams }),
+                Output::SendGoAwayAck => self.push_control(ControlFrame::GoAwayAck),
                 Output::Close(code) => self.close(code),
             }
         }

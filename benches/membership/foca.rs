@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use distribute::Bytes;
 use distribute::pieces::membership::{
-    FIRST_GENERATION, Id, Input, Machine, Output, Rank, Seen, State, Transport, What,
+    Change, FIRST_GENERATION, Id, Input, Machine, MemberStatus, Output, Priority, State, Transport,
 };
 use foca::{Config, Foca, Identity, Member, NoCustomBroadcast, Notification, PostcardCodec, Runtime, Timer};
 use rand::SeedableRng;
@@ -50,9 +50,9 @@ struct Host {
 }
 
 impl Host {
-    fn event(&mut self, what: What, name: Name, state: State) {
+    fn event(&mut self, change: Change, name: Name, state: State) {
         let id = Id { node: name.node, generation: name.generation };
-        self.outputs.push_back(Output::Event { what, seen: Seen { id, state, incarnation: 0 } });
+        self.outputs.push_back(Output::Event { change, status: MemberStatus { id, state, incarnation: 0 } });
     }
 }
 
@@ -60,17 +60,19 @@ impl Runtime<Name> for Host {
     fn notify(&mut self, notification: Notification<'_, Name>) {
         match notification {
             Notification::MemberUp(name) => {
-                let what = if self.down.remove(&name.node).is_some() { What::Returned } else { What::Joined };
-                self.event(what, *name, State::Alive);
+                let change = if self.down.remove(&name.node).is_some() { Change::Returned } else { Change::Joined };
+                self.event(change, *name, State::Alive);
             }
             Notification::MemberDown(name) => {
                 self.down.insert(name.node, name.generation);
-                self.event(What::Died, *name, State::Dead);
+                self.event(Change::Died, *name, State::Dead);
             }
             Notification::Rename(before, after) if !self.down.contains_key(&before.node) => {
-                self.event(What::Replaced { old: before.generation }, *after, State::Alive);
+                self.event(Change::Superseded { old: before.generation }, *after, State::Alive);
             }
-            Notification::Rejoin(name) => self.outputs.push_back(Output::Renewed { generation: name.generation }),
+            Notification::Rejoin(name) => {
+                self.outputs.push_back(Output::GenerationRaised { generation: name.generation })
+            }
             _ => {}
         }
     }
@@ -79,8 +81,8 @@ impl Runtime<Name> for Host {
         let packet = Bytes::copy_from_slice(data);
         self.outputs.push_back(Output::Send {
             to: to.node,
-            transport: Transport::Unlinked,
-            priority: Rank::Gossip,
+            transport: Transport::Udp,
+            priority: Priority::Gossip,
             packet,
         });
     }
@@ -162,11 +164,11 @@ impl Machine for FocaMachine {
         self.host.timers.peek().map(|Reverse((due, ..))| *due)
     }
 
-    fn judged(&self, _: Instant) -> Vec<Id> {
+    fn probes_about_to_fail(&self, _: Instant) -> Vec<Id> {
         Vec::new()
     }
 
-    fn each_member(&self, see: &mut dyn FnMut(Seen)) {
+    fn for_each_member(&self, visit: &mut dyn FnMut(MemberStatus)) {
         for member in self.foca.iter_membership_state() {
             let Name { node, generation } = *member.id();
             let state = match member.state() {
@@ -174,7 +176,7 @@ impl Machine for FocaMachine {
                 foca::State::Suspect => State::Suspect,
                 foca::State::Down => State::Dead,
             };
-            see(Seen { id: Id { node, generation }, state, incarnation: member.incarnation().into() });
+            visit(MemberStatus { id: Id { node, generation }, state, incarnation: member.incarnation().into() });
         }
     }
 

@@ -39,8 +39,8 @@ pub(crate) fn child() {
     );
     println!(
         "{} messages, {:.0} KB sent per member, {} handshakes, at most {} connections at one member; {} false deaths",
-        report.messages_all(),
-        report.bytes_all() as f64 / f64::from(nodes) / 1_000.0,
+        report.total_messages(),
+        report.total_bytes() as f64 / f64::from(nodes) / 1_000.0,
         report.handshakes,
         report.max_connections,
         report.false_positives,

@@ -137,8 +137,8 @@ fn block<M: Machine>(row: &mut Row, sim: Sim<M>, blocked: u32, duration: Duratio
     row.about_healthy += report.false_positives_healthy;
     row.among_healthy += report.false_positives_among_healthy;
     row.about_blocked += report.false_positives - report.false_positives_healthy;
-    row.messages += report.messages_all();
-    row.bytes += report.bytes_all();
+    row.messages += report.total_messages();
+    row.bytes += report.total_bytes();
     row.handshakes += report.handshakes;
     row.max_connections = row.max_connections.max(report.max_connections);
 }

@@ -4,10 +4,12 @@
 //! `spread`, `join` or `large`. Time is virtual, so the same seed gives the same results on every machine, except for
 //! the wall time and memory of `large`. For comparison, foca 2.0 runs under the same faults, with its settings for a
 //! local network. It uses plain datagrams, so it has no cost for handshakes.
+//!
+//! With `--seeds N`, `lifeguard` runs N seeds, and `rapid` runs the seed N.
 
 use std::time::{Duration, Instant};
 
-use distribute::pieces::membership::{Machine, Ours, Rules, Settings, Setup, Sim, Tuning};
+use distribute::pieces::membership::{Machine, MembershipMachine, Rules, Settings, Setup, Sim, Tuning};
 
 mod foca;
 mod join;
@@ -70,13 +72,13 @@ fn main() {
 }
 
 /// Creates a simulation of this library's membership.
-pub(crate) fn our_sim(seed: u64, nodes: u32, tuning: Tuning) -> Sim<Ours> {
+pub(crate) fn our_sim(seed: u64, nodes: u32, tuning: Tuning) -> Sim<MembershipMachine> {
     Sim::new(seed, Setup::new(tuning, nodes), Settings::default(), Instant::now())
 }
 
 /// Like [`our_sim`], but checks the invariants at each event.
-pub(crate) fn our_checked_sim(seed: u64, nodes: u32, tuning: Tuning) -> Sim<Ours> {
-    let rules = Rules { max_suspicion: 2 * tuning.max_suspicion(nodes), max_score: tuning.max_score() };
+pub(crate) fn our_checked_sim(seed: u64, nodes: u32, tuning: Tuning) -> Sim<MembershipMachine> {
+    let rules = Rules { max_suspicion: 2 * tuning.max_suspicion(nodes), max_health_score: tuning.max_health_score() };
     let settings = Settings { rules: Some(rules), ..Settings::default() };
     Sim::new(seed, Setup::new(tuning, nodes), settings, Instant::now())
 }

@@ -40,7 +40,7 @@ pub(crate) fn run(options: &Options) {
             let complete = publications.iter().filter(|publication| publication.is_complete()).count();
             let reached: f64 = publications
                 .iter()
-                .map(|publication| publication.arrivals.len() as f64 / publication.audience as f64)
+                .map(|publication| publication.arrivals.len() as f64 / publication.receivers as f64)
                 .sum::<f64>()
                 / publications.len() as f64;
             println!(

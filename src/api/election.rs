@@ -331,7 +331,7 @@ impl Election {
     async fn transferred(self, to: Result<NodeName, ElectionError>) -> Result<(), ElectionError> {
         tokio::task::consume_budget().await;
         let to = to?;
-        if self.state.voters.rank(&to).is_none() || self.shared.with_id(|id| *id.name() == to) {
+        if self.state.voters.index_of(&to).is_none() || self.shared.with_id(|id| *id.name() == to) {
             return Err(ElectionError::NotAVoter(to));
         }
         let ended = self.shared.end_leadership(&self.state, StepDownReason::Transferred, Some(to.clone())).await;

@@ -301,7 +301,7 @@ fn channel(shared: &Shared, connection: &Connection) -> Result<TlsContext, AuthE
         mode: own.mode(),
         own_key: own.hello_key().cloned(),
         peer_keys: peer.proofs().to_vec(),
-        certified: Box::new(move |name| peer.admits(&cluster, name).map_err(|error| rejection_code(&error))),
+        check_name: Box::new(move |name| peer.admits(&cluster, name).map_err(|error| rejection_code(&error))),
     })
 }
 
@@ -334,7 +334,7 @@ impl HelloExchange<'_> {
             return outcome;
         }
         let rejection = machine.handle(Input::Deadline).into_iter().find_map(|output| match output {
-            Output::Refuse(rejection) => Some(rejection),
+            Output::Reject(rejection) => Some(rejection),
             _ => None,
         });
         // The peer completed the HELLO exchange, but does not allow this node to open streams.
@@ -379,7 +379,7 @@ impl HelloExchange<'_> {
                     ExpectedFrame::Ready => {
                         peer_control = self.read_ready().await?;
                         match &peer_control {
-                            Some(_) => Input::Ready,
+                            Some(_) => Input::HelloAck,
                             None => Input::Frame(Err(WireError::Value("READY"))),
                         }
                     }
@@ -421,9 +421,9 @@ impl HelloExchange<'_> {
                     if decision.is_ok() {
                         self.connection.raise_limits(streams, bytes);
                     }
-                    outputs.extend(machine.handle(Input::Judged(decision)));
+                    outputs.extend(machine.handle(Input::Decision(decision)));
                 }
-                Output::SendReady => {
+                Output::SendHelloAck => {
                     let mut bytes = Vec::new();
                     ControlFrame::HelloAck.encode(&mut bytes);
                     let mut stream = self.open_control().await?;
@@ -447,7 +447,7 @@ impl HelloExchange<'_> {
                         window,
                     }));
                 }
-                Output::Refuse(rejection) => return Err(Some(self.refuse(rejection))),
+                Output::Reject(rejection) => return Err(Some(self.refuse(rejection))),
             }
         }
     }
@@ -523,7 +523,7 @@ pub(crate) async fn identify_address(shared: &Arc<Shared>, address: SocketAddr) 
         // certificate. With a cookie, the certificate belongs to one node. A PKI certificate may be valid for several
         // names, but such peers send their name.
         let mut met = shared.known_names();
-        met.retain(|name| (channel.certified)(name).is_ok());
+        met.retain(|name| (channel.check_name)(name).is_ok());
         if channel.mode == Mode::Cookie
             && let Some(met) = met.pop()
         {

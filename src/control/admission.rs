@@ -37,7 +37,7 @@ pub(crate) struct Admitted {
 
 impl AdmissionControl {
     pub(crate) fn new(config: &Config) -> Self {
-        let limits = Limits { places: config.admission.max_handshakes, reserved: config.admission.reserved_handshakes };
+        let limits = Limits { slots: config.admission.max_handshakes, reserved: config.admission.reserved_handshakes };
         Self {
             admission: Admission::new(limits),
             addresses: BTreeMap::new(),
@@ -52,7 +52,7 @@ impl AdmissionControl {
 
     #[cfg(test)]
     pub(crate) fn open(&self) -> usize {
-        self.admission.open()
+        self.admission.running()
     }
 
     /// Updates the known addresses after a change of a member.
@@ -75,7 +75,7 @@ impl AdmissionControl {
 
     /// Releases the slot of a finished handshake.
     pub(crate) fn over(&mut self, admitted: Admitted) {
-        self.admission.over(admitted.place);
+        self.admission.release(admitted.place);
     }
 
     /// Records a failed handshake. Only rejected peers count as failed, not slow ones.
@@ -83,7 +83,7 @@ impl AdmissionControl {
         if matches!(failure.error, ConnectError::Auth(_) | ConnectError::ProtocolViolation) {
             // A peer that completed the TLS handshake has received packets at its address.
             let is_proven = admitted.is_proven || failure.code.is_some();
-            self.admission.failed(admitted.from, is_proven, now());
+            self.admission.record_failure(admitted.from, is_proven, now());
         }
     }
 }
@@ -117,10 +117,10 @@ impl NodeTask {
             let possible = members.get_or_insert_with(|| possible_addresses(self.shared.members.snapshot(), addresses));
             possible.contains(&from.to_canonical())
         };
-        let place = match admission.arrived(from, is_proven, is_member, now()) {
+        let place = match admission.on_first_packet(from, is_proven, is_member, now()) {
             AdmissionDecision::Admit(place) => place,
             AdmissionDecision::Retry => return arrival.retry(),
-            AdmissionDecision::Refuse => {
+            AdmissionDecision::Reject => {
                 self.shared.event_log.connection_rejected(&arrival.address(), &"too many handshakes");
                 return arrival.refuse();
             }

@@ -88,7 +88,7 @@ impl NodeTask {
                 let Some(running) = self.elections.running.get_mut(&name) else { return };
                 if running.closing.is_none() && !self.leaving.has_started() {
                     running.campaign = Some(campaign);
-                    running.machine.handle(Input::Stand, time);
+                    running.machine.handle(Input::Campaign, time);
                 }
                 name
             }
@@ -156,11 +156,11 @@ impl NodeTask {
             _ => return,
         };
         let (time, name) = (self.shared.leaders.clock.now(), gone.clone());
-        self.each_election(|machine| machine.handle(Input::Gone { name: name.clone() }, time));
+        self.each_election(|machine| machine.handle(Input::MemberRemoved { name: name.clone() }, time));
     }
 
     pub(crate) fn renew_elections(&mut self, id: &NodeId) {
-        self.each_election(|machine| machine.renewed(id.clone()));
+        self.each_election(|machine| machine.set_own_id(id.clone()));
     }
 
     /// Resigns all leaderships because the node leaves, so that the next leader need not wait.
@@ -194,16 +194,16 @@ impl NodeTask {
             match output {
                 Output::Persist(vote) => self.write_vote(name, *vote),
                 Output::Send { to, frame } => self.elections.outgoing.entry(to).or_default().push(frame),
-                Output::Led { token } => match running.campaign {
+                Output::Leading { token } => match running.campaign {
                     Some(campaign) => {
                         self.shared.event_log.leadership_acquired(name, token);
                         running.state.on_elected(campaign, token);
                     }
                     None => running.machine.handle(Input::Resign, self.shared.leaders.clock.now()),
                 },
-                Output::Lost { token, why } => {
-                    self.shared.event_log.leadership_lost(name, token, why);
-                    running.state.on_lost(why);
+                Output::SteppedDown { token, reason } => {
+                    self.shared.event_log.leadership_lost(name, token, reason);
+                    running.state.on_lost(reason);
                     // Until the next campaign.
                     running.campaign = None;
                     running.machine.handle(Input::Resign, self.shared.leaders.clock.now());

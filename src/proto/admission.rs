@@ -36,7 +36,7 @@ pub(crate) const MAX_SOURCES: usize = 4096;
 /// Maximum number of concurrent handshakes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    pub(crate) places: usize,
+    pub(crate) slots: usize,
     /// Additional slots for addresses of members.
     pub(crate) reserved: usize,
 }
@@ -44,12 +44,12 @@ pub(crate) struct Limits {
 /// Decision about a first packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AdmissionDecision {
-    /// The handshake may start. [`Admission::over`] releases the slot.
+    /// The handshake may start. [`Admission::release`] releases the slot.
     Admit(HandshakeSlot),
     /// The client must validate its address and try again.
     Retry,
     /// The client is notified that the node is at its limit.
-    Refuse,
+    Reject,
     /// The packet is dropped without a response.
     Ignore,
 }
@@ -57,7 +57,7 @@ pub(crate) enum AdmissionDecision {
 /// The kind of slot that a handshake occupies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HandshakeSlot {
-    Open,
+    Regular,
     Reserved,
 }
 
@@ -95,11 +95,12 @@ struct FailureRecord {
 #[derive(Debug)]
 pub(crate) struct Admission {
     limits: Limits,
-    open: usize,
+    regular: usize,
     reserved: usize,
     /// Sources that must validate their address, and until when.
-    failing_sources: Recent<Instant>,
-    charged: Recent<FailureRecord>,
+    unvalidated_failures: LruMap<Instant>,
+    /// Failures of sources with validated addresses.
+    validated_failures: LruMap<FailureRecord>,
     counters: AdmissionStats,
 }
 
@@ -107,10 +108,10 @@ impl Admission {
     pub(crate) fn new(limits: Limits) -> Self {
         Self {
             limits,
-            open: 0,
+            regular: 0,
             reserved: 0,
-            failing_sources: Recent::default(),
-            charged: Recent::default(),
+            unvalidated_failures: LruMap::default(),
+            validated_failures: LruMap::default(),
             counters: AdmissionStats::default(),
         }
     }
@@ -121,95 +122,95 @@ impl Admission {
 
     /// Returns the number of running handshakes.
     #[cfg(test)]
-    pub(crate) fn open(&self) -> usize {
-        self.open + self.reserved
+    pub(crate) fn running(&self) -> usize {
+        self.regular + self.reserved
     }
 
     /// Decides on a first packet. `is_member` is called only if the decision depends on it.
-    pub(crate) fn arrived(
+    pub(crate) fn on_first_packet(
         &mut self,
         from: IpAddr,
-        is_proven: bool,
+        is_validated: bool,
         is_member: impl FnOnce() -> bool,
         now: Instant,
     ) -> AdmissionDecision {
-        let ruling = self.rule(from.into(), is_proven, is_member, now);
+        let decision = self.decide(from.into(), is_validated, is_member, now);
         let counters = &mut self.counters;
-        match ruling {
-            AdmissionDecision::Admit(HandshakeSlot::Open) => self.open += 1,
+        match decision {
+            AdmissionDecision::Admit(HandshakeSlot::Regular) => self.regular += 1,
             AdmissionDecision::Admit(HandshakeSlot::Reserved) => {
                 self.reserved += 1;
                 counters.admitted_reserved += 1;
             }
             AdmissionDecision::Retry => counters.retries_sent += 1,
-            AdmissionDecision::Refuse => counters.rejected += 1,
-            // Counted in `rule`, which knows the reason.
+            AdmissionDecision::Reject => counters.rejected += 1,
+            // Counted in `decide`, which knows the reason.
             AdmissionDecision::Ignore => {}
         }
-        if let AdmissionDecision::Admit(_) = ruling {
+        if let AdmissionDecision::Admit(_) = decision {
             counters.admitted += 1;
         }
-        ruling
+        decision
     }
 
-    fn rule(
+    fn decide(
         &mut self,
         source: Source,
-        is_proven: bool,
+        is_validated: bool,
         is_member: impl FnOnce() -> bool,
         now: Instant,
     ) -> AdmissionDecision {
-        let Limits { places, reserved } = self.limits;
-        let is_charged = self.charged.get(&source).is_some_and(|charge| charge.ignored_until > Some(now));
-        let is_full = self.open >= places;
-        let is_member = (is_charged || is_full) && is_member();
-        if is_charged && !is_member {
+        let Limits { slots, reserved } = self.limits;
+        let is_throttled = self.validated_failures.get(&source).is_some_and(|record| record.ignored_until > Some(now));
+        let is_full = self.regular >= slots;
+        let is_member = (is_throttled || is_full) && is_member();
+        if is_throttled && !is_member {
             self.counters.ignored_throttled += 1;
             return AdmissionDecision::Ignore;
         }
-        let is_doubted = is_charged || self.failing_sources.get(&source).is_some_and(|until| *until > now);
-        match is_proven {
+        let needs_validation = is_throttled || self.unvalidated_failures.get(&source).is_some_and(|until| *until > now);
+        match is_validated {
             false if is_full && !is_member => {
                 self.counters.ignored += 1;
                 AdmissionDecision::Ignore
             }
-            false if is_full || is_doubted || self.open >= places / 4 => AdmissionDecision::Retry,
-            true if is_full && is_member && !is_charged && self.reserved < reserved => {
+            false if is_full || needs_validation || self.regular >= slots / 4 => AdmissionDecision::Retry,
+            true if is_full && is_member && !is_throttled && self.reserved < reserved => {
                 AdmissionDecision::Admit(HandshakeSlot::Reserved)
             }
-            true if is_full => AdmissionDecision::Refuse,
-            _ => AdmissionDecision::Admit(HandshakeSlot::Open),
+            true if is_full => AdmissionDecision::Reject,
+            _ => AdmissionDecision::Admit(HandshakeSlot::Regular),
         }
     }
 
     /// Releases the slot of a handshake that has ended, successfully or not.
-    pub(crate) fn over(&mut self, place: HandshakeSlot) {
-        match place {
-            HandshakeSlot::Open => self.open -= 1,
+    pub(crate) fn release(&mut self, slot: HandshakeSlot) {
+        match slot {
+            HandshakeSlot::Regular => self.regular -= 1,
             HandshakeSlot::Reserved => self.reserved -= 1,
         }
     }
 
     /// Records a handshake that failed because of the remote side.
-    pub(crate) fn failed(&mut self, from: IpAddr, is_proven: bool, now: Instant) {
+    pub(crate) fn record_failure(&mut self, from: IpAddr, is_validated: bool, now: Instant) {
         let source = Source::from(from);
         self.counters.failed += 1;
-        if !is_proven {
-            *self.failing_sources.touch(source, || now) = now + FAILURES_WINDOW;
+        if !is_validated {
+            *self.unvalidated_failures.touch(source, || now) = now + FAILURES_WINDOW;
             return;
         }
-        let charge = self.charged.touch(source, FailureRecord::default);
-        if charge.ignored_until > Some(now) {
+        let record = self.validated_failures.touch(source, FailureRecord::default);
+        if record.ignored_until > Some(now) {
             // This handshake was admitted before the source was throttled.
             return;
         }
-        charge.failures.push_back(now);
-        while charge.failures.front().is_some_and(|first| *first + FAILURES_WINDOW <= now) {
-            charge.failures.pop_front();
+        record.failures.push_back(now);
+        while record.failures.front().is_some_and(|first| *first + FAILURES_WINDOW <= now) {
+            record.failures.pop_front();
         }
-        if charge.failures.len() >= MAX_FAILURES {
-            charge.failures.clear();
-            charge.ignored_until = Some(now + IGNORE_DURATION);
+        if record.failures.len() >= MAX_FAILURES {
+            record.failures.clear();
+            record.ignored_until = Some(now + IGNORE_DURATION);
             self.counters.sources_throttled += 1;
         }
     }
@@ -217,40 +218,40 @@ impl Admission {
 
 /// Values for the most recently updated sources, at most [`MAX_SOURCES`].
 #[derive(Debug)]
-struct Recent<T> {
-    known: BTreeMap<Source, (u64, T)>,
+struct LruMap<T> {
+    entries: BTreeMap<Source, (u64, T)>,
     /// Sources by the time of their last update, oldest first.
-    turns: BTreeMap<u64, Source>,
+    by_age: BTreeMap<u64, Source>,
     last: u64,
 }
 
-impl<T> Default for Recent<T> {
+impl<T> Default for LruMap<T> {
     fn default() -> Self {
-        Self { known: BTreeMap::new(), turns: BTreeMap::new(), last: 0 }
+        Self { entries: BTreeMap::new(), by_age: BTreeMap::new(), last: 0 }
     }
 }
 
-impl<T> Recent<T> {
+impl<T> LruMap<T> {
     fn get(&self, source: &Source) -> Option<&T> {
-        self.known.get(source).map(|(_, value)| value)
+        self.entries.get(source).map(|(_, value)| value)
     }
 
     fn touch(&mut self, source: Source, make: impl FnOnce() -> T) -> &mut T {
         self.last += 1;
-        let turn = self.last;
-        self.turns.insert(turn, source);
-        let before = self.known.get(&source).map(|(turn, _)| *turn);
+        let seq = self.last;
+        self.by_age.insert(seq, source);
+        let before = self.entries.get(&source).map(|(seq, _)| *seq);
         match before {
-            Some(before) => drop(self.turns.remove(&before)),
-            None if self.known.len() >= MAX_SOURCES => {
-                if let Some((_, oldest)) = self.turns.pop_first() {
-                    self.known.remove(&oldest);
+            Some(before) => drop(self.by_age.remove(&before)),
+            None if self.entries.len() >= MAX_SOURCES => {
+                if let Some((_, oldest)) = self.by_age.pop_first() {
+                    self.entries.remove(&oldest);
                 }
             }
             None => {}
         }
-        let (at, value) = self.known.entry(source).or_insert_with(|| (turn, make()));
-        *at = turn;
+        let (at, value) = self.entries.entry(source).or_insert_with(|| (seq, make()));
+        *at = seq;
         value
     }
 }
@@ -259,7 +260,7 @@ impl<T> Recent<T> {
 mod tests {
     use super::*;
 
-    const ROOM: Limits = Limits { places: 8, reserved: 2 };
+    const LIMITS: Limits = Limits { slots: 8, reserved: 2 };
 
     fn v4(last: u8) -> IpAddr {
         [10, 0, 0, last].into()
@@ -269,10 +270,13 @@ mod tests {
         start + Duration::from_millis(millis)
     }
 
-    fn admission(open: usize, now: Instant) -> Admission {
-        let mut admission = Admission::new(ROOM);
-        for _ in 0..open {
-            assert_eq!(admission.arrived(v4(1), true, || false, now), AdmissionDecision::Admit(HandshakeSlot::Open));
+    fn admission(regular: usize, now: Instant) -> Admission {
+        let mut admission = Admission::new(LIMITS);
+        for _ in 0..regular {
+            assert_eq!(
+                admission.on_first_packet(v4(1), true, || false, now),
+                AdmissionDecision::Admit(HandshakeSlot::Regular)
+            );
         }
         admission
     }
@@ -282,23 +286,25 @@ mod tests {
     #[test]
     fn admission_depends_on_load_validation_and_membership() {
         let now = Instant::now();
-        let open = AdmissionDecision::Admit(HandshakeSlot::Open);
-        for (open, unproven, proven, member_unproven, member) in [
-            (0, open, open, open, open),
-            (1, open, open, open, open),
-            (2, AdmissionDecision::Retry, open, AdmissionDecision::Retry, open),
-            (7, AdmissionDecision::Retry, open, AdmissionDecision::Retry, open),
+        let admit = AdmissionDecision::Admit(HandshakeSlot::Regular);
+        for (running, unvalidated, validated, member_unvalidated, member) in [
+            (0, admit, admit, admit, admit),
+            (1, admit, admit, admit, admit),
+            (2, AdmissionDecision::Retry, admit, AdmissionDecision::Retry, admit),
+            (7, AdmissionDecision::Retry, admit, AdmissionDecision::Retry, admit),
             (
                 8,
                 AdmissionDecision::Ignore,
-                AdmissionDecision::Refuse,
+                AdmissionDecision::Reject,
                 AdmissionDecision::Retry,
                 AdmissionDecision::Admit(HandshakeSlot::Reserved),
             ),
         ] {
-            let rule = |is_proven, is_member| admission(open, now).arrived(v4(9), is_proven, || is_member, now);
-            let ruled = [rule(false, false), rule(true, false), rule(false, true), rule(true, true)];
-            assert_eq!(ruled, [unproven, proven, member_unproven, member], "{open}");
+            let decide = |is_validated, is_member| {
+                admission(running, now).on_first_packet(v4(9), is_validated, || is_member, now)
+            };
+            let decisions = [decide(false, false), decide(true, false), decide(false, true), decide(true, true)];
+            assert_eq!(decisions, [unvalidated, validated, member_unvalidated, member], "{running}");
         }
     }
 
@@ -306,30 +312,43 @@ mod tests {
     #[test]
     fn single_handshake_slot_requires_address_validation() {
         let now = Instant::now();
-        let mut admission = Admission::new(Limits { places: 1, reserved: 0 });
-        assert_eq!(admission.arrived(v4(1), false, || true, now), AdmissionDecision::Retry);
-        assert_eq!(admission.arrived(v4(1), true, || true, now), AdmissionDecision::Admit(HandshakeSlot::Open));
-        assert_eq!(admission.arrived(v4(2), true, || true, now), AdmissionDecision::Refuse, "nothing is reserved");
-        admission.over(HandshakeSlot::Open);
-        assert_eq!(admission.arrived(v4(2), true, || true, now), AdmissionDecision::Admit(HandshakeSlot::Open));
+        let mut admission = Admission::new(Limits { slots: 1, reserved: 0 });
+        assert_eq!(admission.on_first_packet(v4(1), false, || true, now), AdmissionDecision::Retry);
+        assert_eq!(
+            admission.on_first_packet(v4(1), true, || true, now),
+            AdmissionDecision::Admit(HandshakeSlot::Regular)
+        );
+        assert_eq!(
+            admission.on_first_packet(v4(2), true, || true, now),
+            AdmissionDecision::Reject,
+            "there are no reserved slots"
+        );
+        admission.release(HandshakeSlot::Regular);
+        assert_eq!(
+            admission.on_first_packet(v4(2), true, || true, now),
+            AdmissionDecision::Admit(HandshakeSlot::Regular)
+        );
     }
 
-    /// Reserved slots are limited and can be used again.
     #[test]
     fn reserved_handshake_slots_are_limited_and_reusable() {
         let now = Instant::now();
         let mut admission = admission(8, now);
-        let arrive = |admission: &mut Admission| admission.arrived(v4(2), true, || true, now);
+        let arrive = |admission: &mut Admission| admission.on_first_packet(v4(2), true, || true, now);
         assert_eq!(arrive(&mut admission), AdmissionDecision::Admit(HandshakeSlot::Reserved));
         assert_eq!(arrive(&mut admission), AdmissionDecision::Admit(HandshakeSlot::Reserved));
-        assert_eq!(arrive(&mut admission), AdmissionDecision::Refuse);
-        assert_eq!(admission.open(), 10);
-        admission.over(HandshakeSlot::Reserved);
+        assert_eq!(arrive(&mut admission), AdmissionDecision::Reject);
+        assert_eq!(admission.running(), 10);
+        admission.release(HandshakeSlot::Reserved);
         assert_eq!(arrive(&mut admission), AdmissionDecision::Admit(HandshakeSlot::Reserved));
-        admission.over(HandshakeSlot::Open);
-        assert_eq!(arrive(&mut admission), AdmissionDecision::Admit(HandshakeSlot::Open), "an open one first");
-        let AdmissionStats { admitted, admitted_reserved, rejected: refused, .. } = *admission.counters();
-        assert_eq!((admitted, admitted_reserved, refused), (12, 3, 1));
+        admission.release(HandshakeSlot::Regular);
+        assert_eq!(
+            arrive(&mut admission),
+            AdmissionDecision::Admit(HandshakeSlot::Regular),
+            "regular slots are used first"
+        );
+        let AdmissionStats { admitted, admitted_reserved, rejected, .. } = *admission.counters();
+        assert_eq!((admitted, admitted_reserved, rejected), (12, 3, 1));
     }
 
     /// The tenth failure within ten seconds throttles the source for ten seconds.
@@ -337,53 +356,61 @@ mod tests {
     fn ten_failures_in_ten_seconds_throttle_source() {
         let start = Instant::now();
         let fail = |pause: u64, times: u64| {
-            let mut admission = Admission::new(ROOM);
-            (0..times).for_each(|n| admission.failed(v4(1), true, later(start, n * pause)));
+            let mut admission = Admission::new(LIMITS);
+            (0..times).for_each(|n| admission.record_failure(v4(1), true, later(start, n * pause)));
             (admission, later(start, (times - 1) * pause))
         };
         let (mut nine, now) = fail(0, 9);
-        assert_eq!(nine.arrived(v4(1), true, || false, now), AdmissionDecision::Admit(HandshakeSlot::Open));
+        assert_eq!(nine.on_first_packet(v4(1), true, || false, now), AdmissionDecision::Admit(HandshakeSlot::Regular));
         let (mut slow, now) = fail(1112, 20);
         assert_eq!(
-            slow.arrived(v4(1), true, || false, now),
-            AdmissionDecision::Admit(HandshakeSlot::Open),
+            slow.on_first_packet(v4(1), true, || false, now),
+            AdmissionDecision::Admit(HandshakeSlot::Regular),
             "never ten in ten seconds"
         );
         let (mut ten, now) = fail(1111, 10);
-        for is_proven in [true, false] {
-            assert_eq!(ten.arrived(v4(1), is_proven, || false, now), AdmissionDecision::Ignore);
-            assert_eq!(ten.arrived(v4(1), is_proven, || false, later(now, 9_999)), AdmissionDecision::Ignore);
+        for is_validated in [true, false] {
+            assert_eq!(ten.on_first_packet(v4(1), is_validated, || false, now), AdmissionDecision::Ignore);
+            assert_eq!(
+                ten.on_first_packet(v4(1), is_validated, || false, later(now, 9_999)),
+                AdmissionDecision::Ignore
+            );
         }
         assert_eq!(
-            ten.arrived(v4(2), true, || false, now),
-            AdmissionDecision::Admit(HandshakeSlot::Open),
+            ten.on_first_packet(v4(2), true, || false, now),
+            AdmissionDecision::Admit(HandshakeSlot::Regular),
             "another source"
         );
         assert_eq!(
-            ten.arrived(v4(1), true, || false, later(now, 10_000)),
-            AdmissionDecision::Admit(HandshakeSlot::Open),
-            "it is over"
+            ten.on_first_packet(v4(1), true, || false, later(now, 10_000)),
+            AdmissionDecision::Admit(HandshakeSlot::Regular),
+            "the throttling has ended"
         );
-        let AdmissionStats { failed, ignored_throttled: ignored_failing, sources_throttled: sources_ignored, .. } =
-            *ten.counters();
-        assert_eq!((failed, ignored_failing, sources_ignored), (10, 4, 1));
+        let AdmissionStats { failed, ignored_throttled, sources_throttled, .. } = *ten.counters();
+        assert_eq!((failed, ignored_throttled, sources_throttled), (10, 4, 1));
     }
 
     /// An attacker can forge source addresses, but cannot have another source ignored.
     #[test]
     fn failures_from_unvalidated_address_only_cause_retry() {
         let now = Instant::now();
-        let mut admission = Admission::new(ROOM);
-        (0..1000).for_each(|_| admission.failed(v4(1), false, now));
-        assert_eq!(admission.arrived(v4(1), false, || false, now), AdmissionDecision::Retry);
-        assert_eq!(admission.arrived(v4(1), true, || false, now), AdmissionDecision::Admit(HandshakeSlot::Open));
-        assert_eq!(admission.arrived(v4(2), false, || false, now), AdmissionDecision::Admit(HandshakeSlot::Open));
-        let soon = later(now, 9_999);
-        assert_eq!(admission.arrived(v4(1), false, || false, soon), AdmissionDecision::Retry);
-        admission.over(HandshakeSlot::Open);
+        let mut admission = Admission::new(LIMITS);
+        (0..1000).for_each(|_| admission.record_failure(v4(1), false, now));
+        assert_eq!(admission.on_first_packet(v4(1), false, || false, now), AdmissionDecision::Retry);
         assert_eq!(
-            admission.arrived(v4(1), false, || false, later(now, 10_000)),
-            AdmissionDecision::Admit(HandshakeSlot::Open)
+            admission.on_first_packet(v4(1), true, || false, now),
+            AdmissionDecision::Admit(HandshakeSlot::Regular)
+        );
+        assert_eq!(
+            admission.on_first_packet(v4(2), false, || false, now),
+            AdmissionDecision::Admit(HandshakeSlot::Regular)
+        );
+        let soon = later(now, 9_999);
+        assert_eq!(admission.on_first_packet(v4(1), false, || false, soon), AdmissionDecision::Retry);
+        admission.release(HandshakeSlot::Regular);
+        assert_eq!(
+            admission.on_first_packet(v4(1), false, || false, later(now, 10_000)),
+            AdmissionDecision::Admit(HandshakeSlot::Regular)
         );
     }
 
@@ -391,14 +418,20 @@ mod tests {
     #[test]
     fn failures_at_shared_address_do_not_throttle_members() {
         let now = Instant::now();
-        let mut admission = Admission::new(ROOM);
-        (0..10).for_each(|_| admission.failed(v4(1), true, now));
-        assert_eq!(admission.arrived(v4(1), false, || true, now), AdmissionDecision::Retry);
+        let mut admission = Admission::new(LIMITS);
+        (0..10).for_each(|_| admission.record_failure(v4(1), true, now));
+        assert_eq!(admission.on_first_packet(v4(1), false, || true, now), AdmissionDecision::Retry);
         for _ in 0..8 {
-            assert_eq!(admission.arrived(v4(1), true, || true, now), AdmissionDecision::Admit(HandshakeSlot::Open));
+            assert_eq!(
+                admission.on_first_packet(v4(1), true, || true, now),
+                AdmissionDecision::Admit(HandshakeSlot::Regular)
+            );
         }
-        assert_eq!(admission.arrived(v4(1), true, || true, now), AdmissionDecision::Refuse);
-        assert_eq!(admission.arrived(v4(2), true, || true, now), AdmissionDecision::Admit(HandshakeSlot::Reserved));
+        assert_eq!(admission.on_first_packet(v4(1), true, || true, now), AdmissionDecision::Reject);
+        assert_eq!(
+            admission.on_first_packet(v4(2), true, || true, now),
+            AdmissionDecision::Admit(HandshakeSlot::Reserved)
+        );
     }
 
     /// An IPv4 address is one source, also in its IPv6-mapped form. For IPv6, the first 64 bits are the source.
@@ -412,9 +445,9 @@ mod tests {
             ("10.0.0.1", "::ffff:10.0.0.1", true),
             ("10.0.0.1", "10.0.0.2", false),
         ] {
-            let mut admission = Admission::new(ROOM);
-            (0..10).for_each(|_| admission.failed(of(one), true, now));
-            let is_ignored = admission.arrived(of(other), true, || false, now) == AdmissionDecision::Ignore;
+            let mut admission = Admission::new(LIMITS);
+            (0..10).for_each(|_| admission.record_failure(of(one), true, now));
+            let is_ignored = admission.on_first_packet(of(other), true, || false, now) == AdmissionDecision::Ignore;
             assert_eq!(is_ignored, is_same, "{one} {other}");
         }
     }
@@ -424,19 +457,19 @@ mod tests {
     fn oldest_throttled_source_is_evicted_at_limit() {
         let now = Instant::now();
         let source = |n: usize| IpAddr::from((0x0b00_0000 + n as u32).to_be_bytes());
-        let mut admission = Admission::new(ROOM);
+        let mut admission = Admission::new(LIMITS);
         for n in 0..MAX_SOURCES {
-            (0..10).for_each(|_| admission.failed(source(n), true, now));
+            (0..10).for_each(|_| admission.record_failure(source(n), true, now));
         }
         // Updated again, so it is no longer the oldest.
-        admission.failed(source(0), true, now);
+        admission.record_failure(source(0), true, now);
         let ignored = |admission: &mut Admission, n| {
-            admission.arrived(source(n), false, || false, now) == AdmissionDecision::Ignore
+            admission.on_first_packet(source(n), false, || false, now) == AdmissionDecision::Ignore
         };
         assert!([0, 1, MAX_SOURCES - 1].into_iter().all(|n| ignored(&mut admission, n)));
-        admission.failed(source(MAX_SOURCES), true, now);
-        assert_eq!(admission.charged.known.len(), MAX_SOURCES);
-        assert_eq!(admission.charged.turns.len(), MAX_SOURCES);
+        admission.record_failure(source(MAX_SOURCES), true, now);
+        assert_eq!(admission.validated_failures.entries.len(), MAX_SOURCES);
+        assert_eq!(admission.validated_failures.by_age.len(), MAX_SOURCES);
         assert!(ignored(&mut admission, 0) && !ignored(&mut admission, 1) && ignored(&mut admission, 2));
     }
 }

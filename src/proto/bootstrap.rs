@@ -15,7 +15,7 @@ pub(crate) enum BootstrapPlan {
     Found,
     /// The nodes list each other as seeds. The node with the lowest name founds the cluster once all of them are up
     /// and none is ready.
-    Contacts(Vec<NodeName>),
+    Seeds(Vec<NodeName>),
     /// The node with the lowest name founds the cluster once this number of nodes is up, including itself, and none is
     /// ready.
     Expect(usize),
@@ -24,26 +24,17 @@ pub(crate) enum BootstrapPlan {
 #[derive(Clone, Debug)]
 pub(crate) enum Input {
     /// A session with the peer started.
-    Up {
-        peer: NodeId,
-    },
-    Down {
-        peer: NodeId,
-    },
+    Up { peer: NodeId },
+    /// The session with the peer ended.
+    Down { peer: NodeId },
     /// The peer announced that it is ready.
-    PeerReady {
-        peer: NodeId,
-    },
+    PeerReady { peer: NodeId },
     /// This node has received all names and groups of the peer.
-    Synced {
-        peer: NodeId,
-    },
-    Live {
-        node: NodeId,
-    },
-    Gone {
-        node: NodeId,
-    },
+    Synced { peer: NodeId },
+    /// The node became a live member.
+    Live { node: NodeId },
+    /// The node is no longer a live member.
+    Gone { node: NodeId },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +44,7 @@ pub(crate) enum Output {
     /// This node is ready.
     Ready { is_founder: bool },
     /// Notify the peer that this node is ready.
-    Tell { peer: NodeId },
+    SendReady { peer: NodeId },
 }
 
 /// State machine that decides when one node is ready.
@@ -63,7 +54,7 @@ pub(crate) struct Bootstrap {
     plan: BootstrapPlan,
     /// Time for which the conditions for founding must hold before this node founds the cluster. Membership lists of
     /// other nodes may still be on their way.
-    settle: Duration,
+    settle_delay: Duration,
     is_ready: bool,
     /// Peers with a session, and whether they are ready.
     peers: BTreeMap<NodeId, bool>,
@@ -75,13 +66,13 @@ pub(crate) struct Bootstrap {
 }
 
 impl Bootstrap {
-    pub(crate) fn new(id: NodeId, plan: BootstrapPlan, settle: Duration, now: Instant) -> Self {
+    pub(crate) fn new(id: NodeId, plan: BootstrapPlan, settle_delay: Duration, now: Instant) -> Self {
         let (peers, live, outputs) = (BTreeMap::new(), BTreeSet::new(), VecDeque::new());
-        let mut this = Self { id, plan, settle, is_ready: false, peers, live, source: None, due: None, outputs };
+        let mut this = Self { id, plan, settle_delay, is_ready: false, peers, live, source: None, due: None, outputs };
         if matches!(this.plan, BootstrapPlan::Found | BootstrapPlan::Expect(0 | 1)) {
-            this.ready(true);
+            this.become_ready(true);
         }
-        this.look(now);
+        this.advance(now);
         this
     }
 
@@ -101,7 +92,7 @@ impl Bootstrap {
         match input {
             Input::Up { peer } => {
                 if self.is_ready {
-                    self.outputs.push_back(Output::Tell { peer: peer.clone() });
+                    self.outputs.push_back(Output::SendReady { peer: peer.clone() });
                 }
                 self.peers.insert(peer, false);
             }
@@ -116,33 +107,33 @@ impl Bootstrap {
             }
             Input::Synced { peer } => {
                 if self.source.as_ref() == Some(&peer) {
-                    self.ready(false);
+                    self.become_ready(false);
                 }
             }
             Input::Live { node } => drop(self.live.insert(node)),
             Input::Gone { node } => drop(self.live.remove(&node)),
         }
-        self.look(now);
+        self.advance(now);
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         if self.due.is_some_and(|due| due <= now) {
             self.due = None;
             if self.should_found_cluster() {
-                self.ready(true);
+                self.become_ready(true);
             }
         }
     }
 
-    fn ready(&mut self, is_founder: bool) {
+    fn become_ready(&mut self, is_founder: bool) {
         self.is_ready = true;
         (self.due, self.source) = (None, None);
         self.outputs.push_back(Output::Ready { is_founder });
-        self.outputs.extend(self.peers.keys().map(|peer| Output::Tell { peer: peer.clone() }));
+        self.outputs.extend(self.peers.keys().map(|peer| Output::SendReady { peer: peer.clone() }));
     }
 
     /// Starts to sync with a ready peer, or starts the timer for founding the cluster.
-    fn look(&mut self, now: Instant) {
+    fn advance(&mut self, now: Instant) {
         if self.is_ready {
             return;
         }
@@ -155,7 +146,7 @@ impl Bootstrap {
         if !self.should_found_cluster() {
             self.due = None;
         } else if self.due.is_none() {
-            self.due = Some(now + self.settle);
+            self.due = Some(now + self.settle_delay);
         }
     }
 
@@ -168,7 +159,7 @@ impl Bootstrap {
         let is_up = |name: &NodeName| name == own || self.peers.keys().any(|peer| peer.name() == name);
         let all_up = match &self.plan {
             BootstrapPlan::Found => true,
-            BootstrapPlan::Contacts(names) => names.iter().all(is_up),
+            BootstrapPlan::Seeds(names) => names.iter().all(is_up),
             BootstrapPlan::Expect(count) => {
                 let others = self.peers.keys().chain(&self.live).filter(|node| node.name() != own);
                 others.collect::<BTreeSet<_>>().len() + 1 >= *count
@@ -184,17 +175,17 @@ impl Bootstrap {
 mod tests {
     use super::*;
 
-    const SETTLE: Duration = Duration::from_secs(1);
+    const SETTLE_DELAY: Duration = Duration::from_secs(1);
 
     fn node(text: &str) -> NodeId {
         NodeId::new(NodeName::parse(text).unwrap(), 1)
     }
 
-    fn contacts(names: &[&str]) -> BootstrapPlan {
-        BootstrapPlan::Contacts(names.iter().map(|name| NodeName::parse(name).unwrap()).collect())
+    fn seeds(names: &[&str]) -> BootstrapPlan {
+        BootstrapPlan::Seeds(names.iter().map(|name| NodeName::parse(name).unwrap()).collect())
     }
 
-    fn all(bootstrap: &mut Bootstrap) -> Vec<Output> {
+    fn outputs(bootstrap: &mut Bootstrap) -> Vec<Output> {
         std::iter::from_fn(|| bootstrap.poll_output()).collect()
     }
 
@@ -206,56 +197,56 @@ mod tests {
     #[test]
     fn node_without_seeds_founds_and_informs_joining_nodes() {
         let now = Instant::now();
-        let mut a = Bootstrap::new(node("a@h"), BootstrapPlan::Found, SETTLE, now);
-        assert_eq!(all(&mut a), [Output::Ready { is_founder: true }]);
+        let mut a = Bootstrap::new(node("a@h"), BootstrapPlan::Found, SETTLE_DELAY, now);
+        assert_eq!(outputs(&mut a), [Output::Ready { is_founder: true }]);
         up(&mut a, "b@h", now);
-        assert_eq!(all(&mut a), [Output::Tell { peer: node("b@h") }]);
+        assert_eq!(outputs(&mut a), [Output::SendReady { peer: node("b@h") }]);
     }
 
     #[test]
     fn joining_node_is_ready_after_sync_with_ready_node() {
         let now = Instant::now();
-        let mut b = Bootstrap::new(node("b@h"), contacts(&["a@h"]), SETTLE, now);
+        let mut b = Bootstrap::new(node("b@h"), seeds(&["a@h"]), SETTLE_DELAY, now);
         up(&mut b, "a@h", now);
-        assert_eq!(all(&mut b), []);
+        assert_eq!(outputs(&mut b), []);
         b.handle(Input::PeerReady { peer: node("a@h") }, now);
-        assert_eq!(all(&mut b), [Output::SyncWith { peer: node("a@h") }]);
+        assert_eq!(outputs(&mut b), [Output::SyncWith { peer: node("a@h") }]);
         b.handle(Input::Synced { peer: node("a@h") }, now);
-        assert_eq!(all(&mut b), [Output::Ready { is_founder: false }, Output::Tell { peer: node("a@h") }]);
+        assert_eq!(outputs(&mut b), [Output::Ready { is_founder: false }, Output::SendReady { peer: node("a@h") }]);
         assert!(b.is_ready());
     }
 
     #[test]
     fn joining_node_syncs_with_next_peer_after_disconnect() {
         let now = Instant::now();
-        let mut c = Bootstrap::new(node("c@h"), contacts(&["a@h", "b@h"]), SETTLE, now);
+        let mut c = Bootstrap::new(node("c@h"), seeds(&["a@h", "b@h"]), SETTLE_DELAY, now);
         for peer in ["a@h", "b@h"] {
             up(&mut c, peer, now);
             c.handle(Input::PeerReady { peer: node(peer) }, now);
         }
-        assert_eq!(all(&mut c), [Output::SyncWith { peer: node("a@h") }]);
+        assert_eq!(outputs(&mut c), [Output::SyncWith { peer: node("a@h") }]);
         c.handle(Input::Down { peer: node("a@h") }, now);
-        assert_eq!(all(&mut c), [Output::SyncWith { peer: node("b@h") }]);
+        assert_eq!(outputs(&mut c), [Output::SyncWith { peer: node("b@h") }]);
         c.handle(Input::Synced { peer: node("a@h") }, now);
-        assert!(!c.is_ready(), "that was the other one");
+        assert!(!c.is_ready(), "a is no longer the source of the sync");
     }
 
     /// Among nodes that list each other, only the one with the lowest name founds the cluster, after all are up and
-    /// the settle time has passed.
+    /// the settle delay has passed.
     #[test]
     fn lowest_name_founds_cluster_among_mutual_seeds() {
         let now = Instant::now();
         let names = ["a@h", "b@h", "c@h"];
         for own in names {
             let others: Vec<&str> = names.into_iter().filter(|name| *name != own).collect();
-            let mut bootstrap = Bootstrap::new(node(own), contacts(&others), SETTLE, now);
+            let mut bootstrap = Bootstrap::new(node(own), seeds(&others), SETTLE_DELAY, now);
             up(&mut bootstrap, others[0], now);
-            assert_eq!(bootstrap.poll_timeout(), None, "one is missing");
+            assert_eq!(bootstrap.poll_timeout(), None, "one seed is not up yet");
             up(&mut bootstrap, others[1], now);
-            assert_eq!(bootstrap.poll_timeout(), (own == "a@h").then_some(now + SETTLE), "{own}");
-            bootstrap.handle_timeout(now + SETTLE - Duration::from_nanos(1));
-            assert!(!bootstrap.is_ready(), "a moment too early");
-            bootstrap.handle_timeout(now + SETTLE);
+            assert_eq!(bootstrap.poll_timeout(), (own == "a@h").then_some(now + SETTLE_DELAY), "{own}");
+            bootstrap.handle_timeout(now + SETTLE_DELAY - Duration::from_nanos(1));
+            assert!(!bootstrap.is_ready(), "the settle delay has not passed yet");
+            bootstrap.handle_timeout(now + SETTLE_DELAY);
             assert_eq!(bootstrap.is_ready(), own == "a@h", "{own}");
         }
     }
@@ -264,7 +255,7 @@ mod tests {
     #[test]
     fn founding_waits_for_sessions_with_all_live_members() {
         let now = Instant::now();
-        let mut a = Bootstrap::new(node("a@h"), contacts(&["b@h"]), SETTLE, now);
+        let mut a = Bootstrap::new(node("a@h"), seeds(&["b@h"]), SETTLE_DELAY, now);
         up(&mut a, "b@h", now);
         assert!(a.poll_timeout().is_some());
         a.handle(Input::Live { node: node("z@h") }, now);
@@ -272,19 +263,19 @@ mod tests {
         a.handle(Input::Up { peer: node("z@h") }, now);
         assert!(a.poll_timeout().is_some());
         a.handle(Input::PeerReady { peer: node("z@h") }, now);
-        assert_eq!((a.poll_timeout(), all(&mut a)), (None, vec![Output::SyncWith { peer: node("z@h") }]));
+        assert_eq!((a.poll_timeout(), outputs(&mut a)), (None, vec![Output::SyncWith { peer: node("z@h") }]));
     }
 
     #[test]
     fn node_founds_cluster_once_expected_nodes_are_up() {
         let now = Instant::now();
-        let mut a = Bootstrap::new(node("a@h"), BootstrapPlan::Expect(3), SETTLE, now);
+        let mut a = Bootstrap::new(node("a@h"), BootstrapPlan::Expect(3), SETTLE_DELAY, now);
         up(&mut a, "b@h", now);
         assert_eq!(a.poll_timeout(), None);
         up(&mut a, "c@h", now);
-        a.handle_timeout(now + SETTLE);
-        assert_eq!(all(&mut a)[0], Output::Ready { is_founder: true });
-        let alone = Bootstrap::new(node("a@h"), BootstrapPlan::Expect(1), SETTLE, now);
+        a.handle_timeout(now + SETTLE_DELAY);
+        assert_eq!(outputs(&mut a)[0], Output::Ready { is_founder: true });
+        let alone = Bootstrap::new(node("a@h"), BootstrapPlan::Expect(1), SETTLE_DELAY, now);
         assert!(alone.is_ready());
     }
 }

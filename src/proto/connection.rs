@@ -49,11 +49,11 @@ pub(crate) enum Output {
     },
     /// Finish this side's streams, then report with [`ConnectionTimers::streams_finished`].
     FinishStreams,
-    SendStop {
+    SendGoAway {
         code: CloseCode,
         streams: u64,
     },
-    SendStopped,
+    SendGoAwayAck,
     /// Close now with this code, which tells whether the session continues.
     Close(CloseCode),
 }
@@ -61,77 +61,77 @@ pub(crate) enum Output {
 /// Timers of an established connection.
 #[derive(Debug)]
 pub(crate) struct ConnectionTimers {
-    times: Timeouts,
+    timeouts: Timeouts,
     /// Time since which something is outstanding.
-    outstanding: Option<Instant>,
-    /// Sequence number of the last ping, and whether anything was written after it.
-    ping: u64,
-    sent_since_ping: bool,
-    pinged: Option<Instant>,
+    outstanding_since: Option<Instant>,
+    /// Sequence number of the last ping.
+    ping_seq: u64,
+    has_written_since_ping: bool,
+    last_ping: Option<Instant>,
     last_packet: Instant,
     /// Time at which data of the session last arrived.
-    received: Option<Instant>,
-    used: Instant,
+    last_received: Option<Instant>,
+    last_used: Instant,
     calls: usize,
-    stop: GoAwayState,
+    goaway: GoAwayState,
 }
 
 #[derive(Debug, Default)]
 struct GoAwayState {
     /// Reason for the graceful close, once it has started.
     code: Option<CloseCode>,
-    sent: bool,
+    is_sent: bool,
     /// Number of streams that the peer opened, from its GOAWAY.
     peer_streams: Option<u64>,
     /// Number of the peer's streams that were read to the end.
-    read: u64,
+    streams_read: u64,
     is_ack_sent: bool,
     is_ack_received: bool,
 }
 
 impl ConnectionTimers {
-    pub(crate) fn new(times: Timeouts, now: Instant) -> Self {
+    pub(crate) fn new(timeouts: Timeouts, now: Instant) -> Self {
         Self {
-            times,
-            outstanding: None,
-            ping: 0,
-            sent_since_ping: false,
-            pinged: None,
+            timeouts,
+            outstanding_since: None,
+            ping_seq: 0,
+            has_written_since_ping: false,
+            last_ping: None,
             last_packet: now,
-            received: None,
-            used: now,
+            last_received: None,
+            last_used: now,
             calls: 0,
-            stop: GoAwayState::default(),
+            goaway: GoAwayState::default(),
         }
     }
 
     /// Changes what happens to the connection when it is unused.
     pub(crate) fn set_idle(&mut self, idle: Idle) {
-        self.times.idle = idle;
+        self.timeouts.idle = idle;
     }
 
     /// Records a write that the peer may not receive.
     pub(crate) fn on_write(&mut self, now: Instant) {
-        self.used = now;
-        self.sent_since_ping = true;
+        self.last_used = now;
+        self.has_written_since_ping = true;
         self.mark_outstanding(now);
     }
 
     /// Records data of the session from the peer.
     pub(crate) fn received(&mut self, now: Instant) {
-        self.used = now;
+        self.last_used = now;
         self.last_packet = now;
-        self.received = Some(now);
+        self.last_received = Some(now);
     }
 
     /// Records traffic that detects its own loss, such as membership probes. It resets only the idle timeout.
     pub(crate) fn on_use(&mut self, now: Instant) {
-        self.used = now;
+        self.last_used = now;
     }
 
     /// Returns the time at which data of the session last arrived.
     pub(crate) fn last_received(&self) -> Option<Instant> {
-        self.received
+        self.last_received
     }
 
     /// Records any packet from the peer.
@@ -151,141 +151,141 @@ impl ConnectionTimers {
 
     pub(crate) fn pong(&mut self, seq: u64, now: Instant) {
         self.on_packet(now);
-        if seq == self.ping && !self.sent_since_ping && self.calls == 0 && !self.is_stopping() {
-            self.outstanding = None;
+        if seq == self.ping_seq && !self.has_written_since_ping && self.calls == 0 && !self.is_stopping() {
+            self.outstanding_since = None;
         }
     }
 
     /// Starts the graceful close, unless it has started already.
     pub(crate) fn start_goaway(&mut self, code: CloseCode, now: Instant) -> Option<Output> {
-        if let Some(begun) = self.stop.code {
+        if let Some(current) = self.goaway.code {
             // A code that ends the session replaces one that keeps it.
-            if begun.keeps_session() && !code.keeps_session() {
-                self.stop.code = Some(code);
+            if current.keeps_session() && !code.keeps_session() {
+                self.goaway.code = Some(code);
             }
             return None;
         }
-        self.stop.code = Some(code);
+        self.goaway.code = Some(code);
         self.mark_outstanding(now);
         Some(Output::FinishStreams)
     }
 
     /// Whether a response of the peer is outstanding.
     pub(crate) fn is_waiting(&self) -> bool {
-        self.outstanding.is_some()
+        self.outstanding_since.is_some()
     }
 
     /// Whether this side has read all data of the peer and finished its own streams.
     pub(crate) fn is_goaway_complete(&self) -> bool {
-        self.stop.is_ack_sent
+        self.goaway.is_ack_sent
     }
 
     /// Returns the reason for the graceful close.
     pub(crate) fn stop_code(&self) -> CloseCode {
-        self.stop.code.unwrap_or(CloseCode::IDLE)
+        self.goaway.code.unwrap_or(CloseCode::IDLE)
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        self.stop.code.is_some()
+        self.goaway.code.is_some()
     }
 
     /// Called when all streams of this side are finished. `streams` is the number that it had opened.
     pub(crate) fn streams_finished(&mut self, streams: u64) -> Vec<Output> {
         let code = self.stop_code();
-        self.stop.sent = true;
-        let mut outputs = vec![Output::SendStop { code, streams }];
-        outputs.extend(self.settle());
+        self.goaway.is_sent = true;
+        let mut outputs = vec![Output::SendGoAway { code, streams }];
+        outputs.extend(self.advance_goaway());
         outputs
     }
 
     /// Handles the peer's GOAWAY. `streams` is the number of streams that the peer had opened.
     pub(crate) fn on_goaway(&mut self, code: CloseCode, streams: u64, now: Instant) -> Vec<Output> {
-        self.stop.peer_streams = Some(streams);
+        self.goaway.peer_streams = Some(streams);
         let mut outputs: Vec<_> = self.start_goaway(code, now).into_iter().collect();
-        outputs.extend(self.settle());
+        outputs.extend(self.advance_goaway());
         outputs
     }
 
     /// Called when one of the peer's streams was read to its end.
     pub(crate) fn stream_read(&mut self) -> Vec<Output> {
-        self.stop.read += 1;
-        self.settle()
+        self.goaway.streams_read += 1;
+        self.advance_goaway()
     }
 
     pub(crate) fn on_goaway_ack(&mut self) -> Vec<Output> {
-        self.stop.is_ack_received = true;
-        self.settle()
+        self.goaway.is_ack_received = true;
+        self.advance_goaway()
     }
 
-    fn settle(&mut self) -> Vec<Output> {
-        let stop = &mut self.stop;
+    fn advance_goaway(&mut self) -> Vec<Output> {
+        let goaway = &mut self.goaway;
         let mut outputs = Vec::new();
-        if !stop.is_ack_sent && stop.sent && stop.peer_streams.is_some_and(|all| stop.read >= all) {
-            stop.is_ack_sent = true;
-            outputs.push(Output::SendStopped);
+        if !goaway.is_ack_sent && goaway.is_sent && goaway.peer_streams.is_some_and(|all| goaway.streams_read >= all) {
+            goaway.is_ack_sent = true;
+            outputs.push(Output::SendGoAwayAck);
         }
-        if stop.is_ack_sent && stop.is_ack_received {
-            outputs.push(Output::Close(stop.code.unwrap_or(CloseCode::IDLE)));
+        if goaway.is_ack_sent && goaway.is_ack_received {
+            outputs.push(Output::Close(goaway.code.unwrap_or(CloseCode::IDLE)));
         }
         outputs
     }
 
     fn mark_outstanding(&mut self, now: Instant) {
-        if self.outstanding.is_none() {
-            self.outstanding = Some(now);
+        if self.outstanding_since.is_none() {
+            self.outstanding_since = Some(now);
         }
     }
 
     /// Returns the time of the next call to [`handle_timeout`](Self::handle_timeout).
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        match self.outstanding {
-            Some(since) => Some(self.ask_at(since).min(self.lost_at(since))),
+        match self.outstanding_since {
+            Some(since) => Some(self.next_ping_at(since).min(self.lost_at(since))),
             None if self.is_stopping() => None,
-            None => Some(self.used + self.times.idle.after()),
+            None => Some(self.last_used + self.timeouts.idle.after()),
         }
     }
 
     /// Returns the time of the next ping. Unanswered pings are repeated at a short interval, so that a healed path is
     /// noticed at once, although QUIC's own probes have backed off.
-    fn ask_at(&self, since: Instant) -> Instant {
-        let answered = self.last_packet.max(since);
-        match self.pinged {
-            Some(pinged) if pinged > answered => pinged + self.times.ping_retry_interval,
-            Some(pinged) => pinged.max(since) + self.times.ping_interval,
-            None => since + self.times.ping_interval,
+    fn next_ping_at(&self, since: Instant) -> Instant {
+        let last_response = self.last_packet.max(since);
+        match self.last_ping {
+            Some(last_ping) if last_ping > last_response => last_ping + self.timeouts.ping_retry_interval,
+            Some(last_ping) => last_ping.max(since) + self.timeouts.ping_interval,
+            None => since + self.timeouts.ping_interval,
         }
     }
 
     fn lost_at(&self, since: Instant) -> Instant {
-        self.last_packet.max(since) + self.times.liveness_timeout
+        self.last_packet.max(since) + self.timeouts.liveness_timeout
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) -> Vec<Output> {
-        let Some(since) = self.outstanding else {
-            if self.is_stopping() || now < self.used + self.times.idle.after() {
+        let Some(since) = self.outstanding_since else {
+            if self.is_stopping() || now < self.last_used + self.timeouts.idle.after() {
                 return vec![];
             }
-            return match self.times.idle {
+            return match self.timeouts.idle {
                 Idle::Close(_) => self.start_goaway(CloseCode::IDLE, now).into_iter().collect(),
                 Idle::KeepAlive(_) => {
                     self.on_write(now);
-                    self.ask(now)
+                    self.send_ping(now)
                 }
             };
         };
         if now >= self.lost_at(since) {
             // If both sides agreed to end the session, it ends normally even if the peer's last packets are lost.
-            let is_over = self.stop.is_ack_sent && !self.stop_code().keeps_session();
-            return vec![Output::Close(if is_over { self.stop_code() } else { CloseCode::LIVENESS_TIMEOUT })];
+            let has_session_ended = self.goaway.is_ack_sent && !self.stop_code().keeps_session();
+            return vec![Output::Close(if has_session_ended { self.stop_code() } else { CloseCode::LIVENESS_TIMEOUT })];
         }
-        if now < self.ask_at(since) { vec![] } else { self.ask(now) }
+        if now < self.next_ping_at(since) { vec![] } else { self.send_ping(now) }
     }
 
-    fn ask(&mut self, now: Instant) -> Vec<Output> {
-        self.ping += 1;
-        self.sent_since_ping = false;
-        self.pinged = Some(now);
-        vec![Output::SendPing { seq: self.ping }]
+    fn send_ping(&mut self, now: Instant) -> Vec<Output> {
+        self.ping_seq += 1;
+        self.has_written_since_ping = false;
+        self.last_ping = Some(now);
+        vec![Output::SendPing { seq: self.ping_seq }]
     }
 }
 
@@ -293,7 +293,7 @@ impl ConnectionTimers {
 mod tests {
     use super::*;
 
-    const TIMES: Timeouts = Timeouts {
+    const TIMEOUTS: Timeouts = Timeouts {
         ping_interval: Duration::from_secs(3),
         ping_retry_interval: Duration::from_millis(500),
         liveness_timeout: Duration::from_secs(10),
@@ -307,7 +307,7 @@ mod tests {
     #[test]
     fn unused_connection_sends_no_pings_and_closes_when_idle() {
         let t0 = Instant::now();
-        let mut connection = ConnectionTimers::new(TIMES, t0);
+        let mut connection = ConnectionTimers::new(TIMEOUTS, t0);
         assert_eq!(connection.poll_timeout(), Some(t0 + secs(60)));
         assert_eq!(connection.handle_timeout(t0 + secs(60) - Duration::from_nanos(1)), vec![]);
         assert_eq!(connection.handle_timeout(t0 + secs(60)), vec![Output::FinishStreams]);
@@ -316,7 +316,7 @@ mod tests {
     #[test]
     fn membership_traffic_postpones_idle_timeout_without_pings() {
         let t0 = Instant::now();
-        let mut connection = ConnectionTimers::new(TIMES, t0);
+        let mut connection = ConnectionTimers::new(TIMEOUTS, t0);
         connection.on_use(t0 + secs(50));
         assert!(!connection.is_waiting());
         assert_eq!(connection.last_received(), None);
@@ -329,7 +329,7 @@ mod tests {
     #[test]
     fn keep_alive_connection_sends_periodic_pings() {
         let t0 = Instant::now();
-        let mut connection = ConnectionTimers::new(Timeouts { idle: Idle::KeepAlive(secs(20)), ..TIMES }, t0);
+        let mut connection = ConnectionTimers::new(Timeouts { idle: Idle::KeepAlive(secs(20)), ..TIMEOUTS }, t0);
         for n in 1..10 {
             let now = t0 + n * secs(20);
             assert_eq!(connection.poll_timeout(), Some(now));
@@ -341,13 +341,13 @@ mod tests {
     #[test]
     fn unacknowledged_write_sends_pings_until_liveness_timeout() {
         let t0 = Instant::now();
-        let mut connection = ConnectionTimers::new(TIMES, t0);
+        let mut connection = ConnectionTimers::new(TIMEOUTS, t0);
         connection.on_write(t0);
-        let mut asked = Vec::new();
+        let mut pings = Vec::new();
         loop {
             let now = connection.poll_timeout().unwrap();
             match connection.handle_timeout(now)[..] {
-                [Output::SendPing { .. }] => asked.push((now - t0).as_millis()),
+                [Output::SendPing { .. }] => pings.push((now - t0).as_millis()),
                 [Output::Close(code)] => {
                     assert_eq!((code, now), (CloseCode::LIVENESS_TIMEOUT, t0 + secs(10)));
                     break;
@@ -355,7 +355,7 @@ mod tests {
                 ref other => panic!("{other:?}"),
             }
         }
-        assert_eq!(asked, (3000..10_000).step_by(500).collect::<Vec<_>>());
+        assert_eq!(pings, (3000..10_000).step_by(500).collect::<Vec<_>>());
     }
 
     #[test]
@@ -366,17 +366,17 @@ mod tests {
             (CloseCode::NORMAL, CloseCode::NORMAL),
             (CloseCode::IDLE, CloseCode::LIVENESS_TIMEOUT),
         ] {
-            let mut connection = ConnectionTimers::new(TIMES, t0);
+            let mut connection = ConnectionTimers::new(TIMEOUTS, t0);
             connection.on_goaway(code, 0, t0);
-            assert!(connection.streams_finished(0).contains(&Output::SendStopped));
-            assert_eq!(connection.handle_timeout(t0 + TIMES.liveness_timeout), vec![Output::Close(expected)]);
+            assert!(connection.streams_finished(0).contains(&Output::SendGoAwayAck));
+            assert_eq!(connection.handle_timeout(t0 + TIMEOUTS.liveness_timeout), vec![Output::Close(expected)]);
         }
     }
 
     #[test]
     fn responsive_peer_is_pinged_at_normal_interval() {
         let t0 = Instant::now();
-        let mut connection = ConnectionTimers::new(TIMES, t0);
+        let mut connection = ConnectionTimers::new(TIMEOUTS, t0);
         connection.calls_open(1, t0);
         for n in 1..20 {
             let now = connection.poll_timeout().unwrap();
@@ -391,7 +391,7 @@ mod tests {
     #[test]
     fn liveness_timeout_starts_when_data_is_written() {
         let t0 = Instant::now();
-        let mut connection = ConnectionTimers::new(TIMES, t0);
+        let mut connection = ConnectionTimers::new(TIMEOUTS, t0);
         connection.on_write(t0 + secs(50));
         assert_eq!(connection.handle_timeout(t0 + secs(53)), vec![Output::SendPing { seq: 1 }]);
         let last = t0 + secs(60);
@@ -402,7 +402,7 @@ mod tests {
     #[test]
     fn pong_confirms_only_writes_before_its_ping() {
         let t0 = Instant::now();
-        let mut connection = ConnectionTimers::new(TIMES, t0);
+        let mut connection = ConnectionTimers::new(TIMEOUTS, t0);
         connection.on_write(t0);
         connection.handle_timeout(t0 + secs(3));
         connection.pong(1, t0 + secs(3));
@@ -426,23 +426,26 @@ mod tests {
             let mut rng = fastrand::Rng::with_seed(seed);
             let t0 = Instant::now();
             let idle = if rng.bool() { Idle::Close(secs(60)) } else { Idle::KeepAlive(secs(20)) };
-            let mut connection = ConnectionTimers::new(Timeouts { idle, ..TIMES }, t0);
-            let (mut now, mut heard, mut waiting_since) = (t0, t0, None);
+            let mut connection = ConnectionTimers::new(Timeouts { idle, ..TIMEOUTS }, t0);
+            let (mut now, mut last_packet, mut waiting_since) = (t0, t0, None);
             for _ in 0..200 {
                 let event = now + Duration::from_millis(rng.u64(0..4000));
                 while let Some(due) = connection.poll_timeout().filter(|due| *due <= event) {
-                    assert!(due >= now, "seed {seed}: a moment that has passed");
+                    assert!(due >= now, "seed {seed}: the timeout is in the past");
                     now = due;
                     let outputs = connection.handle_timeout(now);
-                    assert_eq!(outputs.len(), 1, "seed {seed}: called for nothing");
+                    assert_eq!(outputs.len(), 1, "seed {seed}: a timeout must have one output");
                     if let [Output::Close(code)] = outputs[..] {
                         assert_eq!(code, CloseCode::LIVENESS_TIMEOUT, "seed {seed}");
-                        let silent = heard.max(waiting_since.expect("something was outstanding"));
-                        assert_eq!(now, silent + TIMES.liveness_timeout, "seed {seed}");
+                        let unresponsive_since = last_packet.max(waiting_since.expect("something was outstanding"));
+                        assert_eq!(now, unresponsive_since + TIMEOUTS.liveness_timeout, "seed {seed}");
                         continue 'seeds;
                     }
                     waiting_since = waiting_since.or_else(|| connection.is_waiting().then_some(now));
-                    assert!(connection.poll_timeout().is_none_or(|next| next > now), "seed {seed}: the clock spins");
+                    assert!(
+                        connection.poll_timeout().is_none_or(|next| next > now),
+                        "seed {seed}: the timer is due again at once"
+                    );
                 }
                 now = event;
                 match rng.u8(0..13) {
@@ -451,12 +454,12 @@ mod tests {
                     3 => connection.calls_open(rng.usize(0..2), now),
                     4 => drop(connection.start_goaway(CloseCode::IDLE, now)),
                     5..=7 => {
-                        connection.pong(connection.ping, now);
-                        heard = now;
+                        connection.pong(connection.ping_seq, now);
+                        last_packet = now;
                     }
                     8 => {
                         connection.received(now);
-                        heard = now;
+                        last_packet = now;
                     }
                     _ => {}
                 }
@@ -472,7 +475,7 @@ mod tests {
         let t0 = Instant::now();
         for seed in 0..2000 {
             let mut rng = fastrand::Rng::with_seed(seed);
-            let mut side = [ConnectionTimers::new(TIMES, t0), ConnectionTimers::new(TIMES, t0)];
+            let mut side = [ConnectionTimers::new(TIMEOUTS, t0), ConnectionTimers::new(TIMEOUTS, t0)];
             let opened = [rng.u64(0..3), rng.u64(0..3)];
             // Data in flight to each side. Streams arrive in any order, control frames in the order in which they were
             // sent.
@@ -482,16 +485,16 @@ mod tests {
             let mut closed = [None, None];
             let both = rng.bool();
             let first = rng.usize(0..2);
-            let apply = |who: usize,
+            let apply = |index: usize,
                          outputs: Vec<Output>,
                          control: &mut [std::collections::VecDeque<Output>; 2],
                          finishing: &mut [bool; 2],
                          closed: &mut [Option<CloseCode>; 2]| {
                 for output in outputs {
                     match output {
-                        Output::FinishStreams => finishing[who] = true,
-                        Output::Close(code) => closed[who] = Some(code),
-                        other => control[1 - who].push_back(other),
+                        Output::FinishStreams => finishing[index] = true,
+                        Output::Close(code) => closed[index] = Some(code),
+                        other => control[1 - index].push_back(other),
                     }
                 }
             };
@@ -502,27 +505,27 @@ mod tests {
                 apply(1 - first, out, &mut control, &mut finishing, &mut closed);
             }
             for _ in 0..200 {
-                let who = rng.usize(0..2);
-                if closed[who].is_some() {
+                let index = rng.usize(0..2);
+                if closed[index].is_some() {
                     continue;
                 }
                 let out = match rng.u8(0..3) {
-                    0 if finishing[who] => {
-                        finishing[who] = false;
-                        side[who].streams_finished(opened[who])
+                    0 if finishing[index] => {
+                        finishing[index] = false;
+                        side[index].streams_finished(opened[index])
                     }
-                    1 if unread[1 - who] > 0 && side[1 - who].is_stopping() => {
-                        unread[1 - who] -= 1;
-                        side[who].stream_read()
+                    1 if unread[1 - index] > 0 && side[1 - index].is_stopping() => {
+                        unread[1 - index] -= 1;
+                        side[index].stream_read()
                     }
-                    2 => match control[who].pop_front() {
-                        Some(Output::SendStop { code, streams }) => side[who].on_goaway(code, streams, t0),
-                        Some(Output::SendStopped) => side[who].on_goaway_ack(),
+                    2 => match control[index].pop_front() {
+                        Some(Output::SendGoAway { code, streams }) => side[index].on_goaway(code, streams, t0),
+                        Some(Output::SendGoAwayAck) => side[index].on_goaway_ack(),
                         _ => vec![],
                     },
                     _ => vec![],
                 };
-                apply(who, out, &mut control, &mut finishing, &mut closed);
+                apply(index, out, &mut control, &mut finishing, &mut closed);
                 if closed.iter().any(Option::is_some) {
                     assert_eq!(unread, [0, 0], "seed {seed}: closed with a stream unread");
                 }

@@ -1,4 +1,4 @@
-//! One election from the view of one node: who leads, and until when.
+//! State machine of one election on one node.
 //!
 //! Terms, votes and heartbeats follow Raft (Ongaro and Ousterhout, 2014), without its log. A voter votes once per
 //! term, and stores its vote before it responds. A candidate first sends a PreVote, so that a voter that was cut off
@@ -55,10 +55,10 @@ pub(crate) struct Params {
     /// Time for which a voter keeps the promise of its response. It is always longer than `lease_duration`.
     pub(crate) promise_duration: Duration,
     /// Unix time at which the clock of [`Time`] was zero. It limits the terms that this node accepts.
-    pub(crate) began: Duration,
+    pub(crate) clock_origin: Duration,
     /// A rule that this node violates on purpose.
     #[cfg(test)]
-    pub(crate) flaw: Option<Mutation>,
+    pub(crate) mutation: Option<Mutation>,
     /// Whether a candidate skips the PreVote.
     #[cfg(test)]
     pub(crate) skips_pre_vote: bool,
@@ -87,7 +87,7 @@ pub(crate) enum Mutation {
     /// Votes of ended generations count.
     NoGenerations,
     /// A leader that transfers its leadership continues to lead.
-    ClaimsOn,
+    LeadsAfterTransfer,
 }
 
 impl Params {
@@ -101,9 +101,9 @@ impl Params {
             priority_delay,
             lease_duration: lease - drift,
             promise_duration: lease + drift,
-            began: Duration::ZERO,
+            clock_origin: Duration::ZERO,
             #[cfg(test)]
-            flaw: None,
+            mutation: None,
             #[cfg(test)]
             skips_pre_vote: false,
         }
@@ -120,16 +120,16 @@ pub(crate) enum Input {
     Persisted {
         is_written: bool,
     },
-    /// This node should try to become the leader.
-    Stand,
+    /// This node should try to become the leader, until [`Input::Resign`].
+    Campaign,
     /// This node should no longer try to lead. If it leads, it steps down.
     Resign,
     /// The leadership should be transferred to another voter at once.
     Transfer {
         to: NodeName,
     },
-    /// Membership has declared this node dead.
-    Gone {
+    /// A member has died, left or been superseded.
+    MemberRemoved {
         name: NodeName,
     },
 }
@@ -141,9 +141,9 @@ pub(crate) enum Output {
     /// Send a frame to the generation of this node that has a session.
     Send { to: NodeName, frame: Frame },
     /// This node leads until [`Election::lease`] ends.
-    Led { token: FencingToken },
+    Leading { token: FencingToken },
     /// This node no longer leads.
-    Lost { token: FencingToken, why: StepDownReason },
+    SteppedDown { token: FencingToken, reason: StepDownReason },
     /// The leader known to this node has changed.
     Observed { token: FencingToken, leader: Option<NodeName> },
 }
@@ -153,7 +153,7 @@ pub(crate) enum Output {
 pub(crate) struct Counters {
     /// Elections in which this node was a candidate.
     pub(crate) campaigns: u64,
-    pub(crate) votes_given: u64,
+    pub(crate) votes_granted: u64,
     /// Elections that this node won.
     pub(crate) elected: u64,
     /// Frames from nodes with a different set of voters.
@@ -173,13 +173,13 @@ pub(crate) struct Counters {
 /// Identity and configuration of a node in an election.
 #[derive(Clone, Debug)]
 struct ElectionContext {
-    me: NodeId,
+    own_id: NodeId,
     name: Text,
     params: Params,
     voters: Voters,
     ballot: VoterSetId,
     /// Index of this node among the voters, if it is one.
-    rank: Option<usize>,
+    index: Option<usize>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -193,28 +193,28 @@ enum Role {
 /// State of one election on one node.
 #[derive(Clone, Debug)]
 pub(crate) struct Election {
-    fixed: Arc<ElectionContext>,
+    context: Arc<ElectionContext>,
     vote: Vote,
     store: VoteStore,
     role: Role,
     /// Whether a later version of the voters has a leader. If so, this node does not vote again.
     is_retired: bool,
     /// Whether this node tries to become the leader.
-    is_standing: bool,
+    is_campaigning: bool,
     promise: Option<LeasePromise>,
     /// Time until which a restarted voter does not vote, because it may have forgotten a promise.
-    quiet_until: Time,
+    no_votes_until: Time,
     /// Time at which this voter becomes a candidate, or this observer sends its next query.
     due: Option<Time>,
     /// Known generations of the voters, if votes are not on disk.
     generations: Vec<u64>,
     /// Generations of all voters that started from scratch together with this one, if they did.
-    begun_with: Vec<u64>,
+    started_with: Vec<u64>,
     recovery: Option<Recovery>,
     /// Number of the last PreVote round.
     round: u64,
     /// Index of the voter that received the last leader query.
-    asked: usize,
+    last_queried: usize,
     observed: Option<(FencingToken, Option<NodeName>)>,
     /// Last report of each voter about the leader.
     reports: Vec<Option<(FencingToken, Option<NodeName>)>>,
@@ -231,18 +231,18 @@ impl Election {
     /// [`ElectionError`] if these voters cannot follow the stored ones.
     pub(crate) fn new(
         name: Text,
-        me: NodeId,
+        own_id: NodeId,
         voters: Voters,
         params: Params,
         stored: Option<Vote>,
         seed: u64,
         now: Time,
     ) -> Result<Self, ElectionError> {
-        let rank = voters.rank(me.name());
+        let index = voters.index_of(own_id.name());
         let is_diskless = voters.is_diskless();
         let mut vote = Vote { set: voters.set().clone(), term: 0, choice: VotedFor::Nobody, led: None, seen: 0 };
         let mut restarted = is_diskless;
-        if let Some(stored) = stored.clone().filter(|_| rank.is_some() && !is_diskless) {
+        if let Some(stored) = stored.clone().filter(|_| index.is_some() && !is_diskless) {
             restarted = true;
             let version = voters.set().version;
             if version < stored.seen {
@@ -250,65 +250,66 @@ impl Election {
             }
             let known = [Some(&stored.set), stored.led.as_ref()];
             #[cfg(test)]
-            let known = if params.flaw == Some(Mutation::NoVersion) { [None, None] } else { known };
+            let known = if params.mutation == Some(Mutation::NoVersion) { [None, None] } else { known };
             for set in known.into_iter().flatten() {
-                voters.may_follow(set)?;
+                voters.check_change_from(set)?;
             }
             vote = Vote { set: voters.set().clone(), ..stored };
         }
         #[cfg(test)]
-        if params.flaw == Some(Mutation::ForgottenPromise) {
+        if params.mutation == Some(Mutation::ForgottenPromise) {
             restarted = false;
         }
         let mut generations = vec![0; if is_diskless { voters.names().len() } else { 0 }];
-        if let Some(generation) = rank.and_then(|rank| generations.get_mut(rank)) {
-            *generation = me.generation();
+        if let Some(generation) = index.and_then(|index| generations.get_mut(index)) {
+            *generation = own_id.generation();
         }
-        let recovery = (is_diskless && rank.is_some()).then(|| Recovery::new(now));
+        let recovery = (is_diskless && index.is_some()).then(|| Recovery::new(now));
         #[cfg(test)]
-        let recovery = recovery.filter(|_| params.flaw != Some(Mutation::WaitOnly));
-        let quiet_until = if restarted { now + params.promise_duration } else { Time::ZERO };
+        let recovery = recovery.filter(|_| params.mutation != Some(Mutation::WaitOnly));
+        let no_votes_until = if restarted { now + params.promise_duration } else { Time::ZERO };
         let reports = vec![None; voters.names().len()];
-        let fixed = ElectionContext { me, name, ballot: voters.ballot(), rank, params, voters };
+        let context = ElectionContext { own_id, name, ballot: voters.ballot(), index, params, voters };
         let mut election = Self {
-            fixed: Arc::new(fixed),
+            context: Arc::new(context),
             vote,
-            store: VoteStore::new(is_diskless || rank.is_none(), stored),
+            store: VoteStore::new(is_diskless || index.is_none(), stored),
             role: Role::Follower,
             is_retired: false,
-            is_standing: false,
+            is_campaigning: false,
             promise: None,
-            quiet_until,
-            due: rank.is_none().then_some(now),
+            no_votes_until,
+            due: index.is_none().then_some(now),
             generations,
-            begun_with: Vec::new(),
+            started_with: Vec::new(),
             recovery,
             round: 0,
-            asked: 0,
+            last_queried: 0,
             observed: None,
             reports,
             rng: fastrand::Rng::with_seed(seed),
             outputs: VecDeque::new(),
             counters: Counters::default(),
         };
-        election.asked = election.rng.usize(..election.fixed.voters.names().len());
+        election.last_queried = election.rng.usize(..election.context.voters.names().len());
         election.store_vote(now);
         Ok(election)
     }
 
     /// Updates the id of this node after its generation was raised.
-    pub(crate) fn renewed(&mut self, me: NodeId) {
-        let generation = self.generation_of(&me);
-        if let Some(own) = self.fixed.rank.and_then(|rank| self.generations.get_mut(rank)) {
+    pub(crate) fn set_own_id(&mut self, own_id: NodeId) {
+        let generation = self.generation_of(&own_id);
+        if let Some(own) = self.context.index.and_then(|index| self.generations.get_mut(index)) {
             *own = generation;
         }
-        Arc::make_mut(&mut self.fixed).me = me;
+        Arc::make_mut(&mut self.context).own_id = own_id;
     }
 
-    /// Returns the generation that identifies a run of a voter. Without disks the order of generations matters, so a
-    /// generation that was raised at run time counts. With disks, it is the one from the start of the node.
+    /// Returns the generation by which the election identifies a voter. Without disks the order of generations matters,
+    /// so a generation that was raised at run time counts. With disks, the generation from the start of the node
+    /// counts.
     fn generation_of(&self, voter: &NodeId) -> u64 {
-        if self.fixed.voters.is_diskless() { voter.generation() } else { voter.born() }
+        if self.context.voters.is_diskless() { voter.generation() } else { voter.born() }
     }
 
     pub(crate) fn counters(&self) -> &Counters {
@@ -316,7 +317,7 @@ impl Election {
     }
 
     pub(crate) fn is_voter(&self) -> bool {
-        self.fixed.rank.is_some()
+        self.context.index.is_some()
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
@@ -325,47 +326,49 @@ impl Election {
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
         if let Some(recovery) = &self.recovery {
-            return Some(recovery.ask_at);
+            return Some(recovery.retry_at);
         }
         let own = match &self.role {
             Role::Leader(leading) => Some(leading.timeout()),
-            Role::PreCandidate(PreVoteRound { again, .. }) | Role::Candidate(VoteRound { again, .. }) => Some(*again),
+            Role::PreCandidate(PreVoteRound { retry_at, .. }) | Role::Candidate(VoteRound { retry_at, .. }) => {
+                Some(*retry_at)
+            }
             Role::Follower => None,
         };
         own.into_iter().chain(self.due).min()
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Time) {
-        if self.recovery.as_ref().is_some_and(|recovery| recovery.ask_at <= now) {
-            self.ask_for_recovery(now);
+        if self.recovery.as_ref().is_some_and(|recovery| recovery.retry_at <= now) {
+            self.request_recovery(now);
         } else if matches!(self.role, Role::Leader(_)) {
-            self.lead_on(now);
+            self.on_leader_timeout(now);
         } else if self.due.is_some_and(|due| due <= now) {
             if self.is_voter() { self.start_pre_vote(now) } else { self.query_leader(now) }
         } else {
-            self.ask_again(now);
+            self.repeat_request(now);
         }
         self.store_vote(now);
     }
 
     pub(crate) fn handle(&mut self, input: Input, now: Time) {
         if let Role::Leader(leading) = &self.role
-            && leading.is_over(now)
+            && leading.is_expired(now)
         {
-            self.lead_on(now);
+            self.on_leader_timeout(now);
         }
         match input {
-            Input::Frame { from, frame } => self.frame(from, frame, now),
-            Input::Persisted { is_written } => self.persisted(is_written, now),
-            Input::Stand => self.start_candidacy(now),
+            Input::Frame { from, frame } => self.on_frame(from, frame, now),
+            Input::Persisted { is_written } => self.on_persisted(is_written, now),
+            Input::Campaign => self.start_campaign(now),
             Input::Resign => self.resign(now),
             Input::Transfer { to } => self.transfer(&to, now),
-            Input::Gone { name } => self.leader_gone(&name, now),
+            Input::MemberRemoved { name } => self.on_member_removed(&name, now),
         }
         self.store_vote(now);
     }
 
-    fn frame(&mut self, from: NodeId, frame: Frame, now: Time) {
+    fn on_frame(&mut self, from: NodeId, frame: Frame, now: Time) {
         let Frame { ballot, term, message, .. } = frame;
         if let ElectionMessage::LeaderInfo { token, leader } = message {
             return self.on_leader_info(&from, token, leader, now);
@@ -374,20 +377,20 @@ impl Election {
             return self.send_leader_info(&from);
         }
         #[cfg(test)]
-        let ballot = if self.has_flaw(Mutation::NoVersion) { self.fixed.ballot } else { ballot };
-        if ballot != self.fixed.ballot {
+        let ballot = if self.has_mutation(Mutation::NoVersion) { self.context.ballot } else { ballot };
+        if ballot != self.context.ballot {
             return self.on_voter_mismatch(&from, ballot, term, &message, now);
         }
-        let (Some(_), Some(rank)) = (self.fixed.rank, self.fixed.voters.rank(from.name())) else {
+        let (Some(_), Some(index)) = (self.context.index, self.context.voters.index_of(from.name())) else {
             self.counters.non_voters += 1;
             return;
         };
-        if Some(rank) == self.fixed.rank || self.is_retired {
+        if Some(index) == self.context.index || self.is_retired {
             return;
         }
         let generation = self.generation_of(&from);
-        let is_over = self.generations.get(rank).is_some_and(|known| generation < *known);
-        let asked_by = match &message {
+        let is_superseded = self.generations.get(index).is_some_and(|known| generation < *known);
+        let addressed_generation = match &message {
             ElectionMessage::PreVoteResponse { generation, .. }
             | ElectionMessage::VoteResponse { generation, .. }
             | ElectionMessage::HeartbeatResponse { generation, .. }
@@ -395,53 +398,57 @@ impl Election {
             | ElectionMessage::AlsoRecovering { generation } => Some(*generation),
             _ => None,
         };
-        if is_over || asked_by.is_some_and(|generation| generation != self.generation_of(&self.fixed.me)) {
+        if is_superseded
+            || addressed_generation.is_some_and(|generation| generation != self.generation_of(&self.context.own_id))
+        {
             self.counters.stale += 1;
             return;
         }
         match message {
-            ElectionMessage::Recovery => self.recover_other(rank, generation),
-            ElectionMessage::RecoveryResponse { .. } => self.recovered(rank, generation, term, message, now),
-            ElectionMessage::AlsoRecovering { .. } => self.on_also_recovering(rank, generation, now),
+            ElectionMessage::Recovery => self.on_recovery_request(index, generation),
+            ElectionMessage::RecoveryResponse { .. } => {
+                self.on_recovery_response(index, generation, term, message, now)
+            }
+            ElectionMessage::AlsoRecovering { .. } => self.on_also_recovering(index, generation, now),
             // A voter in recovery handles no other messages.
             _ if self.recovery.is_some() => {}
-            message => self.on_message(rank, generation, term, message, now),
+            message => self.on_message(index, generation, term, message, now),
         }
     }
 
-    fn on_message(&mut self, rank: usize, generation: u64, term: u64, message: ElectionMessage, now: Time) {
+    fn on_message(&mut self, index: usize, generation: u64, term: u64, message: ElectionMessage, now: Time) {
         if self.is_implausible_term(term, now) {
             return;
         }
         match message {
             // A PreVote does not change the term, and a RequestVote changes it only if the vote may be granted.
-            ElectionMessage::PreVote { round } => return self.on_pre_vote(rank, generation, term, round, now),
+            ElectionMessage::PreVote { round } => return self.on_pre_vote(index, generation, term, round, now),
             ElectionMessage::RequestVote { release } => {
-                return self.on_request_vote(rank, generation, term, release.as_ref(), now);
+                return self.on_request_vote(index, generation, term, release.as_ref(), now);
             }
             _ if term > self.vote.term => {
-                self.adopt(term, now);
+                self.enter_term(term, now);
                 if matches!(message, ElectionMessage::PreVoteResponse { .. }) {
                     // The PreVote was sent in an outdated term, so this voter tries again soon.
-                    self.wait_for(self.fixed.params.heartbeat, now);
+                    self.schedule_pre_vote(self.context.params.heartbeat, now);
                 }
             }
             _ => {}
         }
         let is_current = term == self.vote.term;
         match message {
-            ElectionMessage::Heartbeat { number } => self.on_heartbeat(rank, generation, term, number, now),
-            ElectionMessage::PreVoteResponse { round, is_granted: is_for, .. } => {
-                self.on_pre_vote_response(rank, round, is_for, now)
+            ElectionMessage::Heartbeat { number } => self.on_heartbeat(index, generation, term, number, now),
+            ElectionMessage::PreVoteResponse { round, is_granted, .. } => {
+                self.on_pre_vote_response(index, round, is_granted, now)
             }
             ElectionMessage::VoteResponse { is_granted: true, generations, .. } if is_current => {
-                self.voted(rank, generation, generations, now)
+                self.count_vote(index, generation, generations, now)
             }
             ElectionMessage::HeartbeatResponse { number, .. } if is_current => {
-                self.on_heartbeat_response(rank, number, now)
+                self.on_heartbeat_response(index, number, now)
             }
-            ElectionMessage::TimeoutNow if is_current => self.on_timeout_now(rank, term, now),
-            ElectionMessage::StepDown if is_current => self.on_step_down(rank, term, now),
+            ElectionMessage::TimeoutNow if is_current => self.on_timeout_now(index, term, now),
+            ElectionMessage::StepDown if is_current => self.on_step_down(index, term, now),
             _ => {}
         }
     }
@@ -456,11 +463,13 @@ impl Election {
         now: Time,
     ) {
         self.counters.voter_mismatches += 1;
-        let is_of = |ballot: VoterSetId| (ballot.epoch, ballot.version);
-        if is_of(ballot) < is_of(self.fixed.ballot) {
+        let epoch_and_version = |ballot: VoterSetId| (ballot.epoch, ballot.version);
+        if epoch_and_version(ballot) < epoch_and_version(self.context.ballot) {
             return self.send_leader_info(from);
         }
-        if is_of(ballot) > is_of(self.fixed.ballot) && matches!(message, ElectionMessage::Heartbeat { .. }) {
+        if epoch_and_version(ballot) > epoch_and_version(self.context.ballot)
+            && matches!(message, ElectionMessage::Heartbeat { .. })
+        {
             let token = FencingToken::new(ballot.epoch, ballot.version, term);
             self.on_leader_info(from, token, Some(from.name().clone()), now);
         }
@@ -477,56 +486,56 @@ impl Election {
     }
 
     /// Enters a later term.
-    fn adopt(&mut self, term: u64, now: Time) {
+    fn enter_term(&mut self, term: u64, now: Time) {
         self.step_down(StepDownReason::HigherTerm, now);
         self.vote.term = term;
         self.vote.choice = VotedFor::Nobody;
     }
 
     /// Becomes a follower, from any role.
-    fn step_down(&mut self, why: StepDownReason, now: Time) {
+    fn step_down(&mut self, reason: StepDownReason, now: Time) {
         let before = std::mem::replace(&mut self.role, Role::Follower);
         if let Role::Leader(leading) = before {
-            self.lost(&leading, why);
+            self.on_leadership_lost(&leading, reason);
         }
         #[cfg(test)]
-        if self.has_flaw(Mutation::ForgottenVote) {
+        if self.has_mutation(Mutation::ForgottenVote) {
             self.vote.choice = VotedFor::Nobody;
         }
-        self.wait(now);
+        self.reset_election_timeout(now);
     }
 
     /// Records that this set of voters has had a leader.
-    fn has_led(&mut self) {
-        let set = self.fixed.voters.set();
+    fn record_leader_of_set(&mut self) {
+        let set = self.context.voters.set();
         if self.vote.led.as_ref().is_none_or(|led| led.version < set.version) {
             self.vote.led = Some(set.clone());
         }
     }
 
     fn others(&self) -> impl Iterator<Item = usize> + use<> {
-        let own = self.fixed.rank;
-        (0..self.fixed.voters.names().len()).filter(move |rank| Some(*rank) != own)
+        let own = self.context.index;
+        (0..self.context.voters.names().len()).filter(move |index| Some(*index) != own)
     }
 
-    fn framed(&self, message: ElectionMessage) -> Frame {
-        let ElectionContext { name, ballot, .. } = &*self.fixed;
+    fn build_frame(&self, message: ElectionMessage) -> Frame {
+        let ElectionContext { name, ballot, .. } = &*self.context;
         Frame { name: name.clone(), ballot: *ballot, term: self.vote.term, message }
     }
 
     fn send_to(&mut self, to: NodeName, message: ElectionMessage) {
-        let frame = self.framed(message);
+        let frame = self.build_frame(message);
         self.outputs.push_back(Output::Send { to, frame });
     }
 
-    /// Returns a random duration of up to `most`.
-    fn by_chance(&mut self, most: Duration) -> Duration {
-        most.mul_f64(self.rng.f64())
+    /// Returns a random duration of up to `max`.
+    fn random_delay(&mut self, max: Duration) -> Duration {
+        max.mul_f64(self.rng.f64())
     }
 
     #[cfg(test)]
-    fn has_flaw(&self, flaw: Mutation) -> bool {
-        self.fixed.params.flaw == Some(flaw)
+    fn has_mutation(&self, mutation: Mutation) -> bool {
+        self.context.params.mutation == Some(mutation)
     }
 }
 
@@ -536,11 +545,11 @@ impl PartialEq for Election {
         self.vote == other.vote
             && self.store == other.store
             && self.role == other.role
-            && (self.is_retired, self.is_standing) == (other.is_retired, other.is_standing)
+            && (self.is_retired, self.is_campaigning) == (other.is_retired, other.is_campaigning)
             && self.promise == other.promise
-            && self.quiet_until == other.quiet_until
+            && self.no_votes_until == other.no_votes_until
             && self.due == other.due
-            && (&self.generations, &self.begun_with) == (&other.generations, &other.begun_with)
+            && (&self.generations, &self.started_with) == (&other.generations, &other.started_with)
             && self.recovery == other.recovery
             && self.round == other.round
             && (&self.observed, &self.reports) == (&other.observed, &other.reports)
@@ -555,11 +564,11 @@ impl Hash for Election {
         self.vote.hash(state);
         self.store.hash(state);
         self.role.hash(state);
-        (self.is_retired, self.is_standing).hash(state);
+        (self.is_retired, self.is_campaigning).hash(state);
         self.promise.hash(state);
-        self.quiet_until.hash(state);
+        self.no_votes_until.hash(state);
         self.due.hash(state);
-        (&self.generations, &self.begun_with).hash(state);
+        (&self.generations, &self.started_with).hash(state);
         self.recovery.hash(state);
         self.round.hash(state);
         (&self.observed, &self.reports).hash(state);

@@ -35,7 +35,6 @@ pub(crate) struct TlsContext {
     pub(crate) peer_id: [u8; 32],
     /// Hash of the peer's certificate.
     pub(crate) peer_certificate: [u8; 32],
-    /// Address of the peer.
     pub(crate) peer_address: SocketAddr,
     pub(crate) mode: Mode,
     /// Key for the proof of this side. `None` if certificates are the only authentication.
@@ -43,14 +42,14 @@ pub(crate) struct TlsContext {
     /// Keys that are accepted for the peer's proof.
     pub(crate) peer_keys: Vec<HelloKey>,
     /// Returns an error if the peer's certificate is not valid for the node name, or if that node is not allowed.
-    pub(crate) certified: Certified,
+    pub(crate) check_name: NameCheck,
 }
 
-type Certified = Box<dyn Fn(&NodeName) -> Result<(), CloseCode> + Send>;
+type NameCheck = Box<dyn Fn(&NodeName) -> Result<(), CloseCode> + Send>;
 
 impl fmt::Debug for TlsContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Channel([redacted])")
+        f.write_str("TlsContext([redacted])")
     }
 }
 
@@ -73,9 +72,9 @@ pub(crate) enum Input {
     /// The peer's first frame, or the error while reading it.
     Frame(Result<Frame, WireError>),
     /// The node's decision about an authenticated peer. The responder sends these counters in its HELLO.
-    Judged(Result<SessionCounters, Rejection>),
+    Decision(Result<SessionCounters, Rejection>),
     /// HELLO_ACK was received.
-    Ready,
+    HelloAck,
     /// The time limit of the handshake has passed.
     Deadline,
 }
@@ -85,18 +84,18 @@ pub(crate) enum Output {
     Send(Bytes),
     /// The peer is authenticated. The node must decide whether to accept it.
     Decide(Box<VerifiedPeer>),
-    SendReady,
+    SendHelloAck,
     Up,
-    Refuse(Rejection),
+    Reject(Rejection),
 }
 
 #[derive(Debug)]
 enum State {
     AwaitHello,
     AwaitDecision,
-    AwaitReady,
+    AwaitHelloAck,
     Up,
-    Refused,
+    Rejected,
 }
 
 /// One side of the handshake of one connection.
@@ -106,7 +105,7 @@ pub(crate) struct Handshake {
     /// The node that the dialler wants to reach.
     expected: Option<NodeName>,
     local: LocalHello,
-    channel: TlsContext,
+    tls: TlsContext,
     state: State,
     /// The key that verified the peer's proof.
     proved_by: Option<HelloKey>,
@@ -116,29 +115,29 @@ impl Handshake {
     /// Starts the handshake on the dialling side, which sends the first HELLO.
     pub(crate) fn dial(
         local: LocalHello,
-        channel: TlsContext,
+        tls: TlsContext,
         expected: NodeName,
         counters: SessionCounters,
     ) -> (Self, Output) {
-        let this = Self::new(HandshakeRole::Dialler, Some(expected), local, channel);
+        let this = Self::new(HandshakeRole::Dialler, Some(expected), local, tls);
         let hello = this.hello(counters);
         (this, Output::Send(hello))
     }
 
     /// Starts the handshake on a dialling side that accepts any node name, in order to learn it.
-    pub(crate) fn identify(local: LocalHello, channel: TlsContext, counters: SessionCounters) -> (Self, Output) {
-        let this = Self::new(HandshakeRole::Dialler, None, local, channel);
+    pub(crate) fn identify(local: LocalHello, tls: TlsContext, counters: SessionCounters) -> (Self, Output) {
+        let this = Self::new(HandshakeRole::Dialler, None, local, tls);
         let hello = this.hello(counters);
         (this, Output::Send(hello))
     }
 
     /// Starts the handshake on the responding side, which sends nothing until the dialler is authenticated.
-    pub(crate) fn respond(local: LocalHello, channel: TlsContext) -> Self {
-        Self::new(HandshakeRole::Responder, None, local, channel)
+    pub(crate) fn respond(local: LocalHello, tls: TlsContext) -> Self {
+        Self::new(HandshakeRole::Responder, None, local, tls)
     }
 
-    fn new(role: HandshakeRole, expected: Option<NodeName>, local: LocalHello, channel: TlsContext) -> Self {
-        Self { role, expected, local, channel, state: State::AwaitHello, proved_by: None }
+    fn new(role: HandshakeRole, expected: Option<NodeName>, local: LocalHello, tls: TlsContext) -> Self {
+        Self { role, expected, local, tls, state: State::AwaitHello, proved_by: None }
     }
 
     /// Returns the key that verified the peer's proof. `None` before that, and if certificates are the only
@@ -148,26 +147,26 @@ impl Handshake {
     }
 
     pub(crate) fn handle(&mut self, input: Input) -> Vec<Output> {
-        match (std::mem::replace(&mut self.state, State::Refused), input) {
+        match (std::mem::replace(&mut self.state, State::Rejected), input) {
             (State::AwaitHello, Input::Frame(frame)) => match self.verify(frame) {
                 Ok(peer) => {
                     self.state = State::AwaitDecision;
                     vec![Output::Decide(Box::new(peer))]
                 }
-                Err(code) => vec![Output::Refuse(code.into())],
+                Err(code) => vec![Output::Reject(code.into())],
             },
-            (State::AwaitDecision, Input::Judged(Ok(counters))) => match self.role {
+            (State::AwaitDecision, Input::Decision(Ok(counters))) => match self.role {
                 HandshakeRole::Dialler => {
                     self.state = State::Up;
-                    vec![Output::SendReady, Output::Up]
+                    vec![Output::SendHelloAck, Output::Up]
                 }
                 HandshakeRole::Responder => {
-                    self.state = State::AwaitReady;
+                    self.state = State::AwaitHelloAck;
                     vec![Output::Send(self.hello(counters))]
                 }
             },
-            (State::AwaitDecision, Input::Judged(Err(rejection))) => vec![Output::Refuse(rejection)],
-            (State::AwaitReady, Input::Ready) => {
+            (State::AwaitDecision, Input::Decision(Err(rejection))) => vec![Output::Reject(rejection)],
+            (State::AwaitHelloAck, Input::HelloAck) => {
                 self.state = State::Up;
                 vec![Output::Up]
             }
@@ -176,23 +175,23 @@ impl Handshake {
                 self.state = State::Up;
                 vec![]
             }
-            (State::Refused, _) => vec![],
-            (_, Input::Deadline) => vec![Output::Refuse(CloseCode::HELLO_TIMEOUT.into())],
-            _ => vec![Output::Refuse(CloseCode::PROTOCOL_VIOLATION.into())],
+            (State::Rejected, _) => vec![],
+            (_, Input::Deadline) => vec![Output::Reject(CloseCode::HELLO_TIMEOUT.into())],
+            _ => vec![Output::Reject(CloseCode::PROTOCOL_VIOLATION.into())],
         }
     }
 
     fn hello(&self, counters: SessionCounters) -> Bytes {
         let LocalHello { id, cluster, max_message, addresses, flags, first_credit, max_flows, purpose } = &self.local;
         let input = ProofInput {
-            exporter: &self.channel.exporter,
+            exporter: &self.tls.exporter,
             role: self.role,
             name: id.name(),
             generation: id.born(),
-            own_spki: &self.channel.own_spki,
-            peer_spki: &self.channel.peer_spki,
+            own_spki: &self.tls.own_spki,
+            peer_spki: &self.tls.peer_spki,
         };
-        let proof = self.channel.own_key.as_ref().map_or([0; 32], |key| key.proof(&input));
+        let proof = self.tls.own_key.as_ref().map_or([0; 32], |key| key.proof(&input));
         let hello = Hello {
             minor: MINOR,
             role: self.role as u8,
@@ -209,9 +208,9 @@ impl Handshake {
             peer_sessions_ended: counters.seen_ended,
             initial_window: *first_credit,
             max_mailboxes: *max_flows,
-            mode: self.channel.mode,
+            mode: self.tls.mode,
             proof,
-            observed_address: Some(self.channel.peer_address).filter(|address| !is_relayed(address.ip())),
+            observed_address: Some(self.tls.peer_address).filter(|address| !is_relayed(address.ip())),
             purpose: *purpose,
         };
         let mut bytes = Vec::with_capacity(512);
@@ -233,7 +232,7 @@ impl Handshake {
         if hello.role != peer_role as u8 {
             return Err(CloseCode::PROTOCOL_VIOLATION);
         }
-        if hello.mode != self.channel.mode {
+        if hello.mode != self.tls.mode {
             return Err(CloseCode::MODE_MISMATCH);
         }
         if !hello.codecs.contains(&crate::codec::BINCODE) {
@@ -250,23 +249,23 @@ impl Handshake {
         if self.expected.as_ref().is_some_and(|expected| *expected != hello.name) {
             return Err(CloseCode::NAME_MISMATCH);
         }
-        (self.channel.certified)(&hello.name)?;
+        (self.tls.check_name)(&hello.name)?;
         let proof = ProofInput {
-            exporter: &self.channel.exporter,
+            exporter: &self.tls.exporter,
             role: peer_role,
             name: &hello.name,
             generation: hello.generation,
-            own_spki: &self.channel.peer_spki,
-            peer_spki: &self.channel.own_spki,
+            own_spki: &self.tls.peer_spki,
+            peer_spki: &self.tls.own_spki,
         };
-        if self.channel.mode != Mode::Pki {
-            let key = self.channel.peer_keys.iter().find(|key| key.verify(&proof, &hello.proof));
+        if self.tls.mode != Mode::Pki {
+            let key = self.tls.peer_keys.iter().find(|key| key.verify(&proof, &hello.proof));
             self.proved_by = Some(key.ok_or(CloseCode::INVALID_PROOF)?.clone());
         }
-        let certificate = self.proved_by.as_ref().map_or(self.channel.peer_certificate, |key| {
+        let certificate = self.proved_by.as_ref().map_or(self.tls.peer_certificate, |key| {
             // A fixed role and key, so that the hash does not depend on the role or the credentials of this side.
             let role = HandshakeRole::Dialler;
-            let (exporter, peer_spki) = (&self.channel.peer_certificate, &[0; 32]);
+            let (exporter, peer_spki) = (&self.tls.peer_certificate, &[0; 32]);
             key.proof(&ProofInput { exporter, role, peer_spki, ..proof })
         });
         // 0 means that no generation is known.
@@ -274,14 +273,14 @@ impl Handshake {
             return Err(CloseCode::PROTOCOL_VIOLATION);
         }
         // The counters rise by one per ended session, so a greater value is not a real counter.
-        if [hello.sessions_ended, hello.peer_sessions_ended].into_iter().any(|count| count >= COUNTER_END) {
+        if [hello.sessions_ended, hello.peer_sessions_ended].into_iter().any(|count| count >= SESSION_COUNTER_LIMIT) {
             return Err(CloseCode::PROTOCOL_VIOLATION);
         }
         Ok(VerifiedPeer {
             id: NodeId::new(hello.name, hello.generation),
-            fingerprint: self.channel.peer_id,
+            fingerprint: self.tls.peer_id,
             certificate,
-            source: self.channel.peer_address.ip().into(),
+            source: self.tls.peer_address.ip().into(),
             counters: SessionCounters {
                 known_generation: hello.known_generation,
                 ended: hello.sessions_ended,
@@ -299,7 +298,7 @@ impl Handshake {
 }
 
 /// Limit that no session counter reaches.
-const COUNTER_END: u64 = 1 << 62;
+const SESSION_COUNTER_LIMIT: u64 = 1 << 62;
 
 #[cfg(test)]
 mod tests {
@@ -325,30 +324,30 @@ mod tests {
         let mut responder = pair().responder();
         let counters = SessionCounters { known_generation: 1, ended: 2, seen_ended: 3 };
 
-        let judged = responder.handle(frame(&hello));
-        let [Output::Decide(peer)] = &judged[..] else { panic!("{judged:?}") };
+        let outputs = responder.handle(frame(&hello));
+        let [Output::Decide(peer)] = &outputs[..] else { panic!("{outputs:?}") };
         assert_eq!((&peer.id, peer.fingerprint), (&id("a@h", 5), [0xaa; 32]));
         assert_eq!(peer.counters, SessionCounters { known_generation: 6, ended: 0, seen_ended: 1 });
         assert_eq!((peer.max_message, peer.first_credit, peer.max_flows), (1000, 100, 7));
 
-        let answered = responder.handle(Input::Judged(Ok(counters)));
-        let [Output::Send(answer)] = &answered[..] else { panic!("{answered:?}") };
-        let judged = dialler.handle(frame(answer));
-        let [Output::Decide(peer)] = &judged[..] else { panic!("{judged:?}") };
+        let sent = responder.handle(Input::Decision(Ok(counters)));
+        let [Output::Send(response)] = &sent[..] else { panic!("{sent:?}") };
+        let outputs = dialler.handle(frame(response));
+        let [Output::Decide(peer)] = &outputs[..] else { panic!("{outputs:?}") };
         assert_eq!((&peer.id, peer.fingerprint, peer.counters), (&id("b@h", 6), [0xbb; 32], counters));
 
-        assert_eq!(dialler.handle(Input::Judged(Ok(counters))), [Output::SendReady, Output::Up]);
-        assert_eq!(responder.handle(Input::Ready), [Output::Up]);
+        assert_eq!(dialler.handle(Input::Decision(Ok(counters))), [Output::SendHelloAck, Output::Up]);
+        assert_eq!(responder.handle(Input::HelloAck), [Output::Up]);
         for machine in [&mut dialler, &mut responder] {
-            assert_eq!(machine.handle(Input::Deadline), [], "its time is over");
+            assert_eq!(machine.handle(Input::Deadline), [], "the deadline does not affect an established connection");
         }
     }
 
     /// Both sides receive the same invalid HELLO, and both must reject it.
     #[test]
     fn invalid_hello_is_rejected_with_its_close_code() {
-        type Bend = fn(&mut Hello);
-        let bends: [(&str, CloseCode, Bend); 18] = [
+        type Modification = fn(&mut Hello);
+        let modifications: [(&str, CloseCode, Modification); 18] = [
             ("a proof with one wrong bit", CloseCode::INVALID_PROOF, |hello| hello.proof[31] ^= 1),
             ("no proof", CloseCode::INVALID_PROOF, |hello| hello.proof = [0; 32]),
             ("a proof for another generation", CloseCode::INVALID_PROOF, |hello| hello.generation += 1),
@@ -361,14 +360,18 @@ mod tests {
             ("an unknown codec", CloseCode::UNSUPPORTED_VERSION, |hello| hello.codecs = vec![99]),
             ("no codec", CloseCode::UNSUPPORTED_VERSION, |hello| hello.codecs = vec![]),
             ("no generation", CloseCode::PROTOCOL_VIOLATION, |hello| prove(hello, |hello| hello.generation = 0)),
-            ("the last generation", CloseCode::PROTOCOL_VIOLATION, |hello| {
+            ("the maximum generation", CloseCode::PROTOCOL_VIOLATION, |hello| {
                 prove(hello, |hello| hello.generation = u64::MAX)
             }),
-            ("a generation that no clock shows", CloseCode::PROTOCOL_VIOLATION, |hello| {
+            ("a generation in the far future", CloseCode::PROTOCOL_VIOLATION, |hello| {
                 prove(hello, |hello| hello.generation = max_generation(6) + 1);
             }),
-            ("a count that is none", CloseCode::PROTOCOL_VIOLATION, |hello| hello.sessions_ended = COUNTER_END),
-            ("a seen count that is none", CloseCode::PROTOCOL_VIOLATION, |hello| hello.peer_sessions_ended = u64::MAX),
+            ("an implausible session counter", CloseCode::PROTOCOL_VIOLATION, |hello| {
+                hello.sessions_ended = SESSION_COUNTER_LIMIT
+            }),
+            ("an implausible counter of the peer", CloseCode::PROTOCOL_VIOLATION, |hello| {
+                hello.peer_sessions_ended = u64::MAX
+            }),
             ("an exporter of another channel", CloseCode::INVALID_PROOF, |hello| {
                 hello.proof = proof_of(hello, &[0xef; 32], true);
             }),
@@ -376,14 +379,14 @@ mod tests {
                 hello.proof = proof_of(hello, &EXPORTER, false);
             }),
         ];
-        for (lie, code, bend) in bends {
+        for (case, code, modify) in modifications {
             let (_, hello) = pair().dialler();
-            let refused = pair().responder().handle(frame(&bent(&hello, bend)));
-            assert_eq!(refused, [Output::Refuse(code.into())], "{lie}, told by the dialler");
+            let rejected = pair().responder().handle(frame(&modified(&hello, modify)));
+            assert_eq!(rejected, [Output::Reject(code.into())], "{case}, sent by the dialler");
 
             let (mut dialler, _) = pair().dialler();
-            let refused = dialler.handle(frame(&bent(&answer(), bend)));
-            assert_eq!(refused, [Output::Refuse(code.into())], "{lie}, told by the responder");
+            let rejected = dialler.handle(frame(&modified(&responder_hello(), modify)));
+            assert_eq!(rejected, [Output::Reject(code.into())], "{case}, sent by the responder");
         }
     }
 
@@ -397,15 +400,15 @@ mod tests {
             };
             let (mut dialler, hello) = dial();
             let mut responder = pair().responder();
-            let judged = responder.handle(frame(&hello));
-            assert!(matches!(&judged[..], [Output::Decide(peer)] if peer.purpose == purpose), "{judged:?}");
-            let answered = responder.handle(Input::Judged(Ok(SessionCounters::default())));
-            let [Output::Send(answer)] = &answered[..] else { panic!("{answered:?}") };
-            let other = bent(answer, |hello| {
+            let outputs = responder.handle(frame(&hello));
+            assert!(matches!(&outputs[..], [Output::Decide(peer)] if peer.purpose == purpose), "{outputs:?}");
+            let sent = responder.handle(Input::Decision(Ok(SessionCounters::default())));
+            let [Output::Send(response)] = &sent[..] else { panic!("{sent:?}") };
+            let other = modified(response, |hello| {
                 hello.purpose = if purpose == Purpose::Relay { Purpose::Session } else { Purpose::Relay };
             });
-            assert_eq!(dial().0.handle(frame(&other)), [Output::Refuse(CloseCode::PROTOCOL_VIOLATION.into())]);
-            assert!(matches!(&dialler.handle(frame(answer))[..], [Output::Decide(peer)] if peer.purpose == purpose));
+            assert_eq!(dial().0.handle(frame(&other)), [Output::Reject(CloseCode::PROTOCOL_VIOLATION.into())]);
+            assert!(matches!(&dialler.handle(frame(response))[..], [Output::Decide(peer)] if peer.purpose == purpose));
         }
     }
 
@@ -418,27 +421,30 @@ mod tests {
             prove(hello, |hello| hello.generation = max_generation(5));
         };
         let (mut dialler, hello) = pair().dialler();
-        assert!(matches!(pair().responder().handle(frame(&bent(&hello, later)))[..], [Output::Decide(_)]));
-        assert!(matches!(dialler.handle(frame(&bent(&answer(), later)))[..], [Output::Decide(_)]));
+        assert!(matches!(pair().responder().handle(frame(&modified(&hello, later)))[..], [Output::Decide(_)]));
+        assert!(matches!(dialler.handle(frame(&modified(&responder_hello(), later)))[..], [Output::Decide(_)]));
     }
 
     #[test]
     fn proof_for_another_tls_context_is_rejected() {
-        let bends: [fn(&mut TlsContext); 4] = [
-            |channel| channel.exporter = [0; 32],
-            |channel| channel.own_spki = [0; 32],
-            |channel| channel.peer_spki = [0; 32],
-            |channel| channel.peer_keys = vec![keys(&Cookie::generate())],
+        let modifications: [fn(&mut TlsContext); 4] = [
+            |tls| tls.exporter = [0; 32],
+            |tls| tls.own_spki = [0; 32],
+            |tls| tls.peer_spki = [0; 32],
+            |tls| tls.peer_keys = vec![keys(&Cookie::generate())],
         ];
-        for bend in bends {
+        for modify in modifications {
             let (_, hello) = pair().dialler();
             let mut other = pair();
-            bend(&mut other.responder.1);
-            assert_eq!(other.responder().handle(frame(&hello)), [Output::Refuse(CloseCode::INVALID_PROOF.into())]);
+            modify(&mut other.responder.1);
+            assert_eq!(other.responder().handle(frame(&hello)), [Output::Reject(CloseCode::INVALID_PROOF.into())]);
 
             let mut other = pair();
-            bend(&mut other.dialler.1);
-            assert_eq!(other.dialler().0.handle(frame(&answer())), [Output::Refuse(CloseCode::INVALID_PROOF.into())]);
+            modify(&mut other.dialler.1);
+            assert_eq!(
+                other.dialler().0.handle(frame(&responder_hello())),
+                [Output::Reject(CloseCode::INVALID_PROOF.into())]
+            );
         }
     }
 
@@ -447,28 +453,28 @@ mod tests {
     fn handshake_without_cookie_uses_no_proof() {
         let pki = || {
             let mut pair = pair();
-            for (_, channel) in [&mut pair.dialler, &mut pair.responder] {
-                (channel.mode, channel.own_key, channel.peer_keys) = (Mode::Pki, None, vec![]);
+            for (_, tls) in [&mut pair.dialler, &mut pair.responder] {
+                (tls.mode, tls.own_key, tls.peer_keys) = (Mode::Pki, None, vec![]);
             }
             pair
         };
         let (mut dialler, hello) = pki().dialler();
-        let decoded = Hello::decode(split(&hello)).unwrap();
+        let decoded = Hello::decode(parse_frame(&hello)).unwrap();
         assert_eq!((decoded.mode, decoded.proof), (Mode::Pki, [0; 32]));
         let mut responder = pki().responder();
         assert!(matches!(responder.handle(frame(&hello))[..], [Output::Decide(_)]));
         assert!(responder.proved_by().is_none());
-        let answered = responder.handle(Input::Judged(Ok(SessionCounters::default())));
-        let [Output::Send(answer)] = &answered[..] else { panic!("{answered:?}") };
-        assert!(matches!(dialler.handle(frame(answer))[..], [Output::Decide(_)]));
+        let sent = responder.handle(Input::Decision(Ok(SessionCounters::default())));
+        let [Output::Send(response)] = &sent[..] else { panic!("{sent:?}") };
+        assert!(matches!(dialler.handle(frame(response))[..], [Output::Decide(_)]));
         // The checks of the node name and the mode still apply.
-        for (code, bend) in [
+        for (code, modify) in [
             (CloseCode::NAME_MISMATCH, (|hello| hello.name = name("c@h")) as fn(&mut Hello)),
             (CloseCode::MODE_MISMATCH, |hello| hello.mode = Mode::Both),
             (CloseCode::MODE_MISMATCH, |hello| hello.mode = Mode::Cookie),
         ] {
-            assert_eq!(pki().responder().handle(frame(&bent(&hello, bend))), [Output::Refuse(code.into())]);
-            assert_eq!(pki().dialler().0.handle(frame(&bent(answer, bend))), [Output::Refuse(code.into())]);
+            assert_eq!(pki().responder().handle(frame(&modified(&hello, modify))), [Output::Reject(code.into())]);
+            assert_eq!(pki().dialler().0.handle(frame(&modified(response, modify))), [Output::Reject(code.into())]);
         }
     }
 
@@ -482,11 +488,12 @@ mod tests {
             pair.dialler.1.own_key = Some(own.clone());
             (pair.responder.1.mode, pair.responder.1.peer_keys) = (Mode::Both, vec![one.clone(), other.clone()]);
             let responder = pair.responder;
-            let (_, hello) = Pair { responder: (local("b@h", 6), channel("a@h", [0; 32], [0; 32])), ..pair }.dialler();
+            let (_, hello) =
+                Pair { responder: (local("b@h", 6), tls_context("a@h", [0; 32], [0; 32])), ..pair }.dialler();
             let mut responder = Handshake::respond(responder.0, responder.1);
             match &responder.handle(frame(&hello))[..] {
                 [Output::Decide(peer)] => peer.certificate,
-                refused => panic!("{refused:?}"),
+                rejected => panic!("{rejected:?}"),
             }
         };
         assert_eq!(presented(&one), presented(&one));
@@ -508,12 +515,13 @@ mod tests {
             pair.dialler.1.mode = Mode::Both;
             (pair.responder.1.mode, pair.responder.1.peer_keys) = (Mode::Both, accepted);
             let responder = pair.responder;
-            let (_, hello) = Pair { responder: (local("b@h", 6), channel("a@h", [0; 32], [0; 32])), ..pair }.dialler();
+            let (_, hello) =
+                Pair { responder: (local("b@h", 6), tls_context("a@h", [0; 32], [0; 32])), ..pair }.dialler();
             let mut responder = Handshake::respond(responder.0, responder.1);
             let outputs = responder.handle(frame(&hello));
             match code {
                 None => assert!(matches!(outputs[..], [Output::Decide(_)]), "{outputs:?}"),
-                Some(code) => assert_eq!(outputs, [Output::Refuse(code.into())]),
+                Some(code) => assert_eq!(outputs, [Output::Reject(code.into())]),
             }
             assert_eq!(responder.proved_by().is_some_and(|key| key.is(&good)), code.is_none());
         }
@@ -524,44 +532,49 @@ mod tests {
     fn node_outside_the_allow_list_receives_not_allowed() {
         let (_, hello) = pair().dialler();
         let mut closed = pair();
-        closed.responder.1.certified = Box::new(|_| Err(CloseCode::NOT_ALLOWED));
-        assert_eq!(closed.responder().handle(frame(&hello)), [Output::Refuse(CloseCode::NOT_ALLOWED.into())]);
+        closed.responder.1.check_name = Box::new(|_| Err(CloseCode::NOT_ALLOWED));
+        assert_eq!(closed.responder().handle(frame(&hello)), [Output::Reject(CloseCode::NOT_ALLOWED.into())]);
     }
 
     #[test]
     fn echoed_hello_is_rejected() {
         let (mut dialler, hello) = pair().dialler();
-        assert_eq!(dialler.handle(frame(&hello)), [Output::Refuse(CloseCode::PROTOCOL_VIOLATION.into())]);
+        assert_eq!(dialler.handle(frame(&hello)), [Output::Reject(CloseCode::PROTOCOL_VIOLATION.into())]);
         // Even with a matching role and name, an echoed proof is invalid.
         for expected in ["a@h", "b@h"] {
             let (mut dialler, _) = Pair { expected: name(expected), ..pair() }.dialler();
             let echo =
-                bent(&hello, |hello| (hello.role, hello.name) = (HandshakeRole::Responder as u8, name(expected)));
-            let refused = dialler.handle(frame(&echo));
+                modified(&hello, |hello| (hello.role, hello.name) = (HandshakeRole::Responder as u8, name(expected)));
+            let rejected = dialler.handle(frame(&echo));
             let code = if expected == "b@h" { CloseCode::INVALID_PROOF } else { CloseCode::NAME_MISMATCH };
-            assert_eq!(refused, [Output::Refuse(code.into())]);
+            assert_eq!(rejected, [Output::Reject(code.into())]);
         }
-        let echo = bent(&answer(), |hello| (hello.role, hello.name) = (HandshakeRole::Dialler as u8, name("a@h")));
-        assert_eq!(pair().responder().handle(frame(&echo)), [Output::Refuse(CloseCode::INVALID_PROOF.into())]);
+        let echo = modified(&responder_hello(), |hello| {
+            (hello.role, hello.name) = (HandshakeRole::Dialler as u8, name("a@h"))
+        });
+        assert_eq!(pair().responder().handle(frame(&echo)), [Output::Reject(CloseCode::INVALID_PROOF.into())]);
     }
 
     #[test]
     fn dial_fails_if_another_node_responds() {
         let mut pair = pair();
         pair.expected = name("c@h");
-        pair.dialler.1.certified = Box::new(|_| Ok(()));
-        assert_eq!(pair.dialler().0.handle(frame(&answer())), [Output::Refuse(CloseCode::NAME_MISMATCH.into())]);
+        pair.dialler.1.check_name = Box::new(|_| Ok(()));
+        assert_eq!(
+            pair.dialler().0.handle(frame(&responder_hello())),
+            [Output::Reject(CloseCode::NAME_MISMATCH.into())]
+        );
     }
 
     #[test]
     fn truncated_hello_is_rejected() {
-        let hello = answer();
-        let whole = split(&hello);
+        let hello = responder_hello();
+        let whole = parse_frame(&hello);
         for len in 0..whole.body.len() {
             let cut = Frame { kind: whole.kind, body: whole.body.slice(..len) };
             let (mut dialler, _) = pair().dialler();
-            let refused = dialler.handle(Input::Frame(Ok(cut)));
-            assert!(matches!(&refused[..], [Output::Refuse(_)]), "{refused:?} at {len}");
+            let rejected = dialler.handle(Input::Frame(Ok(cut)));
+            assert!(matches!(&rejected[..], [Output::Reject(_)]), "{rejected:?} at {len}");
         }
         for (error, code) in [
             (WireError::Truncated, CloseCode::PROTOCOL_VIOLATION),
@@ -569,7 +582,7 @@ mod tests {
             (WireError::UnknownFrame(9), CloseCode::PROTOCOL_VIOLATION),
         ] {
             let (mut dialler, _) = pair().dialler();
-            assert_eq!(dialler.handle(Input::Frame(Err(error))), [Output::Refuse(code.into())]);
+            assert_eq!(dialler.handle(Input::Frame(Err(error))), [Output::Reject(code.into())]);
         }
     }
 
@@ -579,18 +592,18 @@ mod tests {
         let mut responder = pair().responder();
         responder.handle(frame(&hello));
         let rejection = Rejection { code: CloseCode::NAME_IN_USE, reason: vec![1, 2, 3] };
-        assert_eq!(responder.handle(Input::Judged(Err(rejection.clone()))), [Output::Refuse(rejection)]);
-        assert_eq!(responder.handle(Input::Ready), []);
+        assert_eq!(responder.handle(Input::Decision(Err(rejection.clone()))), [Output::Reject(rejection)]);
+        assert_eq!(responder.handle(Input::HelloAck), []);
     }
 
     #[test]
     fn out_of_order_handshake_steps_are_rejected() {
-        let protocol = || [Output::Refuse(CloseCode::PROTOCOL_VIOLATION.into())];
+        let protocol = || [Output::Reject(CloseCode::PROTOCOL_VIOLATION.into())];
         let (_, hello) = pair().dialler();
-        let ok = || Input::Judged(Ok(SessionCounters::default()));
+        let ok = || Input::Decision(Ok(SessionCounters::default()));
 
-        assert_eq!(pair().responder().handle(Input::Ready), protocol(), "READY before HELLO");
-        assert_eq!(pair().responder().handle(ok()), protocol(), "a decision about no peer");
+        assert_eq!(pair().responder().handle(Input::HelloAck), protocol(), "HELLO_ACK before HELLO");
+        assert_eq!(pair().responder().handle(ok()), protocol(), "a decision before HELLO");
 
         let mut responder = pair().responder();
         responder.handle(frame(&hello));
@@ -598,57 +611,57 @@ mod tests {
 
         let mut responder = pair().responder();
         responder.handle(frame(&hello));
-        assert_eq!(responder.handle(Input::Ready), protocol(), "READY before the answer");
+        assert_eq!(responder.handle(Input::HelloAck), protocol(), "HELLO_ACK before the responder's HELLO");
 
         let mut responder = pair().responder();
         responder.handle(frame(&hello));
         responder.handle(ok());
-        assert_eq!(responder.handle(frame(&hello)), protocol(), "HELLO in place of READY");
+        assert_eq!(responder.handle(frame(&hello)), protocol(), "HELLO in place of HELLO_ACK");
 
         let (mut dialler, _) = pair().dialler();
-        assert_eq!(dialler.handle(Input::Ready), protocol(), "a responder says no READY");
+        assert_eq!(dialler.handle(Input::HelloAck), protocol(), "HELLO_ACK from the responder");
 
         let (mut dialler, _) = pair().dialler();
-        dialler.handle(frame(&answer()));
+        dialler.handle(frame(&responder_hello()));
         dialler.handle(ok());
-        assert_eq!(dialler.handle(frame(&answer())), protocol(), "HELLO on a connection that is up");
+        assert_eq!(dialler.handle(frame(&responder_hello())), protocol(), "HELLO on a connection that is up");
     }
 
     #[test]
     fn deadline_ends_only_unfinished_handshakes() {
         let (_, hello) = pair().dialler();
-        let steps = [frame(&hello), Input::Judged(Ok(SessionCounters::default())), Input::Ready];
+        let steps = [frame(&hello), Input::Decision(Ok(SessionCounters::default())), Input::HelloAck];
         for taken in 0..=steps.len() {
             let mut responder = pair().responder();
-            let steps = [frame(&hello), Input::Judged(Ok(SessionCounters::default())), Input::Ready];
+            let steps = [frame(&hello), Input::Decision(Ok(SessionCounters::default())), Input::HelloAck];
             steps.into_iter().take(taken).for_each(|step| drop(responder.handle(step)));
-            let expected = if taken == 3 { vec![] } else { vec![Output::Refuse(CloseCode::HELLO_TIMEOUT.into())] };
+            let expected = if taken == 3 { vec![] } else { vec![Output::Reject(CloseCode::HELLO_TIMEOUT.into())] };
             assert_eq!(responder.handle(Input::Deadline), expected, "after {taken} steps");
-            assert_eq!(responder.handle(Input::Deadline), [], "it is said once");
+            assert_eq!(responder.handle(Input::Deadline), [], "a rejection is sent only once");
         }
     }
 
     #[derive(Clone, Debug)]
     enum Step {
-        Good,
-        Bent(u8),
+        Valid,
+        FlippedBit(u8),
         Echo,
         Garbage(Vec<u8>),
-        Broken,
-        Judged(bool),
-        Ready,
+        Truncated,
+        Decision(bool),
+        HelloAck,
         Deadline,
     }
 
     fn step() -> impl Strategy<Value = Step> {
         prop_oneof![
-            3 => Just(Step::Good),
-            1 => any::<u8>().prop_map(Step::Bent),
+            3 => Just(Step::Valid),
+            1 => any::<u8>().prop_map(Step::FlippedBit),
             1 => Just(Step::Echo),
             1 => proptest::collection::vec(any::<u8>(), 0..300).prop_map(Step::Garbage),
-            1 => Just(Step::Broken),
-            3 => any::<bool>().prop_map(Step::Judged),
-            3 => Just(Step::Ready),
+            1 => Just(Step::Truncated),
+            3 => any::<bool>().prop_map(Step::Decision),
+            3 => Just(Step::HelloAck),
             1 => Just(Step::Deadline),
         ]
     }
@@ -665,51 +678,56 @@ mod tests {
             steps in proptest::collection::vec(step(), 0..12),
         ) {
             let (dialler, own_hello) = pair().dialler();
-            let (mut machine, good, own) =
-                if is_dialler { (dialler, answer(), own_hello) } else { (pair().responder(), own_hello, answer()) };
+            let (mut machine, good, own) = if is_dialler {
+                (dialler, responder_hello(), own_hello)
+            } else {
+                (pair().responder(), own_hello, responder_hello())
+            };
             // Number of completed steps of the only valid order, or 255 after any other step.
-            let mut way = 0;
-            let mut is_over = false;
+            let mut progress = 0;
+            let mut is_rejected = false;
             for step in steps {
-                let next = match (&step, way) {
-                    (Step::Good, 0) if has_key => 1,
-                    (Step::Judged(true), 1) => 2,
-                    (Step::Ready, 2) if !is_dialler => 3,
+                let next = match (&step, progress) {
+                    (Step::Valid, 0) if has_key => 1,
+                    (Step::Decision(true), 1) => 2,
+                    (Step::HelloAck, 2) if !is_dialler => 3,
                     (Step::Deadline, at) if at == if is_dialler { 2 } else { 3 } => at,
                     _ => 255,
                 };
                 let input = match step {
-                    Step::Good if has_key => frame(&good),
+                    Step::Valid if has_key => frame(&good),
                     // An attacker without the key can send everything except the proof.
-                    Step::Good => frame(&bent(&good, |hello| hello.proof = [7; 32])),
-                    Step::Bent(bit) => frame(&bent(&good, |hello| hello.proof[usize::from(bit / 8)] ^= 1 << (bit % 8))),
+                    Step::Valid => frame(&modified(&good, |hello| hello.proof = [7; 32])),
+                    Step::FlippedBit(bit) => {
+                        frame(&modified(&good, |hello| hello.proof[usize::from(bit / 8)] ^= 1 << (bit % 8)))
+                    }
                     Step::Echo => frame(&own),
                     Step::Garbage(body) => Input::Frame(Ok(Frame { kind: crate::wire::HELLO, body: body.into() })),
-                    Step::Broken => Input::Frame(Err(WireError::Truncated)),
-                    Step::Judged(true) => Input::Judged(Ok(SessionCounters::default())),
-                    Step::Judged(false) => Input::Judged(Err(CloseCode::LIMIT_REACHED.into())),
-                    Step::Ready => Input::Ready,
+                    Step::Truncated => Input::Frame(Err(WireError::Truncated)),
+                    Step::Decision(true) => Input::Decision(Ok(SessionCounters::default())),
+                    Step::Decision(false) => Input::Decision(Err(CloseCode::LIMIT_REACHED.into())),
+                    Step::HelloAck => Input::HelloAck,
                     Step::Deadline => Input::Deadline,
                 };
                 let outputs = machine.handle(input);
                 let is_up = outputs.contains(&Output::Up);
-                prop_assert_eq!(is_up, next != way && next == if is_dialler { 2 } else { 3 });
-                prop_assert!(!is_over || outputs.is_empty(), "{:?} after a refusal", outputs);
-                let judges = outputs.iter().any(|output| matches!(output, Output::Decide(_)));
-                prop_assert_eq!(judges, way == 0 && next == 1);
-                let refuses = outputs.iter().any(|output| matches!(output, Output::Refuse(_)));
-                prop_assert_eq!(refuses, next == 255 && !is_over);
-                is_over |= refuses;
-                way = next;
+                prop_assert_eq!(is_up, next != progress && next == if is_dialler { 2 } else { 3 });
+                prop_assert!(!is_rejected || outputs.is_empty(), "{:?} after a rejection", outputs);
+                let decides = outputs.iter().any(|output| matches!(output, Output::Decide(_)));
+                prop_assert_eq!(decides, progress == 0 && next == 1);
+                let rejects = outputs.iter().any(|output| matches!(output, Output::Reject(_)));
+                prop_assert_eq!(rejects, next == 255 && !is_rejected);
+                is_rejected |= rejects;
+                progress = next;
             }
         }
     }
 
     impl Pair {
         fn dialler(self) -> (Handshake, Bytes) {
-            let (local, channel) = self.dialler;
+            let (local, tls) = self.dialler;
             let counters = SessionCounters { known_generation: 6, ended: 0, seen_ended: 1 };
-            match Handshake::dial(local, channel, self.expected, counters) {
+            match Handshake::dial(local, tls, self.expected, counters) {
                 (machine, Output::Send(hello)) => (machine, hello),
                 (_, other) => panic!("{other:?}"),
             }
@@ -722,8 +740,8 @@ mod tests {
 
     fn pair() -> Pair {
         Pair {
-            dialler: (local("a@h", 5), channel("b@h", [0xaa; 32], [0xbb; 32])),
-            responder: (local("b@h", 6), channel("a@h", [0xbb; 32], [0xaa; 32])),
+            dialler: (local("a@h", 5), tls_context("b@h", [0xaa; 32], [0xbb; 32])),
+            responder: (local("b@h", 6), tls_context("a@h", [0xbb; 32], [0xaa; 32])),
             expected: name("b@h"),
         }
     }
@@ -741,8 +759,8 @@ mod tests {
         }
     }
 
-    fn channel(certified: &str, own_spki: [u8; 32], peer_spki: [u8; 32]) -> TlsContext {
-        let certified = name(certified);
+    fn tls_context(certified_name: &str, own_spki: [u8; 32], peer_spki: [u8; 32]) -> TlsContext {
+        let certified_name = name(certified_name);
         let key = keys(&Cookie::from_text(COOKIE).expect("a cookie"));
         TlsContext {
             exporter: EXPORTER,
@@ -754,34 +772,36 @@ mod tests {
             mode: Mode::Cookie,
             own_key: Some(key.clone()),
             peer_keys: vec![key],
-            certified: Box::new(move |name| if *name == certified { Ok(()) } else { Err(CloseCode::NAME_MISMATCH) }),
+            check_name: Box::new(
+                move |name| if *name == certified_name { Ok(()) } else { Err(CloseCode::NAME_MISMATCH) },
+            ),
         }
     }
 
     /// Returns the responder's HELLO to a valid dialler.
-    fn answer() -> Bytes {
+    fn responder_hello() -> Bytes {
         let (_, hello) = pair().dialler();
         let mut responder = pair().responder();
         responder.handle(frame(&hello));
-        match responder.handle(Input::Judged(Ok(SessionCounters::default()))).pop() {
-            Some(Output::Send(answer)) => answer,
+        match responder.handle(Input::Decision(Ok(SessionCounters::default()))).pop() {
+            Some(Output::Send(response)) => response,
             other => panic!("{other:?}"),
         }
     }
 
-    fn split(bytes: &Bytes) -> Frame {
-        let mut splitter = FrameReader::new(MAX_HELLO);
-        splitter.push(bytes.clone());
-        splitter.next_frame().expect("a frame").expect("a whole one")
+    fn parse_frame(bytes: &Bytes) -> Frame {
+        let mut reader = FrameReader::new(MAX_HELLO);
+        reader.push(bytes.clone());
+        reader.next_frame().expect("a frame").expect("the frame is complete")
     }
 
     fn frame(bytes: &Bytes) -> Input {
-        Input::Frame(Ok(split(bytes)))
+        Input::Frame(Ok(parse_frame(bytes)))
     }
 
-    fn bent(bytes: &Bytes, bend: impl FnOnce(&mut Hello)) -> Bytes {
-        let mut hello = Hello::decode(split(bytes)).expect("a HELLO");
-        bend(&mut hello);
+    fn modified(bytes: &Bytes, modify: impl FnOnce(&mut Hello)) -> Bytes {
+        let mut hello = Hello::decode(parse_frame(bytes)).expect("a HELLO");
+        modify(&mut hello);
         let mut bytes = Vec::new();
         hello.encode(&mut bytes);
         bytes.into()

@@ -5,13 +5,15 @@
 //! streams repair lost updates. Connections are evidence too: a finished handshake counts as an ack, and a lost
 //! connection triggers a probe.
 //!
-//! ```text
-//! probe          failure detection                      table         members and their digests
-//! suspicion      time to refute a suspicion             probe_order   order of probes
-//! relays         connections of outbound-only nodes
-//! merge          precedence of reports about members    publications  values of applications
-//! dissemination  queue of updates to send               sync          comparison and repair of membership lists
-//! ```
+//! | Module | Content |
+//! |---|---|
+//! | `probe`, `probe_order` | failure detection; order of probes |
+//! | `suspicion` | time to refute a suspicion |
+//! | `merge` | precedence of reports about members |
+//! | `dissemination`, `publications` | queue of updates to send; values of applications |
+//! | `sync` | comparison and repair of membership lists |
+//! | `relays` | connections of outbound-only nodes |
+//! | `table`, `member` | members and their digests; their public types |
 
 mod dissemination;
 pub(crate) mod member;
@@ -53,23 +55,24 @@ pub(crate) struct Params {
     pub(crate) probe_timeout: Duration,
     /// Additional time for a probe that has to dial.
     pub(crate) dial_allowance: Duration,
-    pub(crate) probe_helpers: usize,
-    /// Maximum health score. Intervals grow up to `max_score + 1` times their length.
-    pub(crate) max_score: u32,
-    pub(crate) suspicion_mult: u32,
-    pub(crate) suspicion_max_mult: u32,
+    /// Number of members ("helpers") that probe an unresponsive member on behalf of this node.
+    pub(crate) indirect_probes: usize,
+    /// Maximum health score. Intervals grow up to `max_health_score + 1` times their length.
+    pub(crate) max_health_score: u32,
+    pub(crate) suspicion_multiplier: u32,
+    pub(crate) max_suspicion_multiplier: u32,
     /// Number of confirmations that shorten a suspicion to its minimum.
-    pub(crate) suspicion_accusers: usize,
-    pub(crate) retransmit_mult: u32,
+    pub(crate) suspicion_confirmations: usize,
+    pub(crate) retransmit_multiplier: u32,
     pub(crate) gossip_interval: Duration,
     pub(crate) gossip_fanout: usize,
     /// Time for which dead members still receive gossip, so that they can refute their death.
-    pub(crate) gossip_to_dead: Duration,
+    pub(crate) gossip_to_dead_time: Duration,
     pub(crate) sync_interval: Duration,
     /// Interval between attempts to dial dead members, which may only have been partitioned.
     pub(crate) reconnect_interval: Duration,
     /// Time for which dead and departed members are remembered.
-    pub(crate) dead_kept: Duration,
+    pub(crate) dead_retention: Duration,
     /// Number of connections that an outbound-only node keeps open.
     pub(crate) kept_connections: usize,
     pub(crate) max_members: usize,
@@ -87,18 +90,18 @@ impl From<&Config> for Params {
             probe_interval: config.membership.probe_interval,
             probe_timeout: config.membership.probe_timeout,
             dial_allowance: config.membership.dial_allowance,
-            probe_helpers: config.membership.indirect_probes,
-            max_score: config.membership.max_health_score,
-            suspicion_mult: config.membership.suspicion_multiplier,
-            suspicion_max_mult: config.membership.max_suspicion_multiplier,
-            suspicion_accusers: config.membership.suspicion_confirmations,
-            retransmit_mult: config.membership.retransmit_multiplier,
+            indirect_probes: config.membership.indirect_probes,
+            max_health_score: config.membership.max_health_score,
+            suspicion_multiplier: config.membership.suspicion_multiplier,
+            max_suspicion_multiplier: config.membership.max_suspicion_multiplier,
+            suspicion_confirmations: config.membership.suspicion_confirmations,
+            retransmit_multiplier: config.membership.retransmit_multiplier,
             gossip_interval: config.membership.gossip_interval,
             gossip_fanout: config.membership.gossip_fanout,
-            gossip_to_dead: config.membership.gossip_to_dead_time,
+            gossip_to_dead_time: config.membership.gossip_to_dead_time,
             sync_interval: config.membership.sync_interval,
             reconnect_interval: config.membership.reconnect_interval,
-            dead_kept: config.membership.dead_retention,
+            dead_retention: config.membership.dead_retention,
             kept_connections: config.membership.kept_connections,
             max_members: config.membership.max_members,
             max_publications: config.membership.max_publications,
@@ -143,7 +146,7 @@ pub(crate) enum DisconnectKind {
     /// The peer left the cluster.
     Left,
     /// A user of either side requested it, or a limit was reached. It implies nothing about the peer.
-    Asked,
+    Requested,
     /// The connection failed or timed out, or a peer violated the protocol.
     Lost,
 }
@@ -158,16 +161,16 @@ pub(crate) enum Input {
         packet: Bytes,
     },
     /// A connection to this generation of the peer is up.
-    Linked {
+    Connected {
         peer: NodeId,
         addresses: Vec<SocketAddr>,
         flags: NodeFlags,
         path: PathInfo,
     },
     /// The peer has no connection any more.
-    Unlinked {
+    Disconnected {
         peer: NodeId,
-        why: DisconnectKind,
+        reason: DisconnectKind,
     },
     /// A dial failed.
     DialFailed {
@@ -220,7 +223,7 @@ pub(crate) enum Output {
         priority: PacketPriority,
         packet: Bytes,
     },
-    /// Requests a connection to this member at once. [`Input::Linked`] or [`Input::DialFailed`] follows.
+    /// Requests a connection to this member at once. [`Input::Connected`] or [`Input::DialFailed`] follows.
     Dial {
         peer: NodeName,
     },
@@ -231,12 +234,12 @@ pub(crate) enum Output {
         topic: String,
         body: Bytes,
     },
-    /// Peers report a later generation of this node as live. The caller checks whether it exists.
+    /// Peers report a later generation of this node. The caller checks whether it is running.
     Superseded {
         by: NodeId,
     },
     /// The generation of this node has been raised.
-    Renewed {
+    GenerationRaised {
         id: NodeId,
     },
     /// The leave message has been sent to peers.
@@ -256,43 +259,49 @@ pub(crate) struct Membership {
     peers: Peers,
     order: ProbeOrder,
     probes: Vec<Probe>,
-    urgent: VecDeque<Slot>,
-    relays: Vec<ForwardedProbe>,
-    /// Members to which this outbound-only node keeps connections, and dialable members that it cannot reach.
+    /// Members that are probed out of turn as soon as another probe ends.
+    urgent_probes: VecDeque<Slot>,
+    forwarded_probes: Vec<ForwardedProbe>,
+    /// Members to which this outbound-only node keeps connections.
     own_relays: Vec<NodeName>,
+    /// Members that this outbound-only node has failed to dial in the current `reconnect_interval`.
     unreachable: BTreeSet<Slot>,
     seq: u32,
     score: u32,
     suspicions: Suspicions,
     updates: UpdateQueue,
-    /// Dead and departed members with the time of their removal, and the times at which they are forgotten.
-    gone: BTreeMap<Slot, Instant>,
+    /// Dead and departed members, with the time of their death or departure.
+    removed: BTreeMap<Slot, Instant>,
+    /// The same members, by the time at which they are forgotten.
     forget_at: BTreeSet<(Instant, Slot)>,
     /// Names of members that were forgotten while dead, because a partition may last longer than `dead_retention`.
-    lost: Vec<NodeName>,
+    forgotten_dead: Vec<NodeName>,
     publications: HashMap<Slot, SeenNumbers>,
     publication_number: u64,
     exchange: Option<SyncExchange>,
-    sync_wanted: VecDeque<Slot>,
+    queued_syncs: VecDeque<Slot>,
+    /// Whether a sync that this node started has ever completed.
     is_synced: bool,
-    asked: VecDeque<(ShortId, Instant)>,
-    questions: Vec<(Slot, ShortId)>,
+    /// Members whose info was requested recently, oldest first.
+    recent_info_requests: VecDeque<(ShortId, Instant)>,
+    /// Requests for member info that the current input has caused, with the peer to ask.
+    unsent_info_requests: Vec<(Slot, ShortId)>,
     next_probe: Instant,
     next_gossip: Option<Instant>,
     last_gossip: Instant,
     next_sync: Instant,
     next_reconnect: Instant,
     /// Members with a session, connected or not.
-    met: BTreeSet<Slot>,
+    with_session: BTreeSet<Slot>,
     /// Unconfirmed reports that a live member has left or was superseded. They are accepted if the member does not
     /// respond.
-    disputed_members: BTreeMap<Slot, Contested>,
+    disputed_members: BTreeMap<Slot, DisputedReport>,
     /// Whether the current packet reports this node as suspect, dead or left.
-    is_accused: bool,
+    is_refutation_due: bool,
     has_left: bool,
     /// Highest reported generation of this node's name, while the caller checks whether that generation exists.
-    rival: Option<u64>,
-    /// Start time of this node by its own clock, and the matching instant.
+    reported_generation: Option<u64>,
+    /// Start time of this node in microseconds since 1970, and the matching instant.
     started: (u64, Instant),
     outputs: VecDeque<Output>,
     counters: MembershipStats,
@@ -305,13 +314,13 @@ struct ConnectedMember {
     path: PathInfo,
     /// Time of the last response or application data.
     last_active: Instant,
-    allowance: SyncBudget,
+    sync_budget: SyncBudget,
 }
 
 /// A report that a live member has left or was superseded.
 #[derive(Debug)]
-struct Contested {
-    claim: Record,
+struct DisputedReport {
+    report: Record,
     reporter: ShortId,
 }
 
@@ -331,8 +340,8 @@ impl Membership {
         let version = u64::from(!profile.metadata.is_empty());
         let identity = Arc::new(MemberIdentity { id: id.clone(), short, version, profile });
         let own = table.insert(Record { identity, state: MemberState::Alive, incarnation: 0 });
-        let mut this = Self::with(id, own, table, params, seed, now);
-        this.event(own, MemberChange::Joined);
+        let mut this = Self::with_table(id, own, table, params, seed, now);
+        this.emit(own, MemberChange::Joined);
         this
     }
 
@@ -340,13 +349,13 @@ impl Membership {
     /// that know each other. Connections, probes and queues are not copied. The table is copied on write.
     #[cfg(any(test, feature = "pieces"))]
     pub(crate) fn fork(&self, id: &NodeId, seed: u64, now: Instant) -> Self {
-        let own = self.table.by_id(id).expect("one of the members");
-        let mut this = Self::with(id.clone(), own, self.table.clone(), self.params, seed, now);
+        let own = self.table.by_id(id).expect("the id is in the membership list");
+        let mut this = Self::with_table(id.clone(), own, self.table.clone(), self.params, seed, now);
         this.is_synced = true;
         this
     }
 
-    fn with(id: NodeId, own: Slot, table: Table, params: Params, seed: u64, now: Instant) -> Self {
+    fn with_table(id: NodeId, own: Slot, table: Table, params: Params, seed: u64, now: Instant) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
         // Spread the timers of nodes that start at the same time.
         let mut phase = |interval: Duration| now + interval.mul_f64(rng.f64());
@@ -363,34 +372,34 @@ impl Membership {
             table,
             peers: Peers::new(),
             probes: Vec::new(),
-            urgent: VecDeque::new(),
-            relays: Vec::new(),
+            urgent_probes: VecDeque::new(),
+            forwarded_probes: Vec::new(),
             own_relays: Vec::new(),
             unreachable: BTreeSet::new(),
             seq: 0,
             score: 0,
             suspicions: Suspicions::default(),
             updates: UpdateQueue::default(),
-            gone: BTreeMap::new(),
+            removed: BTreeMap::new(),
             forget_at: BTreeSet::new(),
-            lost: Vec::new(),
+            forgotten_dead: Vec::new(),
             publications: HashMap::new(),
             publication_number: 0,
             exchange: None,
-            sync_wanted: VecDeque::new(),
+            queued_syncs: VecDeque::new(),
             is_synced: false,
-            asked: VecDeque::new(),
-            questions: Vec::new(),
+            recent_info_requests: VecDeque::new(),
+            unsent_info_requests: Vec::new(),
             next_probe,
             next_gossip: None,
             last_gossip: now,
             next_sync,
             next_reconnect,
-            met: BTreeSet::new(),
+            with_session: BTreeSet::new(),
             disputed_members: BTreeMap::new(),
-            is_accused: false,
+            is_refutation_due: false,
             has_left: false,
-            rival: None,
+            reported_generation: None,
             outputs: VecDeque::new(),
             counters: MembershipStats::default(),
         }
@@ -398,13 +407,13 @@ impl Membership {
 
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
         match input {
-            Input::Packet { from, transport, path, packet } => self.handle_packet(&from, transport, path, packet, now),
-            Input::Linked { peer, addresses, flags, path } => self.linked(peer, addresses, flags, path, now),
-            Input::Unlinked { peer, why } => self.unlinked(&peer, why, now),
+            Input::Packet { from, transport, path, packet } => self.on_packet(&from, transport, path, packet, now),
+            Input::Connected { peer, addresses, flags, path } => self.on_connected(peer, addresses, flags, path, now),
+            Input::Disconnected { peer, reason } => self.on_disconnected(&peer, reason, now),
             Input::DialFailed { peer } => {
                 if let Some(slot) = self.table.by_name(&peer) {
                     self.on_dial_failed(slot);
-                    self.relay_unreachable(slot);
+                    self.on_relay_unreachable(slot);
                 }
             }
             Input::PeerActive { peer, at } => {
@@ -415,9 +424,9 @@ impl Membership {
             Input::SetMetadata { metadata } => self.set_metadata(metadata, now),
             Input::Publish { topic, body } => self.publish(topic, body, now),
             Input::Leave => self.leave(now),
-            Input::NotSuperseded => self.not_superseded(now),
+            Input::NotSuperseded => self.on_not_superseded(now),
         }
-        self.settle(now);
+        self.flush(now);
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
@@ -427,9 +436,9 @@ impl Membership {
         self.probe_timeouts(now);
         self.suspicion_timeouts(now);
         self.remove_expired(now);
-        if self.exchange.is_some_and(|exchange| exchange.ends <= now) {
+        if self.exchange.is_some_and(|exchange| exchange.deadline <= now) {
             self.exchange = None;
-            self.sync_waiting(now);
+            self.start_queued_sync(now);
         }
         if self.has_left {
             self.next_probe = now + self.params.probe_interval;
@@ -447,13 +456,13 @@ impl Membership {
         }
         if self.next_sync <= now {
             self.next_sync = now + self.params.sync_interval * sync::scale(self.table.live());
-            self.sync_next(now);
+            self.sync_with_random_peer(now);
         }
         if self.next_reconnect <= now {
             self.next_reconnect = now + self.params.reconnect_interval;
             self.reconnect(now);
         }
-        self.settle(now);
+        self.flush(now);
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
@@ -461,22 +470,22 @@ impl Membership {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let ticks = [self.next_probe, self.next_sync, self.next_reconnect].into_iter();
-        let maybe = [
+        let periodic = [self.next_probe, self.next_sync, self.next_reconnect].into_iter();
+        let optional = [
             self.next_gossip,
             self.probe_deadline(),
             self.suspicions.deadlines.first().map(|(due, _)| *due),
             self.forget_at.first().map(|(due, _)| *due),
-            self.exchange.map(|exchange| exchange.ends),
+            self.exchange.map(|exchange| exchange.deadline),
         ];
-        ticks.chain(maybe.into_iter().flatten()).min()
+        periodic.chain(optional.into_iter().flatten()).min()
     }
 
     /// Returns the peers that are about to be declared suspect or dead. Report their latest application data with
     /// [`Input::PeerActive`] before calling [`Membership::handle_timeout`].
     pub(crate) fn probes_about_to_fail(&self, now: Instant) -> Vec<NodeId> {
         let suspected = self.suspicions.deadlines.iter().take_while(|(due, _)| *due <= now).map(|(_, slot)| *slot);
-        let slots = self.probed_until(now).chain(suspected).filter(|slot| self.peer(*slot).is_some());
+        let slots = self.expired_probe_targets(now).chain(suspected).filter(|slot| self.peer(*slot).is_some());
         slots.filter_map(|slot| self.table.get(slot)).map(|record| record.identity.id.clone()).collect()
     }
 
@@ -520,7 +529,7 @@ impl Membership {
         &self.counters
     }
 
-    fn own_short(&self) -> ShortId {
+    fn own_short_id(&self) -> ShortId {
         self.table.get(self.own).map_or(ShortId(0), |record| record.identity.short)
     }
 
@@ -540,7 +549,7 @@ impl Membership {
         self.peers.binary_search_by_key(&slot, |peer| peer.slot).ok().map(|at| &mut self.peers[at])
     }
 
-    fn unlink(&mut self, slot: Slot) {
+    fn remove_peer(&mut self, slot: Slot) {
         if let Ok(at) = self.peers.binary_search_by_key(&slot, |peer| peer.slot) {
             self.peers.remove(at);
         }
@@ -560,7 +569,7 @@ impl Membership {
 
     // Incoming packets.
 
-    fn handle_packet(&mut self, from: &NodeId, transport: Transport, path: PathInfo, packet: Bytes, now: Instant) {
+    fn on_packet(&mut self, from: &NodeId, transport: Transport, path: PathInfo, packet: Bytes, now: Instant) {
         self.counters.packets_received += 1;
         self.counters.bytes_received += packet.len() as u64;
         let Some(slot) = self.table.by_id(from) else {
@@ -570,18 +579,18 @@ impl Membership {
         if let Some(peer) = self.peer_mut(slot) {
             peer.path = path;
         }
-        let mut questions = 0;
+        let mut requests = 0;
         for frame in read(packet) {
-            questions += usize::from(frame.as_ref().is_ok_and(is_question));
+            requests += usize::from(frame.as_ref().is_ok_and(is_request));
             match frame {
-                Ok(frame) if questions <= MAX_QUESTIONS => self.handle_frame(slot, transport, frame, now),
+                Ok(frame) if requests <= MAX_REQUESTS_PER_PACKET => self.on_frame(slot, transport, frame, now),
                 _ => {
                     self.counters.malformed += 1;
                     break;
                 }
             }
         }
-        if std::mem::take(&mut self.is_accused)
+        if std::mem::take(&mut self.is_refutation_due)
             && let Some(own) = self.table.get(self.own)
         {
             let (subject, incarnation, profile) = (own.identity.short, own.incarnation, own.identity.version);
@@ -594,46 +603,44 @@ impl Membership {
         }
     }
 
-    fn handle_frame(&mut self, from: Slot, transport: Transport, frame: SwimFrame, now: Instant) {
+    fn on_frame(&mut self, from: Slot, transport: Transport, frame: SwimFrame, now: Instant) {
         match frame {
             SwimFrame::Ping { seq, incarnation } => {
                 self.apply_alive(from, incarnation, None, from, now);
-                self.handle_ping(from, transport, seq);
+                self.on_ping(from, transport, seq);
             }
             SwimFrame::Ack { seq, incarnation } => {
                 // An ack from a helper carries the incarnation of the probed member.
-                let is_own = self.is_direct_ack(from, seq);
-                if is_own {
+                let is_direct = self.is_direct_ack(from, seq);
+                if is_direct {
                     self.apply_alive(from, incarnation, None, from, now);
                 }
-                self.handle_ack(from, seq, incarnation, now);
+                self.on_ack(from, seq, incarnation, now);
             }
-            SwimFrame::PingReq { seq, target } => self.handle_ping_req(from, seq, target, now),
-            SwimFrame::Nack { seq } => self.handle_nack(from, seq),
-            SwimFrame::WhoIs(subjects) => self.handle_who(from, &subjects, now),
+            SwimFrame::PingReq { seq, target } => self.on_ping_req(from, seq, target, now),
+            SwimFrame::Nack { seq } => self.on_nack(from, seq),
+            SwimFrame::WhoIs(subjects) => self.on_who_is(from, &subjects, now),
             // From dead and departed members, accept only updates about themselves and about this node.
             update @ (SwimFrame::Alive { .. }
             | SwimFrame::Suspect { .. }
             | SwimFrame::Dead { .. }
             | SwimFrame::Left { .. }) => {
                 if self.is_live(from) || self.is_about(&update, [from, self.own]) {
-                    self.handle_update(update, from, now);
+                    self.on_update(update, from, now);
                 }
             }
-            SwimFrame::MemberInfo(introduction) => {
+            SwimFrame::MemberInfo(info) => {
                 let names = [from, self.own].map(|slot| self.table.get(slot).map(|record| record.identity.id.name()));
-                if self.is_live(from) || names.contains(&Some(introduction.id.name())) {
-                    self.on_member_info(introduction, from, now);
+                if self.is_live(from) || names.contains(&Some(info.id.name())) {
+                    self.on_member_info(info, from, now);
                 }
             }
             SwimFrame::Publication { origin, number, topic, body } => {
-                self.handle_publication(from, origin, number, topic, body, now)
+                self.on_publication(from, origin, number, topic, body, now)
             }
-            SwimFrame::Digest { members, digest } => self.handle_digest(from, members, digest, now),
-            SwimFrame::Buckets(buckets) => self.handle_buckets(from, &buckets, now),
-            SwimFrame::Summaries { buckets, of, summaries } => {
-                self.handle_summaries(from, buckets, &of, &summaries, now)
-            }
+            SwimFrame::Digest { members, digest } => self.on_digest(from, members, digest, now),
+            SwimFrame::Buckets(buckets) => self.on_buckets(from, &buckets, now),
+            SwimFrame::Summaries { buckets, of, summaries } => self.on_summaries(from, buckets, &of, &summaries, now),
         }
     }
 
@@ -649,7 +656,7 @@ impl Membership {
     }
 
     /// Handles a new connection to this generation of a peer. It counts as an ack.
-    fn linked(&mut self, id: NodeId, addresses: Vec<SocketAddr>, flags: NodeFlags, path: PathInfo, now: Instant) {
+    fn on_connected(&mut self, id: NodeId, addresses: Vec<SocketAddr>, flags: NodeFlags, path: PathInfo, now: Instant) {
         if id.name() == self.id.name() {
             return;
         }
@@ -657,10 +664,10 @@ impl Membership {
         let profile = Profile { addresses, flags, metadata: Bytes::new() };
         let identity = Arc::new(MemberIdentity { id, short, version: 0, profile });
         let known = self.table.by_name(identity.id.name());
-        let mut outranked = None;
+        let mut record_to_correct = None;
         let slot = match known.and_then(|slot| self.table.get(slot).map(|record| (slot, record))) {
             None => {
-                let Some(slot) = self.join(Record { identity, state: MemberState::Alive, incarnation: 0 }) else {
+                let Some(slot) = self.add_member(Record { identity, state: MemberState::Alive, incarnation: 0 }) else {
                     return;
                 };
                 slot
@@ -668,20 +675,20 @@ impl Membership {
             Some((slot, record)) => {
                 if record.identity.id != identity.id {
                     // The connection proves which generation is running, even if the clock of the peer was wrong.
-                    outranked = Some(record.clone()).filter(|old| old.identity.id.is_later_than(&identity.id));
+                    record_to_correct = Some(record.clone()).filter(|old| old.identity.id.is_later_than(&identity.id));
                     self.replace(slot, Record { identity, state: MemberState::Alive, incarnation: 0 });
-                } else if !self.met.contains(&slot) && record.identity.profile != identity.profile {
+                } else if !self.with_session.contains(&slot) && record.identity.profile != identity.profile {
                     // Digests contain only the version of a profile. If another member forged the content, the peer
                     // corrects it.
-                    outranked = Some(record.clone());
+                    record_to_correct = Some(record.clone());
                 }
                 slot
             }
         };
-        let is_first = known.is_none();
-        self.met.insert(slot);
+        let is_new_member = known.is_none();
+        self.with_session.insert(slot);
         if let Err(at) = self.peers.binary_search_by_key(&slot, |peer| peer.slot) {
-            self.peers.insert(at, ConnectedMember { slot, path, last_active: now, allowance: SyncBudget::default() });
+            self.peers.insert(at, ConnectedMember { slot, path, last_active: now, sync_budget: SyncBudget::default() });
         }
         if let Some(peer) = self.peer_mut(slot) {
             (peer.path, peer.last_active) = (path, now);
@@ -690,12 +697,12 @@ impl Membership {
         if self.has_left {
             return;
         }
-        if let Some(old) = outranked {
-            self.send(slot, Transport::Stream, PacketPriority::Sync, &[sync::introduction(&old)]);
+        if let Some(old) = record_to_correct {
+            self.send(slot, Transport::Stream, PacketPriority::Sync, &[sync::member_info(&old)]);
         }
         self.notify_subject(slot);
         // A sync also gives the peer the missing data about this node.
-        if is_first || !self.is_synced || !self.is_live(slot) {
+        if is_new_member || !self.is_synced || !self.is_live(slot) {
             self.sync_with(slot, now);
         }
         if !self.updates.is_empty() {
@@ -703,27 +710,27 @@ impl Membership {
         }
     }
 
-    fn unlinked(&mut self, id: &NodeId, why: DisconnectKind, now: Instant) {
+    fn on_disconnected(&mut self, id: &NodeId, reason: DisconnectKind, now: Instant) {
         let Some(slot) = self.table.by_id(id) else { return };
-        self.unlink(slot);
-        if why != DisconnectKind::Idle {
-            self.met.remove(&slot);
+        self.remove_peer(slot);
+        if reason != DisconnectKind::Idle {
+            self.with_session.remove(&slot);
         }
-        self.sync_broke_off(slot, now);
-        match why {
-            DisconnectKind::Idle | DisconnectKind::Asked => self.resend_probe(slot),
+        self.cancel_sync(slot, now);
+        match reason {
+            DisconnectKind::Idle | DisconnectKind::Requested => self.redial_for_probe(slot),
             DisconnectKind::Left => {
                 let incarnation = self.table.get(slot).map_or(0, |record| record.incarnation);
                 self.apply_left(slot, incarnation, slot, now);
             }
             DisconnectKind::Lost => {
-                self.resend_probe(slot);
-                if !self.accept_contested(slot, now) && self.is_live(slot) {
+                self.redial_for_probe(slot);
+                if !self.accept_disputed_report(slot, now) && self.is_live(slot) {
                     self.probe_soon(slot, now);
                 }
             }
         }
-        self.keep_relays();
+        self.connect_relays();
     }
 
     fn dial(&mut self, slot: Slot) {
@@ -745,17 +752,19 @@ impl Membership {
         let suspected: Vec<_> = self.suspicions.deadlines.iter().map(|(_, slot)| *slot).collect();
         let has_suspects = !suspected.is_empty();
         for slot in suspected {
-            if let Some(suspicion) = self.pending_accusation(slot) {
+            if let Some(suspicion) = self.refutable_report(slot) {
                 self.queue_frame(slot, &suspicion);
             }
         }
-        let Self { table, gone, lost, rng, .. } = self;
-        lost.retain(|name| table.by_name(name).is_none());
-        let dead = gone.keys().filter_map(|slot| table.get(*slot)).filter(|record| record.state == MemberState::Dead);
-        let is_any_missing = has_suspects || !lost.is_empty() || dead.clone().next().is_some();
+        let Self { table, removed, forgotten_dead, rng, .. } = self;
+        forgotten_dead.retain(|name| table.by_name(name).is_none());
+        let dead =
+            removed.keys().filter_map(|slot| table.get(*slot)).filter(|record| record.state == MemberState::Dead);
+        let is_any_missing = has_suspects || !forgotten_dead.is_empty() || dead.clone().next().is_some();
         let dialable = dead.filter(|record| !record.identity.profile.flags.not_dialable);
-        rng.shuffle(lost);
-        let names = dialable.map(|record| record.identity.id.name()).chain(lost.iter().take(MAX_LOST_DIALS));
+        rng.shuffle(forgotten_dead);
+        let names =
+            dialable.map(|record| record.identity.id.name()).chain(forgotten_dead.iter().take(MAX_FORGOTTEN_DIALS));
         let chance = DIALLERS / table.live() as f64;
         let mut due: Vec<_> = names.filter(|_| rng.f64() < chance).cloned().collect();
         rng.shuffle(&mut due);
@@ -763,7 +772,7 @@ impl Membership {
         self.counters.dials += due.len() as u64;
         self.outputs.extend(due.into_iter().map(|peer| Output::Dial { peer }));
         if is_any_missing {
-            self.sync_next(now);
+            self.sync_with_random_peer(now);
         }
     }
 
@@ -777,7 +786,7 @@ impl Membership {
             identity.version += 1;
             identity.profile.metadata = metadata;
         });
-        self.event(self.own, MemberChange::Updated);
+        self.emit(self.own, MemberChange::Updated);
         self.queue_member_info(self.own);
         self.gossip_soon(now, Duration::ZERO);
     }
@@ -795,13 +804,13 @@ impl Membership {
     fn leave(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.has_left, true) {
             self.table.update(self.own, |record| record.state = MemberState::Left);
-            self.event(self.own, MemberChange::Left);
+            self.emit(self.own, MemberChange::Left);
             self.queue_update(self.own);
             let mut peers: Vec<_> = self.peers.iter().map(|peer| peer.slot).collect();
             for _ in 0..LEAVE_FANOUT.min(peers.len()) {
                 let peer = peers.swap_remove(self.rng.usize(..peers.len()));
-                let goodbye = self.pending_accusation(self.own);
-                self.send(peer, Transport::Stream, PacketPriority::Probe, goodbye.as_slice());
+                let left = self.refutable_report(self.own);
+                self.send(peer, Transport::Stream, PacketPriority::Probe, left.as_slice());
             }
             self.gossip(now);
         }
@@ -809,29 +818,29 @@ impl Membership {
     }
 
     /// Handles the result that no other node runs under this name: raises the generation above all that peers remember.
-    fn not_superseded(&mut self, now: Instant) {
-        let Some(rival) = self.rival.take() else { return };
-        self.id = self.id.clone().raised_to(rival.saturating_add(1).max(self.id.generation()));
+    fn on_not_superseded(&mut self, now: Instant) {
+        let Some(reported_generation) = self.reported_generation.take() else { return };
+        self.id = self.id.clone().raised_to(reported_generation.saturating_add(1).max(self.id.generation()));
         let id = self.id.clone();
-        self.outputs.push_back(Output::Renewed { id: id.clone() });
+        self.outputs.push_back(Output::GenerationRaised { id: id.clone() });
         self.change_identity(|identity| {
             identity.id = id;
             identity.version = identity.version.saturating_add(1);
         });
-        self.event(self.own, MemberChange::Updated);
+        self.emit(self.own, MemberChange::Updated);
         self.queue_member_info(self.own);
         self.gossip_soon(now, Duration::ZERO);
     }
 }
 
 /// Returns whether a frame is a request, which causes a response.
-fn is_question(frame: &SwimFrame) -> bool {
+fn is_request(frame: &SwimFrame) -> bool {
     use SwimFrame::{Buckets, Digest, Ping, PingReq, Summaries, WhoIs};
     matches!(frame, Ping { .. } | PingReq { .. } | WhoIs(_) | Digest { .. } | Buckets(_) | Summaries { .. })
 }
 
 /// Maximum number of requests per packet. Regular packets contain one.
-const MAX_QUESTIONS: usize = 8;
+const MAX_REQUESTS_PER_PACKET: usize = 8;
 
 /// Average number of live members that dial each dead member per interval.
 const DIALLERS: f64 = 3.0;
@@ -841,10 +850,10 @@ const MAX_RECONNECTS: usize = 64;
 
 /// Maximum number of forgotten members that are still dialled. At the limit a random one is replaced, so that members
 /// that crashed for good do not displace partitioned ones.
-const MAX_LOST: usize = 256;
+const MAX_FORGOTTEN_DEAD: usize = 256;
 
 /// Maximum number of dials to forgotten members per interval. Most of them may never return.
-const MAX_LOST_DIALS: usize = 8;
+const MAX_FORGOTTEN_DIALS: usize = 8;
 
 /// Number of peers that receive the leave message on a stream. Gossip informs the others.
 const LEAVE_FANOUT: usize = 8;

@@ -217,7 +217,7 @@ struct ConnectedPeer {
 impl ConnectedPeer {
     fn linked(&self, path: PathInfo) -> membership::Input {
         let Self { id, addresses, flags } = self;
-        membership::Input::Linked { peer: id.clone(), addresses: addresses.clone(), flags: *flags, path }
+        membership::Input::Connected { peer: id.clone(), addresses: addresses.clone(), flags: *flags, path }
     }
 }
 
@@ -481,14 +481,16 @@ impl Node {
             sessions::Output::SessionIdle { session, .. } => {
                 self.linked.remove(session);
                 let peer = peer_of(session);
-                let unlinked = peer.clone().map(|peer| membership::Input::Unlinked { peer, why: DisconnectKind::Idle });
+                let unlinked =
+                    peer.clone().map(|peer| membership::Input::Disconnected { peer, reason: DisconnectKind::Idle });
                 (unlinked, peer.map(|peer| services::Input::Idle { peer }))
             }
             sessions::Output::SessionEnded { session, peer, reason } => {
                 self.linked.remove(session);
                 self.hidden.remove(peer);
                 let peer = self.peers.remove(session).map(|peer| peer.id);
-                let unlinked = peer.clone().map(|peer| membership::Input::Unlinked { peer, why: unlinked(*reason) });
+                let unlinked =
+                    peer.clone().map(|peer| membership::Input::Disconnected { peer, reason: unlinked(*reason) });
                 (unlinked, peer.map(|peer| services::Input::SessionDown { peer, reason: *reason }))
             }
             sessions::Output::DialFailed { peer, .. } | sessions::Output::NotDialable { peer } => (
@@ -545,7 +547,7 @@ impl Node {
             }
             membership::Output::Publication { from, topic, body } => Output::Publication { from, topic, body },
             membership::Output::Superseded { by } => Output::Superseded { by },
-            membership::Output::Renewed { id } => Output::Renewed { id },
+            membership::Output::GenerationRaised { id } => Output::Renewed { id },
             membership::Output::LeaveSent => Output::LeaveSent,
             membership::Output::RelaysChanged => Output::RelaysChanged,
         };
@@ -616,7 +618,7 @@ fn unlinked(reason: DisconnectReason) -> DisconnectKind {
         | DisconnectReason::Disconnected
         | DisconnectReason::LimitReached
         | DisconnectReason::TrustChanged
-        | DisconnectReason::Shutdown => DisconnectKind::Asked,
+        | DisconnectReason::Shutdown => DisconnectKind::Requested,
     }
 }
 

@@ -32,7 +32,9 @@ pub(crate) struct VerifiedPeer {
 pub(crate) struct SessionCounters {
     /// The peer's generation to which the counters apply, or 0 if none is known.
     pub(crate) known_generation: u64,
+    /// Number of sessions with the peer that this side has ended.
     pub(crate) ended: u64,
+    /// The peer's value of `ended`, as far as this side has received it.
     pub(crate) seen_ended: u64,
 }
 

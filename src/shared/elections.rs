@@ -44,7 +44,7 @@ impl Shared {
         let _turn = leaders.opening.lock().await;
         let config = &self.config;
         let voters = voters.with_lease(config.election.lease_duration, config.election.max_clock_drift_ppm);
-        let is_voter = self.with_id(|id| voters.rank(id.name()).is_some());
+        let is_voter = self.with_id(|id| voters.index_of(id.name()).is_some());
         if self.is_stopping() || leaders.is_closed.load(Ordering::Acquire) {
             return Err(ElectionError::Shutdown);
         }
@@ -54,7 +54,7 @@ impl Shared {
         let before = leaders.election(&name);
         match &before {
             Some(election) if election.voters == voters => return Ok(election.clone()),
-            Some(election) => voters.may_follow(election.voters.set())?,
+            Some(election) => voters.check_change_from(election.voters.set())?,
             None if lock(&leaders.elections).len() >= config.election.max_elections => {
                 return Err(ElectionError::LimitReached { max: config.election.max_elections });
             }
@@ -112,7 +112,7 @@ impl Shared {
         let mut seed = [0; 8];
         fill_random(&mut seed);
         let (seed, now) = (u64::from_be_bytes(seed), self.leaders.clock.now());
-        params.began = Duration::from_micros(generation_now()).saturating_sub(now);
+        params.clock_origin = Duration::from_micros(generation_now()).saturating_sub(now);
         Machine::new(name.clone(), self.id(), voters.clone(), params, stored, seed, now)
     }
 

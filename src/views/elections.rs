@@ -122,7 +122,7 @@ impl ElectionView {
         let counters = *lock(&election.counters);
         ElectionStats {
             campaigns: counters.campaigns,
-            votes_granted: counters.votes_given,
+            votes_granted: counters.votes_granted,
             elected: counters.elected,
             voter_mismatches: counters.voter_mismatches,
             non_voters: counters.non_voters,

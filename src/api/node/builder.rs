@@ -484,7 +484,7 @@ fn plan(own: &NodeName, seeds: &Seeds, expect: Option<usize>) -> BootstrapPlan {
     match expect {
         Some(1) => BootstrapPlan::Found,
         Some(nodes) => BootstrapPlan::Expect(nodes),
-        None if !others.is_empty() => BootstrapPlan::Contacts(others),
+        None if !others.is_empty() => BootstrapPlan::Seeds(others),
         None if seeds.sources.is_empty() => BootstrapPlan::Found,
         // The number of nodes is unknown, so this node never bootstraps and waits for a ready member.
         None => BootstrapPlan::Expect(usize::MAX),
@@ -521,7 +521,7 @@ mod tests {
         };
         assert_eq!(planned(&[], false, None), BootstrapPlan::Found);
         assert_eq!(planned(&["a"], false, None), BootstrapPlan::Found, "it names only itself");
-        assert_eq!(planned(&["a", "b"], true, None), BootstrapPlan::Contacts(vec![name("b")]));
+        assert_eq!(planned(&["a", "b"], true, None), BootstrapPlan::Seeds(vec![name("b")]));
         assert_eq!(planned(&[], true, None), BootstrapPlan::Expect(usize::MAX));
         assert_eq!(planned(&["b"], true, Some(3)), BootstrapPlan::Expect(3));
         assert_eq!(planned(&["b"], true, Some(1)), BootstrapPlan::Found);

@@ -13,9 +13,9 @@ use crate::id::FencingToken;
 /// let (old, new): (FencingToken, FencingToken) = ("0.1.4".parse()?, "0.1.5".parse()?);
 /// let mut fence = Fence::default();
 /// assert!(fence.check(old).is_ok() && fence.check(new).is_ok());
-/// let refused = fence.check(old).unwrap_err();
-/// assert_eq!(refused.newest, new, "the old leader learns that there is a newer one");
-/// assert!(fence.check(new).is_ok(), "the new one goes on");
+/// let error = fence.check(old).unwrap_err();
+/// assert_eq!(error.newest, new, "the error contains the newest token");
+/// assert!(fence.check(new).is_ok(), "the newest token stays valid");
 /// # Ok::<(), distribute::error::ParseError>(())
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -35,7 +35,7 @@ impl Fence {
     /// [`StaleToken`] if a newer token has been seen.
     pub fn check(&mut self, token: FencingToken) -> Result<(), StaleToken> {
         match self.newest {
-            Some(highest) if token < highest => Err(StaleToken { token, newest: highest }),
+            Some(newest) if token < newest => Err(StaleToken { token, newest }),
             _ => {
                 self.newest = Some(token);
                 Ok(())

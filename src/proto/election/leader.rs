@@ -31,24 +31,26 @@ pub enum StepDownReason {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct LeaderState {
-    /// Time at which this node steps down. It is elected, but does not lead before a majority has responded once.
+    /// Time at which this node steps down.
     until: Time,
-    has_led: bool,
+    /// Whether a majority has responded to a heartbeat. Until then the node is elected, but does not lead.
+    has_lease: bool,
+    /// Number of the last heartbeat.
     pub(super) number: u64,
-    next_beat: Time,
+    next_heartbeat: Time,
     /// Numbers and send times of the heartbeats whose responses are accepted.
-    beats: VecDeque<(u64, Time)>,
+    pending_heartbeats: VecDeque<(u64, Time)>,
     /// For each voter, the send time of the last heartbeat to which it has responded.
-    answered: Vec<Option<Time>>,
+    acked: Vec<Option<Time>>,
 }
 
 impl LeaderState {
-    pub(super) fn is_over(&self, now: Time) -> bool {
+    pub(super) fn is_expired(&self, now: Time) -> bool {
         self.until <= now
     }
 
     pub(super) fn timeout(&self) -> Time {
-        self.next_beat.min(self.until)
+        self.next_heartbeat.min(self.until)
     }
 }
 
@@ -56,7 +58,7 @@ impl Election {
     /// Returns the token of this node's leadership and the end of its lease, if this node leads.
     pub(crate) fn lease(&self) -> Option<(FencingToken, Time)> {
         match &self.role {
-            Role::Leader(leading) if leading.has_led => Some((self.token(self.vote.term), leading.until)),
+            Role::Leader(leading) if leading.has_lease => Some((self.token(self.vote.term), leading.until)),
             _ => None,
         }
     }
@@ -73,26 +75,26 @@ impl Election {
     }
 
     /// Starts to send heartbeats after a majority has voted for this node.
-    pub(super) fn lead(&mut self, now: Time) {
+    pub(super) fn become_leader(&mut self, now: Time) {
         self.counters.elected += 1;
         self.promise = None;
         self.due = None;
         self.role = Role::Leader(LeaderState {
-            until: now + self.fixed.params.timeout,
-            has_led: false,
+            until: now + self.context.params.timeout,
+            has_lease: false,
             number: 0,
-            next_beat: now,
-            beats: VecDeque::new(),
-            answered: vec![None; self.fixed.voters.names().len()],
+            next_heartbeat: now,
+            pending_heartbeats: VecDeque::new(),
+            acked: vec![None; self.context.voters.names().len()],
         });
         self.send_heartbeat(now);
     }
 
-    pub(super) fn lead_on(&mut self, now: Time) {
+    pub(super) fn on_leader_timeout(&mut self, now: Time) {
         let Role::Leader(leading) = &self.role else { return };
         if leading.until <= now {
             self.step_down(StepDownReason::LeaseExpired, now);
-        } else if leading.next_beat <= now {
+        } else if leading.next_heartbeat <= now {
             self.send_heartbeat(now);
         }
     }
@@ -100,62 +102,62 @@ impl Election {
     fn send_heartbeat(&mut self, now: Time) {
         let Role::Leader(leading) = &mut self.role else { return };
         leading.number += 1;
-        leading.next_beat = now + self.fixed.params.heartbeat;
-        leading.beats.push_back((leading.number, now));
-        if leading.beats.len() > MAX_PENDING_HEARTBEATS {
-            leading.beats.pop_front();
+        leading.next_heartbeat = now + self.context.params.heartbeat;
+        leading.pending_heartbeats.push_back((leading.number, now));
+        if leading.pending_heartbeats.len() > MAX_PENDING_HEARTBEATS {
+            leading.pending_heartbeats.pop_front();
         }
         let number = leading.number;
-        if let Some(own) = self.fixed.rank {
-            leading.answered[own] = Some(now);
+        if let Some(own) = self.context.index {
+            leading.acked[own] = Some(now);
         }
         self.send_all(&ElectionMessage::Heartbeat { number });
-        self.extend(now);
+        self.extend_lease(now);
     }
 
-    pub(super) fn on_heartbeat_response(&mut self, rank: usize, number: u64, now: Time) {
+    pub(super) fn on_heartbeat_response(&mut self, index: usize, number: u64, now: Time) {
         #[cfg(test)]
-        let from_receipt = self.has_flaw(Mutation::LeaseFromReceipt);
+        let from_receipt = self.has_mutation(Mutation::LeaseFromReceipt);
         let Role::Leader(leading) = &mut self.role else { return };
-        let Some((_, sent)) = leading.beats.iter().find(|(sent, _)| *sent == number) else { return };
-        let answered = leading.answered[rank].max(Some(*sent));
+        let Some((_, sent)) = leading.pending_heartbeats.iter().find(|(pending, _)| *pending == number) else { return };
+        let acked = leading.acked[index].max(Some(*sent));
         #[cfg(test)]
-        let answered = if from_receipt { Some(now) } else { answered };
-        leading.answered[rank] = answered;
-        self.extend(now);
+        let acked = if from_receipt { Some(now) } else { acked };
+        leading.acked[index] = acked;
+        self.extend_lease(now);
     }
 
-    fn extend(&mut self, now: Time) {
+    fn extend_lease(&mut self, now: Time) {
         let Role::Leader(leading) = &mut self.role else { return };
-        let Some(reached) = self.fixed.voters.reached(|rank| leading.answered[rank]) else { return };
+        let Some(reached) = self.context.voters.quorum_value(|index| leading.acked[index]) else { return };
         // Further responses to older heartbeats cannot extend the lease.
-        while leading.beats.front().is_some_and(|(_, sent)| *sent < reached) {
-            leading.beats.pop_front();
+        while leading.pending_heartbeats.front().is_some_and(|(_, sent)| *sent < reached) {
+            leading.pending_heartbeats.pop_front();
         }
-        let until = reached + self.fixed.params.lease_duration;
-        if leading.has_led {
+        let until = reached + self.context.params.lease_duration;
+        if leading.has_lease {
             leading.until = leading.until.max(until);
         } else if now < until {
             leading.until = until;
-            leading.has_led = true;
-            self.has_led();
+            leading.has_lease = true;
+            self.record_leader_of_set();
             let token = self.token(self.vote.term);
-            self.outputs.push_back(Output::Led { token });
-            self.observe(token, Some(self.fixed.me.name().clone()));
+            self.outputs.push_back(Output::Leading { token });
+            self.observe(token, Some(self.context.own_id.name().clone()));
         }
     }
 
-    pub(super) fn lost(&mut self, leading: &LeaderState, why: StepDownReason) {
+    pub(super) fn on_leadership_lost(&mut self, leading: &LeaderState, reason: StepDownReason) {
         let token = self.token(self.vote.term);
-        if leading.has_led {
-            self.outputs.push_back(Output::Lost { token, why });
+        if leading.has_lease {
+            self.outputs.push_back(Output::SteppedDown { token, reason });
             self.observe(token, None);
         }
     }
 
-    /// Steps down, and does not become a candidate again.
+    /// Steps down, and stops trying to become the leader.
     pub(super) fn resign(&mut self, now: Time) {
-        self.is_standing = false;
+        self.is_campaigning = false;
         let was_elected = matches!(self.role, Role::Leader(_));
         self.step_down(StepDownReason::Resigned, now);
         self.due = self.due.filter(|_| !self.is_voter());
@@ -166,15 +168,17 @@ impl Election {
 
     /// Steps down, and asks another voter to start an election at once.
     pub(super) fn transfer(&mut self, to: &NodeName, now: Time) {
-        let Some(rank) = self.fixed.voters.rank(to).filter(|rank| Some(*rank) != self.fixed.rank) else { return };
+        let Some(index) = self.context.voters.index_of(to).filter(|index| Some(*index) != self.context.index) else {
+            return;
+        };
         if self.lease().is_none() {
             return;
         }
         #[cfg(test)]
-        if self.has_flaw(Mutation::ClaimsOn) {
-            return self.send(rank, ElectionMessage::TimeoutNow);
+        if self.has_mutation(Mutation::LeadsAfterTransfer) {
+            return self.send(index, ElectionMessage::TimeoutNow);
         }
         self.step_down(StepDownReason::Transferred, now);
-        self.send(rank, ElectionMessage::TimeoutNow);
+        self.send(index, ElectionMessage::TimeoutNow);
     }
 }

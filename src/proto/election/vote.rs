@@ -25,7 +25,7 @@ pub(crate) struct Vote {
     pub(crate) choice: VotedFor,
     /// The last set of voters that is known to have had a leader. No quorum of an earlier set can exist any more.
     pub(crate) led: Option<Arc<VoterSet>>,
-    /// The highest version of the voters that is known to have had a leader.
+    /// The version of the voters whose leader made this voter retire, or 0. Older versions are rejected at a restart.
     pub(crate) seen: u64,
 }
 
@@ -63,23 +63,23 @@ impl VoteStore {
 impl Election {
     /// Sends a message when the state on which it depends is on disk, so that a crash cannot invalidate it.
     pub(super) fn send(&mut self, to: usize, message: ElectionMessage) {
-        let to = self.fixed.voters.names()[to].clone();
+        let to = self.context.voters.names()[to].clone();
         #[cfg(test)]
-        if self.has_flaw(super::Mutation::EarlyMessage) {
+        if self.has_mutation(super::Mutation::EarlyMessage) {
             return self.send_to(to, message);
         }
         if self.store.covers(&self.vote) {
             return self.send_to(to, message);
         }
-        let held = (to, self.framed(message));
+        let held = (to, self.build_frame(message));
         if self.store.held.len() < MAX_UNSENT_MESSAGES && !self.store.held.contains(&held) {
             self.store.held.push(held);
         }
     }
 
     pub(super) fn send_all(&mut self, message: &ElectionMessage) {
-        for rank in self.others() {
-            self.send(rank, message.clone());
+        for index in self.others() {
+            self.send(index, message.clone());
         }
     }
 
@@ -105,12 +105,12 @@ impl Election {
         self.outputs.push_back(Output::Persist(Box::new(self.vote.clone())));
     }
 
-    pub(super) fn persisted(&mut self, is_written: bool, now: Time) {
+    pub(super) fn on_persisted(&mut self, is_written: bool, now: Time) {
         let Some(written) = self.store.writing.take() else { return };
         if !is_written {
             self.counters.write_failures += 1;
             self.store.held.clear();
-            self.store.retry_at = Some(now + self.fixed.params.timeout);
+            self.store.retry_at = Some(now + self.context.params.timeout);
             self.on_own_vote_failed(now);
             return;
         }
@@ -119,7 +119,7 @@ impl Election {
         if self.store.covers(&self.vote) {
             let held = std::mem::take(&mut self.store.held);
             self.outputs.extend(held.into_iter().map(|(to, frame)| Output::Send { to, frame }));
-            self.voted_for_itself(now);
+            self.count_own_vote(now);
         }
     }
 

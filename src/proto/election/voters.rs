@@ -36,8 +36,8 @@ pub(crate) struct Voters {
     digest: u64,
 }
 
-fn majority(of: usize) -> usize {
-    of / 2 + 1
+fn majority(count: usize) -> usize {
+    count / 2 + 1
 }
 
 fn invalid<T>(reason: String) -> Result<T, ElectionError> {
@@ -139,32 +139,32 @@ impl Voters {
         VoterSetId { epoch: self.epoch, version: self.set.version, digest: self.digest }
     }
 
-    pub(crate) fn rank(&self, name: &NodeName) -> Option<usize> {
+    pub(crate) fn index_of(&self, name: &NodeName) -> Option<usize> {
         self.names().binary_search(name).ok()
     }
 
-    /// Returns the greatest value that a quorum has reached. `of` returns the value of each voter.
-    pub(crate) fn reached<T: Ord>(&self, of: impl Fn(usize) -> Option<T>) -> Option<T> {
-        let by = |is_in: &dyn Fn(&NodeName) -> bool, size: usize| {
-            let ranks = self.names().iter().enumerate().filter(|(_, name)| is_in(name));
-            let mut values: Vec<T> = ranks.filter_map(|(rank, _)| of(rank)).collect();
+    /// Returns the greatest value that a quorum has reached. `value_of` returns the value of each voter.
+    pub(crate) fn quorum_value<T: Ord>(&self, value_of: impl Fn(usize) -> Option<T>) -> Option<T> {
+        let majority_value = |is_included: &dyn Fn(&NodeName) -> bool, size: usize| {
+            let indices = self.names().iter().enumerate().filter(|(_, name)| is_included(name));
+            let mut values: Vec<T> = indices.filter_map(|(index, _)| value_of(index)).collect();
             values.sort_by(|one, other| other.cmp(one));
             values.into_iter().nth(majority(size) - 1)
         };
-        let reached = by(&|_| true, self.names().len())?;
+        let reached = majority_value(&|_| true, self.names().len())?;
         if self.previous.is_empty() {
             return Some(reached);
         }
-        Some(reached.min(by(&|name| self.previous.contains(name), self.previous.len())?))
+        Some(reached.min(majority_value(&|name| self.previous.contains(name), self.previous.len())?))
     }
 
     pub(crate) fn is_quorum(&self, has: impl Fn(usize) -> bool) -> bool {
-        self.reached(|rank| has(rank).then_some(())).is_some()
+        self.quorum_value(|index| has(index).then_some(())).is_some()
     }
 
     /// Checks whether a voter that has stored `stored` may switch to these voters. They must not be able to elect a
     /// leader while `stored` could elect another one.
-    pub(crate) fn may_follow(&self, stored: &VoterSet) -> Result<(), ElectionError> {
+    pub(crate) fn check_change_from(&self, stored: &VoterSet) -> Result<(), ElectionError> {
         let VoterSet { version, names } = stored;
         if self.set.version < *version {
             return Err(ElectionError::StaleVoters { version: self.set.version, stored: *version });
@@ -193,8 +193,8 @@ mod tests {
         locals.chars().map(|local| NodeName::parse(&format!("{local}@h:1")).unwrap()).collect()
     }
 
-    fn reason(refused: Result<Voters, ElectionError>) -> String {
-        match refused {
+    fn reason(result: Result<Voters, ElectionError>) -> String {
+        match result {
             Err(ElectionError::InvalidVoters(reason)) => reason,
             other => panic!("{other:?}"),
         }
@@ -206,7 +206,7 @@ mod tests {
 
     fn quorum(voters: &Voters, locals: &str) -> bool {
         let has = names(locals);
-        voters.is_quorum(|rank| has.contains(&voters.names()[rank]))
+        voters.is_quorum(|index| has.contains(&voters.names()[index]))
     }
 
     #[test]
@@ -224,10 +224,10 @@ mod tests {
     fn quorum_includes_majority_of_previous_voters() {
         let voters = Voters::new(2, names("abd"), Some(names("abc")), None).unwrap();
         assert!(quorum(&voters, "ab"));
-        assert!(!quorum(&voters, "ad") && !quorum(&voters, "bd"), "one of three of the set before");
-        assert_eq!(voters.reached(|rank| Some([7, 5, 9][rank])), Some(5), "as of the set before");
-        let gone = Voters::new(2, names("ade"), Some(names("abc")), None);
-        assert!(reason(gone).contains("a majority of the previous voters"));
+        assert!(!quorum(&voters, "ad") && !quorum(&voters, "bd"), "only one of the three previous voters");
+        assert_eq!(voters.quorum_value(|index| Some([7, 5, 9][index])), Some(5), "the previous voters limit the value");
+        let too_different = Voters::new(2, names("ade"), Some(names("abc")), None);
+        assert!(reason(too_different).contains("a majority of the previous voters"));
     }
 
     #[test]
@@ -241,9 +241,9 @@ mod tests {
     #[test]
     fn highest_value_reached_by_a_quorum_is_returned() {
         let five = voters("abcde");
-        assert_eq!(five.reached(|rank| Some([5, 1, 4, 2, 3][rank])), Some(3));
-        assert_eq!(five.reached(|rank| [Some(5), None, Some(4), None, Some(3)][rank]), Some(3));
-        assert_eq!(five.reached(|rank| [Some(5), None, Some(4), None, None][rank]), None);
+        assert_eq!(five.quorum_value(|index| Some([5, 1, 4, 2, 3][index])), Some(3));
+        assert_eq!(five.quorum_value(|index| [Some(5), None, Some(4), None, Some(3)][index]), Some(3));
+        assert_eq!(five.quorum_value(|index| [Some(5), None, Some(4), None, None][index]), None);
     }
 
     #[test]
@@ -255,19 +255,20 @@ mod tests {
         assert!(reason(new("abcdefghijklmnop", None)).contains("there are 16 voters, at most 15"));
         assert_eq!(reason(new("ab", Some(1))), TWO_WITHOUT_DISK);
         assert_eq!(Voters::new(MAX_NUMBER, names("a"), None, None).map(|_| ()), Ok(()));
-        let over = Voters::new(MAX_NUMBER + 1, names("a"), None, None);
-        assert!(reason(over).contains(&MAX_NUMBER.to_string()));
+        let too_high = Voters::new(MAX_NUMBER + 1, names("a"), None, None);
+        assert!(reason(too_high).contains(&MAX_NUMBER.to_string()));
     }
 
     #[test]
     fn undialable_voter_is_rejected() {
-        for place in ["0.0.0.0:1", "[::]:1", "224.0.0.1:1", "255.255.255.255:1", "[fe80::1]:1", "10.0.0.1:0", "host:0"]
+        for address in
+            ["0.0.0.0:1", "[::]:1", "224.0.0.1:1", "255.255.255.255:1", "[fe80::1]:1", "10.0.0.1:0", "host:0"]
         {
-            let bad = NodeName::parse(&format!("x@{place}")).unwrap();
-            let refused = format!("voter {bad} cannot be dialled");
+            let bad = NodeName::parse(&format!("x@{address}")).unwrap();
+            let expected = format!("voter {bad} cannot be dialled");
             let with = |more: &NodeName| [names("abc"), vec![more.clone()]].concat();
-            assert!(reason(Voters::new(1, with(&bad), None, None)).starts_with(&refused), "{place}");
-            assert!(reason(Voters::new(1, names("abc"), Some(with(&bad)), None)).starts_with(&refused), "{place}");
+            assert!(reason(Voters::new(1, with(&bad), None, None)).starts_with(&expected), "{address}");
+            assert!(reason(Voters::new(1, names("abc"), Some(with(&bad)), None)).starts_with(&expected), "{address}");
         }
     }
 
@@ -284,7 +285,7 @@ mod tests {
                 .map(of)
                 .collect::<Vec<Vec<_>>>()
         };
-        let mut met = 0;
+        let mut overlapping = 0;
         for (one, other) in [
             ("abc", "abc"),
             ("abc", "abcd"),
@@ -300,11 +301,11 @@ mod tests {
             ("abc", "def"),
             ("a", "b"),
         ] {
-            let apart = subsets(one).iter().any(|x| subsets(other).iter().any(|y| shared_voters(x, y) == 0));
-            assert_eq!(majorities_overlap(&names(one), &names(other)), !apart, "{one} and {other}");
-            met += usize::from(!apart);
+            let are_disjoint = subsets(one).iter().any(|x| subsets(other).iter().any(|y| shared_voters(x, y) == 0));
+            assert_eq!(majorities_overlap(&names(one), &names(other)), !are_disjoint, "{one} and {other}");
+            overlapping += usize::from(!are_disjoint);
         }
-        assert!((4..12).contains(&met), "{met}: of both kinds");
+        assert!((4..12).contains(&overlapping), "{overlapping} pairs overlap; both results must occur");
     }
 
     #[test]
@@ -313,23 +314,27 @@ mod tests {
         let next = |version, locals: &str, previous: Option<&str>| {
             Voters::new(version, names(locals), previous.map(names), None).unwrap()
         };
-        assert_eq!(next(5, "abc", None).may_follow(&stored(5, "abc")), Ok(()));
+        assert_eq!(next(5, "abc", None).check_change_from(&stored(5, "abc")), Ok(()));
         assert_eq!(
-            next(5, "abd", None).may_follow(&stored(5, "abc")),
+            next(5, "abd", None).check_change_from(&stored(5, "abc")),
             Err(ElectionError::ConflictingVoters { version: 5, stored: 5 })
         );
         assert_eq!(
-            next(4, "abc", None).may_follow(&stored(5, "abc")),
+            next(4, "abc", None).check_change_from(&stored(5, "abc")),
             Err(ElectionError::StaleVoters { version: 4, stored: 5 })
         );
-        assert_eq!(next(6, "abcd", None).may_follow(&stored(5, "abc")), Ok(()));
+        assert_eq!(next(6, "abcd", None).check_change_from(&stored(5, "abc")), Ok(()));
         assert_eq!(
-            next(6, "abd", None).may_follow(&stored(5, "abc")),
+            next(6, "abd", None).check_change_from(&stored(5, "abc")),
             Err(ElectionError::ConflictingVoters { version: 6, stored: 5 })
         );
-        assert_eq!(next(6, "abd", Some("abc")).may_follow(&stored(5, "abc")), Ok(()));
-        let other = next(6, "abd", Some("abe")).may_follow(&stored(5, "abc"));
-        assert_eq!(other, Err(ElectionError::ConflictingVoters { version: 6, stored: 5 }), "another set was named");
+        assert_eq!(next(6, "abd", Some("abc")).check_change_from(&stored(5, "abc")), Ok(()));
+        let other = next(6, "abd", Some("abe")).check_change_from(&stored(5, "abc"));
+        assert_eq!(
+            other,
+            Err(ElectionError::ConflictingVoters { version: 6, stored: 5 }),
+            "the previous voters differ from the stored ones"
+        );
     }
 
     #[test]
@@ -338,7 +343,7 @@ mod tests {
             Voters::new(version, names(locals), previous.map(names), epoch).unwrap().ballot()
         };
         let ballot = of(1, "abc", None, None);
-        assert_eq!(ballot, of(1, "cab", None, None), "in whatever order they are given");
+        assert_eq!(ballot, of(1, "cab", None, None), "the order of the names does not matter");
         for other in [
             of(2, "abc", None, None),
             of(1, "abd", None, None),

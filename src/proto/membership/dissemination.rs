@@ -1,8 +1,8 @@
 //! Queue of updates and publications to send.
 //!
-//! Each member sends each update `mult * ceil(log10(n + 1))` times (SWIM, section 4.1, with memberlist's base), the
-//! least sent first. A newer update about the same subject replaces the older one. Publications are sent in the same
-//! way, after the updates.
+//! Each member sends each update `multiplier * ceil(log10(n + 1))` times (SWIM, section 4.1, with memberlist's base),
+//! the least sent first. A newer update about the same subject replaces the older one. Publications are sent in the
+//! same way, after the updates.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -25,10 +25,10 @@ pub(super) enum Subject {
 #[derive(Clone, Debug, Default)]
 pub(super) struct UpdateQueue {
     queue: BTreeSet<SendOrder>,
-    waiting: HashMap<Subject, Update>,
+    updates: HashMap<Subject, Update>,
     publications: usize,
     own_publications: usize,
-    next: u64,
+    last_seq: u64,
 }
 
 /// Order of sending: updates before publications, then the least sent, then the newest.
@@ -43,7 +43,7 @@ struct SendOrder {
 #[derive(Clone, Debug)]
 struct Update {
     frame: Bytes,
-    place: SendOrder,
+    order: SendOrder,
     is_own_publication: bool,
 }
 
@@ -51,8 +51,8 @@ struct Update {
 const MAX_SKIPPED_UPDATES: usize = 8;
 
 /// Returns how often each update is sent in a cluster of `live` members.
-pub(super) fn max_transmissions(mult: u32, live: usize) -> u32 {
-    mult * ((live + 1) as f64).log10().ceil() as u32
+pub(super) fn max_transmissions(multiplier: u32, live: usize) -> u32 {
+    multiplier * ((live + 1) as f64).log10().ceil() as u32
 }
 
 impl UpdateQueue {
@@ -78,20 +78,20 @@ impl UpdateQueue {
     }
 
     fn insert(&mut self, subject: Subject, frame: Bytes, is_own_publication: bool) {
-        self.forget(subject);
-        self.next += 1;
+        self.remove(subject);
+        self.last_seq += 1;
         let is_publication = matches!(subject, Subject::Publication(..));
-        let place = SendOrder { is_publication, sends: 0, newest_first: std::cmp::Reverse(self.next), subject };
+        let order = SendOrder { is_publication, sends: 0, newest_first: std::cmp::Reverse(self.last_seq), subject };
         self.publications += usize::from(is_publication);
         self.own_publications += usize::from(is_own_publication);
-        self.queue.insert(place);
-        self.waiting.insert(subject, Update { frame, place, is_own_publication });
+        self.queue.insert(order);
+        self.updates.insert(subject, Update { frame, order, is_own_publication });
     }
 
-    pub(super) fn forget(&mut self, subject: Subject) {
-        let Some(old) = self.waiting.remove(&subject) else { return };
-        self.queue.remove(&old.place);
-        self.publications -= usize::from(old.place.is_publication);
+    pub(super) fn remove(&mut self, subject: Subject) {
+        let Some(old) = self.updates.remove(&subject) else { return };
+        self.queue.remove(&old.order);
+        self.publications -= usize::from(old.order.is_publication);
         self.own_publications -= usize::from(old.is_own_publication);
     }
 
@@ -99,49 +99,49 @@ impl UpdateQueue {
     /// `limit` times. Publications are sent twice as often, because no sync repairs their loss.
     pub(super) fn fill(&mut self, packet: &mut Vec<u8>, max: usize, limit: u32) {
         let mut taken = Vec::new();
-        let mut misfits = 0;
-        for place in &self.queue {
-            let frame = &self.waiting[&place.subject].frame;
+        let mut skipped = 0;
+        for order in &self.queue {
+            let frame = &self.updates[&order.subject].frame;
             if packet.len() + frame.len() <= max {
                 packet.extend_from_slice(frame);
-                taken.push(*place);
+                taken.push(*order);
             } else {
-                misfits += 1;
-                if misfits == MAX_SKIPPED_UPDATES || max.saturating_sub(packet.len()) < SMALLEST {
+                skipped += 1;
+                if skipped == MAX_SKIPPED_UPDATES || max.saturating_sub(packet.len()) < MIN_UPDATE_SIZE {
                     break;
                 }
             }
         }
-        for place in taken {
-            let limit = if place.is_publication { limit.saturating_mul(2) } else { limit };
-            if place.sends + 1 >= limit {
-                self.forget(place.subject);
+        for order in taken {
+            let limit = if order.is_publication { limit.saturating_mul(2) } else { limit };
+            if order.sends + 1 >= limit {
+                self.remove(order.subject);
                 continue;
             }
-            self.queue.remove(&place);
-            let place = SendOrder { sends: place.sends + 1, ..place };
-            self.queue.insert(place);
-            if let Some(update) = self.waiting.get_mut(&place.subject) {
-                update.place = place;
+            self.queue.remove(&order);
+            let order = SendOrder { sends: order.sends + 1, ..order };
+            self.queue.insert(order);
+            if let Some(update) = self.updates.get_mut(&order.subject) {
+                update.order = order;
             }
         }
     }
 }
 
 /// Packet size while the path is unknown: the datagram size at the smallest MTU of QUIC, in bytes.
-const DATAGRAM: usize = 1162;
+const DEFAULT_DATAGRAM_SIZE: usize = 1162;
 
 impl Membership {
     /// Sends frames to a peer. Queued updates fill the rest of a datagram.
     pub(super) fn send(&mut self, to: Slot, transport: Transport, priority: PacketPriority, frames: &[SwimFrame]) {
         let Some(peer) = self.peer(to) else { return };
-        let max = if peer.path.max_datagram == 0 { DATAGRAM } else { peer.path.max_datagram };
+        let max = if peer.path.max_datagram == 0 { DEFAULT_DATAGRAM_SIZE } else { peer.path.max_datagram };
         let Some(id) = self.table.get(to).map(|record| record.identity.id.clone()) else { return };
         let mut packet = Vec::new();
         frames.iter().for_each(|frame| frame.put(&mut packet));
         let transport = if packet.len() > max { Transport::Stream } else { transport };
         if transport == Transport::Datagram {
-            let limit = max_transmissions(self.params.retransmit_mult, self.table.live());
+            let limit = max_transmissions(self.params.retransmit_multiplier, self.table.live());
             self.updates.fill(&mut packet, max, limit);
         }
         if packet.is_empty() {
@@ -152,14 +152,15 @@ impl Membership {
         self.outputs.push_back(Output::Send { to: id, transport, priority, packet: packet.into() });
     }
 
-    /// Queues the current state of a member for all peers.
+    /// Queues the current state of a member for all peers. Suspicions are not queued here, because they need a
+    /// reporter.
     pub(super) fn queue_update(&mut self, slot: Slot) {
         let Some(record) = self.table.get(slot) else { return };
         let (subject, incarnation, profile) = (record.identity.short, record.incarnation, record.identity.version);
         let frame = match record.state {
             MemberState::Alive => SwimFrame::Alive { subject, incarnation, profile },
             MemberState::Suspect => return,
-            MemberState::Dead => SwimFrame::Dead { subject, incarnation, reporter: self.own_short() },
+            MemberState::Dead => SwimFrame::Dead { subject, incarnation, reporter: self.own_short_id() },
             MemberState::Left => SwimFrame::Left { subject, incarnation },
         };
         self.queue_frame(slot, &frame);
@@ -167,7 +168,7 @@ impl Membership {
 
     pub(super) fn queue_member_info(&mut self, slot: Slot) {
         if let Some(record) = self.table.get(slot) {
-            let frame = sync::introduction(record);
+            let frame = sync::member_info(record);
             self.queue_frame(slot, &frame);
         }
     }
@@ -178,8 +179,8 @@ impl Membership {
 
     /// Notifies a peer that this node considers it suspect, dead or left.
     pub(super) fn notify_subject(&mut self, slot: Slot) {
-        if let Some(belief) = self.pending_accusation(slot) {
-            self.send(slot, Transport::Stream, PacketPriority::Probe, &[belief]);
+        if let Some(report) = self.refutable_report(slot) {
+            self.send(slot, Transport::Stream, PacketPriority::Probe, &[report]);
         }
     }
 
@@ -188,8 +189,9 @@ impl Membership {
     pub(super) fn gossip(&mut self, now: Instant) {
         let mut peers: Vec<_> = self.peers.iter().map(|peer| peer.slot).collect();
         peers.retain(|slot| {
-            let is_fresh = self.gone.get(slot).is_some_and(|since| *since + self.params.gossip_to_dead > now);
-            self.is_live(*slot) || is_fresh
+            let is_recently_removed =
+                self.removed.get(slot).is_some_and(|since| *since + self.params.gossip_to_dead_time > now);
+            self.is_live(*slot) || is_recently_removed
         });
         for _ in 0..self.params.gossip_fanout {
             if peers.is_empty() || self.updates.is_empty() {
@@ -206,9 +208,9 @@ impl Membership {
         self.next_gossip = Some(self.next_gossip.map_or(due, |next| next.min(due)));
     }
 
-    /// Runs after each input and timeout.
-    pub(super) fn settle(&mut self, now: Instant) {
-        self.send_questions();
+    /// Sends the collected requests and schedules gossip. Runs after each input and timeout.
+    pub(super) fn flush(&mut self, now: Instant) {
+        self.send_info_requests();
         if self.next_gossip.is_none() && !self.updates.is_empty() {
             let within = self.params.gossip_interval.mul_f64(self.rng.f64());
             self.gossip_soon(now, within);
@@ -217,7 +219,7 @@ impl Membership {
 }
 
 /// Size of the smallest update, in bytes.
-const SMALLEST: usize = 12;
+const MIN_UPDATE_SIZE: usize = 12;
 
 #[cfg(test)]
 mod tests {
@@ -253,7 +255,6 @@ mod tests {
         assert!(updates.is_empty());
     }
 
-    /// An update that does not fit is the first one in the next packet.
     #[test]
     fn update_that_does_not_fit_waits_for_the_next_packet() {
         let mut updates = UpdateQueue::default();
@@ -275,17 +276,17 @@ mod tests {
         assert_eq!([(); 3].map(|()| packet(&mut updates, 100, 2)), ["new", "new", ""]);
     }
 
-    /// Publications are sent after updates, and are counted while they are queued.
+    /// Publications are counted while they are queued, and are sent twice as often as updates.
     #[test]
     fn publications_are_sent_after_updates() {
         let mut updates = UpdateQueue::default();
-        updates.queue_publication(0, 1, frame("fact"), true);
+        updates.queue_publication(0, 1, frame("own"), true);
         updates.queue_publication(7, 1, frame("other"), false);
-        updates.queue_update(1, frame("rumour"));
+        updates.queue_update(1, frame("update"));
         assert_eq!((updates.publications(), updates.own_publications()), (2, 1));
-        assert_eq!(packet(&mut updates, 100, 1), "rumourotherfact");
+        assert_eq!(packet(&mut updates, 100, 1), "updateotherown");
         assert_eq!((updates.publications(), updates.own_publications()), (2, 1));
-        assert_eq!(packet(&mut updates, 100, 1), "otherfact");
+        assert_eq!(packet(&mut updates, 100, 1), "otherown");
         assert_eq!((updates.publications(), updates.own_publications()), (0, 0));
     }
 }

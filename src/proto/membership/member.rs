@@ -49,7 +49,7 @@ pub enum MemberChange {
         /// The node that reported the suspicion.
         by: NodeId,
     },
-    /// A suspected member refuted the suspicion, or another member received a response from it.
+    /// A suspected member refuted the suspicion.
     Refuted(Member),
     /// A member was declared dead.
     Died {
@@ -58,7 +58,7 @@ pub enum MemberChange {
         /// The node that declared it dead.
         by: NodeId,
     },
-    /// A member that had been declared dead refuted its death. It is the same generation, which never ended.
+    /// A member refuted the report that it had died or left. It is the same generation, which never ended.
     Returned(Member),
     /// A member left the cluster.
     Left(Member),
@@ -76,7 +76,7 @@ pub struct MembershipStats {
     pub probes: u64,
     /// Probes that received a response in time, directly or through another member.
     pub acks: u64,
-    /// Probes that failed and led to a suspicion.
+    /// Probes that received no response in time.
     pub failures: u64,
     /// Suspicions accepted, from this node and from other members.
     pub suspicions: u64,
@@ -96,13 +96,13 @@ pub struct MembershipStats {
     pub packets_received: u64,
     /// Bytes received in these packets.
     pub bytes_received: u64,
-    /// Syncs of the membership list with another member.
+    /// Syncs of the membership list that this node started.
     pub syncs: u64,
     /// Malformed frames and packets.
     pub malformed: u64,
     /// Reports that cannot be true and were ignored.
     pub implausible: u64,
-    /// Reports about unknown members.
+    /// Packets from unknown members, and reports about members that are unknown or whose profile is outdated.
     pub unknown_members: u64,
     /// Members dropped because the list was full: see
     /// [`MembershipConfig::max_members`](crate::config::MembershipConfig::max_members).

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::dissemination::Subject;
 use super::suspicion::{self, Suspicion};
 use super::table::{MemberIdentity, Record, Slot, key};
-use super::{Contested, MAX_LOST, Member, MemberChange, MemberState, Membership, Output, Profile, sync};
+use super::{DisputedReport, MAX_FORGOTTEN_DEAD, Member, MemberChange, MemberState, Membership, Output, Profile, sync};
 use crate::id::{HostName, NodeId, is_dialable, max_generation};
 use crate::wire::membership::{MemberInfo, ShortId, SwimFrame};
 
@@ -30,21 +30,21 @@ impl From<&Record> for Member {
 }
 
 impl Membership {
-    pub(super) fn event(&mut self, slot: Slot, event: impl FnOnce(Member) -> MemberChange) {
+    pub(super) fn emit(&mut self, slot: Slot, event: impl FnOnce(Member) -> MemberChange) {
         if let Some(record) = self.table.get(slot) {
             self.outputs.push_back(Output::Event(event(record.into())));
         }
     }
 
     /// Returns the id of the reporter, or of the sender if the reporter is unknown.
-    fn accuser(&self, accuser: ShortId, reporter: Slot) -> NodeId {
-        let record = self.table.by_short(accuser).and_then(|slot| self.table.get(slot));
-        let record = record.or_else(|| self.table.get(reporter));
+    fn reporter_id(&self, reporter: ShortId, sender: Slot) -> NodeId {
+        let record = self.table.by_short(reporter).and_then(|slot| self.table.get(slot));
+        let record = record.or_else(|| self.table.get(sender));
         record.map_or_else(|| self.id.clone(), |record| record.identity.id.clone())
     }
 
-    /// Handles an update about a member from a live one.
-    pub(super) fn handle_update(&mut self, update: SwimFrame, from: Slot, now: Instant) {
+    /// Handles an update that the peer `from` has sent.
+    pub(super) fn on_update(&mut self, update: SwimFrame, from: Slot, now: Instant) {
         let (SwimFrame::Alive { subject, incarnation, .. }
         | SwimFrame::Suspect { subject, incarnation, .. }
         | SwimFrame::Dead { subject, incarnation, .. }
@@ -55,20 +55,20 @@ impl Membership {
         let Some(slot) = self.table.by_short(subject) else {
             // The death of an unknown member is irrelevant.
             if matches!(update, SwimFrame::Alive { .. } | SwimFrame::Suspect { .. }) {
-                self.ask(from, subject, now);
+                self.request_member_info(from, subject, now);
             }
             return;
         };
         if slot == self.own {
             if !matches!(update, SwimFrame::Alive { .. }) {
-                self.on_accusation(incarnation, now);
+                self.refute(incarnation, now);
             }
             return;
         }
         match update {
             SwimFrame::Alive { profile, .. } => self.apply_alive(slot, incarnation, Some(profile), from, now),
-            SwimFrame::Suspect { reporter: accuser, .. } => self.apply_suspect(slot, incarnation, accuser, from, now),
-            SwimFrame::Dead { reporter: accuser, .. } => self.apply_dead(slot, incarnation, accuser, from, now),
+            SwimFrame::Suspect { reporter, .. } => self.apply_suspect(slot, incarnation, reporter, from, now),
+            SwimFrame::Dead { reporter, .. } => self.apply_dead(slot, incarnation, reporter, from, now),
             _ => self.apply_left(slot, incarnation, from, now),
         }
     }
@@ -82,15 +82,15 @@ impl Membership {
         let max = self.max_number(now);
         let (short, state, incarnation) = (record.identity.short, record.state, incarnation.min(max));
         // Ignore further reports at the limit, because the limit rises all the time.
-        let is_news = incarnation > record.incarnation && (incarnation < max || state != MemberState::Alive);
+        let is_newer = incarnation > record.incarnation && (incarnation < max || state != MemberState::Alive);
         if version.is_some_and(|version| version > record.identity.version) {
-            self.ask(from, short, now);
+            self.request_member_info(from, short, now);
         }
-        if !is_news && from == slot && version.is_some() {
+        if !is_newer && from == slot && version.is_some() {
             // The incarnation of the member is too low to refute the report.
             return self.notify_subject(slot);
         }
-        if !is_news {
+        if !is_newer {
             return;
         }
         self.table.update(slot, |record| {
@@ -98,85 +98,87 @@ impl Membership {
             record.state = MemberState::Alive;
         });
         match state {
-            MemberState::Alive => self.event(slot, MemberChange::Updated),
+            MemberState::Alive => self.emit(slot, MemberChange::Updated),
             MemberState::Suspect => {
                 self.suspicions.end(slot);
                 self.counters.false_positives += 1;
-                self.event(slot, MemberChange::Refuted);
+                self.emit(slot, MemberChange::Refuted);
             }
             MemberState::Dead | MemberState::Left => {
-                self.cancel_removal(slot);
+                self.cancel_expiry(slot);
                 self.counters.false_positives += u64::from(state == MemberState::Dead);
-                self.event(slot, MemberChange::Returned);
+                self.emit(slot, MemberChange::Returned);
             }
         }
         self.queue_update(slot);
     }
 
     /// Applies a report that a member does not respond.
-    fn apply_suspect(&mut self, slot: Slot, incarnation: u64, accuser: ShortId, from: Slot, now: Instant) {
+    fn apply_suspect(&mut self, slot: Slot, incarnation: u64, reporter: ShortId, from: Slot, now: Instant) {
         let Some(record) = self.table.get(slot) else { return };
         let incarnation = incarnation.min(self.max_number(now));
-        if accuser == record.identity.short {
+        if reporter == record.identity.short {
             self.counters.implausible += 1;
             return;
         }
         // Ignore reports from dead and departed members.
-        let has_standing =
-            self.table.by_short(accuser).and_then(|slot| self.table.get(slot)).is_none_or(Record::is_live);
-        if incarnation < record.incarnation || !has_standing {
+        let is_reporter_live =
+            self.table.by_short(reporter).and_then(|slot| self.table.get(slot)).is_none_or(Record::is_live);
+        if incarnation < record.incarnation || !is_reporter_live {
             return;
         }
         if !record.is_live() {
-            // It has refuted the suspicion, or was already dead or gone.
+            // Only a higher incarnation shows that the member was alive after its death or departure.
             if incarnation <= record.incarnation {
                 return;
             }
             self.apply_alive(slot, incarnation, None, from, now);
         }
-        self.suspect(slot, incarnation, accuser, now);
+        self.suspect(slot, incarnation, reporter, now);
     }
 
     /// Starts a suspicion, or adds a confirmation to it.
-    pub(super) fn suspect(&mut self, slot: Slot, incarnation: u64, accuser: ShortId, now: Instant) {
+    pub(super) fn suspect(&mut self, slot: Slot, incarnation: u64, reporter: ShortId, now: Instant) {
         let Some(record) = self.table.get(slot).filter(|record| record.is_live()) else { return };
         let subject = record.identity.short;
         if key(incarnation, MemberState::Suspect) < record.key() {
             return;
         }
         if record.key() == key(incarnation, MemberState::Suspect) {
-            if self.suspicions.confirm(slot, accuser) {
-                self.queue_frame(slot, &SwimFrame::Suspect { subject, incarnation, reporter: accuser });
+            if self.suspicions.confirm(slot, reporter) {
+                self.queue_frame(slot, &SwimFrame::Suspect { subject, incarnation, reporter });
             }
             return;
         }
-        let min = suspicion::min_timeout(self.params.suspicion_mult, self.table.live(), self.params.probe_interval);
+        let min =
+            suspicion::min_timeout(self.params.suspicion_multiplier, self.table.live(), self.params.probe_interval);
         let others = self.table.live().saturating_sub(2);
-        let enough = self.params.suspicion_accusers;
-        let enough = if self.params.lifeguard.suspicion && others >= enough { enough } else { 0 };
-        let max = min * self.params.suspicion_max_mult;
+        let confirmations_needed = self.params.suspicion_confirmations;
+        let confirmations_needed =
+            if self.params.lifeguard.suspicion && others >= confirmations_needed { confirmations_needed } else { 0 };
+        let max = min * self.params.max_suspicion_multiplier;
         self.table.update(slot, |record| {
             record.incarnation = incarnation;
             record.state = MemberState::Suspect;
         });
-        self.suspicions.begin(slot, Suspicion::new(accuser, enough, min, max, now));
+        self.suspicions.start(slot, Suspicion::new(reporter, confirmations_needed, min, max, now));
         self.counters.suspicions += 1;
-        let by = self.accuser(accuser, self.own);
-        self.event(slot, |member| MemberChange::Suspected { member, by });
-        self.queue_frame(slot, &SwimFrame::Suspect { subject, incarnation, reporter: accuser });
+        let by = self.reporter_id(reporter, self.own);
+        self.emit(slot, |member| MemberChange::Suspected { member, by });
+        self.queue_frame(slot, &SwimFrame::Suspect { subject, incarnation, reporter });
     }
 
     /// Applies a report that a member is dead.
-    fn apply_dead(&mut self, slot: Slot, incarnation: u64, accuser: ShortId, from: Slot, now: Instant) {
+    fn apply_dead(&mut self, slot: Slot, incarnation: u64, reporter: ShortId, from: Slot, now: Instant) {
         let Some(record) = self.table.get(slot) else { return };
         let incarnation = incarnation.min(self.max_number(now));
-        let (is_news, is_live) = (key(incarnation, MemberState::Dead) > record.key(), record.is_live());
-        if !is_news {
+        let (is_newer, is_live) = (key(incarnation, MemberState::Dead) > record.key(), record.is_live());
+        if !is_newer {
             return;
         }
         if self.was_recently_active(slot, now) {
             // It responds to this node, so it is not dead. It may not know that others receive no response.
-            self.suspect(slot, incarnation, accuser, now);
+            self.suspect(slot, incarnation, reporter, now);
             return self.notify_subject(slot);
         }
         if is_live
@@ -184,9 +186,9 @@ impl Membership {
             && !self.has_had_time_to_refute(slot, incarnation, now)
         {
             // A node may be declared dead without having received the suspicion, so it had no chance to refute it.
-            return self.suspect(slot, incarnation, accuser, now);
+            return self.suspect(slot, incarnation, reporter, now);
         }
-        let by = self.accuser(accuser, from);
+        let by = self.reporter_id(reporter, from);
         self.declare_dead(slot, incarnation, by, now);
     }
 
@@ -194,7 +196,7 @@ impl Membership {
     fn has_had_time_to_refute(&self, slot: Slot, incarnation: u64, now: Instant) -> bool {
         let is_suspected =
             self.table.get(slot).is_some_and(|record| record.key() == key(incarnation, MemberState::Suspect));
-        is_suspected && self.suspicions.get(slot).is_some_and(|suspicion| suspicion.is_ripe(now))
+        is_suspected && self.suspicions.get(slot).is_some_and(|suspicion| suspicion.has_had_time_to_refute(now))
     }
 
     pub(super) fn declare_dead(&mut self, slot: Slot, incarnation: u64, by: NodeId, now: Instant) {
@@ -206,10 +208,10 @@ impl Membership {
         });
         if was_live {
             self.counters.deaths += 1;
-            self.event(slot, |member| MemberChange::Died { member, by });
-            self.is_gone(slot, now);
+            self.emit(slot, |member| MemberChange::Died { member, by });
+            self.on_member_removed(slot, now);
         } else {
-            self.event(slot, MemberChange::Updated);
+            self.emit(slot, MemberChange::Updated);
         }
         self.queue_update(slot);
     }
@@ -226,58 +228,59 @@ impl Membership {
             return;
         }
         if from != slot && record.is_live() && self.params.requires_suspicion_before_death {
-            let (is_linked, reporter) = (self.peer(slot).is_some(), self.short_of(from));
-            let claim = Record { state: MemberState::Left, incarnation, ..record };
-            let first = self.disputed_members.entry(slot).or_insert(Contested { claim, reporter });
-            if is_linked || first.reporter == reporter || first.claim.state != MemberState::Left {
+            let (is_connected, reporter) = (self.peer(slot).is_some(), self.short_id_of(from));
+            let report = Record { state: MemberState::Left, incarnation, ..record };
+            let first = self.disputed_members.entry(slot).or_insert(DisputedReport { report, reporter });
+            if is_connected || first.reporter == reporter || first.report.state != MemberState::Left {
                 return self.probe_soon(slot, now);
             }
         }
-        self.depart(slot, incarnation, now);
+        self.declare_left(slot, incarnation, now);
     }
 
-    fn depart(&mut self, slot: Slot, incarnation: u64, now: Instant) {
-        let was_there = self.table.get(slot).is_some_and(|record| record.state != MemberState::Left);
+    fn declare_left(&mut self, slot: Slot, incarnation: u64, now: Instant) {
+        let is_new_departure = self.table.get(slot).is_some_and(|record| record.state != MemberState::Left);
         self.table.update(slot, |record| {
             record.incarnation = incarnation;
             record.state = MemberState::Left;
         });
-        if was_there {
-            self.event(slot, MemberChange::Left);
-            self.is_gone(slot, now);
+        if is_new_departure {
+            self.emit(slot, MemberChange::Left);
+            self.on_member_removed(slot, now);
         } else {
-            self.event(slot, MemberChange::Updated);
+            self.emit(slot, MemberChange::Updated);
         }
         self.queue_update(slot);
     }
 
-    /// Keeps a removed member only in memory, so that old updates cannot bring it back.
-    fn is_gone(&mut self, slot: Slot, now: Instant) {
+    /// Ends the suspicion and the probes of a member that has died or left. Its record is kept for `dead_retention`, so
+    /// that old updates cannot bring it back.
+    fn on_member_removed(&mut self, slot: Slot, now: Instant) {
         self.suspicions.end(slot);
         self.disputed_members.remove(&slot);
-        self.forget_probes(slot);
-        self.is_remembered(slot, now);
+        self.cancel_probes(slot);
+        self.schedule_expiry(slot, now);
     }
 
-    fn is_remembered(&mut self, slot: Slot, now: Instant) {
-        // The dead can leave, too.
-        self.cancel_removal(slot);
-        self.gone.insert(slot, now);
-        self.forget_at.insert((now + self.params.dead_kept, slot));
+    fn schedule_expiry(&mut self, slot: Slot, now: Instant) {
+        // A dead member that is then reported as left already has an expiry time.
+        self.cancel_expiry(slot);
+        self.removed.insert(slot, now);
+        self.forget_at.insert((now + self.params.dead_retention, slot));
     }
 
-    fn cancel_removal(&mut self, slot: Slot) {
-        if let Some(since) = self.gone.remove(&slot) {
-            self.forget_at.remove(&(since + self.params.dead_kept, slot));
+    fn cancel_expiry(&mut self, slot: Slot) {
+        if let Some(since) = self.removed.remove(&slot) {
+            self.forget_at.remove(&(since + self.params.dead_retention, slot));
         }
     }
 
-    /// Forgets members that have been gone for `dead_retention`.
+    /// Forgets members that died or left `dead_retention` ago.
     pub(super) fn remove_expired(&mut self, now: Instant) {
         while let Some((_, slot)) = self.forget_at.first().copied().filter(|(due, _)| *due <= now) {
             if self.peer(slot).is_some() {
                 // It may still refute its death, which requires that it is known.
-                self.is_remembered(slot, now);
+                self.schedule_expiry(slot, now);
             } else {
                 self.forget(slot);
             }
@@ -285,30 +288,30 @@ impl Membership {
     }
 
     fn forget(&mut self, slot: Slot) {
-        self.cancel_removal(slot);
+        self.cancel_expiry(slot);
         let Some(record) = self.table.get(slot) else { return };
         self.outputs.push_back(Output::Event(MemberChange::Forgotten(record.identity.id.clone())));
         if record.state == MemberState::Dead && !record.identity.profile.flags.not_dialable {
-            if self.lost.len() == MAX_LOST {
-                self.lost.swap_remove(self.rng.usize(..MAX_LOST));
+            if self.forgotten_dead.len() == MAX_FORGOTTEN_DEAD {
+                self.forgotten_dead.swap_remove(self.rng.usize(..MAX_FORGOTTEN_DEAD));
             }
-            self.lost.push(record.identity.id.name().clone());
+            self.forgotten_dead.push(record.identity.id.name().clone());
         }
         self.disputed_members.remove(&slot);
-        self.met.remove(&slot);
+        self.with_session.remove(&slot);
         self.publications.remove(&slot);
-        self.updates.forget(Subject::Member(slot));
-        self.unlink(slot);
-        self.forget_probes(slot);
+        self.updates.remove(Subject::Member(slot));
+        self.remove_peer(slot);
+        self.cancel_probes(slot);
         self.table.remove(slot);
     }
 
     /// Handles the full description of a member.
-    pub(super) fn on_member_info(&mut self, introduction: MemberInfo, from: Slot, now: Instant) {
-        if introduction.id.name() == self.id.name() {
-            return self.on_own_member_info(introduction, from, now);
+    pub(super) fn on_member_info(&mut self, info: MemberInfo, from: Slot, now: Instant) {
+        if info.id.name() == self.id.name() {
+            return self.on_own_member_info(info, from, now);
         }
-        let MemberInfo { id, state, incarnation, profile: version, flags, addresses, metadata } = introduction;
+        let MemberInfo { id, state, incarnation, profile: version, flags, addresses, metadata } = info;
         let max = self.max_number(now);
         if id.born() > max {
             self.counters.implausible += 1;
@@ -322,18 +325,19 @@ impl Membership {
             if !is_live {
                 return;
             }
-            if !can_be_dialled(&id, &profile) {
+            if !has_plausible_address(&id, &profile) {
                 self.counters.implausible += 1;
                 return;
             }
             let identity = MemberIdentity { short: ShortId::of(&id), id, version, profile };
-            let Some(slot) = self.join(Record { identity: Arc::new(identity), state: MemberState::Alive, incarnation })
+            let Some(slot) =
+                self.add_member(Record { identity: Arc::new(identity), state: MemberState::Alive, incarnation })
             else {
                 return;
             };
             if state == MemberState::Suspect {
-                let accuser = self.short_of(from);
-                self.suspect(slot, incarnation, accuser, now);
+                let reporter = self.short_id_of(from);
+                self.suspect(slot, incarnation, reporter, now);
             }
             return;
         };
@@ -342,15 +346,15 @@ impl Membership {
         if id != *known {
             if !id.is_later_than(known) {
                 // The sender lacks the current generation.
-                return self.handle_who(from, &[short], now);
+                return self.on_who_is(from, &[short], now);
             }
             let identity = MemberIdentity { short: ShortId::of(&id), id, version, profile };
             let later = Record { identity: Arc::new(identity), state: MemberState::Alive, incarnation };
-            if record.is_live() && self.met.contains(&slot) {
+            if record.is_live() && self.with_session.contains(&slot) {
                 // The peer itself takes precedence over reports about it. If it does not respond, accept the later
                 // generation.
-                let reporter = self.short_of(from);
-                self.disputed_members.insert(slot, Contested { claim: later, reporter });
+                let reporter = self.short_id_of(from);
+                self.disputed_members.insert(slot, DisputedReport { report: later, reporter });
                 return self.probe_soon(slot, now);
             }
             self.replace(slot, later);
@@ -358,10 +362,10 @@ impl Membership {
             // The version also orders generations, so the member can take back one that another node has forged.
             self.table
                 .update(slot, |record| record.identity = Arc::new(MemberIdentity { id, short, version, profile }));
-            self.event(slot, MemberChange::Updated);
+            self.emit(slot, MemberChange::Updated);
             self.queue_member_info(slot);
         }
-        let reporter = self.short_of(from);
+        let reporter = self.short_id_of(from);
         match state {
             MemberState::Alive => self.apply_alive(slot, incarnation, None, from, now),
             // The state of the peer may be outdated, so members that it considers dead are only suspected here.
@@ -373,8 +377,8 @@ impl Membership {
         }
     }
 
-    fn on_own_member_info(&mut self, introduction: MemberInfo, from: Slot, now: Instant) {
-        let MemberInfo { ref id, state, incarnation, profile: version, .. } = introduction;
+    fn on_own_member_info(&mut self, info: MemberInfo, from: Slot, now: Instant) {
+        let MemberInfo { ref id, state, incarnation, profile: version, .. } = info;
         if *id == self.id {
             let Some(own) = self.table.get(self.own) else { return };
             let MemberIdentity { id: own_id, version: known, .. } = &*own.identity;
@@ -382,9 +386,8 @@ impl Membership {
             let is_forged = is_raised
                 || version == known && {
                     // Compared as encoded, because frames leave out some addresses. Peers may store a lower generation.
-                    let introduced = SwimFrame::MemberInfo(MemberInfo { id: own_id.clone(), ..introduction });
-                    introduced.to_bytes()
-                        != sync::introduction(&Record { state, incarnation, ..own.clone() }).to_bytes()
+                    let reported = SwimFrame::MemberInfo(MemberInfo { id: own_id.clone(), ..info });
+                    reported.to_bytes() != sync::member_info(&Record { state, incarnation, ..own.clone() }).to_bytes()
                 };
             if is_forged {
                 let version = version.min(self.max_number(now)).max(known) + 1;
@@ -392,18 +395,18 @@ impl Membership {
                 self.queue_member_info(self.own);
             }
             if state != MemberState::Alive {
-                self.on_accusation(incarnation, now);
+                self.refute(incarnation, now);
             }
         } else if id.generation() > max_generation(self.max_number(now)) {
-            // No peer accepts as much, wherever its clock is.
+            // No peer accepts this generation, even if its clock is ahead.
             self.counters.implausible += 1;
         } else if id.is_later_than(&self.id) {
-            if self.rival.is_none() {
+            if self.reported_generation.is_none() {
                 self.outputs.push_back(Output::Superseded { by: id.clone() });
             }
-            self.rival = self.rival.max(Some(id.generation()));
+            self.reported_generation = self.reported_generation.max(Some(id.generation()));
         } else {
-            self.handle_who(from, &[self.own_short()], now);
+            self.on_who_is(from, &[self.own_short_id()], now);
         }
     }
 
@@ -415,12 +418,12 @@ impl Membership {
         max_generation(own.saturating_add(now.saturating_duration_since(since).as_micros() as u64))
     }
 
-    fn short_of(&self, slot: Slot) -> ShortId {
-        self.table.get(slot).map_or_else(|| self.own_short(), |record| record.identity.short)
+    fn short_id_of(&self, slot: Slot) -> ShortId {
+        self.table.get(slot).map_or_else(|| self.own_short_id(), |record| record.identity.short)
     }
 
-    /// Takes in a member that was not known, if there is room.
-    pub(super) fn join(&mut self, record: Record) -> Option<Slot> {
+    /// Adds an unknown member. Returns `None` if the list is full.
+    pub(super) fn add_member(&mut self, record: Record) -> Option<Slot> {
         if self.table.len() >= self.params.max_members {
             // Forget a dead or departed member to make room.
             let mut remembered = self.forget_at.iter().map(|(_, slot)| *slot);
@@ -433,40 +436,40 @@ impl Membership {
             }
         }
         let slot = self.table.insert(record);
-        self.event(slot, MemberChange::Joined);
+        self.emit(slot, MemberChange::Joined);
         self.queue_member_info(slot);
         Some(slot)
     }
 
-    /// Replaces a generation with a later one.
-    pub(super) fn replace(&mut self, slot: Slot, later: Record) {
+    /// Replaces the generation of a member with another one.
+    pub(super) fn replace(&mut self, slot: Slot, new: Record) {
         let Some(record) = self.table.get(slot) else { return };
         let (old, was_live) = (record.identity.id.clone(), record.is_live());
         self.suspicions.end(slot);
         self.disputed_members.remove(&slot);
-        self.forget_probes(slot);
-        self.cancel_removal(slot);
+        self.cancel_probes(slot);
+        self.cancel_expiry(slot);
         self.publications.remove(&slot);
-        self.unlink(slot);
-        self.met.remove(&slot);
-        self.table.update(slot, |record| *record = later);
+        self.remove_peer(slot);
+        self.with_session.remove(&slot);
+        self.table.update(slot, |record| *record = new);
         if was_live {
-            self.event(slot, |member| MemberChange::Superseded { old, member });
+            self.emit(slot, |member| MemberChange::Superseded { old, member });
         } else {
-            self.event(slot, MemberChange::Joined);
+            self.emit(slot, MemberChange::Joined);
         }
         self.queue_member_info(slot);
     }
 
     /// Accepts the disputed report about an unresponsive member. Returns false if there is none or the member has
     /// refuted it.
-    pub(super) fn accept_contested(&mut self, slot: Slot, now: Instant) -> bool {
-        let Some(Contested { claim, .. }) = self.disputed_members.remove(&slot) else { return false };
+    pub(super) fn accept_disputed_report(&mut self, slot: Slot, now: Instant) -> bool {
+        let Some(DisputedReport { report, .. }) = self.disputed_members.remove(&slot) else { return false };
         let Some(record) = self.table.get(slot) else { return false };
-        if claim.identity.id != record.identity.id {
-            self.replace(slot, claim);
-        } else if claim.key() > record.key() {
-            self.depart(slot, claim.incarnation, now);
+        if report.identity.id != record.identity.id {
+            self.replace(slot, report);
+        } else if report.key() > record.key() {
+            self.declare_left(slot, report.incarnation, now);
         } else {
             return false;
         }
@@ -475,11 +478,11 @@ impl Membership {
 
     /// Refutes that this node is suspect, dead or has left. The reporter always receives the current incarnation, even
     /// if its report is older. Otherwise a reporter that missed the incarnation would consider this node dead forever.
-    fn on_accusation(&mut self, incarnation: u64, now: Instant) {
+    fn refute(&mut self, incarnation: u64, now: Instant) {
         if self.has_left {
             return;
         }
-        self.is_accused = true;
+        self.is_refutation_due = true;
         if incarnation < self.own_incarnation() {
             return;
         }
@@ -488,18 +491,18 @@ impl Membership {
         self.table.update(self.own, |record| record.incarnation = incarnation);
         self.counters.refutations += 1;
         self.change_score(1);
-        self.event(self.own, MemberChange::Updated);
+        self.emit(self.own, MemberChange::Updated);
         self.queue_update(self.own);
         self.gossip_soon(now, Duration::ZERO);
     }
 }
 
-/// Whether a node could be where it says that it is.
-fn can_be_dialled(id: &NodeId, profile: &Profile) -> bool {
-    let is_named = match id.name().host_name() {
+/// Returns whether a member has an address that can be dialled, or is outbound-only and needs none.
+fn has_plausible_address(id: &NodeId, profile: &Profile) -> bool {
+    let has_dialable_name = match id.name().host_name() {
         HostName::Ip(ip) => is_dialable((ip, id.name().port()).into()),
         HostName::Dns(_) => id.name().port() != 0,
     };
-    let is_advertised = profile.addresses.iter().copied().any(is_dialable);
-    profile.flags.not_dialable || is_named || is_advertised
+    let has_dialable_address = profile.addresses.iter().copied().any(is_dialable);
+    profile.flags.not_dialable || has_dialable_name || has_dialable_address
 }

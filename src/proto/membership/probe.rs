@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use super::table::Slot;
-use super::{Contested, Membership, PacketPriority, Transport, sync};
+use super::{DisputedReport, Membership, PacketPriority, Transport, sync};
 use crate::wire::membership::{MemberState, ShortId, SwimFrame};
 
 /// A probe that waits for its ack.
@@ -24,6 +24,7 @@ pub(super) struct Probe {
     deadline: Instant,
     is_dialling: bool,
     has_dialled: bool,
+    /// Whether a ping, a dial or an indirect probe was started. Otherwise a failure does not affect the health score.
     was_sent: bool,
     helpers: Vec<IndirectProbe>,
 }
@@ -31,7 +32,7 @@ pub(super) struct Probe {
 #[derive(Clone, Copy, Debug)]
 struct IndirectProbe {
     slot: Slot,
-    has_answered: bool,
+    has_responded: bool,
 }
 
 /// A probe that this node sends on behalf of another.
@@ -47,14 +48,14 @@ pub(super) struct ForwardedProbe {
     expires: Instant,
 }
 
-/// Maximum number of concurrent probes.
+/// Number of running probes at which urgent probes have to wait. Periodic probes always start.
 const MAX_PROBES: usize = 8;
 
-/// Maximum number of members that wait for a probe because of an event on their connection.
+/// Maximum number of members that wait for an urgent probe.
 pub(super) const MAX_URGENT: usize = 256;
 
 /// Maximum number of concurrent probes on behalf of others.
-const MAX_RELAYS: usize = 256;
+const MAX_FORWARDED_PROBES: usize = 256;
 
 impl Membership {
     /// Returns the factor by which the health score lengthens intervals and timeouts.
@@ -63,7 +64,7 @@ impl Membership {
     }
 
     pub(super) fn change_score(&mut self, delta: i64) {
-        let score = (i64::from(self.score) + delta).clamp(0, self.params.max_score.into());
+        let score = (i64::from(self.score) + delta).clamp(0, self.params.max_health_score.into());
         self.score = if self.params.lifeguard.probe { score as u32 } else { 0 };
     }
 
@@ -79,15 +80,15 @@ impl Membership {
         }
     }
 
-    /// Probes a member because of an event, now or as soon as a probe slot is free.
+    /// Starts an urgent probe of a member, now or as soon as fewer than [`MAX_PROBES`] are running.
     pub(super) fn probe_soon(&mut self, slot: Slot, now: Instant) {
-        if slot == self.own || self.has_left || self.is_probed(slot) || self.urgent.contains(&slot) {
+        if slot == self.own || self.has_left || self.is_probed(slot) || self.urgent_probes.contains(&slot) {
             return;
         }
         if self.probes.len() < MAX_PROBES {
             self.start_probe(slot, now);
-        } else if self.urgent.len() < MAX_URGENT {
-            self.urgent.push_back(slot);
+        } else if self.urgent_probes.len() < MAX_URGENT {
+            self.urgent_probes.push_back(slot);
         }
     }
 
@@ -132,9 +133,9 @@ impl Membership {
         } else {
             probe.indirect_at = Some(now);
         }
-        let asks_now = probe.indirect_at == Some(now);
+        let is_indirect_only = probe.indirect_at == Some(now);
         self.probes.push(probe);
-        if asks_now {
+        if is_indirect_only {
             self.send_indirect_probes(self.probes.len() - 1);
         }
     }
@@ -158,22 +159,22 @@ impl Membership {
     fn ping(&mut self, target: Slot, seq: u32, transport: Transport) {
         let mut frames = Vec::new();
         if self.params.lifeguard.buddy {
-            frames.extend(self.pending_accusation(target));
+            frames.extend(self.refutable_report(target));
         }
         frames.push(SwimFrame::Ping { seq, incarnation: self.own_incarnation() });
         self.send(target, transport, PacketPriority::Probe, &frames);
     }
 
     /// Returns the report that a member is suspect, dead or has left, if there is one.
-    pub(super) fn pending_accusation(&self, slot: Slot) -> Option<SwimFrame> {
+    pub(super) fn refutable_report(&self, slot: Slot) -> Option<SwimFrame> {
         let record = self.table.get(slot)?;
         let (subject, incarnation) = (record.identity.short, record.incarnation);
-        let own = self.own_short();
+        let own = self.own_short_id();
         match record.state {
             MemberState::Alive => None,
             MemberState::Suspect => {
-                let accuser = self.suspicions.get(slot).and_then(|suspicion| suspicion.reporters().first()).copied();
-                Some(SwimFrame::Suspect { subject, incarnation, reporter: accuser.unwrap_or(own) })
+                let reporter = self.suspicions.get(slot).and_then(|suspicion| suspicion.reporters().first()).copied();
+                Some(SwimFrame::Suspect { subject, incarnation, reporter: reporter.unwrap_or(own) })
             }
             MemberState::Dead => Some(SwimFrame::Dead { subject, incarnation, reporter: own }),
             MemberState::Left => Some(SwimFrame::Left { subject, incarnation }),
@@ -181,49 +182,51 @@ impl Membership {
     }
 
     /// Responds to a ping on the same transport.
-    pub(super) fn handle_ping(&mut self, from: Slot, transport: Transport, seq: u32) {
+    pub(super) fn on_ping(&mut self, from: Slot, transport: Transport, seq: u32) {
         let mut frames = Vec::new();
         // Notify a member that was wrongly declared dead.
         let is_live = self.table.get(from).is_some_and(|record| record.is_live());
-        frames.extend(self.pending_accusation(from).filter(|_| self.params.lifeguard.buddy || !is_live));
+        frames.extend(self.refutable_report(from).filter(|_| self.params.lifeguard.buddy || !is_live));
         if self.has_left {
-            frames.extend(self.pending_accusation(self.own));
+            frames.extend(self.refutable_report(self.own));
         }
         frames.push(SwimFrame::Ack { seq, incarnation: self.own_incarnation() });
         self.send(from, transport, PacketPriority::Probe, &frames);
     }
 
     /// Handles an ack from the probed member or from a helper.
-    pub(super) fn handle_ack(&mut self, from: Slot, seq: u32, incarnation: u64, now: Instant) {
-        if let Some(at) = self.probes.iter().position(|probe| probe.seq == seq) {
-            let probe = &self.probes[at];
+    pub(super) fn on_ack(&mut self, from: Slot, seq: u32, incarnation: u64, now: Instant) {
+        if let Some(index) = self.probes.iter().position(|probe| probe.seq == seq) {
+            let probe = &self.probes[index];
             if probe.target == from {
                 self.on_activity(from, now);
-                self.probe_succeeded(at, now);
+                self.probe_succeeded(index, now);
             } else if probe.helpers.iter().any(|helper| helper.slot == from) {
                 let target = probe.target;
                 self.apply_alive(target, incarnation, None, from, now);
-                self.probe_succeeded(at, now);
+                self.probe_succeeded(index, now);
             }
             return;
         }
-        if let Some(at) = self.relays.iter().position(|relay| relay.seq == seq && relay.target == from) {
+        if let Some(index) =
+            self.forwarded_probes.iter().position(|forwarded| forwarded.seq == seq && forwarded.target == from)
+        {
             self.on_activity(from, now);
-            self.answer_relay(at, incarnation);
+            self.forward_ack(index, incarnation);
         }
     }
 
     /// Returns whether this ack comes from the probed member and not from a helper.
     pub(super) fn is_direct_ack(&self, from: Slot, seq: u32) -> bool {
         self.probes.iter().any(|probe| probe.seq == seq && probe.target == from)
-            || self.relays.iter().any(|relay| relay.seq == seq && relay.target == from)
+            || self.forwarded_probes.iter().any(|forwarded| forwarded.seq == seq && forwarded.target == from)
     }
 
-    fn probe_succeeded(&mut self, at: usize, now: Instant) {
-        let target = self.probes.remove(at).target;
-        if let Some(Contested { claim, .. }) = self.disputed_members.remove(&target) {
+    fn probe_succeeded(&mut self, index: usize, now: Instant) {
+        let target = self.probes.remove(index).target;
+        if let Some(DisputedReport { report, .. }) = self.disputed_members.remove(&target) {
             // The member is alive, so let it refute the report.
-            self.send(target, Transport::Stream, PacketPriority::Sync, &[sync::introduction(&claim)]);
+            self.send(target, Transport::Stream, PacketPriority::Sync, &[sync::member_info(&report)]);
         }
         self.counters.acks += 1;
         self.change_score(-1);
@@ -232,7 +235,7 @@ impl Membership {
 
     fn start_urgent(&mut self, now: Instant) {
         while self.probes.len() < MAX_PROBES
-            && let Some(slot) = self.urgent.pop_front()
+            && let Some(slot) = self.urgent_probes.pop_front()
         {
             if !self.is_probed(slot) {
                 self.start_probe(slot, now);
@@ -240,15 +243,15 @@ impl Membership {
         }
     }
 
-    pub(super) fn handle_nack(&mut self, from: Slot, seq: u32) {
+    pub(super) fn on_nack(&mut self, from: Slot, seq: u32) {
         let Some(probe) = self.probes.iter_mut().find(|probe| probe.seq == seq) else { return };
         if let Some(helper) = probe.helpers.iter_mut().find(|helper| helper.slot == from) {
-            helper.has_answered = true;
+            helper.has_responded = true;
         }
     }
 
     /// Handles the request to probe a member for another node.
-    pub(super) fn handle_ping_req(&mut self, from: Slot, seq: u32, target: ShortId, now: Instant) {
+    pub(super) fn on_ping_req(&mut self, from: Slot, seq: u32, target: ShortId, now: Instant) {
         let nack = [SwimFrame::Nack { seq }];
         let Some(slot) = self.table.by_short(target) else {
             return self.send(from, Transport::Datagram, PacketPriority::Probe, &nack);
@@ -258,20 +261,20 @@ impl Membership {
             return self.send(from, Transport::Datagram, PacketPriority::Probe, &ack);
         }
         if self.table.get(slot).is_some_and(|record| record.state == MemberState::Left) {
-            // The sender may be checking a claim that the member has left.
+            // The sender may be checking a report that the member has left.
             let [nack] = nack;
-            let answer: Vec<_> = self.pending_accusation(slot).into_iter().chain([nack]).collect();
-            return self.send(from, Transport::Datagram, PacketPriority::Probe, &answer);
+            let response: Vec<_> = self.refutable_report(slot).into_iter().chain([nack]).collect();
+            return self.send(from, Transport::Datagram, PacketPriority::Probe, &response);
         }
         if !self.is_reachable(slot) {
             return self.send(from, Transport::Datagram, PacketPriority::Probe, &nack);
         }
-        if self.relays.len() >= MAX_RELAYS {
+        if self.forwarded_probes.len() >= MAX_FORWARDED_PROBES {
             return;
         }
         let Some(origin_short) = self.table.get(from).map(|record| record.identity.short) else { return };
         let timeout = self.params.probe_timeout;
-        let relay = ForwardedProbe {
+        let forwarded = ForwardedProbe {
             seq: self.next_seq(),
             target: slot,
             short: target,
@@ -282,8 +285,8 @@ impl Membership {
             nack_at: Some(now + timeout.mul_f64(0.8)),
             expires: now + 2 * timeout + self.params.dial_allowance,
         };
-        let seq = relay.seq;
-        self.relays.push(relay);
+        let seq = forwarded.seq;
+        self.forwarded_probes.push(forwarded);
         if self.peer(slot).is_some() {
             self.ping(slot, seq, Transport::Datagram);
         } else {
@@ -291,64 +294,66 @@ impl Membership {
         }
     }
 
-    fn answer_relay(&mut self, at: usize, incarnation: u64) {
-        let relay = self.relays.remove(at);
-        if self.table.get(relay.origin).is_some_and(|record| record.identity.short == relay.origin_short) {
-            let ack = [SwimFrame::Ack { seq: relay.origin_seq, incarnation }];
-            self.send(relay.origin, Transport::Datagram, PacketPriority::Probe, &ack);
+    fn forward_ack(&mut self, index: usize, incarnation: u64) {
+        let forwarded = self.forwarded_probes.remove(index);
+        if self.table.get(forwarded.origin).is_some_and(|record| record.identity.short == forwarded.origin_short) {
+            let ack = [SwimFrame::Ack { seq: forwarded.origin_seq, incarnation }];
+            self.send(forwarded.origin, Transport::Datagram, PacketPriority::Probe, &ack);
         }
     }
 
     /// A new connection to a member acknowledges all probes of it.
     pub(super) fn ack_by_handshake(&mut self, slot: Slot, short: ShortId, now: Instant) {
-        while let Some(at) = self.probes.iter().position(|probe| probe.target == slot && probe.short == short) {
-            self.probe_succeeded(at, now);
+        while let Some(index) = self.probes.iter().position(|probe| probe.target == slot && probe.short == short) {
+            self.probe_succeeded(index, now);
         }
         let incarnation = self.table.get(slot).map_or(0, |record| record.incarnation);
-        while let Some(at) = self.relays.iter().position(|relay| relay.target == slot && relay.short == short) {
-            self.answer_relay(at, incarnation);
+        while let Some(index) =
+            self.forwarded_probes.iter().position(|forwarded| forwarded.target == slot && forwarded.short == short)
+        {
+            self.forward_ack(index, incarnation);
         }
     }
 
     /// Handles a failed dial. It is not an ack, so indirect probes start at once.
     pub(super) fn on_dial_failed(&mut self, slot: Slot) {
-        for at in 0..self.probes.len() {
-            let probe = &mut self.probes[at];
+        for index in 0..self.probes.len() {
+            let probe = &mut self.probes[index];
             if probe.target == slot && probe.is_dialling {
                 probe.is_dialling = false;
                 probe.deadline -= self.params.dial_allowance;
                 if probe.indirect_at.is_some() {
-                    self.send_indirect_probes(at);
+                    self.send_indirect_probes(index);
                 }
             }
         }
-        for at in 0..self.relays.len() {
-            if self.relays[at].target == slot {
-                self.nack(at);
+        for index in 0..self.forwarded_probes.len() {
+            if self.forwarded_probes[index].target == slot {
+                self.nack(index);
             }
         }
     }
 
-    /// Dials the member again, because the graceful close of its connection may have dropped the ping.
-    pub(super) fn resend_probe(&mut self, slot: Slot) {
-        for at in 0..self.probes.len() {
-            if self.probes[at].target == slot && !self.probes[at].has_dialled && self.is_dialable(slot) {
-                let mut probe = self.probes[at].clone();
+    /// Dials a probed member whose connection has ended, because the ping may have been lost with it.
+    pub(super) fn redial_for_probe(&mut self, slot: Slot) {
+        for index in 0..self.probes.len() {
+            if self.probes[index].target == slot && !self.probes[index].has_dialled && self.is_dialable(slot) {
+                let mut probe = self.probes[index].clone();
                 self.dial_for(&mut probe);
-                self.probes[at] = probe;
+                self.probes[index] = probe;
             }
         }
     }
 
-    /// Removes the probes of a generation that has ended.
-    pub(super) fn forget_probes(&mut self, slot: Slot) {
+    /// Cancels all probes of a member.
+    pub(super) fn cancel_probes(&mut self, slot: Slot) {
         self.probes.retain(|probe| probe.target != slot);
-        self.relays.retain(|relay| relay.target != slot);
-        self.urgent.retain(|urgent| *urgent != slot);
+        self.forwarded_probes.retain(|forwarded| forwarded.target != slot);
+        self.urgent_probes.retain(|target| *target != slot);
     }
 
-    fn send_indirect_probes(&mut self, at: usize) {
-        let probe = &mut self.probes[at];
+    fn send_indirect_probes(&mut self, index: usize) {
+        let probe = &mut self.probes[index];
         probe.indirect_at = None;
         let (seq, target, short) = (probe.seq, probe.target, probe.short);
         // Repeat the ping on a stream, in case datagrams are lost.
@@ -359,48 +364,48 @@ impl Membership {
         helpers.retain(|slot| self.table.get(*slot).is_some_and(|record| record.is_live()));
         // Only its relays are connected to an outbound-only member.
         let mut chosen = if self.is_dialable(target) { Vec::new() } else { self.connected_relays(target) };
-        chosen.truncate(self.params.probe_helpers);
+        chosen.truncate(self.params.indirect_probes);
         helpers.retain(|slot| !chosen.contains(slot));
-        while chosen.len() < self.params.probe_helpers && !helpers.is_empty() {
+        while chosen.len() < self.params.indirect_probes && !helpers.is_empty() {
             chosen.push(helpers.swap_remove(self.rng.usize(..helpers.len())));
         }
         for slot in &chosen {
             self.send(*slot, Transport::Datagram, PacketPriority::Probe, &[SwimFrame::PingReq { seq, target: short }]);
         }
-        let probe = &mut self.probes[at];
+        let probe = &mut self.probes[index];
         probe.was_sent |= !chosen.is_empty();
-        probe.helpers = chosen.into_iter().map(|slot| IndirectProbe { slot, has_answered: false }).collect();
+        probe.helpers = chosen.into_iter().map(|slot| IndirectProbe { slot, has_responded: false }).collect();
     }
 
     pub(super) fn probe_timeouts(&mut self, now: Instant) {
-        for at in 0..self.probes.len() {
-            if self.probes[at].indirect_at.is_some_and(|due| due <= now) {
-                self.send_indirect_probes(at);
+        for index in 0..self.probes.len() {
+            if self.probes[index].indirect_at.is_some_and(|due| due <= now) {
+                self.send_indirect_probes(index);
             }
         }
-        while let Some(at) = self.probes.iter().position(|probe| probe.deadline <= now) {
-            self.fail_probe(at, now);
+        while let Some(index) = self.probes.iter().position(|probe| probe.deadline <= now) {
+            self.fail_probe(index, now);
         }
-        for at in 0..self.relays.len() {
-            if self.relays[at].nack_at.is_some_and(|due| due <= now) {
-                self.nack(at);
+        for index in 0..self.forwarded_probes.len() {
+            if self.forwarded_probes[index].nack_at.is_some_and(|due| due <= now) {
+                self.nack(index);
             }
         }
-        self.relays.retain(|relay| relay.expires > now);
+        self.forwarded_probes.retain(|forwarded| forwarded.expires > now);
         self.start_urgent(now);
     }
 
-    fn nack(&mut self, at: usize) {
-        let relay = &mut self.relays[at];
-        if relay.nack_at.take().is_some() {
-            let (origin, seq) = (relay.origin, relay.origin_seq);
+    fn nack(&mut self, index: usize) {
+        let forwarded = &mut self.forwarded_probes[index];
+        if forwarded.nack_at.take().is_some() {
+            let (origin, seq) = (forwarded.origin, forwarded.origin_seq);
             self.send(origin, Transport::Datagram, PacketPriority::Probe, &[SwimFrame::Nack { seq }]);
         }
     }
 
     /// Handles a probe without an ack.
-    fn fail_probe(&mut self, at: usize, now: Instant) {
-        let probe = self.probes.remove(at);
+    fn fail_probe(&mut self, index: usize, now: Instant) {
+        let probe = self.probes.remove(index);
         // Application data arrived meanwhile, so only the ping or its ack was lost.
         if self.peer(probe.target).is_some_and(|peer| peer.last_active >= probe.started) {
             self.counters.acks += 1;
@@ -409,35 +414,35 @@ impl Membership {
         self.counters.failures += 1;
         if probe.was_sent {
             // Helpers that send neither ack nor nack indicate a fault of this node.
-            let silent = probe.helpers.iter().filter(|helper| !helper.has_answered).count();
-            self.change_score(if probe.helpers.is_empty() { 1 } else { silent as i64 });
+            let unresponsive = probe.helpers.iter().filter(|helper| !helper.has_responded).count();
+            self.change_score(if probe.helpers.is_empty() { 1 } else { unresponsive as i64 });
         }
-        if self.accept_contested(probe.target, now) {
+        if self.accept_disputed_report(probe.target, now) {
             return;
         }
         let is_same = self.table.get(probe.target).is_some_and(|record| record.identity.short == probe.short);
         if is_same {
-            self.suspect(probe.target, probe.incarnation, self.own_short(), now);
-            if let Some(belief) = self.pending_accusation(probe.target).filter(|_| self.params.lifeguard.buddy) {
-                self.send(probe.target, Transport::Stream, PacketPriority::Probe, &[belief]);
+            self.suspect(probe.target, probe.incarnation, self.own_short_id(), now);
+            if let Some(report) = self.refutable_report(probe.target).filter(|_| self.params.lifeguard.buddy) {
+                self.send(probe.target, Transport::Stream, PacketPriority::Probe, &[report]);
             }
         }
     }
 
     /// Cancels all probes after a pause of this process, because their failure would not be the members' fault.
-    pub(super) fn extend_probes(&mut self) {
+    pub(super) fn cancel_probes_after_pause(&mut self) {
         self.probes.clear();
         self.change_score(1);
     }
 
     pub(super) fn probe_deadline(&self) -> Option<Instant> {
         let probes = self.probes.iter().map(|probe| probe.indirect_at.unwrap_or(probe.deadline).min(probe.deadline));
-        let relays = self.relays.iter().map(|relay| relay.nack_at.unwrap_or(relay.expires));
-        probes.chain(relays).min()
+        let forwarded = self.forwarded_probes.iter().map(|forwarded| forwarded.nack_at.unwrap_or(forwarded.expires));
+        probes.chain(forwarded).min()
     }
 
     /// Returns the members whose probes have reached their deadline.
-    pub(super) fn probed_until(&self, now: Instant) -> impl Iterator<Item = Slot> + '_ {
+    pub(super) fn expired_probe_targets(&self, now: Instant) -> impl Iterator<Item = Slot> + '_ {
         self.probes.iter().filter(move |probe| probe.deadline <= now).map(|probe| probe.target)
     }
 }

@@ -10,13 +10,13 @@
 pub(super) struct ProbeOrder {
     keys: [u32; 4],
     /// Half the width of the domain, in bits.
-    half: u32,
+    half_bits: u32,
     next: u64,
 }
 
 impl ProbeOrder {
     pub(super) fn new(rng: &mut fastrand::Rng) -> Self {
-        Self { keys: std::array::from_fn(|_| rng.u32(..)), half: 0, next: u64::MAX }
+        Self { keys: std::array::from_fn(|_| rng.u32(..)), half_bits: 0, next: u64::MAX }
     }
 
     /// Returns the next slot of the round. Slots that are added meanwhile are reached within two rounds.
@@ -25,11 +25,11 @@ impl ProbeOrder {
             return None;
         }
         loop {
-            if self.next >= 1 << (2 * self.half) || self.next == u64::MAX {
+            if self.next >= 1 << (2 * self.half_bits) || self.next == u64::MAX {
                 *self = Self::new(rng);
                 self.next = 0;
-                while (1u64 << (2 * self.half)) < len as u64 {
-                    self.half += 1;
+                while (1u64 << (2 * self.half_bits)) < len as u64 {
+                    self.half_bits += 1;
                 }
             }
             let slot = self.permute(self.next);
@@ -40,15 +40,15 @@ impl ProbeOrder {
         }
     }
 
-    fn permute(&self, at: u64) -> u64 {
-        let mask = (1u64 << self.half) - 1;
-        let (mut left, mut right) = (at >> self.half, at & mask);
+    fn permute(&self, index: u64) -> u64 {
+        let mask = (1u64 << self.half_bits) - 1;
+        let (mut left, mut right) = (index >> self.half_bits, index & mask);
         for key in self.keys {
             let mixed = (right as u32 ^ key).wrapping_mul(0x9e37_79b1);
             let mixed = (mixed ^ (mixed >> 15)).wrapping_mul(0x85eb_ca77);
             (left, right) = (right, left ^ (u64::from(mixed ^ (mixed >> 13)) & mask));
         }
-        (left << self.half) | right
+        (left << self.half_bits) | right
     }
 }
 
@@ -56,7 +56,6 @@ impl ProbeOrder {
 mod tests {
     use super::*;
 
-    /// Each slot occurs once per round, for any length.
     #[test]
     fn each_round_probes_every_slot_once() {
         let mut rng = fastrand::Rng::with_seed(1);
@@ -81,7 +80,6 @@ mod tests {
         assert!(!one.is_sorted() && !two.is_sorted());
     }
 
-    /// A slot that is added in the middle of a round is reached before two rounds are over.
     #[test]
     fn slot_added_mid_round_is_probed_within_two_rounds() {
         let mut rng = fastrand::Rng::with_seed(3);
@@ -89,8 +87,8 @@ mod tests {
             for after in 1..before {
                 let mut order = ProbeOrder::new(&mut rng);
                 (0..after).for_each(|_| assert!(order.next(before, &mut rng).is_some()));
-                let turns = (1..).take_while(|_| order.next(before + 1, &mut rng) != Some(before as u32)).count();
-                assert!(turns < 2 * (before + 1), "{turns} turns after {after} of {before}");
+                let probes = (1..).take_while(|_| order.next(before + 1, &mut rng) != Some(before as u32)).count();
+                assert!(probes < 2 * (before + 1), "{probes} probes after {after} of {before}");
             }
         }
     }

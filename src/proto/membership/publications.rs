@@ -16,13 +16,12 @@ pub(super) struct SeenNumbers {
     recent: u64,
 }
 
-/// A number that lags this far behind shows that the higher number was forged: no publication is in transit for so
-/// long.
-const FORGED: u64 = 1 << 16;
+/// Lag at which the highest number counts as forged. No publication is overtaken by this many later ones.
+const MAX_PLAUSIBLE_LAG: u64 = 1 << 16;
 
 impl SeenNumbers {
     /// Records a number. Returns false if it was received before, or is too old to tell.
-    pub(super) fn note(&mut self, number: u64) -> bool {
+    pub(super) fn insert(&mut self, number: u64) -> bool {
         if number > self.highest {
             let newer = number - self.highest;
             self.recent = if newer < 64 { self.recent << newer } else { 0 } | 1;
@@ -30,7 +29,7 @@ impl SeenNumbers {
             return true;
         }
         let age = self.highest - number;
-        if age >= FORGED {
+        if age >= MAX_PLAUSIBLE_LAG {
             *self = Self { highest: number, recent: 1 };
             return true;
         }
@@ -51,7 +50,7 @@ impl Membership {
         self.publication_number += 1;
         let number = self.publication_number;
         let frame =
-            SwimFrame::Publication { origin: self.own_short(), number, topic: topic.clone(), body: body.clone() };
+            SwimFrame::Publication { origin: self.own_short_id(), number, topic: topic.clone(), body: body.clone() };
         self.outputs.push_back(Output::Publication { from: self.id.clone(), topic, body });
         if !self.peers.is_empty() {
             self.queue_publication(self.own, number, &frame);
@@ -59,7 +58,7 @@ impl Membership {
         }
     }
 
-    pub(super) fn handle_publication(
+    pub(super) fn on_publication(
         &mut self,
         from: Slot,
         origin: ShortId,
@@ -69,9 +68,9 @@ impl Membership {
         now: Instant,
     ) {
         let Some(slot) = self.table.by_short(origin) else {
-            return self.ask(from, origin, now);
+            return self.request_member_info(from, origin, now);
         };
-        if slot == self.own || !self.publications.entry(slot).or_default().note(number) {
+        if slot == self.own || !self.publications.entry(slot).or_default().insert(number) {
             return;
         }
         let Some(id) = self.table.get(slot).map(|record| record.identity.id.clone()) else { return };
@@ -93,13 +92,13 @@ impl Membership {
 mod tests {
     use super::*;
 
-    /// Each number once, in any order, as far back as 63 numbers.
+    /// Numbers may arrive in any order, up to 63 below the highest one.
     #[test]
     fn each_publication_number_is_accepted_once() {
-        let mut last_active = SeenNumbers::default();
-        let news = [5, 5, 3, 5, 3, 6, 200, 137, 136, 199, 200, 137].map(|number| last_active.note(number));
-        assert_eq!(news, [true, false, true, false, false, true, true, true, false, true, false, false]);
-        let forged = [u64::MAX, 201, 201, 202].map(|number| last_active.note(number));
-        assert_eq!(forged, [true, true, false, true], "a forged number hides none");
+        let mut seen = SeenNumbers::default();
+        let accepted = [5, 5, 3, 5, 3, 6, 200, 137, 136, 199, 200, 137].map(|number| seen.insert(number));
+        assert_eq!(accepted, [true, false, true, false, false, true, true, true, false, true, false, false]);
+        let forged = [u64::MAX, 201, 201, 202].map(|number| seen.insert(number));
+        assert_eq!(forged, [true, true, false, true], "a forged number must not suppress later publications");
     }
 }

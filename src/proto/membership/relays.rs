@@ -32,8 +32,8 @@ impl Membership {
     /// Asks a peer for information about an unknown member.
     pub(crate) fn ask_about(&mut self, peer: &NodeId, subject: ShortId, now: Instant) {
         if let Some(slot) = self.table.by_id(peer) {
-            self.ask(slot, subject, now);
-            self.settle(now);
+            self.request_member_info(slot, subject, now);
+            self.flush(now);
         }
     }
 
@@ -74,7 +74,7 @@ impl Membership {
 
     /// Opens the missing connections to the relays of an outbound-only node. A member that this node cannot reach is
     /// replaced by the next one.
-    pub(super) fn keep_relays(&mut self) {
+    pub(super) fn connect_relays(&mut self) {
         if self.has_left || self.is_dialable(self.own) || self.unreachable.len() >= MAX_UNREACHABLE {
             return;
         }
@@ -92,16 +92,16 @@ impl Membership {
         }
     }
 
-    /// Dials the relays again that could not be reached.
+    /// Dials the unreachable relays again.
     pub(super) fn retry_relays(&mut self) {
         self.unreachable.clear();
-        self.keep_relays();
+        self.connect_relays();
     }
 
     /// Replaces a relay that cannot be reached.
-    pub(super) fn relay_unreachable(&mut self, slot: Slot) {
+    pub(super) fn on_relay_unreachable(&mut self, slot: Slot) {
         if !self.is_dialable(self.own) && self.unreachable.insert(slot) {
-            self.keep_relays();
+            self.connect_relays();
         }
     }
 }

@@ -20,31 +20,30 @@ pub(super) struct Suspicion {
     confirmations_needed: usize,
     reporters: Vec<ShortId>,
     /// Extension because the member was active or this node was paused.
-    pub(super) extended: Duration,
+    pub(super) extension: Duration,
 }
 
 /// Returns the minimum timeout in a cluster of `live` members: the paper's `alpha * max(1, log10(n)) * interval`.
-pub(super) fn min_timeout(mult: u32, live: usize, interval: Duration) -> Duration {
-    interval.mul_f64(f64::from(mult) * (live.max(1) as f64).log10().max(1.0))
+pub(super) fn min_timeout(multiplier: u32, live: usize, interval: Duration) -> Duration {
+    interval.mul_f64(f64::from(multiplier) * (live.max(1) as f64).log10().max(1.0))
 }
 
 impl Suspicion {
-    /// Starts a suspicion with its first reporter.
     pub(super) fn new(
-        accuser: ShortId,
+        reporter: ShortId,
         confirmations_needed: usize,
         min: Duration,
         max: Duration,
         now: Instant,
     ) -> Self {
-        Self { started: now, min, max, confirmations_needed, reporters: vec![accuser], extended: Duration::ZERO }
+        Self { started: now, min, max, confirmations_needed, reporters: vec![reporter], extension: Duration::ZERO }
     }
 
     /// Adds a reporter. Returns true if it was new and counted, in which case the confirmation is forwarded.
-    pub(super) fn confirm(&mut self, accuser: ShortId) -> bool {
-        let counts = self.reporters.len() <= self.confirmations_needed && !self.reporters.contains(&accuser);
+    pub(super) fn confirm(&mut self, reporter: ShortId) -> bool {
+        let counts = self.reporters.len() <= self.confirmations_needed && !self.reporters.contains(&reporter);
         if counts {
-            self.reporters.push(accuser);
+            self.reporters.push(reporter);
         }
         counts
     }
@@ -54,21 +53,21 @@ impl Suspicion {
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        self.started + timeout(self.reporters.len() - 1, self.confirmations_needed, self.min, self.max) + self.extended
+        self.started + timeout(self.reporters.len() - 1, self.confirmations_needed, self.min, self.max) + self.extension
     }
 
     /// Returns whether half of the minimum timeout has passed, which is enough time to refute the suspicion.
-    pub(super) fn is_ripe(&self, now: Instant) -> bool {
+    pub(super) fn has_had_time_to_refute(&self, now: Instant) -> bool {
         now >= self.started + self.min / 2
     }
 }
 
 /// Returns the timeout after a number of confirmations: `max - (max - min) * log(c + 1) / log(k + 1)`.
-fn timeout(confirmations: usize, enough: usize, min: Duration, max: Duration) -> Duration {
-    if enough == 0 {
+fn timeout(confirmations: usize, confirmations_needed: usize, min: Duration, max: Duration) -> Duration {
+    if confirmations_needed == 0 {
         return min;
     }
-    let share = ((confirmations + 1) as f64).ln() / ((enough + 1) as f64).ln();
+    let share = ((confirmations + 1) as f64).ln() / ((confirmations_needed + 1) as f64).ln();
     max.saturating_sub(max.saturating_sub(min).mul_f64(share)).max(min)
 }
 
@@ -84,7 +83,7 @@ impl Suspicions {
         self.running.get(&slot)
     }
 
-    pub(super) fn begin(&mut self, slot: Slot, suspicion: Suspicion) {
+    pub(super) fn start(&mut self, slot: Slot, suspicion: Suspicion) {
         self.end(slot);
         self.deadlines.insert((suspicion.deadline(), slot));
         self.running.insert(slot, suspicion);
@@ -97,13 +96,12 @@ impl Suspicions {
     }
 
     /// Returns true if the reporter was new and counted.
-    pub(super) fn confirm(&mut self, slot: Slot, accuser: ShortId) -> bool {
-        self.change(slot, |suspicion| suspicion.confirm(accuser)).unwrap_or(false)
+    pub(super) fn confirm(&mut self, slot: Slot, reporter: ShortId) -> bool {
+        self.change(slot, |suspicion| suspicion.confirm(reporter)).unwrap_or(false)
     }
 
-    /// Extends the timeout of a suspicion.
     pub(super) fn extend(&mut self, slot: Slot, by: Duration) {
-        self.change(slot, |suspicion| suspicion.extended += by);
+        self.change(slot, |suspicion| suspicion.extension += by);
     }
 
     fn change<T>(&mut self, slot: Slot, change: impl FnOnce(&mut Suspicion) -> T) -> Option<T> {
@@ -131,12 +129,13 @@ impl Membership {
         }
     }
 
-    /// Handles a pause of this process. Unread acks and refutations are processed before any member is judged.
+    /// Handles a pause of this process. Unread acks and refutations get one interval to be processed before any member
+    /// is declared dead.
     pub(super) fn on_process_pause(&mut self, now: Instant) {
         if !self.params.lifeguard.probe {
             return;
         }
-        self.extend_probes();
+        self.cancel_probes_after_pause();
         let until = now + self.params.probe_interval;
         let due: Vec<_> = self.suspicions.deadlines.iter().take_while(|(due, _)| *due < until).copied().collect();
         for (due, slot) in due {
@@ -157,8 +156,8 @@ mod tests {
     #[test]
     fn suspicion_timeout_shrinks_with_each_confirmation() {
         for (confirmations, elapsed, left) in [(0, 0.0, 30.0), (1, 2.0, 14.0), (2, 3.0, 4.81), (3, 4.0, -2.0)] {
-            let whole = timeout(confirmations, 3, secs(2), secs(30)).as_secs_f64();
-            assert!((whole - elapsed - left).abs() < 0.005, "{confirmations}: {whole}");
+            let total = timeout(confirmations, 3, secs(2), secs(30)).as_secs_f64();
+            assert!((total - elapsed - left).abs() < 0.005, "{confirmations}: {total}");
         }
         let fires = [0, 1, 2, 3].map(|c| timeout(c, 3, secs(1) / 2, secs(2)).as_secs_f64());
         for (fires, expected) in fires.into_iter().zip([2.0, 1.25, 0.81, 0.5]) {
@@ -166,7 +165,6 @@ mod tests {
         }
     }
 
-    /// Repeated and surplus reporters do not count.
     #[test]
     fn repeated_and_surplus_reporters_are_not_counted() {
         let start = Instant::now();

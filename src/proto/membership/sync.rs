@@ -1,11 +1,11 @@
 //! Comparison and repair of membership lists.
 //!
 //! ```text
-//! one                              other
+//! initiator                       responder
 //! |--- digest of all live members --->|   if equal, the response is one bucket with the same digest
 //! |<-- digests by bucket -------------|   otherwise
 //! |--- summaries of these buckets --->|   eleven bytes for each member in buckets that differ
-//! |<-- member info, WhoIs requests ---|   for members that the one or the other lacks
+//! |<-- member info, WhoIs requests ---|   for members that either node lacks
 //! |--- member info ------------------>|
 //! ```
 //!
@@ -21,8 +21,8 @@ use crate::wire::membership::{MemberInfo, MemberState, ShortId, Summary, SwimFra
 /// A sync that this node started.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SyncExchange {
-    pub(super) with: Slot,
-    pub(super) ends: Instant,
+    pub(super) peer: Slot,
+    pub(super) deadline: Instant,
     /// Digest that was sent to the peer.
     digest: u64,
 }
@@ -32,48 +32,48 @@ pub(super) struct SyncExchange {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SyncBudget {
     /// Time at which the peer last started a sync. It may start one per interval.
-    compared: Option<Instant>,
+    last_sync: Option<Instant>,
     /// Bit set of the finest buckets that the peer has not yet summarised in this sync. Each gets one response.
-    open: [u64; BUCKETS / 64],
+    open_buckets: [u64; BUCKETS / 64],
     /// Start of the current interval, and the number of members sent in it. A peer may request all members twice per
     /// interval.
-    asked: Option<Instant>,
-    introduced: usize,
+    interval_start: Option<Instant>,
+    members_sent: usize,
 }
 
 impl SyncBudget {
-    fn may_compare(&mut self, interval: Duration, now: Instant) -> bool {
-        let may = self.compared.is_none_or(|last| last + interval <= now);
-        if may {
-            (self.compared, self.open) = (Some(now), [u64::MAX; BUCKETS / 64]);
+    fn try_start_sync(&mut self, interval: Duration, now: Instant) -> bool {
+        let is_allowed = self.last_sync.is_none_or(|last| last + interval <= now);
+        if is_allowed {
+            (self.last_sync, self.open_buckets) = (Some(now), [u64::MAX; BUCKETS / 64]);
         }
-        may
+        is_allowed
     }
 
     /// Returns the finest buckets within `of` that still get a response, and marks them as used.
-    fn close(&mut self, of: &[u32], buckets: usize) -> BTreeSet<usize> {
+    fn take_buckets(&mut self, of: &[u32], buckets: usize) -> BTreeSet<usize> {
         let finest = of.iter().flat_map(|bucket| (*bucket as usize..BUCKETS).step_by(buckets));
-        let finest: BTreeSet<_> = finest.filter(|n| self.open[n / 64] & (1 << (n % 64)) != 0).collect();
-        finest.iter().for_each(|n| self.open[n / 64] &= !(1 << (n % 64)));
+        let finest: BTreeSet<_> = finest.filter(|n| self.open_buckets[n / 64] & (1 << (n % 64)) != 0).collect();
+        finest.iter().for_each(|n| self.open_buckets[n / 64] &= !(1 << (n % 64)));
         finest
     }
 
-    /// Returns how many of `many` requested members may be sent.
-    fn introduce(&mut self, many: usize, members: usize, interval: Duration, now: Instant) -> usize {
-        if self.asked.is_none_or(|since| since + interval <= now) {
-            (self.asked, self.introduced) = (Some(now), 0);
+    /// Returns how many of `count` requested members may be sent, and deducts them from the budget.
+    fn take_members(&mut self, count: usize, members: usize, interval: Duration, now: Instant) -> usize {
+        if self.interval_start.is_none_or(|since| since + interval <= now) {
+            (self.interval_start, self.members_sent) = (Some(now), 0);
         }
-        let many = many.min((2 * members).saturating_sub(self.introduced));
-        self.introduced += many;
-        many
+        let count = count.min((2 * members).saturating_sub(self.members_sent));
+        self.members_sent += count;
+        count
     }
 }
 
 /// Time limit of a sync, after which the next one may start.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of peers that wait for a sync.
-const MAX_WANTED: usize = 16;
+const MAX_QUEUED_SYNCS: usize = 16;
 
 /// Approximate number of members per bucket.
 const MEMBERS_PER_BUCKET: usize = 8;
@@ -81,14 +81,14 @@ const MEMBERS_PER_BUCKET: usize = 8;
 /// Maximum number of summaries per packet.
 const MAX_SUMMARIES: usize = 1024;
 
-/// Size of packets with member info, in bytes.
-const PACKET: usize = 16 * 1024;
+/// Size in bytes above which a packet with member info is sent and the next one is started.
+const MEMBER_INFO_PACKET_SIZE: usize = 16 * 1024;
 
 /// Minimum time between two requests for the same unknown member.
-const ASK_EVERY: Duration = Duration::from_secs(5);
+const INFO_REQUEST_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maximum number of remembered requests.
-const MAX_ASKED: usize = 1024;
+const MAX_INFO_REQUESTS: usize = 1024;
 
 /// Returns the factor by which periodic syncs are rarer in a large cluster. This is memberlist's scale, which is 1 up
 /// to 32 members.
@@ -97,26 +97,26 @@ pub(super) fn scale(live: usize) -> u32 {
 }
 
 /// Returns the number of buckets for `members` members.
-fn divisions(members: usize) -> usize {
+fn bucket_count(members: usize) -> usize {
     (members / MEMBERS_PER_BUCKET).next_power_of_two().clamp(1, BUCKETS)
 }
 
 impl Membership {
     /// Starts a sync with a peer, or queues it while another one is running.
     pub(super) fn sync_with(&mut self, peer: Slot, now: Instant) {
-        if self.exchange.is_some_and(|exchange| exchange.ends > now) {
-            if self.sync_wanted.len() < MAX_WANTED && !self.sync_wanted.contains(&peer) {
-                self.sync_wanted.push_back(peer);
+        if self.exchange.is_some_and(|exchange| exchange.deadline > now) {
+            if self.queued_syncs.len() < MAX_QUEUED_SYNCS && !self.queued_syncs.contains(&peer) {
+                self.queued_syncs.push_back(peer);
             }
             return;
         }
-        self.exchange = Some(SyncExchange { with: peer, ends: now + EXCHANGE_TIMEOUT, digest: self.table.digest() });
+        self.exchange = Some(SyncExchange { peer, deadline: now + SYNC_TIMEOUT, digest: self.table.digest() });
         self.counters.syncs += 1;
         self.send(peer, Transport::Stream, PacketPriority::Sync, &[self.digest()]);
     }
 
     /// Starts a sync with a random peer.
-    pub(super) fn sync_next(&mut self, now: Instant) {
+    pub(super) fn sync_with_random_peer(&mut self, now: Instant) {
         let live = self.peers.iter().map(|peer| peer.slot).filter(|slot| self.is_live(*slot));
         let live: Vec<_> = live.collect();
         if !live.is_empty() {
@@ -129,27 +129,27 @@ impl Membership {
         SwimFrame::Digest { members: self.table.live() as u64, digest: self.table.digest() }
     }
 
-    fn exchange_is_over(&mut self, with: Slot, now: Instant) {
-        if self.exchange.is_some_and(|exchange| exchange.with == with) {
+    fn finish_sync(&mut self, peer: Slot, now: Instant) {
+        if self.exchange.is_some_and(|exchange| exchange.peer == peer) {
             self.exchange = None;
             self.is_synced = true;
-            self.keep_relays();
-            self.sync_waiting(now);
+            self.connect_relays();
+            self.start_queued_sync(now);
         }
     }
 
     /// Cancels a running sync with this peer.
-    pub(super) fn sync_broke_off(&mut self, with: Slot, now: Instant) {
-        if self.exchange.is_some_and(|exchange| exchange.with == with) {
+    pub(super) fn cancel_sync(&mut self, peer: Slot, now: Instant) {
+        if self.exchange.is_some_and(|exchange| exchange.peer == peer) {
             self.exchange = None;
-            self.sync_waiting(now);
+            self.start_queued_sync(now);
         }
     }
 
     /// Starts the next queued sync.
-    pub(super) fn sync_waiting(&mut self, now: Instant) {
+    pub(super) fn start_queued_sync(&mut self, now: Instant) {
         while self.exchange.is_none()
-            && let Some(next) = self.sync_wanted.pop_front()
+            && let Some(next) = self.queued_syncs.pop_front()
         {
             if self.peer(next).is_some() {
                 self.sync_with(next, now);
@@ -157,16 +157,17 @@ impl Membership {
         }
     }
 
-    pub(super) fn handle_digest(&mut self, from: Slot, members: u64, digest: u64, now: Instant) {
+    pub(super) fn on_digest(&mut self, from: Slot, members: u64, digest: u64, now: Instant) {
         let is_equal = (members, digest) == (self.table.live() as u64, self.table.digest());
-        if self.exchange.is_some_and(|exchange| exchange.with == from) {
+        if self.exchange.is_some_and(|exchange| exchange.peer == from) {
             if is_equal {
                 // Both nodes started a sync at once, so no response is needed.
-                return self.exchange_is_over(from, now);
+                return self.finish_sync(from, now);
             }
-            let is_theirs = self.table.get(from).is_some_and(|record| record.identity.id.name() < self.id.name());
-            if !is_theirs {
-                // Both nodes started a sync at once: the one of the smaller name continues.
+            let has_peer_priority =
+                self.table.get(from).is_some_and(|record| record.identity.id.name() < self.id.name());
+            if !has_peer_priority {
+                // Both nodes started a sync at once: the node with the smaller name continues its own.
                 return;
             }
             self.exchange = None;
@@ -175,24 +176,24 @@ impl Membership {
             return self.send(from, Transport::Stream, PacketPriority::Sync, &[SwimFrame::Buckets(vec![digest])]);
         }
         let interval = self.params.probe_interval;
-        if !self.peer_mut(from).is_some_and(|peer| peer.allowance.may_compare(interval, now)) {
+        if !self.peer_mut(from).is_some_and(|peer| peer.sync_budget.try_start_sync(interval, now)) {
             return;
         }
-        let buckets = divisions(self.table.live());
+        let buckets = bucket_count(self.table.live());
         self.send(from, Transport::Stream, PacketPriority::Sync, &[SwimFrame::Buckets(self.table.digests(buckets))]);
-        self.sync_waiting(now);
+        self.start_queued_sync(now);
     }
 
-    pub(super) fn handle_buckets(&mut self, from: Slot, theirs: &[u64], now: Instant) {
+    pub(super) fn on_buckets(&mut self, from: Slot, theirs: &[u64], now: Instant) {
         let buckets = theirs.len();
-        let Some(exchange) = self.exchange.filter(|exchange| exchange.with == from) else { return };
+        let Some(exchange) = self.exchange.filter(|exchange| exchange.peer == from) else { return };
         if *theirs == [exchange.digest] || buckets > BUCKETS {
-            return self.exchange_is_over(from, now);
+            return self.finish_sync(from, now);
         }
         let own = self.table.digests(buckets);
         let differs = |bucket: &usize| own[bucket % buckets] != theirs[bucket % buckets];
         // A peer with few members uses few buckets, which may have to be divided further here.
-        let buckets = buckets.max(divisions(self.table.len()));
+        let buckets = buckets.max(bucket_count(self.table.len()));
         let differ = (0..buckets).filter(differs).map(|bucket| (bucket as u32, Vec::new()));
         let mut summaries: BTreeMap<u32, Vec<Summary>> = differ.collect();
         for (_, record) in self.table.iter() {
@@ -211,7 +212,7 @@ impl Membership {
         if !packet.0.is_empty() {
             self.send_summaries(from, buckets, packet);
         }
-        self.exchange_is_over(from, now);
+        self.finish_sync(from, now);
     }
 
     fn send_summaries(&mut self, to: Slot, buckets: usize, (of, summaries): (Vec<u32>, Vec<Summary>)) {
@@ -219,46 +220,39 @@ impl Membership {
         self.send(to, Transport::Stream, PacketPriority::Sync, &[frame]);
     }
 
-    pub(super) fn handle_summaries(
-        &mut self,
-        from: Slot,
-        buckets: u32,
-        of: &[u32],
-        summaries: &[Summary],
-        now: Instant,
-    ) {
+    pub(super) fn on_summaries(&mut self, from: Slot, buckets: u32, of: &[u32], summaries: &[Summary], now: Instant) {
         let buckets = buckets as usize;
         if !buckets.is_power_of_two() || buckets > BUCKETS {
             self.counters.malformed += 1;
             return;
         }
         let theirs: BTreeMap<ShortId, &Summary> = summaries.iter().map(|summary| (summary.subject, summary)).collect();
-        let of = self.peer_mut(from).map(|peer| peer.allowance.close(of, buckets)).unwrap_or_default();
+        let of = self.peer_mut(from).map(|peer| peer.sync_budget.take_buckets(of, buckets)).unwrap_or_default();
         let mut lacking = Vec::new();
         for (slot, record) in self.table.iter().take_while(|_| !of.is_empty()) {
-            let is_news = match theirs.get(&record.identity.short) {
+            let is_newer = match theirs.get(&record.identity.short) {
                 None => true,
                 Some(theirs) => {
                     record.key() > key(theirs.incarnation, theirs.state) || record.identity.version > theirs.profile
                 }
             };
-            if is_news && of.contains(&table::bucket(record.identity.short, BUCKETS)) {
+            if is_newer && of.contains(&table::bucket(record.identity.short, BUCKETS)) {
                 lacking.push(slot);
             }
         }
-        self.introduce(from, &lacking);
-        let mut questions = Vec::new();
+        self.send_member_info(from, &lacking);
+        let mut to_request = Vec::new();
         for summary in summaries {
             let Summary { subject, state, incarnation, profile } = *summary;
             let Some(slot) = self.table.by_short(subject) else {
                 // The death of an unknown member is irrelevant.
                 if matches!(state, MemberState::Alive | MemberState::Suspect) {
-                    questions.push(subject);
+                    to_request.push(subject);
                 }
                 continue;
             };
             if self.table.get(slot).is_some_and(|record| profile > record.identity.version) {
-                questions.push(subject);
+                to_request.push(subject);
             }
             let update = match state {
                 MemberState::Alive => SwimFrame::Alive { subject, incarnation, profile: 0 },
@@ -272,30 +266,36 @@ impl Membership {
                 }
                 MemberState::Left => SwimFrame::Left { subject, incarnation },
             };
-            self.handle_update(update, from, now);
+            self.on_update(update, from, now);
         }
-        if !questions.is_empty() {
-            self.send(from, Transport::Stream, PacketPriority::Sync, &[SwimFrame::WhoIs(questions)]);
+        if !to_request.is_empty() {
+            self.send(from, Transport::Stream, PacketPriority::Sync, &[SwimFrame::WhoIs(to_request)]);
         }
     }
 
-    /// Requests the member info of an unknown member, at most once per `ASK_EVERY`.
-    pub(super) fn ask(&mut self, peer: Slot, subject: ShortId, now: Instant) {
+    /// Requests the member info of an unknown member, at most once per `INFO_REQUEST_INTERVAL`.
+    pub(super) fn request_member_info(&mut self, peer: Slot, subject: ShortId, now: Instant) {
         self.counters.unknown_members += 1;
-        while self.asked.front().is_some_and(|(_, when)| now.duration_since(*when) > ASK_EVERY) {
-            self.asked.pop_front();
+        while self
+            .recent_info_requests
+            .front()
+            .is_some_and(|(_, when)| now.duration_since(*when) > INFO_REQUEST_INTERVAL)
+        {
+            self.recent_info_requests.pop_front();
         }
-        if self.asked.len() >= MAX_ASKED || self.asked.iter().any(|(asked, _)| *asked == subject) {
+        if self.recent_info_requests.len() >= MAX_INFO_REQUESTS
+            || self.recent_info_requests.iter().any(|(requested, _)| *requested == subject)
+        {
             return;
         }
-        self.asked.push_back((subject, now));
-        self.questions.push((peer, subject));
+        self.recent_info_requests.push_back((subject, now));
+        self.unsent_info_requests.push((peer, subject));
     }
 
-    /// Sends the requests that [`Membership::ask`] has collected.
-    pub(super) fn send_questions(&mut self) {
+    /// Sends the requests that [`Membership::request_member_info`] has collected.
+    pub(super) fn send_info_requests(&mut self) {
         let mut by_peer: BTreeMap<Slot, Vec<ShortId>> = BTreeMap::new();
-        for (peer, subject) in std::mem::take(&mut self.questions) {
+        for (peer, subject) in std::mem::take(&mut self.unsent_info_requests) {
             by_peer.entry(peer).or_default().push(subject);
         }
         for (peer, subjects) in by_peer {
@@ -303,25 +303,25 @@ impl Membership {
         }
     }
 
-    pub(super) fn handle_who(&mut self, from: Slot, subjects: &[ShortId], now: Instant) {
+    pub(super) fn on_who_is(&mut self, from: Slot, subjects: &[ShortId], now: Instant) {
         let known: BTreeSet<_> = subjects.iter().filter_map(|short| self.table.by_short(*short)).collect();
         let (members, interval) = (self.table.len(), self.params.probe_interval);
         let Some(peer) = self.peer_mut(from) else { return };
-        let many = peer.allowance.introduce(known.len(), members, interval, now);
-        let known: Vec<_> = known.into_iter().take(many).collect();
-        self.introduce(from, &known);
+        let count = peer.sync_budget.take_members(known.len(), members, interval, now);
+        let known: Vec<_> = known.into_iter().take(count).collect();
+        self.send_member_info(from, &known);
     }
 
     /// Sends member info to a peer.
-    pub(super) fn introduce(&mut self, to: Slot, members: &[Slot]) {
+    pub(super) fn send_member_info(&mut self, to: Slot, members: &[Slot]) {
         let mut frames = Vec::new();
         let mut size = 0;
         for slot in members {
             let Some(record) = self.table.get(*slot) else { continue };
-            let frame = introduction(record);
+            let frame = member_info(record);
             size += frame.len();
             frames.push(frame);
-            if size > PACKET {
+            if size > MEMBER_INFO_PACKET_SIZE {
                 self.send(to, Transport::Stream, PacketPriority::Sync, &frames);
                 frames.clear();
                 size = 0;
@@ -338,7 +338,7 @@ fn summary(record: &Record) -> Summary {
     Summary { subject, state: record.state, incarnation: record.incarnation, profile }
 }
 
-pub(super) fn introduction(record: &Record) -> SwimFrame {
+pub(super) fn member_info(record: &Record) -> SwimFrame {
     let table::MemberIdentity { id, version, profile, .. } = &*record.identity;
     SwimFrame::MemberInfo(MemberInfo {
         id: id.clone(),

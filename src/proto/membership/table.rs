@@ -10,13 +10,13 @@ use super::Profile;
 use crate::id::{NodeId, NodeName};
 use crate::wire::membership::{MemberState, ShortId};
 
-/// A slot of the table.
+/// Index of a member in the table. It is reused after the member is forgotten.
 pub(super) type Slot = u32;
 
 /// Maximum number of buckets in a digest.
 pub(super) const BUCKETS: usize = 256;
 
-const CHUNK: usize = 64;
+const SLOTS_PER_CHUNK: usize = 64;
 
 /// Identity and profile of a member.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ pub(super) struct Table {
     by_short: Arc<HashMap<ShortId, Slot>>,
     by_name: Arc<HashMap<NodeName, Slot>>,
     live: usize,
-    /// Of the live ones, by the low bits of their short ids.
+    /// Digests of the live members, by bucket.
     digests: Vec<u64>,
 }
 
@@ -86,8 +86,8 @@ impl Table {
     }
 
     pub(super) fn get(&self, slot: Slot) -> Option<&Record> {
-        let (chunk, at) = place(slot);
-        self.chunks.get(chunk)?.get(at)?.as_ref()
+        let (chunk, offset) = chunk_and_offset(slot);
+        self.chunks.get(chunk)?.get(offset)?.as_ref()
     }
 
     pub(super) fn by_short(&self, short: ShortId) -> Option<Slot> {
@@ -111,7 +111,7 @@ impl Table {
     /// Inserts a member whose name is unknown.
     pub(super) fn insert(&mut self, record: Record) -> Slot {
         let slot = self.free.pop().unwrap_or_else(|| {
-            if self.slots.is_multiple_of(CHUNK) {
+            if self.slots.is_multiple_of(SLOTS_PER_CHUNK) {
                 self.chunks.push(Arc::default());
             }
             Arc::make_mut(self.chunks.last_mut().expect("pushed above")).push(None);
@@ -147,8 +147,8 @@ impl Table {
     }
 
     fn put(&mut self, slot: Slot, record: Option<Record>) {
-        let (chunk, at) = place(slot);
-        let entry = &mut Arc::make_mut(&mut self.chunks[chunk])[at];
+        let (chunk, offset) = chunk_and_offset(slot);
+        let entry = &mut Arc::make_mut(&mut self.chunks[chunk])[offset];
         for record in [&*entry, &record].into_iter().flatten().filter(|record| record.is_live()) {
             self.digests[bucket(record.identity.short, BUCKETS)] ^= digest(record);
         }
@@ -173,8 +173,8 @@ impl Table {
     }
 }
 
-fn place(slot: Slot) -> (usize, usize) {
-    (slot as usize / CHUNK, slot as usize % CHUNK)
+fn chunk_and_offset(slot: Slot) -> (usize, usize) {
+    (slot as usize / SLOTS_PER_CHUNK, slot as usize % SLOTS_PER_CHUNK)
 }
 
 /// Returns the bucket of a member.

@@ -1,11 +1,11 @@
 //! Tests of one machine with scripted peers, and of a few machines with perfect connections.
 
-mod claims;
-mod evidence;
+mod connections;
 mod hostile;
 mod probes;
 mod properties;
 mod publications;
+mod reports;
 #[cfg(target_os = "linux")]
 mod speed;
 mod suspicions;
@@ -31,18 +31,18 @@ pub(super) fn params() -> Params {
         probe_interval: secs(1),
         probe_timeout: millis(500),
         dial_allowance: secs(1),
-        probe_helpers: 3,
-        max_score: 7,
-        suspicion_mult: 4,
-        suspicion_max_mult: 6,
-        suspicion_accusers: 2,
-        retransmit_mult: 4,
+        indirect_probes: 3,
+        max_health_score: 7,
+        suspicion_multiplier: 4,
+        max_suspicion_multiplier: 6,
+        suspicion_confirmations: 2,
+        retransmit_multiplier: 4,
         gossip_interval: millis(200),
         gossip_fanout: 3,
-        gossip_to_dead: secs(30),
+        gossip_to_dead_time: secs(30),
         sync_interval: secs(30),
         reconnect_interval: secs(10),
-        dead_kept: secs(600),
+        dead_retention: secs(600),
         kept_connections: 3,
         max_members: 16_384,
         max_publications: 256,
@@ -60,8 +60,8 @@ fn short(name: &str) -> ShortId {
     ShortId::of(&id(name))
 }
 
-/// The profile of a member without metadata.
-fn introduction(id: NodeId, state: MemberState, incarnation: u64) -> MemberInfo {
+/// Returns the info of a member with an empty profile.
+fn member_info(id: NodeId, state: MemberState, incarnation: u64) -> MemberInfo {
     let (flags, addresses, metadata) = (NodeFlags::default(), vec![], Bytes::new());
     MemberInfo { id, state, incarnation, profile: 0, flags, addresses, metadata }
 }
@@ -70,12 +70,12 @@ fn alive(name: &str, incarnation: u64) -> SwimFrame {
     SwimFrame::Alive { subject: short(name), incarnation, profile: 0 }
 }
 
-fn suspect(name: &str, incarnation: u64, accuser: &str) -> SwimFrame {
-    SwimFrame::Suspect { subject: short(name), incarnation, reporter: short(accuser) }
+fn suspect(name: &str, incarnation: u64, reporter: &str) -> SwimFrame {
+    SwimFrame::Suspect { subject: short(name), incarnation, reporter: short(reporter) }
 }
 
-fn dead(name: &str, incarnation: u64, accuser: &str) -> SwimFrame {
-    SwimFrame::Dead { subject: short(name), incarnation, reporter: short(accuser) }
+fn dead(name: &str, incarnation: u64, reporter: &str) -> SwimFrame {
+    SwimFrame::Dead { subject: short(name), incarnation, reporter: short(reporter) }
 }
 
 fn left(name: &str, incarnation: u64) -> SwimFrame {
@@ -84,28 +84,28 @@ fn left(name: &str, incarnation: u64) -> SwimFrame {
 
 /// Behaviour of a scripted peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Manner {
+enum Behaviour {
     /// Responds to pings, sends nacks for others, and refutes reports about itself.
-    Well,
+    Healthy,
     /// Sends nothing.
-    Silent,
-    /// Responds to pings only.
-    NoHelp,
+    Unresponsive,
+    /// Like `Healthy`, but ignores requests for indirect probes.
+    IgnoresPingReq,
     /// Loses all datagrams.
     OnlyStreams,
 }
 
 /// One machine, `m`, with scripted peers. Periodic timers are postponed until a test needs them.
-struct One {
+struct Fixture {
     now: Instant,
     node: Membership,
     outputs: Vec<(Instant, Output)>,
-    manners: BTreeMap<NodeId, Manner>,
-    /// Number of refutations of each peer.
-    refutations: BTreeMap<NodeId, u64>,
+    behaviours: BTreeMap<NodeId, Behaviour>,
+    /// Incarnation of each peer.
+    incarnations: BTreeMap<NodeId, u64>,
 }
 
-impl One {
+impl Fixture {
     fn new() -> Self {
         Self::with(params(), Profile::default())
     }
@@ -113,41 +113,46 @@ impl One {
     fn with(params: Params, profile: Profile) -> Self {
         let now = Instant::now();
         let node = Membership::new(id("m"), profile, params, 7, now);
-        let (outputs, manners, refutations) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
-        let mut one = Self { now, node, outputs, manners, refutations };
+        let (outputs, behaviours, incarnations) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+        let mut fixture = Self { now, node, outputs, behaviours, incarnations };
         let far = now + secs(1 << 30);
-        (one.node.next_probe, one.node.next_sync, one.node.next_reconnect) = (far, far, far);
-        one.settle();
-        one
+        (fixture.node.next_probe, fixture.node.next_sync, fixture.node.next_reconnect) = (far, far, far);
+        fixture.settle();
+        fixture
     }
 
     /// Creates a node that is connected to these peers and idle.
-    fn among(names: &[&str]) -> Self {
-        let mut one = Self::new();
-        one.connect_all(names);
-        one
+    fn connected_to(names: &[&str]) -> Self {
+        let mut fixture = Self::new();
+        fixture.connect_all(names);
+        fixture
     }
 
     fn connect_all(&mut self, names: &[&str]) {
         names.iter().for_each(|name| self.connect(&id(name)));
-        self.rest();
+        self.clear_pending();
         // The handshakes do not acknowledge later probes.
         self.run(millis(1));
     }
 
-    /// Asserts that no update is queued and no sync is running.
-    fn rest(&mut self) {
+    /// Discards queued updates, syncs and recorded outputs.
+    fn clear_pending(&mut self) {
         (self.node.updates, self.node.exchange, self.node.next_gossip) = (UpdateQueue::default(), None, None);
-        self.node.sync_wanted.clear();
+        self.node.queued_syncs.clear();
         self.outputs.clear();
     }
 
     fn connect(&mut self, peer: &NodeId) {
-        self.handle(Input::Linked { peer: peer.clone(), addresses: vec![], flags: NodeFlags::default(), path: PATH });
+        self.handle(Input::Connected {
+            peer: peer.clone(),
+            addresses: vec![],
+            flags: NodeFlags::default(),
+            path: PATH,
+        });
     }
 
-    fn unlink(&mut self, name: &str, why: DisconnectKind) {
-        self.handle(Input::Unlinked { peer: id(name), why });
+    fn disconnect(&mut self, name: &str, reason: DisconnectKind) {
+        self.handle(Input::Disconnected { peer: id(name), reason });
     }
 
     fn handle(&mut self, input: Input) {
@@ -169,9 +174,9 @@ impl One {
     }
 
     /// Delivers the member info of these members from a peer.
-    fn introduce(&mut self, by: &str, names: &[&str]) {
+    fn receive_member_info(&mut self, by: &str, names: &[&str]) {
         for name in names {
-            self.receive(by, &[SwimFrame::MemberInfo(introduction(id(name), MemberState::Alive, 0))]);
+            self.receive(by, &[SwimFrame::MemberInfo(member_info(id(name), MemberState::Alive, 0))]);
         }
     }
 
@@ -187,48 +192,52 @@ impl One {
     fn settle(&mut self) {
         while let Some(output) = self.node.poll_output() {
             if let Output::Send { to, transport, packet, .. } = &output
-                && let Some(answer) = self.answer(to, *transport, packet)
+                && let Some(response) = self.respond(to, *transport, packet)
             {
                 let (from, transport) = (to.clone(), *transport);
-                self.node.handle(Input::Packet { from, transport, path: PATH, packet: encode_all(&answer) }, self.now);
+                self.node
+                    .handle(Input::Packet { from, transport, path: PATH, packet: encode_all(&response) }, self.now);
             }
             self.outputs.push((self.now, output));
         }
     }
 
-    fn answer(&mut self, of: &NodeId, transport: Transport, packet: &Bytes) -> Option<Vec<SwimFrame>> {
-        let manner = self.manners.get(of).copied().unwrap_or(Manner::Well);
-        if manner == Manner::Silent || (manner == Manner::OnlyStreams && transport == Transport::Datagram) {
+    fn respond(&mut self, of: &NodeId, transport: Transport, packet: &Bytes) -> Option<Vec<SwimFrame>> {
+        let behaviour = self.behaviours.get(of).copied().unwrap_or(Behaviour::Healthy);
+        if behaviour == Behaviour::Unresponsive
+            || (behaviour == Behaviour::OnlyStreams && transport == Transport::Datagram)
+        {
             return None;
         }
-        let own = self.refutations.entry(of.clone()).or_default();
-        let mut answer = Vec::new();
+        let own = self.incarnations.entry(of.clone()).or_default();
+        let mut response = Vec::new();
         for frame in frames(packet) {
             match frame {
-                SwimFrame::Ping { seq, .. } => answer.push(SwimFrame::Ack { seq, incarnation: *own }),
-                SwimFrame::PingReq { seq, .. } if manner == Manner::Well => answer.push(SwimFrame::Nack { seq }),
+                SwimFrame::Ping { seq, .. } => response.push(SwimFrame::Ack { seq, incarnation: *own }),
+                SwimFrame::PingReq { seq, .. } if behaviour == Behaviour::Healthy => {
+                    response.push(SwimFrame::Nack { seq })
+                }
                 SwimFrame::Suspect { subject, incarnation, .. }
                 | SwimFrame::Dead { subject, incarnation, .. }
                 | SwimFrame::Left { subject, incarnation }
                     if subject == ShortId::of(of) && incarnation >= *own =>
                 {
                     *own = incarnation + 1;
-                    answer.push(SwimFrame::Alive { subject, incarnation: *own, profile: 0 });
+                    response.push(SwimFrame::Alive { subject, incarnation: *own, profile: 0 });
                 }
                 _ => {}
             }
         }
-        (!answer.is_empty()).then_some(answer)
+        (!response.is_empty()).then_some(response)
     }
 
     /// Advances the time. Timers that are due at the end fire.
     fn run(&mut self, time: Duration) {
         let end = self.now + time;
         while let Some(due) = self.node.poll_timeout().filter(|due| *due <= end) {
-            assert!(due >= self.now || self.node.poll_timeout().is_some(), "time goes on");
             self.now = self.now.max(due);
             self.node.handle_timeout(self.now);
-            assert!(self.node.poll_timeout().is_none_or(|next| next > self.now), "due at once again");
+            assert!(self.node.poll_timeout().is_none_or(|next| next > self.now), "the timer is due again at once");
             self.settle();
         }
         self.now = end;
@@ -271,12 +280,12 @@ impl One {
         (member.state, member.incarnation)
     }
 
-    fn set_manner(&mut self, name: &str, manner: Manner) {
-        self.manners.insert(id(name), manner);
+    fn set_behaviour(&mut self, name: &str, behaviour: Behaviour) {
+        self.behaviours.insert(id(name), behaviour);
     }
 
     /// Returns the time until a member is declared dead, if that happens within a minute.
-    fn dies_after(&mut self, name: &str) -> Option<Duration> {
+    fn time_until_death(&mut self, name: &str) -> Option<Duration> {
         let start = self.now;
         self.outputs.clear();
         self.run(secs(60));
@@ -288,55 +297,56 @@ impl One {
 }
 
 fn frames(packet: &Bytes) -> Vec<SwimFrame> {
-    read(packet.clone()).map(|frame| frame.expect("a machine writes what it can read")).collect()
+    read(packet.clone()).map(|frame| frame.expect("sent frames are well-formed")).collect()
 }
 
 /// A few connected nodes whose packets arrive at once.
-struct Few {
+struct Cluster {
     now: Instant,
     nodes: BTreeMap<NodeName, Membership>,
     events: Vec<(NodeId, MemberChange)>,
     /// Received publications: receiver, origin and value.
     publications: Vec<(NodeId, NodeId, Bytes)>,
-    silent: Vec<NodeId>,
+    unresponsive: Vec<NodeId>,
     /// Number of packets and bytes sent.
     packets: usize,
     bytes: usize,
-    largest: usize,
+    largest_packet: usize,
     /// Number of further packets that arrive. The rest is lost.
     limit: Option<usize>,
 }
 
-impl Few {
+impl Cluster {
     fn new(names: &[&str]) -> Self {
         let now = Instant::now();
-        let (events, publications, silent) = (Vec::new(), Vec::new(), Vec::new());
-        let mut few = Self {
+        let (events, publications, unresponsive) = (Vec::new(), Vec::new(), Vec::new());
+        let mut cluster = Self {
             now,
             nodes: BTreeMap::new(),
             events,
             publications,
-            silent,
+            unresponsive,
             packets: 0,
             bytes: 0,
-            largest: 0,
+            largest_packet: 0,
             limit: None,
         };
         for (seed, name) in names.iter().enumerate() {
             let node = Membership::new(id(name), Profile::default(), params(), seed as u64, now);
-            few.nodes.insert(node.id().name().clone(), node);
+            cluster.nodes.insert(node.id().name().clone(), node);
         }
-        for (n, one) in names.iter().enumerate() {
-            names[..n].iter().for_each(|other| few.connect(one, other));
+        for (n, first) in names.iter().enumerate() {
+            names[..n].iter().for_each(|second| cluster.connect(first, second));
         }
-        few.settle();
-        few
+        cluster.settle();
+        cluster
     }
 
-    fn connect(&mut self, one: &str, other: &str) {
-        for (at, peer) in [(one, other), (other, one)] {
-            let linked = Input::Linked { peer: id(peer), addresses: vec![], flags: NodeFlags::default(), path: PATH };
-            self.handle(&id(at), linked);
+    fn connect(&mut self, first: &str, second: &str) {
+        for (at, peer) in [(first, second), (second, first)] {
+            let connected =
+                Input::Connected { peer: id(peer), addresses: vec![], flags: NodeFlags::default(), path: PATH };
+            self.handle(&id(at), connected);
         }
     }
 
@@ -354,7 +364,7 @@ impl Few {
         let mut steps = 0;
         while self.step() {
             steps += 1;
-            assert!(steps < 1000, "they go on for ever");
+            assert!(steps < 1000, "the nodes do not stop sending packets");
         }
     }
 
@@ -367,7 +377,7 @@ impl Few {
                     Output::Send { to, transport, packet, .. } => {
                         self.packets += 1;
                         self.bytes += packet.len();
-                        self.largest = self.largest.max(packet.len());
+                        self.largest_packet = self.largest_packet.max(packet.len());
                         sent.push((node.id().clone(), to, transport, packet));
                     }
                     Output::Event(event) => self.events.push((node.id().clone(), event)),
@@ -382,7 +392,7 @@ impl Few {
                 continue;
             }
             self.limit = self.limit.map(|limit| limit - 1);
-            if !self.silent.contains(&from) && !self.silent.contains(&to) {
+            if !self.unresponsive.contains(&from) && !self.unresponsive.contains(&to) {
                 self.handle(&to, Input::Packet { from, transport, path: PATH, packet });
             }
         }
@@ -392,10 +402,10 @@ impl Few {
     fn run(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
-            let due = self.nodes.values().filter(|node| !self.silent.contains(node.id()));
+            let due = self.nodes.values().filter(|node| !self.unresponsive.contains(node.id()));
             let Some(due) = due.filter_map(Membership::poll_timeout).min().filter(|due| *due <= end) else { break };
             self.now = due;
-            for node in self.nodes.values_mut().filter(|node| !self.silent.contains(node.id())) {
+            for node in self.nodes.values_mut().filter(|node| !self.unresponsive.contains(node.id())) {
                 if node.poll_timeout().is_some_and(|next| next <= due) {
                     node.handle_timeout(due);
                 }
@@ -410,32 +420,31 @@ impl Few {
     }
 }
 
-/// Healthy nodes stay alive: no suspicion for a long time, and every probe is acknowledged.
 #[test]
 fn healthy_members_are_never_suspected() {
-    let mut few = Few::new(&["a", "b", "c", "d", "e"]);
-    few.run(secs(600));
-    for node in few.nodes.values() {
+    let mut cluster = Cluster::new(&["a", "b", "c", "d", "e"]);
+    cluster.run(secs(600));
+    for node in cluster.nodes.values() {
         let counters = node.counters();
         assert_eq!((counters.failures, counters.suspicions, node.score(), node.live()), (0, 0, 0, 5));
         assert!(counters.probes > 500 && counters.acks == counters.probes, "{counters:?}");
     }
-    assert!(few.events.iter().all(|(_, event)| matches!(event, MemberChange::Joined(_))));
+    assert!(cluster.events.iter().all(|(_, event)| matches!(event, MemberChange::Joined(_))));
 }
 
 /// All nodes suspect an unresponsive member and then declare it dead, and no other member.
 #[test]
 fn unresponsive_member_is_suspected_then_declared_dead() {
-    let mut few = Few::new(&["a", "b", "c", "d", "e"]);
-    few.run(secs(10));
-    few.events.clear();
-    few.silent.push(id("e"));
-    few.run(secs(30));
+    let mut cluster = Cluster::new(&["a", "b", "c", "d", "e"]);
+    cluster.run(secs(10));
+    cluster.events.clear();
+    cluster.unresponsive.push(id("e"));
+    cluster.run(secs(30));
     for at in ["a", "b", "c", "d"] {
-        assert_eq!(few.state(at, "e"), MemberState::Dead);
-        assert_eq!(few.nodes[id(at).name()].live(), 4);
+        assert_eq!(cluster.state(at, "e"), MemberState::Dead);
+        assert_eq!(cluster.nodes[id(at).name()].live(), 4);
     }
-    let about: Vec<_> = few.events.iter().map(|(_, event)| event.clone()).collect();
+    let about: Vec<_> = cluster.events.iter().map(|(_, event)| event.clone()).collect();
     assert_eq!(about.len(), 8, "{about:#?}");
     assert!(about.iter().all(|event| match event {
         MemberChange::Suspected { member, .. } | MemberChange::Died { member, .. } => member.id == id("e"),
@@ -446,28 +455,29 @@ fn unresponsive_member_is_suspected_then_declared_dead() {
 /// A node that was falsely declared dead refutes this at once, and returns in the same generation.
 #[test]
 fn falsely_dead_member_refutes_and_returns() {
-    let mut few = Few::new(&["a", "b", "c"]);
-    few.silent.push(id("c"));
-    few.run(secs(30));
-    assert_eq!(few.state("a", "c"), MemberState::Dead);
-    few.silent.clear();
-    few.run(secs(30));
-    assert_eq!(few.state("a", "c"), MemberState::Alive);
-    assert_eq!(few.state("b", "c"), MemberState::Alive);
-    assert!(few.node("a").member(id("c").name()).unwrap().incarnation >= 1);
-    let returned = few.events.iter().filter(|(_, event)| matches!(event, MemberChange::Returned(m) if m.id == id("c")));
+    let mut cluster = Cluster::new(&["a", "b", "c"]);
+    cluster.unresponsive.push(id("c"));
+    cluster.run(secs(30));
+    assert_eq!(cluster.state("a", "c"), MemberState::Dead);
+    cluster.unresponsive.clear();
+    cluster.run(secs(30));
+    assert_eq!(cluster.state("a", "c"), MemberState::Alive);
+    assert_eq!(cluster.state("b", "c"), MemberState::Alive);
+    assert!(cluster.node("a").member(id("c").name()).unwrap().incarnation >= 1);
+    let returned =
+        cluster.events.iter().filter(|(_, event)| matches!(event, MemberChange::Returned(m) if m.id == id("c")));
     assert_eq!(returned.count(), 2);
 }
 
 /// All nodes report that a leaving node has left, and none suspects it.
 #[test]
 fn leaving_node_is_reported_as_left() {
-    let mut few = Few::new(&["a", "b", "c"]);
-    few.run(secs(2));
-    few.events.clear();
-    few.handle(&id("c"), Input::Leave);
-    few.settle();
-    assert_eq!((few.state("a", "c"), few.state("b", "c")), (MemberState::Left, MemberState::Left));
-    few.run(secs(60));
-    assert!(few.events.iter().all(|(_, event)| matches!(event, MemberChange::Left(_))), "{:?}", few.events);
+    let mut cluster = Cluster::new(&["a", "b", "c"]);
+    cluster.run(secs(2));
+    cluster.events.clear();
+    cluster.handle(&id("c"), Input::Leave);
+    cluster.settle();
+    assert_eq!((cluster.state("a", "c"), cluster.state("b", "c")), (MemberState::Left, MemberState::Left));
+    cluster.run(secs(60));
+    assert!(cluster.events.iter().all(|(_, event)| matches!(event, MemberChange::Left(_))), "{:?}", cluster.events);
 }

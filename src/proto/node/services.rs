@@ -606,7 +606,7 @@ impl Services {
                 }
                 self.outputs.push_back(Output::Ready);
             }
-            bootstrap::Output::Tell { peer } => self.send(peer, ServiceFrame::Ready),
+            bootstrap::Output::SendReady { peer } => self.send(peer, ServiceFrame::Ready),
         }
     }
 

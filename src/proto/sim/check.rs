@@ -6,7 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::clock::{Time, nanos};
-use super::machine::{FIRST_GENERATION, Id, Seen, State, What};
+use super::machine::{Change, FIRST_GENERATION, Id, MemberStatus, State};
 use super::network::mix;
 
 /// Limits to check.
@@ -14,16 +14,16 @@ use super::network::mix;
 pub struct Rules {
     /// Maximum duration of a suspicion, unless its node was frozen or slow.
     pub max_suspicion: Duration,
-    pub max_score: u32,
+    pub max_health_score: u32,
 }
 
 /// A violated rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Breach {
+pub enum ViolationKind {
     /// A node reported a lower incarnation of a member than before.
-    IncarnationFell,
+    IncarnationDecreased,
     /// The event does not follow from the previous events.
-    ForbiddenEdge,
+    InvalidTransition,
     /// The event repeats a previous one.
     Repeated,
     /// A dead member returned without a higher incarnation.
@@ -40,7 +40,7 @@ pub enum Breach {
 /// A violated rule with its context.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    pub breach: Breach,
+    pub kind: ViolationKind,
     pub at: Duration,
     pub observer: Id,
     pub detail: String,
@@ -48,13 +48,13 @@ pub struct Violation {
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} at {:?} by {:?}: {}", self.breach, self.at, self.observer, self.detail)
+        write!(f, "{:?} at {:?} by {:?}: {}", self.kind, self.at, self.observer, self.detail)
     }
 }
 
 /// A member according to the events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Held {
+pub(super) struct ViewEntry {
     pub(super) generation: u32,
     pub(super) state: State,
     pub(super) incarnation: u64,
@@ -64,35 +64,36 @@ pub(super) struct Held {
 
 /// State of a subscriber of one node.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Picture {
+pub(super) struct View {
     /// Nodes below this number were known from the start. `changed` holds the differences.
-    known: u32,
-    changed: BTreeMap<u32, Option<Held>>,
+    initial_nodes: u32,
+    changed: BTreeMap<u32, Option<ViewEntry>>,
     pub(super) live: u32,
-    /// Live members in any order.
+    /// Hash of the live members, independent of their order.
     pub(super) digest: u64,
 }
 
-const KNOWN: Held = Held { generation: FIRST_GENERATION, state: State::Alive, incarnation: 0, since: 0 };
+const INITIAL_ENTRY: ViewEntry =
+    ViewEntry { generation: FIRST_GENERATION, state: State::Alive, incarnation: 0, since: 0 };
 
-impl Picture {
+impl View {
     pub(super) fn of_template(nodes: u32) -> Self {
         let digest = (0..nodes).fold(0, |digest, node| digest ^ digest_of(Id { node, generation: FIRST_GENERATION }));
-        Self { known: nodes, changed: BTreeMap::new(), live: nodes, digest }
+        Self { initial_nodes: nodes, changed: BTreeMap::new(), live: nodes, digest }
     }
 
-    pub(super) fn get(&self, node: u32) -> Option<Held> {
-        self.changed.get(&node).copied().unwrap_or_else(|| (node < self.known).then_some(KNOWN))
+    pub(super) fn get(&self, node: u32) -> Option<ViewEntry> {
+        self.changed.get(&node).copied().unwrap_or_else(|| (node < self.initial_nodes).then_some(INITIAL_ENTRY))
     }
 
-    fn set(&mut self, node: u32, held: Option<Held>) {
-        for (held, is_new) in [(self.get(node), false), (held, true)] {
-            if let Some(held) = held.filter(|held| held.state.is_live()) {
-                self.digest ^= digest_of(Id { node, generation: held.generation });
+    fn set(&mut self, node: u32, entry: Option<ViewEntry>) {
+        for (entry, is_new) in [(self.get(node), false), (entry, true)] {
+            if let Some(entry) = entry.filter(|entry| entry.state.is_live()) {
+                self.digest ^= digest_of(Id { node, generation: entry.generation });
                 self.live = if is_new { self.live + 1 } else { self.live - 1 };
             }
         }
-        self.changed.insert(node, held);
+        self.changed.insert(node, entry);
     }
 }
 
@@ -102,7 +103,7 @@ pub(super) fn digest_of(id: Id) -> u64 {
 
 /// A suspicion and the time by which it must have ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Due {
+struct SuspicionDeadline {
     at: Time,
     observer: u32,
     subject: u32,
@@ -113,93 +114,96 @@ struct Due {
 
 /// The rules and the state of each node's subscriber.
 #[derive(Debug)]
-pub(super) struct Check {
+pub(super) struct Checker {
     rules: Rules,
-    pub(super) pictures: Vec<Picture>,
-    due: BinaryHeap<Reverse<Due>>,
+    pub(super) views: Vec<View>,
+    due: BinaryHeap<Reverse<SuspicionDeadline>>,
     /// Time until which each node may be late, because it was frozen or slow.
-    late: Vec<Late>,
+    late: Vec<Lateness>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Late {
+struct Lateness {
     is_late: bool,
     until: Time,
 }
 
-impl Check {
+impl Checker {
     pub(super) fn new(rules: Rules) -> Self {
-        Self { rules, pictures: Vec::new(), due: BinaryHeap::new(), late: Vec::new() }
+        Self { rules, views: Vec::new(), due: BinaryHeap::new(), late: Vec::new() }
     }
 
     pub(super) fn grow(&mut self, nodes: usize) {
-        self.pictures.resize(nodes, Picture::default());
-        self.late.resize(nodes, Late::default());
+        self.views.resize(nodes, View::default());
+        self.late.resize(nodes, Lateness::default());
     }
 
     /// Starts a new subscription to this node.
-    pub(super) fn reset(&mut self, node: u32, picture: Picture) {
-        self.pictures[node as usize] = picture;
-        self.late[node as usize] = Late::default();
+    pub(super) fn reset(&mut self, node: u32, view: View) {
+        self.views[node as usize] = view;
+        self.late[node as usize] = Lateness::default();
     }
 
-    /// Allows late timers of this node until further notice.
+    /// Sets whether the timers of this node may be late.
     pub(super) fn set_late(&mut self, node: u32, is_late: bool, now: Time) {
-        self.late[node as usize] = Late { is_late, until: now };
+        self.late[node as usize] = Lateness { is_late, until: now };
     }
 
     /// Checks and applies an event of a node.
     pub(super) fn event(
         &mut self,
         observer: Id,
-        what: What,
-        seen: Seen,
+        change: Change,
+        status: MemberStatus,
         is_leaving: bool,
         now: Time,
-    ) -> Result<(), Breach> {
-        let picture = &mut self.pictures[observer.node as usize];
-        let before = picture.get(seen.id.node);
+    ) -> Result<(), ViolationKind> {
+        let view = &mut self.views[observer.node as usize];
+        let before = view.get(status.id.node);
         let since = match before {
-            Some(held)
-                if held.generation == seen.id.generation && held.state == State::Suspect && what == What::Updated =>
+            Some(entry)
+                if entry.generation == status.id.generation
+                    && entry.state == State::Suspect
+                    && change == Change::Updated =>
             {
-                held.since
+                entry.since
             }
             _ => now,
         };
-        if seen.id.node == observer.node {
-            own(before, what, seen, is_leaving)?;
+        if status.id.node == observer.node {
+            check_own_event(before, change, status, is_leaving)?;
         } else {
-            other(before, what, seen)?;
+            check_peer_event(before, change, status)?;
         }
-        let after = Held { generation: seen.id.generation, state: seen.state, incarnation: seen.incarnation, since };
-        picture.set(seen.id.node, (what != What::Forgotten).then_some(after));
-        if seen.state == State::Suspect && what != What::Forgotten {
+        let after =
+            ViewEntry { generation: status.id.generation, state: status.state, incarnation: status.incarnation, since };
+        view.set(status.id.node, (change != Change::Forgotten).then_some(after));
+        if status.state == State::Suspect && change != Change::Forgotten {
             let at = since.saturating_add(nanos(self.rules.max_suspicion));
-            let (observer, subject) = (observer.node, seen.id.node);
-            let (generation, incarnation) = (seen.id.generation, seen.incarnation);
-            self.due.push(Reverse(Due { at, observer, subject, generation, incarnation, since }));
+            let (observer, subject) = (observer.node, status.id.node);
+            let (generation, incarnation) = (status.id.generation, status.incarnation);
+            self.due.push(Reverse(SuspicionDeadline { at, observer, subject, generation, incarnation, since }));
         }
         Ok(())
     }
 
-    /// Finds suspicions that should have ended by now.
-    pub(super) fn pass(&mut self, now: Time) -> Result<(), (u32, u32)> {
+    /// Fails with the observer and the subject of a suspicion that should have ended by now.
+    pub(super) fn check_suspicions(&mut self, now: Time) -> Result<(), (u32, u32)> {
         while let Some(&Reverse(due)) = self.due.peek().filter(|due| due.0.at < now) {
             self.due.pop();
-            let held = self.pictures[due.observer as usize].get(due.subject);
-            let is_held = held.is_some_and(|held| {
-                (held.generation, held.state, held.incarnation, held.since)
+            let entry = self.views[due.observer as usize].get(due.subject);
+            let is_running = entry.is_some_and(|entry| {
+                (entry.generation, entry.state, entry.incarnation, entry.since)
                     == (due.generation, State::Suspect, due.incarnation, due.since)
             });
-            if !is_held {
+            if !is_running {
                 continue;
             }
-            let Late { is_late, until } = self.late[due.observer as usize];
-            let slack = nanos(self.rules.max_suspicion) * u64::from(self.rules.max_score + 1);
-            let excused = if is_late { now + nanos(Duration::from_secs(1)) } else { until + slack };
-            if (is_late || until >= due.since) && excused >= now {
-                self.due.push(Reverse(Due { at: excused, ..due }));
+            let Lateness { is_late, until } = self.late[due.observer as usize];
+            let slack = nanos(self.rules.max_suspicion) * u64::from(self.rules.max_health_score + 1);
+            let extended_deadline = if is_late { now + nanos(Duration::from_secs(1)) } else { until + slack };
+            if (is_late || until >= due.since) && extended_deadline >= now {
+                self.due.push(Reverse(SuspicionDeadline { at: extended_deadline, ..due }));
             } else {
                 return Err((due.observer, due.subject));
             }
@@ -207,95 +211,100 @@ impl Check {
         Ok(())
     }
 
-    pub(super) fn score(&self, score: u32) -> Result<(), Breach> {
-        if score > self.rules.max_score { Err(Breach::ScoreTooHigh) } else { Ok(()) }
+    pub(super) fn score(&self, score: u32) -> Result<(), ViolationKind> {
+        if score > self.rules.max_health_score { Err(ViolationKind::ScoreTooHigh) } else { Ok(()) }
     }
 
     /// Compares the table of a node with its events and returns the first difference.
-    pub(super) fn table(&self, node: u32, table: &[Seen], live: usize) -> Result<(), String> {
-        let picture = &self.pictures[node as usize];
-        let mut listed: BTreeMap<u32, Seen> = BTreeMap::new();
-        for seen in table {
-            if let Some(twice) = listed.insert(seen.id.node, *seen) {
-                return Err(format!("{twice:?} and {seen:?} are both in the table"));
+    pub(super) fn table(&self, node: u32, table: &[MemberStatus], live: usize) -> Result<(), String> {
+        let view = &self.views[node as usize];
+        let mut listed: BTreeMap<u32, MemberStatus> = BTreeMap::new();
+        for status in table {
+            if let Some(twice) = listed.insert(status.id.node, *status) {
+                return Err(format!("{twice:?} and {status:?} are both in the table"));
             }
-            match picture.get(seen.id.node) {
-                Some(held)
-                    if (held.generation, held.state, held.incarnation)
-                        == (seen.id.generation, seen.state, seen.incarnation) => {}
-                held => return Err(format!("the table has {seen:?}, the events said {held:?}")),
+            match view.get(status.id.node) {
+                Some(entry)
+                    if (entry.generation, entry.state, entry.incarnation)
+                        == (status.id.generation, status.state, status.incarnation) => {}
+                entry => return Err(format!("the table has {status:?}, but the events result in {entry:?}")),
             }
         }
-        let changed = picture.changed.iter().filter(|(_, held)| held.is_some()).map(|(node, _)| *node);
+        let changed = view.changed.iter().filter(|(_, entry)| entry.is_some()).map(|(node, _)| *node);
         if let Some(missing) = changed
-            .chain(0..picture.known)
-            .find(|changed| picture.get(*changed).is_some() && !listed.contains_key(changed))
+            .chain(0..view.initial_nodes)
+            .find(|changed| view.get(*changed).is_some() && !listed.contains_key(changed))
         {
-            return Err(format!("the events told of {missing}, the table has no such member"));
+            return Err(format!("member {missing} is in the events, but not in the table"));
         }
-        if live != picture.live as usize {
-            return Err(format!("{live} are said to live, {} do by the events", picture.live));
+        if live != view.live as usize {
+            return Err(format!("the table has {live} live members, but the events result in {}", view.live));
         }
         Ok(())
     }
 }
 
 /// Checks an event of a node about itself.
-fn own(before: Option<Held>, what: What, seen: Seen, is_leaving: bool) -> Result<(), Breach> {
-    if !is_leaving && (!seen.state.is_live() || matches!(what, What::Died | What::Left | What::Forgotten)) {
-        return Err(Breach::OwnDeath);
+fn check_own_event(
+    before: Option<ViewEntry>,
+    change: Change,
+    status: MemberStatus,
+    is_leaving: bool,
+) -> Result<(), ViolationKind> {
+    if !is_leaving && (!status.state.is_live() || matches!(change, Change::Died | Change::Left | Change::Forgotten)) {
+        return Err(ViolationKind::OwnDeath);
     }
     match before {
-        Some(held) if held.generation > seen.id.generation => Err(Breach::ForbiddenEdge),
-        Some(held) if held.generation == seen.id.generation && held.incarnation > seen.incarnation => {
-            Err(Breach::IncarnationFell)
+        Some(entry) if entry.generation > status.id.generation => Err(ViolationKind::InvalidTransition),
+        Some(entry) if entry.generation == status.id.generation && entry.incarnation > status.incarnation => {
+            Err(ViolationKind::IncarnationDecreased)
         }
         _ => Ok(()),
     }
 }
 
 /// Checks an event of a node about another, given the previous state.
-fn other(before: Option<Held>, what: What, seen: Seen) -> Result<(), Breach> {
-    let fits = match what {
-        What::Joined | What::Replaced { .. } | What::Returned => seen.state.is_live(),
-        What::Updated => before.is_some_and(|held| held.state == seen.state),
-        What::Suspected => seen.state == State::Suspect,
-        What::Cleared => seen.state == State::Alive,
-        What::Died => seen.state == State::Dead,
-        What::Left => seen.state == State::Left,
-        What::Forgotten => true,
+fn check_peer_event(before: Option<ViewEntry>, change: Change, status: MemberStatus) -> Result<(), ViolationKind> {
+    let is_consistent = match change {
+        Change::Joined | Change::Superseded { .. } | Change::Returned => status.state.is_live(),
+        Change::Updated => before.is_some_and(|entry| entry.state == status.state),
+        Change::Suspected => status.state == State::Suspect,
+        Change::Refuted => status.state == State::Alive,
+        Change::Died => status.state == State::Dead,
+        Change::Left => status.state == State::Left,
+        Change::Forgotten => true,
     };
-    let Some(held) = before else {
-        return if what == What::Joined && fits { Ok(()) } else { Err(Breach::ForbiddenEdge) };
+    let Some(entry) = before else {
+        return if change == Change::Joined && is_consistent { Ok(()) } else { Err(ViolationKind::InvalidTransition) };
     };
-    if !fits {
-        return Err(Breach::ForbiddenEdge);
+    if !is_consistent {
+        return Err(ViolationKind::InvalidTransition);
     }
     // A generation may be lower than the previous one if a clock stepped back.
-    if seen.id.generation != held.generation {
-        return match what {
-            What::Joined if !held.state.is_live() => Ok(()),
-            What::Replaced { old } if held.state.is_live() && old == held.generation => Ok(()),
-            _ => Err(Breach::ForbiddenEdge),
+    if status.id.generation != entry.generation {
+        return match change {
+            Change::Joined if !entry.state.is_live() => Ok(()),
+            Change::Superseded { old } if entry.state.is_live() && old == entry.generation => Ok(()),
+            _ => Err(ViolationKind::InvalidTransition),
         };
     }
-    if seen.incarnation < held.incarnation && what != What::Forgotten {
-        return Err(Breach::IncarnationFell);
+    if status.incarnation < entry.incarnation && change != Change::Forgotten {
+        return Err(ViolationKind::IncarnationDecreased);
     }
-    let is_raised = seen.incarnation > held.incarnation;
-    match (held.state, what) {
-        (State::Alive, What::Suspected | What::Died | What::Left) => Ok(()),
-        (State::Suspect, What::Cleared | What::Died | What::Left) => Ok(()),
-        (_, What::Updated) => Ok(()),
-        (State::Suspect, What::Suspected) if is_raised => Ok(()),
-        (State::Dead | State::Left, What::Returned) if is_raised => Ok(()),
-        (State::Dead | State::Left, What::Returned) => Err(Breach::Resurrected),
-        (State::Dead, What::Left | What::Forgotten) | (State::Left, What::Forgotten) => Ok(()),
-        (State::Alive | State::Suspect, What::Joined)
-        | (State::Alive, What::Cleared)
-        | (State::Suspect, What::Suspected)
-        | (State::Dead, What::Died)
-        | (State::Left, What::Left) => Err(Breach::Repeated),
-        _ => Err(Breach::ForbiddenEdge),
+    let is_raised = status.incarnation > entry.incarnation;
+    match (entry.state, change) {
+        (State::Alive, Change::Suspected | Change::Died | Change::Left) => Ok(()),
+        (State::Suspect, Change::Refuted | Change::Died | Change::Left) => Ok(()),
+        (_, Change::Updated) => Ok(()),
+        (State::Suspect, Change::Suspected) if is_raised => Ok(()),
+        (State::Dead | State::Left, Change::Returned) if is_raised => Ok(()),
+        (State::Dead | State::Left, Change::Returned) => Err(ViolationKind::Resurrected),
+        (State::Dead, Change::Left | Change::Forgotten) | (State::Left, Change::Forgotten) => Ok(()),
+        (State::Alive | State::Suspect, Change::Joined)
+        | (State::Alive, Change::Refuted)
+        | (State::Suspect, Change::Suspected)
+        | (State::Dead, Change::Died)
+        | (State::Left, Change::Left) => Err(ViolationKind::Repeated),
+        _ => Err(ViolationKind::InvalidTransition),
     }
 }

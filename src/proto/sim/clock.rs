@@ -1,4 +1,4 @@
-//! Virtual time and the queue of planned events.
+//! Virtual time and the queue of scheduled events.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -11,29 +11,29 @@ pub(super) fn nanos(duration: Duration) -> Time {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Queue of planned events. Events with the same time occur in the order in which they were planned.
+/// Queue of scheduled events. Events with the same time occur in the order in which they were scheduled.
 #[derive(Debug)]
-pub(super) struct Agenda<E> {
+pub(super) struct EventQueue<E> {
     heap: BinaryHeap<Reverse<(Time, u64, u32)>>,
     // The heap moves only small entries; the events stay in place.
     events: Vec<Option<E>>,
     free: Vec<u32>,
-    planned: u64,
+    scheduled: u64,
 }
 
-impl<E> Agenda<E> {
+impl<E> EventQueue<E> {
     pub(super) fn new() -> Self {
-        Self { heap: BinaryHeap::new(), events: Vec::new(), free: Vec::new(), planned: 0 }
+        Self { heap: BinaryHeap::new(), events: Vec::new(), free: Vec::new(), scheduled: 0 }
     }
 
-    pub(super) fn plan(&mut self, at: Time, event: E) {
+    pub(super) fn schedule(&mut self, at: Time, event: E) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
-            u32::try_from(self.events.len() - 1).expect("fewer than 2^32 events wait")
+            u32::try_from(self.events.len() - 1).expect("fewer than 2^32 events are queued")
         });
         self.events[slot as usize] = Some(event);
-        self.heap.push(Reverse((at, self.planned, slot)));
-        self.planned += 1;
+        self.heap.push(Reverse((at, self.scheduled, slot)));
+        self.scheduled += 1;
     }
 
     /// Removes the next event, unless it is due after `limit`.
@@ -58,29 +58,29 @@ pub(super) struct Clock {
 
 impl Clock {
     pub(super) fn new(base: Instant, rate: f64) -> Self {
-        assert!(rate > 0.0, "a clock runs forward");
+        assert!(rate > 0.0, "the rate of a clock must be positive");
         Self { base, rate }
     }
 
     /// Returns the time that the clock shows.
     pub(super) fn at(&self, time: Time) -> Instant {
-        self.base + Duration::from_nanos(self.shown(time))
+        self.base + Duration::from_nanos(self.local_nanos(time))
     }
 
     /// Returns the first time at which the clock shows `instant`.
-    pub(super) fn when(&self, instant: Instant) -> Time {
-        let shown = nanos(instant.saturating_duration_since(self.base));
+    pub(super) fn time_of(&self, instant: Instant) -> Time {
+        let local_nanos = nanos(instant.saturating_duration_since(self.base));
         if self.rate == 1.0 {
-            return shown;
+            return local_nanos;
         }
-        let mut time = (shown as f64 / self.rate) as Time;
-        while self.shown(time) < shown {
+        let mut time = (local_nanos as f64 / self.rate) as Time;
+        while self.local_nanos(time) < local_nanos {
             time += 1;
         }
         time
     }
 
-    fn shown(&self, time: Time) -> u64 {
+    fn local_nanos(&self, time: Time) -> u64 {
         if self.rate == 1.0 { time } else { (time as f64 * self.rate) as u64 }
     }
 }

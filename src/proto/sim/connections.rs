@@ -14,32 +14,32 @@ pub struct ConnectionTimes {
     /// Time limit of a dial without a response.
     pub connect_timeout: Duration,
     /// Processing time of a handshake on each side, in addition to the latency.
-    pub handshake_work: Duration,
+    pub handshake_processing_time: Duration,
     /// Idle timeout, after which a connection is closed gracefully.
     pub idle: Duration,
     /// Time without an acknowledgement of outstanding data after which a connection is lost.
-    pub lost_after: Duration,
+    pub liveness_timeout: Duration,
 }
 
 impl Default for ConnectionTimes {
     fn default() -> Self {
         Self {
             connect_timeout: Duration::from_secs(5),
-            handshake_work: Duration::from_micros(500),
+            handshake_processing_time: Duration::from_micros(500),
             idle: Duration::from_secs(60),
-            lost_after: Duration::from_secs(10),
+            liveness_timeout: Duration::from_secs(10),
         }
     }
 }
 
 /// Retransmission times of the first flight of a handshake, counted from the dial: the first probe timeout of QUIC,
 /// doubled each time.
-pub(super) const REDIALS: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
+pub(super) const DIAL_SEND_TIMES: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
 
 /// Id of a connection. The generation distinguishes it from earlier ones in the same slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SimConnectionId {
-    place: u32,
+    slot: u32,
     generation: u32,
 }
 
@@ -55,7 +55,7 @@ pub(super) enum EndState {
 #[derive(Clone, Debug)]
 pub(super) enum Payload {
     /// The last flight of the handshake.
-    Ready,
+    HandshakeFinished,
     Packet(Bytes),
     /// Application data.
     Application,
@@ -69,9 +69,9 @@ pub(super) struct End {
     /// Send times of the oldest unacknowledged packet and of the newest packet.
     pub(super) oldest: Option<Time>,
     pub(super) newest: Time,
-    /// Whether a check for an acknowledgement is planned, and the number of checks so far.
-    pub(super) is_watching: bool,
-    pub(super) looks: u32,
+    /// Whether a check for an acknowledgement is scheduled, and the number of checks so far.
+    pub(super) is_ack_check_scheduled: bool,
+    pub(super) ack_checks: u32,
     /// Stream data that waits behind a lost packet.
     pub(super) stream: VecDeque<Payload>,
     pub(super) is_resending: bool,
@@ -88,8 +88,8 @@ impl End {
             state,
             oldest: None,
             newest: 0,
-            is_watching: false,
-            looks: 0,
+            is_ack_check_scheduled: false,
+            ack_checks: 0,
             stream: VecDeque::new(),
             is_resending: false,
             resends: 0,
@@ -105,7 +105,7 @@ impl End {
 
     /// Handles the acknowledgement of data sent at this time. Earlier data is then acknowledged or known to be lost.
     pub(super) fn acknowledged(&mut self, sent: Time) {
-        self.looks = 0;
+        self.ack_checks = 0;
         self.oldest = self.oldest.filter(|_| sent < self.newest).map(|oldest| oldest.max(sent));
     }
 }
@@ -127,21 +127,21 @@ impl Backlog {
         let ticket = self.head.wrapping_add(self.sizes.len() as u32);
         self.sizes.push_back(bytes as u32);
         self.bytes += bytes;
-        let mut lost_race = 0;
+        let mut dropped = 0;
         while self.bytes > MAX_BACKLOG {
             self.pop();
-            lost_race += 1;
+            dropped += 1;
         }
-        (ticket, lost_race)
+        (ticket, dropped)
     }
 
     /// Removes the datagram, and returns whether it was still queued.
     pub(super) fn take(&mut self, ticket: u32) -> bool {
-        let is_there = ticket == self.head && !self.sizes.is_empty();
-        if is_there {
+        let is_queued = ticket == self.head && !self.sizes.is_empty();
+        if is_queued {
             self.pop();
         }
-        is_there
+        is_queued
     }
 
     fn pop(&mut self) {
@@ -160,7 +160,7 @@ pub(super) struct SimConnection {
 /// All connections.
 #[derive(Debug, Default)]
 pub(super) struct SimConnections {
-    places: Vec<(u32, Option<SimConnection>)>,
+    slots: Vec<(u32, Option<SimConnection>)>,
     free: Vec<u32>,
 }
 
@@ -168,17 +168,17 @@ impl SimConnections {
     /// Adds a connection that is established at its first end and will be at the second.
     pub(super) fn add(&mut self, dialler: Id, responder: Id, rtt: Time, now: Time) -> SimConnectionId {
         let ends = [End::new(dialler, EndState::Open), End::new(responder, EndState::Waiting)];
-        let place = self.free.pop().unwrap_or_else(|| {
-            self.places.push((0, None));
-            u32::try_from(self.places.len() - 1).expect("fewer than 2^32 links")
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push((0, None));
+            u32::try_from(self.slots.len() - 1).expect("fewer than 2^32 connections")
         });
-        let (generation, connection) = &mut self.places[place as usize];
+        let (generation, connection) = &mut self.slots[slot as usize];
         *connection = Some(SimConnection { ends, rtt, used: now });
-        SimConnectionId { place, generation: *generation }
+        SimConnectionId { slot, generation: *generation }
     }
 
     pub(super) fn get(&mut self, id: SimConnectionId) -> Option<&mut SimConnection> {
-        let (generation, connection) = &mut self.places[id.place as usize];
+        let (generation, connection) = &mut self.slots[id.slot as usize];
         connection.as_mut().filter(|_| *generation == id.generation)
     }
 
@@ -188,10 +188,10 @@ impl SimConnections {
         let before = connection.ends[end].state;
         connection.ends[end].state = EndState::Closed;
         if connection.ends.iter().all(|end| end.state == EndState::Closed) {
-            let (generation, connection) = &mut self.places[id.place as usize];
+            let (generation, connection) = &mut self.slots[id.slot as usize];
             *connection = None;
             *generation += 1;
-            self.free.push(id.place);
+            self.free.push(id.slot);
         }
         before
     }

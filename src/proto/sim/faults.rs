@@ -8,7 +8,7 @@ use super::network::Network;
 
 /// Probability of each fault per step.
 #[derive(Clone, Copy, Debug)]
-pub struct Chances {
+pub struct FaultRates {
     pub partition: f64,
     pub cut: f64,
     pub heal: f64,
@@ -21,7 +21,7 @@ pub struct Chances {
     pub slow: f64,
 }
 
-impl Default for Chances {
+impl Default for FaultRates {
     fn default() -> Self {
         Self {
             partition: 0.02,
@@ -39,22 +39,22 @@ impl Default for Chances {
 
 /// Generator of faults.
 #[derive(Debug)]
-pub struct Chaos {
+pub struct FaultInjector {
     rng: fastrand::Rng,
-    chances: Chances,
+    rates: FaultRates,
 }
 
-impl Chaos {
-    pub fn new(seed: u64, chances: Chances) -> Self {
-        Self { rng: fastrand::Rng::with_seed(seed ^ 0xc4a0_5000), chances }
+impl FaultInjector {
+    pub fn new(seed: u64, rates: FaultRates) -> Self {
+        Self { rng: fastrand::Rng::with_seed(seed ^ 0xc4a0_5000), rates }
     }
 
     /// Returns a random network: loss up to 60 %, duplicates up to 15 %, latencies up to 80 ms and jitter up to 120 ms.
     pub fn network(&mut self) -> Network {
-        let millis = |rng: &mut fastrand::Rng, most: u64| Duration::from_millis(rng.u64(..=most));
-        let least = millis(&mut self.rng, 20);
+        let millis = |rng: &mut fastrand::Rng, max: u64| Duration::from_millis(rng.u64(..=max));
+        let min = millis(&mut self.rng, 20);
         Network {
-            latency: (least, least + millis(&mut self.rng, 60)),
+            latency: (min, min + millis(&mut self.rng, 60)),
             jitter: millis(&mut self.rng, 120),
             // Most networks are better than the worst.
             loss: 0.6 * self.rng.f64().powi(3),
@@ -72,58 +72,58 @@ impl Chaos {
 
     /// Injects random faults. At least one node keeps running.
     pub fn step<M: Machine>(&mut self, sim: &mut Sim<M>, nodes: u32) {
-        let chances = self.chances;
-        if self.is_on(chances.heal) {
+        let rates = self.rates;
+        if self.occurs(rates.heal) {
             sim.heal();
         }
-        if self.is_on(chances.partition) {
+        if self.occurs(rates.partition) {
             let side: Vec<u32> = (0..nodes).filter(|_| self.rng.bool()).collect();
             sim.partition(&side);
         }
         let (one, other) = (self.rng.u32(..nodes), self.rng.u32(..nodes));
-        if self.is_on(chances.cut) {
+        if self.occurs(rates.cut) {
             sim.cut(one, other);
         }
         if sim.is_running(one) {
             let is_last = sim.running().filter(|node| !sim.is_leaving(*node)).count() == 1;
-            if self.is_on(chances.crash) && !is_last {
+            if self.occurs(rates.crash) && !is_last {
                 return sim.crash(one);
             }
-            if self.is_on(chances.leave) && !is_last && !sim.is_frozen(one) && !sim.is_leaving(one) {
+            if self.occurs(rates.leave) && !is_last && !sim.is_frozen(one) && !sim.is_leaving(one) {
                 return sim.leave(one);
             }
-            if self.is_on(chances.freeze) {
+            if self.occurs(rates.freeze) {
                 sim.freeze(one, Duration::from_millis(self.rng.u64(100..20_000)));
             }
-            if self.is_on(chances.slow) {
+            if self.occurs(rates.slow) {
                 sim.slow(one, Duration::from_millis(self.rng.u64(..10)));
             }
-        } else if self.is_on(chances.restart * f64::from(nodes)) {
+        } else if self.occurs(rates.restart * f64::from(nodes)) {
             let running: Vec<u32> = sim.running().collect();
-            let contact = running[self.rng.usize(..running.len())];
+            let seed_node = running[self.rng.usize(..running.len())];
             let may_step_back = !sim.has_stepped_back(one);
-            if may_step_back && self.is_on(chances.step_back) {
-                sim.restart_stepped_back(one, contact);
+            if may_step_back && self.occurs(rates.step_back) {
+                sim.restart_stepped_back(one, seed_node);
             } else {
-                sim.restart(one, contact);
+                sim.restart(one, seed_node);
             }
         }
     }
 
     /// Ends all faults and restarts all stopped nodes.
-    pub fn calm<M: Machine>(&mut self, sim: &mut Sim<M>, nodes: u32) {
+    pub fn end_faults<M: Machine>(&mut self, sim: &mut Sim<M>, nodes: u32) {
         sim.heal();
         *sim.network() = Network::default();
-        let Some(contact) = sim.running().next() else { return };
+        let Some(seed_node) = sim.running().next() else { return };
         for node in 0..nodes {
             sim.slow(node, Duration::ZERO);
             if !sim.is_running(node) {
-                sim.restart(node, contact);
+                sim.restart(node, seed_node);
             }
         }
     }
 
-    fn is_on(&mut self, chance: f64) -> bool {
+    fn occurs(&mut self, chance: f64) -> bool {
         self.rng.f64() < chance
     }
 }

@@ -13,7 +13,7 @@ pub struct Id {
 
 /// State of a member according to one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct MemberStatus {
     pub id: Id,
     pub state: State,
     pub incarnation: u64,
@@ -35,11 +35,11 @@ impl State {
 
 /// A membership event, as a subscriber receives it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum Change {
     Joined,
-    Replaced { old: u32 },
+    Superseded { old: u32 },
     Suspected,
-    Cleared,
+    Refuted,
     Died,
     Returned,
     Left,
@@ -55,10 +55,10 @@ pub struct Path {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unlinked {
+pub enum DisconnectKind {
     Idle,
     Left,
-    Asked,
+    Requested,
     Lost,
 }
 
@@ -70,13 +70,13 @@ pub enum Input {
         path: Path,
         packet: Bytes,
     },
-    Linked {
+    Connected {
         peer: Id,
         path: Path,
     },
-    Unlinked {
+    Disconnected {
         peer: Id,
-        why: Unlinked,
+        reason: DisconnectKind,
     },
     DialFailed {
         node: u32,
@@ -104,12 +104,12 @@ pub enum Transport {
     /// A stream on a connection.
     Stream,
     /// A datagram without a connection, as over plain UDP.
-    Unlinked,
+    Udp,
 }
 
-/// Purpose of a packet, by which reports count.
+/// Priority of a packet. The report counts packets by it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rank {
+pub enum Priority {
     Probe,
     Gossip,
     Sync,
@@ -120,21 +120,21 @@ pub enum Output {
     Send {
         to: u32,
         transport: Transport,
-        priority: Rank,
+        priority: Priority,
         packet: Bytes,
     },
     Dial {
         node: u32,
     },
     Event {
-        what: What,
-        seen: Seen,
+        change: Change,
+        status: MemberStatus,
     },
-    Fact {
+    Publication {
         body: Bytes,
     },
     /// The machine raised its generation while its process continued.
-    Renewed {
+    GenerationRaised {
         generation: u32,
     },
     /// Peers know a later generation of this node. The caller checks whether it is running.
@@ -164,10 +164,10 @@ pub trait Machine {
     fn poll_timeout(&self) -> Option<Instant>;
 
     /// Returns the peers that are about to be declared suspect or dead.
-    fn judged(&self, now: Instant) -> Vec<Id>;
+    fn probes_about_to_fail(&self, now: Instant) -> Vec<Id>;
 
     /// Calls the function for every member, including this node.
-    fn each_member(&self, see: &mut dyn FnMut(Seen));
+    fn for_each_member(&self, visit: &mut dyn FnMut(MemberStatus));
 
     /// Returns the number of live members, including this node.
     fn live(&self) -> usize;

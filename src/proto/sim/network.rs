@@ -50,25 +50,25 @@ struct Access {
 
 /// State of the network between all nodes.
 #[derive(Debug)]
-pub(super) struct Between {
+pub(super) struct Topology {
     pub(super) network: Network,
     salt: u64,
     access: Vec<Access>,
     cuts: BTreeSet<(u32, u32)>,
-    is_split: bool,
+    is_partitioned: bool,
 }
 
 /// Reason why a packet does not arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Dropped {
     Cut,
-    Split,
+    Partitioned,
     Lost,
 }
 
-impl Between {
+impl Topology {
     pub(super) fn new(network: Network, salt: u64) -> Self {
-        Self { network, salt, access: Vec::new(), cuts: BTreeSet::new(), is_split: false }
+        Self { network, salt, access: Vec::new(), cuts: BTreeSet::new(), is_partitioned: false }
     }
 
     pub(super) fn grow(&mut self, nodes: usize) {
@@ -80,9 +80,9 @@ impl Between {
     }
 
     /// Moves nodes to another side of the partition.
-    pub(super) fn split(&mut self, nodes: &[u32], side: u32) {
+    pub(super) fn partition(&mut self, nodes: &[u32], side: u32) {
         nodes.iter().for_each(|node| self.access[*node as usize].side = side);
-        self.is_split = self.access.iter().any(|access| access.side != 0);
+        self.is_partitioned = self.access.iter().any(|access| access.side != 0);
     }
 
     pub(super) fn set_loss(&mut self, node: u32, loss_in: Option<f64>, loss_out: Option<f64>) {
@@ -94,15 +94,15 @@ impl Between {
     /// Ends all cuts, partitions and losses of single nodes.
     pub(super) fn heal(&mut self) {
         self.cuts.clear();
-        self.is_split = false;
+        self.is_partitioned = false;
         self.access.fill(Access::default());
     }
 
-    /// Returns whether a packet is lost.
+    /// Decides whether a packet arrives.
     pub(super) fn check_path(&self, from: u32, to: u32, rng: &mut fastrand::Rng) -> Result<(), Dropped> {
         let (source, target) = (&self.access[from as usize], &self.access[to as usize]);
-        if self.is_split && source.side != target.side {
-            return Err(Dropped::Split);
+        if self.is_partitioned && source.side != target.side {
+            return Err(Dropped::Partitioned);
         }
         if !self.cuts.is_empty() && self.cuts.contains(&(from, to)) {
             return Err(Dropped::Cut);
@@ -112,28 +112,28 @@ impl Between {
     }
 
     /// Returns the minimum latency between two nodes.
-    pub(super) fn base(&self, a: u32, b: u32) -> Time {
-        let (least, most) = (nanos(self.network.latency.0), nanos(self.network.latency.1));
-        if most <= least {
-            return least;
+    pub(super) fn min_latency(&self, a: u32, b: u32) -> Time {
+        let (min, max) = (nanos(self.network.latency.0), nanos(self.network.latency.1));
+        if max <= min {
+            return min;
         }
         let pair = (u64::from(a.min(b)) << 32) | u64::from(a.max(b));
-        least + mix(pair ^ self.salt) % (most - least)
+        min + mix(pair ^ self.salt) % (max - min)
     }
 
     /// Returns the latency of this packet.
     pub(super) fn latency(&self, from: u32, to: u32, rng: &mut fastrand::Rng) -> Time {
         let jitter = nanos(self.network.jitter);
-        self.base(from, to) + if jitter == 0 { 0 } else { rng.u64(..jitter) }
+        self.min_latency(from, to) + if jitter == 0 { 0 } else { rng.u64(..jitter) }
     }
 
     /// Returns the maximum latency of a packet that is not delayed on purpose.
-    pub(super) fn longest(&self, from: u32, to: u32) -> Time {
-        self.base(from, to) + nanos(self.network.jitter)
+    pub(super) fn max_latency(&self, from: u32, to: u32) -> Time {
+        self.min_latency(from, to) + nanos(self.network.jitter)
     }
 
     pub(super) fn rtt(&self, a: u32, b: u32) -> Time {
-        2 * self.base(a, b) + nanos(self.network.jitter)
+        2 * self.min_latency(a, b) + nanos(self.network.jitter)
     }
 }
 

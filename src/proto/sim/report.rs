@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::clock::Time;
-use super::machine::{Id, Rank};
+use super::machine::{Id, Priority};
 
 /// An injected fault or one of its effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     Lost,
     Cut,
-    Split,
+    Partitioned,
     Duplicated,
     Reordered,
     Frozen,
     Blocked,
     /// Work that waited at frozen or blocked nodes.
-    HeldUp,
+    Deferred,
     /// Work that waited at slow nodes.
     Slowed,
     /// Timers that fired late.
@@ -26,8 +26,8 @@ pub enum Fault {
     Overflowed,
     Crashed,
     Restarted,
-    /// Nodes that were considered dead elsewhere and continued with another generation.
-    Renewed,
+    /// Nodes that raised their generation without a restart.
+    GenerationRaised,
     Left,
     Drifting,
     DialFailed,
@@ -39,7 +39,7 @@ pub enum Fault {
     /// Datagrams that arrived before the connection was established at their end.
     Early,
     /// Packets to peers without a connection.
-    Unlinked,
+    NotConnected,
     /// Datagrams that exceeded the maximum size of the path.
     Oversized,
     PeerActive,
@@ -55,7 +55,7 @@ impl Faults {
         self.0[fault as usize]
     }
 
-    pub(super) fn note(&mut self, fault: Fault) {
+    pub(super) fn record(&mut self, fault: Fault) {
         self.0[fault as usize] += 1;
     }
 
@@ -82,19 +82,19 @@ pub struct Spread {
     pub at: Duration,
     /// In order of arrival, without the origin.
     pub arrivals: Vec<Duration>,
-    /// Nodes that were running at the time of publication, without the origin.
-    pub audience: usize,
+    /// Number of nodes that were running at the time of publication, without the origin.
+    pub receivers: usize,
 }
 
 impl Spread {
-    /// Returns the time until this share of the audience, from 0 to 1, had received it.
+    /// Returns the time until this share of the receivers, from 0 to 1, had received it.
     pub fn until(&self, share: f64) -> Option<Duration> {
-        let wanted = (self.audience as f64 * share).ceil() as usize;
+        let wanted = (self.receivers as f64 * share).ceil() as usize;
         self.arrivals.get(wanted.max(1) - 1).copied()
     }
 
     pub fn is_complete(&self) -> bool {
-        self.arrivals.len() >= self.audience
+        self.arrivals.len() >= self.receivers
     }
 }
 
@@ -118,6 +118,7 @@ pub struct Report {
     /// Nodes without an injected fault that such nodes declared dead.
     pub healthy_removed: BTreeSet<u32>,
     pub suspicions: u64,
+    /// Returns of dead or departed members, counted once per reporting node.
     pub flaps: u64,
     pub crashes: Vec<Crash>,
     /// All numbers of live members that any running node has had.
@@ -130,29 +131,29 @@ pub struct Report {
 }
 
 impl Report {
-    pub(super) fn sent(&mut self, from: u32, priority: Rank, bytes: usize) {
+    pub(super) fn sent(&mut self, from: u32, priority: Priority, bytes: usize) {
         let priority = priority as usize;
         self.messages[priority] += 1;
         self.bytes[priority] += bytes as u64;
         self.bytes_out[from as usize] += bytes as u64;
     }
 
-    pub fn messages_all(&self) -> u64 {
+    pub fn total_messages(&self) -> u64 {
         self.messages.iter().sum()
     }
 
-    pub fn bytes_all(&self) -> u64 {
+    pub fn total_bytes(&self) -> u64 {
         self.bytes.iter().sum()
     }
 
     /// Records the crash of a node that these running nodes consider live.
     pub(super) fn crashed(&mut self, id: Id, waiting: BTreeSet<u32>, now: Time) {
         self.crashes.push(Crash { id, at: Duration::from_nanos(now), first: None, all: None, waiting });
-        self.faults.note(Fault::Crashed);
+        self.faults.record(Fault::Crashed);
     }
 
     /// Records that a node no longer considers this generation live.
-    pub(super) fn given_up(&mut self, observer: u32, id: Id, now: Time) {
+    pub(super) fn record_detection(&mut self, observer: u32, id: Id, now: Time) {
         for crash in self.crashes.iter_mut().filter(|crash| crash.id == id) {
             let after = Duration::from_nanos(now) - crash.at;
             crash.first.get_or_insert(after);
@@ -163,7 +164,7 @@ impl Report {
     }
 
     /// Removes a stopped node from the observers of all crashes.
-    pub(super) fn observer_gone(&mut self, observer: u32, now: Time) {
+    pub(super) fn remove_observer(&mut self, observer: u32, now: Time) {
         for crash in &mut self.crashes {
             if crash.waiting.remove(&observer) && crash.waiting.is_empty() {
                 crash.all = Some(Duration::from_nanos(now) - crash.at);
@@ -183,8 +184,8 @@ impl Report {
 /// Returns the quantile of the sample for this share.
 pub fn percentile(sample: &mut [Duration], share: f64) -> Option<Duration> {
     sample.sort_unstable();
-    let priority = (sample.len() as f64 * share).ceil() as usize;
-    sample.get(priority.max(1) - 1).copied()
+    let rank = (sample.len() as f64 * share).ceil() as usize;
+    sample.get(rank.max(1) - 1).copied()
 }
 
 /// Number of running nodes per set of live members, and the time since which the sets differ.
@@ -198,7 +199,7 @@ pub(super) struct Divergence {
 impl Divergence {
     pub(super) fn add(&mut self, view: u64, now: Time) {
         *self.views.entry(view).or_default() += 1;
-        self.note(now);
+        self.update_total(now);
     }
 
     pub(super) fn remove(&mut self, view: u64, now: Time) {
@@ -207,7 +208,7 @@ impl Divergence {
         if *count == 0 {
             self.views.remove(&view);
         }
-        self.note(now);
+        self.update_total(now);
     }
 
     pub(super) fn replace(&mut self, old: u64, new: u64, now: Time) {
@@ -235,7 +236,7 @@ impl Divergence {
         self.views.len()
     }
 
-    fn note(&mut self, now: Time) {
+    fn update_total(&mut self, now: Time) {
         if self.views.len() > 1 {
             self.since.get_or_insert(now);
         } else if let Some(since) = self.since.take() {

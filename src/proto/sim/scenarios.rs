@@ -4,40 +4,44 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::tests::{epoch, secs};
+use super::tests::{secs, start_time};
 use super::{
-    FIRST_GENERATION, Fault, GENERATION_STEP, Id, Machine, Network, Ours, Rules, Settings, Setup, Sim, State, Tuning,
+    FIRST_GENERATION, Fault, GENERATION_STEP, Id, Machine, MembershipMachine, Network, Rules, Settings, Setup, Sim,
+    State, Tuning,
 };
 use crate::id::{NodeId, NodeName};
 use crate::wire::membership::{MemberInfo, MemberState, ShortId, SwimFrame, encode_all};
 
 /// Time after a partition within which all members are live again, with the default settings.
-pub(super) const HEALED: Duration = secs(15);
+pub(super) const HEAL_TIMEOUT: Duration = secs(15);
 
 pub(super) fn rules(tuning: Tuning, nodes: u32) -> Rules {
     // A member that responded within the last interval, which grows with the health score, is not yet declared dead.
     // Clocks also differ.
-    let patience = secs(1) * (tuning.max_score() + 1);
-    Rules { max_suspicion: tuning.max_suspicion(nodes).mul_f64(1.1) + patience, max_score: tuning.max_score() }
+    let margin = secs(1) * (tuning.max_health_score() + 1);
+    Rules {
+        max_suspicion: tuning.max_suspicion(nodes).mul_f64(1.1) + margin,
+        max_health_score: tuning.max_health_score(),
+    }
 }
 
 fn settings(tuning: Tuning, nodes: u32) -> Settings {
     Settings { rules: Some(rules(tuning, nodes)), ..Settings::default() }
 }
 
-fn empty(seed: u64, nodes: u32, tuning: Tuning) -> Sim<Ours> {
-    Sim::new(seed, Setup::new(tuning, nodes), settings(tuning, nodes), epoch())
+fn empty(seed: u64, nodes: u32, tuning: Tuning) -> Sim<MembershipMachine> {
+    Sim::new(seed, Setup::new(tuning, nodes), settings(tuning, nodes), start_time())
 }
 
 /// Starts nodes that know each other, and runs them for a short while.
-fn cluster_with(seed: u64, nodes: u32, tuning: Tuning) -> Sim<Ours> {
+fn cluster_with(seed: u64, nodes: u32, tuning: Tuning) -> Sim<MembershipMachine> {
     let mut sim = empty(seed, nodes, tuning);
     sim.start(nodes);
     sim.run_for(secs(5));
     sim
 }
 
-fn cluster(seed: u64, nodes: u32) -> Sim<Ours> {
+fn cluster(seed: u64, nodes: u32) -> Sim<MembershipMachine> {
     cluster_with(seed, nodes, Tuning::default())
 }
 
@@ -52,9 +56,9 @@ fn cluster_without_faults_has_no_suspicions() {
     let mut sim = cluster(1, 20);
     sim.run_for(secs(120));
     let report = sim.report();
-    assert_eq!((report.suspicions, report.false_positives, report.faults.count(Fault::Unlinked)), (0, 0, 0));
+    assert_eq!((report.suspicions, report.false_positives, report.faults.count(Fault::NotConnected)), (0, 0, 0));
     // One ping and one ack per second and member.
-    let per_second = report.messages_all() as f64 / 125.0 / 20.0;
+    let per_second = report.total_messages() as f64 / 125.0 / 20.0;
     assert!((1.8..2.3).contains(&per_second), "{per_second}");
 }
 
@@ -70,8 +74,8 @@ fn all_members_declare_a_crashed_node_dead_in_time() {
             let (first, all) = (report.crashes[0].first.unwrap(), report.crashes[0].all.unwrap());
             // A probe must fail, which takes an interval, and a node must first choose the crashed one.
             let min = min_suspicion(nodes);
-            assert!(first > min && first < min + secs(9), "{nodes} nodes: the first after {first:?}");
-            assert!(all - first < secs(3), "{nodes} nodes: {first:?}, but all after {all:?}");
+            assert!(first > min && first < min + secs(9), "{nodes} nodes: first detection after {first:?}");
+            assert!(all - first < secs(3), "{nodes} nodes: first detection after {first:?}, last after {all:?}");
             assert_eq!(report.false_positives, 0);
             assert!(sim.is_converged());
         }
@@ -93,7 +97,6 @@ fn nacks_keep_health_scores_low_after_a_crash() {
     assert!(scores <= 2, "{scores}");
 }
 
-/// A suspicion without confirmations lasts for the maximum time.
 #[test]
 fn unconfirmed_suspicion_lasts_for_the_maximum_time() {
     let mut sim = cluster(4, 8);
@@ -104,12 +107,12 @@ fn unconfirmed_suspicion_lasts_for_the_maximum_time() {
     assert!(sim.state(0, 1).is_some());
     assert!(
         (1..8).all(|node| sim.state(node, 0) == Some(State::Dead)),
-        "the others agree among themselves long before"
+        "confirmations shorten the suspicion on the other side"
     );
     sim.run_for(secs(90));
-    assert_eq!(sim.view(0), 1);
+    assert_eq!(sim.live_count(0), 1);
     sim.heal();
-    sim.converge_within(HEALED).unwrap();
+    sim.converge_within(HEAL_TIMEOUT).unwrap();
 }
 
 /// When two of three nodes lose one direction of their connection, the third one's indirect probes keep both alive.
@@ -137,7 +140,7 @@ fn short_partition_causes_no_deaths() {
         sim.heal();
         sim.run_for(secs(60));
         assert_eq!(sim.report().false_positives, 0);
-        assert!(sim.report().faults.count(Fault::Split) > 0 && sim.is_converged());
+        assert!(sim.report().faults.count(Fault::Partitioned) > 0 && sim.is_converged());
     }
 }
 
@@ -148,23 +151,27 @@ fn members_return_in_same_generation_after_long_partition() {
         let mut sim = cluster(seed, 10);
         let side: Vec<u32> = (0..cut).collect();
         sim.partition(&side);
-        let dropped = |sim: &Sim<Ours>| sim.view(0) == cut as usize && sim.view(9) == 10 - cut as usize;
+        let dropped =
+            |sim: &Sim<MembershipMachine>| sim.live_count(0) == cut as usize && sim.live_count(9) == 10 - cut as usize;
         sim.run_until(dropped, secs(120)).unwrap();
         sim.run_for(secs(60));
         assert_eq!(sim.distinct_views(), 2);
         sim.heal();
-        let took = sim.converge_within(HEALED).unwrap();
-        assert!((0..10).all(|node| sim.sees(0, node) == Some((FIRST_GENERATION, State::Alive))), "after {took:?}");
+        let took = sim.converge_within(HEAL_TIMEOUT).unwrap();
+        assert!(
+            (0..10).all(|node| sim.generation_and_state(0, node) == Some((FIRST_GENERATION, State::Alive))),
+            "after {took:?}"
+        );
     }
 }
 
-/// A partition that lasts longer than dead members are remembered ends when a node dials a forgotten contact.
+/// A partition that lasts longer than dead members are remembered ends when a node dials a forgotten seed node.
 #[test]
 fn forgotten_members_return_when_a_seed_node_is_dialled() {
     let mut tuning = Tuning::default();
-    tuning.params.dead_kept = secs(60);
-    let settings = Settings { contact_again: Some(secs(30)), ..settings(tuning, 6) };
-    let mut sim: Sim<Ours> = Sim::new(3, Setup::new(tuning, 6), settings, epoch());
+    tuning.params.dead_retention = secs(60);
+    let settings = Settings { seed_redial_interval: Some(secs(30)), ..settings(tuning, 6) };
+    let mut sim: Sim<MembershipMachine> = Sim::new(3, Setup::new(tuning, 6), settings, start_time());
     sim.start_alone(6);
     (1..6).for_each(|node| sim.join(node, 0));
     sim.join(0, 5);
@@ -172,7 +179,11 @@ fn forgotten_members_return_when_a_seed_node_is_dialled() {
     sim.set_metadata(5, Bytes::from_static(b"old"));
     sim.run_for(secs(5));
     sim.partition(&[4, 5]);
-    sim.run_until(|sim| sim.sees(0, 5).is_none() && sim.sees(5, 0).is_none(), secs(300)).unwrap();
+    sim.run_until(
+        |sim| sim.generation_and_state(0, 5).is_none() && sim.generation_and_state(5, 0).is_none(),
+        secs(300),
+    )
+    .unwrap();
     sim.set_metadata(5, Bytes::from_static(b"new"));
     sim.heal();
     sim.converge_within(secs(60)).unwrap();
@@ -193,7 +204,7 @@ fn restarted_node_supersedes_its_old_generation() {
         sim.run_for(secs(pause));
         sim.restart(4, 0);
         sim.run_for(Duration::from_millis(10));
-        assert_eq!(sim.sees(0, 4), Some((sim.id(4).generation, State::Alive)));
+        assert_eq!(sim.generation_and_state(0, 4), Some((sim.id(4).generation, State::Alive)));
         sim.converge_within(secs(2)).unwrap();
         sim.run_for(secs(60));
         assert!(sim.is_converged() && sim.report().false_positives == 0);
@@ -202,7 +213,7 @@ fn restarted_node_supersedes_its_old_generation() {
     sim.crash(4);
     sim.restart_stepped_back(4, 0);
     sim.converge_within(secs(5)).unwrap();
-    assert_eq!(sim.sees(0, 4), Some((FIRST_GENERATION + 4 * GENERATION_STEP - 1, State::Alive)));
+    assert_eq!(sim.generation_and_state(0, 4), Some((FIRST_GENERATION + 4 * GENERATION_STEP - 1, State::Alive)));
 }
 
 /// A leave spreads as fast as any update and is not reported as a death. The node may join again.
@@ -221,17 +232,15 @@ fn leave_spreads_quickly_and_is_not_reported_as_death() {
     }
 }
 
-/// A node that never met another one can leave.
 #[test]
 fn isolated_node_can_leave() {
     let mut sim = empty(1, 2, Tuning::default());
     sim.start_alone(2);
     sim.leave(1);
     sim.run_for(secs(10));
-    assert!(!sim.is_running(1) && sim.view(0) == 1);
+    assert!(!sim.is_running(1) && sim.live_count(0) == 1);
 }
 
-/// All nodes join at once through one contact.
 #[test]
 fn hundred_nodes_join_at_once_through_one_seed_node() {
     let nodes = 100;
@@ -264,7 +273,7 @@ fn flapping_node_causes_no_other_deaths() {
         sim.run_for(secs(20));
         assert!(sim.all_see(3, State::Dead));
         sim.loss_in(3, 0.0);
-        sim.converge_within(HEALED).unwrap();
+        sim.converge_within(HEAL_TIMEOUT).unwrap();
         sim.run_for(secs(5));
     }
     assert_eq!(sim.report().false_positives_among_healthy, 0);
@@ -321,11 +330,11 @@ fn lifeguard_reduces_false_positives_of_blocked_nodes() {
         sim.report()
     };
     let swim = run(Tuning::paper().lifeguard(false, false, false)).false_positives_healthy;
-    let ours = run(Tuning::paper()).false_positives_healthy;
-    assert!(swim > 100 && ours * 50 <= swim, "{ours} of {swim}");
+    let lifeguard = run(Tuning::paper()).false_positives_healthy;
+    assert!(swim > 100 && lifeguard * 50 <= swim, "{lifeguard} of {swim}");
 }
 
-/// Nodes that pause for less than a suspicion rarely die, and no other node does.
+/// Nodes that pause for less than a suspicion are suspected, but not declared dead.
 #[test]
 fn pause_shorter_than_a_suspicion_causes_no_deaths() {
     let mut sim = cluster(8, 64);
@@ -338,7 +347,6 @@ fn pause_shorter_than_a_suspicion_causes_no_deaths() {
     assert_eq!((report.false_positives, report.false_positives_healthy), (0, 0));
 }
 
-/// Slow nodes do not cause deaths of others.
 #[test]
 fn slow_nodes_cause_no_deaths_of_others() {
     let mut sim = cluster(8, 100);
@@ -376,7 +384,7 @@ fn member_table_stays_bounded_during_churn() {
     sim.converge_within(secs(90)).unwrap();
     assert_eq!(sim.report().false_positives, 0);
     let mut known = 0;
-    sim.machine(0).unwrap().each_member(&mut |_| known += 1);
+    sim.machine(0).unwrap().for_each_member(&mut |_| known += 1);
     assert!(known <= 60, "{known}");
 }
 
@@ -391,7 +399,7 @@ fn repeated_restarts_leave_no_old_generations() {
     }
     sim.converge_within(secs(10)).unwrap();
     let mut known = 0;
-    sim.machine(0).unwrap().each_member(&mut |_| known += 1);
+    sim.machine(0).unwrap().for_each_member(&mut |_| known += 1);
     assert_eq!(known, 8);
 }
 
@@ -400,13 +408,13 @@ fn repeated_restarts_leave_no_old_generations() {
 fn isolated_node_finds_its_peer_after_heal() {
     let mut sim = cluster(5, 2);
     sim.partition(&[1]);
-    sim.run_until(|sim| sim.view(0) == 1 && sim.view(1) == 1, secs(60)).unwrap();
+    sim.run_until(|sim| sim.live_count(0) == 1 && sim.live_count(1) == 1, secs(60)).unwrap();
     sim.run_for(secs(120));
     sim.heal();
-    sim.converge_within(HEALED).unwrap();
+    sim.converge_within(HEAL_TIMEOUT).unwrap();
     // The same when the peer returns with another generation.
     sim.crash(1);
-    sim.run_until(|sim| sim.view(0) == 1, secs(60)).unwrap();
+    sim.run_until(|sim| sim.live_count(0) == 1, secs(60)).unwrap();
     sim.restart(1, 0);
     sim.converge_within(secs(30)).unwrap();
 }
@@ -423,30 +431,30 @@ fn short(node: u32) -> ShortId {
 #[test]
 fn false_and_outdated_reports_are_refuted_or_ignored() {
     let mut sim = cluster(5, 6);
-    let all_alive = |sim: &Sim<Ours>| (0..6).all(|node| sim.all_see(node, State::Alive));
-    let handle = |sim: &mut Sim<Ours>, from: Id, frame: SwimFrame| {
+    let all_alive = |sim: &Sim<MembershipMachine>| (0..6).all(|node| sim.all_see(node, State::Alive));
+    let handle = |sim: &mut Sim<MembershipMachine>, from: Id, frame: SwimFrame| {
         sim.forge(from, 0, encode_all([&frame]));
         sim.run_for(secs(10));
     };
     let peer = Id { node: 1, generation: FIRST_GENERATION };
-    let accuser = short(1);
+    let reporter = short(1);
     // About an unknown node.
-    handle(&mut sim, peer, SwimFrame::Dead { subject: short(99), incarnation: 3, reporter: accuser });
-    assert!(all_alive(&sim) && sim.view(0) == 6 && sim.report().false_positives == 0);
+    handle(&mut sim, peer, SwimFrame::Dead { subject: short(99), incarnation: 3, reporter });
+    assert!(all_alive(&sim) && sim.live_count(0) == 6 && sim.report().false_positives == 0);
     // From an unknown node.
-    let stranger = Id { node: 2, generation: FIRST_GENERATION + 7 };
-    handle(&mut sim, stranger, SwimFrame::Dead { subject: short(3), incarnation: 3, reporter: accuser });
+    let unknown = Id { node: 2, generation: FIRST_GENERATION + 7 };
+    handle(&mut sim, unknown, SwimFrame::Dead { subject: short(3), incarnation: 3, reporter });
     assert!(all_alive(&sim) && sim.report().false_positives == 0);
     // About this node's own death, with slightly and extremely high incarnations.
-    handle(&mut sim, peer, SwimFrame::Dead { subject: short(0), incarnation: 5, reporter: accuser });
+    handle(&mut sim, peer, SwimFrame::Dead { subject: short(0), incarnation: 5, reporter });
     assert!(all_alive(&sim));
-    handle(&mut sim, peer, SwimFrame::Dead { subject: short(0), incarnation: u64::MAX >> 2, reporter: accuser });
+    handle(&mut sim, peer, SwimFrame::Dead { subject: short(0), incarnation: u64::MAX >> 2, reporter });
     assert!(all_alive(&sim));
     let refutations = sim.machine(0).unwrap().membership.counters().refutations;
     assert!(refutations <= 2, "{refutations}");
     // A member is falsely reported to have left: it refutes the report, or the report is ignored.
     handle(&mut sim, peer, SwimFrame::Left { subject: short(4), incarnation: 0 });
-    assert!(all_alive(&sim), "{:?}", sim.sees(0, 4));
+    assert!(all_alive(&sim), "{:?}", sim.generation_and_state(0, 4));
     // About a superseded generation.
     sim.crash(5);
     sim.restart(5, 0);
@@ -461,7 +469,7 @@ fn false_and_outdated_reports_are_refuted_or_ignored() {
         metadata: Bytes::new(),
     };
     handle(&mut sim, peer, SwimFrame::MemberInfo(replayed));
-    assert_eq!(sim.sees(0, 5), Some((FIRST_GENERATION + GENERATION_STEP, State::Alive)));
+    assert_eq!(sim.generation_and_state(0, 5), Some((FIRST_GENERATION + GENERATION_STEP, State::Alive)));
     assert!(sim.is_converged());
 }
 
@@ -470,9 +478,9 @@ fn false_and_outdated_reports_are_refuted_or_ignored() {
 fn false_leave_report_does_not_remove_a_member() {
     for nodes in [4, 40] {
         let mut sim = cluster(5, nodes);
-        let liar = Id { node: 1, generation: FIRST_GENERATION };
+        let attacker = Id { node: 1, generation: FIRST_GENERATION };
         for to in 2..nodes {
-            sim.forge(liar, to, encode_all([&SwimFrame::Left { subject: short(0), incarnation: 0 }]));
+            sim.forge(attacker, to, encode_all([&SwimFrame::Left { subject: short(0), incarnation: 0 }]));
         }
         assert_eq!(sim.run_until(|sim| !sim.all_see(0, State::Alive), secs(30)), None, "{nodes} nodes");
     }
@@ -516,14 +524,13 @@ fn received_messages_count_as_activity() {
     let mut sim = cluster(5, 3);
     sim.network().datagram_loss = 0.9;
     for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)] {
-        sim.flow(from, to, Duration::from_millis(100));
+        sim.start_traffic(from, to, Duration::from_millis(100));
     }
     sim.run_for(secs(120));
     let report = sim.report();
     assert_eq!((report.false_positives, report.suspicions), (0, 0));
 }
 
-/// A publication reaches every node once.
 #[test]
 fn publication_reaches_every_node_once() {
     let mut sim = cluster(5, 60);

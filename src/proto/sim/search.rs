@@ -4,43 +4,43 @@ use std::ops::Range;
 use std::panic::RefUnwindSafe;
 use std::time::Duration;
 
-use super::scenarios::{HEALED, rules};
-use super::tests::{epoch, secs};
-use super::{Chances, Chaos, Fault, Faults, Ours, Settings, Setup, Sim, Tuning};
+use super::scenarios::{HEAL_TIMEOUT, rules};
+use super::tests::{secs, start_time};
+use super::{Fault, FaultInjector, FaultRates, Faults, MembershipMachine, Settings, Setup, Sim, Tuning};
 use crate::seeds::seeds;
 use crate::settings::Config;
 
-/// Runs in the test suite.
+/// Seeds that run by default.
 const SEEDS: Range<u64> = 0..12;
 const STEPS: u64 = 600;
 const STEP: Duration = Duration::from_millis(100);
 
-/// One run: a random network with random faults, and then a calm phase in which all nodes must agree.
+/// One run: a random network with random faults, and then a phase without faults in which all nodes must agree.
 fn run(seed: u64) -> (Faults, Duration) {
-    let mut chaos = Chaos::new(seed, Chances::default());
-    let nodes = chaos.rng().u32(2..=8);
-    let network = chaos.network();
+    let mut injector = FaultInjector::new(seed, FaultRates::default());
+    let nodes = injector.rng().u32(2..=8);
+    let network = injector.network();
     let tuning = Tuning::default();
     // Clocks differ by up to a tenth.
-    let rates: Vec<f64> = (0..nodes).map(|_| 0.95 + 0.1 * chaos.rng().f64()).collect();
+    let rates: Vec<f64> = (0..nodes).map(|_| 0.95 + 0.1 * injector.rng().f64()).collect();
     let settings = Settings { network, rules: Some(rules(tuning, nodes)), ..Settings::default() };
-    let mut sim: Sim<Ours> = Sim::new(seed, Setup::new(tuning, nodes), settings, epoch());
+    let mut sim: Sim<MembershipMachine> = Sim::new(seed, Setup::new(tuning, nodes), settings, start_time());
     sim.start_alone(nodes);
     for (node, rate) in (0..nodes).zip(rates) {
         sim.drift(node, rate);
-        // All nodes list all others as contacts. With fewer, a leaving node may be the last one that a member knew.
-        (0..nodes).filter(|contact| *contact != node).for_each(|contact| sim.join(node, contact));
+        // All nodes list all others as seed nodes. With fewer, a leaving node may be the last one that a member knew.
+        (0..nodes).filter(|seed_node| *seed_node != node).for_each(|seed_node| sim.join(node, seed_node));
     }
     for _ in 0..STEPS {
-        chaos.step(&mut sim, nodes);
+        injector.step(&mut sim, nodes);
         sim.run_for(STEP);
     }
-    chaos.calm(&mut sim, nodes);
+    injector.end_faults(&mut sim, nodes);
     // Time for a sync, two suspicions of maximum length, and gossip.
     let limit = secs(30) + 2 * tuning.max_suspicion(nodes) + 4 * Duration::from_millis(200);
     let took = sim.converge_within(limit).unwrap_or_default();
     sim.run_for(secs(60));
-    assert!(sim.is_converged(), "seed {seed}: what all agreed on did not last");
+    assert!(sim.is_converged(), "seed {seed}: the membership lists diverged again");
     (0..nodes).for_each(|node| sim.check_table(node));
     (sim.report().faults, took)
 }
@@ -66,23 +66,23 @@ fn random_faults_violate_no_membership_rule() {
     let mut all = Faults::default();
     results.iter().for_each(|(faults, _)| all.add(faults));
     let longest = results.iter().map(|(_, took)| *took).max().unwrap_or_default();
-    println!("{} seeds: {longest:?} to agree at the longest; {all:?}", results.len());
+    println!("{} seeds: converged within {longest:?}; {all:?}", results.len());
     if results.len() < SEEDS.count() {
         return;
     }
     let kinds = [
         Fault::Lost,
         Fault::Cut,
-        Fault::Split,
+        Fault::Partitioned,
         Fault::Duplicated,
         Fault::Reordered,
         Fault::Frozen,
-        Fault::HeldUp,
+        Fault::Deferred,
         Fault::Slowed,
         Fault::LateTimer,
         Fault::Crashed,
         Fault::Restarted,
-        Fault::Renewed,
+        Fault::GenerationRaised,
         Fault::Left,
         Fault::Drifting,
         Fault::DialFailed,
@@ -92,13 +92,13 @@ fn random_faults_violate_no_membership_rule() {
     kinds.into_iter().for_each(|kind| assert!(all.count(kind) > 0, "{kind:?} never happened"));
 }
 
-/// Returns a duration between 100 ms and `most`. Short ones are as likely as long ones.
-fn any_duration(rng: &mut fastrand::Rng, most: Duration) -> Duration {
-    Duration::from_millis(100).mul_f64((most.as_secs_f64() * 10.0).powf(rng.f64()))
+/// Returns a duration between 100 ms and `max`, distributed log-uniformly.
+fn random_duration(rng: &mut fastrand::Rng, max: Duration) -> Duration {
+    Duration::from_millis(100).mul_f64((max.as_secs_f64() * 10.0).powf(rng.f64()))
 }
 
 /// Partitions the nodes in one of the ways in which networks fail.
-fn cut(sim: &mut Sim<Ours>, rng: &mut fastrand::Rng, nodes: u32) {
+fn cut(sim: &mut Sim<MembershipMachine>, rng: &mut fastrand::Rng, nodes: u32) {
     let mut order: Vec<u32> = (0..nodes).collect();
     rng.shuffle(&mut order);
     let part = |parts: usize| order.chunks(order.len().div_ceil(parts)).collect::<Vec<_>>();
@@ -118,18 +118,18 @@ fn partitions(seed: u64, config: &Config, limit: Duration) -> Duration {
     let mut rng = fastrand::Rng::with_seed(seed ^ 0x9a27_1710);
     let nodes = if rng.u8(..8) == 0 { rng.u32(10..=40) } else { rng.u32(2..=9) };
     let mut tuning = Tuning { params: config.into() };
-    // As short as is allowed for so few members, so that many partitions outlast it.
-    tuning.params.dead_kept = tuning.max_suspicion(nodes) + 2 * config.membership.sync_interval;
+    // The shortest retention that is allowed for this cluster size, so that many partitions outlast it.
+    tuning.params.dead_retention = tuning.max_suspicion(nodes) + 2 * config.membership.sync_interval;
     let settings = Settings { rules: Some(rules(tuning, nodes)), ..Settings::default() };
-    let mut sim: Sim<Ours> = Sim::new(seed, Setup::new(tuning, nodes), settings, epoch());
+    let mut sim: Sim<MembershipMachine> = Sim::new(seed, Setup::new(tuning, nodes), settings, start_time());
     sim.start(nodes);
     let crashed = rng.u32(..nodes) / 2;
     (0..crashed).for_each(|node| sim.crash(node));
     sim.converge_within(secs(600));
     for _ in 0..rng.u8(1..=5) {
-        sim.run_for(any_duration(&mut rng, secs(60)));
+        sim.run_for(random_duration(&mut rng, secs(60)));
         cut(&mut sim, &mut rng, nodes);
-        sim.run_for(any_duration(&mut rng, secs(300)));
+        sim.run_for(random_duration(&mut rng, secs(300)));
         sim.heal();
     }
     let healed = sim.time();
@@ -159,11 +159,11 @@ fn search_partitions(config: &Config, limit: Duration, default: Range<u64>) {
 
 #[test]
 fn members_agree_within_15_s_after_repeated_partitions() {
-    search_partitions(&Config::default(), HEALED, SEEDS);
+    search_partitions(&Config::default(), HEAL_TIMEOUT, SEEDS);
 }
 
 #[test]
 fn members_agree_after_repeated_partitions_with_presets() {
-    search_partitions(&Config::local(), HEALED, 0..4);
+    search_partitions(&Config::local(), HEAL_TIMEOUT, 0..4);
     search_partitions(&Config::wan(), secs(30), 0..4);
 }

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use super::toy::{Bug, SUSPICION, Toy};
 use super::{
-    Breach, Chances, Chaos, ConnectionTimes, FIRST_GENERATION, Fault, GENERATION_STEP, Network, Rules, Settings, Sim,
-    State,
+    ConnectionTimes, FIRST_GENERATION, Fault, FaultInjector, FaultRates, GENERATION_STEP, Network, Rules, Settings,
+    Sim, State, ViolationKind,
 };
 
 pub(super) const fn secs(secs: u64) -> Duration {
@@ -13,39 +13,39 @@ pub(super) const fn secs(secs: u64) -> Duration {
 }
 
 /// An arbitrary start of the virtual time.
-pub(super) fn epoch() -> Instant {
+pub(super) fn start_time() -> Instant {
     Instant::now()
 }
 
 fn settings() -> Settings {
     // A toy checks its suspicions at each tick.
-    let rules = Rules { max_suspicion: SUSPICION + secs(1), max_score: 8 };
+    let rules = Rules { max_suspicion: SUSPICION + secs(1), max_health_score: 8 };
     Settings { rules: Some(rules), ..Settings::default() }
 }
 
 fn toys(seed: u64, nodes: u32) -> Sim<Toy> {
-    let mut sim = Sim::new(seed, Bug::None, settings(), epoch());
+    let mut sim = Sim::new(seed, Bug::None, settings(), start_time());
     sim.start(nodes);
     sim
 }
 
 /// Starts nodes that know no other node.
 fn alone(nodes: u32, settings: Settings) -> Sim<Toy> {
-    let mut sim = Sim::new(1, Bug::None, settings, epoch());
+    let mut sim = Sim::new(1, Bug::None, settings, start_time());
     sim.start_alone(nodes);
     sim
 }
 
 /// Injects faults of every kind for a number of steps.
-fn chaos(sim: &mut Sim<Toy>, seed: u64, nodes: u32, steps: usize) -> Chaos {
+fn inject_faults(sim: &mut Sim<Toy>, seed: u64, nodes: u32, steps: usize) -> FaultInjector {
     // A toy orders generations by their numbers alone.
-    let mut chaos = Chaos::new(seed, Chances { step_back: 0.0, ..Chances::default() });
-    *sim.network() = chaos.network();
+    let mut injector = FaultInjector::new(seed, FaultRates { step_back: 0.0, ..FaultRates::default() });
+    *sim.network() = injector.network();
     for _ in 0..steps {
-        chaos.step(sim, nodes);
+        injector.step(sim, nodes);
         sim.run_for(Duration::from_millis(100));
     }
-    chaos
+    injector
 }
 
 /// The same seed reproduces a run to the last packet. Another seed gives another run.
@@ -53,24 +53,23 @@ fn chaos(sim: &mut Sim<Toy>, seed: u64, nodes: u32, steps: usize) -> Chaos {
 fn same_random_seed_reproduces_the_same_run() {
     let run = |seed| {
         let mut sim = toys(seed, 5);
-        chaos(&mut sim, seed, 5, 300);
+        inject_faults(&mut sim, seed, 5, 300);
         sim.trace()
     };
     assert_eq!(run(7), run(7));
     assert_ne!(run(7), run(8));
 }
 
-/// A new node dials its contact, and then all nodes know each other.
+/// A new node dials its seed node, and then all nodes know each other.
 #[test]
 fn nodes_join_through_a_seed_node() {
     let mut sim = alone(6, settings());
     assert!(!sim.is_converged());
     (1..6).for_each(|node| sim.join(node, 0));
     sim.converge_within(secs(10)).unwrap();
-    assert_eq!((0..6).map(|node| sim.view(node)).collect::<Vec<_>>(), [6; 6]);
+    assert_eq!((0..6).map(|node| sim.live_count(node)).collect::<Vec<_>>(), [6; 6]);
 }
 
-/// An unresponsive contact is dialled again until it responds.
 #[test]
 fn unresponsive_seed_node_is_dialled_again() {
     let mut sim = alone(2, settings());
@@ -91,13 +90,13 @@ fn handshake_takes_one_and_a_half_round_trips() {
     sim.join(1, 0);
     // The dialler needs two flights and the work of both sides, the responder also the third flight.
     sim.run_for(Duration::from_micros(20_999));
-    assert_eq!((sim.view(1), sim.view(0)), (1, 1));
+    assert_eq!((sim.live_count(1), sim.live_count(0)), (1, 1));
     sim.run_for(Duration::from_micros(1));
-    assert_eq!((sim.view(1), sim.view(0)), (2, 1));
+    assert_eq!((sim.live_count(1), sim.live_count(0)), (2, 1));
     sim.run_for(Duration::from_micros(9_999));
-    assert_eq!((sim.view(1), sim.view(0)), (2, 1));
+    assert_eq!((sim.live_count(1), sim.live_count(0)), (2, 1));
     sim.run_for(Duration::from_micros(2));
-    assert_eq!((sim.view(1), sim.view(0)), (2, 2));
+    assert_eq!((sim.live_count(1), sim.live_count(0)), (2, 2));
 }
 
 /// A crash is detected and reported, and nothing else is.
@@ -120,7 +119,7 @@ fn crashed_node_is_reported_dead_by_all_members() {
 /// the node dead before.
 #[test]
 fn connection_to_a_crashed_node_times_out() {
-    let mut sim: Sim<Toy> = Sim::new(3, Bug::SuspectsForEver, Settings { rules: None, ..settings() }, epoch());
+    let mut sim: Sim<Toy> = Sim::new(3, Bug::SuspectsForever, Settings { rules: None, ..settings() }, start_time());
     sim.start(2);
     sim.run_for(secs(5));
     sim.crash(1);
@@ -138,7 +137,7 @@ fn restarted_node_has_a_new_generation() {
     sim.crash(1);
     sim.restart(1, 0);
     sim.converge_within(secs(10)).unwrap();
-    assert_eq!(sim.sees(0, 1), Some((FIRST_GENERATION + GENERATION_STEP, State::Alive)));
+    assert_eq!(sim.generation_and_state(0, 1), Some((FIRST_GENERATION + GENERATION_STEP, State::Alive)));
 }
 
 /// All peers with a connection to a leaving node report at once that it has left.
@@ -164,7 +163,7 @@ fn frozen_node_resumes_with_its_pending_work() {
     assert!(sim.all_see(4, State::Dead));
     let report = sim.report();
     assert_eq!((report.false_positives, report.false_positives_healthy), (4, 0));
-    assert!(report.faults.count(Fault::HeldUp) > 0);
+    assert!(report.faults.count(Fault::Deferred) > 0);
     sim.converge_within(secs(30)).unwrap();
     assert!(sim.report().flaps >= 4 && sim.report().faults.count(Fault::LateTimer) > 0);
 }
@@ -172,9 +171,9 @@ fn frozen_node_resumes_with_its_pending_work() {
 /// The queue of a frozen node is limited per connection: the oldest datagrams are dropped.
 #[test]
 fn queue_of_a_frozen_node_is_limited() {
-    let connections = ConnectionTimes { lost_after: secs(10_000), ..ConnectionTimes::default() };
+    let connections = ConnectionTimes { liveness_timeout: secs(10_000), ..ConnectionTimes::default() };
     let mut sim: Sim<Toy> =
-        Sim::new(1, Bug::SuspectsForEver, Settings { connections, rules: None, ..settings() }, epoch());
+        Sim::new(1, Bug::SuspectsForever, Settings { connections, rules: None, ..settings() }, start_time());
     sim.start_alone(2);
     sim.join(1, 0);
     sim.run_for(secs(5));
@@ -205,13 +204,13 @@ fn cut_affects_one_direction_and_partition_both() {
     sim.cut(0, 1);
     sim.run_for(secs(20));
     let report = sim.report();
-    assert!(report.faults.count(Fault::Cut) > 0 && report.faults.count(Fault::Split) == 0);
+    assert!(report.faults.count(Fault::Cut) > 0 && report.faults.count(Fault::Partitioned) == 0);
     sim.heal();
     sim.converge_within(secs(30)).unwrap();
     sim.partition(&[0, 1]);
     sim.run_for(secs(60));
-    assert_eq!((sim.view(0), sim.view(2), sim.distinct_views()), (2, 2, 2));
-    assert!(sim.report().faults.count(Fault::Split) > 0);
+    assert_eq!((sim.live_count(0), sim.live_count(2), sim.distinct_views()), (2, 2, 2));
+    assert!(sim.report().faults.count(Fault::Partitioned) > 0);
     sim.heal();
     sim.converge_within(secs(120)).unwrap();
 }
@@ -223,17 +222,17 @@ fn fast_clock_makes_node_send_more_often() {
     sim.drift(0, 1.5);
     sim.run_for(secs(60));
     let report = sim.report();
-    let pings = |node: usize| report.bytes_out[node] as f64;
+    let bytes_sent = |node: usize| report.bytes_out[node] as f64;
     assert!(sim.is_converged() && report.faults.count(Fault::Drifting) == 1);
-    // Each ping is acknowledged, so both nodes send more. The difference is the node's own pings.
-    assert!(pings(0) + pings(1) > 2.3 * 60.0 * 2.0 * 27.0, "{report:?}");
+    // Each ping is acknowledged, so both nodes send more.
+    assert!(bytes_sent(0) + bytes_sent(1) > 2.3 * 60.0 * 2.0 * 27.0, "{report:?}");
 }
 
 /// An idle connection is closed by both sides, and is not lost.
 #[test]
 fn idle_connections_are_closed() {
     let connections = ConnectionTimes { idle: secs(5), ..ConnectionTimes::default() };
-    let mut sim: Sim<Toy> = Sim::new(4, Bug::None, Settings { connections, ..settings() }, epoch());
+    let mut sim: Sim<Toy> = Sim::new(4, Bug::None, Settings { connections, ..settings() }, start_time());
     sim.start(20);
     sim.run_for(secs(60));
     let report = sim.report();
@@ -246,13 +245,12 @@ fn idle_connections_are_closed() {
 #[test]
 fn application_data_is_reported_as_activity() {
     let mut sim = toys(4, 2);
-    sim.flow(0, 1, Duration::from_millis(100));
+    sim.start_traffic(0, 1, Duration::from_millis(100));
     sim.network().datagram_loss = 1.0;
     sim.run_for(secs(30));
     assert!(sim.report().faults.count(Fault::PeerActive) > 10);
 }
 
-/// Streams deliver their data in order despite loss. Some datagrams are lost.
 #[test]
 fn lost_stream_data_is_sent_again() {
     let mut sim = alone(2, settings());
@@ -270,8 +268,8 @@ fn correct_protocol_violates_no_rule_under_faults() {
     let mut all = super::Faults::default();
     for seed in 0..12 {
         let mut sim = toys(seed, 6);
-        let mut chaos = chaos(&mut sim, seed, 6, 600);
-        chaos.calm(&mut sim, 6);
+        let mut injector = inject_faults(&mut sim, seed, 6, 600);
+        injector.end_faults(&mut sim, 6);
         sim.converge_within(secs(180)).unwrap();
         (0..6).for_each(|node| sim.check_table(node));
         all.add(&sim.report().faults);
@@ -279,11 +277,11 @@ fn correct_protocol_violates_no_rule_under_faults() {
     let kinds = [
         Fault::Lost,
         Fault::Cut,
-        Fault::Split,
+        Fault::Partitioned,
         Fault::Duplicated,
         Fault::Reordered,
         Fault::Frozen,
-        Fault::HeldUp,
+        Fault::Deferred,
         Fault::Slowed,
         Fault::LateTimer,
         Fault::Crashed,
@@ -299,27 +297,27 @@ fn correct_protocol_violates_no_rule_under_faults() {
     }
 }
 
-/// Each fault of a toy violates the rule that detects it.
+/// Each bug of the toy detector violates the rule that is meant to detect it.
 #[test]
 fn simulator_detects_each_protocol_bug() {
-    let bites = |bug, breach| {
+    let assert_detected = |bug, kind| {
         let found = (0..20).any(|seed| {
-            let mut sim: Sim<Toy> = Sim::new(seed, bug, Settings { is_strict: false, ..settings() }, epoch());
+            let mut sim: Sim<Toy> = Sim::new(seed, bug, Settings { is_strict: false, ..settings() }, start_time());
             sim.start(5);
-            let mut chaos = chaos(&mut sim, seed, 5, 400);
-            chaos.calm(&mut sim, 5);
+            let mut injector = inject_faults(&mut sim, seed, 5, 400);
+            injector.end_faults(&mut sim, 5);
             sim.converge_within(secs(180));
             (0..5).for_each(|node| sim.check_table(node));
-            sim.violations().iter().any(|violation| violation.breach == breach)
+            sim.violations().iter().any(|violation| violation.kind == kind)
         });
-        assert!(found, "{bug:?} went unnoticed");
+        assert!(found, "{bug:?} was not detected");
     };
-    bites(Bug::TellsTwice, Breach::Repeated);
-    bites(Bug::DropsIncarnation, Breach::IncarnationFell);
-    bites(Bug::Resurrects, Breach::Resurrected);
-    bites(Bug::SuspectsForEver, Breach::SuspicionTooLong);
-    bites(Bug::KeepsQuiet, Breach::TableDiffers);
-    bites(Bug::BelievesItsDeath, Breach::OwnDeath);
-    bites(Bug::ScoreRunsAway, Breach::ScoreTooHigh);
-    bites(Bug::NeverForgives, Breach::NotConverged);
+    assert_detected(Bug::DuplicatesEvents, ViolationKind::Repeated);
+    assert_detected(Bug::DropsIncarnation, ViolationKind::IncarnationDecreased);
+    assert_detected(Bug::Resurrects, ViolationKind::Resurrected);
+    assert_detected(Bug::SuspectsForever, ViolationKind::SuspicionTooLong);
+    assert_detected(Bug::OmitsEvent, ViolationKind::TableDiffers);
+    assert_detected(Bug::AcceptsOwnDeath, ViolationKind::OwnDeath);
+    assert_detected(Bug::ExceedsMaxScore, ViolationKind::ScoreTooHigh);
+    assert_detected(Bug::IgnoresDeadMembers, ViolationKind::NotConverged);
 }

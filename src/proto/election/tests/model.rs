@@ -1,6 +1,6 @@
 //! Model checking of the election state machine: all orders of events in small elections.
 //!
-//! The states of the model contain values of [`ElectionFrame`], and a step is one call of the state machine. Sent
+//! The states of the model contain values of [`Election`], and a step is one call of the state machine. Sent
 //! messages are kept forever and may arrive at any time, never, or twice. This covers loss, delay, reordering and
 //! duplication. In models without a clock, every timeout may happen at any time. In models with one, the clock of each
 //! voter runs at its own rate, and voters may act late. A message that a promise suppresses is equivalent to a lost
@@ -41,12 +41,12 @@ struct Voter {
     set: usize,
     /// Ticks by which its clock advances in one step of time.
     rate: u32,
-    /// The token with which it found that it leads, and with which it is about to act.
+    /// The token from the voter's last lease check, with which it is about to act.
     checked: Option<FencingToken>,
     has_checked: bool,
 }
 
-/// A value with its hash, shared by all worlds in which it is the same.
+/// A value with its hash, shared by all states in which it is the same.
 #[derive(Clone, Debug)]
 struct Shared<T> {
     value: Arc<T>,
@@ -69,20 +69,20 @@ impl<T> std::ops::Deref for Shared<T> {
 }
 
 /// A simple hasher, because the one of the standard library would take most of the time without optimisation.
-struct Mixer(u64);
+struct FastHasher(u64);
 
-impl Default for Mixer {
+impl Default for FastHasher {
     fn default() -> Self {
         Self(0x1405_7b7e_f767_814f)
     }
 }
 
-impl Hasher for Mixer {
+impl Hasher for FastHasher {
     fn write(&mut self, bytes: &[u8]) {
         for chunk in bytes.chunks(8) {
-            let mut message = [0; 8];
-            message[..chunk.len()].copy_from_slice(chunk);
-            self.write_u64(u64::from_le_bytes(message));
+            let mut word = [0; 8];
+            word[..chunk.len()].copy_from_slice(chunk);
+            self.write_u64(u64::from_le_bytes(word));
         }
     }
 
@@ -111,43 +111,43 @@ impl Hasher for Mixer {
 }
 
 fn hash(value: &impl Hash) -> u64 {
-    let mut mixer = Mixer::default();
-    value.hash(&mut mixer);
-    mixer.finish()
+    let mut hasher = FastHasher::default();
+    value.hash(&mut hasher);
+    hasher.finish()
 }
 
 /// All voters, the messages in flight, and the relevant history.
 #[derive(Clone, Debug)]
-struct World {
+struct State {
     voters: Vec<Shared<Voter>>,
     /// Messages by their hashes.
-    net: Arc<BTreeMap<u64, Envelope>>,
+    messages: Arc<BTreeMap<u64, Envelope>>,
     time: u32,
     crashes: u32,
     /// The winner of each election, by token.
     elected: BTreeMap<FencingToken, usize>,
     fence: Fence,
     /// The greatest token of any leader so far, and whether there was a leader before it.
-    led: Option<(FencingToken, bool)>,
+    last_leader: Option<(FencingToken, bool)>,
     /// The last token that the fence accepted.
     accepted: Option<FencingToken>,
-    broken: Option<&'static str>,
+    violated_rule: Option<&'static str>,
 }
 
-impl Hash for World {
-    fn hash<H: Hasher>(&self, state: &mut H) {
+impl Hash for State {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
         for voter in &self.voters {
-            voter.hash.hash(state);
+            voter.hash.hash(hasher);
         }
-        for key in self.net.keys() {
-            key.hash(state);
+        for key in self.messages.keys() {
+            key.hash(hasher);
         }
-        (self.time, self.crashes).hash(state);
-        self.elected.hash(state);
-        self.fence.hash(state);
-        self.led.hash(state);
-        self.accepted.hash(state);
-        self.broken.hash(state);
+        (self.time, self.crashes).hash(hasher);
+        self.elected.hash(hasher);
+        self.fence.hash(hasher);
+        self.last_leader.hash(hasher);
+        self.accepted.hash(hasher);
+        self.violated_rule.hash(hasher);
     }
 }
 
@@ -179,7 +179,7 @@ impl fmt::Debug for Step {
             Self::Crash(voter) => write!(f, "{} restarts", of(voter)),
             Self::Upgrade(voter) => write!(f, "{} restarts with the next voters", of(voter)),
             Self::Resign(voter) => write!(f, "{} resigns", of(voter)),
-            Self::Transfer(voter, to) => write!(f, "{} hands over to {}", of(voter), of(to)),
+            Self::Transfer(voter, to) => write!(f, "{} transfers to {}", of(voter), of(to)),
             Self::Check(voter) => write!(f, "{} checks", of(voter)),
             Self::Act(voter) => write!(f, "{} acts", of(voter)),
             Self::Tick => write!(f, "time passes"),
@@ -189,16 +189,16 @@ impl fmt::Debug for Step {
 
 /// The possible events of a model and their limits.
 #[derive(Clone, Debug)]
-struct Rules {
+struct Model {
     /// All voters. Voters outside the first set start with the second set.
     all: &'static str,
     names: Vec<NodeName>,
     sets: Vec<Voters>,
     /// Voters that try to become the leader.
-    standing: &'static str,
+    candidates: &'static str,
     params: Params,
     /// Highest term in which voters become candidates.
-    terms: u64,
+    max_term: u64,
     crashes: u32,
     /// Voters that may crash, and whose disks are slow.
     crashing: &'static str,
@@ -206,70 +206,72 @@ struct Rules {
     rates: Vec<Vec<u32>>,
     time: u32,
     /// Number of heartbeats of a leader. If it is zero, none is ever delivered.
-    beats: u64,
+    max_heartbeats: u64,
     /// Whether a write takes a separate step.
     is_disk_slow: bool,
-    /// Whether denied votes and responses to heartbeats are always lost.
-    is_lean: bool,
+    /// Whether to shrink the search by dropping denied votes, messages of outdated terms, and responses to heartbeats
+    /// in models without time.
+    prunes_messages: bool,
     /// Whether leaders resign and transfer their leadership.
-    hands_over: bool,
-    acts: bool,
+    has_transfers: bool,
+    /// Whether leaders check their lease and later act on a resource.
+    has_actions: bool,
     /// The violation to search for. All others are ignored.
-    seeks: Option<&'static str>,
+    expected_violation: Option<&'static str>,
     has_fence: bool,
     /// Whether voters without disks have not started yet.
-    begins: bool,
+    starts_in_recovery: bool,
 }
 
-impl Rules {
+impl Model {
     fn start(&self, voter: usize, set: usize, generation: u64, disk: Option<Vote>, now: Time) -> Option<Election> {
-        let me = NodeId::new(self.names[voter].clone(), generation);
+        let own_id = NodeId::new(self.names[voter].clone(), generation);
         let voters = self.sets[set].clone();
-        let mut election = Election::new("e".into(), me.clone(), voters, self.params.clone(), disk, 0, now).ok()?;
-        if self.standing.contains(me.name().local()) {
-            election.handle(Input::Stand, now);
+        let mut election = Election::new("e".into(), own_id.clone(), voters, self.params.clone(), disk, 0, now).ok()?;
+        if self.candidates.contains(own_id.name().local()) {
+            election.handle(Input::Campaign, now);
             // The random delay may be zero.
-            election.due = Some(now.max(election.quiet_until));
+            election.due = Some(now.max(election.no_votes_until));
         }
         Some(election)
     }
 
-    fn crashes(&self, voter: usize) -> bool {
+    fn may_crash(&self, voter: usize) -> bool {
         self.crashing.contains(self.names[voter].local())
     }
 
-    fn begin(&self, rates: &[u32]) -> World {
+    fn initial_state(&self, rates: &[u32]) -> State {
         let voter = |at: usize| {
-            let set = usize::from(self.sets[0].rank(&self.names[at]).is_none());
+            let set = usize::from(self.sets[0].index_of(&self.names[at]).is_none());
             let mut election = self.start(at, set, 1, None, Time::ZERO).expect("nothing is stored");
-            if election.recovery.is_some() && !self.begins {
+            if election.recovery.is_some() && !self.starts_in_recovery {
                 election.recovery = None;
-                election.quiet_until = Time::ZERO;
+                election.no_votes_until = Time::ZERO;
                 election.generations.fill(1);
                 election.due = election.due.map(|_| Time::ZERO);
             }
             let rate = rates.get(at).copied().unwrap_or(1);
             Voter { election, generation: 1, disk: None, writing: None, set, rate, checked: None, has_checked: false }
         };
-        let mut world = World {
+        let mut state = State {
             voters: (0..self.all.len()).map(|at| Shared::new(voter(at))).collect(),
-            net: Arc::default(),
+            messages: Arc::default(),
             time: 0,
             crashes: 0,
             elected: BTreeMap::new(),
             fence: Fence::default(),
-            led: None,
+            last_leader: None,
             accepted: None,
-            broken: None,
+            violated_rule: None,
         };
         for at in 0..self.all.len() {
-            world.act(at, self, |_, _| ());
+            state.act(at, self, |_, _| ());
         }
-        world
+        state
     }
 }
 
-impl World {
+impl State {
     fn clock(&self, voter: usize) -> Time {
         Duration::from_millis(u64::from(self.time * self.voters[voter].rate))
     }
@@ -279,80 +281,80 @@ impl World {
     }
 
     /// Runs an action of a voter and collects its outputs.
-    fn act<R>(&mut self, at: usize, rules: &Rules, act: impl FnOnce(&mut Voter, Time) -> R) -> R {
+    fn act<R>(&mut self, at: usize, model: &Model, act: impl FnOnce(&mut Voter, Time) -> R) -> R {
         let now = self.clock(at);
         let mut voter = (*self.voters[at]).clone();
         let result = act(&mut voter, now);
-        self.settle(at, voter, rules);
+        self.settle(at, voter, model);
         result
     }
 
-    fn settle(&mut self, at: usize, mut voter: Voter, rules: &Rules) {
+    fn settle(&mut self, at: usize, mut voter: Voter, model: &Model) {
         let now = self.clock(at);
         while let Some(output) = voter.election.poll_output() {
             match output {
-                Output::Persist(vote) if rules.is_disk_slow && rules.crashes(at) => voter.writing = Some(*vote),
-                Output::Persist(vote) => self.write(&mut voter, *vote, now, rules),
-                Output::Send { to, frame } => self.post(at, &voter, &to, frame, rules),
-                Output::Led { .. } | Output::Lost { .. } | Output::Observed { .. } => {}
+                Output::Persist(vote) if model.is_disk_slow && model.may_crash(at) => voter.writing = Some(*vote),
+                Output::Persist(vote) => self.write(&mut voter, *vote, now, model),
+                Output::Send { to, frame } => self.send(at, &voter, &to, frame, model),
+                Output::Leading { .. } | Output::SteppedDown { .. } | Output::Observed { .. } => {}
             }
         }
         if voter.election.is_elected() {
             let token = voter.election.token(voter.election.vote.term);
             if *self.elected.entry(token).or_insert(at) != at {
-                self.break_rule("two leaders by one token", rules);
+                self.record_violation("two leaders with the same token", model);
             }
         }
         self.voters[at] = Shared::new(voter);
     }
 
-    fn break_rule(&mut self, how: &'static str, rules: &Rules) {
-        if rules.seeks.is_none_or(|sought| sought == how) {
-            self.broken = Some(how);
+    fn record_violation(&mut self, rule: &'static str, model: &Model) {
+        if model.expected_violation.is_none_or(|expected| expected == rule) {
+            self.violated_rule = Some(rule);
         }
     }
 
-    fn write(&mut self, voter: &mut Voter, vote: Vote, now: Time, rules: &Rules) {
+    fn write(&mut self, voter: &mut Voter, vote: Vote, now: Time, model: &Model) {
         if voter.disk.as_ref().is_some_and(|before| before.term > vote.term) {
-            self.break_rule("a term fell", rules);
+            self.record_violation("a stored term decreased", model);
         }
         let is_other = |before: &Vote| {
             before.term == vote.term && before.choice != VotedFor::Nobody && before.choice != vote.choice
         };
         if voter.disk.as_ref().is_some_and(is_other) {
-            self.break_rule("a vote changed within its term", rules);
+            self.record_violation("a vote changed within its term", model);
         }
         voter.disk = Some(vote);
         voter.election.handle(Input::Persisted { is_written: true }, now);
     }
 
-    fn post(&mut self, from: usize, voter: &Voter, to: &NodeName, frame: Frame, rules: &Rules) {
-        let to = rules.names.iter().position(|name| name == to).expect("one of them");
-        let is_left_out = match frame.message {
-            ElectionMessage::VoteResponse { is_granted: false, .. } => rules.is_lean,
-            ElectionMessage::HeartbeatResponse { .. } => rules.is_lean && rules.rates.is_empty(),
-            ElectionMessage::Heartbeat { .. } => rules.beats == 0,
+    fn send(&mut self, from: usize, voter: &Voter, to: &NodeName, frame: Frame, model: &Model) {
+        let to = model.names.iter().position(|name| name == to).expect("the receiver is a voter");
+        let is_pruned = match frame.message {
+            ElectionMessage::VoteResponse { is_granted: false, .. } => model.prunes_messages,
+            ElectionMessage::HeartbeatResponse { .. } => model.prunes_messages && model.rates.is_empty(),
+            ElectionMessage::Heartbeat { .. } => model.max_heartbeats == 0,
             ElectionMessage::LeaderInfo { .. } => true,
             _ => false,
         };
-        if is_left_out {
+        if is_pruned {
             return;
         }
         if let ElectionMessage::VoteResponse { is_granted: true, .. } = frame.message
             && voter.election.recovery.is_some()
         {
-            self.break_rule("a vote of one that has forgotten", rules);
+            self.record_violation("a recovering voter granted a vote", model);
         }
         let envelope = Envelope { from, generation: voter.generation, to, frame };
         let key = hash(&envelope);
-        if !self.net.contains_key(&key) {
-            Arc::make_mut(&mut self.net).insert(key, envelope);
+        if !self.messages.contains_key(&key) {
+            Arc::make_mut(&mut self.messages).insert(key, envelope);
         }
     }
 
-    fn restart(&mut self, at: usize, set: usize, rules: &Rules) -> Option<()> {
+    fn restart(&mut self, at: usize, set: usize, model: &Model) -> Option<()> {
         let Voter { generation, disk, rate, .. } = (*self.voters[at]).clone();
-        let election = rules.start(at, set, generation + 1, disk.clone(), self.clock(at))?;
+        let election = model.start(at, set, generation + 1, disk.clone(), self.clock(at))?;
         let voter = Voter {
             election,
             generation: generation + 1,
@@ -363,13 +365,13 @@ impl World {
             checked: None,
             has_checked: false,
         };
-        self.settle(at, voter, rules);
+        self.settle(at, voter, model);
         Some(())
     }
 }
 
 /// Result of a search.
-struct Found {
+struct SearchResult {
     /// Number of different states.
     states: usize,
     /// Maximum number of steps from an initial state.
@@ -380,37 +382,37 @@ struct Found {
     violation: Option<(&'static str, Vec<Step>)>,
 }
 
-impl Rules {
+impl Model {
     /// Visits the states in breadth-first order, until one violates a rule or the limit is exceeded. States with equal
     /// hashes are considered equal.
-    fn search(&self, max_states: usize) -> Found {
+    fn search(&self, max_states: usize) -> SearchResult {
         // The previous state and the step from it, by the hash of the state.
-        let mut origins: HashMap<u64, Option<(u64, Step)>, BuildHasherDefault<Mixer>> = HashMap::default();
+        let mut origins: HashMap<u64, Option<(u64, Step)>, BuildHasherDefault<FastHasher>> = HashMap::default();
         let mut queue = VecDeque::new();
-        for world in self.initial_states() {
-            let key = hash(&world);
+        for state in self.initial_states() {
+            let key = hash(&state);
             if origins.insert(key, None).is_none() {
-                queue.push_back((key, 0, world));
+                queue.push_back((key, 0, state));
             }
         }
-        let mut found = Found { states: 0, depth: 0, has_succession: false, violation: None };
+        let mut result = SearchResult { states: 0, depth: 0, has_succession: false, violation: None };
         let mut steps = Vec::new();
-        while let Some((key, depth, world)) = queue.pop_front() {
-            found.depth = depth;
-            found.has_succession |= self.has_succession(&world);
-            if let Some(rule) = world.broken {
+        while let Some((key, depth, state)) = queue.pop_front() {
+            result.depth = depth;
+            result.has_succession |= self.has_succession(&state);
+            if let Some(rule) = state.violated_rule {
                 let path = std::iter::successors(origins[&key], |(key, _)| origins[key]);
                 let mut path: Vec<Step> = path.map(|(_, step)| step).collect();
                 path.reverse();
-                found.violation = Some((rule, path));
+                result.violation = Some((rule, path));
                 break;
             }
             if origins.len() > max_states {
                 continue;
             }
-            self.actions(&world, &mut steps);
+            self.possible_steps(&state, &mut steps);
             for step in steps.drain(..) {
-                let Some(next) = self.next_state(&world, step) else { continue };
+                let Some(next) = self.next_state(&state, step) else { continue };
                 let next_key = hash(&next);
                 if let Entry::Vacant(origin) = origins.entry(next_key) {
                     origin.insert(Some((key, step)));
@@ -418,23 +420,23 @@ impl Rules {
                 }
             }
         }
-        found.states = origins.len();
-        found
+        result.states = origins.len();
+        result
     }
 
-    fn initial_states(&self) -> Vec<World> {
+    fn initial_states(&self) -> Vec<State> {
         if self.rates.is_empty() {
-            vec![self.begin(&[])]
+            vec![self.initial_state(&[])]
         } else {
-            self.rates.iter().map(|rates| self.begin(rates)).collect()
+            self.rates.iter().map(|rates| self.initial_state(rates)).collect()
         }
     }
 
-    fn actions(&self, world: &World, steps: &mut Vec<Step>) {
-        let matters = |envelope: &Envelope| {
+    fn possible_steps(&self, state: &State, steps: &mut Vec<Step>) {
+        let is_relevant = |envelope: &Envelope| {
             let Envelope { to, frame, .. } = envelope;
-            let election = &world.voters[*to].election;
-            let is_over = frame.term < election.vote.term;
+            let election = &state.voters[*to].election;
+            let is_outdated = frame.term < election.vote.term;
             match frame.message {
                 // A voter that has responded to a recovery request does not receive it again.
                 ElectionMessage::Recovery => {
@@ -442,64 +444,65 @@ impl Rules {
                 }
                 ElectionMessage::RecoveryResponse { generation, .. }
                 | ElectionMessage::AlsoRecovering { generation } => {
-                    election.recovery.is_some() && generation == election.fixed.me.generation()
+                    election.recovery.is_some() && generation == election.context.own_id.generation()
                 }
                 ElectionMessage::VoteResponse { .. } if frame.term == election.vote.term => {
                     matches!(election.role, Role::Candidate(_))
                 }
-                // The only effect would be a rejection.
+                // Outdated heartbeats are delivered in models with time, where the response ends a lease.
                 ElectionMessage::Heartbeat { .. } if !self.rates.is_empty() => true,
-                _ => !(self.is_lean && is_over),
+                _ => !(self.prunes_messages && is_outdated),
             }
         };
-        let matter = world.net.iter().filter(|(_, envelope)| matters(envelope));
-        steps.extend(matter.map(|(key, _)| Step::Deliver(*key)));
-        for (at, voter) in world.voters.iter().enumerate() {
+        let relevant = state.messages.iter().filter(|(_, envelope)| is_relevant(envelope));
+        steps.extend(relevant.map(|(key, _)| Step::Deliver(*key)));
+        for (at, voter) in state.voters.iter().enumerate() {
             let election = &voter.election;
-            let may = match &election.role {
-                Role::Leader(leading) => leading.is_over(world.clock(at)) || leading.number < self.beats,
+            let may_time_out = match &election.role {
+                Role::Leader(leading) => leading.is_expired(state.clock(at)) || leading.number < self.max_heartbeats,
                 // With the previous set of voters, the limit is one term lower.
                 _ => {
-                    election.vote.term < self.terms - (self.sets.len() - 1 - voter.set) as u64
+                    election.vote.term < self.max_term - (self.sets.len() - 1 - voter.set) as u64
                         || election.recovery.is_some()
                 }
             };
-            if may && election.poll_timeout().is_some_and(|due| due <= world.clock(at)) {
+            if may_time_out && election.poll_timeout().is_some_and(|due| due <= state.clock(at)) {
                 steps.push(Step::Timeout(at));
             }
             if voter.writing.is_some() {
                 steps.push(Step::Written(at));
             }
-            if world.crashes < self.crashes && self.crashes(at) {
+            if state.crashes < self.crashes && self.may_crash(at) {
                 steps.push(Step::Crash(at));
             }
-            if voter.set + 1 < self.sets.len() && self.sets[voter.set + 1].rank(&self.names[at]).is_some() {
+            if voter.set + 1 < self.sets.len() && self.sets[voter.set + 1].index_of(&self.names[at]).is_some() {
                 steps.push(Step::Upgrade(at));
             }
-            if self.hands_over && election.is_elected() && election.vote.term < self.terms {
-                if !self.acts {
+            if self.has_transfers && election.is_elected() && election.vote.term < self.max_term {
+                if !self.has_actions {
                     steps.push(Step::Resign(at));
                 }
-                let others = (0..world.voters.len()).filter(|to| *to != at && world.voters[*to].election.is_standing);
+                let others =
+                    (0..state.voters.len()).filter(|to| *to != at && state.voters[*to].election.is_campaigning);
                 steps.extend(others.map(|to| Step::Transfer(at, to)));
             }
-            if self.acts && !voter.has_checked && world.leads(at) {
+            if self.has_actions && !voter.has_checked && state.leads(at) {
                 steps.push(Step::Check(at));
             }
             if voter.checked.is_some() {
                 steps.push(Step::Act(at));
             }
         }
-        if world.time < self.time {
+        if state.time < self.time {
             steps.push(Step::Tick);
         }
     }
 
-    fn next_state(&self, world: &World, step: Step) -> Option<World> {
-        let mut next = world.clone();
+    fn next_state(&self, state: &State, step: Step) -> Option<State> {
+        let mut next = state.clone();
         match step {
             Step::Deliver(key) => {
-                let Envelope { from, generation, to, frame } = world.net[&key].clone();
+                let Envelope { from, generation, to, frame } = state.messages[&key].clone();
                 let from = NodeId::new(self.names[from].clone(), generation);
                 next.act(to, self, |voter, now| voter.election.handle(Input::Frame { from, frame }, now));
             }
@@ -528,7 +531,7 @@ impl Rules {
                 let token = next.act(at, self, |voter, _| voter.checked.take())?;
                 if !self.has_fence || next.fence.check(token).is_ok() {
                     if next.accepted.is_some_and(|before| token < before) {
-                        next.break_rule("a resource took a lesser token", self);
+                        next.record_violation("a resource accepted a stale token", self);
                     }
                     next.accepted = Some(token);
                 }
@@ -537,23 +540,23 @@ impl Rules {
         }
         for voter in &next.voters {
             let token = voter.election.lease().map(|(token, _)| token);
-            if let Some(token) = token.filter(|token| next.led.is_none_or(|(before, _)| before < *token)) {
-                next.led = Some((token, next.led.is_some()));
+            if let Some(token) = token.filter(|token| next.last_leader.is_none_or(|(before, _)| before < *token)) {
+                next.last_leader = Some((token, next.last_leader.is_some()));
             }
         }
         let leaders: Vec<usize> = (0..next.voters.len()).filter(|at| next.leads(*at)).collect();
         if leaders.len() > 1 {
-            next.break_rule("two leases at one time", self);
+            next.record_violation("overlapping leases", self);
         }
         Some(next)
     }
 
     /// Returns whether one leader has followed another, or whether there is a leader if there can be only one.
-    fn has_succession(&self, world: &World) -> bool {
+    fn has_succession(&self, state: &State) -> bool {
         if self.rates.is_empty() {
-            (self.terms == 1 || self.begins) && !world.elected.is_empty() || world.elected.len() > 1
+            (self.max_term == 1 || self.starts_in_recovery) && !state.elected.is_empty() || state.elected.len() > 1
         } else {
-            world.led.is_some_and(|(_, is_second)| is_second || (self.terms == 1 && self.sets.len() == 1))
+            state.last_leader.is_some_and(|(_, is_second)| is_second || (self.max_term == 1 && self.sets.len() == 1))
         }
     }
 }

@@ -11,7 +11,7 @@ use super::{ms, names, params};
 use crate::seeds::seeds;
 
 /// Number of leases within which a leader must be elected once all voters can reach each other.
-const CALM_LEASES: u32 = 8;
+const MAX_LEASES_UNTIL_ELECTED: u32 = 8;
 
 enum Event {
     Deliver {
@@ -24,7 +24,7 @@ enum Event {
         generation: u64,
     },
     Wake,
-    Thaw {
+    Unfreeze {
         at: usize,
     },
     /// A leader that has checked its lease acts now.
@@ -42,7 +42,7 @@ struct Node {
     offset: Time,
     rate: f64,
     frozen: Option<Vec<Event>>,
-    is_standing: bool,
+    is_campaigning: bool,
 }
 
 impl Node {
@@ -50,9 +50,9 @@ impl Node {
         self.offset + now.mul_f64(self.rate)
     }
 
-    /// Returns the true time at which the clock of this node shows `shown`.
-    fn when(&self, shown: Time) -> Time {
-        shown.saturating_sub(self.offset).div_f64(self.rate) + Duration::from_nanos(1)
+    /// Returns the true time at which the clock of this node shows `local_time`.
+    fn true_time(&self, local_time: Time) -> Time {
+        local_time.saturating_sub(self.offset).div_f64(self.rate) + Duration::from_nanos(1)
     }
 }
 
@@ -63,23 +63,23 @@ struct World {
     voters: Voters,
     nodes: Vec<Node>,
     queue: BTreeMap<(Time, u64), Event>,
-    planned: u64,
+    scheduled: u64,
     /// Pairs of nodes. Messages from the first to the second are lost.
     cuts: BTreeSet<(usize, usize)>,
     loss: f64,
-    disk_fails: f64,
+    write_failure_rate: f64,
     /// The winner of each election, by token.
     elected: BTreeMap<FencingToken, usize>,
     /// Start time, node and token of each leadership, in order.
-    led: Vec<(Time, usize, FencingToken)>,
+    leaderships: Vec<(Time, usize, FencingToken)>,
     observed: BTreeMap<usize, FencingToken>,
     fence: Fence,
-    refused: u64,
+    rejected: u64,
     frozen_leaders: u64,
     /// Whether overlapping leases are counted instead of failing the test.
     counts_overlaps: bool,
     overlaps: u64,
-    traces: bool,
+    is_tracing: bool,
 }
 
 impl World {
@@ -94,7 +94,7 @@ impl World {
             // Within one percent, as the lease allows.
             rate: 0.99 + 0.02 * rng.f64(),
             frozen: None,
-            is_standing: true,
+            is_campaigning: true,
         };
         let nodes = voters.names().iter().map(|_| node(&mut rng)).collect();
         let mut world = Self {
@@ -104,19 +104,19 @@ impl World {
             voters,
             nodes,
             queue: BTreeMap::new(),
-            planned: 0,
+            scheduled: 0,
             cuts: BTreeSet::new(),
             loss: 0.0,
-            disk_fails: 0.0,
+            write_failure_rate: 0.0,
             elected: BTreeMap::new(),
-            led: vec![],
+            leaderships: vec![],
             observed: BTreeMap::new(),
             fence: Fence::default(),
-            refused: 0,
+            rejected: 0,
             frozen_leaders: 0,
             counts_overlaps: false,
             overlaps: 0,
-            traces: std::env::var_os("TRACE").is_some(),
+            is_tracing: std::env::var_os("TRACE").is_some(),
         };
         for at in 0..world.nodes.len() {
             world.start(at);
@@ -124,9 +124,9 @@ impl World {
         world
     }
 
-    fn plan(&mut self, after: Duration, event: Event) {
-        self.planned += 1;
-        self.queue.insert((self.now + after, self.planned), event);
+    fn schedule(&mut self, after: Duration, event: Event) {
+        self.scheduled += 1;
+        self.queue.insert((self.now + after, self.scheduled), event);
     }
 
     fn start(&mut self, at: usize) {
@@ -141,15 +141,15 @@ impl World {
         };
         let stored = self.nodes[at].disk.clone();
         let election = Election::new("e".into(), id, self.voters.clone(), params(), stored, seed, clock);
-        self.nodes[at].election = Some(election.expect("the same voters"));
-        if self.nodes[at].is_standing {
-            self.input(at, Input::Stand);
+        self.nodes[at].election = Some(election.expect("the voters have not changed"));
+        if self.nodes[at].is_campaigning {
+            self.input(at, Input::Campaign);
         }
         self.settle(at);
     }
 
     fn crash(&mut self, at: usize) {
-        self.note(|| format!("{at} crashes"));
+        self.trace(|| format!("{at} crashes"));
         let is_written = self.rng.bool();
         let node = &mut self.nodes[at];
         (node.election, node.frozen) = (None, None);
@@ -158,9 +158,9 @@ impl World {
         }
     }
 
-    fn note(&self, what: impl FnOnce() -> String) {
-        if self.traces {
-            println!("{:>9.3} {}", self.now.as_secs_f64(), what());
+    fn trace(&self, message: impl FnOnce() -> String) {
+        if self.is_tracing {
+            println!("{:>9.3} {}", self.now.as_secs_f64(), message());
         }
     }
 
@@ -179,30 +179,37 @@ impl World {
                     self.nodes[at].writing = Some(*vote);
                     let (after, generation) =
                         (Duration::from_micros(self.rng.u64(100..20_000)), self.nodes[at].generation);
-                    self.plan(after, Event::Written { at, generation });
+                    self.schedule(after, Event::Written { at, generation });
                 }
                 Output::Send { to, frame } => {
-                    let to = self.voters.rank(&to).expect("words go to voters");
+                    let to = self.voters.index_of(&to).expect("the receiver is a voter");
                     let is_lost = self.cuts.contains(&(at, to)) || self.rng.f64() < self.loss;
                     if !is_lost {
-                        let from = self.nodes[at].election.as_ref().expect("it has just spoken").fixed.me.clone();
+                        let from =
+                            self.nodes[at].election.as_ref().expect("the sender is running").context.own_id.clone();
                         let after = Duration::from_micros(self.rng.u64(200..40_000));
-                        self.plan(after, Event::Deliver { from, to, frame });
+                        self.schedule(after, Event::Deliver { from, to, frame });
                     }
                 }
-                Output::Led { token } => {
-                    self.note(|| format!("{at} leads by {token}"));
-                    let greatest = self.led.iter().map(|(_, _, token)| *token).max();
-                    assert!(greatest.is_none_or(|greatest| greatest < token), "seed {}: {token} again", self.seed);
-                    self.led.push((self.now, at, token));
+                Output::Leading { token } => {
+                    self.trace(|| format!("{at} leads with {token}"));
+                    let greatest = self.leaderships.iter().map(|(_, _, token)| *token).max();
+                    assert!(
+                        greatest.is_none_or(|greatest| greatest < token),
+                        "seed {}: {token} is not the newest token",
+                        self.seed
+                    );
+                    self.leaderships.push((self.now, at, token));
                 }
-                Output::Lost { token, why } => self.note(|| format!("{at} leads no more by {token}: {why:?}")),
+                Output::SteppedDown { token, reason } => {
+                    self.trace(|| format!("{at} stepped down from {token}: {reason:?}"))
+                }
                 Output::Observed { token, .. } => {
                     let before = self.observed.insert(at, token);
-                    let is_new_generation = self.nodes[at].election.as_ref().is_some_and(|e| e.counters().elected == 0);
+                    let was_never_elected = self.nodes[at].election.as_ref().is_some_and(|e| e.counters().elected == 0);
                     assert!(
-                        before.is_none_or(|before| before <= token) || is_new_generation,
-                        "seed {}: {at} went back",
+                        before.is_none_or(|before| before <= token) || was_never_elected,
+                        "seed {}: {at} observed an older token",
                         self.seed
                     );
                 }
@@ -212,11 +219,11 @@ impl World {
         if election.is_elected() {
             let token = election.token(election.vote.term);
             let by = *self.elected.entry(token).or_insert(at);
-            assert_eq!(by, at, "seed {}: two leaders by {token}", self.seed);
+            assert_eq!(by, at, "seed {}: two leaders with {token}", self.seed);
         }
         if let Some(due) = election.poll_timeout() {
-            let after = self.nodes[at].when(due).saturating_sub(self.now);
-            self.plan(after, Event::Wake);
+            let after = self.nodes[at].true_time(due).saturating_sub(self.now);
+            self.schedule(after, Event::Wake);
         }
         self.check();
     }
@@ -242,7 +249,7 @@ impl World {
         if at > until {
             return false;
         }
-        let event = self.queue.remove(&(at, number)).expect("it was there");
+        let event = self.queue.remove(&(at, number)).expect("the event is queued");
         self.now = self.now.max(at);
         self.check();
         match event {
@@ -251,7 +258,7 @@ impl World {
             }
             Event::Deliver { from, to, frame } => self.input(to, Input::Frame { from, frame }),
             Event::Written { at, generation } => {
-                let is_written = self.rng.f64() >= self.disk_fails;
+                let is_written = self.rng.f64() >= self.write_failure_rate;
                 let node = &mut self.nodes[at];
                 if node.generation == generation
                     && let Some(vote) = node.writing.take()
@@ -275,14 +282,14 @@ impl World {
                     }
                 }
             }
-            Event::Thaw { at } => {
+            Event::Unfreeze { at } => {
                 let held = self.nodes[at].frozen.take().unwrap_or_default();
                 for event in held {
-                    self.plan(Duration::ZERO, event);
+                    self.schedule(Duration::ZERO, event);
                 }
-                self.plan(Duration::ZERO, Event::Wake);
+                self.schedule(Duration::ZERO, Event::Wake);
             }
-            Event::Act { token } => self.refused += u64::from(self.fence.check(token).is_err()),
+            Event::Act { token } => self.rejected += u64::from(self.fence.check(token).is_err()),
         }
         // Leaders act, and some are delayed between the check of the lease and the action.
         if self.rng.u8(..8) == 0
@@ -292,7 +299,7 @@ impl World {
             let election = self.nodes[at].election.as_ref().expect("it leads");
             let token = election.token(election.vote.term);
             let after = if self.rng.u8(..50) == 0 { ms(self.rng.u64(..10_000)) } else { ms(1) };
-            self.plan(after, Event::Act { token });
+            self.schedule(after, Event::Act { token });
         }
         true
     }
@@ -305,18 +312,18 @@ impl World {
 
     /// Runs until there is a leader, and returns the time that this took.
     fn elects_within(&mut self, time: Duration) -> Option<Duration> {
-        let begun = self.now;
+        let start = self.now;
         loop {
             if self.leader().is_some_and(|at| self.nodes[at].frozen.is_none()) {
-                return Some(self.now - begun);
+                return Some(self.now - start);
             }
-            if !self.step(begun + time) {
+            if !self.step(start + time) {
                 return None;
             }
         }
     }
 
-    fn fault(&mut self) {
+    fn inject_fault(&mut self) {
         let count = self.nodes.len();
         let (at, other) = (self.rng.usize(..count), self.rng.usize(..count));
         match self.rng.u8(..12) {
@@ -331,7 +338,7 @@ impl World {
                 self.frozen_leaders += u64::from(self.leads(at));
                 self.nodes[at].frozen = Some(vec![]);
                 let after = ms(self.rng.u64(..8_000));
-                self.plan(after, Event::Thaw { at });
+                self.schedule(after, Event::Unfreeze { at });
             }
             8 | 9 if self.may_restart(at) => {
                 self.crash(at);
@@ -345,26 +352,26 @@ impl World {
                     self.start(at);
                 }
             }
-            11 => self.disk_fails = if self.rng.bool() { 0.3 } else { 0.0 },
+            11 => self.write_failure_rate = if self.rng.bool() { 0.3 } else { 0.0 },
             _ => {}
         }
     }
 
     /// Without disks, at most a minority may be recovering at any time.
     fn may_restart(&self, at: usize) -> bool {
-        let forgotten = self.nodes.iter().filter(|node| node.election.as_ref().is_some_and(|e| e.recovery.is_some()));
-        let others = forgotten.count();
+        let recovering = self.nodes.iter().filter(|node| node.election.as_ref().is_some_and(|e| e.recovery.is_some()));
+        let others = recovering.count();
         !self.voters.is_diskless()
             || (self.nodes[at].election.as_ref().is_some_and(|e| e.recovery.is_none())
                 && others < (self.nodes.len() - 1) / 2)
     }
 
-    fn calm(&mut self) {
+    fn end_faults(&mut self) {
         self.cuts.clear();
-        (self.loss, self.disk_fails) = (0.0, 0.0);
+        (self.loss, self.write_failure_rate) = (0.0, 0.0);
         for at in 0..self.nodes.len() {
             if self.nodes[at].frozen.is_some() {
-                self.plan(Duration::ZERO, Event::Thaw { at });
+                self.schedule(Duration::ZERO, Event::Unfreeze { at });
             }
         }
     }
@@ -382,36 +389,39 @@ fn quantile(times: &mut [Duration], of: f64) -> Duration {
 
 #[test]
 fn leader_is_unique_and_is_elected_after_faults() {
-    let (mut calm, mut leaders, mut refused, mut frozen) = (vec![], 0, 0, 0);
+    let (mut election_times, mut leaders, mut rejected, mut frozen) = (vec![], 0, 0, 0);
     let seeds = seeds(0..30);
     let is_full = seeds.end - seeds.start >= 30;
     for seed in seeds {
         let mut world = World::new(seed, voters_of(seed));
         world.run(ms(3_000));
         for _ in 0..60 {
-            world.fault();
+            world.inject_fault();
             let time = ms(world.rng.u64(..2_000));
             world.run(time);
         }
-        world.calm();
-        let most = super::LEASE * CALM_LEASES;
-        let Some(took) = world.elects_within(most) else { panic!("seed {seed}: nobody leads after {most:?}") };
-        calm.push(took);
+        world.end_faults();
+        let max = super::LEASE * MAX_LEASES_UNTIL_ELECTED;
+        let Some(took) = world.elects_within(max) else { panic!("seed {seed}: no leader after {max:?}") };
+        election_times.push(took);
         // The leader remains the same.
         world.run(ms(4_000));
-        let (count, leader) = (world.led.len(), world.leader());
+        let (count, leader) = (world.leaderships.len(), world.leader());
         world.run(ms(60_000));
         assert!(leader.is_some() && world.leader() == leader, "seed {seed}");
-        assert_eq!(world.led.len(), count, "seed {seed}: leaders change for no reason");
-        (leaders, refused, frozen) = (leaders + count, refused + world.refused, frozen + world.frozen_leaders);
+        assert_eq!(world.leaderships.len(), count, "seed {seed}: the leader changed without a fault");
+        (leaders, rejected, frozen) = (leaders + count, rejected + world.rejected, frozen + world.frozen_leaders);
     }
     println!(
-        "a leader after the faults: p50 {:?}, max {:?}; {leaders} leaders, {frozen} of them frozen, {refused} deeds of the past refused",
-        quantile(&mut calm, 0.5),
-        quantile(&mut calm, 1.0),
+        "a leader after the faults: p50 {:?}, max {:?}; {leaders} leaders, {frozen} of them frozen, {rejected} stale actions rejected",
+        quantile(&mut election_times, 0.5),
+        quantile(&mut election_times, 1.0),
     );
     if is_full {
-        assert!(refused > 5 && frozen > 5 && leaders > 50, "{refused} {frozen} {leaders}: these faults happened");
+        assert!(
+            rejected > 5 && frozen > 5 && leaders > 50,
+            "too few faults: {rejected} rejected, {frozen} frozen, {leaders} leaders"
+        );
     }
 }
 
@@ -421,13 +431,13 @@ fn dead_leader_is_replaced_within_a_few_leases() {
     for seed in seeds(0..30) {
         let mut world = World::new(seed * 2, voters_of(seed * 2));
         world.run(ms(20_000));
-        let leader = world.leader().unwrap_or_else(|| panic!("seed {seed}: nobody leads"));
+        let leader = world.leader().unwrap_or_else(|| panic!("seed {seed}: no leader"));
         world.crash(leader);
-        let took = world.elects_within(super::LEASE * CALM_LEASES);
-        times.push(took.unwrap_or_else(|| panic!("seed {seed}: nobody follows")));
+        let took = world.elects_within(super::LEASE * MAX_LEASES_UNTIL_ELECTED);
+        times.push(took.unwrap_or_else(|| panic!("seed {seed}: no new leader")));
     }
     println!("a leader after a death: p50 {:?}, max {:?}", quantile(&mut times, 0.5), quantile(&mut times, 1.0));
-    assert!(quantile(&mut times, 0.0) > ms(1_200), "nobody waited for the lease to end");
+    assert!(quantile(&mut times, 0.0) > ms(1_200), "a leader was elected before the old lease had expired");
 }
 
 /// The voter receives messages only from a minority, or reaches only a minority.
@@ -436,19 +446,19 @@ fn voter_with_few_connections_deposes_no_leader() {
     for seed in seeds(0..8) {
         let mut world = World::new(seed, voters_of(seed));
         world.run(ms(20_000));
-        let leader = world.leader().unwrap_or_else(|| panic!("seed {seed}: nobody leads"));
-        let led = world.led.len();
+        let leader = world.leader().unwrap_or_else(|| panic!("seed {seed}: no leader"));
+        let leaderships = world.leaderships.len();
         let count = world.nodes.len();
-        let half = (leader + 1) % count;
-        let friend = (leader + 2) % count;
-        for other in (0..count).filter(|other| *other != half && *other != friend) {
-            let ways = [(half, other), (other, half)];
-            world.cuts.extend(&ways[..1 + seed as usize % 2]);
+        let isolated = (leader + 1) % count;
+        let neighbour = (leader + 2) % count;
+        for other in (0..count).filter(|other| *other != isolated && *other != neighbour) {
+            let directions = [(isolated, other), (other, isolated)];
+            world.cuts.extend(&directions[..1 + seed as usize % 2]);
         }
         world.run(ms(60_000));
         world.cuts.clear();
         world.run(ms(20_000));
-        assert_eq!((world.leader(), world.led.len()), (Some(leader), led), "seed {seed}");
+        assert_eq!((world.leader(), world.leaderships.len()), (Some(leader), leaderships), "seed {seed}");
     }
 }
 
@@ -458,15 +468,15 @@ fn only_excessive_clock_drift_makes_leases_overlap() {
     let overlaps = |rate: f64| {
         let mut world = World::new(1, Voters::new(1, names("abc"), None, None).unwrap());
         world.run(ms(20_000));
-        let leader = world.leader().expect("after twenty seconds");
+        let leader = world.leader().expect("a leader is elected within 20 s");
         // From now on, the leader's clock is slow, and the leader is cut off.
-        let shown = world.nodes[leader].clock(world.now);
-        world.nodes[leader].offset = shown.saturating_sub(world.now.mul_f64(rate));
+        let local_time = world.nodes[leader].clock(world.now);
+        world.nodes[leader].offset = local_time.saturating_sub(world.now.mul_f64(rate));
         world.nodes[leader].rate = rate;
         world.cuts.extend((0..3).flat_map(|other| [(leader, other), (other, leader)]));
         world.counts_overlaps = true;
         world.run(ms(10_000));
-        assert_eq!(world.led.len(), 2, "another was elected");
+        assert_eq!(world.leaderships.len(), 2, "a second leader is elected");
         world.overlaps
     };
     assert_eq!(overlaps(0.99), 0);

@@ -9,42 +9,42 @@ use super::*;
 #[derive(Clone, Debug)]
 enum Step {
     Send { from: usize, frame: SwimFrame },
-    Link(NodeId),
-    Unlink(NodeId, DisconnectKind),
+    Connect(NodeId),
+    Disconnect(NodeId, DisconnectKind),
     DialFailed(NodeId),
-    Received(NodeId),
-    Metadata(u8),
-    Pass(u64),
+    PeerActive(NodeId),
+    SetMetadata(u8),
+    Advance(u64),
 }
 
 const PEERS: [&str; 3] = ["a", "b", "c"];
 
 fn ids(names: &'static [&'static str], generations: u64) -> impl Strategy<Value = NodeId> {
-    let state = (prop::sample::select(names), 1..=generations);
-    state.prop_map(|(name, generation)| NodeId::new(id(name).name().clone(), generation))
+    let parts = (prop::sample::select(names), 1..=generations);
+    parts.prop_map(|(name, generation)| NodeId::new(id(name).name().clone(), generation))
 }
 
 fn state() -> impl Strategy<Value = MemberState> {
     prop::sample::select(&[MemberState::Alive, MemberState::Suspect, MemberState::Dead, MemberState::Left][..])
 }
 
-/// Returns the profile of a version, which is always the same.
-fn introductions(names: &'static [&'static str], generations: u64) -> impl Strategy<Value = SwimFrame> {
+/// Generates member info. The same profile version always has the same metadata.
+fn member_infos(names: &'static [&'static str], generations: u64) -> impl Strategy<Value = SwimFrame> {
     let parts = (ids(names, generations), state(), 0..4_u64, 0..3_u64);
     parts.prop_map(|(id, state, incarnation, profile)| {
         let metadata = if profile == 0 { Bytes::new() } else { profile.to_string().into() };
-        SwimFrame::MemberInfo(MemberInfo { profile, metadata, ..introduction(id, state, incarnation) })
+        SwimFrame::MemberInfo(MemberInfo { profile, metadata, ..member_info(id, state, incarnation) })
     })
 }
 
 fn updates(names: &'static [&'static str], generations: u64) -> impl Strategy<Value = SwimFrame> {
     let parts = (ids(names, generations), state(), 0..4_u64, prop::sample::select(&PEERS[..]));
-    parts.prop_map(|(id, state, incarnation, accuser)| {
-        let (subject, accuser) = (ShortId::of(&id), short(accuser));
+    parts.prop_map(|(id, state, incarnation, reporter)| {
+        let (subject, reporter) = (ShortId::of(&id), short(reporter));
         match state {
             MemberState::Alive => SwimFrame::Alive { subject, incarnation, profile: 0 },
-            MemberState::Suspect => SwimFrame::Suspect { subject, incarnation, reporter: accuser },
-            MemberState::Dead => SwimFrame::Dead { subject, incarnation, reporter: accuser },
+            MemberState::Suspect => SwimFrame::Suspect { subject, incarnation, reporter },
+            MemberState::Dead => SwimFrame::Dead { subject, incarnation, reporter },
             MemberState::Left => SwimFrame::Left { subject, incarnation },
         }
     })
@@ -52,33 +52,33 @@ fn updates(names: &'static [&'static str], generations: u64) -> impl Strategy<Va
 
 fn steps() -> impl Strategy<Value = Step> {
     const NAMES: &[&str] = &["a", "b", "c", "m", "x", "y", "z"];
-    let why = prop::sample::select(
-        &[DisconnectKind::Idle, DisconnectKind::Left, DisconnectKind::Asked, DisconnectKind::Lost][..],
+    let reason = prop::sample::select(
+        &[DisconnectKind::Idle, DisconnectKind::Left, DisconnectKind::Requested, DisconnectKind::Lost][..],
     );
     prop_oneof![
         6 => (0..3_usize, updates(NAMES, 2)).prop_map(|(from, frame)| Step::Send { from, frame }),
-        4 => (0..3_usize, introductions(NAMES, 3)).prop_map(|(from, frame)| Step::Send { from, frame }),
-        2 => ids(NAMES, 3).prop_map(Step::Link),
-        1 => (ids(NAMES, 3), why).prop_map(|(id, why)| Step::Unlink(id, why)),
+        4 => (0..3_usize, member_infos(NAMES, 3)).prop_map(|(from, frame)| Step::Send { from, frame }),
+        2 => ids(NAMES, 3).prop_map(Step::Connect),
+        1 => (ids(NAMES, 3), reason).prop_map(|(id, reason)| Step::Disconnect(id, reason)),
         1 => ids(NAMES, 1).prop_map(Step::DialFailed),
-        1 => ids(NAMES, 2).prop_map(Step::Received),
-        1 => any::<u8>().prop_map(Step::Metadata),
-        2 => prop_oneof![0..1_000_u64, 0..9_000_u64, Just(700_000_u64)].prop_map(Step::Pass),
+        1 => ids(NAMES, 2).prop_map(Step::PeerActive),
+        1 => any::<u8>().prop_map(Step::SetMetadata),
+        2 => prop_oneof![0..1_000_u64, 0..9_000_u64, Just(700_000_u64)].prop_map(Step::Advance),
     ]
 }
 
-fn take(one: &mut One, step: Step) {
+fn apply_step(fixture: &mut Fixture, step: Step) {
     match step {
-        Step::Send { from, frame } => one.receive(PEERS[from], &[frame]),
-        Step::Link(peer) => one.connect(&peer),
-        Step::Unlink(peer, why) => one.handle(Input::Unlinked { peer, why }),
-        Step::DialFailed(peer) => one.handle(Input::DialFailed { peer: peer.name().clone() }),
-        Step::Received(peer) => {
-            let at = one.now;
-            one.handle(Input::PeerActive { peer, at });
+        Step::Send { from, frame } => fixture.receive(PEERS[from], &[frame]),
+        Step::Connect(peer) => fixture.connect(&peer),
+        Step::Disconnect(peer, reason) => fixture.handle(Input::Disconnected { peer, reason }),
+        Step::DialFailed(peer) => fixture.handle(Input::DialFailed { peer: peer.name().clone() }),
+        Step::PeerActive(peer) => {
+            let at = fixture.now;
+            fixture.handle(Input::PeerActive { peer, at });
         }
-        Step::Metadata(byte) => one.handle(Input::SetMetadata { metadata: vec![byte].into() }),
-        Step::Pass(time) => one.run(millis(time)),
+        Step::SetMetadata(byte) => fixture.handle(Input::SetMetadata { metadata: vec![byte].into() }),
+        Step::Advance(time) => fixture.run(millis(time)),
     }
 }
 
@@ -104,31 +104,32 @@ impl View {
                 (member, is_legal)
             }
             MemberChange::Suspected { member, .. } => {
-                let old = self.same_life(&member);
-                let is_news = old.state == MemberState::Alive || old.incarnation < member.incarnation;
-                let is_legal = old.state.is_live() && is_news && member.state == MemberState::Suspect;
+                let old = self.same_generation(&member);
+                let is_newer = old.state == MemberState::Alive || old.incarnation < member.incarnation;
+                let is_legal = old.state.is_live() && is_newer && member.state == MemberState::Suspect;
                 (member, is_legal)
             }
             MemberChange::Refuted(member) => {
-                let old = self.same_life(&member);
+                let old = self.same_generation(&member);
                 let is_legal = old.state == MemberState::Suspect && old.incarnation < member.incarnation;
                 (member.clone(), is_legal && member.state == MemberState::Alive)
             }
             MemberChange::Died { member, .. } => {
-                let is_legal = self.same_life(&member).state.is_live() && member.state == MemberState::Dead;
+                let is_legal = self.same_generation(&member).state.is_live() && member.state == MemberState::Dead;
                 (member, is_legal)
             }
             MemberChange::Returned(member) => {
-                let old = self.same_life(&member);
+                let old = self.same_generation(&member);
                 let is_legal = !old.state.is_live() && old.incarnation < member.incarnation;
                 (member.clone(), is_legal && member.state == MemberState::Alive)
             }
             MemberChange::Left(member) => {
-                let is_legal = self.same_life(&member).state != MemberState::Left && member.state == MemberState::Left;
+                let is_legal =
+                    self.same_generation(&member).state != MemberState::Left && member.state == MemberState::Left;
                 (member, is_legal)
             }
             MemberChange::Updated(member) => {
-                let old = self.same_life(&member);
+                let old = self.same_generation(&member);
                 // A departed member may later be reported as dead with a higher incarnation.
                 let is_legal = old.state == member.state
                     || (old.state, member.state) == (MemberState::Left, MemberState::Dead)
@@ -144,7 +145,7 @@ impl View {
         );
     }
 
-    fn same_life(&self, member: &Member) -> &Member {
+    fn same_generation(&self, member: &Member) -> &Member {
         let known = &self.0[member.id.name()];
         assert_eq!(known.id, member.id);
         known
@@ -155,13 +156,13 @@ fn members(node: &Membership) -> BTreeMap<NodeName, Member> {
     node.members().map(|member| (member.id.name().clone(), member)).collect()
 }
 
-const REPORTS: &[&str] = &["x", "y", "z"];
+const SUBJECTS: &[&str] = &["x", "y", "z"];
 
 /// Creates a node that knows three members only through others.
-fn listener() -> One {
-    let mut one = One::among(&PEERS);
-    one.introduce("a", REPORTS);
-    one
+fn listener() -> Fixture {
+    let mut fixture = Fixture::connected_to(&PEERS);
+    fixture.receive_member_info("a", SUBJECTS);
+    fixture
 }
 
 proptest! {
@@ -171,64 +172,64 @@ proptest! {
     /// idempotent.
     #[test]
     fn merge_result_does_not_depend_on_the_order(
-        claims in vec(prop_oneof![updates(REPORTS, 1), introductions(REPORTS, 2)], 1..12),
-        tellers in vec(0..3_usize, 12),
+        reports in vec(prop_oneof![updates(SUBJECTS, 1), member_infos(SUBJECTS, 2)], 1..12),
+        senders in vec(0..3_usize, 12),
         seed in any::<u64>(),
     ) {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let claims: Vec<_> = claims.into_iter().zip(tellers).collect();
-        let mut again = claims.clone();
-        again.extend(claims.iter().filter(|_| rng.bool()).cloned());
-        rng.shuffle(&mut again);
-        let (mut one, mut other) = (listener(), listener());
-        for (node, claims) in [(&mut one, &claims), (&mut other, &again)] {
-            claims.iter().for_each(|(claim, from)| node.receive(PEERS[*from], std::slice::from_ref(claim)));
+        let reports: Vec<_> = reports.into_iter().zip(senders).collect();
+        let mut shuffled = reports.clone();
+        shuffled.extend(reports.iter().filter(|_| rng.bool()).cloned());
+        rng.shuffle(&mut shuffled);
+        let (mut first, mut second) = (listener(), listener());
+        for (node, reports) in [(&mut first, &reports), (&mut second, &shuffled)] {
+            reports.iter().for_each(|(report, from)| node.receive(PEERS[*from], std::slice::from_ref(report)));
         }
-        prop_assert_eq!(members(&one.node), members(&other.node));
-        prop_assert_eq!(one.node.table.digest(), other.node.table.digest());
+        prop_assert_eq!(members(&first.node), members(&second.node));
+        prop_assert_eq!(first.node.table.digest(), second.node.table.digest());
     }
 
     /// Each event follows from the previous ones, and a subscriber to all events always has the same state as the node.
     #[test]
-    fn events_reproduce_the_member_list(steps in vec(steps(), 1..50), doubts in any::<bool>()) {
+    fn events_reproduce_the_member_list(steps in vec(steps(), 1..50), requires_suspicion in any::<bool>()) {
         let mut params = params();
         params.max_members = 6;
-        params.requires_suspicion_before_death = doubts;
-        let mut one = One::with(params, Profile::default());
+        params.requires_suspicion_before_death = requires_suspicion;
+        let mut fixture = Fixture::with(params, Profile::default());
         let mut view = View::default();
-        let now = one.now;
-        one.outputs.clear();
+        let now = fixture.now;
+        fixture.outputs.clear();
         // With periodic timers.
-        one.node = Membership::new(id("m"), Profile::default(), params, 7, now);
-        one.settle();
-        PEERS.iter().for_each(|name| one.connect(&id(name)));
+        fixture.node = Membership::new(id("m"), Profile::default(), params, 7, now);
+        fixture.settle();
+        PEERS.iter().for_each(|name| fixture.connect(&id(name)));
         for step in steps {
-            take(&mut one, step.clone());
-            one.events().into_iter().for_each(|event| view.apply(event));
-            prop_assert_eq!(&view.0, &members(&one.node), "after {:?}", step);
-            prop_assert!(one.node.member(id("m").name()).unwrap().state == MemberState::Alive);
-            let live = one.node.members().filter(|member| member.state.is_live()).count();
-            prop_assert_eq!(one.node.live(), live);
-            one.outputs.clear();
+            apply_step(&mut fixture, step.clone());
+            fixture.events().into_iter().for_each(|event| view.apply(event));
+            prop_assert_eq!(&view.0, &members(&fixture.node), "after {:?}", step);
+            prop_assert!(fixture.node.member(id("m").name()).unwrap().state == MemberState::Alive);
+            let live = fixture.node.members().filter(|member| member.state.is_live()).count();
+            prop_assert_eq!(fixture.node.live(), live);
+            fixture.outputs.clear();
         }
-        hostile::assert_bounded(&one.node);
+        hostile::assert_bounded(&fixture.node);
     }
 
     /// Two tables have the same digest if and only if they have the same live members with the same incarnations and
     /// profiles.
     #[test]
     fn digests_differ_between_sets_of_live_members(
-        one in vec((introductions(REPORTS, 2), updates(REPORTS, 1)), 0..4),
-        other in vec((introductions(REPORTS, 2), updates(REPORTS, 1)), 0..4),
+        first in vec((member_infos(SUBJECTS, 2), updates(SUBJECTS, 1)), 0..4),
+        second in vec((member_infos(SUBJECTS, 2), updates(SUBJECTS, 1)), 0..4),
     ) {
-        let tables = [one, other].map(|claims| {
-            let mut one = One::among(&PEERS);
-            for (introduction, update) in claims {
-                one.receive("a", &[introduction, update]);
+        let tables = [first, second].map(|reports| {
+            let mut fixture = Fixture::connected_to(&PEERS);
+            for (info, update) in reports {
+                fixture.receive("a", &[info, update]);
             }
-            one.node
+            fixture.node
         });
-        let [one, other] = tables.each_ref().map(|node| {
+        let [first, second] = tables.each_ref().map(|node| {
             let live = node.table.iter().filter(|(_, record)| record.is_live());
             let mut live: Vec<_> = live
                 .map(|(_, record)| (record.identity.id.clone(), record.incarnation, record.identity.version))
@@ -236,7 +237,7 @@ proptest! {
             live.sort();
             live
         });
-        prop_assert_eq!(one == other, tables[0].table.digest() == tables[1].table.digest());
-        prop_assert_eq!(one == other, tables[0].table.digests(8) == tables[1].table.digests(8));
+        prop_assert_eq!(first == second, tables[0].table.digest() == tables[1].table.digest());
+        prop_assert_eq!(first == second, tables[0].table.digests(8) == tables[1].table.digests(8));
     }
 }

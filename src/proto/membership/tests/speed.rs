@@ -8,38 +8,39 @@ fn packet(frame: &SwimFrame) -> Input {
 }
 
 /// Measures the CPU time to process these frames.
-fn receive(one: &mut One, inputs: Vec<Input>) -> Duration {
+fn receive(fixture: &mut Fixture, inputs: Vec<Input>) -> Duration {
     let start = thread_cpu_time();
     for input in inputs {
-        one.node.handle(input, one.now);
-        while one.node.poll_output().is_some() {}
+        fixture.node.handle(input, fixture.now);
+        while fixture.node.poll_output().is_some() {}
     }
     thread_cpu_time() - start
 }
 
 /// Measures the CPU time per update in a cluster of this size.
 fn cost(members: usize, updates: usize) -> Duration {
-    let mut one = One::among(&["a"]);
+    let mut fixture = Fixture::connected_to(&["a"]);
     let names: Vec<_> = (0..members).map(|n| format!("n{n}")).collect();
-    let introduce = |name: &String| packet(&SwimFrame::MemberInfo(introduction(id(name), MemberState::Alive, 0)));
-    let took = receive(&mut one, names.iter().map(introduce).collect());
-    println!("{members} members are introduced in {took:?}");
-    assert_eq!(one.node.live(), members + 2);
+    let introduce = |name: &String| packet(&SwimFrame::MemberInfo(member_info(id(name), MemberState::Alive, 0)));
+    let took = receive(&mut fixture, names.iter().map(introduce).collect());
+    println!("{members} members were added in {took:?}");
+    assert_eq!(fixture.node.live(), members + 2);
 
     // Every member is suspected and refutes the suspicion in turn.
-    let (subjects, accuser): (Vec<_>, _) = (names.iter().map(|name| short(name)).collect(), short("a"));
+    let (subjects, reporter): (Vec<_>, _) = (names.iter().map(|name| short(name)).collect(), short("a"));
     let update = |n: usize| {
         let (subject, incarnation) = (subjects[n / 2 % members], (n / 2 / members) as u64);
         packet(&match n % 2 {
-            0 => SwimFrame::Suspect { subject, incarnation, reporter: accuser },
+            0 => SwimFrame::Suspect { subject, incarnation, reporter },
             _ => SwimFrame::Alive { subject, incarnation: incarnation + 1, profile: 0 },
         })
     };
     let batch = updates / 10;
-    let costs = (0..10).map(|n| receive(&mut one, (n * batch..(n + 1) * batch).map(update).collect()) / batch as u32);
+    let costs =
+        (0..10).map(|n| receive(&mut fixture, (n * batch..(n + 1) * batch).map(update).collect()) / batch as u32);
     let best = costs.min().expect("ten batches");
     println!("{best:?} for an update of one of {members} members");
-    let counters = one.node.counters();
+    let counters = fixture.node.counters();
     assert_eq!((counters.suspicions, counters.false_positives), (updates as u64 / 2, updates as u64 / 2));
     best
 }

@@ -179,7 +179,7 @@ impl Run {
                 let Some(node) = self.pick(&gone) else { return };
                 let Some(contact) = self.pick(&self.running()) else { return };
                 let contact = self.world.name(contact);
-                self.world.begin(node, BootstrapPlan::Contacts(vec![contact]));
+                self.world.begin(node, BootstrapPlan::Seeds(vec![contact]));
                 "restart"
             }
             920..945 if !self.is_cut => {

@@ -194,7 +194,7 @@ impl World {
     /// Starts another node, which joins the first.
     pub(super) fn add(&mut self) -> usize {
         let place = self.nodes.len();
-        let plan = if place == 0 { BootstrapPlan::Found } else { BootstrapPlan::Contacts(vec![self.names[0].clone()]) };
+        let plan = if place == 0 { BootstrapPlan::Found } else { BootstrapPlan::Seeds(vec![self.names[0].clone()]) };
         self.add_with(plan)
     }
 
@@ -218,7 +218,7 @@ impl World {
         let time = (self.now - self.start).as_micros() as u64;
         self.generations[node] = time.max(self.generations[node] + 1);
         let id = NodeId::new(self.names[node].clone(), self.generations[node]);
-        let contacts = if let BootstrapPlan::Contacts(names) = &plan { names.clone() } else { Vec::new() };
+        let contacts = if let BootstrapPlan::Seeds(names) = &plan { names.clone() } else { Vec::new() };
         let mut setup = setup(plan);
         (self.tune)(&mut setup);
         let services = Services::new(id.clone(), setup, self.rng.u64(..), self.now);
@@ -265,7 +265,7 @@ impl World {
 
     pub(super) fn restart(&mut self, node: usize) {
         let other = usize::from(node == 0);
-        let plan = BootstrapPlan::Contacts(vec![self.names[other].clone()]);
+        let plan = BootstrapPlan::Seeds(vec![self.names[other].clone()]);
         self.begin(node, plan);
     }
 

@@ -240,7 +240,7 @@ fn five_nodes_with_mutual_seeds_form_one_cluster() {
         let names: Vec<NodeName> = (0..5).map(|n| NodeName::parse(&format!("n{n:02}@h:1")).unwrap()).collect();
         for own in 0..5 {
             let others = names.iter().enumerate().filter(|(n, _)| *n != own).map(|(_, name)| name.clone());
-            world.add_with(BootstrapPlan::Contacts(others.collect()));
+            world.add_with(BootstrapPlan::Seeds(others.collect()));
         }
         world.run_until("all are ready", 10, |world| world.all().all(|process| process.is_ready));
         let mailboxes: Vec<u64> = (0..5).map(|node| world.open(node)).collect();
@@ -810,7 +810,7 @@ fn new_cluster(seed: u64, plans: impl IntoIterator<Item = BootstrapPlan>) -> Wor
 
 fn joining_the_first(count: usize) -> impl Iterator<Item = BootstrapPlan> {
     let first = NodeName::parse("n00@h:1").unwrap();
-    let others = std::iter::repeat_n(BootstrapPlan::Contacts(vec![first]), count - 1);
+    let others = std::iter::repeat_n(BootstrapPlan::Seeds(vec![first]), count - 1);
     std::iter::once(BootstrapPlan::Found).chain(others)
 }
 

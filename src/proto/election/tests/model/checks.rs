@@ -14,26 +14,26 @@ fn set(version: u64, locals: &str, previous: Option<&str>) -> Voters {
     Voters::new(version, names(locals), previous.map(names), None).unwrap()
 }
 
-fn rules(all: &'static str, terms: u64, crashes: u32) -> Rules {
-    Rules {
+fn model(all: &'static str, max_term: u64, crashes: u32) -> Model {
+    Model {
         all,
         names: names(all),
         sets: vec![set(1, all, None)],
-        standing: all,
+        candidates: all,
         params: untimed(),
-        terms,
+        max_term,
         crashes,
         crashing: all,
         rates: vec![],
         time: 0,
-        beats: 1,
+        max_heartbeats: 1,
         is_disk_slow: false,
-        is_lean: true,
-        hands_over: false,
-        acts: false,
-        seeks: None,
+        prunes_messages: true,
+        has_transfers: false,
+        has_actions: false,
+        expected_violation: None,
         has_fence: true,
-        begins: false,
+        starts_in_recovery: false,
     }
 }
 
@@ -43,77 +43,82 @@ fn is_large() -> bool {
 }
 
 /// Number of states after which a search for violations stops, unless `LONG_TESTS` is set.
-const STATES: usize = 5_000;
+const MAX_STATES: usize = 5_000;
 
 /// Writes directly to standard error, because the test harness hides the output of passing tests.
-fn receive(figure: fmt::Arguments<'_>) {
+fn print_result(figure: fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr(), "{figure}");
 }
 
 /// Searches the model and checks that there is no violation.
-fn holds(what: &str, rules: Rules) {
-    let found = rules.search(if is_long() { usize::MAX } else { STATES });
-    receive(format_args!("{what}: {} states, {} deep", found.states, found.depth));
-    if let Some((rule, steps)) = found.violation {
-        panic!("{what}: {rule} after {steps:#?}");
+fn assert_safe(description: &str, model: Model) {
+    let result = model.search(if is_long() { usize::MAX } else { MAX_STATES });
+    print_result(format_args!("{description}: {} states, depth {}", result.states, result.depth));
+    if let Some((rule, steps)) = result.violation {
+        panic!("{description}: {rule} after {steps:#?}");
     }
-    assert!(found.has_succession || !is_long(), "{what}: no leader follows another");
+    assert!(result.has_succession || !is_long(), "{description}: no leader follows another");
 }
 
 /// Searches for the shortest sequence of events that leads to the expected violation.
-fn breaks(what: &str, flaw: Option<Mutation>, mut rules: Rules, how: &'static str) {
-    rules.params.flaw = flaw;
-    rules.seeks = Some(how);
-    let found = rules.search(usize::MAX);
-    let (broken, steps) = found.violation.unwrap_or_else(|| panic!("{what} breaks nothing"));
-    receive(format_args!("{what}: {how} after {} steps, {} states", steps.len(), found.states));
-    assert_eq!(broken, how, "{what}: {steps:#?}");
+fn assert_violation(description: &str, mutation: Option<Mutation>, mut model: Model, rule: &'static str) {
+    model.params.mutation = mutation;
+    model.expected_violation = Some(rule);
+    let result = model.search(usize::MAX);
+    let (violated_rule, steps) = result.violation.unwrap_or_else(|| panic!("{description}: no violation was found"));
+    print_result(format_args!("{description}: {rule} after {} steps, {} states", steps.len(), result.states));
+    assert_eq!(violated_rule, rule, "{description}: {steps:#?}");
 }
 
-/// As [`breaks`], for searches of tens of thousands of states. Does nothing unless `LONG_TESTS` is set.
-fn breaks_late(what: &str, flaw: Option<Mutation>, rules: Rules, how: &'static str) {
+/// As [`assert_violation`], for searches of tens of thousands of states. Does nothing unless `LONG_TESTS` is set.
+fn assert_violation_if_long(description: &str, mutation: Option<Mutation>, model: Model, rule: &'static str) {
     if is_long() {
-        breaks(what, flaw, rules, how);
+        assert_violation(description, mutation, model, rule);
     }
 }
 
 #[test]
 fn each_term_has_at_most_one_leader() {
-    holds("three voters, two terms", rules("abc", 2, 0));
-    holds("three voters, two terms, one restart", rules("abc", 2, 1));
-    holds("five voters, one term", rules("abcde", 1, 0));
-    let slow = Rules { is_disk_slow: true, standing: "ab", crashing: "c", ..rules("abc", 1, 1) };
-    holds("three voters, one term, one restart while the disk is slow", slow.clone());
+    assert_safe("three voters, two terms", model("abc", 2, 0));
+    assert_safe("three voters, two terms, one restart", model("abc", 2, 1));
+    assert_safe("five voters, one term", model("abcde", 1, 0));
+    let slow = Model { is_disk_slow: true, candidates: "ab", crashing: "c", ..model("abc", 1, 1) };
+    assert_safe("three voters, one term, one restart while the disk is slow", slow.clone());
 
-    let twice = "two leaders by one token";
-    breaks("a voter that votes twice", Some(Mutation::DoubleVote), rules("abc", 2, 0), twice);
-    breaks("a vote forgotten at a step down", Some(Mutation::ForgottenVote), rules("abc", 2, 0), twice);
-    breaks("a quorum of those who answer", Some(Mutation::LiveQuorum), rules("abc", 2, 0), twice);
-    breaks("a vote said before it is written", Some(Mutation::EarlyMessage), slow, twice);
+    let two_leaders = "two leaders with the same token";
+    assert_violation("a voter that votes twice", Some(Mutation::DoubleVote), model("abc", 2, 0), two_leaders);
+    assert_violation("a vote forgotten at a step down", Some(Mutation::ForgottenVote), model("abc", 2, 0), two_leaders);
+    assert_violation("a quorum of the responding voters", Some(Mutation::LiveQuorum), model("abc", 2, 0), two_leaders);
+    assert_violation("a vote sent before it is written", Some(Mutation::EarlyMessage), slow, two_leaders);
 }
 
-/// Returns the rules for voters without disks. All start together, and a restarted one has forgotten its state.
-fn diskless(all: &'static str, standing: &'static str, terms: u64, crashes: u32) -> Rules {
+/// Returns the model for voters without disks. All start together, and a restarted one has forgotten its state.
+fn diskless(all: &'static str, candidates: &'static str, max_term: u64, crashes: u32) -> Model {
     let sets = vec![Voters::new(1, names(all), None, Some(1)).unwrap()];
-    Rules { sets, standing, ..rules(all, terms, crashes) }
+    Model { sets, candidates, ..model(all, max_term, crashes) }
 }
 
 #[test]
 fn diskless_voters_elect_one_leader_per_term() {
-    holds("three voters without disks, one term, one restart", diskless("abc", "ab", 1, 1));
-    let five = || Rules { crashing: "c", beats: 0, ..diskless("abcde", "ab", 1, 1) };
-    holds("five voters without disks, one term, one restart", five());
+    assert_safe("three voters without disks, one term, one restart", diskless("abc", "ab", 1, 1));
+    let five = || Model { crashing: "c", max_heartbeats: 0, ..diskless("abcde", "ab", 1, 1) };
+    assert_safe("five voters without disks, one term, one restart", five());
     // The voters start in a term that is the sum of their generations.
-    let begins = Rules { begins: true, crashing: "c", beats: 0, ..diskless("abc", "ab", 4, u32::from(is_large())) };
-    holds("three voters without disks that begin together", begins);
-    let twice = "two leaders by one token";
-    breaks("a voter that has forgotten and only waits", Some(Mutation::WaitOnly), diskless("abc", "ab", 1, 1), twice);
-    breaks_late("votes that count whatever has become of the voter", Some(Mutation::NoGenerations), five(), twice);
+    let starts_in_recovery = Model {
+        starts_in_recovery: true,
+        crashing: "c",
+        max_heartbeats: 0,
+        ..diskless("abc", "ab", 4, u32::from(is_large()))
+    };
+    assert_safe("three voters without disks that start together", starts_in_recovery);
+    let two_leaders = "two leaders with the same token";
+    assert_violation("a restart without recovery", Some(Mutation::WaitOnly), diskless("abc", "ab", 1, 1), two_leaders);
+    assert_violation_if_long("votes of ended generations count", Some(Mutation::NoGenerations), five(), two_leaders);
 }
 
-/// Returns the rules for a lease of three ticks with clocks that may deviate by a third: a leader relies on two ticks
+/// Returns the model for a lease of three ticks with clocks that may deviate by a third: a leader relies on two ticks
 /// of its own clock, and a voter waits for four.
-fn leases(standing: &'static str, time: u32) -> Rules {
+fn leases(candidates: &'static str, time: u32) -> Model {
     let tick = |ticks| Duration::from_millis(ticks);
     let params = Params {
         heartbeat: tick(1),
@@ -122,58 +127,68 @@ fn leases(standing: &'static str, time: u32) -> Rules {
         priority_delay: Duration::ZERO,
         lease_duration: tick(2),
         promise_duration: tick(4),
-        began: Duration::ZERO,
-        flaw: None,
+        clock_origin: Duration::ZERO,
+        mutation: None,
         skips_pre_vote: true,
     };
-    Rules { params, standing, rates: vec![vec![1, 2, 2]], time, ..rules("abc", 2, 0) }
+    Model { params, candidates, rates: vec![vec![1, 2, 2]], time, ..model("abc", 2, 0) }
 }
 
 #[test]
 fn leases_of_two_leaders_do_not_overlap() {
-    holds("leases, clocks from 0 to 6", leases("ab", 3));
+    assert_safe("leases, clocks from 0 to 6", leases("ab", 3));
     let rates = [[1, 1, 1], [1, 1, 2], [1, 2, 1], [1, 2, 2], [2, 1, 1], [2, 1, 2], [2, 2, 1], [2, 2, 2]];
     let rates = rates.map(Vec::from).into();
-    holds(
+    assert_safe(
         "leases, clocks from 0 to 4 at rates of 1 and 2",
-        Rules { rates, ..leases("ab", if is_large() { 3 } else { 2 }) },
+        Model { rates, ..leases("ab", if is_large() { 3 } else { 2 }) },
     );
-    let overlap = "two leases at one time";
-    breaks_late("a lease that counts from the answer", Some(Mutation::LeaseFromReceipt), leases("ab", 3), overlap);
-    let restart = || Rules { crashes: 1, crashing: "c", ..leases("ab", 1) };
-    holds("leases, and one restart", restart());
-    breaks_late("a promise forgotten by a restart", Some(Mutation::ForgottenPromise), restart(), overlap);
+    let overlap = "overlapping leases";
+    assert_violation_if_long(
+        "a lease that counts from the response",
+        Some(Mutation::LeaseFromReceipt),
+        leases("ab", 3),
+        overlap,
+    );
+    let restart = || Model { crashes: 1, crashing: "c", ..leases("ab", 1) };
+    assert_safe("leases, and one restart", restart());
+    assert_violation_if_long("a promise forgotten by a restart", Some(Mutation::ForgottenPromise), restart(), overlap);
     // The rates of the clocks differ by more than the configured drift.
-    let worse = Rules { rates: vec![vec![1, 4, 4]], ..leases("ab", 2) };
-    breaks_late("clocks worse than was reckoned with", None, worse, overlap);
-    let handed = || Rules { hands_over: true, ..leases("ab", 0) };
-    holds("leases that are handed over", handed());
-    breaks("a leader that hands over and goes on", Some(Mutation::ClaimsOn), handed(), overlap);
+    let drifting = Model { rates: vec![vec![1, 4, 4]], ..leases("ab", 2) };
+    assert_violation_if_long("clocks that exceed the configured drift", None, drifting, overlap);
+    let transfers = || Model { has_transfers: true, ..leases("ab", 0) };
+    assert_safe("leases, and a transfer", transfers());
+    assert_violation(
+        "a leader that keeps leading after a transfer",
+        Some(Mutation::LeadsAfterTransfer),
+        transfers(),
+        overlap,
+    );
 }
 
 #[test]
 fn fence_rejects_actions_of_previous_leaders() {
-    let acts = || Rules { acts: true, hands_over: true, ..leases("ab", 0) };
-    holds("a leader that checks, and acts later", acts());
-    let without = Rules { has_fence: false, ..acts() };
-    breaks("a resource without a fence", None, without, "a resource took a lesser token");
+    let has_actions = || Model { has_actions: true, has_transfers: true, ..leases("ab", 0) };
+    assert_safe("a leader that checks, and acts later", has_actions());
+    let without = Model { has_fence: false, ..has_actions() };
+    assert_violation("a resource without a fence", None, without, "a resource accepted a stale token");
 }
 
 #[test]
 fn leases_do_not_overlap_when_voter_set_changes() {
-    let change = |from: &str, to: &str, previous| Rules {
+    let change = |from: &str, to: &str, previous| Model {
         sets: vec![set(1, from, None), set(2, to, previous)],
         names: names("abcd"),
         all: "abcd",
-        standing: "bd",
+        candidates: "bd",
         rates: vec![vec![2, 1, 2, 2]],
         ..leases("bd", if is_large() { 3 } else { 2 })
     };
-    holds("three voters become four", change("abc", "abcd", None));
-    holds("four voters become three", change("abcd", "abd", None));
+    assert_safe("three voters become four", change("abc", "abcd", None));
+    assert_safe("four voters become three", change("abcd", "abd", None));
     // The old leader may be `c`, which is not in the new set and has the slow clock.
     let replaced = change("abc", "abd", Some("abc"));
-    holds("one of three is replaced", Rules { standing: "cd", rates: vec![vec![2, 2, 1, 2]], ..replaced });
-    let apart = change("abc", "abd", None);
-    breaks_late("sets without a version", Some(Mutation::NoVersion), apart, "two leases at one time");
+    assert_safe("one of three is replaced", Model { candidates: "cd", rates: vec![vec![2, 2, 1, 2]], ..replaced });
+    let conflicting = change("abc", "abd", None);
+    assert_violation_if_long("sets without a version", Some(Mutation::NoVersion), conflicting, "overlapping leases");
 }

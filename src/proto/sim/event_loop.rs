@@ -5,20 +5,22 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::clock::{Time, nanos};
-use super::connections::{EndState, Payload, REDIALS, SimConnectionId};
-use super::machine::{Id, Input, Machine, Output, Path, Rank, Seen, State, Transport, Unlinked, What};
+use super::connections::{DIAL_SEND_TIMES, EndState, Payload, SimConnectionId};
+use super::machine::{
+    Change, DisconnectKind, Id, Input, Machine, MemberStatus, Output, Path, Priority, State, Transport,
+};
 use super::network::{Dropped, mix};
 use super::report::Fault;
-use super::{Breach, Dial, Phase, Sim, digest_of};
+use super::{Dial, Phase, Sim, ViolationKind, digest_of};
 
-/// A planned event.
+/// A scheduled event.
 #[derive(Debug)]
 pub(super) enum Event {
     Work {
         node: u32,
         work: Work,
     },
-    Thaw {
+    Unfreeze {
         node: u32,
     },
     Unblock {
@@ -32,11 +34,11 @@ pub(super) enum Event {
     Idle {
         connection: SimConnectionId,
     },
-    Flow {
-        flow: usize,
+    Traffic {
+        index: usize,
     },
-    /// A node may no longer consider a contact live.
-    Again {
+    /// Dials a seed node again unless the node considers it live.
+    RedialSeed {
         node: u32,
         to: u32,
     },
@@ -62,17 +64,17 @@ pub(super) enum Work {
         sent: Time,
         payload: Payload,
     },
-    Unlinked {
+    UdpDatagram {
         from: Id,
         packet: Bytes,
     },
     /// First flight of a handshake.
-    Hello {
+    HandshakeRequest {
         from: Id,
         dial: u64,
     },
     /// Second flight, which accepts the connection.
-    Answer {
+    HandshakeResponse {
         from: Id,
         dial: u64,
     },
@@ -82,7 +84,7 @@ pub(super) enum Work {
         dial: u64,
     },
     /// Checks for an acknowledgement.
-    Look {
+    CheckAck {
         connection: SimConnectionId,
         end: usize,
     },
@@ -94,74 +96,74 @@ pub(super) enum Work {
     Close {
         connection: SimConnectionId,
         end: usize,
-        why: Unlinked,
+        reason: DisconnectKind,
     },
-    Contact {
+    DialSeed {
         to: u32,
     },
-    /// Checks whether all streams have been delivered.
-    Depart {
-        tries: u32,
+    /// Stops a leaving node once its streams have been delivered.
+    FinishLeave {
+        attempts: u32,
     },
 }
 
 impl Work {
-    /// Whether the network delivered the packet.
-    fn is_from_afar(&self) -> bool {
+    /// Returns whether the work is a packet from the network, as opposed to a local timer.
+    fn is_incoming_packet(&self) -> bool {
         match self {
             Self::Datagram { .. }
             | Self::Stream { .. }
-            | Self::Unlinked { .. }
-            | Self::Hello { .. }
-            | Self::Answer { .. }
+            | Self::UdpDatagram { .. }
+            | Self::HandshakeRequest { .. }
+            | Self::HandshakeResponse { .. }
             | Self::Close { .. } => true,
             Self::Timer { .. }
             | Self::Redial { .. }
-            | Self::Look { .. }
+            | Self::CheckAck { .. }
             | Self::Resend { .. }
-            | Self::Contact { .. }
-            | Self::Depart { .. } => false,
+            | Self::DialSeed { .. }
+            | Self::FinishLeave { .. } => false,
         }
     }
 }
 
 /// Maximum interval between checks for an acknowledgement while data is outstanding.
-const MAX_LOOK: Duration = Duration::from_secs(3);
+const MAX_ACK_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// The first check happens after two round trips and this time, the maximum acknowledgement delay of QUIC.
 const ACK_DELAY: Duration = Duration::from_millis(25);
-const MIN_RESEND: Duration = Duration::from_millis(200);
-/// Number of times that a leaving node waits for its streams, [`MIN_RESEND`] each time.
-const DEPART_TRIES: u32 = 10;
+const MIN_RESEND_DELAY: Duration = Duration::from_millis(200);
+/// Number of times that a leaving node waits for its streams, [`MIN_RESEND_DELAY`] each time.
+const MAX_LEAVE_ATTEMPTS: u32 = 10;
 
 impl<M: Machine> Sim<M> {
     /// Runs all events that are due until the given time.
     pub(super) fn run_to(&mut self, limit: Time) {
-        while let Some((at, event)) = self.agenda.next(limit) {
+        while let Some((at, event)) = self.queue.next(limit) {
             self.now = at;
             self.report.events += 1;
-            self.fold(at);
+            self.add_to_trace(at);
             match event {
                 Event::Work { node, work } => self.deliver(node, work),
-                Event::Thaw { node } => self.thaw(node),
+                Event::Unfreeze { node } => self.unfreeze(node),
                 Event::Unblock { node } => self.unblock(node),
                 Event::Wake { node } => self.wake(node),
-                Event::Idle { connection } => self.idle(connection),
-                Event::Flow { flow } => self.flow_on(flow),
-                Event::Again { node, to } => self.contact_again(node, to),
+                Event::Idle { connection } => self.on_idle_timer(connection),
+                Event::Traffic { index } => self.send_traffic(index),
+                Event::RedialSeed { node, to } => self.redial_seed(node, to),
             }
             if self.settings.rules.is_some() {
-                self.check_on();
+                self.check_rules();
             }
         }
         self.now = limit;
     }
 
-    fn fold(&mut self, value: u64) {
+    fn add_to_trace(&mut self, value: u64) {
         self.trace = mix(self.trace ^ value);
     }
 
-    fn plan(&mut self, at: Time, node: u32, work: Work) {
-        self.agenda.plan(at, Event::Work { node, work });
+    fn schedule(&mut self, at: Time, node: u32, work: Work) {
+        self.queue.schedule(at, Event::Work { node, work });
     }
 
     /// Gives work to a node, or appends it to its backlog.
@@ -171,64 +173,64 @@ impl<M: Machine> Sim<M> {
         if this.phase != Phase::Running {
             // The process has ended, so its timers and incoming packets are dropped.
             if let Work::Datagram { connection, end, .. } | Work::Stream { connection, end, .. } = work {
-                self.unacknowledged(connection, 1 - end);
+                self.schedule_ack_check(connection, 1 - end);
             }
             return;
         }
-        if this.frozen_until.is_some() || this.blocked_until.is_some() && work.is_from_afar() {
-            self.report.faults.note(Fault::HeldUp);
-            return self.hold(node, work);
+        if this.frozen_until.is_some() || this.blocked_until.is_some() && work.is_incoming_packet() {
+            self.report.faults.record(Fault::Deferred);
+            return self.defer(node, work);
         }
         let is_busy = this.blocked_until.is_none() && !this.inbox.is_empty() || this.busy_until > now;
         if is_busy {
-            self.report.faults.note(Fault::Slowed);
-            self.hold(node, work);
-            return self.plan_wake(node);
+            self.report.faults.record(Fault::Slowed);
+            self.defer(node, work);
+            return self.schedule_wake(node);
         }
         self.perform(node, work);
         let this = &mut self.nodes[node as usize];
-        this.busy_until = now + this.service;
+        this.busy_until = now + this.processing_time;
     }
 
     /// Appends work to the backlog of a node that cannot do it now.
-    fn hold(&mut self, node: u32, mut work: Work) {
+    fn defer(&mut self, node: u32, mut work: Work) {
         if let Work::Datagram { connection, end, ticket, packet, .. } = &mut work
             && let Some(open) = self.connections.get(*connection)
         {
-            let (number, lost_race) = open.ends[*end].backlog.push(packet.len());
+            let (number, dropped) = open.ends[*end].backlog.push(packet.len());
             *ticket = Some(number);
-            (0..lost_race).for_each(|_| self.report.faults.note(Fault::Overflowed));
+            (0..dropped).for_each(|_| self.report.faults.record(Fault::Overflowed));
         }
         if let Work::Datagram { connection, end, .. } | Work::Stream { connection, end, .. } = &work {
-            self.unacknowledged(*connection, 1 - *end);
+            self.schedule_ack_check(*connection, 1 - *end);
         }
         self.nodes[node as usize].inbox.push_back(work);
     }
 
-    fn plan_wake(&mut self, node: u32) {
+    fn schedule_wake(&mut self, node: u32) {
         let this = &mut self.nodes[node as usize];
-        if !this.is_wake_planned {
-            this.is_wake_planned = true;
-            self.agenda.plan(this.busy_until.max(self.now), Event::Wake { node });
+        if !this.is_wake_scheduled {
+            this.is_wake_scheduled = true;
+            self.queue.schedule(this.busy_until.max(self.now), Event::Wake { node });
         }
     }
 
     fn wake(&mut self, node: u32) {
         let this = &mut self.nodes[node as usize];
-        this.is_wake_planned = false;
+        this.is_wake_scheduled = false;
         if this.phase != Phase::Running || this.frozen_until.is_some() || this.blocked_until.is_some() {
             return;
         }
         if let Some(work) = this.inbox.pop_front() {
-            this.busy_until = self.now + this.service;
+            this.busy_until = self.now + this.processing_time;
             self.perform(node, work);
         }
         if !self.nodes[node as usize].inbox.is_empty() {
-            self.plan_wake(node);
+            self.schedule_wake(node);
         }
     }
 
-    fn thaw(&mut self, node: u32) {
+    fn unfreeze(&mut self, node: u32) {
         let this = &mut self.nodes[node as usize];
         if this.frozen_until.is_none_or(|until| until > self.now) {
             return;
@@ -244,7 +246,7 @@ impl<M: Machine> Sim<M> {
             let is_first = |work: &Work| matches!(work, Work::Timer { .. }) == timers_first;
             this.inbox.make_contiguous().sort_by_key(|work| !is_first(work));
         }
-        self.check.set_late(node, self.nodes[node as usize].service > 0, self.now);
+        self.checker.set_late(node, self.nodes[node as usize].processing_time > 0, self.now);
         self.catch_up(node);
     }
 
@@ -262,8 +264,8 @@ impl<M: Machine> Sim<M> {
         if this.frozen_until.is_some() || this.blocked_until.is_some() {
             return;
         }
-        if self.nodes[node as usize].service > 0 {
-            return self.plan_wake(node);
+        if self.nodes[node as usize].processing_time > 0 {
+            return self.schedule_wake(node);
         }
         while let Some(work) = self.nodes[node as usize].inbox.pop_front() {
             self.perform(node, work);
@@ -272,20 +274,20 @@ impl<M: Machine> Sim<M> {
 
     fn perform(&mut self, node: u32, work: Work) {
         match work {
-            Work::Timer { at } => self.timer(node, at),
+            Work::Timer { at } => self.on_timer(node, at),
             Work::Datagram { connection, end, sent, ticket, packet } => {
-                self.datagram(connection, end, sent, ticket, packet)
+                self.on_datagram(connection, end, sent, ticket, packet)
             }
-            Work::Stream { connection, end, sent, payload } => self.stream(connection, end, sent, payload),
-            Work::Unlinked { from, packet } => self.packet(from, node, Transport::Unlinked, packet),
-            Work::Hello { from, dial } => self.hello(from, node, dial),
-            Work::Answer { from, dial } => self.answer(node, from, dial),
+            Work::Stream { connection, end, sent, payload } => self.on_stream_data(connection, end, sent, payload),
+            Work::UdpDatagram { from, packet } => self.deliver_packet(from, node, Transport::Udp, packet),
+            Work::HandshakeRequest { from, dial } => self.on_handshake_request(from, node, dial),
+            Work::HandshakeResponse { from, dial } => self.on_handshake_response(node, from, dial),
             Work::Redial { to, dial } => self.redial(node, to, dial),
-            Work::Look { connection, end } => self.look(connection, end),
+            Work::CheckAck { connection, end } => self.check_ack(connection, end),
             Work::Resend { connection, end } => self.resend(connection, end),
-            Work::Close { connection, end, why } => self.close_end(connection, end, why),
-            Work::Contact { to } => self.contact(node, to),
-            Work::Depart { tries } => self.depart(node, tries),
+            Work::Close { connection, end, reason } => self.close_end(connection, end, reason),
+            Work::DialSeed { to } => self.dial_seed(node, to),
+            Work::FinishLeave { attempts } => self.finish_leave(node, attempts),
         }
     }
 
@@ -298,7 +300,7 @@ impl<M: Machine> Sim<M> {
         }
     }
 
-    fn timer(&mut self, node: u32, at: Time) {
+    fn on_timer(&mut self, node: u32, at: Time) {
         let clock = self.clock_of(node);
         let this = &mut self.nodes[node as usize];
         if this.timer != Some(at) {
@@ -306,16 +308,16 @@ impl<M: Machine> Sim<M> {
         }
         this.timer = None;
         if at < self.now {
-            self.report.faults.note(Fault::LateTimer);
+            self.report.faults.record(Fault::LateTimer);
         }
         let now = clock.at(self.now);
         let Some(machine) = &mut this.machine else { return };
         if machine.poll_timeout().is_some_and(|due| due <= now) {
             if !this.received.is_empty() {
-                for peer in machine.judged(now) {
+                for peer in machine.probes_about_to_fail(now) {
                     if let Some(received) = this.received.get(&peer.node) {
                         machine.handle(Input::PeerActive { peer, at: clock.at(*received) }, now);
-                        self.report.faults.note(Fault::PeerActive);
+                        self.report.faults.record(Fault::PeerActive);
                     }
                 }
             }
@@ -324,75 +326,75 @@ impl<M: Machine> Sim<M> {
         self.drain(node);
     }
 
-    /// Plans the next timer of a node, unless an earlier one is planned. That one plans the next.
-    pub(super) fn plan_timer(&mut self, node: u32) {
+    /// Schedules the next timer of a node, unless an earlier one is scheduled.
+    pub(super) fn schedule_timer(&mut self, node: u32) {
         let clock = self.clock_of(node);
         let this = &mut self.nodes[node as usize];
         let Some(due) = this.machine.as_ref().and_then(Machine::poll_timeout) else { return };
         // A machine whose timer is always due must not stop the clock.
-        let at = clock.when(due).max(self.now + 1);
-        if this.timer.is_none_or(|planned| at < planned) {
+        let at = clock.time_of(due).max(self.now + 1);
+        if this.timer.is_none_or(|scheduled| at < scheduled) {
             this.timer = Some(at);
-            self.plan(at, node, Work::Timer { at });
+            self.schedule(at, node, Work::Timer { at });
         }
     }
 
     /// Executes the outputs of a machine.
     pub(super) fn drain(&mut self, node: u32) {
-        let mut is_over = false;
+        let mut has_left = false;
         while let Some(output) = self.nodes[node as usize].machine.as_mut().and_then(Machine::poll_output) {
             match output {
                 Output::Send { to, transport, priority, packet } => self.send(node, to, transport, priority, packet),
                 Output::Dial { node: to } => self.dial(node, to),
-                Output::Event { what, seen } => self.event(node, what, seen),
-                Output::Fact { body } => self.publication(node, &body),
-                Output::Renewed { generation } => self.renew(node, generation),
+                Output::Event { change, status } => self.on_member_event(node, change, status),
+                Output::Publication { body } => self.record_arrival(node, &body),
+                Output::GenerationRaised { generation } => self.raise_generation(node, generation),
                 Output::Superseded => {
-                    self.report.faults.note(Fault::Superseded);
+                    self.report.faults.record(Fault::Superseded);
                     // Each name has at most one running process.
                     self.handle(node, Input::NotSuperseded);
                 }
-                Output::LeaveSent => is_over = true,
+                Output::LeaveSent => has_left = true,
             }
         }
         if self.settings.rules.is_some()
             && let Some(score) = self.nodes[node as usize].machine.as_ref().map(Machine::score)
-            && let Err(breach) = self.check.score(score)
+            && let Err(kind) = self.checker.score(score)
         {
-            self.breach(breach, self.id(node), format!("{score}"));
+            self.report_violation(kind, self.id(node), format!("{score}"));
         }
-        if is_over {
-            return self.depart(node, DEPART_TRIES);
+        if has_left {
+            return self.finish_leave(node, MAX_LEAVE_ATTEMPTS);
         }
-        self.plan_timer(node);
+        self.schedule_timer(node);
     }
 
-    fn event(&mut self, node: u32, what: What, seen: Seen) {
+    fn on_member_event(&mut self, node: u32, change: Change, status: MemberStatus) {
         let observer = self.id(node);
-        self.fold(u64::from(node) << 32 | u64::from(seen.id.node));
-        self.fold(seen.incarnation << 8 | seen.state as u64);
-        let before = self.check.pictures[node as usize].digest;
+        self.add_to_trace(u64::from(node) << 32 | u64::from(status.id.node));
+        self.add_to_trace(status.incarnation << 8 | status.state as u64);
+        let before = self.checker.views[node as usize].digest;
         let is_leaving = self.nodes[node as usize].is_leaving;
-        let held = self.check.pictures[node as usize].get(seen.id.node);
-        if let Err(breach) = self.check.event(observer, what, seen, is_leaving, self.now)
+        let entry = self.checker.views[node as usize].get(status.id.node);
+        if let Err(kind) = self.checker.event(observer, change, status, is_leaving, self.now)
             && self.settings.rules.is_some()
         {
-            self.breach(breach, observer, format!("{what:?} {seen:?} after {held:?}"));
+            self.report_violation(kind, observer, format!("{change:?} {status:?} after {entry:?}"));
         }
-        let picture = &self.check.pictures[node as usize];
-        self.report.view_sizes.insert(picture.live);
-        self.divergence.replace(before, picture.digest, self.now);
-        let gone = |generation| Id { node: seen.id.node, generation };
-        match what {
-            What::Died => {
-                self.judge(observer, seen.id);
-                self.report.given_up(node, seen.id, self.now);
-                self.end_session(node, seen.id);
+        let view = &self.checker.views[node as usize];
+        self.report.view_sizes.insert(view.live);
+        self.divergence.replace(before, view.digest, self.now);
+        let with_generation = |generation| Id { node: status.id.node, generation };
+        match change {
+            Change::Died => {
+                self.record_death(observer, status.id);
+                self.report.record_detection(node, status.id, self.now);
+                self.end_session(node, status.id);
             }
-            What::Left => self.report.given_up(node, seen.id, self.now),
-            What::Replaced { old } => self.report.given_up(node, gone(old), self.now),
-            What::Returned => self.report.flaps += 1,
-            What::Suspected => self.report.suspicions += 1,
+            Change::Left => self.report.record_detection(node, status.id, self.now),
+            Change::Superseded { old } => self.report.record_detection(node, with_generation(old), self.now),
+            Change::Returned => self.report.flaps += 1,
+            Change::Suspected => self.report.suspicions += 1,
             _ => {}
         }
     }
@@ -401,30 +403,30 @@ impl<M: Machine> Sim<M> {
     fn end_session(&mut self, node: u32, peer: Id) {
         let Some(&(connection, end)) = self.nodes[node as usize].connections.get(&peer.node) else { return };
         if self.connections.get(connection).is_some_and(|open| open.ends[1 - end].id == peer) {
-            self.notify(connection, end, Unlinked::Lost);
-            self.close_end(connection, end, Unlinked::Asked);
+            self.send_close(connection, end, DisconnectKind::Lost);
+            self.close_end(connection, end, DisconnectKind::Requested);
         }
     }
 
     /// Records a declared death. It is a false positive if the process is running.
-    fn judge(&mut self, observer: Id, id: Id) {
+    fn record_death(&mut self, observer: Id, id: Id) {
         let subject = &self.nodes[id.node as usize];
-        let is_alive =
-            subject.phase == Phase::Running && (subject.born..=subject.id.generation).contains(&id.generation);
+        let is_alive = subject.phase == Phase::Running
+            && (subject.first_generation..=subject.id.generation).contains(&id.generation);
         if !is_alive || subject.is_leaving {
             return;
         }
         self.report.false_positives += 1;
-        if !subject.is_tainted {
+        if !subject.is_faulty {
             self.report.false_positives_healthy += 1;
-            if !self.nodes[observer.node as usize].is_tainted {
+            if !self.nodes[observer.node as usize].is_faulty {
                 self.report.false_positives_among_healthy += 1;
                 self.report.healthy_removed.insert(id.node);
             }
         }
     }
 
-    fn publication(&mut self, node: u32, body: &[u8]) {
+    fn record_arrival(&mut self, node: u32, body: &[u8]) {
         let Ok(number) = body.try_into().map(u64::from_be_bytes) else { return };
         if let Some(spread) = self.report.publications.get_mut(number as usize).filter(|spread| spread.origin != node) {
             spread.arrivals.push(Duration::from_nanos(self.now) - spread.at);
@@ -432,56 +434,60 @@ impl<M: Machine> Sim<M> {
     }
 
     /// Changes the generation of a running process.
-    fn renew(&mut self, node: u32, generation: u32) {
+    fn raise_generation(&mut self, node: u32, generation: u32) {
         let this = &mut self.nodes[node as usize];
         let old = this.id;
         this.id.generation = generation;
-        self.truth ^= digest_of(old) ^ digest_of(this.id);
-        self.report.faults.note(Fault::Renewed);
+        self.expected_digest ^= digest_of(old) ^ digest_of(this.id);
+        self.report.faults.record(Fault::GenerationRaised);
     }
 
     /// Ends a leaving process. Its connections are closed once its streams have been delivered or have timed out.
-    fn depart(&mut self, node: u32, tries: u32) {
+    fn finish_leave(&mut self, node: u32, attempts: u32) {
         let connections = self.nodes[node as usize].connections.values();
         let is_held_back = |(connection, end): &(SimConnectionId, usize)| {
             self.connections.get(*connection).is_some_and(|open| !open.ends[*end].stream.is_empty())
         };
-        if tries > 0 && connections.copied().collect::<Vec<_>>().iter().any(is_held_back) {
-            return self.plan(self.now + nanos(MIN_RESEND), node, Work::Depart { tries: tries - 1 });
+        if attempts > 0 && connections.copied().collect::<Vec<_>>().iter().any(is_held_back) {
+            return self.schedule(
+                self.now + nanos(MIN_RESEND_DELAY),
+                node,
+                Work::FinishLeave { attempts: attempts - 1 },
+            );
         }
         for (connection, end) in std::mem::take(&mut self.nodes[node as usize].connections).into_values() {
-            self.notify(connection, end, Unlinked::Left);
+            self.send_close(connection, end, DisconnectKind::Left);
             self.connections.close(connection, end);
         }
-        self.end(node, Phase::Left);
-        self.report.faults.note(Fault::Left);
+        self.stop_process(node, Phase::Left);
+        self.report.faults.record(Fault::Left);
     }
 
     pub(super) fn path(&self, from: u32, to: u32) -> Path {
-        let rtt = Duration::from_nanos(self.between.rtt(from, to));
+        let rtt = Duration::from_nanos(self.topology.rtt(from, to));
         Path { rtt, max_datagram: self.settings.max_datagram }
     }
 
-    fn packet(&mut self, from: Id, to: u32, transport: Transport, packet: Bytes) {
+    fn deliver_packet(&mut self, from: Id, to: u32, transport: Transport, packet: Bytes) {
         self.report.bytes_in[to as usize] += packet.len() as u64;
         let path = self.path(from.node, to);
         self.handle(to, Input::Packet { from, transport, path, packet });
     }
 
-    fn send(&mut self, from: u32, to: u32, transport: Transport, priority: Rank, packet: Bytes) {
-        self.fold(u64::from(from) << 32 | u64::from(to));
+    fn send(&mut self, from: u32, to: u32, transport: Transport, priority: Priority, packet: Bytes) {
+        self.add_to_trace(u64::from(from) << 32 | u64::from(to));
         for piece in packet.chunks(8) {
             let mut bytes = [0; 8];
             bytes[..piece.len()].copy_from_slice(piece);
-            self.fold(u64::from_le_bytes(bytes));
+            self.add_to_trace(u64::from_le_bytes(bytes));
         }
         self.report.sent(from, priority, packet.len());
-        if transport == Transport::Unlinked {
+        if transport == Transport::Udp {
             let from = self.id(from);
-            return self.scatter(from.node, to, false, |packet| Work::Unlinked { from, packet }, packet);
+            return self.send_datagram(from.node, to, false, |packet| Work::UdpDatagram { from, packet }, packet);
         }
         let Some(&(connection, end)) = self.nodes[from as usize].connections.get(&to) else {
-            return self.report.faults.note(Fault::Unlinked);
+            return self.report.faults.record(Fault::NotConnected);
         };
         let now = self.now;
         let Some(open) = self.connections.get(connection) else { return };
@@ -489,69 +495,77 @@ impl<M: Machine> Sim<M> {
         open.ends[end].sent(now);
         let is_oversized = transport == Transport::Datagram && packet.len() > self.settings.max_datagram;
         if is_oversized {
-            self.report.faults.note(Fault::Oversized);
+            self.report.faults.record(Fault::Oversized);
         }
         if transport == Transport::Stream || is_oversized {
             return self.write(connection, end, Payload::Packet(packet));
         }
         let work = |packet| Work::Datagram { connection, end: 1 - end, sent: now, ticket: None, packet };
-        let gossip_loss = if priority == Rank::Gossip { self.between.network.gossip_loss } else { 0.0 };
-        let is_lost = self.draw(self.between.network.datagram_loss) || self.draw(gossip_loss);
+        let gossip_loss = if priority == Priority::Gossip { self.topology.network.gossip_loss } else { 0.0 };
+        let is_lost = self.occurs(self.topology.network.datagram_loss) || self.occurs(gossip_loss);
         if self.check_path(from, to).is_err() || is_lost {
-            return self.unacknowledged(connection, end);
+            return self.schedule_ack_check(connection, end);
         }
         if self.is_blocked(from) {
-            self.unacknowledged(connection, end);
+            self.schedule_ack_check(connection, end);
         }
-        self.scatter(from, to, true, work, packet);
+        self.send_datagram(from, to, true, work, packet);
     }
 
-    /// Sends a datagram, which may be delayed, duplicated or lost.
-    fn scatter(&mut self, from: u32, to: u32, has_passed: bool, work: impl Fn(Bytes) -> Work, packet: Bytes) {
-        if !has_passed && self.check_path(from, to).is_err() {
+    /// Sends a datagram, which may be delayed or duplicated. It may also be lost, unless the caller has checked the
+    /// path.
+    fn send_datagram(
+        &mut self,
+        from: u32,
+        to: u32,
+        is_path_checked: bool,
+        work: impl Fn(Bytes) -> Work,
+        packet: Bytes,
+    ) {
+        if !is_path_checked && self.check_path(from, to).is_err() {
             return;
         }
-        let mut at = self.arrival(from, to);
-        if self.draw(self.between.network.reorder) {
-            self.report.faults.note(Fault::Reordered);
-            at += self.rng.u64(..=nanos(self.between.network.reorder_by));
+        let mut at = self.arrival_time(from, to);
+        if self.occurs(self.topology.network.reorder) {
+            self.report.faults.record(Fault::Reordered);
+            at += self.rng.u64(..=nanos(self.topology.network.reorder_by));
         }
-        if self.draw(self.between.network.duplicate) {
-            self.report.faults.note(Fault::Duplicated);
-            let again = self.arrival(from, to);
-            self.plan(again, to, work(packet.clone()));
+        if self.occurs(self.topology.network.duplicate) {
+            self.report.faults.record(Fault::Duplicated);
+            let again = self.arrival_time(from, to);
+            self.schedule(again, to, work(packet.clone()));
         }
-        self.plan(at, to, work(packet));
+        self.schedule(at, to, work(packet));
     }
 
     /// Returns the arrival time of a packet that is sent now. Blocked senders send later.
-    fn arrival(&mut self, from: u32, to: u32) -> Time {
+    fn arrival_time(&mut self, from: u32, to: u32) -> Time {
         let departs = self.nodes[from as usize].blocked_until.unwrap_or(self.now);
-        departs + self.between.latency(from, to, &mut self.rng)
+        departs + self.topology.latency(from, to, &mut self.rng)
     }
 
     fn is_blocked(&self, node: u32) -> bool {
         self.nodes[node as usize].blocked_until.is_some()
     }
 
-    fn draw(&mut self, chance: f64) -> bool {
+    fn occurs(&mut self, chance: f64) -> bool {
         chance > 0.0 && self.rng.f64() < chance
     }
 
     fn check_path(&mut self, from: u32, to: u32) -> Result<(), Dropped> {
-        let check_path = self.between.check_path(from, to, &mut self.rng);
-        if let Err(dropped) = check_path {
-            self.report.faults.note(match dropped {
+        let result = self.topology.check_path(from, to, &mut self.rng);
+        if let Err(dropped) = result {
+            self.report.faults.record(match dropped {
                 Dropped::Cut => Fault::Cut,
-                Dropped::Split => Fault::Split,
+                Dropped::Partitioned => Fault::Partitioned,
                 Dropped::Lost => Fault::Lost,
             });
         }
-        check_path
+        result
     }
 
     /// Handles a datagram that has arrived at its end of the connection.
-    fn datagram(&mut self, connection: SimConnectionId, end: usize, sent: Time, ticket: Option<u32>, packet: Bytes) {
+    fn on_datagram(&mut self, connection: SimConnectionId, end: usize, sent: Time, ticket: Option<u32>, packet: Bytes) {
         let Some(open) = self.connections.get(connection) else { return };
         if ticket.is_some_and(|ticket| !open.ends[end].backlog.take(ticket)) {
             return;
@@ -559,12 +573,12 @@ impl<M: Machine> Sim<M> {
         let (from, to) = (open.ends[1 - end].id, open.ends[end].id);
         match self.end_state(connection, end) {
             EndState::Open => {
-                self.used(connection);
+                self.mark_used(connection);
                 self.acknowledge(connection, 1 - end, sent);
-                self.packet(from, to.node, Transport::Datagram, packet);
+                self.deliver_packet(from, to.node, Transport::Datagram, packet);
             }
             EndState::Waiting => {
-                self.report.faults.note(Fault::Early);
+                self.report.faults.record(Fault::Early);
                 self.acknowledge(connection, 1 - end, sent);
             }
             EndState::Closed => self.reset(connection, 1 - end),
@@ -579,25 +593,25 @@ impl<M: Machine> Sim<M> {
         }
     }
 
-    fn used(&mut self, connection: SimConnectionId) {
+    fn mark_used(&mut self, connection: SimConnectionId) {
         if let Some(open) = self.connections.get(connection) {
             open.used = self.now;
         }
     }
 
     /// Handles stream data that has arrived at its end of the connection.
-    fn stream(&mut self, connection: SimConnectionId, end: usize, sent: Time, payload: Payload) {
+    fn on_stream_data(&mut self, connection: SimConnectionId, end: usize, sent: Time, payload: Payload) {
         let now = self.now;
         let Some(open) = self.connections.get(connection) else { return };
         let (from, to) = (open.ends[1 - end].id, open.ends[end].id);
         if self.end_state(connection, end) == EndState::Closed {
             return self.reset(connection, 1 - end);
         }
-        self.used(connection);
+        self.mark_used(connection);
         self.acknowledge(connection, 1 - end, sent);
         match payload {
-            Payload::Ready => self.ready(connection, end),
-            Payload::Packet(packet) => self.packet(from, to.node, Transport::Stream, packet),
+            Payload::HandshakeFinished => self.on_handshake_finished(connection, end),
+            Payload::Packet(packet) => self.deliver_packet(from, to.node, Transport::Stream, packet),
             Payload::Application => drop(self.nodes[to.node as usize].received.insert(from.node, now)),
         }
     }
@@ -610,92 +624,94 @@ impl<M: Machine> Sim<M> {
             return;
         }
         if self.check_path(from, to).is_err() {
-            return self.unacknowledged(connection, sender);
+            return self.schedule_ack_check(connection, sender);
         }
         if let Some(open) = self.connections.get(connection) {
             open.ends[sender].acknowledged(sent);
         }
     }
 
-    /// Plans checks for an acknowledgement, until it arrives or the connection is lost.
-    fn unacknowledged(&mut self, connection: SimConnectionId, end: usize) {
+    /// Schedules checks for an acknowledgement, until it arrives or the connection is lost.
+    fn schedule_ack_check(&mut self, connection: SimConnectionId, end: usize) {
         let Some(open) = self.connections.get(connection) else { return };
-        let first_look = self.now + 2 * open.rtt + nanos(ACK_DELAY);
+        let first_check = self.now + 2 * open.rtt + nanos(ACK_DELAY);
         let this = &mut open.ends[end];
-        if this.state == EndState::Open && this.oldest.is_some() && !this.is_watching {
-            (this.is_watching, this.looks) = (true, 0);
+        if this.state == EndState::Open && this.oldest.is_some() && !this.is_ack_check_scheduled {
+            (this.is_ack_check_scheduled, this.ack_checks) = (true, 0);
             let node = this.id.node;
-            self.plan(first_look, node, Work::Look { connection, end });
+            self.schedule(first_check, node, Work::CheckAck { connection, end });
         }
     }
 
-    fn look(&mut self, connection: SimConnectionId, end: usize) {
+    fn check_ack(&mut self, connection: SimConnectionId, end: usize) {
         let now = self.now;
-        let lost_after = nanos(self.settings.connections.lost_after);
+        let liveness_timeout = nanos(self.settings.connections.liveness_timeout);
         let Some(open) = self.connections.get(connection) else { return };
         let first = 2 * open.rtt + nanos(ACK_DELAY);
-        let (here, there) = (open.ends[end].id, open.ends[1 - end].id);
+        let (local, remote) = (open.ends[end].id, open.ends[1 - end].id);
         let this = &mut open.ends[end];
         let Some(oldest) = this.oldest.filter(|_| this.state == EndState::Open) else {
-            this.is_watching = false;
+            this.is_ack_check_scheduled = false;
             return;
         };
-        this.looks += 1;
-        let next = now + (first << this.looks.min(20)).min(nanos(MAX_LOOK));
-        if now >= oldest + lost_after {
-            self.report.faults.note(Fault::ConnectionLost);
-            self.notify(connection, end, Unlinked::Lost);
-            return self.close_end(connection, end, Unlinked::Lost);
+        this.ack_checks += 1;
+        let next = now + (first << this.ack_checks.min(20)).min(nanos(MAX_ACK_CHECK_INTERVAL));
+        if now >= oldest + liveness_timeout {
+            self.report.faults.record(Fault::ConnectionLost);
+            self.send_close(connection, end, DisconnectKind::Lost);
+            return self.close_end(connection, end, DisconnectKind::Lost);
         }
-        let other = &self.nodes[there.node as usize];
-        let answers = other.phase == Phase::Running && other.frozen_until.is_none() && other.blocked_until.is_none();
-        let answers = answers && !self.is_blocked(here.node);
-        let passes =
-            answers && self.check_path(here.node, there.node).is_ok() && self.check_path(there.node, here.node).is_ok();
-        if passes && self.end_state(connection, 1 - end) == EndState::Closed {
+        let other = &self.nodes[remote.node as usize];
+        let is_responsive =
+            other.phase == Phase::Running && other.frozen_until.is_none() && other.blocked_until.is_none();
+        let is_responsive = is_responsive && !self.is_blocked(local.node);
+        let is_delivered = is_responsive
+            && self.check_path(local.node, remote.node).is_ok()
+            && self.check_path(remote.node, local.node).is_ok();
+        if is_delivered && self.end_state(connection, 1 - end) == EndState::Closed {
             return self.reset(connection, end);
         }
         let Some(open) = self.connections.get(connection) else { return };
-        if passes {
+        if is_delivered {
             let this = &mut open.ends[end];
-            (this.oldest, this.is_watching, this.looks) = (None, false, 0);
+            (this.oldest, this.is_ack_check_scheduled, this.ack_checks) = (None, false, 0);
             return;
         }
-        self.plan(next.min(oldest + lost_after), here.node, Work::Look { connection, end });
+        self.schedule(next.min(oldest + liveness_timeout), local.node, Work::CheckAck { connection, end });
     }
 
     /// Notifies this end that its peer no longer has the connection.
     fn reset(&mut self, connection: SimConnectionId, end: usize) {
-        self.report.faults.note(Fault::Reset);
-        self.notify(connection, 1 - end, Unlinked::Lost);
+        self.report.faults.record(Fault::Reset);
+        self.send_close(connection, 1 - end, DisconnectKind::Lost);
     }
 
     /// Notifies the peer once that the connection is closed. The notification may be lost.
-    fn notify(&mut self, connection: SimConnectionId, end: usize, why: Unlinked) {
+    fn send_close(&mut self, connection: SimConnectionId, end: usize, reason: DisconnectKind) {
         let Some(open) = self.connections.get(connection) else { return };
         let (from, to) = (open.ends[end].id.node, open.ends[1 - end].id.node);
         if open.ends[1 - end].state != EndState::Closed && self.check_path(from, to).is_ok() {
             // A graceful close arrives after all data that was sent before it.
-            let at = match why {
-                Unlinked::Left | Unlinked::Idle => self.now + self.between.longest(from, to),
-                Unlinked::Lost | Unlinked::Asked => self.arrival(from, to),
+            let at = match reason {
+                DisconnectKind::Left | DisconnectKind::Idle => self.now + self.topology.max_latency(from, to),
+                DisconnectKind::Lost | DisconnectKind::Requested => self.arrival_time(from, to),
             };
-            self.plan(at, to, Work::Close { connection, end: 1 - end, why });
+            self.schedule(at, to, Work::Close { connection, end: 1 - end, reason });
         }
     }
 
     /// Ends the connection at this end.
-    fn close_end(&mut self, connection: SimConnectionId, end: usize, why: Unlinked) {
+    fn close_end(&mut self, connection: SimConnectionId, end: usize, reason: DisconnectKind) {
         let Some(open) = self.connections.get(connection) else { return };
-        let (here, peer) = (open.ends[end].id, open.ends[1 - end].id);
+        let (local, peer) = (open.ends[end].id, open.ends[1 - end].id);
         if self.connections.close(connection, end) != EndState::Open {
             return;
         }
-        let connections = &mut self.nodes[here.node as usize].connections;
-        if connections.get(&peer.node).is_some_and(|(there, _)| *there == connection) {
+        let connections = &mut self.nodes[local.node as usize].connections;
+        if connections.get(&peer.node).is_some_and(|(current, _)| *current == connection) {
             connections.remove(&peer.node);
         }
-        self.handle(here.node, Input::Unlinked { peer, why });
+        self.handle(local.node, Input::Disconnected { peer, reason });
     }
 
     /// Writes to the stream of a connection.
@@ -706,12 +722,12 @@ impl<M: Machine> Sim<M> {
         open.ends[end].sent(now);
         open.ends[end].stream.push_back(payload);
         if !open.ends[end].is_resending {
-            self.pump(connection, end);
+            self.flush_stream(connection, end);
         }
     }
 
     /// Sends the data of a stream until a packet is lost.
-    fn pump(&mut self, connection: SimConnectionId, end: usize) {
+    fn flush_stream(&mut self, connection: SimConnectionId, end: usize) {
         let now = self.now;
         loop {
             let Some(open) = self.connections.get(connection) else { return };
@@ -720,32 +736,32 @@ impl<M: Machine> Sim<M> {
                 open.ends[end].resends = 0;
                 return;
             }
-            let passes = self.check_path(from, to).is_ok();
-            let arrival = self.arrival(from, to);
+            let is_delivered = self.check_path(from, to).is_ok();
+            let arrival = self.arrival_time(from, to);
             if self.is_blocked(from) {
-                self.unacknowledged(connection, end);
+                self.schedule_ack_check(connection, end);
             }
             let Some(open) = self.connections.get(connection) else { return };
             let this = &mut open.ends[end];
-            if passes {
+            if is_delivered {
                 this.stream_until = (this.stream_until + 1).max(arrival);
-                let (at, payload) = (this.stream_until, this.stream.pop_front().expect("it is not empty"));
-                self.plan(at, to, Work::Stream { connection, end: 1 - end, sent: now, payload });
+                let (at, payload) = (this.stream_until, this.stream.pop_front().expect("the stream has data"));
+                self.schedule(at, to, Work::Stream { connection, end: 1 - end, sent: now, payload });
             } else {
-                let wait = nanos(MIN_RESEND).max(2 * rtt) << this.resends.min(6);
+                let wait = nanos(MIN_RESEND_DELAY).max(2 * rtt) << this.resends.min(6);
                 (this.is_resending, this.resends) = (true, this.resends + 1);
-                self.plan(now + wait, from, Work::Resend { connection, end });
-                return self.unacknowledged(connection, end);
+                self.schedule(now + wait, from, Work::Resend { connection, end });
+                return self.schedule_ack_check(connection, end);
             }
         }
     }
 
     fn resend(&mut self, connection: SimConnectionId, end: usize) {
-        self.report.faults.note(Fault::Resent);
+        self.report.faults.record(Fault::Resent);
         let Some(open) = self.connections.get(connection) else { return };
         open.ends[end].is_resending = false;
         if open.ends[end].state == EndState::Open {
-            self.pump(connection, end);
+            self.flush_stream(connection, end);
         }
     }
 
@@ -767,35 +783,35 @@ impl<M: Machine> Sim<M> {
         let Some(dial) = dials.get_mut(&to).filter(|dial| dial.number == number) else { return };
         dial.flights += 1;
         let flights = dial.flights;
-        if flights > REDIALS.len() {
+        if flights > DIAL_SEND_TIMES.len() {
             dials.remove(&to);
-            self.report.faults.note(Fault::DialFailed);
-            self.plan(self.now + nanos(self.settings.contact_interval), from, Work::Contact { to });
+            self.report.faults.record(Fault::DialFailed);
+            self.schedule(self.now + nanos(self.settings.seed_retry_delay), from, Work::DialSeed { to });
             return self.handle(from, Input::DialFailed { node: to });
         }
-        self.flight(from, to, Work::Hello { from: source, dial: number });
-        let next = REDIALS.get(flights).map_or(self.settings.connections.connect_timeout, |next| *next);
-        let wait = nanos(next) - nanos(REDIALS[flights - 1]);
-        self.plan(self.now + wait, from, Work::Redial { to, dial: number });
+        self.send_flight(from, to, Work::HandshakeRequest { from: source, dial: number });
+        let next = DIAL_SEND_TIMES.get(flights).map_or(self.settings.connections.connect_timeout, |next| *next);
+        let wait = nanos(next) - nanos(DIAL_SEND_TIMES[flights - 1]);
+        self.schedule(self.now + wait, from, Work::Redial { to, dial: number });
     }
 
     /// Sends a flight of a handshake.
-    fn flight(&mut self, from: u32, to: u32, work: Work) {
+    fn send_flight(&mut self, from: u32, to: u32, work: Work) {
         if self.check_path(from, to).is_ok() {
-            let work_there = nanos(self.settings.connections.handshake_work);
-            let at = self.arrival(from, to) + work_there;
-            self.plan(at, to, work);
+            let processing_time = nanos(self.settings.connections.handshake_processing_time);
+            let at = self.arrival_time(from, to) + processing_time;
+            self.schedule(at, to, work);
         }
     }
 
     /// Handles an incoming dial.
-    fn hello(&mut self, from: Id, node: u32, dial: u64) {
-        let here = self.id(node);
-        self.flight(node, from.node, Work::Answer { from: here, dial });
+    fn on_handshake_request(&mut self, from: Id, node: u32, dial: u64) {
+        let local = self.id(node);
+        self.send_flight(node, from.node, Work::HandshakeResponse { from: local, dial });
     }
 
     /// Handles the response to a dial.
-    fn answer(&mut self, node: u32, from: Id, number: u64) {
+    fn on_handshake_response(&mut self, node: u32, from: Id, number: u64) {
         let dials = &mut self.nodes[node as usize].dials;
         if dials.get(&from.node).is_none_or(|dial| dial.number != number) {
             return;
@@ -804,7 +820,7 @@ impl<M: Machine> Sim<M> {
         if self.nodes[node as usize].connections.contains_key(&from.node) {
             return;
         }
-        let (here, now) = (self.id(node), self.now);
+        let (local, now) = (self.id(node), self.now);
         // Both nodes may have dialled at once. One connection then serves both.
         let theirs = self.nodes[from.node as usize].connections.get(&node).copied();
         if let Some((connection, end)) = theirs
@@ -812,92 +828,92 @@ impl<M: Machine> Sim<M> {
             && self
                 .connections
                 .get(connection)
-                .is_some_and(|open| open.ends[1 - end].id == here && open.ends[end].id == from)
+                .is_some_and(|open| open.ends[1 - end].id == local && open.ends[end].id == from)
         {
-            return self.open(connection, 1 - end);
+            return self.establish(connection, 1 - end);
         }
-        let rtt = self.between.rtt(node, from.node);
-        let connection = self.connections.add(here, from, rtt, now);
-        self.agenda.plan(now + nanos(self.settings.connections.idle), Event::Idle { connection });
+        let rtt = self.topology.rtt(node, from.node);
+        let connection = self.connections.add(local, from, rtt, now);
+        self.queue.schedule(now + nanos(self.settings.connections.idle), Event::Idle { connection });
         // The last flight precedes all data of the machine.
-        self.write(connection, 0, Payload::Ready);
-        self.open(connection, 0);
+        self.write(connection, 0, Payload::HandshakeFinished);
+        self.establish(connection, 0);
     }
 
     /// Marks this end of the connection as established.
-    fn open(&mut self, connection: SimConnectionId, end: usize) {
+    fn establish(&mut self, connection: SimConnectionId, end: usize) {
         let Some(open) = self.connections.get(connection) else { return };
         open.ends[end].state = EndState::Open;
-        let (here, peer) = (open.ends[end].id, open.ends[1 - end].id);
-        let this = &mut self.nodes[here.node as usize];
+        let (local, peer) = (open.ends[end].id, open.ends[1 - end].id);
+        let this = &mut self.nodes[local.node as usize];
         this.dials.remove(&peer.node);
-        this.contacts.remove(&peer.node);
+        this.pending_seeds.remove(&peer.node);
         let before = this.connections.insert(peer.node, (connection, end));
         self.report.max_connections = self.report.max_connections.max(this.connections.len());
         if let Some((old, old_end)) = before.filter(|(old, _)| *old != connection) {
-            self.close_end(old, old_end, Unlinked::Lost);
+            self.close_end(old, old_end, DisconnectKind::Lost);
         }
-        let path = self.path(here.node, peer.node);
-        self.handle(here.node, Input::Linked { peer, path });
+        let path = self.path(local.node, peer.node);
+        self.handle(local.node, Input::Connected { peer, path });
     }
 
     /// Handles the last flight of a handshake.
-    fn ready(&mut self, connection: SimConnectionId, end: usize) {
+    fn on_handshake_finished(&mut self, connection: SimConnectionId, end: usize) {
         if self.end_state(connection, end) == EndState::Waiting {
-            self.open(connection, end);
+            self.establish(connection, end);
         }
     }
 
     /// Closes the connection gracefully if its idle timeout has passed.
-    fn idle(&mut self, connection: SimConnectionId) {
+    fn on_idle_timer(&mut self, connection: SimConnectionId) {
         let (now, idle) = (self.now, nanos(self.settings.connections.idle));
         let Some(open) = self.connections.get(connection) else { return };
         let used = open.used;
         if now < used + idle {
-            return self.agenda.plan(used + idle, Event::Idle { connection });
+            return self.queue.schedule(used + idle, Event::Idle { connection });
         }
         let ids = [open.ends[0].id.node, open.ends[1].id.node];
         let are_open = open.ends.iter().all(|end| end.state == EndState::Open);
         let awake = |node: u32| self.is_running(node) && !self.is_frozen(node) && !self.is_blocked(node);
-        let agree = are_open && ids.iter().all(|node| awake(*node));
-        if agree && self.check_path(ids[0], ids[1]).is_ok() && self.check_path(ids[1], ids[0]).is_ok() {
-            self.report.faults.note(Fault::ConnectionIdled);
-            let at = now + self.between.longest(ids[0], ids[1]);
-            self.plan(at, ids[1], Work::Close { connection, end: 1, why: Unlinked::Idle });
-            return self.close_end(connection, 0, Unlinked::Idle);
+        let can_close = are_open && ids.iter().all(|node| awake(*node));
+        if can_close && self.check_path(ids[0], ids[1]).is_ok() && self.check_path(ids[1], ids[0]).is_ok() {
+            self.report.faults.record(Fault::ConnectionIdled);
+            let at = now + self.topology.max_latency(ids[0], ids[1]);
+            self.schedule(at, ids[1], Work::Close { connection, end: 1, reason: DisconnectKind::Idle });
+            return self.close_end(connection, 0, DisconnectKind::Idle);
         }
         // The request to close the connection is also a packet.
         for end in 0..2 {
             if let Some(open) = self.connections.get(connection).filter(|open| open.ends[end].state == EndState::Open) {
                 open.ends[end].sent(now);
-                self.unacknowledged(connection, end);
+                self.schedule_ack_check(connection, end);
             }
         }
-        self.agenda.plan(now + nanos(self.settings.connections.lost_after), Event::Idle { connection });
+        self.queue.schedule(now + nanos(self.settings.connections.liveness_timeout), Event::Idle { connection });
     }
 
-    /// Dials a contact to which the node has never been connected.
-    pub(super) fn contact(&mut self, node: u32, to: u32) {
-        if self.nodes[node as usize].contacts.contains(&to) {
+    /// Dials a seed node to which the node has not connected yet.
+    pub(super) fn dial_seed(&mut self, node: u32, to: u32) {
+        if self.nodes[node as usize].pending_seeds.contains(&to) {
             self.dial(node, to);
         }
     }
 
-    /// Dials a contact that the node does not consider live.
-    fn contact_again(&mut self, node: u32, to: u32) {
-        let Some(again) = self.settings.contact_again else { return };
-        self.agenda.plan(self.now + nanos(again), Event::Again { node, to });
-        let is_missed = self.state(node, to).is_none_or(|state| !state.is_live());
-        if self.is_running(node) && !self.is_frozen(node) && is_missed {
-            self.nodes[node as usize].contacts.insert(to);
-            self.contact(node, to);
+    /// Dials a seed node that the node does not consider live.
+    fn redial_seed(&mut self, node: u32, to: u32) {
+        let Some(again) = self.settings.seed_redial_interval else { return };
+        self.queue.schedule(self.now + nanos(again), Event::RedialSeed { node, to });
+        let is_missing = self.state(node, to).is_none_or(|state| !state.is_live());
+        if self.is_running(node) && !self.is_frozen(node) && is_missing {
+            self.nodes[node as usize].pending_seeds.insert(to);
+            self.dial_seed(node, to);
         }
     }
 
     /// Sends application data from one node to another.
-    fn flow_on(&mut self, flow: usize) {
-        let super::Flow { from, to, every } = self.flows[flow];
-        self.agenda.plan(self.now + every, Event::Flow { flow });
+    fn send_traffic(&mut self, index: usize) {
+        let super::Traffic { from, to, interval } = self.traffic[index];
+        self.queue.schedule(self.now + interval, Event::Traffic { index });
         if !self.is_running(from) || self.is_frozen(from) {
             return;
         }
@@ -908,16 +924,20 @@ impl<M: Machine> Sim<M> {
     }
 
     /// Checks the rules that depend on time, and the table of one node from time to time.
-    fn check_on(&mut self) {
-        if let Err((observer, subject)) = self.check.pass(self.now) {
-            let held = self.check.pictures[observer as usize].get(subject);
-            self.breach(Breach::SuspicionTooLong, self.id(observer), format!("of {subject}: {held:?}"));
+    fn check_rules(&mut self) {
+        if let Err((observer, subject)) = self.checker.check_suspicions(self.now) {
+            let entry = self.checker.views[observer as usize].get(subject);
+            self.report_violation(
+                ViolationKind::SuspicionTooLong,
+                self.id(observer),
+                format!("of {subject}: {entry:?}"),
+            );
         }
-        self.events_to_check += 1;
-        if self.events_to_check < self.nodes.len().max(256) {
+        self.events_since_check += 1;
+        if self.events_since_check < self.nodes.len().max(256) {
             return;
         }
-        self.events_to_check = 0;
+        self.events_since_check = 0;
         let node = self.next_checked % self.nodes.len();
         self.next_checked = node + 1;
         self.check_table(node as u32);
@@ -927,15 +947,15 @@ impl<M: Machine> Sim<M> {
     pub fn check_table(&mut self, node: u32) {
         let Some(machine) = &self.nodes[node as usize].machine else { return };
         let mut table = Vec::with_capacity(self.nodes.len());
-        machine.each_member(&mut |seen| table.push(seen));
-        let differs = self.check.table(node, &table, machine.live()).err();
-        let own = table.iter().find(|seen| seen.id.node == node).copied();
+        machine.for_each_member(&mut |status| table.push(status));
+        let differs = self.checker.table(node, &table, machine.live()).err();
+        let own = table.iter().find(|status| status.id.node == node).copied();
         let is_leaving = self.nodes[node as usize].is_leaving;
         if let Some(difference) = differs {
-            self.breach(Breach::TableDiffers, self.id(node), difference);
+            self.report_violation(ViolationKind::TableDiffers, self.id(node), difference);
         }
         if own.is_none_or(|own| matches!(own.state, State::Dead | State::Left)) && !is_leaving {
-            self.breach(Breach::OwnDeath, self.id(node), format!("the table says {own:?}"));
+            self.report_violation(ViolationKind::OwnDeath, self.id(node), format!("own entry in the table: {own:?}"));
         }
     }
 }

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::machine::{
-    FIRST_GENERATION, Id, Input as SimInput, Machine, Output as SimOutput, Path as SimPath, Rank as SimRank, Seen,
-    State, Transport as SimTransport, Unlinked as SimUnlinked, What,
+    Change, DisconnectKind as SimDisconnectKind, FIRST_GENERATION, Id, Input as SimInput, Machine, MemberStatus,
+    Output as SimOutput, Path as SimPath, Priority as SimPriority, State, Transport as SimTransport,
 };
 use crate::id::{NodeId, NodeName};
 use crate::proto::membership::{
@@ -28,18 +28,18 @@ impl Default for Tuning {
             probe_interval: secs(1),
             probe_timeout: Duration::from_millis(500),
             dial_allowance: secs(1),
-            probe_helpers: 3,
-            max_score: 7,
-            suspicion_mult: 4,
-            suspicion_max_mult: 6,
-            suspicion_accusers: 2,
-            retransmit_mult: 4,
+            indirect_probes: 3,
+            max_health_score: 7,
+            suspicion_multiplier: 4,
+            max_suspicion_multiplier: 6,
+            suspicion_confirmations: 2,
+            retransmit_multiplier: 4,
             gossip_interval: Duration::from_millis(200),
             gossip_fanout: 3,
-            gossip_to_dead: secs(30),
+            gossip_to_dead_time: secs(30),
             sync_interval: secs(30),
             reconnect_interval: secs(10),
-            dead_kept: secs(600),
+            dead_retention: secs(600),
             kept_connections: 3,
             max_members: 16_384,
             max_publications: 256,
@@ -54,9 +54,9 @@ impl Tuning {
     /// The parameters of the measurements in the Lifeguard paper.
     pub fn paper() -> Self {
         let mut tuning = Self::default();
-        tuning.params.suspicion_mult = 5;
-        tuning.params.suspicion_accusers = 3;
-        tuning.params.max_score = 8;
+        tuning.params.suspicion_multiplier = 5;
+        tuning.params.suspicion_confirmations = 3;
+        tuning.params.max_health_score = 8;
         tuning
     }
 
@@ -66,16 +66,16 @@ impl Tuning {
         self
     }
 
-    pub fn max_score(&self) -> u32 {
-        self.params.max_score
+    pub fn max_health_score(&self) -> u32 {
+        self.params.max_health_score
     }
 
     /// Returns the maximum duration of a suspicion in a cluster of this size, with a margin for late timers.
     pub fn max_suspicion(&self, nodes: u32) -> Duration {
-        let lifeguard = if self.params.lifeguard.suspicion { self.params.suspicion_max_mult } else { 1 };
+        let lifeguard = if self.params.lifeguard.suspicion { self.params.max_suspicion_multiplier } else { 1 };
         let scale = f64::from(nodes.max(1)).log10().max(1.0);
-        let mult = f64::from(self.params.suspicion_mult * lifeguard);
-        self.params.probe_interval.mul_f64(mult * scale) + Duration::from_secs(1)
+        let multiplier = f64::from(self.params.suspicion_multiplier * lifeguard);
+        self.params.probe_interval.mul_f64(multiplier * scale) + Duration::from_secs(1)
     }
 }
 
@@ -91,7 +91,7 @@ pub struct Setup {
 impl Setup {
     /// Creates the shared data for up to this number of nodes.
     pub fn new(tuning: Tuning, nodes: u32) -> Self {
-        let name = |node| NodeName::parse(&format!("{node}@simulated")).expect("a name");
+        let name = |node| NodeName::parse(&format!("{node}@simulated")).expect("the name is valid");
         Self { params: tuning.params, names: (0..nodes).map(name).collect(), not_dialable_from: u32::MAX }
     }
 
@@ -103,13 +103,13 @@ impl Setup {
 
 /// `Membership` with numbers instead of names.
 #[derive(Debug)]
-pub struct Ours {
+pub struct MembershipMachine {
     pub(crate) membership: Membership,
     names: Rc<[NodeName]>,
     not_dialable_from: u32,
 }
 
-impl Ours {
+impl MembershipMachine {
     fn id(&self, id: Id) -> NodeId {
         id_of(&self.names, id)
     }
@@ -128,29 +128,29 @@ fn id_of(names: &[NodeName], id: Id) -> NodeId {
     NodeId::new(names[id.node as usize].clone(), id.generation.into())
 }
 
-fn number(name: &NodeName) -> u32 {
+fn node_index(name: &NodeName) -> u32 {
     name.local().parse().expect("nodes are named by their numbers")
 }
 
-fn numbered(id: &NodeId) -> Id {
-    Id { node: number(id.name()), generation: u32::try_from(id.born()).expect("generations are small numbers") }
+fn sim_id(id: &NodeId) -> Id {
+    Id { node: node_index(id.name()), generation: u32::try_from(id.born()).expect("generations are small numbers") }
 }
 
-fn seen(member: &Member) -> Seen {
+fn sim_member(member: &Member) -> MemberStatus {
     let state = match member.state {
         MemberState::Alive => State::Alive,
         MemberState::Suspect => State::Suspect,
         MemberState::Dead => State::Dead,
         MemberState::Left => State::Left,
     };
-    Seen { id: numbered(&member.id), state, incarnation: member.incarnation }
+    MemberStatus { id: sim_id(&member.id), state, incarnation: member.incarnation }
 }
 
-fn path(path: SimPath) -> PathInfo {
+fn path_info(path: SimPath) -> PathInfo {
     PathInfo { rtt: path.rtt, max_datagram: path.max_datagram }
 }
 
-impl Machine for Ours {
+impl Machine for MembershipMachine {
     type Setup = Setup;
 
     fn new(setup: &Setup, id: Id, seed: u64, now: Instant) -> Self {
@@ -161,13 +161,13 @@ impl Machine for Ours {
 
     fn template(setup: &Setup, nodes: u32, now: Instant) -> Self {
         let mut template = Self::new(setup, Id { node: 0, generation: FIRST_GENERATION }, 0, now);
-        let transport = PathInfo { rtt: Duration::from_millis(1), max_datagram: 1_162 };
+        let path = PathInfo { rtt: Duration::from_millis(1), max_datagram: 1_162 };
         for node in 1..nodes {
             let peer = template.id(Id { node, generation: FIRST_GENERATION });
             let flags = template.flags(node);
-            let linked = Input::Linked { peer: peer.clone(), addresses: Vec::new(), flags, path: transport };
-            template.membership.handle(linked, now);
-            template.membership.handle(Input::Unlinked { peer, why: DisconnectKind::Idle }, now);
+            let connected = Input::Connected { peer: peer.clone(), addresses: Vec::new(), flags, path };
+            template.membership.handle(connected, now);
+            template.membership.handle(Input::Disconnected { peer, reason: DisconnectKind::Idle }, now);
             while template.membership.poll_output().is_some() {}
         }
         template
@@ -180,24 +180,24 @@ impl Machine for Ours {
 
     fn handle(&mut self, input: SimInput, now: Instant) {
         let input = match input {
-            SimInput::Packet { from, transport, path: to_it, packet } => {
+            SimInput::Packet { from, transport, path: sim_path, packet } => {
                 let transport = if transport == SimTransport::Stream { Transport::Stream } else { Transport::Datagram };
-                Input::Packet { from: self.id(from), transport, path: path(to_it), packet }
+                Input::Packet { from: self.id(from), transport, path: path_info(sim_path), packet }
             }
-            SimInput::Linked { peer, path: transport } => Input::Linked {
+            SimInput::Connected { peer, path: sim_path } => Input::Connected {
                 peer: self.id(peer),
                 addresses: Vec::new(),
                 flags: self.flags(peer.node),
-                path: path(transport),
+                path: path_info(sim_path),
             },
-            SimInput::Unlinked { peer, why } => {
-                let why = match why {
-                    SimUnlinked::Idle => DisconnectKind::Idle,
-                    SimUnlinked::Left => DisconnectKind::Left,
-                    SimUnlinked::Asked => DisconnectKind::Asked,
-                    SimUnlinked::Lost => DisconnectKind::Lost,
+            SimInput::Disconnected { peer, reason } => {
+                let reason = match reason {
+                    SimDisconnectKind::Idle => DisconnectKind::Idle,
+                    SimDisconnectKind::Left => DisconnectKind::Left,
+                    SimDisconnectKind::Requested => DisconnectKind::Requested,
+                    SimDisconnectKind::Lost => DisconnectKind::Lost,
                 };
-                Input::Unlinked { peer: self.id(peer), why }
+                Input::Disconnected { peer: self.id(peer), reason }
             }
             SimInput::DialFailed { node } => Input::DialFailed { peer: self.names[node as usize].clone() },
             SimInput::PeerActive { peer, at } => Input::PeerActive { peer: self.id(peer), at },
@@ -221,18 +221,18 @@ impl Machine for Ours {
                     Transport::Stream => SimTransport::Stream,
                 };
                 let priority = match priority {
-                    PacketPriority::Probe => SimRank::Probe,
-                    PacketPriority::Gossip => SimRank::Gossip,
-                    PacketPriority::Sync => SimRank::Sync,
+                    PacketPriority::Probe => SimPriority::Probe,
+                    PacketPriority::Gossip => SimPriority::Gossip,
+                    PacketPriority::Sync => SimPriority::Sync,
                 };
-                SimOutput::Send { to: number(to.name()), transport, priority, packet }
+                SimOutput::Send { to: node_index(to.name()), transport, priority, packet }
             }
-            Output::Dial { peer } => SimOutput::Dial { node: number(&peer) },
-            Output::Event(event) => happening(&event),
-            Output::Publication { body, .. } => SimOutput::Fact { body },
+            Output::Dial { peer } => SimOutput::Dial { node: node_index(&peer) },
+            Output::Event(event) => sim_event(&event),
+            Output::Publication { body, .. } => SimOutput::Publication { body },
             Output::Superseded { .. } => SimOutput::Superseded,
             // The process is the same, even if its generation was raised.
-            Output::Renewed { id } => SimOutput::Renewed { generation: numbered(&id).generation },
+            Output::GenerationRaised { id } => SimOutput::GenerationRaised { generation: sim_id(&id).generation },
             Output::LeaveSent => SimOutput::LeaveSent,
             Output::RelaysChanged => return self.poll_output(),
         })
@@ -242,12 +242,12 @@ impl Machine for Ours {
         self.membership.poll_timeout()
     }
 
-    fn judged(&self, now: Instant) -> Vec<Id> {
-        self.membership.probes_about_to_fail(now).iter().map(numbered).collect()
+    fn probes_about_to_fail(&self, now: Instant) -> Vec<Id> {
+        self.membership.probes_about_to_fail(now).iter().map(sim_id).collect()
     }
 
-    fn each_member(&self, see: &mut dyn FnMut(Seen)) {
-        self.membership.members().for_each(|member| see(seen(&member)));
+    fn for_each_member(&self, visit: &mut dyn FnMut(MemberStatus)) {
+        self.membership.members().for_each(|member| visit(sim_member(&member)));
     }
 
     fn live(&self) -> usize {
@@ -259,17 +259,21 @@ impl Machine for Ours {
     }
 }
 
-fn happening(event: &MemberChange) -> SimOutput {
-    let (what, seen) = match event {
-        MemberChange::Joined(member) => (What::Joined, seen(member)),
-        MemberChange::Superseded { old, member } => (What::Replaced { old: numbered(old).generation }, seen(member)),
-        MemberChange::Suspected { member, .. } => (What::Suspected, seen(member)),
-        MemberChange::Refuted(member) => (What::Cleared, seen(member)),
-        MemberChange::Died { member, .. } => (What::Died, seen(member)),
-        MemberChange::Returned(member) => (What::Returned, seen(member)),
-        MemberChange::Left(member) => (What::Left, seen(member)),
-        MemberChange::Updated(member) => (What::Updated, seen(member)),
-        MemberChange::Forgotten(id) => (What::Forgotten, Seen { id: numbered(id), state: State::Dead, incarnation: 0 }),
+fn sim_event(event: &MemberChange) -> SimOutput {
+    let (change, status) = match event {
+        MemberChange::Joined(member) => (Change::Joined, sim_member(member)),
+        MemberChange::Superseded { old, member } => {
+            (Change::Superseded { old: sim_id(old).generation }, sim_member(member))
+        }
+        MemberChange::Suspected { member, .. } => (Change::Suspected, sim_member(member)),
+        MemberChange::Refuted(member) => (Change::Refuted, sim_member(member)),
+        MemberChange::Died { member, .. } => (Change::Died, sim_member(member)),
+        MemberChange::Returned(member) => (Change::Returned, sim_member(member)),
+        MemberChange::Left(member) => (Change::Left, sim_member(member)),
+        MemberChange::Updated(member) => (Change::Updated, sim_member(member)),
+        MemberChange::Forgotten(id) => {
+            (Change::Forgotten, MemberStatus { id: sim_id(id), state: State::Dead, incarnation: 0 })
+        }
     };
-    SimOutput::Event { what, seen }
+    SimOutput::Event { change, status }
 }
