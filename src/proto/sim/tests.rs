@@ -218,14 +218,16 @@ fn cut_affects_one_direction_and_partition_both() {
 /// A fast clock makes its node send more often, and has no other effect.
 #[test]
 fn fast_clock_makes_node_send_more_often() {
-    let mut sim = toys(9, 2);
-    sim.drift(0, 1.5);
-    sim.run_for(secs(60));
-    let report = sim.report();
-    let bytes_sent = |node: usize| report.bytes_out[node] as f64;
-    assert!(sim.is_converged() && report.faults.count(Fault::Drifting) == 1);
-    // Each ping is acknowledged, so both nodes send more.
-    assert!(bytes_sent(0) + bytes_sent(1) > 2.3 * 60.0 * 2.0 * 27.0, "{report:?}");
+    let messages = |rate| {
+        let mut sim = toys(9, 2);
+        sim.drift(0, rate);
+        sim.run_for(secs(60));
+        assert!(sim.is_converged() && sim.report().faults.count(Fault::Drifting) == 1);
+        sim.report().total_messages() as f64
+    };
+    // One of the two nodes pings 1.5 times as often.
+    let ratio = messages(1.5) / messages(1.0);
+    assert!((1.2..1.3).contains(&ratio), "{ratio}");
 }
 
 /// An idle connection is closed by both sides, and is not lost.
