@@ -290,8 +290,8 @@ impl Session {
         let mut limits = Vec::new();
         let mut pool = lock(&self.budgets.credit);
         let result = change(&mut inbox.flows, &mut pool, &mut limits);
-        let scarcity = inbox.flows.shortage(&pool);
-        let reclaims = inbox.flows.take_pressed();
+        let scarcity = inbox.flows.take_scarcity_report(&pool);
+        let reclaims = inbox.flows.take_reclaim_request();
         let change = PoolChange::of(&mut pool);
         drop(pool);
         drop(inbox);
@@ -446,7 +446,7 @@ impl Session {
 
     /// Returns whether calls, monitors, unsent messages or unread messages depend on the session.
     pub(crate) fn is_in_use(&self) -> bool {
-        self.is_pending() || lock(&self.inbox).flows.held() > 0
+        self.is_pending() || lock(&self.inbox).flows.unread_bytes() > 0
     }
 
     /// Records that the peer is leaving and has answered all requests that it started to handle. Requests that are
@@ -775,7 +775,7 @@ impl Session {
     }
 
     pub(crate) fn queues(&self) -> QueueStats {
-        let unread = lock(&self.inbox).flows.held();
+        let unread = lock(&self.inbox).flows.unread_bytes();
         let sending = lock(&self.sending);
         let (buffered, large) = sending.outbox.buffered();
         let connection = sending.connection.clone();

@@ -129,7 +129,7 @@ impl NodeTask {
                 return arrival.ignore();
             }
         };
-        let connection = self.node.accepted();
+        let connection = self.node.next_connection_id();
         let span = connection_span(connection, event_log::End::From(arrival.address()));
         let task = tracing::Instrument::instrument(establish::accept(self.shared.clone(), connection, arrival), span);
         let task = self.tasks.spawn(task);

@@ -37,7 +37,7 @@ impl NodeTask {
             ConnectionCommand::Stopping { connection } => self.node.handle(Input::Stopping { connection }, now()),
             ConnectionCommand::Closed { connection, end } => self.connection_closed(connection, &end),
             ConnectionCommand::Checked { check, alive } => {
-                self.node.handle(Input::CheckAnswered { check, alive }, now());
+                self.node.handle(Input::CheckFinished { check, alive }, now());
             }
         }
     }

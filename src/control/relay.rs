@@ -112,7 +112,7 @@ impl NodeTask {
         let waiting = self.relays.dialling.entry(relay.clone()).or_default();
         waiting.push(PendingRelay { peer, done });
         if waiting.len() == 1 {
-            let connection = self.node.accepted();
+            let connection = self.node.next_connection_id();
             self.tasks.spawn(establish::dial_relay(self.shared.clone(), connection, relay));
         }
     }

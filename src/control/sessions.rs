@@ -139,7 +139,7 @@ impl NodeTask {
                 self.dial_failed(&peer, began, error);
             }
             Output::Accept { connection, session, counters } => self.accept_hello(connection, session, counters),
-            Output::Refuse { connection, rejection } => {
+            Output::Reject { connection, rejection } => {
                 if let Some(decision) = self.entries.get_mut(&connection).and_then(|entry| entry.decision.take()) {
                     let _ = decision.send(Err(rejection));
                 }

@@ -12,15 +12,15 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 
 /// Cost of a response in addition to its body, in bytes: about the size of its queue entry. It bounds the number of
 /// small responses.
-pub(crate) const ITEM_OVERHEAD: u64 = 64;
+pub(crate) const RESPONSE_OVERHEAD: u64 = 64;
 
 /// A violation of the protocol by the handler's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Violation {
     #[error("duplicate response")]
-    Repeated,
+    Duplicate,
     #[error("response exceeds its credit")]
-    OverCredit,
+    CreditExceeded,
     #[error("response after the end of the stream")]
     AfterEnd,
 }
@@ -52,7 +52,7 @@ impl ResponseSender {
         debug_assert!(self.may_send(), "the sender waits for credit");
         let number = self.items;
         self.items += 1;
-        self.sent += body as u64 + ITEM_OVERHEAD;
+        self.sent += body as u64 + RESPONSE_OVERHEAD;
         Some(number)
     }
 
@@ -63,11 +63,11 @@ impl ResponseSender {
     }
 
     /// Handles a new limit. Returns whether a blocked sender may continue.
-    pub(crate) fn granted(&mut self, limit: u64) -> bool {
-        let waited = !self.may_send();
+    pub(crate) fn on_max_data(&mut self, limit: u64) -> bool {
+        let was_blocked = !self.may_send();
         // Limits may overtake each other, so the highest one applies.
         self.limit = self.limit.max(limit);
-        waited && self.may_send()
+        was_blocked && self.may_send()
     }
 }
 
@@ -76,7 +76,7 @@ impl ResponseSender {
 pub(crate) enum NextItem<T, E> {
     Item(T),
     End(E),
-    Wait,
+    Pending,
 }
 
 /// The caller's side of one stream of responses, which ends with an `E`.
@@ -84,14 +84,15 @@ pub(crate) enum NextItem<T, E> {
 pub(crate) struct ResponseReceiver<T, E> {
     window: u64,
     limit: u64,
-    /// Cost of all responses that have arrived, and the number and cost of the one with the highest number.
-    arrived: u64,
+    /// Cost of all responses that have arrived, in bytes.
+    received: u64,
+    /// Number and cost of the response with the highest number.
     last: Option<(u64, u64)>,
     consumed: u64,
     /// Number of the response that follows the ones in `ready`.
     next: u64,
     ready: VecDeque<(u64, T)>,
-    early: BTreeMap<u64, (u64, T)>,
+    reordered: BTreeMap<u64, (u64, T)>,
     end: Option<(u64, E)>,
 }
 
@@ -101,35 +102,35 @@ impl<T, E> ResponseReceiver<T, E> {
         Self {
             window,
             limit: window,
-            arrived: 0,
+            received: 0,
             last: None,
             consumed: 0,
             next: 0,
             ready: VecDeque::new(),
-            early: BTreeMap::new(),
+            reordered: BTreeMap::new(),
             end: None,
         }
     }
 
     /// Accepts a response. Returns whether there is something new to read.
     pub(crate) fn receive(&mut self, number: u64, body: usize, item: T) -> Result<bool, Violation> {
-        if number < self.next || self.early.contains_key(&number) {
-            return Err(Violation::Repeated);
+        if number < self.next || self.reordered.contains_key(&number) {
+            return Err(Violation::Duplicate);
         }
         if self.end.as_ref().is_some_and(|(items, _)| number >= *items) {
             return Err(Violation::AfterEnd);
         }
-        let cost = body as u64 + ITEM_OVERHEAD;
+        let cost = body as u64 + RESPONSE_OVERHEAD;
         let last = self.last.filter(|(last, _)| *last > number).unwrap_or((number, cost));
         // All other responses that have arrived were sent before the one with the highest number.
-        if self.arrived + cost - last.1 >= self.limit {
-            return Err(Violation::OverCredit);
+        if self.received + cost - last.1 >= self.limit {
+            return Err(Violation::CreditExceeded);
         }
-        self.arrived += cost;
+        self.received += cost;
         self.last = Some(last);
-        self.early.insert(number, (cost, item));
+        self.reordered.insert(number, (cost, item));
         let before = self.next;
-        while let Some(item) = self.early.remove(&self.next) {
+        while let Some(item) = self.reordered.remove(&self.next) {
             self.ready.push_back(item);
             self.next += 1;
         }
@@ -148,7 +149,7 @@ impl<T, E> ResponseReceiver<T, E> {
     /// Aborts the stream. The responses that arrived in order can still be read, followed by `end`.
     pub(crate) fn abort(&mut self, end: E) {
         if self.end.as_ref().is_none_or(|(items, _)| *items > self.next) {
-            self.early.clear();
+            self.reordered.clear();
             self.end = Some((self.next, end));
         }
     }
@@ -167,14 +168,14 @@ impl<T, E> ResponseReceiver<T, E> {
         }
         match self.end.take_if(|(items, _)| *items == self.next) {
             Some((_, end)) => (NextItem::End(end), None),
-            None => (NextItem::Wait, None),
+            None => (NextItem::Pending, None),
         }
     }
 
     /// Returns the cost of the responses that are buffered for the reader.
     #[cfg(test)]
-    fn held(&self) -> u64 {
-        self.arrived - self.consumed
+    fn unread_bytes(&self) -> u64 {
+        self.received - self.consumed
     }
 }
 
@@ -220,23 +221,23 @@ mod tests {
 
     use super::*;
 
-    fn inflow(window: u64) -> ResponseReceiver<u64, &'static str> {
+    fn receiver(window: u64) -> ResponseReceiver<u64, &'static str> {
         ResponseReceiver::new(window)
     }
 
     #[test]
     fn streamed_responses_are_delivered_in_order() {
-        let mut stream = inflow(1000);
-        assert_eq!(stream.take().0, NextItem::Wait);
+        let mut stream = receiver(1000);
+        assert_eq!(stream.take().0, NextItem::Pending);
         assert_eq!(stream.receive(1, 1, 11), Ok(false));
         assert_eq!(stream.receive(2, 1, 12), Ok(false));
-        assert_eq!(stream.take().0, NextItem::Wait);
+        assert_eq!(stream.take().0, NextItem::Pending);
         assert_eq!(stream.receive(0, 1, 10), Ok(true));
         assert_eq!(stream.finish(4, "done"), Ok(false));
         for item in 10..13 {
             assert_eq!(stream.take().0, NextItem::Item(item));
         }
-        assert_eq!(stream.take().0, NextItem::Wait, "one is on its way");
+        assert_eq!(stream.take().0, NextItem::Pending, "one response is in flight");
         assert_eq!(stream.receive(3, 1, 13), Ok(true));
         assert_eq!(stream.take().0, NextItem::Item(13));
         assert_eq!(stream.take().0, NextItem::End("done"));
@@ -244,11 +245,11 @@ mod tests {
 
     #[test]
     fn streamed_responses_repeated_or_after_end_are_rejected() {
-        let mut stream = inflow(1000);
+        let mut stream = receiver(1000);
         assert_eq!(stream.receive(0, 1, 0), Ok(true));
-        assert_eq!(stream.receive(0, 1, 0), Err(Violation::Repeated));
+        assert_eq!(stream.receive(0, 1, 0), Err(Violation::Duplicate));
         assert_eq!(stream.receive(2, 1, 0), Ok(false));
-        assert_eq!(stream.receive(2, 1, 0), Err(Violation::Repeated));
+        assert_eq!(stream.receive(2, 1, 0), Err(Violation::Duplicate));
         assert_eq!(stream.finish(2, "too few"), Err(Violation::AfterEnd));
         assert_eq!(stream.finish(3, "done"), Ok(false));
         assert_eq!(stream.receive(3, 1, 0), Err(Violation::AfterEnd));
@@ -257,35 +258,35 @@ mod tests {
 
     #[test]
     fn response_sender_stops_when_credit_is_used_up() {
-        let window = 2 * ITEM_OVERHEAD;
-        let (mut callee, mut caller) = (ResponseSender::new(window), inflow(window));
+        let window = 2 * RESPONSE_OVERHEAD;
+        let (mut callee, mut caller) = (ResponseSender::new(window), receiver(window));
         assert_eq!((callee.send(0), callee.may_send()), (Some(0), true));
         assert_eq!((callee.send(1 << 20), callee.may_send()), (Some(1), false));
         assert_eq!(caller.receive(1, 1 << 20, 1), Ok(false), "the large one may overtake");
         assert_eq!(caller.receive(0, 0, 0), Ok(true));
-        assert_eq!(caller.receive(2, 0, 2), Err(Violation::OverCredit));
-        assert_eq!(caller.take(), (NextItem::Item(0), Some(window + ITEM_OVERHEAD)));
-        assert!(!callee.granted(window + ITEM_OVERHEAD), "the large one is not read yet");
+        assert_eq!(caller.receive(2, 0, 2), Err(Violation::CreditExceeded));
+        assert_eq!(caller.take(), (NextItem::Item(0), Some(window + RESPONSE_OVERHEAD)));
+        assert!(!callee.on_max_data(window + RESPONSE_OVERHEAD), "the large one is not read yet");
         let (item, limit) = caller.take();
         assert_eq!(item, NextItem::Item(1));
-        assert!(callee.granted(limit.unwrap()));
-        assert!(!callee.granted(0), "an older grant changes nothing");
+        assert!(callee.on_max_data(limit.unwrap()));
+        assert!(!callee.on_max_data(0), "an older grant changes nothing");
         assert!(callee.may_send());
         assert_eq!((callee.end(), callee.send(1)), (2, None), "nothing follows the end");
     }
 
     #[test]
     fn aborted_stream_keeps_responses_before_gap() {
-        let mut stream = inflow(1000);
+        let mut stream = receiver(1000);
         stream.receive(0, 1, 10).unwrap();
         stream.receive(2, 1, 12).unwrap();
         stream.abort("lost");
         assert_eq!(stream.take().0, NextItem::Item(10));
         assert_eq!(stream.take().0, NextItem::End("lost"));
-        let mut whole = inflow(1000);
-        whole.finish(0, "done").unwrap();
-        whole.abort("lost");
-        assert_eq!(whole.take().0, NextItem::End("done"), "it had ended before");
+        let mut complete = receiver(1000);
+        complete.finish(0, "done").unwrap();
+        complete.abort("lost");
+        assert_eq!(complete.take().0, NextItem::End("done"), "it had ended before");
     }
 
     #[test]
@@ -309,27 +310,27 @@ mod tests {
             window in 64..2000u64,
             choices in vec(any::<prop::sample::Index>(), 1..400),
         ) {
-            let largest = bodies.iter().max().map_or(0, |largest| *largest as u64) + ITEM_OVERHEAD;
+            let largest = bodies.iter().max().map_or(0, |largest| *largest as u64) + RESPONSE_OVERHEAD;
             let (mut callee, mut caller) = (ResponseSender::new(window), ResponseReceiver::<usize, ()>::new(window));
             let (mut sent, mut read) = (0, 0);
-            let (mut flying, mut grants) = (Vec::new(), Vec::new());
+            let (mut in_flight, mut grants) = (Vec::new(), Vec::new());
             let mut has_ended = false;
             for choice in choices.iter().cycle().take(20_000) {
                 match choice.index(4) {
                     0 if sent < bodies.len() && callee.may_send() => {
-                        flying.push((callee.send(bodies[sent]).unwrap(), sent));
+                        in_flight.push((callee.send(bodies[sent]).unwrap(), sent));
                         sent += 1;
                     }
                     0 if sent == bodies.len() && !has_ended => {
                         has_ended = true;
                         prop_assert!(caller.finish(callee.end(), ()).is_ok());
                     }
-                    1 if !flying.is_empty() => {
-                        let (number, at) = flying.swap_remove(choice.index(flying.len()));
+                    1 if !in_flight.is_empty() => {
+                        let (number, at) = in_flight.swap_remove(choice.index(in_flight.len()));
                         prop_assert!(caller.receive(number, bodies[at], at).is_ok());
                     }
                     2 if !grants.is_empty() => {
-                        callee.granted(grants.swap_remove(choice.index(grants.len())));
+                        callee.on_max_data(grants.swap_remove(choice.index(grants.len())));
                     }
                     _ => {
                         let (next, grant) = caller.take();
@@ -343,19 +344,19 @@ mod tests {
                                 prop_assert_eq!(read, bodies.len());
                                 return Ok(());
                             }
-                            NextItem::Wait => {}
+                            NextItem::Pending => {}
                         }
                     }
                 }
-                prop_assert!(caller.held() < window + largest);
+                prop_assert!(caller.unread_bytes() < window + largest);
             }
             // The random schedule may omit one of the four steps. A fair one must then reach the end.
             for _ in 0..=bodies.len() {
                 while sent < bodies.len() && callee.may_send() {
-                    flying.push((callee.send(bodies[sent]).unwrap(), sent));
+                    in_flight.push((callee.send(bodies[sent]).unwrap(), sent));
                     sent += 1;
                 }
-                for (number, at) in flying.drain(..) {
+                for (number, at) in in_flight.drain(..) {
                     prop_assert!(caller.receive(number, bodies[at], at).is_ok());
                 }
                 while let (NextItem::Item(at), grant) = caller.take() {
@@ -364,7 +365,7 @@ mod tests {
                     grants.extend(grant);
                 }
                 for grant in grants.drain(..) {
-                    callee.granted(grant);
+                    callee.on_max_data(grant);
                 }
             }
             prop_assert_eq!(read, bodies.len());
@@ -381,7 +382,7 @@ mod tests {
                 if caller.receive(number, body, ()).is_err() {
                     break;
                 }
-                prop_assert!(caller.held() < window + 3000 + ITEM_OVERHEAD);
+                prop_assert!(caller.unread_bytes() < window + 3000 + RESPONSE_OVERHEAD);
             }
         }
     }

@@ -35,15 +35,15 @@ pub(crate) use self::sender::{AcceptedSend, BlockedSendId, FlowSender, Output, S
 pub(crate) const MESSAGE_OVERHEAD: u64 = 128;
 
 /// Returns whether a message with a body of this size, in bytes, is sent on a QUIC stream of its own.
-pub(crate) fn is_large(body: usize, bulk_from: usize) -> bool {
-    body >= bulk_from
+pub(crate) fn is_large(body: usize, threshold: usize) -> bool {
+    body >= threshold
 }
 
-/// Returns the space that a broadcast to `copies` mailboxes takes in the send buffer, in bytes. It uses as much credit
-/// of each mailbox as a single message.
-pub(crate) fn broadcast_cost(body: usize, copies: usize) -> u64 {
+/// Returns the space that a broadcast to `recipients` mailboxes takes in the send buffer, in bytes. It uses as much
+/// credit of each mailbox as a single message.
+pub(crate) fn broadcast_cost(body: usize, recipients: usize) -> u64 {
     // At most two numbers of 8 bytes for each mailbox.
-    body as u64 + MESSAGE_OVERHEAD + 16 * copies as u64
+    body as u64 + MESSAGE_OVERHEAD + 16 * recipients as u64
 }
 
 /// A new limit of a flow, to be sent to the peer.
@@ -66,13 +66,13 @@ pub(crate) struct CreditScarcity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Violation {
     #[error("duplicate message number")]
-    Repeated,
+    Duplicate,
     #[error("message exceeds its credit")]
-    Credit,
+    CreditExceeded,
     #[error("announced message is too large")]
     TooLarge,
     #[error("too many mailboxes in one session")]
-    Flows,
+    TooManyFlows,
     #[error("missing message number")]
     Gap,
 }

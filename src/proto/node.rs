@@ -93,7 +93,7 @@ pub(crate) enum Input {
         connection: ConnectionId,
         code: Option<CloseCode>,
     },
-    CheckAnswered {
+    CheckFinished {
         check: LivenessCheckId,
         alive: bool,
     },
@@ -250,8 +250,8 @@ impl Node {
     }
 
     /// Returns the id of an accepted connection whose peer is not yet known.
-    pub(crate) fn accepted(&mut self) -> ConnectionId {
-        self.sessions.accepted()
+    pub(crate) fn next_connection_id(&mut self) -> ConnectionId {
+        self.sessions.next_connection_id()
     }
 
     /// Returns whether [`Input::InUse`] is required before the handshake with this peer completes.
@@ -322,8 +322,8 @@ impl Node {
             }
             Input::Stopping { connection } => connections.handle(sessions::Input::Stopping { connection }, now),
             Input::Closed { connection, code } => connections.handle(sessions::Input::Closed { connection, code }, now),
-            Input::CheckAnswered { check, alive } => {
-                connections.handle(sessions::Input::CheckAnswered { check, alive }, now)
+            Input::CheckFinished { check, alive } => {
+                connections.handle(sessions::Input::CheckFinished { check, alive }, now)
             }
             Input::Disconnect { peer } => connections.handle(sessions::Input::Disconnect { peer }, now),
             Input::Outdated { connection } => connections.handle(sessions::Input::Outdated { connection }, now),
@@ -501,7 +501,7 @@ impl Node {
             | sessions::Output::DialCandidates { .. }
             | sessions::Output::DialRelayed { .. }
             | sessions::Output::Accept { .. }
-            | sessions::Output::Refuse { .. }
+            | sessions::Output::Reject { .. }
             | sessions::Output::Stop { .. }
             | sessions::Output::Close { .. }
             | sessions::Output::Check { .. }

@@ -73,7 +73,7 @@ pub(crate) enum Input {
         urgent: bool,
     },
     /// Calls, monitors or unread messages depend on these sessions, and on no others. While [`Sessions::is_full_for`]
-    /// returns true for a peer, this input must precede its `Greeted`.
+    /// returns true for a peer, this input must precede its [`Input::HelloReceived`].
     InUse {
         sessions: BTreeSet<SessionId>,
     },
@@ -97,7 +97,7 @@ pub(crate) enum Input {
         connection: ConnectionId,
         code: Option<CloseCode>,
     },
-    CheckAnswered {
+    CheckFinished {
         check: LivenessCheckId,
         alive: bool,
     },
@@ -161,7 +161,7 @@ pub(crate) enum Output {
         session: SessionId,
         counters: SessionCounters,
     },
-    Refuse {
+    Reject {
         connection: ConnectionId,
         rejection: Rejection,
     },
@@ -220,22 +220,25 @@ pub(crate) struct Sessions {
     connections: BTreeMap<ConnectionId, NodeName>,
     checks: BTreeMap<LivenessCheckId, NodeName>,
     /// Number of peers with a session.
-    sessions: usize,
+    session_count: usize,
     dials_due: BTreeSet<(Instant, NodeName)>,
     /// Highest number of sessions that this node ended with any one peer.
     max_ended: u64,
-    next: u64,
+    last_id: u64,
     /// Number of closed connections. It orders the sessions by the time since which they are idle.
-    idled: u64,
-    stopping: bool,
+    closed_count: u64,
+    is_stopping: bool,
     outputs: VecDeque<Output>,
 }
 
 /// State of one node name.
 #[derive(Debug)]
 struct PeerRecord {
+    /// Generation and key fingerprint of the last accepted handshake.
     generation: Option<(u64, [u8; 32])>,
+    /// Number of sessions with the peer that this node has ended.
     ended: u64,
+    /// The peer's count of ended sessions, as last received.
     seen_ended: u64,
     session: Option<SessionRecord>,
     connections: Vec<ConnectionRecord>,
@@ -249,9 +252,9 @@ struct PeerRecord {
 #[derive(Debug)]
 struct SessionRecord {
     id: SessionId,
-    up: bool,
+    is_up: bool,
     /// `disconnect` was called while the last connection was already closing for another reason.
-    is_leaving: bool,
+    is_disconnecting: bool,
     /// Orders the sessions without a connection.
     idle_since: u64,
     /// See [`Input::InUse`].
@@ -264,7 +267,7 @@ struct SessionRecord {
 struct ConnectionRecord {
     id: ConnectionId,
     /// This node dialled the connection.
-    own: bool,
+    is_outgoing: bool,
     state: State,
     /// Certificate from the peer's handshake: see [`VerifiedPeer::certificate`].
     certificate: [u8; 32],
@@ -278,12 +281,12 @@ struct ConnectionRecord {
 }
 
 impl ConnectionRecord {
-    fn new(id: ConnectionId, own: bool, state: State) -> Self {
-        Self { id, own, state, certificate: [0; 32], is_outdated: false, is_relayed: false, is_upgrade: false }
+    fn new(id: ConnectionId, is_outgoing: bool, state: State) -> Self {
+        Self { id, is_outgoing, state, certificate: [0; 32], is_outdated: false, is_relayed: false, is_upgrade: false }
     }
 
-    /// Whether a new connection is needed although this one exists.
-    fn is_to_be_replaced(&self) -> bool {
+    /// Whether this connection is closing or outdated, and so does not prevent a new dial.
+    fn needs_replacement(&self) -> bool {
         self.state == State::Stopping || self.state == State::Up && self.is_outdated
     }
 }
@@ -304,19 +307,19 @@ enum State {
 #[derive(Debug)]
 struct LivenessCheck {
     /// The generation that is checked.
-    old: Predecessor,
-    newcomers: Vec<Successor>,
+    old: OldGeneration,
+    newcomers: Vec<Newcomer>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Predecessor {
+enum OldGeneration {
     /// A generation with a session.
     Connected((u64, [u8; 32])),
     /// A generation known only from reports of other nodes.
     Reported(u64),
 }
 
-impl Predecessor {
+impl OldGeneration {
     fn generation(self) -> u64 {
         match self {
             Self::Connected((generation, _)) | Self::Reported(generation) => generation,
@@ -324,9 +327,9 @@ impl Predecessor {
     }
 }
 
-/// Another generation of a name, whose connection waits to be accepted.
+/// A connection that waits to be accepted. It may belong to another generation of a known name.
 #[derive(Debug)]
-struct Successor {
+struct Newcomer {
     connection: ConnectionId,
     role: HandshakeRole,
     peer: Box<VerifiedPeer>,
@@ -351,19 +354,19 @@ impl Sessions {
             peers: BTreeMap::new(),
             connections: BTreeMap::new(),
             checks: BTreeMap::new(),
-            sessions: 0,
+            session_count: 0,
             dials_due: BTreeSet::new(),
             max_ended: 0,
-            next: 1,
-            idled: 0,
-            stopping: false,
+            last_id: 1,
+            closed_count: 0,
+            is_stopping: false,
             outputs: VecDeque::new(),
         }
     }
 
     /// Returns the id for an incoming connection whose peer is not known yet.
-    pub(crate) fn accepted(&mut self) -> ConnectionId {
-        ConnectionId(self.next())
+    pub(crate) fn next_connection_id(&mut self) -> ConnectionId {
+        ConnectionId(self.allocate_id())
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
@@ -380,7 +383,7 @@ impl Sessions {
                 self.dials_due.insert((due, peer));
                 return;
             }
-            if self.peers.get(&peer).is_some_and(|known| known.is_dial_requested) {
+            if self.peers.get(&peer).is_some_and(|record| record.is_dial_requested) {
                 self.connect(peer, false, now);
             }
         }
@@ -390,20 +393,20 @@ impl Sessions {
         match input {
             Input::Connect { peer, urgent } => self.connect(peer, urgent, now),
             Input::InUse { sessions } => {
-                for session in self.peers.values_mut().filter_map(|known| known.session.as_mut()) {
+                for session in self.peers.values_mut().filter_map(|record| record.session.as_mut()) {
                     session.is_in_use = sessions.contains(&session.id);
                 }
             }
             Input::HelloReceived { connection, role, peer, reported } => {
-                self.resolve_generations(Successor { connection, role, peer, reported })
+                self.resolve_generations(Newcomer { connection, role, peer, reported })
             }
-            Input::Ready { connection } => self.ready(connection, now),
-            Input::Stopping { connection } => self.connection_stopping(connection),
-            Input::Closed { connection, code } => self.connection_closed(connection, code, now),
-            Input::CheckAnswered { check, alive } => self.check_answered(check, alive),
+            Input::Ready { connection } => self.on_ready(connection, now),
+            Input::Stopping { connection } => self.on_stopping(connection),
+            Input::Closed { connection, code } => self.on_closed(connection, code, now),
+            Input::CheckFinished { check, alive } => self.on_check_finished(check, alive),
             Input::ConnectRelayed { peer, relays } => self.connect_relayed(peer, relays),
             Input::Disconnect { peer } => self.disconnect(&peer),
-            Input::Outdated { connection } => self.outdated(connection, now),
+            Input::Outdated { connection } => self.on_outdated(connection, now),
             Input::Upgrade { peer, candidates } => self.upgrade(peer, candidates),
             Input::GenerationEnded { node, reason } => self.on_generation_ended(&node, reason),
             Input::Shutdown => self.shutdown(),
@@ -412,25 +415,26 @@ impl Sessions {
 
     /// Whether another session must end before one with this peer can start.
     pub(crate) fn is_full_for(&self, peer: &NodeName) -> bool {
-        let has_session = self.peers.get(peer).is_some_and(|known| known.session.is_some());
-        !has_session && self.sessions >= self.limits.max_peers
+        let has_session = self.peers.get(peer).is_some_and(|record| record.session.is_some());
+        !has_session && self.session_count >= self.limits.max_peers
     }
 
     /// Records whether a peer cannot be dialled, from the membership list. A handshake with the peer also shows it.
     pub(crate) fn set_outbound_only(&mut self, peer: &NodeName, is_outbound_only: bool) {
         if is_outbound_only || self.peers.contains_key(peer) {
-            self.known(peer).not_dialable = is_outbound_only;
+            self.record_mut(peer).not_dialable = is_outbound_only;
         }
     }
 
-    fn next(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+    fn allocate_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    fn known(&mut self, name: &NodeName) -> &mut PeerRecord {
+    /// Returns the record of a name, and creates it if necessary. At the limit, an unused record is removed first.
+    fn record_mut(&mut self, name: &NodeName) -> &mut PeerRecord {
         if !self.peers.contains_key(name) && self.peers.len() >= self.limits.max_remembered {
-            let idle = self.peers.iter().find(|(_, known)| known.is_idle()).map(|(name, _)| name.clone());
+            let idle = self.peers.iter().find(|(_, record)| record.is_idle()).map(|(name, _)| name.clone());
             if let Some(idle) = idle {
                 self.peers.remove(&idle);
             }
@@ -450,75 +454,76 @@ impl Sessions {
     }
 
     fn connect(&mut self, peer: NodeName, urgent: bool, now: Instant) {
-        if self.stopping || peer == *self.id.name() {
+        if self.is_stopping || peer == *self.id.name() {
             return;
         }
-        let known = self.known(&peer);
-        let is_served =
-            known.connections.iter().any(|connection| connection.state == State::Up && !connection.is_outdated);
-        if is_served {
+        let record = self.record_mut(&peer);
+        let is_connected =
+            record.connections.iter().any(|connection| connection.state == State::Up && !connection.is_outdated);
+        if is_connected {
             return;
         }
-        known.is_dial_requested = true;
-        let is_coming = known.connections.iter().any(|connection| !connection.is_to_be_replaced());
-        if is_coming {
+        record.is_dial_requested = true;
+        let is_connecting = record.connections.iter().any(|connection| !connection.needs_replacement());
+        if is_connecting {
             return;
         }
-        if known.not_dialable {
-            known.is_dial_requested = false;
+        if record.not_dialable {
+            record.is_dial_requested = false;
             self.outputs.push_back(Output::NotDialable { peer });
             return;
         }
-        if let Some(after) = known.dial_after
+        if let Some(after) = record.dial_after
             && !urgent
             && after > now
         {
             self.dials_due.insert((after, peer));
             return;
         }
-        let connection = ConnectionId(self.next());
-        let known = self.known(&peer);
-        known.connections.push(ConnectionRecord::new(connection, true, State::Dialling));
-        let counters = known.counters();
+        let connection = ConnectionId(self.allocate_id());
+        let record = self.record_mut(&peer);
+        record.connections.push(ConnectionRecord::new(connection, true, State::Dialling));
+        let counters = record.counters();
         self.connections.insert(connection, peer.clone());
         self.outputs.push_back(Output::Dial { connection, peer, counters });
     }
 
     fn upgrade(&mut self, peer: NodeName, candidates: Candidates) {
-        let connection = ConnectionId(self.next());
-        let Some(known) = self.peers.get_mut(&peer) else { return };
-        if !known.connections.iter().any(|connection| connection.state == State::Up) {
+        let connection = ConnectionId(self.allocate_id());
+        let Some(record) = self.peers.get_mut(&peer) else { return };
+        if !record.connections.iter().any(|connection| connection.state == State::Up) {
             return;
         }
-        known
+        record
             .connections
             .push(ConnectionRecord { is_upgrade: true, ..ConnectionRecord::new(connection, true, State::Dialling) });
-        let counters = known.counters();
+        let counters = record.counters();
         self.connections.insert(connection, peer.clone());
         self.outputs.push_back(Output::DialCandidates { connection, peer, counters, candidates });
     }
 
     fn connect_relayed(&mut self, peer: NodeId, relays: Vec<NodeName>) {
-        let connection = ConnectionId(self.next());
-        let is_stopping = self.stopping;
-        let known = self.known(peer.name());
-        if is_stopping || known.connections.iter().any(|connection| !connection.is_to_be_replaced()) {
+        let connection = ConnectionId(self.allocate_id());
+        let is_stopping = self.is_stopping;
+        let record = self.record_mut(peer.name());
+        if is_stopping || record.connections.iter().any(|connection| !connection.needs_replacement()) {
             return;
         }
-        known.is_dial_requested = true;
-        known.connections.push(ConnectionRecord::new(connection, true, State::Dialling));
-        let counters = known.counters();
+        record.is_dial_requested = true;
+        record.connections.push(ConnectionRecord::new(connection, true, State::Dialling));
+        let counters = record.counters();
         self.connections.insert(connection, peer.name().clone());
         self.outputs.push_back(Output::DialRelayed { connection, peer, counters, relays });
     }
 
     fn reject(&mut self, connection: ConnectionId, rejection: impl Into<Rejection>) {
-        self.outputs.push_back(Output::Refuse { connection, rejection: rejection.into() });
+        self.outputs.push_back(Output::Reject { connection, rejection: rejection.into() });
     }
 
-    fn resolve_generations(&mut self, newcomer: Successor) {
-        let Successor { connection, role, ref peer, reported } = newcomer;
-        if self.stopping {
+    /// Admits or rejects a connection, or parks it until another generation of its name has been checked.
+    fn resolve_generations(&mut self, newcomer: Newcomer) {
+        let Newcomer { connection, role, ref peer, reported } = newcomer;
+        if self.is_stopping {
             return self.reject(connection, CloseCode::SHUTDOWN);
         }
         if role == HandshakeRole::Dialler && !self.connections.contains_key(&connection) {
@@ -534,33 +539,33 @@ impl Sessions {
                 .outputs
                 .push_back(Output::DuplicateRejected { live: self.id.clone(), rejected: peer.id.clone() });
         }
-        let next_check = LivenessCheckId(self.next());
+        let next_check = LivenessCheckId(self.allocate_id());
         let own_generation = self.id.born();
         if self.is_full_for(peer.id.name()) && self.session_to_end_for(peer.source).is_none() {
             return self.reject(connection, CloseCode::LIMIT_REACHED);
         }
-        let known = self.known(peer.id.name());
+        let record = self.record_mut(peer.id.name());
         let generation = (peer.id.born(), peer.fingerprint);
-        let up =
-            known.connections.iter().find(|connection| connection.state == State::Up).map(|connection| connection.id);
-        let is_up = known.session.as_ref().is_some_and(|session| session.up);
+        let active =
+            record.connections.iter().find(|connection| connection.state == State::Up).map(|connection| connection.id);
+        let is_up = record.session.as_ref().is_some_and(|session| session.is_up);
         // A completed handshake takes precedence over reports of other nodes.
         let other_reported = reported.filter(|reported| !is_up && reported.generation != generation.0);
-        let met = known.generation.filter(|met| *met != generation);
-        let is_asked = met.is_some() && known.check.is_some();
-        let old = match (met, other_reported) {
-            (Some(met), _) if is_up || is_asked => Some(Predecessor::Connected(met)),
-            (_, Some(reported)) if reported.is_live => Some(Predecessor::Reported(reported.generation)),
+        let previous = record.generation.filter(|previous| *previous != generation);
+        let is_checking = previous.is_some() && record.check.is_some();
+        let old = match (previous, other_reported) {
+            (Some(previous), _) if is_up || is_checking => Some(OldGeneration::Connected(previous)),
+            (_, Some(reported)) if reported.is_live => Some(OldGeneration::Reported(reported.generation)),
             _ => None,
         };
         // A dial that reached another generation, while no connection to the old one is up, is itself the liveness
         // check.
-        let has_asked = role == HandshakeRole::Dialler && up.is_none();
-        if let Some(old) = old.filter(|_| !has_asked) {
+        let is_checked_by_dial = role == HandshakeRole::Dialler && active.is_none();
+        if let Some(old) = old.filter(|_| !is_checked_by_dial) {
             let name = peer.id.name().clone();
-            let is_new = known.check.is_none();
-            let counters = known.counters();
-            let check = known.check.get_or_insert(LivenessCheck { old, newcomers: Vec::new() });
+            let is_new = record.check.is_none();
+            let counters = record.counters();
+            let check = record.check.get_or_insert(LivenessCheck { old, newcomers: Vec::new() });
             if check.newcomers.len() >= MAX_NEWCOMERS {
                 return self.reject(connection, CloseCode::LIMIT_REACHED);
             }
@@ -568,18 +573,18 @@ impl Sessions {
             if is_new {
                 let old = NodeId::new(name.clone(), old.generation());
                 self.checks.insert(next_check, name);
-                self.outputs.push_back(Output::Check { check: next_check, old, connection: up, counters });
+                self.outputs.push_back(Output::Check { check: next_check, old, connection: active, counters });
             }
             return;
         }
         // The running process may have the lower generation, because its clock may have been set back.
-        if met.is_some() {
+        if previous.is_some() {
             let name = peer.id.name().clone();
             let seen_ended = peer.counters.ended;
             self.end_session(&name, DisconnectReason::Superseded, false);
-            let known = self.known(&name);
-            known.generation = Some(generation);
-            known.seen_ended = seen_ended;
+            let record = self.record_mut(&name);
+            record.generation = Some(generation);
+            record.seen_ended = seen_ended;
         }
         self.admit(connection, role, newcomer.peer, own_generation);
     }
@@ -587,27 +592,27 @@ impl Sessions {
     /// Compares the session counts, after the generation of the peer is settled.
     fn admit(&mut self, connection: ConnectionId, role: HandshakeRole, peer: Box<VerifiedPeer>, own_generation: u64) {
         let name = peer.id.name().clone();
-        let known = self.known(&name);
-        let theirs = peer.counters;
-        let knows_me = theirs.known_generation == own_generation;
-        if known.generation.is_none() {
-            known.generation = Some((peer.id.born(), peer.fingerprint));
-            known.seen_ended = theirs.ended;
+        let record = self.record_mut(&name);
+        let peer_counters = peer.counters;
+        let knows_own_generation = peer_counters.known_generation == own_generation;
+        if record.generation.is_none() {
+            record.generation = Some((peer.id.born(), peer.fingerprint));
+            record.seen_ended = peer_counters.ended;
         }
         // A peer whose count is lower than the last one received uses a connection from before the end of a session.
-        if theirs.ended < known.seen_ended {
+        if peer_counters.ended < record.seen_ended {
             return self.reject(connection, CloseCode::STALE_SESSION);
         }
-        if role == HandshakeRole::Dialler && (!knows_me || theirs.seen_ended != known.ended) {
+        if role == HandshakeRole::Dialler && (!knows_own_generation || peer_counters.seen_ended != record.ended) {
             // This side ended a session after it had sent its HELLO, or the peer expects another generation.
             return self.reject(connection, CloseCode::STALE_SESSION);
         }
-        if theirs.ended > known.seen_ended {
-            known.seen_ended = theirs.ended;
+        if peer_counters.ended > record.seen_ended {
+            record.seen_ended = peer_counters.ended;
             self.end_session(&name, DisconnectReason::EndedByPeer, false);
         }
-        let next_session = SessionId(self.next());
-        if role == HandshakeRole::Responder && self.known(&name).connections.len() >= MAX_CONNECTIONS {
+        let next_session = SessionId(self.allocate_id());
+        if role == HandshakeRole::Responder && self.record_mut(&name).connections.len() >= MAX_CONNECTIONS {
             return self.reject(connection, CloseCode::LIMIT_REACHED);
         }
         // This check comes last, so that no session ends for a peer that is then rejected.
@@ -617,73 +622,80 @@ impl Sessions {
             };
             self.end_session(&ended, DisconnectReason::LimitReached, true);
         }
-        let known = self.known(&name);
-        known.not_dialable = peer.flags.not_dialable;
+        let record = self.record_mut(&name);
+        record.not_dialable = peer.flags.not_dialable;
         let source = peer.source;
-        let is_new = known.session.is_none();
-        let session = known.session.get_or_insert(SessionRecord {
+        let is_new = record.session.is_none();
+        let session = record.session.get_or_insert(SessionRecord {
             id: next_session,
-            up: false,
-            is_leaving: false,
+            is_up: false,
+            is_disconnecting: false,
             idle_since: 0,
             is_in_use: false,
             source,
         });
         session.source = source;
         let session = session.id;
-        let counters = known.counters();
+        let counters = record.counters();
         let certificate = peer.certificate;
         let is_relayed = peer.source.is_relayed();
-        let state = State::Accepted { ended: known.ended, seen_ended: known.seen_ended, peer };
-        match known.connections.iter_mut().find(|entry| entry.id == connection) {
+        let state = State::Accepted { ended: record.ended, seen_ended: record.seen_ended, peer };
+        match record.connections.iter_mut().find(|entry| entry.id == connection) {
             Some(entry) => (entry.state, entry.certificate, entry.is_relayed) = (state, certificate, is_relayed),
-            None => known.connections.push(ConnectionRecord {
+            None => record.connections.push(ConnectionRecord {
                 certificate,
                 is_relayed,
                 ..ConnectionRecord::new(connection, role == HandshakeRole::Dialler, state)
             }),
         }
-        self.sessions += usize::from(is_new);
+        self.session_count += usize::from(is_new);
         self.connections.insert(connection, name);
         self.outputs.push_back(Output::Accept { connection, session, counters });
     }
 
-    fn ready(&mut self, connection: ConnectionId, now: Instant) {
+    fn on_ready(&mut self, connection: ConnectionId, now: Instant) {
         let Some(name) = self.connections.get(&connection).cloned() else { return };
         let own_is_greater = *self.id.name() > name;
-        let known = self.known(&name);
-        let (ended, seen_ended) = (known.ended, known.seen_ended);
-        let Some(entry) = known.connections.iter_mut().find(|entry| entry.id == connection) else { return };
-        let State::Accepted { ended: ended_then, seen_ended: seen_then, peer } = entry.state.clone() else { return };
-        let is_same_life = known.generation == Some((peer.id.born(), peer.fingerprint));
-        let is_current = is_same_life && (ended, seen_ended) == (ended_then, seen_then);
-        let Some(session) = known.session.as_mut().filter(|_| is_current) else {
+        let record = self.record_mut(&name);
+        let (ended, seen_ended) = (record.ended, record.seen_ended);
+        let Some(entry) = record.connections.iter_mut().find(|entry| entry.id == connection) else { return };
+        let State::Accepted { ended: ended_at_accept, seen_ended: seen_at_accept, peer } = entry.state.clone() else {
+            return;
+        };
+        let is_same_generation = record.generation == Some((peer.id.born(), peer.fingerprint));
+        let is_current = is_same_generation && (ended, seen_ended) == (ended_at_accept, seen_at_accept);
+        let Some(session) = record.session.as_mut().filter(|_| is_current) else {
             // The session for which this connection was accepted has ended since.
             self.outputs.push_back(Output::Close { connection, code: CloseCode::STALE_SESSION });
-            return self.connection_closed(connection, Some(CloseCode::STALE_SESSION), now);
+            return self.on_closed(connection, Some(CloseCode::STALE_SESSION), now);
         };
         entry.state = State::Up;
         let session_id = session.id;
-        let is_first = !std::mem::replace(&mut session.up, true);
-        known.is_dial_requested = false;
-        known.failures = 0;
-        known.dial_after = None;
+        let is_first = !std::mem::replace(&mut session.is_up, true);
+        record.is_dial_requested = false;
+        record.failures = 0;
+        record.dial_after = None;
         // If the peer's certificate has changed, this connection replaces those with the old one.
-        for other in known.connections.iter_mut().filter(|other| other.id != connection && other.state == State::Up) {
+        for other in record.connections.iter_mut().filter(|other| other.id != connection && other.state == State::Up) {
             other.is_outdated |= other.certificate != peer.certificate;
         }
         // Both sides prefer a direct connection to a relayed one. After simultaneous dials, they keep the connection
         // dialled by the node with the greater name. Of two connections dialled by the same side, they keep the later
         // one.
-        let best = known
+        let best = record
             .connections
             .iter()
             .filter(|connection| connection.state == State::Up)
             .max_by_key(|connection| {
-                (!connection.is_outdated, !connection.is_relayed, connection.own == own_is_greater, connection.id)
+                (
+                    !connection.is_outdated,
+                    !connection.is_relayed,
+                    connection.is_outgoing == own_is_greater,
+                    connection.id,
+                )
             })
             .map(|connection| connection.id);
-        let losers: Vec<_> = known
+        let duplicates: Vec<_> = record
             .connections
             .iter_mut()
             .filter(|connection| connection.state == State::Up && Some(connection.id) != best)
@@ -698,16 +710,17 @@ impl Sessions {
         if let Some(best) = best {
             self.outputs.push_back(Output::Activate { session: session_id, connection: best });
         }
-        for connection in losers {
+        for connection in duplicates {
             self.outputs.push_back(Output::Stop { connection, code: CloseCode::DUPLICATE_CONNECTION });
         }
     }
 
-    fn outdated(&mut self, connection: ConnectionId, now: Instant) {
+    fn on_outdated(&mut self, connection: ConnectionId, now: Instant) {
         let Some(name) = self.connections.get(&connection).cloned() else { return };
-        let known = self.known(&name);
-        let not_dialable = known.not_dialable;
-        let Some(entry) = known.connections.iter_mut().find(|entry| entry.id == connection && entry.state == State::Up)
+        let record = self.record_mut(&name);
+        let not_dialable = record.not_dialable;
+        let Some(entry) =
+            record.connections.iter_mut().find(|entry| entry.id == connection && entry.state == State::Up)
         else {
             return;
         };
@@ -720,54 +733,54 @@ impl Sessions {
         self.connect(name, true, now);
     }
 
-    fn connection_stopping(&mut self, connection: ConnectionId) {
+    fn on_stopping(&mut self, connection: ConnectionId) {
         let Some(name) = self.connections.get(&connection).cloned() else { return };
-        let known = self.known(&name);
+        let record = self.record_mut(&name);
         if let Some(entry) =
-            known.connections.iter_mut().find(|entry| entry.id == connection && entry.state == State::Up)
+            record.connections.iter_mut().find(|entry| entry.id == connection && entry.state == State::Up)
         {
             entry.state = State::Stopping;
         }
     }
 
-    fn connection_closed(&mut self, connection: ConnectionId, code: Option<CloseCode>, now: Instant) {
+    fn on_closed(&mut self, connection: ConnectionId, code: Option<CloseCode>, now: Instant) {
         for name in self.checks.values() {
-            if let Some(check) = self.peers.get_mut(name).and_then(|known| known.check.as_mut()) {
+            if let Some(check) = self.peers.get_mut(name).and_then(|record| record.check.as_mut()) {
                 check.newcomers.retain(|newcomer| newcomer.connection != connection);
             }
         }
         let Some(name) = self.connections.get(&connection).cloned() else { return };
-        let Some(entry) = self.forget_connection(&name, connection) else { return };
-        let is_stopping = self.stopping;
-        self.idled += 1;
-        let order = self.idled;
-        let known = self.known(&name);
+        let Some(entry) = self.remove_connection(&name, connection) else { return };
+        let is_stopping = self.is_stopping;
+        self.closed_count += 1;
+        let order = self.closed_count;
+        let record = self.record_mut(&name);
         match entry.state {
             State::Dialling | State::Accepted { .. } => {
-                if entry.own && !entry.is_upgrade {
-                    self.dial_failed(&name, connection, code, now);
-                } else if known.is_dial_requested {
+                if entry.is_outgoing && !entry.is_upgrade {
+                    self.on_dial_failed(&name, connection, code, now);
+                } else if record.is_dial_requested {
                     self.connect(name.clone(), false, now);
                 }
                 self.remove_unestablished_session(&name);
             }
             State::Up | State::Stopping => {
-                let is_followed = known.has_later_life();
-                if entry.is_outdated && known.connections.iter().all(ConnectionRecord::is_to_be_replaced) {
+                let is_superseded = record.has_newer_generation();
+                if entry.is_outdated && record.connections.iter().all(ConnectionRecord::needs_replacement) {
                     // A replacement is needed only if an operation requests it.
-                    known.is_dial_requested = false;
+                    record.is_dial_requested = false;
                 }
                 match code {
                     Some(code) if code.keeps_session() => {
-                        if known.session.as_ref().is_some_and(|session| session.is_leaving) {
+                        if record.session.as_ref().is_some_and(|session| session.is_disconnecting) {
                             return self.end_session(&name, DisconnectReason::Disconnected, true);
                         }
                         // A closing connection may still deliver data of the session.
-                        let is_unlinked = !known
+                        let has_no_connection = !record
                             .connections
                             .iter()
                             .any(|connection| matches!(connection.state, State::Up | State::Stopping));
-                        if let Some(session) = known.session.as_mut().filter(|_| is_unlinked) {
+                        if let Some(session) = record.session.as_mut().filter(|_| has_no_connection) {
                             session.idle_since = order;
                             let session = session.id;
                             self.outputs.push_back(Output::SessionIdle { session, peer: name });
@@ -776,8 +789,8 @@ impl Sessions {
                     _ if is_stopping => self.end_session(&name, DisconnectReason::Shutdown, true),
                     // A restarted node resets the connections of its previous generation, perhaps before the liveness
                     // check ends.
-                    None if is_followed => self.end_session(&name, DisconnectReason::Superseded, true),
-                    code => self.end_session(&name, down_reason(code), true),
+                    None if is_superseded => self.end_session(&name, DisconnectReason::Superseded, true),
+                    code => self.end_session(&name, disconnect_reason(code), true),
                 }
             }
         }
@@ -785,23 +798,23 @@ impl Sessions {
 
     /// Starts the backoff. A dial that failed only because the session counts or the generation had changed is repeated
     /// at once.
-    fn dial_failed(&mut self, name: &NodeName, connection: ConnectionId, code: Option<CloseCode>, now: Instant) {
+    fn on_dial_failed(&mut self, name: &NodeName, connection: ConnectionId, code: Option<CloseCode>, now: Instant) {
         let Limits { min_backoff, max_backoff, .. } = self.limits;
         let jitter = 0.5 + self.rng.f64() / 2.0;
-        let known = self.known(name);
-        if code == Some(CloseCode::STALE_SESSION) && known.failures == 0 {
-            if known.is_dial_requested {
-                known.failures = 1;
+        let record = self.record_mut(name);
+        if code == Some(CloseCode::STALE_SESSION) && record.failures == 0 {
+            if record.is_dial_requested {
+                record.failures = 1;
                 self.connect(name.clone(), true, now);
             }
             return;
         }
-        known.failures = known.failures.saturating_add(1);
-        let factor = 1u32 << known.failures.saturating_sub(1).min(16);
+        record.failures = record.failures.saturating_add(1);
+        let factor = 1u32 << record.failures.saturating_sub(1).min(16);
         let dial_after = now + min_backoff.saturating_mul(factor).min(max_backoff).mul_f64(jitter);
-        known.dial_after = Some(dial_after);
-        if known.is_dial_requested
-            && known.connections.iter().any(|connection| connection.state == State::Up && connection.is_outdated)
+        record.dial_after = Some(dial_after);
+        if record.is_dial_requested
+            && record.connections.iter().any(|connection| connection.state == State::Up && connection.is_outdated)
         {
             // The old connection stays in use, because the peer may come to trust the new credentials.
             self.dials_due.insert((dial_after, name.clone()));
@@ -809,33 +822,34 @@ impl Sessions {
         }
         // An incoming connection from the peer may still come up. Otherwise the pending operations fail, and later ones
         // wait for the next dial.
-        if known.connections.iter().all(|connection| connection.state == State::Stopping) {
-            known.is_dial_requested = false;
-            let is_unlinked = known.connections.is_empty();
+        if record.connections.iter().all(|connection| connection.state == State::Stopping) {
+            record.is_dial_requested = false;
+            let has_no_connection = record.connections.is_empty();
             self.outputs.push_back(Output::DialFailed { connection, peer: name.clone() });
-            if is_unlinked {
+            if has_no_connection {
                 // The session has no connection and the peer is unreachable, so the last messages may be lost.
                 self.end_session(name, DisconnectReason::ConnectionLost, true);
             }
         }
     }
 
-    fn check_answered(&mut self, check: LivenessCheckId, alive: bool) {
+    fn on_check_finished(&mut self, check: LivenessCheckId, alive: bool) {
         let Some(name) = self.checks.remove(&check) else { return };
-        let known = self.known(&name);
-        let Some(check) = known.check.take() else { return };
+        let record = self.record_mut(&name);
+        let Some(check) = record.check.take() else { return };
         // The result applies to the generation that was checked, which may have been replaced since.
-        let is_present = match check.old {
-            Predecessor::Connected(old) => known.generation == Some(old),
-            Predecessor::Reported(_) => !known.session.as_ref().is_some_and(|session| session.up),
+        let is_current = match check.old {
+            OldGeneration::Connected(old) => record.generation == Some(old),
+            OldGeneration::Reported(_) => !record.session.as_ref().is_some_and(|session| session.is_up),
         };
-        if is_present && !alive {
+        if is_current && !alive {
             self.end_session(&name, DisconnectReason::Superseded, true);
         }
         let old = check.old.generation();
         for mut newcomer in check.newcomers {
-            let is_itself = matches!(check.old, Predecessor::Reported(_)) && newcomer.peer.id.born() == old;
-            if is_present && alive && !is_itself {
+            let is_checked_generation =
+                matches!(check.old, OldGeneration::Reported(_)) && newcomer.peer.id.born() == old;
+            if is_current && alive && !is_checked_generation {
                 // A node with an earlier generation has been superseded. The reason carries the live generation to it.
                 let is_earlier = newcomer.peer.id.born() < old;
                 let reason = if is_earlier { old.to_be_bytes().to_vec() } else { Vec::new() };
@@ -853,11 +867,11 @@ impl Sessions {
     }
 
     fn disconnect(&mut self, peer: &NodeName) {
-        let Some(known) = self.peers.get_mut(peer) else { return };
-        known.is_dial_requested = false;
-        let was_stopping = known.connections.iter().any(|connection| connection.state == State::Stopping);
+        let Some(record) = self.peers.get_mut(peer) else { return };
+        record.is_dial_requested = false;
+        let was_stopping = record.connections.iter().any(|connection| connection.state == State::Stopping);
         let mut was_up = false;
-        for connection in &mut known.connections {
+        for connection in &mut record.connections {
             match connection.state {
                 State::Up => {
                     connection.state = State::Stopping;
@@ -870,24 +884,24 @@ impl Sessions {
                 }
             }
         }
-        match &mut known.session {
-            Some(session) if was_up || was_stopping => session.is_leaving = true,
+        match &mut record.session {
+            Some(session) if was_up || was_stopping => session.is_disconnecting = true,
             _ => self.end_session(peer, DisconnectReason::Disconnected, true),
         }
     }
 
     fn on_generation_ended(&mut self, node: &NodeId, reason: DisconnectReason) {
-        let known = self.peers.get(node.name()).and_then(|known| known.generation);
-        if known.is_some_and(|(generation, _)| generation == node.born()) {
+        let record = self.peers.get(node.name()).and_then(|record| record.generation);
+        if record.is_some_and(|(generation, _)| generation == node.born()) {
             self.end_session(node.name(), reason, true);
         }
     }
 
     fn shutdown(&mut self) {
-        self.stopping = true;
-        for known in self.peers.values_mut() {
-            known.is_dial_requested = false;
-            for connection in &mut known.connections {
+        self.is_stopping = true;
+        for record in self.peers.values_mut() {
+            record.is_dial_requested = false;
+            for connection in &mut record.connections {
                 let id = connection.id;
                 self.outputs.push_back(match connection.state {
                     State::Up | State::Stopping => Output::Stop { connection: id, code: CloseCode::SHUTDOWN },
@@ -899,32 +913,32 @@ impl Sessions {
         }
     }
 
-    /// Ends the session of a name, if there is one, and closes its connections. `own` raises this side's count.
-    fn end_session(&mut self, name: &NodeName, reason: DisconnectReason, own: bool) {
-        let Some(known) = self.peers.get_mut(name) else { return };
-        let Some(session) = known.session.take() else { return };
-        if !session.up {
+    /// Ends the session of a name, if there is one, and closes its connections. `is_counted` raises this side's count.
+    fn end_session(&mut self, name: &NodeName, reason: DisconnectReason, is_counted: bool) {
+        let Some(record) = self.peers.get_mut(name) else { return };
+        let Some(session) = record.session.take() else { return };
+        if !session.is_up {
             // Nothing was sent in this session, so the counts stay unchanged and its connections remain valid.
-            known.session = Some(session);
+            record.session = Some(session);
             return;
         }
-        self.sessions -= 1;
+        self.session_count -= 1;
         // The user requested the end, so this remains the reason even if the connection was lost afterwards.
-        let reason = if session.is_leaving { DisconnectReason::Disconnected } else { reason };
-        if own {
-            known.ended += 1;
-            self.max_ended = self.max_ended.max(known.ended);
+        let reason = if session.is_disconnecting { DisconnectReason::Disconnected } else { reason };
+        if is_counted {
+            record.ended += 1;
+            self.max_ended = self.max_ended.max(record.ended);
         }
-        let serving: Vec<_> = known
+        let established: Vec<_> = record
             .connections
             .extract_if(.., |connection| matches!(connection.state, State::Up | State::Stopping))
             .map(|connection| connection.id)
             .collect();
-        for connection in serving {
+        for connection in established {
             self.connections.remove(&connection);
             self.outputs.push_back(Output::Close { connection, code: CloseCode::STALE_SESSION });
         }
-        let generation = known.generation.map_or(0, |(generation, _)| generation);
+        let generation = record.generation.map_or(0, |(generation, _)| generation);
         let peer = NodeId::new(name.clone(), generation);
         self.outputs.push_back(Output::SessionEnded { session: session.id, peer, reason });
     }
@@ -935,40 +949,41 @@ impl Sessions {
     /// that has been idle longest. If there is none, the source with the most sessions loses its newest one, provided
     /// that it has at least two more than the source of the new peer. Thus one host cannot take all sessions by using
     /// many names.
-    fn session_to_end_for(&self, newcomer: Source) -> Option<NodeName> {
+    fn session_to_end_for(&self, source: Source) -> Option<NodeName> {
         let sessions = || {
-            let known = self.peers.iter().filter(|(_, known)| known.session.as_ref().is_some_and(|session| session.up));
-            known.filter_map(|(name, known)| known.session.as_ref().map(|session| (name, known, session)))
+            let record =
+                self.peers.iter().filter(|(_, record)| record.session.as_ref().is_some_and(|session| session.is_up));
+            record.filter_map(|(name, record)| record.session.as_ref().map(|session| (name, record, session)))
         };
-        let mut held = BTreeMap::<Source, usize>::new();
-        sessions().for_each(|(.., session)| *held.entry(session.source).or_default() += 1);
-        let own = held.get(&newcomer).copied().unwrap_or_default();
+        let mut per_source = BTreeMap::<Source, usize>::new();
+        sessions().for_each(|(.., session)| *per_source.entry(session.source).or_default() += 1);
+        let newcomer_count = per_source.get(&source).copied().unwrap_or_default();
         let idle = sessions()
-            .filter(|(_, known, session)| {
-                known.connections.is_empty() && !known.is_dial_requested && !session.is_in_use
+            .filter(|(_, record, session)| {
+                record.connections.is_empty() && !record.is_dial_requested && !session.is_in_use
             })
-            .max_by_key(|(.., session)| (held[&session.source], Reverse(session.idle_since)));
+            .max_by_key(|(.., session)| (per_source[&session.source], Reverse(session.idle_since)));
         let newest = || {
             sessions()
-                .filter(|(.., session)| held[&session.source] > own + 1)
-                .max_by_key(|(.., session)| (held[&session.source], !session.is_in_use, session.id))
+                .filter(|(.., session)| per_source[&session.source] > newcomer_count + 1)
+                .max_by_key(|(.., session)| (per_source[&session.source], !session.is_in_use, session.id))
         };
         idle.or_else(newest).map(|(name, ..)| name.clone())
     }
 
     /// Removes a session that was never established once its connections are closed.
     fn remove_unestablished_session(&mut self, name: &NodeName) {
-        let known = self.known(name);
-        if known.connections.is_empty() && known.session.take_if(|session| !session.up).is_some() {
-            self.sessions -= 1;
+        let record = self.record_mut(name);
+        if record.connections.is_empty() && record.session.take_if(|session| !session.is_up).is_some() {
+            self.session_count -= 1;
         }
     }
 
-    fn forget_connection(&mut self, name: &NodeName, connection: ConnectionId) -> Option<ConnectionRecord> {
+    fn remove_connection(&mut self, name: &NodeName, connection: ConnectionId) -> Option<ConnectionRecord> {
         self.connections.remove(&connection)?;
-        let known = self.peers.get_mut(name)?;
-        let at = known.connections.iter().position(|entry| entry.id == connection)?;
-        Some(known.connections.remove(at))
+        let record = self.peers.get_mut(name)?;
+        let at = record.connections.iter().position(|entry| entry.id == connection)?;
+        Some(record.connections.remove(at))
     }
 }
 
@@ -982,7 +997,7 @@ impl PeerRecord {
     }
 
     /// Whether a later generation of the name waits to be accepted.
-    fn has_later_life(&self) -> bool {
+    fn has_newer_generation(&self) -> bool {
         let (Some((generation, _)), Some(check)) = (self.generation, &self.check) else { return false };
         check.newcomers.iter().any(|newcomer| newcomer.peer.id.generation() > generation)
     }
@@ -992,7 +1007,7 @@ impl PeerRecord {
     }
 }
 
-fn down_reason(code: Option<CloseCode>) -> DisconnectReason {
+fn disconnect_reason(code: Option<CloseCode>) -> DisconnectReason {
     match code {
         Some(CloseCode::SHUTDOWN) => DisconnectReason::Left,
         Some(CloseCode::NORMAL) => DisconnectReason::Disconnected,

@@ -61,7 +61,7 @@ pub(crate) struct PoolChange {
 
 impl PoolChange {
     pub(crate) fn of(pool: &mut CreditPool) -> Self {
-        Self { freed: pool.freed(), has_turned: pool.take_scarcity_change() }
+        Self { freed: pool.take_unblocked_sessions(), has_turned: pool.take_scarcity_change() }
     }
 
     pub(crate) fn is_nothing(&self) -> bool {

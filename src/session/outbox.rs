@@ -538,7 +538,7 @@ impl Outbox {
                 // An accepted message has no other outputs.
                 return Ok(Sent::Accepted);
             }
-            SendResult::Waits(ticket) => {
+            SendResult::Blocked(ticket) => {
                 let (done, outcome) = oneshot::channel();
                 self.blocked.insert(ticket, done);
                 Ok(Sent::Blocked(Box::new(StartedWait { ticket, outcome, is_first: self.blocked.len() == 1 })))
@@ -548,7 +548,7 @@ impl Outbox {
                 Err(SendRejection::Full)
             }
             SendResult::Closed => Err(SendRejection::MailboxClosed),
-            SendResult::TooMany => Err(SendRejection::TooManyMailboxes),
+            SendResult::TooManyFlows => Err(SendRejection::TooManyMailboxes),
         };
         self.apply_flow_outputs();
         sent
@@ -590,7 +590,7 @@ impl Outbox {
                 continue;
             }
             let mut to = Vec::with_capacity(mailboxes.len());
-            let offered = self.flows.offer_copies(mailboxes, body.len(), is_large, &mut self.flow_outputs);
+            let offered = self.flows.offer_broadcast(mailboxes, body.len(), is_large, &mut self.flow_outputs);
             result.offered.extend(mailboxes.iter().zip(offered).map(|(mailbox, offered)| match offered {
                 SendResult::Accepted(number) => {
                     self.sent.copy(body.len());
@@ -598,8 +598,8 @@ impl Outbox {
                     Ok(())
                 }
                 SendResult::Closed => Err(SendRejection::MailboxClosed),
-                SendResult::TooMany => Err(SendRejection::TooManyMailboxes),
-                SendResult::Full | SendResult::Waits(_) => {
+                SendResult::TooManyFlows => Err(SendRejection::TooManyMailboxes),
+                SendResult::Full | SendResult::Blocked(_) => {
                     self.full += 1;
                     Err(SendRejection::Full)
                 }
@@ -676,13 +676,13 @@ impl Outbox {
                         self.push_message(&head, &body);
                     }
                 }
-                flow::Output::Return { mailbox, seq, limit } => {
+                flow::Output::ReturnCredit { mailbox, seq, limit } => {
                     self.control().returned.insert(mailbox, ControlFrame::CreditReturned { mailbox, seq, limit });
                 }
-                flow::Output::Need { mailbox, seq, sent, limit } => {
+                flow::Output::RequestCredit { mailbox, seq, sent, limit } => {
                     self.control().blocked.insert(mailbox, ControlFrame::Blocked { mailbox, seq, sent, limit });
                 }
-                flow::Output::Refused { ticket, .. } => {
+                flow::Output::Rejected { ticket, .. } => {
                     if let Some(done) = self.blocked.remove(&ticket) {
                         let _ = done.send(Err(SendRejection::MailboxClosed));
                     }
@@ -705,18 +705,18 @@ impl Outbox {
     }
 
     pub(crate) fn on_max_data(&mut self, limit: CreditLimit) {
-        self.flows.granted(limit, &mut self.flow_outputs);
+        self.flows.on_max_data(limit, &mut self.flow_outputs);
         self.apply_flow_outputs();
     }
 
     pub(crate) fn on_mailbox_closed(&mut self, mailbox: u64) {
         self.control.blocked.remove(&mailbox);
-        self.flows.closed(mailbox, &mut self.flow_outputs);
+        self.flows.on_mailbox_closed(mailbox, &mut self.flow_outputs);
         self.apply_flow_outputs();
     }
 
     pub(crate) fn on_credit_scarce(&mut self, scarcity: CreditScarcity) {
-        self.flows.short(scarcity, &mut self.flow_outputs);
+        self.flows.on_credit_scarce(scarcity, &mut self.flow_outputs);
         self.apply_flow_outputs();
     }
 

@@ -77,7 +77,7 @@ impl ResponseStreamState {
         match state.flow.take() {
             (NextItem::Item(item), limit) => Poll::Ready((Ok(item), limit)),
             (NextItem::End(end), limit) => Poll::Ready((Err(end), limit)),
-            (NextItem::Wait, _) => {
+            (NextItem::Pending, _) => {
                 state.reader = Some(context.waker().clone());
                 Poll::Pending
             }
@@ -105,7 +105,7 @@ impl ResponseStreamCredit {
     }
 
     pub(crate) fn grant(&self, limit: u64) {
-        if lock(&self.flow).granted(limit) {
+        if lock(&self.flow).on_max_data(limit) {
             self.granted.notify_one();
         }
     }

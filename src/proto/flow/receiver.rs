@@ -8,10 +8,10 @@ use crate::id::BySerial;
 
 /// Number of closed mailboxes for which this side remembers that it notified the peer. It must be lower than the number
 /// that the peer remembers. Otherwise the peer could forget a closed mailbox, send to it again and receive no response.
-const REFUSED_REMEMBERED: usize = 1024;
+const MAX_REJECTED_MAILBOXES: usize = 1024;
 
-/// Divisor for the largest part of a budget's free credit that one flow may get: an eighth.
-const PART: u64 = 8;
+/// One flow gets at most the free credit of a budget divided by this number.
+const SHARE_DIVISOR: u64 = 8;
 
 /// Limits of the receiving side of a session.
 #[derive(Clone, Copy, Debug)]
@@ -44,10 +44,10 @@ impl CreditBudget {
 
     /// Returns the largest part of the free credit that one flow may get.
     fn share(&self) -> u64 {
-        self.max.saturating_sub(self.used) / PART
+        self.max.saturating_sub(self.used) / SHARE_DIVISOR
     }
 
-    fn change(&mut self, before: u64, after: u64) {
+    fn replace(&mut self, before: u64, after: u64) {
         self.used = self.used - before + after;
     }
 }
@@ -59,7 +59,7 @@ pub(crate) struct CreditPool {
     large_message_credit: CreditBudget,
     /// Sessions with a flow that waits for large-message credit of the pool.
     waiting: BTreeSet<u64>,
-    is_short: bool,
+    is_scarce: bool,
 }
 
 impl CreditPool {
@@ -70,12 +70,12 @@ impl CreditPool {
             windows: CreditBudget::new(max_windows),
             large_message_credit: CreditBudget::new(max_large),
             waiting: BTreeSet::new(),
-            is_short: false,
+            is_scarce: false,
         }
     }
 
     /// Returns the sessions that may request large-message credit again, because some was released.
-    pub(crate) fn freed(&mut self) -> BTreeSet<u64> {
+    pub(crate) fn take_unblocked_sessions(&mut self) -> BTreeSet<u64> {
         if self.large_message_credit.used <= self.large_message_credit.max {
             std::mem::take(&mut self.waiting)
         } else {
@@ -86,8 +86,8 @@ impl CreditPool {
     /// Returns whether credit has become scarce, or is no longer scarce, since the last call. Each session must then
     /// notify its peer.
     pub(crate) fn take_scarcity_change(&mut self) -> bool {
-        let is_short = !self.waiting.is_empty();
-        std::mem::replace(&mut self.is_short, is_short) != is_short
+        let is_scarce = !self.waiting.is_empty();
+        std::mem::replace(&mut self.is_scarce, is_scarce) != is_scarce
     }
 
     /// Returns the credit granted beyond the initial windows, in bytes.
@@ -119,16 +119,17 @@ pub(crate) struct FlowReceiver<T> {
 
 #[derive(Debug)]
 struct ReceiveFlow<T> {
-    next: u64,
-    /// Messages that arrived before an earlier one, by number. The values are the number of messages, their cost and
-    /// the payload.
+    next_number: u64,
+    /// Batches that arrived before an earlier message, by their first number. The values are the number of messages,
+    /// their cost and the payload.
     reordered: BTreeMap<u64, (u64, u64, T)>,
     received: u64,
     consumed: u64,
     limit: u64,
-    asked: u64,
-    /// Highest sequence number of a request, and the bytes that had been sent at that time.
+    requested_limit: u64,
+    /// Highest sequence number of a request or return of credit.
     seq: u64,
+    /// Bytes that the sender had sent when it was last blocked.
     sent: u64,
     /// The sender has requested credit, and it is not known yet whether its window was too small.
     is_sender_blocked: bool,
@@ -143,12 +144,12 @@ impl<T> ReceiveFlow<T> {
     fn new(window: u64) -> Self {
         let reordered = BTreeMap::new();
         Self {
-            next: 0,
+            next_number: 0,
             reordered,
             received: 0,
             consumed: 0,
             limit: window,
-            asked: 0,
+            requested_limit: 0,
             seq: 0,
             sent: 0,
             is_sender_blocked: false,
@@ -157,9 +158,7 @@ impl<T> ReceiveFlow<T> {
             large_message_credit: 0,
         }
     }
-}
 
-impl<T> ReceiveFlow<T> {
     /// Doubles the window if the sender had used it up, all of that has been read, and little has arrived since. The
     /// window is then too small for the path. A request may overtake messages, so this is decided only when they have
     /// been read.
@@ -186,7 +185,7 @@ pub(crate) struct ReceivedMessages<T> {
 }
 
 /// Limits of an ended session, which accepts nothing.
-const NOTHING: InboundLimits =
+const ENDED_LIMITS: InboundLimits =
     InboundLimits { window: 0, max_window: 0, max_flows: 0, max_message: 0, max_windows: 0, max_large: 0 };
 
 impl<T> FlowReceiver<T> {
@@ -200,7 +199,7 @@ impl<T> FlowReceiver<T> {
             blocked_flows: VecDeque::new(),
             last_reported: CreditScarcity::default(),
             has_scarce_windows: false,
-            rejected: RecentSet::new(REFUSED_REMEMBERED),
+            rejected: RecentSet::new(MAX_REJECTED_MAILBOXES),
             delivered: 0,
             reordered: 0,
         }
@@ -210,38 +209,38 @@ impl<T> FlowReceiver<T> {
     ///
     /// # Errors
     /// A [`Violation`] ends the session.
-    pub(crate) fn receive(&mut self, arrived: ReceivedMessages<T>, ready: &mut Vec<T>) -> Result<(), Violation> {
-        let ReceivedMessages { mailbox, number, messages, cost, item } = arrived;
+    pub(crate) fn receive(&mut self, batch: ReceivedMessages<T>, ready: &mut Vec<T>) -> Result<(), Violation> {
+        let ReceivedMessages { mailbox, number, messages, cost, item } = batch;
         let is_full = self.flows.len() >= self.limits.max_flows;
         let flow = match self.flows.entry(mailbox) {
             Entry::Occupied(flow) => flow.into_mut(),
-            Entry::Vacant(_) if is_full => return Err(Violation::Flows),
-            Entry::Vacant(place) => place.insert(ReceiveFlow::new(self.limits.window)),
+            Entry::Vacant(_) if is_full => return Err(Violation::TooManyFlows),
+            Entry::Vacant(entry) => entry.insert(ReceiveFlow::new(self.limits.window)),
         };
         let received = flow.received + cost;
         if received > flow.limit {
-            return Err(Violation::Credit);
+            return Err(Violation::CreditExceeded);
         }
         let end = number + messages;
         let before = flow.reordered.range(..end).next_back();
-        if number < flow.next || before.is_some_and(|(first, (messages, ..))| first + messages > number) {
-            return Err(Violation::Repeated);
+        if number < flow.next_number || before.is_some_and(|(first, (messages, ..))| first + messages > number) {
+            return Err(Violation::Duplicate);
         }
         flow.received = received;
-        if number > flow.next {
+        if number > flow.next_number {
             flow.reordered.insert(number, (messages, cost, item));
             self.reordered += cost;
             return Ok(());
         }
-        let before = flow.next;
-        flow.next = end;
+        let before = flow.next_number;
+        flow.next_number = end;
         ready.push(item);
-        while let Some((messages, cost, item)) = flow.reordered.remove(&flow.next) {
+        while let Some((messages, cost, item)) = flow.reordered.remove(&flow.next_number) {
             self.reordered -= cost;
-            flow.next += messages;
+            flow.next_number += messages;
             ready.push(item);
         }
-        self.delivered += flow.next - before;
+        self.delivered += flow.next_number - before;
         Ok(())
     }
 
@@ -257,11 +256,11 @@ impl<T> FlowReceiver<T> {
 
     /// Returns the number of the next message to be delivered to this mailbox.
     pub(crate) fn next_number(&self, mailbox: u64) -> u64 {
-        self.flows.get(&mailbox).map_or(0, |flow| flow.next)
+        self.flows.get(&mailbox).map_or(0, |flow| flow.next_number)
     }
 
     /// Returns the cost of all messages that were received but not read, in bytes.
-    pub(crate) fn held(&self) -> u64 {
+    pub(crate) fn unread_bytes(&self) -> u64 {
         self.flows.values().map(|flow| flow.received - flow.consumed).sum()
     }
 
@@ -291,8 +290,8 @@ impl<T> FlowReceiver<T> {
         let is_full = self.flows.len() >= self.limits.max_flows;
         let flow = match self.flows.entry(mailbox) {
             Entry::Occupied(flow) => flow.into_mut(),
-            Entry::Vacant(_) if is_full => return Err(Violation::Flows),
-            Entry::Vacant(place) => place.insert(ReceiveFlow::new(self.limits.window)),
+            Entry::Vacant(_) if is_full => return Err(Violation::TooManyFlows),
+            Entry::Vacant(entry) => entry.insert(ReceiveFlow::new(self.limits.window)),
         };
         if limit > flow.limit + self.limits.max_message + MESSAGE_OVERHEAD || sent > limit {
             return Err(Violation::TooLarge);
@@ -301,7 +300,7 @@ impl<T> FlowReceiver<T> {
             return Ok(());
         }
         flow.seq = seq;
-        flow.asked = flow.asked.max(limit);
+        flow.requested_limit = flow.requested_limit.max(limit);
         if limit <= flow.limit {
             // The sender has not received this limit yet, or it has returned the credit in a frame that this one
             // overtook.
@@ -311,9 +310,9 @@ impl<T> FlowReceiver<T> {
         flow.sent = sent;
         flow.is_sender_blocked = true;
         flow.grow(self.limits.max_window);
-        let large = flow.large_message_credit;
+        let large_credit = flow.large_message_credit;
         grants.extend(self.grant_credit(mailbox, pool));
-        self.release_large_credit(mailbox, large, pool, grants);
+        self.grant_released_credit(mailbox, large_credit, pool, grants);
         Ok(())
     }
 
@@ -335,12 +334,12 @@ impl<T> FlowReceiver<T> {
         }
         flow.seq = seq;
         if limit > flow.limit || limit < flow.received {
-            return Err(Violation::Credit);
+            return Err(Violation::CreditExceeded);
         }
         flow.limit = limit;
-        flow.asked = limit;
+        flow.requested_limit = limit;
         // The rest of a large-message grant counts as window credit from now on.
-        self.settle(mailbox, self.limits.window, pool, grants);
+        self.release_unused_credit(mailbox, self.limits.window, pool, grants);
         Ok(())
     }
 
@@ -349,53 +348,65 @@ impl<T> FlowReceiver<T> {
         // The mailbox may have been closed since.
         let Some(flow) = self.flows.get_mut(&mailbox) else { return };
         flow.consumed += cost;
-        self.settle(mailbox, 0, pool, grants);
+        self.release_unused_credit(mailbox, 0, pool, grants);
         let Some(flow) = self.flows.get_mut(&mailbox) else { return };
         flow.grow(self.limits.max_window);
-        let large = flow.large_message_credit;
+        let large_credit = flow.large_message_credit;
         // The limit rises by half a window at a time, so that many small messages need few `MAX_DATA` frames.
-        if flow.asked > flow.limit {
+        if flow.requested_limit > flow.limit {
             grants.extend(self.grant_credit(mailbox, pool));
         } else if flow.limit < flow.consumed + flow.window / 2 {
             grants.extend(self.grant_window(mailbox, pool));
         }
-        self.release_large_credit(mailbox, large, pool, grants);
+        self.grant_released_credit(mailbox, large_credit, pool, grants);
     }
 
     /// Grants credit to blocked flows if a larger window has replaced large-message credit of this flow.
-    fn release_large_credit(&mut self, mailbox: u64, large: u64, pool: &mut CreditPool, grants: &mut Vec<CreditLimit>) {
-        if self.flows.get(&mailbox).is_some_and(|flow| flow.large_message_credit < large) {
+    fn grant_released_credit(
+        &mut self,
+        mailbox: u64,
+        large_credit: u64,
+        pool: &mut CreditPool,
+        grants: &mut Vec<CreditLimit>,
+    ) {
+        if self.flows.get(&mailbox).is_some_and(|flow| flow.large_message_credit < large_credit) {
             self.grant_blocked(pool, grants);
         }
     }
 
     /// Releases credit that a flow no longer uses beyond its initial window, and grants it to blocked flows. Up to
     /// `window` bytes of the rest count as window credit.
-    fn settle(&mut self, mailbox: u64, window: u64, pool: &mut CreditPool, grants: &mut Vec<CreditLimit>) {
+    fn release_unused_credit(
+        &mut self,
+        mailbox: u64,
+        window: u64,
+        pool: &mut CreditPool,
+        grants: &mut Vec<CreditLimit>,
+    ) {
         let Some(flow) = self.flows.get(&mailbox) else { return };
-        let beyond = (flow.limit - flow.consumed).saturating_sub(self.limits.window);
-        let windowed = flow.window_credit.max(window).min(beyond);
-        let large = beyond - windowed;
-        let frees = large < flow.large_message_credit;
-        self.reserve_credit(mailbox, windowed, large, pool);
-        if frees {
+        let extra_credit = (flow.limit - flow.consumed).saturating_sub(self.limits.window);
+        let window_credit = flow.window_credit.max(window).min(extra_credit);
+        let large_credit = extra_credit - window_credit;
+        let releases_large_credit = large_credit < flow.large_message_credit;
+        self.reserve_credit(mailbox, window_credit, large_credit, pool);
+        if releases_large_credit {
             self.grant_blocked(pool, grants);
         }
     }
 
     /// Sets the credit that a flow holds from the budgets.
-    fn reserve_credit(&mut self, mailbox: u64, windowed: u64, large: u64, pool: &mut CreditPool) {
+    fn reserve_credit(&mut self, mailbox: u64, window_credit: u64, large_credit: u64, pool: &mut CreditPool) {
         let Some(flow) = self.flows.get_mut(&mailbox) else { return };
         for (budget, before, after) in [
-            (&mut self.windows, flow.window_credit, windowed),
-            (&mut pool.windows, flow.window_credit, windowed),
-            (&mut self.large_message_credit, flow.large_message_credit, large),
-            (&mut pool.large_message_credit, flow.large_message_credit, large),
+            (&mut self.windows, flow.window_credit, window_credit),
+            (&mut pool.windows, flow.window_credit, window_credit),
+            (&mut self.large_message_credit, flow.large_message_credit, large_credit),
+            (&mut pool.large_message_credit, flow.large_message_credit, large_credit),
         ] {
-            budget.change(before, after);
+            budget.replace(before, after);
         }
-        flow.window_credit = windowed;
-        flow.large_message_credit = large;
+        flow.window_credit = window_credit;
+        flow.large_message_credit = large_credit;
     }
 
     /// Grants released credit, of this session or of the pool, to blocked flows.
@@ -423,18 +434,18 @@ impl<T> FlowReceiver<T> {
 
     /// Returns all credit of the session to the pool, because the session has ended.
     pub(crate) fn end(&mut self, pool: &mut CreditPool) {
-        pool.windows.change(self.windows.used, 0);
-        pool.large_message_credit.change(self.large_message_credit.used, 0);
+        pool.windows.replace(self.windows.used, 0);
+        pool.large_message_credit.replace(self.large_message_credit.used, 0);
         pool.waiting.remove(&self.session);
-        *self = Self::new(self.session, NOTHING);
+        *self = Self::new(self.session, ENDED_LIMITS);
     }
 
     /// Returns the state of the credit budgets if the peer must be notified of a change. A peer without credit from the
     /// budgets is not notified of scarcity: it has nothing to return, and each idle session would need a connection for
     /// the notification.
-    pub(crate) fn shortage(&mut self, pool: &CreditPool) -> Option<CreditScarcity> {
-        let is_short = !self.blocked_flows.is_empty() || !pool.waiting.is_empty();
-        let on = is_short && (self.last_reported.on || self.windows.used + self.large_message_credit.used > 0);
+    pub(crate) fn take_scarcity_report(&mut self, pool: &CreditPool) -> Option<CreditScarcity> {
+        let is_scarce = !self.blocked_flows.is_empty() || !pool.waiting.is_empty();
+        let on = is_scarce && (self.last_reported.on || self.windows.used + self.large_message_credit.used > 0);
         (on != self.last_reported.on).then(|| {
             self.last_reported = CreditScarcity { seq: self.last_reported.seq + 1, on };
             self.last_reported
@@ -442,7 +453,7 @@ impl<T> FlowReceiver<T> {
     }
 
     /// Returns whether the peer should return idle credit, and resets this state.
-    pub(crate) fn take_pressed(&mut self) -> bool {
+    pub(crate) fn take_reclaim_request(&mut self) -> bool {
         std::mem::take(&mut self.has_scarce_windows)
     }
 
@@ -462,40 +473,44 @@ impl<T> FlowReceiver<T> {
 
     /// Raises the limit of a flow to its window, as far as the budgets allow.
     fn grant_window(&mut self, mailbox: u64, pool: &mut CreditPool) -> Option<CreditLimit> {
-        let part = self.windows.share().min(pool.windows.share());
+        let share = self.windows.share().min(pool.windows.share());
         let flow = self.flows.get_mut(&mailbox)?;
         let wanted = flow.window - self.limits.window;
-        self.has_scarce_windows |= part < wanted && flow.window_credit < wanted;
-        let windowed = wanted.min(part).max(flow.window_credit);
-        let limit = flow.consumed + self.limits.window + windowed;
+        self.has_scarce_windows |= share < wanted && flow.window_credit < wanted;
+        let window_credit = wanted.min(share).max(flow.window_credit);
+        let limit = flow.consumed + self.limits.window + window_credit;
         if limit <= flow.limit {
             return None;
         }
         flow.limit = limit;
         let grant = CreditLimit { mailbox, seq: flow.seq, limit };
-        self.reserve_credit(mailbox, windowed, 0, pool);
+        self.reserve_credit(mailbox, window_credit, 0, pool);
         Some(grant)
     }
 
+    /// Raises the limit of a flow towards the requested limit: first within its window, then with large-message credit.
+    /// The flow is queued if that budget is exhausted.
     fn grant_credit(&mut self, mailbox: u64, pool: &mut CreditPool) -> Option<CreditLimit> {
         let grant = self.grant_window(mailbox, pool);
         let flow = self.flows.get_mut(&mailbox)?;
-        if flow.asked <= flow.limit {
+        if flow.requested_limit <= flow.limit {
             return grant;
         }
         let window = flow.consumed + self.limits.window + flow.window_credit;
         // Beyond the window, credit is granted only for one message that is larger than the window, and only when all
         // earlier messages are read. Otherwise a mailbox that is not read could use up the budget.
-        let one_beyond = window + self.limits.max_message + MESSAGE_OVERHEAD;
-        if flow.consumed < flow.sent || flow.consumed < flow.received || flow.asked > one_beyond {
+        let max_limit = window + self.limits.max_message + MESSAGE_OVERHEAD;
+        if flow.consumed < flow.sent || flow.consumed < flow.received || flow.requested_limit > max_limit {
             return grant;
         }
         // The credit that this flow holds itself does not count. Otherwise two flows that both hold a part and need
         // more could wait for each other. The flow with the latest grant is therefore never blocked.
-        let here = self.large_message_credit.used - flow.large_message_credit > self.large_message_credit.max;
-        let node = pool.large_message_credit.used - flow.large_message_credit > pool.large_message_credit.max;
-        if here || node {
-            if node {
+        let is_session_exhausted =
+            self.large_message_credit.used - flow.large_message_credit > self.large_message_credit.max;
+        let is_pool_exhausted =
+            pool.large_message_credit.used - flow.large_message_credit > pool.large_message_credit.max;
+        if is_session_exhausted || is_pool_exhausted {
+            if is_pool_exhausted {
                 pool.waiting.insert(self.session);
             }
             if !self.blocked_flows.contains(&mailbox) {
@@ -505,11 +520,11 @@ impl<T> FlowReceiver<T> {
         }
         // This credit comes in addition to the window, so that a small message behind the large one need not wait until
         // that is read. It covers one message at most, because the peer's `sent` may be outdated or wrong.
-        let large = (flow.asked - flow.sent).min(self.limits.max_message + MESSAGE_OVERHEAD);
-        let windowed = flow.window_credit;
-        flow.limit = window + large;
+        let large_credit = (flow.requested_limit - flow.sent).min(self.limits.max_message + MESSAGE_OVERHEAD);
+        let window_credit = flow.window_credit;
+        flow.limit = window + large_credit;
         let grant = CreditLimit { mailbox, seq: flow.seq, limit: flow.limit };
-        self.reserve_credit(mailbox, windowed, large, pool);
+        self.reserve_credit(mailbox, window_credit, large_credit, pool);
         Some(grant)
     }
 }
@@ -531,14 +546,14 @@ impl<T> FlowReceiver<T> {
 
     /// Checks that the accounts are consistent and that no budget is exceeded.
     pub(super) fn check(&self) {
-        let one = self.limits.max_message + MESSAGE_OVERHEAD;
+        let max_cost = self.limits.max_message + MESSAGE_OVERHEAD;
         assert_eq!(self.windows.used, self.flows.values().map(|flow| flow.window_credit).sum::<u64>());
         assert_eq!(
             self.large_message_credit.used,
             self.flows.values().map(|flow| flow.large_message_credit).sum::<u64>()
         );
         assert!(
-            self.large_message_credit.used <= self.limits.max_large + one,
+            self.large_message_credit.used <= self.limits.max_large + max_cost,
             "large messages hold {}",
             self.large_message_credit.used
         );
@@ -548,7 +563,7 @@ impl<T> FlowReceiver<T> {
                 "{}",
                 flow.limit
             );
-            assert!(flow.received - flow.consumed <= self.limits.max_window + one, "a flow holds too much");
+            assert!(flow.received - flow.consumed <= self.limits.max_window + max_cost, "a flow holds too much");
         }
     }
 }

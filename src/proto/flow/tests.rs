@@ -15,7 +15,7 @@ const LIMITS: InboundLimits = InboundLimits {
     max_large: 6000,
 };
 
-fn offer(mailbox: u64, body: usize, wait: bool) -> SendRequest {
+fn request(mailbox: u64, body: usize, wait: bool) -> SendRequest {
     SendRequest { mailbox, body, is_large: false, wait }
 }
 
@@ -23,8 +23,8 @@ fn offer(mailbox: u64, body: usize, wait: bool) -> SendRequest {
 struct Sender(FlowSender<usize>);
 
 impl Sender {
-    fn offer(&mut self, offer: SendRequest, out: &mut Vec<Output<usize>>) -> SendResult {
-        self.0.offer(offer, || offer.body, out)
+    fn offer(&mut self, request: SendRequest, out: &mut Vec<Output<usize>>) -> SendResult {
+        self.0.offer(request, || request.body, out)
     }
 }
 
@@ -42,30 +42,30 @@ impl std::ops::DerefMut for Sender {
     }
 }
 
-fn outbound() -> Sender {
+fn sender() -> Sender {
     Sender(FlowSender::new(LIMITS.window, 100, 10_000, 10_000))
 }
 
 #[test]
 fn send_uses_all_credit_but_not_one_byte_more() {
     let mut out = Vec::new();
-    let mut flows = outbound();
+    let mut flows = sender();
     let fits = (LIMITS.window - MESSAGE_OVERHEAD) as usize;
-    assert!(matches!(flows.offer(offer(1, fits, false), &mut out), SendResult::Accepted(0)));
+    assert!(matches!(flows.offer(request(1, fits, false), &mut out), SendResult::Accepted(0)));
     assert_eq!(out, []);
-    assert_eq!(flows.offer(offer(2, fits + 1, false), &mut out), SendResult::Full);
-    assert_eq!(out, [Output::Need { mailbox: 2, seq: 1, sent: 0, limit: LIMITS.window + 1 }]);
+    assert_eq!(flows.offer(request(2, fits + 1, false), &mut out), SendResult::Full);
+    assert_eq!(out, [Output::RequestCredit { mailbox: 2, seq: 1, sent: 0, limit: LIMITS.window + 1 }]);
 }
 
 #[test]
 fn small_message_does_not_overtake_blocked_large_one() {
     let mut out = Vec::new();
-    let mut flows = outbound();
-    let SendResult::Waits(_) = flows.offer(offer(1, 3000, true), &mut out) else { panic!() };
-    assert_eq!(flows.offer(offer(1, 1, false), &mut out), SendResult::Full);
-    let SendResult::Waits(_) = flows.offer(offer(1, 1, true), &mut out) else { panic!() };
+    let mut flows = sender();
+    let SendResult::Blocked(_) = flows.offer(request(1, 3000, true), &mut out) else { panic!() };
+    assert_eq!(flows.offer(request(1, 1, false), &mut out), SendResult::Full);
+    let SendResult::Blocked(_) = flows.offer(request(1, 1, true), &mut out) else { panic!() };
     out.clear();
-    flows.granted(CreditLimit { mailbox: 1, seq: 1, limit: 3000 + 1 + 2 * MESSAGE_OVERHEAD }, &mut out);
+    flows.on_max_data(CreditLimit { mailbox: 1, seq: 1, limit: 3000 + 1 + 2 * MESSAGE_OVERHEAD }, &mut out);
     let bodies: Vec<_> = out
         .iter()
         .map(|output| match output {
@@ -79,34 +79,37 @@ fn small_message_does_not_overtake_blocked_large_one() {
 #[test]
 fn cancelled_send_unblocks_the_next() {
     let mut out = Vec::new();
-    let mut flows = outbound();
-    let SendResult::Waits(large) = flows.offer(offer(1, 3000, true), &mut out) else { panic!() };
-    let SendResult::Waits(small) = flows.offer(offer(1, 1, true), &mut out) else { panic!() };
+    let mut flows = sender();
+    let SendResult::Blocked(large) = flows.offer(request(1, 3000, true), &mut out) else { panic!() };
+    let SendResult::Blocked(small) = flows.offer(request(1, 1, true), &mut out) else { panic!() };
     out.clear();
     assert_eq!(flows.cancel(1, large, &mut out), Some(3000));
     assert!(matches!(&out[..], [Output::Write(AcceptedSend { number: 0, item: 1, .. })]), "{out:?}");
-    assert_eq!(flows.cancel(1, small, &mut out), None, "it was accepted");
+    assert_eq!(flows.cancel(1, small, &mut out), None, "the message was already accepted");
 }
 
 #[test]
 fn closed_mailbox_rejects_waiting_and_new_sends() {
     let mut out = Vec::new();
-    let mut flows = outbound();
-    let SendResult::Waits(ticket) = flows.offer(offer(1, 3000, true), &mut out) else { panic!() };
+    let mut flows = sender();
+    let SendResult::Blocked(ticket) = flows.offer(request(1, 3000, true), &mut out) else { panic!() };
     out.clear();
-    flows.closed(1, &mut out);
-    assert_eq!(out, [Output::Refused { ticket, item: 3000 }]);
-    assert_eq!(flows.offer(offer(1, 1, true), &mut out), SendResult::Closed);
+    flows.on_mailbox_closed(1, &mut out);
+    assert_eq!(out, [Output::Rejected { ticket, item: 3000 }]);
+    assert_eq!(flows.offer(request(1, 1, true), &mut out), SendResult::Closed);
 }
 
 #[test]
 fn send_waits_until_full_buffer_is_written() {
     let mut out = Vec::new();
     let mut flows = Sender(FlowSender::new(1_000_000, 100, 100, 100));
-    assert!(matches!(flows.offer(offer(1, 500, true), &mut out), SendResult::Accepted(_)), "one always fits");
-    let SendResult::Waits(_) = flows.offer(offer(2, 7, true), &mut out) else { panic!() };
-    let is_large = SendRequest { is_large: true, ..offer(3, 9, true) };
-    assert!(matches!(flows.offer(is_large, &mut out), SendResult::Accepted(_)), "large messages have their own buffer");
+    assert!(
+        matches!(flows.offer(request(1, 500, true), &mut out), SendResult::Accepted(_)),
+        "an empty buffer accepts a message of any size"
+    );
+    let SendResult::Blocked(_) = flows.offer(request(2, 7, true), &mut out) else { panic!() };
+    let large = SendRequest { is_large: true, ..request(3, 9, true) };
+    assert!(matches!(flows.offer(large, &mut out), SendResult::Accepted(_)), "large messages have their own buffer");
     assert_eq!(out, []);
     flows.written(500 + MESSAGE_OVERHEAD, false, &mut out);
     assert!(matches!(&out[..], [Output::Write(AcceptedSend { mailbox: 2, .. })]), "{out:?}");
@@ -116,20 +119,20 @@ fn send_waits_until_full_buffer_is_written() {
 #[test]
 fn broadcast_is_accepted_only_for_mailboxes_with_credit() {
     let mut out = Vec::new();
-    let mut flows = outbound();
+    let mut flows = sender();
     let body = (LIMITS.window - MESSAGE_OVERHEAD) as usize;
-    assert_eq!(flows.offer(offer(2, 0, false), &mut out), SendResult::Accepted(0));
-    let SendResult::Waits(_) = flows.offer(offer(3, 3000, true), &mut out) else { panic!() };
-    flows.closed(4, &mut out);
+    assert_eq!(flows.offer(request(2, 0, false), &mut out), SendResult::Accepted(0));
+    let SendResult::Blocked(_) = flows.offer(request(3, 3000, true), &mut out) else { panic!() };
+    flows.on_mailbox_closed(4, &mut out);
     out.clear();
-    let offered = flows.0.offer_copies(&[1, 2, 3, 4], body - MESSAGE_OVERHEAD as usize, false, &mut out);
-    assert_eq!(offered, [SendResult::Accepted(0), SendResult::Accepted(1), SendResult::Full, SendResult::Closed]);
+    let result = flows.0.offer_broadcast(&[1, 2, 3, 4], body - MESSAGE_OVERHEAD as usize, false, &mut out);
+    assert_eq!(result, [SendResult::Accepted(0), SendResult::Accepted(1), SendResult::Full, SendResult::Closed]);
     assert_eq!(out, []);
     // This used all credit of mailbox 2, and all but one message of mailbox 1.
-    assert_eq!(flows.0.offer_copies(&[1, 2], 0, false, &mut out), [SendResult::Accepted(1), SendResult::Full]);
+    assert_eq!(flows.0.offer_broadcast(&[1, 2], 0, false, &mut out), [SendResult::Accepted(1), SendResult::Full]);
     assert_eq!(
         out,
-        [Output::Need { mailbox: 2, seq: 1, sent: LIMITS.window, limit: LIMITS.window + MESSAGE_OVERHEAD }]
+        [Output::RequestCredit { mailbox: 2, seq: 1, sent: LIMITS.window, limit: LIMITS.window + MESSAGE_OVERHEAD }]
     );
 }
 
@@ -140,18 +143,20 @@ fn broadcast_uses_buffer_space_of_one_frame() {
     let mut out = Vec::new();
     let mut flows = Sender(FlowSender::new(1_000_000, 100, 1000, 1000));
     let (all, frame) = (Vec::from_iter(1..=50), broadcast_cost(100, 50));
-    assert!(flows.0.offer_copies(&all, 100, false, &mut out).iter().all(|offered| *offered == SendResult::Accepted(0)));
+    assert!(
+        flows.0.offer_broadcast(&all, 100, false, &mut out).iter().all(|result| *result == SendResult::Accepted(0))
+    );
     let full = vec![SendResult::Full; 50];
-    assert_eq!(flows.0.offer_copies(&all, 100, false, &mut out), full, "{frame} bytes are more than all room");
-    assert_eq!(flows.0.offer_copies(&all, 100, true, &mut out).len(), 50, "large messages have their own buffer");
+    assert_eq!(flows.0.offer_broadcast(&all, 100, false, &mut out), full, "{frame} bytes fill the buffer");
+    assert_eq!(flows.0.offer_broadcast(&all, 100, true, &mut out).len(), 50, "large messages have their own buffer");
     flows.written(frame - 1000, false, &mut out);
-    assert_eq!(flows.0.offer_copies(&all, 100, false, &mut out), full, "to the last byte");
+    assert_eq!(flows.0.offer_broadcast(&all, 100, false, &mut out), full, "the buffer is exactly full");
     flows.written(1, false, &mut out);
-    assert_eq!(flows.0.offer_copies(&all[..1], 100, false, &mut out), [SendResult::Accepted(2)]);
+    assert_eq!(flows.0.offer_broadcast(&all[..1], 100, false, &mut out), [SendResult::Accepted(2)]);
     flows.written(999 + broadcast_cost(100, 1), false, &mut out);
-    assert_eq!(flows.offer(offer(51, 999 - MESSAGE_OVERHEAD as usize, false), &mut out), SendResult::Accepted(0));
-    assert_eq!(flows.offer(offer(51, 0, false), &mut out), SendResult::Accepted(1), "all was given back");
-    assert_eq!(flows.offer(offer(51, 0, false), &mut out), SendResult::Full);
+    assert_eq!(flows.offer(request(51, 999 - MESSAGE_OVERHEAD as usize, false), &mut out), SendResult::Accepted(0));
+    assert_eq!(flows.offer(request(51, 0, false), &mut out), SendResult::Accepted(1), "all buffer space was released");
+    assert_eq!(flows.offer(request(51, 0, false), &mut out), SendResult::Full);
 }
 
 #[test]
@@ -159,11 +164,11 @@ fn send_beyond_the_flow_limit_is_rejected() {
     let mut out = Vec::new();
     let mut flows = Sender(FlowSender::new(LIMITS.window, 2, 10_000, 10_000));
     for mailbox in [1, 2] {
-        assert!(matches!(flows.offer(offer(mailbox, 1, false), &mut out), SendResult::Accepted(_)));
+        assert!(matches!(flows.offer(request(mailbox, 1, false), &mut out), SendResult::Accepted(_)));
     }
-    assert_eq!(flows.offer(offer(3, 1, true), &mut out), SendResult::TooMany);
-    flows.closed(1, &mut out);
-    assert!(matches!(flows.offer(offer(3, 1, true), &mut out), SendResult::Accepted(_)));
+    assert_eq!(flows.offer(request(3, 1, true), &mut out), SendResult::TooManyFlows);
+    flows.on_mailbox_closed(1, &mut out);
+    assert!(matches!(flows.offer(request(3, 1, true), &mut out), SendResult::Accepted(_)));
 }
 
 /// Unused flows do not count towards the limit. The peer does not know them, so it never reports that their mailboxes
@@ -172,15 +177,15 @@ fn send_beyond_the_flow_limit_is_rejected() {
 fn unused_flows_do_not_count_towards_the_limit() {
     let mut out = Vec::new();
     let mut flows = Sender(FlowSender::new(LIMITS.window, 2, 100, 100));
-    assert!(matches!(flows.offer(offer(1, 500, false), &mut out), SendResult::Accepted(0)));
+    assert!(matches!(flows.offer(request(1, 500, false), &mut out), SendResult::Accepted(0)));
     for mailbox in 2..10 {
-        assert_eq!(flows.offer(offer(mailbox, 7, false), &mut out), SendResult::Full, "no room");
-        let SendResult::Waits(ticket) = flows.offer(offer(mailbox, 7, true), &mut out) else { panic!("{mailbox}") };
+        assert_eq!(flows.offer(request(mailbox, 7, false), &mut out), SendResult::Full, "the buffer is full");
+        let SendResult::Blocked(ticket) = flows.offer(request(mailbox, 7, true), &mut out) else { panic!("{mailbox}") };
         assert_eq!(flows.cancel(mailbox, ticket, &mut out), Some(7));
     }
     flows.written(500 + MESSAGE_OVERHEAD, false, &mut out);
     assert_eq!(out, []);
-    assert!(matches!(flows.offer(offer(10, 7, false), &mut out), SendResult::Accepted(0)));
+    assert!(matches!(flows.offer(request(10, 7, false), &mut out), SendResult::Accepted(0)));
 }
 
 /// The unused credit of a cancelled large message is returned when the peer reports that other flows wait, and not
@@ -188,38 +193,38 @@ fn unused_flows_do_not_count_towards_the_limit() {
 #[test]
 fn unused_credit_is_returned_when_credit_is_scarce() {
     let mut out = Vec::new();
-    let mut flows = outbound();
-    assert_eq!(flows.offer(offer(1, 3000, false), &mut out), SendResult::Full);
+    let mut flows = sender();
+    assert_eq!(flows.offer(request(1, 3000, false), &mut out), SendResult::Full);
     out.clear();
-    flows.granted(CreditLimit { mailbox: 1, seq: 1, limit: 3064 }, &mut out);
+    flows.on_max_data(CreditLimit { mailbox: 1, seq: 1, limit: 3064 }, &mut out);
     assert_eq!(out, []);
-    flows.short(CreditScarcity { seq: 1, on: true }, &mut out);
-    assert_eq!(out, [Output::Return { mailbox: 1, seq: 2, limit: LIMITS.window }]);
+    flows.on_credit_scarce(CreditScarcity { seq: 1, on: true }, &mut out);
+    assert_eq!(out, [Output::ReturnCredit { mailbox: 1, seq: 2, limit: LIMITS.window }]);
     out.clear();
-    flows.granted(CreditLimit { mailbox: 1, seq: 1, limit: 3064 }, &mut out);
-    assert_eq!(out, [], "a grant from before is void");
-    flows.short(CreditScarcity { seq: 1, on: false }, &mut out);
-    assert!(matches!(flows.offer(offer(1, 3000, true), &mut out), SendResult::Waits(_)));
+    flows.on_max_data(CreditLimit { mailbox: 1, seq: 1, limit: 3064 }, &mut out);
+    assert_eq!(out, [], "a limit from before the return is ignored");
+    flows.on_credit_scarce(CreditScarcity { seq: 1, on: false }, &mut out);
+    assert!(matches!(flows.offer(request(1, 3000, true), &mut out), SendResult::Blocked(_)));
 }
 
 /// When the peer asks for idle credit, a sender returns that of the flows that were idle since the last request.
 #[test]
 fn credit_of_idle_flows_is_returned_on_request() {
     let mut out = Vec::new();
-    let mut flows = outbound();
+    let mut flows = sender();
     for mailbox in 1..=4 {
-        flows.offer(offer(mailbox, 1, false), &mut out);
-        flows.granted(CreditLimit { mailbox, seq: 1, limit: 2000 }, &mut out);
+        flows.offer(request(mailbox, 1, false), &mut out);
+        flows.on_max_data(CreditLimit { mailbox, seq: 1, limit: 2000 }, &mut out);
     }
     out.clear();
     flows.reclaim_idle_credit(&mut out);
-    assert_eq!(out, [], "all were just used");
-    flows.offer(offer(2, 1, false), &mut out);
+    assert_eq!(out, [], "no flow is idle");
+    flows.offer(request(2, 1, false), &mut out);
     flows.reclaim_idle_credit(&mut out);
     let returned: Vec<_> = out
         .iter()
         .map(|output| match output {
-            Output::Return { mailbox, limit, .. } => (*mailbox, *limit),
+            Output::ReturnCredit { mailbox, limit, .. } => (*mailbox, *limit),
             other => panic!("{other:?}"),
         })
         .collect();
@@ -242,25 +247,31 @@ impl Receiver {
     }
 
     fn receive(&mut self, mailbox: u64, number: u64, body: usize) -> Result<(), Violation> {
-        self.receive_run(mailbox, number, 1, body)
+        self.receive_batch(mailbox, number, 1, body)
     }
 
     /// Receives `messages` consecutive messages with bodies of `body` bytes each.
-    fn receive_run(&mut self, mailbox: u64, number: u64, messages: u64, body: usize) -> Result<(), Violation> {
+    fn receive_batch(&mut self, mailbox: u64, number: u64, messages: u64, body: usize) -> Result<(), Violation> {
         let cost = messages * (body as u64 + MESSAGE_OVERHEAD);
         self.flows.receive(ReceivedMessages { mailbox, number, messages, cost, item: body }, &mut self.ready)
     }
 
     /// Requests credit after all sent messages have arrived.
-    fn need(&mut self, mailbox: u64, seq: u64, limit: u64) -> Result<Option<CreditLimit>, Violation> {
+    fn request_credit(&mut self, mailbox: u64, seq: u64, limit: u64) -> Result<Option<CreditLimit>, Violation> {
         let sent = self.flows.received(mailbox).min(limit);
-        self.need_after(mailbox, seq, sent, limit)
+        self.request_credit_after(mailbox, seq, sent, limit)
     }
 
-    fn need_after(&mut self, mailbox: u64, seq: u64, sent: u64, limit: u64) -> Result<Option<CreditLimit>, Violation> {
+    fn request_credit_after(
+        &mut self,
+        mailbox: u64,
+        seq: u64,
+        sent: u64,
+        limit: u64,
+    ) -> Result<Option<CreditLimit>, Violation> {
         self.flows.on_blocked(mailbox, seq, sent, limit, &mut self.pool, &mut self.grants)?;
         let grant = self.grants.pop();
-        assert_eq!(self.grants, [], "to one flow");
+        assert_eq!(self.grants, [], "only one flow gets credit");
         Ok(grant)
     }
 
@@ -272,65 +283,69 @@ impl Receiver {
 
 #[test]
 fn invalid_frames_are_violations() {
-    let mut side = Receiver::new(LIMITS);
+    let mut receiver = Receiver::new(LIMITS);
     let fits = (LIMITS.window - MESSAGE_OVERHEAD) as usize;
-    assert_eq!(side.receive(1, 0, fits), Ok(()));
-    assert_eq!(side.receive(1, 1, 0), Err(Violation::Credit));
-    assert_eq!(side.receive(2, 0, fits + 1), Err(Violation::Credit));
-    assert_eq!(side.receive(3, 5, 1), Ok(()));
-    assert_eq!(side.receive(3, 5, 1), Err(Violation::Repeated));
-    assert_eq!(side.flows.finish(), Err(Violation::Gap));
+    assert_eq!(receiver.receive(1, 0, fits), Ok(()));
+    assert_eq!(receiver.receive(1, 1, 0), Err(Violation::CreditExceeded));
+    assert_eq!(receiver.receive(2, 0, fits + 1), Err(Violation::CreditExceeded));
+    assert_eq!(receiver.receive(3, 5, 1), Ok(()));
+    assert_eq!(receiver.receive(3, 5, 1), Err(Violation::Duplicate));
+    assert_eq!(receiver.flows.finish(), Err(Violation::Gap));
     let too_large = LIMITS.window + LIMITS.max_message + MESSAGE_OVERHEAD + 1;
-    assert_eq!(side.need(1, 1, too_large), Err(Violation::TooLarge));
+    assert_eq!(receiver.request_credit(1, 1, too_large), Err(Violation::TooLarge));
     for mailbox in 10..10 + (LIMITS.max_flows as u64 - 3) {
-        assert!(side.need(mailbox, 1, 1).is_ok());
+        assert!(receiver.request_credit(mailbox, 1, 1).is_ok());
     }
-    assert_eq!(side.receive(99, 0, 1), Err(Violation::Flows));
-    assert_eq!(side.need(99, 1, 1), Err(Violation::Flows));
+    assert_eq!(receiver.receive(99, 0, 1), Err(Violation::TooManyFlows));
+    assert_eq!(receiver.request_credit(99, 1, 1), Err(Violation::TooManyFlows));
 }
 
 /// Consecutive messages are received together and in order, and none of them twice.
 #[test]
 fn message_runs_are_received_once_and_in_order() {
-    let mut side = Receiver::new(LIMITS);
-    assert_eq!(side.receive_run(1, 2, 2, 1), Ok(()), "early");
+    let mut receiver = Receiver::new(LIMITS);
+    assert_eq!(receiver.receive_batch(1, 2, 2, 1), Ok(()), "early");
     for (number, messages) in [(1, 2), (2, 1), (3, 1), (3, 3), (0, 3), (0, 5)] {
-        assert_eq!(side.receive_run(1, number, messages, 1), Err(Violation::Repeated), "{number}, {messages}");
+        assert_eq!(receiver.receive_batch(1, number, messages, 1), Err(Violation::Duplicate), "{number}, {messages}");
     }
-    assert!(side.ready.is_empty());
-    assert_eq!(side.receive_run(1, 0, 2, 2), Ok(()));
-    assert_eq!(side.ready, [2, 1]);
-    assert_eq!(side.flows.delivered(), 4);
-    assert_eq!(side.receive_run(1, 3, 2, 1), Err(Violation::Repeated));
-    assert_eq!(side.receive_run(1, 4, 1, 3), Ok(()));
-    assert_eq!(side.ready, [2, 1, 3]);
+    assert!(receiver.ready.is_empty());
+    assert_eq!(receiver.receive_batch(1, 0, 2, 2), Ok(()));
+    assert_eq!(receiver.ready, [2, 1]);
+    assert_eq!(receiver.flows.delivered(), 4);
+    assert_eq!(receiver.receive_batch(1, 3, 2, 1), Err(Violation::Duplicate));
+    assert_eq!(receiver.receive_batch(1, 4, 1, 3), Ok(()));
+    assert_eq!(receiver.ready, [2, 1, 3]);
 }
 
 #[test]
 fn unread_mailbox_receives_at_most_its_window() {
-    let mut side = Receiver::new(LIMITS);
-    assert_eq!(side.receive(1, 0, 500), Ok(()));
+    let mut receiver = Receiver::new(LIMITS);
+    assert_eq!(receiver.receive(1, 0, 500), Ok(()));
     let full = 500 + MESSAGE_OVERHEAD + 500 + MESSAGE_OVERHEAD;
-    assert_eq!(side.need(1, 1, full), Ok(None), "it holds a message, and the second exceeds the window");
+    assert_eq!(receiver.request_credit(1, 1, full), Ok(None), "it holds a message, and the second exceeds the window");
     assert_eq!(
-        side.consumed(1, 500),
+        receiver.consumed(1, 500),
         [CreditLimit { mailbox: 1, seq: 1, limit: 500 + MESSAGE_OVERHEAD + LIMITS.window }]
     );
 }
 
 #[test]
 fn window_of_a_read_flow_grows_to_its_limit() {
-    let mut side = Receiver::new(LIMITS);
+    let mut receiver = Receiver::new(LIMITS);
     let (mut sent, mut granted) = (0, LIMITS.window);
     let mut windows = Vec::new();
     for seq in 1..=4 {
         // The sender uses up the granted credit, the messages are read, and the sender requests more.
         let body = (granted - sent - MESSAGE_OVERHEAD) as usize;
-        assert_eq!(side.receive(1, seq - 1, body), Ok(()));
+        assert_eq!(receiver.receive(1, seq - 1, body), Ok(()));
         sent = granted;
-        let grant = side.consumed(1, body).pop().expect("a window was read");
-        granted = side.need(1, seq, grant.limit + 1).unwrap().expect("a window and a byte").limit;
-        windows.push(side.flows.window(1));
+        let grant = receiver.consumed(1, body).pop().expect("a window was read");
+        granted = receiver
+            .request_credit(1, seq, grant.limit + 1)
+            .unwrap()
+            .expect("the request exceeds the limit by one byte")
+            .limit;
+        windows.push(receiver.flows.window(1));
     }
     assert_eq!(windows, [2000, 4000, 4000, 4000]);
 }
@@ -338,14 +353,14 @@ fn window_of_a_read_flow_grows_to_its_limit() {
 /// A request that overtakes earlier messages neither grows the window nor gets credit beyond it.
 #[test]
 fn early_credit_request_waits_for_earlier_messages() {
-    let mut side = Receiver::new(LIMITS);
+    let mut receiver = Receiver::new(LIMITS);
     let sent = LIMITS.window;
-    assert_eq!(side.need_after(1, 1, sent, sent + 500), Ok(None), "nothing is read yet");
+    assert_eq!(receiver.request_credit_after(1, 1, sent, sent + 500), Ok(None), "nothing is read yet");
     let body = (LIMITS.window - MESSAGE_OVERHEAD) as usize;
-    assert_eq!(side.receive(1, 0, body), Ok(()));
-    assert_eq!(side.flows.window(1), LIMITS.window);
-    assert_eq!(side.consumed(1, body), [CreditLimit { mailbox: 1, seq: 1, limit: 3 * LIMITS.window }]);
-    assert_eq!(side.flows.window(1), 2 * LIMITS.window);
+    assert_eq!(receiver.receive(1, 0, body), Ok(()));
+    assert_eq!(receiver.flows.window(1), LIMITS.window);
+    assert_eq!(receiver.consumed(1, body), [CreditLimit { mailbox: 1, seq: 1, limit: 3 * LIMITS.window }]);
+    assert_eq!(receiver.flows.window(1), 2 * LIMITS.window);
 }
 
 const SMALL: u64 = 4 << 10;
@@ -362,101 +377,105 @@ fn unread_flows_take_nothing_from_the_window_budget() {
         max_windows: 16 << 20,
         max_large: 1 << 20,
     };
-    let mut side = Receiver::new(limits);
+    let mut receiver = Receiver::new(limits);
     for mailbox in 0..1000 {
-        assert_eq!(side.receive(mailbox, 0, (SMALL - MESSAGE_OVERHEAD) as usize), Ok(()));
-        assert_eq!(side.need(mailbox, 1, SMALL + 1064), Ok(None), "it is not read");
+        assert_eq!(receiver.receive(mailbox, 0, (SMALL - MESSAGE_OVERHEAD) as usize), Ok(()));
+        assert_eq!(receiver.request_credit(mailbox, 1, SMALL + 1064), Ok(None), "it is not read");
     }
-    assert_eq!(side.pool.used(), 0);
+    assert_eq!(receiver.pool.used(), 0);
     let (mut sent, mut limit) = (0, SMALL);
     for seq in 1..=9 {
         let body = (limit - sent - MESSAGE_OVERHEAD) as usize;
-        assert_eq!(side.receive(1000, seq - 1, body), Ok(()));
+        assert_eq!(receiver.receive(1000, seq - 1, body), Ok(()));
         sent = limit;
-        let grants = side.consumed(1000, body);
+        let grants = receiver.consumed(1000, body);
         limit = grants[0].limit;
-        limit = side.need(1000, seq, limit + 1064).unwrap().map_or(limit, |grant| grant.limit);
+        limit = receiver.request_credit(1000, seq, limit + 1064).unwrap().map_or(limit, |grant| grant.limit);
     }
-    assert_eq!(side.flows.window(1000), 1 << 20);
+    assert_eq!(receiver.flows.window(1000), 1 << 20);
     assert!(limit - sent >= 1 << 20);
     for mailbox in 0..=1000 {
-        side.flows.close(mailbox, &mut side.pool, &mut side.grants);
+        receiver.flows.close(mailbox, &mut receiver.pool, &mut receiver.grants);
     }
-    assert_eq!(side.pool.used(), 0);
+    assert_eq!(receiver.pool.used(), 0);
 }
 
 /// Flows that are no longer read keep their grown windows, but never use up the whole budget.
 #[test]
 fn grown_windows_never_use_up_the_whole_budget() {
     let limits = InboundLimits { max_window: 1 << 20, max_flows: 100, max_windows: 400_000, ..LIMITS };
-    let mut side = Receiver::new(limits);
+    let mut receiver = Receiver::new(limits);
     let mut windows = Vec::new();
     for mailbox in 0..20 {
         let (mut sent, mut limit) = (0, limits.window);
         for seq in 1..=10 {
             let body = (limit - sent - MESSAGE_OVERHEAD) as usize;
-            side.receive(mailbox, seq - 1, body).unwrap();
+            receiver.receive(mailbox, seq - 1, body).unwrap();
             sent = limit;
-            limit = side.consumed(mailbox, body).last().map_or(limit, |grant| grant.limit);
-            limit = side.need(mailbox, seq, limit + 1).unwrap().map_or(limit, |grant| grant.limit);
+            limit = receiver.consumed(mailbox, body).last().map_or(limit, |grant| grant.limit);
+            limit = receiver.request_credit(mailbox, seq, limit + 1).unwrap().map_or(limit, |grant| grant.limit);
         }
         windows.push(limit - sent);
     }
     assert!(windows.is_sorted_by(|a, b| a >= b), "{windows:?}");
     assert!(windows[0] > 40_000 && windows[19] > 3 * limits.window, "{windows:?}");
-    assert!(side.pool.windows.used < limits.max_windows);
-    assert!(side.flows.take_pressed(), "the peer is asked for what it does not use");
+    assert!(receiver.pool.windows.used < limits.max_windows);
+    assert!(receiver.flows.take_reclaim_request(), "the peer is asked to return idle credit");
 }
 
 #[test]
 fn large_message_waits_when_shared_budget_is_used_up() {
     let limits = InboundLimits { window: 0, max_windows: 0, ..LIMITS };
-    let mut side = Receiver::new(limits);
+    let mut receiver = Receiver::new(limits);
     let large = LIMITS.max_message + MESSAGE_OVERHEAD;
-    assert_eq!(side.need(1, 1, large), Ok(Some(CreditLimit { mailbox: 1, seq: 1, limit: large })));
-    assert_eq!(side.need(2, 1, large), Ok(Some(CreditLimit { mailbox: 2, seq: 1, limit: large })), "one more");
-    assert_eq!(side.flows.shortage(&side.pool), None);
-    assert_eq!(side.need(3, 1, large), Ok(None), "the two hold more than the budget");
-    assert_eq!(side.flows.shortage(&side.pool), Some(CreditScarcity { seq: 1, on: true }));
-    assert_eq!(side.receive(1, 0, LIMITS.max_message as usize), Ok(()));
-    let grants = side.consumed(1, LIMITS.max_message as usize);
+    assert_eq!(receiver.request_credit(1, 1, large), Ok(Some(CreditLimit { mailbox: 1, seq: 1, limit: large })));
+    assert_eq!(
+        receiver.request_credit(2, 1, large),
+        Ok(Some(CreditLimit { mailbox: 2, seq: 1, limit: large })),
+        "one message may exceed the budget"
+    );
+    assert_eq!(receiver.flows.take_scarcity_report(&receiver.pool), None);
+    assert_eq!(receiver.request_credit(3, 1, large), Ok(None), "the two hold more than the budget");
+    assert_eq!(receiver.flows.take_scarcity_report(&receiver.pool), Some(CreditScarcity { seq: 1, on: true }));
+    assert_eq!(receiver.receive(1, 0, LIMITS.max_message as usize), Ok(()));
+    let grants = receiver.consumed(1, LIMITS.max_message as usize);
     assert_eq!(grants, [CreditLimit { mailbox: 3, seq: 1, limit: large }]);
-    assert_eq!(side.flows.shortage(&side.pool), Some(CreditScarcity { seq: 2, on: false }));
+    assert_eq!(receiver.flows.take_scarcity_report(&receiver.pool), Some(CreditScarcity { seq: 2, on: false }));
 }
 
 /// When the window of a flow grows beyond its large-message credit, that credit is released and granted to blocked
 /// flows.
 #[test]
 fn window_growth_releases_large_message_credit() {
-    let mut side = Receiver::new(LIMITS);
+    let mut receiver = Receiver::new(LIMITS);
     let large = LIMITS.max_message + MESSAGE_OVERHEAD;
-    assert!(side.need(3, 1, large).unwrap().is_some());
-    assert!(side.need(1, 1, 1900).unwrap().is_some());
-    assert_eq!(side.need(2, 1, large), Ok(None), "the two hold more than the budget");
+    assert!(receiver.request_credit(3, 1, large).unwrap().is_some());
+    assert!(receiver.request_credit(1, 1, 1900).unwrap().is_some());
+    assert_eq!(receiver.request_credit(2, 1, large), Ok(None), "the two hold more than the budget");
     let body = (LIMITS.window - MESSAGE_OVERHEAD) as usize;
-    assert_eq!(side.receive(1, 0, body), Ok(()));
-    assert_eq!(side.consumed(1, body), [], "still more");
+    assert_eq!(receiver.receive(1, 0, body), Ok(()));
+    assert_eq!(receiver.consumed(1, body), [], "the budget is still exceeded");
     let mut grants = Vec::new();
-    side.flows.on_blocked(1, 2, LIMITS.window, 2901, &mut side.pool, &mut grants).unwrap();
-    assert_eq!(side.receive(1, 1, 1), Ok(()));
-    grants.extend(side.consumed(1, 1));
-    side.flows.check();
+    receiver.flows.on_blocked(1, 2, LIMITS.window, 2901, &mut receiver.pool, &mut grants).unwrap();
+    assert_eq!(receiver.receive(1, 1, 1), Ok(()));
+    grants.extend(receiver.consumed(1, 1));
+    receiver.flows.check();
     assert!(grants.iter().any(|grant| grant.mailbox == 2), "{grants:?}");
 }
 
 /// A peer that reports too few sent bytes does not get credit for messages that it sent before.
 #[test]
 fn understated_sent_bytes_gain_no_extra_credit() {
-    let mut side = Receiver::new(LIMITS);
+    let mut receiver = Receiver::new(LIMITS);
     for number in 0..1000 {
-        assert_eq!(side.receive(1, number, 500), Ok(()));
-        side.consumed(1, 500);
+        assert_eq!(receiver.receive(1, number, 500), Ok(()));
+        receiver.consumed(1, 500);
     }
     let consumed = 1000 * (500 + MESSAGE_OVERHEAD);
-    let one = LIMITS.max_message + MESSAGE_OVERHEAD;
-    let granted = side.need_after(1, 1, 0, consumed + one).unwrap().unwrap().limit;
-    assert!(granted <= consumed + LIMITS.max_window + one, "{} bytes are granted", granted - consumed);
-    side.flows.check();
+    let max_cost = LIMITS.max_message + MESSAGE_OVERHEAD;
+    let granted = receiver.request_credit_after(1, 1, 0, consumed + max_cost).unwrap().unwrap().limit;
+    assert!(granted <= consumed + LIMITS.max_window + max_cost, "{} bytes are granted", granted - consumed);
+    receiver.flows.check();
 }
 
 /// Unread large messages of one session block the large messages of another session, until they are read or their
@@ -473,15 +492,15 @@ fn credit_pool_is_shared_between_sessions() {
     assert_eq!(two.on_blocked(7, 1, 0, large, &mut pool, &mut grants), Ok(()));
     assert_eq!(grants, []);
     assert!(pool.take_scarcity_change());
-    assert!(one.shortage(&pool).is_some_and(|short| short.on), "the one that holds it is told");
+    assert!(one.take_scarcity_report(&pool).is_some_and(|scarcity| scarcity.on), "the peer with credit is notified");
     assert_eq!(
-        FlowReceiver::<()>::new(3, limits).shortage(&pool),
+        FlowReceiver::<()>::new(3, limits).take_scarcity_report(&pool),
         None,
-        "one that holds nothing has nothing to return"
+        "a peer without credit is not notified"
     );
-    assert_eq!(pool.freed(), BTreeSet::new());
+    assert_eq!(pool.take_unblocked_sessions(), BTreeSet::new());
     one.end(&mut pool);
-    assert_eq!(pool.freed(), BTreeSet::from([2]));
+    assert_eq!(pool.take_unblocked_sessions(), BTreeSet::from([2]));
     two.grant_blocked(&mut pool, &mut grants);
     assert_eq!(grants, [CreditLimit { mailbox: 7, seq: 1, limit: large }]);
     two.end(&mut pool);
@@ -503,7 +522,7 @@ enum Step {
     Read {
         mailbox: u64,
     },
-    SwitchLink,
+    SwitchConnection,
     CloseMailbox {
         mailbox: u64,
     },
@@ -511,12 +530,12 @@ enum Step {
 
 /// Frames in flight on a stream of either connection, in either direction.
 #[derive(Debug)]
-enum Travelling {
+enum Frame {
     Message(AcceptedSend<(u64, u64)>, usize),
     Control(Output<(u64, u64)>),
     Grant(CreditLimit),
-    Short(CreditScarcity),
-    Spare,
+    CreditScarce(CreditScarcity),
+    ReclaimIdleCredit,
     Closed(u64),
 }
 
@@ -528,14 +547,14 @@ const STREAMS: usize = 5;
 struct Pair {
     sender: FlowSender<(u64, u64)>,
     receiver: FlowReceiver<(u64, u64)>,
-    streams: Vec<VecDeque<Travelling>>,
+    streams: Vec<VecDeque<Frame>>,
     connection: usize,
     bodies: BTreeMap<u64, usize>,
     accepted: BTreeMap<u64, Vec<u64>>,
     delivered: BTreeMap<u64, Vec<u64>>,
     queues: BTreeMap<u64, VecDeque<usize>>,
     waiting: Vec<(u64, BlockedSendId, u64)>,
-    gone: BTreeSet<u64>,
+    closed_mailboxes: BTreeSet<u64>,
     next: u64,
 }
 
@@ -556,19 +575,22 @@ impl World {
 
     fn step(&mut self, session: usize, step: Step) {
         self.pairs[session].step(step, &mut self.pool);
-        self.supply_freed();
-        let one = LIMITS.max_message + MESSAGE_OVERHEAD;
-        let unasked = self.pairs.len() as u64 * 5 * LIMITS.window;
-        let held: u64 = self.pairs.iter().map(Pair::held).sum();
+        self.grant_released_credit();
+        let max_cost = LIMITS.max_message + MESSAGE_OVERHEAD;
+        let initial_windows = self.pairs.len() as u64 * 5 * LIMITS.window;
+        let unread_bytes: u64 = self.pairs.iter().map(Pair::unread_bytes).sum();
         let leftover = self.pairs.len() as u64 * 5 * LIMITS.window;
-        assert!(held <= unasked + POOL_WINDOWS + POOL_LARGE + one + leftover, "the node holds {held}");
+        assert!(
+            unread_bytes <= initial_windows + POOL_WINDOWS + POOL_LARGE + max_cost + leftover,
+            "the node holds {unread_bytes}"
+        );
     }
 
-    fn supply_freed(&mut self) {
+    fn grant_released_credit(&mut self) {
         loop {
-            let freed = self.pool.freed();
+            let freed = self.pool.take_unblocked_sessions();
             for session in &freed {
-                self.pairs[*session as usize].freed(&mut self.pool);
+                self.pairs[*session as usize].grant_blocked(&mut self.pool);
             }
             if freed.is_empty() {
                 break;
@@ -576,7 +598,7 @@ impl World {
         }
         if self.pool.take_scarcity_change() {
             for pair in &mut self.pairs {
-                pair.tell(&self.pool);
+                pair.report_scarcity(&self.pool);
             }
         }
     }
@@ -588,11 +610,11 @@ impl World {
         let pair = &mut self.pairs[session];
         pair.receiver.end(&mut self.pool);
         *pair = Pair { receiver: std::mem::replace(&mut pair.receiver, FlowReceiver::new(0, LIMITS)), ..Pair::new(0) };
-        self.supply_freed();
+        self.grant_released_credit();
     }
 
     /// Delivers and reads everything, then checks that nothing is blocked or missing.
-    fn arrives_and_is_read(&mut self, sessions: std::ops::Range<usize>) {
+    fn drain_and_check(&mut self, sessions: std::ops::Range<usize>) {
         for _ in 0..400 {
             for session in sessions.clone() {
                 for stream in 0..2 * STREAMS {
@@ -605,10 +627,10 @@ impl World {
         }
         for pair in &self.pairs[sessions] {
             assert!(pair.streams.iter().all(VecDeque::is_empty));
-            assert!(pair.waiting.is_empty(), "{:?} wait for ever", pair.waiting);
+            assert!(pair.waiting.is_empty(), "{:?} are still blocked", pair.waiting);
             assert_eq!(pair.receiver.finish(), Ok(()));
             for (mailbox, ids) in &pair.accepted {
-                if !pair.gone.contains(mailbox) {
+                if !pair.closed_mailboxes.contains(mailbox) {
                     assert_eq!(&pair.delivered[mailbox], ids);
                 }
             }
@@ -628,34 +650,34 @@ impl Pair {
             delivered: BTreeMap::new(),
             queues: BTreeMap::new(),
             waiting: Vec::new(),
-            gone: BTreeSet::new(),
+            closed_mailboxes: BTreeSet::new(),
             next: 0,
         }
     }
 
-    fn held(&self) -> u64 {
-        self.receiver.held()
+    fn unread_bytes(&self) -> u64 {
+        self.receiver.unread_bytes()
     }
 
-    fn travel(&mut self, stream: usize, what: Travelling) {
-        self.streams[self.connection * STREAMS + stream].push_back(what);
+    fn send(&mut self, stream: usize, frame: Frame) {
+        self.streams[self.connection * STREAMS + stream].push_back(frame);
     }
 
     /// Reports to the peer whether credit is scarce.
-    fn tell(&mut self, pool: &CreditPool) {
-        if let Some(short) = self.receiver.shortage(pool) {
-            self.travel(4, Travelling::Short(short));
+    fn report_scarcity(&mut self, pool: &CreditPool) {
+        if let Some(scarcity) = self.receiver.take_scarcity_report(pool) {
+            self.send(4, Frame::CreditScarce(scarcity));
         }
-        if self.receiver.take_pressed() {
-            self.travel(4, Travelling::Spare);
+        if self.receiver.take_reclaim_request() {
+            self.send(4, Frame::ReclaimIdleCredit);
         }
     }
 
-    fn freed(&mut self, pool: &mut CreditPool) {
+    fn grant_blocked(&mut self, pool: &mut CreditPool) {
         let mut grants = Vec::new();
         self.receiver.grant_blocked(pool, &mut grants);
-        grants.into_iter().for_each(|grant| self.travel(4, Travelling::Grant(grant)));
-        self.tell(pool);
+        grants.into_iter().for_each(|grant| self.send(4, Frame::Grant(grant)));
+        self.report_scarcity(pool);
     }
 
     fn step(&mut self, step: Step, pool: &mut CreditPool) {
@@ -678,21 +700,21 @@ impl Pair {
                             item,
                         }));
                     }
-                    SendResult::Waits(ticket) => self.waiting.push((mailbox, ticket, id)),
+                    SendResult::Blocked(ticket) => self.waiting.push((mailbox, ticket, id)),
                     SendResult::Full => {}
-                    SendResult::Closed => assert!(self.gone.contains(&mailbox)),
-                    SendResult::TooMany => panic!("there are fewer mailboxes"),
+                    SendResult::Closed => assert!(self.closed_mailboxes.contains(&mailbox)),
+                    SendResult::TooManyFlows => panic!("the test stays below the flow limit"),
                 }
             }
             Step::Cancel => {
                 if let Some((mailbox, ticket, id)) = self.waiting.pop() {
-                    let back = self.sender.cancel(mailbox, ticket, &mut out);
-                    assert_eq!(back, Some((mailbox, id)));
+                    let returned = self.sender.cancel(mailbox, ticket, &mut out);
+                    assert_eq!(returned, Some((mailbox, id)));
                 }
             }
             Step::Arrive { stream } => {
-                if let Some(what) = self.streams[stream].pop_front() {
-                    self.arrive(what, pool, &mut out, &mut grants);
+                if let Some(frame) = self.streams[stream].pop_front() {
+                    self.arrive(frame, pool, &mut out, &mut grants);
                 }
             }
             Step::Read { mailbox } => {
@@ -700,31 +722,31 @@ impl Pair {
                     self.receiver.consumed(mailbox, body as u64 + MESSAGE_OVERHEAD, pool, &mut grants);
                 }
             }
-            Step::SwitchLink => self.connection = 1 - self.connection,
+            Step::SwitchConnection => self.connection = 1 - self.connection,
             Step::CloseMailbox { mailbox } => {
-                self.gone.insert(mailbox);
+                self.closed_mailboxes.insert(mailbox);
                 self.queues.remove(&mailbox);
                 if self.receiver.close(mailbox, pool, &mut grants) {
-                    self.travel(4, Travelling::Closed(mailbox));
+                    self.send(4, Frame::Closed(mailbox));
                 }
             }
         }
         for grant in grants {
-            self.travel(4, Travelling::Grant(grant));
+            self.send(4, Frame::Grant(grant));
         }
-        self.tell(pool);
+        self.report_scarcity(pool);
         for output in out {
             match output {
                 Output::Write(message) => {
                     let (mailbox, id) = message.item;
                     self.accepted.entry(mailbox).or_default().push(id);
-                    self.waiting.retain(|(.., waits)| *waits != id);
+                    self.waiting.retain(|(.., waiting_id)| *waiting_id != id);
                     let body = self.bodies[&id];
                     let stream = if message.is_large { 1 + (id % 2) as usize } else { 0 };
-                    self.travel(stream, Travelling::Message(message, body));
+                    self.send(stream, Frame::Message(message, body));
                 }
-                Output::Refused { item: (_, id), .. } => self.waiting.retain(|(.., waits)| *waits != id),
-                other => self.travel(3, Travelling::Control(other)),
+                Output::Rejected { item: (_, id), .. } => self.waiting.retain(|(.., waiting_id)| *waiting_id != id),
+                other => self.send(3, Frame::Control(other)),
             }
         }
         for (mailbox, ids) in &self.delivered {
@@ -735,34 +757,34 @@ impl Pair {
 
     fn arrive(
         &mut self,
-        what: Travelling,
+        frame: Frame,
         pool: &mut CreditPool,
         out: &mut Vec<Output<(u64, u64)>>,
         grants: &mut Vec<CreditLimit>,
     ) {
         let receiver = &mut self.receiver;
-        match what {
-            Travelling::Grant(grant) => self.sender.granted(grant, out),
-            Travelling::Short(short) => self.sender.short(short, out),
-            Travelling::Spare => self.sender.reclaim_idle_credit(out),
-            Travelling::Closed(mailbox) => self.sender.closed(mailbox, out),
-            Travelling::Control(Output::Need { mailbox, .. }) if self.gone.contains(&mailbox) => {
+        match frame {
+            Frame::Grant(grant) => self.sender.on_max_data(grant, out),
+            Frame::CreditScarce(scarcity) => self.sender.on_credit_scarce(scarcity, out),
+            Frame::ReclaimIdleCredit => self.sender.reclaim_idle_credit(out),
+            Frame::Closed(mailbox) => self.sender.on_mailbox_closed(mailbox, out),
+            Frame::Control(Output::RequestCredit { mailbox, .. }) if self.closed_mailboxes.contains(&mailbox) => {
                 if receiver.reject(mailbox) {
-                    self.travel(4, Travelling::Closed(mailbox));
+                    self.send(4, Frame::Closed(mailbox));
                 }
             }
-            Travelling::Control(Output::Need { mailbox, seq, sent, limit }) => {
+            Frame::Control(Output::RequestCredit { mailbox, seq, sent, limit }) => {
                 receiver.on_blocked(mailbox, seq, sent, limit, pool, grants).unwrap();
             }
-            Travelling::Control(Output::Return { mailbox, seq, limit }) => {
+            Frame::Control(Output::ReturnCredit { mailbox, seq, limit }) => {
                 receiver.on_credit_returned(mailbox, seq, limit, pool, grants).unwrap();
             }
-            Travelling::Control(other) => panic!("{other:?}"),
-            Travelling::Message(message, body) => {
+            Frame::Control(other) => panic!("{other:?}"),
+            Frame::Message(message, body) => {
                 self.sender.written(body as u64 + MESSAGE_OVERHEAD, message.is_large, out);
-                if self.gone.contains(&message.mailbox) {
+                if self.closed_mailboxes.contains(&message.mailbox) {
                     if receiver.reject(message.mailbox) {
-                        self.travel(4, Travelling::Closed(message.mailbox));
+                        self.send(4, Frame::Closed(message.mailbox));
                     }
                     return;
                 }
@@ -781,20 +803,20 @@ impl Pair {
 
 /// An action of a peer that ignores the protocol, or of the mailboxes to which it sends.
 #[derive(Clone, Debug)]
-enum Move {
+enum Action {
     /// The number is relative to the next expected one.
     Receive {
         mailbox: u64,
         number: u64,
         body: usize,
     },
-    Need {
+    RequestCredit {
         mailbox: u64,
         seq: u64,
         sent: Number,
         limit: Number,
     },
-    Return {
+    ReturnCredit {
         mailbox: u64,
         seq: u64,
         limit: Number,
@@ -805,8 +827,8 @@ enum Move {
     Close {
         mailbox: u64,
     },
-    /// Messages of which each is read at once.
-    Talk {
+    /// Receives messages, and reads each of them at once.
+    ReceiveAndRead {
         mailbox: u64,
         messages: usize,
     },
@@ -821,7 +843,7 @@ enum Number {
 }
 
 impl Number {
-    fn beside(self, limit: u64) -> u64 {
+    fn resolve(self, limit: u64) -> u64 {
         match self {
             Self::Any(number) => number,
             Self::Near(offset) => limit.saturating_add_signed(offset),
@@ -835,7 +857,7 @@ struct Victim {
     next: BTreeMap<u64, u64>,
     limits: BTreeMap<u64, u64>,
     queues: BTreeMap<u64, VecDeque<u64>>,
-    gone: BTreeSet<u64>,
+    closed_mailboxes: BTreeSet<u64>,
 }
 
 impl Victim {
@@ -845,18 +867,20 @@ impl Victim {
             next: BTreeMap::new(),
             limits: BTreeMap::new(),
             queues: BTreeMap::new(),
-            gone: BTreeSet::new(),
+            closed_mailboxes: BTreeSet::new(),
         }
     }
 
-    fn act(&mut self, act: Move, pool: &mut CreditPool) -> Result<(), Violation> {
+    fn apply(&mut self, action: Action, pool: &mut CreditPool) -> Result<(), Violation> {
         let mut grants = Vec::new();
         let limit = |mailbox| self.limits.get(&mailbox).copied().unwrap_or(LIMITS.window);
-        match act {
-            Move::Receive { mailbox, .. } | Move::Need { mailbox, .. } if self.gone.contains(&mailbox) => {
+        match action {
+            Action::Receive { mailbox, .. } | Action::RequestCredit { mailbox, .. }
+                if self.closed_mailboxes.contains(&mailbox) =>
+            {
                 self.flows.reject(mailbox);
             }
-            Move::Receive { mailbox, number, body } => {
+            Action::Receive { mailbox, number, body } => {
                 let next = self.next.entry(mailbox).or_default();
                 let number = next.saturating_add(number);
                 let mut ready = Vec::new();
@@ -868,35 +892,35 @@ impl Victim {
                     self.queues.entry(mailbox).or_default().push_back(body);
                 }
             }
-            Move::Need { mailbox, seq, sent, limit: asked } => {
-                let (sent, asked) = (sent.beside(limit(mailbox)), asked.beside(limit(mailbox)));
-                self.flows.on_blocked(mailbox, seq, sent, asked, pool, &mut grants)?;
+            Action::RequestCredit { mailbox, seq, sent, limit: requested } => {
+                let (sent, requested) = (sent.resolve(limit(mailbox)), requested.resolve(limit(mailbox)));
+                self.flows.on_blocked(mailbox, seq, sent, requested, pool, &mut grants)?;
             }
-            Move::Return { mailbox, seq, limit: back } => {
-                let back = back.beside(limit(mailbox));
-                self.flows.on_credit_returned(mailbox, seq, back, pool, &mut grants)?;
+            Action::ReturnCredit { mailbox, seq, limit: returned } => {
+                let returned = returned.resolve(limit(mailbox));
+                self.flows.on_credit_returned(mailbox, seq, returned, pool, &mut grants)?;
             }
-            Move::Read { mailbox } => {
+            Action::Read { mailbox } => {
                 if let Some(body) = self.queues.entry(mailbox).or_default().pop_front() {
                     self.flows.consumed(mailbox, body + MESSAGE_OVERHEAD, pool, &mut grants);
                 }
             }
-            Move::Close { mailbox } => {
-                self.gone.insert(mailbox);
+            Action::Close { mailbox } => {
+                self.closed_mailboxes.insert(mailbox);
                 self.queues.remove(&mailbox);
                 self.flows.close(mailbox, pool, &mut grants);
             }
-            Move::Talk { mailbox, messages } => {
+            Action::ReceiveAndRead { mailbox, messages } => {
                 for _ in 0..messages {
-                    self.act(Move::Receive { mailbox, number: 0, body: 500 }, pool)?;
-                    self.act(Move::Read { mailbox }, pool)?;
+                    self.apply(Action::Receive { mailbox, number: 0, body: 500 }, pool)?;
+                    self.apply(Action::Read { mailbox }, pool)?;
                 }
             }
-            Move::End => self.flows.end(pool),
+            Action::End => self.flows.end(pool),
         }
         self.limits.extend(grants.into_iter().map(|grant| (grant.mailbox, grant.limit)));
-        self.flows.take_pressed();
-        self.flows.shortage(pool);
+        self.flows.take_reclaim_request();
+        self.flows.take_scarcity_report(pool);
         Ok(())
     }
 }
@@ -909,19 +933,19 @@ fn number() -> impl Strategy<Value = Number> {
     ]
 }
 
-fn act() -> impl Strategy<Value = Move> {
+fn action() -> impl Strategy<Value = Action> {
     let mailbox = || 0..10u64;
     let seq = || prop_oneof![8 => 0..50u64, 1 => any::<u64>()];
     prop_oneof![
         8 => (mailbox(), prop_oneof![9 => 0..2u64, 1 => any::<u64>()], prop_oneof![0..1000usize, 0..6000usize])
-            .prop_map(|(mailbox, number, body)| Move::Receive { mailbox, number, body }),
+            .prop_map(|(mailbox, number, body)| Action::Receive { mailbox, number, body }),
         6 => (mailbox(), seq(), number(), number())
-            .prop_map(|(mailbox, seq, sent, limit)| Move::Need { mailbox, seq, sent, limit }),
-        2 => (mailbox(), seq(), number()).prop_map(|(mailbox, seq, limit)| Move::Return { mailbox, seq, limit }),
-        8 => mailbox().prop_map(|mailbox| Move::Read { mailbox }),
-        1 => mailbox().prop_map(|mailbox| Move::Close { mailbox }),
-        2 => (mailbox(), 0..40usize).prop_map(|(mailbox, messages)| Move::Talk { mailbox, messages }),
-        1 => Just(Move::End),
+            .prop_map(|(mailbox, seq, sent, limit)| Action::RequestCredit { mailbox, seq, sent, limit }),
+        2 => (mailbox(), seq(), number()).prop_map(|(mailbox, seq, limit)| Action::ReturnCredit { mailbox, seq, limit }),
+        8 => mailbox().prop_map(|mailbox| Action::Read { mailbox }),
+        1 => mailbox().prop_map(|mailbox| Action::Close { mailbox }),
+        2 => (mailbox(), 0..40usize).prop_map(|(mailbox, messages)| Action::ReceiveAndRead { mailbox, messages }),
+        1 => Just(Action::End),
     ]
 }
 
@@ -932,7 +956,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Cancel),
         8 => (0..2 * STREAMS).prop_map(|stream| Step::Arrive { stream }),
         6 => (0..5u64).prop_map(|mailbox| Step::Read { mailbox }),
-        1 => Just(Step::SwitchLink),
+        1 => Just(Step::SwitchConnection),
         1 => (0..5u64).prop_map(|mailbox| Step::CloseMailbox { mailbox }),
     ]
 }
@@ -958,7 +982,7 @@ proptest! {
         for (session, step) in steps {
             world.step(session, step);
         }
-        world.arrives_and_is_read(0..SESSIONS);
+        world.drain_and_check(0..SESSIONS);
     }
 
     /// A session that ends with credit, messages and requests in flight leaves nothing in the pool, and its credit lets
@@ -976,29 +1000,29 @@ proptest! {
         for step in after {
             world.step(1, step);
         }
-        world.arrives_and_is_read(1..SESSIONS);
+        world.drain_and_check(1..SESSIONS);
         world.end(1);
         prop_assert_eq!(world.pool.used(), 0);
-        prop_assert_eq!(world.pool.freed(), BTreeSet::new());
+        prop_assert_eq!(world.pool.take_unblocked_sessions(), BTreeSet::new());
     }
 
     /// Any input of a peer, with any numbers and in any order, is either a violation or handled. The accounts of its
     /// session and of the pool stay consistent, and no more credit is granted than the limits allow.
     #[test]
     fn arbitrary_peer_input_stays_within_credit_limits(
-        acts in proptest::collection::vec((0..SESSIONS, act()), 1..300)
+        actions in proptest::collection::vec((0..SESSIONS, action()), 1..300)
     ) {
         let mut pool = CreditPool::new(POOL_WINDOWS, POOL_LARGE);
         let mut sessions = 0..;
         let mut victims: Vec<_> = sessions.by_ref().take(SESSIONS).map(Victim::new).collect();
-        for (session, act) in acts {
+        for (session, action) in actions {
             let victim = &mut victims[session];
-            let ends = matches!(act, Move::End);
-            if victim.act(act, &mut pool).is_err() || ends {
+            let ends = matches!(action, Action::End);
+            if victim.apply(action, &mut pool).is_err() || ends {
                 victim.flows.end(&mut pool);
                 *victim = Victim::new(sessions.next().unwrap());
             }
-            for _ in pool.freed() {
+            for _ in pool.take_unblocked_sessions() {
                 for victim in &mut victims {
                     let mut grants = Vec::new();
                     victim.flows.grant_blocked(&mut pool, &mut grants);
@@ -1006,10 +1030,10 @@ proptest! {
                 }
             }
             pool.take_scarcity_change();
-            let one = LIMITS.max_message + MESSAGE_OVERHEAD;
+            let max_cost = LIMITS.max_message + MESSAGE_OVERHEAD;
             // Credit that remains after a return counts as window credit, even if the budget is exhausted.
             let leftover = (SESSIONS * LIMITS.max_flows) as u64 * LIMITS.window;
-            prop_assert!(pool.used() <= POOL_WINDOWS + POOL_LARGE + one + leftover, "{}", pool.used());
+            prop_assert!(pool.used() <= POOL_WINDOWS + POOL_LARGE + max_cost + leftover, "{}", pool.used());
             prop_assert_eq!(pool.used(), victims.iter().map(|victim| victim.flows.used()).sum::<u64>());
             victims.iter().for_each(|victim| victim.flows.check());
         }

@@ -172,7 +172,7 @@ fn handshake_is_checked_against_membership() {
         side.up(peer, 7);
     }
     side.introduce("c@h:1", &id("b@h:1", 9), MemberState::Alive);
-    let connection = side.node.accepted();
+    let connection = side.node.next_connection_id();
     let outputs = side.hello(connection, "b@h:1", 8);
     let is_asked = |output: &Output| matches!(output, Output::Session(sessions::Output::Check { old, connection: None, .. }) if *old == id("b@h:1", 9));
     assert!(outputs.iter().any(is_asked), "{outputs:?}");
@@ -181,7 +181,7 @@ fn handshake_is_checked_against_membership() {
     for peer in ["c@h:1", "d@h:1"] {
         side.introduce(peer, &id("b@h:1", 9), MemberState::Left);
     }
-    let connection = side.node.accepted();
+    let connection = side.node.next_connection_id();
     let outputs = side.hello(connection, "b@h:1", 8);
     let is_accepted = matches!(outputs.last(), Some(Output::Session(sessions::Output::Accept { .. })));
     assert!(is_accepted, "{outputs:?}");
@@ -398,7 +398,7 @@ impl Side {
 
     /// Creates a connection that waits for READY.
     fn accept(&mut self, who: &str, generation: u64) -> ConnectionId {
-        let connection = self.node.accepted();
+        let connection = self.node.next_connection_id();
         let outputs = self.hello(connection, who, generation);
         let is_accepted = matches!(outputs.last(), Some(Output::Session(sessions::Output::Accept { .. })));
         assert!(is_accepted, "{outputs:?}");

@@ -25,7 +25,7 @@ fn second_connect_request_causes_no_second_dial() {
     let mut side = side("a@h");
     assert_eq!(side.connect("b@h"), [dial(2, "b@h", counters(0, 0, 0))]);
     assert_eq!(side.connect("b@h"), []);
-    assert_eq!(side.connect("a@h"), [], "nobody dials itself");
+    assert_eq!(side.connect("a@h"), [], "a node does not dial itself");
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn session_starts_when_dialled_handshake_completes() {
             Output::Activate { session: SessionId(4), connection: ConnectionId(2) }
         ]
     );
-    assert_eq!(side.connect("b@h"), [], "it is served");
+    assert_eq!(side.connect("b@h"), [], "the peer is connected");
 }
 
 #[test]
@@ -58,8 +58,8 @@ fn backoff_grows_with_failed_dials_up_to_its_maximum() {
     for failures in 0..12u32 {
         let dialled = side.connect("b@h");
         let [Output::Dial { connection, .. }] = dialled[..] else { panic!("{dialled:?}") };
-        let gave_up = Output::DialFailed { connection, peer: name("b@h") };
-        assert_eq!(side.handle(Input::Closed { connection, code: None }), [gave_up]);
+        let failed = Output::DialFailed { connection, peer: name("b@h") };
+        assert_eq!(side.handle(Input::Closed { connection, code: None }), [failed]);
 
         assert_eq!(side.connect("b@h"), []);
         let wait = side.sessions.poll_timeout().expect("a dial is due") - side.now;
@@ -104,18 +104,18 @@ fn crossed_dials_keep_connection_of_greater_node_name() {
         for is_own_first in [true, false] {
             let mut side = side(own);
             side.connect(other);
-            let (dialled, accepted) = (ConnectionId(2), side.sessions.accepted());
-            let them = peer(&id(other, 7), 2, counters(1, 0, 0));
+            let (dialled, accepted) = (ConnectionId(2), side.sessions.next_connection_id());
+            let remote = peer(&id(other, 7), 2, counters(1, 0, 0));
             side.handle(Input::HelloReceived {
                 connection: dialled,
                 role: HandshakeRole::Dialler,
-                peer: them.clone(),
+                peer: remote.clone(),
                 reported: None,
             });
             side.handle(Input::HelloReceived {
                 connection: accepted,
                 role: HandshakeRole::Responder,
-                peer: them,
+                peer: remote,
                 reported: None,
             });
             let (first, second) = if is_own_first { (dialled, accepted) } else { (accepted, dialled) };
@@ -159,15 +159,15 @@ fn direct_connection_replaces_relayed_one() {
         for relayed_first in [true, false] {
             let mut side = side(own);
             let sessions = [relayed_first, !relayed_first].map(|is_relayed| {
-                let mut them = peer(&id("b@h", 7), 2, counters(1, 0, 0));
+                let mut remote = peer(&id("b@h", 7), 2, counters(1, 0, 0));
                 if is_relayed {
-                    them.source = crate::id::relayed_address(7).ip().into();
+                    remote.source = crate::id::relayed_address(7).ip().into();
                 }
-                let connection = side.sessions.accepted();
+                let connection = side.sessions.next_connection_id();
                 side.handle(Input::HelloReceived {
                     connection,
                     role: HandshakeRole::Responder,
-                    peer: them,
+                    peer: remote,
                     reported: None,
                 });
                 (connection, side.handle(Input::Ready { connection }))
@@ -214,11 +214,11 @@ fn connection_with_outdated_credentials_is_replaced() {
     let old = side.up("b@h", 7);
     assert_eq!(side.handle(Input::Outdated { connection: old }), [dial(5, "b@h", counters(7, 0, 0))]);
     assert_eq!(side.handle(Input::Outdated { connection: old }), [], "one dial is enough");
-    let them = peer(&id("b@h", 7), 2, counters(1, 0, 0));
+    let remote = peer(&id("b@h", 7), 2, counters(1, 0, 0));
     side.handle(Input::HelloReceived {
         connection: ConnectionId(5),
         role: HandshakeRole::Dialler,
-        peer: them,
+        peer: remote,
         reported: None,
     });
     assert_eq!(
@@ -230,7 +230,7 @@ fn connection_with_outdated_credentials_is_replaced() {
     );
     side.handle(Input::Stopping { connection: old });
     assert_eq!(side.handle(Input::Closed { connection: old, code: Some(CloseCode::DUPLICATE_CONNECTION) }), []);
-    assert_eq!(side.handle(Input::Outdated { connection: old }), [], "it is gone");
+    assert_eq!(side.handle(Input::Outdated { connection: old }), [], "the connection is closed");
 }
 
 /// A changed certificate of the peer decides which of two connections is kept, although the node names would decide
@@ -240,21 +240,21 @@ fn connection_with_changed_peer_certificate_replaces_old() {
     for own in ["a@h", "c@h"] {
         let mut side = side(own);
         side.connect("b@h");
-        let them = peer(&id("b@h", 7), 2, counters(1, 0, 0));
+        let remote = peer(&id("b@h", 7), 2, counters(1, 0, 0));
         side.handle(Input::HelloReceived {
             connection: ConnectionId(2),
             role: HandshakeRole::Dialler,
-            peer: them.clone(),
+            peer: remote.clone(),
             reported: None,
         });
         side.handle(Input::Ready { connection: ConnectionId(2) });
-        let newer = side.sessions.accepted();
-        let mut them = them;
-        them.certificate = [9; 32];
+        let newer = side.sessions.next_connection_id();
+        let mut remote = remote;
+        remote.certificate = [9; 32];
         side.handle(Input::HelloReceived {
             connection: newer,
             role: HandshakeRole::Responder,
-            peer: them,
+            peer: remote,
             reported: None,
         });
         assert_eq!(
@@ -277,9 +277,9 @@ fn old_connection_stays_while_peer_rejects_new_credentials() {
         assert_eq!(
             side.handle(Input::Closed { connection: ConnectionId(connection), code: None }),
             [],
-            "the session goes on"
+            "the session continues"
         );
-        side.now = side.sessions.poll_timeout().expect("it is tried again");
+        side.now = side.sessions.poll_timeout().expect("the dial is repeated");
         assert_eq!(side.timeout(), [dial(connection + 1, "b@h", counters(7, 0, 0))]);
     }
     // After the old connection is closed, there are no further dials.
@@ -296,13 +296,13 @@ fn old_connection_stays_while_peer_rejects_new_credentials() {
 #[test]
 fn outdated_connection_to_outbound_only_peer_is_closed() {
     let mut side = side("a@h");
-    let connection = side.sessions.accepted();
-    let mut them = peer(&id("b@h", 7), 2, counters(1, 0, 0));
-    them.flags.not_dialable = true;
+    let connection = side.sessions.next_connection_id();
+    let mut remote = peer(&id("b@h", 7), 2, counters(1, 0, 0));
+    remote.flags.not_dialable = true;
     side.handle(Input::HelloReceived {
         connection,
         role: HandshakeRole::Responder,
-        peer: them.clone(),
+        peer: remote.clone(),
         reported: None,
     });
     side.handle(Input::Ready { connection });
@@ -312,8 +312,13 @@ fn outdated_connection_to_outbound_only_peer_is_closed() {
     );
     let idle = Output::SessionIdle { session: SESSION, peer: name("b@h") };
     assert_eq!(side.handle(Input::Closed { connection, code: Some(CloseCode::CREDENTIALS_CHANGED) }), [idle]);
-    let next = side.sessions.accepted();
-    side.handle(Input::HelloReceived { connection: next, role: HandshakeRole::Responder, peer: them, reported: None });
+    let next = side.sessions.next_connection_id();
+    side.handle(Input::HelloReceived {
+        connection: next,
+        role: HandshakeRole::Responder,
+        peer: remote,
+        reported: None,
+    });
     assert_eq!(
         side.handle(Input::Ready { connection: next }),
         [Output::Activate { session: SESSION, connection: next }]
@@ -325,16 +330,20 @@ fn session_continues_after_idle_close() {
     let mut side = side("a@h");
     let connection = side.up("b@h", 7);
     side.handle(Input::Stopping { connection });
-    assert_eq!(side.connect("b@h"), [dial(5, "b@h", counters(7, 0, 0))], "a connection that stops serves nobody");
+    assert_eq!(
+        side.connect("b@h"),
+        [dial(5, "b@h", counters(7, 0, 0))],
+        "a closing connection does not prevent a dial"
+    );
     assert_eq!(
         side.handle(Input::Closed { connection, code: Some(CloseCode::IDLE) }),
         [Output::SessionIdle { session: SESSION, peer: name("b@h") }]
     );
-    let them = peer(&id("b@h", 7), 2, counters(1, 0, 0));
+    let remote = peer(&id("b@h", 7), 2, counters(1, 0, 0));
     side.handle(Input::HelloReceived {
         connection: ConnectionId(5),
         role: HandshakeRole::Dialler,
-        peer: them,
+        peer: remote,
         reported: None,
     });
     assert_eq!(
@@ -365,13 +374,13 @@ fn close_code_determines_reason_of_session_end() {
 fn higher_session_counter_of_peer_ends_the_old_session() {
     let mut side = side("a@h");
     let connection = side.up("b@h", 7);
-    let second = side.sessions.accepted();
-    let them = peer(&id("b@h", 7), 2, counters(1, 1, 0));
+    let second = side.sessions.next_connection_id();
+    let remote = peer(&id("b@h", 7), 2, counters(1, 1, 0));
     assert_eq!(
         side.handle(Input::HelloReceived {
             connection: second,
             role: HandshakeRole::Responder,
-            peer: them.clone(),
+            peer: remote.clone(),
             reported: None
         }),
         [
@@ -380,11 +389,15 @@ fn higher_session_counter_of_peer_ends_the_old_session() {
             Output::Accept { connection: second, session: SessionId(7), counters: counters(7, 0, 1) }
         ]
     );
-    assert_eq!(side.handle(Input::Closed { connection, code: Some(CloseCode::STALE_SESSION) }), [], "it is nobody's");
+    assert_eq!(
+        side.handle(Input::Closed { connection, code: Some(CloseCode::STALE_SESSION) }),
+        [],
+        "the connection belongs to no session"
+    );
     assert_eq!(
         side.handle(Input::Ready { connection: second }),
         [
-            Output::SessionUp { session: SessionId(7), peer: them },
+            Output::SessionUp { session: SessionId(7), peer: remote },
             Output::Activate { session: SessionId(7), connection: second }
         ]
     );
@@ -393,9 +406,9 @@ fn higher_session_counter_of_peer_ends_the_old_session() {
 #[test]
 fn hello_with_lower_session_counter_is_rejected() {
     let mut side = side("a@h");
-    let connection = side.sessions.accepted();
+    let connection = side.sessions.next_connection_id();
     side.hello(connection, "b@h", 7, counters(1, 3, 0));
-    let late = side.sessions.accepted();
+    let late = side.sessions.next_connection_id();
     assert_eq!(side.hello(late, "b@h", 7, counters(1, 2, 0)), [reject(late, CloseCode::STALE_SESSION)]);
 }
 
@@ -405,7 +418,7 @@ fn hello_with_lower_session_counter_is_rejected() {
 fn hello_without_known_generation_keeps_the_session() {
     let mut side = side("a@h");
     side.up("b@h", 7);
-    let connection = side.sessions.accepted();
+    let connection = side.sessions.next_connection_id();
     assert_eq!(
         side.hello(connection, "b@h", 7, counters(0, 0, 0)),
         [Output::Accept { connection, session: SESSION, counters: counters(7, 0, 0) }]
@@ -423,12 +436,12 @@ fn dial_started_before_session_end_is_repeated_once() {
         [ended("b@h", 7, DisconnectReason::ConnectionLost)]
     );
     let dialled = ConnectionId(5);
-    let them = peer(&id("b@h", 7), 2, counters(1, 0, 0));
+    let remote = peer(&id("b@h", 7), 2, counters(1, 0, 0));
     assert_eq!(
         side.handle(Input::HelloReceived {
             connection: dialled,
             role: HandshakeRole::Dialler,
-            peer: them,
+            peer: remote,
             reported: None
         }),
         [reject(dialled, CloseCode::STALE_SESSION)]
@@ -440,7 +453,7 @@ fn dial_started_before_session_end_is_repeated_once() {
     assert_eq!(
         side.handle(Input::Closed { connection: ConnectionId(7), code: Some(CloseCode::STALE_SESSION) }),
         [Output::DialFailed { connection: ConnectionId(7), peer: name("b@h") }],
-        "but only once"
+        "the dial is repeated only once"
     );
 }
 
@@ -448,7 +461,7 @@ fn dial_started_before_session_end_is_repeated_once() {
 fn stale_dial_is_not_repeated_if_peer_is_connected() {
     let mut side = side("b@h");
     side.connect("a@h");
-    let connection = side.sessions.accepted();
+    let connection = side.sessions.next_connection_id();
     side.hello(connection, "a@h", 7, counters(1, 0, 0));
     side.handle(Input::Ready { connection });
     assert_eq!(side.handle(Input::Closed { connection: ConnectionId(2), code: Some(CloseCode::STALE_SESSION) }), []);
@@ -466,7 +479,7 @@ fn connection_is_closed_if_session_ended_during_handshake() {
         [Output::Close { connection: second, code: CloseCode::STALE_SESSION }]
     );
     assert_eq!(side.handle(Input::Closed { connection: second, code: Some(CloseCode::STALE_SESSION) }), []);
-    assert_eq!(side.connect("b@h"), [dial(8, "b@h", counters(7, 1, 0))], "nothing is left that could come");
+    assert_eq!(side.connect("b@h"), [dial(8, "b@h", counters(7, 1, 0))], "no pending connection prevents the dial");
 }
 
 /// The dial is accepted, but the old session ends before its HELLO_ACK is reported.
@@ -476,11 +489,11 @@ fn dial_is_repeated_if_session_ended_during_handshake() {
     let connection = side.up("b@h", 7);
     side.handle(Input::Stopping { connection });
     side.connect("b@h");
-    let them = peer(&id("b@h", 7), 2, counters(1, 0, 0));
+    let remote = peer(&id("b@h", 7), 2, counters(1, 0, 0));
     side.handle(Input::HelloReceived {
         connection: ConnectionId(5),
         role: HandshakeRole::Dialler,
-        peer: them,
+        peer: remote,
         reported: None,
     });
     side.handle(Input::Closed { connection, code: None });
@@ -497,10 +510,10 @@ fn dial_is_repeated_if_session_ended_during_handshake() {
 fn events_of_connection_without_hello_are_ignored() {
     let mut side = side("a@h");
     side.up("b@h", 7);
-    let stranger = side.sessions.accepted();
-    assert_eq!(side.handle(Input::Closed { connection: stranger, code: None }), []);
-    assert_eq!(side.handle(Input::Ready { connection: stranger }), []);
-    assert_eq!(side.handle(Input::Stopping { connection: stranger }), []);
+    let unknown = side.sessions.next_connection_id();
+    assert_eq!(side.handle(Input::Closed { connection: unknown, code: None }), []);
+    assert_eq!(side.handle(Input::Ready { connection: unknown }), []);
+    assert_eq!(side.handle(Input::Stopping { connection: unknown }), []);
 }
 
 #[test]
@@ -515,14 +528,14 @@ fn connection_lost_during_handshake_leaves_no_session() {
 fn new_generation_is_rejected_if_the_old_one_responds() {
     let mut side = side("a@h");
     let connection = side.up("b@h", 7);
-    let newcomer = side.sessions.accepted();
-    let asked = side.hello(newcomer, "b@h", 8, counters(0, 0, 0));
-    let [Output::Check { check, ref old, connection: Some(on), .. }] = asked[..] else { panic!("{asked:?}") };
+    let newcomer = side.sessions.next_connection_id();
+    let outputs = side.hello(newcomer, "b@h", 8, counters(0, 0, 0));
+    let [Output::Check { check, ref old, connection: Some(on), .. }] = outputs[..] else { panic!("{outputs:?}") };
     assert_eq!((old, on), (&id("b@h", 7), connection));
-    let another = side.sessions.accepted();
-    assert_eq!(side.hello(another, "b@h", 9, counters(0, 0, 0)), [], "one question at a time");
+    let another = side.sessions.next_connection_id();
+    assert_eq!(side.hello(another, "b@h", 9, counters(0, 0, 0)), [], "only one check runs at a time");
     assert_eq!(
-        side.handle(Input::CheckAnswered { check, alive: true }),
+        side.handle(Input::CheckFinished { check, alive: true }),
         [
             reject(newcomer, CloseCode::NAME_IN_USE),
             Output::DuplicateRejected { live: id("b@h", 7), rejected: id("b@h", 8) },
@@ -536,10 +549,10 @@ fn new_generation_is_rejected_if_the_old_one_responds() {
 fn end_of_old_generation_is_reported_before_the_new_one_joins() {
     let mut side = side("a@h");
     let connection = side.up("b@h", 7);
-    let newcomer = side.sessions.accepted();
-    let asked = side.hello(newcomer, "b@h", 8, counters(0, 4, 0));
-    let [Output::Check { check, .. }] = asked[..] else { panic!("{asked:?}") };
-    let outputs = side.handle(Input::CheckAnswered { check, alive: false });
+    let newcomer = side.sessions.next_connection_id();
+    let outputs = side.hello(newcomer, "b@h", 8, counters(0, 4, 0));
+    let [Output::Check { check, .. }] = outputs[..] else { panic!("{outputs:?}") };
+    let outputs = side.handle(Input::CheckFinished { check, alive: false });
     let [_, _, Output::Accept { session, .. }] = outputs[..] else { panic!("{outputs:?}") };
     assert_eq!(
         outputs,
@@ -556,7 +569,7 @@ fn session_lost_while_newer_generation_waits_is_superseded() {
     for (generation, reason) in [(8, DisconnectReason::Superseded), (6, DisconnectReason::ConnectionLost)] {
         let mut side = side("a@h");
         let connection = side.up("b@h", 7);
-        let newcomer = side.sessions.accepted();
+        let newcomer = side.sessions.next_connection_id();
         side.hello(newcomer, "b@h", generation, counters(0, 0, 0));
         assert_eq!(side.handle(Input::Closed { connection, code: None }), [ended("b@h", 7, reason)]);
     }
@@ -568,21 +581,21 @@ fn old_generation_without_connection_is_checked_by_dial() {
     let connection = side.up("b@h", 7);
     side.handle(Input::Stopping { connection });
     side.handle(Input::Closed { connection, code: Some(CloseCode::IDLE) });
-    let newcomer = side.sessions.accepted();
-    let asked = side.hello(newcomer, "b@h", 8, counters(0, 0, 0));
-    assert!(matches!(&asked[..], [Output::Check { connection: None, .. }]), "{asked:?}");
+    let newcomer = side.sessions.next_connection_id();
+    let outputs = side.hello(newcomer, "b@h", 8, counters(0, 0, 0));
+    assert!(matches!(&outputs[..], [Output::Check { connection: None, .. }]), "{outputs:?}");
 }
 
 #[test]
 fn new_generation_disconnected_during_check_is_dropped() {
     let mut side = side("a@h");
     let connection = side.up("b@h", 7);
-    let newcomer = side.sessions.accepted();
-    let asked = side.hello(newcomer, "b@h", 8, counters(0, 0, 0));
-    let [Output::Check { check, .. }] = asked[..] else { panic!("{asked:?}") };
+    let newcomer = side.sessions.next_connection_id();
+    let outputs = side.hello(newcomer, "b@h", 8, counters(0, 0, 0));
+    let [Output::Check { check, .. }] = outputs[..] else { panic!("{outputs:?}") };
     side.handle(Input::Closed { connection: newcomer, code: None });
     assert_eq!(
-        side.handle(Input::CheckAnswered { check, alive: false }),
+        side.handle(Input::CheckFinished { check, alive: false }),
         [Output::Close { connection, code: CloseCode::STALE_SESSION }, ended("b@h", 7, DisconnectReason::Superseded)]
     );
     let dialled = side.connect("b@h");
@@ -596,21 +609,21 @@ fn late_check_result_does_not_end_the_next_session() {
     for alive in [false, true] {
         let mut side = side("a@h");
         let connection = side.up("b@h", 7);
-        let newcomer = side.sessions.accepted();
-        let asked = side.hello(newcomer, "b@h", 8, counters(0, 0, 0));
-        let [Output::Check { check, .. }] = asked[..] else { panic!("{asked:?}") };
+        let newcomer = side.sessions.next_connection_id();
+        let outputs = side.hello(newcomer, "b@h", 8, counters(0, 0, 0));
+        let [Output::Check { check, .. }] = outputs[..] else { panic!("{outputs:?}") };
         side.handle(Input::Closed { connection, code: None });
         let dialled = side.connect("b@h");
         let [Output::Dial { connection: dialled, .. }] = dialled[..] else { panic!("{dialled:?}") };
-        let them = peer(&id("b@h", 8), 8, counters(1, 0, 1));
+        let remote = peer(&id("b@h", 8), 8, counters(1, 0, 1));
         side.handle(Input::HelloReceived {
             connection: dialled,
             role: HandshakeRole::Dialler,
-            peer: them,
+            peer: remote,
             reported: None,
         });
         side.handle(Input::Ready { connection: dialled });
-        let outputs = side.handle(Input::CheckAnswered { check, alive });
+        let outputs = side.handle(Input::CheckFinished { check, alive });
         assert!(matches!(outputs[..], [Output::Accept { connection, .. }] if connection == newcomer), "{outputs:?}");
     }
 }
@@ -620,14 +633,14 @@ fn late_check_result_does_not_end_the_next_session() {
 #[test]
 fn reported_generation_is_checked_before_another_joins() {
     let mut side = side("a@h");
-    let newcomer = side.sessions.accepted();
-    let asked = side.greet_reported(newcomer, 8, Some((7, true)));
-    let [Output::Check { check, ref old, connection: None, .. }] = asked[..] else { panic!("{asked:?}") };
+    let newcomer = side.sessions.next_connection_id();
+    let outputs = side.hello_with_report(newcomer, 8, Some((7, true)));
+    let [Output::Check { check, ref old, connection: None, .. }] = outputs[..] else { panic!("{outputs:?}") };
     assert_eq!(old, &id("b@h", 7));
-    let another = side.sessions.accepted();
-    assert_eq!(side.greet_reported(another, 9, Some((7, true))), [], "one question at a time");
+    let another = side.sessions.next_connection_id();
+    assert_eq!(side.hello_with_report(another, 9, Some((7, true))), [], "only one check runs at a time");
     assert_eq!(
-        side.handle(Input::CheckAnswered { check, alive: true }),
+        side.handle(Input::CheckFinished { check, alive: true }),
         [
             reject(newcomer, CloseCode::NAME_IN_USE),
             Output::DuplicateRejected { live: id("b@h", 7), rejected: id("b@h", 8) },
@@ -642,10 +655,10 @@ fn reported_generation_is_checked_before_another_joins() {
 fn new_generation_joins_if_the_reported_one_does_not_respond() {
     for generation in [6, 8] {
         let mut side = side("a@h");
-        let newcomer = side.sessions.accepted();
-        let asked = side.greet_reported(newcomer, generation, Some((7, true)));
-        let [Output::Check { check, .. }] = asked[..] else { panic!("{asked:?}") };
-        let outputs = side.handle(Input::CheckAnswered { check, alive: false });
+        let newcomer = side.sessions.next_connection_id();
+        let outputs = side.hello_with_report(newcomer, generation, Some((7, true)));
+        let [Output::Check { check, .. }] = outputs[..] else { panic!("{outputs:?}") };
+        let outputs = side.handle(Input::CheckFinished { check, alive: false });
         assert!(matches!(outputs[..], [Output::Accept { connection, .. }] if connection == newcomer), "{outputs:?}");
     }
 }
@@ -654,8 +667,8 @@ fn new_generation_joins_if_the_reported_one_does_not_respond() {
 fn dead_generation_does_not_block_other_generations() {
     for reported in [6, 7, 8, u64::MAX] {
         let mut side = side("a@h");
-        let connection = side.sessions.accepted();
-        let outputs = side.greet_reported(connection, 7, Some((reported, false)));
+        let connection = side.sessions.next_connection_id();
+        let outputs = side.hello_with_report(connection, 7, Some((reported, false)));
         assert!(matches!(outputs[..], [Output::Accept { .. }]), "{reported}: {outputs:?}");
     }
 }
@@ -664,8 +677,8 @@ fn dead_generation_does_not_block_other_generations() {
 fn handshake_outranks_reports_of_others() {
     let mut side = side("a@h");
     side.up("b@h", 7);
-    let second = side.sessions.accepted();
-    let outputs = side.greet_reported(second, 7, Some((9, true)));
+    let second = side.sessions.next_connection_id();
+    let outputs = side.hello_with_report(second, 7, Some((9, true)));
     assert!(matches!(outputs[..], [Output::Accept { .. }]), "{outputs:?}");
 }
 
@@ -675,12 +688,12 @@ fn dialled_peer_is_accepted_without_liveness_check() {
     for reported in [6, 8] {
         let mut side = side("a@h");
         side.connect("b@h");
-        let them = peer(&id("b@h", 7), 2, counters(1, 0, 0));
+        let remote = peer(&id("b@h", 7), 2, counters(1, 0, 0));
         let reported = Some(ReportedGeneration { generation: reported, is_live: true });
         let outputs = side.handle(Input::HelloReceived {
             connection: ConnectionId(2),
             role: HandshakeRole::Dialler,
-            peer: them,
+            peer: remote,
             reported,
         });
         assert!(matches!(outputs[..], [Output::Accept { .. }]), "{outputs:?}");
@@ -691,21 +704,22 @@ fn dialled_peer_is_accepted_without_liveness_check() {
 #[test]
 fn generation_connecting_during_its_check_is_checked_again() {
     let mut side = side("a@h");
-    let newcomer = side.sessions.accepted();
-    let asked = side.greet_reported(newcomer, 8, Some((7, true)));
-    let [Output::Check { check, .. }] = asked[..] else { panic!("{asked:?}") };
+    let newcomer = side.sessions.next_connection_id();
+    let outputs = side.hello_with_report(newcomer, 8, Some((7, true)));
+    let [Output::Check { check, .. }] = outputs[..] else { panic!("{outputs:?}") };
     let connection = side.up("b@h", 7);
-    let asked = side.handle(Input::CheckAnswered { check, alive: false });
-    let [Output::Check { ref old, connection: Some(on), .. }] = asked[..] else { panic!("{asked:?}") };
+    let outputs = side.handle(Input::CheckFinished { check, alive: false });
+    let [Output::Check { ref old, connection: Some(on), .. }] = outputs[..] else { panic!("{outputs:?}") };
     assert_eq!((old, on), (&id("b@h", 7), connection));
 }
 
 #[test]
 fn only_the_session_of_the_ended_generation_ends() {
-    for (over, reason) in [(6, None), (7, Some(DisconnectReason::Dead)), (8, None)] {
+    for (generation, reason) in [(6, None), (7, Some(DisconnectReason::Dead)), (8, None)] {
         let mut side = side("a@h");
         let connection = side.up("b@h", 7);
-        let outputs = side.handle(Input::GenerationEnded { node: id("b@h", over), reason: DisconnectReason::Dead });
+        let outputs =
+            side.handle(Input::GenerationEnded { node: id("b@h", generation), reason: DisconnectReason::Dead });
         match reason {
             None => assert_eq!(outputs, []),
             Some(reason) => {
@@ -713,7 +727,11 @@ fn only_the_session_of_the_ended_generation_ends() {
                     outputs,
                     [Output::Close { connection, code: CloseCode::STALE_SESSION }, ended("b@h", 7, reason)]
                 );
-                assert_eq!(side.connect("b@h"), [dial(5, "b@h", counters(7, 1, 0))], "it may have been a mistake");
+                assert_eq!(
+                    side.connect("b@h"),
+                    [dial(5, "b@h", counters(7, 1, 0))],
+                    "the report may be a false positive"
+                );
             }
         }
     }
@@ -729,7 +747,7 @@ fn number_of_connections_per_peer_is_limited() {
         let connection = side.accept("b@h", 7, counters(1, 0, 0));
         side.handle(Input::Ready { connection });
     }
-    let connection = side.sessions.accepted();
+    let connection = side.sessions.next_connection_id();
     assert_eq!(side.hello(connection, "b@h", 7, counters(1, 0, 0)), [reject(connection, CloseCode::LIMIT_REACHED)]);
     side.up("c@h", 7);
     side.handle(Input::Closed { connection: first, code: Some(CloseCode::DUPLICATE_CONNECTION) });
@@ -741,10 +759,10 @@ fn number_of_generations_waiting_for_a_check_is_limited() {
     let mut side = side("a@h");
     side.up("b@h", 7);
     for n in 0..MAX_NEWCOMERS as u64 {
-        let connection = side.sessions.accepted();
+        let connection = side.sessions.next_connection_id();
         side.hello(connection, "b@h", 8 + n, counters(0, 0, 0));
     }
-    let connection = side.sessions.accepted();
+    let connection = side.sessions.next_connection_id();
     assert_eq!(side.hello(connection, "b@h", 99, counters(0, 0, 0)), [reject(connection, CloseCode::LIMIT_REACHED)]);
 }
 
@@ -755,13 +773,13 @@ fn lower_generation_is_accepted_after_session_end() {
         let mut side = side("a@h");
         let connection = side.up("b@h", 7);
         side.handle(Input::Closed { connection, code: None });
-        let connection = side.sessions.accepted();
+        let connection = side.sessions.next_connection_id();
         // The same generation with a different key is a different node too.
-        let them = peer(&id("b@h", generation), 99, counters(1, 0, 0));
+        let remote = peer(&id("b@h", generation), 99, counters(1, 0, 0));
         let outputs = side.handle(Input::HelloReceived {
             connection,
             role: HandshakeRole::Responder,
-            peer: them,
+            peer: remote,
             reported: None,
         });
         assert!(matches!(outputs[..], [Output::Accept { .. }]), "{outputs:?}");
@@ -774,16 +792,16 @@ fn peer_with_own_node_name_is_rejected() {
     for (generation, key, code) in
         [(1, 1, CloseCode::TO_SELF), (1, 9, CloseCode::NAME_IN_USE), (2, 1, CloseCode::NAME_IN_USE)]
     {
-        let connection = side.sessions.accepted();
+        let connection = side.sessions.next_connection_id();
         let (live, rejected) = (id("a@h", 1), id("a@h", generation));
-        let them = peer(&rejected, key, counters(0, 0, 0));
+        let remote = peer(&rejected, key, counters(0, 0, 0));
         let conflict = (code == CloseCode::NAME_IN_USE).then_some(Output::DuplicateRejected { live, rejected });
         let expected: Vec<_> = [reject(connection, code)].into_iter().chain(conflict).collect();
         assert_eq!(
             side.handle(Input::HelloReceived {
                 connection,
                 role: HandshakeRole::Responder,
-                peer: them,
+                peer: remote,
                 reported: None
             }),
             expected
@@ -796,12 +814,12 @@ fn peer_beyond_the_session_limit_is_rejected() {
     let mut side = with_limits("a@h", Limits { max_peers: 2, ..LIMITS });
     let first = side.up("b@h", 7);
     side.accept("c@h", 7, counters(1, 0, 0));
-    let third = side.sessions.accepted();
+    let third = side.sessions.next_connection_id();
     assert_eq!(side.hello(third, "d@h", 7, counters(1, 0, 0)), [reject(third, CloseCode::LIMIT_REACHED)]);
-    assert!(!side.sessions.peers.contains_key(&name("d@h")), "who is refused is not remembered");
+    assert!(!side.sessions.peers.contains_key(&name("d@h")), "a rejected peer is not remembered");
     side.accept("b@h", 7, counters(1, 0, 0));
     side.handle(Input::Closed { connection: first, code: None });
-    let third = side.sessions.accepted();
+    let third = side.sessions.next_connection_id();
     let accepted = side.hello(third, "d@h", 7, counters(1, 0, 0));
     assert!(matches!(&accepted[..], [Output::Accept { .. }]), "{accepted:?}");
 }
@@ -819,8 +837,8 @@ fn unused_idle_session_is_ended_first_at_the_limit() {
     let in_use = [session(&side, "b@h").unwrap(), session(&side, "d@h").unwrap()].into();
     side.handle(Input::InUse { sessions: in_use });
     side.accept("e@h", 7, counters(1, 0, 0));
-    assert_eq!(session(&side, "c@h"), None, "the only one that is not in use");
-    let next = side.sessions.accepted();
+    assert_eq!(session(&side, "c@h"), None, "only this session is unused");
+    let next = side.sessions.next_connection_id();
     assert_eq!(side.hello(next, "f@h", 7, counters(1, 0, 0)), [reject(next, CloseCode::LIMIT_REACHED)]);
     side.handle(Input::InUse { sessions: [session(&side, "b@h").unwrap()].into() });
     side.accept("f@h", 7, counters(1, 0, 0));
@@ -834,7 +852,7 @@ fn rejected_peer_does_not_displace_a_session() {
     side.handle(Input::Closed { connection, code: None });
     let connection = side.up("b@h", 7);
     side.handle(Input::Closed { connection, code: Some(CloseCode::IDLE) });
-    let late = side.sessions.accepted();
+    let late = side.sessions.next_connection_id();
     assert_eq!(side.hello(late, "c@h", 7, counters(1, 2, 0)), [reject(late, CloseCode::STALE_SESSION)]);
     assert!(side.sessions.peers[&name("b@h")].session.is_some());
 }
@@ -844,12 +862,12 @@ fn rejected_peer_does_not_displace_a_session() {
 fn host_with_most_sessions_makes_room_for_other_hosts() {
     let mut side = with_limits("a@h", Limits { max_peers: 6, ..LIMITS });
     let mut hello_from = |host: u8, peer: &str| {
-        let connection = side.sessions.accepted();
-        let them = peer_from(host, peer);
+        let connection = side.sessions.next_connection_id();
+        let remote = peer_from(host, peer);
         let outputs = side.handle(Input::HelloReceived {
             connection,
             role: HandshakeRole::Responder,
-            peer: them,
+            peer: remote,
             reported: None,
         });
         side.handle(Input::Ready { connection });
@@ -859,7 +877,7 @@ fn host_with_most_sessions_makes_room_for_other_hosts() {
     for n in 0..5 {
         hello_from(9, &format!("n{n}@h"));
     }
-    let is_rejected = |outputs: &[Output]| matches!(outputs, [Output::Refuse { rejection, .. }] if rejection.code == CloseCode::LIMIT_REACHED);
+    let is_rejected = |outputs: &[Output]| matches!(outputs, [Output::Reject { rejection, .. }] if rejection.code == CloseCode::LIMIT_REACHED);
     assert!(is_rejected(&hello_from(9, "n5@h")), "all have connections, and its host has most of them");
     for (host, peer, ended) in [(2, "b@h", "n4@h"), (3, "c@h", "n3@h"), (4, "d@h", "n2@h"), (5, "e@h", "n1@h")] {
         let outputs = hello_from(host, peer);
@@ -880,14 +898,14 @@ fn forgotten_peer_starts_with_the_highest_counter() {
         side.handle(Input::Ready { connection });
         side.handle(Input::Closed { connection, code: None });
     }
-    let connection = side.sessions.accepted();
+    let connection = side.sessions.next_connection_id();
     let accepted = side.hello(connection, "c@h", 7, counters(0, 0, 0));
-    let [Output::Accept { counters: said, .. }] = accepted[..] else { panic!("{accepted:?}") };
-    assert_eq!(said, counters(7, 3, 0), "first contact is not refused for it");
+    let [Output::Accept { counters: sent, .. }] = accepted[..] else { panic!("{accepted:?}") };
+    assert_eq!(sent, counters(7, 3, 0), "the count does not prevent a first session");
     assert!(!side.sessions.peers.contains_key(&name("b@h")));
     side.handle(Input::Closed { connection, code: None });
     let dialled = side.connect("b@h");
-    assert!(matches!(dialled[..], [Output::Dial { counters: said, .. }] if said == counters(0, 3, 0)), "{dialled:?}");
+    assert!(matches!(dialled[..], [Output::Dial { counters: sent, .. }] if sent == counters(0, 3, 0)), "{dialled:?}");
 }
 
 #[test]
@@ -904,15 +922,15 @@ fn peer_with_a_session_is_not_forgotten() {
 #[test]
 fn outbound_only_peer_is_not_dialled() {
     let mut side = side("a@h");
-    let connection = side.sessions.accepted();
-    let mut them = peer(&id("b@h", 7), 2, counters(1, 0, 0));
-    them.flags.not_dialable = true;
-    side.handle(Input::HelloReceived { connection, role: HandshakeRole::Responder, peer: them, reported: None });
+    let connection = side.sessions.next_connection_id();
+    let mut remote = peer(&id("b@h", 7), 2, counters(1, 0, 0));
+    remote.flags.not_dialable = true;
+    side.handle(Input::HelloReceived { connection, role: HandshakeRole::Responder, peer: remote, reported: None });
     side.handle(Input::Ready { connection });
     side.handle(Input::Closed { connection, code: None });
     assert_eq!(side.connect("b@h"), [Output::NotDialable { peer: name("b@h") }]);
     let connection = side.accept("b@h", 7, counters(1, 0, 1));
-    assert_eq!(side.connect("b@h"), [], "it comes by itself");
+    assert_eq!(side.connect("b@h"), [], "the peer is already connecting");
     assert_eq!(side.handle(Input::Closed { connection, code: None }).len(), 1);
 }
 
@@ -1001,12 +1019,12 @@ fn shutdown_closes_all_connections_and_rejects_new_ones() {
         ]
     );
     assert_eq!(side.connect("d@h"), []);
-    let newcomer = side.sessions.accepted();
+    let newcomer = side.sessions.next_connection_id();
     assert_eq!(side.hello(newcomer, "d@h", 7, counters(0, 0, 0)), [reject(newcomer, CloseCode::SHUTDOWN)]);
     assert_eq!(
         side.handle(Input::Closed { connection, code: Some(CloseCode::SHUTDOWN) }),
         [ended("b@h", 7, DisconnectReason::Shutdown)],
-        "it was this node that left"
+        "the local shutdown is the reason"
     );
 }
 
@@ -1031,17 +1049,17 @@ impl Side {
     fn hello(
         &mut self,
         connection: ConnectionId,
-        who: &str,
+        peer_name: &str,
         generation: u64,
         counters: SessionCounters,
     ) -> Vec<Output> {
         let key = if generation == 7 { 2 } else { generation as u8 };
-        let peer = peer(&id(who, generation), key, counters);
+        let peer = peer(&id(peer_name, generation), key, counters);
         self.handle(Input::HelloReceived { connection, role: HandshakeRole::Responder, peer, reported: None })
     }
 
     /// Receives a HELLO from `b@h`, of which other nodes have reported `reported`.
-    fn greet_reported(
+    fn hello_with_report(
         &mut self,
         connection: ConnectionId,
         generation: u64,
@@ -1054,16 +1072,16 @@ impl Side {
     }
 
     /// Returns an accepted connection that waits for HELLO_ACK.
-    fn accept(&mut self, who: &str, generation: u64, counters: SessionCounters) -> ConnectionId {
-        let connection = self.sessions.accepted();
-        let accepted = self.hello(connection, who, generation, counters);
+    fn accept(&mut self, peer_name: &str, generation: u64, counters: SessionCounters) -> ConnectionId {
+        let connection = self.sessions.next_connection_id();
+        let accepted = self.hello(connection, peer_name, generation, counters);
         assert!(matches!(accepted.last(), Some(Output::Accept { .. })), "{accepted:?}");
         connection
     }
 
     /// Returns an established connection.
-    fn up(&mut self, who: &str, generation: u64) -> ConnectionId {
-        let connection = self.accept(who, generation, counters(1, 0, 0));
+    fn up(&mut self, peer_name: &str, generation: u64) -> ConnectionId {
+        let connection = self.accept(peer_name, generation, counters(1, 0, 0));
         let up = self.handle(Input::Ready { connection });
         assert!(matches!(up[..], [Output::SessionUp { .. }, Output::Activate { .. }]), "{up:?}");
         connection
@@ -1100,7 +1118,7 @@ fn dial(connection: u64, peer: &str, counters: SessionCounters) -> Output {
 }
 
 fn reject(connection: ConnectionId, code: CloseCode) -> Output {
-    Output::Refuse { connection, rejection: code.into() }
+    Output::Reject { connection, rejection: code.into() }
 }
 
 fn ended(peer: &str, generation: u64, reason: DisconnectReason) -> Output {
@@ -1108,9 +1126,9 @@ fn ended(peer: &str, generation: u64, reason: DisconnectReason) -> Output {
 }
 
 fn peer_from(host: u8, peer_name: &str) -> Box<VerifiedPeer> {
-    let mut them = peer(&id(peer_name, 7), 2, counters(1, 0, 0));
-    them.source = IpAddr::from([10, 0, 0, host]).into();
-    them
+    let mut remote = peer(&id(peer_name, 7), 2, counters(1, 0, 0));
+    remote.source = IpAddr::from([10, 0, 0, host]).into();
+    remote
 }
 
 fn peer(id: &NodeId, key: u8, counters: SessionCounters) -> Box<VerifiedPeer> {

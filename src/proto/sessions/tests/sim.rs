@@ -1,6 +1,6 @@
 //! Seeded simulation of two or three `Sessions` in a network that delays, cuts and reorders.
 //!
-//! The driver, the handshake and the graceful close are modelled by their guarantees: the frames of one connection
+//! The node task, the handshake and the graceful close are modelled by their guarantees: the frames of one connection
 //! arrive in order, a close may overtake them, and the events of one connection are reported in order and once. Each
 //! connection is labelled with the two HELLOs of its handshake, and a session takes the label of its first connection.
 //! The invariants are about labels: a session uses only connections with its label, and a label that has ended never
@@ -9,7 +9,8 @@
 use super::*;
 use crate::seeds::seeds;
 
-/// Generations and session counts of both sides, as sent in their HELLOs. The node with the lesser name comes first.
+/// Generations, keys and session counts of both sides, as sent in their HELLOs. The node with the lesser name comes
+/// first.
 type Label = [(u64, u8, u64); 2];
 
 struct Sim {
@@ -17,7 +18,7 @@ struct Sim {
     now: Instant,
     step: u64,
     nodes: Vec<Node>,
-    wires: Vec<Wire>,
+    wires: Vec<SimConnection>,
     trace: Vec<String>,
     generations: u8,
     /// All generations that have existed. Reports about them may be outdated.
@@ -31,7 +32,7 @@ struct Node {
     certificate: u8,
     limits: Limits,
     machine: Sessions,
-    sessions: BTreeMap<NodeName, Held>,
+    sessions: BTreeMap<NodeName, SimSession>,
     /// Time at which each label ended at this node.
     ended: BTreeMap<Label, u64>,
     /// Peers for which an operation waits until there is a session or the dial has failed.
@@ -41,14 +42,14 @@ struct Node {
 }
 
 /// An established session at one of its nodes.
-struct Held {
+struct SimSession {
     id: SessionId,
     label: Option<Label>,
     active: Option<ConnectionId>,
 }
 
 /// One connection, dialled by side 0.
-struct Wire {
+struct SimConnection {
     nodes: [usize; 2],
     /// Counters for the dialler's HELLO, until the connection is established.
     connecting: Option<SessionCounters>,
@@ -69,25 +70,25 @@ struct End {
     is_ready: bool,
     session: Option<SessionId>,
     /// Number of the certificate that this side used.
-    presented: u8,
+    certificate: u8,
     /// Reports that this node's own `Sessions` has not received yet.
-    local: VecDeque<Local>,
+    local: VecDeque<LocalEvent>,
     stop: Option<CloseCode>,
-    on_stop: bool,
-    has_sent_stop: bool,
-    has_received_stop: bool,
+    has_received_goaway: bool,
+    has_sent_ack: bool,
+    has_received_ack: bool,
 }
 
 #[derive(Clone, Debug)]
 enum Frame {
     Hello(Box<VerifiedPeer>),
-    Ready,
-    Stop(CloseCode),
-    Stopped,
+    HelloAck,
+    GoAway(CloseCode),
+    GoAwayAck,
 }
 
 #[derive(Clone, Debug)]
-enum Local {
+enum LocalEvent {
     Ready,
     Stopping,
     Closed(Option<CloseCode>),
@@ -99,8 +100,8 @@ enum Action {
     Deliver(usize, usize),
     DeliverClose(usize, usize),
     Report(usize, usize),
-    Notice(usize, usize),
-    AnswerCheck(usize),
+    DetectLoss(usize, usize),
+    FinishCheck(usize),
     Timeout(usize),
 }
 
@@ -127,13 +128,13 @@ impl Sim {
                 max_peers: 10,
                 max_remembered: sim.rng.usize(1..=3),
             };
-            let node = sim.node_id(NodeId::new(name, 1000), limits);
+            let node = sim.new_node(NodeId::new(name, 1000), limits);
             sim.nodes.push(node);
         }
         sim
     }
 
-    fn node_id(&mut self, id: NodeId, limits: Limits) -> Node {
+    fn new_node(&mut self, id: NodeId, limits: Limits) -> Node {
         self.generations += 1;
         self.reported_nodes.push(id.clone());
         let fingerprint = [self.generations; 32];
@@ -155,7 +156,7 @@ impl Sim {
         self.trace.push(format!("{:4} {text}", self.step));
     }
 
-    fn of_name(&self, name: &NodeName) -> usize {
+    fn index_of(&self, name: &NodeName) -> usize {
         self.nodes.iter().position(|node| node.id.name() == name).expect("every name has a node")
     }
 
@@ -166,8 +167,8 @@ impl Sim {
         self.drain(n);
     }
 
-    fn want(&mut self, n: usize, peer: NodeName, urgent: bool) {
-        if self.nodes[n].sessions.get(&peer).is_none_or(|held| held.active.is_none()) {
+    fn request_connection(&mut self, n: usize, peer: NodeName, urgent: bool) {
+        if self.nodes[n].sessions.get(&peer).is_none_or(|established| established.active.is_none()) {
             self.nodes[n].waiting.insert(peer.clone());
         }
         self.input(n, Input::Connect { peer, urgent });
@@ -177,19 +178,19 @@ impl Sim {
         while let Some(output) = self.nodes[n].machine.poll_output() {
             let text = format!("{} -> {output:?}", self.nodes[n].id);
             self.note(text);
-            self.act(n, output);
+            self.apply(n, output);
         }
     }
 
-    fn act(&mut self, n: usize, output: Output) {
+    fn apply(&mut self, n: usize, output: Output) {
         match output {
             Output::Dial { connection, peer, counters } | Output::DialCandidates { connection, peer, counters, .. } => {
-                let to = self.of_name(&peer);
+                let to = self.index_of(&peer);
                 assert_ne!(to, n, "a node dialled itself");
-                let presented = self.nodes[n].certificate;
-                let dialler = End { connection: Some(connection), open: true, presented, ..End::default() };
+                let certificate = self.nodes[n].certificate;
+                let dialler = End { connection: Some(connection), open: true, certificate, ..End::default() };
                 self.nodes[n].ends.insert(connection, (self.wires.len(), 0));
-                self.wires.push(Wire {
+                self.wires.push(SimConnection {
                     nodes: [n, to],
                     connecting: Some(counters),
                     cut: false,
@@ -213,18 +214,18 @@ impl Sim {
                 if side == 1 {
                     self.hello(w, side, counters);
                 } else {
-                    self.wires[w].frames[1].push_back(Frame::Ready);
-                    self.wires[w].ends[0].local.push_back(Local::Ready);
+                    self.wires[w].frames[1].push_back(Frame::HelloAck);
+                    self.wires[w].ends[0].local.push_back(LocalEvent::Ready);
                 }
             }
-            Output::Refuse { connection, rejection } => {
+            Output::Reject { connection, rejection } => {
                 let (w, side) = self.nodes[n].ends[&connection];
                 self.close(w, side, rejection);
             }
             Output::SessionUp { session, peer } => {
-                let held = Held { id: session, label: None, active: None };
-                let present = self.nodes[n].sessions.insert(peer.id.name().clone(), held);
-                assert!(present.is_none(), "a session came up beside another");
+                let established = SimSession { id: session, label: None, active: None };
+                let existing = self.nodes[n].sessions.insert(peer.id.name().clone(), established);
+                assert!(existing.is_none(), "two sessions with one peer are up");
             }
             Output::Activate { session, connection } => self.activate(n, session, connection),
             Output::Stop { connection, code } => {
@@ -235,24 +236,24 @@ impl Sim {
                 let (w, side) = self.nodes[n].ends[&connection];
                 let is_ready = self.wires[w].ends[side].is_ready;
                 self.close(w, side, code.into());
-                // A connection that is not established is closed before the driver returns.
+                // The close of a connection that is not established may be reported at once.
                 if !is_ready && self.rng.bool() {
                     self.report(w, side);
                 }
             }
             Output::SessionEnded { session, peer, .. } => {
-                let held = self.nodes[n].sessions.remove(peer.name()).expect("only what was up ends");
-                assert_eq!(held.id, session);
-                let label = held.label.expect("a session has had a connection");
+                let established = self.nodes[n].sessions.remove(peer.name()).expect("only established sessions end");
+                assert_eq!(established.id, session);
+                let label = established.label.expect("a session has had a connection");
                 self.nodes[n].ended.insert(label, self.step);
                 if self.nodes[n].waiting.contains(peer.name()) {
-                    self.want(n, peer.name().clone(), false);
+                    self.request_connection(n, peer.name().clone(), false);
                 }
             }
             Output::SessionIdle { session, peer } => {
-                assert_eq!(self.nodes[n].sessions.get(&peer).map(|held| held.id), Some(session));
+                assert_eq!(self.nodes[n].sessions.get(&peer).map(|established| established.id), Some(session));
                 if self.nodes[n].waiting.contains(&peer) || self.rng.u8(..4) == 0 {
-                    self.want(n, peer, false);
+                    self.request_connection(n, peer, false);
                 }
             }
             Output::Check { check, old, connection, .. } => self.nodes[n].checks.push((check, old, connection)),
@@ -271,14 +272,14 @@ impl Sim {
             "a connection serves another session than it was accepted for"
         );
         let node = &mut self.nodes[n];
-        let held = node.sessions.get_mut(&name).expect("only a session that is up has connections");
-        assert_eq!(held.id, session);
-        let present = *held.label.get_or_insert(label);
-        assert_eq!(present, label, "a session goes on over a connection whose HELLO was for another");
-        held.active = Some(connection);
+        let established = node.sessions.get_mut(&name).expect("only a session that is up has connections");
+        assert_eq!(established.id, session);
+        let existing = *established.label.get_or_insert(label);
+        assert_eq!(existing, label, "a session uses a connection of another session");
+        established.active = Some(connection);
         node.waiting.remove(&name);
         assert!(!node.ended.contains_key(&label), "an ended session came back");
-        let sent_at = self.wires[w].hello[1 - side].expect("greeted").3;
+        let sent_at = self.wires[w].hello[1 - side].expect("the peer has sent HELLO").3;
         if let Some(ended_at) = self.nodes[peer].ended.get(&label) {
             assert!(*ended_at >= sent_at, "the peer had ended the session before it sent HELLO on this connection");
         }
@@ -287,7 +288,7 @@ impl Sim {
     fn label(&self, w: usize) -> Option<Label> {
         let wire = &self.wires[w];
         let [dialler, responder] =
-            [wire.hello[0]?, wire.hello[1]?].map(|(node_id, key, ended, _)| (node_id, key, ended));
+            [wire.hello[0]?, wire.hello[1]?].map(|(generation, key, ended, _)| (generation, key, ended));
         Some(if wire.nodes[0] < wire.nodes[1] { [dialler, responder] } else { [responder, dialler] })
     }
 
@@ -295,7 +296,7 @@ impl Sim {
     fn hello(&mut self, w: usize, side: usize, counters: SessionCounters) {
         let node = &self.nodes[self.wires[w].nodes[side]];
         let mut peer = peer(&node.id, node.fingerprint[0], counters);
-        peer.certificate = [self.wires[w].ends[side].presented; 32];
+        peer.certificate = [self.wires[w].ends[side].certificate; 32];
         self.wires[w].hello[side] = Some((node.id.generation(), node.fingerprint[0], counters.ended, self.step));
         self.wires[w].frames[1 - side].push_back(Frame::Hello(peer));
     }
@@ -306,7 +307,7 @@ impl Sim {
             return;
         }
         end.local.clear();
-        end.local.push_back(Local::Closed(Some(rejection.code)));
+        end.local.push_back(LocalEvent::Closed(Some(rejection.code)));
         self.wires[w].connecting = None;
         self.wires[w].close[1 - side] = Some(rejection);
     }
@@ -317,29 +318,29 @@ impl Sim {
             return;
         }
         end.stop = Some(code);
-        end.local.push_back(Local::Stopping);
-        self.wires[w].frames[1 - side].push_back(Frame::Stop(code));
+        end.local.push_back(LocalEvent::Stopping);
+        self.wires[w].frames[1 - side].push_back(Frame::GoAway(code));
         let n = self.wires[w].nodes[side];
         let connection = self.wires[w].ends[side].connection;
         // The connection is detached from its session at once. The report follows later.
         self.nodes[n]
             .sessions
             .values_mut()
-            .filter(|held| held.active == connection)
-            .for_each(|held| held.active = None);
+            .filter(|established| established.active == connection)
+            .for_each(|established| established.active = None);
     }
 
-    fn settle_stop(&mut self, w: usize, side: usize) {
+    fn advance_stop(&mut self, w: usize, side: usize) {
         let end = &mut self.wires[w].ends[side];
         let Some(code) = end.stop else { return };
-        if end.on_stop && !end.has_sent_stop {
-            end.has_sent_stop = true;
-            self.wires[w].frames[1 - side].push_back(Frame::Stopped);
+        if end.has_received_goaway && !end.has_sent_ack {
+            end.has_sent_ack = true;
+            self.wires[w].frames[1 - side].push_back(Frame::GoAwayAck);
         }
         let end = &mut self.wires[w].ends[side];
-        if end.open && end.has_sent_stop && end.has_received_stop {
+        if end.open && end.has_sent_ack && end.has_received_ack {
             end.open = false;
-            end.local.push_back(Local::Closed(Some(code)));
+            end.local.push_back(LocalEvent::Closed(Some(code)));
             self.wires[w].close[1 - side] = Some(code.into());
         }
     }
@@ -356,12 +357,12 @@ impl Sim {
                     actions.push(Action::Report(w, side));
                 }
                 if wire.cut && end.open {
-                    actions.push(Action::Notice(w, side));
+                    actions.push(Action::DetectLoss(w, side));
                 }
                 if wire.cut || (!end.open && end.connection.is_some()) {
                     continue;
                 }
-                let is_readable = |frame: &Frame| !matches!(frame, Frame::Stop(_) | Frame::Stopped) || end.is_ready;
+                let is_readable = |frame: &Frame| !matches!(frame, Frame::GoAway(_) | Frame::GoAwayAck) || end.is_ready;
                 if wire.frames[side].front().is_some_and(is_readable) {
                     actions.push(Action::Deliver(w, side));
                 }
@@ -372,7 +373,7 @@ impl Sim {
         }
         for (n, node) in self.nodes.iter().enumerate() {
             if !node.checks.is_empty() {
-                actions.push(Action::AnswerCheck(n));
+                actions.push(Action::FinishCheck(n));
             }
             if node.machine.poll_timeout().is_some() {
                 actions.push(Action::Timeout(n));
@@ -381,43 +382,43 @@ impl Sim {
         actions
     }
 
-    fn run(&mut self, action: Action, is_calm: bool) {
+    fn run(&mut self, action: Action, is_reliable: bool) {
         match action {
             Action::Connect(w) => {
-                let counters = self.wires[w].connecting.take().expect("it was there");
-                if !is_calm && self.rng.u8(..6) == 0 {
+                let counters = self.wires[w].connecting.take().expect("the action is enabled");
+                if !is_reliable && self.rng.u8(..6) == 0 {
                     self.wires[w].ends[0].open = false;
-                    self.wires[w].ends[0].local.push_back(Local::Closed(None));
+                    self.wires[w].ends[0].local.push_back(LocalEvent::Closed(None));
                 } else {
                     self.hello(w, 0, counters);
                 }
             }
             Action::Deliver(w, side) => self.deliver(w, side),
             Action::DeliverClose(w, side) => {
-                let Rejection { code, .. } = self.wires[w].close[side].take().expect("it was there");
+                let Rejection { code, .. } = self.wires[w].close[side].take().expect("the action is enabled");
                 let end = &mut self.wires[w].ends[side];
                 end.open = false;
-                end.local.push_back(Local::Closed(Some(code)));
+                end.local.push_back(LocalEvent::Closed(Some(code)));
             }
             Action::Report(w, side) => self.report(w, side),
-            Action::Notice(w, side) => {
+            Action::DetectLoss(w, side) => {
                 self.wires[w].ends[side].open = false;
                 self.wires[w].connecting = None;
-                self.wires[w].ends[side].local.push_back(Local::Closed(None));
+                self.wires[w].ends[side].local.push_back(LocalEvent::Closed(None));
             }
-            Action::AnswerCheck(n) => {
+            Action::FinishCheck(n) => {
                 let at = self.rng.usize(..self.nodes[n].checks.len());
                 let (check, old, connection) = self.nodes[n].checks.swap_remove(at);
-                let generations = self.nodes[self.of_name(old.name())].id == old;
-                let carries = connection.is_none_or(|connection| {
+                let is_running = self.nodes[self.index_of(old.name())].id == old;
+                let is_reachable = connection.is_none_or(|connection| {
                     let (w, side) = self.nodes[n].ends[&connection];
                     let wire = &self.wires[w];
                     !wire.cut && wire.ends[side].open && wire.ends[1 - side].open
                 });
-                self.input(n, Input::CheckAnswered { check, alive: generations && carries });
+                self.input(n, Input::CheckFinished { check, alive: is_running && is_reachable });
             }
             Action::Timeout(n) => {
-                let due = self.nodes[n].machine.poll_timeout().expect("it was there");
+                let due = self.nodes[n].machine.poll_timeout().expect("the action is enabled");
                 self.now = self.now.max(due);
                 self.nodes[n].machine.handle_timeout(self.now);
                 self.drain(n);
@@ -427,33 +428,33 @@ impl Sim {
 
     fn deliver(&mut self, w: usize, side: usize) {
         let n = self.wires[w].nodes[side];
-        match self.wires[w].frames[side].pop_front().expect("it was there") {
+        match self.wires[w].frames[side].pop_front().expect("the action is enabled") {
             Frame::Hello(peer) => {
                 let role = if side == 0 { HandshakeRole::Dialler } else { HandshakeRole::Responder };
                 if side == 1 {
-                    let connection = self.nodes[n].machine.accepted();
+                    let connection = self.nodes[n].machine.next_connection_id();
                     self.nodes[n].ends.insert(connection, (w, 1));
-                    let presented = self.nodes[n].certificate;
+                    let certificate = self.nodes[n].certificate;
                     self.wires[w].ends[1] =
-                        End { connection: Some(connection), open: true, presented, ..End::default() };
+                        End { connection: Some(connection), open: true, certificate, ..End::default() };
                 }
-                let connection = self.wires[w].ends[side].connection.expect("it has a name by now");
+                let connection = self.wires[w].ends[side].connection.expect("the connection has an id");
                 let reported = self.reported(peer.id.name());
                 self.input(n, Input::HelloReceived { connection, role, peer, reported });
             }
-            Frame::Ready => self.wires[w].ends[side].local.push_back(Local::Ready),
-            Frame::Stop(code) => {
+            Frame::HelloAck => self.wires[w].ends[side].local.push_back(LocalEvent::Ready),
+            Frame::GoAway(code) => {
                 self.begin_stop(w, side, code);
                 let end = &mut self.wires[w].ends[side];
-                end.on_stop = true;
+                end.has_received_goaway = true;
                 if end.stop.is_some_and(|own| own.keeps_session() && !code.keeps_session()) {
                     end.stop = Some(code);
                 }
-                self.settle_stop(w, side);
+                self.advance_stop(w, side);
             }
-            Frame::Stopped => {
-                self.wires[w].ends[side].has_received_stop = true;
-                self.settle_stop(w, side);
+            Frame::GoAwayAck => {
+                self.wires[w].ends[side].has_received_ack = true;
+                self.advance_stop(w, side);
             }
         }
     }
@@ -471,23 +472,25 @@ impl Sim {
         let n = self.wires[w].nodes[side];
         let end = &mut self.wires[w].ends[side];
         let Some(report) = end.local.pop_front() else { return };
-        let connection = end.connection.expect("it has a name by now");
+        let connection = end.connection.expect("the connection has an id");
         let input = match report {
-            Local::Ready => {
+            LocalEvent::Ready => {
                 end.is_ready = true;
                 Input::Ready { connection }
             }
-            Local::Stopping => Input::Stopping { connection },
-            Local::Closed(code) => {
+            LocalEvent::Stopping => Input::Stopping { connection },
+            LocalEvent::Closed(code) => {
                 assert!(!std::mem::replace(&mut end.reported, true), "an end is reported once");
                 Input::Closed { connection, code }
             }
         };
         if matches!(input, Input::Closed { .. }) {
             let sessions = self.nodes[n].sessions.values_mut();
-            sessions.filter(|held| held.active == Some(connection)).for_each(|held| held.active = None);
+            sessions
+                .filter(|established| established.active == Some(connection))
+                .for_each(|established| established.active = None);
         }
-        let is_outdated = self.wires[w].ends[side].presented != self.nodes[n].certificate;
+        let is_outdated = self.wires[w].ends[side].certificate != self.nodes[n].certificate;
         let is_ready = matches!(input, Input::Ready { .. });
         self.input(n, input);
         if is_ready && is_outdated {
@@ -496,10 +499,10 @@ impl Sim {
     }
 
     /// Changes the certificate of a node.
-    fn present(&mut self, n: usize) {
+    fn change_certificate(&mut self, n: usize) {
         self.nodes[n].certificate += 1;
         self.note(format!("{} presents {}", self.nodes[n].id, self.nodes[n].certificate));
-        let at_work: Vec<_> = self.nodes[n]
+        let active: Vec<_> = self.nodes[n]
             .ends
             .iter()
             .filter(|(connection, (w, side))| {
@@ -508,13 +511,13 @@ impl Sim {
             })
             .map(|(connection, _)| *connection)
             .collect();
-        for connection in at_work {
+        for connection in active {
             self.input(n, Input::Outdated { connection });
         }
     }
 
     /// Simulates an action of a user, or a failure.
-    fn disturb(&mut self) {
+    fn inject_event(&mut self) {
         let n = self.rng.usize(..self.nodes.len());
         let other = (n + self.rng.usize(1..self.nodes.len())) % self.nodes.len();
         let peer = self.nodes[other].id.name().clone();
@@ -526,7 +529,7 @@ impl Sim {
         match (self.rng.u8(..21), wire) {
             (0..=8, _) => {
                 let urgent = self.rng.bool();
-                self.want(n, peer, urgent);
+                self.request_connection(n, peer, urgent);
             }
             (9, _) => {
                 self.nodes[n].waiting.remove(&peer);
@@ -537,7 +540,7 @@ impl Sim {
                 self.wires[w].cut = true;
             }
             (12..=13, Some((w, side))) if self.wires[w].ends[side].is_ready => {
-                self.note(format!("wire {w} is given up by side {side}"));
+                self.note(format!("wire {w} times out at side {side}"));
                 self.close(w, side, CloseCode::LIVENESS_TIMEOUT.into());
             }
             (14..=17, Some((w, side))) if self.wires[w].ends[side].is_ready => {
@@ -546,17 +549,17 @@ impl Sim {
             }
             (18, _) => self.restart(n),
             (19, _) => {
-                let node_id = self.nodes[other].id.clone();
-                self.input(n, Input::GenerationEnded { node: node_id, reason: DisconnectReason::Dead });
+                let node = self.nodes[other].id.clone();
+                self.input(n, Input::GenerationEnded { node, reason: DisconnectReason::Dead });
             }
-            (20, _) => self.present(n),
+            (20, _) => self.change_certificate(n),
             _ => {}
         }
     }
 
     fn restart(&mut self, n: usize) {
         let old = self.nodes[n].id.clone();
-        let node_id = match self.rng.u8(..4) {
+        let generation = match self.rng.u8(..4) {
             0 => old.generation() - self.rng.u64(0..3),
             _ => old.generation() + self.rng.u64(1..3),
         };
@@ -585,7 +588,7 @@ impl Sim {
             }
         }
         let limits = self.nodes[n].limits;
-        self.nodes[n] = self.node_id(NodeId::new(old.name().clone(), node_id), limits);
+        self.nodes[n] = self.new_node(NodeId::new(old.name().clone(), generation), limits);
         self.note(format!("{old} restarts as {}", self.nodes[n].id));
     }
 
@@ -593,27 +596,27 @@ impl Sim {
     fn check(&self) {
         for node in &self.nodes {
             let machine = &node.machine;
-            let listed: usize = machine.peers.values().map(|known| known.connections.len()).sum();
+            let listed: usize = machine.peers.values().map(|record| record.connections.len()).sum();
             assert_eq!(listed, machine.connections.len());
-            for (name, known) in &machine.peers {
-                for connection in &known.connections {
+            for (name, record) in &machine.peers {
+                for connection in &record.connections {
                     assert_eq!(machine.connections.get(&connection.id), Some(name));
                     let (w, side) = node.ends[&connection.id];
                     assert!(!self.wires[w].ends[side].reported, "a connection is kept after its end");
                 }
-                let is_up = known.session.as_ref().is_some_and(|session| session.up);
-                let up = known.connections.iter().filter(|connection| connection.state == State::Up).count();
-                assert!(up <= usize::from(is_up), "{up} connections serve");
-                let half_up = known.session.is_some() && !is_up;
+                let is_up = record.session.as_ref().is_some_and(|session| session.is_up);
+                let up = record.connections.iter().filter(|connection| connection.state == State::Up).count();
+                assert!(up <= usize::from(is_up), "{up} connections are up");
+                let half_up = record.session.is_some() && !is_up;
                 assert!(
-                    !half_up || !known.connections.is_empty(),
+                    !half_up || !record.connections.is_empty(),
                     "a session that never came up outlives its connections"
                 );
-                let session = known.session.as_ref().filter(|session| session.up).map(|session| session.id);
-                assert_eq!(session, node.sessions.get(name).map(|held| held.id));
-                let is_coming = known.connections.iter().any(|connection| !connection.is_to_be_replaced());
+                let session = record.session.as_ref().filter(|session| session.is_up).map(|session| session.id);
+                assert_eq!(session, node.sessions.get(name).map(|established| established.id));
+                let is_connecting = record.connections.iter().any(|connection| !connection.needs_replacement());
                 let is_due = machine.dials_due.iter().any(|(_, due)| due == name);
-                assert!(!known.is_dial_requested || is_coming || is_due, "a requested connection is forgotten");
+                assert!(!record.is_dial_requested || is_connecting || is_due, "a requested connection is forgotten");
             }
         }
     }
@@ -630,16 +633,16 @@ impl Sim {
             self.run(action, true);
             self.check();
         }
-        panic!("the network does not come to rest");
+        panic!("events are still pending after 2000 steps");
     }
 
     /// Checks that no connection uses an outdated certificate once no events are pending.
-    fn check_exchanged(&self) {
+    fn check_certificates(&self) {
         for node in &self.nodes {
-            for connection in node.machine.peers.values().flat_map(|known| &known.connections) {
+            for connection in node.machine.peers.values().flat_map(|record| &record.connections) {
                 let (w, side) = node.ends[&connection.id];
-                let presented = self.wires[w].ends[side].presented;
-                assert_eq!(presented, node.certificate, "{} kept an outdated connection", node.id);
+                let certificate = self.wires[w].ends[side].certificate;
+                assert_eq!(certificate, node.certificate, "{} kept an outdated connection", node.id);
                 assert!(!connection.is_outdated);
             }
         }
@@ -647,7 +650,7 @@ impl Sim {
 
     /// Simulates a run without failures in which no session is ended. Connections open and close, and certificates
     /// change.
-    fn peaceful_story(&mut self) {
+    fn run_without_failures(&mut self) {
         for _ in 0..self.rng.usize(20..150) {
             self.step += 1;
             let actions = self.actions();
@@ -655,7 +658,7 @@ impl Sim {
                 let n = self.rng.usize(..self.nodes.len());
                 let other = (n + self.rng.usize(1..self.nodes.len())) % self.nodes.len();
                 let peer = self.nodes[other].id.name().clone();
-                if self.rng.bool() { self.want(n, peer, false) } else { self.present(n) }
+                if self.rng.bool() { self.request_connection(n, peer, false) } else { self.change_certificate(n) }
             } else {
                 let action = actions[self.rng.usize(..actions.len())];
                 self.run(action, true);
@@ -663,48 +666,48 @@ impl Sim {
             self.check();
         }
         self.settle();
-        self.check_exchanged();
+        self.check_certificates();
         for node in &self.nodes {
-            assert_eq!(node.waiting, BTreeSet::new(), "{} never heard", node.id);
+            assert_eq!(node.waiting, BTreeSet::new(), "operations of {} still wait", node.id);
             assert!(node.ended.is_empty(), "{} lost a session", node.id);
         }
     }
 
-    fn story(&mut self) {
+    fn run_with_failures(&mut self) {
         for _ in 0..self.rng.usize(20..150) {
             self.step += 1;
             let actions = self.actions();
             if actions.is_empty() || self.rng.u8(..5) == 0 {
-                self.disturb();
+                self.inject_event();
             } else {
                 let action = actions[self.rng.usize(..actions.len())];
                 self.run(action, false);
             }
             self.check();
         }
-        self.note("calm".to_owned());
+        self.note("failures stop".to_owned());
         self.settle();
         for node in &self.nodes {
-            assert_eq!(node.waiting, BTreeSet::new(), "{} never heard", node.id);
+            assert_eq!(node.waiting, BTreeSet::new(), "operations of {} still wait", node.id);
         }
-        self.check_exchanged();
+        self.check_certificates();
         for (n, m) in [(0, 1), (0, 2), (1, 2)] {
             if m < self.nodes.len() {
-                self.meet(n, m);
+                self.connect_and_check(n, m);
             }
         }
     }
 
     /// Requests a connection, and checks that both sides then have one with the same session.
-    fn meet(&mut self, n: usize, m: usize) {
+    fn connect_and_check(&mut self, n: usize, m: usize) {
         let (n, m) = if self.rng.bool() { (n, m) } else { (m, n) };
         let [one, other] = [n, m].map(|n| self.nodes[n].id.name().clone());
         // The first dials may find outdated counts, an ended generation, or an old session that must end first. Other
         // nodes may also report one later generation after another.
         for _ in 0..8 {
-            self.want(n, other.clone(), false);
+            self.request_connection(n, other.clone(), false);
             if self.rng.bool() {
-                self.want(m, one.clone(), true);
+                self.request_connection(m, one.clone(), true);
             }
             self.settle();
             if self.nodes[n].waiting.is_empty() && self.nodes[n].sessions.contains_key(&other) {
@@ -713,38 +716,39 @@ impl Sim {
         }
         let [here, there] = [(n, &other), (m, &one)].map(|(n, name)| {
             let node = &self.nodes[n];
-            let held = node.sessions.get(name).unwrap_or_else(|| panic!("{} has no session with {name}", node.id));
-            let connection = held.active.unwrap_or_else(|| panic!("{} has no connection to {name}", node.id));
-            let known = &node.machine.peers[name];
-            assert_eq!(known.connections.len(), 1, "{} has other connections to {name}", node.id);
-            (held.label, node.ends[&connection].0, (known.ended, known.seen_ended), known.generation)
+            let established =
+                node.sessions.get(name).unwrap_or_else(|| panic!("{} has no session with {name}", node.id));
+            let connection = established.active.unwrap_or_else(|| panic!("{} has no connection to {name}", node.id));
+            let record = &node.machine.peers[name];
+            assert_eq!(record.connections.len(), 1, "{} has other connections to {name}", node.id);
+            (established.label, node.ends[&connection].0, (record.ended, record.seen_ended), record.generation)
         });
         assert_eq!(here.0, there.0, "two sessions");
         assert_eq!(here.1, there.1, "two connections");
-        assert_eq!(here.2, (there.2.1, there.2.0), "the counts are not each other's mirror");
-        assert_eq!(here.3.map(|node_id| node_id.0), Some(self.nodes[m].id.generation()));
-        assert_eq!(there.3.map(|node_id| node_id.0), Some(self.nodes[n].id.generation()));
+        assert_eq!(here.2, (there.2.1, there.2.0), "the sides disagree on the session counts");
+        assert_eq!(here.3.map(|generation| generation.0), Some(self.nodes[m].id.generation()));
+        assert_eq!(there.3.map(|generation| generation.0), Some(self.nodes[n].id.generation()));
     }
 }
 
 /// After any sequence of events, a requested connection leads to one session on which both sides agree.
 #[test]
 fn both_peers_agree_on_one_session_after_random_events() {
-    tell(Sim::story);
+    for_each_seed(Sim::run_with_failures);
 }
 
 /// Certificates change at any time, with any dials. No session ends because of it, and no connection is left behind.
 #[test]
 fn certificate_change_ends_no_session() {
-    tell(Sim::peaceful_story);
+    for_each_seed(Sim::run_without_failures);
 }
 
-fn tell(story: impl Fn(&mut Sim)) {
+fn for_each_seed(scenario: impl Fn(&mut Sim)) {
     let seeds = seeds(0..300);
     let is_single = seeds.end - seeds.start == 1;
     for seed in seeds {
         let mut sim = Sim::new(seed);
-        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| story(&mut sim)));
+        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| scenario(&mut sim)));
         if let Err(panic) = outcome {
             let shown = if is_single { sim.trace.len() } else { sim.trace.len().min(40) };
             eprintln!("{}", sim.trace[sim.trace.len() - shown..].join("\n"));
