@@ -142,8 +142,10 @@ impl NodeTask {
                 }
             }
             Output::Registry(event) => self.on_registry_event(event),
-            Output::Monitor(monitor::Event::Down { monitor, reason, cut }) => self.shared.on_down(monitor, reason, cut),
-            Output::Monitor(monitor::Event::Armed { peer, monitors }) => {
+            Output::Monitor(monitor::Event::Down { monitor, reason, delivery_point }) => {
+                self.shared.on_down(monitor, reason, delivery_point)
+            }
+            Output::Monitor(monitor::Event::CountChanged { peer, monitors }) => {
                 if let Some(session) = self.session_with(&peer) {
                     session.set_monitor_count(monitors);
                 }
@@ -152,7 +154,7 @@ impl NodeTask {
                 self.shared.groups.apply(&scope, group, mailbox_id, tag, count, cause);
             }
             Output::Ready => self.shared.names.ready(),
-            Output::Broken { peer } => {
+            Output::Violation { peer } => {
                 self.shared.event_log.service_broken(&peer);
                 self.node.handle(Input::Disconnect { peer: peer.name().clone() }, now());
             }

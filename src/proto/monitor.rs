@@ -8,7 +8,7 @@
 //! |---|---|
 //! | the target's node reports that the mailbox is gone | as reported |
 //! | the session with that node ends or cannot start | `Disconnected`, unless the monitor survives lost sessions |
-//! | the node left, is dead, or has a newer generation | `NodeLeft`, `NodeDown`, `Superseded` |
+//! | the node left, is dead, or has a newer generation | `NodeLeft`, `NodeDead`, `Superseded` |
 //!
 //! A monitor that continues without a session is transferred to the next session. Its node is redialled as long as it
 //! is a live member.
@@ -35,7 +35,7 @@ pub(crate) struct MonitorId(pub(crate) u64);
 
 #[derive(Clone, Debug)]
 pub(crate) enum Input {
-    Watch {
+    Start {
         monitor: MonitorId,
         target: Target,
         /// Mailbox of this node that receives the down notification, after all messages that the target's node sent to
@@ -44,7 +44,7 @@ pub(crate) enum Input {
         /// Whether the monitor survives the loss of the session, and ends only when the target is gone for certain.
         until_dead: bool,
     },
-    Unwatch {
+    Cancel {
         monitor: MonitorId,
     },
     /// A tracked mailbox of this node closed.
@@ -59,13 +59,13 @@ pub(crate) enum Input {
         frame: Frame,
     },
     /// A session with the peer started.
-    Up {
+    SessionUp {
         peer: NodeId,
     },
     /// The session ended, for the reason that this node knows.
-    Down {
+    SessionDown {
         peer: NodeId,
-        why: DownReason,
+        reason: DownReason,
     },
     DialFailed {
         peer: NodeName,
@@ -111,13 +111,13 @@ pub enum DownReason {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Output {
-    /// Send a frame. Frames of one session must be sent in the order of these outputs. The cuts of `Down` only name
-    /// the mailboxes here; the layer that numbers messages fills in the rest.
+    /// Send a frame. Frames of one session must be sent in the order of these outputs. The delivery points of `Down`
+    /// contain only the mailboxes; the session fills in the message numbers.
     Send {
         to: NodeId,
         frame: Frame,
     },
-    /// Open a session with this node. [`Input::Up`] or [`Input::DialFailed`] follows.
+    /// Open a session with this node. [`Input::SessionUp`] or [`Input::DialFailed`] follows.
     Dial {
         peer: NodeName,
     },
@@ -128,7 +128,7 @@ pub(crate) enum Output {
     },
     Event(Event),
     /// The peer exceeded its limit of monitors.
-    Broken {
+    Violation {
         peer: NodeId,
     },
 }
@@ -136,23 +136,23 @@ pub(crate) enum Output {
 /// Event for the handles of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// The monitor has ended. With a cut, the notification is delivered after the messages below that number in the
-    /// flow from that peer.
-    Down { monitor: MonitorId, reason: DownReason, cut: Option<(NodeId, u64)> },
+    /// The monitor has ended. With a delivery point, the notification is delivered after the messages below that number
+    /// in the flow from that peer.
+    Down { monitor: MonitorId, reason: DownReason, delivery_point: Option<(NodeId, u64)> },
     /// Number of active monitors for mailboxes or the generation of this peer, sent after each change. While it is
     /// above zero, the connection to the peer is checked with pings.
-    Armed { peer: NodeId, monitors: usize },
+    CountChanged { peer: NodeId, monitors: usize },
 }
 
 /// Delay before the node of a monitor without a session is dialled again.
-const REDIAL: Duration = Duration::from_secs(1);
+const REDIAL_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of ended generations that are remembered with their reasons. The end of a forgotten generation is
 /// detected by dialling.
-const ENDED_REMEMBERED: usize = 1024;
+const MAX_ENDED_NODES: usize = 1024;
 
 /// Limit for the monitors of all peers together, as a multiple of the limit for one peer.
-const PEERS_WITH_ALL_WATCHES: usize = 8;
+const TOTAL_MONITORS_FACTOR: usize = 8;
 
 /// State machine for the monitors of one node, and for the monitors that other nodes have on its mailboxes.
 #[derive(Debug)]
@@ -168,7 +168,7 @@ pub(crate) struct Monitors {
     /// Total number of monitors of all peers.
     peer_monitor_count: usize,
     /// Nodes that monitor each mailbox of this node. This node's own id stands for all of its local monitors.
-    watchers: BTreeMap<u64, BTreeSet<NodeId>>,
+    observers: BTreeMap<u64, BTreeSet<NodeId>>,
     sessions: BTreeMap<NodeName, NodeId>,
     /// Live members.
     live: BTreeMap<NodeName, NodeId>,
@@ -200,8 +200,8 @@ impl MonitorEntry {
 /// This node's monitors of one node generation.
 #[derive(Debug, Default)]
 struct NodeMonitors {
-    monitors: usize,
-    itself: BTreeSet<MonitorId>,
+    count: usize,
+    of_node: BTreeSet<MonitorId>,
     mailboxes: BTreeMap<u64, MonitoredMailbox>,
 }
 
@@ -219,7 +219,7 @@ struct MonitoredMailbox {
 /// Monitors of one peer.
 #[derive(Debug, Default)]
 struct PeerMonitors {
-    monitors: usize,
+    count: usize,
     /// Monitored mailboxes, and the peer's mailboxes that receive the notification.
     mailboxes: BTreeMap<u64, BTreeSet<Option<u64>>>,
 }
@@ -235,7 +235,7 @@ impl EndedNodes {
     fn insert(&mut self, node: NodeId, reason: DownReason) {
         if self.reasons.insert(node.clone(), reason).is_none() {
             self.order.push_back(node);
-            if self.order.len() > ENDED_REMEMBERED {
+            if self.order.len() > MAX_ENDED_NODES {
                 let oldest = self.order.pop_front();
                 oldest.map(|oldest| self.reasons.remove(&oldest));
             }
@@ -251,7 +251,7 @@ impl EndedNodes {
 
 impl DownReason {
     /// Returns the reason for the end of a mailbox. Only a mailbox that was closed can have failed.
-    fn of(end: MailboxEnd, failure: Option<Text>) -> Self {
+    fn from_end(end: MailboxEnd, failure: Option<Text>) -> Self {
         match (end, failure) {
             (MailboxEnd::Closed, Some(failure)) => Self::Failed(failure),
             (MailboxEnd::Closed, None) => Self::Closed,
@@ -272,7 +272,7 @@ impl Monitors {
             nodes: BTreeMap::new(),
             peers: BTreeMap::new(),
             peer_monitor_count: 0,
-            watchers: BTreeMap::new(),
+            observers: BTreeMap::new(),
             sessions: BTreeMap::new(),
             live: BTreeMap::new(),
             ended: EndedNodes::default(),
@@ -303,49 +303,49 @@ impl Monitors {
 
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
         match input {
-            Input::Watch { monitor, target, mailbox, until_dead } => {
-                self.monitor(monitor, MonitorEntry { target, mailbox, until_dead });
+            Input::Start { monitor, target, mailbox, until_dead } => {
+                self.add(monitor, MonitorEntry { target, mailbox, until_dead });
             }
-            Input::Unwatch { monitor } => self.cancel(monitor),
-            Input::Closed { serial, gone, reason } => self.closed(serial, gone, reason),
-            Input::Frame { from, frame } if self.has_session(&from) => self.frame(from, frame),
+            Input::Cancel { monitor } => self.cancel(monitor),
+            Input::Closed { serial, gone, reason } => self.on_closed(serial, gone, reason),
+            Input::Frame { from, frame } if self.has_session(&from) => self.on_frame(from, frame),
             Input::Frame { .. } => {}
-            Input::Up { peer } => self.up(peer, now),
-            Input::Down { peer, why } => self.down(&peer, why, now),
-            Input::DialFailed { peer } => self.dial_failed(&peer, now),
-            Input::Live { node } => self.live(node),
-            Input::Ended { node, reason } => self.ended(node, reason),
+            Input::SessionUp { peer } => self.on_session_up(peer, now),
+            Input::SessionDown { peer, reason } => self.on_session_down(&peer, reason, now),
+            Input::DialFailed { peer } => self.on_dial_failed(&peer, now),
+            Input::Live { node } => self.on_live(node),
+            Input::Ended { node, reason } => self.on_node_ended(node, reason),
         }
         for peer in std::mem::take(&mut self.changed) {
             if self.has_session(&peer) {
-                let monitors = self.nodes.get(&peer).map_or(0, |monitors| monitors.monitors);
-                self.outputs.push_back(Output::Event(Event::Armed { peer, monitors }));
+                let monitors = self.nodes.get(&peer).map_or(0, |monitors| monitors.count);
+                self.outputs.push_back(Output::Event(Event::CountChanged { peer, monitors }));
             }
         }
     }
 
     // Monitors of this node.
 
-    fn monitor(&mut self, id: MonitorId, monitor: MonitorEntry) {
+    fn add(&mut self, id: MonitorId, monitor: MonitorEntry) {
         if let Some(reason) = self.known_reason(&monitor) {
             return self.send_down(id, reason, None);
         }
         let node = monitor.node().clone();
-        let kind = monitor.mailbox;
+        let recipient = monitor.mailbox;
         let monitors = self.nodes.entry(node.clone()).or_default();
         let mut is_first = false;
         if let Target::Mailbox(mailbox_id) = &monitor.target {
             let mailbox = monitors.mailboxes.entry(mailbox_id.serial()).or_default();
-            if let Some(reason) = mailbox.gone.clone().filter(|_| kind.is_none()) {
+            if let Some(reason) = mailbox.gone.clone().filter(|_| recipient.is_none()) {
                 return self.send_down(id, reason, None);
             }
-            let monitors = mailbox.monitors.entry(kind).or_default();
+            let monitors = mailbox.monitors.entry(recipient).or_default();
             is_first = monitors.is_empty();
             monitors.insert(id);
         } else {
-            monitors.itself.insert(id);
+            monitors.of_node.insert(id);
         }
-        monitors.monitors += 1;
+        monitors.count += 1;
         let serial = match &monitor.target {
             Target::Mailbox(mailbox_id) => Some(mailbox_id.serial()),
             Target::Node(_) => None,
@@ -357,7 +357,7 @@ impl Monitors {
             }
         } else if self.has_session(&node) {
             if let Some(serial) = serial.filter(|_| is_first) {
-                self.send(&node, Frame::Watch { serial, mailbox: kind });
+                self.send(&node, Frame::Watch { serial, mailbox: recipient });
             }
             self.changed.insert(node);
         } else if !self.sessions.contains_key(node.name()) {
@@ -366,7 +366,7 @@ impl Monitors {
     }
 
     fn cancel(&mut self, id: MonitorId) {
-        let Some((monitor, is_last)) = self.forget(id) else { return };
+        let Some((monitor, is_last)) = self.remove(id) else { return };
         if let Target::Mailbox(mailbox_id) = &monitor.target
             && is_last
             && self.has_session(mailbox_id.node())
@@ -386,25 +386,25 @@ impl Monitors {
             return None;
         }
         // The session of an earlier generation may not have ended yet. It says nothing about the later generation.
-        let is_behind = session.is_some();
-        let mut present = session.into_iter().chain(self.live.get(node.name()));
-        let later = present.any(|present| present.is_later_than(node));
+        let has_other_session = session.is_some();
+        let mut known = session.into_iter().chain(self.live.get(node.name()));
+        let is_superseded = known.any(|known| known.is_later_than(node));
         match self.ended.reasons.get(node) {
-            _ if later => Some(DownReason::Superseded),
+            _ if is_superseded => Some(DownReason::Superseded),
             Some(reason) => Some(reason.clone()),
-            None => (is_behind && !monitor.until_dead).then_some(DownReason::Disconnected),
+            None => (has_other_session && !monitor.until_dead).then_some(DownReason::Disconnected),
         }
     }
 
-    /// Removes a monitor from all tables, and returns whether it was the last of its kind.
-    fn forget(&mut self, id: MonitorId) -> Option<(MonitorEntry, bool)> {
+    /// Removes a monitor from all tables, and returns whether it was the last one with its target and recipient.
+    fn remove(&mut self, id: MonitorId) -> Option<(MonitorEntry, bool)> {
         let monitor = self.monitors.remove(&id)?;
         let node = monitor.node().clone();
         let mut is_last = false;
-        let mut is_unwatched = None;
+        let mut unmonitored_serial = None;
         if let Some(monitors) = self.nodes.get_mut(&node) {
-            monitors.monitors -= 1;
-            monitors.itself.remove(&id);
+            monitors.count -= 1;
+            monitors.of_node.remove(&id);
             if let Target::Mailbox(mailbox_id) = &monitor.target
                 && let Some(mailbox) = monitors.mailboxes.get_mut(&mailbox_id.serial())
             {
@@ -417,46 +417,46 @@ impl Monitors {
                 }
                 if mailbox.monitors.is_empty() {
                     monitors.mailboxes.remove(&mailbox_id.serial());
-                    is_unwatched = Some(mailbox_id.serial());
+                    unmonitored_serial = Some(mailbox_id.serial());
                 }
             }
-            if monitors.monitors == 0 {
+            if monitors.count == 0 {
                 self.nodes.remove(&node);
             }
         }
-        if let Some(serial) = is_unwatched.filter(|_| node == self.id) {
+        if let Some(serial) = unmonitored_serial.filter(|_| node == self.id) {
             self.untrack(serial, &node);
         }
         self.changed.insert(node);
         Some((monitor, is_last))
     }
 
-    fn end(&mut self, id: MonitorId, reason: DownReason, cut: Option<(NodeId, u64)>) {
-        if self.forget(id).is_some() {
-            self.send_down(id, reason, cut);
+    fn end(&mut self, id: MonitorId, reason: DownReason, delivery_point: Option<(NodeId, u64)>) {
+        if self.remove(id).is_some() {
+            self.send_down(id, reason, delivery_point);
         }
     }
 
     /// Ends the selected monitors of a node generation. If a mailbox is known to be gone, its own reason is reported.
-    fn end_some(&mut self, node: &NodeId, reason: DownReason, ends: impl Fn(&MonitorEntry) -> bool) {
+    fn end_matching(&mut self, node: &NodeId, reason: DownReason, should_end: impl Fn(&MonitorEntry) -> bool) {
         let Some(monitors) = self.nodes.get(node) else { return };
         let of_mailboxes = monitors.mailboxes.values().flat_map(|mailbox| {
             let ids = mailbox.monitors.values().flatten();
             ids.map(|id| (*id, mailbox.gone.clone()))
         });
-        let all = monitors.itself.iter().map(|id| (*id, None)).chain(of_mailboxes);
-        let ending = all.filter(|(id, gone)| gone.is_some() || self.monitors.get(id).is_some_and(&ends));
+        let all = monitors.of_node.iter().map(|id| (*id, None)).chain(of_mailboxes);
+        let ending = all.filter(|(id, gone)| gone.is_some() || self.monitors.get(id).is_some_and(&should_end));
         for (id, gone) in ending.collect::<Vec<_>>() {
             self.end(id, gone.unwrap_or_else(|| reason.clone()), None);
         }
     }
 
     fn end_all(&mut self, node: &NodeId, reason: DownReason) {
-        self.end_some(node, reason, |_| true);
+        self.end_matching(node, reason, |_| true);
     }
 
-    fn send_down(&mut self, monitor: MonitorId, reason: DownReason, cut: Option<(NodeId, u64)>) {
-        self.outputs.push_back(Output::Event(Event::Down { monitor, reason, cut }));
+    fn send_down(&mut self, monitor: MonitorId, reason: DownReason, delivery_point: Option<(NodeId, u64)>) {
+        self.outputs.push_back(Output::Event(Event::Down { monitor, reason, delivery_point }));
     }
 
     /// Returns the monitored generations of a node name.
@@ -469,80 +469,81 @@ impl Monitors {
 
     /// Registers a node as a monitor of a mailbox of this node.
     fn track(&mut self, serial: u64, peer: NodeId) {
-        let watchers = self.watchers.entry(serial).or_default();
-        let is_first = watchers.is_empty();
-        watchers.insert(peer);
+        let observers = self.observers.entry(serial).or_default();
+        let is_first = observers.is_empty();
+        observers.insert(peer);
         if is_first {
             self.outputs.push_back(Output::Track { serial });
         }
     }
 
     fn untrack(&mut self, serial: u64, peer: &NodeId) {
-        if let Some(watchers) = self.watchers.get_mut(&serial) {
-            watchers.remove(peer);
-            if watchers.is_empty() {
-                self.watchers.remove(&serial);
+        if let Some(observers) = self.observers.get_mut(&serial) {
+            observers.remove(peer);
+            if observers.is_empty() {
+                self.observers.remove(&serial);
             }
         }
     }
 
-    fn closed(&mut self, serial: u64, gone: MailboxEnd, reason: Option<Text>) {
-        for peer in self.watchers.remove(&serial).unwrap_or_default() {
+    fn on_closed(&mut self, serial: u64, gone: MailboxEnd, reason: Option<Text>) {
+        for peer in self.observers.remove(&serial).unwrap_or_default() {
             if peer == self.id {
                 let monitors = self.nodes.get(&peer);
                 let mailbox = monitors.and_then(|monitors| monitors.mailboxes.get(&serial));
                 let ids: Vec<_> =
                     mailbox.into_iter().flat_map(|mailbox| mailbox.monitors.values().flatten().copied()).collect();
-                ids.into_iter().for_each(|id| self.end(id, DownReason::of(gone, reason.clone()), None));
+                ids.into_iter().for_each(|id| self.end(id, DownReason::from_end(gone, reason.clone()), None));
                 continue;
             }
-            let Some(peers) = self.peers.get_mut(&peer) else { continue };
-            let recipients = peers.mailboxes.remove(&serial).unwrap_or_default();
-            peers.monitors -= recipients.len();
+            let Some(peer_monitors) = self.peers.get_mut(&peer) else { continue };
+            let recipients = peer_monitors.mailboxes.remove(&serial).unwrap_or_default();
+            peer_monitors.count -= recipients.len();
             self.peer_monitor_count -= recipients.len();
-            if peers.monitors == 0 {
+            if peer_monitors.count == 0 {
                 self.peers.remove(&peer);
             }
             if let Some(reason) = reason.clone() {
                 self.send(&peer, Frame::Failed { serial, reason });
             }
-            let cuts = recipients.into_iter().flatten().map(|mailbox| DeliveryPoint { mailbox, number: 0 }).collect();
-            self.send(&peer, Frame::Down { serial, gone, delivery_points: cuts });
+            let delivery_points =
+                recipients.into_iter().flatten().map(|mailbox| DeliveryPoint { mailbox, number: 0 }).collect();
+            self.send(&peer, Frame::Down { serial, gone, delivery_points });
         }
     }
 
-    fn frame(&mut self, from: NodeId, frame: Frame) {
+    fn on_frame(&mut self, from: NodeId, frame: Frame) {
         match frame {
             Frame::Watch { serial, mailbox } => {
-                let peers = self.peers.entry(from.clone()).or_default();
-                if peers.mailboxes.get(&serial).is_some_and(|recipients| recipients.contains(&mailbox)) {
+                let peer_monitors = self.peers.entry(from.clone()).or_default();
+                if peer_monitors.mailboxes.get(&serial).is_some_and(|recipients| recipients.contains(&mailbox)) {
                     return;
                 }
-                if peers.monitors >= self.max_monitors {
-                    return self.outputs.push_back(Output::Broken { peer: from });
+                if peer_monitors.count >= self.max_monitors {
+                    return self.outputs.push_back(Output::Violation { peer: from });
                 }
-                peers.monitors += 1;
-                peers.mailboxes.entry(serial).or_default().insert(mailbox);
+                peer_monitors.count += 1;
+                peer_monitors.mailboxes.entry(serial).or_default().insert(mailbox);
                 self.peer_monitor_count += 1;
                 self.track(serial, from);
                 self.limit_monitors();
             }
             Frame::Unwatch { serial, mailbox } => {
-                let Some(peers) = self.peers.get_mut(&from) else { return };
+                let Some(peer_monitors) = self.peers.get_mut(&from) else { return };
                 // The notification and this request may have crossed on the way.
-                let Some(recipients) = peers.mailboxes.get_mut(&serial) else { return };
+                let Some(recipients) = peer_monitors.mailboxes.get_mut(&serial) else { return };
                 let removed = usize::from(recipients.remove(&mailbox));
-                peers.monitors -= removed;
+                peer_monitors.count -= removed;
                 self.peer_monitor_count -= removed;
                 if recipients.is_empty() {
-                    peers.mailboxes.remove(&serial);
-                    if peers.monitors == 0 {
+                    peer_monitors.mailboxes.remove(&serial);
+                    if peer_monitors.count == 0 {
                         self.peers.remove(&from);
                     }
                     self.untrack(serial, &from);
                 }
             }
-            Frame::Down { serial, gone, delivery_points: cuts } => self.on_down(&from, serial, gone, &cuts),
+            Frame::Down { serial, gone, delivery_points } => self.on_down(&from, serial, gone, &delivery_points),
             Frame::Failed { serial, reason } => {
                 let monitors = self.nodes.get_mut(&from);
                 if let Some(mailbox) = monitors.and_then(|monitors| monitors.mailboxes.get_mut(&serial)) {
@@ -554,27 +555,28 @@ impl Monitors {
 
     /// Enforces the limit for all peers: the peer with the most monitors is dropped.
     fn limit_monitors(&mut self) {
-        if self.peer_monitor_count > self.max_monitors.saturating_mul(PEERS_WITH_ALL_WATCHES) {
-            let most = self.peers.iter().max_by_key(|(_, peers)| peers.monitors).map(|(peer, _)| peer.clone());
-            self.outputs.extend(most.map(|peer| Output::Broken { peer }));
+        if self.peer_monitor_count > self.max_monitors.saturating_mul(TOTAL_MONITORS_FACTOR) {
+            let largest =
+                self.peers.iter().max_by_key(|(_, peer_monitors)| peer_monitors.count).map(|(peer, _)| peer.clone());
+            self.outputs.extend(largest.map(|peer| Output::Violation { peer }));
         }
     }
 
     /// Handles the notification that a peer's mailbox is gone. The monitors may already have been removed, if the peer
     /// had not read that yet.
-    fn on_down(&mut self, from: &NodeId, serial: u64, gone: MailboxEnd, cuts: &[DeliveryPoint]) {
+    fn on_down(&mut self, from: &NodeId, serial: u64, gone: MailboxEnd, delivery_points: &[DeliveryPoint]) {
         let monitors = self.nodes.get_mut(from);
         let Some(mailbox) = monitors.and_then(|monitors| monitors.mailboxes.get_mut(&serial)) else { return };
         // The peer sends another response to requests that arrive after this one was sent.
         let failure = mailbox.failure.take();
-        let reason = mailbox.gone.get_or_insert_with(|| DownReason::of(gone, failure)).clone();
-        let prompt = mailbox.monitors.get(&None).into_iter().flatten().map(|id| (*id, None));
-        let in_band = cuts.iter().flat_map(|cut| {
-            let ids = mailbox.monitors.get(&Some(cut.mailbox)).into_iter().flatten();
-            ids.map(|id| (*id, Some((from.clone(), cut.number))))
+        let reason = mailbox.gone.get_or_insert_with(|| DownReason::from_end(gone, failure)).clone();
+        let immediate = mailbox.monitors.get(&None).into_iter().flatten().map(|id| (*id, None));
+        let ordered = delivery_points.iter().flat_map(|delivery_point| {
+            let ids = mailbox.monitors.get(&Some(delivery_point.mailbox)).into_iter().flatten();
+            ids.map(|id| (*id, Some((from.clone(), delivery_point.number))))
         });
-        for (id, cut) in prompt.chain(in_band).collect::<Vec<_>>() {
-            self.end(id, reason.clone(), cut);
+        for (id, delivery_point) in immediate.chain(ordered).collect::<Vec<_>>() {
+            self.end(id, reason.clone(), delivery_point);
         }
     }
 
@@ -594,9 +596,9 @@ impl Monitors {
         self.outputs.push_back(Output::Send { to: to.clone(), frame });
     }
 
-    fn up(&mut self, peer: NodeId, now: Instant) {
+    fn on_session_up(&mut self, peer: NodeId, now: Instant) {
         if let Some(old) = self.sessions.get(peer.name()).filter(|old| **old != peer).cloned() {
-            self.down(&old, DownReason::Superseded, now);
+            self.on_session_down(&old, DownReason::Superseded, now);
         }
         self.dialling.remove(peer.name());
         self.ended.remove(&peer);
@@ -606,7 +608,8 @@ impl Monitors {
         }
         if let Some(monitors) = self.nodes.get(&peer) {
             for (serial, mailbox) in &monitors.mailboxes {
-                let frames = mailbox.monitors.keys().map(|kind| Frame::Watch { serial: *serial, mailbox: *kind });
+                let frames =
+                    mailbox.monitors.keys().map(|recipient| Frame::Watch { serial: *serial, mailbox: *recipient });
                 self.outputs.extend(frames.map(|frame| Output::Send { to: peer.clone(), frame }));
             }
             self.changed.insert(peer.clone());
@@ -614,32 +617,32 @@ impl Monitors {
         self.sessions.insert(peer.name().clone(), peer);
     }
 
-    fn down(&mut self, peer: &NodeId, why: DownReason, now: Instant) {
+    fn on_session_down(&mut self, peer: &NodeId, reason: DownReason, now: Instant) {
         if !self.has_session(peer) {
             return;
         }
         self.sessions.remove(peer.name());
-        let peers = self.peers.remove(peer).unwrap_or_default();
-        self.peer_monitor_count -= peers.monitors;
-        for serial in peers.mailboxes.into_keys() {
+        let peer_monitors = self.peers.remove(peer).unwrap_or_default();
+        self.peer_monitor_count -= peer_monitors.count;
+        for serial in peer_monitors.mailboxes.into_keys() {
             self.untrack(serial, peer);
         }
-        if why != DownReason::Disconnected {
-            self.ended.insert(peer.clone(), why.clone());
+        if reason != DownReason::Disconnected {
+            self.ended.insert(peer.clone(), reason.clone());
         }
-        let reason = self.ended.reasons.get(peer).cloned().unwrap_or(why);
+        let reason = self.ended.reasons.get(peer).cloned().unwrap_or(reason);
         let is_lost = reason == DownReason::Disconnected;
-        self.end_some(peer, reason, |monitor| !is_lost || !monitor.until_dead);
+        self.end_matching(peer, reason, |monitor| !is_lost || !monitor.until_dead);
         self.redial_for(peer.name(), now);
     }
 
-    fn dial_failed(&mut self, peer: &NodeName, now: Instant) {
+    fn on_dial_failed(&mut self, peer: &NodeName, now: Instant) {
         self.dialling.remove(peer);
         if self.sessions.contains_key(peer) {
             return;
         }
         for node in self.generations_of(peer) {
-            self.end_some(&node, DownReason::Disconnected, |monitor| !monitor.until_dead);
+            self.end_matching(&node, DownReason::Disconnected, |monitor| !monitor.until_dead);
             if self.live.get(peer) != Some(&node) {
                 self.end_all(&node, DownReason::NodeDead);
             }
@@ -650,11 +653,11 @@ impl Monitors {
     /// Redials a node for monitors that continue without a session.
     fn redial_for(&mut self, peer: &NodeName, now: Instant) {
         if !self.generations_of(peer).is_empty() {
-            self.redial.get_or_insert(now + REDIAL);
+            self.redial.get_or_insert(now + REDIAL_DELAY);
         }
     }
 
-    fn live(&mut self, node: NodeId) {
+    fn on_live(&mut self, node: NodeId) {
         if node.name() == self.id.name() || self.live.get(node.name()).is_some_and(|known| known.is_later_than(&node)) {
             return;
         }
@@ -665,7 +668,7 @@ impl Monitors {
         self.live.insert(node.name().clone(), node);
     }
 
-    fn ended(&mut self, node: NodeId, reason: DownReason) {
+    fn on_node_ended(&mut self, node: NodeId, reason: DownReason) {
         if node.name() == self.id.name() {
             return;
         }
@@ -674,7 +677,7 @@ impl Monitors {
         }
         // While there is a session, earlier messages of the node may still be in transit.
         let has_session = self.has_session(&node);
-        self.end_some(&node, reason.clone(), |monitor| monitor.mailbox.is_none() || !has_session);
+        self.end_matching(&node, reason.clone(), |monitor| monitor.mailbox.is_none() || !has_session);
         self.ended.insert(node, reason);
     }
 }
@@ -682,8 +685,8 @@ impl Monitors {
 #[cfg(test)]
 impl Monitors {
     /// Number of entries held for monitors of this node and of other nodes.
-    pub(crate) fn held(&self) -> usize {
-        let tables = [&self.monitors.len(), &self.nodes.len(), &self.peers.len(), &self.watchers.len()];
+    pub(crate) fn entry_count(&self) -> usize {
+        let tables = [&self.monitors.len(), &self.nodes.len(), &self.peers.len(), &self.observers.len()];
         tables.into_iter().sum::<usize>() + self.dialling.len() + self.changed.len()
     }
 }

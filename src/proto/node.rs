@@ -81,7 +81,7 @@ pub(crate) enum Input {
         role: HandshakeRole,
         peer: Box<VerifiedPeer>,
     },
-    /// READY was sent or received. The path has been measured by then.
+    /// HELLO_ACK was sent or received. The path has been measured by then.
     Ready {
         connection: ConnectionId,
         path: PathInfo,
@@ -197,7 +197,7 @@ pub(crate) struct Node {
     /// Peers of sessions for messages and calls only, because one of the two nodes is hidden.
     hidden: BTreeSet<NodeId>,
     /// Sessions that have a connection.
-    linked: BTreeSet<SessionId>,
+    connected: BTreeSet<SessionId>,
     /// Path of the most recent connection.
     path: PathInfo,
     outputs: VecDeque<Output>,
@@ -215,7 +215,7 @@ struct ConnectedPeer {
 }
 
 impl ConnectedPeer {
-    fn linked(&self, path: PathInfo) -> membership::Input {
+    fn connected_input(&self, path: PathInfo) -> membership::Input {
         let Self { id, addresses, flags } = self;
         membership::Input::Connected { peer: id.clone(), addresses: addresses.clone(), flags: *flags, path }
     }
@@ -239,7 +239,7 @@ impl Node {
             services,
             peers: HashMap::new(),
             hidden: BTreeSet::new(),
-            linked: BTreeSet::new(),
+            connected: BTreeSet::new(),
             path,
             outputs: VecDeque::new(),
             #[cfg(test)]
@@ -302,37 +302,34 @@ impl Node {
     }
 
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
-        let connections = &mut self.sessions;
+        let sessions = &mut self.sessions;
         let membership = &mut self.membership;
         match input {
             Input::Connect { peer, urgent } => {
                 if let Some(is_outbound_only) = membership.is_outbound_only(&peer).filter(|_| peer != self.name) {
-                    connections.set_outbound_only(&peer, is_outbound_only);
+                    sessions.set_outbound_only(&peer, is_outbound_only);
                 }
-                connections.handle(sessions::Input::Connect { peer, urgent }, now);
+                sessions.handle(sessions::Input::Connect { peer, urgent }, now);
             }
-            Input::InUse { sessions } => connections.handle(sessions::Input::InUse { sessions }, now),
+            Input::InUse { sessions: in_use } => sessions.handle(sessions::Input::InUse { sessions: in_use }, now),
             Input::HelloReceived { connection, role, peer } => {
                 let reported = membership.member(peer.id.name()).as_ref().map(ReportedGeneration::from);
-                connections.handle(sessions::Input::HelloReceived { connection, role, peer, reported }, now);
+                sessions.handle(sessions::Input::HelloReceived { connection, role, peer, reported }, now);
             }
             Input::Ready { connection, path } => {
                 self.path = path;
-                connections.handle(sessions::Input::Ready { connection }, now);
+                sessions.handle(sessions::Input::Ready { connection }, now);
             }
-            Input::Stopping { connection } => connections.handle(sessions::Input::Stopping { connection }, now),
-            Input::Closed { connection, code } => connections.handle(sessions::Input::Closed { connection, code }, now),
+            Input::Stopping { connection } => sessions.handle(sessions::Input::Stopping { connection }, now),
+            Input::Closed { connection, code } => sessions.handle(sessions::Input::Closed { connection, code }, now),
             Input::CheckFinished { check, alive } => {
-                connections.handle(sessions::Input::CheckFinished { check, alive }, now)
+                sessions.handle(sessions::Input::CheckFinished { check, alive }, now)
             }
-            Input::Disconnect { peer } => connections.handle(sessions::Input::Disconnect { peer }, now),
-            Input::Outdated { connection } => connections.handle(sessions::Input::Outdated { connection }, now),
-            Input::Upgrade { peer, candidates } => {
-                connections.handle(sessions::Input::Upgrade { peer, candidates }, now)
-            }
+            Input::Disconnect { peer } => sessions.handle(sessions::Input::Disconnect { peer }, now),
+            Input::Outdated { connection } => sessions.handle(sessions::Input::Outdated { connection }, now),
+            Input::Upgrade { peer, candidates } => sessions.handle(sessions::Input::Upgrade { peer, candidates }, now),
             Input::PeerNoLongerTrusted { node } => {
-                connections
-                    .handle(sessions::Input::GenerationEnded { node, reason: DisconnectReason::TrustChanged }, now);
+                sessions.handle(sessions::Input::GenerationEnded { node, reason: DisconnectReason::TrustChanged }, now);
             }
             Input::NotSuperseded => membership.handle(membership::Input::NotSuperseded, now),
             Input::Packet { from, .. } | Input::Service(services::Input::Frame { from, .. })
@@ -370,7 +367,7 @@ impl Node {
                 self.settle(now);
                 self.membership.handle(membership::Input::Leave, now);
             }
-            Input::Shutdown => connections.handle(sessions::Input::Shutdown, now),
+            Input::Shutdown => sessions.handle(sessions::Input::Shutdown, now),
             Input::Service(input) => self.services.handle(input, now),
         }
         self.settle(now);
@@ -380,26 +377,26 @@ impl Node {
     /// that the other machines know about every new and ended session before their own outputs are handled.
     fn settle(&mut self, now: Instant) {
         loop {
-            self.settle_connections(now);
+            self.drain_sessions(now);
             if let Some(output) = self.call_backs.poll_output() {
-                self.call_backs_did(output, now);
+                self.on_callback_output(output, now);
                 continue;
             }
-            self.settle_services();
+            self.drain_services();
             let Some(output) = self.membership.poll_output() else { return };
-            self.membership_did(output, now);
+            self.on_membership_output(output, now);
         }
     }
 
-    fn settle_services(&mut self) {
+    fn drain_services(&mut self) {
         self.outputs.extend(std::iter::from_fn(|| self.services.poll_output()).map(Output::Service));
     }
 
-    fn settle_connections(&mut self, now: Instant) {
+    fn drain_sessions(&mut self, now: Instant) {
         while let Some(output) = self.sessions.poll_output() {
             match output {
                 sessions::Output::NotDialable { peer } if self.call_back(&peer, now) => {}
-                output => self.drain_sessions(output, now),
+                output => self.on_session_output(output, now),
             }
         }
     }
@@ -426,7 +423,7 @@ impl Node {
         relays
     }
 
-    fn call_backs_did(&mut self, output: callback::Output, now: Instant) {
+    fn on_callback_output(&mut self, output: callback::Output, now: Instant) {
         match output {
             callback::Output::Send { to, frame } => self.outputs.push_back(Output::SendControl { to, frame }),
             callback::Output::Dial { peer, urgent } => {
@@ -440,11 +437,11 @@ impl Node {
                 let relays = self.forwarding_relays(&self.name, relay.name().clone());
                 self.outputs.push_back(Output::OpenRelays { relays, to: relay, response });
             }
-            callback::Output::Failed { peer } => self.drain_sessions(sessions::Output::NotDialable { peer }, now),
+            callback::Output::Failed { peer } => self.on_session_output(sessions::Output::NotDialable { peer }, now),
         }
     }
 
-    fn drain_sessions(&mut self, output: sessions::Output, now: Instant) {
+    fn on_session_output(&mut self, output: sessions::Output, now: Instant) {
         let peer_of = |session| self.peers.get(session).map(|peer: &ConnectedPeer| peer.id.clone());
         let relaying = match &output {
             sessions::Output::Activate { session, .. } => {
@@ -473,25 +470,25 @@ impl Node {
                 (None, Some(services::Input::SessionUp { peer, source, is_client }))
             }
             sessions::Output::Activate { session, .. } => {
-                self.linked.insert(*session);
+                self.connected.insert(*session);
                 let peer = self.peers.get(session);
-                let linked = peer.map(|peer| services::Input::Linked { peer: peer.id.clone() });
-                (peer.map(|peer| peer.linked(self.path)), linked)
+                let connected = peer.map(|peer| services::Input::Connected { peer: peer.id.clone() });
+                (peer.map(|peer| peer.connected_input(self.path)), connected)
             }
             sessions::Output::SessionIdle { session, .. } => {
-                self.linked.remove(session);
+                self.connected.remove(session);
                 let peer = peer_of(session);
-                let unlinked =
+                let disconnected =
                     peer.clone().map(|peer| membership::Input::Disconnected { peer, reason: DisconnectKind::Idle });
-                (unlinked, peer.map(|peer| services::Input::Idle { peer }))
+                (disconnected, peer.map(|peer| services::Input::Idle { peer }))
             }
             sessions::Output::SessionEnded { session, peer, reason } => {
-                self.linked.remove(session);
+                self.connected.remove(session);
                 self.hidden.remove(peer);
                 let peer = self.peers.remove(session).map(|peer| peer.id);
-                let unlinked =
-                    peer.clone().map(|peer| membership::Input::Disconnected { peer, reason: unlinked(*reason) });
-                (unlinked, peer.map(|peer| services::Input::SessionDown { peer, reason: *reason }))
+                let disconnected =
+                    peer.clone().map(|peer| membership::Input::Disconnected { peer, reason: disconnect_kind(*reason) });
+                (disconnected, peer.map(|peer| services::Input::SessionDown { peer, reason: *reason }))
             }
             sessions::Output::DialFailed { peer, .. } | sessions::Output::NotDialable { peer } => (
                 Some(membership::Input::DialFailed { peer: peer.clone() }),
@@ -516,28 +513,29 @@ impl Node {
         }
     }
 
-    fn membership_did(&mut self, output: membership::Output, now: Instant) {
+    fn on_membership_output(&mut self, output: membership::Output, now: Instant) {
         let output = match output {
             membership::Output::Dial { peer } => {
                 // Membership had no room for this peer when it connected, so report the connection again.
                 let node = self.membership.member(&peer).map(|member| member.id);
-                let linked = self.linked.iter().filter_map(|session| self.peers.get(session));
-                if let Some(linkable) = linked.into_iter().find(|linkable| Some(&linkable.id) == node.as_ref()) {
-                    let input = linkable.linked(self.path);
+                let connected = self.connected.iter().filter_map(|session| self.peers.get(session));
+                if let Some(peer_state) = connected.into_iter().find(|peer_state| Some(&peer_state.id) == node.as_ref())
+                {
+                    let input = peer_state.connected_input(self.path);
                     return self.membership.handle(input, now);
                 }
                 return self.sessions.handle(sessions::Input::Connect { peer, urgent: true }, now);
             }
             membership::Output::Event(event) => {
                 // End the session first, so that handlers of the event find no session with the dead member.
-                let over = match &event {
+                let ended = match &event {
                     MemberChange::Died { member, .. } => Some((member.id.clone(), DisconnectReason::Dead)),
                     MemberChange::Superseded { old, .. } => Some((old.clone(), DisconnectReason::Superseded)),
                     _ => None,
                 };
-                if let Some((node, reason)) = over {
+                if let Some((node, reason)) = ended {
                     self.sessions.handle(sessions::Input::GenerationEnded { node, reason }, now);
-                    self.settle_connections(now);
+                    self.drain_sessions(now);
                 }
                 self.on_member_change(&event, now);
                 Output::Event(event)
@@ -583,15 +581,14 @@ impl Node {
             self.notify_services(services::Input::Gone { node: node.clone(), how }, now);
         }
         if let Some(member) = live.filter(|member| *member.id.name() != self.name) {
-            let (node, can_be_asked) = (member.id.clone(), !member.client && !member.outbound_only);
-            self.notify_services(services::Input::Live { node, can_be_asked }, now);
+            let (node, may_be_arbiter) = (member.id.clone(), !member.client && !member.outbound_only);
+            self.notify_services(services::Input::Live { node, may_be_arbiter }, now);
         }
-        self.settle_services();
+        self.drain_services();
     }
 }
 
-/// Number of relays through which an outbound-only node can be reached, besides the one that forwarded the request. They
-/// take over if that one fails.
+/// Number of standby relays of an outbound-only node. They take over if the relay that forwarded the request fails.
 const STANDBY_RELAYS: usize = 2;
 
 /// Number of relays that are asked for a connection: twice the default of `kept_connections`, because an outbound-only
@@ -605,7 +602,7 @@ impl From<&Member> for ReportedGeneration {
 }
 
 /// Converts the reason for the end of a session to the event for membership.
-fn unlinked(reason: DisconnectReason) -> DisconnectKind {
+fn disconnect_kind(reason: DisconnectReason) -> DisconnectKind {
     match reason {
         DisconnectReason::Left => DisconnectKind::Left,
         // A peer that ended the session may have declared this node dead. A probe finds out.

@@ -134,7 +134,7 @@ pub(crate) struct ConflictId(pub(crate) u64);
 pub(crate) struct Counters {
     pub(crate) claims: u64,
     pub(crate) granted: u64,
-    pub(crate) conflicts: u64,
+    pub(crate) challenges: u64,
     pub(crate) lost: u64,
     pub(crate) malformed: u64,
 }
@@ -148,7 +148,7 @@ pub(crate) enum Input {
         owner: NodeId,
         version: u64,
         state: Option<EntryState>,
-        why: ChangeCause,
+        cause: ChangeCause,
     },
     /// A state from [`Output::Write`] was written to this node's log.
     Written {
@@ -161,13 +161,13 @@ pub(crate) enum Input {
     Arbiter {
         scope: Text,
         node: NodeId,
-        is: bool,
+        is_arbiter: bool,
     },
     /// A session with the peer started.
-    Up {
+    SessionUp {
         peer: NodeId,
     },
-    Down {
+    SessionDown {
         peer: NodeId,
     },
     DialFailed {
@@ -176,20 +176,20 @@ pub(crate) enum Input {
     /// A member is alive.
     Live {
         node: NodeId,
-        /// Whether the node can be dialled, and so may be an arbiter.
-        can_be_asked: bool,
+        /// Whether the node can be dialled and is not a client, so that it may be an arbiter.
+        may_be_arbiter: bool,
     },
     Gone {
         node: NodeId,
         /// Whether this generation of the node is gone for good.
-        is_over: bool,
+        is_final: bool,
     },
     Frame {
         from: NodeId,
         frame: Frame,
     },
     /// A peer sent a request for a scope to which this node does not belong.
-    Stranger {
+    RequestOutOfScope {
         from: NodeId,
         number: u64,
     },
@@ -270,7 +270,7 @@ pub(crate) enum Output {
     },
     Event(Event),
     /// The peer violated the protocol.
-    Broken {
+    Violation {
         peer: NodeId,
     },
 }
@@ -339,7 +339,7 @@ pub(crate) struct Registry {
     /// Time of the first input, which is about when this node started.
     started: Option<Instant>,
     /// Difference between the fastest known clock and the clock of this node, in microseconds.
-    ahead: u64,
+    clock_offset: u64,
     is_ready: bool,
     is_founder: bool,
     is_leaving: bool,
@@ -348,7 +348,7 @@ pub(crate) struct Registry {
     /// Live members that were dialled because they are or may be arbiters, and whether the dial is still pending.
     dialled: BTreeMap<NodeId, bool>,
     /// Names that this node owns, by the serial number of the mailbox.
-    own: BTreeMap<u64, BTreeSet<(Text, Text)>>,
+    own_names: BTreeMap<u64, BTreeSet<(Text, Text)>>,
     own_count: usize,
     claims: BTreeMap<RequestId, PendingClaim>,
     last_claim: u64,
@@ -357,8 +357,8 @@ pub(crate) struct Registry {
     /// Claims that waited for another claim and can now continue.
     resumed: VecDeque<ReceivedClaim>,
     is_resuming: bool,
-    /// Names that this node recently handed over to another node.
-    transfers: BTreeMap<(Text, Text), Handing>,
+    /// Names that this node recently transferred to another node.
+    transfers: BTreeMap<(Text, Text), OwnTransfer>,
     /// Pending writes and the steps that follow them, in the order of the writes.
     writes: VecDeque<(Text, Text, AfterWrite)>,
     /// Requests from handles that wait for an owner's response, or for a session with the owner.
@@ -369,14 +369,14 @@ pub(crate) struct Registry {
     /// Pending requests from nodes without a session, by node and number, and the third nodes that forward the
     /// responses.
     routes: BTreeMap<(NodeId, u64), NodeId>,
-    /// Number of frames forwarded for others, and the start of the count.
+    /// Start of the current interval, and the number of frames forwarded for other nodes in it.
     forwards: (Option<Instant>, usize),
     /// Number of valid votes of this node, in all scopes.
-    votes: usize,
-    shares: arbiters::Shares,
+    vote_count: usize,
+    quotas: arbiters::Quotas,
     /// Names of this node for which the conflicting owner is challenged again later.
     challenges: BTreeSet<(Text, Text)>,
-    conflicts: BTreeMap<ConflictId, conflicts::OpenConflict>,
+    conflicts: BTreeMap<ConflictId, conflicts::PendingConflict>,
     /// Nodes with older claims that are being dialled, and the names in conflict.
     rivals_dialled: BTreeSet<(NodeId, Text, Text)>,
     last_conflict: u64,
@@ -394,15 +394,15 @@ struct ScopeState {
     own_version: u64,
     /// Names whose release is remembered, oldest first.
     released: VecDeque<Text>,
-    /// Names for which this node voted and whose claims are not bound yet.
+    /// Names for which this node holds votes.
     voted: BTreeSet<Text>,
-    /// Names that are being handed over from one owner to the next.
-    handed: BTreeSet<Text>,
+    /// Names that are being transferred from one owner to the next.
+    in_transfer: BTreeSet<Text>,
 }
 
-/// A name that this node handed over to another node.
+/// A name that this node transferred to another node.
 #[derive(Debug)]
-struct Handing {
+struct OwnTransfer {
     /// Version of the release in the log.
     version: u64,
     successor: MailboxId,
@@ -459,7 +459,7 @@ enum AfterWrite {
         requester: owner::Requester,
     },
     /// This node released its own binding for a claim that it coordinates.
-    Handed {
+    Transferred {
         round: RoundId,
         claimed_at: u64,
         successor: MailboxId,
@@ -500,7 +500,7 @@ enum Timer {
         scope: Text,
         name: Text,
     },
-    /// End of the time for which a handed-over name is remembered.
+    /// End of the time for which a transferred name is remembered.
     Transfer {
         scope: Text,
         name: Text,
@@ -509,11 +509,11 @@ enum Timer {
 }
 
 /// Maximum number of remembered releases per scope. A claim that follows a release carries it.
-const RELEASES_KEPT: usize = 4096;
+const MAX_RELEASES: usize = 4096;
 
-/// Maximum number of names per scope that are remembered during their handover between other nodes. Beyond it, such a
+/// Maximum number of names per scope that are remembered during their transfer between other nodes. Beyond it, such a
 /// name has no owner until the next owner has bound it.
-const HANDED_KEPT: usize = 4096;
+const MAX_TRANSFERS: usize = 4096;
 
 impl Registry {
     pub(crate) fn new(id: NodeId, scopes: &[Text], params: Params, seed: u64) -> Self {
@@ -524,14 +524,14 @@ impl Registry {
             scopes: scopes.iter().map(|scope| (scope.clone(), ScopeState::default())).collect(),
             clock: 0,
             started: None,
-            ahead: 0,
+            clock_offset: 0,
             is_ready: false,
             is_founder: false,
             is_leaving: false,
             peers: BTreeSet::new(),
             live: BTreeSet::new(),
             dialled: BTreeMap::new(),
-            own: BTreeMap::new(),
+            own_names: BTreeMap::new(),
             own_count: 0,
             claims: BTreeMap::new(),
             last_claim: 0,
@@ -546,8 +546,8 @@ impl Registry {
             last_request: 0,
             routes: BTreeMap::new(),
             forwards: (None, 0),
-            votes: 0,
-            shares: arbiters::Shares::default(),
+            vote_count: 0,
+            quotas: arbiters::Quotas::default(),
             challenges: BTreeSet::new(),
             conflicts: BTreeMap::new(),
             rivals_dialled: BTreeSet::new(),
@@ -573,18 +573,18 @@ impl Registry {
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
         self.started.get_or_insert(now);
         match input {
-            Input::Changed { scope, name, owner, version, state, why } => {
-                self.on_change(&scope, &name, owner, version, state, why, now);
+            Input::Changed { scope, name, owner, version, state, cause } => {
+                self.on_change(&scope, &name, owner, version, state, cause, now);
             }
             Input::Written { scope, name, version, state } => {
                 self.transfers.remove(&(scope.clone(), name.clone()));
                 let then = self.writes.front().map(|(_, _, then)| then);
                 if let Some(
-                    AfterWrite::Released { successor: Some(successor), .. } | AfterWrite::Handed { successor, .. },
+                    AfterWrite::Released { successor: Some(successor), .. } | AfterWrite::Transferred { successor, .. },
                 ) = then
                 {
-                    let handing = Handing { version, successor: successor.clone() };
-                    self.transfers.insert((scope.clone(), name.clone()), handing);
+                    let transfer = OwnTransfer { version, successor: successor.clone() };
+                    self.transfers.insert((scope.clone(), name.clone()), transfer);
                     let due = now + self.params.grant_timeout;
                     self.timers.insert((due, Timer::Transfer { scope: scope.clone(), name: name.clone(), version }));
                 }
@@ -592,20 +592,20 @@ impl Registry {
                 let then = self.writes.pop_front().map_or(AfterWrite::Nothing, |(_, _, then)| then);
                 self.on_written(then, version, now);
             }
-            Input::Arbiter { scope, node, is } => self.on_declaration(&scope, &node, is, now),
-            Input::Up { peer } => self.on_session_start(peer, now),
-            Input::Down { peer } => self.on_session_end(&peer, now),
+            Input::Arbiter { scope, node, is_arbiter } => self.on_declaration(&scope, &node, is_arbiter, now),
+            Input::SessionUp { peer } => self.on_session_start(peer, now),
+            Input::SessionDown { peer } => self.on_session_end(&peer, now),
             Input::DialFailed { peer } => self.on_dial_failed(&peer, now),
-            Input::Live { node, can_be_asked } => {
+            Input::Live { node, may_be_arbiter } => {
                 self.live.insert(node.clone());
-                if !can_be_asked {
+                if !may_be_arbiter {
                     self.dialled.insert(node.clone(), false);
                 }
                 self.on_arbiter_alive(&node, now);
             }
-            Input::Gone { node, is_over } => self.on_member_gone(&node, is_over, now),
+            Input::Gone { node, is_final } => self.on_member_gone(&node, is_final, now),
             Input::Frame { from, frame } => self.on_frame(from, frame, now),
-            Input::Stranger { from, number } => self.respond(from, number, RegistryResponse::NotInScope),
+            Input::RequestOutOfScope { from, number } => self.respond(from, number, RegistryResponse::NotInScope),
             Input::Ready { is_founder } => {
                 self.is_ready = true;
                 self.is_founder = is_founder;
@@ -635,13 +635,13 @@ impl Registry {
             match timer {
                 Timer::ResponseTimeout(number) => self.on_request_timeout(number, now),
                 Timer::Retry(id) => self.retry(id, now),
-                Timer::Deadline(id) => self.refuse_late(id, now),
+                Timer::Deadline(id) => self.fail_with_timeout(id, now),
                 Timer::Vote { scope, name, claim_id, by } => {
                     self.forget_votes(&scope, &name, |vote| vote.claim_id == claim_id && vote.by == by);
                 }
                 Timer::Handover { scope, epoch } => self.on_handover_timeout(&scope, epoch, now),
-                Timer::PendingGrants { scope, epoch, node } => self.request_pending_grants(&scope, epoch, &node, now),
-                Timer::Round(round) => self.round_timeout(round, now),
+                Timer::PendingGrants { scope, epoch, node } => self.on_pending_grants_timer(&scope, epoch, &node, now),
+                Timer::Round(round) => self.on_round_timeout(round, now),
                 Timer::Challenge { scope, name } => {
                     self.challenges.remove(&(scope.clone(), name.clone()));
                     self.check_for_older_claim(&scope, &name, now);
@@ -653,12 +653,12 @@ impl Registry {
 
     fn on_session_start(&mut self, peer: NodeId, now: Instant) {
         self.peers.insert(peer.clone());
-        if let Some(is_open) = self.dialled.get_mut(&peer) {
-            *is_open = false;
+        if let Some(is_pending) = self.dialled.get_mut(&peer) {
+            *is_pending = false;
         }
         // Repeat forwarded requests within the session.
         self.time_out_requests(|request| request.to == peer, now);
-        self.on_session_up(&peer, now);
+        self.resume_for_peer(&peer, now);
         self.challenge_older_claims(&peer, now);
     }
 
@@ -667,7 +667,7 @@ impl Registry {
         self.time_out_requests(|request| request.to == *peer || request.via.as_ref() == Some(peer), now);
         self.forget_requests_of(peer, now);
         if !self.live.contains(peer) {
-            // This node is not a member, so membership never reports its end.
+            // The peer is not a member, so membership never reports its end.
             self.forget_arbiter(peer, now);
         }
     }
@@ -682,23 +682,23 @@ impl Registry {
         let waiting = self.claims.iter().filter(|(_, claim)| claim.waits_for(peer)).map(|(id, _)| *id);
         let waiting: Vec<RequestId> = waiting.collect();
         waiting.into_iter().for_each(|id| self.next_coordinator(id, None, now));
-        self.owner_unreachable(peer);
-        self.dialled.iter_mut().filter(|(node, _)| node.name() == peer).for_each(|(_, is_open)| *is_open = false);
-        self.meet_if_new(1);
+        self.on_owner_unreachable(peer);
+        self.dialled.iter_mut().filter(|(node, _)| node.name() == peer).for_each(|(_, is_pending)| *is_pending = false);
+        self.dial_for_handover(1);
     }
 
-    fn on_member_gone(&mut self, node: &NodeId, is_over: bool, now: Instant) {
+    fn on_member_gone(&mut self, node: &NodeId, is_final: bool, now: Instant) {
         self.live.remove(node);
         self.dialled.remove(node);
         self.rivals_dialled.retain(|(rival, _, _)| rival != node);
-        self.owner_gone(node);
+        self.on_owner_gone(node);
         let scopes: Vec<Text> = self.scopes.keys().cloned().collect();
         for scope in scopes {
             self.set_arbiter(&scope, node, false, now);
             self.forget_votes_for(&scope, node);
-            self.refresh_handed(&scope, node);
+            self.cancel_transfers(&scope, node);
         }
-        if is_over {
+        if is_final {
             self.forget_arbiter(node, now);
         }
     }
@@ -716,7 +716,7 @@ impl Registry {
                 if request.to != from {
                     self.requests.insert(number, request);
                     self.counters.malformed += 1;
-                    return self.outputs.push_back(Output::Broken { peer: from });
+                    return self.outputs.push_back(Output::Violation { peer: from });
                 }
                 self.timers.remove(&(request.due, Timer::ResponseTimeout(number)));
                 self.handle_response(request, response, clock, now);
@@ -736,7 +736,7 @@ impl Registry {
                 let claimant = Claimant::Peer { peer: from.clone(), number };
                 return self.coordinate(ReceivedClaim::new(claimant, from, claim), now);
             }
-            RegistryRequest::Vote { .. } => return self.vote(from, number, request, now),
+            RegistryRequest::Vote { .. } => return self.on_vote_request(from, number, request, now),
             RegistryRequest::Confirm { scope, name, serial } => self.confirm(&scope, &name, serial),
             RegistryRequest::Challenge { scope, name, serial, contender, claimed_at } => {
                 match self.on_challenge(&from, number, &scope, &name, serial, &contender, claimed_at) {
@@ -755,10 +755,10 @@ impl Registry {
     fn handle_response(&mut self, request: PendingRequest, response: RegistryResponse, clock: u64, now: Instant) {
         match request.purpose {
             RequestPurpose::Claim(id) => self.on_claim_response(id, &request.to, response, now),
-            RequestPurpose::Vote(round) => self.on_vote(round, request.to, Some(response), now),
-            RequestPurpose::Confirm(round) => self.on_owner_response(round, &request.to, Some(response), clock, now),
-            RequestPurpose::Release(round) => self.on_release(round, &request.to, Some(response), now),
-            RequestPurpose::Owner(id) => self.on_request_response(id, response, now),
+            RequestPurpose::Vote(round) => self.on_vote_response(round, request.to, Some(response), now),
+            RequestPurpose::Confirm(round) => self.on_confirm_response(round, &request.to, Some(response), clock, now),
+            RequestPurpose::Release(round) => self.on_release_response(round, &request.to, Some(response), now),
+            RequestPurpose::Owner(id) => self.on_owner_response(id, response, now),
             RequestPurpose::Challenge { scope, name, serial } => {
                 let rival = MailboxId::new(request.to, serial);
                 self.on_challenge_response(&scope, &name, rival, response, now);
@@ -775,18 +775,18 @@ impl Registry {
         self.timers.remove(&(due, Timer::ResponseTimeout(number)));
         match purpose {
             RequestPurpose::Claim(id) => self.next_coordinator(id, Some(to), now),
-            RequestPurpose::Vote(round) => self.on_vote(round, to, None, now),
-            RequestPurpose::Confirm(round) => self.on_owner_response(round, &to, None, 0, now),
-            RequestPurpose::Release(round) => self.on_release(round, &to, None, now),
+            RequestPurpose::Vote(round) => self.on_vote_response(round, to, None, now),
+            RequestPurpose::Confirm(round) => self.on_confirm_response(round, &to, None, 0, now),
+            RequestPurpose::Release(round) => self.on_release_response(round, &to, None, now),
             // The owner may have processed the request.
-            RequestPurpose::Owner(id) => self.refuse_late(id, now),
+            RequestPurpose::Owner(id) => self.fail_with_timeout(id, now),
             RequestPurpose::Challenge { scope, name, .. } => self.check_for_older_claim(&scope, &name, now),
             RequestPurpose::PendingGrants { scope, epoch } => self.on_pending_grants(&scope, epoch, &to, None, now),
         }
     }
 
     /// Returns the conflict rule of a name.
-    fn rule_of(&self, name: &str) -> &ClaimOrder {
+    fn policy_of(&self, name: &str) -> &ClaimOrder {
         self.params.rules.of(name).unwrap_or(&self.params.rule)
     }
 
@@ -797,7 +797,7 @@ impl Registry {
 
     /// Whether a write of this name is pending, so that this node's binding is about to change.
     fn is_writing(&self, scope: &Text, name: &Text) -> bool {
-        self.writes.iter().any(|(of, written, _)| of == scope && written == name)
+        self.writes.iter().any(|(write_scope, write_name, _)| write_scope == scope && write_name == name)
     }
 
     fn on_written(&mut self, then: AfterWrite, version: u64, now: Instant) {
@@ -805,15 +805,15 @@ impl Registry {
             AfterWrite::Nothing => {}
             AfterWrite::Bound { id, serial } => {
                 self.outputs.push_back(Output::Track { serial });
-                self.done(id, Ok(ClaimResult::Bound { version }));
+                self.complete(id, Ok(ClaimResult::Bound { version }));
             }
             AfterWrite::Released { requester, claimed_at, .. } => {
                 self.respond_to(requester, RegistryResponse::Released { version, claimed_at })
             }
             AfterWrite::Updated { requester } => self.respond_to(requester, RegistryResponse::Updated { version }),
-            AfterWrite::Handed { round, claimed_at, .. } => {
+            AfterWrite::Transferred { round, claimed_at, .. } => {
                 let response = RegistryResponse::Released { version, claimed_at };
-                self.on_release(round, &self.id.clone(), Some(response), now);
+                self.on_release_response(round, &self.id.clone(), Some(response), now);
             }
             AfterWrite::Yielded { peer, number } => {
                 self.respond(peer, number, RegistryResponse::GivesUpName { version })
@@ -824,7 +824,7 @@ impl Registry {
     fn send_request(&mut self, to: &NodeId, purpose: RequestPurpose, request: RegistryRequest, due: Instant) -> u64 {
         self.last_request += 1;
         let number = self.last_request;
-        let via = if self.peers.contains(to) { None } else { self.third_node(to) };
+        let via = if self.peers.contains(to) { None } else { self.pick_forwarder(to) };
         let frame = Frame::Request { number, clock: self.clock, request };
         self.send(to, via.as_ref(), frame);
         self.requests.insert(number, PendingRequest { to: to.clone(), via, purpose, due });
@@ -841,9 +841,9 @@ impl Registry {
 
     fn respond(&mut self, to: NodeId, number: u64, response: RegistryResponse) {
         let frame = Frame::Response { number, clock: self.clock, response };
-        let question = (to, number);
-        let via = self.routes.remove(&question);
-        self.send(&question.0, via.as_ref(), frame);
+        let route_key = (to, number);
+        let via = self.routes.remove(&route_key);
+        self.send(&route_key.0, via.as_ref(), frame);
     }
 
     /// Sends a frame to a peer. Without a session, a third node forwards frames about conflicts.
@@ -856,23 +856,24 @@ impl Registry {
         }
     }
 
-    fn event(&mut self, event: Event) {
+    fn emit(&mut self, event: Event) {
         self.outputs.push_back(Output::Event(event));
     }
 
-    fn done(&mut self, id: RequestId, result: Result<ClaimResult, RegistryError>) {
-        self.event(Event::Done { id, result });
+    fn complete(&mut self, id: RequestId, result: Result<ClaimResult, RegistryError>) {
+        self.emit(Event::Done { id, result });
     }
 
     /// Number of pending claims, requests, votes and conflicts.
     #[cfg(test)]
     pub(crate) fn pending(&self) -> usize {
-        let request = self.claims.len() + self.rounds.len() + self.requests.len() + self.owner_requests.len();
-        let deferred: usize = self.scopes.values().map(|scope| scope.arbiters.pending() + scope.handed.len()).sum();
-        request
+        let requests = self.claims.len() + self.rounds.len() + self.requests.len() + self.owner_requests.len();
+        let deferred: usize =
+            self.scopes.values().map(|scope| scope.arbiters.pending() + scope.in_transfer.len()).sum();
+        requests
             + self.transfers.len()
-            + self.votes
-            + self.shares.len()
+            + self.vote_count
+            + self.quotas.len()
             + self.conflicts.len()
             + self.writes.len()
             + deferred
@@ -893,8 +894,8 @@ impl Registry {
             self.counters.malformed += 1;
             return;
         }
-        self.ahead = self.ahead.max(clock.saturating_sub(time));
-        self.clock = self.clock.max(time.saturating_add(self.ahead));
+        self.clock_offset = self.clock_offset.max(clock.saturating_sub(time));
+        self.clock = self.clock.max(time.saturating_add(self.clock_offset));
     }
 
     /// Returns the timestamp of a new claim: later than every timestamp that this node knows, and not before the time
@@ -903,7 +904,7 @@ impl Registry {
     /// This is a hybrid logical clock (Kulkarni 2014). It orders independent claims by time, for example claims from
     /// two sides of a partition.
     fn tick(&mut self, now: Instant) -> u64 {
-        let time = self.time_of_day(now).saturating_add(self.ahead);
+        let time = self.time_of_day(now).saturating_add(self.clock_offset);
         self.clock = self.clock.saturating_add(1).max(time);
         self.clock
     }

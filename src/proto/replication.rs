@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use self::log::Log;
-use self::peer::{PeerProgress, Sent, Sources};
+use self::peer::{PeerProgress, SendProgress, Sources};
 use self::replica::{ApplyResult, Batch, Liveness, Owners};
 use self::sync::LogFetch;
 use crate::id::{NodeId, NodeName, Source};
@@ -53,19 +53,19 @@ pub(crate) struct Limits {
 #[derive(Clone, Debug)]
 pub(crate) enum Input {
     /// A session with the peer begins. Nothing from an earlier session is in flight.
-    Up {
+    SessionUp {
         peer: NodeId,
         source: Source,
     },
     /// The peer connected or disconnected; its session continues. `Up` does not imply a connection.
-    Linked {
+    Connected {
         peer: NodeId,
     },
-    Unlinked {
+    Disconnected {
         peer: NodeId,
     },
     /// The session ended.
-    Down {
+    SessionDown {
         peer: NodeId,
     },
     Frame {
@@ -77,11 +77,11 @@ pub(crate) enum Input {
         node: NodeId,
     },
     /// The node was declared dead. Its entries are hidden, and kept for its return.
-    Hidden {
+    Dead {
         node: NodeId,
     },
     /// This generation has ended for good, so its entries are void.
-    Over {
+    GenerationEnded {
         node: NodeId,
     },
     /// Fetch everything that this peer has, from any source; [`Output::Synced`] follows.
@@ -96,14 +96,14 @@ pub(crate) enum Output {
     Send { to: NodeId, frame: Frame },
     /// Open a connection to this peer, because no node in a scope is connected.
     Dial { peer: NodeName },
-    /// The visible state of an owner's key has changed. It is `None` when there is no entry, or when it is hidden.
+    /// The visible state of an owner's key has changed.
     Changed(Change),
     /// This node has received everything that the peer had at the time of the request.
     Synced { peer: NodeId },
     /// The peer has this node's own log up to that version.
     Acknowledged { peer: NodeId, scope: Text, version: u64 },
     /// The peer violated the protocol: its session must end.
-    Broken { peer: NodeId, rule: ProtocolViolation },
+    Violation { peer: NodeId, violation: ProtocolViolation },
 }
 
 /// Change of the visible state of one key of one owner.
@@ -136,13 +136,13 @@ pub(crate) enum ChangeCause {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ProtocolViolation {
     #[error("entries of a scope that the peer is not in")]
-    Scope,
+    WrongScope,
     #[error("contradictory versions of its own log")]
-    Versions,
+    InvalidVersions,
     #[error("too many entries")]
-    Limit,
+    TooManyEntries,
     #[error("too many open requests")]
-    Questions,
+    TooManyRequests,
 }
 
 /// Counters of the replication.
@@ -156,7 +156,7 @@ pub(crate) struct Counters {
     pub(crate) entries_dropped: u64,
     pub(crate) snapshots_sent: u64,
     pub(crate) repairs: u64,
-    pub(crate) rounds: u64,
+    pub(crate) syncs: u64,
 }
 
 /// This node's own log in each scope, and its replicas of other nodes' logs.
@@ -201,7 +201,7 @@ impl Replication {
     pub(crate) fn write(&mut self, scope: &str, key: EntryKey, state: EntryState) -> u64 {
         let (scope, _) = self.own.get_key_value(scope).expect("a scope of this node");
         let scope = scope.clone();
-        let log = self.own.get_mut(&scope).expect("found just now");
+        let log = self.own.get_mut(&scope).expect("the scope exists");
         let version = log.write(key.clone(), state.clone(), self.limits.max_tombstones);
         let (owner, state, cause) = (self.id.clone(), Some(state), ChangeCause::Written);
         self.outputs.push_back(Output::Changed(Change { scope, owner, key, version, state, cause }));
@@ -214,24 +214,24 @@ impl Replication {
 
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
         match input {
-            Input::Up { peer, source } => self.up(peer, source),
-            Input::Linked { peer } => {
+            Input::SessionUp { peer, source } => self.on_session_up(peer, source),
+            Input::Connected { peer } => {
                 if let Some(state) = self.peers.get_mut(&peer) {
-                    (state.is_linked, state.is_unresponsive) = (true, false);
+                    (state.is_connected, state.is_unresponsive) = (true, false);
                     self.push(&peer);
                     self.fetch(&peer);
                 }
             }
-            Input::Unlinked { peer } => {
+            Input::Disconnected { peer } => {
                 if let Some(state) = self.peers.get_mut(&peer) {
-                    state.is_linked = false;
+                    state.is_connected = false;
                 }
             }
-            Input::Down { peer } => self.down(&peer),
-            Input::Frame { from, frame } => self.handle_frame(&from, frame, now),
-            Input::Live { node } => self.live(node),
-            Input::Hidden { node } => self.hidden(&node),
-            Input::Over { node } => self.over(&node),
+            Input::SessionDown { peer } => self.on_session_down(&peer),
+            Input::Frame { from, frame } => self.on_frame(&from, frame, now),
+            Input::Live { node } => self.on_live(node),
+            Input::Dead { node } => self.on_dead(&node),
+            Input::GenerationEnded { node } => self.on_generation_ended(&node),
             Input::SyncWith { peer } => self.sync_with(&peer),
         }
     }
@@ -251,7 +251,7 @@ impl Replication {
         Some(self.next_round)
     }
 
-    /// Where mailboxes of this node are members, in one scope.
+    /// Returns the keys of this node's group memberships in one scope.
     pub(crate) fn own_members(&self, scope: &str) -> Vec<EntryKey> {
         let own = self.own.get(scope).into_iter().flat_map(Log::visible).map(|(key, ..)| key);
         own.filter(|key| matches!(key, EntryKey::Member { .. })).cloned().collect()
@@ -272,8 +272,8 @@ impl Replication {
         sent.map_or(0, |sent| sent.acked)
     }
 
-    pub(crate) fn is_linked(&self, peer: &NodeId) -> bool {
-        self.peers.get(peer).is_some_and(|peer| peer.is_linked)
+    pub(crate) fn is_connected(&self, peer: &NodeId) -> bool {
+        self.peers.get(peer).is_some_and(|peer| peer.is_connected)
     }
 
     /// Returns the visible entries of this node or of another live node, without tombstones.
@@ -288,21 +288,21 @@ impl Replication {
     /// Returns this node and the live nodes that have entries in the scope.
     #[cfg(test)]
     pub(crate) fn owners<'a>(&'a self, scope: &'a str) -> impl Iterator<Item = &'a NodeId> {
-        let own = self.own.get(scope).filter(|own| own.live() > 0).map(|_| &self.id);
-        let live = self.owners.live(scope).filter(|(_, replica)| replica.log.live() > 0);
+        let own = self.own.get(scope).filter(|own| own.visible_len() > 0).map(|_| &self.id);
+        let live = self.owners.live(scope).filter(|(_, replica)| replica.log.visible_len() > 0);
         own.into_iter().chain(live.map(|(owner, _)| owner))
     }
 
     #[cfg(test)]
-    pub(crate) fn takes_part(&self, scope: &str) -> bool {
+    pub(crate) fn is_in_scope(&self, scope: &str) -> bool {
         self.own.contains_key(scope)
     }
 
     /// Returns whether a peer with a session belongs to a scope of this node, or `None` until the peer has reported its
     /// scopes.
-    pub(crate) fn shares(&self, peer: &NodeId, scope: &str) -> Option<bool> {
+    pub(crate) fn shares_scope(&self, peer: &NodeId, scope: &str) -> Option<bool> {
         let peer = self.peers.get(peer).filter(|peer| peer.own.is_some())?;
-        Some(peer.shares(scope))
+        Some(peer.shares_scope(scope))
     }
 
     pub(crate) fn counters(&self) -> Counters {
@@ -313,42 +313,42 @@ impl Replication {
         self.outputs.push_back(Output::Send { to: to.clone(), frame });
     }
 
-    fn broken(&mut self, peer: &NodeId, rule: ProtocolViolation) {
-        if let Some(state) = self.peers.get_mut(peer).filter(|peer| !peer.is_broken) {
-            state.is_broken = true;
-            self.outputs.push_back(Output::Broken { peer: peer.clone(), rule });
+    fn report_violation(&mut self, peer: &NodeId, violation: ProtocolViolation) {
+        if let Some(state) = self.peers.get_mut(peer).filter(|peer| !peer.has_violated) {
+            state.has_violated = true;
+            self.outputs.push_back(Output::Violation { peer: peer.clone(), violation });
         }
     }
 
     /// Starts a session: reports to the peer which versions of its logs this node has, so that the peer sends the rest.
-    fn up(&mut self, peer: NodeId, source: Source) {
-        self.down(&peer);
-        let mine = self.scopes.iter().map(|scope| {
+    fn on_session_up(&mut self, peer: NodeId, source: Source) {
+        self.on_session_down(&peer);
+        let summaries = self.scopes.iter().map(|scope| {
             let log = self.owners.replica(&peer, scope).map(|replica| &replica.log);
             let (version, digest) = log.map_or((0, 0), |log| (log.version(), log.digest()));
             OwnLogSummary { scope: scope.clone(), version, digest }
         });
-        let frame = Frame::Status { scopes: mine.collect() };
+        let frame = Frame::Status { scopes: summaries.collect() };
         self.send(&peer, frame);
         self.peers.insert(peer, PeerProgress::new(source));
     }
 
-    fn down(&mut self, peer: &NodeId) {
+    fn on_session_down(&mut self, peer: &NodeId) {
         self.peers.remove(peer);
-        self.fetches.retain(|_, fetches| fetches.peer != *peer);
+        self.fetches.retain(|_, fetch| fetch.peer != *peer);
         for owner in self.owners.nodes.values_mut() {
-            owner.replicas.values_mut().for_each(|replica| replica.interrupt(peer));
+            owner.replicas.values_mut().for_each(|replica| replica.cancel_snapshot(peer));
         }
         if let Some(owner) = self.owners.nodes.get_mut(peer) {
             owner.replicas.values_mut().for_each(|replica| replica.is_synced = false);
         }
-        // Only the node itself has ever reported that it exists.
+        // The peer never became a member, so membership never reports its end.
         if self.owners.liveness(peer) == Liveness::Unknown {
             self.owners.remove(peer);
         }
     }
 
-    fn live(&mut self, node: NodeId) {
+    fn on_live(&mut self, node: NodeId) {
         if node == self.id || self.owners.is_live(&node) {
             return;
         }
@@ -358,108 +358,116 @@ impl Replication {
         ids.iter().for_each(|peer| self.fetch(peer));
     }
 
-    fn hidden(&mut self, node: &NodeId) {
+    fn on_dead(&mut self, node: &NodeId) {
         if self.owners.is_live(node) {
             self.owners.report(node, ChangeCause::Died, &mut self.outputs);
         }
         self.owners.hide(node);
-        self.is_gone(node);
+        self.stop_fetching(node);
     }
 
-    fn over(&mut self, node: &NodeId) {
+    fn on_generation_ended(&mut self, node: &NodeId) {
         if self.owners.is_live(node) {
             self.owners.report(node, ChangeCause::Left, &mut self.outputs);
         }
         self.owners.remove(node);
-        self.is_gone(node);
+        self.stop_fetching(node);
     }
 
-    fn handle_frame(&mut self, from: &NodeId, frame: Frame, now: Instant) {
-        let Some(peer) = self.peers.get_mut(from).filter(|peer| !peer.is_broken) else { return };
+    fn on_frame(&mut self, from: &NodeId, frame: Frame, now: Instant) {
+        let Some(peer) = self.peers.get_mut(from).filter(|peer| !peer.has_violated) else { return };
         (peer.has_responded, peer.is_unresponsive) = (true, false);
         let source = peer.source;
         match frame {
-            Frame::Status { scopes } => self.handle_status(from, scopes),
+            Frame::Status { scopes } => self.on_status(from, scopes),
             Frame::Entries(Entries { scope, owner, since, upto, is_reset, digest, entries }) => {
                 self.counters.entries_received += entries.len() as u64;
-                let asked = owner.as_ref().and_then(|owner| self.fetches.get(&(scope.clone(), owner.clone())));
-                let asked = asked.filter(|fetches| fetches.peer == *from).map_or(0, |fetches| fetches.version);
-                let of = owner.as_ref().unwrap_or(from);
-                let batch =
-                    Batch { scope: &scope, owner: of, from, source, since, upto, is_reset, digest, entries, asked };
-                self.handle_entries(batch, owner.as_ref(), now);
+                let fetch = owner.as_ref().and_then(|owner| self.fetches.get(&(scope.clone(), owner.clone())));
+                let min_version = fetch.filter(|fetch| fetch.peer == *from).map_or(0, |fetch| fetch.version);
+                let log_owner = owner.as_ref().unwrap_or(from);
+                let batch = Batch {
+                    scope: &scope,
+                    owner: log_owner,
+                    from,
+                    source,
+                    since,
+                    upto,
+                    is_reset,
+                    digest,
+                    entries,
+                    min_version,
+                };
+                self.on_entries(batch, owner.as_ref(), now);
             }
-            Frame::Ack { scope, owner, version } => self.handle_have(from, &scope, owner, version, now),
-            Frame::Digest { scope, digest } => self.handle_digest(from, &scope, digest),
-            Frame::LogVector { scope, logs, is_request: is_question } => {
-                self.handle_vector(from, &scope, logs, is_question, now)
-            }
-            Frame::LogRequest { scope, owner, since } => self.on_fetch_request(from, scope, owner, since),
+            Frame::Ack { scope, owner, version } => self.on_ack(from, &scope, owner, version, now),
+            Frame::Digest { scope, digest } => self.on_digest(from, &scope, digest),
+            Frame::LogVector { scope, logs, is_request } => self.on_vector(from, &scope, logs, is_request, now),
+            Frame::LogRequest { scope, owner, since } => self.on_log_request(from, scope, owner, since),
         }
     }
 
     /// Handles the versions that the peer reports, and sends the entries after them.
-    fn handle_status(&mut self, from: &NodeId, scopes: Vec<OwnLogSummary>) {
+    fn on_status(&mut self, from: &NodeId, scopes: Vec<OwnLogSummary>) {
         let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.own.is_none()) else { return };
         let mut logs = BTreeMap::new();
         for OwnLogSummary { scope, version, digest } in scopes {
             let Some(own) = self.own.get(&scope) else { continue };
-            let (cursor, is_known) = own.cursor(version, digest);
-            let acked = if is_known { version } else { 0 };
-            self.counters.repairs += u64::from(!is_known && version > 0);
+            let (cursor, is_valid) = own.cursor(version, digest);
+            let acked = if is_valid { version } else { 0 };
+            self.counters.repairs += u64::from(!is_valid && version > 0);
             if acked > 0 {
                 let (peer, scope) = (from.clone(), scope.clone());
                 self.outputs.push_back(Output::Acknowledged { peer, scope, version });
             }
-            logs.insert(scope, Sent { cursor, acked, repaired: None });
+            logs.insert(scope, SendProgress { cursor, acked, repaired_at: None });
         }
         peer.own = Some(logs);
         self.push(from);
-        self.ask_all(from, false);
+        self.request_all_vectors(from, false);
     }
 
-    fn handle_entries(&mut self, batch: Batch<'_>, relayed: Option<&NodeId>, now: Instant) {
+    fn on_entries(&mut self, batch: Batch<'_>, relayed: Option<&NodeId>, now: Instant) {
         let (from, owner, scope) = (batch.from, batch.owner, batch.scope);
-        if !self.peers.get(from).is_some_and(|peer| peer.shares(scope)) {
-            return self.broken(from, ProtocolViolation::Scope);
+        if !self.peers.get(from).is_some_and(|peer| peer.shares_scope(scope)) {
+            return self.report_violation(from, ProtocolViolation::WrongScope);
         }
-        if let Err(broken) = batch.check() {
-            return self.broken(from, broken);
+        if let Err(violation) = batch.check() {
+            return self.report_violation(from, violation);
         }
-        let is_own = owner == from;
+        let is_from_owner = owner == from;
         let key = (scope.clone(), owner.clone());
-        let is_wanted = self.fetches.get(&key).is_some_and(|fetches| fetches.peer == *from);
-        let is_taken = is_own || is_wanted && self.owners.is_live(owner) && !self.is_direct(owner);
-        let outcome = if is_taken {
+        let is_requested = self.fetches.get(&key).is_some_and(|fetch| fetch.peer == *from);
+        let is_accepted = is_from_owner || is_requested && self.owners.is_live(owner) && !self.is_direct(owner);
+        let outcome = if is_accepted {
             let own = self.own_size();
             let Self { owners, limits, counters, outputs, .. } = self;
-            Some(owners.accept(batch, limits, own, &mut counters.entries_dropped, outputs))
+            Some(owners.apply(batch, limits, own, &mut counters.entries_dropped, outputs))
         } else {
             self.count_contradictions(owner, scope, &batch.entries);
             None
         };
         match outcome {
-            Some(ApplyResult::Broken(broken)) => return self.broken(from, broken),
-            Some(ApplyResult::Partial) => _ = self.fetches.get_mut(&key).map(|fetches| fetches.moves = true),
-            Some(ApplyResult::Whole) => _ = self.fetches.remove(&key),
+            Some(ApplyResult::Violation(violation)) => return self.report_violation(from, violation),
+            Some(ApplyResult::Partial) => _ = self.fetches.get_mut(&key).map(|fetch| fetch.has_progress = true),
+            Some(ApplyResult::Complete) => _ = self.fetches.remove(&key),
             Some(ApplyResult::Differs) => {
                 self.fetches.remove(&key);
-                if is_own {
+                if is_from_owner {
                     self.repair(owner, scope, now);
                 }
             }
             // Request the missing entries from the owner, but only once. Gaps in relayed logs are repaired by the next
             // comparison.
-            Some(ApplyResult::Gap) if is_own && !is_wanted => {
-                let have = self.owners.version(owner, scope);
-                self.start_fetch(owner, scope, owner, have, have);
+            Some(ApplyResult::Gap) if is_from_owner && !is_requested => {
+                let local_version = self.owners.version(owner, scope);
+                self.start_fetch(owner, scope, owner, local_version, local_version);
             }
             Some(ApplyResult::Gap) | None => {}
         }
         let version = if *owner == self.id { self.own_version(scope) } else { self.owners.version(owner, scope) };
         self.send(from, Frame::Ack { scope: scope.clone(), owner: relayed.cloned(), version });
         if outcome.is_some() {
-            self.advanced(owner, scope);
+            self.on_log_advanced(owner, scope);
             self.fetch(from);
         }
     }
@@ -469,16 +477,16 @@ impl Replication {
         let own = (*owner == self.id).then(|| self.own.get(scope)).flatten();
         let Some(log) = own.or_else(|| Some(&self.owners.replica(owner, scope)?.log)) else { return };
         let contradicts = |entry: &&Entry| {
-            let here = log.at(entry.version);
-            let is_own_future = own.is_some() && entry.version > log.version();
-            is_own_future || here.is_some_and(|here| here != (&entry.key, &entry.state))
+            let local = log.at(entry.version);
+            let is_unwritten = own.is_some() && entry.version > log.version();
+            is_unwritten || local.is_some_and(|local| local != (&entry.key, &entry.state))
         };
         self.counters.entries_contradicted += entries.iter().filter(contradicts).count() as u64;
     }
 
-    fn handle_have(&mut self, from: &NodeId, scope: &Text, owner: Option<NodeId>, version: u64, now: Instant) {
+    fn on_ack(&mut self, from: &NodeId, scope: &Text, owner: Option<NodeId>, version: u64, now: Instant) {
         let Some(peer) = self.peers.get_mut(from) else { return };
-        peer.answered(scope, owner.as_ref());
+        peer.on_ack(scope, owner.as_ref());
         if owner.is_none()
             && let Some(sent) = peer.own.as_mut().and_then(|own| own.get_mut(scope))
         {

@@ -153,7 +153,7 @@ impl Shared {
             // Registered here and not later in the node task, so that the next close of the mailbox reports its reason.
             self.mailboxes.track(mailbox_id.serial());
         }
-        self.command(ServiceCommand::Input(Input::Monitor(monitor::Input::Watch {
+        self.command(ServiceCommand::Input(Input::Monitor(monitor::Input::Start {
             monitor,
             target,
             mailbox,
@@ -172,7 +172,7 @@ impl Shared {
                     session.unpark(mailbox, number, monitor);
                 }
             }
-            Some(_) => self.command(ServiceCommand::Input(Input::Monitor(monitor::Input::Unwatch { monitor }))),
+            Some(_) => self.command(ServiceCommand::Input(Input::Monitor(monitor::Input::Cancel { monitor }))),
             None => {}
         }
     }

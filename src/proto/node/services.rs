@@ -41,7 +41,7 @@ pub(crate) enum Input {
         is_client: bool,
     },
     /// The session is connected.
-    Linked {
+    Connected {
         peer: NodeId,
     },
     Idle {
@@ -58,7 +58,7 @@ pub(crate) enum Input {
     Live {
         node: NodeId,
         /// Whether the member can be dialled and is not a client.
-        can_be_asked: bool,
+        may_be_arbiter: bool,
     },
     /// A member died, left, was superseded or was forgotten.
     Gone {
@@ -181,7 +181,7 @@ pub(crate) enum Output {
     /// This node has received the names and groups of the cluster. Emitted once.
     Ready,
     /// The peer violated the protocol, so its session must end.
-    Broken {
+    Violation {
         peer: NodeId,
     },
 }
@@ -195,7 +195,7 @@ pub(crate) struct Services {
     /// Live members that cannot be dialled, and clients.
     outbound_only: BTreeSet<NodeId>,
     /// Outbound-only nodes that have declared themselves arbiters of a scope, and whether they are needed.
-    deputies: BTreeMap<(Text, NodeId), bool>,
+    fallback_arbiters: BTreeMap<(Text, NodeId), bool>,
     scopes: Vec<Text>,
     replication: Replication,
     registry: Registry,
@@ -209,7 +209,7 @@ pub(crate) struct Services {
     /// Version of each log up to which the registry knows this node's own entries.
     written: BTreeMap<Text, u64>,
     /// Requests that wait until every live member has this node's log up to a version.
-    everywhere: BTreeMap<RequestId, ReplicationWait>,
+    replication_waits: BTreeMap<RequestId, ReplicationWait>,
     outputs: VecDeque<Output>,
 }
 
@@ -232,7 +232,7 @@ impl Services {
             is_client,
             is_withdrawn: false,
             outbound_only: is_outbound_only.then(|| id.clone()).into_iter().collect(),
-            deputies: BTreeMap::new(),
+            fallback_arbiters: BTreeMap::new(),
             replication: Replication::new(id.clone(), &scopes, replication, rng.u64(..), now),
             registry: Registry::new(id.clone(), &scopes, registry, rng.u64(..)),
             monitors: Monitors::new(id.clone(), max_monitors),
@@ -243,7 +243,7 @@ impl Services {
             clients: BTreeSet::new(),
             dead: BTreeMap::new(),
             written: BTreeMap::new(),
-            everywhere: BTreeMap::new(),
+            replication_waits: BTreeMap::new(),
             outputs: VecDeque::new(),
         };
         this.settle(now);
@@ -255,14 +255,14 @@ impl Services {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let everywhere = self.everywhere.values().map(|waiting| waiting.deadline);
+        let replication_waits = self.replication_waits.values().map(|waiting| waiting.deadline);
         let machines = [
             self.replication.poll_timeout(),
             self.registry.poll_timeout(),
             self.bootstrap.poll_timeout(),
             self.monitors.poll_timeout(),
         ];
-        machines.into_iter().flatten().chain(everywhere).min()
+        machines.into_iter().flatten().chain(replication_waits).min()
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
@@ -270,11 +270,11 @@ impl Services {
         self.registry.handle_timeout(now);
         self.bootstrap.handle_timeout(now);
         self.monitors.handle_timeout(now);
-        let late = self.everywhere.iter().filter(|(_, waiting)| waiting.deadline <= now);
-        let late: Vec<_> = late.map(|(id, waiting)| (*id, waiting.timeout)).collect();
-        for (id, timeout) in late {
-            self.everywhere.remove(&id);
-            self.done(id, Err(RegistryError::Timeout(timeout)));
+        let expired = self.replication_waits.iter().filter(|(_, waiting)| waiting.deadline <= now);
+        let expired: Vec<_> = expired.map(|(id, waiting)| (*id, waiting.timeout)).collect();
+        for (id, timeout) in expired {
+            self.replication_waits.remove(&id);
+            self.complete(id, Err(RegistryError::Timeout(timeout)));
         }
         self.settle(now);
     }
@@ -285,37 +285,37 @@ impl Services {
                 if is_client {
                     self.clients.insert(peer.clone());
                 }
-                self.replication.handle(replication::Input::Up { peer: peer.clone(), source }, now);
-                self.registry.handle(registry::Input::Up { peer: peer.clone() }, now);
+                self.replication.handle(replication::Input::SessionUp { peer: peer.clone(), source }, now);
+                self.registry.handle(registry::Input::SessionUp { peer: peer.clone() }, now);
                 self.bootstrap.handle(bootstrap::Input::Up { peer: peer.clone() }, now);
-                self.monitors.handle(monitor::Input::Up { peer }, now);
+                self.monitors.handle(monitor::Input::SessionUp { peer }, now);
             }
-            Input::Linked { peer } => self.replication.handle(replication::Input::Linked { peer }, now),
-            Input::Idle { peer } => self.replication.handle(replication::Input::Unlinked { peer }, now),
-            Input::SessionDown { peer, reason } => self.session_down(peer, reason, now),
+            Input::Connected { peer } => self.replication.handle(replication::Input::Connected { peer }, now),
+            Input::Idle { peer } => self.replication.handle(replication::Input::Disconnected { peer }, now),
+            Input::SessionDown { peer, reason } => self.on_session_down(peer, reason, now),
             Input::DialFailed { peer } => {
                 self.registry.handle(registry::Input::DialFailed { peer: peer.clone() }, now);
                 self.monitors.handle(monitor::Input::DialFailed { peer }, now);
             }
-            Input::Live { node, can_be_asked } => {
+            Input::Live { node, may_be_arbiter } => {
                 // The previous generation has ended, even if membership does not report it again.
                 let old = self.dead.remove(node.name()).filter(|old| *old != node);
                 if let Some(old) = old {
-                    self.replication.handle(replication::Input::Over { node: old }, now);
+                    self.replication.handle(replication::Input::GenerationEnded { node: old }, now);
                 }
                 self.live.insert(node.clone());
-                if !can_be_asked {
+                if !may_be_arbiter {
                     self.outbound_only.insert(node.clone());
                 }
                 self.replication.handle(replication::Input::Live { node: node.clone() }, now);
-                self.registry.handle(registry::Input::Live { node: node.clone(), can_be_asked }, now);
+                self.registry.handle(registry::Input::Live { node: node.clone(), may_be_arbiter }, now);
                 self.bootstrap.handle(bootstrap::Input::Live { node: node.clone() }, now);
                 self.monitors.handle(monitor::Input::Live { node }, now);
-                self.update_deputies(now);
+                self.update_fallback_arbiters(now);
             }
             Input::Gone { node, how } => {
-                let is_over = how != MemberRemoval::Died;
-                self.gone(&node, is_over, now);
+                let is_final = how != MemberRemoval::Died;
+                self.on_member_gone(&node, is_final, now);
                 let reason = match how {
                     MemberRemoval::Died | MemberRemoval::Forgotten => DownReason::NodeDead,
                     MemberRemoval::Left => DownReason::NodeLeft,
@@ -327,23 +327,23 @@ impl Services {
                 ServiceFrame::Replication(frame) => {
                     self.replication.handle(replication::Input::Frame { from, frame }, now);
                 }
-                ServiceFrame::Registry(frame) => self.claim_frame(from, frame, now),
+                ServiceFrame::Registry(frame) => self.on_registry_frame(from, frame, now),
                 ServiceFrame::Monitor(frame) => self.monitors.handle(monitor::Input::Frame { from, frame }, now),
                 ServiceFrame::Election(_) => {}
                 ServiceFrame::Ready => {
                     self.bootstrap.handle(bootstrap::Input::PeerReady { peer: from.clone() }, now);
-                    self.peer_decides(&from, now);
+                    self.on_peer_ready(&from, now);
                 }
             },
             Input::Registry(input) => self.registry.handle(input, now),
             Input::Monitor(input) => self.monitors.handle(input, now),
             Input::AwaitReplication { id, scope, version, timeout } => {
                 let deadline = now + timeout;
-                self.everywhere.insert(id, ReplicationWait { scope, version, timeout, deadline });
-                self.look_everywhere();
+                self.replication_waits.insert(id, ReplicationWait { scope, version, timeout, deadline });
+                self.check_replication_waits();
             }
             Input::CancelRequest { id } => {
-                self.everywhere.remove(&id);
+                self.replication_waits.remove(&id);
                 self.registry.handle(registry::Input::Cancel { id }, now);
             }
             Input::Join { scope, group, serial, tag, count } => self.join(&scope, group, serial, tag, count),
@@ -358,99 +358,99 @@ impl Services {
         self.settle(now);
     }
 
-    /// A ready peer decides on names unless it is a client. Only its own statement counts.
-    fn peer_decides(&mut self, peer: &NodeId, now: Instant) {
+    /// Counts a ready peer as an arbiter, unless it is a client. Reports of other nodes about it do not count.
+    fn on_peer_ready(&mut self, peer: &NodeId, now: Instant) {
         if self.clients.contains(peer) {
             return;
         }
         for scope in self.scopes.clone() {
-            if self.replication.shares(peer, &scope) == Some(true) {
+            if self.replication.shares_scope(peer, &scope) == Some(true) {
                 self.set_arbiter(scope, peer.clone(), true, now);
             }
         }
     }
 
     /// Records whether a node has declared itself an arbiter.
-    fn set_arbiter(&mut self, scope: Text, node: NodeId, is: bool, now: Instant) {
+    fn set_arbiter(&mut self, scope: Text, node: NodeId, is_arbiter: bool, now: Instant) {
         if !self.outbound_only.contains(&node) {
-            self.registry.handle(registry::Input::Arbiter { scope, node, is }, now);
-        } else if is {
-            self.deputies.entry((scope, node)).or_insert(false);
-        } else if self.deputies.remove(&(scope.clone(), node.clone())) == Some(true) {
-            self.registry.handle(registry::Input::Arbiter { scope, node, is }, now);
+            self.registry.handle(registry::Input::Arbiter { scope, node, is_arbiter }, now);
+        } else if is_arbiter {
+            self.fallback_arbiters.entry((scope, node)).or_insert(false);
+        } else if self.fallback_arbiters.remove(&(scope.clone(), node.clone())) == Some(true) {
+            self.registry.handle(registry::Input::Arbiter { scope, node, is_arbiter }, now);
         }
-        self.update_deputies(now);
+        self.update_fallback_arbiters(now);
     }
 
     /// Outbound-only nodes are arbiters only if a scope has fewer than three others: not all nodes have a session with
     /// them, and all nodes must agree on the arbiters.
-    fn update_deputies(&mut self, now: Instant) {
-        for ((scope, node), is_arbiter) in &mut self.deputies {
+    fn update_fallback_arbiters(&mut self, now: Instant) {
+        for ((scope, node), is_arbiter) in &mut self.fallback_arbiters {
             let others = self.registry.arbiters(scope).filter(|other| !self.outbound_only.contains(other));
             let is_needed = others.take(registry::ARBITERS).count() < registry::ARBITERS;
             if std::mem::replace(is_arbiter, is_needed) != is_needed {
                 let (scope, node) = (scope.clone(), node.clone());
-                self.registry.handle(registry::Input::Arbiter { scope, node, is: is_needed }, now);
+                self.registry.handle(registry::Input::Arbiter { scope, node, is_arbiter: is_needed }, now);
             }
         }
     }
 
     /// Handles a registry frame. Only nodes in a scope decide on its names. A peer sends its scopes first.
-    fn claim_frame(&mut self, from: NodeId, frame: wire::RegistryFrame, now: Instant) {
+    fn on_registry_frame(&mut self, from: NodeId, frame: wire::RegistryFrame, now: Instant) {
         let input = match frame {
             wire::RegistryFrame::Request { number, request, .. }
-                if self.replication.shares(&from, request.scope()) != Some(true) =>
+                if self.replication.shares_scope(&from, request.scope()) != Some(true) =>
             {
-                registry::Input::Stranger { from, number }
+                registry::Input::RequestOutOfScope { from, number }
             }
             frame => registry::Input::Frame { from, frame },
         };
         self.registry.handle(input, now);
     }
 
-    fn session_down(&mut self, peer: NodeId, reason: DisconnectReason, now: Instant) {
-        let why = match reason {
+    fn on_session_down(&mut self, peer: NodeId, reason: DisconnectReason, now: Instant) {
+        let reason = match reason {
             DisconnectReason::Dead => DownReason::NodeDead,
             DisconnectReason::Left => DownReason::NodeLeft,
             DisconnectReason::Superseded => DownReason::Superseded,
             _ => DownReason::Disconnected,
         };
         self.clients.remove(&peer);
-        self.replication.handle(replication::Input::Down { peer: peer.clone() }, now);
-        self.registry.handle(registry::Input::Down { peer: peer.clone() }, now);
+        self.replication.handle(replication::Input::SessionDown { peer: peer.clone() }, now);
+        self.registry.handle(registry::Input::SessionDown { peer: peer.clone() }, now);
         self.bootstrap.handle(bootstrap::Input::Down { peer: peer.clone() }, now);
-        if why != DownReason::Disconnected {
+        if reason != DownReason::Disconnected {
             // Membership will report this too. Release the names now, so that they are free when the notification
             // arrives.
-            self.gone(&peer, false, now);
+            self.on_member_gone(&peer, false, now);
         }
         self.settle(now);
-        self.monitors.handle(monitor::Input::Down { peer, why }, now);
+        self.monitors.handle(monitor::Input::SessionDown { peer, reason }, now);
     }
 
-    fn gone(&mut self, node: &NodeId, is_over: bool, now: Instant) {
+    fn on_member_gone(&mut self, node: &NodeId, is_final: bool, now: Instant) {
         self.live.remove(node);
-        if !is_over {
+        if !is_final {
             self.dead.insert(node.name().clone(), node.clone());
         } else if self.dead.get(node.name()) == Some(node) {
             self.dead.remove(node.name());
         }
         let node = node.clone();
-        let replicas = if is_over {
-            replication::Input::Over { node: node.clone() }
+        let input = if is_final {
+            replication::Input::GenerationEnded { node: node.clone() }
         } else {
-            replication::Input::Hidden { node: node.clone() }
+            replication::Input::Dead { node: node.clone() }
         };
-        self.replication.handle(replicas, now);
-        self.registry.handle(registry::Input::Gone { node: node.clone(), is_over }, now);
-        if is_over {
+        self.replication.handle(input, now);
+        self.registry.handle(registry::Input::Gone { node: node.clone(), is_final }, now);
+        if is_final {
             self.outbound_only.remove(&node);
-            self.deputies.retain(|(_, deputy), _| *deputy != node);
+            self.fallback_arbiters.retain(|(_, arbiter), _| *arbiter != node);
         }
-        self.update_deputies(now);
+        self.update_fallback_arbiters(now);
         self.bootstrap.handle(bootstrap::Input::Gone { node }, now);
         self.settle(now);
-        self.look_everywhere();
+        self.check_replication_waits();
     }
 
     fn join(&mut self, scope: &Text, group: Text, serial: u64, tag: Text, count: u32) {
@@ -486,23 +486,23 @@ impl Services {
     }
 
     /// Completes requests that wait for every live member, and dials members that lack entries.
-    fn look_everywhere(&mut self) {
+    fn check_replication_waits(&mut self) {
         let mut done = Vec::new();
         let mut dialled = BTreeSet::new();
-        for (id, ReplicationWait { scope, version, .. }) in &self.everywhere {
-            let lacking = self.live.iter().filter(|node| {
-                let takes_part = self.replication.shares(node, scope) != Some(false);
-                **node != self.id && takes_part && self.replication.acknowledged(node, scope) < *version
+        for (id, ReplicationWait { scope, version, .. }) in &self.replication_waits {
+            let lagging = self.live.iter().filter(|node| {
+                let is_in_scope = self.replication.shares_scope(node, scope) != Some(false);
+                **node != self.id && is_in_scope && self.replication.acknowledged(node, scope) < *version
             });
-            let lacking: Vec<&NodeId> = lacking.collect();
-            if lacking.is_empty() {
+            let lagging: Vec<&NodeId> = lagging.collect();
+            if lagging.is_empty() {
                 done.push(*id);
             }
-            dialled.extend(lacking.into_iter().filter(|node| !self.replication.is_linked(node)).cloned());
+            dialled.extend(lagging.into_iter().filter(|node| !self.replication.is_connected(node)).cloned());
         }
         for id in done {
-            self.everywhere.remove(&id);
-            self.done(id, Ok(ClaimResult::Replicated));
+            self.replication_waits.remove(&id);
+            self.complete(id, Ok(ClaimResult::Replicated));
         }
         self.outputs.extend(dialled.into_iter().map(|node| Output::Dial { peer: node.name().clone() }));
     }
@@ -512,56 +512,56 @@ impl Services {
     fn settle(&mut self, now: Instant) {
         loop {
             if let Some(output) = self.replication.poll_output() {
-                self.replication_did(output, now);
+                self.on_replication_output(output, now);
             } else if let Some(output) = self.registry.poll_output() {
-                self.registry_did(output, now);
+                self.on_registry_output(output, now);
             } else if let Some(output) = self.bootstrap.poll_output() {
-                self.founding_did(output, now);
+                self.on_bootstrap_output(output, now);
             } else if let Some(output) = self.monitors.poll_output() {
-                self.monitors_did(output);
+                self.on_monitor_output(output);
             } else {
                 return;
             }
         }
     }
 
-    fn replication_did(&mut self, output: replication::Output, now: Instant) {
+    fn on_replication_output(&mut self, output: replication::Output, now: Instant) {
         match output {
             replication::Output::Send { to, frame } => self.send(to, ServiceFrame::Replication(frame)),
             replication::Output::Dial { peer } => self.outputs.push_back(Output::Dial { peer }),
-            replication::Output::Changed(change) => self.changed(change, now),
+            replication::Output::Changed(change) => self.on_change(change, now),
             replication::Output::Synced { peer } => self.bootstrap.handle(bootstrap::Input::Synced { peer }, now),
-            replication::Output::Acknowledged { .. } => self.look_everywhere(),
-            replication::Output::Broken { peer, rule } => {
-                tracing::debug!(target: "distribute::protocol", %peer, violation = %rule, "replication violation");
-                self.outputs.push_back(Output::Broken { peer });
+            replication::Output::Acknowledged { .. } => self.check_replication_waits(),
+            replication::Output::Violation { peer, violation } => {
+                tracing::debug!(target: "distribute::protocol", %peer, %violation, "replication violation");
+                self.outputs.push_back(Output::Violation { peer });
             }
         }
     }
 
-    fn changed(&mut self, change: Change, now: Instant) {
+    fn on_change(&mut self, change: Change, now: Instant) {
         let Change { scope, owner, key, version, state, cause } = change;
         match key {
             EntryKey::Arbiter { scope } => {
-                let is = matches!(state, Some(EntryState::Arbiter));
+                let is_arbiter = matches!(state, Some(EntryState::Arbiter));
                 // Other nodes announce this in a session. Without a connection, their entries may have been forwarded
                 // by any node.
-                let resigns = matches!(state, Some(EntryState::Gone(_))) && self.replication.is_linked(&owner);
+                let resigns = matches!(state, Some(EntryState::Gone(_))) && self.replication.is_connected(&owner);
                 if owner == self.id || resigns {
-                    self.set_arbiter(scope, owner, is, now);
+                    self.set_arbiter(scope, owner, is_arbiter, now);
                 }
             }
             EntryKey::Name(name) => {
                 if owner == self.id && self.written.get(&scope).is_some_and(|written| version <= *written) {
                     return;
                 }
-                let why = match cause {
+                let cause = match cause {
                     ChangeCause::Written => registry::ChangeCause::Written,
                     ChangeCause::Synced => registry::ChangeCause::Synced,
                     ChangeCause::Left => registry::ChangeCause::Left,
                     ChangeCause::Died => registry::ChangeCause::Died,
                 };
-                self.registry.handle(registry::Input::Changed { scope, name, owner, version, state, why }, now);
+                self.registry.handle(registry::Input::Changed { scope, name, owner, version, state, cause }, now);
             }
             EntryKey::Member { group, serial } => {
                 let cause = if state == Some(EntryState::Gone(EndReason::Left)) { ChangeCause::Left } else { cause };
@@ -575,7 +575,7 @@ impl Services {
         }
     }
 
-    fn registry_did(&mut self, output: registry::Output, now: Instant) {
+    fn on_registry_output(&mut self, output: registry::Output, now: Instant) {
         let output = match output {
             registry::Output::Send { to, frame } => return self.send(to, ServiceFrame::Registry(frame)),
             registry::Output::Write { scope, name, state } => {
@@ -586,12 +586,12 @@ impl Services {
             registry::Output::Dial { peer } => Output::Dial { peer },
             registry::Output::Track { serial } => Output::Track { serial },
             registry::Output::Event(event) => Output::Registry(event),
-            registry::Output::Broken { peer } => Output::Broken { peer },
+            registry::Output::Violation { peer } => Output::Violation { peer },
         };
         self.outputs.push_back(output);
     }
 
-    fn founding_did(&mut self, output: bootstrap::Output, now: Instant) {
+    fn on_bootstrap_output(&mut self, output: bootstrap::Output, now: Instant) {
         match output {
             bootstrap::Output::SyncWith { peer } => {
                 self.replication.handle(replication::Input::SyncWith { peer }, now);
@@ -610,46 +610,46 @@ impl Services {
         }
     }
 
-    fn monitors_did(&mut self, output: monitor::Output) {
+    fn on_monitor_output(&mut self, output: monitor::Output) {
         let output = match output {
             monitor::Output::Send { to, frame } => return self.send(to, ServiceFrame::Monitor(frame)),
             monitor::Output::Dial { peer } => Output::Dial { peer },
             monitor::Output::Track { serial } => Output::Track { serial },
             monitor::Output::Event(event) => Output::Monitor(event),
-            monitor::Output::Broken { peer } => Output::Broken { peer },
+            monitor::Output::Violation { peer } => Output::Violation { peer },
         };
         self.outputs.push_back(output);
     }
 
     /// Returns the counters of the protocols. The view of names adds the counters of visible changes.
     pub(crate) fn stats(&self) -> RegistryStats {
-        let registry::Counters { claims, granted, conflicts, malformed, .. } = *self.registry.counters();
+        let registry::Counters { claims, granted, challenges, malformed, .. } = *self.registry.counters();
         let replication::Counters {
             entries_sent,
             entries_received,
-            entries_contradicted: contradicted,
-            entries_dropped: left_out,
+            entries_contradicted,
+            entries_dropped,
             snapshots_sent,
             repairs,
-            rounds,
+            syncs,
         } = self.replication.counters();
         RegistryStats {
             claims,
             granted,
-            challenges: conflicts,
+            challenges,
             malformed,
             entries_sent,
             entries_received,
-            entries_contradicted: contradicted,
-            entries_dropped: left_out,
+            entries_contradicted,
+            entries_dropped,
             snapshots_sent,
             repairs,
-            syncs: rounds,
+            syncs,
             ..RegistryStats::default()
         }
     }
 
-    fn done(&mut self, id: RequestId, result: Result<ClaimResult, RegistryError>) {
+    fn complete(&mut self, id: RequestId, result: Result<ClaimResult, RegistryError>) {
         self.outputs.push_back(Output::Registry(registry::Event::Done { id, result }));
     }
 
@@ -659,14 +659,14 @@ impl Services {
 
     /// Asserts that no operation is running and that no state is left over.
     #[cfg(test)]
-    fn assert_at_rest(&self, seed: u64) {
+    fn assert_idle(&self, seed: u64) {
         assert_eq!(self.registry.pending(), 0, "seed {seed}: {}: {:?}", self.id, self.registry);
-        assert!(self.everywhere.is_empty(), "seed {seed}: {}", self.id);
+        assert!(self.replication_waits.is_empty(), "seed {seed}: {}", self.id);
     }
 }
 
 #[cfg(test)]
-mod search;
+mod model;
 #[cfg(test)]
 mod sim;
 #[cfg(test)]

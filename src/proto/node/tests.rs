@@ -47,7 +47,7 @@ fn idle_close_disconnects_member_but_keeps_it_alive() {
     let mut side = side();
     let connection = side.up("b@h:1", 7);
     side.handle(Input::Stopping { connection });
-    assert!(side.node.membership().last_active(&name("b@h:1")).is_some(), "what it still sends is heard");
+    assert!(side.node.membership().last_active(&name("b@h:1")).is_some(), "a closing connection still counts");
     side.handle(Input::Closed { connection, code: Some(CloseCode::IDLE) });
     assert_eq!(side.node.membership().last_active(&name("b@h:1")), None);
     assert_eq!(side.state("b@h:1"), Some(MemberState::Alive));
@@ -66,7 +66,7 @@ fn peer_stays_connected_while_one_connection_remains() {
 
 #[test]
 fn close_code_determines_the_state_of_the_member() {
-    for (code, state, is_asked) in [
+    for (code, state, is_dialled) in [
         (Some(CloseCode::SHUTDOWN), MemberState::Left, false),
         (Some(CloseCode::NORMAL), MemberState::Alive, false),
         (Some(CloseCode::STALE_SESSION), MemberState::Alive, true),
@@ -79,7 +79,7 @@ fn close_code_determines_the_state_of_the_member() {
         let connection = side.up("b@h:1", 7);
         let outputs = side.handle(Input::Closed { connection, code });
         assert!(matches!(outputs[0], Output::Session(sessions::Output::SessionEnded { .. })), "{outputs:?}");
-        assert_eq!(dials(&outputs).len(), usize::from(is_asked), "{code:?}: {outputs:?}");
+        assert_eq!(dials(&outputs).len(), usize::from(is_dialled), "{code:?}: {outputs:?}");
         assert_eq!(side.state("b@h:1"), Some(state), "{code:?}");
     }
 }
@@ -93,9 +93,9 @@ fn failed_dial_starts_indirect_probes() {
     let dialled = side.handle(Input::Closed { connection, code: None });
     let [connection] = dials(&dialled)[..] else { panic!("{dialled:?}") };
     let outputs = side.handle(Input::Closed { connection, code: None });
-    let is_gave_up = |output: &Output| matches!(output, Output::Session(sessions::Output::DialFailed { .. }));
-    let is_asked = |output: &Output| matches!(output, Output::Send { to, .. } if *to == id("c@h:1", 7));
-    assert!(is_gave_up(&outputs[0]) && outputs[1..].iter().any(is_asked), "{outputs:?}");
+    let is_dial_failure = |output: &Output| matches!(output, Output::Session(sessions::Output::DialFailed { .. }));
+    let is_expected = |output: &Output| matches!(output, Output::Send { to, .. } if *to == id("c@h:1", 7));
+    assert!(is_dial_failure(&outputs[0]) && outputs[1..].iter().any(is_expected), "{outputs:?}");
 }
 
 /// The session of a dead member ends before the event, so that handlers of the event find no session.
@@ -126,12 +126,12 @@ fn session_ends_before_superseded_generation_is_reported() {
     side.up("b@h:1", 7);
     side.up("c@h:1", 7);
     side.now += Duration::from_secs(3);
-    side.introduce("c@h:1", &id("b@h:1", 9), MemberState::Alive);
+    side.receive_report("c@h:1", &id("b@h:1", 9), MemberState::Alive);
     let outputs = side.until(|output| matches!(output, Output::Event(MemberChange::Superseded { .. })));
     let [.., ended, replaced] = &outputs[..] else { panic!("{outputs:?}") };
-    let is_over =
+    let is_superseded =
         matches!(ended, Output::Session(sessions::Output::SessionEnded { reason: DisconnectReason::Superseded, .. }));
-    assert!(is_over, "{ended:?}");
+    assert!(is_superseded, "{ended:?}");
     assert!(
         matches!(replaced, Output::Event(MemberChange::Superseded { old, .. }) if *old == id("b@h:1", 7)),
         "{replaced:?}"
@@ -143,15 +143,15 @@ fn session_ends_before_superseded_generation_is_reported() {
 fn own_generation_is_raised_without_ending_sessions() {
     let mut side = side();
     side.up("b@h:1", 7);
-    side.introduce("b@h:1", &id("a@h:1", 4), MemberState::Dead);
+    side.receive_report("b@h:1", &id("a@h:1", 4), MemberState::Dead);
     side.service_inputs();
     let outputs = side.handle(Input::NotSuperseded);
-    let renewed = outputs.iter().find_map(|output| match output {
+    let new_id = outputs.iter().find_map(|output| match output {
         Output::Renewed { id } => Some(id),
         _ => None,
     });
-    let renewed = renewed.unwrap_or_else(|| panic!("{outputs:?}"));
-    assert_eq!((renewed, renewed.generation()), (&id("a@h:1", 1), 5));
+    let new_id = new_id.unwrap_or_else(|| panic!("{outputs:?}"));
+    assert_eq!((new_id, new_id.generation()), (&id("a@h:1", 1), 5));
     assert_eq!(side.service_inputs(), [""; 0]);
     assert!(side.node.membership().last_active(&name("b@h:1")).is_some());
 }
@@ -160,7 +160,7 @@ fn own_generation_is_raised_without_ending_sessions() {
 fn later_generation_of_this_node_is_reported() {
     let mut side = side();
     side.up("b@h:1", 7);
-    let outputs = side.introduce("b@h:1", &id("a@h:1", 2), MemberState::Alive);
+    let outputs = side.receive_report("b@h:1", &id("a@h:1", 2), MemberState::Alive);
     assert!(matches!(&outputs[..], [Output::Superseded { by }] if *by == id("a@h:1", 2)), "{outputs:?}");
 }
 
@@ -171,15 +171,15 @@ fn handshake_is_checked_against_membership() {
     for peer in ["c@h:1", "d@h:1"] {
         side.up(peer, 7);
     }
-    side.introduce("c@h:1", &id("b@h:1", 9), MemberState::Alive);
+    side.receive_report("c@h:1", &id("b@h:1", 9), MemberState::Alive);
     let connection = side.node.next_connection_id();
     let outputs = side.hello(connection, "b@h:1", 8);
-    let is_asked = |output: &Output| matches!(output, Output::Session(sessions::Output::Check { old, connection: None, .. }) if *old == id("b@h:1", 9));
-    assert!(outputs.iter().any(is_asked), "{outputs:?}");
+    let is_expected = |output: &Output| matches!(output, Output::Session(sessions::Output::Check { old, connection: None, .. }) if *old == id("b@h:1", 9));
+    assert!(outputs.iter().any(is_expected), "{outputs:?}");
 
     // One report is not enough.
     for peer in ["c@h:1", "d@h:1"] {
-        side.introduce(peer, &id("b@h:1", 9), MemberState::Left);
+        side.receive_report(peer, &id("b@h:1", 9), MemberState::Left);
     }
     let connection = side.node.next_connection_id();
     let outputs = side.hello(connection, "b@h:1", 8);
@@ -190,14 +190,14 @@ fn handshake_is_checked_against_membership() {
 /// The acks of the peer are lost, but its application data arrives.
 #[test]
 fn member_that_sends_messages_is_not_suspected() {
-    for is_heard in [false, true] {
+    for is_active in [false, true] {
         let mut side = side();
         side.up("b@h:1", 7);
         let end = side.now + Duration::from_secs(20);
         let mut was_suspected = false;
         while side.now < end {
-            side.now = side.node.poll_timeout().expect("membership always has something to do").max(side.now);
-            if is_heard {
+            side.now = side.node.poll_timeout().expect("membership always has a timer").max(side.now);
+            if is_active {
                 for peer in side.node.judged(side.now) {
                     side.handle(Input::PeerActivity { peer, at: side.now });
                 }
@@ -206,7 +206,7 @@ fn member_that_sends_messages_is_not_suspected() {
             was_suspected |=
                 outputs.iter().any(|output| matches!(output, Output::Event(MemberChange::Suspected { .. })));
         }
-        assert_eq!(was_suspected, !is_heard);
+        assert_eq!(was_suspected, !is_active);
     }
 }
 
@@ -225,9 +225,9 @@ fn user_requests_reach_membership() {
     let mut side = side();
     side.up("b@h:1", 7);
     let outputs = side.handle(Input::SetMetadata { metadata: Bytes::from_static(b"m") });
-    let is_told =
+    let is_update =
         |output: &Output| matches!(output, Output::Event(MemberChange::Updated(own)) if own.metadata[..] == *b"m");
-    assert!(outputs.iter().any(is_told), "{outputs:?}");
+    assert!(outputs.iter().any(is_update), "{outputs:?}");
     let outputs = side.handle(Input::Publish { topic: "t".to_owned(), body: Bytes::from_static(b"f") });
     assert!(matches!(&outputs[..], [Output::Publication { from, .. }] if *from == id("a@h:1", 1)), "{outputs:?}");
 }
@@ -238,7 +238,7 @@ fn services_are_notified_of_session_start_and_end() {
     let mut side = side();
     let b = id("b@h:1", 7);
     let connection = side.accept("b@h:1", 7);
-    assert!(side.service_inputs().is_empty(), "nobody is there yet");
+    assert!(side.service_inputs().is_empty(), "the session is not up yet");
     side.handle(Input::Ready { connection, path: PATH });
     assert_eq!(side.service_inputs(), ["session up b@h:1/7", "linked b@h:1/7", "live b@h:1/7"]);
     side.handle(Input::Stopping { connection });
@@ -273,11 +273,11 @@ fn services_process_a_death_before_subscribers() {
     let ended = outputs.len() - 2;
     let is_end = matches!(&outputs[ended], Output::Session(sessions::Output::SessionEnded { .. }));
     assert!(is_end, "{outputs:?}");
-    let last: Vec<_> = service_inputs.iter().map(|(_, service_inputs)| service_inputs.as_str()).collect();
+    let last: Vec<_> = service_inputs.iter().map(|(_, input)| input.as_str()).collect();
     assert_eq!(last, ["session down b@h:1/7 Dead", "gone b@h:1/7 Died"]);
     // Relative to the outputs since the last drain, which ended with the death.
     let before = |at: usize| service_inputs[at].0;
-    assert_eq!(before(0), before(1), "nothing is done between the end and the death but what the services do");
+    assert_eq!(before(0), before(1), "no output lies between the two inputs");
 
     let connection = side.accept("b@h:1", 7);
     side.handle(Input::Ready { connection, path: PATH });
@@ -292,14 +292,14 @@ fn services_are_notified_of_members_without_a_session() {
         side.up(peer, 7);
     }
     side.service_inputs();
-    side.introduce("c@h:1", &id("b@h:1", 7), MemberState::Alive);
+    side.receive_report("c@h:1", &id("b@h:1", 7), MemberState::Alive);
     assert_eq!(side.service_inputs(), ["live b@h:1/7"]);
     side.now += Duration::from_secs(3);
-    side.introduce("c@h:1", &id("b@h:1", 9), MemberState::Alive);
+    side.receive_report("c@h:1", &id("b@h:1", 9), MemberState::Alive);
     assert_eq!(side.service_inputs(), ["gone b@h:1/7 Replaced", "live b@h:1/9"]);
-    side.introduce("c@h:1", &id("b@h:1", 9), MemberState::Left);
+    side.receive_report("c@h:1", &id("b@h:1", 9), MemberState::Left);
     assert_eq!(side.service_inputs(), Vec::<String>::new(), "one report is not enough");
-    side.introduce("d@h:1", &id("b@h:1", 9), MemberState::Left);
+    side.receive_report("d@h:1", &id("b@h:1", 9), MemberState::Left);
     assert_eq!(side.service_inputs(), ["gone b@h:1/9 Left"]);
     // Dead and departed members are remembered for ten minutes.
     side.until_within(
@@ -308,7 +308,7 @@ fn services_are_notified_of_members_without_a_session() {
     );
     let service_inputs = side.service_inputs();
     assert_eq!(
-        service_inputs.iter().filter(|service_inputs| service_inputs.contains("b@h:1")).collect::<Vec<_>>(),
+        service_inputs.iter().filter(|input| input.contains("b@h:1")).collect::<Vec<_>>(),
         ["gone b@h:1/9 Forgotten"]
     );
 }
@@ -320,7 +320,7 @@ fn session_down_precedes_generation_change_for_services() {
     side.up("c@h:1", 7);
     side.service_inputs();
     side.now += Duration::from_secs(3);
-    side.introduce("c@h:1", &id("b@h:1", 9), MemberState::Alive);
+    side.receive_report("c@h:1", &id("b@h:1", 9), MemberState::Alive);
     side.until(|output| matches!(output, Output::Event(MemberChange::Superseded { .. })));
     let service_inputs = side.service_inputs();
     assert_eq!(service_inputs, ["session down b@h:1/7 Superseded", "gone b@h:1/7 Replaced", "live b@h:1/9"]);
@@ -329,9 +329,9 @@ fn session_down_precedes_generation_change_for_services() {
 impl Side {
     /// Returns the inputs of the services since the last call, each with the number of outputs before it.
     fn service_inputs_at(&mut self) -> Vec<(usize, String)> {
-        let of = |input| match input {
+        let describe = |input| match input {
             services::Input::SessionUp { peer, .. } => format!("session up {}", short(&peer)),
-            services::Input::Linked { peer } => format!("linked {}", short(&peer)),
+            services::Input::Connected { peer } => format!("linked {}", short(&peer)),
             services::Input::Idle { peer } => format!("idle {}", short(&peer)),
             services::Input::SessionDown { peer, reason } => format!("session down {} {reason:?}", short(&peer)),
             services::Input::DialFailed { peer } => format!("dial failed {peer}"),
@@ -339,11 +339,11 @@ impl Side {
             services::Input::Gone { node, how } => format!("gone {} {how:?}", short(&node)),
             other => panic!("{other:?} is no event of connections and members"),
         };
-        std::mem::take(&mut self.node.service_inputs).into_iter().map(|(at, input)| (at, of(input))).collect()
+        std::mem::take(&mut self.node.service_inputs).into_iter().map(|(at, input)| (at, describe(input))).collect()
     }
 
     fn service_inputs(&mut self) -> Vec<String> {
-        self.service_inputs_at().into_iter().map(|(_, service_inputs)| service_inputs).collect()
+        self.service_inputs_at().into_iter().map(|(_, input)| input).collect()
     }
 
     fn drain(&mut self) -> Vec<Output> {
@@ -365,11 +365,11 @@ impl Side {
         self.until_within(Duration::from_secs(60), is_done)
     }
 
-    fn until_within(&mut self, patience: Duration, is_done: impl Fn(&Output) -> bool) -> Vec<Output> {
-        let end = self.now + patience;
+    fn until_within(&mut self, timeout: Duration, is_done: impl Fn(&Output) -> bool) -> Vec<Output> {
+        let end = self.now + timeout;
         loop {
-            self.now = self.node.poll_timeout().expect("membership always has something to do").max(self.now);
-            assert!(self.now < end, "it does not happen");
+            self.now = self.node.poll_timeout().expect("membership always has a timer").max(self.now);
+            assert!(self.now < end, "the expected output did not appear");
             let mut outputs = self.timeout();
             if let Some(at) = outputs.iter().position(&is_done) {
                 outputs.truncate(at + 1);
@@ -378,9 +378,9 @@ impl Side {
         }
     }
 
-    fn hello(&mut self, connection: ConnectionId, who: &str, generation: u64) -> Vec<Output> {
+    fn hello(&mut self, connection: ConnectionId, peer_name: &str, generation: u64) -> Vec<Output> {
         let peer = Box::new(VerifiedPeer {
-            id: id(who, generation),
+            id: id(peer_name, generation),
             fingerprint: [generation as u8; 32],
             certificate: [1; 32],
             source: std::net::IpAddr::from([10, 0, 0, 1]).into(),
@@ -396,25 +396,25 @@ impl Side {
         self.handle(Input::HelloReceived { connection, role: HandshakeRole::Responder, peer })
     }
 
-    /// Creates a connection that waits for READY.
-    fn accept(&mut self, who: &str, generation: u64) -> ConnectionId {
+    /// Creates a connection that waits for HELLO_ACK.
+    fn accept(&mut self, peer_name: &str, generation: u64) -> ConnectionId {
         let connection = self.node.next_connection_id();
-        let outputs = self.hello(connection, who, generation);
+        let outputs = self.hello(connection, peer_name, generation);
         let is_accepted = matches!(outputs.last(), Some(Output::Session(sessions::Output::Accept { .. })));
         assert!(is_accepted, "{outputs:?}");
         connection
     }
 
     /// Creates an established connection.
-    fn up(&mut self, who: &str, generation: u64) -> ConnectionId {
-        let connection = self.accept(who, generation);
+    fn up(&mut self, peer_name: &str, generation: u64) -> ConnectionId {
+        let connection = self.accept(peer_name, generation);
         self.handle(Input::Ready { connection, path: PATH });
         connection
     }
 
-    /// Creates a packet in which one member reports another.
-    fn introduce(&mut self, teller: &str, id: &NodeId, state: MemberState) -> Vec<Output> {
-        let introduction = MemberInfo {
+    /// Receives a packet in which one member reports another.
+    fn receive_report(&mut self, reporter: &str, id: &NodeId, state: MemberState) -> Vec<Output> {
+        let info = MemberInfo {
             id: id.clone(),
             state,
             incarnation: 0,
@@ -424,13 +424,13 @@ impl Side {
             metadata: Bytes::new(),
         };
         let mut packet = Vec::new();
-        SwimFrame::MemberInfo(introduction).put(&mut packet);
-        let from = self::id(teller, 7);
+        SwimFrame::MemberInfo(info).put(&mut packet);
+        let from = self::id(reporter, 7);
         self.handle(Input::Packet { from, transport: Transport::Stream, path: PATH, packet: packet.into() })
     }
 
-    fn state(&self, who: &str) -> Option<MemberState> {
-        self.node.membership().member(&name(who)).map(|member| member.state)
+    fn state(&self, peer_name: &str) -> Option<MemberState> {
+        self.node.membership().member(&name(peer_name)).map(|member| member.state)
     }
 }
 

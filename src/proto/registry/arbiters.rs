@@ -38,10 +38,10 @@ use crate::wire::services::{MAX_ITEMS, Text};
 pub(crate) const ARBITERS: usize = 3;
 
 /// Maximum number of members that are dialled at the same time to find out whether they are arbiters.
-const DIALS: usize = 32;
+const MAX_DIALS: usize = 32;
 
-/// When more than half of `max_claims` is in use, each node is limited to `max_claims / SHARES`.
-const SHARES: usize = 16;
+/// When more than half of `max_claims` is in use, each node is limited to `max_claims / QUOTA_DIVISOR`.
+const QUOTA_DIVISOR: usize = 16;
 
 /// Arbiters of one scope.
 #[derive(Debug, Default)]
@@ -49,30 +49,33 @@ pub(super) struct Arbiters {
     /// Nodes that have declared themselves arbiters in a session with this node.
     declared: BTreeSet<NodeId>,
     /// The live members among them, and this node if it is an arbiter.
-    present: BTreeSet<NodeId>,
-    /// Sum of the hashes of `present`. Nodes with the same set of arbiters have the same digest.
+    current: BTreeSet<NodeId>,
+    /// Sum of the hashes of `current`. Nodes with the same set of arbiters have the same digest.
     digest: u64,
-    /// Like `present`, but without the changes for which this node has not completed a handover.
+    /// Like `current`, but without the changes for which this node has not completed a handover.
     settled: BTreeSet<NodeId>,
-    barrier: Option<Handover>,
+    /// The handover in progress.
+    handover: Option<Handover>,
+    /// Number of the latest handover. Timers and responses of earlier ones do not advance it.
     epoch: u64,
     /// Time of the last request for the votes of all other arbiters. It may be in the future.
-    asked_all: Option<Instant>,
+    requested_all_at: Option<Instant>,
     /// Requests that wait for the end of the handover.
     deferred: Vec<DeferredRequest>,
 }
 
+/// The wait for the votes of the other arbiters, after this node has gained names.
 #[derive(Debug)]
 struct Handover {
-    since: Instant,
+    started: Instant,
     /// Start of the first handover, if the loss of an arbiter has restarted it.
-    begun: Instant,
+    first_started: Instant,
     /// Arbiters that have not yet reported the same set of arbiters as this node.
     waiting: BTreeSet<NodeId>,
     /// Peers with a pending request.
-    request: BTreeSet<NodeId>,
+    requested: BTreeSet<NodeId>,
     /// Whether an arbiter has reported the same set.
-    has_answer: bool,
+    has_agreement: bool,
 }
 
 #[derive(Debug)]
@@ -82,7 +85,7 @@ pub(super) enum DeferredRequest {
 }
 
 impl DeferredRequest {
-    /// Returns the node whose share the request counts against.
+    /// Returns the node whose quota the request counts against.
     fn node(&self) -> &NodeId {
         match self {
             Self::Claim(claim) => &claim.claim_id.node,
@@ -93,54 +96,54 @@ impl DeferredRequest {
 
 impl Arbiters {
     /// Returns the arbiters of a name by rendezvous hashing. The first one is the preferred coordinator.
-    pub(super) fn of(&self, name: &Text) -> Vec<NodeId> {
-        top(&self.present, name)
+    pub(super) fn for_name(&self, name: &Text) -> Vec<NodeId> {
+        select_arbiters(&self.current, name)
     }
 
-    pub(super) fn may_decide(&self, id: &NodeId, name: &Text) -> bool {
-        self.present.contains(id) && self.of(name).contains(id)
+    pub(super) fn is_arbiter(&self, id: &NodeId, name: &Text) -> bool {
+        self.current.contains(id) && self.for_name(name).contains(id)
     }
 
     /// Returns whether this node is an arbiter of the name and has completed the handover for it.
-    pub(super) fn holds(&self, id: &NodeId, name: &Text) -> bool {
-        self.settled.contains(id) && self.may_decide(id, name) && top(&self.settled, name).contains(id)
+    pub(super) fn can_decide(&self, id: &NodeId, name: &Text) -> bool {
+        self.settled.contains(id) && self.is_arbiter(id, name) && select_arbiters(&self.settled, name).contains(id)
     }
 
     #[cfg(test)]
     pub(super) fn pending(&self) -> usize {
-        self.deferred.len() + usize::from(self.barrier.is_some())
+        self.deferred.len() + usize::from(self.handover.is_some())
     }
 }
 
 /// Number of pending requests and of votes without a binding, by requesting node.
 #[derive(Debug, Default)]
-pub(super) struct Shares {
+pub(super) struct Quotas {
     nodes: BTreeMap<NodeId, usize>,
     /// Claims that are being decided, and requests that wait for another claim or for a handover.
-    questions: usize,
+    requests: usize,
 }
 
-impl Shares {
-    fn of(&self, requester: &NodeId) -> usize {
+impl Quotas {
+    fn used_by(&self, requester: &NodeId) -> usize {
         self.nodes.get(requester).copied().unwrap_or_default()
     }
 
-    pub(super) fn open(&mut self, requester: &NodeId) {
-        self.questions += 1;
+    pub(super) fn add_request(&mut self, requester: &NodeId) {
+        self.requests += 1;
         *self.nodes.entry(requester.clone()).or_default() += 1;
     }
 
-    pub(super) fn close(&mut self, requester: &NodeId) {
-        self.questions -= 1;
+    pub(super) fn remove_request(&mut self, requester: &NodeId) {
+        self.requests -= 1;
         self.subtract(requester);
     }
 
-    fn add(&mut self, vote: &ClaimVote, own: &NodeId) {
+    fn add_vote(&mut self, vote: &ClaimVote, own: &NodeId) {
         *self.nodes.entry(vote.requester(own).clone()).or_default() += 1;
     }
 
     /// Stops counting a vote that is bound or dropped.
-    pub(super) fn remove(&mut self, vote: &ClaimVote, own: &NodeId) {
+    pub(super) fn remove_vote(&mut self, vote: &ClaimVote, own: &NodeId) {
         if !vote.is_bound {
             self.subtract(vote.requester(own));
         }
@@ -157,11 +160,11 @@ impl Shares {
 
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
-        self.nodes.len() + self.questions
+        self.nodes.len() + self.requests
     }
 }
 
-fn top(nodes: &BTreeSet<NodeId>, name: &Text) -> Vec<NodeId> {
+fn select_arbiters(nodes: &BTreeSet<NodeId>, name: &Text) -> Vec<NodeId> {
     rendezvous::first(nodes, name, ARBITERS).into_iter().cloned().collect()
 }
 
@@ -173,31 +176,31 @@ impl Registry {
 
     /// Returns the live arbiters of a scope.
     pub(crate) fn arbiters(&self, scope: &str) -> impl Iterator<Item = &NodeId> {
-        self.scopes.get(scope).into_iter().flat_map(|scope| &scope.arbiters.present)
+        self.scopes.get(scope).into_iter().flat_map(|scope| &scope.arbiters.current)
     }
 
-    pub(super) fn holds(&self, scope: &Text, name: &Text) -> bool {
-        self.scopes.get(scope).is_some_and(|scope| scope.arbiters.holds(&self.id, name))
+    pub(super) fn can_decide(&self, scope: &Text, name: &Text) -> bool {
+        self.scopes.get(scope).is_some_and(|scope| scope.arbiters.can_decide(&self.id, name))
     }
 
     /// Records whether a node has declared itself an arbiter. The node may be this one.
-    pub(super) fn on_declaration(&mut self, scope: &Text, node: &NodeId, is: bool, now: Instant) {
-        let Some(this) = self.scopes.get_mut(scope) else { return };
-        if is {
-            this.arbiters.declared.insert(node.clone());
+    pub(super) fn on_declaration(&mut self, scope: &Text, node: &NodeId, is_arbiter: bool, now: Instant) {
+        let Some(scope_state) = self.scopes.get_mut(scope) else { return };
+        if is_arbiter {
+            scope_state.arbiters.declared.insert(node.clone());
         } else {
-            this.arbiters.declared.remove(node);
+            scope_state.arbiters.declared.remove(node);
         }
-        let is_counted = is && (*node == self.id || self.live.contains(node));
+        let is_counted = is_arbiter && (*node == self.id || self.live.contains(node));
         self.set_arbiter(scope, node, is_counted, now);
     }
 
     /// Counts a live member as an arbiter if it has declared itself one.
     pub(super) fn on_arbiter_alive(&mut self, node: &NodeId, now: Instant) {
-        let scopes = self.scopes.iter().filter(|(_, this)| this.arbiters.declared.contains(node));
+        let scopes = self.scopes.iter().filter(|(_, scope_state)| scope_state.arbiters.declared.contains(node));
         let scopes: Vec<Text> = scopes.map(|(scope, _)| scope.clone()).collect();
         scopes.iter().for_each(|scope| self.set_arbiter(scope, node, true, now));
-        self.meet_if_new(1);
+        self.dial_for_handover(1);
     }
 
     /// Removes the declarations of a node.
@@ -207,25 +210,27 @@ impl Registry {
     }
 
     /// Adds a node to the arbiters or removes it.
-    pub(super) fn set_arbiter(&mut self, scope: &Text, node: &NodeId, is: bool, now: Instant) {
-        let Some(this) = self.scopes.get_mut(scope) else { return };
-        let arbiters = &mut this.arbiters;
-        let has_changed = if is { arbiters.present.insert(node.clone()) } else { arbiters.present.remove(node) };
+    pub(super) fn set_arbiter(&mut self, scope: &Text, node: &NodeId, is_arbiter: bool, now: Instant) {
+        let Some(scope_state) = self.scopes.get_mut(scope) else { return };
+        let arbiters = &mut scope_state.arbiters;
+        let has_changed =
+            if is_arbiter { arbiters.current.insert(node.clone()) } else { arbiters.current.remove(node) };
         if !has_changed {
             return;
         }
         let hash = rendezvous::weight(node, "");
-        arbiters.digest = if is { arbiters.digest.wrapping_add(hash) } else { arbiters.digest.wrapping_sub(hash) };
-        if is && *node != self.id {
+        arbiters.digest =
+            if is_arbiter { arbiters.digest.wrapping_add(hash) } else { arbiters.digest.wrapping_sub(hash) };
+        if is_arbiter && *node != self.id {
             // A new arbiter only takes names from others, so this node gains none.
             arbiters.settled.insert(node.clone());
-            if let Some(barrier) = &mut arbiters.barrier {
-                barrier.waiting.insert(node.clone());
-                self.ask_for_pending_grants(scope, node, now);
+            if let Some(handover) = &mut arbiters.handover {
+                handover.waiting.insert(node.clone());
+                self.request_pending_grants(scope, node, now);
             }
             return;
         }
-        if !arbiters.present.contains(&self.id) {
+        if !arbiters.current.contains(&self.id) {
             arbiters.settled.remove(node);
             return;
         }
@@ -235,44 +240,49 @@ impl Registry {
     /// Requests the votes of all other arbiters, at most once per `arbiter_timeout`, because an arbiter may come and go
     /// many times.
     fn start_handover(&mut self, scope: &Text, now: Instant) {
-        let Some(this) = self.scopes.get_mut(scope) else { return };
-        let arbiters = &mut this.arbiters;
-        let waiting: BTreeSet<NodeId> = arbiters.present.iter().filter(|node| **node != self.id).cloned().collect();
-        let is_planned = arbiters.asked_all > Some(now);
-        if let Some(barrier) = arbiters.barrier.as_mut().filter(|_| is_planned) {
+        let Some(scope_state) = self.scopes.get_mut(scope) else { return };
+        let arbiters = &mut scope_state.arbiters;
+        let waiting: BTreeSet<NodeId> = arbiters.current.iter().filter(|node| **node != self.id).cloned().collect();
+        let is_scheduled = arbiters.requested_all_at > Some(now);
+        if let Some(handover) = arbiters.handover.as_mut().filter(|_| is_scheduled) {
             // The requests are already scheduled.
-            (barrier.waiting, barrier.has_answer) = (waiting, false);
+            (handover.waiting, handover.has_agreement) = (waiting, false);
             return self.finish_handover_if_complete(scope, now);
         }
         arbiters.epoch += 1;
         let epoch = arbiters.epoch;
-        let ask_at = arbiters.asked_all.map_or(now, |request| now.max(request + self.params.arbiter_timeout));
+        let request_at = arbiters.requested_all_at.map_or(now, |last| now.max(last + self.params.arbiter_timeout));
         if !waiting.is_empty() {
-            arbiters.asked_all = Some(ask_at);
+            arbiters.requested_all_at = Some(request_at);
         }
-        let begun = arbiters.barrier.as_ref().map_or(now, |barrier| barrier.begun);
-        arbiters.barrier =
-            Some(Handover { since: now, begun, waiting: waiting.clone(), request: BTreeSet::new(), has_answer: false });
-        let due = (begun + 2 * self.params.handover_timeout).min(ask_at + self.params.handover_timeout);
+        let first_started = arbiters.handover.as_ref().map_or(now, |handover| handover.first_started);
+        arbiters.handover = Some(Handover {
+            started: now,
+            first_started,
+            waiting: waiting.clone(),
+            requested: BTreeSet::new(),
+            has_agreement: false,
+        });
+        let due = (first_started + 2 * self.params.handover_timeout).min(request_at + self.params.handover_timeout);
         self.timers.insert((due, Timer::Handover { scope: scope.clone(), epoch }));
         for node in waiting {
-            if ask_at > now {
-                self.timers.insert((ask_at, Timer::PendingGrants { scope: scope.clone(), epoch, node }));
+            if request_at > now {
+                self.timers.insert((request_at, Timer::PendingGrants { scope: scope.clone(), epoch, node }));
             } else {
-                self.ask_for_pending_grants(scope, &node, now);
+                self.request_pending_grants(scope, &node, now);
             }
         }
-        self.meet_if_new(DIALS);
+        self.dial_for_handover(MAX_DIALS);
         self.finish_handover_if_complete(scope, now);
     }
 
     /// Requests the votes of a peer, unless a request is pending.
-    fn ask_for_pending_grants(&mut self, scope: &Text, node: &NodeId, now: Instant) {
-        let Some(arbiters) = self.scopes.get_mut(scope).map(|this| &mut this.arbiters) else { return };
+    fn request_pending_grants(&mut self, scope: &Text, node: &NodeId, now: Instant) {
+        let Some(arbiters) = self.scopes.get_mut(scope).map(|scope_state| &mut scope_state.arbiters) else { return };
         if !self.peers.contains(node) {
-            return self.dial_arbiter(vec![node.clone()]);
+            return self.dial_members(vec![node.clone()]);
         }
-        if arbiters.barrier.as_mut().is_some_and(|barrier| barrier.request.insert(node.clone())) {
+        if arbiters.handover.as_mut().is_some_and(|handover| handover.requested.insert(node.clone())) {
             let purpose = RequestPurpose::PendingGrants { scope: scope.clone(), epoch: arbiters.epoch };
             self.send_request(
                 node,
@@ -284,46 +294,46 @@ impl Registry {
     }
 
     /// Repeats the request to an arbiter that reported another set, or sends a delayed one.
-    pub(super) fn request_pending_grants(&mut self, scope: &Text, epoch: u64, peer: &NodeId, now: Instant) {
-        let Some(arbiters) = self.scopes.get(scope).map(|this| &this.arbiters) else { return };
-        let is_waiting = arbiters.barrier.as_ref().is_some_and(|barrier| barrier.waiting.contains(peer));
+    pub(super) fn on_pending_grants_timer(&mut self, scope: &Text, epoch: u64, peer: &NodeId, now: Instant) {
+        let Some(arbiters) = self.scopes.get(scope).map(|scope_state| &scope_state.arbiters) else { return };
+        let is_waiting = arbiters.handover.as_ref().is_some_and(|handover| handover.waiting.contains(peer));
         if is_waiting && epoch == arbiters.epoch {
-            self.ask_for_pending_grants(scope, peer, now);
+            self.request_pending_grants(scope, peer, now);
         }
     }
 
     /// Continues the handovers that wait for a session with this peer.
     pub(super) fn on_arbiter_session(&mut self, peer: &NodeId, now: Instant) {
         // An arbiter declares itself before it responds.
-        let scopes = self.scopes.iter().filter(|(_, this)| this.arbiters.barrier.is_some());
+        let scopes = self.scopes.iter().filter(|(_, scope_state)| scope_state.arbiters.handover.is_some());
         let scopes: Vec<Text> = scopes.map(|(scope, _)| scope.clone()).collect();
-        scopes.iter().for_each(|scope| self.ask_for_pending_grants(scope, peer, now));
-        self.meet_if_new(1);
+        scopes.iter().for_each(|scope| self.request_pending_grants(scope, peer, now));
+        self.dial_for_handover(1);
     }
 
     /// Dials members during a handover. A new arbiter needs a session with every other arbiter, and only a session
     /// shows which members are arbiters.
-    pub(super) fn meet_if_new(&mut self, count: usize) {
-        if self.scopes.values().any(|this| this.arbiters.barrier.is_some()) {
-            let unmet: Vec<NodeId> = self.unmet().take(count).cloned().collect();
-            self.dial_arbiter(unmet);
+    pub(super) fn dial_for_handover(&mut self, count: usize) {
+        if self.scopes.values().any(|scope_state| scope_state.arbiters.handover.is_some()) {
+            let members: Vec<NodeId> = self.uncontacted_members().take(count).cloned().collect();
+            self.dial_members(members);
         }
     }
 
     /// Dials the members that are most likely the arbiters of a name.
-    pub(super) fn meet_arbiters(&mut self, name: &Text) {
-        let unmet: BTreeSet<NodeId> = self.unmet().cloned().collect();
-        self.dial_arbiter(top(&unmet, name));
+    pub(super) fn dial_likely_arbiters(&mut self, name: &Text) {
+        let members: BTreeSet<NodeId> = self.uncontacted_members().cloned().collect();
+        self.dial_members(select_arbiters(&members, name));
     }
 
     /// Returns the live members that have no session with this node and have not been dialled to find arbiters.
-    fn unmet(&self) -> impl Iterator<Item = &NodeId> {
+    fn uncontacted_members(&self) -> impl Iterator<Item = &NodeId> {
         let others = self.live.iter().filter(|node| **node != self.id);
         others.filter(|node| !self.peers.contains(node) && !self.dialled.contains_key(node))
     }
 
-    fn dial_arbiter(&mut self, unmet: Vec<NodeId>) {
-        for node in unmet {
+    fn dial_members(&mut self, members: Vec<NodeId>) {
+        for node in members {
             self.outputs.push_back(Output::Dial { peer: node.name().clone() });
             self.dialled.insert(node, true);
         }
@@ -331,12 +341,12 @@ impl Registry {
 
     /// Returns whether a live arbiter has yet to respond or to be reached. For a new arbiter, every dialled member may
     /// be an arbiter.
-    fn owes_answer(&self, scope: &Text) -> bool {
-        let Some(arbiters) = self.scopes.get(scope).map(|this| &this.arbiters) else { return false };
+    fn awaits_response(&self, scope: &Text) -> bool {
+        let Some(arbiters) = self.scopes.get(scope).map(|scope_state| &scope_state.arbiters) else { return false };
         let is_new = !arbiters.settled.contains(&self.id);
-        let mut dialled = self.dialled.iter().filter(|(node, is_open)| **is_open && self.live.contains(node));
-        arbiters.barrier.as_ref().is_some_and(|barrier| !barrier.request.is_empty())
-            || dialled.any(|(node, _)| is_new || arbiters.present.contains(node))
+        let mut dialled = self.dialled.iter().filter(|(node, is_pending)| **is_pending && self.live.contains(node));
+        arbiters.handover.as_ref().is_some_and(|handover| !handover.requested.is_empty())
+            || dialled.any(|(node, _)| is_new || arbiters.current.contains(node))
     }
 
     pub(super) fn on_pending_grants(
@@ -347,54 +357,55 @@ impl Registry {
         response: Option<RegistryResponse>,
         now: Instant,
     ) {
-        let Some(arbiters) = self.scopes.get_mut(scope).map(|this| &mut this.arbiters) else { return };
+        let Some(arbiters) = self.scopes.get_mut(scope).map(|scope_state| &mut scope_state.arbiters) else { return };
         let is_current = arbiters.epoch == epoch;
-        if let Some(barrier) = arbiters.barrier.as_mut().filter(|_| is_current) {
-            barrier.request.remove(from);
+        if let Some(handover) = arbiters.handover.as_mut().filter(|_| is_current) {
+            handover.requested.remove(from);
         }
-        let (counted, pending) = match response {
+        let (peer_digest, pending) = match response {
             Some(RegistryResponse::PendingGrants { arbiters, pending }) => (Some(arbiters), pending),
             Some(RegistryResponse::Busy) => (None, Vec::new()),
             // The handover waits for this arbiter until the time limit.
             _ => return,
         };
         for PendingGrant { name, claim_id, serial, claimed_at } in pending {
-            let entry = self.scopes.get(scope).and_then(|this| this.names.get(&name));
-            let is_bound = entry.is_some_and(|entry| entry.of(&claim_id.node).is_some());
+            let entry = self.scopes.get(scope).and_then(|scope_state| scope_state.names.get(&name));
+            let is_bound = entry.is_some_and(|entry| entry.binding_of(&claim_id.node).is_some());
             // The arbiter may not know yet that the claimant is dead.
             let is_live = claim_id.node == self.id || self.live.contains(&claim_id.node);
             if is_live && !is_bound && self.has_room(from) {
-                self.keep_vote(scope, &name, claim_id, serial, claimed_at, from, now);
+                self.store_vote(scope, &name, claim_id, serial, claimed_at, from, now);
             }
         }
-        let Some(arbiters) = self.scopes.get_mut(scope).map(|this| &mut this.arbiters) else { return };
+        let Some(arbiters) = self.scopes.get_mut(scope).map(|scope_state| &mut scope_state.arbiters) else { return };
         let digest = arbiters.digest;
-        let Some(barrier) = arbiters.barrier.as_mut().filter(|_| arbiters.epoch == epoch) else { return };
-        if counted == Some(digest) {
-            barrier.has_answer |= barrier.waiting.remove(from);
+        let Some(handover) = arbiters.handover.as_mut().filter(|_| arbiters.epoch == epoch) else { return };
+        if peer_digest == Some(digest) {
+            handover.has_agreement |= handover.waiting.remove(from);
             return self.finish_handover_if_complete(scope, now);
         }
         // One of the two nodes does not know all arbiters yet.
-        let pause = RETRY_DELAY.max(now.saturating_duration_since(barrier.since) / 2);
-        self.timers.insert((now + pause, Timer::PendingGrants { scope: scope.clone(), epoch, node: from.clone() }));
+        let delay = RETRY_DELAY.max(now.saturating_duration_since(handover.started) / 2);
+        self.timers.insert((now + delay, Timer::PendingGrants { scope: scope.clone(), epoch, node: from.clone() }));
     }
 
     fn finish_handover_if_complete(&mut self, scope: &Text, now: Instant) {
-        let barrier = self.scopes.get(scope).and_then(|this| this.arbiters.barrier.as_ref());
+        let handover = self.scopes.get(scope).and_then(|scope_state| scope_state.arbiters.handover.as_ref());
         // A node that joined a cluster and knows no other arbiter has not found them yet.
         let is_alone = self.is_founder || self.live.iter().all(|node| *node == self.id);
-        if barrier.is_some_and(|barrier| barrier.waiting.is_empty() && (barrier.has_answer || is_alone)) {
+        if handover.is_some_and(|handover| handover.waiting.is_empty() && (handover.has_agreement || is_alone)) {
             self.finish_handover(scope, now);
         }
     }
 
     pub(super) fn on_handover_timeout(&mut self, scope: &Text, epoch: u64, now: Instant) {
-        let arbiters = self.scopes.get(scope).map(|this| &this.arbiters).filter(|arbiters| arbiters.epoch == epoch);
-        let Some(barrier) = arbiters.and_then(|arbiters| arbiters.barrier.as_ref()) else { return };
-        let last = barrier.begun + self.params.grant_timeout;
-        if now < last && self.owes_answer(scope) {
+        let arbiters =
+            self.scopes.get(scope).map(|scope_state| &scope_state.arbiters).filter(|arbiters| arbiters.epoch == epoch);
+        let Some(handover) = arbiters.and_then(|arbiters| arbiters.handover.as_ref()) else { return };
+        let deadline = handover.first_started + self.params.grant_timeout;
+        if now < deadline && self.awaits_response(scope) {
             let timer = Timer::Handover { scope: scope.clone(), epoch };
-            self.timers.insert((last.min(now + RETRY_DELAY), timer));
+            self.timers.insert((deadline.min(now + RETRY_DELAY), timer));
         } else {
             self.finish_handover(scope, now);
         }
@@ -402,14 +413,14 @@ impl Registry {
 
     /// Completes the handover: this node now decides on all names that it gained.
     fn finish_handover(&mut self, scope: &Text, now: Instant) {
-        let Some(this) = self.scopes.get_mut(scope) else { return };
-        this.arbiters.barrier = None;
-        this.arbiters.settled = this.arbiters.present.clone();
-        for deferred in std::mem::take(&mut this.arbiters.deferred) {
-            self.shares.close(deferred.node());
+        let Some(scope_state) = self.scopes.get_mut(scope) else { return };
+        scope_state.arbiters.handover = None;
+        scope_state.arbiters.settled = scope_state.arbiters.current.clone();
+        for deferred in std::mem::take(&mut scope_state.arbiters.deferred) {
+            self.quotas.remove_request(deferred.node());
             match deferred {
                 DeferredRequest::Claim(claim) => self.coordinate(claim, now),
-                DeferredRequest::Vote { from, number, request } => self.vote(from, number, request, now),
+                DeferredRequest::Vote { from, number, request } => self.on_vote_request(from, number, request, now),
             }
         }
     }
@@ -426,21 +437,21 @@ impl Registry {
         is_vote: impl Fn(&NodeId, &RegistryRequest) -> bool,
         now: Instant,
     ) {
-        for this in self.scopes.values_mut() {
-            let is_over = |deferred: &mut DeferredRequest| match deferred {
+        for scope_state in self.scopes.values_mut() {
+            let should_remove = |deferred: &mut DeferredRequest| match deferred {
                 DeferredRequest::Claim(claim) => is_claim(claim),
                 DeferredRequest::Vote { from, request, .. } => is_vote(from, request),
             };
-            let over = this.arbiters.deferred.extract_if(.., is_over);
-            over.for_each(|deferred| self.shares.close(deferred.node()));
+            let removed = scope_state.arbiters.deferred.extract_if(.., should_remove);
+            removed.for_each(|deferred| self.quotas.remove_request(deferred.node()));
         }
         for round in self.rounds.values_mut() {
-            let over = round.waiting.extract_if(.., |claim| is_claim(claim));
-            over.for_each(|claim| self.shares.close(&claim.claim_id.node));
+            let removed = round.waiting.extract_if(.., |claim| is_claim(claim));
+            removed.for_each(|claim| self.quotas.remove_request(&claim.claim_id.node));
         }
-        let over = self.rounds.iter().filter(|(_, round)| is_claim(&round.received)).map(|(id, _)| *id);
-        let over: Vec<RoundId> = over.collect();
-        over.into_iter().for_each(|id| self.drop_round(id, now));
+        let removed = self.rounds.iter().filter(|(_, round)| is_claim(&round.received)).map(|(id, _)| *id);
+        let removed: Vec<RoundId> = removed.collect();
+        removed.into_iter().for_each(|id| self.drop_round(id, now));
     }
 
     /// Returns this node's votes for names of which the requesting node is an arbiter.
@@ -450,18 +461,18 @@ impl Registry {
         }
         // The request shows that the sender is an arbiter.
         self.on_declaration(scope, from, true, now);
-        let Some(this) = self.scopes.get_mut(scope) else { return RegistryResponse::NotInScope };
+        let Some(scope_state) = self.scopes.get_mut(scope) else { return RegistryResponse::NotInScope };
         let mut room = MAX_ITEMS;
         let mut pending = Vec::new();
-        let names = this.voted.iter().filter(|name| this.arbiters.of(name).contains(from));
+        let names = scope_state.voted.iter().filter(|name| scope_state.arbiters.for_name(name).contains(from));
         let names: Vec<&Text> = names.collect();
         // Votes without a binding come first, because nothing else protects their claims.
         for (name, is_bound) in names.iter().map(|name| (*name, false)).chain(names.iter().map(|name| (*name, true))) {
-            let Some(entry) = this.names.get_mut(name) else { continue };
-            let mut tokens = BTreeSet::new();
+            let Some(entry) = scope_state.names.get_mut(name) else { continue };
+            let mut claim_ids = BTreeSet::new();
             for vote in entry.votes_mut().iter_mut().filter(|vote| vote.is_bound == is_bound) {
                 vote.reported.insert(from.clone());
-                if !tokens.insert(vote.claim_id.clone()) {
+                if !claim_ids.insert(vote.claim_id.clone()) {
                     continue;
                 }
                 let (name, claim_id, serial, claimed_at) =
@@ -476,7 +487,7 @@ impl Registry {
                 pending.push(vote);
             }
         }
-        RegistryResponse::PendingGrants { arbiters: this.arbiters.digest, pending }
+        RegistryResponse::PendingGrants { arbiters: scope_state.arbiters.digest, pending }
     }
 
     /// Votes for a claim, or returns the mailbox that owns or claims the name.
@@ -489,25 +500,26 @@ impl Registry {
         serial: u64,
         claimed_at: u64,
         replacing: Option<&MailboxId>,
-        known: (Option<&ReleaseProof>, Option<&ExpiredClaim>),
+        proofs: (Option<&ReleaseProof>, Option<&ExpiredClaim>),
         by: &NodeId,
         now: Instant,
     ) -> Result<(), Option<MailboxId>> {
-        let Some(this) = self.scopes.get_mut(scope) else { return Err(None) };
-        let (free, spent) = known;
-        let entry = this.entry(name);
-        let is_this = |mailbox_id: &MailboxId| *mailbox_id.node() == claim_id.node && mailbox_id.serial() == serial;
+        let Some(scope_state) = self.scopes.get_mut(scope) else { return Err(None) };
+        let (released, spent) = proofs;
+        let entry = scope_state.entry(name);
+        let is_claimant = |mailbox_id: &MailboxId| *mailbox_id.node() == claim_id.node && mailbox_id.serial() == serial;
         // Only the owner itself can void its binding. A release that the coordinator reports counts for this vote only.
-        let is_free = |bound: &NodeBinding| free.is_some_and(|free| bound.is_released_by(free));
-        let is_other = |mailbox_id: &MailboxId| !is_this(mailbox_id) && Some(mailbox_id) != replacing;
-        let rival = entry.valid().filter(|bound| !is_free(bound)).map(NodeBinding::mailbox_id).find(is_other);
+        let is_released = |bound: &NodeBinding| released.is_some_and(|released| bound.is_released_by(released));
+        let is_other = |mailbox_id: &MailboxId| !is_claimant(mailbox_id) && Some(mailbox_id) != replacing;
+        let rival =
+            entry.valid_bindings().filter(|bound| !is_released(bound)).map(NodeBinding::mailbox_id).find(is_other);
         if let Some(rival) = rival {
-            self.tidy_name(scope, name);
+            self.prune_name(scope, name);
             return Err(Some(rival));
         }
         // The other arbiters granted the claim, and its binding arrived before this request. A vote would outlast the
         // claim.
-        let is_bound = entry.of(&claim_id.node).is_some_and(|bound| {
+        let is_bound = entry.binding_of(&claim_id.node).is_some_and(|bound| {
             let follows = bound.binding.after.as_ref().map(|after| &after.owner);
             let is_successor = replacing.is_some() && follows == replacing.map(MailboxId::node);
             bound.binding.serial == serial && (claimed_at <= bound.binding.claimed_at || is_successor)
@@ -515,22 +527,22 @@ impl Registry {
         if is_bound {
             return Ok(());
         }
-        let is_over = |vote: &ClaimVote| spent.is_some_and(|spent| vote.is_expired(spent));
+        let is_expired = |vote: &ClaimVote| spent.is_some_and(|spent| vote.is_expired(spent));
         // The owner that is being replaced may have a vote here if its binding has not arrived.
         let is_rival = |vote: &&ClaimVote| {
-            vote.claim_id != *claim_id && !vote.is_bound && !is_over(vote) && Some(&vote.claimant()) != replacing
+            vote.claim_id != *claim_id && !vote.is_bound && !is_expired(vote) && Some(&vote.claimant()) != replacing
         };
         if let Some(vote) = entry.votes().iter().find(is_rival) {
             return Err(Some(vote.claimant()));
         }
-        self.drop_votes(scope, name, |vote| vote.claim_id != *claim_id && is_over(vote));
-        self.keep_vote(scope, name, claim_id.clone(), serial, claimed_at, by, now);
+        self.drop_votes(scope, name, |vote| vote.claim_id != *claim_id && is_expired(vote));
+        self.store_vote(scope, name, claim_id.clone(), serial, claimed_at, by, now);
         Ok(())
     }
 
     /// Stores a vote of this node, or one that another arbiter reported.
     #[expect(clippy::too_many_arguments, reason = "they are the fields of one vote")]
-    fn keep_vote(
+    fn store_vote(
         &mut self,
         scope: &Text,
         name: &Text,
@@ -545,44 +557,45 @@ impl Registry {
         self.advance_clock(claimed_at, now);
         let claimed_at = claimed_at.min(self.clock);
         let old = self.drop_votes(scope, name, |vote| vote.claim_id == claim_id && vote.by == *by);
-        let Some(this) = self.scopes.get_mut(scope) else { return };
+        let Some(scope_state) = self.scopes.get_mut(scope) else { return };
         // A repeated claim keeps the highest timestamp of its votes.
-        let same = this.entry(name).votes().iter().chain(&old).filter(|vote| vote.claim_id == claim_id);
+        let same = scope_state.entry(name).votes().iter().chain(&old).filter(|vote| vote.claim_id == claim_id);
         let claimed_at = same.map(|vote| vote.claimed_at).fold(claimed_at, u64::max);
         let reported = old.into_iter().flat_map(|vote| vote.reported).collect();
         let due = now + self.params.grant_timeout;
         let vote = ClaimVote { claim_id, serial, claimed_at, by: by.clone(), due, reported, is_bound: false };
         self.timers.insert(vote.timer(scope, name));
-        self.votes += 1;
-        self.shares.add(&vote, &self.id);
-        this.voted.insert(name.clone());
-        this.entry(name).add_vote(vote);
+        self.vote_count += 1;
+        self.quotas.add_vote(&vote, &self.id);
+        scope_state.voted.insert(name.clone());
+        scope_state.entry(name).add_vote(vote);
     }
 
+    /// Removes and returns votes without notifying other arbiters.
     pub(super) fn drop_votes(
         &mut self,
         scope: &Text,
         name: &Text,
-        is_over: impl Fn(&ClaimVote) -> bool,
+        should_remove: impl Fn(&ClaimVote) -> bool,
     ) -> Vec<ClaimVote> {
-        let Some(this) = self.scopes.get_mut(scope) else { return Vec::new() };
-        let Some(entry) = this.names.get_mut(name) else { return Vec::new() };
-        let dropped = entry.take_votes(is_over);
+        let Some(scope_state) = self.scopes.get_mut(scope) else { return Vec::new() };
+        let Some(entry) = scope_state.names.get_mut(name) else { return Vec::new() };
+        let dropped = entry.take_votes(should_remove);
         if entry.votes().is_empty() {
-            this.voted.remove(name);
+            scope_state.voted.remove(name);
         }
         for vote in &dropped {
-            self.votes -= 1;
-            self.shares.remove(vote, &self.id);
+            self.vote_count -= 1;
+            self.quotas.remove_vote(vote, &self.id);
             self.timers.remove(&vote.timer(scope, name));
         }
         dropped
     }
 
     /// Removes votes and notifies the new arbiters to which they were reported.
-    pub(super) fn forget_votes(&mut self, scope: &Text, name: &Text, is_over: impl Fn(&ClaimVote) -> bool) {
-        for vote in self.drop_votes(scope, name, is_over) {
-            let entry = self.scopes.get(scope).and_then(|this| this.names.get(name));
+    pub(super) fn forget_votes(&mut self, scope: &Text, name: &Text, should_remove: impl Fn(&ClaimVote) -> bool) {
+        for vote in self.drop_votes(scope, name, should_remove) {
+            let entry = self.scopes.get(scope).and_then(|scope_state| scope_state.names.get(name));
             if entry.is_some_and(|entry| entry.votes().iter().any(|other| other.claim_id == vote.claim_id)) {
                 continue;
             }
@@ -592,7 +605,7 @@ impl Registry {
                 self.outputs.push_back(Output::Send { to: peer, frame });
             }
         }
-        self.tidy_name(scope, name);
+        self.prune_name(scope, name);
     }
 
     /// Handles a withdrawal. From the claimant, it ends the claim and removes all votes for it. From a coordinator, it
@@ -602,51 +615,52 @@ impl Registry {
         let is_claim =
             |claim: &ReceivedClaim| is_claimant && claim.claim_id == *claim_id && claim.is_of_name(scope, name);
         let is_vote = |by: &NodeId, request: &RegistryRequest| {
-            let RegistryRequest::Vote { scope: of, name: about, claim_id: id, .. } = request else { return false };
-            (of, about, id) == (scope, name, claim_id) && (is_claimant || by == from)
+            let RegistryRequest::Vote { scope: vote_scope, name: vote_name, claim_id: id, .. } = request else {
+                return false;
+            };
+            (vote_scope, vote_name, id) == (scope, name, claim_id) && (is_claimant || by == from)
         };
-        // Votes first: another claim of the name may go on at once.
+        // Remove the votes first, because ending a round starts the next claim of the name at once.
         self.forget_votes(scope, name, |vote| vote.claim_id == *claim_id && (is_claimant || vote.by == *from));
         self.forget_requests(is_claim, is_vote, now);
     }
 
     /// Removes the votes for the claims of a node that has ended.
     pub(super) fn forget_votes_for(&mut self, scope: &Text, node: &NodeId) {
-        let Some(this) = self.scopes.get(scope) else { return };
-        for name in this.voted.clone() {
+        let Some(scope_state) = self.scopes.get(scope) else { return };
+        for name in scope_state.voted.clone() {
             self.forget_votes(scope, &name, |vote| vote.claim_id.node == *node);
         }
     }
 
     /// Returns whether this node accepts another claim or vote request from that node. When more than half of the
-    /// capacity is in use, each node is limited to a share, so that no node can block the others.
+    /// capacity is in use, each node is limited to a quota, so that no node can block the others.
     pub(super) fn has_room(&self, requester: &NodeId) -> bool {
-        let (open, max) = (self.shares.questions + self.votes, self.params.max_claims);
-        open < max && (open <= max / 2 || self.shares.of(requester) <= max / SHARES)
+        let (used, max) = (self.quotas.requests + self.vote_count, self.params.max_claims);
+        used < max && (used <= max / 2 || self.quotas.used_by(requester) <= max / QUOTA_DIVISOR)
     }
 
-    pub(super) fn vote(&mut self, from: NodeId, number: u64, request: RegistryRequest, now: Instant) {
-        let RegistryRequest::Vote { scope, name, claim_id, serial, claimed_at, replacing, released: free, spent } =
-            &request
+    pub(super) fn on_vote_request(&mut self, from: NodeId, number: u64, request: RegistryRequest, now: Instant) {
+        let RegistryRequest::Vote { scope, name, claim_id, serial, claimed_at, replacing, released, spent } = &request
         else {
             return;
         };
-        let Some(this) = self.scopes.get(scope) else {
+        let Some(scope_state) = self.scopes.get(scope) else {
             return self.respond(from, number, RegistryResponse::NotInScope);
         };
-        let may_decide = self.is_ready && !self.is_leaving && this.arbiters.may_decide(&self.id, name);
-        if !may_decide || !this.arbiters.of(name).contains(&from) {
+        let is_arbiter = self.is_ready && !self.is_leaving && scope_state.arbiters.is_arbiter(&self.id, name);
+        if !is_arbiter || !scope_state.arbiters.for_name(name).contains(&from) {
             return self.respond(from, number, RegistryResponse::NotArbiter);
         }
         if !self.has_room(&from) {
             return self.respond(from, number, RegistryResponse::Busy);
         }
-        if !this.arbiters.holds(&self.id, name) {
+        if !scope_state.arbiters.can_decide(&self.id, name) {
             let scope = scope.clone();
             return self.defer(&scope, DeferredRequest::Vote { from, number, request });
         }
-        let known = (free.as_ref(), spent.as_ref());
-        let vote = self.vote_on(scope, name, claim_id, *serial, *claimed_at, replacing.as_ref(), known, &from, now);
+        let proofs = (released.as_ref(), spent.as_ref());
+        let vote = self.vote_on(scope, name, claim_id, *serial, *claimed_at, replacing.as_ref(), proofs, &from, now);
         let response = match vote {
             Ok(()) => RegistryResponse::Yes,
             Err(Some(holder)) => RegistryResponse::No { holder },
@@ -656,9 +670,9 @@ impl Registry {
     }
 
     pub(super) fn defer(&mut self, scope: &Text, deferred: DeferredRequest) {
-        if let Some(this) = self.scopes.get_mut(scope) {
-            self.shares.open(deferred.node());
-            this.arbiters.deferred.push(deferred);
+        if let Some(scope_state) = self.scopes.get_mut(scope) {
+            self.quotas.add_request(deferred.node());
+            scope_state.arbiters.deferred.push(deferred);
         }
     }
 }
@@ -680,7 +694,7 @@ mod tests {
         let mut share: BTreeMap<NodeId, u32> = BTreeMap::new();
         for n in 0..10_000 {
             let name: Text = format!("name/{n}").into();
-            let (before, after) = (top(&ten, &name), top(&eleven, &name));
+            let (before, after) = (select_arbiters(&ten, &name), select_arbiters(&eleven, &name));
             before.iter().for_each(|node| *share.entry(node.clone()).or_default() += 1);
             let stayed: Vec<_> = after.iter().filter(|node| *node != newcomer).collect();
             assert!(before.iter().zip(stayed).all(|(one, other)| one == other), "{name}");
@@ -690,8 +704,8 @@ mod tests {
 
     #[test]
     fn name_has_three_arbiters_or_all_nodes_if_fewer() {
-        assert_eq!(top(&nodes(0), &"x".into()), []);
-        assert_eq!(top(&nodes(2), &"x".into()).len(), 2);
-        assert_eq!(top(&nodes(4), &"x".into()).len(), 3);
+        assert_eq!(select_arbiters(&nodes(0), &"x".into()), []);
+        assert_eq!(select_arbiters(&nodes(2), &"x".into()).len(), 2);
+        assert_eq!(select_arbiters(&nodes(4), &"x".into()).len(), 3);
     }
 }

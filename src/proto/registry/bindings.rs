@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use super::claims::ClaimVote;
 use super::{
-    AfterWrite, ChangeCause, ClaimOrder, Event, HANDED_KEPT, NameChangeReason, NameOwner, Output, RELEASES_KEPT,
+    AfterWrite, ChangeCause, ClaimOrder, Event, MAX_RELEASES, MAX_TRANSFERS, NameChangeReason, NameOwner, Output,
     Registry, ScopeState,
 };
 use crate::id::{MailboxId, NodeId};
@@ -18,9 +18,9 @@ use crate::wire::services::replication::{Binding, EndReason, EntryState, Release
 pub(super) struct NameRecord {
     /// Visible bindings, at most one per node.
     pub(super) bindings: Vec<NodeBinding>,
-    shown: Option<VisibleOwner>,
+    visible_owner: Option<VisibleOwner>,
     /// Fields that only few names need.
-    rest: Option<Box<RareFields>>,
+    rare: Option<Box<RareFields>>,
 }
 
 /// A node's binding.
@@ -47,11 +47,11 @@ struct RareFields {
     /// Votes for claims, cast by this node or reported by other arbiters.
     votes: Vec<ClaimVote>,
     /// Transfer of the name to another node whose binding has not arrived.
-    handed: Option<HandedOver>,
+    transfer: Option<Transfer>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct HandedOver {
+struct Transfer {
     from: NodeId,
     version: u64,
     to: NodeId,
@@ -60,7 +60,7 @@ struct HandedOver {
 
 impl RareFields {
     fn is_empty(&self) -> bool {
-        self.released.is_none() && self.confirmed.is_empty() && self.votes.is_empty() && self.handed.is_none()
+        self.released.is_none() && self.confirmed.is_empty() && self.votes.is_empty() && self.transfer.is_none()
     }
 }
 
@@ -69,7 +69,7 @@ impl NodeBinding {
         MailboxId::new(self.owner.clone(), self.binding.serial)
     }
 
-    pub(super) fn named(&self) -> NameOwner {
+    pub(super) fn to_name_owner(&self) -> NameOwner {
         let Binding { claimed_at, tag, metadata, .. } = &*self.binding;
         NameOwner {
             mailbox_id: self.mailbox_id(),
@@ -92,44 +92,44 @@ impl NodeBinding {
 }
 
 impl NameRecord {
-    fn rest(&mut self) -> &mut RareFields {
-        self.rest.get_or_insert_default()
+    fn rare_mut(&mut self) -> &mut RareFields {
+        self.rare.get_or_insert_default()
     }
 
-    fn tidy(&mut self) {
-        self.rest.take_if(|rest| rest.is_empty());
+    fn shrink(&mut self) {
+        self.rare.take_if(|rare| rare.is_empty());
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.bindings.is_empty() && self.shown.is_none() && self.rest.is_none()
+        self.bindings.is_empty() && self.visible_owner.is_none() && self.rare.is_none()
     }
 
-    pub(super) fn of(&self, owner: &NodeId) -> Option<&NodeBinding> {
+    pub(super) fn binding_of(&self, owner: &NodeId) -> Option<&NodeBinding> {
         self.bindings.iter().find(|bound| bound.owner == *owner)
     }
 
     pub(super) fn votes(&self) -> &[ClaimVote] {
-        self.rest.as_ref().map_or(&[], |rest| &rest.votes)
+        self.rare.as_ref().map_or(&[], |rare| &rare.votes)
     }
 
     pub(super) fn votes_mut(&mut self) -> &mut [ClaimVote] {
-        self.rest.as_mut().map_or(&mut [], |rest| &mut rest.votes)
+        self.rare.as_mut().map_or(&mut [], |rare| &mut rare.votes)
     }
 
     pub(super) fn add_vote(&mut self, vote: ClaimVote) {
-        self.rest().votes.push(vote);
+        self.rare_mut().votes.push(vote);
     }
 
     /// Removes and returns the votes for which the predicate holds.
-    pub(super) fn take_votes(&mut self, mut is_over: impl FnMut(&ClaimVote) -> bool) -> Vec<ClaimVote> {
-        let Some(rest) = &mut self.rest else { return Vec::new() };
-        let taken = rest.votes.extract_if(.., |vote| is_over(vote)).collect();
-        self.tidy();
+    pub(super) fn take_votes(&mut self, mut should_remove: impl FnMut(&ClaimVote) -> bool) -> Vec<ClaimVote> {
+        let Some(rare) = &mut self.rare else { return Vec::new() };
+        let taken = rare.votes.extract_if(.., |vote| should_remove(vote)).collect();
+        self.shrink();
         taken
     }
 
     pub(super) fn released(&self) -> Option<ReleaseProof> {
-        self.rest.as_ref()?.released.clone()
+        self.rare.as_ref()?.released.clone()
     }
 
     /// Records that an owner no longer has the name, as of that version of its log.
@@ -137,15 +137,15 @@ impl NameRecord {
         if !self.bindings.iter().any(|bound| bound.is_released_by(&after)) {
             return;
         }
-        let confirmed = &mut self.rest().confirmed;
+        let confirmed = &mut self.rare_mut().confirmed;
         confirmed.retain(|known| known.owner != after.owner);
         confirmed.push(after);
     }
 
     /// Returns the bindings that their owners have not released. Only the owner itself can confirm a release.
-    pub(super) fn valid(&self) -> impl Iterator<Item = &NodeBinding> {
+    pub(super) fn valid_bindings(&self) -> impl Iterator<Item = &NodeBinding> {
         self.bindings.iter().filter(|bound| {
-            let mut confirmed = self.rest.iter().flat_map(|rest| &rest.confirmed);
+            let mut confirmed = self.rare.iter().flat_map(|rare| &rare.confirmed);
             !confirmed.any(|after| bound.is_released_by(after))
         })
     }
@@ -153,8 +153,8 @@ impl NameRecord {
     /// Returns the winning binding. This node's binding replaces the one whose release the arbiters reported with the
     /// grant.
     pub(super) fn winner(&self, rule: &ClaimOrder, own: &NodeId) -> Option<&NodeBinding> {
-        let after = self.of(own).and_then(|own| own.binding.after.as_ref());
-        let valid = self.valid().filter(|bound| after.is_none_or(|after| !bound.is_released_by(after)));
+        let after = self.binding_of(own).and_then(|own| own.binding.after.as_ref());
+        let valid = self.valid_bindings().filter(|bound| after.is_none_or(|after| !bound.is_released_by(after)));
         valid.reduce(|one, other| if rule.wins_over(other, one) { other } else { one })
     }
 }
@@ -186,25 +186,25 @@ impl ScopeState {
     }
 
     /// Removes the record of a name if it is empty.
-    pub(super) fn tidy(&mut self, name: &Text) {
+    pub(super) fn remove_if_empty(&mut self, name: &Text) {
         if self.names.get(name).is_some_and(NameRecord::is_empty) {
             self.names.remove(name);
         }
     }
 
     fn remember_release(&mut self, name: &Text, after: ReleaseProof) {
-        let rest = self.entry(name).rest();
-        if rest.released.replace(after).is_none() {
+        let rare = self.entry(name).rare_mut();
+        if rare.released.replace(after).is_none() {
             self.released.push_back(name.clone());
         }
-        while self.released.len() > RELEASES_KEPT {
+        while self.released.len() > MAX_RELEASES {
             let Some(oldest) = self.released.pop_front() else { return };
             if let Some(entry) = self.names.get_mut(&oldest) {
-                if let Some(rest) = &mut entry.rest {
-                    rest.released = None;
+                if let Some(rare) = &mut entry.rare {
+                    rare.released = None;
                 }
-                entry.tidy();
-                self.tidy(&oldest);
+                entry.shrink();
+                self.remove_if_empty(&oldest);
             }
         }
     }
@@ -219,29 +219,29 @@ impl Registry {
         owner: NodeId,
         version: u64,
         state: Option<EntryState>,
-        why: ChangeCause,
+        cause: ChangeCause,
         now: Instant,
     ) {
         if let Some(EntryState::Bound(binding)) = &state {
             self.advance_clock(binding.claimed_at, now);
         }
-        let Some(this) = self.scopes.get_mut(scope) else { return };
+        let Some(scope_state) = self.scopes.get_mut(scope) else { return };
         let is_own = owner == self.id;
         if is_own {
-            this.own_version = this.own_version.max(version);
+            scope_state.own_version = scope_state.own_version.max(version);
         }
-        let entry = this.names.entry(name.clone()).or_default();
+        let entry = scope_state.names.entry(name.clone()).or_default();
         let old = entry.bindings.iter().position(|bound| bound.owner == owner);
-        let old = old.map(|place| entry.bindings.remove(place));
-        if let Some(rest) = &mut entry.rest {
-            if rest.handed.take_if(|handed| handed.from == owner || handed.to == owner).is_some() {
-                this.handed.remove(name);
+        let old = old.map(|index| entry.bindings.remove(index));
+        if let Some(rare) = &mut entry.rare {
+            if rare.transfer.take_if(|transfer| transfer.from == owner || transfer.to == owner).is_some() {
+                scope_state.in_transfer.remove(name);
             }
             // A later binding in the same log is a new one, which the release does not cover.
             let is_bound = matches!(state, Some(EntryState::Bound(_)));
-            rest.confirmed.retain(|after| after.owner != owner || is_bound && after.version >= version);
+            rare.confirmed.retain(|after| after.owner != owner || is_bound && after.version >= version);
         }
-        let reason = match (&state, why) {
+        let reason = match (&state, cause) {
             (Some(EntryState::Bound(_)), ChangeCause::Written) => NameChangeReason::Registered,
             (Some(EntryState::Bound(_)), _) => NameChangeReason::Synced,
             (Some(EntryState::Gone(EndReason::Closed)), _) => NameChangeReason::MailboxClosed,
@@ -255,7 +255,7 @@ impl Registry {
             Some(EntryState::Bound(binding)) => {
                 for vote in entry.votes_mut().iter_mut().filter(|vote| vote.claim_id.node == owner) {
                     if vote.serial == binding.serial || vote.claimed_at <= binding.claimed_at {
-                        self.shares.remove(vote, &self.id);
+                        self.quotas.remove_vote(vote, &self.id);
                         vote.is_bound = true;
                     }
                 }
@@ -263,20 +263,20 @@ impl Registry {
             }
             Some(EntryState::Gone(ended)) => {
                 if let EndReason::Replaced { by, old } = ended
-                    && entry.of(by).is_none()
+                    && entry.binding_of(by).is_none()
                     && (self.live.contains(by) || *by == self.id)
-                    && (is_own || this.handed.len() < HANDED_KEPT)
+                    && (is_own || scope_state.in_transfer.len() < MAX_TRANSFERS)
                 {
                     let (from, to, old) = (owner.clone(), by.clone(), old.clone());
-                    entry.rest().handed = Some(HandedOver { from, version, to, old });
-                    this.handed.insert(name.clone());
+                    entry.rare_mut().transfer = Some(Transfer { from, version, to, old });
+                    scope_state.in_transfer.insert(name.clone());
                 }
-                this.remember_release(name, ReleaseProof { owner: owner.clone(), version });
+                scope_state.remember_release(name, ReleaseProof { owner: owner.clone(), version });
             }
             Some(_) | None => {}
         }
         // A vote is kept after the binding arrives, because a new arbiter may not have received the binding yet.
-        if !matches!(state, Some(EntryState::Bound(_))) || self.votes > self.params.max_claims / 2 {
+        if !matches!(state, Some(EntryState::Bound(_))) || self.vote_count > self.params.max_claims / 2 {
             self.drop_votes(scope, name, |vote| vote.is_bound && vote.claim_id.node == owner);
         }
         if is_own {
@@ -294,7 +294,7 @@ impl Registry {
     /// one.
     fn notify_former_owner(&mut self, scope: &Text, name: &Text, serial: u64) {
         if self.own_binding(scope, name).is_none_or(|own| own.binding.serial != serial) {
-            self.event(Event::RegistrationEnded { scope: scope.clone(), name: name.clone(), serial });
+            self.emit(Event::RegistrationEnded { scope: scope.clone(), name: name.clone(), serial });
         }
     }
 
@@ -303,64 +303,69 @@ impl Registry {
         let key = (scope.clone(), name.clone());
         if let Some(old) = old {
             let serial = old.binding.serial;
-            if let Some(names) = self.own.get_mut(&serial) {
+            if let Some(names) = self.own_names.get_mut(&serial) {
                 names.remove(&key);
                 if names.is_empty() {
-                    self.own.remove(&serial);
+                    self.own_names.remove(&serial);
                 }
             }
             self.own_count -= 1;
         }
         if let Some(own) = self.own_binding(scope, name) {
-            self.own.entry(own.binding.serial).or_default().insert(key);
+            self.own_names.entry(own.binding.serial).or_default().insert(key);
             self.own_count += 1;
         }
     }
 
     pub(super) fn own_binding(&self, scope: &Text, name: &Text) -> Option<NodeBinding> {
-        self.scopes.get(scope)?.names.get(name)?.of(&self.id).cloned()
+        self.scopes.get(scope)?.names.get(name)?.binding_of(&self.id).cloned()
     }
 
     /// Returns the visible owner of a name.
-    pub(super) fn shown(&self, scope: &Text, name: &Text) -> Option<MailboxId> {
-        let shown = self.scopes.get(scope)?.names.get(name)?.shown.as_ref()?;
-        Some(MailboxId::new(shown.owner.clone(), shown.serial))
+    pub(super) fn visible_owner(&self, scope: &Text, name: &Text) -> Option<MailboxId> {
+        let visible_owner = self.scopes.get(scope)?.names.get(name)?.visible_owner.as_ref()?;
+        Some(MailboxId::new(visible_owner.owner.clone(), visible_owner.serial))
     }
 
     /// Updates the visible owner of a name and reports a change.
     pub(super) fn update_visible_owner(&mut self, scope: &Text, name: &Text, reason: NameChangeReason) {
-        let Some(this) = self.scopes.get_mut(scope) else { return };
-        let Some(entry) = this.names.get_mut(name) else { return };
+        let Some(scope_state) = self.scopes.get_mut(scope) else { return };
+        let Some(entry) = scope_state.names.get_mut(name) else { return };
         let winner = entry.winner(self.params.rules.of(name).unwrap_or(&self.params.rule), &self.id).cloned();
-        let handed = entry.rest.as_ref().and_then(|rest| rest.handed.as_ref());
-        let from_hand = handed.map(|handed| NodeBinding {
-            owner: handed.from.clone(),
-            version: handed.version,
-            binding: handed.old.clone(),
+        let transfer = entry.rare.as_ref().and_then(|rare| rare.transfer.as_ref());
+        let transferred = transfer.map(|transfer| NodeBinding {
+            owner: transfer.from.clone(),
+            version: transfer.version,
+            binding: transfer.old.clone(),
         });
-        let bound = winner.or(from_hand);
+        let bound = winner.or(transferred);
         let next = bound.as_ref().map(|bound| VisibleOwner {
             owner: bound.owner.clone(),
             serial: bound.binding.serial,
             version: bound.version,
         });
-        let was = std::mem::replace(&mut entry.shown, next.clone());
-        let reason = match (&was, &next) {
-            (None, None) => return self.tidy_name(scope, name),
-            (Some(was), Some(is)) if was.owner == is.owner && was.serial == is.serial => {
+        let old_owner = std::mem::replace(&mut entry.visible_owner, next.clone());
+        let reason = match (&old_owner, &next) {
+            (None, None) => return self.prune_name(scope, name),
+            (Some(old_owner), Some(new_owner))
+                if old_owner.owner == new_owner.owner && old_owner.serial == new_owner.serial =>
+            {
                 // The mailbox is the same: the name is being transferred but still visible, or its metadata changed.
-                if was.version == is.version || bound.as_ref().is_some_and(|bound| entry.of(&bound.owner).is_none()) {
+                if old_owner.version == new_owner.version
+                    || bound.as_ref().is_some_and(|bound| entry.binding_of(&bound.owner).is_none())
+                {
                     return;
                 }
                 NameChangeReason::Updated
             }
-            (Some(was), Some(is)) => {
-                let is_rival = entry.of(&was.owner).is_some();
+            (Some(old_owner), Some(new_owner)) => {
+                let is_rival = entry.binding_of(&old_owner.owner).is_some();
                 let after = bound.as_ref().and_then(|bound| bound.binding.after.as_ref());
                 // The old owner may have claimed the name again after the release that this claim follows. That is a
                 // conflict.
-                let follows = after.is_some_and(|after| after.owner == was.owner && after.version >= was.version);
-                if was.owner == is.owner || follows {
+                let follows =
+                    after.is_some_and(|after| after.owner == old_owner.owner && after.version >= old_owner.version);
+                if old_owner.owner == new_owner.owner || follows {
                     NameChangeReason::Replaced
                 } else if is_rival || reason == NameChangeReason::Conflict {
                     NameChangeReason::Conflict
@@ -370,41 +375,41 @@ impl Registry {
             }
             _ => reason,
         };
-        self.event(Event::NameChanged {
+        self.emit(Event::NameChanged {
             scope: scope.clone(),
             name: name.clone(),
-            owner: bound.as_ref().map(NodeBinding::named),
+            owner: bound.as_ref().map(NodeBinding::to_name_owner),
             reason,
         });
-        self.tidy_name(scope, name);
+        self.prune_name(scope, name);
     }
 
-    pub(super) fn tidy_name(&mut self, scope: &Text, name: &Text) {
-        if let Some(this) = self.scopes.get_mut(scope) {
-            if let Some(entry) = this.names.get_mut(name) {
-                entry.tidy();
+    pub(super) fn prune_name(&mut self, scope: &Text, name: &Text) {
+        if let Some(scope_state) = self.scopes.get_mut(scope) {
+            if let Some(entry) = scope_state.names.get_mut(name) {
+                entry.shrink();
             }
-            this.tidy(name);
+            scope_state.remove_if_empty(name);
         }
     }
 
     /// Removes the transfers from or to a node that has ended. Their names have no owner until they are claimed again.
-    pub(super) fn refresh_handed(&mut self, scope: &Text, node: &NodeId) {
-        let Some(this) = self.scopes.get_mut(scope) else { return };
-        for name in this.handed.clone() {
-            let Some(this) = self.scopes.get_mut(scope) else { return };
-            let rest = this.names.get_mut(&name).and_then(|entry| entry.rest.as_mut());
-            let concerns = |handed: &HandedOver| handed.to == *node || handed.from == *node;
-            let Some(rest) = rest.filter(|rest| rest.handed.as_ref().is_some_and(concerns)) else {
+    pub(super) fn cancel_transfers(&mut self, scope: &Text, node: &NodeId) {
+        let Some(scope_state) = self.scopes.get_mut(scope) else { return };
+        for name in scope_state.in_transfer.clone() {
+            let Some(scope_state) = self.scopes.get_mut(scope) else { return };
+            let rare = scope_state.names.get_mut(&name).and_then(|entry| entry.rare.as_mut());
+            let involves_node = |transfer: &Transfer| transfer.to == *node || transfer.from == *node;
+            let Some(rare) = rare.filter(|rare| rare.transfer.as_ref().is_some_and(involves_node)) else {
                 continue;
             };
-            if rest.handed.take().is_some_and(|handed| handed.from == self.id) {
+            if rare.transfer.take().is_some_and(|transfer| transfer.from == self.id) {
                 // Publish the release, because some nodes may still consider the new owner alive.
                 let withdrawn = EntryState::Gone(EndReason::Unregistered);
                 self.outputs.push_back(Output::Write { scope: scope.clone(), name: name.clone(), state: withdrawn });
                 self.writes.push_back((scope.clone(), name.clone(), AfterWrite::Nothing));
             }
-            this.handed.remove(&name);
+            scope_state.in_transfer.remove(&name);
             self.update_visible_owner(scope, &name, NameChangeReason::NodeDead);
         }
     }
@@ -412,20 +417,20 @@ impl Registry {
 
 impl Registry {
     /// Returns the log version of a transfer to that node, and the timestamp of the transferred claim.
-    pub(super) fn handed_to(&self, scope: &Text, name: &Text, old: &MailboxId, to: &NodeId) -> Option<(u64, u64)> {
-        let handed = self.scopes.get(scope)?.names.get(name)?.rest.as_ref()?.handed.as_ref()?;
-        let is_it = handed.from == *old.node() && handed.to == *to && handed.old.serial == old.serial();
-        is_it.then_some((handed.version, handed.old.claimed_at))
+    pub(super) fn transfer_to(&self, scope: &Text, name: &Text, old: &MailboxId, to: &NodeId) -> Option<(u64, u64)> {
+        let transfer = self.scopes.get(scope)?.names.get(name)?.rare.as_ref()?.transfer.as_ref()?;
+        let is_match = transfer.from == *old.node() && transfer.to == *to && transfer.old.serial == old.serial();
+        is_match.then_some((transfer.version, transfer.old.claimed_at))
     }
 
     /// Returns the names that this mailbox has transferred and whose new binding has not arrived.
-    pub(super) fn handed_by(&self, serial: u64) -> Vec<(Text, Text)> {
+    pub(super) fn transfers_of(&self, serial: u64) -> Vec<(Text, Text)> {
         let mut found = Vec::new();
-        for (scope, this) in &self.scopes {
-            for name in &this.handed {
-                let rest = this.names.get(name).and_then(|entry| entry.rest.as_ref());
-                let handed = rest.and_then(|rest| rest.handed.as_ref());
-                if handed.is_some_and(|handed| handed.from == self.id && handed.old.serial == serial) {
+        for (scope, scope_state) in &self.scopes {
+            for name in &scope_state.in_transfer {
+                let rare = scope_state.names.get(name).and_then(|entry| entry.rare.as_ref());
+                let transfer = rare.and_then(|rare| rare.transfer.as_ref());
+                if transfer.is_some_and(|transfer| transfer.from == self.id && transfer.old.serial == serial) {
                     found.push((scope.clone(), name.clone()));
                 }
             }

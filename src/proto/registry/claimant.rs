@@ -28,7 +28,7 @@ pub(super) struct PendingClaim {
     /// Number of times that a coordinator has postponed the claim.
     postponements: u32,
     /// Whether an arbiter has named an owner that this node does not see.
-    is_doubtful: bool,
+    has_unverified_owner: bool,
 }
 
 /// Request of a handle: registers a name for a mailbox of this node.
@@ -47,7 +47,7 @@ pub(crate) struct ClaimRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ClaimStage {
     /// A coordinator is deciding: the peer that received the request with this number, or this node if `None`.
-    Asked(Option<u64>),
+    Sent(Option<u64>),
     /// The coordinator is being dialled.
     Dialling(NodeId),
     /// The claim waits for its next attempt.
@@ -71,7 +71,7 @@ impl PendingClaim {
             stage: ClaimStage::Waiting,
             unresponsive_arbiters: Vec::new(),
             postponements: 0,
-            is_doubtful: false,
+            has_unverified_owner: false,
         }
     }
 
@@ -84,13 +84,13 @@ impl Registry {
     pub(super) fn register(&mut self, id: RequestId, claim: PendingClaim, now: Instant) {
         let ClaimRequest { scope, name, replacing, .. } = &claim.request;
         if !self.scopes.contains_key(scope) {
-            return self.done(id, Err(RegistryError::NotInScope(scope.to_string())));
+            return self.complete(id, Err(RegistryError::NotInScope(scope.to_string())));
         }
         if self.is_leaving {
-            return self.done(id, Err(RegistryError::Shutdown));
+            return self.complete(id, Err(RegistryError::Shutdown));
         }
         if !self.is_ready {
-            return self.done(id, Err(RegistryError::NotReady));
+            return self.complete(id, Err(RegistryError::NotReady));
         }
         match (replacing, self.own_binding(scope, name)) {
             (Some(old), own) if *old.node() == self.id => {
@@ -99,15 +99,15 @@ impl Registry {
                         let claimed_at = own.binding.claimed_at;
                         self.bind(id, &claim.request, claimed_at, own.binding.after.clone());
                     }
-                    Some(own) => self.done(id, Err(RegistryError::NotOwner { owner: Some(own.mailbox_id()) })),
-                    None => self.done(id, Err(RegistryError::NotOwner { owner: self.owner(scope, name) })),
+                    Some(own) => self.complete(id, Err(RegistryError::NotOwner { owner: Some(own.mailbox_id()) })),
+                    None => self.complete(id, Err(RegistryError::NotOwner { owner: self.owner(scope, name) })),
                 };
             }
             (_, Some(own)) => return self.complete_as_owner(id, &claim.request, &own),
             (_, None) => {}
         }
         if self.own_count + self.claims.len() >= self.params.max_names {
-            return self.done(id, Err(RegistryError::LimitReached { max: self.params.max_names }));
+            return self.complete(id, Err(RegistryError::LimitReached { max: self.params.max_names }));
         }
         self.counters.claims += 1;
         self.timers.insert((claim.deadline, Timer::Deadline(id)));
@@ -119,20 +119,20 @@ impl Registry {
     fn attempt(&mut self, id: RequestId, now: Instant) {
         let Some(claim) = self.claims.get(&id) else { return };
         let ClaimRequest { scope, name, serial, replacing, .. } = &claim.request;
-        let Some(this) = self.scopes.get(scope) else { return };
-        let arbiters = this.arbiters.of(name);
+        let Some(scope_state) = self.scopes.get(scope) else { return };
+        let arbiters = scope_state.arbiters.for_name(name);
         let others = || arbiters.iter().filter(|node| !claim.unresponsive_arbiters.contains(node));
         // Prefer other arbiters while this node waits for a handover.
-        let decides = |node: &&NodeId| **node != self.id || this.arbiters.holds(&self.id, name);
-        let target = others().find(decides).or_else(|| others().next()).cloned();
+        let can_decide = |node: &&NodeId| **node != self.id || scope_state.arbiters.can_decide(&self.id, name);
+        let target = others().find(can_decide).or_else(|| others().next()).cloned();
         let Some(target) = target else {
             // No arbiter is known or responsive. Try all of them again after a pause.
             let name = name.clone();
             if let Some(claim) = self.claims.get_mut(&id) {
                 claim.unresponsive_arbiters.clear();
             }
-            self.meet_arbiters(&name);
-            return self.pause(id, now);
+            self.dial_likely_arbiters(&name);
+            return self.retry_later(id, now);
         };
         let mut request = Claim {
             scope: scope.clone(),
@@ -143,7 +143,7 @@ impl Registry {
             has_voted: true,
         };
         if target == self.id {
-            self.set_stage(id, ClaimStage::Asked(None));
+            self.set_stage(id, ClaimStage::Sent(None));
             return self.coordinate(ReceivedClaim::new(Claimant::Own(id), self.id.clone(), request), now);
         }
         if !self.peers.contains(&target) {
@@ -155,7 +155,7 @@ impl Registry {
         request.has_voted = arbiters.contains(&self.id) && self.vote_for_own(id, now);
         let (request, due) = (RegistryRequest::Claim(request), now + self.params.arbiter_timeout);
         let number = self.send_request(&target, RequestPurpose::Claim(id), request, due);
-        self.set_stage(id, ClaimStage::Asked(Some(number)));
+        self.set_stage(id, ClaimStage::Sent(Some(number)));
     }
 
     fn set_stage(&mut self, id: RequestId, stage: ClaimStage) {
@@ -164,10 +164,10 @@ impl Registry {
         }
     }
 
-    fn pause(&mut self, id: RequestId, now: Instant) {
+    fn retry_later(&mut self, id: RequestId, now: Instant) {
         self.set_stage(id, ClaimStage::Waiting);
-        let pause = RETRY_DELAY.mul_f64(1.0 + self.rng.f64());
-        self.retry_at(id, now + pause);
+        let delay = RETRY_DELAY.mul_f64(1.0 + self.rng.f64());
+        self.retry_at(id, now + delay);
     }
 
     fn retry_at(&mut self, id: RequestId, due: Instant) {
@@ -189,7 +189,7 @@ impl Registry {
     }
 
     /// Continues everything that waited for a session with this peer.
-    pub(super) fn on_session_up(&mut self, peer: &NodeId, now: Instant) {
+    pub(super) fn resume_for_peer(&mut self, peer: &NodeId, now: Instant) {
         let waiting = self.claims.iter().filter(|(_, claim)| claim.stage == ClaimStage::Dialling(peer.clone()));
         let waiting: Vec<RequestId> = waiting.map(|(id, _)| *id).collect();
         waiting.into_iter().for_each(|id| self.attempt(id, now));
@@ -199,13 +199,13 @@ impl Registry {
     }
 
     /// Handles a coordinator that does not respond or cannot be reached.
-    pub(super) fn next_coordinator(&mut self, id: RequestId, request: Option<NodeId>, now: Instant) {
+    pub(super) fn next_coordinator(&mut self, id: RequestId, coordinator: Option<NodeId>, now: Instant) {
         let Some(claim) = self.claims.get_mut(&id) else { return };
         let dialled = match &claim.stage {
             ClaimStage::Dialling(node) => Some(node.clone()),
             _ => None,
         };
-        claim.unresponsive_arbiters.extend(request.or(dialled));
+        claim.unresponsive_arbiters.extend(coordinator.or(dialled));
         self.attempt(id, now);
     }
 
@@ -216,7 +216,7 @@ impl Registry {
         let Some(claim) = self.claims.get_mut(&id) else { return };
         claim.unresponsive_arbiters.retain(|node| node != from);
         match response {
-            RegistryResponse::Granted { .. } if is_writing => self.pause(id, now),
+            RegistryResponse::Granted { .. } if is_writing => self.retry_later(id, now),
             RegistryResponse::Granted { claimed_at, after } => {
                 let Some(claim) = self.claims.remove(&id) else { return };
                 self.advance_clock(claimed_at, now);
@@ -227,7 +227,7 @@ impl Registry {
                         self.complete_as_owner(id, &claim.request, &own);
                     }
                     None => {
-                        self.forget_timers(id, &claim);
+                        self.cancel_timers(id, &claim);
                         self.bind(id, &claim.request, claimed_at, after);
                     }
                 }
@@ -239,9 +239,11 @@ impl Registry {
                 }
                 // An arbiter may be wrong or malicious, so ask another one as well.
                 let (scope, name) = (claim.request.scope.clone(), claim.request.name.clone());
-                let is_seen = *from == self.id || self.shown(&scope, &name).as_ref() == Some(&owner);
-                if let Some(claim) = self.claims.get_mut(&id).filter(|claim| !is_seen && !claim.is_doubtful) {
-                    claim.is_doubtful = true;
+                let is_verified = *from == self.id || self.visible_owner(&scope, &name).as_ref() == Some(&owner);
+                if let Some(claim) =
+                    self.claims.get_mut(&id).filter(|claim| !is_verified && !claim.has_unverified_owner)
+                {
+                    claim.has_unverified_owner = true;
                     claim.unresponsive_arbiters.push(from.clone());
                     self.withdraw_own_vote(id);
                     return self.attempt(id, now);
@@ -259,15 +261,15 @@ impl Registry {
                 claim.unresponsive_arbiters.push(from.clone());
                 // The peer may know other arbiters than this node does.
                 let name = claim.request.name.clone();
-                self.meet_arbiters(&name);
-                self.pause(id, now);
+                self.dial_likely_arbiters(&name);
+                self.retry_later(id, now);
             }
             RegistryResponse::Retry => self.postpone(id, from, now),
             _ => {
                 claim.unresponsive_arbiters.push(from.clone());
                 self.counters.malformed += 1;
-                self.outputs.push_back(Output::Broken { peer: from.clone() });
-                self.pause(id, now);
+                self.outputs.push_back(Output::Violation { peer: from.clone() });
+                self.retry_later(id, now);
             }
         }
     }
@@ -281,7 +283,7 @@ impl Registry {
                 claim.unresponsive_arbiters.push(from.clone());
             }
         }
-        self.pause(id, now);
+        self.retry_later(id, now);
     }
 
     /// Completes a claim for a name that this node already owns.
@@ -295,7 +297,7 @@ impl Registry {
             None => Err(RegistryError::Taken { owner: own.mailbox_id(), is_confirmed: true }),
             Some(_) => Err(RegistryError::NotOwner { owner: Some(own.mailbox_id()) }),
         };
-        self.done(id, result);
+        self.complete(id, result);
     }
 
     /// Publishes the binding in this node's log.
@@ -308,13 +310,13 @@ impl Registry {
 
     /// Fails a request.
     pub(super) fn fail(&mut self, id: RequestId, error: RegistryError, now: Instant) {
-        if self.end(id, now) {
-            self.done(id, Err(error));
+        if self.remove_request(id, now) {
+            self.complete(id, Err(error));
         }
     }
 
-    /// Fails a request without a decision.
-    pub(super) fn refuse_late(&mut self, id: RequestId, now: Instant) {
+    /// Fails a request with a timeout error. The request may still have taken effect.
+    pub(super) fn fail_with_timeout(&mut self, id: RequestId, now: Instant) {
         let claim = self.claims.get(&id).map(|claim| claim.request.timeout);
         let timeout = claim.or_else(|| self.owner_requests.get(&id).map(|request| request.timeout));
         self.fail(id, RegistryError::Timeout(timeout.unwrap_or_default()), now);
@@ -322,20 +324,18 @@ impl Registry {
 
     /// Cancels a request whose caller no longer waits for it.
     pub(super) fn cancel(&mut self, id: RequestId, now: Instant) {
-        self.end(id, now);
+        self.remove_request(id, now);
     }
 
-    fn end(&mut self, id: RequestId, now: Instant) -> bool {
-        let was_asked = self.forget_owner_request(id);
-        if !self.claims.contains_key(&id) {
-            return was_asked;
-        }
-        let Some(claim) = self.claims.remove(&id) else { return was_asked };
+    /// Removes a claim or a request to an owner. Returns whether it was pending.
+    fn remove_request(&mut self, id: RequestId, now: Instant) -> bool {
+        let was_owner_request = self.forget_owner_request(id);
+        let Some(claim) = self.claims.remove(&id) else { return was_owner_request };
         self.withdraw_claim(id, &claim, now);
         true
     }
 
-    fn forget_timers(&mut self, id: RequestId, claim: &PendingClaim) {
+    fn cancel_timers(&mut self, id: RequestId, claim: &PendingClaim) {
         self.timers.remove(&(claim.deadline, Timer::Deadline(id)));
         if let Some(retry) = claim.retry {
             self.timers.remove(&(retry, Timer::Retry(id)));
@@ -344,22 +344,24 @@ impl Registry {
 
     /// Removes all state of a claim that was not bound.
     fn withdraw_claim(&mut self, id: RequestId, claim: &PendingClaim, now: Instant) {
-        self.forget_timers(id, claim);
+        self.cancel_timers(id, claim);
         let claim_id = ClaimId { node: self.id.clone(), number: claim.number };
         // Otherwise the votes of the arbiters, including this node, would block the name until they expire.
         let ClaimRequest { scope, name, .. } = &claim.request;
         self.withdraw_votes(scope, name, &claim_id);
         let own = self.id.clone();
         self.on_withdrawal(&own, scope, name, &claim_id, now);
-        if let ClaimStage::Asked(Some(number)) = claim.stage {
+        if let ClaimStage::Sent(Some(number)) = claim.stage {
             self.cancel_request(number);
         }
     }
 
     /// Notifies all arbiters that the claim has ended.
     pub(super) fn withdraw_votes(&mut self, scope: &Text, name: &Text, claim_id: &ClaimId) {
-        let Some(this) = self.scopes.get(scope) else { return };
-        for peer in this.arbiters.of(name).into_iter().filter(|peer| self.peers.contains(peer)).collect::<Vec<_>>() {
+        let Some(scope_state) = self.scopes.get(scope) else { return };
+        for peer in
+            scope_state.arbiters.for_name(name).into_iter().filter(|peer| self.peers.contains(peer)).collect::<Vec<_>>()
+        {
             let (scope, name, claim_id) = (scope.clone(), name.clone(), claim_id.clone());
             let frame = Frame::Withdraw { scope, name, claim_id, clock: self.clock };
             self.outputs.push_back(Output::Send { to: peer, frame });
@@ -371,7 +373,7 @@ impl Registry {
         let Some(claim) = self.claims.get(&id) else { return false };
         let ClaimRequest { scope, name, serial, replacing, .. } = claim.request.clone();
         let claim_id = ClaimId { node: self.id.clone(), number: claim.number };
-        if !self.holds(&scope, &name) {
+        if !self.can_decide(&scope, &name) {
             return false;
         }
         let (claimed_at, own) = (self.tick(now), self.id.clone());
@@ -392,11 +394,11 @@ impl Registry {
 
     /// Releases the names and cancels the claims of a mailbox that has closed.
     pub(super) fn on_mailbox_closed(&mut self, serial: u64, now: Instant) {
-        let names: Vec<_> = self.own.get(&serial).into_iter().flatten().cloned().collect();
+        let names: Vec<_> = self.own_names.get(&serial).into_iter().flatten().cloned().collect();
         for (scope, name) in names {
             self.write(&scope, &name, EntryState::Gone(EndReason::Closed), AfterWrite::Nothing);
         }
-        self.handed_over_closed(serial);
+        self.end_transfers_of(serial);
         let claims = self.claims.iter().filter(|(_, claim)| claim.request.serial == serial).map(|(id, _)| *id);
         let claims: Vec<RequestId> = claims.collect();
         let mailbox = MailboxId::new(self.id.clone(), serial);
@@ -406,7 +408,7 @@ impl Registry {
     /// Releases all names and claims, because this node is leaving.
     pub(super) fn withdraw(&mut self, now: Instant) {
         self.is_leaving = true;
-        let names: Vec<_> = self.own.values().flatten().cloned().collect();
+        let names: Vec<_> = self.own_names.values().flatten().cloned().collect();
         for (scope, name) in names {
             self.write(&scope, &name, EntryState::Gone(EndReason::Left), AfterWrite::Nothing);
         }

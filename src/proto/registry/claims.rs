@@ -42,7 +42,7 @@ impl ReceivedClaim {
     }
 }
 
-/// A vote that this node gave.
+/// A vote that this node cast, or that another arbiter reported during a handover.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ClaimVote {
     pub(super) claim_id: ClaimId,
@@ -62,12 +62,12 @@ pub(super) struct ClaimVote {
 impl ClaimVote {
     /// Returns whether the claim has ended. A later claim of the same mailbox has a higher timestamp, because its
     /// node's clock has advanced.
-    pub(super) fn is_expired(&self, spent: &ExpiredClaim) -> bool {
-        let ExpiredClaim { mailbox, time } = spent;
+    pub(super) fn is_expired(&self, expired: &ExpiredClaim) -> bool {
+        let ExpiredClaim { mailbox, time } = expired;
         self.claim_id.node == *mailbox.node() && self.serial == mailbox.serial() && self.claimed_at <= *time
     }
 
-    /// Returns the node whose share the vote counts against: the claimant if this node coordinates its claim.
+    /// Returns the node whose quota the vote counts against: the claimant if this node coordinates its claim.
     pub(super) fn requester(&self, own: &NodeId) -> &NodeId {
         if self.by == *own { &self.claim_id.node } else { &self.by }
     }

@@ -17,7 +17,7 @@ use crate::wire::services::replication::{EndReason, EntryState, ReleaseProof};
 
 /// A conflict that waits for the resolver.
 #[derive(Debug)]
-pub(super) struct OpenConflict {
+pub(super) struct PendingConflict {
     scope: Text,
     name: Text,
     serial: u64,
@@ -30,23 +30,25 @@ pub(super) struct OpenConflict {
 impl Registry {
     /// Challenges the node of an older binding, repeatedly until the conflict is settled.
     pub(super) fn check_for_older_claim(&mut self, scope: &Text, name: &Text, now: Instant) {
-        let is_open = |request: &super::PendingRequest| match &request.purpose {
-            RequestPurpose::Challenge { scope: of, name: about, .. } => of == scope && about == name,
+        let is_pending_challenge = |request: &super::PendingRequest| match &request.purpose {
+            RequestPurpose::Challenge { scope: other_scope, name: other_name, .. } => {
+                other_scope == scope && other_name == name
+            }
             _ => false,
         };
-        if self.older_rival(scope, name).is_some() && !self.requests.values().any(is_open) {
+        if self.older_rival(scope, name).is_some() && !self.requests.values().any(is_pending_challenge) {
             self.challenge(scope, name, now);
         }
     }
 
-    /// Returns the oldest binding that is older than this node's own.
+    /// Returns this node's binding and the oldest binding of the name, if that belongs to another node.
     fn older_rival(&self, scope: &Text, name: &Text) -> Option<(NodeBinding, NodeBinding)> {
         let entry = self.scopes.get(scope)?.names.get(name)?;
         if entry.bindings.len() < 2 {
             return None;
         }
-        let own = entry.valid().find(|bound| bound.owner == self.id)?;
-        let rival = entry.valid().min_by_key(|bound| bound.age())?;
+        let own = entry.valid_bindings().find(|bound| bound.owner == self.id)?;
+        let rival = entry.valid_bindings().min_by_key(|bound| bound.age())?;
         (rival.owner != self.id).then(|| (own.clone(), rival.clone()))
     }
 
@@ -63,7 +65,7 @@ impl Registry {
                 return;
             }
         }
-        self.counters.conflicts += 1;
+        self.counters.challenges += 1;
         let request = RegistryRequest::Challenge {
             scope: scope.clone(),
             name: name.clone(),
@@ -85,7 +87,7 @@ impl Registry {
     }
 
     /// Returns a peer that may be able to reach a node without a session.
-    pub(super) fn third_node(&mut self, to: &NodeId) -> Option<NodeId> {
+    pub(super) fn pick_forwarder(&mut self, to: &NodeId) -> Option<NodeId> {
         let others = self.peers.iter().filter(|peer| *peer != to && self.live.contains(peer));
         let others: Vec<&NodeId> = others.collect();
         (!others.is_empty()).then(|| others[self.rng.usize(..others.len())].clone())
@@ -112,7 +114,7 @@ impl Registry {
         if self.peers.contains(&from) || !self.live.contains(&from) {
             return;
         }
-        let is_credible = match &frame {
+        let is_valid = match &frame {
             Frame::Request { request: RegistryRequest::Challenge { contender, .. }, .. } => *contender.node() == from,
             Frame::Response { number, .. } => self
                 .requests
@@ -120,7 +122,7 @@ impl Registry {
                 .is_some_and(|request| request.to == from && request.via.as_ref() == Some(&via)),
             _ => false,
         };
-        if !is_credible {
+        if !is_valid {
             self.counters.malformed += 1;
             return;
         }
@@ -164,8 +166,8 @@ impl Registry {
                 self.lose_name(scope, name, rival, AfterWrite::Nothing)
             }
             RegistryResponse::GivesUpName { version } | RegistryResponse::Free { version } => {
-                if let Some(this) = self.scopes.get_mut(scope) {
-                    this.entry(name).confirm_release(ReleaseProof { owner: rival.node().clone(), version });
+                if let Some(scope_state) = self.scopes.get_mut(scope) {
+                    scope_state.entry(name).confirm_release(ReleaseProof { owner: rival.node().clone(), version });
                 }
                 self.update_visible_owner(scope, name, super::NameChangeReason::Conflict);
                 if self.older_rival(scope, name).is_some_and(|(_, older)| older.mailbox_id() == rival) {
@@ -187,7 +189,7 @@ impl Registry {
         self.counters.lost += 1;
         self.write(scope, name, EntryState::Gone(EndReason::Lost), then);
         let serial = own.binding.serial;
-        self.event(Event::Lost { scope: scope.clone(), name: name.clone(), serial, winner });
+        self.emit(Event::Lost { scope: scope.clone(), name: name.clone(), serial, winner });
     }
 
     /// Handles a challenge from the node of a newer claim. Returns `None` if the response follows later.
@@ -205,11 +207,11 @@ impl Registry {
         if contender.node() != from {
             // A node may only challenge for its own mailboxes.
             self.counters.malformed += 1;
-            self.outputs.push_back(Output::Broken { peer: from.clone() });
+            self.outputs.push_back(Output::Violation { peer: from.clone() });
             return None;
         }
         let own_version = match self.scopes.get(scope) {
-            Some(this) => this.own_version,
+            Some(scope_state) => scope_state.own_version,
             None => return Some(RegistryResponse::NotInScope),
         };
         let own = self.own_binding(scope, name);
@@ -217,13 +219,14 @@ impl Registry {
         let Some(older) = older.cloned() else {
             return Some(RegistryResponse::Free { version: own.map_or(own_version, |own| own.version - 1) });
         };
-        let newer = self.scopes.get(scope).and_then(|this| this.names.get(name)?.of(from)).cloned();
-        if *self.rule_of(name) == ClaimOrder::Oldest {
+        let newer =
+            self.scopes.get(scope).and_then(|scope_state| scope_state.names.get(name)?.binding_of(from)).cloned();
+        if *self.policy_of(name) == ClaimOrder::Oldest {
             return Some(RegistryResponse::KeepsName);
         }
         // The binding of the challenger has not arrived yet. The challenger repeats its request.
         let Some(newer) = newer else { return Some(RegistryResponse::Retry) };
-        let stands = match self.rule_of(name) {
+        let older_wins = match self.policy_of(name) {
             rule @ (ClaimOrder::Oldest | ClaimOrder::Newest | ClaimOrder::Priority(_)) => {
                 rule.wins_over(&older, &newer)
             }
@@ -232,7 +235,7 @@ impl Registry {
                 return None;
             }
         };
-        if stands {
+        if older_wins {
             return Some(RegistryResponse::KeepsName);
         }
         self.lose_name(scope, name, contender.clone(), AfterWrite::Yielded { peer: from.clone(), number });
@@ -253,10 +256,10 @@ impl Registry {
         let same = self
             .conflicts
             .values_mut()
-            .find(|open| open.scope == *scope && open.name == *name && open.challenger == *contender);
-        if let Some(open) = same {
+            .find(|pending| pending.scope == *scope && pending.name == *name && pending.challenger == *contender);
+        if let Some(pending) = same {
             // The challenge was repeated. The resolver is already running.
-            let last = std::mem::replace(&mut open.number, number);
+            let last = std::mem::replace(&mut pending.number, number);
             if last != number {
                 self.routes.remove(&(from.clone(), last));
             }
@@ -267,7 +270,7 @@ impl Registry {
         }
         self.last_conflict += 1;
         let id = ConflictId(self.last_conflict);
-        let open = OpenConflict {
+        let pending = PendingConflict {
             scope: scope.clone(),
             name: name.clone(),
             serial: older.binding.serial,
@@ -275,18 +278,18 @@ impl Registry {
             peer: from.clone(),
             number,
         };
-        self.conflicts.insert(id, open);
-        let (older, newer) = (older.named(), newer.named());
+        self.conflicts.insert(id, pending);
+        let (older, newer) = (older.to_name_owner(), newer.to_name_owner());
         let conflict = ConflictRequest { scope: scope.clone(), name: name.clone(), older, newer };
-        self.event(Event::Conflict { id, conflict });
+        self.emit(Event::Conflict { id, conflict });
     }
 
     pub(super) fn on_resolution(&mut self, id: ConflictId, resolution: Resolution) {
         let Some(conflict) = self.conflicts.remove(&id) else { return };
-        let OpenConflict { scope, name, serial, challenger, peer, number } = conflict;
-        let holds = self.own_binding(&scope, &name).is_some_and(|own| own.binding.serial == serial);
-        if !holds {
-            let version = self.scopes.get(&scope).map_or(0, |this| this.own_version);
+        let PendingConflict { scope, name, serial, challenger, peer, number } = conflict;
+        let is_owner = self.own_binding(&scope, &name).is_some_and(|own| own.binding.serial == serial);
+        if !is_owner {
+            let version = self.scopes.get(&scope).map_or(0, |scope_state| scope_state.own_version);
             return self.respond(peer, number, RegistryResponse::Free { version });
         }
         match resolution {

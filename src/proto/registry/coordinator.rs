@@ -22,7 +22,7 @@ use crate::wire::services::replication::{EndReason, EntryState, ReleaseProof};
 /// Maximum number of times that a round asks owners whether they still own the name.
 const MAX_OWNER_CHECKS: u32 = 8;
 
-/// Maximum duration of a round, as a share of the claimant's timeout, so that the response arrives in time.
+/// Maximum duration of a round, as a share of `arbiter_timeout`, so that the claimant receives the response in time.
 const ROUND_TIMEOUT_SHARE: f64 = 0.75;
 
 /// Decision on one claim.
@@ -39,7 +39,7 @@ pub(super) struct ClaimRound {
     dialled: BTreeSet<NodeId>,
     /// Owner that must confirm whether it owns the name.
     confirming: Option<MailboxId>,
-    confirms: u32,
+    owner_checks: u32,
     is_releasing: bool,
     pub(super) due: Instant,
     /// Other claims of the same name, which are decided after this one.
@@ -50,38 +50,38 @@ impl Registry {
     /// Decides on a claim, with the other arbiters.
     pub(super) fn coordinate(&mut self, received: ReceivedClaim, now: Instant) {
         let ReceivedClaim { claim_id, claim: Claim { scope, name, has_voted, .. }, .. } = &received;
-        let Some(this) = self.scopes.get(scope) else {
+        let Some(scope_state) = self.scopes.get(scope) else {
             return self.reply(received.from, RegistryResponse::NotInScope, now);
         };
-        if !self.is_ready || self.is_leaving || !this.arbiters.may_decide(&self.id, name) {
+        if !self.is_ready || self.is_leaving || !scope_state.arbiters.is_arbiter(&self.id, name) {
             return self.reply(received.from, RegistryResponse::NotArbiter, now);
         }
         if !self.has_room(&claim_id.node) {
             return self.reply(received.from, RegistryResponse::Busy, now);
         }
-        if !this.arbiters.holds(&self.id, name) {
+        if !scope_state.arbiters.can_decide(&self.id, name) {
             let scope = scope.clone();
             return self.defer(&scope, DeferredRequest::Claim(received));
         }
-        let arbiters = this.arbiters.of(name);
-        let after = this.names.get(name).and_then(|entry| entry.released());
+        let arbiters = scope_state.arbiters.for_name(name);
+        let after = scope_state.names.get(name).and_then(|entry| entry.released());
         // The claimant repeats its claim, so its previous attempt has ended.
         let is_of_name = |round: &ClaimRound| round.received.is_of_name(scope, name);
-        let last = self.rounds.iter().find(|(_, round)| is_of_name(round) && round.received.claim_id == *claim_id);
-        let last = last.map(|(id, _)| *id);
-        let waiting = last.and_then(|id| self.take_round(id)).map(|round| round.waiting).unwrap_or_default();
+        let previous = self.rounds.iter().find(|(_, round)| is_of_name(round) && round.received.claim_id == *claim_id);
+        let previous = previous.map(|(id, _)| *id);
+        let waiting = previous.and_then(|id| self.take_round(id)).map(|round| round.waiting).unwrap_or_default();
         if let Some(round) = self.rounds.values_mut().find(|round| is_of_name(round)) {
             // Only one claim per node may wait, so that no node can block the others.
             return match round.waiting.iter_mut().find(|other| other.claim_id.node == claim_id.node) {
                 Some(same) if same.claim_id == *claim_id => *same = received,
                 Some(_) => self.reply(received.from, RegistryResponse::Retry, now),
                 None => {
-                    self.shares.open(&claim_id.node);
+                    self.quotas.add_request(&claim_id.node);
                     round.waiting.push(received);
                 }
             };
         }
-        self.shares.open(&claim_id.node);
+        self.quotas.add_request(&claim_id.node);
         self.last_round += 1;
         let id = RoundId(self.last_round);
         let claimed_at = self.tick(now);
@@ -99,18 +99,18 @@ impl Registry {
             votes,
             dialled: BTreeSet::new(),
             confirming: None,
-            confirms: 0,
+            owner_checks: 0,
             is_releasing: false,
             due,
             waiting,
         };
         self.rounds.insert(id, round);
         self.timers.insert((due, Timer::Round(id)));
-        self.vote_first(id, now);
+        self.start_voting(id, now);
     }
 
     /// Casts the coordinator's own vote, then requests the others.
-    fn vote_first(&mut self, id: RoundId, now: Instant) {
+    fn start_voting(&mut self, id: RoundId, now: Instant) {
         let Some(round) = self.rounds.get(&id) else { return };
         let ReceivedClaim { claim_id, claim: Claim { scope, name, serial, replacing, .. }, .. } =
             round.received.clone();
@@ -119,7 +119,8 @@ impl Registry {
         match self.vote_on(&scope, &name, &claim_id, serial, claimed_at, replacing.as_ref(), (None, None), &own, now) {
             Ok(()) => {
                 // A repeated claim keeps the highest timestamp of its votes.
-                let votes = self.scopes.get(&scope).and_then(|this| this.names.get(&name)).map(NameRecord::votes);
+                let votes =
+                    self.scopes.get(&scope).and_then(|scope_state| scope_state.names.get(&name)).map(NameRecord::votes);
                 let own =
                     votes.into_iter().flatten().filter(|vote| vote.claim_id == claim_id).map(|vote| vote.claimed_at);
                 let claimed_at = own.fold(claimed_at, u64::max);
@@ -135,13 +136,13 @@ impl Registry {
     }
 
     fn request_votes(&mut self, id: RoundId, now: Instant) {
-        if self.has_majority(id, now) {
+        if self.grant_if_majority(id, now) {
             return;
         }
         let Some(round) = self.rounds.get(&id) else { return };
-        let unasked = round.arbiters.iter().filter(|node| !round.votes.contains_key(node));
-        let unasked: Vec<NodeId> = unasked.cloned().collect();
-        for node in unasked {
+        let remaining = round.arbiters.iter().filter(|node| !round.votes.contains_key(node));
+        let remaining: Vec<NodeId> = remaining.cloned().collect();
+        for node in remaining {
             if self.peers.contains(&node) {
                 self.request_vote(id, &node, now);
             } else if let Some(round) = self.rounds.get_mut(&id)
@@ -157,9 +158,8 @@ impl Registry {
         round.votes.insert(node.clone(), None);
         let ReceivedClaim { claim_id, claim: Claim { scope, name, serial, replacing, .. }, .. } =
             round.received.clone();
-        let (claimed_at, free, spent) = (round.claimed_at, round.after.clone(), round.spent.clone());
-        let request =
-            RegistryRequest::Vote { scope, name, claim_id, serial, claimed_at, replacing, released: free, spent };
+        let (claimed_at, released, spent) = (round.claimed_at, round.after.clone(), round.spent.clone());
+        let request = RegistryRequest::Vote { scope, name, claim_id, serial, claimed_at, replacing, released, spent };
         self.send_request(node, RequestPurpose::Vote(id), request, now + self.params.arbiter_timeout);
     }
 
@@ -172,7 +172,7 @@ impl Registry {
             let is_peer = |mailbox_id: &&MailboxId| mailbox_id.node() == peer;
             if round.is_releasing {
                 if let Some(old) = round.received.claim.replacing.as_ref().filter(is_peer).cloned() {
-                    self.release_for(id, &old, now);
+                    self.request_release(id, &old, now);
                 }
             } else if let Some(holder) = round.confirming.as_ref().filter(is_peer).cloned() {
                 self.confirm_owner(id, holder, now);
@@ -182,14 +182,20 @@ impl Registry {
         }
     }
 
-    pub(super) fn on_vote(&mut self, id: RoundId, from: NodeId, response: Option<RegistryResponse>, now: Instant) {
+    pub(super) fn on_vote_response(
+        &mut self,
+        id: RoundId,
+        from: NodeId,
+        response: Option<RegistryResponse>,
+        now: Instant,
+    ) {
         let Some(round) = self.rounds.get_mut(&id) else {
             return;
         };
         match response {
             Some(RegistryResponse::Yes) => {
                 round.votes.insert(from, Some(true));
-                self.has_majority(id, now);
+                self.grant_if_majority(id, now);
             }
             Some(RegistryResponse::No { holder }) => {
                 round.votes.insert(from, Some(false));
@@ -209,7 +215,9 @@ impl Registry {
         round.arbiters.len() / 2 + 1
     }
 
-    fn has_majority(&mut self, id: RoundId, now: Instant) -> bool {
+    /// Grants the claim if a majority has voted for it. For a replacement, requests the release first. Returns `false`
+    /// if the round is unchanged.
+    fn grant_if_majority(&mut self, id: RoundId, now: Instant) -> bool {
         let Some(round) = self.rounds.get_mut(&id) else { return true };
         let yes = round.votes.values().filter(|vote| **vote == Some(true)).count();
         if yes < Self::majority(round) || round.is_releasing {
@@ -221,7 +229,7 @@ impl Registry {
             None => self.end_round(id, RegistryResponse::Granted { claimed_at, after }, now),
             Some(old) => {
                 round.is_releasing = true;
-                self.release_for(id, &old, now);
+                self.request_release(id, &old, now);
             }
         }
         true
@@ -230,35 +238,40 @@ impl Registry {
     fn fail_without_majority(&mut self, id: RoundId, now: Instant) {
         let Some(round) = self.rounds.get(&id) else { return };
         let no = round.votes.values().filter(|vote| **vote == Some(false)).count();
-        let is_open = round.confirming.is_none() && !round.is_releasing;
-        if is_open && round.arbiters.len() - no < Self::majority(round) {
+        let is_voting = round.confirming.is_none() && !round.is_releasing;
+        if is_voting && round.arbiters.len() - no < Self::majority(round) {
             self.end_round(id, RegistryResponse::Retry, now);
         }
     }
 
     /// Makes the owner that is being replaced release the name, now that a majority has accepted the successor.
-    fn release_for(&mut self, id: RoundId, old: &MailboxId, now: Instant) {
+    fn request_release(&mut self, id: RoundId, old: &MailboxId, now: Instant) {
         let Some(round) = self.rounds.get(&id) else { return };
         let ReceivedClaim { claim_id, claim: Claim { scope, name, serial, .. }, .. } = round.received.clone();
         let successor = MailboxId::new(claim_id.node, serial);
-        if let Some((version, claimed_at)) = self.handed_to(&scope, &name, old, successor.node()) {
+        if let Some((version, claimed_at)) = self.transfer_to(&scope, &name, old, successor.node()) {
             // The log shows that the name was released. The response came too late for an earlier round.
-            return self.on_release(id, old.node(), Some(RegistryResponse::Released { version, claimed_at }), now);
+            return self.on_release_response(
+                id,
+                old.node(),
+                Some(RegistryResponse::Released { version, claimed_at }),
+                now,
+            );
         }
         if *old.node() == self.id {
             let own = self.own_binding(&scope, &name).filter(|own| own.binding.serial == old.serial());
-            let Some(own) = own else { return self.not_replaced(id, now) };
+            let Some(own) = own else { return self.fail_replacement(id, now) };
             let claimed_at = own.binding.claimed_at;
             let ended = EndReason::Replaced { by: successor.node().clone(), old: own.binding };
             return self.write(
                 &scope,
                 &name,
                 EntryState::Gone(ended),
-                AfterWrite::Handed { round: id, claimed_at, successor },
+                AfterWrite::Transferred { round: id, claimed_at, successor },
             );
         }
         if !self.live.contains(old.node()) {
-            return self.not_replaced(id, now);
+            return self.fail_replacement(id, now);
         }
         if !self.peers.contains(old.node()) {
             if let Some(round) = self.rounds.get_mut(&id) {
@@ -271,7 +284,7 @@ impl Registry {
     }
 
     /// Ends a replacement whose old owner no longer has the name or cannot be reached.
-    fn not_replaced(&mut self, id: RoundId, now: Instant) {
+    fn fail_replacement(&mut self, id: RoundId, now: Instant) {
         let Some(round) = self.rounds.get(&id) else { return };
         let old = round.received.claim.replacing.clone();
         let owner = self.owner(&round.received.claim.scope, &round.received.claim.name);
@@ -283,7 +296,13 @@ impl Registry {
         self.end_round(id, response, now);
     }
 
-    pub(super) fn on_release(&mut self, id: RoundId, from: &NodeId, response: Option<RegistryResponse>, now: Instant) {
+    pub(super) fn on_release_response(
+        &mut self,
+        id: RoundId,
+        from: &NodeId,
+        response: Option<RegistryResponse>,
+        now: Instant,
+    ) {
         match response {
             Some(RegistryResponse::Released { version, claimed_at }) => {
                 let after = Some(ReleaseProof { owner: from.clone(), version });
@@ -297,8 +316,8 @@ impl Registry {
     /// Asks the apparent owner whether it owns or claims the name.
     fn confirm_owner(&mut self, id: RoundId, holder: MailboxId, now: Instant) {
         let Some(round) = self.rounds.get_mut(&id) else { return };
-        round.confirms += 1;
-        if round.confirms > MAX_OWNER_CHECKS {
+        round.owner_checks += 1;
+        if round.owner_checks > MAX_OWNER_CHECKS {
             return self.end_round(id, RegistryResponse::Retry, now);
         }
         round.confirming = Some(holder.clone());
@@ -306,7 +325,7 @@ impl Registry {
         if *holder.node() == self.id {
             let response = self.confirm(&scope, &name, holder.serial());
             let own = self.id.clone();
-            return self.on_owner_response(id, &own, Some(response), self.clock, now);
+            return self.on_confirm_response(id, &own, Some(response), self.clock, now);
         }
         if round.received.claim_id.node == *holder.node() && round.received.claim.serial == holder.serial() {
             // The vote is for an earlier claim of the same mailbox, so the claimant can retry.
@@ -321,7 +340,7 @@ impl Registry {
     }
 
     /// Handles the response of the apparent owner. `time` is its Lamport time.
-    pub(super) fn on_owner_response(
+    pub(super) fn on_confirm_response(
         &mut self,
         id: RoundId,
         from: &NodeId,
@@ -350,12 +369,12 @@ impl Registry {
                 round.votes.retain(|_, vote| *vote == Some(true));
                 let (scope, name) = (round.received.claim.scope.clone(), round.received.claim.name.clone());
                 let claim_id = round.received.claim_id.clone();
-                if let Some(this) = self.scopes.get_mut(&scope) {
-                    this.entry(&name).confirm_release(after);
+                if let Some(scope_state) = self.scopes.get_mut(&scope) {
+                    scope_state.entry(&name).confirm_release(after);
                     self.forget_votes(&scope, &name, |vote| vote.claim_id != claim_id && vote.is_expired(&spent));
                 }
                 self.update_visible_owner(&scope, &name, NameChangeReason::Unregistered);
-                self.vote_first(id, now);
+                self.start_voting(id, now);
             }
             Some(RegistryResponse::Claiming) => self.end_round(id, RegistryResponse::Retry, now),
             Some(_) | None => {
@@ -365,7 +384,7 @@ impl Registry {
     }
 
     /// Handles a round in which some responses did not arrive in time.
-    pub(super) fn round_timeout(&mut self, id: RoundId, now: Instant) {
+    pub(super) fn on_round_timeout(&mut self, id: RoundId, now: Instant) {
         let Some(round) = self.rounds.get(&id) else { return };
         let response = match &round.confirming {
             Some(holder) => RegistryResponse::Taken { owner: holder.clone(), is_confirmed: false },
@@ -377,7 +396,7 @@ impl Registry {
     /// Resumes claims that waited for a round. The first one starts a new round, and the others wait for it. The queue
     /// avoids recursion when many rounds end at once.
     fn resume(&mut self, waiting: Vec<ReceivedClaim>, now: Instant) {
-        waiting.iter().for_each(|claim| self.shares.close(&claim.claim_id.node));
+        waiting.iter().for_each(|claim| self.quotas.remove_request(&claim.claim_id.node));
         self.resumed.extend(waiting);
         if std::mem::replace(&mut self.is_resuming, true) {
             return;
@@ -391,7 +410,7 @@ impl Registry {
     fn take_round(&mut self, id: RoundId) -> Option<ClaimRound> {
         let round = self.rounds.remove(&id)?;
         self.timers.remove(&(round.due, Timer::Round(id)));
-        self.shares.close(&round.received.claim_id.node);
+        self.quotas.remove_request(&round.received.claim_id.node);
         Some(round)
     }
 

@@ -42,17 +42,17 @@ impl Registry {
         now: Instant,
     ) {
         if !self.scopes.contains_key(request.scope()) {
-            return self.done(id, Err(RegistryError::NotInScope(request.scope().to_string())));
+            return self.complete(id, Err(RegistryError::NotInScope(request.scope().to_string())));
         }
         if *owner == self.id {
             return self.handle_owner_request(Requester::Own(id), request);
         }
         let deadline = now + timeout;
         self.timers.insert((deadline, Timer::Deadline(id)));
-        let is_up = self.peers.contains(owner);
-        let to = OwnerRequest { owner: owner.clone(), request: Some(request), timeout, deadline };
-        self.owner_requests.insert(id, to);
-        if is_up {
+        let has_session = self.peers.contains(owner);
+        let pending = OwnerRequest { owner: owner.clone(), request: Some(request), timeout, deadline };
+        self.owner_requests.insert(id, pending);
+        if has_session {
             self.send_owner_requests(owner);
         } else {
             self.outputs.push_back(Output::Dial { peer: owner.name().clone() });
@@ -61,8 +61,9 @@ impl Registry {
 
     /// Sends the waiting requests after a session with the owner started.
     pub(super) fn send_owner_requests(&mut self, owner: &NodeId) {
-        let waiting = self.owner_requests.iter_mut().filter(|(_, to)| to.owner == *owner);
-        let waiting: Vec<_> = waiting.filter_map(|(id, to)| Some((*id, to.request.take()?, to.deadline))).collect();
+        let waiting = self.owner_requests.iter_mut().filter(|(_, pending)| pending.owner == *owner);
+        let waiting: Vec<_> =
+            waiting.filter_map(|(id, pending)| Some((*id, pending.request.take()?, pending.deadline))).collect();
         for (id, request, deadline) in waiting {
             self.send_request(owner, RequestPurpose::Owner(id), request, deadline);
         }
@@ -70,35 +71,36 @@ impl Registry {
 
     /// Handles a failed dial. Requests to a live owner keep waiting, because it may become reachable or dial this
     /// node.
-    pub(super) fn owner_unreachable(&mut self, owner: &NodeName) {
-        let owners = self.owner_requests.values().map(|to| &to.owner).filter(|node| node.name() == owner);
+    pub(super) fn on_owner_unreachable(&mut self, owner: &NodeName) {
+        let owners = self.owner_requests.values().map(|pending| &pending.owner).filter(|node| node.name() == owner);
         let gone: Vec<NodeId> = owners.filter(|node| !self.live.contains(node)).cloned().collect();
-        gone.iter().for_each(|node| self.owner_gone(node));
+        gone.iter().for_each(|node| self.on_owner_gone(node));
     }
 
     /// Fails the requests that were not sent yet: the names of a dead owner are no longer registered.
-    pub(super) fn owner_gone(&mut self, owner: &NodeId) {
-        let waiting = self.owner_requests.iter().filter(|(_, to)| to.owner == *owner && to.request.is_some());
+    pub(super) fn on_owner_gone(&mut self, owner: &NodeId) {
+        let waiting =
+            self.owner_requests.iter().filter(|(_, pending)| pending.owner == *owner && pending.request.is_some());
         let waiting: Vec<RequestId> = waiting.map(|(id, _)| *id).collect();
         for id in waiting {
             self.forget_owner_request(id);
-            self.done(id, Err(RegistryError::NotOwner { owner: None }));
+            self.complete(id, Err(RegistryError::NotOwner { owner: None }));
         }
     }
 
     pub(super) fn forget_owner_request(&mut self, id: RequestId) -> bool {
-        let Some(to) = self.owner_requests.remove(&id) else { return false };
-        self.timers.remove(&(to.deadline, Timer::Deadline(id)));
+        let Some(pending) = self.owner_requests.remove(&id) else { return false };
+        self.timers.remove(&(pending.deadline, Timer::Deadline(id)));
         true
     }
 
-    pub(super) fn on_request_response(&mut self, id: RequestId, response: RegistryResponse, now: Instant) {
+    pub(super) fn on_owner_response(&mut self, id: RequestId, response: RegistryResponse, now: Instant) {
         match Self::owner_result(response) {
-            Some(result) if self.forget_owner_request(id) => self.done(id, result),
+            Some(result) if self.forget_owner_request(id) => self.complete(id, result),
             Some(_) => {}
             None => {
                 self.counters.malformed += 1;
-                self.refuse_late(id, now);
+                self.fail_with_timeout(id, now);
             }
         }
     }
@@ -120,7 +122,7 @@ impl Registry {
             Requester::Peer { peer, number } => self.respond(peer, number, response),
             Requester::Own(id) => {
                 if let Some(result) = Self::owner_result(response) {
-                    self.done(id, result);
+                    self.complete(id, result);
                 }
             }
         }
@@ -131,7 +133,7 @@ impl Registry {
         match request {
             RegistryRequest::Release { scope, name, serial, successor } => {
                 let (own, by) = (MailboxId::new(self.id.clone(), serial), successor.as_ref().map(MailboxId::node));
-                if let Some((version, claimed_at)) = by.and_then(|by| self.handed_to(&scope, &name, &own, by)) {
+                if let Some((version, claimed_at)) = by.and_then(|by| self.transfer_to(&scope, &name, &own, by)) {
                     // The name was already released, and the response arrived too late.
                     return self.respond_to(requester, RegistryResponse::Released { version, claimed_at });
                 }
@@ -173,19 +175,19 @@ impl Registry {
         self.respond_to(requester, RegistryResponse::NotOwner { owner });
     }
 
-    /// Returns the owner of a name. For a name that this node has just handed over, this is the successor.
+    /// Returns the owner of a name. For a name that this node has just transferred, this is the successor.
     pub(super) fn owner(&self, scope: &Text, name: &Text) -> Option<MailboxId> {
-        let shown = self.shown(scope, name)?;
-        if *shown.node() != self.id || self.own_binding(scope, name).is_some() {
-            return Some(shown);
+        let visible_owner = self.visible_owner(scope, name)?;
+        if *visible_owner.node() != self.id || self.own_binding(scope, name).is_some() {
+            return Some(visible_owner);
         }
-        let handing = self.transfers.get(&(scope.clone(), name.clone()));
-        Some(handing.map_or(shown, |handing| handing.successor.clone()))
+        let transfer = self.transfers.get(&(scope.clone(), name.clone()));
+        Some(transfer.map_or(visible_owner, |transfer| transfer.successor.clone()))
     }
 
     /// Reports whether the mailbox owns the name.
     pub(super) fn confirm(&self, scope: &Text, name: &Text, serial: u64) -> RegistryResponse {
-        let Some(this) = self.scopes.get(scope) else { return RegistryResponse::NotInScope };
+        let Some(scope_state) = self.scopes.get(scope) else { return RegistryResponse::NotInScope };
         if self.own_binding(scope, name).is_some_and(|own| own.binding.serial == serial) {
             return RegistryResponse::Owns;
         }
@@ -194,21 +196,21 @@ impl Registry {
         }
         // A later binding of the name gets a higher version.
         let next = self.own_binding(scope, name).map(|own| own.version - 1);
-        RegistryResponse::Free { version: next.unwrap_or(this.own_version) }
+        RegistryResponse::Free { version: next.unwrap_or(scope_state.own_version) }
     }
 
-    /// Hides the names that a closed mailbox had handed over to another node.
-    pub(super) fn handed_over_closed(&mut self, serial: u64) {
-        for (scope, name) in self.handed_by(serial) {
+    /// Hides the names that a closed mailbox had transferred to another node.
+    pub(super) fn end_transfers_of(&mut self, serial: u64) {
+        for (scope, name) in self.transfers_of(serial) {
             self.write(&scope, &name, EntryState::Gone(EndReason::Closed), AfterWrite::Nothing);
         }
     }
 
-    /// Ends a handover. By now all nodes have the successor's binding, or there is none, so new nodes must not wait
-    /// for it.
+    /// Ends a transfer. By now all nodes have the successor's binding, or there is none, so new nodes must not wait for
+    /// it.
     pub(super) fn on_transfer_end(&mut self, scope: &Text, name: &Text, version: u64) {
-        let handing = self.transfers.get(&(scope.clone(), name.clone()));
-        if handing.is_some_and(|handing| handing.version == version) {
+        let transfer = self.transfers.get(&(scope.clone(), name.clone()));
+        if transfer.is_some_and(|transfer| transfer.version == version) {
             self.write(scope, name, EntryState::Gone(EndReason::Unregistered), AfterWrite::Nothing);
         }
     }

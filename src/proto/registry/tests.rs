@@ -16,7 +16,7 @@ fn mailbox_id(name: &str, serial: u64) -> MailboxId {
     MailboxId::new(node(name), serial)
 }
 
-fn token(name: &str, number: u64) -> ClaimId {
+fn claim_id(name: &str, number: u64) -> ClaimId {
     ClaimId { node: node(name), number }
 }
 
@@ -35,7 +35,7 @@ fn bound(serial: u64, claimed_at: u64, after: Option<ReleaseProof>) -> EntryStat
 }
 
 /// The registry of `a`, which is an arbiter together with `b` and `c`. `d` and `e` are only claimants.
-struct Alone {
+struct Harness {
     registry: Registry,
     now: Instant,
     /// Version of this node's log.
@@ -43,12 +43,12 @@ struct Alone {
     number: u64,
     done: Vec<(RequestId, Result<ClaimResult, RegistryError>)>,
     /// Mailboxes that were notified that they no longer have a name.
-    over: Vec<(Text, u64)>,
+    ended_registrations: Vec<(Text, u64)>,
     /// Reason of the last change of a visible owner.
     reason: Option<NameChangeReason>,
 }
 
-impl Alone {
+impl Harness {
     fn new() -> Self {
         Self::with(ClaimOrder::Oldest)
     }
@@ -65,26 +65,26 @@ impl Alone {
             is_client: false,
         };
         let registry = Registry::new(node("a"), &["".into()], params, 1);
-        let mut this = Self {
+        let mut harness = Self {
             registry,
             now: Instant::now(),
             version: 0,
             number: 0,
             done: Vec::new(),
-            over: Vec::new(),
+            ended_registrations: Vec::new(),
             reason: None,
         };
         for name in ["a", "b", "c", "d", "e"] {
-            this.handle(Input::Live { node: node(name), can_be_asked: true });
+            harness.handle(Input::Live { node: node(name), may_be_arbiter: true });
             if name != "a" {
-                this.handle(Input::Up { peer: node(name) });
+                harness.handle(Input::SessionUp { peer: node(name) });
             }
         }
-        this.handle(Input::Ready { is_founder: true });
+        harness.handle(Input::Ready { is_founder: true });
         for name in ["a", "b", "c"] {
-            this.handle(Input::Arbiter { scope: "".into(), node: node(name), is: true });
+            harness.handle(Input::Arbiter { scope: "".into(), node: node(name), is_arbiter: true });
         }
-        this
+        harness
     }
 
     /// Handles an input and returns the frames to send.
@@ -104,7 +104,9 @@ impl Alone {
                     self.registry.handle(written, self.now);
                 }
                 Output::Event(Event::Done { id, result }) => self.done.push((id, result)),
-                Output::Event(Event::RegistrationEnded { name, serial, .. }) => self.over.push((name, serial)),
+                Output::Event(Event::RegistrationEnded { name, serial, .. }) => {
+                    self.ended_registrations.push((name, serial))
+                }
                 Output::Event(Event::NameChanged { reason, .. }) => self.reason = Some(reason),
                 _ => {}
             }
@@ -112,7 +114,7 @@ impl Alone {
         sent
     }
 
-    fn pass(&mut self, time: Duration) -> Vec<(NodeId, Frame)> {
+    fn advance(&mut self, time: Duration) -> Vec<(NodeId, Frame)> {
         self.now += time;
         self.registry.handle_timeout(self.now);
         self.sent()
@@ -120,32 +122,32 @@ impl Alone {
 
     fn changed(&mut self, name: &str, owner: &str, version: u64, state: EntryState) -> Vec<(NodeId, Frame)> {
         let (scope, owner, state) = ("".into(), node(owner), Some(state));
-        self.handle(Input::Changed { scope, name: name.into(), owner, version, state, why: ChangeCause::Written })
+        self.handle(Input::Changed { scope, name: name.into(), owner, version, state, cause: ChangeCause::Written })
     }
 
-    fn ask(&mut self, from: &str, request: RegistryRequest) -> Vec<(NodeId, Frame)> {
+    fn receive_request(&mut self, from: &str, request: RegistryRequest) -> Vec<(NodeId, Frame)> {
         let clock = self.registry.clock;
-        self.ask_at(from, clock, request)
+        self.receive_request_at(from, clock, request)
     }
 
-    fn ask_at(&mut self, from: &str, clock: u64, request: RegistryRequest) -> Vec<(NodeId, Frame)> {
+    fn receive_request_at(&mut self, from: &str, clock: u64, request: RegistryRequest) -> Vec<(NodeId, Frame)> {
         self.number += 1;
         self.handle(Input::Frame { from: node(from), frame: Frame::Request { number: self.number, clock, request } })
     }
 
     /// Returns the immediate response to a request.
-    fn answer(&mut self, from: &str, request: RegistryRequest) -> Option<RegistryResponse> {
-        let sent = self.ask(from, request);
-        answers(sent).into_iter().find(|(to, _)| *to == node(from)).map(|(_, response)| response)
+    fn response_to(&mut self, from: &str, request: RegistryRequest) -> Option<RegistryResponse> {
+        let sent = self.receive_request(from, request);
+        responses(sent).into_iter().find(|(to, _)| *to == node(from)).map(|(_, response)| response)
     }
 
-    fn reply(&mut self, from: &str, number: u64, response: RegistryResponse) -> Vec<(NodeId, Frame)> {
+    fn receive_response(&mut self, from: &str, number: u64, response: RegistryResponse) -> Vec<(NodeId, Frame)> {
         let clock = self.registry.clock;
         self.handle(Input::Frame { from: node(from), frame: Frame::Response { number, clock, response } })
     }
 
     /// Response of an arbiter that has the same set of arbiters.
-    fn held(&self, pending: Vec<PendingGrant>) -> RegistryResponse {
+    fn pending_grants(&self, pending: Vec<PendingGrant>) -> RegistryResponse {
         RegistryResponse::PendingGrants { arbiters: self.registry.digest(""), pending }
     }
 
@@ -172,12 +174,12 @@ impl Alone {
     }
 }
 
-fn answers(sent: Vec<(NodeId, Frame)>) -> Vec<(NodeId, RegistryResponse)> {
-    let answers = sent.into_iter().filter_map(|(to, frame)| match frame {
+fn responses(sent: Vec<(NodeId, Frame)>) -> Vec<(NodeId, RegistryResponse)> {
+    let responses = sent.into_iter().filter_map(|(to, frame)| match frame {
         Frame::Response { response, .. } => Some((to, response)),
         _ => None,
     });
-    answers.collect()
+    responses.collect()
 }
 
 fn requests(sent: Vec<(NodeId, Frame)>) -> Vec<(NodeId, u64, RegistryRequest)> {
@@ -188,11 +190,17 @@ fn requests(sent: Vec<(NodeId, Frame)>) -> Vec<(NodeId, u64, RegistryRequest)> {
     requests.collect()
 }
 
-fn short(node: &NodeId) -> &str {
+fn local_name(node: &NodeId) -> &str {
     node.name().as_str().split('@').next().unwrap()
 }
 
-fn vote(name: &str, claim_id: ClaimId, serial: u64, claimed_at: u64, free: Option<ReleaseProof>) -> RegistryRequest {
+fn vote(
+    name: &str,
+    claim_id: ClaimId,
+    serial: u64,
+    claimed_at: u64,
+    released: Option<ReleaseProof>,
+) -> RegistryRequest {
     RegistryRequest::Vote {
         scope: "".into(),
         name: name.into(),
@@ -200,7 +208,7 @@ fn vote(name: &str, claim_id: ClaimId, serial: u64, claimed_at: u64, free: Optio
         serial,
         claimed_at,
         replacing: None,
-        released: free,
+        released,
         spent: None,
     }
 }
@@ -220,96 +228,97 @@ fn claim(number: u64, serial: u64) -> RegistryRequest {
 /// coordinator cannot.
 #[test]
 fn vote_is_withdrawn_only_by_its_requester() {
-    let mut a = Alone::new();
-    assert_eq!(a.answer("c", vote("x", token("d", 1), 7, 100, None)), Some(RegistryResponse::Yes));
-    assert_eq!(a.answer("b", vote("x", token("d", 1), 7, 101, None)), Some(RegistryResponse::Yes));
+    let mut a = Harness::new();
+    assert_eq!(a.response_to("c", vote("x", claim_id("d", 1), 7, 100, None)), Some(RegistryResponse::Yes));
+    assert_eq!(a.response_to("b", vote("x", claim_id("d", 1), 7, 101, None)), Some(RegistryResponse::Yes));
     let no = Some(RegistryResponse::No { holder: mailbox_id("d", 7) });
-    for stranger in ["e", "c"] {
-        a.withdraw(stranger, token("d", 1));
-        assert_eq!(a.answer("c", vote("x", token("e", 1), 8, 102, None)), no, "{stranger}");
+    for other in ["e", "c"] {
+        a.withdraw(other, claim_id("d", 1));
+        assert_eq!(a.response_to("c", vote("x", claim_id("e", 1), 8, 102, None)), no, "{other}");
     }
-    a.withdraw("b", token("d", 1));
-    assert_eq!(a.answer("c", vote("x", token("e", 1), 8, 103, None)), Some(RegistryResponse::Yes));
-    a.withdraw("e", token("e", 1));
-    assert_eq!(a.answer("b", vote("x", token("d", 2), 7, 104, None)), Some(RegistryResponse::Yes));
+    a.withdraw("b", claim_id("d", 1));
+    assert_eq!(a.response_to("c", vote("x", claim_id("e", 1), 8, 103, None)), Some(RegistryResponse::Yes));
+    a.withdraw("e", claim_id("e", 1));
+    assert_eq!(a.response_to("b", vote("x", claim_id("d", 2), 7, 104, None)), Some(RegistryResponse::Yes));
 }
 
 /// A withdrawal from another node does not end the round.
 #[test]
 fn claim_is_withdrawn_only_by_its_claimant() {
-    let mut a = Alone::new();
-    let sent = requests(a.ask("d", claim(1, 7)));
-    let (voter, number, _) = sent.first().cloned().expect("it asks for votes");
-    a.withdraw("e", token("d", 1));
-    let granted = answers(a.reply(short(&voter), number, RegistryResponse::Yes));
+    let mut a = Harness::new();
+    let sent = requests(a.receive_request("d", claim(1, 7)));
+    let (voter, number, _) = sent.first().cloned().expect("the coordinator requests votes");
+    a.withdraw("e", claim_id("d", 1));
+    let granted = responses(a.receive_response(local_name(&voter), number, RegistryResponse::Yes));
     assert!(matches!(&granted[..], [(to, RegistryResponse::Granted { .. })] if *to == node("d")), "{granted:?}");
 }
 
 /// The expiry of a vote counts from its last request.
 #[test]
 fn repeated_vote_request_extends_the_vote() {
-    let mut a = Alone::new();
-    let request = vote("x", token("d", 1), 7, 100, None);
-    assert_eq!(a.answer("b", request.clone()), Some(RegistryResponse::Yes));
-    a.pass(secs(9));
-    assert_eq!(a.answer("b", request), Some(RegistryResponse::Yes));
-    let other = vote("x", token("e", 1), 8, 101, None);
-    a.pass(secs(10) - Duration::from_nanos(1));
-    assert_eq!(a.answer("b", other.clone()), Some(RegistryResponse::No { holder: mailbox_id("d", 7) }));
-    a.pass(Duration::from_nanos(1));
-    assert_eq!(a.answer("b", other), Some(RegistryResponse::Yes));
+    let mut a = Harness::new();
+    let request = vote("x", claim_id("d", 1), 7, 100, None);
+    assert_eq!(a.response_to("b", request.clone()), Some(RegistryResponse::Yes));
+    a.advance(secs(9));
+    assert_eq!(a.response_to("b", request), Some(RegistryResponse::Yes));
+    let other = vote("x", claim_id("e", 1), 8, 101, None);
+    a.advance(secs(10) - Duration::from_nanos(1));
+    assert_eq!(a.response_to("b", other.clone()), Some(RegistryResponse::No { holder: mailbox_id("d", 7) }));
+    a.advance(Duration::from_nanos(1));
+    assert_eq!(a.response_to("b", other), Some(RegistryResponse::Yes));
 }
 
 /// The number of timers does not grow with the number of requests.
 #[test]
 fn timers_of_ended_votes_are_removed() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     let before = a.registry.timers.len();
     for round in 0..100 {
-        a.answer("b", vote("x", token("d", round), 7, 100, None));
-        a.answer("b", vote("x", token("d", round), 7, 100, None));
+        a.response_to("b", vote("x", claim_id("d", round), 7, 100, None));
+        a.response_to("b", vote("x", claim_id("d", round), 7, 100, None));
         assert_eq!(a.registry.timers.len(), before + 1, "{round}");
-        a.withdraw("d", token("d", round));
+        a.withdraw("d", claim_id("d", round));
         assert_eq!(a.registry.timers.len(), before, "{round}");
     }
-    a.answer("b", vote("x", token("d", 1000), 7, 100, None));
+    a.response_to("b", vote("x", claim_id("d", 1000), 7, 100, None));
     a.changed("x", "d", 1, bound(7, 100, None));
     a.changed("x", "d", 2, EntryState::Gone(EndReason::Unregistered));
-    assert_eq!(a.registry.timers.len(), before, "the claim is over");
+    assert_eq!(a.registry.timers.len(), before, "the claim has ended");
 }
 
 /// The old owner may have claimed the name again after its release. The vote for the new claim stays.
 #[test]
 fn release_report_does_not_void_vote_for_newer_claim() {
-    let mut a = Alone::new();
-    assert_eq!(a.answer("b", vote("x", token("d", 2), 7, 100, None)), Some(RegistryResponse::Yes));
-    let free = ReleaseProof { owner: node("d"), version: 5 };
-    let request = |serial, time| match vote("x", token("e", 1), 8, 101, Some(free.clone())) {
-        RegistryRequest::Vote { scope, name, claim_id, claimed_at, replacing, released: free, .. } => {
+    let mut a = Harness::new();
+    assert_eq!(a.response_to("b", vote("x", claim_id("d", 2), 7, 100, None)), Some(RegistryResponse::Yes));
+    let released = ReleaseProof { owner: node("d"), version: 5 };
+    let request = |serial, time| match vote("x", claim_id("e", 1), 8, 101, Some(released.clone())) {
+        RegistryRequest::Vote { scope, name, claim_id, claimed_at, replacing, released, .. } => {
             let spent = Some(ExpiredClaim { mailbox: mailbox_id("d", serial), time });
-            RegistryRequest::Vote { scope, name, claim_id, serial: 8, claimed_at, replacing, released: free, spent }
+            RegistryRequest::Vote { scope, name, claim_id, serial: 8, claimed_at, replacing, released, spent }
         }
         other => other,
     };
     let no = Some(RegistryResponse::No { holder: mailbox_id("d", 7) });
-    assert_eq!(a.answer("c", vote("x", token("e", 1), 8, 101, Some(free.clone()))), no);
-    assert_eq!(a.answer("c", request(6, 100)), no, "that was another mailbox");
-    assert_eq!(a.answer("c", request(7, 99)), no, "it claims the name since");
-    assert_eq!(a.answer("c", request(7, 100)), Some(RegistryResponse::Yes));
+    assert_eq!(a.response_to("c", vote("x", claim_id("e", 1), 8, 101, Some(released.clone()))), no);
+    assert_eq!(a.response_to("c", request(6, 100)), no, "the report is about another mailbox");
+    assert_eq!(a.response_to("c", request(7, 99)), no, "the claim is newer than the report");
+    assert_eq!(a.response_to("c", request(7, 100)), Some(RegistryResponse::Yes));
 }
 
 /// The coordinator sends the proof of the release to the other arbiters.
 #[test]
 fn vote_requests_contain_proof_of_release() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     a.changed("x", "d", 1, bound(6, 10, None));
-    let (_, number, _) = requests(a.ask("e", claim(1, 8))).first().cloned().expect("it asks the owner");
+    let (_, number, _) =
+        requests(a.receive_request("e", claim(1, 8))).first().cloned().expect("the owner receives a request");
     let time = a.registry.clock;
-    let votes = requests(a.reply("d", number, RegistryResponse::Free { version: 1 }));
+    let votes = requests(a.receive_response("d", number, RegistryResponse::Free { version: 1 }));
     assert_eq!(votes.len(), 2);
     for (_, _, request) in votes {
-        let RegistryRequest::Vote { released: free, spent, .. } = request else { panic!("{request:?}") };
-        assert_eq!(free, Some(ReleaseProof { owner: node("d"), version: 1 }));
+        let RegistryRequest::Vote { released, spent, .. } = request else { panic!("{request:?}") };
+        assert_eq!(released, Some(ReleaseProof { owner: node("d"), version: 1 }));
         assert_eq!(spent, Some(ExpiredClaim { mailbox: mailbox_id("d", 6), time }));
     }
 }
@@ -317,25 +326,28 @@ fn vote_requests_contain_proof_of_release() {
 /// If a claim is denied, the votes for it are withdrawn.
 #[test]
 fn votes_are_withdrawn_after_claim_is_denied() {
-    let mut a = Alone::new();
-    let votes = requests(a.ask("e", claim(1, 8)));
-    let to_c = votes.iter().find(|(to, _, _)| *to == node("c")).expect("it asks c").1;
-    let confirm = requests(a.reply("c", to_c, RegistryResponse::No { holder: mailbox_id("d", 6) }));
-    let sent = a.reply("d", confirm[0].1, RegistryResponse::Owns);
+    let mut a = Harness::new();
+    let votes = requests(a.receive_request("e", claim(1, 8)));
+    let to_c = votes.iter().find(|(to, _, _)| *to == node("c")).expect("c receives a vote request").1;
+    let confirm = requests(a.receive_response("c", to_c, RegistryResponse::No { holder: mailbox_id("d", 6) }));
+    let sent = a.receive_response("d", confirm[0].1, RegistryResponse::Owns);
     let withdrawn = sent.iter().filter(|(_, frame)| matches!(frame, Frame::Withdraw { .. })).map(|(to, _)| to.clone());
     assert_eq!(withdrawn.collect::<BTreeSet<_>>(), [node("b"), node("c")].into());
-    assert_eq!(answers(sent), [(node("e"), RegistryResponse::Taken { owner: mailbox_id("d", 6), is_confirmed: true })]);
-    assert_eq!(a.registry.votes, 0);
+    assert_eq!(
+        responses(sent),
+        [(node("e"), RegistryResponse::Taken { owner: mailbox_id("d", 6), is_confirmed: true })]
+    );
+    assert_eq!(a.registry.vote_count, 0);
 }
 
 /// The claimant's own vote counts only if the claimant is an arbiter and reports that it has voted.
 #[test]
 fn claimant_vote_counts_only_if_cast_by_an_arbiter() {
     for (from, has_voted, is_granted) in [("b", true, true), ("b", false, false), ("d", true, false)] {
-        let mut a = Alone::new();
+        let mut a = Harness::new();
         let (scope, name): (Text, Text) = ("".into(), "x".into());
         let request = RegistryRequest::Claim(Claim { scope, name, number: 1, serial: 7, replacing: None, has_voted });
-        let response = a.answer(from, request);
+        let response = a.response_to(from, request);
         assert_eq!(
             matches!(response, Some(RegistryResponse::Granted { .. })),
             is_granted,
@@ -347,29 +359,29 @@ fn claimant_vote_counts_only_if_cast_by_an_arbiter() {
 /// The claims of a dead node no longer block a name.
 #[test]
 fn vote_is_dropped_when_claimant_node_dies() {
-    let mut a = Alone::new();
-    assert_eq!(a.answer("b", vote("x", token("d", 1), 7, 100, None)), Some(RegistryResponse::Yes));
-    a.handle(Input::Gone { node: node("d"), is_over: false });
-    assert_eq!(a.answer("b", vote("x", token("e", 1), 8, 101, None)), Some(RegistryResponse::Yes));
+    let mut a = Harness::new();
+    assert_eq!(a.response_to("b", vote("x", claim_id("d", 1), 7, 100, None)), Some(RegistryResponse::Yes));
+    a.handle(Input::Gone { node: node("d"), is_final: false });
+    assert_eq!(a.response_to("b", vote("x", claim_id("e", 1), 8, 101, None)), Some(RegistryResponse::Yes));
 }
 
 /// A new arbiter neither decides nor votes until all other arbiters have sent their votes.
 #[test]
 fn new_arbiter_waits_for_the_votes_of_others() {
-    let mut a = Alone::new();
-    a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is: false });
-    let holds = requests(a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is: true }));
-    assert_eq!(holds.len(), 2);
-    assert_eq!(a.answer("b", vote("x", token("d", 1), 7, 100, None)), None, "it is not said yet");
+    let mut a = Harness::new();
+    a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is_arbiter: false });
+    let grant_requests = requests(a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is_arbiter: true }));
+    assert_eq!(grant_requests.len(), 2);
+    assert_eq!(a.response_to("b", vote("x", claim_id("d", 1), 7, 100, None)), None, "the vote is deferred");
     // It does not vote for its own claims either.
     let claims = (0..20).flat_map(|n| requests(a.register(&format!("name/{n}"), 1, 10).1)).collect::<Vec<_>>();
     assert!(claims.iter().any(|(_, _, request)| matches!(request, RegistryRequest::Claim(Claim { .. }))));
     let voted = |request: &RegistryRequest| matches!(request, RegistryRequest::Claim(Claim { has_voted: true, .. }));
     assert!(!claims.iter().any(|(_, _, request)| voted(request)));
-    let number = |name| holds.iter().find(|(to, _, _)| *to == node(name)).expect("both are asked").1;
-    let pending = vec![PendingGrant { name: "x".into(), claim_id: token("e", 1), serial: 8, claimed_at: 90 }];
-    assert_eq!(answers(a.reply("b", number("b"), a.held(pending))), []);
-    let responses = answers(a.reply("c", number("c"), a.held(Vec::new())));
+    let number = |name| grant_requests.iter().find(|(to, _, _)| *to == node(name)).expect("both are asked").1;
+    let pending = vec![PendingGrant { name: "x".into(), claim_id: claim_id("e", 1), serial: 8, claimed_at: 90 }];
+    assert_eq!(responses(a.receive_response("b", number("b"), a.pending_grants(pending))), []);
+    let responses = responses(a.receive_response("c", number("c"), a.pending_grants(Vec::new())));
     assert!(responses.contains(&(node("b"), RegistryResponse::No { holder: mailbox_id("e", 8) })), "{responses:?}");
 }
 
@@ -377,20 +389,20 @@ fn new_arbiter_waits_for_the_votes_of_others() {
 /// agree on the set.
 #[test]
 fn handover_ends_despite_constant_arbiter_changes() {
-    let mut a = Alone::new();
-    a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is: false });
-    let mut sent = a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is: true });
-    assert_eq!(a.answer("b", vote("x", token("d", 1), 7, 100, None)), None, "the barrier is open");
+    let mut a = Harness::new();
+    a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is_arbiter: false });
+    let mut sent = a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is_arbiter: true });
+    assert_eq!(a.response_to("b", vote("x", claim_id("d", 1), 7, 100, None)), None, "the handover is in progress");
     let mut voted = Vec::new();
     for _ in 0..50 {
-        for is in [true, false] {
-            sent.extend(a.handle(Input::Arbiter { scope: "".into(), node: node("e"), is }));
+        for is_arbiter in [true, false] {
+            sent.extend(a.handle(Input::Arbiter { scope: "".into(), node: node("e"), is_arbiter }));
         }
         for (peer, number, _) in requests(std::mem::take(&mut sent)) {
-            a.reply(short(&peer), number, RegistryResponse::Busy);
+            a.receive_response(local_name(&peer), number, RegistryResponse::Busy);
         }
-        sent = a.pass(Duration::from_millis(100));
-        voted.extend(answers(sent.clone()));
+        sent = a.advance(Duration::from_millis(100));
+        voted.extend(responses(sent.clone()));
     }
     assert_eq!(voted, [(node("b"), RegistryResponse::Yes)]);
 }
@@ -399,24 +411,25 @@ fn handover_ends_despite_constant_arbiter_changes() {
 /// when the handover ends.
 #[test]
 fn handover_waits_for_live_arbiters_until_votes_expire() {
-    for (is_silent, response) in
+    for (is_unresponsive, response) in
         [(false, RegistryResponse::No { holder: mailbox_id("e", 8) }), (true, RegistryResponse::Yes)]
     {
-        let mut a = Alone::new();
-        a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is: false });
-        let holds = requests(a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is: true }));
-        let number = |name| holds.iter().find(|(to, _, _)| *to == node(name)).expect("both are asked").1;
-        a.reply("b", number("b"), a.held(Vec::new()));
-        assert_eq!(a.answer("b", vote("x", token("d", 1), 7, 100, None)), None);
-        assert_eq!(answers(a.pass(secs(5))), []);
-        let responses = if is_silent {
-            assert_eq!(answers(a.pass(Duration::from_millis(4_999))), []);
-            a.pass(Duration::from_millis(1))
+        let mut a = Harness::new();
+        a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is_arbiter: false });
+        let grant_requests = requests(a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is_arbiter: true }));
+        let number = |name| grant_requests.iter().find(|(to, _, _)| *to == node(name)).expect("both are asked").1;
+        a.receive_response("b", number("b"), a.pending_grants(Vec::new()));
+        assert_eq!(a.response_to("b", vote("x", claim_id("d", 1), 7, 100, None)), None);
+        assert_eq!(responses(a.advance(secs(5))), []);
+        let sent = if is_unresponsive {
+            assert_eq!(responses(a.advance(Duration::from_millis(4_999))), []);
+            a.advance(Duration::from_millis(1))
         } else {
-            let pending = vec![PendingGrant { name: "x".into(), claim_id: token("e", 1), serial: 8, claimed_at: 90 }];
-            a.reply("c", number("c"), a.held(pending))
+            let pending =
+                vec![PendingGrant { name: "x".into(), claim_id: claim_id("e", 1), serial: 8, claimed_at: 90 }];
+            a.receive_response("c", number("c"), a.pending_grants(pending))
         };
-        assert_eq!(answers(responses), [(node("b"), response)]);
+        assert_eq!(responses(sent), [(node("b"), response)]);
     }
 }
 
@@ -424,57 +437,57 @@ fn handover_waits_for_live_arbiters_until_votes_expire() {
 /// goes.
 #[test]
 fn pending_votes_are_requested_at_most_once_per_second() {
-    let mut a = Alone::new();
-    let mut request = 0;
+    let mut a = Harness::new();
+    let mut count = 0;
     for _ in 0..300 {
-        let mut sent = a.pass(Duration::from_millis(10));
-        for is in [true, false] {
-            sent.extend(a.handle(Input::Arbiter { scope: "".into(), node: node("e"), is }));
+        let mut sent = a.advance(Duration::from_millis(10));
+        for is_arbiter in [true, false] {
+            sent.extend(a.handle(Input::Arbiter { scope: "".into(), node: node("e"), is_arbiter }));
         }
         for (peer, number, _) in requests(sent).into_iter().filter(|(peer, _, _)| *peer != node("e")) {
-            request += 1;
-            a.reply(short(&peer), number, a.held(Vec::new()));
+            count += 1;
+            a.receive_response(local_name(&peer), number, a.pending_grants(Vec::new()));
         }
     }
     // Two arbiters, at the start and after each of three seconds.
-    assert!((2..=8).contains(&request), "{request}");
+    assert!((2..=8).contains(&count), "{count}");
 }
 
 /// A vote request that is withdrawn during the handover is not granted afterwards.
 #[test]
 fn vote_request_withdrawn_during_handover_is_not_granted() {
-    let mut a = Alone::new();
-    a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is: false });
-    a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is: true });
-    assert_eq!(a.answer("b", vote("x", token("d", 1), 7, 100, None)), None);
-    a.withdraw("b", token("d", 1));
-    assert_eq!(answers(a.pass(secs(10))), []);
-    assert_eq!((a.registry.votes, a.registry.shares.len()), (0, 0));
+    let mut a = Harness::new();
+    a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is_arbiter: false });
+    a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is_arbiter: true });
+    assert_eq!(a.response_to("b", vote("x", claim_id("d", 1), 7, 100, None)), None);
+    a.withdraw("b", claim_id("d", 1));
+    assert_eq!(responses(a.advance(secs(10))), []);
+    assert_eq!((a.registry.vote_count, a.registry.quotas.len()), (0, 0));
 }
 
 /// Only one claim per node waits for a name, so a node cannot fill the queue or be served more often than others.
 #[test]
 fn only_one_claim_per_node_waits_for_a_name() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     a.registry.params.max_claims = 64;
-    assert_eq!(a.answer("d", claim(0, 7)), None, "it asks for votes");
+    assert_eq!(a.response_to("d", claim(0, 7)), None, "the round waits for votes");
     for n in 1..100 {
-        let response = a.answer("d", claim(n, 7));
+        let response = a.response_to("d", claim(n, 7));
         assert_eq!(response, (n > 1).then_some(RegistryResponse::Retry), "{n}");
     }
-    assert_eq!(a.answer("e", claim(1, 8)), None, "it waits");
+    assert_eq!(a.response_to("e", claim(1, 8)), None, "the claim is queued");
     // A repeated claim keeps its position.
-    assert_eq!(a.answer("e", claim(1, 8)), None);
-    a.withdraw("d", token("d", 1));
-    a.withdraw("d", token("d", 0));
+    assert_eq!(a.response_to("e", claim(1, 8)), None);
+    a.withdraw("d", claim_id("d", 1));
+    a.withdraw("d", claim_id("d", 0));
     let votes = a.registry.scopes[""].names["x"].votes();
-    assert_eq!(votes.iter().map(|vote| vote.claim_id.clone()).collect::<Vec<_>>(), [token("e", 1)]);
+    assert_eq!(votes.iter().map(|vote| vote.claim_id.clone()).collect::<Vec<_>>(), [claim_id("e", 1)]);
 }
 
 /// A node that claims many names with unresponsive owners leaves room for the claims of others.
 #[test]
 fn claims_of_one_node_leave_room_for_other_claimants() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     a.registry.params.max_claims = 64;
     let claim = |n: u64| {
         let name = format!("name/{n}").as_str().into();
@@ -490,18 +503,18 @@ fn claims_of_one_node_leave_room_for_other_claimants() {
     for n in 0..100 {
         a.changed(&format!("name/{n}"), "b", n + 1, bound(7, 10, None));
     }
-    let begun = (0..100).filter(|n| a.answer("d", claim(*n)) != Some(RegistryResponse::Busy)).count();
-    assert_eq!(begun, 33);
-    assert!(!requests(a.ask("e", claim(100))).is_empty());
+    let started = (0..100).filter(|n| a.response_to("d", claim(*n)) != Some(RegistryResponse::Busy)).count();
+    assert_eq!(started, 33);
+    assert!(!requests(a.receive_request("e", claim(100))).is_empty());
 }
 
 /// The log of one node contains a release of another node's name. Only the owner itself can release it.
 #[test]
 fn binding_of_another_node_is_not_hidden_by_a_forged_release() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     a.changed("x", "d", 1, bound(7, 10, None));
     a.changed("x", "e", 1, bound(8, 20, Some(ReleaseProof { owner: node("d"), version: (1 << 62) - 1 })));
-    assert_eq!(a.registry.shown(&"".into(), &"x".into()), Some(mailbox_id("d", 7)));
+    assert_eq!(a.registry.visible_owner(&"".into(), &"x".into()), Some(mailbox_id("d", 7)));
     // If the arbiters report a false release, this node's binding is visible, but the old owner is still challenged.
     a.registry.write(
         &"".into(),
@@ -512,7 +525,7 @@ fn binding_of_another_node_is_not_hidden_by_a_forged_release() {
     a.sent();
     let sent = requests(a.changed("y", "d", 2, bound(7, 10, None)));
     assert!(matches!(&sent[..], [(to, _, RegistryRequest::Challenge { .. })] if *to == node("d")), "{sent:?}");
-    assert_eq!(a.registry.shown(&"".into(), &"y".into()), Some(mailbox_id("a", 1)));
+    assert_eq!(a.registry.visible_owner(&"".into(), &"y".into()), Some(mailbox_id("a", 1)));
 }
 
 /// A malicious arbiter requests a vote with a timestamp far in the future. The response of the alleged claimant still
@@ -520,11 +533,11 @@ fn binding_of_another_node_is_not_hidden_by_a_forged_release() {
 #[test]
 fn forged_vote_is_voided_by_response_of_alleged_claimant() {
     for claimed_at in [1_000_000, (1 << 62) - 1] {
-        let mut a = Alone::new();
-        assert_eq!(a.answer("b", vote("x", token("d", 1), 7, claimed_at, None)), Some(RegistryResponse::Yes));
-        let sent = requests(a.ask("e", claim(1, 8)));
+        let mut a = Harness::new();
+        assert_eq!(a.response_to("b", vote("x", claim_id("d", 1), 7, claimed_at, None)), Some(RegistryResponse::Yes));
+        let sent = requests(a.receive_request("e", claim(1, 8)));
         let Some((_, number, RegistryRequest::Confirm { .. })) = sent.first().cloned() else { panic!("{sent:?}") };
-        let sent = requests(a.reply("d", number, RegistryResponse::Free { version: 1 }));
+        let sent = requests(a.receive_response("d", number, RegistryResponse::Free { version: 1 }));
         assert!(
             sent.iter().any(|(_, _, request)| matches!(request, RegistryRequest::Vote { .. })),
             "{claimed_at}: {sent:?}"
@@ -535,13 +548,13 @@ fn forged_vote_is_voided_by_response_of_alleged_claimant() {
 /// A coordinator reports that an owner has released its name. The report does not affect other claims.
 #[test]
 fn release_reported_by_coordinator_affects_only_its_claim() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     a.changed("x", "d", 1, bound(6, 10, None));
-    let free = ReleaseProof { owner: node("d"), version: (1 << 62) - 1 };
-    assert_eq!(a.answer("b", vote("x", token("b", 1), 7, 100, Some(free))), Some(RegistryResponse::Yes));
-    a.withdraw("b", token("b", 1));
+    let released = ReleaseProof { owner: node("d"), version: (1 << 62) - 1 };
+    assert_eq!(a.response_to("b", vote("x", claim_id("b", 1), 7, 100, Some(released))), Some(RegistryResponse::Yes));
+    a.withdraw("b", claim_id("b", 1));
     assert_eq!(
-        a.answer("c", vote("x", token("e", 1), 8, 101, None)),
+        a.response_to("c", vote("x", claim_id("e", 1), 8, 101, None)),
         Some(RegistryResponse::No { holder: mailbox_id("d", 6) })
     );
     // The newer of two bindings challenges the older one.
@@ -553,117 +566,126 @@ fn release_reported_by_coordinator_affects_only_its_claim() {
 /// An arbiter that requests votes for invented claims leaves room for the claims of others.
 #[test]
 fn vote_requests_of_one_arbiter_leave_room_for_others() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     a.registry.params.max_claims = 64;
-    let votes = |a: &mut Alone, from: &str, numbers: std::ops::Range<u64>| {
-        let request = |n| vote(&format!("name/{n}"), token("d", n), 7, 100, None);
-        numbers.filter(|n| a.answer(from, request(*n)) == Some(RegistryResponse::Yes)).count()
+    let votes = |a: &mut Harness, from: &str, numbers: std::ops::Range<u64>| {
+        let request = |n| vote(&format!("name/{n}"), claim_id("d", n), 7, 100, None);
+        numbers.filter(|n| a.response_to(from, request(*n)) == Some(RegistryResponse::Yes)).count()
     };
     assert_eq!(votes(&mut a, "b", 0..100), 33);
     assert_eq!(votes(&mut a, "c", 100..200), 5);
-    let sent = requests(a.ask("e", claim(1, 8)));
+    let sent = requests(a.receive_request("e", claim(1, 8)));
     assert!(sent.iter().any(|(_, _, request)| matches!(request, RegistryRequest::Vote { .. })), "{sent:?}");
-    // Registered names do not count against the share.
+    // Registered names do not count against the quota.
     for n in 0..33 {
         a.changed(&format!("name/{n}"), "d", n + 1, bound(7, 100, None));
     }
     assert!(votes(&mut a, "b", 200..201) == 1);
-    a.handle(Input::Gone { node: node("d"), is_over: false });
-    a.handle(Input::Down { peer: node("e") });
-    a.handle(Input::Gone { node: node("e"), is_over: false });
-    assert!(a.registry.votes == 0 && a.registry.shares.len() == 0, "{:?}", a.registry.shares);
+    a.handle(Input::Gone { node: node("d"), is_final: false });
+    a.handle(Input::SessionDown { peer: node("e") });
+    a.handle(Input::Gone { node: node("e"), is_final: false });
+    assert!(a.registry.vote_count == 0 && a.registry.quotas.len() == 0, "{:?}", a.registry.quotas);
 }
 
 /// An arbiter sends its votes to a new arbiter, and accepts its vote requests from then on.
 #[test]
 fn new_arbiter_receives_pending_votes() {
-    let mut a = Alone::new();
-    let holds = requests(a.handle(Input::Arbiter { scope: "".into(), node: node("c"), is: false }));
-    a.reply("b", holds[0].1, a.held(Vec::new()));
-    assert_eq!(a.answer("b", vote("x", token("d", 1), 7, 100, None)), Some(RegistryResponse::Yes));
-    assert_eq!(a.answer("c", vote("y", token("d", 2), 7, 101, None)), Some(RegistryResponse::NotArbiter));
-    let pending = vec![PendingGrant { name: "x".into(), claim_id: token("d", 1), serial: 7, claimed_at: 100 }];
-    assert_eq!(a.answer("c", RegistryRequest::PendingGrants { scope: "".into() }), Some(a.held(pending)));
-    assert_eq!(a.answer("c", vote("y", token("d", 2), 7, 101, None)), Some(RegistryResponse::Yes));
+    let mut a = Harness::new();
+    let grant_requests = requests(a.handle(Input::Arbiter { scope: "".into(), node: node("c"), is_arbiter: false }));
+    a.receive_response("b", grant_requests[0].1, a.pending_grants(Vec::new()));
+    assert_eq!(a.response_to("b", vote("x", claim_id("d", 1), 7, 100, None)), Some(RegistryResponse::Yes));
+    assert_eq!(a.response_to("c", vote("y", claim_id("d", 2), 7, 101, None)), Some(RegistryResponse::NotArbiter));
+    let pending = vec![PendingGrant { name: "x".into(), claim_id: claim_id("d", 1), serial: 7, claimed_at: 100 }];
+    assert_eq!(
+        a.response_to("c", RegistryRequest::PendingGrants { scope: "".into() }),
+        Some(a.pending_grants(pending))
+    );
+    assert_eq!(a.response_to("c", vote("y", claim_id("d", 2), 7, 101, None)), Some(RegistryResponse::Yes));
 }
 
 /// A binding that has reached this node may not have reached a new arbiter yet.
 #[test]
 fn new_arbiter_receives_votes_for_recent_bindings() {
-    let mut a = Alone::new();
-    assert_eq!(a.answer("b", vote("x", token("d", 1), 7, 100, None)), Some(RegistryResponse::Yes));
+    let mut a = Harness::new();
+    assert_eq!(a.response_to("b", vote("x", claim_id("d", 1), 7, 100, None)), Some(RegistryResponse::Yes));
     a.changed("x", "d", 1, bound(7, 100, None));
-    let pending = vec![PendingGrant { name: "x".into(), claim_id: token("d", 1), serial: 7, claimed_at: 100 }];
-    assert_eq!(a.answer("c", RegistryRequest::PendingGrants { scope: "".into() }), Some(a.held(pending)));
+    let pending = vec![PendingGrant { name: "x".into(), claim_id: claim_id("d", 1), serial: 7, claimed_at: 100 }];
+    assert_eq!(
+        a.response_to("c", RegistryRequest::PendingGrants { scope: "".into() }),
+        Some(a.pending_grants(pending))
+    );
     // Other claims are blocked by the binding, not by the vote.
     a.changed("x", "d", 2, EntryState::Gone(EndReason::Unregistered));
-    assert_eq!(a.answer("b", vote("x", token("e", 1), 8, 101, None)), Some(RegistryResponse::Yes));
+    assert_eq!(a.response_to("b", vote("x", claim_id("e", 1), 8, 101, None)), Some(RegistryResponse::Yes));
 }
 
 /// While the coordinator waits for the old owner, it votes for the next claim of that node. That vote stays.
 #[test]
 fn coordinator_keeps_vote_for_next_claim_of_old_owner() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     a.changed("x", "d", 1, bound(6, 10, None));
-    let sent = requests(a.ask("e", claim(1, 8)));
+    let sent = requests(a.receive_request("e", claim(1, 8)));
     let Some((_, number, RegistryRequest::Confirm { serial: 6, .. })) = sent.first().cloned() else {
         panic!("{sent:?}")
     };
     a.changed("x", "d", 2, EntryState::Gone(EndReason::Unregistered));
-    assert_eq!(a.answer("b", vote("x", token("d", 2), 7, 100, None)), Some(RegistryResponse::Yes));
-    a.reply("d", number, RegistryResponse::Free { version: 2 });
+    assert_eq!(a.response_to("b", vote("x", claim_id("d", 2), 7, 100, None)), Some(RegistryResponse::Yes));
+    a.receive_response("d", number, RegistryResponse::Free { version: 2 });
     let kept = a.registry.scopes[""].names["x"].votes().first().map(|vote| vote.claim_id.clone());
-    assert_eq!(kept, Some(token("d", 2)));
+    assert_eq!(kept, Some(claim_id("d", 2)));
 }
 
 /// Vote requests and release reports from a node that is not an arbiter are rejected.
 #[test]
 fn vote_request_of_non_arbiter_is_rejected() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     a.changed("x", "b", 1, bound(6, 10, None));
-    let free = ReleaseProof { owner: node("b"), version: 1 << 60 };
-    let response = a.answer("d", vote("x", token("d", 1), 7, 100, Some(free)));
+    let released = ReleaseProof { owner: node("b"), version: 1 << 60 };
+    let response = a.response_to("d", vote("x", claim_id("d", 1), 7, 100, Some(released)));
     assert_eq!(response, Some(RegistryResponse::NotArbiter));
     a.changed("x", "e", 1, bound(6, 20, None));
-    assert_eq!(a.registry.shown(&"".into(), &"x".into()), Some(mailbox_id("b", 6)));
+    assert_eq!(a.registry.visible_owner(&"".into(), &"x".into()), Some(mailbox_id("b", 6)));
 }
 
 /// Confirmed releases are kept only until they appear in the owner's log.
 #[test]
 fn released_names_do_not_accumulate() {
-    let mut a = Alone::new();
-    for n in 0..RELEASES_KEPT as u64 + 100 {
+    let mut a = Harness::new();
+    for n in 0..MAX_RELEASES as u64 + 100 {
         let name = format!("name/{n}");
         a.changed(&name, "d", 2 * n + 1, bound(6, 10 + n, None));
-        let free = ReleaseProof { owner: node("d"), version: 2 * n + 2 };
-        assert_eq!(a.answer("b", vote(&name, token("e", n), 8, 100 + n, Some(free))), Some(RegistryResponse::Yes));
+        let released = ReleaseProof { owner: node("d"), version: 2 * n + 2 };
+        assert_eq!(
+            a.response_to("b", vote(&name, claim_id("e", n), 8, 100 + n, Some(released))),
+            Some(RegistryResponse::Yes)
+        );
         a.changed(&name, "d", 2 * n + 2, EntryState::Gone(EndReason::Unregistered));
         let clock = a.registry.clock;
-        let frame = Frame::Withdraw { scope: "".into(), name: name.as_str().into(), claim_id: token("e", n), clock };
+        let frame = Frame::Withdraw { scope: "".into(), name: name.as_str().into(), claim_id: claim_id("e", n), clock };
         a.handle(Input::Frame { from: node("e"), frame });
     }
-    assert!(a.registry.scopes[""].names.len() <= RELEASES_KEPT, "{}", a.registry.scopes[""].names.len());
+    assert!(a.registry.scopes[""].names.len() <= MAX_RELEASES, "{}", a.registry.scopes[""].names.len());
 }
 
 /// Reports about nodes without a binding use no memory.
 #[test]
 fn reports_about_nodes_without_a_binding_are_dropped() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     for n in 0..1_000 {
-        let free = ReleaseProof { owner: NodeId::new(node("z").name().clone(), n), version: 9 };
-        a.answer("b", vote("x", token("d", 1), 7, 100, Some(free)));
+        let released = ReleaseProof { owner: NodeId::new(node("z").name().clone(), n), version: 9 };
+        a.response_to("b", vote("x", claim_id("d", 1), 7, 100, Some(released)));
     }
-    a.withdraw("d", token("d", 1));
+    a.withdraw("d", claim_id("d", 1));
     assert!(a.registry.scopes[""].names.is_empty(), "{:?}", a.registry.scopes[""].names.len());
 }
 
 /// The owner may have released its binding in the meantime, so the binding alone does not grant a new claim.
 #[test]
 fn new_claim_by_current_owner_requires_votes() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     a.changed("x", "d", 1, bound(7, 10, None));
-    let sent = a.ask("d", claim(5, 7));
-    assert_eq!(answers(sent.clone()), []);
+    let sent = a.receive_request("d", claim(5, 7));
+    assert_eq!(responses(sent.clone()), []);
     assert!(requests(sent).iter().any(|(_, _, request)| matches!(request, RegistryRequest::Vote { .. })));
 }
 
@@ -671,7 +693,7 @@ fn new_claim_by_current_owner_requires_votes() {
 /// requests for a non-member.
 #[test]
 fn forged_frames_of_a_third_node_are_ignored() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     a.registry.write(&"".into(), &"x".into(), bound(1, 50, None), AfterWrite::Nothing);
     a.sent();
     a.changed("x", "d", 1, bound(7, 10, None));
@@ -680,23 +702,23 @@ fn forged_frames_of_a_third_node_are_ignored() {
         to: node("a"),
         frame: Box::new(Frame::Response { number, clock: 1, response: RegistryResponse::KeepsName }),
     };
-    let receive = |a: &mut Alone, from: &str, frame| a.handle(Input::Frame { from: node(from), frame });
+    let receive = |a: &mut Harness, from: &str, frame| a.handle(Input::Frame { from: node(from), frame });
     for number in 0..100 {
-        assert_eq!(receive(&mut a, "e", forged("d", number)), [], "it has a session");
+        assert_eq!(receive(&mut a, "e", forged("d", number)), [], "d has a session");
     }
-    a.handle(Input::Down { peer: node("d") });
-    let mut request = a.pass(secs(1));
-    request.extend(a.pass(secs(1)));
-    let [(via, Frame::Forward { to, frame, .. })] = &request[..] else { panic!("{request:?}") };
+    a.handle(Input::SessionDown { peer: node("d") });
+    let mut sent = a.advance(secs(1));
+    sent.extend(a.advance(secs(1)));
+    let [(via, Frame::Forward { to, frame, .. })] = &sent[..] else { panic!("{sent:?}") };
     let Frame::Request { number, request: RegistryRequest::Challenge { .. }, .. } = **frame else {
         panic!("{frame:?}")
     };
     assert_eq!(*to, node("d"));
-    for liar in ["b", "c", "e"].into_iter().filter(|liar| node(liar) != *via) {
-        assert_eq!(receive(&mut a, liar, forged("d", number)), [], "it was not asked");
+    for attacker in ["b", "c", "e"].into_iter().filter(|attacker| node(attacker) != *via) {
+        assert_eq!(receive(&mut a, attacker, forged("d", number)), [], "this node did not forward the request");
     }
     assert!(a.registry.own_binding(&"".into(), &"x".into()).is_some());
-    let contend = |from: &str, contender: &str| Frame::Forward {
+    let challenge = |from: &str, contender: &str| Frame::Forward {
         from: node(from),
         to: node("a"),
         frame: Box::new(Frame::Request {
@@ -712,18 +734,18 @@ fn forged_frames_of_a_third_node_are_ignored() {
         }),
     };
     for (from, contender) in [("stranger", "stranger"), ("d", "e"), ("e", "e")] {
-        assert_eq!(receive(&mut a, "b", contend(from, contender)), [], "{from} for {contender}");
+        assert_eq!(receive(&mut a, "b", challenge(from, contender)), [], "{from} for {contender}");
     }
-    assert_eq!(receive(&mut a, "b", contend("d", "d")).len(), 1);
+    assert_eq!(receive(&mut a, "b", challenge("d", "d")).len(), 1);
     let name = via.name().as_str().split('@').next().unwrap().to_owned();
     receive(&mut a, &name, forged("d", number));
-    assert!(a.registry.own_binding(&"".into(), &"x".into()).is_none(), "the response of who was asked counts");
+    assert!(a.registry.own_binding(&"".into(), &"x".into()).is_none(), "the response through the forwarder counts");
 }
 
 /// A node forwards the frames of its peers to other members, up to a limit.
 #[test]
 fn number_of_forwarded_frames_is_limited() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     let frame = |from: &str, to: &str| Frame::Forward {
         from: node(from),
         to: node(to),
@@ -731,36 +753,36 @@ fn number_of_forwarded_frames_is_limited() {
     };
     let mut receive = |from: &str, frame: Frame| a.handle(Input::Frame { from: node(from), frame });
     assert_eq!(receive("b", frame("b", "c")), [(node("c"), frame("b", "c"))]);
-    assert_eq!(receive("b", frame("d", "c")), [], "it speaks for another");
+    assert_eq!(receive("b", frame("d", "c")), [], "the sender is not the origin");
     assert_eq!(receive("b", frame("b", "stranger")), []);
-    let passed = (0..5000).filter(|_| !receive("b", frame("b", "c")).is_empty()).count();
-    assert_eq!(passed, 1023);
+    let forwarded = (0..5000).filter(|_| !receive("b", frame("b", "c")).is_empty()).count();
+    assert_eq!(forwarded, 1023);
 }
 
 /// Each response takes the route of its request, even if a resolver decides later and other requests took other routes.
 #[test]
 fn responses_take_the_route_of_their_requests() {
-    let mut a = Alone::with(ClaimOrder::Resolver);
+    let mut a = Harness::with(ClaimOrder::Resolver);
     let names = ["older", "newer", "neither", "repeated"];
     for name in names {
         a.registry.write(&"".into(), &name.into(), bound(1, 50, None), AfterWrite::Nothing);
         a.sent();
         a.changed(name, "d", 1, bound(7, 60, None));
     }
-    a.handle(Input::Down { peer: node("d") });
-    let contend = |via: &str, number, name: &str| {
+    a.handle(Input::SessionDown { peer: node("d") });
+    let challenge = |via: &str, number, name: &str| {
         let (scope, name, contender) = ("".into(), name.into(), mailbox_id("d", 7));
         let request = RegistryRequest::Challenge { scope, name, serial: 1, contender, claimed_at: 60 };
         let frame = Box::new(Frame::Request { number, clock: 1, request });
         Input::Frame { from: node(via), frame: Frame::Forward { from: node("d"), to: node("a"), frame } }
     };
-    let questions =
+    let challenges =
         [("b", 1, names[0]), ("c", 2, names[1]), ("b", 3, names[2]), ("c", 4, names[3]), ("e", 5, names[3])];
-    for (via, number, name) in questions {
-        assert_eq!(a.handle(contend(via, number, name)), [], "the resolver has not decided");
+    for (via, number, name) in challenges {
+        assert_eq!(a.handle(challenge(via, number, name)), [], "the resolver has not decided");
     }
-    let verdicts = [Resolution::KeepOlder, Resolution::KeepNewer, Resolution::KeepNeither, Resolution::KeepOlder];
-    let answers = (1..).zip(verdicts).flat_map(|(id, resolution)| {
+    let resolutions = [Resolution::KeepOlder, Resolution::KeepNewer, Resolution::KeepNeither, Resolution::KeepOlder];
+    let responses = (1..).zip(resolutions).flat_map(|(id, resolution)| {
         a.handle(Input::Resolved { id: ConflictId(id), resolution }).into_iter().map(|(via, frame)| match frame {
             Frame::Forward { to, frame, .. } if to == node("d") => match *frame {
                 Frame::Response { number, response, .. } => (via, number, response),
@@ -769,14 +791,14 @@ fn responses_take_the_route_of_their_requests() {
             other => panic!("{other:?}"),
         })
     });
-    let answers: Vec<_> = answers.collect();
+    let responses: Vec<_> = responses.collect();
     let expected = [
         (node("b"), 1, RegistryResponse::KeepsName),
         (node("c"), 2, RegistryResponse::GivesUpName { version: 5 }),
         (node("b"), 3, RegistryResponse::KeepNeither),
         (node("e"), 5, RegistryResponse::KeepsName),
     ];
-    assert_eq!(answers, expected);
+    assert_eq!(responses, expected);
     assert!(a.registry.routes.is_empty(), "{:?}", a.registry.routes);
 }
 
@@ -784,27 +806,27 @@ fn responses_take_the_route_of_their_requests() {
 /// of another one is newer.
 #[test]
 fn claims_stay_in_time_order_despite_peer_clock_in_future() {
-    fn claimed_at(a: &mut Alone, name: &str) -> u64 {
+    fn claimed_at(a: &mut Harness, name: &str) -> u64 {
         let (scope, name) = ("".into(), name.into());
         let claim =
             RegistryRequest::Claim(Claim { scope, name, number: 1, serial: 7, replacing: None, has_voted: false });
-        match requests(a.ask("d", claim)).first() {
+        match requests(a.receive_request("d", claim)).first() {
             Some((_, _, RegistryRequest::Vote { claimed_at, .. })) => *claimed_at,
             other => panic!("{other:?}"),
         }
     }
-    let hold = || RegistryRequest::PendingGrants { scope: "".into() };
+    let grant_request = || RegistryRequest::PendingGrants { scope: "".into() };
     let day = 86_400_000_000;
     for clock in [day, 50 * 365 * day, 100 * 365 * day, max_generation(1) + 1, (1 << 61) - 1, (1 << 62) - 1] {
         // Two sides of a partition. Both have adopted the clock, one of them from the other.
-        let (mut busy, mut quiet) = (Alone::new(), Alone::new());
-        busy.ask_at("b", clock, hold());
-        quiet.ask_at("b", busy.registry.clock, hold());
+        let (mut busy, mut quiet) = (Harness::new(), Harness::new());
+        busy.receive_request_at("b", clock, grant_request());
+        quiet.receive_request_at("b", busy.registry.clock, grant_request());
         for n in 0..20 {
             claimed_at(&mut busy, &format!("name/{n}"));
         }
-        busy.pass(secs(1));
-        quiet.pass(secs(2));
+        busy.advance(secs(1));
+        quiet.advance(secs(2));
         let (older, newer) = (claimed_at(&mut busy, "x"), claimed_at(&mut quiet, "x"));
         assert!(older < newer, "{older}, {newer}, {clock}");
         busy.changed("y", "e", 1, bound(7, newer, None));
@@ -817,8 +839,8 @@ fn claims_stay_in_time_order_despite_peer_clock_in_future() {
 /// changes.
 #[test]
 fn repeated_challenges_use_a_single_timer() {
-    let mut a = Alone::new();
-    a.handle(Input::Down { peer: node("d") });
+    let mut a = Harness::new();
+    a.handle(Input::SessionDown { peer: node("d") });
     a.registry.clock = 50;
     a.registry.write(&"".into(), &"x".into(), bound(1, 50, None), AfterWrite::Nothing);
     a.sent();
@@ -827,36 +849,36 @@ fn repeated_challenges_use_a_single_timer() {
         a.changed("x", "d", version, bound(7, 10, None));
     }
     let count =
-        |a: &Alone| a.registry.timers.iter().filter(|(_, timer)| matches!(timer, Timer::Challenge { .. })).count();
+        |a: &Harness| a.registry.timers.iter().filter(|(_, timer)| matches!(timer, Timer::Challenge { .. })).count();
     assert_eq!(count(&a), 1);
-    a.pass(secs(1));
-    assert_eq!(count(&a), 1, "and goes on");
-    let request = requests(a.handle(Input::Up { peer: node("d") }));
-    let later = requests(a.pass(secs(1)));
-    let contends =
-        request.into_iter().chain(later).filter(|(_, _, request)| matches!(request, RegistryRequest::Challenge { .. }));
-    assert_eq!(contends.count(), 1);
+    a.advance(secs(1));
+    assert_eq!(count(&a), 1, "the timer is restarted");
+    let sent = requests(a.handle(Input::SessionUp { peer: node("d") }));
+    let later = requests(a.advance(secs(1)));
+    let challenges =
+        sent.into_iter().chain(later).filter(|(_, _, request)| matches!(request, RegistryRequest::Challenge { .. }));
+    assert_eq!(challenges.count(), 1);
 }
 
 /// On its own node, a newer claim is hidden before it is lost. Its mailbox is notified if the name is released in the
 /// meantime, but not if only the metadata changes.
 #[test]
 fn mailbox_is_notified_when_its_hidden_name_is_released() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     let (scope, name): (Text, Text) = ("".into(), "x".into());
     a.registry.write(&scope, &name, bound(1, 50, None), AfterWrite::Nothing);
     a.sent();
     let sent = a.changed("x", "d", 1, bound(7, 10, None));
     assert!(requests(sent).iter().any(|(_, _, request)| matches!(request, RegistryRequest::Challenge { .. })));
-    assert_eq!(a.registry.shown(&scope, &name), Some(mailbox_id("d", 7)));
+    assert_eq!(a.registry.visible_owner(&scope, &name), Some(mailbox_id("d", 7)));
     let (serial, version, metadata) = (1, a.version, "more".into());
     let update = RegistryRequest::Update { scope: scope.clone(), name: name.clone(), serial, version, metadata };
-    assert!(matches!(a.answer("e", update), Some(RegistryResponse::Updated { .. })));
-    assert_eq!(a.over, []);
+    assert!(matches!(a.response_to("e", update), Some(RegistryResponse::Updated { .. })));
+    assert_eq!(a.ended_registrations, []);
     let release = RegistryRequest::Release { scope: scope.clone(), name: name.clone(), serial, successor: None };
-    assert!(matches!(a.answer("e", release), Some(RegistryResponse::Released { .. })));
-    assert_eq!(a.over, [(name, 1)]);
-    assert_eq!(a.registry.shown(&scope, &"x".into()), Some(mailbox_id("d", 7)));
+    assert!(matches!(a.response_to("e", release), Some(RegistryResponse::Released { .. })));
+    assert_eq!(a.ended_registrations, [(name, 1)]);
+    assert_eq!(a.registry.visible_owner(&scope, &"x".into()), Some(mailbox_id("d", 7)));
 }
 
 /// A claim that was granted after a release replaces the released binding. With a later claim of the old owner, it is
@@ -866,12 +888,12 @@ fn granted_claim_conflicts_with_later_claim_of_old_owner() {
     for (version, reason) in
         [(2, NameChangeReason::Conflict), (3, NameChangeReason::Replaced), (4, NameChangeReason::Replaced)]
     {
-        let mut a = Alone::new();
+        let mut a = Harness::new();
         a.changed("x", "d", 1, bound(1, 10, None));
         a.changed("x", "d", 2, EntryState::Gone(EndReason::Closed));
         a.changed("x", "d", 3, bound(2, 30, None));
         a.changed("x", "e", 1, bound(7, 20, Some(ReleaseProof { owner: node("d"), version })));
-        assert_eq!(a.registry.shown(&"".into(), &"x".into()), Some(mailbox_id("e", 7)));
+        assert_eq!(a.registry.visible_owner(&"".into(), &"x".into()), Some(mailbox_id("e", 7)));
         assert_eq!(a.reason, Some(reason), "after version {version}");
     }
 }
@@ -880,18 +902,20 @@ fn granted_claim_conflicts_with_later_claim_of_old_owner() {
 /// gets the same response.
 #[test]
 fn repeated_claim_receives_the_same_grant() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     let (scope, name): (Text, Text) = ("".into(), "x".into());
     a.registry.write(&scope, &name, bound(1, 50, None), AfterWrite::Nothing);
     a.sent();
     let after = ReleaseProof { owner: node("a"), version: a.version + 1 };
     for _ in 0..2 {
         let (scope, name, replacing) = (scope.clone(), name.clone(), Some(mailbox_id("a", 1)));
-        let sent = a
-            .ask("d", RegistryRequest::Claim(Claim { scope, name, number: 5, serial: 7, replacing, has_voted: false }));
+        let sent = a.receive_request(
+            "d",
+            RegistryRequest::Claim(Claim { scope, name, number: 5, serial: 7, replacing, has_voted: false }),
+        );
         let (_, number, _) =
             requests(sent).into_iter().find(|(to, _, _)| *to == node("b")).expect("b is asked to vote");
-        let response = answers(a.reply("b", number, RegistryResponse::Yes));
+        let response = responses(a.receive_response("b", number, RegistryResponse::Yes));
         assert_eq!(response, [(node("d"), RegistryResponse::Granted { claimed_at: 50, after: Some(after.clone()) })]);
     }
 }
@@ -900,24 +924,26 @@ fn repeated_claim_receives_the_same_grant() {
 #[test]
 fn release_request_is_skipped_if_log_shows_transfer() {
     for is_known in [false, true] {
-        let mut a = Alone::new();
+        let mut a = Harness::new();
         let EntryState::Bound(old) = bound(3, 50, None) else { unreachable!() };
         a.changed("x", "e", 1, EntryState::Bound(old.clone()));
         if is_known {
             a.changed("x", "e", 2, EntryState::Gone(EndReason::Replaced { by: node("d"), old }));
         }
         let (scope, name, replacing) = ("".into(), "x".into(), Some(mailbox_id("e", 3)));
-        let sent = a
-            .ask("d", RegistryRequest::Claim(Claim { scope, name, number: 5, serial: 7, replacing, has_voted: false }));
+        let sent = a.receive_request(
+            "d",
+            RegistryRequest::Claim(Claim { scope, name, number: 5, serial: 7, replacing, has_voted: false }),
+        );
         let (_, number, _) =
             requests(sent).into_iter().find(|(to, _, _)| *to == node("b")).expect("b is asked to vote");
-        let sent = a.reply("b", number, RegistryResponse::Yes);
-        let is_asked =
+        let sent = a.receive_response("b", number, RegistryResponse::Yes);
+        let is_requested =
             requests(sent.clone()).iter().any(|(_, _, request)| matches!(request, RegistryRequest::Release { .. }));
-        assert_eq!(is_asked, !is_known);
+        assert_eq!(is_requested, !is_known);
         let granted =
             RegistryResponse::Granted { claimed_at: 50, after: Some(ReleaseProof { owner: node("e"), version: 2 }) };
-        assert_eq!(answers(sent), if is_known { vec![(node("d"), granted)] } else { vec![] });
+        assert_eq!(responses(sent), if is_known { vec![(node("d"), granted)] } else { vec![] });
     }
 }
 
@@ -925,21 +951,24 @@ fn release_request_is_skipped_if_log_shows_transfer() {
 #[test]
 fn claim_is_granted_although_one_arbiter_denies_it() {
     let taken = RegistryResponse::Taken { owner: mailbox_id("d", 7), is_confirmed: true };
-    let by_the_dead = RegistryResponse::Taken { owner: mailbox_id("z", 7), is_confirmed: true };
-    for rejection in [taken, by_the_dead, RegistryResponse::Retry] {
-        let mut a = Alone::new();
-        a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is: false });
+    let taken_by_dead_node = RegistryResponse::Taken { owner: mailbox_id("z", 7), is_confirmed: true };
+    for rejection in [taken, taken_by_dead_node, RegistryResponse::Retry] {
+        let mut a = Harness::new();
+        a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is_arbiter: false });
         let (id, mut sent) = a.register("x", 1, 10);
-        let mut liar = None;
+        let mut attacker = None;
         for _ in 0..100 {
             for (to, number, request) in requests(std::mem::take(&mut sent)) {
                 assert!(matches!(request, RegistryRequest::Claim(Claim { .. })), "{request:?}");
-                let is_liar = *liar.get_or_insert_with(|| to.clone()) == to;
-                let response =
-                    if is_liar { rejection.clone() } else { RegistryResponse::Granted { claimed_at: 60, after: None } };
-                sent.extend(a.reply(short(&to), number, response));
+                let is_attacker = *attacker.get_or_insert_with(|| to.clone()) == to;
+                let response = if is_attacker {
+                    rejection.clone()
+                } else {
+                    RegistryResponse::Granted { claimed_at: 60, after: None }
+                };
+                sent.extend(a.receive_response(local_name(&to), number, response));
             }
-            sent.extend(a.pass(Duration::from_millis(50)));
+            sent.extend(a.advance(Duration::from_millis(50)));
         }
         assert!(
             matches!(&a.done[..], [(done, Ok(ClaimResult::Bound { .. }))] if *done == id),
@@ -952,36 +981,36 @@ fn claim_is_granted_although_one_arbiter_denies_it() {
 /// An invalid response counts as no response: the next arbiter is asked.
 #[test]
 fn claim_goes_to_next_arbiter_after_invalid_response() {
-    let mut a = Alone::new();
-    a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is: false });
+    let mut a = Harness::new();
+    a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is_arbiter: false });
     let (id, sent) = a.register("x", 1, 10);
     let Some((first, number, RegistryRequest::Claim(Claim { .. }))) = requests(sent).first().cloned() else {
         panic!("no claim")
     };
     let name = if first == node("b") { "b" } else { "c" };
-    let sent = requests(a.reply(name, number, RegistryResponse::KeepsName));
-    let later = requests(a.pass(Duration::from_millis(100)));
+    let sent = requests(a.receive_response(name, number, RegistryResponse::KeepsName));
+    let later = requests(a.advance(Duration::from_millis(100)));
     let next =
         sent.into_iter().chain(later).find(|(_, _, request)| matches!(request, RegistryRequest::Claim(Claim { .. })));
-    let (to, number, _) = next.expect("somebody else is asked");
+    let (to, number, _) = next.expect("another arbiter receives the claim");
     assert_ne!(to, first);
     let name = if to == node("b") { "b" } else { "c" };
-    a.reply(name, number, RegistryResponse::Granted { claimed_at: 60, after: None });
+    a.receive_response(name, number, RegistryResponse::Granted { claimed_at: 60, after: None });
     assert!(matches!(&a.done[..], [(done, Ok(ClaimResult::Bound { .. }))] if *done == id), "{:?}", a.done);
 }
 
 /// A claim that is cancelled during the handover is not decided afterwards.
 #[test]
 fn claim_cancelled_during_handover_is_not_decided() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     // An arbiter gains names when another one is lost. Here it already has all names, so it leaves and returns itself.
-    a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is: false });
-    a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is: true });
-    a.ask("d", claim(1, 7));
+    a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is_arbiter: false });
+    a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is_arbiter: true });
+    a.receive_request("d", claim(1, 7));
     let (id, _) = a.register("y", 1, 1);
-    a.withdraw("d", token("d", 1));
+    a.withdraw("d", claim_id("d", 1));
     a.handle(Input::Cancel { id });
-    let sent = a.pass(secs(10));
+    let sent = a.advance(secs(10));
     assert_eq!(requests(sent), []);
     assert_eq!(a.registry.pending(), 0);
 }
@@ -994,15 +1023,15 @@ fn newer_claim_cannot_win_before_its_binding_arrives() {
         (ClaimOrder::Newest, RegistryResponse::Retry),
         (ClaimOrder::Priority(vec![node("d").name().clone()]), RegistryResponse::Retry),
     ] {
-        let mut a = Alone::with(rule.clone());
+        let mut a = Harness::with(rule.clone());
         a.registry.write(&"".into(), &"x".into(), bound(1, 50, None), AfterWrite::Nothing);
         a.sent();
         let (scope, name): (Text, Text) = ("".into(), "x".into());
         let request =
             RegistryRequest::Challenge { scope, name, serial: 1, contender: mailbox_id("d", 7), claimed_at: 60 };
-        assert_eq!(a.answer("d", request.clone()), Some(response.clone()), "{rule:?}");
+        assert_eq!(a.response_to("d", request.clone()), Some(response.clone()), "{rule:?}");
         a.changed("x", "d", 1, bound(7, 60, None));
-        let response = a.answer("d", request);
+        let response = a.response_to("d", request);
         let yields = matches!(response, Some(RegistryResponse::GivesUpName { .. }));
         assert_eq!(yields, rule != ClaimOrder::Oldest, "{rule:?}: {response:?}");
     }
@@ -1011,14 +1040,14 @@ fn newer_claim_cannot_win_before_its_binding_arrives() {
 /// Timers of requests to owners are removed when the response arrives.
 #[test]
 fn request_timer_is_removed_when_owner_responds() {
-    let mut a = Alone::new();
+    let mut a = Harness::new();
     a.changed("x", "d", 1, bound(7, 10, None));
     let before = a.registry.timers.len();
     for n in 0..10 {
         let (id, owner, timeout) = (RequestId(1_000 + n), mailbox_id("d", 7), secs(3_600));
         let sent = a.handle(Input::Unregister { id, scope: "".into(), name: "x".into(), owner, timeout });
-        let (_, number, _) = requests(sent).first().cloned().expect("it asks");
-        a.reply("d", number, RegistryResponse::Released { version: 2, claimed_at: 10 });
+        let (_, number, _) = requests(sent).first().cloned().expect("the owner receives a request");
+        a.receive_response("d", number, RegistryResponse::Released { version: 2, claimed_at: 10 });
     }
     assert_eq!((a.registry.timers.len(), a.done.len()), (before, 10));
 }

@@ -35,9 +35,9 @@ enum TransferMode {
     #[default]
     Delta,
     /// The complete log is to be sent.
-    Full,
+    StartSnapshot,
     /// The complete log is being sent, without the tombstones that existed at the start.
-    Reset { until: u64 },
+    Snapshot { until: u64 },
 }
 
 /// The entries of a log with versions above `since`, up to `upto`.
@@ -60,7 +60,7 @@ impl Cursor {
 
     /// Cursor of a peer that receives the complete log.
     pub(super) fn full() -> Self {
-        Self { mode: TransferMode::Full, ..Self::default() }
+        Self { mode: TransferMode::StartSnapshot, ..Self::default() }
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -82,7 +82,7 @@ impl Log {
     }
 
     /// Returns the number of entries without tombstones.
-    pub(super) fn live(&self) -> usize {
+    pub(super) fn visible_len(&self) -> usize {
         self.entries.len() - self.tombstones.len()
     }
 
@@ -178,22 +178,22 @@ impl Log {
     /// Returns the cursor for a peer that has the log up to this version with this digest, and whether the peer's
     /// replica is valid.
     pub(super) fn cursor(&self, version: u64, digest: u64) -> (Cursor, bool) {
-        let is_known = version < self.version || (version, digest) == (self.version, self.digest);
-        let begins = version == 0 && self.version > 0;
-        (if is_known && !begins { Cursor::after(version) } else { Cursor::full() }, is_known)
+        let is_valid = version < self.version || (version, digest) == (self.version, self.digest);
+        let is_empty_replica = version == 0 && self.version > 0;
+        (if is_valid && !is_empty_replica { Cursor::after(version) } else { Cursor::full() }, is_valid)
     }
 
     /// Returns the next entries to send, up to a size in bytes. A single larger entry is returned if nothing else is in
     /// flight.
-    pub(super) fn next(&self, cursor: &mut Cursor, budget: usize, is_alone: bool) -> Option<Chunk> {
+    pub(super) fn next_chunk(&self, cursor: &mut Cursor, budget: usize, is_window_empty: bool) -> Option<Chunk> {
         let floor = self.floor.min(self.version);
         // The peer's replica differs from this log, or it may lack a tombstone that was dropped here.
-        let is_lost = match cursor.mode {
+        let needs_snapshot = match cursor.mode {
             TransferMode::Delta => cursor.sent < floor || cursor.sent > self.version,
-            TransferMode::Full => false,
-            TransferMode::Reset { until } => cursor.sent < floor && until < floor,
+            TransferMode::StartSnapshot => false,
+            TransferMode::Snapshot { until } => cursor.sent < floor && until < floor,
         };
-        if is_lost {
+        if needs_snapshot {
             *cursor = Cursor::full();
         }
         if cursor.mode == TransferMode::Delta && cursor.sent == self.version && cursor.is_done {
@@ -201,12 +201,12 @@ impl Log {
         }
         let (since, skipped) = match cursor.mode {
             TransferMode::Delta => (cursor.sent, 0),
-            TransferMode::Full => (0, self.version),
-            TransferMode::Reset { until } => (cursor.sent, until),
+            TransferMode::StartSnapshot => (0, self.version),
+            TransferMode::Snapshot { until } => (cursor.sent, until),
         };
-        let is_reset = cursor.mode == TransferMode::Full;
+        let is_reset = cursor.mode == TransferMode::StartSnapshot;
         let mut chunk = Chunk { since, upto: since, is_reset, digest: None, entries: Vec::new(), bytes: 0 };
-        let mut is_whole = true;
+        let mut is_complete = true;
         let range = (since < self.version).then(|| self.keys.range(since + 1..=self.version));
         for (version, key) in range.into_iter().flatten() {
             if *version <= skipped && self.tombstones.contains(version) {
@@ -216,24 +216,24 @@ impl Log {
             let entry = Entry { version: *version, key: key.clone(), state: state.clone() };
             let bytes = entry.size_bound();
             let is_first = chunk.entries.is_empty();
-            if chunk.bytes + bytes > budget && !(is_first && is_alone) {
+            if chunk.bytes + bytes > budget && !(is_first && is_window_empty) {
                 if is_first {
                     return None;
                 }
-                is_whole = false;
+                is_complete = false;
                 break;
             }
             chunk.entries.push(entry);
             (chunk.upto, chunk.bytes) = (*version, chunk.bytes + bytes);
         }
-        if is_whole {
+        if is_complete {
             (chunk.upto, chunk.digest) = (self.version, Some(self.digest));
         }
         cursor.sent = chunk.upto;
-        cursor.is_done = is_whole;
+        cursor.is_done = is_complete;
         cursor.mode = match cursor.mode {
-            _ if is_whole => TransferMode::Delta,
-            TransferMode::Full => TransferMode::Reset { until: self.version },
+            _ if is_complete => TransferMode::Delta,
+            TransferMode::StartSnapshot => TransferMode::Snapshot { until: self.version },
             mode => mode,
         };
         Some(chunk)
@@ -265,7 +265,7 @@ pub(super) fn size(key: &EntryKey, state: &EntryState) -> usize {
 }
 
 /// Returns whether a key can have that state.
-pub(super) fn fits(key: &EntryKey, state: &EntryState) -> bool {
+pub(super) fn is_valid_state(key: &EntryKey, state: &EntryState) -> bool {
     match state {
         EntryState::Arbiter => matches!(key, EntryKey::Arbiter { .. }),
         EntryState::Bound(_) => matches!(key, EntryKey::Name(_)),
@@ -276,38 +276,39 @@ pub(super) fn fits(key: &EntryKey, state: &EntryState) -> bool {
 
 /// Returns the contribution of an entry to the digest of its log. It is the same on every node.
 fn hash(key: &EntryKey, version: u64, state: &EntryState) -> u64 {
-    let mut mix = StableHash::new(1);
-    mix.word(version);
+    let mut hasher = StableHash::new(1);
+    hasher.word(version);
     match key {
-        EntryKey::Arbiter { scope } => mix.kind(1).bytes(scope.as_bytes()),
-        EntryKey::Name(name) => mix.kind(2).bytes(name.as_bytes()),
-        EntryKey::Member { group, serial } => mix.kind(3).word(*serial).bytes(group.as_bytes()),
+        EntryKey::Arbiter { scope } => hasher.kind(1).bytes(scope.as_bytes()),
+        EntryKey::Name(name) => hasher.kind(2).bytes(name.as_bytes()),
+        EntryKey::Member { group, serial } => hasher.kind(3).word(*serial).bytes(group.as_bytes()),
     };
     match state {
-        EntryState::Arbiter => mix.kind(1),
+        EntryState::Arbiter => hasher.kind(1),
         EntryState::Bound(binding) => {
-            mix.kind(2)
+            hasher
+                .kind(2)
                 .word(binding.serial)
                 .word(binding.claimed_at)
                 .bytes(binding.tag.as_bytes())
                 .bytes(&binding.metadata);
             match &binding.after {
-                Some(after) => mix.kind(1).node(&after.owner).word(after.version),
-                None => mix.kind(0),
+                Some(after) => hasher.kind(1).node(&after.owner).word(after.version),
+                None => hasher.kind(0),
             }
         }
-        EntryState::Joined(joined) => mix.kind(3).word(joined.count.into()).bytes(joined.tag.as_bytes()),
+        EntryState::Joined(joined) => hasher.kind(3).word(joined.count.into()).bytes(joined.tag.as_bytes()),
         // Digests do not include tombstones.
-        EntryState::Gone(_) => &mut mix,
+        EntryState::Gone(_) => &mut hasher,
     };
-    mix.finish()
+    hasher.finish()
 }
 
 /// Returns the contribution of a log to the digest of all logs.
 pub(super) fn hash_log(owner: &NodeId, log: &Log) -> u64 {
-    let mut mix = StableHash::new(2);
-    mix.node(owner).word(log.version).word(log.digest);
-    mix.finish()
+    let mut hasher = StableHash::new(2);
+    hasher.node(owner).word(log.version).word(log.digest);
+    hasher.finish()
 }
 
 /// A 64-bit hash that is the same on every machine. Each step is invertible, so earlier input always affects the

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
-use super::log::{Log, fits, is_tombstone, size};
+use super::log::{Log, is_tombstone, is_valid_state, size};
 use super::{Change, ChangeCause, Limits, Output, ProtocolViolation};
 use crate::id::{NodeId, Source};
 use crate::wire::services::Text;
@@ -11,7 +11,7 @@ use crate::wire::services::replication::{Entry, EntryKey, EntryState};
 
 /// Limit for the tombstones of all replicas in a scope, as a multiple of the limit for one log. If a tombstone is
 /// missing, a peer that requests the log from this node receives the complete log instead of the changes.
-const LOGS_WITH_ALL_TOMBSTONES: usize = 16;
+const TOTAL_TOMBSTONES_FACTOR: usize = 16;
 
 /// Other nodes that are alive or whose logs are replicated here.
 #[derive(Debug, Default)]
@@ -38,22 +38,22 @@ pub(super) enum Liveness {
     #[default]
     Unknown,
     Live,
-    Hidden,
+    Dead,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Replica {
     pub(super) log: Log,
     /// Snapshot that is being received.
-    pub(super) building: Option<SnapshotTransfer>,
+    pub(super) snapshot: Option<SnapshotTransfer>,
     /// Highest version that was received with an incomplete snapshot.
-    torn: u64,
+    partial_upto: u64,
     /// Whether the replica was equal to its source, so that later entries are new writes.
     pub(super) is_synced: bool,
     /// Size of the entries that were omitted because of the limits.
-    pub(super) left_out: usize,
+    pub(super) omitted: usize,
     /// Time of the last request for the complete log because the replica differed from the owner's log.
-    pub(super) repaired: Option<Instant>,
+    pub(super) repaired_at: Option<Instant>,
 }
 
 /// Progress of a snapshot that is being received.
@@ -81,7 +81,7 @@ pub(super) struct Batch<'a> {
     pub(super) entries: Vec<Entry>,
     /// Minimum version of the requested log. A relayed snapshot may replace the replica only if this is not lower than
     /// the version of the replica.
-    pub(super) asked: u64,
+    pub(super) min_version: u64,
 }
 
 /// Result of applying received entries.
@@ -90,16 +90,16 @@ pub(super) enum ApplyResult {
     /// More entries follow.
     Partial,
     /// The log is complete and equal to the sender's.
-    Whole,
+    Complete,
     /// The log is complete but differs from the sender's.
     Differs,
     /// Earlier entries are missing.
     Gap,
-    Broken(ProtocolViolation),
+    Violation(ProtocolViolation),
 }
 
 impl Batch<'_> {
-    fn is_own(&self) -> bool {
+    fn is_from_owner(&self) -> bool {
         self.owner == self.from
     }
 
@@ -108,16 +108,16 @@ impl Batch<'_> {
         let mut last = self.since;
         for entry in &self.entries {
             let is_next = last < entry.version && entry.version <= self.upto;
-            if !is_next || !fits(&entry.key, &entry.state) {
-                return Err(ProtocolViolation::Versions);
+            if !is_next || !is_valid_state(&entry.key, &entry.state) {
+                return Err(ProtocolViolation::InvalidVersions);
             }
             if matches!(entry.key, EntryKey::Arbiter { .. }) && !self.scope.is_empty() {
-                return Err(ProtocolViolation::Scope);
+                return Err(ProtocolViolation::WrongScope);
             }
             last = entry.version;
         }
-        let is_possible = self.since <= self.upto && (!self.is_reset || self.since == 0);
-        if is_possible { Ok(()) } else { Err(ProtocolViolation::Versions) }
+        let is_valid = self.since <= self.upto && (!self.is_reset || self.since == 0);
+        if is_valid { Ok(()) } else { Err(ProtocolViolation::InvalidVersions) }
     }
 }
 
@@ -151,9 +151,9 @@ impl Owners {
     }
 
     /// Returns a log that can be relayed.
-    pub(super) fn served(&self, node: &NodeId, scope: &str) -> Option<&Log> {
+    pub(super) fn relayable_log(&self, node: &NodeId, scope: &str) -> Option<&Log> {
         let owner = self.nodes.get(node).filter(|owner| owner.liveness == Liveness::Live)?;
-        owner.replicas.get(scope).filter(|replica| replica.can_serve()).map(|replica| &replica.log)
+        owner.replicas.get(scope).filter(|replica| replica.can_relay()).map(|replica| &replica.log)
     }
 
     /// Reports all visible entries of a node: as present for `ChangeCause::Synced`, otherwise as removed.
@@ -170,7 +170,7 @@ impl Owners {
 
     /// Returns the maximum number of tombstones per log.
     fn max_tombstones(&self, limits: &Limits) -> usize {
-        let all = limits.max_tombstones.saturating_mul(LOGS_WITH_ALL_TOMBSTONES);
+        let all = limits.max_tombstones.saturating_mul(TOTAL_TOMBSTONES_FACTOR);
         limits.max_tombstones.min(all / self.nodes.len().max(1))
     }
 
@@ -185,7 +185,7 @@ impl Owners {
     /// other nodes.
     pub(super) fn hide(&mut self, node: &NodeId) {
         let Some(owner) = self.nodes.get_mut(node) else { return };
-        owner.liveness = Liveness::Hidden;
+        owner.liveness = Liveness::Dead;
         owner.replicas.values_mut().for_each(|replica| replica.is_synced = false);
         if owner.source.is_none() {
             let size = owner.size();
@@ -204,9 +204,9 @@ impl Owners {
     /// Counts a change in the size of a log.
     fn resize(&mut self, source: Option<Source>, before: usize, after: usize) {
         self.size = self.size + after - before;
-        let held = self.by_source.entry(source).or_default();
-        *held = *held + after - before;
-        if *held == 0 {
+        let used = self.by_source.entry(source).or_default();
+        *used = *used + after - before;
+        if *used == 0 {
             self.by_source.remove(&source);
         }
     }
@@ -217,12 +217,12 @@ impl Owners {
     /// have sent nothing themselves count as one host.
     pub(super) fn room(&self, source: Option<Source>, own: usize, limits: &Limits) -> usize {
         let free = limits.max_total.saturating_sub(self.size + own);
-        let held = self.by_source.get(&source).copied().unwrap_or_default();
-        free.saturating_sub(held) / 2
+        let used = self.by_source.get(&source).copied().unwrap_or_default();
+        free.saturating_sub(used) / 2
     }
 
     /// Records the host of an owner that sends entries itself.
-    fn meet(&mut self, node: &NodeId, source: Option<Source>) {
+    fn set_source(&mut self, node: &NodeId, source: Option<Source>) {
         let owner = self.nodes.entry(node.clone()).or_default();
         let before = std::mem::replace(&mut owner.source, source);
         if before != source {
@@ -233,31 +233,33 @@ impl Owners {
     }
 
     /// Applies received entries. `own` is the size of this node's entries.
-    pub(super) fn accept(
+    pub(super) fn apply(
         &mut self,
         batch: Batch<'_>,
         limits: &Limits,
         own: usize,
-        left_out: &mut u64,
+        omitted: &mut u64,
         outputs: &mut VecDeque<Output>,
     ) -> ApplyResult {
         let max_tombstones = self.max_tombstones(limits);
-        if batch.is_own() {
-            self.meet(batch.owner, batch.source);
+        if batch.is_from_owner() {
+            self.set_source(batch.owner, batch.source);
         }
         let source = self.nodes.get(batch.owner).and_then(|owner| owner.source);
         let free = self.room(source, own, limits);
         let owner = self.nodes.entry(batch.owner.clone()).or_default();
-        let is_shown = owner.liveness == Liveness::Live;
-        let before = owner.live();
+        let is_visible = owner.liveness == Liveness::Live;
+        let before = owner.visible_len();
         let replica = owner.replicas.entry(batch.scope.clone()).or_default();
         let size = replica.log.size();
-        let room =
-            EntryQuota { entries: limits.max_owner.saturating_sub(before - replica.log.live()), size: size + free };
-        let was_left_out = replica.left_out;
-        let mut reporter = ChangeReporter { scope: batch.scope, owner: batch.owner, is_shown, outputs };
-        let outcome = replica.accept(batch, room, max_tombstones, &mut reporter);
-        *left_out += replica.left_out.saturating_sub(was_left_out) as u64;
+        let quota = EntryQuota {
+            entries: limits.max_owner.saturating_sub(before - replica.log.visible_len()),
+            size: size + free,
+        };
+        let omitted_before = replica.omitted;
+        let mut reporter = ChangeReporter { scope: batch.scope, owner: batch.owner, is_visible, outputs };
+        let outcome = replica.apply(batch, quota, max_tombstones, &mut reporter);
+        *omitted += replica.omitted.saturating_sub(omitted_before) as u64;
         let after = replica.log.size();
         self.resize(source, size, after);
         outcome
@@ -265,8 +267,8 @@ impl Owners {
 }
 
 impl Owner {
-    pub(super) fn live(&self) -> usize {
-        self.replicas.values().map(|replica| replica.log.live()).sum()
+    pub(super) fn visible_len(&self) -> usize {
+        self.replicas.values().map(|replica| replica.log.visible_len()).sum()
     }
 
     pub(super) fn size(&self) -> usize {
@@ -286,13 +288,13 @@ struct EntryQuota {
 struct ChangeReporter<'a> {
     scope: &'a Text,
     owner: &'a NodeId,
-    is_shown: bool,
+    is_visible: bool,
     outputs: &'a mut VecDeque<Output>,
 }
 
 impl ChangeReporter<'_> {
     fn report(&mut self, key: EntryKey, version: u64, state: Option<EntryState>, cause: ChangeCause) {
-        if self.is_shown {
+        if self.is_visible {
             let (scope, owner) = (self.scope.clone(), self.owner.clone());
             self.outputs.push_back(Output::Changed(Change { scope, owner, key, version, state, cause }));
         }
@@ -301,58 +303,60 @@ impl ChangeReporter<'_> {
 
 impl Replica {
     /// Returns whether the replica has every entry up to its version and none above it.
-    pub(super) fn is_whole(&self) -> bool {
-        self.building.is_none() && self.torn <= self.log.version() && self.left_out == 0
+    pub(super) fn is_complete(&self) -> bool {
+        self.snapshot.is_none() && self.partial_upto <= self.log.version() && self.omitted == 0
     }
 
-    pub(super) fn can_serve(&self) -> bool {
-        self.is_whole() && self.log.version() > 0
+    pub(super) fn can_relay(&self) -> bool {
+        self.is_complete() && self.log.version() > 0
     }
 
     /// Starts again from the beginning, because there may be room for the omitted entries.
     pub(super) fn reset_progress(&mut self) {
-        self.left_out = 0;
-        self.torn = self.torn.max(self.log.version());
+        self.omitted = 0;
+        self.partial_upto = self.partial_upto.max(self.log.version());
         self.log.rewind();
     }
 
     /// Cancels the snapshot from a peer whose session ended.
-    pub(super) fn interrupt(&mut self, from: &NodeId) {
-        if self.building.as_ref().is_some_and(|building| building.from == *from) {
-            self.building = None;
+    pub(super) fn cancel_snapshot(&mut self, from: &NodeId) {
+        if self.snapshot.as_ref().is_some_and(|snapshot| snapshot.from == *from) {
+            self.snapshot = None;
         }
     }
 
-    fn accept(
+    fn apply(
         &mut self,
         batch: Batch<'_>,
-        room: EntryQuota,
+        quota: EntryQuota,
         max_tombstones: usize,
         reporter: &mut ChangeReporter<'_>,
     ) -> ApplyResult {
-        let is_own = batch.is_own();
-        let have = self.log.version();
-        let goes_on = |building: &SnapshotTransfer| building.from == *batch.from && building.upto == batch.since;
+        let is_from_owner = batch.is_from_owner();
+        let local_version = self.log.version();
+        let continues = |snapshot: &SnapshotTransfer| snapshot.from == *batch.from && snapshot.upto == batch.since;
         if batch.is_reset {
-            if !is_own && batch.asked < have {
+            if !is_from_owner && batch.min_version < local_version {
                 return ApplyResult::Partial;
             }
-            self.building = Some(SnapshotTransfer { from: batch.from.clone(), upto: 0, stale: Vec::new() });
-            self.left_out = 0;
-            return self.rebuild(batch, room, max_tombstones, reporter);
+            self.snapshot = Some(SnapshotTransfer { from: batch.from.clone(), upto: 0, stale: Vec::new() });
+            self.omitted = 0;
+            return self.apply_snapshot(batch, quota, max_tombstones, reporter);
         }
-        if self.building.as_ref().is_some_and(goes_on) {
-            return self.rebuild(batch, room, max_tombstones, reporter);
+        if self.snapshot.as_ref().is_some_and(continues) {
+            return self.apply_snapshot(batch, quota, max_tombstones, reporter);
         }
-        if batch.since > have {
+        if batch.since > local_version {
             return ApplyResult::Gap;
         }
         // The owner is a better source than any pending snapshot.
-        self.building = self.building.take().filter(|building| !is_own && building.from != *batch.from);
+        self.snapshot = self.snapshot.take().filter(|snapshot| !is_from_owner && snapshot.from != *batch.from);
         let cause = if self.is_synced { ChangeCause::Written } else { ChangeCause::Synced };
-        for entry in batch.entries.into_iter().filter(|entry| entry.version > have) {
-            if let Err(broken) = self.take(entry, is_own, false, room, max_tombstones, cause, reporter) {
-                return ApplyResult::Broken(broken);
+        for entry in batch.entries.into_iter().filter(|entry| entry.version > local_version) {
+            if let Err(violation) =
+                self.apply_entry(entry, is_from_owner, false, quota, max_tombstones, cause, reporter)
+            {
+                return ApplyResult::Violation(violation);
             }
         }
         self.log.advance(batch.upto);
@@ -360,42 +364,44 @@ impl Replica {
     }
 
     /// Applies the next part of a snapshot.
-    fn rebuild(
+    fn apply_snapshot(
         &mut self,
         batch: Batch<'_>,
-        room: EntryQuota,
+        quota: EntryQuota,
         max_tombstones: usize,
         reporter: &mut ChangeReporter<'_>,
     ) -> ApplyResult {
-        let is_own = batch.is_own();
-        let Some(mut building) = self.building.take() else { return ApplyResult::Gap };
+        let is_from_owner = batch.is_from_owner();
+        let Some(mut snapshot) = self.snapshot.take() else { return ApplyResult::Gap };
         let sent: BTreeSet<u64> = batch.entries.iter().map(|entry| entry.version).collect();
-        building.stale.extend(self.log.versions(batch.since, batch.upto).filter(|version| !sent.contains(version)));
-        self.torn = self.torn.max(batch.upto);
+        snapshot.stale.extend(self.log.versions(batch.since, batch.upto).filter(|version| !sent.contains(version)));
+        self.partial_upto = self.partial_upto.max(batch.upto);
         for entry in batch.entries {
-            if let Err(broken) = self.take(entry, is_own, true, room, max_tombstones, ChangeCause::Synced, reporter) {
-                return ApplyResult::Broken(broken);
+            if let Err(violation) =
+                self.apply_entry(entry, is_from_owner, true, quota, max_tombstones, ChangeCause::Synced, reporter)
+            {
+                return ApplyResult::Violation(violation);
             }
         }
-        building.upto = batch.upto;
+        snapshot.upto = batch.upto;
         if batch.digest.is_none() {
-            self.building = Some(building);
+            self.snapshot = Some(snapshot);
             return ApplyResult::Partial;
         }
-        if !is_own && batch.upto < self.log.version() {
+        if !is_from_owner && batch.upto < self.log.version() {
             return ApplyResult::Differs;
         }
-        let beyond = if is_own { self.log.versions(batch.upto, u64::MAX).collect() } else { Vec::new() };
-        for version in building.stale.into_iter().chain(beyond) {
-            self.drop(version, batch.upto, reporter);
+        let beyond = if is_from_owner { self.log.versions(batch.upto, u64::MAX).collect() } else { Vec::new() };
+        for version in snapshot.stale.into_iter().chain(beyond) {
+            self.remove_stale(version, batch.upto, reporter);
         }
         self.log.rebase(batch.upto);
-        if is_own {
-            self.torn = 0;
+        if is_from_owner {
+            self.partial_upto = 0;
         }
         match self.compare(batch.upto, batch.digest) {
             // The replica contains exactly the owner's snapshot, so the digest must match.
-            ApplyResult::Differs if is_own => ApplyResult::Broken(ProtocolViolation::Versions),
+            ApplyResult::Differs if is_from_owner => ApplyResult::Violation(ProtocolViolation::InvalidVersions),
             outcome => outcome,
         }
     }
@@ -403,42 +409,43 @@ impl Replica {
     /// Compares the replica with the sender's log up to that version.
     fn compare(&mut self, upto: u64, digest: Option<u64>) -> ApplyResult {
         let Some(digest) = digest else { return ApplyResult::Partial };
-        let is_comparable = upto == self.log.version() && self.is_whole();
+        let is_comparable = upto == self.log.version() && self.is_complete();
         if is_comparable && digest != self.log.digest() {
             return ApplyResult::Differs;
         }
         self.is_synced = true;
-        ApplyResult::Whole
+        ApplyResult::Complete
     }
 
     /// Applies an entry, unless the replica has a later one for its key. In a snapshot from the owner, the entry always
     /// applies.
-    #[expect(clippy::too_many_arguments, reason = "one step of two loops")]
-    fn take(
+    #[expect(clippy::too_many_arguments, reason = "shared by deltas and snapshots")]
+    fn apply_entry(
         &mut self,
         entry: Entry,
-        is_own: bool,
-        is_full: bool,
-        room: EntryQuota,
+        is_from_owner: bool,
+        is_snapshot: bool,
+        quota: EntryQuota,
         max_tombstones: usize,
         cause: ChangeCause,
         reporter: &mut ChangeReporter<'_>,
     ) -> Result<(), ProtocolViolation> {
         let Entry { version, key, state } = entry;
-        let present = self.log.get(&key);
-        let is_same = present == Some((version, &state));
-        let is_later = present.is_none_or(|(here, _)| here < version || here == version && (is_own || is_full));
-        if is_same || !(is_later || is_own && is_full) {
+        let existing = self.log.get(&key);
+        let is_same = existing == Some((version, &state));
+        let is_later =
+            existing.is_none_or(|(local, _)| local < version || local == version && (is_from_owner || is_snapshot));
+        if is_same || !(is_later || is_from_owner && is_snapshot) {
             return Ok(());
         }
-        let is_new = !is_tombstone(&state) && present.is_none_or(|(_, state)| is_tombstone(state));
-        let is_one_too_many = is_new && self.log.live() >= room.entries;
-        if is_one_too_many && is_own {
-            return Err(ProtocolViolation::Limit);
+        let is_new = !is_tombstone(&state) && existing.is_none_or(|(_, state)| is_tombstone(state));
+        let exceeds_limit = is_new && self.log.visible_len() >= quota.entries;
+        if exceeds_limit && is_from_owner {
+            return Err(ProtocolViolation::TooManyEntries);
         }
-        let (before, after) = (present.map_or(0, |(_, state)| size(&key, state)), size(&key, &state));
-        if is_one_too_many || after > before && self.log.size() - before + after > room.size {
-            self.left_out += after;
+        let (before, after) = (existing.map_or(0, |(_, state)| size(&key, state)), size(&key, &state));
+        if exceeds_limit || after > before && self.log.size() - before + after > quota.size {
+            self.omitted += after;
             if before > 0 {
                 self.log.remove(&key);
                 reporter.report(key, version, None, ChangeCause::Synced);
@@ -456,7 +463,7 @@ impl Replica {
     }
 
     /// Removes an entry that is no longer in the log, unless a later one for its key has arrived.
-    fn drop(&mut self, version: u64, upto: u64, reporter: &mut ChangeReporter<'_>) {
+    fn remove_stale(&mut self, version: u64, upto: u64, reporter: &mut ChangeReporter<'_>) {
         if let Some((key, _)) = self.log.at(version).map(|(key, state)| (key.clone(), state)) {
             self.log.remove(&key);
             reporter.report(key, upto, None, ChangeCause::Synced);

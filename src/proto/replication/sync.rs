@@ -20,23 +20,23 @@ use crate::wire::services::Text;
 use crate::wire::services::replication::{EntryKey, LogSummary, ReplicationFrame as Frame};
 
 /// Maximum number of logs that are requested from one peer at the same time.
-pub(super) const MAX_OPEN: usize = 64;
+pub(super) const MAX_FETCHES: usize = 64;
 
 /// Maximum number of remembered logs of which peers have newer versions. All peers share the limit, except for a peer
 /// from which this node fetches everything. The next comparison finds the remaining logs.
 pub(super) const MAX_OFFERS: usize = 16 * 1024;
 
 /// Maximum size of the log summaries in one frame, in bytes.
-const VECTOR: usize = 48 * 1024;
+const MAX_VECTOR_SIZE: usize = 48 * 1024;
 
 /// A requested log.
 #[derive(Clone, Debug)]
 pub(super) struct LogFetch {
     pub(super) peer: NodeId,
-    /// Lowest version that the peer has.
+    /// Version that the peer has reported. Its log has at least this version.
     pub(super) version: u64,
     /// Whether entries arrived in this interval.
-    pub(super) moves: bool,
+    pub(super) has_progress: bool,
 }
 
 impl Replication {
@@ -49,48 +49,48 @@ impl Replication {
 
     /// Compares state with one peer in each scope, and checks the pending requests.
     pub(super) fn start_comparisons(&mut self, now: Instant) {
-        self.drop_unanswered();
-        self.ask_late_owners();
+        self.cancel_stalled_fetches();
+        self.fetch_from_late_owners();
         self.owners.trim_tombstones(&self.limits);
         let owners = &self.owners;
         for peer in self.peers.values_mut() {
-            peer.questions = 0;
+            peer.request_count = 0;
             peer.has_responded = false;
             let is_syncing = peer.syncing.is_some();
             peer.offers.retain(|(_, owner), _| is_syncing || owners.is_live(owner));
         }
-        self.ask_for_left_out(now);
+        self.fetch_omitted(now);
         let syncing: Vec<_> =
             self.peers.iter().filter(|(_, peer)| peer.syncing.is_some()).map(|(id, _)| id.clone()).collect();
         for peer in syncing {
-            self.ask_all(&peer, true);
+            self.request_all_vectors(&peer, true);
         }
         for scope in self.scopes.clone() {
-            let direct = self.peers.iter().filter(|(_, peer)| peer.is_direct() && peer.shares(&scope));
+            let direct = self.peers.iter().filter(|(_, peer)| peer.is_direct() && peer.shares_scope(&scope));
             let direct: Vec<_> = direct.map(|(id, _)| id.clone()).collect();
             if let Some(at) = (!direct.is_empty()).then(|| self.rng.usize(..direct.len())) {
-                self.counters.rounds += 1;
+                self.counters.syncs += 1;
                 let frame = Frame::Digest { digest: self.digest(&scope), scope: scope.clone() };
                 self.send(&direct[at], frame);
             }
-            self.look_for_others(&scope, direct.is_empty());
+            self.dial_scope_member(&scope, direct.is_empty());
         }
         let ids: Vec<_> = self.peers.keys().cloned().collect();
         ids.iter().for_each(|peer| self.fetch(peer));
     }
 
     /// Cancels requests for logs of which nothing arrived in a whole interval.
-    fn drop_unanswered(&mut self) {
+    fn cancel_stalled_fetches(&mut self) {
         let peers = &mut self.peers;
-        self.fetches.retain(|(_, owner), fetches| {
-            let moves = std::mem::take(&mut fetches.moves);
-            if !moves
-                && fetches.peer == *owner
+        self.fetches.retain(|(_, owner), fetch| {
+            let has_progress = std::mem::take(&mut fetch.has_progress);
+            if !has_progress
+                && fetch.peer == *owner
                 && let Some(peer) = peers.get_mut(owner)
             {
                 peer.is_unresponsive |= !peer.has_responded;
             }
-            moves
+            has_progress
         });
     }
 
@@ -98,25 +98,25 @@ impl Replication {
     ///
     /// Usually the owner has sent them in the meantime. If not, its connection may be broken. Only a request can tell,
     /// because an owner without changes sends nothing either.
-    fn ask_late_owners(&mut self) {
+    fn fetch_from_late_owners(&mut self) {
         let mut late = Vec::new();
         for (owner, peer) in &mut self.peers {
             let is_direct = peer.is_direct();
             for (scope, version) in std::mem::take(&mut peer.seen_by_others) {
-                let have = self.owners.version(owner, &scope);
-                if is_direct && have < version && !self.fetches.contains_key(&(scope.clone(), owner.clone())) {
-                    late.push((owner.clone(), scope, have, version));
+                let local_version = self.owners.version(owner, &scope);
+                if is_direct && local_version < version && !self.fetches.contains_key(&(scope.clone(), owner.clone())) {
+                    late.push((owner.clone(), scope, local_version, version));
                 }
             }
         }
-        for (owner, scope, have, version) in late {
-            self.start_fetch(&owner, &scope, &owner, have, version);
+        for (owner, scope, local_version, version) in late {
+            self.start_fetch(&owner, &scope, &owner, local_version, version);
         }
     }
 
     /// Dials a random member of a scope if no member is connected, or if this node has neither a session with that
     /// member nor any of its entries. Otherwise two groups of nodes might never find each other.
-    fn look_for_others(&mut self, scope: &Text, is_alone: bool) {
+    fn dial_scope_member(&mut self, scope: &Text, is_alone: bool) {
         if scope.is_empty() {
             return;
         }
@@ -130,26 +130,26 @@ impl Replication {
             return;
         }
         let member = members[self.rng.usize(..members.len())];
-        let is_unheard = !self.peers.contains_key(member) && self.owners.version(member, scope) == 0;
-        let is_linked = self.peers.get(member).is_some_and(|peer| peer.is_linked);
-        if (is_alone && !is_linked) || is_unheard {
+        let is_unknown = !self.peers.contains_key(member) && self.owners.version(member, scope) == 0;
+        let is_connected = self.peers.get(member).is_some_and(|peer| peer.is_connected);
+        if (is_alone && !is_connected) || is_unknown {
             self.outputs.push_back(Output::Dial { peer: member.name().clone() });
         }
     }
 
     /// Requests the logs that were omitted because of the limits, once there may be room.
-    fn ask_for_left_out(&mut self, now: Instant) {
+    fn fetch_omitted(&mut self, now: Instant) {
         let own = self.own_size();
-        let mut asked = Vec::new();
+        let mut to_request = Vec::new();
         for (node, owner) in &self.owners.nodes {
             let room = self.owners.room(owner.source, own, &self.limits);
             for (scope, replica) in &owner.replicas {
-                if replica.left_out > 0 && replica.left_out <= room {
-                    asked.push((node.clone(), scope.clone()));
+                if replica.omitted > 0 && replica.omitted <= room {
+                    to_request.push((node.clone(), scope.clone()));
                 }
             }
         }
-        for (owner, scope) in asked {
+        for (owner, scope) in to_request {
             if self.is_direct(&owner) {
                 self.repair(&owner, &scope, now);
             } else if let Some(replica) = self.owners.replica_mut(&owner, &scope) {
@@ -158,133 +158,135 @@ impl Replication {
         }
     }
 
-    pub(super) fn handle_digest(&mut self, from: &NodeId, scope: &Text, digest: u64) {
-        let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.shares(scope)) else { return };
-        if !peer.may_ask() {
-            return self.broken(from, ProtocolViolation::Questions);
+    pub(super) fn on_digest(&mut self, from: &NodeId, scope: &Text, digest: u64) {
+        let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.shares_scope(scope)) else { return };
+        if !peer.count_request() {
+            return self.report_violation(from, ProtocolViolation::TooManyRequests);
         }
         if self.digest(scope) != digest {
-            self.ask(from, scope);
+            self.request_vector(from, scope);
         }
     }
 
-    /// Requests everything that a peer has in a scope, unless a request is pending.
-    fn ask(&mut self, peer: &NodeId, scope: &Text) {
-        if self.peers.get(peer).is_some_and(|peer| !peer.asked.contains_key(scope)) {
-            self.send_question(peer, scope);
+    /// Requests the versions of a peer's logs in a scope, unless a request is pending.
+    fn request_vector(&mut self, peer: &NodeId, scope: &Text) {
+        if self.peers.get(peer).is_some_and(|peer| !peer.pending_vectors.contains_key(scope)) {
+            self.send_vector_request(peer, scope);
         }
     }
 
     pub(super) fn sync_with(&mut self, peer: &NodeId) {
-        if let Some(state) = self.peers.get_mut(peer).filter(|peer| !peer.is_broken) {
+        if let Some(state) = self.peers.get_mut(peer).filter(|peer| !peer.has_violated) {
             state.syncing = Some(FullSync::default());
-            self.ask_all(peer, false);
+            self.request_all_vectors(peer, false);
         }
     }
 
     /// Requests the state of each scope from a peer from which this node fetches everything.
-    pub(super) fn ask_all(&mut self, peer: &NodeId, is_again: bool) {
+    pub(super) fn request_all_vectors(&mut self, peer: &NodeId, is_retry: bool) {
         let Some(state) = self.peers.get_mut(peer) else { return };
         let Some(scopes) = state.own.as_ref().map(|own| own.keys().cloned().collect::<Vec<_>>()) else { return };
         let Some(syncing) = &mut state.syncing else { return };
-        if syncing.open.as_ref().is_some_and(|open| !open.is_empty()) {
+        if syncing.pending.as_ref().is_some_and(|pending| !pending.is_empty()) {
             return;
         }
         // A response to an earlier request does not count.
-        let open = scopes.iter().map(|scope| (scope.clone(), 1 + state.asked.get(scope).copied().unwrap_or_default()));
-        *syncing = FullSync { open: Some(open.collect()), lacking: BTreeMap::new(), is_again };
+        let pending = scopes
+            .iter()
+            .map(|scope| (scope.clone(), 1 + state.pending_vectors.get(scope).copied().unwrap_or_default()));
+        *syncing = FullSync { pending: Some(pending.collect()), missing: BTreeMap::new(), is_retry };
         for scope in scopes {
-            self.send_question(peer, &scope);
+            self.send_vector_request(peer, &scope);
         }
         self.check_synced(peer);
     }
 
-    fn send_question(&mut self, to: &NodeId, scope: &Text) {
+    fn send_vector_request(&mut self, to: &NodeId, scope: &Text) {
         if let Some(peer) = self.peers.get_mut(to) {
-            *peer.asked.entry(scope.clone()).or_default() += 1;
+            *peer.pending_vectors.entry(scope.clone()).or_default() += 1;
             self.send_vector(to, scope, true);
         }
     }
 
     /// Handles the last part of a response.
-    fn answered(&mut self, from: &NodeId, scope: &Text) {
-        let count_down = |open: &mut BTreeMap<Text, usize>| {
-            if let Some(count) = open.get_mut(scope) {
+    fn on_vector_complete(&mut self, from: &NodeId, scope: &Text) {
+        let count_down = |pending: &mut BTreeMap<Text, usize>| {
+            if let Some(count) = pending.get_mut(scope) {
                 *count -= 1;
                 if *count == 0 {
-                    open.remove(scope);
+                    pending.remove(scope);
                 }
             }
         };
         if let Some(peer) = self.peers.get_mut(from) {
-            count_down(&mut peer.asked);
-            peer.syncing.as_mut().and_then(|syncing| syncing.open.as_mut()).map(count_down);
+            count_down(&mut peer.pending_vectors);
+            peer.syncing.as_mut().and_then(|syncing| syncing.pending.as_mut()).map(count_down);
         }
     }
 
     /// Sends the version of each log in a scope. This node's own log comes last and ends the response.
-    fn send_vector(&mut self, to: &NodeId, scope: &Text, is_question: bool) {
-        let held = |owner: &NodeId, log: &Log| LogSummary {
+    fn send_vector(&mut self, to: &NodeId, scope: &Text, is_request: bool) {
+        let summarize = |owner: &NodeId, log: &Log| LogSummary {
             owner: owner.clone(),
             version: log.version(),
             digest: log.digest(),
         };
         let mut frames = Vec::new();
         let (mut logs, mut bytes) = (Vec::new(), 0);
-        for (owner, replica) in self.owners.live(scope).filter(|(_, replica)| replica.can_serve()) {
-            let held = held(owner, &replica.log);
-            let cost = held.size_bound();
-            if bytes + cost > VECTOR {
+        for (owner, replica) in self.owners.live(scope).filter(|(_, replica)| replica.can_relay()) {
+            let summary = summarize(owner, &replica.log);
+            let cost = summary.size_bound();
+            if bytes + cost > MAX_VECTOR_SIZE {
                 frames.push(std::mem::take(&mut logs));
                 bytes = 0;
             }
-            logs.push(held);
+            logs.push(summary);
             bytes += cost;
         }
-        logs.push(held(&self.id, &self.own[scope]));
+        logs.push(summarize(&self.id, &self.own[scope]));
         frames.push(logs);
         for logs in frames {
-            self.send(to, Frame::LogVector { scope: scope.clone(), logs, is_request: is_question });
+            self.send(to, Frame::LogVector { scope: scope.clone(), logs, is_request });
         }
     }
 
-    pub(super) fn handle_vector(
+    pub(super) fn on_vector(
         &mut self,
         from: &NodeId,
         scope: &Text,
         logs: Vec<LogSummary>,
-        is_question: bool,
+        is_request: bool,
         now: Instant,
     ) {
-        let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.shares(scope)) else { return };
-        if is_question && !peer.may_ask() {
-            return self.broken(from, ProtocolViolation::Questions);
+        let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.shares_scope(scope)) else { return };
+        if is_request && !peer.count_request() {
+            return self.report_violation(from, ProtocolViolation::TooManyRequests);
         }
-        let is_answer = !is_question;
-        let ends = logs.iter().any(|held| held.owner == *from);
-        for held in logs {
-            self.compare(from, scope, held, is_answer, now);
+        let is_response = !is_request;
+        let is_last = logs.iter().any(|summary| summary.owner == *from);
+        for summary in logs {
+            self.compare(from, scope, summary, is_response, now);
         }
-        if ends && is_question {
+        if is_last && is_request {
             self.send_vector(from, scope, false);
         }
-        if ends && is_answer {
-            self.answered(from, scope);
+        if is_last && is_response {
+            self.on_vector_complete(from, scope);
         }
         self.fetch(from);
         self.check_synced(from);
     }
 
     /// Handles a peer's version of one log.
-    fn compare(&mut self, from: &NodeId, scope: &Text, held: LogSummary, is_answer: bool, now: Instant) {
-        let LogSummary { owner, version, digest } = held;
+    fn compare(&mut self, from: &NodeId, scope: &Text, summary: LogSummary, is_response: bool, now: Instant) {
+        let LogSummary { owner, version, digest } = summary;
         if owner == self.id {
             return self.compare_own(from, scope, version, digest, now);
         }
-        let have = self.owners.version(&owner, scope);
+        let local_version = self.owners.version(&owner, scope);
         let replica = self.owners.replica(&owner, scope);
-        let differs =
-            replica.is_some_and(|replica| have == version && replica.is_whole() && replica.log.digest() != digest);
+        let differs = replica
+            .is_some_and(|replica| local_version == version && replica.is_complete() && replica.log.digest() != digest);
         if owner == *from && differs {
             self.repair(from, scope, now);
         }
@@ -292,39 +294,39 @@ impl Replication {
         let liveness = self.owners.liveness(&owner);
         if is_direct
             && liveness == Liveness::Live
-            && have < version
+            && local_version < version
             && owner != *from
             && let Some(peer) = self.peers.get_mut(&owner)
         {
             let seen = peer.seen_by_others.entry(scope.clone()).or_default();
             *seen = version.max(*seen);
         }
-        let share = (MAX_OFFERS / self.peers.len().max(1)).max(MAX_OPEN);
+        let share = (MAX_OFFERS / self.peers.len().max(1)).max(MAX_FETCHES);
         let Some(peer) = self.peers.get_mut(from) else { return };
         let max_offers = if peer.syncing.is_some() { MAX_OFFERS } else { share };
-        let waits = peer.syncing.as_ref().map(|syncing| !syncing.is_again);
-        let is_possible = match liveness {
+        let awaits_unknown = peer.syncing.as_ref().map(|syncing| !syncing.is_retry);
+        let is_eligible = match liveness {
             Liveness::Live => true,
             // The membership update may still arrive.
-            Liveness::Unknown => owner == *from || waits == Some(true),
-            Liveness::Hidden => owner == *from,
+            Liveness::Unknown => owner == *from || awaits_unknown == Some(true),
+            Liveness::Dead => owner == *from,
         };
-        if !is_possible || version == 0 {
+        if !is_eligible || version == 0 {
             return;
         }
         let key = (scope.clone(), owner);
-        if have < version
-            && is_answer
+        if local_version < version
+            && is_response
             && let Some(syncing) = &mut peer.syncing
-            && syncing.lacking.len() < MAX_OFFERS
+            && syncing.missing.len() < MAX_OFFERS
         {
-            syncing.lacking.insert(key.clone(), version);
+            syncing.missing.insert(key.clone(), version);
         }
         // Two replicas of a third node's log differ, and neither peer is connected to the owner. A random choice makes
         // them converge.
-        let is_other = differs && !is_direct && self.rng.bool();
-        if (have < version || is_other) && !is_direct && key.1 != *from && peer.offers.len() < max_offers {
-            peer.offers.insert(key, NewerLog { version, is_other });
+        let is_divergent = differs && !is_direct && self.rng.bool();
+        if (local_version < version || is_divergent) && !is_direct && key.1 != *from && peer.offers.len() < max_offers {
+            peer.offers.insert(key, NewerLog { version, is_divergent });
         }
     }
 
@@ -337,13 +339,13 @@ impl Replication {
         }
     }
 
-    /// The peer's replica differs from this node's log: send the complete log, at most once per interval.
+    /// Sends the complete log to a peer whose replica differs from it, at most once per interval.
     pub(super) fn send_snapshot(&mut self, to: &NodeId, scope: &Text, now: Instant) {
         let interval = self.limits.sync_interval;
         let sent = self.peers.get_mut(to).and_then(|peer| peer.own.as_mut()?.get_mut(scope));
         let Some(sent) = sent else { return };
-        if sent.repaired.is_none_or(|last| last + interval <= now) {
-            (sent.repaired, sent.cursor) = (Some(now), Cursor::full());
+        if sent.repaired_at.is_none_or(|last| last + interval <= now) {
+            (sent.repaired_at, sent.cursor) = (Some(now), Cursor::full());
             self.counters.repairs += 1;
             self.push(to);
         }
@@ -353,18 +355,18 @@ impl Replication {
     pub(super) fn repair(&mut self, owner: &NodeId, scope: &Text, now: Instant) {
         let interval = self.limits.sync_interval;
         let Some(replica) = self.owners.replica_mut(owner, scope) else { return };
-        if replica.repaired.is_some_and(|last| now < last + interval) {
+        if replica.repaired_at.is_some_and(|last| now < last + interval) {
             return;
         }
-        replica.repaired = Some(now);
+        replica.repaired_at = Some(now);
         self.counters.repairs += 1;
         self.start_fetch(owner, scope, owner, 0, 0);
     }
 
     /// Requests a log from a peer, starting after that version.
     pub(super) fn start_fetch(&mut self, peer: &NodeId, scope: &Text, owner: &NodeId, since: u64, version: u64) {
-        let fetches = LogFetch { peer: peer.clone(), version, moves: true };
-        self.fetches.insert((scope.clone(), owner.clone()), fetches);
+        let fetch = LogFetch { peer: peer.clone(), version, has_progress: true };
+        self.fetches.insert((scope.clone(), owner.clone()), fetch);
         self.send(peer, Frame::LogRequest { scope: scope.clone(), owner: owner.clone(), since });
     }
 
@@ -373,23 +375,23 @@ impl Replication {
         let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.is_direct() && !peer.offers.is_empty()) else {
             return;
         };
-        let mut open = self.fetches.values().filter(|fetches| fetches.peer == *from).count();
+        let mut pending = self.fetches.values().filter(|fetch| fetch.peer == *from).count();
         let offers = std::mem::take(&mut peer.offers);
         let mut rest = BTreeMap::new();
         for (key, offer) in offers {
             let (scope, owner) = &key;
-            let have = self.owners.version(owner, scope);
-            let is_useful = have < offer.version || offer.is_other && have == offer.version;
+            let local_version = self.owners.version(owner, scope);
+            let is_useful = local_version < offer.version || offer.is_divergent && local_version == offer.version;
             match self.owners.liveness(owner) {
                 Liveness::Live if self.is_direct(owner) || !is_useful => {}
                 Liveness::Live if self.fetches.contains_key(&key) => {}
-                Liveness::Live if open < MAX_OPEN => {
-                    open += 1;
-                    let since = if offer.is_other { 0 } else { have };
+                Liveness::Live if pending < MAX_FETCHES => {
+                    pending += 1;
+                    let since = if offer.is_divergent { 0 } else { local_version };
                     self.start_fetch(from, scope, owner, since, offer.version);
                 }
                 Liveness::Live | Liveness::Unknown => _ = rest.insert(key, offer),
-                Liveness::Hidden => {}
+                Liveness::Dead => {}
             }
         }
         if let Some(peer) = self.peers.get_mut(from) {
@@ -397,42 +399,44 @@ impl Replication {
         }
     }
 
-    pub(super) fn on_fetch_request(&mut self, from: &NodeId, scope: Text, owner: NodeId, since: u64) {
-        let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.shares(&scope)) else { return };
+    pub(super) fn on_log_request(&mut self, from: &NodeId, scope: Text, owner: NodeId, since: u64) {
+        let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.shares_scope(&scope)) else { return };
         let cursor = if since == 0 { Cursor::full() } else { Cursor::after(since) };
         if owner == self.id {
-            let is_asked_too_often = !peer.may_ask();
+            let exceeds_limit = !peer.count_request();
             if let Some(sent) = peer.own.as_mut().and_then(|own| own.get_mut(&scope)) {
                 sent.cursor = cursor;
             }
-            if is_asked_too_often {
-                return self.broken(from, ProtocolViolation::Questions);
+            if exceeds_limit {
+                return self.report_violation(from, ProtocolViolation::TooManyRequests);
             }
-        } else if self.owners.served(&owner, &scope).is_some_and(|log| since <= log.version())
-            && !peer.request(scope, owner, cursor)
+        } else if self.owners.relayable_log(&owner, &scope).is_some_and(|log| since <= log.version())
+            && !peer.queue_log_request(scope, owner, cursor)
         {
-            return self.broken(from, ProtocolViolation::Questions);
+            return self.report_violation(from, ProtocolViolation::TooManyRequests);
         }
         self.push(from);
     }
 
-    /// Records the progress of a log, which may complete a pending fetch.
-    pub(super) fn advanced(&mut self, owner: &NodeId, scope: &Text) {
+    /// Records the progress of a log, which may complete a full sync.
+    pub(super) fn on_log_advanced(&mut self, owner: &NodeId, scope: &Text) {
         let version = self.owners.version(owner, scope);
-        self.no_longer_lacking(|(of, who), lacking| who == owner && of == scope && lacking <= version);
+        self.remove_missing(|(log_scope, log_owner), missing| {
+            log_owner == owner && log_scope == scope && missing <= version
+        });
     }
 
     /// Stops waiting for the log of a node that has ended.
-    pub(super) fn is_gone(&mut self, node: &NodeId) {
+    pub(super) fn stop_fetching(&mut self, node: &NodeId) {
         self.fetches.retain(|(_, owner), _| owner != node);
-        self.no_longer_lacking(|(_, owner), _| owner == node);
+        self.remove_missing(|(_, owner), _| owner == node);
     }
 
-    fn no_longer_lacking(&mut self, is_over: impl Fn(&(Text, NodeId), u64) -> bool) {
+    fn remove_missing(&mut self, is_done: impl Fn(&(Text, NodeId), u64) -> bool) {
         let mut changed = Vec::new();
         for (id, peer) in &mut self.peers {
             if let Some(syncing) = &mut peer.syncing {
-                syncing.lacking.retain(|key, version| !is_over(key, *version));
+                syncing.missing.retain(|key, version| !is_done(key, *version));
                 changed.push(id.clone());
             }
         }
@@ -440,10 +444,10 @@ impl Replication {
     }
 
     fn check_synced(&mut self, peer: &NodeId) {
-        let is_over =
-            |syncing: &FullSync| syncing.open.as_ref().is_some_and(BTreeMap::is_empty) && syncing.lacking.is_empty();
+        let is_done =
+            |syncing: &FullSync| syncing.pending.as_ref().is_some_and(BTreeMap::is_empty) && syncing.missing.is_empty();
         if let Some(state) = self.peers.get_mut(peer)
-            && state.syncing.as_ref().is_some_and(is_over)
+            && state.syncing.as_ref().is_some_and(is_done)
         {
             state.syncing = None;
             self.outputs.push_back(Output::Synced { peer: peer.clone() });

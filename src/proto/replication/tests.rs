@@ -33,7 +33,7 @@ fn node_id(name: &str, generation: u64) -> NodeId {
 /// Starts a session with the peer. Nodes share a host if their names begin with the same letter.
 fn up(peer: &NodeId) -> Input {
     let host = peer.name().as_str().as_bytes()[0];
-    Input::Up { peer: peer.clone(), source: IpAddr::from([10, 0, 0, host]).into() }
+    Input::SessionUp { peer: peer.clone(), source: IpAddr::from([10, 0, 0, host]).into() }
 }
 
 fn text(text: &str) -> Text {
@@ -75,12 +75,12 @@ fn digest_of(entries: &[Entry]) -> u64 {
 }
 
 /// Replication of one node. The test plays its peers.
-struct One {
+struct Harness {
     node: Replication,
     now: Instant,
 }
 
-impl One {
+impl Harness {
     fn new() -> Self {
         Self::with(LIMITS, &[""])
     }
@@ -109,10 +109,10 @@ impl One {
     }
 
     /// Connects a live peer that belongs to the default scope and has no entries of this node.
-    fn meet(&mut self, peer: &NodeId) -> Vec<Output> {
+    fn connect(&mut self, peer: &NodeId) -> Vec<Output> {
         self.live(peer);
         self.handle(up(peer));
-        self.handle(Input::Linked { peer: peer.clone() });
+        self.handle(Input::Connected { peer: peer.clone() });
         self.receive(peer, status(0, 0))
     }
 
@@ -143,7 +143,7 @@ fn delta(since: u64, upto: u64, digest: Option<u64>, entries: Vec<Entry>) -> Fra
     Frame::Entries(Entries { scope: text(""), owner: None, since, upto, is_reset: false, digest, entries })
 }
 
-fn reset(upto: u64, digest: Option<u64>, entries: Vec<Entry>) -> Frame {
+fn snapshot(upto: u64, digest: Option<u64>, entries: Vec<Entry>) -> Frame {
     Frame::Entries(Entries { scope: text(""), owner: None, since: 0, upto, is_reset: true, digest, entries })
 }
 
@@ -157,19 +157,19 @@ fn relayed(frame: Frame, of: &NodeId) -> Frame {
     }
 }
 
-fn have(version: u64) -> Frame {
+fn ack(version: u64) -> Frame {
     Frame::Ack { scope: text(""), owner: None, version }
 }
 
-fn vector(logs: Vec<LogSummary>, is_question: bool) -> Frame {
-    Frame::LogVector { scope: text(""), logs, is_request: is_question }
+fn vector(logs: Vec<LogSummary>, is_request: bool) -> Frame {
+    Frame::LogVector { scope: text(""), logs, is_request }
 }
 
-fn held(owner: &NodeId, version: u64, digest: u64) -> LogSummary {
+fn summary(owner: &NodeId, version: u64, digest: u64) -> LogSummary {
     LogSummary { owner: owner.clone(), version, digest }
 }
 
-fn start_fetch(owner: &NodeId, since: u64) -> Frame {
+fn log_request(owner: &NodeId, since: u64) -> Frame {
     Frame::LogRequest { scope: text(""), owner: owner.clone(), since }
 }
 
@@ -177,8 +177,8 @@ fn send(to: &NodeId, frame: Frame) -> Output {
     Output::Send { to: to.clone(), frame }
 }
 
-fn broken(peer: &NodeId, rule: ProtocolViolation) -> Output {
-    Output::Broken { peer: peer.clone(), rule }
+fn violation(peer: &NodeId, violation: ProtocolViolation) -> Output {
+    Output::Violation { peer: peer.clone(), violation }
 }
 
 /// Returns the number of sent entries of all logs.
@@ -194,7 +194,9 @@ fn entries_in(outputs: &[Output]) -> usize {
 fn size(frame: &Frame) -> usize {
     let node = |node: &NodeId| node.name().as_str().len() + 9;
     match frame {
-        Frame::Status { scopes } => 4 + scopes.iter().map(|mine| 1 + mine.scope.len() + 16).sum::<usize>(),
+        Frame::Status { scopes } => {
+            4 + scopes.iter().map(|own_summary| 1 + own_summary.scope.len() + 16).sum::<usize>()
+        }
         Frame::Entries(Entries { scope, owner, entries, .. }) => {
             let bytes: usize = entries.iter().map(Entry::size_bound).sum();
             32 + scope.len() + owner.as_ref().map_or(0, node) + bytes
@@ -202,7 +204,7 @@ fn size(frame: &Frame) -> usize {
         Frame::Ack { scope, owner, .. } => 12 + scope.len() + owner.as_ref().map_or(0, node),
         Frame::Digest { scope, .. } => 11 + scope.len(),
         Frame::LogVector { scope, logs, .. } => {
-            4 + scope.len() + logs.iter().map(|held| node(&held.owner) + 16).sum::<usize>()
+            4 + scope.len() + logs.iter().map(|summary| node(&summary.owner) + 16).sum::<usize>()
         }
         Frame::LogRequest { scope, owner, .. } => 11 + scope.len() + node(owner),
     }
@@ -232,10 +234,10 @@ struct Net {
     /// Directions in which no frame arrives, although the session is connected.
     cut: BTreeSet<(NodeId, NodeId)>,
     channels: BTreeMap<(NodeId, NodeId), VecDeque<Frame>>,
-    causes: Vec<(NodeId, Change)>,
+    changes: Vec<(NodeId, Change)>,
     synced: Vec<(NodeId, NodeId)>,
     dialled: Vec<(NodeId, NodeName)>,
-    broken: Vec<(NodeId, NodeId, ProtocolViolation)>,
+    violations: Vec<(NodeId, NodeId, ProtocolViolation)>,
     bytes: usize,
     entries: usize,
 }
@@ -255,10 +257,10 @@ impl Net {
             sessions: BTreeMap::new(),
             cut: BTreeSet::new(),
             channels: BTreeMap::new(),
-            causes: Vec::new(),
+            changes: Vec::new(),
             synced: Vec::new(),
             dialled: Vec::new(),
-            broken: Vec::new(),
+            violations: Vec::new(),
             bytes: 0,
             entries: 0,
         };
@@ -301,12 +303,12 @@ impl Net {
                 }
                 Output::Changed(change) => {
                     self.nodes.get_mut(at).unwrap().1.apply(&change);
-                    self.causes.push((at.clone(), change));
+                    self.changes.push((at.clone(), change));
                 }
                 Output::Synced { peer } => self.synced.push((at.clone(), peer)),
                 Output::Dial { peer } => self.dialled.push((at.clone(), peer)),
                 Output::Acknowledged { .. } => {}
-                Output::Broken { peer, rule } => self.broken.push((at.clone(), peer, rule)),
+                Output::Violation { peer, violation } => self.violations.push((at.clone(), peer, violation)),
             }
         }
     }
@@ -316,7 +318,7 @@ impl Net {
             vacant.insert(true);
             for (at, peer) in [(a, b), (b, a)] {
                 self.handle(at, up(peer));
-                self.handle(at, Input::Linked { peer: peer.clone() });
+                self.handle(at, Input::Connected { peer: peer.clone() });
             }
         }
     }
@@ -330,28 +332,28 @@ impl Net {
         if self.sessions.remove(&pair(a, b)).is_some() {
             for (at, peer) in [(a, b), (b, a)] {
                 self.channels.remove(&(at.clone(), peer.clone()));
-                self.handle(at, Input::Down { peer: peer.clone() });
+                self.handle(at, Input::SessionDown { peer: peer.clone() });
             }
         }
     }
 
     /// Connects or disconnects a session. Frames in flight are kept.
-    fn set_linked(&mut self, a: &NodeId, b: &NodeId, is_linked: bool) {
+    fn set_connected(&mut self, a: &NodeId, b: &NodeId, is_connected: bool) {
         let present = self.sessions.get_mut(&pair(a, b));
-        if present.is_some_and(|present| std::mem::replace(present, is_linked) != is_linked) {
+        if present.is_some_and(|present| std::mem::replace(present, is_connected) != is_connected) {
             for (at, peer) in [(a, b), (b, a)] {
                 let peer = peer.clone();
-                self.handle(at, if is_linked { Input::Linked { peer } } else { Input::Unlinked { peer } });
+                self.handle(at, if is_connected { Input::Connected { peer } } else { Input::Disconnected { peer } });
             }
         }
     }
 
     /// Delivers one frame from a random channel.
     fn deliver(&mut self) -> bool {
-        let linked = |ends: &(NodeId, NodeId)| {
+        let is_open = |ends: &(NodeId, NodeId)| {
             self.sessions.get(&pair(&ends.0, &ends.1)) == Some(&true) && !self.cut.contains(ends)
         };
-        let ready = self.channels.iter().filter(|(ends, frames)| linked(ends) && !frames.is_empty());
+        let ready = self.channels.iter().filter(|(ends, frames)| is_open(ends) && !frames.is_empty());
         let ready: Vec<_> = ready.map(|(ends, _)| ends.clone()).collect();
         if ready.is_empty() {
             return false;
@@ -385,22 +387,27 @@ impl Net {
     }
 
     /// Returns the owner's entries that are visible at a node, and checks that its changes lead to the same state.
-    fn seen(&self, at: &NodeId, scope: &str, owner: &NodeId) -> BTreeMap<EntryKey, (u64, EntryState)> {
+    fn visible_entries(&self, at: &NodeId, scope: &str, owner: &NodeId) -> BTreeMap<EntryKey, (u64, EntryState)> {
         let (node, view) = &self.nodes[at];
         let visible = node.visible(scope, owner);
         let visible: BTreeMap<_, _> =
             visible.map(|(key, version, state)| (key.clone(), (version, state.clone()))).collect();
-        let changes = view.0.iter().filter(|((of, who, _), _)| **of == *scope && who == owner);
+        let changes =
+            view.0.iter().filter(|((log_scope, log_owner, _), _)| **log_scope == *scope && log_owner == owner);
         let changes: BTreeMap<_, _> = changes.map(|((_, _, key), seen)| (key.clone(), seen.clone())).collect();
-        assert_eq!(visible, changes, "{at} holds of {owner}, and told");
+        assert_eq!(visible, changes, "the entries of {owner} at {at} differ from the reported changes");
         visible
     }
 
     /// Checks that all nodes in the scope see the same entries of every owner as the owner itself.
-    fn assert_same(&self, scope: &str) {
-        for at in self.nodes.keys().filter(|at| self.nodes[*at].0.takes_part(scope)) {
+    fn assert_converged(&self, scope: &str) {
+        for at in self.nodes.keys().filter(|at| self.nodes[*at].0.is_in_scope(scope)) {
             for owner in self.nodes.keys() {
-                assert_eq!(self.seen(at, scope, owner), self.seen(owner, scope, owner), "{at} of {owner}");
+                assert_eq!(
+                    self.visible_entries(at, scope, owner),
+                    self.visible_entries(owner, scope, owner),
+                    "{at} of {owner}"
+                );
             }
         }
     }

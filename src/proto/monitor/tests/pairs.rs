@@ -8,7 +8,7 @@ use super::*;
 /// An event at one of the nodes or between them.
 #[derive(Clone, Debug)]
 enum Step {
-    Watch {
+    Monitor {
         at: usize,
         target: Option<u64>,
         mailbox: Option<u64>,
@@ -28,12 +28,12 @@ enum Step {
         frames: usize,
     },
     /// The session ends for both nodes, and frames in flight are lost.
-    Lose,
-    Link,
+    LoseSession,
+    Connect,
     DialFails {
         at: usize,
     },
-    Pass,
+    Advance,
 }
 
 const SERIALS: std::ops::RangeInclusive<u64> = 1..=3;
@@ -55,7 +55,7 @@ struct Pair {
     ids: [NodeId; 2],
     /// Frames in flight to each node.
     channels: [VecDeque<Frame>; 2],
-    is_linked: bool,
+    has_session: bool,
     open: [BTreeSet<u64>; 2],
     tracked: [BTreeSet<u64>; 2],
     dialled: [bool; 2],
@@ -67,11 +67,11 @@ impl Pair {
         let ids = [id("left", 1), id("right", 1)];
         let machines = ids.clone().map(|id| Monitors::new(id, 1000));
         let mut pair = Self {
-            now: One::new().now,
+            now: Harness::new().now,
             machines,
             ids,
             channels: Default::default(),
-            is_linked: false,
+            has_session: false,
             open: [SERIALS.collect(), SERIALS.collect()],
             tracked: Default::default(),
             dialled: [false; 2],
@@ -94,12 +94,12 @@ impl Pair {
             match output {
                 Output::Send { to, frame } => {
                     assert_eq!(to, self.ids[1 - at]);
-                    assert!(self.is_linked, "{frame:?} is sent without a session");
+                    assert!(self.has_session, "{frame:?} is sent without a session");
                     self.channels[1 - at].push_back(frame);
                 }
                 Output::Dial { peer } => {
                     assert_eq!(peer, *self.ids[1 - at].name());
-                    assert!(!self.is_linked && !self.dialled[at], "dialled in vain");
+                    assert!(!self.has_session && !self.dialled[at], "unnecessary dial");
                     self.dialled[at] = true;
                 }
                 Output::Track { serial } => {
@@ -110,26 +110,29 @@ impl Pair {
                         self.machines[at].handle(Input::Closed { serial, gone, reason: None }, self.now);
                     }
                 }
-                Output::Event(Event::Down { monitor, reason, cut }) => {
+                Output::Event(Event::Down { monitor, reason, delivery_point }) => {
                     let monitor = &mut self.monitors[monitor.0 as usize];
                     assert_eq!(monitor.at, at);
-                    assert!(!monitor.is_cancelled, "a notice after the cancel");
-                    assert!(cut.is_none() || monitor.mailbox.is_some(), "a number for who is told at once");
+                    assert!(!monitor.is_cancelled, "a notification after the cancel");
+                    assert!(
+                        delivery_point.is_none() || monitor.mailbox.is_some(),
+                        "an immediate notification has a delivery point"
+                    );
                     monitor.downs.push(reason);
                 }
-                Output::Event(Event::Armed { peer, monitors }) => {
+                Output::Event(Event::CountChanged { peer, monitors }) => {
                     assert_eq!(peer, self.ids[1 - at]);
-                    let armed = self.monitors.iter().filter(|monitor| monitor.at == at && monitor.node() == &peer);
-                    assert_eq!(monitors, armed.filter(|monitor| monitor.is_armed()).count());
+                    let active = self.monitors.iter().filter(|monitor| monitor.at == at && monitor.node() == &peer);
+                    assert_eq!(monitors, active.filter(|monitor| monitor.is_active()).count());
                 }
-                Output::Broken { .. } => panic!("nobody breaks a rule"),
+                Output::Violation { .. } => panic!("unexpected protocol violation"),
             }
         }
     }
 
     fn step(&mut self, step: Step) {
         match step {
-            Step::Watch { at, target, mailbox, until_dead, own } => {
+            Step::Monitor { at, target, mailbox, until_dead, own } => {
                 let node = self.ids[if own { at } else { 1 - at }].clone();
                 let target = match target {
                     Some(serial) => Target::Mailbox(MailboxId::new(node, serial)),
@@ -138,12 +141,12 @@ impl Pair {
                 let monitor = MonitorId(self.monitors.len() as u64);
                 let (is_cancelled, downs) = (false, Vec::new());
                 self.monitors.push(Observed { at, target: target.clone(), mailbox, until_dead, is_cancelled, downs });
-                self.handle(at, Input::Watch { monitor, target, mailbox, until_dead });
+                self.handle(at, Input::Start { monitor, target, mailbox, until_dead });
             }
             Step::Cancel(nth) => {
                 let Some(nth) = nth.checked_rem(self.monitors.len()) else { return };
                 self.monitors[nth].is_cancelled = true;
-                self.handle(self.monitors[nth].at, Input::Unwatch { monitor: MonitorId(nth as u64) });
+                self.handle(self.monitors[nth].at, Input::Cancel { monitor: MonitorId(nth as u64) });
             }
             Step::Close { at, serial, gone } => {
                 self.open[at].remove(&serial);
@@ -158,20 +161,20 @@ impl Pair {
                     self.handle(at, Input::Frame { from, frame });
                 }
             }
-            Step::Lose if self.is_linked => {
-                self.is_linked = false;
+            Step::LoseSession if self.has_session => {
+                self.has_session = false;
                 self.channels = Default::default();
                 for at in 0..2 {
                     let peer = self.ids[1 - at].clone();
-                    self.handle(at, Input::Down { peer, why: DownReason::Disconnected });
+                    self.handle(at, Input::SessionDown { peer, reason: DownReason::Disconnected });
                 }
             }
-            Step::Link if !self.is_linked => {
-                self.is_linked = true;
+            Step::Connect if !self.has_session => {
+                self.has_session = true;
                 self.dialled = [false; 2];
                 for at in 0..2 {
                     let peer = self.ids[1 - at].clone();
-                    self.handle(at, Input::Up { peer });
+                    self.handle(at, Input::SessionUp { peer });
                 }
             }
             Step::DialFails { at } if self.dialled[at] => {
@@ -179,20 +182,20 @@ impl Pair {
                 let peer = self.ids[1 - at].name().clone();
                 self.handle(at, Input::DialFailed { peer });
             }
-            Step::Pass => {
-                self.now += REDIAL;
+            Step::Advance => {
+                self.now += REDIAL_DELAY;
                 for at in 0..2 {
                     self.machines[at].handle_timeout(self.now);
                     self.settle(at);
                 }
             }
-            Step::Lose | Step::Link | Step::DialFails { .. } => {}
+            Step::LoseSession | Step::Connect | Step::DialFails { .. } => {}
         }
     }
 
     /// Delivers all frames.
-    fn calm(&mut self) {
-        self.step(Step::Link);
+    fn deliver_all(&mut self) {
+        self.step(Step::Connect);
         while self.channels.iter().any(|channel| !channel.is_empty()) {
             (0..2).for_each(|at| self.step(Step::Arrive { at, frames: usize::MAX }));
         }
@@ -201,18 +204,18 @@ impl Pair {
     /// Checks that each monitor has ended exactly once, or that its target is alive.
     fn check(&self) {
         for monitor in &self.monitors {
-            assert!(monitor.downs.len() <= 1, "told twice: {monitor:?}");
-            if let Some(fate) = monitor.downs.first() {
-                let is_true = match fate {
+            assert!(monitor.downs.len() <= 1, "notified twice: {monitor:?}");
+            if let Some(reason) = monitor.downs.first() {
+                let is_correct = match reason {
                     DownReason::Closed | DownReason::Panicked | DownReason::Failed(_) | DownReason::NotFound => {
                         !self.is_alive(&monitor.target)
                     }
                     DownReason::Disconnected => !monitor.until_dead && *monitor.node() != self.ids[monitor.at],
                     DownReason::NodeLeft | DownReason::NodeDead | DownReason::Superseded => false,
                 };
-                assert!(is_true, "{monitor:?}");
+                assert!(is_correct, "{monitor:?}");
             }
-            assert!(!monitor.is_armed() || self.is_alive(&monitor.target), "never told: {monitor:?}");
+            assert!(!monitor.is_active() || self.is_alive(&monitor.target), "never notified: {monitor:?}");
         }
     }
 
@@ -231,8 +234,8 @@ impl Pair {
         (0..self.monitors.len()).for_each(|nth| self.step(Step::Cancel(nth)));
     }
 
-    fn held(&self) -> [usize; 2] {
-        [self.machines[0].held(), self.machines[1].held()]
+    fn entry_count(&self) -> [usize; 2] {
+        [self.machines[0].entry_count(), self.machines[1].entry_count()]
     }
 }
 
@@ -244,7 +247,7 @@ impl Observed {
         }
     }
 
-    fn is_armed(&self) -> bool {
+    fn is_active(&self) -> bool {
         !self.is_cancelled && self.downs.is_empty()
     }
 }
@@ -257,14 +260,14 @@ fn steps() -> impl Strategy<Value = Step> {
     let monitor =
         (at.clone(), prop::option::weighted(0.9, serial.clone()), mailbox, any::<bool>(), prop::bool::weighted(0.2));
     prop_oneof![
-        8 => monitor.prop_map(|(at, target, mailbox, until_dead, own)| Step::Watch { at, target, mailbox, until_dead, own }),
+        8 => monitor.prop_map(|(at, target, mailbox, until_dead, own)| Step::Monitor { at, target, mailbox, until_dead, own }),
         4 => any::<usize>().prop_map(Step::Cancel),
         2 => (at.clone(), serial, gone).prop_map(|(at, serial, gone)| Step::Close { at, serial, gone }),
         8 => (at.clone(), 1..4_usize).prop_map(|(at, frames)| Step::Arrive { at, frames }),
-        1 => Just(Step::Lose),
-        2 => Just(Step::Link),
+        1 => Just(Step::LoseSession),
+        2 => Just(Step::Connect),
         1 => at.prop_map(|at| Step::DialFails { at }),
-        1 => Just(Step::Pass),
+        1 => Just(Step::Advance),
     ]
 }
 
@@ -277,11 +280,11 @@ proptest! {
     fn every_monitor_ends_once_and_leaves_no_state(steps in vec(steps(), 0..120)) {
         let mut pair = Pair::new();
         steps.into_iter().for_each(|step| pair.step(step));
-        pair.calm();
+        pair.deliver_all();
         pair.check();
         pair.cancel_all();
-        pair.calm();
-        prop_assert_eq!(pair.held(), [0, 0]);
+        pair.deliver_all();
+        prop_assert_eq!(pair.entry_count(), [0, 0]);
     }
 }
 
@@ -289,38 +292,38 @@ proptest! {
 /// and the frames arrive. In every order, no state is left and no monitor is notified twice.
 #[test]
 fn ending_monitors_in_any_order_leaves_no_state() {
-    let acts = [
+    let actions = [
         vec![Step::Close { at: 1, serial: 1, gone: MailboxEnd::Closed }],
         (0..6).step_by(2).map(Step::Cancel).collect(),
         (1..6).step_by(2).map(Step::Cancel).collect(),
-        vec![Step::Lose],
+        vec![Step::LoseSession],
         vec![Step::Arrive { at: 1, frames: 9 }],
         vec![Step::Arrive { at: 0, frames: 9 }],
     ];
-    for order in orders((0..acts.len()).collect()) {
+    for order in permutations((0..actions.len()).collect()) {
         let mut pair = Pair::new();
-        pair.step(Step::Link);
+        pair.step(Step::Connect);
         for own in [false, true] {
             for mailbox in [None, Some(50), Some(51)] {
                 let at = usize::from(own);
-                pair.step(Step::Watch { at, target: Some(1), mailbox, until_dead: false, own });
+                pair.step(Step::Monitor { at, target: Some(1), mailbox, until_dead: false, own });
             }
         }
-        order.iter().flat_map(|act| acts[*act].clone()).for_each(|step| pair.step(step));
-        pair.calm();
+        order.iter().flat_map(|action| actions[*action].clone()).for_each(|step| pair.step(step));
+        pair.deliver_all();
         pair.check();
-        assert_eq!(pair.held(), [0, 0], "{order:?}");
+        assert_eq!(pair.entry_count(), [0, 0], "{order:?}");
     }
 }
 
-fn orders(of: Vec<usize>) -> Vec<Vec<usize>> {
-    if of.len() <= 1 {
-        return vec![of];
+fn permutations(items: Vec<usize>) -> Vec<Vec<usize>> {
+    if items.len() <= 1 {
+        return vec![items];
     }
     let first = |nth: usize| {
-        let mut rest = of.clone();
+        let mut rest = items.clone();
         let first = rest.remove(nth);
-        orders(rest).into_iter().map(move |order| [vec![first], order].concat())
+        permutations(rest).into_iter().map(move |order| [vec![first], order].concat())
     };
-    (0..of.len()).flat_map(first).collect()
+    (0..items.len()).flat_map(first).collect()
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::tests::any_moment;
+use super::tests::start_time;
 use super::*;
 use crate::proto::monitor::{MonitorId, Target};
 use crate::proto::registry::{ClaimRequest, ConflictId, ConflictRequest, NameChangeReason, NameOwner, Resolution};
@@ -31,7 +31,7 @@ pub(super) struct Process {
     pub(super) members: BTreeMap<(Text, MailboxId), u32>,
     pub(super) lost: Vec<(Text, u64, MailboxId)>,
     /// Results of requests and lost names, in order.
-    pub(super) notified: Vec<(Instant, Notified)>,
+    pub(super) notified: Vec<(Instant, Notification)>,
     pub(super) downs: Vec<(MonitorId, DownReason)>,
     pub(super) conflicts: Vec<(ConflictId, ConflictRequest)>,
     pub(super) broken: Vec<NodeId>,
@@ -43,10 +43,10 @@ pub(super) struct Process {
 
 /// A notification of a handle.
 #[derive(Clone, Debug)]
-pub(super) enum Notified {
+pub(super) enum Notification {
     Done(RequestId),
     Lost(Text, u64),
-    Over(Text, u64),
+    Ended(Text, u64),
 }
 
 #[derive(Clone, Debug)]
@@ -68,8 +68,8 @@ enum Event {
         subject: usize,
         node_id: NodeId,
     },
-    /// The same for the session alone.
-    Lose {
+    /// The observer loses its session with the subject, if that is still unreachable.
+    LoseSession {
         observer: usize,
         subject: usize,
     },
@@ -98,23 +98,23 @@ pub(super) struct World {
     last_event: u64,
     last_session: u64,
     /// Arrival time of the last frame in each direction, which keeps the order.
-    arrives: BTreeMap<(usize, usize), Instant>,
+    last_arrival: BTreeMap<(usize, usize), Instant>,
     /// Directed cuts: frames from the first node do not reach the second.
     cuts: BTreeSet<(usize, usize)>,
     /// Frames that wait for the end of a cut.
-    held: BTreeMap<(usize, usize), Vec<Event>>,
+    blocked: BTreeMap<(usize, usize), Vec<Event>>,
     pub(super) tune: fn(&mut ServicesSetup),
     /// Time within which a new node has a session with nodes other than its contacts, unless one of the two dials. If
-    /// it is longer than `CONTACT`, members first learn of each other by gossip.
-    pub(super) meets_within: Duration,
+    /// it is longer than `SEED_CONNECT_TIME`, members first learn of each other by gossip.
+    pub(super) connect_within: Duration,
     /// Maximum latency of a frame.
     pub(super) latency: Duration,
     /// `TRACE=1` prints what nodes do.
-    traces: bool,
+    is_tracing: bool,
 }
 
 /// Time within which a new node has a session with its contacts, unless nodes meet slowly.
-const CONTACT: Duration = Duration::from_millis(5);
+const SEED_CONNECT_TIME: Duration = Duration::from_millis(5);
 
 /// Timeout of requests.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -152,7 +152,7 @@ pub(super) fn setup(plan: BootstrapPlan) -> ServicesSetup {
 
 impl World {
     pub(super) fn new(seed: u64) -> Self {
-        let now = any_moment();
+        let now = start_time();
         Self {
             seed,
             rng: fastrand::Rng::with_seed(seed),
@@ -164,13 +164,13 @@ impl World {
             queue: BTreeMap::new(),
             last_event: 0,
             last_session: 0,
-            arrives: BTreeMap::new(),
+            last_arrival: BTreeMap::new(),
             cuts: BTreeSet::new(),
-            held: BTreeMap::new(),
+            blocked: BTreeMap::new(),
             tune: |_| {},
-            meets_within: CONTACT,
+            connect_within: SEED_CONNECT_TIME,
             latency: Duration::from_millis(2),
-            traces: std::env::var("TRACE").is_ok(),
+            is_tracing: std::env::var("TRACE").is_ok(),
         }
     }
 
@@ -186,25 +186,25 @@ impl World {
             world.add();
         }
         world.run_until("all are ready", 30, |world| world.all().all(|process| process.is_ready));
-        // Time for the arbiters' views and barriers to settle.
+        // Time for the handovers of the arbiters to complete.
         world.run_for(Duration::from_secs(3));
         world
     }
 
     /// Starts another node, which joins the first.
     pub(super) fn add(&mut self) -> usize {
-        let place = self.nodes.len();
-        let plan = if place == 0 { BootstrapPlan::Found } else { BootstrapPlan::Seeds(vec![self.names[0].clone()]) };
+        let index = self.nodes.len();
+        let plan = if index == 0 { BootstrapPlan::Found } else { BootstrapPlan::Seeds(vec![self.names[0].clone()]) };
         self.add_with(plan)
     }
 
     pub(super) fn add_with(&mut self, plan: BootstrapPlan) -> usize {
-        let place = self.nodes.len();
-        self.names.push(NodeName::parse(&format!("n{place:02}@h:1")).expect("a name"));
+        let index = self.nodes.len();
+        self.names.push(NodeName::parse(&format!("n{index:02}@h:1")).expect("a name"));
         self.generations.push(0);
         self.nodes.push(None);
-        self.begin(place, plan);
-        place
+        self.start_process(index, plan);
+        index
     }
 
     pub(super) fn name(&self, node: usize) -> NodeName {
@@ -212,7 +212,7 @@ impl World {
     }
 
     /// Starts a process with the next generation of its name.
-    pub(super) fn begin(&mut self, node: usize, plan: BootstrapPlan) {
+    pub(super) fn start_process(&mut self, node: usize, plan: BootstrapPlan) {
         assert!(self.nodes[node].is_none(), "a name has one process at a time");
         // The time of day, as in a real node.
         let time = (self.now - self.start).as_micros() as u64;
@@ -243,21 +243,21 @@ impl World {
             timer: None,
             sent_bytes: 0,
         });
-        self.handle(node, Input::Live { node: id, can_be_asked: true });
+        self.handle(node, Input::Live { node: id, may_be_arbiter: true });
         self.drain(node);
         for other in 0..self.nodes.len() {
             if other == node {
                 continue;
             }
             let is_contact = contacts.contains(&self.names[other]);
-            let is_slow = self.meets_within > CONTACT;
-            let contact = CONTACT.max(self.meets_within / 4);
-            let within = if is_contact { contact } else { self.meets_within };
-            self.plan_connect(node, other, within.as_millis() as u64);
+            let is_slow = self.connect_within > SEED_CONNECT_TIME;
+            let contact = SEED_CONNECT_TIME.max(self.connect_within / 4);
+            let within = if is_contact { contact } else { self.connect_within };
+            self.schedule_connect(node, other, within.as_millis() as u64);
             if is_slow {
                 for (observer, subject) in [(node, other), (other, node)] {
                     let after = Duration::from_millis(self.rng.u64(0..500));
-                    self.plan(after, Event::Gossip { observer, subject });
+                    self.schedule(after, Event::Gossip { observer, subject });
                 }
             }
         }
@@ -266,14 +266,14 @@ impl World {
     pub(super) fn restart(&mut self, node: usize) {
         let other = usize::from(node == 0);
         let plan = BootstrapPlan::Seeds(vec![self.names[other].clone()]);
-        self.begin(node, plan);
+        self.start_process(node, plan);
     }
 
     /// Crashes the node.
     pub(super) fn crash(&mut self, node: usize) {
         let Some(process) = self.nodes[node].take() else { return };
         for observer in 0..self.nodes.len() {
-            self.plan_detect(observer, node, process.id.clone());
+            self.schedule_detect(observer, node, process.id.clone());
         }
     }
 
@@ -288,7 +288,7 @@ impl World {
                 self.end_session(observer, node, DisconnectReason::Left);
                 self.handle(observer, Input::Gone { node: process.id.clone(), how: MemberRemoval::Left });
             } else {
-                self.plan_detect(observer, node, process.id.clone());
+                self.schedule_detect(observer, node, process.id.clone());
             }
         }
     }
@@ -298,7 +298,7 @@ impl World {
         process.frozen.get_or_insert_default();
         let id = process.id.clone();
         for observer in 0..self.nodes.len() {
-            self.plan_detect(observer, node, id.clone());
+            self.schedule_detect(observer, node, id.clone());
         }
     }
 
@@ -306,17 +306,17 @@ impl World {
         let Some(events) = self.nodes[node].as_mut().and_then(|process| process.frozen.take()) else { return };
         // Precedes everything else that arrives now.
         for event in events {
-            self.happen(event);
+            self.apply_event(event);
         }
         for other in 0..self.nodes.len() {
-            self.plan_connect(node, other, 2_000);
+            self.schedule_connect(node, other, 2_000);
         }
     }
 
     /// Freezes a node for a while. Up to four seconds are too short for a declared death.
     pub(super) fn pause(&mut self, node: usize, after: Duration, length: Duration) {
-        self.plan(after, Event::Freeze(node));
-        self.plan(after + length, Event::Thaw(node));
+        self.schedule(after, Event::Freeze(node));
+        self.schedule(after + length, Event::Thaw(node));
     }
 
     /// Drops all traffic between the two sides.
@@ -326,7 +326,7 @@ impl World {
                 if side.contains(&one) != side.contains(&other) {
                     self.cuts.insert((one, other));
                     if let Some(id) = self.nodes[other].as_ref().map(|process| process.id.clone()) {
-                        self.plan_detect(one, other, id);
+                        self.schedule_detect(one, other, id);
                     }
                 }
             }
@@ -338,19 +338,19 @@ impl World {
         for (from, to) in [(one, other), (other, one)] {
             self.cuts.insert((from, to));
             let after = Duration::from_millis(self.rng.u64(9_000..11_000));
-            self.plan(after, Event::Lose { observer: from, subject: to });
+            self.schedule(after, Event::LoseSession { observer: from, subject: to });
         }
     }
 
     pub(super) fn heal(&mut self) {
         self.cuts.clear();
         // Precedes everything else that arrives now.
-        for event in std::mem::take(&mut self.held).into_values().flatten() {
-            self.happen(event);
+        for event in std::mem::take(&mut self.blocked).into_values().flatten() {
+            self.apply_event(event);
         }
         for one in 0..self.nodes.len() {
             for other in 0..one {
-                self.plan_connect(one, other, 2_000);
+                self.schedule_connect(one, other, 2_000);
             }
         }
     }
@@ -359,25 +359,25 @@ impl World {
         !self.cuts.contains(&(from, to))
     }
 
-    fn is_mute(&self, subject: usize, observer: usize) -> bool {
+    fn is_unresponsive(&self, subject: usize, observer: usize) -> bool {
         let is_frozen = self.nodes[subject].as_ref().is_none_or(|process| process.frozen.is_some());
         is_frozen || !self.can_reach(subject, observer)
     }
 
-    fn plan(&mut self, after: Duration, event: Event) {
+    fn schedule(&mut self, after: Duration, event: Event) {
         self.last_event += 1;
         self.queue.insert((self.now + after, self.last_event), event);
     }
 
-    fn plan_connect(&mut self, one: usize, other: usize, within_ms: u64) {
+    fn schedule_connect(&mut self, one: usize, other: usize, within_ms: u64) {
         let after = Duration::from_millis(self.rng.u64(0..within_ms) + 1);
-        self.plan(after, Event::Connect { one, other });
+        self.schedule(after, Event::Connect { one, other });
     }
 
-    fn plan_detect(&mut self, observer: usize, subject: usize, node_id: NodeId) {
+    fn schedule_detect(&mut self, observer: usize, subject: usize, node_id: NodeId) {
         if observer != subject {
             let after = Duration::from_millis(self.rng.u64(4_000..6_000));
-            self.plan(after, Event::Detect { observer, subject, node_id });
+            self.schedule(after, Event::Detect { observer, subject, node_id });
         }
     }
 
@@ -386,13 +386,13 @@ impl World {
     }
 
     pub(super) fn process(&self, node: usize) -> &Process {
-        self.nodes[node].as_ref().expect("it runs")
+        self.nodes[node].as_ref().expect("the node is running")
     }
 
     // Commands of handles.
 
     pub(super) fn open(&mut self, node: usize) -> u64 {
-        let process = self.nodes[node].as_mut().expect("it runs");
+        let process = self.nodes[node].as_mut().expect("the node is running");
         process.last += 1;
         process.mailboxes.insert(process.last);
         process.last
@@ -463,26 +463,26 @@ impl World {
     pub(super) fn monitor(&mut self, node: usize, target: Target) -> MonitorId {
         self.last_event += 1;
         let monitor = MonitorId(self.last_event);
-        let input = monitor::Input::Watch { monitor, target, mailbox: None, until_dead: false };
+        let input = monitor::Input::Start { monitor, target, mailbox: None, until_dead: false };
         self.handle(node, Input::Monitor(input));
         monitor
     }
 
     /// Runs until the request has a result.
     pub(super) fn result(&mut self, node: usize, id: RequestId) -> Result<ClaimResult, RegistryError> {
-        self.run_until("an answer", 30, |world| world.process(node).done.contains_key(&id));
+        self.run_until("the request has a result", 30, |world| world.process(node).done.contains_key(&id));
         self.process(node).done[&id].clone()
     }
 
     pub(super) fn owner(&self, node: usize, name: &str) -> Option<MailboxId> {
-        self.process(node).names.get(name).map(|named| named.mailbox_id.clone())
+        self.process(node).names.get(name).map(|owner| owner.mailbox_id.clone())
     }
 
     // Time.
 
     pub(super) fn handle(&mut self, node: usize, input: Input) {
         let now = self.now;
-        if self.traces && !matches!(input, Input::Frame { .. }) {
+        if self.is_tracing && !matches!(input, Input::Frame { .. }) {
             println!("{:>9.4} {node} <- {input:?}", (now - self.start).as_secs_f64());
         }
         if let Some(process) = &mut self.nodes[node] {
@@ -497,9 +497,9 @@ impl World {
         self.now = end;
     }
 
-    pub(super) fn run_until(&mut self, what: &str, seconds: u64, mut is_so: impl FnMut(&Self) -> bool) {
+    pub(super) fn run_until(&mut self, what: &str, seconds: u64, mut condition: impl FnMut(&Self) -> bool) {
         let end = self.now + Duration::from_secs(seconds);
-        while !is_so(self) {
+        while !condition(self) {
             assert!(self.step(end), "seed {}: not within {seconds} s: {what}", self.seed);
         }
     }
@@ -528,18 +528,18 @@ impl World {
             (_, Some(at)) if at <= end => {
                 let Some((_, event)) = self.queue.pop_first() else { return false };
                 self.now = self.now.max(at);
-                self.happen(event);
+                self.apply_event(event);
                 true
             }
             _ => false,
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn apply_event(&mut self, event: Event) {
         match event {
             Event::Deliver { from, to, session, .. } => {
                 if !self.can_reach(from, to) {
-                    self.held.entry((from, to)).or_default().push(event);
+                    self.blocked.entry((from, to)).or_default().push(event);
                     return;
                 }
                 let Some(process) = &mut self.nodes[to] else { return };
@@ -556,13 +556,13 @@ impl World {
             Event::Connect { one, other } => self.connect(one, other),
             Event::Detect { observer, subject, node_id } => {
                 let same = self.nodes[subject].as_ref().is_some_and(|process| process.id == node_id);
-                if same && !self.is_mute(subject, observer) {
+                if same && !self.is_unresponsive(subject, observer) {
                     return;
                 }
                 let Some(process) = &self.nodes[observer] else { return };
                 if process.frozen.is_some() {
                     let after = Duration::from_secs(1);
-                    return self.plan(after, Event::Detect { observer, subject, node_id });
+                    return self.schedule(after, Event::Detect { observer, subject, node_id });
                 }
                 if process.services.live.contains(&node_id) {
                     if process.sessions.get(&subject).is_some_and(|(_, peer)| *peer == node_id) {
@@ -571,7 +571,7 @@ impl World {
                     self.handle(observer, Input::Gone { node: node_id, how: MemberRemoval::Died });
                 }
             }
-            Event::Lose { observer, subject } => {
+            Event::LoseSession { observer, subject } => {
                 if !self.can_reach(subject, observer) {
                     self.end_session(observer, subject, DisconnectReason::ConnectionLost);
                 }
@@ -584,11 +584,11 @@ impl World {
             }
             Event::Gossip { observer, subject } => {
                 let node_id = self.nodes[subject].as_ref().map(|process| process.id.clone());
-                let is_news = |node_id: &NodeId| {
+                let is_unknown = |node_id: &NodeId| {
                     self.nodes[observer].as_ref().is_some_and(|process| !process.services.live.contains(node_id))
                 };
-                if let Some(node) = node_id.filter(is_news) {
-                    self.handle(observer, Input::Live { node, can_be_asked: true });
+                if let Some(node) = node_id.filter(is_unknown) {
+                    self.handle(observer, Input::Live { node, may_be_arbiter: true });
                 }
             }
             Event::Freeze(node) => self.freeze(node),
@@ -615,14 +615,14 @@ impl World {
         if number(a, other).is_some() && number(a, other) == number(b, one) {
             return;
         }
-        let generations = [a.id.clone(), b.id.clone()];
+        let ids = [a.id.clone(), b.id.clone()];
         // Report the unnoticed end of the previous session first.
         for (node, peer) in [(one, other), (other, one)] {
             self.end_session(node, peer, DisconnectReason::EndedByPeer);
         }
         self.last_session += 1;
         let session = self.last_session;
-        for (node, peer, node_id) in [(one, other, generations[1].clone()), (other, one, generations[0].clone())] {
+        for (node, peer, node_id) in [(one, other, ids[1].clone()), (other, one, ids[0].clone())] {
             let stale =
                 self.process(node).services.live.iter().find(|id| id.name() == node_id.name() && **id != node_id);
             if let Some(stale) = stale.cloned() {
@@ -634,51 +634,51 @@ impl World {
             let source = IpAddr::from((peer as u32).to_be_bytes()).into();
             self.handle(node, Input::SessionUp { peer: node_id.clone(), source, is_client: false });
             if !is_known {
-                self.handle(node, Input::Live { node: node_id.clone(), can_be_asked: true });
+                self.handle(node, Input::Live { node: node_id.clone(), may_be_arbiter: true });
             }
-            self.handle(node, Input::Linked { peer: node_id });
+            self.handle(node, Input::Connected { peer: node_id });
         }
     }
 
     fn drain(&mut self, node: usize) {
         while let Some(output) = self.nodes[node].as_mut().and_then(|process| process.services.poll_output()) {
-            self.did(node, output);
+            self.apply_output(node, output);
         }
         if let Some(process) = &mut self.nodes[node] {
             process.timer = process.services.poll_timeout();
         }
     }
 
-    fn did(&mut self, node: usize, output: Output) {
-        if self.traces && !matches!(output, Output::Send { frame: ServiceFrame::Replication(_), .. }) {
+    fn apply_output(&mut self, node: usize, output: Output) {
+        if self.is_tracing && !matches!(output, Output::Send { frame: ServiceFrame::Replication(_), .. }) {
             println!("{:>9.4} {node}: {output:?}", (self.now - self.start).as_secs_f64());
         }
-        let place = |name: &NodeName| self.names.iter().position(|other| other == name);
+        let index_of = |name: &NodeName| self.names.iter().position(|other| other == name);
         match output {
             Output::Send { to, frame } => {
-                let Some(peer) = place(to.name()) else { return };
+                let Some(peer) = index_of(to.name()) else { return };
                 let Some(process) = &mut self.nodes[node] else { return };
                 process.sent_bytes += encoded_len(&frame);
                 let Some((session, _)) = process.sessions.get(&peer).cloned() else { return };
                 let after = Duration::from_micros(self.rng.u64(100..self.latency.as_micros() as u64));
-                let last = self.arrives.get(&(node, peer)).copied().unwrap_or(self.now);
+                let last = self.last_arrival.get(&(node, peer)).copied().unwrap_or(self.now);
                 let at = (self.now + after).max(last);
-                self.arrives.insert((node, peer), at);
+                self.last_arrival.insert((node, peer), at);
                 self.last_event += 1;
                 let frame = Box::new(frame);
                 self.queue.insert((at, self.last_event), Event::Deliver { from: node, to: peer, session, frame });
             }
             Output::Dial { peer } => {
-                let Some(other) = place(&peer) else { return };
-                let is_there = self.can_reach(node, other) && self.can_reach(other, node);
-                let runs = self.nodes[other].as_ref().is_some_and(|process| process.frozen.is_none());
-                if is_there && runs {
-                    self.plan_connect(node, other, 5);
+                let Some(other) = index_of(&peer) else { return };
+                let is_reachable = self.can_reach(node, other) && self.can_reach(other, node);
+                let is_running = self.nodes[other].as_ref().is_some_and(|process| process.frozen.is_none());
+                if is_reachable && is_running {
+                    self.schedule_connect(node, other, 5);
                 } else {
                     // A frozen process responds when it continues.
-                    let is_frozen = is_there && self.nodes[other].is_some();
+                    let is_frozen = is_reachable && self.nodes[other].is_some();
                     let after = Duration::from_secs(if is_frozen { 5 } else { 1 });
-                    self.plan(after, Event::DialFailed { node, peer });
+                    self.schedule(after, Event::DialFailed { node, peer });
                 }
             }
             Output::Track { serial } => {
@@ -692,7 +692,7 @@ impl World {
             output => {
                 let (seed, now) = (self.seed, self.now);
                 if let Some(process) = &mut self.nodes[node] {
-                    process.saw(seed, now, output);
+                    process.record(seed, now, output);
                 }
             }
         }
@@ -700,20 +700,23 @@ impl World {
 }
 
 impl Process {
-    fn saw(&mut self, seed: u64, now: Instant, output: Output) {
+    fn record(&mut self, seed: u64, now: Instant, output: Output) {
         match output {
             Output::Registry(registry::Event::Done { id, result }) => {
-                self.notified.push((now, Notified::Done(id)));
+                self.notified.push((now, Notification::Done(id)));
                 let old = self.done.insert(id, result);
-                assert_eq!(old, None, "seed {seed}: a request is answered once");
+                assert_eq!(old, None, "seed {seed}: a request has one result");
             }
-            Output::Registry(registry::Event::NameChanged { name, owner: named, reason, .. }) => {
+            Output::Registry(registry::Event::NameChanged { name, owner, reason, .. }) => {
                 let old = self.names.get(&name);
-                assert!(old.is_some() || named.is_some(), "seed {seed}: {name} was not there, and is not: {reason:?}");
-                assert_ne!(old, named.as_ref(), "seed {seed}: nothing changed: {name}, {reason:?}");
-                self.events.push((name.clone(), named.as_ref().map(|named| named.mailbox_id.clone()), reason));
-                match named {
-                    Some(named) => drop(self.names.insert(name, named)),
+                assert!(
+                    old.is_some() || owner.is_some(),
+                    "seed {seed}: {name} has no owner before or after the change: {reason:?}"
+                );
+                assert_ne!(old, owner.as_ref(), "seed {seed}: nothing changed: {name}, {reason:?}");
+                self.events.push((name.clone(), owner.as_ref().map(|owner| owner.mailbox_id.clone()), reason));
+                match owner {
+                    Some(owner) => drop(self.names.insert(name, owner)),
                     None => drop(self.names.remove(&name)),
                 }
             }
@@ -725,20 +728,23 @@ impl Process {
                 }
             }
             Output::Registry(registry::Event::Lost { name, serial, winner, .. }) => {
-                self.notified.push((now, Notified::Lost(name.clone(), serial)));
+                self.notified.push((now, Notification::Lost(name.clone(), serial)));
                 self.lost.push((name, serial, winner));
             }
             Output::Registry(registry::Event::RegistrationEnded { name, serial, .. }) => {
-                self.notified.push((now, Notified::Over(name, serial)));
+                self.notified.push((now, Notification::Ended(name, serial)));
             }
             Output::Registry(registry::Event::Conflict { id, conflict }) => self.conflicts.push((id, conflict)),
             Output::Monitor(monitor::Event::Down { monitor, reason, .. }) => {
-                assert!(self.downs.iter().all(|(notified, _)| *notified != monitor), "seed {seed}: a watch ends once");
+                assert!(
+                    self.downs.iter().all(|(notified, _)| *notified != monitor),
+                    "seed {seed}: a monitor ends once"
+                );
                 self.downs.push((monitor, reason));
             }
             Output::Ready => self.is_ready = true,
-            Output::Broken { peer } => self.broken.push(peer),
-            Output::Monitor(monitor::Event::Armed { .. }) => {}
+            Output::Violation { peer } => self.broken.push(peer),
+            Output::Monitor(monitor::Event::CountChanged { .. }) => {}
             Output::Send { .. } | Output::Dial { .. } | Output::Track { .. } => unreachable!("handled before"),
         }
     }

@@ -16,7 +16,7 @@ use crate::wire::services::replication::{Entries, Entry, LogSummary, Replication
 const SEEDS: std::ops::Range<u64> = 0..6;
 
 /// An arbitrary start time; only differences matter.
-pub(super) fn any_moment() -> Instant {
+pub(super) fn start_time() -> Instant {
     Instant::now()
 }
 
@@ -25,29 +25,29 @@ fn secs(seconds: u64) -> Duration {
 }
 
 /// Asserts that all running nodes have the same owner for the name.
-fn agree_on(world: &World, name: &str) -> Option<MailboxId> {
+fn agreed_owner(world: &World, name: &str) -> Option<MailboxId> {
     let owners: BTreeSet<_> =
-        world.all().map(|process| process.names.get(name).map(|named| named.mailbox_id.clone())).collect();
+        world.all().map(|process| process.names.get(name).map(|entry| entry.mailbox_id.clone())).collect();
     assert_eq!(owners.len(), 1, "seed {}: {name} has {owners:?}", world.seed);
     owners.into_iter().next().flatten()
 }
 
 /// Returns whether all running nodes have this owner for the name.
 fn all_see(world: &World, name: &str, owner: Option<&MailboxId>) -> bool {
-    world.all().all(|process| process.names.get(name).map(|named| &named.mailbox_id) == owner)
+    world.all().all(|process| process.names.get(name).map(|entry| &entry.mailbox_id) == owner)
 }
 
 /// Not all nodes have a session with an outbound-only node, so they could disagree on the arbiters.
 #[test]
 fn outbound_only_node_is_arbiter_if_fewer_than_three_others_are() {
-    let now = any_moment();
+    let now = start_time();
     let node = |name: &str| NodeId::new(NodeName::parse(&format!("{name}@h")).unwrap(), 1);
     for is_outbound_only in [false, true] {
         let own = node("own");
         let setup = ServicesSetup { is_outbound_only, ..setup(BootstrapPlan::Found) };
         let mut services = Services::new(own.clone(), setup, 1, now);
-        let mut declare = |name: &str, can_be_asked| {
-            services.handle(Input::Live { node: node(name), can_be_asked }, now);
+        let mut declare = |name: &str, may_be_arbiter| {
+            services.handle(Input::Live { node: node(name), may_be_arbiter }, now);
             services.set_arbiter(text(""), node(name), true, now);
             services.registry.arbiters("").cloned().collect::<BTreeSet<_>>()
         };
@@ -70,14 +70,18 @@ fn registered_name_is_visible_on_all_nodes() {
     for seed in seeds(SEEDS) {
         let mut world = World::cluster(seed, 5);
         let mailbox = world.open(3);
-        let asked = world.now;
+        let start = world.now;
         let id = world.register(3, "orders", mailbox);
         assert!(matches!(world.result(3, id), Ok(ClaimResult::Bound { .. })), "seed {seed}");
         let mailbox_id = world.mailbox_id(3, mailbox);
-        assert_eq!(world.owner(3, "orders").as_ref(), Some(&mailbox_id), "seed {seed}: here at once");
+        assert_eq!(
+            world.owner(3, "orders").as_ref(),
+            Some(&mailbox_id),
+            "seed {seed}: the claimant sees the name at once"
+        );
         // Two round trips of 4 ms at most.
-        assert!(world.now - asked <= Duration::from_millis(8), "seed {seed}");
-        world.run_until("all see it", 1, |world| all_see(world, "orders", Some(&mailbox_id)));
+        assert!(world.now - start <= Duration::from_millis(8), "seed {seed}");
+        world.run_until("all nodes see the owner", 1, |world| all_see(world, "orders", Some(&mailbox_id)));
     }
 }
 
@@ -97,7 +101,7 @@ fn taken_name_error_contains_the_owner() {
             assert_eq!(world.result(node, id), Err(taken), "seed {seed}, node {node}");
         }
         world.run_for(secs(1));
-        assert_eq!(agree_on(&world, "orders"), Some(owner), "seed {seed}");
+        assert_eq!(agreed_owner(&world, "orders"), Some(owner), "seed {seed}");
     }
 }
 
@@ -122,7 +126,7 @@ fn exactly_one_of_concurrent_claims_gets_the_name() {
         }
         assert_eq!(winners.len(), 1, "seed {seed}");
         world.run_for(secs(1));
-        assert_eq!(agree_on(&world, "orders").as_ref(), winners.first(), "seed {seed}");
+        assert_eq!(agreed_owner(&world, "orders").as_ref(), winners.first(), "seed {seed}");
         for process in world.all() {
             let owners = process.events.iter().filter(|(_, owner, _)| owner.is_some()).count();
             assert_eq!((owners, process.lost.len()), (1, 0), "seed {seed}: {:?}", process.events);
@@ -150,12 +154,12 @@ fn owners_keep_their_names_without_faults() {
             world.run_for(Duration::from_micros(pause));
         }
         world.run_for(secs(30));
-        agree_on(&world, "orders");
+        agreed_owner(&world, "orders");
         for process in world.all() {
             assert_eq!(process.lost, [], "seed {seed}");
             let conflict = process.events.iter().find(|(_, _, reason)| *reason == NameChangeReason::Conflict);
             assert_eq!(conflict, None, "seed {seed}");
-            process.services.assert_at_rest(seed);
+            process.services.assert_idle(seed);
         }
     }
 }
@@ -186,7 +190,7 @@ fn release_and_replacement_cause_no_conflict() {
             owner = next;
         }
         let mailbox_id = world.mailbox_id(owner.0, owner.1);
-        world.run_until("all see it", 2, |world| all_see(world, "orders", Some(&mailbox_id)));
+        world.run_until("all nodes see the owner", 2, |world| all_see(world, "orders", Some(&mailbox_id)));
         for process in world.all() {
             assert!(process.lost.is_empty(), "seed {seed}");
             assert!(process.events.iter().all(|(_, _, reason)| *reason != NameChangeReason::Conflict), "seed {seed}");
@@ -229,7 +233,7 @@ fn replacement_fails_if_expected_owner_is_not_current() {
     let id = world.unregister(2, "nobody", world.mailbox_id(0, owner));
     assert_eq!(world.result(2, id), Err(RegistryError::NotOwner { owner: None }));
     world.run_for(secs(1));
-    assert_eq!(agree_on(&world, "orders"), Some(world.mailbox_id(0, owner)));
+    assert_eq!(agreed_owner(&world, "orders"), Some(world.mailbox_id(0, owner)));
 }
 
 /// Of five nodes that list each other and start at once, one forms the cluster. All of them become ready.
@@ -265,7 +269,7 @@ fn claim_is_rejected_before_the_node_is_ready() {
     let id = world.register(2, "orders", mailbox);
     assert_eq!(world.result(2, id), Err(RegistryError::NotReady));
     world.heal();
-    world.run_until("it is ready", 10, |world| world.process(2).is_ready);
+    world.run_until("the node is ready", 10, |world| world.process(2).is_ready);
     let id = world.register(2, "orders", mailbox);
     assert!(world.result(2, id).is_ok());
 }
@@ -277,7 +281,7 @@ fn older_claim_wins_after_a_partition() {
     for seed in seeds(SEEDS) {
         let mut world = World::cluster(seed, 5);
         world.cut(&[0, 1]);
-        world.run_until("both sides know", 20, |world| {
+        world.run_until("both sides detect the partition", 20, |world| {
             world.all().all(|process| process.services.live.len() == if process.sessions.len() == 1 { 2 } else { 3 })
         });
         let (one, other) = (world.open(1), world.open(4));
@@ -290,7 +294,7 @@ fn older_claim_wins_after_a_partition() {
         }
         world.heal();
         world.run_for(secs(20));
-        let winner = agree_on(&world, "orders").expect("one has it");
+        let winner = agreed_owner(&world, "orders").expect("the name has an owner");
         let (loser, mailbox) = if *winner.node() == world.process(1).id { (4, other) } else { (1, one) };
         assert_eq!(world.process(loser).lost, [(text("orders"), mailbox, winner)], "seed {seed}");
         assert_eq!(world.all().map(|process| process.lost.len()).sum::<usize>(), 1, "seed {seed}");
@@ -317,7 +321,7 @@ fn busy_side_of_partition_keeps_its_older_claim() {
         }
         world.heal();
         world.run_for(secs(20));
-        let winner = agree_on(&world, "orders").map(|owner| owner.node().clone());
+        let winner = agreed_owner(&world, "orders").map(|owner| owner.node().clone());
         assert_eq!(winner.as_ref(), Some(&world.process(0).id), "seed {seed}");
     }
 }
@@ -344,7 +348,7 @@ fn merged_clusters_order_claims_by_their_clocks() {
         world.heal();
         world.run_for(secs(20));
         let winner = if is_behind { second } else { first };
-        let owner = agree_on(&world, "orders").map(|owner| owner.node().clone());
+        let owner = agreed_owner(&world, "orders").map(|owner| owner.node().clone());
         assert_eq!(owner.as_ref(), Some(&world.process(winner).id), "seed {seed}, {is_behind}");
     }
 }
@@ -361,10 +365,10 @@ fn partition_without_new_claims_causes_no_conflict() {
         let bytes = world.all().map(|process| process.sent_bytes).sum::<u64>();
         world.cut(&[0, 1]);
         world.run_for(secs(10));
-        assert_eq!(world.owner(2, "orders"), None, "seed {seed}: its owner is not to be seen");
+        assert_eq!(world.owner(2, "orders"), None, "seed {seed}: the owner is declared dead");
         world.heal();
         let mailbox_id = world.mailbox_id(0, mailbox);
-        world.run_until("it is back", 10, |world| all_see(world, "orders", Some(&mailbox_id)));
+        world.run_until("the name is visible again", 10, |world| all_see(world, "orders", Some(&mailbox_id)));
         let expected = [NameChangeReason::Registered, NameChangeReason::NodeDead, NameChangeReason::Synced];
         let reasons: Vec<_> = world.process(2).events.iter().map(|(_, _, reason)| *reason).collect();
         assert_eq!(reasons, expected, "seed {seed}");
@@ -384,14 +388,14 @@ fn claimed_name_has_one_owner_after_arbiter_crash() {
         // At any moment of the claim.
         let wait = world.rng.u64(0..6_000);
         world.run_for(Duration::from_micros(wait));
-        let dies = world.rng.usize(0..3);
-        world.crash(dies);
+        let crashed = world.rng.usize(0..3);
+        world.crash(crashed);
         let second = world.register(4, "orders", other);
         let outcomes = [world.result(3, first), world.result(4, second)];
         let won = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
         assert_eq!(won, 1, "seed {seed}: {outcomes:?}");
         world.run_for(secs(15));
-        assert!(agree_on(&world, "orders").is_some(), "seed {seed}");
+        assert!(agreed_owner(&world, "orders").is_some(), "seed {seed}");
         assert!(world.all().all(|process| process.lost.is_empty()), "seed {seed}");
     }
 }
@@ -401,20 +405,20 @@ fn claimed_name_has_one_owner_after_arbiter_crash() {
 fn unresponsive_arbiter_only_delays_claims() {
     for seed in seeds(SEEDS) {
         let mut world = World::cluster(seed, 5);
-        let silent = world.rng.usize(0..4);
+        let unresponsive = world.rng.usize(0..4);
         if seed % 2 == 0 {
-            world.freeze(silent);
+            world.freeze(unresponsive);
         } else {
-            world.cut_pair(4, silent);
+            world.cut_pair(4, unresponsive);
         }
-        let asked = world.now;
+        let start = world.now;
         for name in 0..8 {
             let mailbox = world.open(4);
             let id = world.register(4, &format!("name/{name}"), mailbox);
             assert!(world.result(4, id).is_ok(), "seed {seed}");
         }
-        let taken = world.now - asked;
-        assert!(taken < secs(8), "seed {seed}: {taken:?}: a second for each that needs it, before it is declared dead");
+        let elapsed = world.now - start;
+        assert!(elapsed < secs(8), "seed {seed}: {elapsed:?}: each claim is delayed by one second at most");
     }
 }
 
@@ -436,15 +440,15 @@ fn name_can_be_claimed_after_the_down_notification() {
         } else {
             world.close(1, owner);
         }
-        world.run_until("the notice", 10, |world| !world.process(3).downs.is_empty());
-        let fate = if crashes { DownReason::NodeDead } else { DownReason::Closed };
-        assert_eq!(world.process(3).downs, [(monitor, fate)], "seed {seed}");
-        assert_eq!(world.owner(3, "orders"), None, "seed {seed}: a corpse");
+        world.run_until("the down notification arrives", 10, |world| !world.process(3).downs.is_empty());
+        let reason = if crashes { DownReason::NodeDead } else { DownReason::Closed };
+        assert_eq!(world.process(3).downs, [(monitor, reason)], "seed {seed}");
+        assert_eq!(world.owner(3, "orders"), None, "seed {seed}: the name is released before the notification");
         let next = world.open(3);
         let id = world.register(3, "orders", next);
         assert!(world.result(3, id).is_ok(), "seed {seed}: {:?}", world.process(3).done[&id]);
         let mailbox_id = world.mailbox_id(3, next);
-        world.run_until("all see it", 10, |world| all_see(world, "orders", Some(&mailbox_id)));
+        world.run_until("all nodes see the owner", 10, |world| all_see(world, "orders", Some(&mailbox_id)));
     }
 }
 
@@ -466,7 +470,7 @@ fn node_joining_during_claims_grants_no_name_twice() {
             world.run_for(Duration::from_millis(1));
         }
         let joined = joined.unwrap();
-        world.run_until("it is ready", 10, |world| world.process(joined).is_ready);
+        world.run_until("the node is ready", 10, |world| world.process(joined).is_ready);
         for n in 0..20 {
             let mailbox = world.open(joined);
             let name = format!("name/{n}");
@@ -481,7 +485,7 @@ fn node_joining_during_claims_grants_no_name_twice() {
         world.run_for(secs(5));
         for (name, owners) in &owners {
             assert_eq!(owners.len(), 1, "seed {seed}: {name}: {owners:?}");
-            assert_eq!(agree_on(&world, name).as_ref(), owners.first(), "seed {seed}");
+            assert_eq!(agreed_owner(&world, name).as_ref(), owners.first(), "seed {seed}");
         }
         assert_eq!(owners.len(), 20, "seed {seed}");
     }
@@ -497,19 +501,19 @@ fn name_of_frozen_owner_is_taken_until_declared_dead() {
         world.result(1, id).unwrap();
         world.run_for(secs(1));
         world.freeze(1);
-        let asked = world.now;
+        let start = world.now;
         let next = world.open(2);
         let id = world.register(2, "orders", next);
         let taken = RegistryError::Taken { owner: world.mailbox_id(1, owner), is_confirmed: false };
         assert_eq!(world.result(2, id), Err(taken), "seed {seed}");
-        assert!(world.now - asked < secs(3), "seed {seed}");
+        assert!(world.now - start < secs(3), "seed {seed}");
         world.run_for(secs(8));
         let id = world.register(2, "orders", next);
         assert!(world.result(2, id).is_ok(), "seed {seed}");
         // The previous owner returns, and has the older claim.
         world.thaw(1);
         world.run_for(secs(20));
-        assert_eq!(agree_on(&world, "orders"), Some(world.mailbox_id(1, owner)), "seed {seed}");
+        assert_eq!(agreed_owner(&world, "orders"), Some(world.mailbox_id(1, owner)), "seed {seed}");
         assert_eq!(world.process(2).lost.len(), 1, "seed {seed}");
     }
 }
@@ -527,12 +531,12 @@ fn metadata_is_updated_atomically() {
     for _ in 0..100 {
         let mut open: Vec<(usize, u64, Bytes)> = (0..3)
             .map(|node| {
-                let named = &world.process(node).names["counter"];
-                (node, named.version, named.metadata.clone())
+                let entry = &world.process(node).names["counter"];
+                (node, entry.version, entry.metadata.clone())
             })
             .collect();
         while !open.is_empty() {
-            let asked: Vec<_> = open
+            let requests: Vec<_> = open
                 .drain(..)
                 .map(|(node, version, metadata)| {
                     let count = <[u8; 8]>::try_from(&metadata[..]).map_or(0, u64::from_be_bytes);
@@ -540,7 +544,7 @@ fn metadata_is_updated_atomically() {
                     (node, world.update(node, "counter", mailbox_id.clone(), version, metadata))
                 })
                 .collect();
-            for (node, id) in asked {
+            for (node, id) in requests {
                 match world.result(node, id) {
                     Ok(ClaimResult::Updated) => {}
                     Ok(ClaimResult::VersionMismatch { version, metadata }) => open.push((node, version, metadata)),
@@ -553,7 +557,7 @@ fn metadata_is_updated_atomically() {
     for process in world.all() {
         assert_eq!(process.names["counter"].metadata[..], 300u64.to_be_bytes(), "{}", process.id);
     }
-    assert_eq!(world.process(1).events.len(), 301, "one event for each");
+    assert_eq!(world.process(1).events.len(), 301, "one event for the registration and each update");
 }
 
 /// After a partition, the connection between two owners of one name stays cut. A third node forwards the challenge and
@@ -581,7 +585,7 @@ fn disconnected_owners_settle_conflict_through_third_node() {
         // Gossip of the other nodes reports both as alive.
         for (node, other) in [(0, 3), (3, 0)] {
             let id = world.process(other).id.clone();
-            world.handle(node, Input::Live { node: id, can_be_asked: true });
+            world.handle(node, Input::Live { node: id, may_be_arbiter: true });
         }
         if rule == 2 {
             world.run_until("the older owner decides", 15, |world| !world.process(0).conflicts.is_empty());
@@ -589,12 +593,12 @@ fn disconnected_owners_settle_conflict_through_third_node() {
             world.resolve(0, id, Resolution::KeepNewer);
         }
         let (winner, loser) = if rule == 0 { (0, 3) } else { (3, 0) };
-        world.run_until("the loser is told", 15, |world| world.process(loser).lost.len() == 1);
+        world.run_until("the loser is notified", 15, |world| world.process(loser).lost.len() == 1);
         world.run_for(secs(5));
-        assert_eq!(agree_on(&world, "orders").as_ref(), Some(&world.process(loser).lost[0].2), "seed {seed}");
+        assert_eq!(agreed_owner(&world, "orders").as_ref(), Some(&world.process(loser).lost[0].2), "seed {seed}");
         assert_eq!(world.process(winner).lost, [], "seed {seed}");
         world.run_for(secs(20));
-        world.all().for_each(|process| process.services.assert_at_rest(seed));
+        world.all().for_each(|process| process.services.assert_idle(seed));
     }
 }
 
@@ -609,7 +613,7 @@ fn conflict_policy_selects_the_owner() {
             |setup| setup.registry.rule = registry::ClaimOrder::Priority(vec![NodeName::parse("n03@h:1").unwrap()]),
             "n03",
         ),
-        (|setup| setup.registry.rule = registry::ClaimOrder::Resolver, "asked"),
+        (|setup| setup.registry.rule = registry::ClaimOrder::Resolver, "resolver"),
         // The same policy for this name only, independent of the policy for the others.
         (|setup| setup.registry.rules.set_name("orders".into(), registry::ClaimOrder::Newest), "newest"),
         (
@@ -617,11 +621,11 @@ fn conflict_policy_selects_the_owner() {
                 setup.registry.rule = registry::ClaimOrder::Newest;
                 setup.registry.rules.set_family("ord".into(), registry::ClaimOrder::Resolver);
             },
-            "asked",
+            "resolver",
         ),
     ];
-    for (tune, what) in rules {
-        for verdict in [Resolution::KeepOlder, Resolution::KeepNewer, Resolution::KeepNeither] {
+    for (tune, policy) in rules {
+        for resolution in [Resolution::KeepOlder, Resolution::KeepNewer, Resolution::KeepNeither] {
             let mut world = World::cluster_with(7, 4, tune);
             world.cut(&[0, 1]);
             world.run_for(secs(10));
@@ -634,27 +638,27 @@ fn conflict_policy_selects_the_owner() {
             let claimed_at = |node: usize| world.process(node).names["orders"].claimed_at;
             let older = if (claimed_at(0), 0) < (claimed_at(3), 3) { 0 } else { 3 };
             world.heal();
-            if what == "asked" {
-                world.run_until("somebody is asked", 10, |world| {
+            if policy == "resolver" {
+                world.run_until("the resolver is called", 10, |world| {
                     world.all().any(|process| !process.conflicts.is_empty())
                 });
                 world.run_for(secs(6));
                 let (id, conflict) = world.process(older).conflicts[0].clone();
-                assert_eq!(world.process(older).conflicts.len(), 1, "asked once");
+                assert_eq!(world.process(older).conflicts.len(), 1, "the resolver is called once");
                 assert_eq!(*conflict.older.mailbox_id.node(), world.process(older).id);
-                world.resolve(older, id, verdict);
+                world.resolve(older, id, resolution);
             }
             world.run_for(secs(20));
-            let winner = agree_on(&world, "orders").map(|mailbox_id| mailbox_id.node().clone());
-            let expected = match (what, verdict) {
-                ("newest", _) | ("asked", Resolution::KeepNewer) => Some(if older == 0 { 3 } else { 0 }),
+            let winner = agreed_owner(&world, "orders").map(|mailbox_id| mailbox_id.node().clone());
+            let expected = match (policy, resolution) {
+                ("newest", _) | ("resolver", Resolution::KeepNewer) => Some(if older == 0 { 3 } else { 0 }),
                 ("n03", _) => Some(3),
-                ("asked", Resolution::KeepOlder) => Some(older),
+                ("resolver", Resolution::KeepOlder) => Some(older),
                 _ => None,
             };
-            assert_eq!(winner, expected.map(|node| world.process(node).id.clone()), "{what}, {verdict:?}");
+            assert_eq!(winner, expected.map(|node| world.process(node).id.clone()), "{policy}, {resolution:?}");
             let lost = world.all().map(|process| process.lost.len()).sum::<usize>();
-            assert_eq!(lost, if expected.is_some() { 1 } else { 2 }, "{what}, {verdict:?}");
+            assert_eq!(lost, if expected.is_some() { 1 } else { 2 }, "{policy}, {resolution:?}");
         }
     }
 }
@@ -672,7 +676,7 @@ fn closed_mailbox_releases_all_its_names() {
     world.result(1, id).unwrap();
     world.run_for(secs(1));
     let mailbox_id = world.mailbox_id(1, mailbox);
-    assert_eq!([agree_on(&world, "one"), agree_on(&world, "two")], [None, Some(mailbox_id)]);
+    assert_eq!([agreed_owner(&world, "one"), agreed_owner(&world, "two")], [None, Some(mailbox_id)]);
     world.close(1, mailbox);
     world.run_for(secs(1));
     assert!(world.all().all(|process| process.names.is_empty()));
@@ -693,7 +697,7 @@ fn names_and_groups_arrive_through_a_third_node() {
         world.join(0, "workers", mailbox, 1);
         let mailbox_id = world.mailbox_id(0, mailbox);
         // Two rounds of syncs.
-        world.run_until("the third tells", 3, |world| {
+        world.run_until("the third node forwards the entries", 3, |world| {
             all_see(world, "orders", Some(&mailbox_id)) && world.process(2).members.len() == 1
         });
     }
@@ -720,24 +724,24 @@ fn leaving_node_releases_its_names_and_memberships() {
 
 /// The request completes when the last live member has the entry, and not before.
 #[test]
-fn everywhere_request_waits_for_all_live_members() {
+fn replication_wait_covers_all_live_members() {
     let mut world = World::cluster(13, 4);
     let mailbox = world.open(0);
     let id = world.register(0, "orders", mailbox);
     let Ok(ClaimResult::Bound { version, .. }) = world.result(0, id) else { panic!("not bound") };
-    let everywhere = world.request(0, |id| Input::AwaitReplication { id, scope: text(""), version, timeout: secs(10) });
-    assert_eq!(world.result(0, everywhere), Ok(ClaimResult::Replicated));
+    let wait = world.request(0, |id| Input::AwaitReplication { id, scope: text(""), version, timeout: secs(10) });
+    assert_eq!(world.result(0, wait), Ok(ClaimResult::Replicated));
     assert!(all_see(&world, "orders", Some(&world.mailbox_id(0, mailbox))));
     world.freeze(3);
     let id = world.register(0, "more", mailbox);
     let Ok(ClaimResult::Bound { version, .. }) = world.result(0, id) else { panic!("not bound") };
-    let everywhere = world.request(0, |id| Input::AwaitReplication { id, scope: text(""), version, timeout: secs(20) });
+    let wait = world.request(0, |id| Input::AwaitReplication { id, scope: text(""), version, timeout: secs(20) });
     world.run_for(secs(2));
-    assert!(!world.process(0).done.contains_key(&everywhere), "one is frozen");
-    assert_eq!(world.result(0, everywhere), Ok(ClaimResult::Replicated), "and no member any more");
+    assert!(!world.process(0).done.contains_key(&wait), "one member is frozen");
+    assert_eq!(world.result(0, wait), Ok(ClaimResult::Replicated), "the frozen member is declared dead");
 }
 
-/// Claims a name for a new mailbox of a node.
+/// A claim of a name for a mailbox.
 struct Claim {
     name: String,
     mailbox_id: MailboxId,
@@ -779,10 +783,10 @@ fn assert_one_owner(world: &World, claims: &[Claim], names: &[String]) {
             .collect();
         assert_eq!(owners.len(), 1, "seed {seed}: {name}: {outcomes:?}");
         for (mailbox_id, outcome) in &outcomes {
-            let is_told = matches!(outcome, Some(Ok(_) | Err(RegistryError::Taken { .. })));
-            assert!(is_told, "seed {seed}: {name}: {mailbox_id} was told {outcome:?}");
+            let is_decided = matches!(outcome, Some(Ok(_) | Err(RegistryError::Taken { .. })));
+            assert!(is_decided, "seed {seed}: {name}: {mailbox_id} received {outcome:?}");
         }
-        assert_eq!(agree_on(world, name).as_ref(), Some(owners[0]), "seed {seed}");
+        assert_eq!(agreed_owner(world, name).as_ref(), Some(owners[0]), "seed {seed}");
     }
     assert!(world.all().all(|process| process.lost.is_empty()), "seed {seed}: an owner lost its name");
 }
@@ -793,14 +797,14 @@ fn some_names(seed: u64) -> [String; 3] {
 }
 
 /// Runs a history with each seed, and reports all seeds that fail.
-fn all_hold(history: impl Fn(u64) + std::panic::RefUnwindSafe) {
+fn for_each_seed(history: impl Fn(u64) + std::panic::RefUnwindSafe) {
     let failed: Vec<u64> = seeds(SEEDS).filter(|seed| std::panic::catch_unwind(|| history(*seed)).is_err()).collect();
     assert!(failed.is_empty(), "{} of {} seeds fail: {failed:?}", failed.len(), seeds(SEEDS).count());
 }
 
 fn new_cluster(seed: u64, plans: impl IntoIterator<Item = BootstrapPlan>) -> World {
     let mut world = World::new(seed);
-    world.meets_within = secs(world.rng.u64(1..=16));
+    world.connect_within = secs(world.rng.u64(1..=16));
     world.latency = Duration::from_millis(world.rng.u64(1..50));
     for plan in plans {
         world.add_with(plan);
@@ -818,7 +822,7 @@ fn joining_the_first(count: usize) -> impl Iterator<Item = BootstrapPlan> {
 #[test]
 fn names_claimed_at_the_start_have_one_owner() {
     for count in [3, 8, 16] {
-        all_hold(|seed| {
+        for_each_seed(|seed| {
             let mut world = new_cluster(seed, joining_the_first(count));
             let names = some_names(seed);
             let claims = claim_when_ready(&mut world, 0..count, &names);
@@ -831,7 +835,7 @@ fn names_claimed_at_the_start_have_one_owner() {
 #[test]
 fn names_claimed_after_bootstrap_have_one_owner() {
     for count in [3, 5] {
-        all_hold(|seed| {
+        for_each_seed(|seed| {
             let mut world = new_cluster(seed, std::iter::repeat_n(BootstrapPlan::Expect(count), count));
             let names = some_names(seed);
             let claims = claim_when_ready(&mut world, 0..count, &names);
@@ -844,7 +848,7 @@ fn names_claimed_after_bootstrap_have_one_owner() {
 #[test]
 fn names_claimed_by_joining_nodes_have_one_owner() {
     for (old, new) in [(1, 4), (3, 5), (5, 10)] {
-        all_hold(|seed| {
+        for_each_seed(|seed| {
             let mut world = new_cluster(seed, joining_the_first(old));
             world.run_for(secs(10));
             for plan in joining_the_first(new + 1).skip(1) {
@@ -861,7 +865,7 @@ fn names_claimed_by_joining_nodes_have_one_owner() {
 #[test]
 fn names_claimed_while_processes_pause_have_one_owner() {
     for (old, new) in [(1, 4), (3, 5), (5, 10)] {
-        all_hold(|seed| {
+        for_each_seed(|seed| {
             let mut world = new_cluster(seed, joining_the_first(old));
             world.run_for(secs(10));
             for plan in joining_the_first(new + 1).skip(1) {
@@ -885,9 +889,9 @@ fn names_claimed_while_processes_pause_have_one_owner() {
 /// grant the name again.
 #[test]
 fn name_granted_before_a_pause_keeps_its_owner() {
-    all_hold(|seed| {
+    for_each_seed(|seed| {
         let mut world = World::cluster(seed, 3);
-        world.meets_within = secs(1);
+        world.connect_within = secs(1);
         let names: Vec<String> = (0..10).map(|number| format!("orders/{seed}/{number}")).collect();
         let mut claims = Vec::new();
         for name in &names {
@@ -909,7 +913,7 @@ fn name_granted_before_a_pause_keeps_its_owner() {
 #[test]
 fn one_of_concurrent_replacements_and_releases_succeeds() {
     for (replacements, has_release) in [(2, false), (3, false), (1, true), (2, true)] {
-        all_hold(|seed| {
+        for_each_seed(|seed| {
             let mut world = new_cluster(seed, joining_the_first(4));
             world.run_until("all are ready", 30, |world| world.all().all(|process| process.is_ready));
             let name = &some_names(seed)[0];
@@ -920,7 +924,7 @@ fn one_of_concurrent_replacements_and_releases_succeeds() {
             let old = world.mailbox_id(owner, mailbox);
             let others: Vec<usize> = (0..4).filter(|node| *node != owner).collect();
             let is_seen = |world: &World| others.iter().all(|node| world.owner(*node, name).as_ref() == Some(&old));
-            world.run_until("all see it", 5, is_seen);
+            world.run_until("all nodes see the owner", 5, is_seen);
             let start = world.now;
             let mut claims = Vec::new();
             for node in others.iter().copied().take(replacements) {
@@ -937,16 +941,16 @@ fn one_of_concurrent_replacements_and_releases_succeeds() {
             }
             let released = release.map(|(node, id)| world.result(node, id));
             let took = world.now - start;
-            let notified = format!("{outcomes:?} {released:?} {took:?}");
-            assert!(took < secs(1), "{notified}");
+            let context = format!("{outcomes:?} {released:?} {took:?}");
+            assert!(took < secs(1), "{context}");
             let winner = outcomes.iter().find(|(_, outcome)| outcome.is_ok()).map(|(mailbox_id, _)| mailbox_id.clone());
             let winners = outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).count();
-            assert_eq!(winners + usize::from(matches!(released, Some(Ok(_)))), 1, "{notified}");
+            assert_eq!(winners + usize::from(matches!(released, Some(Ok(_)))), 1, "{context}");
             let rejection = RegistryError::NotOwner { owner: winner.clone() };
-            let refusals = outcomes.into_iter().map(|(_, outcome)| outcome).chain(released).filter_map(Result::err);
-            refusals.for_each(|notified| assert_eq!(notified, rejection));
+            let errors = outcomes.into_iter().map(|(_, outcome)| outcome).chain(released).filter_map(Result::err);
+            errors.for_each(|error| assert_eq!(error, rejection));
             world.run_for(secs(2));
-            assert_eq!(agree_on(&world, name), winner);
+            assert_eq!(agreed_owner(&world, name), winner);
             assert!(world.all().all(|process| process.lost.is_empty()));
         });
     }
@@ -957,13 +961,13 @@ fn one_of_concurrent_replacements_and_releases_succeeds() {
 fn claims_succeed_despite_invented_arbiters() {
     let mut world = new_cluster(1, joining_the_first(4));
     world.run_for(secs(10));
-    let liar = world.process(3).id.clone();
+    let attacker = world.process(3).id.clone();
     let invented: Vec<NodeId> =
         (0..300).map(|n| NodeId::new(NodeName::parse(&format!("x{n:03}@h:1")).unwrap(), 1)).collect();
     for node in 0..3 {
-        let frame = |frame| Input::Frame { from: liar.clone(), frame: ServiceFrame::Replication(frame) };
+        let frame = |frame| Input::Frame { from: attacker.clone(), frame: ServiceFrame::Replication(frame) };
         for id in &invented {
-            world.handle(node, Input::Live { node: id.clone(), can_be_asked: true });
+            world.handle(node, Input::Live { node: id.clone(), may_be_arbiter: true });
         }
         let logs = invented.iter().map(|owner| LogSummary { owner: owner.clone(), version: 1, digest: 7 }).collect();
         world.handle(node, frame(Frame::LogVector { scope: text(""), logs, is_request: false }));
@@ -981,12 +985,15 @@ fn claims_succeed_despite_invented_arbiters() {
             });
             world.handle(node, frame(entries));
         }
-        assert!(world.process(node).services.replication.visible("", &invented[299]).count() > 0, "it has their logs");
+        assert!(
+            world.process(node).services.replication.visible("", &invented[299]).count() > 0,
+            "the node has the invented logs"
+        );
     }
     world.crash(3);
     world.run_for(secs(10));
     let late = world.add();
-    world.run_until("it is ready", 10, |world| world.process(late).is_ready);
+    world.run_until("the node is ready", 10, |world| world.process(late).is_ready);
     for (round, node) in [0, 1, 2, late].into_iter().cycle().take(40).enumerate() {
         let mailbox = world.open(node);
         let id = world.register(node, &format!("name/{round}"), mailbox);

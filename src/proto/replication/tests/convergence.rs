@@ -11,10 +11,10 @@ enum Step {
     Deliver(usize),
     Connect(usize, usize),
     Cut(usize, usize),
-    Link(usize, usize, bool),
+    SetConnected(usize, usize, bool),
     Hide(usize, usize),
     Live(usize, usize),
-    Pass(u64),
+    Advance(u64),
 }
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
@@ -26,28 +26,28 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         8 => (1..6_usize).prop_map(Step::Deliver),
         3 => pair().prop_map(|(a, b)| Step::Connect(a, b)),
         1 => pair().prop_map(|(a, b)| Step::Cut(a, b)),
-        2 => (pair(), any::<bool>()).prop_map(|((a, b), is_linked)| Step::Link(a, b, is_linked)),
+        2 => (pair(), any::<bool>()).prop_map(|((a, b), is_connected)| Step::SetConnected(a, b, is_connected)),
         1 => pair().prop_map(|(a, b)| Step::Hide(a, b)),
         1 => pair().prop_map(|(a, b)| Step::Live(a, b)),
-        2 => (0..15_000_u64).prop_map(Step::Pass),
+        2 => (0..15_000_u64).prop_map(Step::Advance),
     ];
     vec(step, 1..120)
 }
 
 /// Runs one step. Frames may still be in flight afterwards.
-fn take(net: &mut Net, step: Step) {
+fn run_step(net: &mut Net, step: Step) {
     let ids = NAMES.map(id);
     match step {
         Step::Write { at, key, is_gone } => {
             net.write(NAMES[at], "", name(&key.to_string()), if is_gone { gone() } else { bound(key.into()) });
         }
-        Step::Deliver(many) => (0..many).for_each(|_| _ = net.deliver()),
+        Step::Deliver(count) => (0..count).for_each(|_| _ = net.deliver()),
         Step::Connect(a, b) => net.connect(&ids[a], &ids[b]),
         Step::Cut(a, b) => net.cut(&ids[a], &ids[b]),
-        Step::Link(a, b, is_linked) => net.set_linked(&ids[a], &ids[b], is_linked),
-        Step::Hide(at, node) => net.handle(&ids[at], Input::Hidden { node: ids[node].clone() }),
+        Step::SetConnected(a, b, is_connected) => net.set_connected(&ids[a], &ids[b], is_connected),
+        Step::Hide(at, node) => net.handle(&ids[at], Input::Dead { node: ids[node].clone() }),
         Step::Live(at, node) => net.handle(&ids[at], Input::Live { node: ids[node].clone() }),
-        Step::Pass(time) => {
+        Step::Advance(time) => {
             net.now += Duration::from_millis(time);
             while let Some((at, due)) = net.next_timeout().filter(|(_, due)| *due <= net.now) {
                 net.nodes.get_mut(&at).unwrap().0.handle_timeout(due.max(net.now));
@@ -65,7 +65,7 @@ fn heal(net: &mut Net, pairs: &[(&str, &str)]) {
             net.handle(&id(a), Input::Live { node: id(b) });
             if pairs.contains(&(a, b)) {
                 net.connect(&id(a), &id(b));
-                net.set_linked(&id(a), &id(b), true);
+                net.set_connected(&id(a), &id(b), true);
             } else if !pairs.contains(&(b, a)) {
                 net.cut(&id(a), &id(b));
             }
@@ -86,15 +86,15 @@ proptest! {
         let mut net = Net::new(&NAMES, Limits { max_tombstones, window, ..LIMITS }, seed);
         net.connect_all(&[("a", "b"), ("b", "c"), ("c", "d"), ("a", "d")]);
         for step in steps {
-            take(&mut net, step);
+            run_step(&mut net, step);
             for (at, owner) in NAMES.iter().flat_map(|at| NAMES.iter().map(move |owner| (at, owner))) {
-                net.seen(&id(at), "", &id(owner));
+                net.visible_entries(&id(at), "", &id(owner));
             }
         }
         heal(&mut net, &[("a", "b"), ("b", "c"), ("c", "d")]);
         net.run(INTERVAL * 16);
-        prop_assert_eq!(&net.broken[..], &[][..]);
-        net.assert_same("");
+        prop_assert_eq!(&net.violations[..], &[][..]);
+        net.assert_converged("");
         let digests: BTreeSet<_> = net.nodes.values().map(|(node, _)| node.digest(&text(""))).collect();
         prop_assert_eq!(digests.len(), 1);
         net.entries = 0;
@@ -113,8 +113,8 @@ proptest! {
         let owner = id("owner");
         let mut log = Log::default();
         let max_tombstones = if keeps_tombstones { 100 } else { 0 };
-        let mut one = One::with(Limits { max_tombstones, ..LIMITS }, &[""]);
-        one.meet(&owner);
+        let mut harness = Harness::with(Limits { max_tombstones, ..LIMITS }, &[""]);
+        harness.connect(&owner);
         let mut history = Vec::new();
         for (key, is_gone) in writes {
             let state = if is_gone { gone() } else { bound(key.into()) };
@@ -129,24 +129,24 @@ proptest! {
             delta(since, upto, None, entries.collect())
         };
         let mut version = 0;
-        for (since, many) in parts {
+        for (since, count) in parts {
             let since = since.min(log.version());
-            let upto = (since + many).min(log.version());
-            one.receive(&owner, part(since, upto));
-            let here = one.node.owners.version(&owner, "");
-            prop_assert_eq!(here, if since <= version { version.max(upto) } else { version });
-            version = here;
+            let upto = (since + count).min(log.version());
+            harness.receive(&owner, part(since, upto));
+            let local = harness.node.owners.version(&owner, "");
+            prop_assert_eq!(local, if since <= version { version.max(upto) } else { version });
+            version = local;
         }
         let mut last = part(version, log.version());
         if let Frame::Entries(Entries { digest, .. }) = &mut last {
             *digest = Some(log.digest());
         }
         for _ in 0..2 {
-            let outputs = one.receive(&owner, last.clone());
-            prop_assert_eq!(outputs.last(), Some(&send(&owner, have(log.version()))));
-            let seen: Vec<_> = one.node.visible("", &owner).collect();
+            let outputs = harness.receive(&owner, last.clone());
+            prop_assert_eq!(outputs.last(), Some(&send(&owner, ack(log.version()))));
+            let seen: Vec<_> = harness.node.visible("", &owner).collect();
             prop_assert_eq!(seen, log.visible().collect::<Vec<_>>());
         }
-        prop_assert_eq!(one.node.counters().repairs, 0);
+        prop_assert_eq!(harness.node.counters().repairs, 0);
     }
 }

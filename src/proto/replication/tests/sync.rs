@@ -29,16 +29,16 @@ fn third_node_forwards_entries_across_a_cut_connection() {
         net.cut(&id("a"), &id("c"));
         net.write("c", "", name("new"), bound(2));
         net.write("c", "", name("old"), gone());
-        net.causes.clear();
+        net.changes.clear();
         net.run(INTERVAL * 3);
-        net.assert_same("");
+        net.assert_converged("");
         net.write("c", "", name("newer"), bound(3));
         net.run(INTERVAL * 3);
-        net.assert_same("");
+        net.assert_converged("");
         // The first changes fill a gap. Later ones count as new writes.
-        let causes = net.causes.iter().filter(|(at, _)| *at == id("a")).map(|(_, change)| change.cause);
+        let changes = net.changes.iter().filter(|(at, _)| *at == id("a")).map(|(_, change)| change.cause);
         assert_eq!(
-            causes.collect::<Vec<_>>(),
+            changes.collect::<Vec<_>>(),
             [ChangeCause::Synced, ChangeCause::Synced, ChangeCause::Written],
             "seed {seed}"
         );
@@ -61,13 +61,13 @@ fn entries_bypass_broken_connection_before_session_ends() {
             net.write("a", "", name("old"), gone());
             net.write("b", "", name("other"), bound(3));
             net.run(INTERVAL * 11);
-            net.assert_same("");
+            net.assert_converged("");
             // The connection works again before it is closed.
             net.cut.clear();
             net.write("a", "", name("old"), bound(4));
             net.run(Duration::ZERO);
-            net.assert_same("");
-            assert_eq!(net.broken, [], "seed {seed}");
+            net.assert_converged("");
+            assert_eq!(net.violations, [], "seed {seed}");
         }
     }
 }
@@ -75,27 +75,27 @@ fn entries_bypass_broken_connection_before_session_ends() {
 /// The log of a responsive owner counts, regardless of the reports of other peers.
 #[test]
 fn false_report_about_a_log_is_checked_with_its_owner() {
-    let (mut one, owner, liar) = (One::new(), id("owner"), id("liar"));
-    one.meet(&owner);
-    one.meet(&liar);
+    let (mut harness, owner, attacker) = (Harness::new(), id("owner"), id("liar"));
+    harness.connect(&owner);
+    harness.connect(&attacker);
     let first = [entry(1, "a", bound(1))];
-    one.receive(&owner, reset(1, Some(digest_of(&first)), first.to_vec()));
-    let mut asked = 0;
+    harness.receive(&owner, snapshot(1, Some(digest_of(&first)), first.to_vec()));
+    let mut requests = 0;
     for _ in 0..10 {
-        let outputs = one.receive(&liar, vector(vec![held(&owner, 9, 7), held(&liar, 0, 0)], false));
+        let outputs = harness.receive(&attacker, vector(vec![summary(&owner, 9, 7), summary(&attacker, 0, 0)], false));
         assert_eq!(outputs, []);
-        let outputs = one.tick();
+        let outputs = harness.tick();
         assert!(
-            outputs
-                .iter()
-                .all(|output| !matches!(output, Output::Send { to, frame: Frame::LogRequest { .. } } if *to == liar))
+            outputs.iter().all(
+                |output| !matches!(output, Output::Send { to, frame: Frame::LogRequest { .. } } if *to == attacker)
+            )
         );
-        if outputs.contains(&send(&owner, start_fetch(&owner, 1))) {
-            asked += 1;
-            one.receive(&owner, delta(1, 1, Some(digest_of(&first)), vec![]));
+        if outputs.contains(&send(&owner, log_request(&owner, 1))) {
+            requests += 1;
+            harness.receive(&owner, delta(1, 1, Some(digest_of(&first)), vec![]));
         }
     }
-    assert_eq!((asked, one.names(&owner)), (10, vec!["a".to_owned()]));
+    assert_eq!((requests, harness.names(&owner)), (10, vec!["a".to_owned()]));
 }
 
 /// A node with an outdated replica does not restore removed entries, with or without their tombstones.
@@ -113,12 +113,12 @@ fn outdated_replica_does_not_restore_removed_entries() {
             net.write("a", "", name("goes"), gone());
             net.run(Duration::ZERO);
             net.cut(&id("a"), &id("b"));
-            net.causes.clear();
+            net.changes.clear();
             net.connect_all(&[("b", "c")]);
             net.run(INTERVAL * 3);
-            assert_eq!(net.seen(&id("b"), "", &id("a")).len(), 1);
-            assert_eq!(net.seen(&id("c"), "", &id("a")).len(), 1);
-            assert!(net.causes.iter().all(|(at, _)| *at == id("c")), "{:?}", net.causes);
+            assert_eq!(net.visible_entries(&id("b"), "", &id("a")).len(), 1);
+            assert_eq!(net.visible_entries(&id("c"), "", &id("a")).len(), 1);
+            assert!(net.changes.iter().all(|(at, _)| *at == id("c")), "{:?}", net.changes);
         }
     }
 }
@@ -126,29 +126,29 @@ fn outdated_replica_does_not_restore_removed_entries() {
 /// While the owner is connected, relayed entries are ignored. When it is disconnected, they are applied.
 #[test]
 fn relayed_entries_are_ignored_while_owner_is_connected() {
-    let (mut one, owner, relay) = (One::new(), id("owner"), id("relay"));
+    let (mut harness, owner, relay) = (Harness::new(), id("owner"), id("relay"));
     let first = [entry(1, "a", bound(1))];
-    one.meet(&owner);
-    one.meet(&relay);
-    one.receive(&owner, reset(1, Some(digest_of(&first)), first.to_vec()));
+    harness.connect(&owner);
+    harness.connect(&relay);
+    harness.receive(&owner, snapshot(1, Some(digest_of(&first)), first.to_vec()));
     let more = [entry(1, "a", bound(1)), entry(2, "b", bound(1))];
-    let offer = || vector(vec![held(&owner, 2, digest_of(&more)), held(&relay, 0, 0)], false);
-    assert_eq!(one.receive(&relay, offer()), []);
+    let offer = || vector(vec![summary(&owner, 2, digest_of(&more)), summary(&relay, 0, 0)], false);
+    assert_eq!(harness.receive(&relay, offer()), []);
 
-    one.handle(Input::Unlinked { peer: owner.clone() });
-    assert_eq!(one.receive(&relay, offer()), [send(&relay, start_fetch(&owner, 1))]);
-    assert_eq!(one.receive(&relay, offer()), [], "it is asked for already");
+    harness.handle(Input::Disconnected { peer: owner.clone() });
+    assert_eq!(harness.receive(&relay, offer()), [send(&relay, log_request(&owner, 1))]);
+    assert_eq!(harness.receive(&relay, offer()), [], "the log is already requested");
 
     // The owner reconnects before the response arrives. Only its own entries count, and contradicting ones are counted.
-    one.handle(Input::Linked { peer: owner.clone() });
-    let lie = relayed(delta(1, 2, None, vec![entry(2, "b", bound(9))]), &owner);
-    let answer = Frame::Ack { scope: text(""), owner: Some(owner.clone()), version: 1 };
-    assert_eq!(one.receive(&relay, lie.clone()), [send(&relay, answer)]);
-    assert_eq!(one.node.counters().entries_contradicted, 0, "there is nothing here that it contradicts");
-    one.receive(&owner, delta(1, 2, Some(digest_of(&more)), more[1..].to_vec()));
-    one.receive(&relay, lie);
-    assert_eq!(one.node.counters().entries_contradicted, 1);
-    assert_eq!(one.node.visible("", &owner).nth(1), Some((&name("b"), 2, &bound(1))));
+    harness.handle(Input::Connected { peer: owner.clone() });
+    let forged = relayed(delta(1, 2, None, vec![entry(2, "b", bound(9))]), &owner);
+    let response = Frame::Ack { scope: text(""), owner: Some(owner.clone()), version: 1 };
+    assert_eq!(harness.receive(&relay, forged.clone()), [send(&relay, response)]);
+    assert_eq!(harness.node.counters().entries_contradicted, 0, "no local entry contradicts it");
+    harness.receive(&owner, delta(1, 2, Some(digest_of(&more)), more[1..].to_vec()));
+    harness.receive(&relay, forged);
+    assert_eq!(harness.node.counters().entries_contradicted, 1);
+    assert_eq!(harness.node.visible("", &owner).nth(1), Some((&name("b"), 2, &bound(1))));
 }
 
 /// A relay invents versions that the owner never wrote. They are removed when the owner reconnects.
@@ -158,21 +158,21 @@ fn owner_corrects_forged_entries() {
     net.write("c", "", name("true"), bound(1));
     net.connect_all(&[("a", "c")]);
     net.settle();
-    net.set_linked(&id("a"), &id("c"), false);
+    net.set_connected(&id("a"), &id("c"), false);
     let (a, b, c) = (id("a"), id("b"), id("c"));
     net.sessions.insert(pair(&a, &b), false);
     net.handle(&a, up(&b));
-    net.handle(&a, Input::Linked { peer: b.clone() });
+    net.handle(&a, Input::Connected { peer: b.clone() });
     net.handle(&a, Input::Frame { from: b.clone(), frame: status(0, 0) });
-    let frame = vector(vec![held(&c, 1000, 7), held(&b, 0, 0)], false);
+    let frame = vector(vec![summary(&c, 1000, 7), summary(&b, 0, 0)], false);
     net.handle(&a, Input::Frame { from: b.clone(), frame });
     let frame = relayed(delta(1, 1000, Some(7), vec![entry(1000, "lie", bound(1))]), &c);
     net.handle(&a, Input::Frame { from: b, frame });
-    assert_eq!(net.seen(&a, "", &c).len(), 2);
-    net.set_linked(&a, &c, true);
+    assert_eq!(net.visible_entries(&a, "", &c).len(), 2);
+    net.set_connected(&a, &c, true);
     net.write("c", "", name("next"), bound(1));
     net.settle();
-    assert_eq!(net.seen(&a, "", &c), net.seen(&c, "", &c));
+    assert_eq!(net.visible_entries(&a, "", &c), net.visible_entries(&c, "", &c));
 }
 
 /// A relayed snapshot that arrives after newer entries from the owner restores no removed entries.
@@ -180,83 +180,83 @@ fn owner_corrects_forged_entries() {
 fn late_relayed_snapshot_restores_no_removed_entries() {
     for is_late in [true, false] {
         let limits = Limits { max_tombstones: 0, ..LIMITS };
-        let (mut one, owner, relay) = (One::with(limits, &[""]), id("owner"), id("relay"));
-        one.meet(&owner);
-        one.meet(&relay);
-        one.handle(Input::Unlinked { peer: owner.clone() });
+        let (mut harness, owner, relay) = (Harness::with(limits, &[""]), id("owner"), id("relay"));
+        harness.connect(&owner);
+        harness.connect(&relay);
+        harness.handle(Input::Disconnected { peer: owner.clone() });
         let old = [entry(1, "a", bound(1)), entry(2, "b", bound(1))];
-        let offer = vector(vec![held(&owner, 2, digest_of(&old)), held(&relay, 0, 0)], false);
-        assert_eq!(one.receive(&relay, offer), [send(&relay, start_fetch(&owner, 0))]);
+        let offer = vector(vec![summary(&owner, 2, digest_of(&old)), summary(&relay, 0, 0)], false);
+        assert_eq!(harness.receive(&relay, offer), [send(&relay, log_request(&owner, 0))]);
         if is_late {
-            one.handle(Input::Linked { peer: owner.clone() });
-            one.receive(&owner, delta(0, 3, None, vec![entry(2, "b", bound(1)), entry(3, "a", gone())]));
-            one.handle(Input::Unlinked { peer: owner.clone() });
+            harness.handle(Input::Connected { peer: owner.clone() });
+            harness.receive(&owner, delta(0, 3, None, vec![entry(2, "b", bound(1)), entry(3, "a", gone())]));
+            harness.handle(Input::Disconnected { peer: owner.clone() });
         }
-        one.receive(&relay, relayed(reset(2, Some(digest_of(&old)), old.to_vec()), &owner));
+        harness.receive(&relay, relayed(snapshot(2, Some(digest_of(&old)), old.to_vec()), &owner));
         let expected: &[&str] = if is_late { &["b"] } else { &["a", "b"] };
-        assert_eq!(one.names(&owner), expected);
+        assert_eq!(harness.names(&owner), expected);
     }
 }
 
 /// An incomplete log is neither offered nor relayed.
 #[test]
 fn incomplete_log_is_not_relayed() {
-    let (mut one, owner, peer) = (One::new(), id("owner"), id("peer"));
-    one.meet(&owner);
-    one.meet(&peer);
-    one.receive(&peer, have(0));
+    let (mut harness, owner, peer) = (Harness::new(), id("owner"), id("peer"));
+    harness.connect(&owner);
+    harness.connect(&peer);
+    harness.receive(&peer, ack(0));
     let first = [entry(3, "a", bound(1))];
-    one.receive(&owner, reset(3, Some(digest_of(&first)), first.to_vec()));
-    let question = || vector(vec![held(&peer, 0, 0)], true);
-    let answer = |logs: &[LogSummary]| send(&peer, vector([logs, &[held(&id("me"), 0, 0)]].concat(), false));
-    assert_eq!(one.receive(&peer, question()), [answer(&[held(&owner, 3, digest_of(&first))])]);
-    assert_eq!(entries_in(&one.receive(&peer, start_fetch(&owner, 1))), 1);
-    one.receive(&peer, Frame::Ack { scope: text(""), owner: Some(owner.clone()), version: 3 });
+    harness.receive(&owner, snapshot(3, Some(digest_of(&first)), first.to_vec()));
+    let request = || vector(vec![summary(&peer, 0, 0)], true);
+    let response = |logs: &[LogSummary]| send(&peer, vector([logs, &[summary(&id("me"), 0, 0)]].concat(), false));
+    assert_eq!(harness.receive(&peer, request()), [response(&[summary(&owner, 3, digest_of(&first))])]);
+    assert_eq!(entries_in(&harness.receive(&peer, log_request(&owner, 1))), 1);
+    harness.receive(&peer, Frame::Ack { scope: text(""), owner: Some(owner.clone()), version: 3 });
 
-    one.receive(&owner, reset(7, None, vec![entry(7, "b", bound(1))]));
-    assert_eq!(one.receive(&peer, question()), [answer(&[])]);
-    one.handle(Input::Down { peer: owner.clone() });
-    assert_eq!(one.receive(&peer, question()), [answer(&[])], "nor when nothing more is to come");
-    assert_eq!(one.receive(&peer, start_fetch(&owner, 1)), []);
+    harness.receive(&owner, snapshot(7, None, vec![entry(7, "b", bound(1))]));
+    assert_eq!(harness.receive(&peer, request()), [response(&[])]);
+    harness.handle(Input::SessionDown { peer: owner.clone() });
+    assert_eq!(harness.receive(&peer, request()), [response(&[])], "the replica stays incomplete");
+    assert_eq!(harness.receive(&peer, log_request(&owner, 1)), []);
 
-    one.meet(&owner);
+    harness.connect(&owner);
     let all = [entry(3, "a", bound(1)), entry(7, "b", bound(1)), entry(8, "c", bound(1))];
-    one.receive(&owner, delta(3, 8, Some(digest_of(&all)), all[1..].to_vec()));
-    assert_eq!(one.receive(&peer, question()), [answer(&[held(&owner, 8, digest_of(&all))])]);
+    harness.receive(&owner, delta(3, 8, Some(digest_of(&all)), all[1..].to_vec()));
+    assert_eq!(harness.receive(&peer, request()), [response(&[summary(&owner, 8, digest_of(&all))])]);
 }
 
 /// If a replica differs from the owner's log at the same version, the complete log is requested, at most once per
 /// interval.
 #[test]
 fn replica_with_wrong_digest_requests_the_complete_log() {
-    let (mut one, peer) = (One::new(), id("peer"));
-    one.meet(&peer);
+    let (mut harness, peer) = (Harness::new(), id("peer"));
+    harness.connect(&peer);
     let first = [entry(1, "a", bound(1))];
-    one.receive(&peer, reset(1, Some(digest_of(&first)), first.to_vec()));
+    harness.receive(&peer, snapshot(1, Some(digest_of(&first)), first.to_vec()));
     assert_eq!(
-        one.receive(&peer, delta(1, 1, Some(7), vec![])),
-        [send(&peer, start_fetch(&peer, 0)), send(&peer, have(1))]
+        harness.receive(&peer, delta(1, 1, Some(7), vec![])),
+        [send(&peer, log_request(&peer, 0)), send(&peer, ack(1))]
     );
-    assert_eq!(one.receive(&peer, delta(1, 1, Some(7), vec![])), [send(&peer, have(1))]);
-    one.now += INTERVAL - Duration::from_millis(1);
-    assert_eq!(one.receive(&peer, delta(1, 1, Some(7), vec![])), [send(&peer, have(1))]);
-    one.now += Duration::from_millis(1);
-    assert_eq!(one.receive(&peer, delta(1, 1, Some(7), vec![])).len(), 2);
-    assert_eq!(one.node.counters().repairs, 2);
+    assert_eq!(harness.receive(&peer, delta(1, 1, Some(7), vec![])), [send(&peer, ack(1))]);
+    harness.now += INTERVAL - Duration::from_millis(1);
+    assert_eq!(harness.receive(&peer, delta(1, 1, Some(7), vec![])), [send(&peer, ack(1))]);
+    harness.now += Duration::from_millis(1);
+    assert_eq!(harness.receive(&peer, delta(1, 1, Some(7), vec![])).len(), 2);
+    assert_eq!(harness.node.counters().repairs, 2);
 }
 
 /// Entries after a gap are not applied. The missing part is requested once.
 #[test]
 fn missing_part_of_a_log_is_requested_once() {
-    let (mut one, peer) = (One::new(), id("peer"));
-    one.meet(&peer);
+    let (mut harness, peer) = (Harness::new(), id("peer"));
+    harness.connect(&peer);
     let second = || delta(1, 2, None, vec![entry(2, "b", bound(1))]);
-    assert_eq!(one.receive(&peer, second()), [send(&peer, start_fetch(&peer, 0)), send(&peer, have(0))]);
-    assert_eq!(one.receive(&peer, second()), [send(&peer, have(0))]);
+    assert_eq!(harness.receive(&peer, second()), [send(&peer, log_request(&peer, 0)), send(&peer, ack(0))]);
+    assert_eq!(harness.receive(&peer, second()), [send(&peer, ack(0))]);
     let first = [entry(1, "a", bound(1))];
-    one.receive(&peer, reset(1, Some(digest_of(&first)), first.to_vec()));
-    one.receive(&peer, second());
-    assert_eq!(one.names(&peer), ["a", "b"]);
+    harness.receive(&peer, snapshot(1, Some(digest_of(&first)), first.to_vec()));
+    harness.receive(&peer, second());
+    assert_eq!(harness.names(&peer), ["a", "b"]);
 }
 
 /// `Synced` follows after all logs of a peer have arrived: its own and its replicas.
@@ -273,15 +273,15 @@ fn sync_completes_after_all_logs_of_peer_arrive() {
             net.cut(&id("n0"), &id(other));
         }
         net.write("n0", "", name("n0"), bound(1));
-        let (joins, knows) = (id("n1"), id("n0"));
-        net.connect(&joins, &knows);
-        net.handle(&joins, Input::SyncWith { peer: knows.clone() });
+        let (joiner, member) = (id("n1"), id("n0"));
+        net.connect(&joiner, &member);
+        net.handle(&joiner, Input::SyncWith { peer: member.clone() });
         while net.synced.is_empty() {
             assert!(net.deliver());
         }
-        assert_eq!(net.synced, [(joins.clone(), knows)]);
+        assert_eq!(net.synced, [(joiner.clone(), member)]);
         for other in names {
-            assert_eq!(net.seen(&joins, "", &id(other)).len(), usize::from(other != "n1"), "of {other}");
+            assert_eq!(net.visible_entries(&joiner, "", &id(other)).len(), usize::from(other != "n1"), "of {other}");
         }
     }
 }
@@ -290,41 +290,42 @@ fn sync_completes_after_all_logs_of_peer_arrive() {
 /// nodes.
 #[test]
 fn sync_waits_one_interval_for_nodes_to_become_members() {
-    let (mut one, peer) = (One::new(), id("peer"));
+    let (mut harness, peer) = (Harness::new(), id("peer"));
     let (late, dead, never) = (id("late"), id("dead"), id("never"));
-    one.meet(&peer);
-    one.live(&dead);
-    one.handle(Input::Hidden { node: dead.clone() });
-    let me = held(&id("me"), 0, 0);
-    assert_eq!(one.handle(Input::SyncWith { peer: peer.clone() }), [send(&peer, vector(vec![me.clone()], true))]);
+    harness.connect(&peer);
+    harness.live(&dead);
+    harness.handle(Input::Dead { node: dead.clone() });
+    let me = summary(&id("me"), 0, 0);
+    assert_eq!(harness.handle(Input::SyncWith { peer: peer.clone() }), [send(&peer, vector(vec![me.clone()], true))]);
     let first = [entry(1, "a", bound(1))];
     let digest = digest_of(&first);
-    let logs = vec![held(&dead, 1, digest), held(&late, 1, digest), held(&never, 1, digest), held(&peer, 0, 0)];
-    assert_eq!(one.receive(&peer, vector(logs.clone(), false)), []);
-    let outputs = one.handle(Input::Live { node: late.clone() });
-    assert_eq!(outputs, [send(&peer, start_fetch(&late, 0))]);
-    let outputs = one.receive(&peer, relayed(reset(1, Some(digest), first.to_vec()), &late));
+    let logs =
+        vec![summary(&dead, 1, digest), summary(&late, 1, digest), summary(&never, 1, digest), summary(&peer, 0, 0)];
+    assert_eq!(harness.receive(&peer, vector(logs.clone(), false)), []);
+    let outputs = harness.handle(Input::Live { node: late.clone() });
+    assert_eq!(outputs, [send(&peer, log_request(&late, 0))]);
+    let outputs = harness.receive(&peer, relayed(snapshot(1, Some(digest), first.to_vec()), &late));
     assert!(!outputs.contains(&Output::Synced { peer: peer.clone() }));
     // After the second request, nodes that are still unknown are not awaited.
-    let again = vector(vec![held(&late, 1, digest), me], true);
-    assert!(one.tick().contains(&send(&peer, again)));
-    assert_eq!(one.receive(&peer, vector(logs, false)), [Output::Synced { peer: peer.clone() }]);
+    let again = vector(vec![summary(&late, 1, digest), me], true);
+    assert!(harness.tick().contains(&send(&peer, again)));
+    assert_eq!(harness.receive(&peer, vector(logs, false)), [Output::Synced { peer: peer.clone() }]);
 
-    one.handle(Input::SyncWith { peer: peer.clone() });
-    assert_eq!(one.handle(Input::Down { peer: peer.clone() }), []);
-    assert_eq!(one.handle(Input::SyncWith { peer }), [], "there is no session");
+    harness.handle(Input::SyncWith { peer: peer.clone() });
+    assert_eq!(harness.handle(Input::SessionDown { peer: peer.clone() }), []);
+    assert_eq!(harness.handle(Input::SyncWith { peer }), [], "there is no session");
 }
 
 /// A response to an earlier request does not complete the sync.
 #[test]
 fn response_to_earlier_request_does_not_complete_sync() {
-    let (mut one, peer) = (One::new(), id("peer"));
-    one.meet(&peer);
-    one.receive(&peer, Frame::Digest { scope: text(""), digest: 7 });
-    one.handle(Input::SyncWith { peer: peer.clone() });
-    let answer = || vector(vec![held(&peer, 0, 0)], false);
-    assert_eq!(one.receive(&peer, answer()), []);
-    assert_eq!(one.receive(&peer, answer()), [Output::Synced { peer }]);
+    let (mut harness, peer) = (Harness::new(), id("peer"));
+    harness.connect(&peer);
+    harness.receive(&peer, Frame::Digest { scope: text(""), digest: 7 });
+    harness.handle(Input::SyncWith { peer: peer.clone() });
+    let response = || vector(vec![summary(&peer, 0, 0)], false);
+    assert_eq!(harness.receive(&peer, response()), []);
+    assert_eq!(harness.receive(&peer, response()), [Output::Synced { peer }]);
 }
 
 /// A node that is alone in a scope dials a member of it. So does a node that has never received the log of a member.
@@ -344,6 +345,6 @@ fn node_without_peers_in_its_scope_dials_a_member() {
     net.connect_all(&[("a", "c")]);
     net.dialled.clear();
     net.run(INTERVAL * 4);
-    net.assert_same("x");
+    net.assert_converged("x");
     assert_eq!(net.dialled, []);
 }

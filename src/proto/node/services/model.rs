@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::sim::{Notified, World, text};
+use super::sim::{Notification, World, text};
 use super::*;
 use crate::proto::monitor::{MonitorId, Target};
 use crate::seeds::seeds;
@@ -17,9 +17,9 @@ use crate::seeds::seeds;
 #[derive(Default)]
 struct Model {
     /// Owners of names according to the notifications.
-    holders: BTreeMap<Text, BTreeSet<MailboxId>>,
+    owners: BTreeMap<Text, BTreeSet<MailboxId>>,
     /// Pending requests and their subjects.
-    open: Vec<Open>,
+    pending: Vec<PendingRequest>,
     joined: BTreeMap<(Text, MailboxId), u32>,
     monitors: BTreeMap<MonitorId, (usize, NodeId, Target)>,
     /// Number of notifications of each process that have been processed.
@@ -27,14 +27,14 @@ struct Model {
     commands: BTreeMap<&'static str, u32>,
 }
 
-struct Open {
+struct PendingRequest {
     node: usize,
     id: RequestId,
     name: Text,
-    kind: Kind,
+    kind: RequestKind,
 }
 
-enum Kind {
+enum RequestKind {
     Claim(MailboxId),
     Unregister,
     Update,
@@ -63,36 +63,40 @@ impl Run {
     }
 
     fn running(&self) -> Vec<usize> {
-        let places = self.world.nodes.iter().enumerate();
-        places.filter(|(place, node)| node.is_some() && !self.frozen.contains(place)).map(|(place, _)| place).collect()
+        let slots = self.world.nodes.iter().enumerate();
+        slots.filter(|(index, node)| node.is_some() && !self.frozen.contains(index)).map(|(index, _)| index).collect()
     }
 
     fn mailbox_on(&mut self, node: usize) -> u64 {
         let node_id = self.world.process(node).id.clone();
-        let here: Vec<u64> =
-            self.mailboxes.iter().filter(|(_, of, _)| *of == node_id).map(|(_, _, serial)| *serial).collect();
-        if here.len() < 3 || self.world.rng.u8(..) < 40 {
+        let local: Vec<u64> = self
+            .mailboxes
+            .iter()
+            .filter(|(_, owner_id, _)| *owner_id == node_id)
+            .map(|(_, _, serial)| *serial)
+            .collect();
+        if local.len() < 3 || self.world.rng.u8(..) < 40 {
             let serial = self.world.open(node);
             self.mailboxes.push((node, node_id, serial));
             return serial;
         }
-        self.pick(&here).expect("there are three")
+        self.pick(&local).expect("the node has at least three mailboxes")
     }
 
-    fn open(&mut self, node: usize, id: RequestId, name: &str, kind: Kind) {
-        self.model.open.push(Open { node, id, name: text(name), kind });
+    fn add_request(&mut self, node: usize, id: RequestId, name: &str, kind: RequestKind) {
+        self.model.pending.push(PendingRequest { node, id, name: text(name), kind });
     }
 
     fn command(&mut self) {
-        let dice = self.world.rng.u32(0..1_000);
+        let choice = self.world.rng.u32(0..1_000);
         let Some(node) = self.pick(&self.running()) else { return };
-        let name = self.pick(&NAMES).expect("there are some");
-        let what = match dice {
+        let name = self.pick(&NAMES).expect("the list is not empty");
+        let command = match choice {
             0..250 => {
                 let serial = self.mailbox_on(node);
                 let id = self.world.register(node, name, serial);
                 let mailbox_id = self.world.mailbox_id(node, serial);
-                self.open(node, id, name, Kind::Claim(mailbox_id));
+                self.add_request(node, id, name, RequestKind::Claim(mailbox_id));
                 "register"
             }
             250..350 => {
@@ -103,26 +107,26 @@ impl Run {
                     return;
                 }
                 let id = self.world.register_as(node, name, serial, Some(old));
-                self.open(node, id, name, Kind::Claim(new));
+                self.add_request(node, id, name, RequestKind::Claim(new));
                 "replace"
             }
             350..450 => {
                 let Some(old) = self.world.owner(node, name) else { return };
                 let id = self.world.unregister(node, name, old);
-                self.open(node, id, name, Kind::Unregister);
+                self.add_request(node, id, name, RequestKind::Unregister);
                 "unregister"
             }
             450..520 => {
-                let Some(named) = self.world.process(node).names.get(name).cloned() else { return };
+                let Some(name_owner) = self.world.process(node).names.get(name).cloned() else { return };
                 let metadata = Bytes::copy_from_slice(&self.world.rng.u64(..).to_be_bytes());
-                let (owner, version) = (named.mailbox_id, named.version);
+                let (owner, version) = (name_owner.mailbox_id, name_owner.version);
                 let id = self.world.update(node, name, owner, version, metadata);
-                self.open(node, id, name, Kind::Update);
+                self.add_request(node, id, name, RequestKind::Update);
                 "update"
             }
             520..620 => {
                 let serial = self.mailbox_on(node);
-                let group = self.pick(&GROUPS).expect("there are some");
+                let group = self.pick(&GROUPS).expect("the list is not empty");
                 let mailbox_id = self.world.mailbox_id(node, serial);
                 let count = self.world.rng.u32(0..3);
                 self.world.join(node, group, serial, count);
@@ -139,13 +143,13 @@ impl Run {
                 if !is_up || self.frozen.contains(&owner) {
                     return;
                 }
-                self.mailboxes.retain(|(_, of, other)| (of, *other) != (&node_id, serial));
+                self.mailboxes.retain(|(_, owner_id, other)| (owner_id, *other) != (&node_id, serial));
                 let mailbox_id = MailboxId::new(node_id, serial);
                 let groups: Vec<Text> = self
                     .model
                     .joined
                     .keys()
-                    .filter(|(_, of)| *of == mailbox_id)
+                    .filter(|(_, owner_id)| *owner_id == mailbox_id)
                     .map(|(group, _)| group.clone())
                     .collect();
                 for group in groups {
@@ -153,7 +157,7 @@ impl Run {
                     self.model.joined.remove(&(group, mailbox_id.clone()));
                 }
                 self.world.close(owner, serial);
-                self.forget(|of| *of == mailbox_id);
+                self.forget(|owner_id| *owner_id == mailbox_id);
                 "close"
             }
             720..820 => {
@@ -164,14 +168,14 @@ impl Run {
                 self.model.monitors.insert(monitor, (node, observer, target));
                 "watch"
             }
-            820..850 if self.is_spare(node) => {
+            820..850 if self.may_remove(node) => {
                 self.world.crash(node);
-                self.ended(node);
+                self.on_process_end(node);
                 "crash"
             }
-            850..870 if self.is_spare(node) => {
+            850..870 if self.may_remove(node) => {
                 self.world.stop(node);
-                self.ended(node);
+                self.on_process_end(node);
                 "stop"
             }
             870..920 => {
@@ -179,7 +183,7 @@ impl Run {
                 let Some(node) = self.pick(&gone) else { return };
                 let Some(contact) = self.pick(&self.running()) else { return };
                 let contact = self.world.name(contact);
-                self.world.begin(node, BootstrapPlan::Seeds(vec![contact]));
+                self.world.start_process(node, BootstrapPlan::Seeds(vec![contact]));
                 "restart"
             }
             920..945 if !self.is_cut => {
@@ -209,11 +213,11 @@ impl Run {
             }
             _ => return,
         };
-        *self.model.commands.entry(what).or_default() += 1;
+        *self.model.commands.entry(command).or_default() += 1;
     }
 
     /// Returns whether enough nodes remain without this one, including a ready one, which joining nodes need.
-    fn is_spare(&self, node: usize) -> bool {
+    fn may_remove(&self, node: usize) -> bool {
         let running = self.running();
         running.len() > 2 && running.iter().any(|other| *other != node && self.world.process(*other).is_ready)
     }
@@ -227,73 +231,73 @@ impl Run {
     }
 
     /// Removes the process in this slot from the model.
-    fn ended(&mut self, node: usize) {
-        let runs: BTreeSet<NodeId> = self.world.all().map(|process| process.id.clone()).collect();
-        self.mailboxes.retain(|(_, node_id, _)| runs.contains(node_id));
-        self.model.joined.retain(|(_, mailbox_id), _| runs.contains(mailbox_id.node()));
-        self.forget(|mailbox_id| !runs.contains(mailbox_id.node()));
-        self.model.open.retain(|open| open.node != node);
-        self.model.monitors.retain(|_, (_, observer, _)| runs.contains(observer));
+    fn on_process_end(&mut self, node: usize) {
+        let running: BTreeSet<NodeId> = self.world.all().map(|process| process.id.clone()).collect();
+        self.mailboxes.retain(|(_, node_id, _)| running.contains(node_id));
+        self.model.joined.retain(|(_, mailbox_id), _| running.contains(mailbox_id.node()));
+        self.forget(|mailbox_id| !running.contains(mailbox_id.node()));
+        self.model.pending.retain(|pending| pending.node != node);
+        self.model.monitors.retain(|_, (_, observer, _)| running.contains(observer));
     }
 
     fn forget(&mut self, is_gone: impl Fn(&MailboxId) -> bool) {
-        for holders in self.model.holders.values_mut() {
-            holders.retain(|mailbox_id| !is_gone(mailbox_id));
+        for owners in self.model.owners.values_mut() {
+            owners.retain(|mailbox_id| !is_gone(mailbox_id));
         }
     }
 
     /// Processes the notifications of the handles in order.
-    fn listen(&mut self) {
-        let mut news = Vec::new();
+    fn process_notifications(&mut self) {
+        let mut notifications = Vec::new();
         for process in self.world.all() {
             let seen = self.model.seen.entry(process.id.clone()).or_default();
-            news.extend(
+            notifications.extend(
                 process.notified[*seen..].iter().map(|(at, notified)| (*at, process.id.clone(), notified.clone())),
             );
             *seen = process.notified.len();
         }
-        news.sort_by_key(|(at, _, _)| *at);
-        for (_, node_id, notified) in news {
+        notifications.sort_by_key(|(at, _, _)| *at);
+        for (_, node_id, notified) in notifications {
             match notified {
-                Notified::Lost(name, serial) | Notified::Over(name, serial) => {
-                    if let Some(holders) = self.model.holders.get_mut(&name) {
-                        holders.remove(&MailboxId::new(node_id, serial));
+                Notification::Lost(name, serial) | Notification::Ended(name, serial) => {
+                    if let Some(owners) = self.model.owners.get_mut(&name) {
+                        owners.remove(&MailboxId::new(node_id, serial));
                     }
                 }
-                Notified::Done(id) => self.on_result(&node_id, id),
+                Notification::Done(id) => self.on_result(&node_id, id),
             }
         }
     }
 
     fn on_result(&mut self, node_id: &NodeId, id: RequestId) {
-        let Some(place) = self.model.open.iter().position(|open| open.id == id) else { return };
-        let Open { node, name, kind, .. } = self.model.open.swap_remove(place);
+        let Some(index) = self.model.pending.iter().position(|pending| pending.id == id) else { return };
+        let PendingRequest { node, name, kind, .. } = self.model.pending.swap_remove(index);
         let is_open = |mailbox_id: &MailboxId| {
             self.mailboxes.iter().any(|(_, on, serial)| (on, *serial) == (mailbox_id.node(), mailbox_id.serial()))
         };
         let process = self.world.nodes[node].as_ref().filter(|process| process.id == *node_id);
         let outcome = process.and_then(|process| process.done.get(&id)).expect("the request has a result");
-        let holders = self.model.holders.entry(name.clone()).or_default();
+        let owners = self.model.owners.entry(name.clone()).or_default();
         match (kind, outcome) {
-            (Kind::Claim(mailbox_id), Ok(ClaimResult::Bound { .. })) => {
+            (RequestKind::Claim(mailbox_id), Ok(ClaimResult::Bound { .. })) => {
                 if is_open(&mailbox_id) {
-                    holders.insert(mailbox_id);
+                    owners.insert(mailbox_id);
                 }
             }
             // The previous owner is notified on its own node.
-            (Kind::Unregister, Ok(ClaimResult::Unregistered))
-            | (Kind::Update, Ok(ClaimResult::Updated | ClaimResult::VersionMismatch { .. }))
+            (RequestKind::Unregister, Ok(ClaimResult::Unregistered))
+            | (RequestKind::Update, Ok(ClaimResult::Updated | ClaimResult::VersionMismatch { .. }))
             | (_, Err(_)) => {}
-            (_, Ok(other)) => panic!("seed {}: {other:?} answers something else", self.world.seed),
+            (_, Ok(other)) => panic!("seed {}: {other:?} does not match the request", self.world.seed),
         }
     }
 
-    fn rest(&mut self) {
+    fn settle_and_check(&mut self) {
         self.heal();
         let end = self.world.now + Duration::from_secs(45);
         while self.world.now < end {
             self.world.run_for(Duration::from_millis(500));
-            self.listen();
+            self.process_notifications();
         }
         self.check();
     }
@@ -302,29 +306,29 @@ impl Run {
     fn check(&self) {
         let seed = self.world.seed;
         let running: Vec<_> = self.world.all().collect();
-        assert!(self.model.open.is_empty(), "seed {seed}: every request is answered");
+        assert!(self.model.pending.is_empty(), "seed {seed}: every request has a result");
         let expected: BTreeMap<_, _> = self.model.joined.clone();
         for process in &running {
             let id = &process.id;
             assert!(process.is_ready, "seed {seed}: {id} is ready");
-            assert_eq!(process.broken, [], "seed {seed}: {id} finds nobody who breaks a rule");
+            assert_eq!(process.broken, [], "seed {seed}: {id} reports no protocol violation");
             assert_eq!(process.names, running[0].names, "seed {seed}: {id} agrees with {}", running[0].id);
-            let others = process.members.clone();
-            assert_eq!(others, expected, "seed {seed}: the members that {id} sees");
-            process.services.assert_at_rest(seed);
+            let members = process.members.clone();
+            assert_eq!(members, expected, "seed {seed}: the members that {id} sees");
+            process.services.assert_idle(seed);
         }
         for name in NAMES {
-            let shown = running[0].names.get(name).map(|named| named.mailbox_id.clone());
-            if let Some(mailbox_id) = &shown {
+            let visible = running[0].names.get(name).map(|name_owner| name_owner.mailbox_id.clone());
+            if let Some(mailbox_id) = &visible {
                 let owner = running.iter().find(|process| process.id == *mailbox_id.node());
-                let generations = owner.is_some_and(|process| process.mailboxes.contains(&mailbox_id.serial()));
-                assert!(generations, "seed {seed}: {name} points at {mailbox_id}, which is gone");
+                let is_open = owner.is_some_and(|process| process.mailboxes.contains(&mailbox_id.serial()));
+                assert!(is_open, "seed {seed}: {name} points at {mailbox_id}, which is gone");
             }
-            let notified: BTreeSet<MailboxId> = self.model.holders.get(name).cloned().unwrap_or_default();
+            let notified: BTreeSet<MailboxId> = self.model.owners.get(name).cloned().unwrap_or_default();
             assert_eq!(
                 notified,
-                shown.into_iter().collect(),
-                "seed {seed}: who was told that it has {name}, and who has it"
+                visible.into_iter().collect(),
+                "seed {seed}: the notified owners of {name} differ from the visible owner"
             );
         }
         for (monitor, (node, _, target)) in &self.model.monitors {
@@ -333,30 +337,30 @@ impl Run {
             if process.downs.iter().any(|(notified, _)| notified == monitor) {
                 continue;
             }
-            let generations = running
+            let is_open = running
                 .iter()
                 .any(|process| process.id == *mailbox_id.node() && process.mailboxes.contains(&mailbox_id.serial()));
-            assert!(generations, "seed {seed}: nobody told {} that {mailbox_id} is gone", process.id);
+            assert!(is_open, "seed {seed}: {} was not notified that {mailbox_id} is gone", process.id);
         }
     }
 }
 
-fn history(seed: u64, commands: u32) -> BTreeMap<&'static str, u32> {
+fn run_history(seed: u64, commands: u32) -> BTreeMap<&'static str, u32> {
     let mut run = Run::new(seed);
     for round in 0..3 {
         for _ in 0..commands {
             run.command();
             let pause = Duration::from_micros(run.world.rng.u64(0..if round == 0 { 5_000 } else { 400_000 }));
             run.world.run_for(pause);
-            run.listen();
+            run.process_notifications();
         }
-        run.rest();
+        run.settle_and_check();
     }
     run.model.commands
 }
 
 /// Commands on all sides of several partitions, which last from 100 ms to 30 s.
-fn partitions(seed: u64) {
+fn run_partitions(seed: u64) {
     let mut run = Run::new(seed);
     for _ in 0..run.world.rng.u8(2..=5) {
         for is_cut in [true, false] {
@@ -371,17 +375,17 @@ fn partitions(seed: u64) {
             for _ in 0..8 {
                 run.command();
                 run.world.run_for(length / 8);
-                run.listen();
+                run.process_notifications();
             }
         }
     }
-    run.rest();
+    run.settle_and_check();
 }
 
 /// After the last of several partitions each name has one owner, and only the handle of that owner has it.
 #[test]
 fn names_have_one_owner_after_repeated_partitions() {
-    seeds(0..8).for_each(partitions);
+    seeds(0..8).for_each(run_partitions);
 }
 
 #[test]
@@ -391,8 +395,8 @@ fn random_histories_match_the_model() {
     let count = seeds.end - seeds.start;
     let mut commands: BTreeMap<&str, u32> = BTreeMap::new();
     for seed in seeds {
-        for (what, count) in history(seed, 60) {
-            *commands.entry(what).or_default() += count;
+        for (command, count) in run_history(seed, 60) {
+            *commands.entry(command).or_default() += count;
         }
         if seed % 100 == 99 {
             println!("{} of {count}: {commands:?}", seed + 1);
