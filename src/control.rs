@@ -59,7 +59,7 @@ pub(crate) struct NodeTask {
     elections: Elections,
     leaving: LeaveProgress,
     /// Whether a check for another running generation of this node's name is in progress.
-    is_contested: bool,
+    is_checking_superseded: bool,
     entries: HashMap<ConnectionId, ConnectionEntry>,
     sessions: HashMap<SessionId, Arc<Session>>,
     connecting: PendingConnects,
@@ -89,18 +89,22 @@ struct ConnectionEntry {
 
 impl ConnectionEntry {
     /// Returns whether the connection has a session, but has not finished its handshake on this node.
-    fn is_coming_up(&self) -> bool {
+    fn is_handshaking(&self) -> bool {
         self.session.is_some() && self.established.is_none() && self.driver.is_none()
     }
 }
 
 /// Time limit for the acknowledgement of the last packets of a stopped node.
-const CLOSE_GRACE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl NodeTask {
-    async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Command>, mut packets: mpsc::Receiver<IncomingPacket>) {
+    async fn run(
+        mut self,
+        mut commands: mpsc::UnboundedReceiver<Command>,
+        mut packets: mpsc::Receiver<IncomingPacket>,
+    ) {
         let accepting = self.tasks.spawn(accept(self.shared.clone()));
-        self.tasks.spawn(trust::watch(self.shared.clone()));
+        self.tasks.spawn(trust::recheck_periodically(self.shared.clone()));
         self.tasks.spawn(log_hints(self.shared.clone()));
         let mut deadline = None;
         self.drain_outputs();
@@ -115,13 +119,13 @@ impl NodeTask {
                 () = sleep_until(timeout) => {
                     // Read the packets that have already arrived first: a member that is about to time out may have
                     // responded.
-                    self.read_arrived(&mut packets);
-                    self.timeout();
+                    self.drain_packets(&mut packets);
+                    self.handle_timeout();
                     if deadline.is_some_and(|deadline| now() >= deadline) {
                         break;
                     }
                 }
-                Some(command) = inbox.recv() => {
+                Some(command) = commands.recv() => {
                     if let Command::Stop { by } = &command
                         && deadline.is_none()
                     {
@@ -131,11 +135,11 @@ impl NodeTask {
                     }
                     if matches!(command, Command::Connection(ConnectionCommand::Closed { .. })) {
                         // The packets of a connection arrived before it ended.
-                        self.read_arrived(&mut packets);
+                        self.drain_packets(&mut packets);
                     }
                     self.handle(command);
                 }
-                Some(arrived) = packets.recv() => self.handle_arrived(arrived),
+                Some(packet) = packets.recv() => self.on_packet(packet),
                 Some(_) = self.tasks.join_next() => {}
             }
             self.drain_outputs();
@@ -147,21 +151,21 @@ impl NodeTask {
             };
             let before = std::mem::replace(&mut *lock(&self.shared.protocol_stats), protocol_stats);
             if before.registry.entries_dropped < protocol_stats.registry.entries_dropped {
-                self.shared.event_log.entries_left_out();
+                self.shared.event_log.entries_dropped();
             }
             #[cfg(test)]
-            self.count();
+            self.count_resources();
             if deadline.is_some() && self.leaving.is_announced() && self.entries.is_empty() {
                 break;
             }
         }
-        self.finish(inbox).await;
+        self.finish(commands).await;
     }
 
-    fn timeout(&mut self) {
+    fn handle_timeout(&mut self) {
         let now = now();
         // Application data does not pass through this task, but it also proves that a peer is alive.
-        for peer in self.node.judged(now) {
+        for peer in self.node.probes_about_to_fail(now) {
             let session = self.shared.session(peer.name()).filter(|session| session.peer == peer);
             let driver = session.and_then(|session| self.connection_of(&session));
             if let Some(at) = driver.and_then(|driver| driver.last_received()) {
@@ -169,20 +173,20 @@ impl NodeTask {
             }
         }
         self.node.handle_timeout(now);
-        self.elections_timeout();
+        self.handle_election_timeouts();
         lock(&self.shared.punching).handle_timeout(now);
         self.punch();
         self.shared.members.set_score(self.node.membership().score());
         if self.leaving.deadline().is_some_and(|due| due <= now) {
-            self.leave_sent();
+            self.on_leave_sent();
         }
     }
 
     /// Handles the packets that have already arrived, but no later ones.
-    fn read_arrived(&mut self, packets: &mut mpsc::Receiver<IncomingPacket>) {
+    fn drain_packets(&mut self, packets: &mut mpsc::Receiver<IncomingPacket>) {
         for _ in 0..packets.len() {
-            let Ok(arrived) = packets.try_recv() else { return };
-            self.handle_arrived(arrived);
+            let Ok(packet) = packets.try_recv() else { return };
+            self.on_packet(packet);
         }
     }
 
@@ -194,7 +198,7 @@ impl NodeTask {
             Command::Trust(command) => self.on_trust_command(command),
             Command::Member(command) => self.on_member_command(command),
             Command::Service(command) => self.on_service_command(*command),
-            Command::Election(command) => self.elect(command),
+            Command::Election(command) => self.on_election_command(command),
             Command::Stop { .. } => {
                 self.shared.begin_stop();
                 self.shared.lifecycle.enter(Phase::Closing);
@@ -214,25 +218,25 @@ impl NodeTask {
                     None => self.shared.packets.dropped_out(1),
                 }
             }
-            Output::Event(event) => self.member_changed(event),
+            Output::Event(event) => self.on_member_change(event),
             Output::Publication { from, topic, body } => self.shared.publications.deliver(from, &topic, body),
-            Output::Superseded { by } => self.superseded(by),
-            Output::Renewed { id } => {
+            Output::Superseded { by } => self.check_superseded(by),
+            Output::GenerationRaised { id } => {
                 tracing::warn!(target: target::NODE, node = %id, "clock was behind; node continues with a new generation");
                 *self.shared.id.write().unwrap_or_else(PoisonError::into_inner) = id.clone();
-                self.renew_elections(&id);
+                self.set_election_id(&id);
                 self.shared.events.publish(SessionChange::GenerationChanged(id));
             }
-            Output::LeaveSent => self.leave_sent(),
+            Output::LeaveSent => self.on_leave_sent(),
             Output::RelaysChanged => self.relays_changed(),
             Output::SendControl { to, frame } => self.send_control(&to, frame),
             Output::OpenRelays { relays, to, response } => self.open_relays(relays, &to, response),
-            Output::Service(output) => self.act_on_services(output),
+            Output::Service(output) => self.apply_service_output(output),
         }
     }
 
     #[cfg(test)]
-    fn count(&self) {
+    fn count_resources(&self) {
         let mut resources = lock(&self.shared.resources);
         *resources = ResourceCount {
             entries: self.entries.len(),
@@ -251,16 +255,16 @@ impl NodeTask {
 
     /// Closes the socket gracefully, after the connections have closed or their time limit has passed. [`Drop`] ends
     /// everything else.
-    async fn finish(mut self, inbox: mpsc::UnboundedReceiver<Command>) {
+    async fn finish(mut self, commands: mpsc::UnboundedReceiver<Command>) {
         self.end_sessions();
         self.tasks.shutdown().await;
         // Commands and entries hold connections, which keep the socket open.
-        drop(inbox);
+        drop(commands);
         self.entries.clear();
         self.relays = RelayConnections::default();
         let endpoint = lock(&self.shared.endpoint).take();
         if let Some(endpoint) = endpoint {
-            endpoint.close(CLOSE_GRACE).await;
+            endpoint.close(CLOSE_TIMEOUT).await;
         }
     }
 }
@@ -277,7 +281,7 @@ impl Drop for NodeTask {
         }
         self.end_sessions();
         let shared = &self.shared;
-        // First, because a closed mailbox accepts no down notifications.
+        // Close the monitors first, because a closed mailbox accepts no down notifications.
         shared.monitors.close();
         shared.leaders.close();
         shared.mailboxes.close_all();

@@ -37,7 +37,7 @@ pub(crate) mod target {
 }
 
 /// Minimum interval between warnings about events that peers can cause at will. The others are logged at debug level.
-const WARN_EVERY: Duration = Duration::from_secs(1);
+const WARN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Counters of notable events since the node's start. All values only increase.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -129,18 +129,18 @@ pub(crate) struct EventLog {
     recent: Mutex<RecentEvents>,
     /// Maximum number of remembered events.
     capacity: usize,
-    sessions_begun: AtomicU64,
+    sessions_started: AtomicU64,
     sessions_ended: AtomicU64,
     sessions_lost: AtomicU64,
-    disconnects_forced: AtomicU64,
+    forced_disconnects: AtomicU64,
     frames_rejected: AtomicU64,
     frames_skipped: AtomicU64,
     undecodable_messages: AtomicU64,
-    publications_undecodable: AtomicU64,
-    handlers_panicked: AtomicU64,
-    actors_panicked: AtomicU64,
-    actors_restarted: AtomicU64,
-    duplicates_rejected: AtomicU64,
+    undecodable_publications: AtomicU64,
+    handler_panics: AtomicU64,
+    actor_panics: AtomicU64,
+    actor_restarts: AtomicU64,
+    duplicate_nodes_rejected: AtomicU64,
     connections_rejected: AtomicU64,
     dials_failed: AtomicU64,
     connections: RateLimit,
@@ -155,23 +155,23 @@ pub(crate) struct EventLog {
 struct RateLimit(Mutex<Option<Instant>>);
 
 impl RateLimit {
-    fn is_open(&self) -> bool {
+    fn try_acquire(&self) -> bool {
         let now = Instant::now();
         let mut last = lock(&self.0);
-        let is_open = last.is_none_or(|last| now.duration_since(last) >= WARN_EVERY);
-        if is_open {
+        let is_allowed = last.is_none_or(|last| now.duration_since(last) >= WARN_INTERVAL);
+        if is_allowed {
             *last = Some(now);
         }
-        is_open
+        is_allowed
     }
 }
 
-/// Logs one event, as a warning if the rate limit allows it. Returns whether it does.
-macro_rules! gated {
-    ($gate:expr, $($event:tt)*) => {{
-        let is_open = $gate.is_open();
-        if is_open { tracing::warn!($($event)*) } else { tracing::debug!($($event)*) }
-        is_open
+/// Logs one event, as a warning if the rate limit allows it. Returns whether it was a warning.
+macro_rules! warn_limited {
+    ($limit:expr, $($event:tt)*) => {{
+        let is_allowed = $limit.try_acquire();
+        if is_allowed { tracing::warn!($($event)*) } else { tracing::debug!($($event)*) }
+        is_allowed
     }};
 }
 
@@ -195,7 +195,7 @@ pub(crate) enum DisconnectCause {
     Gap,
     Slow,
     Limit,
-    Room,
+    Evicted,
 }
 
 impl DisconnectCause {
@@ -205,7 +205,7 @@ impl DisconnectCause {
             Self::Gap => "missing messages",
             Self::Slow => "peer too slow",
             Self::Limit => "limit reached",
-            Self::Room => "evicted while idle",
+            Self::Evicted => "evicted while idle",
         }
     }
 }
@@ -238,21 +238,21 @@ impl EventLog {
         lock(&self.recent).events.iter().filter(|event| event.number > after).take(limit).cloned().collect()
     }
 
-    pub(crate) fn incidents(&self, packets: &PacketCounters) -> EventStats {
+    pub(crate) fn stats(&self, packets: &PacketCounters) -> EventStats {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         EventStats {
-            sessions_started: count(&self.sessions_begun),
+            sessions_started: count(&self.sessions_started),
             sessions_ended: count(&self.sessions_ended),
             sessions_lost: count(&self.sessions_lost),
-            forced_disconnects: count(&self.disconnects_forced),
+            forced_disconnects: count(&self.forced_disconnects),
             frames_rejected: count(&self.frames_rejected),
             frames_skipped: count(&self.frames_skipped),
             undecodable_messages: count(&self.undecodable_messages),
-            undecodable_publications: count(&self.publications_undecodable),
-            handler_panics: count(&self.handlers_panicked),
-            actor_panics: count(&self.actors_panicked),
-            actor_restarts: count(&self.actors_restarted),
-            duplicate_nodes_rejected: count(&self.duplicates_rejected),
+            undecodable_publications: count(&self.undecodable_publications),
+            handler_panics: count(&self.handler_panics),
+            actor_panics: count(&self.actor_panics),
+            actor_restarts: count(&self.actor_restarts),
+            duplicate_nodes_rejected: count(&self.duplicate_nodes_rejected),
             connections_rejected: count(&self.connections_rejected),
             dials_failed: count(&self.dials_failed),
             packets_dropped_in: count(&packets.dropped_in),
@@ -264,7 +264,7 @@ impl EventLog {
 
     /// Sessions of hidden nodes are not remembered, because tools that connect often would displace all other events.
     pub(crate) fn session_up(&self, peer: &NodeId, is_hidden: bool) {
-        count(&self.sessions_begun);
+        count(&self.sessions_started);
         tracing::info!(target: target::SESSION, %peer, "session started");
         if !is_hidden {
             self.remember(false, "session started", peer, &"");
@@ -288,41 +288,41 @@ impl EventLog {
         }
     }
 
-    pub(crate) fn disconnects(&self, peer: &impl Display, by: DisconnectCause) {
-        count(&self.disconnects_forced);
-        tracing::warn!(target: target::SESSION, %peer, cause = by.text(), "disconnecting peer");
-        self.remember(true, "disconnecting peer", peer, &by.text());
+    pub(crate) fn forced_disconnect(&self, peer: &impl Display, cause: DisconnectCause) {
+        count(&self.forced_disconnects);
+        tracing::warn!(target: target::SESSION, %peer, cause = cause.text(), "disconnecting peer");
+        self.remember(true, "disconnecting peer", peer, &cause.text());
     }
 
-    /// Logs that a peer is cut off because it is no longer trusted.
-    pub(crate) fn log_untrusted_disconnect(&self, peer: &impl Display, why: &AuthError) {
-        count(&self.disconnects_forced);
-        tracing::warn!(target: target::SESSION, %peer, cause = "no longer trusted", error = %why, "disconnecting peer");
-        self.remember(true, "disconnecting peer", peer, &format_args!("no longer trusted: {why}"));
+    /// Logs that a peer is disconnected because it is no longer trusted.
+    pub(crate) fn untrusted_disconnect(&self, peer: &impl Display, error: &AuthError) {
+        count(&self.forced_disconnects);
+        tracing::warn!(target: target::SESSION, %peer, cause = "no longer trusted", %error, "disconnecting peer");
+        self.remember(true, "disconnecting peer", peer, &format_args!("no longer trusted: {error}"));
     }
 
     // Connections and frames.
 
     /// Called when this side closes a connection for the first time. Only errors of the peer are logged.
     pub(crate) fn connection_closed(&self, peer: &NodeId, connection: ConnectionId, code: CloseCode) {
-        let fault = match code {
+        let reason = match code {
             CloseCode::PROTOCOL_VIOLATION => "protocol violation",
             CloseCode::FRAME_TOO_LARGE => "frame too large",
-            CloseCode::TOO_SLOW => return self.disconnects(peer, DisconnectCause::Slow),
-            CloseCode::LIMIT_REACHED => return self.disconnects(peer, DisconnectCause::Limit),
+            CloseCode::TOO_SLOW => return self.forced_disconnect(peer, DisconnectCause::Slow),
+            CloseCode::LIMIT_REACHED => return self.forced_disconnect(peer, DisconnectCause::Limit),
             _ => return,
         };
         count(&self.frames_rejected);
-        tracing::warn!(target: target::PROTOCOL, %peer, connection = connection.0, reason = fault, "frame rejected");
-        self.remember(true, "frame rejected", peer, &fault);
+        tracing::warn!(target: target::PROTOCOL, %peer, connection = connection.0, reason, "frame rejected");
+        self.remember(true, "frame rejected", peer, &reason);
     }
 
     /// Logs invalid service data from a peer, whichever connection it arrived on.
-    pub(crate) fn service_broken(&self, peer: &NodeId) {
+    pub(crate) fn service_violation(&self, peer: &NodeId) {
         count(&self.frames_rejected);
-        let fault = "invalid registry or monitor frame";
-        tracing::warn!(target: target::PROTOCOL, %peer, reason = fault, "frame rejected");
-        self.remember(true, "frame rejected", peer, &fault);
+        let reason = "invalid registry or monitor frame";
+        tracing::warn!(target: target::PROTOCOL, %peer, reason, "frame rejected");
+        self.remember(true, "frame rejected", peer, &reason);
     }
 
     /// Counts a skipped frame of a newer protocol version.
@@ -333,7 +333,7 @@ impl EventLog {
 
     pub(crate) fn connection_rejected(&self, address: &impl Display, reason: &impl Display) {
         count(&self.connections_rejected);
-        if gated!(self.connections, target: target::CONNECTION, %address, %reason, "connection rejected") {
+        if warn_limited!(self.connections, target: target::CONNECTION, %address, %reason, "connection rejected") {
             self.remember(true, "connection rejected", address, reason);
         }
     }
@@ -350,25 +350,25 @@ impl EventLog {
     }
 
     /// Logs that the limit for names or memberships of other nodes was reached.
-    pub(crate) fn entries_left_out(&self) {
+    pub(crate) fn entries_dropped(&self) {
         let hint = "other nodes have more names and memberships than `registry.max_entries` allows";
-        if gated!(self.entries, target: target::REGISTRY, hint, "names or memberships dropped") {
+        if warn_limited!(self.entries, target: target::REGISTRY, hint, "names or memberships dropped") {
             self.remember(true, "names or memberships dropped", &"", &hint);
         }
     }
 
     // Generations and members.
 
-    pub(crate) fn duplicate_rejected(&self, live: &NodeId, refused: &NodeId) {
-        count(&self.duplicates_rejected);
-        tracing::warn!(target: target::CONFLICT, %live, rejected = %refused, "duplicate node rejected");
-        self.remember(true, "duplicate node rejected", refused, &format_args!("{live} is alive"));
+    pub(crate) fn duplicate_rejected(&self, live: &NodeId, rejected: &NodeId) {
+        count(&self.duplicate_nodes_rejected);
+        tracing::warn!(target: target::CONFLICT, %live, %rejected, "duplicate node rejected");
+        self.remember(true, "duplicate node rejected", rejected, &format_args!("{live} is alive"));
     }
 
     /// Metadata belongs to the application and is not logged.
-    pub(crate) fn member(&self, event: &MemberChange) {
+    pub(crate) fn member_changed(&self, event: &MemberChange) {
         use MemberChange as Event;
-        let (what, member): (&str, &NodeId) = match event {
+        let (change, member): (&str, &NodeId) = match event {
             Event::Died { member, by } => {
                 tracing::warn!(target: target::MEMBERSHIP, member = %member.id, "member declared dead");
                 return self.remember(true, "member declared dead", &member.id, &format_args!("by {by}"));
@@ -382,8 +382,8 @@ impl EventLog {
             Event::Updated(member) => ("updated", &member.id),
             Event::Forgotten(member) => ("forgotten", member),
         };
-        tracing::debug!(target: target::MEMBERSHIP, %member, change = what, "member changed");
-        self.remember(false, "member changed", member, &what);
+        tracing::debug!(target: target::MEMBERSHIP, %member, change, "member changed");
+        self.remember(false, "member changed", member, &change);
     }
 
     // Messages and calls.
@@ -398,25 +398,25 @@ impl EventLog {
         reason: DecodeFailure,
     ) {
         count(&self.undecodable_messages);
-        if gated!(self.messages, target: target::MESSAGE, mailbox, %from, tag, version, ?reason, "undecodable message")
+        if warn_limited!(self.messages, target: target::MESSAGE, mailbox, %from, tag, version, ?reason, "undecodable message")
         {
             self.remember(true, "undecodable message", from, &format_args!("{tag} version {version}: {reason:?}"));
         }
     }
 
     pub(crate) fn publication_undecodable(&self, from: &NodeId, topic: &str, reason: &str) {
-        count(&self.publications_undecodable);
+        count(&self.undecodable_publications);
         tracing::debug!(target: target::MESSAGE, topic, %from, reason, "undecodable publication");
     }
 
     pub(crate) fn call_rejected(&self, caller: &NodeId, method: &str, status: CallStatus) {
-        if gated!(self.calls, target: target::CALL, %caller, method, ?status, "call rejected") {
+        if warn_limited!(self.calls, target: target::CALL, %caller, method, ?status, "call rejected") {
             self.remember(true, "call rejected", caller, &format_args!("{method}: {status:?}"));
         }
     }
 
     pub(crate) fn cast_failed(&self, caller: &NodeId, method: Option<&str>, status: CallStatus) {
-        if gated!(self.casts, target: target::CALL, %caller, method, ?status, "cast failed") {
+        if warn_limited!(self.casts, target: target::CALL, %caller, method, ?status, "cast failed") {
             self.remember(true, "cast failed", caller, &format_args!("{}: {status:?}", method.unwrap_or_default()));
         }
     }
@@ -424,7 +424,7 @@ impl EventLog {
     /// The span contains the method. The panic message may quote the request, so it is left to the panic hook of the
     /// process.
     pub(crate) fn handler_panicked(&self) {
-        count(&self.handlers_panicked);
+        count(&self.handler_panics);
         tracing::warn!(target: target::CALL, "handler panicked");
     }
 
@@ -432,24 +432,24 @@ impl EventLog {
 
     /// The panic message may quote the message, so it is left to the actor's owner and the panic hook of the process.
     pub(crate) fn actor_panicked(&self, actor: &MailboxId) {
-        count(&self.actors_panicked);
+        count(&self.actor_panics);
         tracing::warn!(target: target::ACTOR, %actor, "actor panicked");
         self.remember(true, "actor panicked", actor, &"");
     }
 
-    pub(crate) fn actor_restarts(&self, actor: &MailboxId, pause: Duration) {
-        count(&self.actors_restarted);
-        tracing::warn!(target: target::ACTOR, %actor, delay = ?pause, "actor restarting");
-        self.remember(true, "actor restarting", actor, &format_args!("after {pause:?}"));
+    pub(crate) fn actor_restarting(&self, actor: &MailboxId, delay: Duration) {
+        count(&self.actor_restarts);
+        tracing::warn!(target: target::ACTOR, %actor, ?delay, "actor restarting");
+        self.remember(true, "actor restarting", actor, &format_args!("after {delay:?}"));
     }
 
     /// The reason belongs to the application and is not logged.
-    pub(crate) fn actor_ended(&self, actor: &MailboxId, how: &str, is_clean: bool) {
+    pub(crate) fn actor_ended(&self, actor: &MailboxId, exit: &str, is_clean: bool) {
         if is_clean {
-            tracing::debug!(target: target::ACTOR, %actor, exit = how, "actor stopped");
+            tracing::debug!(target: target::ACTOR, %actor, exit, "actor stopped");
         } else {
-            tracing::warn!(target: target::ACTOR, %actor, exit = how, "actor stopped");
-            self.remember(true, "actor stopped", actor, &how);
+            tracing::warn!(target: target::ACTOR, %actor, exit, "actor stopped");
+            self.remember(true, "actor stopped", actor, &exit);
         }
     }
 
@@ -470,9 +470,9 @@ impl EventLog {
         self.remember(false, "trust changed", &"", &change);
     }
 
-    /// Logs that a send is blocked, the first one of its session, or that none is blocked any more.
-    pub(crate) fn busy(peer: &NodeId, is_busy: bool) {
-        if is_busy {
+    /// Logs that the first send of a session is blocked, or that no send is blocked any more.
+    pub(crate) fn peer_blocked(peer: &NodeId, is_blocked: bool) {
+        if is_blocked {
             tracing::debug!(target: target::CONNECTION, %peer, "peer blocked");
         } else {
             tracing::debug!(target: target::CONNECTION, %peer, "peer unblocked");
@@ -507,13 +507,13 @@ mod tests {
     /// A flood of events causes at most one warning per second.
     #[tokio::test(start_paused = true)]
     async fn warnings_are_limited_to_one_per_second() {
-        let gate = RateLimit::default();
-        assert!(gate.is_open());
-        assert!((0..1000).all(|_| !gate.is_open()));
-        tokio::time::advance(WARN_EVERY - Duration::from_millis(1)).await;
-        assert!(!gate.is_open());
+        let limit = RateLimit::default();
+        assert!(limit.try_acquire());
+        assert!((0..1000).all(|_| !limit.try_acquire()));
+        tokio::time::advance(WARN_INTERVAL - Duration::from_millis(1)).await;
+        assert!(!limit.try_acquire());
         tokio::time::advance(Duration::from_millis(1)).await;
-        assert!(gate.is_open() && !gate.is_open());
+        assert!(limit.try_acquire() && !limit.try_acquire());
     }
 
     /// The oldest events are dropped, and numbers continue.

@@ -201,7 +201,7 @@ impl Shared {
 
     /// Returns the owner of a name, as far as this node knows.
     pub(crate) fn owner_of(&self, scope: &str, name: &str) -> Option<MailboxId> {
-        let owner = self.names.table(scope)?.look(name, |named| named.mailbox_id.clone())?;
+        let owner = self.names.table(scope)?.with_owner(name, |named| named.mailbox_id.clone())?;
         (!self.is_known_closed(&owner)).then_some(owner)
     }
 

@@ -32,10 +32,10 @@ const MAGIC: &[u8; 8] = b"distvote";
 /// The only format that is written and read.
 const FORMAT: u16 = 1;
 
-const DIGEST: usize = 32;
+const DIGEST_SIZE: usize = 32;
 
 /// Maximum size of a file, more than twice that of the largest vote.
-const MAX_FILE: u64 = 64 * 1024;
+const MAX_FILE_SIZE: u64 = 64 * 1024;
 
 /// Directory with the votes of one node, locked while this value exists.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub(crate) struct VoteDir {
     path: PathBuf,
     cluster: ClusterName,
     node: NodeName,
-    _locked: File,
+    _lock: File,
 }
 
 fn invalid(path: &Path, reason: impl Display) -> ElectionError {
@@ -60,13 +60,14 @@ impl VoteDir {
         let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&lock);
         let file = opened.map_err(|error| invalid(&lock, error))?;
         match file.try_lock() {
-            Ok(()) => Ok(Self { path: path.to_owned(), cluster, node, _locked: file }),
+            Ok(()) => Ok(Self { path: path.to_owned(), cluster, node, _lock: file }),
             Err(TryLockError::WouldBlock) => Err(ElectionError::VoteDirInUse(path.to_owned())),
             Err(TryLockError::Error(error)) => Err(invalid(&lock, error)),
         }
     }
 
-    /// Encoded, because the name of an election may contain characters that are not allowed in file names.
+    /// Returns the path of an election's vote. The name is hashed, because it may contain characters that are not
+    /// allowed in file names.
     fn file(&self, election: &str) -> PathBuf {
         let digest = Sha256::digest(election);
         self.path.join(format!("{}.vote", BASE32_NOPAD.encode(&digest[..20]).to_ascii_lowercase()))
@@ -80,7 +81,7 @@ impl VoteDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(invalid(&path, error)),
         };
-        if size > MAX_FILE {
+        if size > MAX_FILE_SIZE {
             return Err(invalid(&path, NOT_A_VOTE));
         }
         let bytes = fs::read(&path).map_err(|error| invalid(&path, error))?;
@@ -90,13 +91,13 @@ impl VoteDir {
     /// Replaces the vote. Once this returns, the vote survives a crash of the machine. Blocks.
     pub(crate) fn store(&self, election: &str, vote: &Vote) -> Result<(), ElectionError> {
         let (path, bytes) = (self.file(election), self.encode(election, vote));
-        let beside = path.with_extension("new");
-        let written = File::create(&beside).and_then(|mut file| {
+        let temporary = path.with_extension("new");
+        let written = File::create(&temporary).and_then(|mut file| {
             file.write_all(&bytes)?;
             file.sync_all()
         });
-        written.map_err(|error| invalid(&beside, error))?;
-        fs::rename(&beside, &path).map_err(|error| invalid(&path, error))?;
+        written.map_err(|error| invalid(&temporary, error))?;
+        fs::rename(&temporary, &path).map_err(|error| invalid(&path, error))?;
         self.flush().map_err(|error| invalid(&self.path, error))
     }
 
@@ -142,15 +143,15 @@ impl VoteDir {
         let damaged = || invalid(path, DAMAGED);
         let Some(rest) = bytes.strip_prefix(MAGIC) else {
             // An incomplete file: empty, or only the beginning of a vote.
-            let is_cut = MAGIC.starts_with(bytes);
-            return Err(invalid(path, if is_cut { DAMAGED } else { NOT_A_VOTE }));
+            let is_truncated = MAGIC.starts_with(bytes);
+            return Err(invalid(path, if is_truncated { DAMAGED } else { NOT_A_VOTE }));
         };
         let (format, _) = rest.split_first_chunk().ok_or_else(damaged)?;
         let found = u16::from_be_bytes(*format);
         if found != FORMAT {
             return Err(invalid(path, format_args!("the vote has format {found}, expected {FORMAT}")));
         }
-        let (content, digest) = bytes.split_last_chunk::<DIGEST>().ok_or_else(damaged)?;
+        let (content, digest) = bytes.split_last_chunk::<DIGEST_SIZE>().ok_or_else(damaged)?;
         if Sha256::digest(content).as_slice() != digest {
             return Err(damaged());
         }
@@ -165,7 +166,7 @@ impl VoteDir {
     }
 }
 
-/// Names are shorter than 2^16 bytes.
+/// Appends a length and a text. Names are shorter than 2^16 bytes, so the length fits.
 fn put_text(out: &mut Vec<u8>, text: &str) {
     out.extend((text.len() as u16).to_be_bytes());
     out.extend(text.as_bytes());

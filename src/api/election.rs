@@ -283,7 +283,7 @@ impl Election {
             let campaign = Campaign::begin(&self);
             let number = campaign.number();
             let ended = |status: &ElectionStatus| match &status.leadership {
-                LeadershipStatus::Leads { campaign, token, .. } if *campaign == number => Some(Some(*token)),
+                LeadershipStatus::Leading { campaign, token, .. } if *campaign == number => Some(Some(*token)),
                 // The leadership was lost before this task was polled.
                 LeadershipStatus::Lost { campaign, .. } if *campaign == number => Some(None),
                 _ => status.closed.map(|_| None),

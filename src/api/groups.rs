@@ -82,7 +82,7 @@ impl Groups {
     /// # Errors
     /// Returns [`RegistryError::NotInScope`] if this node does not belong to the scope.
     pub fn in_scope(&self, scope: &str) -> Result<Self, RegistryError> {
-        if !self.shared.takes_part(scope) {
+        if !self.shared.is_in_scope(scope) {
             return Err(RegistryError::NotInScope(scope.to_owned()));
         }
         Ok(Self { shared: self.shared.clone(), scope: scope.into() })

@@ -113,7 +113,7 @@ impl Membership {
     ///
     /// Use this for a service that must not start alone. The number of live members may drop again at any time.
     pub fn wait_for_alive(&self, count: usize) -> Operation<Option<Vec<NodeId>>> {
-        self.wait_for(move |members| members.live_if(count))
+        self.wait_for(move |members| members.live_if_at_least(count))
     }
 
     /// Waits until the known members satisfy a condition, and returns them. Returns `None` at the timeout, and once the

@@ -262,11 +262,11 @@ pub(crate) fn node_stats(shared: &Arc<Shared>) -> NodeStats {
         mailboxes: holding.open,
         unread_messages: holding.unread,
         calls: rpc::stats(shared),
-        events: shared.event_log.incidents(&shared.packets),
+        events: shared.event_log.stats(&shared.packets),
         admission,
         relay: RelayStats { punches_succeeded, punches_failed, ..lock(&shared.relay).stats() },
         membership,
-        registry: shared.names.complete(registry),
+        registry: shared.names.add_counters(registry),
         peers,
     }
 }

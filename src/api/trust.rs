@@ -86,7 +86,7 @@ impl Trust {
     pub fn accept(&self, cookie: &Cookie) -> impl Future<Output = Result<TrustUpdate, IdentityError>> + Send + 'static {
         let cookie = cookie.clone();
         self.change("another cookie is accepted", move |shared| async move {
-            let keys = shared.keys_of(&cookie).await?;
+            let keys = shared.derive_keys(&cookie).await?;
             shared.tls.accept(&keys)
         })
     }
@@ -108,7 +108,7 @@ impl Trust {
     ) -> impl Future<Output = Result<TrustUpdate, IdentityError>> + Send + 'static {
         let cookie = cookie.clone();
         self.change("another cookie is presented", move |shared| async move {
-            let keys = shared.keys_of(&cookie).await?;
+            let keys = shared.derive_keys(&cookie).await?;
             shared.tls.present(&keys)
         })
     }
@@ -122,7 +122,7 @@ impl Trust {
     pub fn forget(&self, cookie: &Cookie) -> impl Future<Output = Result<TrustUpdate, IdentityError>> + Send + 'static {
         let cookie = cookie.clone();
         self.change("a cookie is accepted no longer", move |shared| async move {
-            let keys = shared.keys_of(&cookie).await?;
+            let keys = shared.derive_keys(&cookie).await?;
             shared.tls.forget(&keys)
         })
     }
@@ -155,7 +155,7 @@ impl Trust {
     /// Returns the errors of [`reload`](Self::reload), and an error if the certificates did not come from files.
     pub fn reload_files(&self) -> impl Future<Output = Result<TrustUpdate, IdentityError>> + Send + 'static {
         self.change("certificates were read again", |shared| async move {
-            let pem = shared.pem_again().await?;
+            let pem = shared.reload_pem().await?;
             shared.tls.reload(&pem)
         })
     }

@@ -30,9 +30,9 @@ pub(crate) struct AdmissionControl {
 /// Incoming connection in its handshake.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Admitted {
-    place: HandshakeSlot,
+    slot: HandshakeSlot,
     from: IpAddr,
-    is_proven: bool,
+    is_validated: bool,
 }
 
 impl AdmissionControl {
@@ -56,7 +56,7 @@ impl AdmissionControl {
     }
 
     /// Updates the known addresses after a change of a member.
-    pub(crate) fn members_changed(&mut self, event: &MemberChange) {
+    pub(crate) fn on_member_change(&mut self, event: &MemberChange) {
         self.members = None;
         if let MemberChange::Forgotten(node) = event {
             self.addresses.remove(node.name());
@@ -74,16 +74,16 @@ impl AdmissionControl {
     }
 
     /// Releases the slot of a finished handshake.
-    pub(crate) fn over(&mut self, admitted: Admitted) {
-        self.admission.release(admitted.place);
+    pub(crate) fn release(&mut self, admitted: Admitted) {
+        self.admission.release(admitted.slot);
     }
 
     /// Records a failed handshake. Only rejected peers count as failed, not slow ones.
-    pub(crate) fn failed(&mut self, admitted: Admitted, failure: &SetupFailure) {
+    pub(crate) fn on_failure(&mut self, admitted: Admitted, failure: &SetupFailure) {
         if matches!(failure.error, ConnectError::Auth(_) | ConnectError::ProtocolViolation) {
             // A peer that completed the TLS handshake has received packets at its address.
-            let is_proven = admitted.is_proven || failure.code.is_some();
-            self.admission.record_failure(admitted.from, is_proven, now());
+            let is_validated = admitted.is_validated || failure.code.is_some();
+            self.admission.record_failure(admitted.from, is_validated, now());
         }
     }
 }
@@ -103,11 +103,11 @@ fn possible_addresses(members: Vec<Member>, seen: &mut BTreeMap<NodeName, IpAddr
 
 impl NodeTask {
     /// Handles an incoming connection.
-    pub(crate) fn arrived(&mut self, arrival: Incoming) {
+    pub(crate) fn on_incoming(&mut self, incoming: Incoming) {
         if self.leaving.has_started() {
-            return arrival.refuse();
+            return incoming.refuse();
         }
-        let (from, is_proven) = (arrival.address().ip(), arrival.is_address_validated());
+        let (from, is_validated) = (incoming.address().ip(), incoming.is_address_validated());
         let AdmissionControl { admission, addresses, members, .. } = &mut self.admission;
         let is_member = || {
             if is_relayed(from) {
@@ -117,23 +117,23 @@ impl NodeTask {
             let possible = members.get_or_insert_with(|| possible_addresses(self.shared.members.snapshot(), addresses));
             possible.contains(&from.to_canonical())
         };
-        let place = match admission.on_first_packet(from, is_proven, is_member, now()) {
-            AdmissionDecision::Admit(place) => place,
-            AdmissionDecision::Retry => return arrival.retry(),
+        let slot = match admission.on_first_packet(from, is_validated, is_member, now()) {
+            AdmissionDecision::Admit(slot) => slot,
+            AdmissionDecision::Retry => return incoming.retry(),
             AdmissionDecision::Reject => {
-                self.shared.event_log.connection_rejected(&arrival.address(), &"too many handshakes");
-                return arrival.refuse();
+                self.shared.event_log.connection_rejected(&incoming.address(), &"too many handshakes");
+                return incoming.refuse();
             }
             AdmissionDecision::Ignore => {
-                self.shared.event_log.connection_rejected(&arrival.address(), &"no room, or too many failures");
-                return arrival.ignore();
+                self.shared.event_log.connection_rejected(&incoming.address(), &"no room, or too many failures");
+                return incoming.ignore();
             }
         };
         let connection = self.node.next_connection_id();
-        let span = connection_span(connection, event_log::End::From(arrival.address()));
-        let task = tracing::Instrument::instrument(establish::accept(self.shared.clone(), connection, arrival), span);
+        let span = connection_span(connection, event_log::End::From(incoming.address()));
+        let task = tracing::Instrument::instrument(establish::accept(self.shared.clone(), connection, incoming), span);
         let task = self.tasks.spawn(task);
-        let admitted = Some(Admitted { place, from, is_proven });
+        let admitted = Some(Admitted { slot, from, is_validated });
         self.entries.insert(connection, ConnectionEntry { task: Some(task), admitted, ..ConnectionEntry::default() });
     }
 }
@@ -151,13 +151,13 @@ mod tests {
         let name = |n: usize| NodeName::parse(&format!("n{n}@h")).unwrap();
         for n in 0..1000 {
             admission.on_connected(&name(n), [10, 0, 0, 1].into());
-            admission.members_changed(&MemberChange::Forgotten(NodeId::new(name(n), 1)));
+            admission.on_member_change(&MemberChange::Forgotten(NodeId::new(name(n), 1)));
         }
         assert_eq!(admission.addresses.len(), 0);
         for n in 0..=config.membership.max_members {
             admission.on_connected(&name(n), [10, 0, 0, 1].into());
         }
         assert_eq!(admission.addresses.len(), config.membership.max_members);
-        assert!(admission.addresses.contains_key(&name(config.membership.max_members)), "the last one");
+        assert!(admission.addresses.contains_key(&name(config.membership.max_members)), "the newest address is kept");
     }
 }

@@ -26,7 +26,7 @@ use crate::wire::{CloseCode, Purpose};
 impl NodeTask {
     pub(super) fn on_connection_command(&mut self, command: ConnectionCommand) {
         match command {
-            ConnectionCommand::Incoming { arrival } => self.arrived(*arrival),
+            ConnectionCommand::Incoming { arrival } => self.on_incoming(*arrival),
             ConnectionCommand::DecideHello { connection, role, peer, decision } => {
                 self.decide_hello(connection, role, peer, decision);
             }
@@ -118,13 +118,13 @@ impl NodeTask {
             return established.connection.close(CloseCode::STALE_SESSION, b"");
         };
         if let Some(admitted) = entry.admitted.take() {
-            self.admission.over(admitted);
+            self.admission.release(admitted);
         }
         let path = membership_path(&established.connection);
-        let distrusted = self.shared.no_longer_trusts(&established);
+        let trust_error = self.shared.no_longer_trusts(&established);
         let is_outdated = established.connection.is_outdated(&self.shared.tls);
         entry.established = Some(established);
-        if let Some(error) = distrusted {
+        if let Some(error) = trust_error {
             return self.disconnect_untrusted(connection, &error);
         }
         self.node.handle(Input::Ready { connection, path }, now());
@@ -135,7 +135,7 @@ impl NodeTask {
 
     pub(super) fn setup_failed(&mut self, connection: ConnectionId, failure: SetupFailure) {
         if let Some(admitted) = self.entries.get(&connection).and_then(|entry| entry.admitted) {
-            self.admission.failed(admitted, &failure);
+            self.admission.on_failure(admitted, &failure);
         }
         let SetupFailure { error, code, live_generation } = failure;
         if let Some(entry) = self.entries.get_mut(&connection) {
@@ -149,7 +149,7 @@ impl NodeTask {
             && self.node.membership().members().nth(1).is_some()
         {
             let own = self.shared.id();
-            self.superseded(NodeId::new(own.name().clone(), live));
+            self.check_superseded(NodeId::new(own.name().clone(), live));
         }
     }
 
@@ -170,7 +170,7 @@ impl NodeTask {
         };
         let is_agreed = driver.is_some_and(|driver| driver.is_agreed());
         if driver.is_some_and(|driver| driver.is_drained()) {
-            self.drained(connection);
+            self.mark_drained(connection);
         }
         // If the peer closes the connection before all data was read, the session is broken, even if the close code
         // would keep it.
@@ -183,7 +183,7 @@ impl NodeTask {
 
     /// Marks the session as drained, after its connection has delivered all responses. This is unknown if the session
     /// has another connection.
-    pub(super) fn drained(&self, connection: ConnectionId) {
+    pub(super) fn mark_drained(&self, connection: ConnectionId) {
         let Some(session) = self.entries.get(&connection).and_then(|entry| entry.session) else { return };
         let connections = self.entries.values().filter(|entry| entry.session == Some(session));
         if let (1, Some(session)) = (connections.count(), self.sessions.get(&session)) {
@@ -193,7 +193,7 @@ impl NodeTask {
 
     pub(super) fn forget(&mut self, connection: ConnectionId) {
         if let Some(admitted) = self.entries.remove(&connection).and_then(|entry| entry.admitted) {
-            self.admission.over(admitted);
+            self.admission.release(admitted);
         }
     }
 
@@ -246,7 +246,7 @@ impl NodeTask {
         self.forget(connection);
     }
 
-    pub(super) fn check(
+    pub(super) fn check_generation(
         &mut self,
         check: LivenessCheckId,
         old: NodeId,
@@ -275,7 +275,7 @@ pub(super) fn idle(shared: &Shared, session: &Session, is_relayed: bool, relays:
     if is_relayed {
         Idle::Close(timeout)
     } else if session.is_hidden || relays.contains(session.peer.name()) {
-        // No member reports the end of a hidden node: only the connection shows it.
+        // Membership does not report the end of a hidden node, and relays must be able to reach this node.
         Idle::KeepAlive(ping_interval)
     } else if shared.flags.not_dialable {
         // Without traffic, a NAT may forget the connection.

@@ -44,7 +44,7 @@ struct RunningElection {
 }
 
 /// Datagram payload in bytes that fits every path.
-const PACKET: usize = 1100;
+const MAX_PACKET_SIZE: usize = 1100;
 
 /// Maximum number of peers whose latest dial is remembered.
 const MAX_DIALLED: usize = 1024;
@@ -58,7 +58,7 @@ impl Elections {
 }
 
 impl NodeTask {
-    pub(crate) fn elect(&mut self, command: ElectionCommand) {
+    pub(crate) fn on_election_command(&mut self, command: ElectionCommand) {
         let time = self.shared.leaders.clock.now();
         let name = match command {
             ElectionCommand::Open { state, machine } => {
@@ -112,21 +112,21 @@ impl NodeTask {
                 name
             }
         };
-        self.settle_election(&name);
-        self.send_elections();
+        self.drain_election(&name);
+        self.send_election_frames();
     }
 
     /// Handles the timeouts that are due.
-    pub(crate) fn elections_timeout(&mut self) {
+    pub(crate) fn handle_election_timeouts(&mut self) {
         let time = self.shared.leaders.clock.now();
-        self.each_election(|machine| {
+        self.for_each_election(|machine| {
             if machine.poll_timeout().is_some_and(|due| due <= time) {
                 machine.handle_timeout(time);
             }
         });
     }
 
-    pub(crate) fn election_packet(&mut self, from: &NodeId, packet: Bytes) {
+    pub(crate) fn on_election_packet(&mut self, from: &NodeId, packet: Bytes) {
         let Ok(frames) = elections(packet) else {
             tracing::debug!(target: target::ELECTION, peer = %from, "malformed election packet");
             return self.shared.leaders.count_rejected(0, 1);
@@ -142,9 +142,9 @@ impl NodeTask {
                 continue;
             };
             running.machine.handle(Input::Frame { from: from.clone(), frame }, time);
-            self.settle_election(&name);
+            self.drain_election(&name);
         }
-        self.send_elections();
+        self.send_election_frames();
     }
 
     /// Reports a dead or departed member. This is only a hint that shortens the wait for a new leader, and never counts
@@ -156,11 +156,11 @@ impl NodeTask {
             _ => return,
         };
         let (time, name) = (self.shared.leaders.clock.now(), gone.clone());
-        self.each_election(|machine| machine.handle(Input::MemberRemoved { name: name.clone() }, time));
+        self.for_each_election(|machine| machine.handle(Input::MemberRemoved { name: name.clone() }, time));
     }
 
-    pub(crate) fn renew_elections(&mut self, id: &NodeId) {
-        self.each_election(|machine| machine.set_own_id(id.clone()));
+    pub(crate) fn set_election_id(&mut self, id: &NodeId) {
+        self.for_each_election(|machine| machine.set_own_id(id.clone()));
     }
 
     /// Resigns all leaderships because the node leaves, so that the next leader need not wait.
@@ -170,22 +170,22 @@ impl NodeTask {
         for running in self.elections.running.values_mut() {
             running.campaign = None;
         }
-        self.each_election(|machine| machine.handle(Input::Resign, time));
+        self.for_each_election(|machine| machine.handle(Input::Resign, time));
     }
 
-    fn each_election(&mut self, mut act: impl FnMut(&mut Machine)) {
+    fn for_each_election(&mut self, mut apply: impl FnMut(&mut Machine)) {
         let names: Vec<_> = self.elections.running.keys().cloned().collect();
         for name in names {
             if let Some(running) = self.elections.running.get_mut(&name) {
-                act(&mut running.machine);
-                self.settle_election(&name);
+                apply(&mut running.machine);
+                self.drain_election(&name);
             }
         }
-        self.send_elections();
+        self.send_election_frames();
     }
 
     /// Processes the outputs of one election.
-    fn settle_election(&mut self, name: &Text) {
+    fn drain_election(&mut self, name: &Text) {
         loop {
             let Some(running) = self.elections.running.get_mut(name) else { return };
             // Set before the notification, because its receivers may read the lease.
@@ -204,7 +204,7 @@ impl NodeTask {
                 Output::SteppedDown { token, reason } => {
                     self.shared.event_log.leadership_lost(name, token, reason);
                     running.state.on_lost(reason);
-                    // Until the next campaign.
+                    // Do not stand again until the next campaign.
                     running.campaign = None;
                     running.machine.handle(Input::Resign, self.shared.leaders.clock.now());
                 }
@@ -215,7 +215,7 @@ impl NodeTask {
             }
         }
         let Some(running) = self.elections.running.get_mut(name) else { return };
-        running.state.count(running.machine.counters());
+        running.state.set_counters(running.machine.counters());
         if !running.is_writing
             && let Some(done) = running.closing.take()
         {
@@ -264,7 +264,7 @@ impl NodeTask {
 
     /// Sends pending messages. Messages to a peer without a connection are dropped and the peer is dialled; the next
     /// heartbeat makes up for them.
-    fn send_elections(&mut self) {
+    fn send_election_frames(&mut self) {
         let time = self.shared.leaders.clock.now();
         for (to, frames) in std::mem::take(&mut self.elections.outgoing) {
             let driver = self.shared.session(&to).and_then(|session| self.connection_of(&session));
@@ -274,25 +274,25 @@ impl NodeTask {
             };
             let mut frames = frames.into_iter().peekable();
             while frames.peek().is_some() {
-                let (mut packet, mut is_once) = (Vec::new(), false);
-                while let Some(frame) = frames.next_if(|_| packet.len() < PACKET / 2) {
-                    is_once |= matches!(frame.message, ElectionMessage::TimeoutNow | ElectionMessage::StepDown);
+                let (mut packet, mut is_reliable) = (Vec::new(), false);
+                while let Some(frame) = frames.next_if(|_| packet.len() < MAX_PACKET_SIZE / 2) {
+                    is_reliable |= matches!(frame.message, ElectionMessage::TimeoutNow | ElectionMessage::StepDown);
                     ServiceFrame::Election(frame).encode(&mut packet);
                 }
-                driver.send_election(packet.into(), is_once);
+                driver.send_election(packet.into(), is_reliable);
             }
         }
     }
 
     /// Dials a peer at most once per lease, because each request overrides the backoff of the connection.
     fn dial_for_elections(&mut self, peer: NodeName, time: Duration) {
-        let pause = self.shared.config.election.lease_duration;
+        let interval = self.shared.config.election.lease_duration;
         let dialled = &mut self.elections.dialled;
-        if self.leaving.has_started() || dialled.get(&peer).is_some_and(|at| time < *at + pause) {
+        if self.leaving.has_started() || dialled.get(&peer).is_some_and(|at| time < *at + interval) {
             return;
         }
         if dialled.len() >= MAX_DIALLED {
-            dialled.retain(|_, at| time < *at + pause);
+            dialled.retain(|_, at| time < *at + interval);
         }
         dialled.insert(peer.clone(), time);
         self.node.handle(node::Input::Connect { peer, urgent: true }, now());

@@ -19,13 +19,13 @@ use crate::views::sessions::SessionChange;
 use crate::wire::services::is_elections;
 
 /// Interval between the hints of a node that is not ready.
-const HINT_EVERY: Duration = Duration::from_secs(60);
+const HINT_INTERVAL: Duration = Duration::from_secs(60);
 
 impl NodeTask {
     pub(super) fn on_member_command(&mut self, command: MemberCommand) {
         match command {
             MemberCommand::NotSuperseded => {
-                self.is_contested = false;
+                self.is_checking_superseded = false;
                 self.node.handle(Input::NotSuperseded, now());
             }
             MemberCommand::SetMetadata { metadata } => self.node.handle(Input::SetMetadata { metadata }, now()),
@@ -34,10 +34,10 @@ impl NodeTask {
         }
     }
 
-    pub(super) fn handle_arrived(&mut self, arrived: IncomingPacket) {
-        let IncomingPacket { from, content, .. } = arrived;
+    pub(super) fn on_packet(&mut self, incoming: IncomingPacket) {
+        let IncomingPacket { from, content, .. } = incoming;
         match content {
-            Content::Packet { packet, .. } if is_elections(&packet) => self.election_packet(&from, packet),
+            Content::Packet { packet, .. } if is_elections(&packet) => self.on_election_packet(&from, packet),
             Content::Packet { transport, path, packet } => {
                 self.node.handle(Input::Packet { from, transport, path, packet }, now());
             }
@@ -61,7 +61,7 @@ impl NodeTask {
         let _ = done.send(has_room);
     }
 
-    pub(super) fn member_changed(&mut self, event: MemberChange) {
+    pub(super) fn on_member_change(&mut self, event: MemberChange) {
         match &event {
             MemberChange::Joined(member)
             | MemberChange::Superseded { member, .. }
@@ -71,19 +71,19 @@ impl NodeTask {
             }
             _ => {}
         }
-        self.shared.event_log.member(&event);
+        self.shared.event_log.member_changed(&event);
         self.notify_elections(&event);
-        self.admission.members_changed(&event);
+        self.admission.on_member_change(&event);
         self.shared.members.apply(event);
     }
 
     /// Handles a report that a newer generation of this node's name is alive. Checks whether it is, and stops this node
     /// if so.
-    pub(super) fn superseded(&mut self, by: NodeId) {
-        if self.is_contested {
+    pub(super) fn check_superseded(&mut self, by: NodeId) {
+        if self.is_checking_superseded {
             return;
         }
-        self.is_contested = true;
+        self.is_checking_superseded = true;
         let shared = self.shared.clone();
         self.tasks.spawn(async move {
             if !crate::connection::establish::is_superseded(shared.clone()).await {
@@ -92,7 +92,7 @@ impl NodeTask {
             }
             tracing::error!(target: target::NODE, %by, "superseded by a newer generation; node stops");
             shared.events.publish(SessionChange::Superseded(by));
-            let by = shared.stop_by();
+            let by = shared.shutdown_deadline();
             shared.drain(by).await;
             shared.command(Command::Stop { by });
         });
@@ -101,7 +101,7 @@ impl NodeTask {
 
 /// Logs a hint every minute while the node waits for other members.
 pub(super) async fn log_hints(shared: Arc<Shared>) {
-    while tokio::time::timeout(HINT_EVERY, shared.names.wait_ready()).await.is_err() && !shared.members.is_closed() {
+    while tokio::time::timeout(HINT_INTERVAL, shared.names.wait_ready()).await.is_err() && !shared.members.is_closed() {
         let live = shared.members.live_count();
         let hint = "check the addresses in `join` and `discover`; with Kubernetes and a readiness probe on `is_ready`, the \
                     headless service needs `publishNotReadyAddresses: true`";

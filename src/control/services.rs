@@ -28,7 +28,7 @@ use crate::wire::{CloseCode, NodeFlags};
 
 /// Configuration of names and groups.
 #[derive(Clone, Debug)]
-pub(crate) struct ServiceSetup {
+pub(crate) struct RegistryOptions {
     /// Scopes in addition to the default one.
     pub(crate) scopes: Vec<Text>,
     pub(crate) plan: BootstrapPlan,
@@ -39,7 +39,7 @@ pub(crate) struct ServiceSetup {
 }
 
 /// Creates the settings of the state machines from the configuration.
-pub(crate) fn setup(config: &Config, services: &ServiceSetup, flags: NodeFlags) -> ServicesSetup {
+pub(crate) fn setup(config: &Config, services: &RegistryOptions, flags: NodeFlags) -> ServicesSetup {
     ServicesSetup {
         scopes: services.scopes.clone(),
         plan: services.plan.clone(),
@@ -69,7 +69,7 @@ pub(crate) fn setup(config: &Config, services: &ServiceSetup, flags: NodeFlags) 
 
 impl Shared {
     /// Returns whether this node belongs to a scope. The default scope has an empty name.
-    pub(crate) fn takes_part(&self, scope: &str) -> bool {
+    pub(crate) fn is_in_scope(&self, scope: &str) -> bool {
         self.names.table(scope).is_some()
     }
 
@@ -130,7 +130,7 @@ impl NodeTask {
         self.node.handle(Input::Service(input), now());
     }
 
-    pub(crate) fn act_on_services(&mut self, output: Output) {
+    pub(crate) fn apply_service_output(&mut self, output: Output) {
         match output {
             Output::Send { to, frame } => self.send_service(&to, frame),
             Output::Dial { peer } => self.node.handle(Input::Connect { peer, urgent: true }, now()),
@@ -153,9 +153,9 @@ impl NodeTask {
             Output::Member { scope, group, mailbox_id, tag, count, cause } => {
                 self.shared.groups.apply(&scope, group, mailbox_id, tag, count, cause);
             }
-            Output::Ready => self.shared.names.ready(),
+            Output::Ready => self.shared.names.set_ready(),
             Output::Violation { peer } => {
-                self.shared.event_log.service_broken(&peer);
+                self.shared.event_log.service_violation(&peer);
                 self.node.handle(Input::Disconnect { peer: peer.name().clone() }, now());
             }
         }
@@ -171,11 +171,13 @@ impl NodeTask {
             }
             registry::Event::NameChanged { scope, name, owner, reason } => names.apply(&scope, name, owner, reason),
             registry::Event::Lost { scope, name, serial, winner } => {
-                if names.lost(&scope, &name, serial, winner) {
+                if names.on_name_lost(&scope, &name, serial, winner) {
                     self.shared.shut_mailbox(serial);
                 }
             }
-            registry::Event::RegistrationEnded { scope, name, serial } => names.over(&scope, &name, serial),
+            registry::Event::RegistrationEnded { scope, name, serial } => {
+                names.on_registration_ended(&scope, &name, serial)
+            }
             registry::Event::Conflict { id, conflict } => self.run_resolver(id, conflict),
         }
     }
@@ -195,7 +197,7 @@ impl NodeTask {
         match self.connection_of(&session) {
             Some(driver) => driver.close(CloseCode::TOO_SLOW),
             None => {
-                self.shared.event_log.disconnects(to, DisconnectCause::Slow);
+                self.shared.event_log.forced_disconnect(to, DisconnectCause::Slow);
                 self.node.handle(Input::Disconnect { peer: to.name().clone() }, now());
             }
         }

@@ -105,11 +105,11 @@ impl NodeTask {
 
     pub(super) fn disconnect(&mut self, peer: NodeName) {
         if self.shared.session(&peer).is_some_and(|session| !session.is_closing()) {
-            self.shared.event_log.disconnects(&peer, DisconnectCause::User);
+            self.shared.event_log.forced_disconnect(&peer, DisconnectCause::User);
         }
         self.node.handle(Input::Disconnect { peer: peer.clone() }, now());
         self.drain_outputs();
-        self.answer_waiting(&peer, &Err(ConnectError::ConnectionLost));
+        self.complete_connects(&peer, &Err(ConnectError::ConnectionLost));
     }
 
     pub(super) fn ping(&self, peer: &NodeName, done: oneshot::Sender<Option<oneshot::Receiver<()>>>) {
@@ -129,14 +129,14 @@ impl NodeTask {
             }
             Output::NotDialable { peer } => {
                 let error = ConnectError::OutboundOnly(peer.clone());
-                self.answer_waiting(&peer, &Err(error));
+                self.complete_connects(&peer, &Err(error));
             }
             Output::DialFailed { connection, peer } => {
                 let entry = self.entries.get(&connection);
                 let error = entry.and_then(|entry| entry.error.clone()).unwrap_or(ConnectError::ConnectionLost);
-                let began = entry.and_then(|entry| entry.dialled);
+                let started = entry.and_then(|entry| entry.dialled);
                 self.shared.event_log.dial_failed(&peer, &error);
-                self.dial_failed(&peer, began, error);
+                self.dial_failed(&peer, started, error);
             }
             Output::Accept { connection, session, counters } => self.accept_hello(connection, session, counters),
             Output::Reject { connection, rejection } => {
@@ -154,7 +154,9 @@ impl NodeTask {
             Output::Close { connection, code } => self.close(connection, code),
             Output::SessionEnded { session, peer, reason } => self.session_ended(session, &peer, reason),
             Output::SessionIdle { session, peer } => self.session_idle(session, peer),
-            Output::Check { check, old, connection, counters } => self.check(check, old, connection, counters),
+            Output::Check { check, old, connection, counters } => {
+                self.check_generation(check, old, connection, counters)
+            }
             Output::DuplicateRejected { live, rejected } => {
                 self.shared.event_log.duplicate_rejected(&live, &rejected);
                 self.shared.events.publish(SessionChange::DuplicateRejected { live, rejected });
@@ -166,9 +168,9 @@ impl NodeTask {
         self.shared.event_log.session_up(&peer.id, peer.purpose == Purpose::Hidden);
         let name = peer.id.name().clone();
         self.shared.remember_addresses(&name, &peer.addresses);
-        let made = self.shared.new_session(session, peer);
-        self.sessions.insert(session, made.clone());
-        self.shared.sessions.insert(made);
+        let new_session = self.shared.new_session(session, peer);
+        self.sessions.insert(session, new_session.clone());
+        self.shared.sessions.insert(new_session);
         self.shared.events.publish(SessionChange::Up(peer.id.clone()));
     }
 
@@ -183,20 +185,21 @@ impl NodeTask {
         }
         self.path_changed(&name, &driver.connection);
         if !session.is_closing() {
-            self.answer_waiting(&name, &Ok(session));
+            self.complete_connects(&name, &Ok(session));
         }
     }
 
     pub(super) fn session_ended(&mut self, session: SessionId, peer: &NodeId, reason: DisconnectReason) {
         let Some(ended) = self.sessions.remove(&session) else { return };
-        // A connection that reached a limit itself was closed with another code.
-        let is_closed_for_it = |entry: &ConnectionEntry| {
+        // Only an eviction is logged here. A connection that exceeded a limit has another close code, and logs it
+        // itself.
+        let is_evicted = |entry: &ConnectionEntry| {
             let driver = entry.driver.as_ref();
             driver.is_some_and(|driver| driver.closed_with() == Some(CloseCode::STALE_SESSION))
         };
         let mut connections = self.entries.values().filter(|entry| entry.session == Some(session));
-        if reason == DisconnectReason::LimitReached && connections.all(is_closed_for_it) {
-            self.shared.event_log.disconnects(peer, DisconnectCause::Room);
+        if reason == DisconnectReason::LimitReached && connections.all(is_evicted) {
+            self.shared.event_log.forced_disconnect(peer, DisconnectCause::Evicted);
         }
         self.shared.event_log.session_ended(peer, ended.is_hidden, reason);
         self.path_lost(peer.name());
@@ -216,7 +219,7 @@ impl NodeTask {
         let Some(session) = self.sessions.get(&session) else { return };
         let gap = session.gap();
         if gap == Gap::Stays {
-            self.shared.event_log.disconnects(&peer, DisconnectCause::Gap);
+            self.shared.event_log.forced_disconnect(&peer, DisconnectCause::Gap);
             return self.node.handle(Input::Disconnect { peer }, now());
         }
         if gap == Gap::New || session.is_pending() || self.connecting.contains(&peer) {
@@ -226,7 +229,7 @@ impl NodeTask {
         }
     }
 
-    pub(super) fn answer_waiting(&mut self, peer: &NodeName, outcome: &Result<Arc<Session>, ConnectError>) {
+    pub(super) fn complete_connects(&mut self, peer: &NodeName, outcome: &Result<Arc<Session>, ConnectError>) {
         for waiter in self.connecting.take(peer) {
             let _ = waiter.done.send(outcome.clone());
         }
@@ -234,8 +237,8 @@ impl NodeTask {
 
     /// Handles a failed dial. Callers that waited since before its start receive the error. For later callers, the node
     /// dials again, because the reason may no longer apply: membership repeatedly dials unreachable members.
-    pub(super) fn dial_failed(&mut self, peer: &NodeName, began: Option<Instant>, error: ConnectError) {
-        let is_later = |waiter: &PendingConnect| began.is_some_and(|began| waiter.since > began);
+    pub(super) fn dial_failed(&mut self, peer: &NodeName, started: Option<Instant>, error: ConnectError) {
+        let is_later = |waiter: &PendingConnect| started.is_some_and(|started| waiter.since > started);
         let (later, earlier): (Vec<_>, Vec<_>) = self.connecting.take(peer).into_iter().partition(is_later);
         for waiter in earlier {
             let _ = waiter.done.send(Err(error.clone()));

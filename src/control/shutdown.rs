@@ -69,7 +69,7 @@ impl LeaveProgress {
 }
 
 /// Minimum time for connections to write accepted messages, even if the handlers used all of the time.
-const LAST_WRITES: Duration = Duration::from_secs(1);
+const MIN_FLUSH_TIME: Duration = Duration::from_secs(1);
 
 impl Shared {
     /// Rejects new work and waits for running handlers until the deadline. Returns the number that still run.
@@ -103,20 +103,20 @@ impl Shared {
     /// Runs the whole shutdown, with a deadline for handlers and unwritten messages. If this future is dropped, the
     /// shutdown continues without waiting for handlers.
     pub(crate) async fn shut_down(self: &Arc<Self>, deadline: Instant) {
-        struct StopNow<'a>(&'a Shared, Instant);
-        impl Drop for StopNow<'_> {
+        struct StopOnDrop<'a>(&'a Shared, Instant);
+        impl Drop for StopOnDrop<'_> {
             fn drop(&mut self) {
                 self.0.command(Command::Stop { by: self.1 });
             }
         }
-        let stop = StopNow(self, deadline);
+        let stop = StopOnDrop(self, deadline);
         self.drain(deadline).await;
         drop(stop);
         self.stopped().await;
     }
 
     /// Returns the deadline of a shutdown that begins now.
-    pub(crate) fn stop_by(&self) -> Instant {
+    pub(crate) fn shutdown_deadline(&self) -> Instant {
         now() + self.config.shutdown_timeout
     }
 }
@@ -125,7 +125,7 @@ impl NodeTask {
     /// Leaves the cluster, and notifies the caller afterwards.
     pub(super) fn leave(&mut self, done: oneshot::Sender<()>) {
         self.leaving.waiting.push(done);
-        if self.leaving.is_announced() { self.leave_sent() } else { self.send_leave() }
+        if self.leaving.is_announced() { self.on_leave_sent() } else { self.send_leave() }
     }
 
     /// Notifies the other members that this node leaves, unless this was done before.
@@ -139,7 +139,7 @@ impl NodeTask {
     }
 
     /// Starts the graceful close of all connections, which still write their queued data.
-    pub(super) fn leave_sent(&mut self) {
+    pub(super) fn on_leave_sent(&mut self) {
         if !self.leaving.is_announced() {
             self.leaving.state = LeaveState::Notified;
             self.node.handle(node::Input::Shutdown, now());
@@ -157,6 +157,6 @@ impl NodeTask {
 
     /// Returns the time at which connections with unwritten data are closed.
     pub(crate) fn connections_deadline(by: Instant) -> Instant {
-        by.max(now() + LAST_WRITES)
+        by.max(now() + MIN_FLUSH_TIME)
     }
 }

@@ -14,7 +14,7 @@ use super::NodeTask;
 use super::admission::AdmissionControl;
 use super::elections::Elections;
 use super::relay::RelayConnections;
-use super::services::ServiceSetup;
+use super::services::RegistryOptions;
 use super::sessions::PendingConnects;
 use super::shutdown::LeaveProgress;
 use super::trust::TrustState;
@@ -61,7 +61,7 @@ pub(crate) struct NodeParts {
     pub(crate) flags: NodeFlags,
     pub(crate) purpose: Purpose,
     pub(crate) seed: u64,
-    pub(crate) services: ServiceSetup,
+    pub(crate) services: RegistryOptions,
     pub(crate) clock: Clock,
     pub(crate) votes: Option<VoteDir>,
 }
@@ -156,7 +156,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         node: node::Node::new(setup, now()),
         elections: Elections::default(),
         leaving: LeaveProgress::default(),
-        is_contested: false,
+        is_checking_superseded: false,
         entries: HashMap::new(),
         sessions: HashMap::new(),
         connecting: PendingConnects::default(),

@@ -33,7 +33,7 @@ const CHECKS_PER_BATCH: usize = 8;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Remaining validity of the certificate at which warnings are logged, once each.
-const WARNINGS: [Duration; 4] =
+const EXPIRY_WARNINGS: [Duration; 4] =
     [Duration::from_secs(14 * DAY), Duration::from_secs(3 * DAY), Duration::from_secs(DAY), Duration::ZERO];
 
 const DAY: u64 = 24 * 60 * 60;
@@ -70,18 +70,18 @@ pub(super) struct TrustState {
     /// Connections in their handshake for which these callers also wait, because their credentials were chosen earlier.
     handshakes: BTreeSet<ConnectionId>,
     /// Credentials of this node at the last check of the connections.
-    presented: Arc<Credentials>,
+    credentials: Arc<Credentials>,
 }
 
 impl TrustState {
     pub(super) fn new(tls: &Tls) -> Self {
-        Self { waiting: Vec::new(), handshakes: BTreeSet::new(), presented: tls.current() }
+        Self { waiting: Vec::new(), handshakes: BTreeSet::new(), credentials: tls.current() }
     }
 }
 
 impl Shared {
     /// Derives the keys of a cookie.
-    pub(crate) async fn keys_of(&self, cookie: &Cookie) -> Result<ClusterKeys, IdentityError> {
+    pub(crate) async fn derive_keys(&self, cookie: &Cookie) -> Result<ClusterKeys, IdentityError> {
         if self.is_closing() {
             return Err(IdentityError::Shutdown);
         }
@@ -93,7 +93,7 @@ impl Shared {
     }
 
     /// Reloads the node's certificates from their source.
-    pub(crate) async fn pem_again(&self) -> Result<Pem, IdentityError> {
+    pub(crate) async fn reload_pem(&self) -> Result<Pem, IdentityError> {
         if self.is_closing() {
             return Err(IdentityError::Shutdown);
         }
@@ -103,11 +103,11 @@ impl Shared {
 
     /// Checks all connections again and waits for the result.
     pub(crate) async fn trust_changed(&self) -> TrustUpdate {
-        let (replaced, all) = oneshot::channel();
+        let (replaced, all_replaced) = oneshot::channel();
         let recheck =
             |disconnected| TrustCommand::Recheck { disconnected: Some(disconnected), replaced: Some(replaced) };
         let disconnected = self.query(recheck).await.unwrap_or_default();
-        let _ = self.in_runtime(|| timeout(self.config.connect_timeout, all)).await;
+        let _ = self.in_runtime(|| timeout(self.config.connect_timeout, all_replaced)).await;
         let outdated = self.query(|done| TrustCommand::Outdated { done }).await;
         TrustUpdate { disconnected, outdated: outdated.unwrap_or_default() }
     }
@@ -138,12 +138,12 @@ impl NodeTask {
         replaced: Option<oneshot::Sender<()>>,
     ) {
         self.trust.waiting.extend(replaced);
-        let present = self.shared.tls.current();
-        if !self.trust.presented.presents_as(&present) {
+        let current = self.shared.tls.current();
+        if !self.trust.credentials.presents_as(&current) {
             // The peer may already use these connections, which were opened with the former certificate or cookie.
-            let coming_up = self.entries.iter().filter(|(_, entry)| entry.is_coming_up());
-            self.trust.handshakes.extend(coming_up.map(|(id, _)| *id));
-            self.trust.presented = present;
+            let handshaking = self.entries.iter().filter(|(_, entry)| entry.is_handshaking());
+            self.trust.handshakes.extend(handshaking.map(|(id, _)| *id));
+            self.trust.credentials = current;
         }
         let mut checks = Vec::new();
         let mut outdated = Vec::new();
@@ -183,7 +183,7 @@ impl NodeTask {
             .collect();
         let mut closed = BTreeSet::new();
         for node in unconnected {
-            self.shared.event_log.log_untrusted_disconnect(&node, &AuthError::NotAllowed);
+            self.shared.event_log.untrusted_disconnect(&node, &AuthError::NotAllowed);
             closed.insert(node.name().clone());
             self.node.handle(Input::PeerNoLongerTrusted { node }, now());
         }
@@ -192,19 +192,19 @@ impl NodeTask {
                 self.node.handle(Input::Outdated { connection }, now());
             }
         }
-        let sweep = sweep(self.shared.clone(), checks, closed, disconnected);
-        self.tasks.spawn(sweep);
+        let task = check_connections(self.shared.clone(), checks, closed, disconnected);
+        self.tasks.spawn(task);
     }
 
     /// Disconnects a peer that is no longer trusted.
     pub(crate) fn disconnect_untrusted(&mut self, connection: ConnectionId, error: &AuthError) {
         if let Some((relay, peer)) = self.relays.get(connection) {
-            self.shared.event_log.log_untrusted_disconnect(peer, error);
+            self.shared.event_log.untrusted_disconnect(peer, error);
             return relay.close(CloseCode::TRUST_CHANGED, b"");
         }
         let established = self.entries.get(&connection).and_then(|entry| self.established(entry));
         let Some((_, peer)) = established else { return };
-        self.shared.event_log.log_untrusted_disconnect(peer, error);
+        self.shared.event_log.untrusted_disconnect(peer, error);
         self.close(connection, CloseCode::TRUST_CHANGED);
     }
 
@@ -233,7 +233,7 @@ impl NodeTask {
         }
         self.trust
             .handshakes
-            .retain(|connection| self.entries.get(connection).is_some_and(ConnectionEntry::is_coming_up));
+            .retain(|connection| self.entries.get(connection).is_some_and(ConnectionEntry::is_handshaking));
         if self.trust.handshakes.is_empty() && self.outdated_peers().is_empty() {
             for waiting in self.trust.waiting.drain(..) {
                 let _ = waiting.send(());
@@ -252,7 +252,7 @@ struct ConnectionCheck {
 }
 
 /// Checks connections outside the node task, and reports peers that are no longer trusted.
-async fn sweep(
+async fn check_connections(
     shared: Arc<Shared>,
     connections: Vec<ConnectionCheck>,
     mut closed: BTreeSet<NodeName>,
@@ -260,41 +260,41 @@ async fn sweep(
 ) {
     let mut trusted = BTreeSet::new();
     let mut stopping = Vec::new();
-    for (n, checked) in connections.into_iter().enumerate() {
+    for (n, check) in connections.into_iter().enumerate() {
         if n % CHECKS_PER_BATCH == CHECKS_PER_BATCH - 1 {
             tokio::task::yield_now().await;
         }
-        let Err(error) = checked.connection.recheck(&shared.tls, &shared.cluster, &checked.peer) else {
-            trusted.insert(checked.session);
+        let Err(error) = check.connection.recheck(&shared.tls, &shared.cluster, &check.peer) else {
+            trusted.insert(check.session);
             continue;
         };
-        if checked.is_stopping {
-            stopping.push((checked, error));
+        if check.is_stopping {
+            stopping.push((check, error));
             continue;
         }
-        closed.insert(checked.peer);
-        shared.command(TrustCommand::Untrusted { connection: checked.id, error });
+        closed.insert(check.peer);
+        shared.command(TrustCommand::Untrusted { connection: check.id, error });
     }
     // A connection that was replaced may finish its pending writes, within a time limit.
-    let (taken_over, alone): (Vec<_>, Vec<_>) =
-        stopping.into_iter().partition(|(checked, _)| trusted.contains(&checked.session));
-    for (checked, error) in alone {
-        closed.insert(checked.peer);
-        shared.command(TrustCommand::Untrusted { connection: checked.id, error });
+    let (replaced, unreplaced): (Vec<_>, Vec<_>) =
+        stopping.into_iter().partition(|(check, _)| trusted.contains(&check.session));
+    for (check, error) in unreplaced {
+        closed.insert(check.peer);
+        shared.command(TrustCommand::Untrusted { connection: check.id, error });
     }
     if let Some(disconnected) = disconnected {
         let _ = disconnected.send(closed.into_iter().collect());
     }
     let deadline = tokio::time::Instant::now() + CLOSE_TIMEOUT;
-    for (checked, error) in taken_over {
-        if tokio::time::timeout_at(deadline, checked.connection.closed()).await.is_err() {
-            shared.command(TrustCommand::Untrusted { connection: checked.id, error });
+    for (check, error) in replaced {
+        if tokio::time::timeout_at(deadline, check.connection.closed()).await.is_err() {
+            shared.command(TrustCommand::Untrusted { connection: check.id, error });
         }
     }
 }
 
 /// Checks the connections periodically, because certificates expire.
-pub(crate) async fn watch(shared: Arc<Shared>) {
+pub(crate) async fn recheck_periodically(shared: Arc<Shared>) {
     let mut warned = 0;
     loop {
         warned = warn_of_expiry(&shared.tls, warned);
@@ -320,7 +320,7 @@ fn warn_of_expiry(tls: &Tls, warned: usize) -> usize {
 
 /// Returns the number of warnings that are due for a remaining validity.
 fn warnings_due(left: Duration) -> usize {
-    WARNINGS.iter().filter(|before| left <= **before).count()
+    EXPIRY_WARNINGS.iter().filter(|before| left <= **before).count()
 }
 
 /// Returns whether the certificate expires soon enough for a warning.

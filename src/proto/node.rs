@@ -163,7 +163,7 @@ pub(crate) enum Output {
         by: NodeId,
     },
     /// The generation of this node has been raised.
-    Renewed {
+    GenerationRaised {
         id: NodeId,
     },
     LeaveSent,
@@ -278,7 +278,7 @@ impl Node {
     }
 
     /// Returns the peers whose [`Input::PeerActivity`] is required before [`Node::handle_timeout`].
-    pub(crate) fn judged(&self, now: Instant) -> Vec<NodeId> {
+    pub(crate) fn probes_about_to_fail(&self, now: Instant) -> Vec<NodeId> {
         self.membership.probes_about_to_fail(now)
     }
 
@@ -545,7 +545,7 @@ impl Node {
             }
             membership::Output::Publication { from, topic, body } => Output::Publication { from, topic, body },
             membership::Output::Superseded { by } => Output::Superseded { by },
-            membership::Output::GenerationRaised { id } => Output::Renewed { id },
+            membership::Output::GenerationRaised { id } => Output::GenerationRaised { id },
             membership::Output::LeaveSent => Output::LeaveSent,
             membership::Output::RelaysChanged => Output::RelaysChanged,
         };

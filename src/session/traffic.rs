@@ -220,7 +220,7 @@ impl BlockedMeter {
         state.episodes += u64::from(is_news);
         drop(state);
         if is_news {
-            EventLog::busy(&self.peer, true);
+            EventLog::peer_blocked(&self.peer, true);
         }
         BlockedGuard(self.clone())
     }
@@ -241,7 +241,7 @@ impl Drop for BlockedGuard {
         let is_news = state.waiting == 0;
         drop(state);
         if is_news {
-            EventLog::busy(&self.0.peer, false);
+            EventLog::peer_blocked(&self.0.peer, false);
         }
     }
 }

@@ -134,7 +134,7 @@ impl Shared {
     ) -> Option<FencingToken> {
         let (campaign, token) = election.end(reason, to.clone())?;
         let mut status = election.status.subscribe();
-        let is_over = |status: &ElectionStatus| !matches!(status.leadership, LeadershipStatus::Leads { campaign: current, .. } if current == campaign);
+        let is_over = |status: &ElectionStatus| !matches!(status.leadership, LeadershipStatus::Leading { campaign: current, .. } if current == campaign);
         let limit = self.config.election.lease_duration;
         if self.in_runtime(|| timeout(limit, status.wait_for(is_over))).await.is_err() {
             self.command(ElectionCommand::Yield { name: election.name.clone(), campaign, to });

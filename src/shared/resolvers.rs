@@ -171,7 +171,7 @@ mod tests {
             let began = tokio::time::Instant::now();
             assert_eq!(resolve(&resolvers, &names, limit, conflict).await, expected, "{at}");
             assert!(began.elapsed() <= limit + Duration::from_millis(1), "{at}");
-            assert_eq!(names.complete(RegistryStats::default()).resolver_failures, failures, "{at}");
+            assert_eq!(names.add_counters(RegistryStats::default()).resolver_failures, failures, "{at}");
         }
     }
 }

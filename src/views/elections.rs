@@ -165,7 +165,7 @@ pub(crate) struct ElectionStatus {
 pub(crate) enum LeadershipStatus {
     /// This node does not lead.
     Idle,
-    Leads {
+    Leading {
         campaign: u64,
         token: FencingToken,
         step_down: Option<PendingStepDown>,
@@ -188,7 +188,7 @@ impl ElectionStatus {
     /// Returns why a campaign does not lead, or `None` if it does.
     pub(crate) fn loss(&self, campaign: u64) -> Option<StepDownReason> {
         match &self.leadership {
-            LeadershipStatus::Leads { campaign: current, step_down, .. } if *current == campaign => {
+            LeadershipStatus::Leading { campaign: current, step_down, .. } if *current == campaign => {
                 step_down.as_ref().map(|step_down| step_down.reason)
             }
             LeadershipStatus::Lost { campaign: last, reason } if *last == campaign => Some(*reason),
@@ -206,7 +206,7 @@ pub(crate) struct ElectionState {
     clock: Clock,
     pub(crate) status: watch::Sender<ElectionStatus>,
     /// End of the lease in nanoseconds of the clock; 0 without a lease.
-    until: AtomicU64,
+    lease_end: AtomicU64,
     campaigns: AtomicU64,
     /// Held during a campaign or leadership, so that there is only one at a time.
     pub(crate) turn: Arc<tokio::sync::Mutex<()>>,
@@ -220,7 +220,7 @@ pub(crate) struct ElectionState {
 struct LeaderSubscribers {
     subscribers: Subscribers<LeaderEvent>,
     lagged: u64,
-    is_over: bool,
+    is_closed: bool,
 }
 
 impl ElectionState {
@@ -231,7 +231,7 @@ impl ElectionState {
             is_voter,
             clock,
             status: watch::Sender::new(ElectionStatus { leadership: LeadershipStatus::Idle, closed: None }),
-            until: AtomicU64::new(0),
+            lease_end: AtomicU64::new(0),
             campaigns: AtomicU64::new(0),
             turn: Arc::default(),
             leader: watch::Sender::new(None),
@@ -248,7 +248,7 @@ impl ElectionState {
 
     /// Returns the remaining time of the lease.
     pub(crate) fn lease_left(&self) -> Duration {
-        Duration::from_nanos(self.until.load(Ordering::Acquire)).saturating_sub(self.clock.now())
+        Duration::from_nanos(self.lease_end.load(Ordering::Acquire)).saturating_sub(self.clock.now())
     }
 
     /// Returns whether a campaign leads, according to this node's clock.
@@ -263,7 +263,7 @@ impl ElectionState {
 
     pub(crate) fn subscribe(&self) -> Subscription<LeaderEvent> {
         let mut view = lock(&self.view);
-        if view.is_over {
+        if view.is_closed {
             return Subscription::ended();
         }
         view.subscribers.add(Some(Event::Snapshot(self.leader()))).into()
@@ -276,22 +276,22 @@ impl ElectionState {
         view.lagged += view.subscribers.publish(&change, self.event_capacity, || self.leader());
     }
 
-    pub(crate) fn count(&self, counters: &Counters) {
+    pub(crate) fn set_counters(&self, counters: &Counters) {
         *lock(&self.counters) = *counters;
     }
 
     pub(crate) fn set_lease(&self, until: Option<Duration>) {
-        self.until.store(until.map_or(0, |until| until.as_nanos() as u64), Ordering::Release);
+        self.lease_end.store(until.map_or(0, |until| until.as_nanos() as u64), Ordering::Release);
     }
 
     pub(crate) fn on_elected(&self, campaign: u64, token: FencingToken) {
         self.status
-            .send_modify(|status| status.leadership = LeadershipStatus::Leads { campaign, token, step_down: None });
+            .send_modify(|status| status.leadership = LeadershipStatus::Leading { campaign, token, step_down: None });
     }
 
     pub(crate) fn on_lost(&self, reason: StepDownReason) {
         self.status.send_if_modified(|status| {
-            let LeadershipStatus::Leads { campaign, step_down, .. } = &status.leadership else { return false };
+            let LeadershipStatus::Leading { campaign, step_down, .. } = &status.leadership else { return false };
             let reason = step_down.as_ref().map_or(reason, |step_down| step_down.reason);
             status.leadership = LeadershipStatus::Lost { campaign: *campaign, reason };
             true
@@ -301,15 +301,15 @@ impl ElectionState {
     /// Asks the holder to release its leadership. Returns the campaign and its token, or `None` if this node does not
     /// lead.
     pub(crate) fn end(&self, reason: StepDownReason, to: Option<NodeName>) -> Option<(u64, FencingToken)> {
-        let mut led = None;
+        let mut leadership = None;
         self.status.send_if_modified(|status| {
-            let LeadershipStatus::Leads { campaign, token, step_down } = &mut status.leadership else { return false };
-            led = Some((*campaign, *token));
+            let LeadershipStatus::Leading { campaign, token, step_down } = &mut status.leadership else { return false };
+            leadership = Some((*campaign, *token));
             let is_first = step_down.is_none();
             step_down.get_or_insert(PendingStepDown { reason, to });
             is_first
         });
-        led
+        leadership
     }
 
     /// Called when the holder has released its leadership or cancelled its campaign. Returns the node to transfer the
@@ -317,7 +317,7 @@ impl ElectionState {
     pub(crate) fn on_released(&self, campaign: u64) -> Option<NodeName> {
         let mut to = None;
         self.status.send_if_modified(|status| {
-            let LeadershipStatus::Leads { campaign: current, step_down, .. } = &mut status.leadership else {
+            let LeadershipStatus::Leading { campaign: current, step_down, .. } = &mut status.leadership else {
                 return false;
             };
             if *current != campaign {
@@ -345,7 +345,7 @@ impl ElectionState {
         self.set_lease(None);
         self.on_lost(StepDownReason::Shutdown);
         let mut view = lock(&self.view);
-        view.is_over = true;
+        view.is_closed = true;
         view.subscribers.close();
         drop(view);
         self.leader.send_replace(None);
@@ -381,15 +381,19 @@ mod tests {
     fn ended_leadership_keeps_its_first_reason() {
         let election = election();
         election.set_lease(Some(election.clock.now() + Duration::from_secs(60)));
-        assert_eq!(election.end(StepDownReason::Resigned, None), None, "nobody leads");
+        assert_eq!(election.end(StepDownReason::Resigned, None), None, "this node does not lead");
         election.on_elected(7, token(1));
-        let heir = NodeName::parse("b@h:1").unwrap();
-        assert_eq!(election.end(StepDownReason::Transferred, Some(heir.clone())), Some((7, token(1))));
-        assert_eq!(election.end(StepDownReason::Shutdown, None), Some((7, token(1))), "the first reason stands");
+        let successor = NodeName::parse("b@h:1").unwrap();
+        assert_eq!(election.end(StepDownReason::Transferred, Some(successor.clone())), Some((7, token(1))));
+        assert_eq!(
+            election.end(StepDownReason::Shutdown, None),
+            Some((7, token(1))),
+            "a second request returns the same campaign"
+        );
         assert!(!election.leads(7));
         assert_eq!(election.status.borrow().loss(7), Some(StepDownReason::Transferred));
-        assert_eq!(election.on_released(6), None, "another's");
-        assert_eq!(election.on_released(7), Some(heir));
+        assert_eq!(election.on_released(6), None, "another campaign");
+        assert_eq!(election.on_released(7), Some(successor));
         assert_eq!(election.status.borrow().leadership, LeadershipStatus::Idle);
         election.on_elected(8, token(2));
         election.end(StepDownReason::Resigned, None);
@@ -405,7 +409,7 @@ mod tests {
             let mut context = std::task::Context::from_waker(std::task::Waker::noop());
             match std::pin::pin!(subscription.next()).poll(&mut context) {
                 std::task::Poll::Ready(event) => event,
-                std::task::Poll::Pending => panic!("nothing waits"),
+                std::task::Poll::Pending => panic!("no event is queued"),
             }
         };
         let leader = NodeName::parse("b@h:1").unwrap();

@@ -95,7 +95,7 @@ pub(crate) struct SnapshotMember {
 #[derive(Debug)]
 pub(crate) struct GroupView {
     event_capacity: usize,
-    /// Memberships of this node's own mailboxes.
+    /// Maximum number of memberships of this node's own mailboxes.
     max_memberships: usize,
     /// Number of these memberships, readable without the lock.
     memberships: AtomicUsize,
@@ -117,9 +117,9 @@ struct State {
 struct GroupScope {
     groups: BTreeMap<Text, GroupEntry>,
     /// Subscribers to all groups.
-    of_all: Subscribers<GroupEvent>,
+    scope_subscribers: Subscribers<GroupEvent>,
     /// Subscribers to single groups. Each removes itself when it is dropped.
-    of_groups: BTreeMap<Text, Subscribers<GroupEvent>>,
+    group_subscribers: BTreeMap<Text, Subscribers<GroupEvent>>,
 }
 
 /// Members of one group; never empty.
@@ -127,7 +127,7 @@ struct GroupScope {
 struct GroupEntry {
     members: BTreeMap<MailboxId, Joined>,
     /// Created on the first read after a change.
-    view: OnceLock<Arc<GroupSnapshot>>,
+    snapshot: OnceLock<Arc<GroupSnapshot>>,
 }
 
 #[derive(Clone, Debug)]
@@ -179,7 +179,7 @@ impl GroupView {
     pub(crate) fn view(&self, scope: &str, group: &str) -> Option<Arc<GroupSnapshot>> {
         let state = self.read();
         let group = state.scopes.get(scope)?.groups.get(group)?;
-        Some(group.view.get_or_init(|| Arc::new(GroupSnapshot::of(&group.members))).clone())
+        Some(group.snapshot.get_or_init(|| Arc::new(GroupSnapshot::new(&group.members))).clone())
     }
 
     /// Returns the groups that have members, sorted by name.
@@ -193,29 +193,29 @@ impl GroupView {
         if state.is_closed {
             return None;
         }
-        let GroupScope { groups, of_all, of_groups } = state.scope(scope);
+        let GroupScope { groups, scope_subscribers, group_subscribers } = state.scope(scope);
         let subscribers = match group {
-            Some(group) => of_groups.entry(group.clone()).or_default(),
-            None => of_all,
+            Some(group) => group_subscribers.entry(group.clone()).or_default(),
+            None => scope_subscribers,
         };
         Some(subscribers.add(Some(Event::Snapshot(snapshot(groups, group)))))
     }
 
     pub(crate) fn unsubscribe(&self, scope: &str, group: Option<&Text>, queue: &Arc<Queue<GroupEvent>>) {
         let mut state = self.write();
-        let Some(GroupScope { of_all, of_groups, .. }) = state.scopes.get_mut(scope) else { return };
+        let Some(GroupScope { scope_subscribers, group_subscribers, .. }) = state.scopes.get_mut(scope) else { return };
         match group {
-            None => of_all.remove(queue),
+            None => scope_subscribers.remove(queue),
             Some(group) => {
-                if let Some(subscribers) = of_groups.get_mut(group) {
+                if let Some(subscribers) = group_subscribers.get_mut(group) {
                     subscribers.remove(queue);
                     if subscribers.is_empty() {
-                        of_groups.remove(group);
+                        group_subscribers.remove(group);
                     }
                 }
             }
         }
-        state.tidy(scope);
+        state.remove_if_empty(scope);
     }
 
     /// Called when the node has stopped: subscriptions end after their remaining events.
@@ -225,8 +225,8 @@ impl GroupView {
         state.joined.clear();
         self.memberships.store(0, Ordering::Relaxed);
         for mut scope in std::mem::take(&mut state.scopes).into_values() {
-            scope.of_all.close();
-            scope.of_groups.values_mut().for_each(Subscribers::close);
+            scope.scope_subscribers.close();
+            scope.group_subscribers.values_mut().for_each(Subscribers::close);
         }
     }
 }
@@ -340,11 +340,11 @@ impl State {
         if !self.scopes.contains_key(name) {
             self.scopes.insert(name.into(), GroupScope::default());
         }
-        self.scopes.get_mut(name).expect("it is there now")
+        self.scopes.get_mut(name).expect("the scope was just inserted")
     }
 
     /// Removes a scope that is empty.
-    fn tidy(&mut self, scope: &str) {
+    fn remove_if_empty(&mut self, scope: &str) {
         if self.scopes.get(scope).is_some_and(GroupScope::is_empty) {
             self.scopes.remove(scope);
         }
@@ -353,20 +353,20 @@ impl State {
     /// Sets the state of a member, and notifies subscribers if it changed.
     fn set(&mut self, event_capacity: usize, scope: &str, member: GroupMember, reason: LeaveReason) {
         let GroupMember { group, mailbox: mailbox_id, tag, count } = member.clone();
-        let GroupScope { groups, of_all, of_groups } = self.scope(scope);
+        let GroupScope { groups, scope_subscribers, group_subscribers } = self.scope(scope);
         let before =
             groups.get(&group).and_then(|group| group.members.get(&mailbox_id)).map_or(0, |joined| joined.count);
         if before == count {
-            return self.tidy(scope);
+            return self.remove_if_empty(scope);
         }
-        let in_group = groups.entry(group.clone()).or_default();
-        in_group.view = OnceLock::new();
+        let entry = groups.entry(group.clone()).or_default();
+        entry.snapshot = OnceLock::new();
         if count > 0 {
-            in_group.members.insert(mailbox_id, Joined { tag, count });
+            entry.members.insert(mailbox_id, Joined { tag, count });
         } else {
-            in_group.members.remove(&mailbox_id);
+            entry.members.remove(&mailbox_id);
         }
-        if in_group.members.is_empty() {
+        if entry.members.is_empty() {
             groups.remove(&group);
         }
         let change = if count > before {
@@ -374,22 +374,22 @@ impl State {
         } else {
             GroupChange::Left { member, times: before - count, reason }
         };
-        if let Some(subscribers) = of_groups.get_mut(&group) {
+        if let Some(subscribers) = group_subscribers.get_mut(&group) {
             subscribers.publish(&change, event_capacity, || snapshot(groups, Some(&group)));
         }
-        of_all.publish(&change, event_capacity, || snapshot(groups, None));
-        self.tidy(scope);
+        scope_subscribers.publish(&change, event_capacity, || snapshot(groups, None));
+        self.remove_if_empty(scope);
     }
 }
 
 impl GroupScope {
     fn is_empty(&self) -> bool {
-        self.groups.is_empty() && self.of_all.is_empty() && self.of_groups.is_empty()
+        self.groups.is_empty() && self.scope_subscribers.is_empty() && self.group_subscribers.is_empty()
     }
 }
 
 impl GroupSnapshot {
-    fn of(members: &BTreeMap<MailboxId, Joined>) -> Self {
+    fn new(members: &BTreeMap<MailboxId, Joined>) -> Self {
         let members = members.iter().map(|(mailbox_id, Joined { tag, count })| SnapshotMember {
             mailbox_id: mailbox_id.clone(),
             tag: tag.clone(),
@@ -406,7 +406,7 @@ impl GroupSnapshot {
     }
 }
 
-fn snapshot(groups: &BTreeMap<Text, GroupEntry>, of: Option<&Text>) -> Vec<GroupMember> {
+fn snapshot(groups: &BTreeMap<Text, GroupEntry>, selected: Option<&Text>) -> Vec<GroupMember> {
     let member = |group: &Text, (mailbox_id, joined): (&MailboxId, &Joined)| GroupMember {
         group: group.clone(),
         mailbox: mailbox_id.clone(),
@@ -416,7 +416,7 @@ fn snapshot(groups: &BTreeMap<Text, GroupEntry>, of: Option<&Text>) -> Vec<Group
     let all = |(name, group): (&Text, &GroupEntry)| -> Vec<_> {
         group.members.iter().map(|joined| member(name, joined)).collect()
     };
-    match of {
+    match selected {
         Some(name) => groups.get_key_value(name).map(all).unwrap_or_default(),
         None => groups.iter().flat_map(all).collect(),
     }

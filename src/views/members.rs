@@ -112,9 +112,9 @@ impl MemberView {
     }
 
     /// Returns the live members, sorted by name, if there are at least this many.
-    pub(crate) fn live_if(&self, least: usize) -> Option<Vec<NodeId>> {
+    pub(crate) fn live_if_at_least(&self, min_count: usize) -> Option<Vec<NodeId>> {
         let state = lock(&self.state);
-        (state.live.len() >= least).then(|| state.live())
+        (state.live.len() >= min_count).then(|| state.live())
     }
 
     pub(crate) fn live_count(&self) -> usize {
@@ -127,13 +127,13 @@ impl MemberView {
         Some(state.members.get(state.live.last()?)?.id.clone())
     }
 
-    /// Returns the current problems. Members that died longer ago than `of_late` are not included.
-    pub(crate) fn condition(&self, of_late: Duration) -> HealthCheck {
+    /// Returns the current problems. Members that died longer ago than `max_age` are not included.
+    pub(crate) fn health_check(&self, max_age: Duration) -> HealthCheck {
         let now = crate::clock::now();
         let state = lock(&self.state);
-        let lives = state.live.iter().filter_map(|name| state.members.get(name));
-        let suspected = lives.filter(|member| member.state == MemberState::Suspect).map(|member| member.id.clone());
-        let died = state.died.iter().filter(|(_, at)| now.saturating_duration_since(**at) < of_late);
+        let live = state.live.iter().filter_map(|name| state.members.get(name));
+        let suspected = live.filter(|member| member.state == MemberState::Suspect).map(|member| member.id.clone());
+        let died = state.died.iter().filter(|(_, at)| now.saturating_duration_since(**at) < max_age);
         let died = died.filter_map(|(name, _)| state.members.get(name).map(|member| member.id.clone()));
         HealthCheck { live: state.live.len(), suspected: suspected.collect(), died: died.collect() }
     }
@@ -142,15 +142,15 @@ impl MemberView {
         lock(&self.state).is_closed
     }
 
-    /// Calls `look` now and after each change, until it returns a value. Returns `None` when the node stops.
-    pub(crate) async fn wait_for<T>(&self, mut look: impl FnMut(&Self) -> Option<T>) -> Option<T> {
+    /// Calls `check` now and after each change, until it returns a value. Returns `None` when the node stops.
+    pub(crate) async fn wait_for<T>(&self, mut check: impl FnMut(&Self) -> Option<T>) -> Option<T> {
         tokio::task::consume_budget().await;
         let mut changed = self.changed.subscribe();
         loop {
             if self.is_closed() {
                 return None;
             }
-            if let Some(found) = look(self) {
+            if let Some(found) = check(self) {
                 return Some(found);
             }
             changed.changed().await.ok()?;
@@ -185,7 +185,7 @@ impl State {
             | MemberChange::Left(member)
             | MemberChange::Updated(member) => member,
             MemberChange::Forgotten(id) => {
-                if self.members.get(id.name()).is_some_and(|present| present.id == *id) {
+                if self.members.get(id.name()).is_some_and(|known| known.id == *id) {
                     self.members.remove(id.name());
                     self.live.remove(id.name());
                     self.died.remove(id.name());
@@ -256,7 +256,11 @@ mod tests {
         assert_eq!(members.leader(), Some(own.id.clone()));
         let mut subscription = members.subscribe();
         members.apply(MemberChange::Joined(own.clone()));
-        assert_eq!(read(&mut subscription), (vec![MemberEvent::Snapshot(vec![own])], false), "that was known");
+        assert_eq!(
+            read(&mut subscription),
+            (vec![MemberEvent::Snapshot(vec![own])], false),
+            "a repeated join is no event"
+        );
     }
 
     /// Suspect members count as live. Dead ones do not, but may return. Members that left are final.
@@ -271,23 +275,23 @@ mod tests {
         let suspect = member("z@h", 1, MemberState::Suspect);
         members.apply(MemberChange::Suspected { member: suspect.clone(), by: by.clone() });
         assert_eq!(names(members.live()), ["b", "m", "z"]);
-        let condition = members.condition(Duration::MAX);
-        assert_eq!(condition, HealthCheck { live: 3, suspected: vec![suspect.id.clone()], died: Vec::new() });
+        let health = members.health_check(Duration::MAX);
+        assert_eq!(health, HealthCheck { live: 3, suspected: vec![suspect.id.clone()], died: Vec::new() });
 
         members.apply(MemberChange::Died { member: member("z@h", 1, MemberState::Dead), by });
         assert_eq!((names(members.live()), members.live_count()), (vec!["b".to_owned(), "m".to_owned()], 2));
         assert_eq!(members.leader().unwrap().name().local(), "m");
         assert_eq!(members.member(suspect.id.name()).unwrap().state, MemberState::Dead, "it is remembered");
-        assert_eq!(members.condition(Duration::MAX).died, std::slice::from_ref(&suspect.id));
-        assert_eq!(members.condition(Duration::ZERO).died, [], "that was too long ago");
+        assert_eq!(members.health_check(Duration::MAX).died, std::slice::from_ref(&suspect.id));
+        assert_eq!(members.health_check(Duration::ZERO).died, [], "the death is too old");
 
         members.apply(MemberChange::Returned(member("z@h", 1, MemberState::Alive)));
         assert_eq!(names(members.live()), ["b", "m", "z"]);
-        assert_eq!(members.condition(Duration::MAX), HealthCheck { live: 3, ..HealthCheck::default() });
+        assert_eq!(members.health_check(Duration::MAX), HealthCheck { live: 3, ..HealthCheck::default() });
 
         members.apply(MemberChange::Left(member("b@h", 1, MemberState::Left)));
         assert_eq!(names(members.live()), ["m", "z"]);
-        assert_eq!(members.condition(Duration::MAX), HealthCheck { live: 2, ..HealthCheck::default() });
+        assert_eq!(members.health_check(Duration::MAX), HealthCheck { live: 2, ..HealthCheck::default() });
         assert_eq!(members.snapshot().len(), 3);
     }
 
@@ -303,7 +307,7 @@ mod tests {
         members.apply(MemberChange::Died { member: member("b@h", 2, MemberState::Dead), by: next.id.clone() });
         members.apply(MemberChange::Forgotten(next.id.clone()));
         assert_eq!((members.member(next.id.name()), members.snapshot().len()), (None, 1));
-        assert_eq!(members.condition(Duration::MAX).died, []);
+        assert_eq!(members.health_check(Duration::MAX).died, []);
     }
 
     #[test]
@@ -349,10 +353,13 @@ mod tests {
     #[tokio::test]
     async fn wait_ends_when_its_condition_holds_or_the_node_stops() {
         let members = Arc::new(view(8));
-        assert_eq!(members.wait_for(|members| members.live_if(2)).await.map(names), Some(vec!["b".into(), "m".into()]));
-        let wait = |least| {
+        assert_eq!(
+            members.wait_for(|members| members.live_if_at_least(2)).await.map(names),
+            Some(vec!["b".into(), "m".into()])
+        );
+        let wait = |min_count| {
             let members = members.clone();
-            tokio::spawn(async move { members.wait_for(|members| members.live_if(least)).await })
+            tokio::spawn(async move { members.wait_for(|members| members.live_if_at_least(min_count)).await })
         };
         let (three, four) = (wait(3), wait(4));
         tokio::task::yield_now().await;
@@ -360,6 +367,6 @@ mod tests {
         assert_eq!(three.await.unwrap().map(names), Some(vec!["b".into(), "m".into(), "z".into()]));
         members.close();
         assert_eq!(four.await.unwrap(), None);
-        assert_eq!(wait(0).await.unwrap(), None, "there is nobody, and will be nobody");
+        assert_eq!(wait(0).await.unwrap(), None, "the view is closed");
     }
 }

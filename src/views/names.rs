@@ -38,8 +38,8 @@ pub struct NameEntry {
 }
 
 impl NameEntry {
-    pub(crate) fn new(name: Text, named: &NameOwner) -> Self {
-        Self { name, owner: named.mailbox_id.clone(), tag: named.tag.clone(), metadata: named.metadata.clone() }
+    pub(crate) fn new(name: Text, owner: &NameOwner) -> Self {
+        Self { name, owner: owner.mailbox_id.clone(), tag: owner.tag.clone(), metadata: owner.metadata.clone() }
     }
 }
 
@@ -75,9 +75,9 @@ pub(crate) struct NameView {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Readiness {
-    Waits,
+    Starting,
     Ready,
-    Over,
+    Stopped,
 }
 
 #[derive(Debug, Default)]
@@ -99,7 +99,7 @@ impl NameView {
         let scopes = scopes.into_iter().chain([Text::from("")]);
         Self {
             tables: scopes.map(|scope| (scope.clone(), Arc::new(NameTable::new(scope, event_capacity)))).collect(),
-            readiness: watch::Sender::new(Readiness::Waits),
+            readiness: watch::Sender::new(Readiness::Starting),
             counters: NameCounters::default(),
         }
     }
@@ -114,7 +114,7 @@ impl NameView {
     }
 
     /// Adds the counters of visible changes to the counters of the protocols.
-    pub(crate) fn complete(&self, stats: RegistryStats) -> RegistryStats {
+    pub(crate) fn add_counters(&self, stats: RegistryStats) -> RegistryStats {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let NameCounters { changes, conflicts, lost, resolver_failures, lagged } = &self.counters;
         RegistryStats {
@@ -128,58 +128,60 @@ impl NameView {
     }
 
     /// Applies changes from the registry, in its order. Changes without a visible effect are ignored.
-    pub(crate) fn apply(&self, scope: &str, name: Text, named: Option<NameOwner>, reason: NameChangeReason) {
+    pub(crate) fn apply(&self, scope: &str, name: Text, owner: Option<NameOwner>, reason: NameChangeReason) {
         if let Some(table) = self.tables.get(scope) {
-            table.apply(&name, named, reason, &self.counters);
+            table.apply(&name, owner, reason, &self.counters);
         }
     }
 
     /// Ends a registration of this node, whether or not its mailbox was the visible owner.
-    pub(crate) fn over(&self, scope: &str, name: &str, serial: u64) {
-        let claim = self.tables.get(scope).and_then(|table| lock(&table.claims).remove(&(serial, name.into())));
-        if let Some(claim) = claim {
-            claim.end(RegistrationStatus::Over);
+    pub(crate) fn on_registration_ended(&self, scope: &str, name: &str, serial: u64) {
+        let registration =
+            self.tables.get(scope).and_then(|table| lock(&table.registrations).remove(&(serial, name.into())));
+        if let Some(registration) = registration {
+            registration.end(RegistrationStatus::Ended);
         }
     }
 
     /// Ends a registration of this node that lost a conflict. Returns true if its mailbox must be closed.
-    pub(crate) fn lost(&self, scope: &str, name: &str, serial: u64, winner: MailboxId) -> bool {
-        let claim = self.tables.get(scope).and_then(|table| lock(&table.claims).remove(&(serial, name.into())));
-        let Some(claim) = claim else { return false };
+    pub(crate) fn on_name_lost(&self, scope: &str, name: &str, serial: u64, winner: MailboxId) -> bool {
+        let registration =
+            self.tables.get(scope).and_then(|table| lock(&table.registrations).remove(&(serial, name.into())));
+        let Some(registration) = registration else { return false };
         tracing::warn!(target: target::CONFLICT, scope, name, mailbox = serial, %winner, "name lost in conflict");
         count(&self.counters.lost);
-        claim.end(RegistrationStatus::Lost(winner));
-        claim.closes_mailbox
+        registration.end(RegistrationStatus::Lost(winner));
+        registration.closes_mailbox
     }
 
     /// Ends the registrations of a closed mailbox of this node.
     pub(crate) fn mailbox_closed(&self, serial: u64) {
         for table in self.tables.values() {
-            let mut claims = lock(&table.claims);
-            if claims.is_empty() {
+            let mut registrations = lock(&table.registrations);
+            if registrations.is_empty() {
                 continue;
             }
-            let is_of = |(of, _): &(u64, Text)| *of == serial;
-            let names: Vec<_> = claims
+            let is_of_mailbox = |(other, _): &(u64, Text)| *other == serial;
+            let names: Vec<_> = registrations
                 .range((serial, Text::from(""))..)
                 .map(|(key, _)| key)
-                .take_while(|key| is_of(key))
+                .take_while(|key| is_of_mailbox(key))
                 .cloned()
                 .collect();
-            let ended: Vec<_> = names.iter().filter_map(|name| claims.remove(name)).collect();
-            drop(claims);
-            ended.iter().for_each(|claim| claim.end(RegistrationStatus::Over));
+            let ended: Vec<_> = names.iter().filter_map(|name| registrations.remove(name)).collect();
+            drop(registrations);
+            ended.iter().for_each(|registration| registration.end(RegistrationStatus::Ended));
         }
     }
 
     /// Called when this node has synced the names and groups of the cluster.
-    pub(crate) fn ready(&self) {
+    pub(crate) fn set_ready(&self) {
         self.readiness.send_if_modified(|readiness| {
-            let waits = *readiness == Readiness::Waits;
-            if waits {
+            let is_starting = *readiness == Readiness::Starting;
+            if is_starting {
                 *readiness = Readiness::Ready;
             }
-            waits
+            is_starting
         });
     }
 
@@ -190,7 +192,7 @@ impl NameView {
     /// Waits until the node is ready or has stopped.
     pub(crate) async fn wait_ready(&self) -> Result<(), RegistryError> {
         let mut readiness = self.readiness.subscribe();
-        match readiness.wait_for(|readiness| *readiness != Readiness::Waits).await.as_deref() {
+        match readiness.wait_for(|readiness| *readiness != Readiness::Starting).await.as_deref() {
             Ok(Readiness::Ready) => Ok(()),
             _ => Err(RegistryError::Shutdown),
         }
@@ -198,7 +200,7 @@ impl NameView {
 
     /// Called when the node has stopped: removes all names. Subscriptions end after their remaining events.
     pub(crate) fn close(&self) {
-        self.readiness.send_replace(Readiness::Over);
+        self.readiness.send_replace(Readiness::Stopped);
         self.tables.values().for_each(|table| table.close());
     }
 }
@@ -207,7 +209,7 @@ impl NameView {
 pub(crate) const SHARDS: usize = 64;
 
 /// Maximum number of tags that are shared between names.
-const TAGS_SHARED: usize = 64;
+const MAX_SHARED_TAGS: usize = 64;
 
 /// The names of one scope.
 #[derive(Debug)]
@@ -223,7 +225,7 @@ pub(crate) struct NameTable {
     /// Locked during each change, so that a snapshot never contains half of one.
     subscribers: Mutex<NameSubscribers>,
     /// Registrations of this node, by mailbox and name.
-    claims: Mutex<BTreeMap<(u64, Text), Arc<LocalRegistration>>>,
+    registrations: Mutex<BTreeMap<(u64, Text), Arc<LocalRegistration>>>,
 }
 
 impl NameTable {
@@ -237,7 +239,7 @@ impl NameTable {
             hasher,
             len: AtomicUsize::new(0),
             subscribers: Mutex::default(),
-            claims: Mutex::default(),
+            registrations: Mutex::default(),
         }
     }
 
@@ -250,9 +252,9 @@ impl NameTable {
         &self.shards[(self.hasher.hash_one(name) >> 40) as usize % SHARDS]
     }
 
-    /// Calls `look` with the owner of a name, if it has one.
-    pub(crate) fn look<T>(&self, name: &str, look: impl FnOnce(&NameOwner) -> T) -> Option<T> {
-        self.shard(name).read().unwrap_or_else(PoisonError::into_inner).get(name).map(look)
+    /// Calls `read` with the owner of a name, if it has one.
+    pub(crate) fn with_owner<T>(&self, name: &str, read: impl FnOnce(&NameOwner) -> T) -> Option<T> {
+        self.shard(name).read().unwrap_or_else(PoisonError::into_inner).get(name).map(read)
     }
 
     /// Returns all names that have an owner, sorted by name.
@@ -279,47 +281,47 @@ impl NameTable {
         for shard in &self.shards {
             let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
             let wanted = shard.iter().filter(|(name, _)| wanted(name));
-            entries.extend(wanted.map(|(name, named)| NameEntry::new(name.clone(), named)));
+            entries.extend(wanted.map(|(name, owner)| NameEntry::new(name.clone(), owner)));
         }
         entries
     }
 
     /// Replaces the tag with the shared copy, if there is one.
-    fn share(&self, tag: &mut Text) {
+    fn intern_tag(&self, tag: &mut Text) {
         let mut tags = lock(&self.tags);
         match tags.get(tag) {
             Some(shared) => *tag = shared.clone(),
-            None if tags.len() < TAGS_SHARED => drop(tags.insert(tag.clone())),
+            None if tags.len() < MAX_SHARED_TAGS => drop(tags.insert(tag.clone())),
             None => {}
         }
     }
 
-    fn apply(&self, name: &Text, mut named: Option<NameOwner>, reason: NameChangeReason, counters: &NameCounters) {
+    fn apply(&self, name: &Text, mut owner: Option<NameOwner>, reason: NameChangeReason, counters: &NameCounters) {
         let mut subscribers = lock(&self.subscribers);
         if subscribers.is_closed {
             return;
         }
-        if let Some(named) = &mut named {
-            self.share(&mut named.tag);
+        if let Some(owner) = &mut owner {
+            self.intern_tag(&mut owner.tag);
         }
-        let now = named.as_ref().map(|named| NameEntry::new(name.clone(), named));
+        let after = owner.as_ref().map(|owner| NameEntry::new(name.clone(), owner));
         let mut shard = self.shard(name).write().unwrap_or_else(PoisonError::into_inner);
-        let before = match named {
+        let before = match owner {
             // An existing entry keeps its key.
-            Some(named) => match shard.get_mut(&**name) {
-                Some(present) => Some(std::mem::replace(present, named)),
-                None => shard.insert(name.clone(), named),
+            Some(owner) => match shard.get_mut(&**name) {
+                Some(existing) => Some(std::mem::replace(existing, owner)),
+                None => shard.insert(name.clone(), owner),
             },
             None => shard.remove(&**name),
         };
         drop(shard);
         let before = before.map(|before| NameEntry::new(name.clone(), &before));
-        match (&before, &now) {
+        match (&before, &after) {
             (None, Some(_)) => drop(self.len.fetch_add(1, Ordering::Relaxed)),
             (Some(_), None) => drop(self.len.fetch_sub(1, Ordering::Relaxed)),
             _ => {}
         }
-        if before == now {
+        if before == after {
             return;
         }
         count(&counters.changes);
@@ -327,29 +329,30 @@ impl NameTable {
             count(&counters.conflicts);
         }
         if let Some(before) = &before
-            && now.as_ref().is_none_or(|now| now.owner != before.owner)
+            && after.as_ref().is_none_or(|after| after.owner != before.owner)
         {
-            self.owner_gone(before, reason);
+            self.on_owner_removed(before, reason);
         }
         if !subscribers.is_empty() {
-            let change = Arc::new(NameChange { name: name.clone(), before, after: now, reason });
+            let change = Arc::new(NameChange { name: name.clone(), before, after, reason });
             counters.lagged.fetch_add(subscribers.publish(&change, self.event_capacity), Ordering::Relaxed);
         }
     }
 
     /// Ends the registration of this node, if any, whose owner was removed. Registrations that lost a conflict are
     /// ended separately.
-    fn owner_gone(&self, before: &NameEntry, reason: NameChangeReason) {
+    fn on_owner_removed(&self, before: &NameEntry, reason: NameChangeReason) {
         if matches!(reason, NameChangeReason::Conflict | NameChangeReason::Synced) {
             return;
         }
-        let mut claims = lock(&self.claims);
+        let mut registrations = lock(&self.registrations);
         let key = (before.owner.serial(), before.name.clone());
-        let is_own = |claim: &Arc<LocalRegistration>| claim.mailbox_id.node().name() == before.owner.node().name();
-        let ended = if claims.get(&key).is_some_and(is_own) { claims.remove(&key) } else { None };
-        drop(claims);
-        if let Some(claim) = ended {
-            claim.end(RegistrationStatus::Over);
+        let is_own =
+            |registration: &Arc<LocalRegistration>| registration.mailbox_id.node().name() == before.owner.node().name();
+        let ended = if registrations.get(&key).is_some_and(is_own) { registrations.remove(&key) } else { None };
+        drop(registrations);
+        if let Some(registration) = ended {
+            registration.end(RegistrationStatus::Ended);
         }
     }
 
@@ -363,10 +366,10 @@ impl NameTable {
         Subscription::new(move |context| subscriber.poll_next(context))
     }
 
-    fn snapshot(&self, what: &NameSelector) -> Vec<NameEntry> {
-        match what {
+    fn snapshot(&self, selector: &NameSelector) -> Vec<NameEntry> {
+        match selector {
             NameSelector::Name(name) => {
-                self.look(name, |named| NameEntry::new(name.clone(), named)).into_iter().collect()
+                self.with_owner(name, |owner| NameEntry::new(name.clone(), owner)).into_iter().collect()
             }
             NameSelector::Family(prefix) => {
                 let mut entries = self.collect(|name| name.starts_with(&**prefix));
@@ -386,8 +389,8 @@ impl NameTable {
         self.len.store(0, Ordering::Relaxed);
         subscribers.close();
         drop(subscribers);
-        for claim in std::mem::take(&mut *lock(&self.claims)).into_values() {
-            claim.end(RegistrationStatus::Over);
+        for registration in std::mem::take(&mut *lock(&self.registrations)).into_values() {
+            registration.end(RegistrationStatus::Ended);
         }
     }
 
@@ -398,12 +401,12 @@ impl NameTable {
         mailbox_id: MailboxId,
         closes_mailbox: bool,
     ) -> PendingRegistration {
-        let mut claims = lock(&self.claims);
-        let claim = claims.entry((mailbox_id.serial(), name.clone())).or_insert_with(|| {
-            let state = ClaimState { status: RegistrationStatus::Asks, ended: None };
+        let mut registrations = lock(&self.registrations);
+        let registration = registrations.entry((mailbox_id.serial(), name.clone())).or_insert_with(|| {
+            let state = RegistrationState { status: RegistrationStatus::Pending, ended: None };
             Arc::new(LocalRegistration { mailbox_id, closes_mailbox, state: Mutex::new(state) })
         });
-        PendingRegistration { table: self.clone(), name, claim: claim.clone() }
+        PendingRegistration { table: self.clone(), name, registration: registration.clone() }
     }
 }
 
@@ -508,11 +511,11 @@ impl Drop for NameSubscriber {
 pub(crate) struct LocalRegistration {
     mailbox_id: MailboxId,
     closes_mailbox: bool,
-    state: Mutex<ClaimState>,
+    state: Mutex<RegistrationState>,
 }
 
 #[derive(Debug)]
-struct ClaimState {
+struct RegistrationState {
     status: RegistrationStatus,
     /// Notified when the registration ends. Created for the first waiting task.
     ended: Option<Arc<Notify>>,
@@ -521,12 +524,12 @@ struct ClaimState {
 /// Status of a registration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RegistrationStatus {
-    Asks,
-    Holds,
+    Pending,
+    Granted,
     /// The name belongs to this other mailbox after a conflict.
     Lost(MailboxId),
     /// The name was released, or the mailbox was closed.
-    Over,
+    Ended,
 }
 
 impl LocalRegistration {
@@ -552,9 +555,9 @@ impl LocalRegistration {
             let ended = lock(&self.state).ended.get_or_insert_with(Arc::default).clone();
             let notified = ended.notified();
             match self.status() {
-                RegistrationStatus::Asks | RegistrationStatus::Holds => notified.await,
+                RegistrationStatus::Pending | RegistrationStatus::Granted => notified.await,
                 RegistrationStatus::Lost(winner) => return Some(winner),
-                RegistrationStatus::Over => return None,
+                RegistrationStatus::Ended => return None,
             }
         }
     }
@@ -565,31 +568,32 @@ impl LocalRegistration {
 pub(crate) struct PendingRegistration {
     table: Arc<NameTable>,
     name: Text,
-    claim: Arc<LocalRegistration>,
+    registration: Arc<LocalRegistration>,
 }
 
 impl PendingRegistration {
     /// Marks the registration as granted.
     pub(crate) fn granted(self) -> Arc<LocalRegistration> {
-        let mut state = lock(&self.claim.state);
-        if state.status == RegistrationStatus::Asks {
-            state.status = RegistrationStatus::Holds;
+        let mut state = lock(&self.registration.state);
+        if state.status == RegistrationStatus::Pending {
+            state.status = RegistrationStatus::Granted;
         }
         drop(state);
-        self.claim.clone()
+        self.registration.clone()
     }
 }
 
 impl Drop for PendingRegistration {
     fn drop(&mut self) {
-        let mut claims = lock(&self.table.claims);
-        let key = (self.claim.mailbox_id.serial(), self.name.clone());
+        let mut registrations = lock(&self.table.registrations);
+        let key = (self.registration.mailbox_id.serial(), self.name.clone());
         // A concurrent request for the same registration keeps it. With two references, only the table and this value
-        // refer to the claim.
-        let is_last = Arc::strong_count(&self.claim) == 2;
-        let is_owner = self.table.look(&self.name, |named| named.mailbox_id == self.claim.mailbox_id) == Some(true);
-        if is_last && !is_owner && self.claim.status() == RegistrationStatus::Asks {
-            claims.remove(&key);
+        // refer to it.
+        let is_last = Arc::strong_count(&self.registration) == 2;
+        let is_owner =
+            self.table.with_owner(&self.name, |owner| owner.mailbox_id == self.registration.mailbox_id) == Some(true);
+        if is_last && !is_owner && self.registration.status() == RegistrationStatus::Pending {
+            registrations.remove(&key);
         }
     }
 }

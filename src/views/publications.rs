@@ -90,7 +90,7 @@ mod tests {
     fn next(subscriber: &Queue<QueuedPublication>) -> Option<(Bytes, u64)> {
         match subscriber.poll_next(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Some(publication)) => Some((publication.body, publication.missed)),
-            Poll::Ready(None) => panic!("it is over"),
+            Poll::Ready(None) => panic!("the subscription has ended"),
             Poll::Pending => None,
         }
     }
@@ -124,13 +124,13 @@ mod tests {
     #[test]
     fn dropped_subscriptions_are_removed() {
         let view = PublicationView::new(2);
-        let held = |topic: &str| lock(&view.state).topics.get(topic).map(|topic| !topic.is_empty());
+        let has_subscribers = |topic: &str| lock(&view.state).topics.get(topic).map(|topic| !topic.is_empty());
         drop(view.subscribe("gone").unwrap());
-        let present = view.subscribe("t").unwrap();
-        assert_eq!((held("gone"), held("t")), (None, Some(true)));
-        drop(present);
+        let subscriber = view.subscribe("t").unwrap();
+        assert_eq!((has_subscribers("gone"), has_subscribers("t")), (None, Some(true)));
+        drop(subscriber);
         deliver(&view, "t", b"1");
-        assert_eq!(held("t"), Some(false));
+        assert_eq!(has_subscribers("t"), Some(false));
     }
 
     #[test]

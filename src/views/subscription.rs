@@ -154,7 +154,7 @@ impl<T> QueueState<T> {
     }
 }
 
-/// Subscribers to the same items. Those whose subscription was dropped are removed with the next change.
+/// Subscribers to the same items. Dropped subscriptions are removed with the next change.
 #[derive(Debug)]
 pub(crate) struct Subscribers<T> {
     queues: Vec<Weak<Queue<T>>>,

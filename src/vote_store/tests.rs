@@ -55,15 +55,15 @@ fn vote_directory_is_locked_while_open() {
     let locked = ElectionError::VoteDirInUse(directory.path().to_owned());
     assert_eq!(open(directory.path()).map(|_| ()), Err(locked));
     drop(votes);
-    assert!(open(directory.path()).is_ok(), "it is free again");
+    assert!(open(directory.path()).is_ok(), "the lock is released");
 }
 
 #[test]
 fn missing_vote_directory_is_an_error_and_not_created() {
     let directory = tempfile::tempdir().unwrap();
     let missing = directory.path().join("not mounted");
-    let refused = open(&missing).map(|_| ());
-    assert!(matches!(refused, Err(ElectionError::VoteFile { .. })), "{refused:?}");
+    let result = open(&missing).map(|_| ());
+    assert!(matches!(result, Err(ElectionError::VoteFile { .. })), "{result:?}");
     assert!(!missing.exists());
 }
 
@@ -75,15 +75,15 @@ fn truncated_vote_file_is_rejected() {
     let votes = open(directory.path()).unwrap();
     votes.store("billing", &vote(7)).unwrap();
     let path = only_vote(directory.path());
-    let whole = fs::read(&path).unwrap();
-    for len in 0..whole.len() {
-        fs::write(&path, &whole[..len]).unwrap();
+    let content = fs::read(&path).unwrap();
+    for len in 0..content.len() {
+        fs::write(&path, &content[..len]).unwrap();
         assert_eq!(votes.load("billing"), Err(invalid(&path, DAMAGED)), "cut at {len}");
-        assert_eq!(fs::read(&path).unwrap(), &whole[..len]);
+        assert_eq!(fs::read(&path).unwrap(), &content[..len]);
     }
-    fs::write(&path, [&whole[..], &[0]].concat()).unwrap();
-    assert_eq!(votes.load("billing"), Err(invalid(&path, DAMAGED)), "a byte more");
-    fs::write(&path, &whole).unwrap();
+    fs::write(&path, [&content[..], &[0]].concat()).unwrap();
+    assert_eq!(votes.load("billing"), Err(invalid(&path, DAMAGED)), "one trailing byte");
+    fs::write(&path, &content).unwrap();
     assert_eq!(votes.load("billing"), Ok(Some(vote(7))));
 }
 
@@ -93,10 +93,10 @@ fn vote_file_with_a_changed_bit_is_rejected() {
     let votes = open(directory.path()).unwrap();
     votes.store("billing", &vote(7)).unwrap();
     let path = only_vote(directory.path());
-    let whole = fs::read(&path).unwrap();
-    for at in 0..whole.len() {
+    let content = fs::read(&path).unwrap();
+    for at in 0..content.len() {
         for bit in 0..8 {
-            let mut changed = whole.clone();
+            let mut changed = content.clone();
             changed[at] ^= 1 << bit;
             fs::write(&path, &changed).unwrap();
             let error = votes.load("billing").expect_err("a changed byte");
@@ -134,7 +134,7 @@ fn vote_file_of_another_owner_or_format_is_rejected() {
     for found in [0, FORMAT + 1] {
         let mut bytes = votes.encode("billing", &vote(9));
         bytes[8..10].copy_from_slice(&found.to_be_bytes());
-        let content = bytes.len() - DIGEST;
+        let content = bytes.len() - DIGEST_SIZE;
         let digest = Sha256::digest(&bytes[..content]);
         bytes[content..].copy_from_slice(&digest);
         fs::write(&path, &bytes).unwrap();
@@ -142,10 +142,10 @@ fn vote_file_of_another_owner_or_format_is_rejected() {
             votes.load("billing"),
             Err(invalid(&path, format!("the vote has format {found}, expected {FORMAT}")))
         );
-        assert_eq!(fs::read(&path).unwrap(), bytes, "it is left as it is");
+        assert_eq!(fs::read(&path).unwrap(), bytes, "the file is unchanged");
     }
-    fs::write(&path, vec![0; MAX_FILE as usize + 1]).unwrap();
-    assert_eq!(votes.load("billing"), Err(invalid(&path, NOT_A_VOTE)), "it is not even read");
+    fs::write(&path, vec![0; MAX_FILE_SIZE as usize + 1]).unwrap();
+    assert_eq!(votes.load("billing"), Err(invalid(&path, NOT_A_VOTE)), "the file is too large");
 }
 
 /// If the vote cannot be written, the previous one remains.
@@ -170,8 +170,8 @@ fn interrupted_write_is_ignored() {
     let directory = tempfile::tempdir().unwrap();
     let votes = open(directory.path()).unwrap();
     votes.store("billing", &vote(7)).unwrap();
-    let beside = votes.file("billing").with_extension("new");
-    fs::write(&beside, &votes.encode("billing", &vote(8))[..20]).unwrap();
+    let temporary = votes.file("billing").with_extension("new");
+    fs::write(&temporary, &votes.encode("billing", &vote(8))[..20]).unwrap();
     assert_eq!(votes.load("billing"), Ok(Some(vote(7))));
     votes.store("billing", &vote(9)).unwrap();
     assert_eq!(votes.load("billing"), Ok(Some(vote(9))));
@@ -191,11 +191,11 @@ proptest! {
 
     #[test]
     fn encoded_vote_decodes_to_the_same_vote(
-        (term, seen, version, of, led) in (any::<u64>(), any::<u64>(), any::<u64>(), 0..3u8, any::<bool>()),
+        (term, seen, version, index, led) in (any::<u64>(), any::<u64>(), any::<u64>(), 0..3u8, any::<bool>()),
     ) {
         let directory = tempfile::tempdir().unwrap();
         let votes = open(directory.path()).unwrap();
-        let choice = [VotedFor::Nobody, VotedFor::For(name("c")), VotedFor::Unknown][usize::from(of)].clone();
+        let choice = [VotedFor::Nobody, VotedFor::For(name("c")), VotedFor::Unknown][usize::from(index)].clone();
         let vote = Vote { set: set(version, &["a", "c"]), term, choice, led: led.then(|| set(seen, &["c"])), seen };
         let bytes = votes.encode("billing", &vote);
         prop_assert_eq!(votes.decode(Path::new("x"), "billing", &bytes), Ok(vote));

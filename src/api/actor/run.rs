@@ -87,7 +87,7 @@ impl<A: Actor> Run<A> {
                 return Exit::Stopped;
             }
             self.exit_guard.status.restarts.fetch_add(1, Ordering::Relaxed);
-            self.context.shared().event_log.actor_restarts(self.context.id(), delay);
+            self.context.shared().event_log.actor_restarting(self.context.id(), delay);
         }
     }
 

@@ -110,7 +110,7 @@ pub(crate) fn health(shared: &Shared) -> Health {
         sessions.iter().map(|session| &session.peer).filter(is_dead).cloned().collect();
     connected_but_dead.sort();
     assess(
-        shared.members.condition(DEATH_REPORT_TIME),
+        shared.members.health_check(DEATH_REPORT_TIME),
         connected_but_dead,
         shared.members.score(),
         shared.config.membership.max_health_score,

@@ -16,7 +16,7 @@ use crate::api::stats;
 use crate::api::{inspect, manage};
 use crate::clock::{Clock, generation_now};
 use crate::control;
-use crate::control::services::ServiceSetup;
+use crate::control::services::RegistryOptions;
 use crate::error::{ParseError, StartError};
 use crate::event_log::target;
 use crate::id::{ClusterName, DEFAULT_PORT, HostName, IntoNodeName, NO_PORT, NodeId, NodeName, is_dialable};
@@ -428,7 +428,7 @@ impl NodeBuilder {
         let (rules, by_name) = crate::api::registry::by_name(name_policies);
         let resolvers = Resolvers { default, by_name };
         let scopes = scopes.iter().map(Label::to_text).collect();
-        let services = ServiceSetup { scopes, plan: plan(&name, &seeds, bootstrap_expect), rule, rules, resolvers };
+        let services = RegistryOptions { scopes, plan: plan(&name, &seeds, bootstrap_expect), rule, rules, resolvers };
         let forwards_packets = config.relay.max_rate > 0;
         let start = control::NodeParts {
             config,

@@ -49,7 +49,7 @@ struct Guard {
 impl Drop for Guard {
     fn drop(&mut self) {
         self.shared.begin_stop();
-        self.shared.command(Command::Stop { by: self.shared.stop_by() });
+        self.shared.command(Command::Stop { by: self.shared.shutdown_deadline() });
     }
 }
 

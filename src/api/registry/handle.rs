@@ -114,7 +114,7 @@ impl Registry {
     }
 
     pub(super) fn find<M: Message>(&self, name: &str) -> Result<Address<M>, RegistryError> {
-        let found = self.table.look(name, |named| {
+        let found = self.table.with_owner(name, |named| {
             if has_tag::<M>(&named.tag) { Ok(named.mailbox_id.clone()) } else { Err(named.tag.clone()) }
         });
         match found.ok_or(RegistryError::NotFound)? {
@@ -186,7 +186,7 @@ impl Registry {
     /// Returns the owner and the metadata of a name, or `None` if it is not registered. Reads the local copy of the
     /// registry and does not wait.
     pub fn entry<M>(&self, name: Name<M>) -> Option<NameEntry> {
-        let entry = self.table.look(name.name(), |named| NameEntry::new(name.to_text(), named))?;
+        let entry = self.table.with_owner(name.name(), |named| NameEntry::new(name.to_text(), named))?;
         (!self.shared.is_known_closed(&entry.owner)).then_some(entry)
     }
 

@@ -142,7 +142,7 @@ async fn mailbox_closes_on_name_loss_if_configured() {
         desk.address().send(1).await.unwrap();
         assert!(!registration.is_lost());
         let serial = desk.id().serial();
-        if node.shared().names.lost("", "desk", serial, named("b@h", 1).mailbox_id) {
+        if node.shared().names.on_name_lost("", "desk", serial, named("b@h", 1).mailbox_id) {
             node.shared().shut_mailbox(serial);
         }
         assert_eq!((registration.is_lost(), registration.lost().await), (true, Some(named("b@h", 1).mailbox_id)));
@@ -161,7 +161,7 @@ async fn mailbox_closes_on_name_loss_if_configured() {
 async fn scope_is_rejected_unless_node_is_in_it() {
     let node = node("a").await;
     let scope = node.registry().in_scope("x").unwrap();
-    assert_eq!((node.shared().takes_part("x"), node.shared().takes_part("y")), (true, false));
+    assert_eq!((node.shared().is_in_scope("x"), node.shared().is_in_scope("y")), (true, false));
     for none in ["", "y"] {
         assert_eq!(node.registry().in_scope(none).unwrap_err(), RegistryError::NotInScope(none.to_owned()));
     }

@@ -85,7 +85,7 @@ impl Registry {
         let started = Instant::now();
         let current = || {
             let current =
-                self.table.look(&name, |named| (named.mailbox_id.clone(), named.version, named.metadata.clone()));
+                self.table.with_owner(&name, |named| (named.mailbox_id.clone(), named.version, named.metadata.clone()));
             current.filter(|(mailbox, ..)| !self.shared.is_known_closed(mailbox))
         };
         let Some((mut target, mut version, mut metadata)) = current() else {
@@ -140,7 +140,7 @@ impl Registry {
     async fn wait_for_handover(&self, name: &Text, owner: &MailboxId) {
         let mut changes = self.table.subscribe(NameSelector::Name(name.clone()));
         let changed = async {
-            while self.table.look(name, |named| named.mailbox_id == *owner) == Some(true) {
+            while self.table.with_owner(name, |named| named.mailbox_id == *owner) == Some(true) {
                 if changes.next().await.is_none() {
                     return;
                 }

@@ -92,7 +92,7 @@ impl Attempts<'_, NodeId> {
         let (node, connect_by) = self.next(route.name(), |balancer, tried| match route {
             Route::Node(_) => None,
             Route::Owner(name) => {
-                let owner = shared.names.table("")?.look(name, |named| named.mailbox_id.node().clone())?;
+                let owner = shared.names.table("")?.with_owner(name, |named| named.mailbox_id.node().clone())?;
                 (!tried.contains(&owner)).then_some((owner, 1))
             }
             Route::Group(group) => {

@@ -147,7 +147,7 @@ fn own_generation_is_raised_without_ending_sessions() {
     side.service_inputs();
     let outputs = side.handle(Input::NotSuperseded);
     let new_id = outputs.iter().find_map(|output| match output {
-        Output::Renewed { id } => Some(id),
+        Output::GenerationRaised { id } => Some(id),
         _ => None,
     });
     let new_id = new_id.unwrap_or_else(|| panic!("{outputs:?}"));
@@ -198,7 +198,7 @@ fn member_that_sends_messages_is_not_suspected() {
         while side.now < end {
             side.now = side.node.poll_timeout().expect("membership always has a timer").max(side.now);
             if is_active {
-                for peer in side.node.judged(side.now) {
+                for peer in side.node.probes_about_to_fail(side.now) {
                     side.handle(Input::PeerActivity { peer, at: side.now });
                 }
             }

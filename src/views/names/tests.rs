@@ -15,8 +15,8 @@ fn names(event_capacity: usize) -> NameView {
 }
 
 impl NameView {
-    fn tell(&self, name: &str, named: Option<NameOwner>, reason: NameChangeReason) {
-        self.apply("", name.into(), named, reason);
+    fn set_owner(&self, name: &str, owner: Option<NameOwner>, reason: NameChangeReason) {
+        self.apply("", name.into(), owner, reason);
     }
 
     fn default_scope(&self) -> &Arc<NameTable> {
@@ -24,13 +24,13 @@ impl NameView {
     }
 }
 
-fn entry(name: &str, named: &NameOwner) -> NameEntry {
-    NameEntry::new(name.into(), named)
+fn entry(name: &str, owner: &NameOwner) -> NameEntry {
+    NameEntry::new(name.into(), owner)
 }
 
-fn changed(name: &str, before: Option<&NameOwner>, now: Option<&NameOwner>, reason: NameChangeReason) -> NameEvent {
-    let [before, now] = [before, now].map(|named| named.map(|named| entry(name, named)));
-    NameEvent::Change(NameChange { name: name.into(), before, after: now, reason })
+fn changed(name: &str, before: Option<&NameOwner>, after: Option<&NameOwner>, reason: NameChangeReason) -> NameEvent {
+    let [before, after] = [before, after].map(|owner| owner.map(|owner| entry(name, owner)));
+    NameEvent::Change(NameChange { name: name.into(), before, after, reason })
 }
 
 /// Returns all events that are available without waiting, and whether the subscription has ended.
@@ -46,18 +46,18 @@ fn read(subscription: &mut Subscription<NameEvent>) -> (Vec<NameEvent>, bool) {
 }
 
 /// The names according to the events of a subscriber.
-fn replay(events: Vec<NameEvent>, mind: &mut BTreeMap<Arc<str>, NameEntry>) {
+fn replay(events: Vec<NameEvent>, replayed: &mut BTreeMap<Arc<str>, NameEntry>) {
     for event in events {
         match event {
             NameEvent::Snapshot(entries) => {
-                *mind = entries.into_iter().map(|entry| (entry.name.clone(), entry)).collect();
+                *replayed = entries.into_iter().map(|entry| (entry.name.clone(), entry)).collect();
             }
-            NameEvent::Change(NameChange { name, before, after: now, .. }) => {
-                let was = match now {
-                    Some(now) => mind.insert(name, now),
-                    None => mind.remove(&name),
+            NameEvent::Change(NameChange { name, before, after, .. }) => {
+                let previous = match after {
+                    Some(after) => replayed.insert(name, after),
+                    None => replayed.remove(&name),
                 };
-                assert_eq!(was, before, "nothing is missing before it");
+                assert_eq!(previous, before, "no change was skipped");
             }
             NameEvent::Lagged => {}
         }
@@ -71,9 +71,9 @@ fn subscriber_receives_snapshot_then_each_change_once() {
     let names = names(64);
     let (one, two) = (named("a@h", 1), named("b@h", 2));
     let updated = NameOwner { version: 9, metadata: "m".into(), ..two.clone() };
-    names.tell("n", Some(one.clone()), NameChangeReason::Registered);
+    names.set_owner("n", Some(one.clone()), NameChangeReason::Registered);
     let mut subscription = names.default_scope().subscribe(NameSelector::Name("n".into()));
-    let told = [
+    let changes = [
         (Some(&two), NameChangeReason::Replaced),
         (Some(&two), NameChangeReason::Synced),
         (Some(&updated), NameChangeReason::Updated),
@@ -87,8 +87,8 @@ fn subscriber_receives_snapshot_then_each_change_once() {
         (Some(&one), NameChangeReason::Registered),
         (None, NameChangeReason::Unregistered),
     ];
-    for (named, reason) in told {
-        names.tell("n", named.cloned(), reason);
+    for (owner, reason) in changes {
+        names.set_owner("n", owner.cloned(), reason);
     }
     let expected = [
         NameEvent::Snapshot(vec![entry("n", &one)]),
@@ -104,7 +104,7 @@ fn subscriber_receives_snapshot_then_each_change_once() {
         changed("n", Some(&one), None, NameChangeReason::Unregistered),
     ];
     assert_eq!(read(&mut subscription), (expected.to_vec(), false));
-    let RegistryStats { changes, conflicts, lagged, .. } = names.complete(RegistryStats::default());
+    let RegistryStats { changes, conflicts, lagged, .. } = names.add_counters(RegistryStats::default());
     assert_eq!((changes, conflicts, lagged), (11, 1, 0));
 }
 
@@ -112,11 +112,11 @@ fn subscriber_receives_snapshot_then_each_change_once() {
 #[test]
 fn change_of_the_version_alone_causes_no_event() {
     let names = names(64);
-    names.tell("n", Some(named("a@h", 1)), NameChangeReason::Registered);
+    names.set_owner("n", Some(named("a@h", 1)), NameChangeReason::Registered);
     let mut subscription = names.default_scope().subscribe(NameSelector::All);
-    names.tell("n", Some(NameOwner { version: 7, ..named("a@h", 1) }), NameChangeReason::Synced);
+    names.set_owner("n", Some(NameOwner { version: 7, ..named("a@h", 1) }), NameChangeReason::Synced);
     assert_eq!(read(&mut subscription).0, [NameEvent::Snapshot(vec![entry("n", &named("a@h", 1))])]);
-    assert_eq!(names.default_scope().look("n", |named| named.version), Some(7));
+    assert_eq!(names.default_scope().with_owner("n", |owner| owner.version), Some(7));
 }
 
 /// Subscribers to a name, a family, a nested family, and all names.
@@ -125,13 +125,14 @@ fn subscribers_receive_only_selected_names() {
     let names = names(64);
     let table = names.default_scope();
     let family = |prefix: &str| NameSelector::Family(prefix.into());
-    let what = [NameSelector::Name("a/b/c".into()), family("a/"), family("a/b/"), family("a/b/c/"), NameSelector::All];
-    let mut subscriptions = what.map(|what| table.subscribe(what));
+    let selector =
+        [NameSelector::Name("a/b/c".into()), family("a/"), family("a/b/"), family("a/b/c/"), NameSelector::All];
+    let mut subscriptions = selector.map(|selector| table.subscribe(selector));
     let one = named("a@h", 1);
     for name in ["a", "a/", "a/b/c", "a/bc", "ab/c", "ü/a/b"] {
-        names.tell(name, Some(one.clone()), NameChangeReason::Registered);
+        names.set_owner(name, Some(one.clone()), NameChangeReason::Registered);
     }
-    let told = subscriptions.each_mut().map(|subscription| {
+    let changes = subscriptions.each_mut().map(|subscription| {
         let (events, _) = read(subscription);
         let names = events.into_iter().filter_map(|event| match event {
             NameEvent::Change(change) => Some(change.name.to_string()),
@@ -139,10 +140,10 @@ fn subscribers_receive_only_selected_names() {
         });
         names.collect::<Vec<_>>().join(" ")
     });
-    assert_eq!(told, ["a/b/c", "a/ a/b/c a/bc", "a/b/c", "", "a a/ a/b/c a/bc ab/c ü/a/b"]);
+    assert_eq!(changes, ["a/b/c", "a/ a/b/c a/bc", "a/b/c", "", "a a/ a/b/c a/bc ab/c ü/a/b"]);
     let snapshots = [(family("a/"), "a/ a/b/c a/bc"), (NameSelector::All, "a a/ a/b/c a/bc ab/c ü/a/b")];
-    for (what, expected) in snapshots {
-        let (events, _) = read(&mut table.subscribe(what));
+    for (selector, expected) in snapshots {
+        let (events, _) = read(&mut table.subscribe(selector));
         let [NameEvent::Snapshot(entries)] = &events[..] else { panic!("{events:?}") };
         assert_eq!(entries.iter().map(|entry| &*entry.name).collect::<Vec<_>>().join(" "), expected);
     }
@@ -172,19 +173,19 @@ fn lagging_subscriber_receives_a_new_snapshot() {
     let mut subscription = names.default_scope().subscribe(NameSelector::All);
     let (one, two) = (named("a@h", 1), named("b@h", 2));
     for name in ["m", "n"] {
-        names.tell(name, Some(one.clone()), NameChangeReason::Registered);
+        names.set_owner(name, Some(one.clone()), NameChangeReason::Registered);
     }
     assert_eq!(read(&mut subscription).0.len(), 3, "a snapshot and two changes");
     for name in ["o", "p", "q", "r", "s"] {
-        names.tell(name, Some(one.clone()), NameChangeReason::Registered);
+        names.set_owner(name, Some(one.clone()), NameChangeReason::Registered);
     }
-    names.tell("m", Some(two.clone()), NameChangeReason::Replaced);
-    let (events, is_over) = read(&mut subscription);
+    names.set_owner("m", Some(two.clone()), NameChangeReason::Replaced);
+    let (events, has_ended) = read(&mut subscription);
     let all = ["m", "n", "o", "p", "q", "r", "s"].map(|name| entry(name, if name == "m" { &two } else { &one }));
-    assert_eq!((events, is_over), (vec![NameEvent::Lagged, NameEvent::Snapshot(all.to_vec())], false));
-    names.tell("m", None, NameChangeReason::Unregistered);
+    assert_eq!((events, has_ended), (vec![NameEvent::Lagged, NameEvent::Snapshot(all.to_vec())], false));
+    names.set_owner("m", None, NameChangeReason::Unregistered);
     assert_eq!(read(&mut subscription).0, [changed("m", Some(&two), None, NameChangeReason::Unregistered)]);
-    assert_eq!(names.complete(RegistryStats::default()).lagged, 2);
+    assert_eq!(names.add_counters(RegistryStats::default()).lagged, 2);
 }
 
 /// Subscribers in another thread that lag repeatedly end with the current state. No change is missing or duplicated.
@@ -195,38 +196,38 @@ fn lagging_subscriber_ends_with_the_current_names() {
         let table = names.default_scope().clone();
         let mut subscription = table.subscribe(NameSelector::All);
         let reader = std::thread::spawn(move || {
-            let mut mind = BTreeMap::new();
+            let mut replayed = BTreeMap::new();
             loop {
-                let (events, is_over) = read(&mut subscription);
-                replay(events, &mut mind);
-                if is_over || mind.contains_key("end") {
-                    return mind;
+                let (events, has_ended) = read(&mut subscription);
+                replay(events, &mut replayed);
+                if has_ended || replayed.contains_key("end") {
+                    return replayed;
                 }
             }
         });
         let mut rng = fastrand::Rng::with_seed(event_capacity as u64);
         for _ in 0..5_000 {
             let name = rng.u64(..20).to_string();
-            let present = rng.bool().then(|| named("a@h", rng.u64(1..4)));
-            names.tell(&name, present, NameChangeReason::Synced);
+            let new_owner = rng.bool().then(|| named("a@h", rng.u64(1..4)));
+            names.set_owner(&name, new_owner, NameChangeReason::Synced);
         }
-        names.tell("end", Some(named("a@h", 1)), NameChangeReason::Registered);
-        let mind: Vec<_> = reader.join().unwrap().into_values().collect();
-        assert_eq!(mind, table.entries(), "{event_capacity}");
-        assert_eq!(mind.len(), table.len());
+        names.set_owner("end", Some(named("a@h", 1)), NameChangeReason::Registered);
+        let replayed: Vec<_> = reader.join().unwrap().into_values().collect();
+        assert_eq!(replayed, table.entries(), "{event_capacity}");
+        assert_eq!(replayed.len(), table.len());
     }
 }
 
 #[test]
 fn shutdown_clears_names_and_ends_subscriptions() {
     let names = names(64);
-    names.tell("n", Some(named("a@h", 1)), NameChangeReason::Registered);
+    names.set_owner("n", Some(named("a@h", 1)), NameChangeReason::Registered);
     let table = names.default_scope();
     let mut subscription = table.subscribe(NameSelector::All);
     names.close();
     assert_eq!(read(&mut subscription), (vec![NameEvent::Snapshot(vec![entry("n", &named("a@h", 1))])], true));
-    names.tell("n", Some(named("a@h", 1)), NameChangeReason::Registered);
-    assert_eq!((table.len(), table.entries(), table.look("n", |_| ())), (0, vec![], None));
+    names.set_owner("n", Some(named("a@h", 1)), NameChangeReason::Registered);
+    assert_eq!((table.len(), table.entries(), table.with_owner("n", |_| ())), (0, vec![], None));
     assert_eq!(read(&mut table.subscribe(NameSelector::All)), (vec![], true));
 }
 
@@ -236,25 +237,25 @@ async fn registration_reports_new_owner_after_lost_conflict() {
     let names = names(64);
     let (own, other) = (named("a@h", 1), named("b@h", 2));
     for closes in [false, true] {
-        let claim = names.default_scope().claim("n".into(), own.mailbox_id.clone(), closes).granted();
-        names.tell("n", Some(own.clone()), NameChangeReason::Registered);
-        let waits = tokio::spawn({
-            let claim = claim.clone();
-            async move { claim.ended().await }
+        let registration = names.default_scope().claim("n".into(), own.mailbox_id.clone(), closes).granted();
+        names.set_owner("n", Some(own.clone()), NameChangeReason::Registered);
+        let waiter = tokio::spawn({
+            let registration = registration.clone();
+            async move { registration.ended().await }
         });
         tokio::task::yield_now().await;
-        names.tell("n", Some(other.clone()), NameChangeReason::Conflict);
-        assert_eq!(claim.status(), RegistrationStatus::Holds, "a conflict that is not settled is no loss");
-        assert!(!names.lost("", "n", 7, other.mailbox_id.clone()), "another mailbox");
-        assert_eq!(names.lost("", "n", 1, other.mailbox_id.clone()), closes);
-        assert_eq!(waits.await.unwrap(), Some(other.mailbox_id.clone()));
+        names.set_owner("n", Some(other.clone()), NameChangeReason::Conflict);
+        assert_eq!(registration.status(), RegistrationStatus::Granted, "a conflict that is not settled is no loss");
+        assert!(!names.on_name_lost("", "n", 7, other.mailbox_id.clone()), "another mailbox");
+        assert_eq!(names.on_name_lost("", "n", 1, other.mailbox_id.clone()), closes);
+        assert_eq!(waiter.await.unwrap(), Some(other.mailbox_id.clone()));
         assert_eq!(
-            (claim.status(), claim.ended().await),
+            (registration.status(), registration.ended().await),
             (RegistrationStatus::Lost(other.mailbox_id.clone()), Some(other.mailbox_id.clone()))
         );
-        assert!(!names.lost("", "n", 1, other.mailbox_id.clone()), "it is told once");
+        assert!(!names.on_name_lost("", "n", 1, other.mailbox_id.clone()), "the loss is reported once");
     }
-    assert_eq!(names.complete(RegistryStats::default()).lost, 2);
+    assert_eq!(names.add_counters(RegistryStats::default()).lost, 2);
 }
 
 /// A registration that ends for another reason is not lost, and leaves no state.
@@ -264,23 +265,23 @@ async fn registration_ends_with_its_name_or_mailbox() {
     let table = names.default_scope();
     let own = named("a@h", 1);
     let ends: [&dyn Fn(); 5] = [
-        &|| names.tell("n", None, NameChangeReason::Unregistered),
-        &|| names.tell("n", Some(named("a@h", 2)), NameChangeReason::Replaced),
-        &|| names.tell("n", None, NameChangeReason::MailboxClosed),
+        &|| names.set_owner("n", None, NameChangeReason::Unregistered),
+        &|| names.set_owner("n", Some(named("a@h", 2)), NameChangeReason::Replaced),
+        &|| names.set_owner("n", None, NameChangeReason::MailboxClosed),
         &|| names.mailbox_closed(1),
         &|| names.close(),
     ];
     for (at, end) in ends.into_iter().enumerate() {
-        names.tell("n", Some(own.clone()), NameChangeReason::Registered);
-        let claim = table.claim("n".into(), own.mailbox_id.clone(), true).granted();
+        names.set_owner("n", Some(own.clone()), NameChangeReason::Registered);
+        let registration = table.claim("n".into(), own.mailbox_id.clone(), true).granted();
         let neighbour = table.claim("n".into(), named("a@h", 2).mailbox_id, true).granted();
         names.mailbox_closed(7);
-        assert_eq!(claim.status(), RegistrationStatus::Holds, "{at}");
+        assert_eq!(registration.status(), RegistrationStatus::Granted, "{at}");
         end();
-        assert_eq!(claim.ended().await, None, "{at}");
-        assert_eq!(neighbour.status() == RegistrationStatus::Over, at == 4, "{at}");
+        assert_eq!(registration.ended().await, None, "{at}");
+        assert_eq!(neighbour.status() == RegistrationStatus::Ended, at == 4, "{at}");
         names.mailbox_closed(2);
-        assert!(lock(&table.claims).is_empty(), "{at}");
+        assert!(lock(&table.registrations).is_empty(), "{at}");
     }
 }
 
@@ -292,19 +293,19 @@ fn cancelled_claim_leaves_no_state() {
     let own = named("a@h", 1);
     let claim = |closes| table.claim("n".into(), own.mailbox_id.clone(), closes);
     drop(claim(true));
-    assert!(lock(&table.claims).is_empty());
+    assert!(lock(&table.registrations).is_empty());
     let (first, second) = (claim(true), claim(false));
     drop(second);
-    assert!(names.lost("", "n", 1, named("b@h", 2).mailbox_id), "the first is asked for yet");
+    assert!(names.on_name_lost("", "n", 1, named("b@h", 2).mailbox_id), "the first request is still pending");
     assert_eq!(
         first.granted().status(),
         RegistrationStatus::Lost(named("b@h", 2).mailbox_id),
         "it ended before the request had a result"
     );
     let dropped = claim(true);
-    names.tell("n", Some(own.clone()), NameChangeReason::Registered);
+    names.set_owner("n", Some(own.clone()), NameChangeReason::Registered);
     drop(dropped);
-    assert!(names.lost("", "n", 1, named("b@h", 2).mailbox_id), "nobody held the answer, and it is a registration");
+    assert!(names.on_name_lost("", "n", 1, named("b@h", 2).mailbox_id), "a granted registration survives its request");
 }
 
 #[tokio::test]
@@ -317,27 +318,27 @@ async fn wait_ready_returns_when_ready_or_shut_down() {
     let first = wait();
     tokio::task::yield_now().await;
     assert!(!first.is_finished() && !names.is_ready());
-    names.ready();
+    names.set_ready();
     assert_eq!((first.await.unwrap(), names.is_ready()), (Ok(()), true));
     names.close();
     assert_eq!((names.wait_ready().await, names.is_ready()), (Err(RegistryError::Shutdown), false));
-    names.ready();
-    assert!(!names.is_ready(), "that is too late");
+    names.set_ready();
+    assert!(!names.is_ready(), "a stopped node does not become ready");
 }
 
 #[test]
 fn equal_tags_share_memory_up_to_a_limit() {
     let names = names(8);
     let table = names.default_scope();
-    let told = |name: &str, tag: &str| {
-        names.tell(name, Some(NameOwner { tag: tag.into(), ..named("a@h", 1) }), NameChangeReason::Registered);
-        table.look(name, |named| named.tag.clone()).unwrap()
+    let stored_tag = |name: &str, tag: &str| {
+        names.set_owner(name, Some(NameOwner { tag: tag.into(), ..named("a@h", 1) }), NameChangeReason::Registered);
+        table.with_owner(name, |owner| owner.tag.clone()).unwrap()
     };
-    let first = told("first", "u64");
-    assert!(Arc::ptr_eq(&first, &told("second", "u64")));
-    for other in 1..TAGS_SHARED {
-        told("second", &format!("tag {other}"));
+    let first = stored_tag("first", "u64");
+    assert!(Arc::ptr_eq(&first, &stored_tag("second", "u64")));
+    for other in 1..MAX_SHARED_TAGS {
+        stored_tag("second", &format!("tag {other}"));
     }
-    assert!(Arc::ptr_eq(&first, &told("second", "u64")));
-    assert!(!Arc::ptr_eq(&told("third", "one more"), &told("fourth", "one more")), "no room for one more");
+    assert!(Arc::ptr_eq(&first, &stored_tag("second", "u64")));
+    assert!(!Arc::ptr_eq(&stored_tag("third", "one more"), &stored_tag("fourth", "one more")), "no room for one more");
 }
