@@ -1,6 +1,7 @@
 //! Counters and log events for everything that an operator may need to diagnose.
 //!
-//! The targets, messages and fields are documented in `docs/operations.md`. Payloads, metadata and secrets are never logged.
+//! The targets, messages and fields are documented in `docs/operations.md`. Payloads, metadata and secrets are never
+//! logged.
 
 use std::collections::VecDeque;
 use std::fmt::{Debug, Display};

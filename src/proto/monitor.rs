@@ -91,8 +91,8 @@ pub enum DownReason {
     Closed,
     /// The mailbox was closed by a panic of the task that held it.
     Panicked,
-    /// The mailbox was closed with this error, by [`Mailbox::fail`](crate::Mailbox::fail) or by an actor. The text has at
-    /// most [`MAX_FAILURE_REASON_LEN`](crate::limits::MAX_FAILURE_REASON_LEN) bytes.
+    /// The mailbox was closed with this error, by [`Mailbox::fail`](crate::Mailbox::fail) or by an actor. The text has
+    /// at most [`MAX_FAILURE_REASON_LEN`](crate::limits::MAX_FAILURE_REASON_LEN) bytes.
     Failed(Arc<str>),
     /// The mailbox does not exist or has already closed, or the name has no owner.
     #[doc(alias = "noproc")]

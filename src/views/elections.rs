@@ -32,7 +32,8 @@ pub struct Leader {
 /// Event of a subscription to an election. The snapshot contains the current leader, as far as this node knows.
 pub type LeaderEvent = Event<Option<Leader>, LeaderChange>;
 
-/// Start or end of a leadership. Tokens never decrease. Some may be skipped, because a leader can come and go unnoticed.
+/// Start or end of a leadership. Tokens never decrease. Some may be skipped, because a leader can come and go
+/// unnoticed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LeaderChange {

@@ -231,8 +231,8 @@ impl GroupView {
     }
 }
 
-/// Changes of this node's own mailboxes. Each is passed to `send` under the lock, so that the node task receives them in
-/// order.
+/// Changes of this node's own mailboxes. Each is passed to `send` under the lock, so that the node task receives them
+/// in order.
 impl GroupView {
     /// Adds a mailbox of this node to a group, or raises its count. The change is visible when this returns.
     pub(crate) fn join(

@@ -21,8 +21,8 @@ pub enum Event<S, C> {
     /// One change after the last snapshot. Each change is delivered once, in the order in which this node learned of
     /// it.
     Change(C),
-    /// The subscriber was too slow: it had [`Config::event_capacity`](crate::Config::event_capacity) unread events, which were
-    /// dropped. A snapshot follows.
+    /// The subscriber was too slow: it had [`Config::event_capacity`](crate::Config::event_capacity) unread events,
+    /// which were dropped. A snapshot follows.
     Lagged,
 }
 

@@ -240,13 +240,13 @@ fn services_are_notified_of_session_start_and_end() {
     let connection = side.accept("b@h:1", 7);
     assert!(side.service_inputs().is_empty(), "the session is not up yet");
     side.handle(Input::Ready { connection, path: PATH });
-    assert_eq!(side.service_inputs(), ["session up b@h:1/7", "linked b@h:1/7", "live b@h:1/7"]);
+    assert_eq!(side.service_inputs(), ["session up b@h:1/7", "connected b@h:1/7", "live b@h:1/7"]);
     side.handle(Input::Stopping { connection });
     side.handle(Input::Closed { connection, code: Some(CloseCode::IDLE) });
     assert_eq!(side.service_inputs(), ["idle b@h:1/7"]);
     let connection = side.accept("b@h:1", 7);
     side.handle(Input::Ready { connection, path: PATH });
-    assert_eq!(side.service_inputs(), ["linked b@h:1/7"]);
+    assert_eq!(side.service_inputs(), ["connected b@h:1/7"]);
     side.handle(Input::Closed { connection, code: Some(CloseCode::PROTOCOL_VIOLATION) });
     assert_eq!(side.service_inputs(), ["session down b@h:1/7 ProtocolViolation"]);
     assert!(side.node.membership().member(b.name()).is_some(), "a member outlives its session");
@@ -282,7 +282,7 @@ fn services_process_a_death_before_subscribers() {
     let connection = side.accept("b@h:1", 7);
     side.handle(Input::Ready { connection, path: PATH });
     let service_inputs = side.service_inputs();
-    assert_eq!(service_inputs[..2], ["session up b@h:1/7", "linked b@h:1/7"], "{service_inputs:?}");
+    assert_eq!(service_inputs[..2], ["session up b@h:1/7", "connected b@h:1/7"], "{service_inputs:?}");
 }
 
 #[test]
@@ -331,7 +331,7 @@ impl Side {
     fn service_inputs_at(&mut self) -> Vec<(usize, String)> {
         let describe = |input| match input {
             services::Input::SessionUp { peer, .. } => format!("session up {}", short(&peer)),
-            services::Input::Connected { peer } => format!("linked {}", short(&peer)),
+            services::Input::Connected { peer } => format!("connected {}", short(&peer)),
             services::Input::Idle { peer } => format!("idle {}", short(&peer)),
             services::Input::SessionDown { peer, reason } => format!("session down {} {reason:?}", short(&peer)),
             services::Input::DialFailed { peer } => format!("dial failed {peer}"),

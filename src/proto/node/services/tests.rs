@@ -51,7 +51,7 @@ fn outbound_only_node_is_arbiter_if_fewer_than_three_others_are() {
             services.set_arbiter(text(""), node(name), true, now);
             services.registry.arbiters("").cloned().collect::<BTreeSet<_>>()
         };
-        assert_eq!(declare("hidden", false), [own.clone(), node("hidden")].into());
+        assert_eq!(declare("outbound", false), [own.clone(), node("outbound")].into());
         assert_eq!(declare("a", true).len(), 3);
         declare("b", true);
         let all = declare("c", true);
@@ -61,7 +61,7 @@ fn outbound_only_node_is_arbiter_if_fewer_than_three_others_are() {
         for name in ["a", "b"] {
             services.handle(Input::Gone { node: node(name), how: MemberRemoval::Died }, now);
         }
-        assert!(services.registry.arbiters("").any(|arbiter| *arbiter == node("hidden")));
+        assert!(services.registry.arbiters("").any(|arbiter| *arbiter == node("outbound")));
     }
 }
 
