@@ -12,7 +12,7 @@ mod guard;
 mod ser;
 
 use bincode::config;
-use guard::{Breach, Budget, Root, max_memory};
+use guard::{Budget, Root, Violation, max_memory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -27,7 +27,7 @@ pub(crate) const RAW: u8 = 2;
 /// Appends the encoded value. Rejects a value that would be decoded as a different one.
 pub(crate) fn encode<T: Serialize + DeserializeOwned>(value: &T, out: &mut Vec<u8>) -> Result<(), CodecError> {
     let start = out.len();
-    match ser::write(value, out).map_err(not_encoded)? {
+    match ser::write(value, out).map_err(encode_error)? {
         None => Ok(()),
         Some(unchecked) => check::check(value, &out[start..], &unchecked),
     }
@@ -42,7 +42,7 @@ fn read<T: DeserializeOwned, const NOTE: bool>(
 }
 
 #[cold]
-fn not_encoded(error: bincode::error::EncodeError) -> CodecError {
+fn encode_error(error: bincode::error::EncodeError) -> CodecError {
     match error {
         bincode::error::EncodeError::OtherString(reason) => CodecError::Encode(reason),
         error => CodecError::encode(error),
@@ -50,18 +50,18 @@ fn not_encoded(error: bincode::error::EncodeError) -> CodecError {
 }
 
 #[cold]
-fn not_decoded(error: bincode::error::DecodeError, breach: Option<Breach>, body: usize) -> CodecError {
-    match breach {
-        None | Some(Breach::Untyped) => CodecError::malformed(error),
-        Some(Breach::Depth) => CodecError::TooDeep,
-        Some(Breach::Memory) => CodecError::TooLarge { body, max: max_memory(body) },
+fn decode_error(error: bincode::error::DecodeError, violation: Option<Violation>, body: usize) -> CodecError {
+    match violation {
+        None | Some(Violation::Untyped) => CodecError::malformed(error),
+        Some(Violation::Depth) => CodecError::TooDeep,
+        Some(Violation::Memory) => CodecError::TooLarge { body, max: max_memory(body) },
     }
 }
 
 /// Decodes a value. If `exact` is set, additional bytes are an error.
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8], exact: bool) -> Result<T, CodecError> {
     let budget = Budget::<false>::for_body(body.len());
-    let (value, used) = read(body, &budget).map_err(|error| not_decoded(error, budget.breach(), body.len()))?;
+    let (value, used) = read(body, &budget).map_err(|error| decode_error(error, budget.violation(), body.len()))?;
     if exact && used != body.len() {
         return Err(CodecError::TrailingBytes(body.len() - used));
     }
@@ -98,59 +98,63 @@ mod tests {
     #[test]
     fn values_larger_in_memory_than_encoded_are_decoded() {
         for size in [0, 1, 4_000, 100_000] {
-            comes_back(&vec![7u128; size]);
-            comes_back(&vec![Some(7u64); size]);
-            comes_back(&vec![None::<u64>; size]);
-            comes_back(&vec![String::new(); size]);
-            comes_back(&vec![Vec::<u8>::new(); size]);
-            comes_back(&vec![(Vec::<u64>::new(), None::<String>); size]);
-            comes_back(&(0..size).map(|n| (n.to_string(), vec![0u8; n % 3])).collect::<HashMap<_, _>>());
-            comes_back(&(0..size as u64).map(|n| (n, [n; 3])).collect::<BTreeMap<_, _>>());
+            assert_round_trip(&vec![7u128; size]);
+            assert_round_trip(&vec![Some(7u64); size]);
+            assert_round_trip(&vec![None::<u64>; size]);
+            assert_round_trip(&vec![String::new(); size]);
+            assert_round_trip(&vec![Vec::<u8>::new(); size]);
+            assert_round_trip(&vec![(Vec::<u64>::new(), None::<String>); size]);
+            assert_round_trip(&(0..size).map(|n| (n.to_string(), vec![0u8; n % 3])).collect::<HashMap<_, _>>());
+            assert_round_trip(&(0..size as u64).map(|n| (n, [n; 3])).collect::<BTreeMap<_, _>>());
         }
-        comes_back(&vec![(); 1024]);
-        comes_back(&vec![[0u8; 0]; 1024]);
+        assert_round_trip(&vec![(); 1024]);
+        assert_round_trip(&vec![[0u8; 0]; 1024]);
     }
 
     /// Nine bytes announce up to 2^64 - 1 elements.
     #[test]
     fn excessive_length_prefix_is_rejected_immediately() {
-        fn lies<T: DeserializeOwned>() {
+        fn assert_false_length_fails<T: DeserializeOwned>() {
             for len in [1 << 16, 1 << 20, 1 << 40, u64::MAX >> 1, u64::MAX] {
                 let body = encoded(&len);
-                assert!(at_once(|| decode::<T>(&body, false)).is_err(), "{len} {}", std::any::type_name::<T>());
+                assert!(in_bounded_time(|| decode::<T>(&body, false)).is_err(), "{len} {}", std::any::type_name::<T>());
                 let within = [&[1], &body[..], &[0; 100]].concat();
-                assert!(at_once(|| decode::<Vec<T>>(&within, false)).is_err(), "{len} {}", std::any::type_name::<T>());
+                assert!(
+                    in_bounded_time(|| decode::<Vec<T>>(&within, false)).is_err(),
+                    "{len} {}",
+                    std::any::type_name::<T>()
+                );
             }
         }
-        lies::<String>();
-        lies::<bytes::Bytes>();
-        lies::<Vec<u8>>();
-        lies::<Vec<u64>>();
-        lies::<Vec<[u64; 32]>>();
-        lies::<Vec<Vec<Vec<u64>>>>();
-        lies::<VecDeque<String>>();
-        lies::<HashMap<u64, u64>>();
-        lies::<BTreeMap<String, u8>>();
-        lies::<BTreeSet<u8>>();
-        lies::<Box<[u16]>>();
-        lies::<Tree>();
+        assert_false_length_fails::<String>();
+        assert_false_length_fails::<bytes::Bytes>();
+        assert_false_length_fails::<Vec<u8>>();
+        assert_false_length_fails::<Vec<u64>>();
+        assert_false_length_fails::<Vec<[u64; 32]>>();
+        assert_false_length_fails::<Vec<Vec<Vec<u64>>>>();
+        assert_false_length_fails::<VecDeque<String>>();
+        assert_false_length_fails::<HashMap<u64, u64>>();
+        assert_false_length_fails::<BTreeMap<String, u8>>();
+        assert_false_length_fails::<BTreeSet<u8>>();
+        assert_false_length_fails::<Box<[u16]>>();
+        assert_false_length_fails::<Tree>();
     }
 
     #[test]
     fn number_of_zero_sized_elements_is_limited() {
-        fn floods<T: DeserializeOwned>() {
+        fn assert_flood_fails<T: DeserializeOwned>() {
             let body = encoded(&u64::MAX);
-            let decoded = at_once(|| decode::<T>(&body, true)).err();
+            let decoded = in_bounded_time(|| decode::<T>(&body, true)).err();
             assert_eq!(decoded, Some(too_large(9)), "{}", std::any::type_name::<T>());
         }
-        floods::<Vec<()>>();
-        floods::<Vec<[u8; 0]>>();
-        floods::<VecDeque<()>>();
-        floods::<HashMap<(), ()>>();
-        floods::<HashSet<()>>();
-        floods::<BTreeMap<(), ()>>();
-        floods::<BTreeSet<()>>();
-        floods::<Vec<std::marker::PhantomData<String>>>();
+        assert_flood_fails::<Vec<()>>();
+        assert_flood_fails::<Vec<[u8; 0]>>();
+        assert_flood_fails::<VecDeque<()>>();
+        assert_flood_fails::<HashMap<(), ()>>();
+        assert_flood_fails::<HashSet<()>>();
+        assert_flood_fails::<BTreeMap<(), ()>>();
+        assert_flood_fails::<BTreeSet<()>>();
+        assert_flood_fails::<Vec<std::marker::PhantomData<String>>>();
     }
 
     /// An element costs 16 bytes or its size; a body of three bytes may cost 64 KiB and 192 bytes.
@@ -177,45 +181,45 @@ mod tests {
         type Large = Option<[u64; 32]>;
         let size = size_of::<Large>();
         let fits = (0..).find(|n| n * size > MEMORY_FLOOR + (n + 3) * MEMORY_FACTOR).unwrap() - 1;
-        comes_back(&vec![Large::None; fits]);
-        refused_as_too_large(&vec![Large::None; fits + 1]);
-        refused_as_too_large(&vec![Large::None; 100_000]);
+        assert_round_trip(&vec![Large::None; fits]);
+        assert_too_large(&vec![Large::None; fits + 1]);
+        assert_too_large(&vec![Large::None; 100_000]);
 
         // In a box it takes no less.
-        comes_back(&vec![Box::new(Large::None); 200]);
-        refused_as_too_large(&vec![Box::new(Large::None); 400]);
-        comes_back(&vec![Some(Box::new([[0u64; 32]; 2])); 1000]);
-        refused_as_too_large(&(0..3000u32).map(|n| (n, Box::new(Large::None))).collect::<BTreeMap<_, _>>());
+        assert_round_trip(&vec![Box::new(Large::None); 200]);
+        assert_too_large(&vec![Box::new(Large::None); 400]);
+        assert_round_trip(&vec![Some(Box::new([[0u64; 32]; 2])); 1000]);
+        assert_too_large(&(0..3000u32).map(|n| (n, Box::new(Large::None))).collect::<BTreeMap<_, _>>());
     }
 
     /// A list of values that contain themselves; the innermost is a level too.
     #[test]
     fn nesting_beyond_maximum_depth_is_rejected() {
-        in_a_task(|| {
+        on_task_stack(|| {
             let last = MAX_LEVELS as usize - 1;
-            nests::<Chain>(&[1], &[0], last);
-            nests::<Tree>(&[1], &[0], last / 2); // A level for the struct, a level for its list.
-            nests::<Named>(&[7, 1], &[7, 0], last / 2);
-            nests::<Mapped>(&[1, 7], &[0], last / 2);
-            nests::<Pair>(&[1], &[0, 7], last);
-            nests::<Wrapped>(&[1], &[0], last / 2);
+            assert_max_depth::<Chain>(&[1], &[0], last);
+            assert_max_depth::<Tree>(&[1], &[0], last / 2); // A level for the struct, a level for its list.
+            assert_max_depth::<Named>(&[7, 1], &[7, 0], last / 2);
+            assert_max_depth::<Mapped>(&[1, 7], &[0], last / 2);
+            assert_max_depth::<Pair>(&[1], &[0, 7], last);
+            assert_max_depth::<Wrapped>(&[1], &[0], last / 2);
         });
     }
 
     /// The stack holds a large value several times while it is built, so its size counts.
     #[test]
     fn nesting_limit_is_lower_for_large_values() {
-        in_a_task(|| {
-            nests::<Large>(&[1], &[0], (MAX_LEVELS as usize - 1) / (size_of::<Large>() / 512 + 1));
-            nests::<Huge>(&[1], &[0], (MAX_LEVELS as usize - 1) / (size_of::<Huge>() / 512 + 1));
-            comes_back(&vec![Huge::Leaf([7; 32], [[8; 32]; 30], [[9; 32]; 30])]);
+        on_task_stack(|| {
+            assert_max_depth::<Large>(&[1], &[0], (MAX_LEVELS as usize - 1) / (size_of::<Large>() / 512 + 1));
+            assert_max_depth::<Huge>(&[1], &[0], (MAX_LEVELS as usize - 1) / (size_of::<Huge>() / 512 + 1));
+            assert_round_trip(&vec![Huge::Leaf([7; 32], [[8; 32]; 30], [[9; 32]; 30])]);
         });
     }
 
     /// All limits at once, in a stack as small as a task's.
     #[test]
     fn decoder_handles_hostile_bytes_in_bounded_time() {
-        in_a_task(|| {
+        on_task_stack(|| {
             for byte in [0, 1, 2, 7, 250, 251, 252, 253, 255] {
                 for len in [1, 9, 300, 20_000] {
                     let body = vec![byte; len];
@@ -342,8 +346,8 @@ mod tests {
 
     fn each_type(body: &[u8]) {
         fn bounded<T: DeserializeOwned>(body: &[u8]) {
-            drop(at_once(|| decode::<T>(body, true)));
-            drop(at_once(|| decode::<T>(body, false)));
+            drop(in_bounded_time(|| decode::<T>(body, true)));
+            drop(in_bounded_time(|| decode::<T>(body, false)));
         }
         bounded::<bool>(body);
         bounded::<char>(body);
@@ -374,11 +378,11 @@ mod tests {
         bytes
     }
 
-    fn comes_back<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T) {
+    fn assert_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T) {
         assert!(decode::<T>(&encoded(value), true).as_ref() == Ok(value), "{}", std::any::type_name::<T>());
     }
 
-    fn refused_as_too_large<T: Serialize + DeserializeOwned>(value: &T) {
+    fn assert_too_large<T: Serialize + DeserializeOwned>(value: &T) {
         let bytes = encoded(value);
         assert_eq!(decode::<T>(&bytes, true).err(), Some(too_large(bytes.len())));
     }
@@ -388,17 +392,17 @@ mod tests {
     }
 
     /// `levels` outer levels are read, one more is not, and very many are refused no later.
-    fn nests<T: DeserializeOwned + Debug>(outer: &[u8], inner: &[u8], levels: usize) {
+    fn assert_max_depth<T: DeserializeOwned + Debug>(outer: &[u8], inner: &[u8], levels: usize) {
         let body = |levels: usize| [&outer.repeat(levels)[..], inner, &[0; 2000]].concat();
         let what = std::any::type_name::<T>();
         assert!(decode::<T>(&body(levels), false).is_ok(), "{what}: {:?}", decode::<T>(&body(levels), false));
         assert_eq!(decode::<T>(&body(levels + 1), false).err(), Some(CodecError::TooDeep), "{what}");
         let deep = body(20_000);
-        assert_eq!(at_once(|| decode::<T>(&deep, false)).err(), Some(CodecError::TooDeep), "{what}");
+        assert_eq!(in_bounded_time(|| decode::<T>(&deep, false)).err(), Some(CodecError::TooDeep), "{what}");
     }
 
     /// Runs on a stack as large as that of tokio's workers.
-    fn in_a_task(test: impl FnOnce() + Send + 'static) {
+    fn on_task_stack(test: impl FnOnce() + Send + 'static) {
         let thread = std::thread::Builder::new().stack_size(2 << 20).spawn(test).unwrap();
         if let Err(panic) = thread.join() {
             std::panic::resume_unwind(panic);
@@ -406,7 +410,7 @@ mod tests {
     }
 
     /// Fails if the decoder follows a false length, which would take hours.
-    fn at_once<T>(work: impl FnOnce() -> T) -> T {
+    fn in_bounded_time<T>(work: impl FnOnce() -> T) -> T {
         let start = Instant::now();
         let done = work();
         assert!(start.elapsed() < Duration::from_secs(20), "{:?}", start.elapsed());

@@ -23,7 +23,7 @@ pub use self::allowed::{AllowList, KeyFingerprint, MAX_ALLOW_LIST_LEN};
 pub use self::cookie::{Cookie, MAX_COOKIE_LEN, MIN_PASSPHRASE_LEN};
 pub(crate) use self::keys::{ClusterKeys, HandshakeRole, HelloKey, ProofInput, ResetKey, certificate_name};
 pub use self::pem::CertificateNames;
-pub(crate) use self::pem::{CertificateFault, MAX_CERTIFICATES, Pem, Piece};
+pub(crate) use self::pem::{CertificateFault, MAX_CERTIFICATES, Pem, PemText};
 use zeroize::Zeroizing;
 
 use crate::error::IdentityError;
@@ -172,7 +172,7 @@ impl Identity {
     /// Returns [`IdentityError::Read`] if the file cannot be read, and [`IdentityError::FileTooLarge`] if it is too large.
     pub fn crl_file(mut self, path: impl AsRef<Path>) -> Result<Self, IdentityError> {
         if let Some(pem) = &mut self.pem {
-            pem.revocations.push(Piece::read_revocations(path.as_ref())?);
+            pem.revocations.push(PemText::read_revocations(path.as_ref())?);
         }
         Ok(self)
     }
@@ -180,7 +180,7 @@ impl Identity {
     /// Adds a certificate revocation list, PEM or DER. See [`Identity::crl_file`].
     pub fn crl_pem(mut self, list: impl AsRef<[u8]>) -> Self {
         if let Some(pem) = &mut self.pem {
-            pem.revocations.push(Piece::given("the given revocation list", list.as_ref()));
+            pem.revocations.push(PemText::given("the given revocation list", list.as_ref()));
         }
         self
     }

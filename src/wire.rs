@@ -282,7 +282,7 @@ impl Form<Vec<u64>> for Recipients {
     fn take(body: &mut Bytes) -> Result<Vec<u64>, WireError> {
         let count = take_varint(body)?;
         if count > MAX_BROADCAST_RECIPIENTS as u64 {
-            return Err(WireError::Value("number of copies"));
+            return Err(WireError::Value("number of recipients"));
         }
         (0..count).map(|_| take_varint(body)).collect()
     }
@@ -349,8 +349,8 @@ impl MessageHeader {
 const SCHEMA: u8 = 0x10;
 const MESSAGE: u8 = 0x11;
 const TRACED_MESSAGE: u8 = 0x12;
-const COPIES: u8 = 0x13;
-const TRACED_COPIES: u8 = 0x14;
+const BROADCAST: u8 = 0x13;
+const TRACED_BROADCAST: u8 = 0x14;
 
 pub(crate) fn put_schema(out: &mut Vec<u8>, id: u64, schema: &Schema) {
     let mut body = Vec::new();
@@ -394,7 +394,7 @@ impl BroadcastHeader {
     pub(crate) fn put(&self, out: &mut Vec<u8>, body: usize) {
         let mut count = Count(body);
         self.put_fields(&mut count);
-        out.push(if self.trace.is_some() { TRACED_COPIES } else { COPIES });
+        out.push(if self.trace.is_some() { TRACED_BROADCAST } else { BROADCAST });
         put_varint(out, count.0 as u64);
         self.put_fields(out);
     }
@@ -404,7 +404,7 @@ impl BroadcastHeader {
         let trace = if is_traced { Some(TraceContext(take_array(body)?)) } else { None };
         let count = take_varint(body)?;
         if !(1..=MAX_BROADCAST_RECIPIENTS as u64).contains(&count) {
-            return Err(WireError::Value("number of copies"));
+            return Err(WireError::Value("number of recipients"));
         }
         // Allocate no more than the received bytes can fill.
         if (body.len() as u64) < 2 * count {
@@ -431,8 +431,8 @@ impl MessageStreamFrame {
                 }
                 Ok(Some(Self::Message(head.with(body))))
             }
-            COPIES | TRACED_COPIES => {
-                let head = BroadcastHeader::take(&mut body, frame.kind == TRACED_COPIES)?;
+            BROADCAST | TRACED_BROADCAST => {
+                let head = BroadcastHeader::take(&mut body, frame.kind == TRACED_BROADCAST)?;
                 Ok(Some(Self::Broadcast(BroadcastFrame { head, body })))
             }
             kind => skip(kind),
@@ -527,7 +527,7 @@ codes! {
         Overloaded = 7,
         /// The deadline passed at the callee.
         DeadlineExceeded = 8,
-        /// The answer is larger than the caller's or the callee's limit.
+        /// The response is larger than the caller's or the callee's limit.
         ResponseTooLarge = 9,
         /// Only one side treats the responses as a stream.
         StreamMismatch = 10,

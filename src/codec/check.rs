@@ -7,9 +7,9 @@ use bincode::error::DecodeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::guard::{Breach, Budget, Read, with_form};
+use super::guard::{Budget, Read, Violation, with_form};
 use super::ser::{CHECKED, Unchecked, Written, form};
-use super::{not_encoded, read};
+use super::{encode_error, read};
 use crate::error::CodecError;
 
 /// Returns an error if the type would decode the body as a different value.
@@ -22,7 +22,7 @@ pub(super) fn check<T: Serialize + DeserializeOwned>(
     body: &[u8],
     unchecked: &Unchecked,
 ) -> Result<(), CodecError> {
-    let written = form(value).map_err(not_encoded)?;
+    let written = form(value).map_err(encode_error)?;
     let decode = |budget: &Budget<true>| read::<T, true>(body, budget).map(|(_, used)| used);
     compare(&written, body, &decode, type_name::<T>(), unchecked)
 }
@@ -39,7 +39,7 @@ fn compare(
     let budget = Budget::for_body(body.len());
     // If the decoder panics here, it also panics at the receiver, which catches it.
     let (decoded, form) = with_form(Vec::new(), || catch_unwind(AssertUnwindSafe(|| decode(&budget))));
-    let breach = budget.breach();
+    let violation = budget.violation();
     // Decode again with the variants selected by name, because their numbers may mean other variants to the reader.
     let names: Vec<_> = written.iter().filter_map(Written::variant).collect();
     let by_name = if names.is_empty() {
@@ -57,8 +57,8 @@ fn compare(
         .zip(by_name)
         .find_map(|((written, read), by_name)| difference(written, read, by_name));
     if fault.is_none() {
-        fault = match (decoded, breach) {
-            (_, Some(Breach::Untyped)) => Some(
+        fault = match (decoded, violation) {
+            (_, Some(Violation::Untyped)) => Some(
                 "it asks for the type of what follows, as the attributes `untagged` and `tag` do, and bodies do not have it"
                     .into(),
             ),
@@ -99,8 +99,8 @@ fn difference(written: &Written, read: &Read, by_name: Option<&Read>) -> Option<
             if !names.contains(name) {
                 return Some(format!("variant `{name}` of `{of}` is written and not read"));
             }
-            let Some(Read::Variant { chosen: Some(meant), .. }) = by_name else { return None };
-            (*chosen != Some(*meant)).then(|| {
+            let Some(Read::Variant { chosen: Some(intended), .. }) = by_name else { return None };
+            (*chosen != Some(*intended)).then(|| {
                 format!(
                     "variant `{name}` of `{of}` is read as another, because a variant before it is skipped: put skipped \
                      variants at the end"
@@ -139,14 +139,14 @@ mod tests {
     use super::*;
 
     /// Checks that the value is rejected each time, with an error that contains `reason`.
-    fn refused<T: Serialize + DeserializeOwned>(value: &T, reason: &str) {
+    fn assert_rejected<T: Serialize + DeserializeOwned>(value: &T, reason: &str) {
         for _ in 0..2 {
             let error = encode(value, &mut Vec::new()).expect_err(type_name::<T>()).to_string();
             assert!(error.contains(reason), "{error}");
         }
     }
 
-    fn comes_back<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: T) {
+    fn assert_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: T) {
         let mut body = vec![7];
         encode(&value, &mut body).unwrap();
         assert_eq!(decode::<T>(&body[1..], true).as_ref(), Ok(&value));
@@ -166,10 +166,13 @@ mod tests {
             customer: u64,
             items: Vec<u64>,
         }
-        comes_back(Order { discount: 5, customer: 1, items: vec![] });
+        assert_round_trip(Order { discount: 5, customer: 1, items: vec![] });
         // The value would be read as a discount of 1 for customer 2, with the item 7.
-        refused(&Order { discount: 0, customer: 1, items: vec![1, 7] }, "field `discount` of `Order` was skipped");
-        refused(&vec![Order { discount: 0, customer: 1, items: vec![] }], "`discount`");
+        assert_rejected(
+            &Order { discount: 0, customer: 1, items: vec![1, 7] },
+            "field `discount` of `Order` was skipped",
+        );
+        assert_rejected(&vec![Order { discount: 0, customer: 1, items: vec![] }], "`discount`");
 
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
         enum Event {
@@ -180,15 +183,15 @@ mod tests {
             },
             Sent(#[serde(skip_serializing_if = "is_zero")] u64, Vec<u64>),
         }
-        comes_back(Event::Paid { discount: 5, customer: 1 });
-        refused(&Event::Paid { discount: 0, customer: 1 }, "field `discount` of `Event` was skipped");
-        comes_back(Event::Sent(5, vec![7]));
-        refused(&Event::Sent(0, vec![7]), "`skip_serializing_if`");
+        assert_round_trip(Event::Paid { discount: 5, customer: 1 });
+        assert_rejected(&Event::Paid { discount: 0, customer: 1 }, "field `discount` of `Event` was skipped");
+        assert_round_trip(Event::Sent(5, vec![7]));
+        assert_rejected(&Event::Sent(0, vec![7]), "`skip_serializing_if`");
 
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
         struct Point(#[serde(skip_serializing_if = "is_zero")] u64, Vec<u64>);
-        comes_back(Point(5, vec![7]));
-        refused(&Point(0, vec![7]), "`skip_serializing_if`");
+        assert_round_trip(Point(5, vec![7]));
+        assert_rejected(&Point(0, vec![7]), "`skip_serializing_if`");
     }
 
     #[test]
@@ -200,7 +203,7 @@ mod tests {
             next: Option<u64>,
         }
         // `next` would be read as `Some(0)`.
-        refused(&Written { id: 1, next: None }, "field `id` of `Written` is written and not read");
+        assert_rejected(&Written { id: 1, next: None }, "field `id` of `Written` is written and not read");
 
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
         struct Read {
@@ -208,8 +211,11 @@ mod tests {
             id: u64,
             name: String,
         }
-        refused(&Read { id: 1, name: "x".into() }, "field `id` of `Read` is read and not written");
-        refused(&(Read { id: 1, name: "x".into() }, 7u64, 8u64), "field `id` of `Read` is read and not written");
+        assert_rejected(&Read { id: 1, name: "x".into() }, "field `id` of `Read` is read and not written");
+        assert_rejected(
+            &(Read { id: 1, name: "x".into() }, 7u64, 8u64),
+            "field `id` of `Read` is read and not written",
+        );
 
         /// Both sides have one field, but different ones.
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -219,7 +225,10 @@ mod tests {
             #[serde(default, skip_serializing)]
             password: String,
         }
-        refused(&User { name: "x".into(), password: "y".into() }, "field `name` of `User` is written and not read");
+        assert_rejected(
+            &User { name: "x".into(), password: "y".into() },
+            "field `name` of `User` is written and not read",
+        );
 
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
         struct Neither {
@@ -228,7 +237,7 @@ mod tests {
             cached: u64,
             name: String,
         }
-        comes_back(Neither { id: 7, cached: 0, name: "x".into() });
+        assert_round_trip(Neither { id: 7, cached: 0, name: "x".into() });
     }
 
     /// A reader numbers only the variants that it can read.
@@ -242,10 +251,10 @@ mod tests {
             Paid(u64),
             Refunded(u64),
         }
-        comes_back(Event::Begun(7));
-        refused(&Event::Tick, "Event::Tick cannot be serialized");
-        refused(&Event::Paid(7), "variant `Paid` of `Event` is read as another");
-        refused(&vec![Event::Begun(7), Event::Refunded(7)], "variant `Refunded` of `Event` is read as another");
+        assert_round_trip(Event::Begun(7));
+        assert_rejected(&Event::Tick, "Event::Tick cannot be serialized");
+        assert_rejected(&Event::Paid(7), "variant `Paid` of `Event` is read as another");
+        assert_rejected(&vec![Event::Begun(7), Event::Refunded(7)], "variant `Refunded` of `Event` is read as another");
 
         /// Aliases are also names that the reader knows.
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -257,10 +266,13 @@ mod tests {
             Paid(u64),
             Refunded(u64),
         }
-        comes_back(Renamed::Begun(7));
-        refused(&Renamed::Tick, "Renamed::Tick cannot be serialized");
-        refused(&Renamed::Paid(7), "variant `Paid` of `Renamed` is read as another");
-        refused(&vec![Renamed::Begun(7), Renamed::Refunded(7)], "variant `Refunded` of `Renamed` is read as another");
+        assert_round_trip(Renamed::Begun(7));
+        assert_rejected(&Renamed::Tick, "Renamed::Tick cannot be serialized");
+        assert_rejected(&Renamed::Paid(7), "variant `Paid` of `Renamed` is read as another");
+        assert_rejected(
+            &vec![Renamed::Begun(7), Renamed::Refunded(7)],
+            "variant `Refunded` of `Renamed` is read as another",
+        );
 
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
         enum AtTheEnd {
@@ -270,9 +282,9 @@ mod tests {
             #[serde(skip)]
             Tick,
         }
-        comes_back(AtTheEnd::Paid(7));
-        refused(&AtTheEnd::Old(7), "variant `Old` of `AtTheEnd` is written and not read");
-        refused(&AtTheEnd::Tick, "AtTheEnd::Tick cannot be serialized");
+        assert_round_trip(AtTheEnd::Paid(7));
+        assert_rejected(&AtTheEnd::Old(7), "variant `Old` of `AtTheEnd` is written and not read");
+        assert_rejected(&AtTheEnd::Tick, "AtTheEnd::Tick cannot be serialized");
     }
 
     #[test]
@@ -284,8 +296,8 @@ mod tests {
             Text(String),
         }
         let reason = "`untagged` and `tag`";
-        refused(&Untagged::Number(7), reason);
-        refused(&Untagged::Text("x".into()), reason);
+        assert_rejected(&Untagged::Number(7), reason);
+        assert_rejected(&Untagged::Text("x".into()), reason);
 
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
         #[serde(tag = "type")]
@@ -293,8 +305,8 @@ mod tests {
             Unit,
             Paid { by: u64 },
         }
-        refused(&Internal::Unit, reason);
-        refused(&Internal::Paid { by: 7 }, reason);
+        assert_rejected(&Internal::Unit, reason);
+        assert_rejected(&Internal::Paid { by: 7 }, reason);
 
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
         #[serde(tag = "type", content = "value")]
@@ -302,8 +314,8 @@ mod tests {
             Unit,
             Paid(u64),
         }
-        refused(&Adjacent::Unit, reason);
-        refused(&Adjacent::Paid(7), reason);
+        assert_rejected(&Adjacent::Unit, reason);
+        assert_rejected(&Adjacent::Paid(7), reason);
 
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
         enum Partly {
@@ -311,8 +323,8 @@ mod tests {
             #[serde(untagged)]
             Text(String),
         }
-        refused(&Partly::Paid(7), reason);
-        refused(&Partly::Text("x".into()), reason);
+        assert_rejected(&Partly::Paid(7), reason);
+        assert_rejected(&Partly::Text("x".into()), reason);
 
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
         #[serde(tag = "type")]
@@ -320,9 +332,9 @@ mod tests {
             name: String,
             more: Vec<u8>,
         }
-        refused(&Tagged { name: "x".into(), more: vec![] }, "field `type` of `Tagged` is written and not read");
-        refused(&serde_json::json!({ "id": 7 }), reason);
-        refused(&serde_json::json!(null), reason);
+        assert_rejected(&Tagged { name: "x".into(), more: vec![] }, "field `type` of `Tagged` is written and not read");
+        assert_rejected(&serde_json::json!({ "id": 7 }), reason);
+        assert_rejected(&serde_json::json!(null), reason);
     }
 
     /// Detected even if the first value of the outer type did not contain such a value.
@@ -340,11 +352,11 @@ mod tests {
             map: BTreeMap<u8, Untagged>,
         }
         let empty = || Order { option: None, list: vec![], map: BTreeMap::new() };
-        comes_back(empty());
-        refused(&Order { option: Some(Untagged::Number(7)), ..empty() }, "untagged");
-        refused(&Order { list: vec![Untagged::Number(7)], ..empty() }, "untagged");
-        refused(&Order { map: BTreeMap::from([(7, Untagged::Number(7))]), ..empty() }, "untagged");
-        comes_back(empty());
+        assert_round_trip(empty());
+        assert_rejected(&Order { option: Some(Untagged::Number(7)), ..empty() }, "untagged");
+        assert_rejected(&Order { list: vec![Untagged::Number(7)], ..empty() }, "untagged");
+        assert_rejected(&Order { map: BTreeMap::from([(7, Untagged::Number(7))]), ..empty() }, "untagged");
+        assert_round_trip(empty());
     }
 
     #[test]
@@ -359,7 +371,7 @@ mod tests {
             #[serde(flatten)]
             more: More,
         }
-        refused(&Flat { id: 7, more: More { note: "x".into() } }, "a map of unknown length cannot be encoded");
+        assert_rejected(&Flat { id: 7, more: More { note: "x".into() } }, "a map of unknown length cannot be encoded");
 
         #[derive(Deserialize)]
         struct List(Vec<u64>);
@@ -370,7 +382,7 @@ mod tests {
                 list.end()
             }
         }
-        refused(&List(vec![7]), "a sequence of unknown length cannot be encoded");
+        assert_rejected(&List(vec![7]), "a sequence of unknown length cannot be encoded");
 
         #[derive(Deserialize)]
         struct Map(BTreeMap<u64, u64>);
@@ -381,7 +393,7 @@ mod tests {
                 map.end()
             }
         }
-        refused(&Map(BTreeMap::new()), "a map of unknown length cannot be encoded");
+        assert_rejected(&Map(BTreeMap::new()), "a map of unknown length cannot be encoded");
     }
 
     #[test]
@@ -415,9 +427,9 @@ mod tests {
             #[serde(other)]
             Unknown,
         }
-        comes_back(Order::default());
+        assert_round_trip(Order::default());
         for kind in [Kind::Large(7), Kind::Unknown] {
-            comes_back(Order { order_id: 7, customer: Some("x".into()), price: 8, kind });
+            assert_round_trip(Order { order_id: 7, customer: Some("x".into()), price: 8, kind });
         }
 
         #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -436,9 +448,9 @@ mod tests {
                 (id, name)
             }
         }
-        comes_back(Pair { id: 7, name: "x".into() });
-        comes_back([[7u64; 40]; 2].map(|numbers| numbers.to_vec()));
-        comes_back((
+        assert_round_trip(Pair { id: 7, name: "x".into() });
+        assert_round_trip([[7u64; 40]; 2].map(|numbers| numbers.to_vec()));
+        assert_round_trip((
             [7u64; 32],
             (),
             Some(()),
@@ -466,6 +478,6 @@ mod tests {
             encode(&(7u8, Even(number)), &mut body).unwrap();
             assert_eq!(body, [7, number as u8]);
         }
-        comes_back((7u8, Even(2)));
+        assert_round_trip((7u8, Even(2)));
     }
 }

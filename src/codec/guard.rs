@@ -46,7 +46,7 @@ pub(super) const MAX_TUPLE: usize = 32;
 
 /// Limit that stopped the decoder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Breach {
+pub(super) enum Violation {
     Memory,
     Depth,
     /// The type needs type information from the body, which has none.
@@ -92,12 +92,12 @@ pub(super) fn with_form<T>(mut names: Vec<&'static str>, decode: impl FnOnce() -
 }
 
 /// Reads the identifier of a variant. A name, if there is one, replaces the number in the body.
-struct VotedFor<S> {
+struct VariantSeed<S> {
     seed: S,
     name: Option<&'static str>,
 }
 
-impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for VotedFor<S> {
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for VariantSeed<S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, format: D) -> Result<S::Value, D::Error> {
@@ -116,17 +116,17 @@ pub(super) fn max_memory(len: usize) -> usize {
 #[derive(Debug)]
 pub(super) struct Budget<const NOTE: bool> {
     memory: Cell<usize>,
-    breach: Cell<Option<Breach>>,
+    violation: Cell<Option<Violation>>,
 }
 
 impl<const NOTE: bool> Budget<NOTE> {
     pub(super) fn for_body(len: usize) -> Self {
-        Self { memory: Cell::new(max_memory(len)), breach: Cell::new(None) }
+        Self { memory: Cell::new(max_memory(len)), violation: Cell::new(None) }
     }
 
     /// Returns the limit that stopped the decoder, if any.
-    pub(super) fn breach(&self) -> Option<Breach> {
-        self.breach.get()
+    pub(super) fn violation(&self) -> Option<Violation> {
+        self.violation.get()
     }
 
     #[inline]
@@ -136,13 +136,13 @@ impl<const NOTE: bool> Budget<NOTE> {
                 self.memory.set(left);
                 Ok(())
             }
-            None => Err(self.stop(Breach::Memory)),
+            None => Err(self.stop(Violation::Memory)),
         }
     }
 
     #[cold]
-    fn stop<E: Error>(&self, breach: Breach) -> E {
-        self.breach.set(Some(breach));
+    fn stop<E: Error>(&self, violation: Violation) -> E {
+        self.violation.set(Some(violation));
         E::custom("a limit of the decoder")
     }
 
@@ -220,7 +220,7 @@ impl<'a, const NOTE: bool> Inside<'a, NOTE> {
     fn deeper<E: Error>(self, levels: u32) -> Result<Self, E> {
         match self.levels.checked_sub(levels) {
             Some(levels) => Ok(Self { levels, ..self }),
-            None => Err(self.budget.stop(Breach::Depth)),
+            None => Err(self.budget.stop(Violation::Depth)),
         }
     }
 
@@ -243,7 +243,7 @@ struct Guard<'a, D, T, const NOTE: bool> {
     place: Place<'a, T, NOTE>,
 }
 
-macro_rules! hand_on {
+macro_rules! forward {
     ($($method:ident => $to:ident),* $(,)?) => {
         $(
             #[inline]
@@ -257,7 +257,7 @@ macro_rules! hand_on {
 impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard<'_, D, T, NOTE> {
     type Error = D::Error;
 
-    hand_on! {
+    forward! {
         deserialize_bool => deserialize_bool,
         deserialize_i8 => deserialize_i8,
         deserialize_i16 => deserialize_i16,
@@ -282,7 +282,7 @@ impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, D::Error> {
-        self.place.budget.breach.set(Some(Breach::Untyped));
+        self.place.budget.violation.set(Some(Violation::Untyped));
         Err(D::Error::custom("the type can only be read from a format that describes itself"))
     }
 
@@ -302,13 +302,13 @@ impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard
     #[inline]
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
         let inside = self.place.enter::<V::Value, _>()?;
-        self.format.deserialize_option(Watched { visitor, inside })
+        self.format.deserialize_option(GuardedVisitor { visitor, inside })
     }
 
     #[inline]
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value, D::Error> {
         let inside = self.place.enter::<V::Value, _>()?;
-        self.format.deserialize_newtype_struct(name, Watched { visitor, inside })
+        self.format.deserialize_newtype_struct(name, GuardedVisitor { visitor, inside })
     }
 
     #[inline]
@@ -324,7 +324,7 @@ impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard
             self.format.deserialize_tuple(len, Counted { visitor, inside })
         } else {
             note::<NOTE>(Read::Fields { count: None, names: &[] });
-            self.format.deserialize_tuple(len, Watched { visitor, inside })
+            self.format.deserialize_tuple(len, GuardedVisitor { visitor, inside })
         }
     }
 
@@ -337,7 +337,7 @@ impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard
     ) -> Result<V::Value, D::Error> {
         let inside = self.place.enter::<V::Value, _>()?;
         note::<NOTE>(Read::Fields { count: None, names: &[] });
-        self.format.deserialize_tuple_struct(name, len, Watched { visitor, inside })
+        self.format.deserialize_tuple_struct(name, len, GuardedVisitor { visitor, inside })
     }
 
     #[inline]
@@ -355,7 +355,7 @@ impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard
     ) -> Result<V::Value, D::Error> {
         let inside = self.place.enter::<V::Value, _>()?;
         note::<NOTE>(Read::Fields { count: None, names: fields });
-        self.format.deserialize_struct(name, fields, Watched { visitor, inside })
+        self.format.deserialize_struct(name, fields, GuardedVisitor { visitor, inside })
     }
 
     #[inline]
@@ -367,7 +367,7 @@ impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard
     ) -> Result<V::Value, D::Error> {
         let inside = self.place.enter::<V::Value, _>()?;
         note::<NOTE>(Read::Variant { names: variants, chosen: None });
-        self.format.deserialize_enum(name, variants, Watched { visitor, inside })
+        self.format.deserialize_enum(name, variants, GuardedVisitor { visitor, inside })
     }
 
     #[inline]
@@ -377,12 +377,12 @@ impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard
 }
 
 /// Visitor of a value with a number of parts that its type determines.
-struct Watched<'a, V, const NOTE: bool> {
+struct GuardedVisitor<'a, V, const NOTE: bool> {
     visitor: V,
     inside: Inside<'a, NOTE>,
 }
 
-impl<'de, V: Visitor<'de>, const NOTE: bool> Visitor<'de> for Watched<'_, V, NOTE> {
+impl<'de, V: Visitor<'de>, const NOTE: bool> Visitor<'de> for GuardedVisitor<'_, V, NOTE> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -445,12 +445,12 @@ impl<'de, V: Visitor<'de>, const NOTE: bool> Visitor<'de> for Counted<'_, V, NOT
 
     #[inline]
     fn visit_seq<A: SeqAccess<'de>>(self, access: A) -> Result<V::Value, A::Error> {
-        self.visitor.visit_seq(Elements { access, inside: self.inside, paid: 0 })
+        self.visitor.visit_seq(Elements { access, inside: self.inside, charged: 0 })
     }
 
     #[inline]
     fn visit_map<A: MapAccess<'de>>(self, access: A) -> Result<V::Value, A::Error> {
-        self.visitor.visit_map(Entries { access, inside: self.inside, paid_keys: 0, paid_values: 0 })
+        self.visitor.visit_map(Entries { access, inside: self.inside, charged_keys: 0, charged_values: 0 })
     }
 }
 
@@ -494,7 +494,7 @@ struct Elements<'a, A, const NOTE: bool> {
     access: A,
     inside: Inside<'a, NOTE>,
     /// Bytes that have been taken from the budget for each element.
-    paid: usize,
+    charged: usize,
 }
 
 impl<'de, A: SeqAccess<'de>, const NOTE: bool> SeqAccess<'de> for Elements<'_, A, NOTE> {
@@ -502,9 +502,9 @@ impl<'de, A: SeqAccess<'de>, const NOTE: bool> SeqAccess<'de> for Elements<'_, A
 
     #[inline]
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
-        let price = size_of::<S::Value>().max(MIN_ELEMENT);
-        if price > self.paid {
-            pay(self.inside.budget, self.access.size_hint(), price, &mut self.paid)?;
+        let cost = size_of::<S::Value>().max(MIN_ELEMENT);
+        if cost > self.charged {
+            charge(self.inside.budget, self.access.size_hint(), cost, &mut self.charged)?;
         }
         self.access.next_element_seed(Part { seed, place: self.inside.element()? })
     }
@@ -516,17 +516,17 @@ impl<'de, A: SeqAccess<'de>, const NOTE: bool> SeqAccess<'de> for Elements<'_, A
 }
 
 /// Takes the memory for all announced elements from the budget, or for one element if their number is unknown.
-fn pay<E: Error, const NOTE: bool>(
+fn charge<E: Error, const NOTE: bool>(
     budget: &Budget<NOTE>,
     announced: Option<usize>,
-    price: usize,
-    paid: &mut usize,
+    cost: usize,
+    charged: &mut usize,
 ) -> Result<(), E> {
     let Some(count) = announced else {
-        return budget.take(1, price);
+        return budget.take(1, cost);
     };
-    budget.take(count, price - *paid)?;
-    *paid = price;
+    budget.take(count, cost - *charged)?;
+    *charged = cost;
     Ok(())
 }
 
@@ -535,9 +535,9 @@ struct Entries<'a, A, const NOTE: bool> {
     access: A,
     inside: Inside<'a, NOTE>,
     /// Bytes that have been taken from the budget for each key.
-    paid_keys: usize,
+    charged_keys: usize,
     /// Bytes that have been taken from the budget for each value.
-    paid_values: usize,
+    charged_values: usize,
 }
 
 impl<'de, A: MapAccess<'de>, const NOTE: bool> MapAccess<'de> for Entries<'_, A, NOTE> {
@@ -545,20 +545,20 @@ impl<'de, A: MapAccess<'de>, const NOTE: bool> MapAccess<'de> for Entries<'_, A,
 
     #[inline]
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
-        let price = size_of::<S::Value>().max(MIN_ELEMENT);
-        if price > self.paid_keys {
-            pay(self.inside.budget, self.access.size_hint(), price, &mut self.paid_keys)?;
+        let cost = size_of::<S::Value>().max(MIN_ELEMENT);
+        if cost > self.charged_keys {
+            charge(self.inside.budget, self.access.size_hint(), cost, &mut self.charged_keys)?;
         }
         self.access.next_key_seed(Part { seed, place: self.inside.element()? })
     }
 
     #[inline]
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
-        let price = size_of::<S::Value>();
-        if price > self.paid_values {
+        let cost = size_of::<S::Value>();
+        if cost > self.charged_values {
             // The size hint no longer includes the entry of this value.
             let count = self.access.size_hint().map(|count| count.saturating_add(1));
-            pay(self.inside.budget, count, price, &mut self.paid_values)?;
+            charge(self.inside.budget, count, cost, &mut self.charged_values)?;
         }
         self.access.next_value_seed(Part { seed, place: self.inside.element()? })
     }
@@ -586,7 +586,7 @@ impl<'a, 'de, A: EnumAccess<'de>, const NOTE: bool> EnumAccess<'de> for Variant<
             return Ok((variant, Variant { access, inside: self.inside }));
         }
         let name = NAMES.with_borrow_mut(Vec::pop);
-        let (variant, access) = self.access.variant_seed(VotedFor { seed, name })?;
+        let (variant, access) = self.access.variant_seed(VariantSeed { seed, name })?;
         let mut hasher = DefaultHasher::new();
         discriminant(&variant).hash(&mut hasher);
         FORM.with_borrow_mut(|form| {
@@ -617,7 +617,7 @@ impl<'de, A: VariantAccess<'de>, const NOTE: bool> VariantAccess<'de> for Varian
     #[inline]
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, A::Error> {
         note::<NOTE>(Read::Fields { count: None, names: &[] });
-        self.access.tuple_variant(len, Watched { visitor, inside: self.inside })
+        self.access.tuple_variant(len, GuardedVisitor { visitor, inside: self.inside })
     }
 
     #[inline]
@@ -627,6 +627,6 @@ impl<'de, A: VariantAccess<'de>, const NOTE: bool> VariantAccess<'de> for Varian
         visitor: V,
     ) -> Result<V::Value, A::Error> {
         note::<NOTE>(Read::Fields { count: None, names: fields });
-        self.access.struct_variant(fields, Watched { visitor, inside: self.inside })
+        self.access.struct_variant(fields, GuardedVisitor { visitor, inside: self.inside })
     }
 }

@@ -32,28 +32,28 @@ pub(super) struct Checked([AtomicUsize; 4096]);
 impl Checked {
     /// Returns the slots in which a part may be stored.
     #[inline]
-    fn places(&self, part: usize) -> &[AtomicUsize; 4] {
-        let at = part.wrapping_mul(SPREAD) >> (usize::BITS - 10);
+    fn slots(&self, part: usize) -> &[AtomicUsize; 4] {
+        let at = part.wrapping_mul(HASH_MULTIPLIER) >> (usize::BITS - 10);
         self.0.as_chunks().0.get(at).expect("there are 2^10 chunks")
     }
 
     #[inline]
     fn contains(&self, part: usize) -> bool {
-        self.places(part).iter().any(|place| place.load(Ordering::Relaxed) == part)
+        self.slots(part).iter().any(|slot| slot.load(Ordering::Relaxed) == part)
     }
 
     pub(super) fn insert(&self, part: usize) {
         if self.contains(part) {
             return;
         }
-        let places = self.places(part);
-        let free = places.iter().find(|place| place.load(Ordering::Relaxed) == 0);
-        free.unwrap_or(&places[part % 4]).store(part, Ordering::Relaxed);
+        let slots = self.slots(part);
+        let free = slots.iter().find(|slot| slot.load(Ordering::Relaxed) == 0);
+        free.unwrap_or(&slots[part % 4]).store(part, Ordering::Relaxed);
     }
 }
 
 /// 2^64 divided by the golden ratio, as in Fibonacci hashing.
-const SPREAD: usize = 0x9e37_79b9_7f4a_7c15_u64 as usize;
+const HASH_MULTIPLIER: usize = 0x9e37_79b9_7f4a_7c15_u64 as usize;
 
 /// Returns the number of a type: the memory address of its name.
 #[inline]
@@ -64,7 +64,7 @@ fn part_of<T: ?Sized>() -> usize {
 /// Returns the number of a variant or tuple struct. It includes the number of fields, which may differ between values.
 #[inline]
 fn part_with_fields(part: usize, variant: u32, fields: usize) -> usize {
-    part.wrapping_add(((variant as usize + 1) << 8 | fields & 0xff).wrapping_mul(SPREAD))
+    part.wrapping_add(((variant as usize + 1) << 8 | fields & 0xff).wrapping_mul(HASH_MULTIPLIER))
 }
 
 /// Part of the structure that was written, in the order of writing.
@@ -145,12 +145,12 @@ impl State<'_> {
     #[inline]
     fn enter_part(&mut self, part: usize) {
         if !CHECKED.contains(part) {
-            self.meet(part);
+            self.record_unchecked(part);
         }
     }
 
     #[cold]
-    fn meet(&mut self, part: usize) {
+    fn record_unchecked(&mut self, part: usize) {
         self.unchecked.get_or_insert_default().0.push(part);
     }
 

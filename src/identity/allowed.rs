@@ -187,10 +187,10 @@ mod tests {
         let (a, b, c) = (name("a@h"), name("b@h"), name("c@h"));
         let list = AllowList::new().name(a.clone()).key(key(2)).name_with_key(c.clone(), key(3));
         assert_eq!(list.len(), 3);
-        for (who, with, is_allowed) in
+        for (node, with, is_allowed) in
             [(&a, 9, true), (&b, 9, false), (&b, 2, true), (&b, 3, false), (&c, 3, true), (&c, 9, false), (&c, 2, true)]
         {
-            assert_eq!(list.is_allowed(who, key(with)), is_allowed, "{who} with {with}");
+            assert_eq!(list.is_allowed(node, key(with)), is_allowed, "{node} with {with}");
         }
         assert!(AllowList::new().is_empty());
         assert!(!AllowList::new().is_allowed(&a, key(1)));

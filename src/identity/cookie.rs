@@ -317,7 +317,7 @@ enum CookieFault {
     #[error(
         "the passphrase has fewer than {MIN_DISTINCT} different bytes, so it can be guessed; use a generated cookie"
     )]
-    Monotonous,
+    TooFewDistinct,
     #[error("the passphrase is a well-known one, so it can be guessed; use a generated cookie")]
     WellKnown,
 }
@@ -367,7 +367,7 @@ fn check_strength(passphrase: &str) -> Result<(), CookieFault> {
     let mut seen = [false; 256];
     passphrase.bytes().for_each(|byte| seen[usize::from(byte)] = true);
     if seen.iter().filter(|&&seen| seen).count() < MIN_DISTINCT {
-        return Err(CookieFault::Monotonous);
+        return Err(CookieFault::TooFewDistinct);
     }
     let plain: Zeroizing<String> = Zeroizing::new(
         passphrase.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect(),
@@ -444,14 +444,14 @@ fn publish(path: &Path, cookie: &Cookie) -> io::Result<()> {
     let file_name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
     let mut suffix = [0; 8];
     fill_random(&mut suffix);
-    let mut draft_name = OsString::from(".");
-    draft_name.push(file_name);
-    draft_name.push(format!(".{}", HEXLOWER.encode(&suffix)));
-    let draft = path.with_file_name(draft_name);
+    let mut temp_name = OsString::from(".");
+    temp_name.push(file_name);
+    temp_name.push(format!(".{}", HEXLOWER.encode(&suffix)));
+    let temp = path.with_file_name(temp_name);
 
     let text = Zeroizing::new(cookie.reveal());
-    let linked = write_private(&draft, text.as_bytes()).and_then(|()| fs::hard_link(&draft, path));
-    let removed = fs::remove_file(&draft);
+    let linked = write_private(&temp, text.as_bytes()).and_then(|()| fs::hard_link(&temp, path));
+    let removed = fs::remove_file(&temp);
     linked.and(removed)?;
     #[cfg(unix)]
     if let Some(directory) = path.parent() {
@@ -558,7 +558,7 @@ mod tests {
     fn passphrase_length_and_variety_are_checked() {
         check(Cookie::from_passphrase("abcdefgh1234567"), Err(CookieFault::Short));
         check(Cookie::from_passphrase("abcdefgh12345678"), Ok(()));
-        check(Cookie::from_passphrase("abcdefgabcdefgabcdefg"), Err(CookieFault::Monotonous));
+        check(Cookie::from_passphrase("abcdefgabcdefgabcdefg"), Err(CookieFault::TooFewDistinct));
         check(Cookie::from_passphrase("abcdefghabcdefghabcdefgh"), Ok(()));
         let longest = "abcdefgh".repeat(128);
         check(Cookie::from_passphrase(&longest), Ok(()));

@@ -42,10 +42,10 @@ pub enum CertificateNames {
 /// Inputs of a PKI identity.
 #[derive(Clone)]
 pub(crate) struct Pem {
-    pub(crate) authorities: Piece,
-    pub(crate) certificate: Piece,
-    pub(crate) key: Piece,
-    pub(crate) revocations: Vec<Piece>,
+    pub(crate) authorities: PemText,
+    pub(crate) certificate: PemText,
+    pub(crate) key: PemText,
+    pub(crate) revocations: Vec<PemText>,
     pub(crate) names: CertificateNames,
     /// Whether other users may have access to the key file.
     is_shared: bool,
@@ -53,7 +53,7 @@ pub(crate) struct Pem {
 
 /// A text and its source. Clones share the text, which is wiped when the last clone is dropped.
 #[derive(Clone)]
-pub(crate) struct Piece {
+pub(crate) struct PemText {
     origin: Origin,
     bytes: Arc<Zeroizing<Vec<u8>>>,
 }
@@ -72,9 +72,9 @@ impl Pem {
         is_shared: bool,
     ) -> Result<Self, IdentityError> {
         Ok(Self {
-            authorities: Piece::read(authorities, MAX_PEM)?,
-            certificate: Piece::read(certificate, MAX_PEM)?,
-            key: Piece::read_key(key, is_shared)?,
+            authorities: PemText::read(authorities, MAX_PEM)?,
+            certificate: PemText::read(certificate, MAX_PEM)?,
+            key: PemText::read_key(key, is_shared)?,
             revocations: Vec::new(),
             names: CertificateNames::default(),
             is_shared,
@@ -83,9 +83,9 @@ impl Pem {
 
     pub(super) fn given(authorities: &[u8], certificate: &[u8], key: &[u8]) -> Self {
         Self {
-            authorities: Piece::given("the given authorities", authorities),
-            certificate: Piece::given("the given certificate", certificate),
-            key: Piece::given("the given key", key),
+            authorities: PemText::given("the given authorities", authorities),
+            certificate: PemText::given("the given certificate", certificate),
+            key: PemText::given("the given key", key),
             revocations: Vec::new(),
             names: CertificateNames::default(),
             is_shared: false,
@@ -103,9 +103,9 @@ impl Pem {
         else {
             return Err(IdentityError::NotFromFiles);
         };
-        let again = |piece: &Piece| match &piece.origin {
-            Origin::File(path) => Piece::read_revocations(path),
-            Origin::Given(_) => Ok(piece.clone()),
+        let again = |pem_text: &PemText| match &pem_text.origin {
+            Origin::File(path) => PemText::read_revocations(path),
+            Origin::Given(_) => Ok(pem_text.clone()),
         };
         Ok(Self {
             revocations: self.revocations.iter().map(again).collect::<Result<_, _>>()?,
@@ -116,7 +116,7 @@ impl Pem {
 
     /// Returns a copy without the private key, which is sufficient to read the files again.
     pub(crate) fn without_key(&self) -> Self {
-        let key = Piece { origin: self.key.origin.clone(), bytes: Arc::default() };
+        let key = PemText { origin: self.key.origin.clone(), bytes: Arc::default() };
         Self { key, ..self.clone() }
     }
 }
@@ -133,7 +133,7 @@ impl fmt::Debug for Pem {
     }
 }
 
-impl Piece {
+impl PemText {
     pub(super) fn given(what: &'static str, bytes: &[u8]) -> Self {
         Self { origin: Origin::Given(what), bytes: Arc::new(Zeroizing::new(bytes.to_vec())) }
     }
@@ -288,11 +288,14 @@ mod tests {
             let path = files.at(name);
             fs::remove_file(&path).unwrap();
             let error = files.read(false).unwrap_err();
-            assert!(matches!(&error, IdentityError::Read { path: told, .. } if *told == path), "{error}");
+            assert!(matches!(&error, IdentityError::Read { path: reported, .. } if *reported == path), "{error}");
             fs::write(&path, vec![b'x'; MAX_PEM as usize + 1]).unwrap();
             files.set_mode(0o600);
             let error = files.read(false).unwrap_err();
-            assert!(matches!(&error, IdentityError::FileTooLarge { path: told, .. } if *told == path), "{error}");
+            assert!(
+                matches!(&error, IdentityError::FileTooLarge { path: reported, .. } if *reported == path),
+                "{error}"
+            );
             fs::write(&path, vec![b'x'; MAX_PEM as usize]).unwrap();
             assert!(files.read(false).is_ok());
         }
@@ -304,8 +307,8 @@ mod tests {
         let mut pem = files.read(false).unwrap();
         pem.names = CertificateNames::Uri;
         fs::write(files.at("crl"), "old").unwrap();
-        pem.revocations.push(Piece::read_revocations(&files.at("crl")).unwrap());
-        pem.revocations.push(Piece::given("the given revocation list", b"fixed"));
+        pem.revocations.push(PemText::read_revocations(&files.at("crl")).unwrap());
+        pem.revocations.push(PemText::given("the given revocation list", b"fixed"));
         let kept = pem.without_key();
         assert_eq!((kept.key.bytes(), kept.certificate.bytes()), (&b""[..], &b"cert"[..]));
 

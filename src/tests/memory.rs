@@ -219,8 +219,8 @@ async fn full_mailboxes() {
     let late = resident_kib();
     let bound = (flows.len() * target.shared().config.flow_control.initial_window / KIB) as u64;
     println!(
-        "{} flows accepted {accepted} messages of {} bytes; resident {before} KiB before, {filled} KiB when full, {late} KiB \
-         after as many offers again; the windows are {bound} KiB",
+        "{} flows accepted {accepted} messages of {} bytes; resident {before} KiB before, {filled} KiB when full, \
+         {late} KiB after as many offers again; the windows are {bound} KiB",
         flows.len(),
         body.len()
     );

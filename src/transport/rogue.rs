@@ -24,7 +24,7 @@ impl Endpoint {
         let connected = connecting
             .await
             .map_err(|error| crate::transport::connection::connect_error(&error, self.handshake_timeout));
-        connected.map(|connection| Connection::new(connection, tls::tests::nobody()))
+        connected.map(|connection| Connection::new(connection, tls::tests::unrelated_credentials()))
     }
 
     /// Accepts with any TLS configuration.

@@ -83,7 +83,7 @@ pub(crate) struct Tls(Arc<Inner>);
 struct Inner {
     cluster: ClusterName,
     node: NodeName,
-    present: RwLock<Arc<Credentials>>,
+    current: RwLock<Arc<Credentials>>,
     /// Held during a change, so that concurrent changes are not lost.
     changing: Mutex<()>,
 }
@@ -151,11 +151,11 @@ impl Tls {
             tracing::warn!("certificate names are not checked; any certificate works for any node name");
         }
         let pem = pem.as_ref().map(Pem::without_key);
-        let present = Credentials::new(1, Arc::new(leaf), hello, trust, pem);
+        let current = Credentials::new(1, Arc::new(leaf), hello, trust, pem);
         let inner = Inner {
             cluster: cluster.clone(),
             node: node.clone(),
-            present: RwLock::new(Arc::new(present)),
+            current: RwLock::new(Arc::new(current)),
             changing: Mutex::default(),
         };
         Ok(Self(Arc::new(inner)))
@@ -164,7 +164,7 @@ impl Tls {
     /// Returns the current credentials.
     pub(crate) fn current(&self) -> Arc<Credentials> {
         // Writers only replace the whole value, so it is valid even if the lock is poisoned.
-        self.0.present.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.current.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns the version of the credentials, which increases with each change.
@@ -179,8 +179,8 @@ impl Tls {
 
     /// Returns a key that distinguishes this run of the node from others with the same name and generation.
     pub(crate) fn generation_key(&self) -> [u8; 32] {
-        let present = self.current();
-        generation_key(present.mode(), present.leaf.spki)
+        let current = self.current();
+        generation_key(current.mode(), current.leaf.spki)
     }
 
     /// Returns the hash of the key in the certificate of this node.
@@ -247,7 +247,7 @@ impl Tls {
         let chain = connection.peer_identity().ok_or(AuthError::NoCertificate)?;
         let chain = chain.downcast::<Vec<CertificateDer<'static>>>().map_err(|_| AuthError::NoCertificate)?;
         let trust = self.current().trust.clone();
-        let proofs = trust.judge(&chain, now())?;
+        let proofs = trust.verify_chain(&chain, now())?;
         let leaf = chain.into_iter().next().ok_or(AuthError::NoCertificate)?;
         let certificate = EndEntityCert::try_from(&leaf).map_err(|_| AuthError::InvalidCertificate)?;
         let spki = Sha256::digest(certificate.subject_public_key_info()).into();
@@ -380,7 +380,7 @@ impl Tls {
     ) -> Result<bool, IdentityError> {
         let _changing = self.0.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(next) = with_clean_stack(|| change(&self.current()))? else { return Ok(false) };
-        *self.0.present.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
+        *self.0.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
         Ok(true)
     }
 }

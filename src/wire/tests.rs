@@ -13,7 +13,7 @@ use crate::id::NodeId;
 enum Any {
     Hello(Hello),
     Control(ControlFrame),
-    Lane(MessageStreamFrame),
+    Messages(MessageStreamFrame),
     Call(CallFrame),
 }
 
@@ -63,8 +63,8 @@ fn truncated_frame_is_rejected() {
         let whole = split_one(&from_hex(hex));
         // The body of a message or call extends to the end of the frame, so only the fields before it can be truncated.
         let open_end = match &frame {
-            Any::Lane(MessageStreamFrame::Message(message)) => message.body.len(),
-            Any::Lane(MessageStreamFrame::Broadcast(copies)) => copies.body.len(),
+            Any::Messages(MessageStreamFrame::Message(message)) => message.body.len(),
+            Any::Messages(MessageStreamFrame::Broadcast(broadcast)) => broadcast.body.len(),
             Any::Call(call) => call.body.len(),
             _ => 0,
         };
@@ -82,7 +82,7 @@ fn frame_with_trailing_bytes_is_rejected() {
         let whole = split_one(&from_hex(hex));
         let longer = Frame { kind: whole.kind, body: [&whole.body[..], &[0]].concat().into() };
         match frame {
-            Any::Lane(MessageStreamFrame::Message(_) | MessageStreamFrame::Broadcast(_)) => {}
+            Any::Messages(MessageStreamFrame::Message(_) | MessageStreamFrame::Broadcast(_)) => {}
             Any::Call(call) if call.head.has_body() => {}
             _ => assert_eq!(frame.decoded(longer), Err(WireError::Trailing), "{hex}"),
         }
@@ -107,32 +107,37 @@ fn unknown_frame_is_rejected_unless_skippable() {
     assert!(kinds.into_iter().eq(0x4a..=0x4f), "a peer may not skip others: {skippable:?}");
 }
 
-/// Covers the maximum number of copies per frame, one more, none, and fewer than announced.
+/// Covers the maximum number of recipients per frame, one more, none, and fewer than announced.
 #[test]
 fn broadcast_frame_with_invalid_recipient_count_is_rejected() {
     let frame = |count: usize| {
         let to = (0..count as u64).map(|mailbox| (mailbox, MAX_VARINT)).collect();
         let mut bytes = Vec::new();
         BroadcastHeader { id: 1, schema: 0, trace: None, to }.put(&mut bytes, 0);
-        let mut splitter = FrameReader::new(1 << 20);
-        splitter.push(bytes.into());
-        MessageStreamFrame::decode(splitter.next_frame().unwrap().unwrap())
+        let mut reader = FrameReader::new(1 << 20);
+        reader.push(bytes.into());
+        MessageStreamFrame::decode(reader.next_frame().unwrap().unwrap())
     };
-    let unfit = WireError::Value("number of copies");
-    assert!(matches!(frame(1), Ok(Some(MessageStreamFrame::Broadcast(copies))) if copies.head.to == [(0, MAX_VARINT)]));
+    let invalid_count = WireError::Value("number of recipients");
     assert!(
-        matches!(frame(MAX_BROADCAST_RECIPIENTS), Ok(Some(MessageStreamFrame::Broadcast(copies))) if copies.head.to.len() == MAX_BROADCAST_RECIPIENTS)
+        matches!(frame(1), Ok(Some(MessageStreamFrame::Broadcast(broadcast))) if broadcast.head.to == [(0, MAX_VARINT)])
     );
-    assert_eq!(frame(MAX_BROADCAST_RECIPIENTS + 1), Err(unfit));
-    assert_eq!(frame(0), Err(unfit));
+    assert!(
+        matches!(frame(MAX_BROADCAST_RECIPIENTS), Ok(Some(MessageStreamFrame::Broadcast(broadcast))) if broadcast.head.to.len() == MAX_BROADCAST_RECIPIENTS)
+    );
+    assert_eq!(frame(MAX_BROADCAST_RECIPIENTS + 1), Err(invalid_count));
+    assert_eq!(frame(0), Err(invalid_count));
     let short = Bytes::from_static(&[1, 0, 0x4f, 0xff, 1, 1]);
-    assert_eq!(MessageStreamFrame::decode(Frame { kind: COPIES, body: short }), Err(WireError::Truncated));
-    let answer = |closed| {
+    assert_eq!(MessageStreamFrame::decode(Frame { kind: BROADCAST, body: short }), Err(WireError::Truncated));
+    let response_frame = |closed| {
         let mut bytes = Vec::new();
         ControlFrame::BroadcastAck { id: 1, closed: vec![7; closed] }.encode(&mut bytes);
         ControlFrame::decode(split_one(&bytes)).map(drop)
     };
-    assert_eq!([answer(MAX_BROADCAST_RECIPIENTS), answer(MAX_BROADCAST_RECIPIENTS + 1)], [Ok(()), Err(unfit)]);
+    assert_eq!(
+        [response_frame(MAX_BROADCAST_RECIPIENTS), response_frame(MAX_BROADCAST_RECIPIENTS + 1)],
+        [Ok(()), Err(invalid_count)]
+    );
 }
 
 #[test]
@@ -142,7 +147,7 @@ fn hello_of_a_later_minor_version_is_accepted() {
     let flags_at = body.len() - 9 - 32 - 1 - 8 - 24 - 1;
     assert_eq!(body[flags_at], 0b111);
     body[flags_at] = 0xff;
-    body.extend_from_slice(b"what nobody knows yet");
+    body.extend_from_slice(b"fields of a later version");
     assert_eq!(Hello::decode(Frame { kind: HELLO, body: body.into() }), Ok(hello));
 }
 
@@ -160,25 +165,25 @@ fn hello_of_minor_version_0_has_no_purpose() {
 fn hello_with_invalid_fields_is_rejected() {
     let hello = full_hello();
     let good = split_one(&Any::Hello(hello.clone()).encoded()).body;
-    let refused = |from: &[u8], to: &[u8], why| {
-        let at = good.windows(from.len()).position(|window| window == from).expect("it is in there");
+    let rejected = |from: &[u8], to: &[u8], why| {
+        let at = good.windows(from.len()).position(|window| window == from).expect("the pattern occurs");
         let body = [&good[..at], to, &good[at + from.len()..]].concat();
         assert_eq!(Hello::decode(Frame { kind: HELLO, body: body.into() }), Err(why), "{to:?}");
     };
-    refused(b"DSTB", b"DSTC", WireError::Value("magic"));
-    refused(b"a@host", b"a@HOST", WireError::Value("node name"));
-    refused(b"a@host:4370", b"a@host:+437", WireError::Value("node name"));
-    refused(b"a@host:4370", b"a-host:4370", WireError::Value("node name"));
-    refused(b"a@host:4370", b"\xff@host:4370", WireError::Value("UTF-8"));
-    refused(&[4, 10, 0, 0, 2], &[5, 10, 0, 0, 2], WireError::Value("address family"));
-    refused(&[2, 4, 10, 0, 0, 2], &[5, 4, 10, 0, 0, 2], WireError::TooLong(5));
-    refused(&[2, 1, 2, 4, b'p'], &[17, 1, 2, 4, b'p'], WireError::TooLong(17));
-    refused(&[&[4][..], b"prod"].concat(), &[&[0x40, 65][..], b"prod"].concat(), WireError::TooLong(65));
-    refused(&[1; 33], &[&[4][..], &[1; 32]].concat(), WireError::Value("mode"));
-    refused(&[0x1f, 0x90, 1], &[0x1f, 0x90, 4], WireError::Value("purpose"));
+    rejected(b"DSTB", b"DSTC", WireError::Value("magic"));
+    rejected(b"a@host", b"a@HOST", WireError::Value("node name"));
+    rejected(b"a@host:4370", b"a@host:+437", WireError::Value("node name"));
+    rejected(b"a@host:4370", b"a-host:4370", WireError::Value("node name"));
+    rejected(b"a@host:4370", b"\xff@host:4370", WireError::Value("UTF-8"));
+    rejected(&[4, 10, 0, 0, 2], &[5, 10, 0, 0, 2], WireError::Value("address family"));
+    rejected(&[2, 4, 10, 0, 0, 2], &[5, 4, 10, 0, 0, 2], WireError::TooLong(5));
+    rejected(&[2, 1, 2, 4, b'p'], &[17, 1, 2, 4, b'p'], WireError::TooLong(17));
+    rejected(&[&[4][..], b"prod"].concat(), &[&[0x40, 65][..], b"prod"].concat(), WireError::TooLong(65));
+    rejected(&[1; 33], &[&[4][..], &[1; 32]].concat(), WireError::Value("mode"));
+    rejected(&[0x1f, 0x90, 1], &[0x1f, 0x90, 4], WireError::Value("purpose"));
     // The port is required, so that each name has only one spelling.
     let short = [&[6][..], b"a@host"].concat();
-    refused(&[&[11][..], b"a@host:4370"].concat(), &short, WireError::Value("node name"));
+    rejected(&[&[11][..], b"a@host:4370"].concat(), &short, WireError::Value("node name"));
 }
 
 #[test]
@@ -276,47 +281,47 @@ fn varints_follow_rfc_9000() {
 
 #[test]
 fn oversized_frame_is_rejected_before_its_body() {
-    for (max, head, is_refused) in [(63, [7, 63].as_slice(), false), (63, &[7, 0x40, 64], true), (0, &[7, 1], true)] {
+    for (max, head, is_rejected) in [(63, [7, 63].as_slice(), false), (63, &[7, 0x40, 64], true), (0, &[7, 1], true)] {
         for chunk in [1, 2, 3] {
-            let mut splitter = FrameReader::new(max);
+            let mut reader = FrameReader::new(max);
             let outcomes: Vec<_> = head
                 .chunks(chunk)
                 .map(|chunk| {
-                    splitter.push(Bytes::copy_from_slice(chunk));
-                    splitter.next_frame()
+                    reader.push(Bytes::copy_from_slice(chunk));
+                    reader.next_frame()
                 })
                 .collect();
             let last = outcomes.last().expect("a head is not empty");
-            assert_eq!(last.is_err(), is_refused, "{outcomes:?}");
+            assert_eq!(last.is_err(), is_rejected, "{outcomes:?}");
             assert!(outcomes[..outcomes.len() - 1].iter().all(|outcome| *outcome == Ok(None)));
-            assert!(splitter.partial.len() <= head.len());
+            assert!(reader.partial.len() <= head.len());
         }
     }
-    let mut splitter = FrameReader::new(10);
-    splitter.push(vec![7; 11].into_iter().chain([0; 1000]).collect::<Vec<_>>().into());
-    assert!(splitter.next_frame().is_ok(), "a body of 7 bytes");
-    splitter.chunk = Bytes::from([&[7, 0x44, 0][..], &[0; 1000]].concat());
-    assert_eq!(splitter.next_frame(), Err(WireError::TooLong(1024)));
-    assert_eq!(splitter.partial.len(), 0, "nothing of it was kept");
-    assert_eq!(splitter.next_frame(), Err(WireError::TooLong(1024)), "and it stays refused");
+    let mut reader = FrameReader::new(10);
+    reader.push(vec![7; 11].into_iter().chain([0; 1000]).collect::<Vec<_>>().into());
+    assert!(reader.next_frame().is_ok(), "a body of 7 bytes");
+    reader.chunk = Bytes::from([&[7, 0x44, 0][..], &[0; 1000]].concat());
+    assert_eq!(reader.next_frame(), Err(WireError::TooLong(1024)));
+    assert_eq!(reader.partial.len(), 0, "nothing of it was kept");
+    assert_eq!(reader.next_frame(), Err(WireError::TooLong(1024)), "and it stays refused");
 }
 
 #[test]
 fn frame_reader_reports_missing_bytes() {
-    let mut splitter = FrameReader::new(1000);
-    assert!(!splitter.is_begun());
+    let mut reader = FrameReader::new(1000);
+    assert!(!reader.is_begun());
     for (byte, missing) in [(7, 1), (0x40, 1), (3, 3), (0, 2), (0, 1)] {
-        splitter.push(Bytes::copy_from_slice(&[byte]));
-        assert_eq!(splitter.next_frame(), Ok(None));
-        assert!(splitter.is_begun());
-        assert_eq!(splitter.missing(), missing);
+        reader.push(Bytes::copy_from_slice(&[byte]));
+        assert_eq!(reader.next_frame(), Ok(None));
+        assert!(reader.is_begun());
+        assert_eq!(reader.missing(), missing);
     }
-    splitter.push(Bytes::from_static(&[0, 8, 0]));
-    assert_eq!(splitter.next_frame(), Ok(Some(Frame { kind: 7, body: Bytes::from_static(&[0, 0, 0]) })));
-    assert!(!splitter.is_begun());
-    assert_eq!(splitter.next_frame(), Ok(Some(Frame { kind: 8, body: Bytes::new() })), "an empty body is a body");
-    assert_eq!(splitter.next_frame(), Ok(None));
-    assert!(!splitter.is_begun());
+    reader.push(Bytes::from_static(&[0, 8, 0]));
+    assert_eq!(reader.next_frame(), Ok(Some(Frame { kind: 7, body: Bytes::from_static(&[0, 0, 0]) })));
+    assert!(!reader.is_begun());
+    assert_eq!(reader.next_frame(), Ok(Some(Frame { kind: 8, body: Bytes::new() })), "an empty body is a body");
+    assert_eq!(reader.next_frame(), Ok(None));
+    assert!(!reader.is_begun());
 }
 
 proptest! {
@@ -331,28 +336,28 @@ proptest! {
     #[test]
     fn frames_are_read_from_chunks_of_any_size(
         frames in vec((any::<u8>(), vec(any::<u8>(), 0..200)), 0..8),
-        cuts in vec(1..100usize, 1..20),
+        points in vec(1..100usize, 1..20),
     ) {
         let mut bytes = Vec::new();
         for (kind, body) in &frames {
             put_frame(&mut bytes, *kind, body.len(), |out| out.extend_from_slice(body));
         }
-        let mut splitter = FrameReader::new(200);
+        let mut reader = FrameReader::new(200);
         let mut read = Vec::new();
         let mut left = Bytes::from(bytes);
-        for cut in cuts.into_iter().cycle() {
+        for cut in points.into_iter().cycle() {
             if left.is_empty() {
                 break;
             }
-            splitter.push(left.split_to(cut.min(left.len())));
-            while let Some(frame) = splitter.next_frame().expect("none is too long") {
+            reader.push(left.split_to(cut.min(left.len())));
+            while let Some(frame) = reader.next_frame().expect("none is too long") {
                 read.push((frame.kind, frame.body.to_vec()));
             }
-            if splitter.is_begun() {
-                prop_assert!((1..=left.len()).contains(&splitter.missing()));
+            if reader.is_begun() {
+                prop_assert!((1..=left.len()).contains(&reader.missing()));
             }
         }
-        prop_assert!(!splitter.is_begun());
+        prop_assert!(!reader.is_begun());
         prop_assert_eq!(read, frames);
     }
 
@@ -369,9 +374,9 @@ proptest! {
             let _ = (Hello::decode(frame.clone()), ControlFrame::decode(frame.clone()));
             let _ = (MessageStreamFrame::decode(frame.clone()), CallFrame::decode(frame));
         }
-        let mut splitter = FrameReader::new(100);
-        splitter.push(body.into());
-        while let Ok(Some(_)) = splitter.next_frame() {}
+        let mut reader = FrameReader::new(100);
+        reader.push(body.into());
+        while let Ok(Some(_)) = reader.next_frame() {}
     }
 
     /// Valid frames with a few changed bytes reach deeper into the decoder than random ones. Decoded frames can be
@@ -403,12 +408,12 @@ impl Any {
         match self {
             Self::Hello(hello) => hello.encode(&mut out),
             Self::Control(control) => control.encode(&mut out),
-            Self::Lane(MessageStreamFrame::Schema { id, schema }) => put_schema(&mut out, *id, schema),
-            Self::Lane(MessageStreamFrame::Broadcast(BroadcastFrame { head, body })) => {
+            Self::Messages(MessageStreamFrame::Schema { id, schema }) => put_schema(&mut out, *id, schema),
+            Self::Messages(MessageStreamFrame::Broadcast(BroadcastFrame { head, body })) => {
                 head.put(&mut out, body.len());
                 out.extend_from_slice(body);
             }
-            Self::Lane(MessageStreamFrame::Message(MessageFrame { head, body })) => {
+            Self::Messages(MessageStreamFrame::Message(MessageFrame { head, body })) => {
                 put_message_head(&mut out, head, body.len());
                 out.extend_from_slice(body);
             }
@@ -425,7 +430,7 @@ impl Any {
         Ok(match self {
             Self::Hello(_) => Some(Self::Hello(Hello::decode(frame)?)),
             Self::Control(_) => ControlFrame::decode(frame)?.map(Self::Control),
-            Self::Lane(_) => MessageStreamFrame::decode(frame)?.map(Self::Lane),
+            Self::Messages(_) => MessageStreamFrame::decode(frame)?.map(Self::Messages),
             Self::Call(_) => CallFrame::decode(frame)?.map(Self::Call),
         })
     }
@@ -435,14 +440,14 @@ fn golden() -> Vec<(&'static str, Any)> {
     let trace = TraceContext(std::array::from_fn(|n| n as u8));
     let schema = Schema { tag: "shop.order".to_owned(), version: 300, readable_since: 2, codec: 1 };
     let body = Bytes::from_static(b"body");
-    let copies = |trace| {
+    let broadcast = |trace| {
         let head = BroadcastHeader { id: 9, schema: 3, trace, to: vec![(5, 70_000), (6, 0)] };
-        Any::Lane(MessageStreamFrame::Broadcast(BroadcastFrame { head, body: Bytes::from_static(b"body") }))
+        Any::Messages(MessageStreamFrame::Broadcast(BroadcastFrame { head, body: Bytes::from_static(b"body") }))
     };
     let message = MessageHeader { mailbox: 5, number: 70_000, schema: 3, trace: None };
     let term = CallSchema { method: "shop.quote".to_owned(), schema: schema.clone() };
     let numbered = || CallSchemaRef::Indexed(3);
-    let in_full = || CallSchemaRef::Literal(Box::new(term.clone()));
+    let literal = || CallSchemaRef::Literal(Box::new(term.clone()));
     let bare = |head| Any::Call(CallFrame { head, body: Bytes::new() });
     let full = |head| Any::Call(CallFrame { head, body: body.clone() });
     let call = |term, mode, trace| {
@@ -498,19 +503,21 @@ fn golden() -> Vec<(&'static str, Any)> {
         ("0e0705020780011170", Any::Control(ControlFrame::BroadcastAck { id: 5, closed: vec![7, 70_000] })),
         (
             "1010030a73686f702e6f72646572412c0201",
-            Any::Lane(MessageStreamFrame::Schema { id: 3, schema: schema.clone() }),
+            Any::Messages(MessageStreamFrame::Schema { id: 3, schema: schema.clone() }),
         ),
-        ("110a058001117003626f6479", Any::Lane(MessageStreamFrame::Message(message.with(body.clone())))),
+        ("110a058001117003626f6479", Any::Messages(MessageStreamFrame::Message(message.with(body.clone())))),
         (
             "1223058001117003000102030405060708090a0b0c0d0e0f101112131415161718626f6479",
-            Any::Lane(MessageStreamFrame::Message(MessageHeader { trace: Some(trace), ..message }.with(body.clone()))),
+            Any::Messages(MessageStreamFrame::Message(
+                MessageHeader { trace: Some(trace), ..message }.with(body.clone()),
+            )),
         ),
-        ("130e09030205800111700600626f6479", copies(None)),
-        ("14270903000102030405060708090a0b0c0d0e0f1011121314151617180205800111700600626f6479", copies(Some(trace))),
+        ("130e09030205800111700600626f6479", broadcast(None)),
+        ("14270903000102030405060708090a0b0c0d0e0f1011121314151617180205800111700600626f6479", broadcast(Some(trace))),
         ("20090903538800626f6479", call(numbered(), ResponseMode::Unary, None)),
         (
             "202309000a73686f702e71756f74650a73686f702e6f72646572412c0201538800626f6479",
-            call(in_full(), ResponseMode::Unary, None),
+            call(literal(), ResponseMode::Unary, None),
         ),
         (
             "20220903538801000102030405060708090a0b0c0d0e0f101112131415161718626f6479",
@@ -524,7 +531,7 @@ fn golden() -> Vec<(&'static str, Any)> {
         ("21060903626f6479", full(CallHeader::Response { id: 9, term: numbered() })),
         (
             "212009000a73686f702e71756f74650a73686f702e6f72646572412c0201626f6479",
-            full(CallHeader::Response { id: 9, term: in_full() }),
+            full(CallHeader::Response { id: 9, term: literal() }),
         ),
         ("250809412c03626f6479", full(CallHeader::StreamItem { id: 9, number: 300, term: numbered() })),
         ("2303090000", end(CallStatus::Ok)),
@@ -558,13 +565,13 @@ fn golden() -> Vec<(&'static str, Any)> {
 /// and all together. Each frame comes with the type of its stream. Frames that contain a node id use `node`.
 pub(crate) fn greatest_numbers(node: &NodeId) -> Vec<(StreamKind, Vec<u8>)> {
     let short = ShortId::of(node).0.to_be_bytes();
-    let [mut name, mut life] = [Vec::new(), Vec::new()];
+    let [mut name, mut id_bytes] = [Vec::new(), Vec::new()];
     put_text(&mut name, node.name().as_str());
-    life.extend_from_slice(&[&name[..], &node.generation().to_be_bytes()].concat());
+    id_bytes.extend_from_slice(&[&name[..], &node.generation().to_be_bytes()].concat());
     let golden_name = b"\x0ba@host:4370";
-    let golden_life = [&golden_name[..], &7u64.to_be_bytes()].concat();
+    let golden_id = [&golden_name[..], &7u64.to_be_bytes()].concat();
     let named = |body: &[u8]| {
-        let body = replace(body, &golden_life, &life);
+        let body = replace(body, &golden_id, &id_bytes);
         let body = replace(&body, golden_name, &name);
         replace(&body, &0x0102_0304_0506_0708u64.to_be_bytes(), &short)
     };
@@ -582,7 +589,7 @@ pub(crate) fn greatest_numbers(node: &NodeId) -> Vec<(StreamKind, Vec<u8>)> {
         let stream = match any {
             Any::Hello(_) => continue,
             Any::Control(_) => StreamKind::Control,
-            Any::Lane(_) => StreamKind::Messages,
+            Any::Messages(_) => StreamKind::Messages,
             Any::Call(_) => StreamKind::Calls,
         };
         add(stream, hex, &|frame| matches!(any.decoded(frame), Ok(Some(_))));
@@ -685,13 +692,13 @@ fn any_frame() -> impl Strategy<Value = Any> {
     prop_oneof![
         hello().prop_map(Any::Hello),
         control().prop_map(Any::Control),
-        (number(), schema()).prop_map(|(id, schema)| Any::Lane(MessageStreamFrame::Schema { id, schema })),
+        (number(), schema()).prop_map(|(id, schema)| Any::Messages(MessageStreamFrame::Schema { id, schema })),
         (number(), number(), number(), trace(), body()).prop_map(|(mailbox, number, schema, trace, body)| {
-            Any::Lane(MessageStreamFrame::Message(MessageHeader { mailbox, number, schema, trace }.with(body)))
+            Any::Messages(MessageStreamFrame::Message(MessageHeader { mailbox, number, schema, trace }.with(body)))
         }),
         (number(), number(), trace(), vec((number(), number()), 1..20), body()).prop_map(
             |(id, schema, trace, to, body)| {
-                Any::Lane(MessageStreamFrame::Broadcast(BroadcastFrame {
+                Any::Messages(MessageStreamFrame::Broadcast(BroadcastFrame {
                     head: BroadcastHeader { id, schema, trace, to },
                     body,
                 }))
@@ -733,7 +740,7 @@ fn term() -> impl Strategy<Value = CallSchema> {
     ("[a-z.]{0,255}", schema()).prop_map(|(method, schema)| CallSchema { method, schema })
 }
 
-fn term_ref() -> impl Strategy<Value = CallSchemaRef> {
+fn schema_ref() -> impl Strategy<Value = CallSchemaRef> {
     let number = prop_oneof![1..100u64, 1..=MAX_VARINT].prop_map(CallSchemaRef::Indexed);
     prop_oneof![number, term().prop_map(|term| CallSchemaRef::Literal(Box::new(term)))]
 }
@@ -748,20 +755,20 @@ fn mode() -> impl Strategy<Value = ResponseMode> {
 
 fn call() -> impl Strategy<Value = CallFrame> {
     let head = prop_oneof![
-        (number(), number(), term_ref(), mode(), trace()).prop_map(|(id, timeout_ms, term, mode, trace)| {
+        (number(), number(), schema_ref(), mode(), trace()).prop_map(|(id, timeout_ms, term, mode, trace)| {
             CallHeader::Request { id, timeout_ms, term, options: RequestOptions { mode, trace } }
         }),
-        (number(), term_ref()).prop_map(|(id, term)| CallHeader::Response { id, term }),
-        (number(), number(), term_ref()).prop_map(|(id, number, term)| CallHeader::StreamItem { id, number, term }),
+        (number(), schema_ref()).prop_map(|(id, term)| CallHeader::Response { id, term }),
+        (number(), number(), schema_ref()).prop_map(|(id, number, term)| CallHeader::StreamItem { id, number, term }),
         (number(), 0..CallStatus::ALL.len(), number()).prop_map(|(id, status, items)| CallHeader::End {
             id,
             status: CallStatus::ALL[status],
             items
         }),
-        (number(), term_ref()).prop_map(|(id, term)| CallHeader::TypeMismatch { id, term }),
+        (number(), schema_ref()).prop_map(|(id, term)| CallHeader::TypeMismatch { id, term }),
         number().prop_map(|id| CallHeader::Cancel { id }),
         (number(), number()).prop_map(|(id, limit)| CallHeader::MaxStreamData { id, limit }),
-        (number(), any::<[u8; 8]>(), term_ref()).prop_map(|(serial, secret, term)| CallHeader::Reply {
+        (number(), any::<[u8; 8]>(), schema_ref()).prop_map(|(serial, secret, term)| CallHeader::Reply {
             serial,
             secret,
             term
@@ -805,10 +812,10 @@ fn hello() -> impl Strategy<Value = Hello> {
 }
 
 fn split_one(bytes: &[u8]) -> Frame {
-    let mut splitter = FrameReader::new(MAX_CONTROL);
-    splitter.push(Bytes::copy_from_slice(bytes));
-    let frame = splitter.next_frame().expect("a frame").expect("a whole one");
-    assert_eq!((splitter.next_frame(), splitter.is_begun()), (Ok(None), false), "one frame and no more");
+    let mut reader = FrameReader::new(MAX_CONTROL);
+    reader.push(Bytes::copy_from_slice(bytes));
+    let frame = reader.next_frame().expect("a frame").expect("a whole one");
+    assert_eq!((reader.next_frame(), reader.is_begun()), (Ok(None), false), "one frame and no more");
     frame
 }
 

@@ -56,7 +56,7 @@ async fn wrong_cookie_does_not_throttle_other_nodes_at_address() {
     let slowest = dialled.iter().map(|(_, _, elapsed)| *elapsed).max().unwrap();
     let counters = hub.stats().admission;
     println!(
-        "{NODES} nodes were connected within {:?}, the slowest dial took {slowest:?}, beside {rejected:?} failures; {counters:?}",
+        "{NODES} nodes connected in {:?}; slowest dial {slowest:?}; {rejected:?} failures; {counters:?}",
         started.elapsed()
     );
     for (_, connected, _) in &dialled {

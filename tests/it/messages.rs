@@ -278,9 +278,9 @@ async fn local_messages_are_encoded_if_configured() {
         payment.reply_to.unwrap().reply(payment.customer).await.unwrap();
         inbox
     });
-    let asked =
+    let reply =
         remote.call(|reply_to| Payment { discount: Some(5), reply_to: Some(reply_to), ..Payment::new(3) }).await;
-    assert_eq!(asked, Ok(3));
+    assert_eq!(reply, Ok(3));
     let _inbox = reader.await.unwrap();
     remote.try_send(Payment { discount: Some(5), ..Payment::new(4) }).unwrap();
     let rejected = remote.try_send(Payment { discount: Some(5), ..Payment::new(5) }).unwrap_err();

@@ -32,7 +32,7 @@ impl Authority {
         let mut der = Zeroizing::new([0; 48]);
         der[..16].copy_from_slice(&[0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20]);
         der[16..].copy_from_slice(seed);
-        let key = KeyPair::try_from(&PrivatePkcs8KeyDer::from(&der[..])).map_err(cannot_make)?;
+        let key = KeyPair::try_from(&PrivatePkcs8KeyDer::from(&der[..])).map_err(generation_error)?;
         let key = Zeroizing::new(key);
 
         let mut params = CertificateParams::default();
@@ -44,8 +44,8 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         valid_forever(&mut params);
 
-        let certificate = params.self_signed(&*key).map_err(cannot_make)?;
-        let anchor = webpki::anchor_from_trusted_cert(certificate.der()).map_err(cannot_make)?.to_owned();
+        let certificate = params.self_signed(&*key).map_err(generation_error)?;
+        let anchor = webpki::anchor_from_trusted_cert(certificate.der()).map_err(generation_error)?.to_owned();
         Ok(Self { params, key, anchor })
     }
 
@@ -60,13 +60,13 @@ impl Authority {
     }
 
     pub(super) fn sign(&self, params: CertificateParams) -> Result<Leaf, IdentityError> {
-        let key = Zeroizing::new(KeyPair::generate_for(&PKCS_ED25519).map_err(cannot_make)?);
+        let key = Zeroizing::new(KeyPair::generate_for(&PKCS_ED25519).map_err(generation_error)?);
         let issuer = Issuer::from_params(&self.params, &*self.key);
-        let certificate = params.signed_by(&*key, &issuer).map_err(cannot_make)?;
+        let certificate = params.signed_by(&*key, &issuer).map_err(generation_error)?;
         let signer = provider::sign::any_eddsa_type(&PrivatePkcs8KeyDer::from(key.serialized_der()));
         Ok(Leaf {
             spki: Sha256::digest(key.subject_public_key_info()).into(),
-            key: Arc::new(CertifiedKey::new(vec![certificate.der().clone()], signer.map_err(cannot_make)?)),
+            key: Arc::new(CertifiedKey::new(vec![certificate.der().clone()], signer.map_err(generation_error)?)),
             not_after: None,
         })
     }
@@ -83,7 +83,7 @@ impl Authority {
         let raw = raw.try_into().map_err(|_| IdentityError::Tls("the key is not an Ed25519 key".into()))?;
         let issuer = Issuer::from_params(&self.params, &*self.key);
         let params = leaf_params(certificate_name(cluster, node));
-        let certificate = params.signed_by(&Ed25519Public(raw), &issuer).map_err(cannot_make)?;
+        let certificate = params.signed_by(&Ed25519Public(raw), &issuer).map_err(generation_error)?;
         let key = CertifiedKey::new(vec![certificate.der().clone()], leaf.key.key.clone());
         Ok(Leaf { spki: leaf.spki, key: Arc::new(key), not_after: None })
     }
@@ -130,6 +130,6 @@ fn valid_forever(params: &mut CertificateParams) {
 }
 
 /// Converts an error of a certificate that contains no user input.
-fn cannot_make(error: impl std::fmt::Display) -> IdentityError {
+fn generation_error(error: impl std::fmt::Display) -> IdentityError {
     IdentityError::Tls(error.to_string())
 }

@@ -19,7 +19,7 @@ use webpki::{
 use super::{Leaf, provider};
 use crate::error::{AuthError, IdentityError};
 use crate::id::{ClusterName, HostName, NodeName};
-use crate::identity::{CertificateFault, CertificateNames, MAX_CERTIFICATES, Pem, Piece};
+use crate::identity::{CertificateFault, CertificateNames, MAX_CERTIFICATES, Pem, PemText};
 
 /// Maximum size of a certificate, in bytes. Typical ones have one or two thousand.
 pub(super) const MAX_CERTIFICATE: usize = 16 * 1024;
@@ -45,7 +45,7 @@ impl Pki {
         let anchors = authorities.iter().map(anchor).collect::<Result<_, _>>();
         let lists = pem.revocations.iter().map(revocations);
         Ok(Self {
-            anchors: anchors.map_err(|flaw| pem.authorities.invalid(flaw))?,
+            anchors: anchors.map_err(|fault| pem.authorities.invalid(fault))?,
             revocations: lists.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect(),
             names: pem.names,
             algorithms: provider::default_provider().signature_verification_algorithms,
@@ -65,19 +65,19 @@ impl Pki {
         now: UnixTime,
     ) -> Result<Leaf, IdentityError> {
         let chain = certificates(&pem.certificate, MAX_CERTIFICATES)?;
-        let flawed = |flaw| pem.certificate.invalid(flaw);
-        let (leaf, rest) = chain.split_first().ok_or_else(|| flawed(CertificateFault::NoCertificate))?;
+        let invalid = |fault| pem.certificate.invalid(fault);
+        let (leaf, rest) = chain.split_first().ok_or_else(|| invalid(CertificateFault::NoCertificate))?;
         if chain.iter().any(|certificate| certificate.len() > MAX_CERTIFICATE) {
-            return Err(flawed(CertificateFault::Malformed));
+            return Err(invalid(CertificateFault::Malformed));
         }
-        let leaf = EndEntityCert::try_from(leaf).map_err(|_| flawed(CertificateFault::Malformed))?;
-        self.verify(&leaf, rest, now).map_err(|error| flawed(flaw(&error)))?;
+        let leaf = EndEntityCert::try_from(leaf).map_err(|_| invalid(CertificateFault::Malformed))?;
+        self.verify(&leaf, rest, now).map_err(|error| invalid(fault(&error)))?;
         if !self.is_for(&leaf, cluster, node) {
             let wanted = match self.names {
                 CertificateNames::Uri => format!("the URI {}", uri_of(cluster, node)),
                 _ => format!("the host of {node}"),
             };
-            return Err(flawed(CertificateFault::Name { wanted }));
+            return Err(invalid(CertificateFault::Name { wanted }));
         }
         let key =
             PrivateKeyDer::from_pem_slice(pem.key.bytes()).map_err(|_| pem.key.invalid(CertificateFault::NoKey))?;
@@ -91,7 +91,7 @@ impl Pki {
     }
 
     /// Returns an error if the certificate of a peer is invalid.
-    pub(super) fn judge(
+    pub(super) fn verify_chain(
         &self,
         leaf: &EndEntityCert<'_>,
         rest: &[CertificateDer<'_>],
@@ -152,16 +152,16 @@ impl Pki {
 }
 
 /// Parses the certificates in a PEM text.
-fn certificates(piece: &Piece, max: usize) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+fn certificates(pem_text: &PemText, max: usize) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let mut certificates = Vec::new();
-    for certificate in CertificateDer::pem_slice_iter(piece.bytes()) {
-        certificates.push(certificate.map_err(|_| piece.invalid(CertificateFault::NotPem))?);
+    for certificate in CertificateDer::pem_slice_iter(pem_text.bytes()) {
+        certificates.push(certificate.map_err(|_| pem_text.invalid(CertificateFault::NotPem))?);
         if certificates.len() > max {
-            return Err(piece.invalid(CertificateFault::TooMany { max }));
+            return Err(pem_text.invalid(CertificateFault::TooMany { max }));
         }
     }
     if certificates.is_empty() {
-        return Err(piece.invalid(CertificateFault::NoCertificate));
+        return Err(pem_text.invalid(CertificateFault::NoCertificate));
     }
     Ok(certificates)
 }
@@ -184,15 +184,15 @@ fn anchor(certificate: &CertificateDer<'static>) -> Result<TrustAnchor<'static>,
 }
 
 /// Parses revocation lists: any number in PEM, or one in DER.
-fn revocations(piece: &Piece) -> Result<Vec<CertRevocationList<'static>>, IdentityError> {
+fn revocations(pem_text: &PemText) -> Result<Vec<CertRevocationList<'static>>, IdentityError> {
     let list = |der: &[u8]| {
         let list = BorrowedCertRevocationList::from_der(der).and_then(|list| list.to_owned());
-        list.map(CertRevocationList::from).map_err(|_| piece.invalid(CertificateFault::Revocations))
+        list.map(CertRevocationList::from).map_err(|_| pem_text.invalid(CertificateFault::Revocations))
     };
-    let sections: Result<Vec<_>, pem::Error> = CertificateRevocationListDer::pem_slice_iter(piece.bytes()).collect();
+    let sections: Result<Vec<_>, pem::Error> = CertificateRevocationListDer::pem_slice_iter(pem_text.bytes()).collect();
     match sections {
         Ok(sections) if !sections.is_empty() => sections.iter().map(|section| list(section)).collect(),
-        _ => Ok(vec![list(piece.bytes())?]),
+        _ => Ok(vec![list(pem_text.bytes())?]),
     }
 }
 
@@ -203,7 +203,7 @@ fn expired_at(verified: &Result<(), webpki::Error>) -> Option<UnixTime> {
     }
 }
 
-fn flaw(error: &webpki::Error) -> CertificateFault {
+fn fault(error: &webpki::Error) -> CertificateFault {
     match error {
         webpki::Error::CertExpired { .. } => CertificateFault::Expired,
         webpki::Error::CertNotValidYet { .. } => CertificateFault::NotYetValid,

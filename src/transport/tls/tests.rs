@@ -23,8 +23,8 @@ use crate::identity::{Cookie, HandshakeRole, ProofInput, certificate_name};
 async fn two_nodes_of_a_cluster_authenticate_each_other() {
     let cookie = Cookie::generate();
     let (a, b) = (tls(&cookie, "a@host"), tls(&cookie, "b@host"));
-    let met = meet(b.server_config(), a.client_config(Some(&node("b@host")))).await;
-    let (dialler, responder) = (met.dialler.unwrap(), met.responder.unwrap());
+    let result = handshake(b.server_config(), a.client_config(Some(&node("b@host")))).await;
+    let (dialler, responder) = (result.dialler.unwrap(), result.responder.unwrap());
 
     let (seen_by_a, seen_by_b) = (a.peer(&dialler).unwrap(), b.peer(&responder).unwrap());
     assert_eq!((*seen_by_a.spki(), *seen_by_b.spki()), (b.own_spki(), a.own_spki()));
@@ -50,16 +50,16 @@ async fn two_nodes_of_a_cluster_authenticate_each_other() {
 async fn each_connection_has_its_own_exporter_key() {
     let cookie = Cookie::generate();
     let (a, b) = (tls(&cookie, "a@host"), tls(&cookie, "b@host"));
-    let first = meet(b.server_config(), a.client_config(None)).await.dialler.unwrap();
-    let second = meet(b.server_config(), a.client_config(None)).await.dialler.unwrap();
+    let first = handshake(b.server_config(), a.client_config(None)).await.dialler.unwrap();
+    let second = handshake(b.server_config(), a.client_config(None)).await.dialler.unwrap();
     assert_ne!(exporter(&first), exporter(&second));
 }
 
 #[tokio::test]
 async fn dialler_rejects_wrong_cookie() {
     let (a, b) = (tls(&Cookie::generate(), "a@host"), tls(&Cookie::generate(), "b@host"));
-    let met = meet(b.server_config(), a.client_config(None)).await;
-    met.dialler_refuses(0x133, AuthError::WrongCookie);
+    let result = handshake(b.server_config(), a.client_config(None)).await;
+    result.assert_dialler_rejects(0x133, AuthError::WrongCookie);
 }
 
 #[tokio::test]
@@ -68,34 +68,34 @@ async fn dialler_rejects_wrong_cluster_name() {
     let other = ClusterName::parse("other").unwrap();
     let keys = ClusterKeys::derive(&cookie, &other);
     let (a, b) = (tls(&cookie, "a@host"), Tls::new(&other, &node("b@host"), Some(keys), None, None).unwrap());
-    let met = meet(b.server_config(), a.client_config(None)).await;
-    met.dialler_refuses(0x133, AuthError::WrongCookie);
+    let result = handshake(b.server_config(), a.client_config(None)).await;
+    result.assert_dialler_rejects(0x133, AuthError::WrongCookie);
 }
 
 #[tokio::test]
 async fn dialler_without_certificate_is_rejected() {
     let server = tls(&Cookie::generate(), "b@host");
-    let met = meet(server.server_config(), rogue_client(None, &[ALPN])).await;
-    met.responder_refuses(0x174, AuthError::NoCertificate).await;
+    let result = handshake(server.server_config(), rogue_client(None, &[ALPN])).await;
+    result.assert_responder_rejects(0x174, AuthError::NoCertificate).await;
 }
 
 #[tokio::test]
 async fn responder_rejects_wrong_cookie() {
-    let (server, stranger) = (tls(&Cookie::generate(), "b@host"), tls(&Cookie::generate(), "a@host"));
-    let met = meet(server.server_config(), rogue_client(Some(&stranger), &[ALPN])).await;
-    met.responder_refuses(0x133, AuthError::WrongCookie).await;
+    let (server, outsider) = (tls(&Cookie::generate(), "b@host"), tls(&Cookie::generate(), "a@host"));
+    let result = handshake(server.server_config(), rogue_client(Some(&outsider), &[ALPN])).await;
+    result.assert_responder_rejects(0x133, AuthError::WrongCookie).await;
 }
 
 #[tokio::test]
 async fn certificate_without_its_private_key_is_rejected() {
     let cookie = Cookie::generate();
     let (server, member) = (tls(&cookie, "b@host"), tls(&cookie, "a@host"));
-    let thief = tls(&Cookie::generate(), "a@host")
+    let impostor = tls(&Cookie::generate(), "a@host")
         .presenting(|own| CertifiedKey::new(member.leaf().key.cert.clone(), own.key.clone()));
-    let met = meet(server.server_config(), rogue_client(Some(&thief), &[ALPN])).await;
-    met.responder_refuses(0x133, AuthError::WrongCookie).await;
-    let met = meet(thief.server_config(), server.client_config(None)).await;
-    met.dialler_refuses(0x133, AuthError::WrongCookie);
+    let result = handshake(server.server_config(), rogue_client(Some(&impostor), &[ALPN])).await;
+    result.assert_responder_rejects(0x133, AuthError::WrongCookie).await;
+    let result = handshake(impostor.server_config(), server.client_config(None)).await;
+    result.assert_dialler_rejects(0x133, AuthError::WrongCookie);
 }
 
 #[tokio::test]
@@ -103,12 +103,12 @@ async fn wrong_or_missing_alpn_is_rejected() {
     let cookie = Cookie::generate();
     let (a, b) = (tls(&cookie, "a@host"), tls(&cookie, "b@host"));
     for protocols in [&[b"h3".as_slice()][..], &[b"distribute/2"], &[]] {
-        let met = meet(b.server_config(), rogue_client(Some(&a), protocols)).await;
-        met.responder_refuses(0x178, AuthError::UnsupportedProtocol).await;
+        let result = handshake(b.server_config(), rogue_client(Some(&a), protocols)).await;
+        result.assert_responder_rejects(0x178, AuthError::UnsupportedProtocol).await;
     }
     for protocols in [&[b"h3".as_slice()][..], &[]] {
-        let met = meet(rogue_server(&b, protocols), a.client_config(None)).await;
-        met.responder_refuses(0x178, AuthError::UnsupportedProtocol).await;
+        let result = handshake(rogue_server(&b, protocols), a.client_config(None)).await;
+        result.assert_responder_rejects(0x178, AuthError::UnsupportedProtocol).await;
     }
 }
 
@@ -133,9 +133,9 @@ async fn unsupported_quic_version_is_rejected() {
 async fn unexpected_node_is_rejected_and_receives_no_names() {
     let cookie = Cookie::generate();
     let (a, b) = (tls(&cookie, "a@host"), tls(&cookie, "b@host"));
-    let met = meet(b.server_config(), a.client_config(Some(&node("c@host")))).await;
-    met.dialler_refuses(0x12a, AuthError::NameMismatch);
-    let Err(ConnectionError::ConnectionClosed(close)) = &met.responder else { panic!("{:?}", met.responder) };
+    let result = handshake(b.server_config(), a.client_config(Some(&node("c@host")))).await;
+    result.assert_dialler_rejects(0x12a, AuthError::NameMismatch);
+    let Err(ConnectionError::ConnectionClosed(close)) = &result.responder else { panic!("{:?}", result.responder) };
     let reason = String::from_utf8_lossy(&close.reason);
     assert!(!reason.contains(".invalid"), "{reason}");
 }
@@ -152,10 +152,10 @@ async fn certificate_must_name_exactly_one_node() {
         vec![],
     ] {
         let b = signed(&cookie, "b@host", |params| params.subject_alt_names = names);
-        let met = meet(b.server_config(), a.client_config(Some(&node("b@host")))).await;
-        met.dialler_refuses(0x12a, AuthError::NameMismatch);
-        let met = meet(a.server_config(), b.client_config(None)).await;
-        let seen = a.peer(met.responder.as_ref().unwrap()).unwrap();
+        let result = handshake(b.server_config(), a.client_config(Some(&node("b@host")))).await;
+        result.assert_dialler_rejects(0x12a, AuthError::NameMismatch);
+        let result = handshake(a.server_config(), b.client_config(None)).await;
+        let seen = a.peer(result.responder.as_ref().unwrap()).unwrap();
         assert_eq!(seen.admits(&cluster(), &node("b@host")), Err(AuthError::NameMismatch));
     }
 }
@@ -168,10 +168,10 @@ async fn extra_certificates_are_rejected() {
     for extra in [own_authority.der().clone(), a.leaf().key.cert[0].clone(), CertificateDer::from(vec![0x30, 0])] {
         let b = tls(&cookie, "b@host")
             .presenting(|own| CertifiedKey::new(vec![own.cert[0].clone(), extra.clone()], own.key.clone()));
-        let met = meet(a.server_config(), b.client_config(None)).await;
-        met.responder_refuses(0x12b, AuthError::InvalidCertificate).await;
-        let met = meet(b.server_config(), a.client_config(None)).await;
-        met.dialler_refuses(0x12b, AuthError::InvalidCertificate);
+        let result = handshake(a.server_config(), b.client_config(None)).await;
+        result.assert_responder_rejects(0x12b, AuthError::InvalidCertificate).await;
+        let result = handshake(b.server_config(), a.client_config(None)).await;
+        result.assert_dialler_rejects(0x12b, AuthError::InvalidCertificate);
     }
 }
 
@@ -190,14 +190,14 @@ async fn certificate_with_wrong_extensions_is_rejected() {
     ];
     for alter in kinds {
         let b = signed(&cookie, "b@host", alter);
-        let met = meet(a.server_config(), b.client_config(None)).await;
-        met.responder_refuses(0x12b, AuthError::InvalidCertificate).await;
-        let met = meet(b.server_config(), a.client_config(None)).await;
-        met.dialler_refuses(0x12b, AuthError::InvalidCertificate);
+        let result = handshake(a.server_config(), b.client_config(None)).await;
+        result.assert_responder_rejects(0x12b, AuthError::InvalidCertificate).await;
+        let result = handshake(b.server_config(), a.client_config(None)).await;
+        result.assert_dialler_rejects(0x12b, AuthError::InvalidCertificate);
     }
     let any_purpose_more = |params: &mut CertificateParams| params.extended_key_usages.push(CodeSigning);
     let b = signed(&cookie, "b@host", any_purpose_more);
-    assert!(meet(a.server_config(), b.client_config(None)).await.responder.is_ok());
+    assert!(handshake(a.server_config(), b.client_config(None)).await.responder.is_ok());
 }
 
 #[tokio::test]
@@ -210,8 +210,8 @@ async fn certificate_outside_its_validity_is_rejected() {
     ];
     for alter in dates {
         let b = signed(&cookie, "b@host", alter);
-        let met = meet(a.server_config(), b.client_config(None)).await;
-        met.responder_refuses(0x12d, AuthError::Expired).await;
+        let result = handshake(a.server_config(), b.client_config(None)).await;
+        result.assert_responder_rejects(0x12d, AuthError::Expired).await;
     }
 }
 
@@ -224,10 +224,10 @@ async fn self_signed_certificate_is_rejected() {
         let signer = provider::sign::any_eddsa_type(&PrivatePkcs8KeyDer::from(key.serialized_der())).unwrap();
         CertifiedKey::new(vec![certificate.der().clone()], signer)
     });
-    let met = meet(a.server_config(), rogue_client(Some(&b), &[ALPN])).await;
-    met.responder_refuses(0x130, AuthError::UnknownIssuer).await;
-    let met = meet(b.server_config(), a.client_config(None)).await;
-    met.dialler_refuses(0x130, AuthError::UnknownIssuer);
+    let result = handshake(a.server_config(), rogue_client(Some(&b), &[ALPN])).await;
+    result.assert_responder_rejects(0x130, AuthError::UnknownIssuer).await;
+    let result = handshake(b.server_config(), a.client_config(None)).await;
+    result.assert_dialler_rejects(0x130, AuthError::UnknownIssuer);
 }
 
 #[test]
@@ -236,8 +236,8 @@ fn authority_certificate_is_rejected_as_node() {
     let a = tls(&cookie, "a@host");
     let authority = authority(&cookie);
     let certificate = authority.params.self_signed(&*authority.key).unwrap();
-    let judged = a.current().trust.judge(&[certificate.der().clone()], now()).map(|_| ());
-    assert_eq!(judged, Err(AuthError::InvalidCertificate));
+    let verified = a.current().trust.verify_chain(&[certificate.der().clone()], now()).map(|_| ());
+    assert_eq!(verified, Err(AuthError::InvalidCertificate));
 }
 
 #[tokio::test]
@@ -254,10 +254,10 @@ async fn only_ed25519_signatures_are_accepted() {
         let der = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
         CertifiedKey::new(vec![certificate.der().clone()], provider::sign::any_ecdsa_type(&der).unwrap())
     });
-    let met = meet(b.server_config(), a.client_config(None)).await;
-    met.responder_refuses(0x128, AuthError::UnsupportedProtocol).await;
-    let met = meet(a.server_config(), b.client_config(None)).await;
-    met.responder_refuses(0x174, AuthError::NoCertificate).await;
+    let result = handshake(b.server_config(), a.client_config(None)).await;
+    result.assert_responder_rejects(0x128, AuthError::UnsupportedProtocol).await;
+    let result = handshake(a.server_config(), b.client_config(None)).await;
+    result.assert_responder_rejects(0x174, AuthError::NoCertificate).await;
 }
 
 #[tokio::test]
@@ -271,17 +271,17 @@ async fn adjacent_rotation_steps_can_connect() {
     ];
     for (i, (dialling, dialler)) in states.iter().enumerate() {
         for (j, (responding, responder)) in states.iter().enumerate() {
-            let met = meet(responder.server_config(), dialler.client_config(None)).await;
+            let result = handshake(responder.server_config(), dialler.client_config(None)).await;
             if i.abs_diff(j) <= 1 || (1..=2).contains(&i) && (1..=2).contains(&j) {
-                let seen = responder.peer(met.responder.as_ref().unwrap()).unwrap();
+                let seen = responder.peer(result.responder.as_ref().unwrap()).unwrap();
                 // The proof is verified with the key of the cookie that the dialling node presents.
                 let input = some_input(&seen);
                 let proof = dialler.hello_key().proof(&input);
                 assert!(seen.proofs()[0].verify(&input, &proof), "{dialling} to {responding}");
             } else if dialler.accepts(responder) {
-                met.responder_refuses(0x133, AuthError::WrongCookie).await;
+                result.assert_responder_rejects(0x133, AuthError::WrongCookie).await;
             } else {
-                met.dialler_refuses(0x133, AuthError::WrongCookie);
+                result.assert_dialler_rejects(0x133, AuthError::WrongCookie);
             }
         }
     }
@@ -292,13 +292,13 @@ async fn trust_change_applies_to_running_endpoint() {
     let (old, new) = (Cookie::generate(), Cookie::generate());
     let (a, b) = (tls(&old, "a@host"), tls(&old, "b@host"));
     let mesh = Mesh::of(&b, rogue_client(Some(&a), &[ALPN]));
-    let before = mesh.meet().await.responder.unwrap();
+    let before = mesh.handshake().await.responder.unwrap();
     assert!(b.peer(&before).is_ok());
     b.trust(&[&old, &new]);
     assert!(b.peer(&before).is_ok());
     b.trust(&[&new]);
     assert_eq!(b.peer(&before).unwrap_err(), AuthError::WrongCookie);
-    mesh.meet().await.responder_refuses(0x133, AuthError::WrongCookie).await;
+    mesh.handshake().await.assert_responder_rejects(0x133, AuthError::WrongCookie).await;
 }
 
 /// Another cookie changes the certificate of a node, but not its key.
@@ -307,17 +307,17 @@ async fn cookie_change_keeps_node_key() {
     let (old, new) = (Cookie::generate(), Cookie::generate());
     let keys = |cookie| ClusterKeys::derive(cookie, &cluster());
     let (a, b) = (tls(&old, "a@host"), tls(&new, "b@host"));
-    let (spki, life, before) = (a.own_spki(), a.generation_key(), a.leaf());
+    let (spki, generation_key, before) = (a.own_spki(), a.generation_key(), a.leaf());
     assert!(a.accept(&keys(&new)).unwrap());
     assert!(a.present(&keys(&new)).unwrap());
     assert!(!a.present(&keys(&new)).unwrap(), "once is enough");
     assert!(a.forget(&keys(&old)).unwrap());
-    assert_eq!((a.own_spki(), a.generation_key()), (spki, life));
+    assert_eq!((a.own_spki(), a.generation_key()), (spki, generation_key));
     assert_ne!(a.leaf().key.cert, before.key.cert);
-    let met = meet(b.server_config(), a.client_config(Some(&node("b@host")))).await;
-    let seen = b.peer(met.responder.as_ref().unwrap()).unwrap();
+    let result = handshake(b.server_config(), a.client_config(Some(&node("b@host")))).await;
+    let seen = b.peer(result.responder.as_ref().unwrap()).unwrap();
     assert_eq!((*seen.spki(), seen.admits(&cluster(), &node("a@host"))), (spki, Ok(())));
-    assert!(met.dialler.is_ok());
+    assert!(result.dialler.is_ok());
 }
 
 /// A handshake uses the credentials that were current when it started, and the connection keeps them.
@@ -329,12 +329,12 @@ async fn handshake_keeps_credentials_from_its_start() {
     let (config, own) = a.dial(None);
     a.accept(&keys(&new)).unwrap();
     a.present(&keys(&new)).unwrap();
-    let met = meet(b.server_config(), config).await;
-    let seen = b.peer(met.responder.as_ref().unwrap()).unwrap();
+    let result = handshake(b.server_config(), config).await;
+    let seen = b.peer(result.responder.as_ref().unwrap()).unwrap();
     assert!(seen.proofs()[0].is(own.hello_key().unwrap()), "the certificate and the proof belong to one cookie");
     assert!(!own.presents_as(&a.current()));
-    let met = meet(b.server_config(), a.client_config(None)).await;
-    let seen = b.peer(met.responder.as_ref().unwrap()).unwrap();
+    let result = handshake(b.server_config(), a.client_config(None)).await;
+    let seen = b.peer(result.responder.as_ref().unwrap()).unwrap();
     assert!(seen.proofs()[0].is(a.current().hello_key().unwrap()));
 }
 
@@ -345,15 +345,15 @@ async fn dialler_cannot_resume_after_losing_trust() {
     let (a, b) = (tls(&old, "a@host"), tls(&old, "b@host"));
     let mesh = Mesh::of(&b, rogue_client(Some(&a), &[ALPN]));
     for _ in 0..2 {
-        let met = mesh.meet().await;
-        let _open = met.responder.as_ref().unwrap().open_uni().await.unwrap().write_all(b"x").await;
-        met.dialler.as_ref().unwrap().accept_uni().await.unwrap();
+        let result = mesh.handshake().await;
+        let _open = result.responder.as_ref().unwrap().open_uni().await.unwrap().write_all(b"x").await;
+        result.dialler.as_ref().unwrap().accept_uni().await.unwrap();
         let again = mesh.dial();
         assert!(again.into_0rtt().is_err(), "there was a ticket");
         mesh.drain().await;
     }
     b.trust(&[&new]);
-    mesh.meet().await.responder_refuses(0x133, AuthError::WrongCookie).await;
+    mesh.handshake().await.assert_responder_rejects(0x133, AuthError::WrongCookie).await;
 }
 
 /// The client verifies a server that issues session tickets again on each connection.
@@ -362,13 +362,13 @@ async fn responder_cannot_resume_after_losing_trust() {
     let (old, new) = (Cookie::generate(), Cookie::generate());
     let (a, b) = (tls(&old, "a@host"), tls(&old, "b@host"));
     let mesh = Mesh::new(rogue_server(&b, &[ALPN]), a.client_config(None));
-    let met = mesh.meet().await;
-    let _open = met.responder.as_ref().unwrap().open_uni().await.unwrap().write_all(b"x").await;
-    met.dialler.as_ref().unwrap().accept_uni().await.unwrap();
-    assert!(mesh.dial().into_0rtt().is_err(), "it keeps no tickets");
+    let result = mesh.handshake().await;
+    let _open = result.responder.as_ref().unwrap().open_uni().await.unwrap().write_all(b"x").await;
+    result.dialler.as_ref().unwrap().accept_uni().await.unwrap();
+    assert!(mesh.dial().into_0rtt().is_err(), "no session tickets are kept");
     mesh.drain().await;
     a.trust(&[&new]);
-    mesh.redial(a.client_config(None)).await.dialler_refuses(0x133, AuthError::WrongCookie);
+    mesh.redial(a.client_config(None)).await.assert_dialler_rejects(0x133, AuthError::WrongCookie);
 }
 
 #[test]
@@ -457,7 +457,7 @@ fn cookie_certificate_never_expires() {
     let tls = tls(&Cookie::generate(), "a@host");
     for seconds in [0, 1 << 31, 1 << 32, 4_102_444_800, 250_000_000_000] {
         let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-        assert!(tls.current().trust.judge(&tls.leaf().key.cert, time).is_ok(), "{seconds}");
+        assert!(tls.current().trust.verify_chain(&tls.leaf().key.cert, time).is_ok(), "{seconds}");
     }
 }
 
@@ -467,13 +467,13 @@ fn truncated_or_altered_certificate_is_rejected() {
     let trust = tls.current().trust.clone();
     let good = tls.leaf().key.cert[0].to_vec();
     for end in 0..good.len() {
-        assert!(trust.judge(&[CertificateDer::from(&good[..end])], now()).is_err(), "{end}");
+        assert!(trust.verify_chain(&[CertificateDer::from(&good[..end])], now()).is_err(), "{end}");
     }
     for at in 0..good.len() {
         for bit in 0..8 {
             let mut altered = good.clone();
             altered[at] ^= 1 << bit;
-            assert!(trust.judge(&[CertificateDer::from(altered)], now()).is_err(), "byte {at}, bit {bit}");
+            assert!(trust.verify_chain(&[CertificateDer::from(altered)], now()).is_err(), "byte {at}, bit {bit}");
         }
     }
 }
@@ -494,7 +494,7 @@ fn at_most_four_cookies_are_accepted() {
         assert!(accept(cookie).unwrap());
     }
     assert!(matches!(accept(&cookies[4]), Err(IdentityError::LimitReached { max: 4, .. })));
-    assert!(!accept(&cookies[3]).unwrap(), "it is accepted already");
+    assert!(!accept(&cookies[3]).unwrap(), "the cookie is already accepted");
     assert_eq!(tls.cookies(), 4);
 }
 
@@ -544,8 +544,8 @@ async fn debug_output_does_not_depend_on_the_cookie() {
         format!("{:?}", Verifier::new(&a.current().trust, Some((cluster(), node("b@host"))))),
         "Verifier { .. }"
     );
-    let met = meet(b.server_config(), a.client_config(None)).await;
-    let peer = format!("{:?}", b.peer(met.responder.as_ref().unwrap()).unwrap());
+    let result = handshake(b.server_config(), a.client_config(None)).await;
+    let peer = format!("{:?}", b.peer(result.responder.as_ref().unwrap()).unwrap());
     let fingerprint = data_encoding::HEXLOWER.encode(&a.own_spki()[..8]);
     assert_eq!(peer, format!("PeerCertificate {{ fingerprint: {fingerprint:?}, .. }}"));
 }
@@ -581,9 +581,9 @@ fn signed(cookie: &Cookie, name: &str, alter: impl FnOnce(&mut CertificateParams
 }
 
 /// Returns credentials that no node accepts.
-pub(crate) fn nobody() -> Arc<Credentials> {
-    static NOBODY: std::sync::LazyLock<Tls> = std::sync::LazyLock::new(|| tls(&Cookie::generate(), "nobody@nowhere"));
-    NOBODY.current()
+pub(crate) fn unrelated_credentials() -> Arc<Credentials> {
+    static TLS: std::sync::LazyLock<Tls> = std::sync::LazyLock::new(|| tls(&Cookie::generate(), "nobody@nowhere"));
+    TLS.current()
 }
 
 fn some_input(peer: &PeerCertificate) -> ProofInput<'_> {
@@ -649,7 +649,7 @@ impl Tls {
     }
 
     fn accepts(&self, other: &Self) -> bool {
-        self.current().trust.judge(&other.leaf().key.cert, now()).is_ok()
+        self.current().trust.verify_chain(&other.leaf().key.cert, now()).is_ok()
     }
 }
 
@@ -659,7 +659,7 @@ pub(crate) fn rogue_client(identity: Option<&Tls>, protocols: &[&[u8]]) -> QuicC
         .with_protocol_versions(&[&TLS13])
         .unwrap()
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Gullible));
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyServer));
     let mut config = match identity {
         Some(tls) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(tls.leaf().key.clone()))),
         None => builder.with_no_client_auth(),
@@ -683,9 +683,9 @@ pub(crate) fn rogue_server(identity: &Tls, protocols: &[&[u8]]) -> QuicServerCon
 }
 
 #[derive(Debug)]
-struct Gullible;
+struct AcceptAnyServer;
 
-impl ServerCertVerifier for Gullible {
+impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,
@@ -729,15 +729,15 @@ struct Mesh {
 }
 
 /// Results of a handshake at both ends.
-struct Met {
+struct Handshake {
     dialler: Result<Connection, ConnectionError>,
     responder: Result<Connection, ConnectionError>,
     /// Dropping the endpoints would close the connections.
     _mesh: (Endpoint, Endpoint),
 }
 
-async fn meet(server: impl Into<Arc<QuicServerConfig>>, client: QuicClientConfig) -> Met {
-    Mesh::new(server, client).meet().await
+async fn handshake(server: impl Into<Arc<QuicServerConfig>>, client: QuicClientConfig) -> Handshake {
+    Mesh::new(server, client).handshake().await
 }
 
 impl Mesh {
@@ -767,15 +767,15 @@ impl Mesh {
         }
     }
 
-    async fn meet(&self) -> Met {
+    async fn handshake(&self) -> Handshake {
         let (dialler, responder) = tokio::join!(self.dial(), self.accept());
-        Met { dialler, responder, _mesh: (self.client.clone(), self.server.clone()) }
+        Handshake { dialler, responder, _mesh: (self.client.clone(), self.server.clone()) }
     }
 
     /// Dials again with another configuration.
-    async fn redial(mut self, client: QuicClientConfig) -> Met {
+    async fn redial(mut self, client: QuicClientConfig) -> Handshake {
         self.client.set_default_client_config(quinn::ClientConfig::new(Arc::new(client)));
-        self.meet().await
+        self.handshake().await
     }
 
     /// Accepts the next connection and drops it.
@@ -784,9 +784,9 @@ impl Mesh {
     }
 }
 
-impl Met {
+impl Handshake {
     #[track_caller]
-    fn dialler_refuses(&self, code: u64, error: AuthError) {
+    fn assert_dialler_rejects(&self, code: u64, error: AuthError) {
         let dialler = self.dialler.as_ref().unwrap_err();
         let responder = self.responder.as_ref().unwrap_err();
         assert!(matches!(dialler, ConnectionError::TransportError(_)), "{dialler:?}");
@@ -797,7 +797,7 @@ impl Met {
     }
 
     /// The client may consider itself connected until it receives the rejection.
-    async fn responder_refuses(&self, code: u64, error: AuthError) {
+    async fn assert_responder_rejects(&self, code: u64, error: AuthError) {
         let dialler = match &self.dialler {
             Ok(connection) => &connection.closed().await,
             Err(error) => error,

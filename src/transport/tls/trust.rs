@@ -123,14 +123,14 @@ impl TrustPolicy {
     /// Returns the keys that are valid for the proof of the peer, or the reason why its certificate is rejected.
     ///
     /// The check is the same in both directions, because a node uses one certificate as client and as server.
-    pub(super) fn judge(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<Vec<HelloKey>, AuthError> {
+    pub(super) fn verify_chain(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<Vec<HelloKey>, AuthError> {
         let mut hash = Sha256::new();
         for certificate in chain {
             hash.update((certificate.len() as u64).to_be_bytes());
             hash.update(certificate);
         }
         let hash = hash.finalize().into();
-        if let Some(at) = self.accepted_lately(&hash, now) {
+        if let Some(at) = self.recently_accepted(&hash, now) {
             return Ok(self.proofs_of(at));
         }
         let at = self.epoch_of(chain, now)?;
@@ -148,9 +148,9 @@ impl TrustPolicy {
         self.check_size(chain)?;
         let leaf = EndEntityCert::try_from(leaf).map_err(|_| AuthError::InvalidCertificate)?;
         let at = match &self.roots {
-            Roots::Cookies(epochs) => self.judge_by_cookies(epochs, &leaf, now)?,
+            Roots::Cookies(epochs) => self.verify_with_cookies(epochs, &leaf, now)?,
             Roots::Pki { pki, .. } => {
-                pki.judge(&leaf, rest, now)?;
+                pki.verify_chain(&leaf, rest, now)?;
                 0
             }
         };
@@ -170,11 +170,11 @@ impl TrustPolicy {
             Roots::Cookies(_) => (1, usize::MAX),
             Roots::Pki { .. } => (crate::identity::MAX_CERTIFICATES, super::pki::MAX_CERTIFICATE),
         };
-        let is_fine = chain.len() <= count && chain.iter().all(|certificate| certificate.len() <= size);
-        if is_fine { Ok(()) } else { Err(AuthError::InvalidCertificate) }
+        let fits = chain.len() <= count && chain.iter().all(|certificate| certificate.len() <= size);
+        if fits { Ok(()) } else { Err(AuthError::InvalidCertificate) }
     }
 
-    fn judge_by_cookies(
+    fn verify_with_cookies(
         &self,
         epochs: &[TrustedCookie],
         leaf: &EndEntityCert<'_>,
@@ -200,7 +200,7 @@ impl TrustPolicy {
         }
     }
 
-    fn accepted_lately(&self, hash: &[u8; 32], now: UnixTime) -> Option<usize> {
+    fn recently_accepted(&self, hash: &[u8; 32], now: UnixTime) -> Option<usize> {
         let accepted = self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
         let (_, at, then) = accepted.iter().find(|(accepted, ..)| accepted == hash)?;
         (now.as_secs().checked_sub(then.as_secs())? <= ACCEPTED_FOR).then_some(*at)

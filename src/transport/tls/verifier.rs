@@ -35,7 +35,7 @@ impl Verifier {
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         let chain: Vec<_> = std::iter::once(leaf).chain(rest).cloned().collect();
-        self.trust.judge(&chain, now).map_err(rejection)?;
+        self.trust.verify_chain(&chain, now).map_err(rejection)?;
         if let Some((cluster, node)) = &self.expected {
             let leaf = EndEntityCert::try_from(leaf).map_err(|_| rejection(AuthError::InvalidCertificate))?;
             let spki = Sha256::digest(leaf.subject_public_key_info()).into();

@@ -54,16 +54,16 @@ fn frames_fit_into_the_smallest_datagram() {
     assert_eq!(suspect.len(), 20);
     assert!(encode_all(&vec![suspect; 50]).len() <= DATAGRAM);
 
-    let introduction = SwimFrame::MemberInfo(largest_introduction());
-    assert!(introduction.len() <= DATAGRAM, "{}", introduction.len());
-    let fact = SwimFrame::Publication {
+    let member_info = SwimFrame::MemberInfo(largest_member_info());
+    assert!(member_info.len() <= DATAGRAM, "{}", member_info.len());
+    let publication = SwimFrame::Publication {
         origin: B,
         number: (1 << 62) - 1,
         topic: "t".repeat(MAX_TOPIC_LEN),
         body: vec![7; MAX_PUBLICATION_SIZE].into(),
     };
-    assert!(fact.len() <= DATAGRAM, "{}", fact.len());
-    for frame in [introduction, fact] {
+    assert!(publication.len() <= DATAGRAM, "{}", publication.len());
+    for frame in [member_info, publication] {
         assert_eq!(read_all(encode_all([&frame])), [Ok(frame)]);
     }
 }
@@ -180,28 +180,28 @@ fn list_beyond_its_limit_is_rejected() {
 
 #[test]
 fn bucket_count_must_be_a_power_of_two_up_to_256() {
-    let not_so_many = Err(WireError::Value("number of buckets"));
+    let invalid_count = Err(WireError::Value("number of buckets"));
     for many in 0..=300u32 {
         let hashes = packed(BUCKETS, &vec![0; 8 * many as usize]);
-        let none_of = packed(SUMMARIES, &bucket_list(many, &[]));
+        let empty = packed(SUMMARIES, &bucket_list(many, &[]));
         match many {
             1 | 2 | 4 | 8 | 16 | 32 | 64 | 128 | 256 => {
                 assert_eq!(one(hashes), Ok(SwimFrame::Buckets(vec![0; many as usize])));
                 let frame = SwimFrame::Summaries { buckets: many, of: vec![], summaries: vec![] };
-                assert_eq!(one(none_of), Ok(frame));
+                assert_eq!(one(empty), Ok(frame));
             }
             0..=256 => {
-                assert_eq!(one(hashes), not_so_many, "{many}");
-                assert_eq!(one(none_of), not_so_many, "{many}");
+                assert_eq!(one(hashes), invalid_count, "{many}");
+                assert_eq!(one(empty), invalid_count, "{many}");
             }
             _ => {
                 assert_eq!(one(hashes), Err(WireError::TooLong(8 * u64::from(many))));
-                assert_eq!(one(none_of), not_so_many, "{many}");
+                assert_eq!(one(empty), invalid_count, "{many}");
             }
         }
     }
-    assert_eq!(one(packed(SUMMARIES, &bucket_list(512, &[]))), not_so_many);
-    assert_eq!(one(packed(SUMMARIES, &bucket_list(1 << 31, &[]))), not_so_many);
+    assert_eq!(one(packed(SUMMARIES, &bucket_list(512, &[]))), invalid_count);
+    assert_eq!(one(packed(SUMMARIES, &bucket_list(1 << 31, &[]))), invalid_count);
 }
 
 #[test]
@@ -221,49 +221,49 @@ fn summary_buckets_must_exist_and_ascend() {
 
 #[test]
 fn member_info_with_invalid_fields_is_rejected() {
-    let largest = largest_introduction();
-    assert_eq!(one(introduced(&largest)), Ok(SwimFrame::MemberInfo(largest.clone())));
+    let largest = largest_member_info();
+    assert_eq!(one(decoded(&largest)), Ok(SwimFrame::MemberInfo(largest.clone())));
     let raised = MemberInfo { id: NodeId::new(name("a@host:4370"), 7).raised_to(9), ..largest.clone() };
-    let read = one(introduced(&raised));
+    let read = one(decoded(&raised));
     assert!(matches!(&read, Ok(SwimFrame::MemberInfo(read)) if read.id.generation() == 9), "{read:?}");
 
     let metadata = vec![0; MAX_MEMBER_METADATA_SIZE + 1];
-    let refused = |body: Vec<u8>, why| assert_eq!(one(packed(MEMBER_INFO, &body)), Err(why));
-    refused(introduction(b"a@host:4370", 1, 0, &metadata), WireError::TooLong(513));
-    refused(introduction(b"a@host:4370", 1, 5, b""), WireError::TooLong(5));
+    let rejected = |body: Vec<u8>, why| assert_eq!(one(packed(MEMBER_INFO, &body)), Err(why));
+    rejected(member_info(b"a@host:4370", 1, 0, &metadata), WireError::TooLong(513));
+    rejected(member_info(b"a@host:4370", 1, 5, b""), WireError::TooLong(5));
     let long = format!("{}@h:4370", "n".repeat(MAX_NODE_NAME_LEN - 6));
-    refused(introduction(long.as_bytes(), 1, 0, b""), WireError::TooLong(256));
-    refused(introduction(b"a@HOST:4370", 1, 0, b""), WireError::Value("node name"));
-    refused(introduction(b"a@host", 1, 0, b""), WireError::Value("node name"));
-    refused(introduction(b"", 1, 0, b""), WireError::Value("node name"));
-    refused(introduction(b"\xff@host:4370", 1, 0, b""), WireError::Value("UTF-8"));
+    rejected(member_info(long.as_bytes(), 1, 0, b""), WireError::TooLong(256));
+    rejected(member_info(b"a@HOST:4370", 1, 0, b""), WireError::Value("node name"));
+    rejected(member_info(b"a@host", 1, 0, b""), WireError::Value("node name"));
+    rejected(member_info(b"", 1, 0, b""), WireError::Value("node name"));
+    rejected(member_info(b"\xff@host:4370", 1, 0, b""), WireError::Value("UTF-8"));
     for state in [0, 5, 255] {
-        refused(introduction(b"a@host:4370", state, 0, b""), WireError::Value("member state"));
+        rejected(member_info(b"a@host:4370", state, 0, b""), WireError::Value("member state"));
     }
     for (byte, state) in
         [(1, MemberState::Alive), (2, MemberState::Suspect), (3, MemberState::Dead), (4, MemberState::Left)]
     {
-        let read = one(packed(MEMBER_INFO, &introduction(b"a@host:4370", byte, 0, b"")));
+        let read = one(packed(MEMBER_INFO, &member_info(b"a@host:4370", byte, 0, b"")));
         assert!(matches!(read, Ok(SwimFrame::MemberInfo(MemberInfo { state: read, .. })) if read == state), "{read:?}");
     }
 }
 
 #[test]
 fn member_info_keeps_at_most_four_addresses() {
-    let [known, ..] = largest_introduction().addresses[..] else { unreachable!() };
-    let five = SwimFrame::MemberInfo(MemberInfo { addresses: vec![known; 5], ..largest_introduction() });
+    let [known, ..] = largest_member_info().addresses[..] else { unreachable!() };
+    let five = SwimFrame::MemberInfo(MemberInfo { addresses: vec![known; 5], ..largest_member_info() });
     let packet = encode_all([&five]);
     assert_eq!(five.len(), packet.len());
     assert_eq!(
         one(packet),
-        Ok(SwimFrame::MemberInfo(MemberInfo { addresses: vec![known; 4], ..largest_introduction() }))
+        Ok(SwimFrame::MemberInfo(MemberInfo { addresses: vec![known; 4], ..largest_member_info() }))
     );
 }
 
 /// Later versions may define more flags.
 #[test]
 fn unknown_flags_are_ignored() {
-    let mut body = introduction(b"a@host:4370", 1, 0, b"");
+    let mut body = member_info(b"a@host:4370", 1, 0, b"");
     let flags_at = body.len() - 3;
     for (byte, [not_dialable, client, relay]) in [
         (0, [false; 3]),
@@ -282,10 +282,10 @@ fn unknown_flags_are_ignored() {
 #[test]
 fn publication_without_topic_or_beyond_limits_is_rejected() {
     let of = |topic: &str, len| {
-        let mut fact = [&A.0.to_be_bytes()[..], &[9]].concat();
-        put_text(&mut fact, topic);
-        put_bytes(&mut fact, &vec![0; len]);
-        one(packed(PUBLICATION, &fact))
+        let mut publication = [&A.0.to_be_bytes()[..], &[9]].concat();
+        put_text(&mut publication, topic);
+        put_bytes(&mut publication, &vec![0; len]);
+        one(packed(PUBLICATION, &publication))
     };
     let good = |topic: &str, len| SwimFrame::Publication {
         origin: A,
@@ -307,11 +307,11 @@ fn sequence_number_beyond_32_bits_is_rejected() {
     put_varint(&mut most, u32::MAX.into());
     let mut more = Vec::new();
     put_varint(&mut more, u64::from(u32::MAX) + 1);
-    let refused = Err(WireError::Value("a 32-bit number"));
+    let rejected = Err(WireError::Value("a 32-bit number"));
     assert_eq!(one(packed(NACK, &most)), Ok(SwimFrame::Nack { seq: u32::MAX }));
-    assert_eq!(one(packed(NACK, &more)), refused);
+    assert_eq!(one(packed(NACK, &more)), rejected);
     assert_eq!(one(packed(PING, &[&most[..], &[0]].concat())), Ok(SwimFrame::Ping { seq: u32::MAX, incarnation: 0 }));
-    assert_eq!(one(packed(PING, &[&more[..], &[0]].concat())), refused);
+    assert_eq!(one(packed(PING, &[&more[..], &[0]].concat())), rejected);
 }
 
 /// The metadata is kept as long as the member, so it must not retain the packet.
@@ -455,7 +455,7 @@ fn golden() -> Vec<(&'static str, SwimFrame)> {
     ]
 }
 
-fn largest_introduction() -> MemberInfo {
+fn largest_member_info() -> MemberInfo {
     MemberInfo {
         id: NodeId::new(name(&format!("{}@h:4370", "n".repeat(MAX_NODE_NAME_LEN - 7))), u64::MAX),
         state: MemberState::Left,
@@ -468,7 +468,7 @@ fn largest_introduction() -> MemberInfo {
 }
 
 /// Returns the body of a `MemberInfo` frame, which may be invalid.
-fn introduction(name: &[u8], state: u8, addresses: u8, metadata: &[u8]) -> Vec<u8> {
+fn member_info(name: &[u8], state: u8, addresses: u8, metadata: &[u8]) -> Vec<u8> {
     let mut body = Vec::new();
     put_bytes(&mut body, name);
     body.extend_from_slice(&[0; 9]);
@@ -478,8 +478,8 @@ fn introduction(name: &[u8], state: u8, addresses: u8, metadata: &[u8]) -> Vec<u
     body
 }
 
-fn introduced(introduction: &MemberInfo) -> Bytes {
-    encode_all([&SwimFrame::MemberInfo(introduction.clone())])
+fn decoded(member_info: &MemberInfo) -> Bytes {
+    encode_all([&SwimFrame::MemberInfo(member_info.clone())])
 }
 
 /// Returns the body of a `Summaries` frame with these buckets and without summaries. It may be invalid.
@@ -552,7 +552,7 @@ fn any_frame() -> impl Strategy<Value = SwimFrame> {
             reporter
         }),
         (short_id(), count()).prop_map(|(subject, incarnation)| SwimFrame::Left { subject, incarnation }),
-        any_introduction().prop_map(SwimFrame::MemberInfo),
+        any_member_info().prop_map(SwimFrame::MemberInfo),
         (short_id(), 0..1u64 << 62, "[a-zé./]{1,32}", vec(any::<u8>(), 0..=MAX_PUBLICATION_SIZE)).prop_map(
             |(origin, number, topic, body)| SwimFrame::Publication { origin, number, topic, body: body.into() }
         ),
@@ -562,7 +562,7 @@ fn any_frame() -> impl Strategy<Value = SwimFrame> {
     ]
 }
 
-fn any_introduction() -> impl Strategy<Value = MemberInfo> {
+fn any_member_info() -> impl Strategy<Value = MemberInfo> {
     let id = ("[a-z]{1,20}@[a-z]{1,9}:[1-9][0-9]{0,3}", any::<u64>());
     let addresses = vec(any::<(std::net::IpAddr, u16)>().prop_map(SocketAddr::from), 0..=MAX_ADDRESSES);
     let metadata = vec(any::<u8>(), 0..=MAX_MEMBER_METADATA_SIZE);

@@ -18,7 +18,7 @@ layouts! {
         0x92 = Withdraw { scope: Text as Scope, name: Text, claim_id: ClaimId, clock: u64 },
         /// A [`RegistryRequest::Challenge`] or its response, between two nodes that cannot reach each other. The
         /// receiver is the target, or forwards the frame to it. The frame can be skipped.
-        0xd3 = Forward { from: NodeId, to: NodeId, frame: Box<RegistryFrame> as Contest },
+        0xd3 = Forward { from: NodeId, to: NodeId, frame: Box<RegistryFrame> as ChallengeFrame },
     }
 
     /// Identity of a claim: the claiming node and a number that it chose. It is the same for all coordinators and
@@ -168,9 +168,9 @@ impl RegistryFrame {
 }
 
 /// A frame for which [`RegistryFrame::is_contest`] returns `true`.
-struct Contest;
+struct ChallengeFrame;
 
-impl Form<Box<RegistryFrame>> for Contest {
+impl Form<Box<RegistryFrame>> for ChallengeFrame {
     fn put(frame: &Box<RegistryFrame>, out: &mut impl Fields) {
         debug_assert!(frame.is_contest(), "{frame:?}");
         out.bytes(&[frame.code()]);
@@ -178,7 +178,7 @@ impl Form<Box<RegistryFrame>> for Contest {
     }
 
     fn take(body: &mut Bytes) -> Result<Box<RegistryFrame>, WireError> {
-        // Only requests and answers, so that the input cannot nest frames without limit.
+        // Only requests and responses, so that the input cannot nest frames without limit.
         let frame = match take_u8(body)? {
             kind @ (0x90 | 0x91) => RegistryFrame::take_fields(kind, body)?,
             _ => return Err(WireError::Value("forwarded frame")),

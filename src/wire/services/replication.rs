@@ -131,10 +131,10 @@ pub(crate) enum EntryState {
 }
 
 /// Code of all states except tombstones. The type of the key determines which state it is.
-const HOLDS: u8 = 1;
+const PRESENT: u8 = 1;
 
 /// Flags of [`Entries`], which announce the fields that follow.
-const OF_OWNER: u8 = 1;
+const WITH_OWNER: u8 = 1;
 const RESET: u8 = 2;
 const WITH_DIGEST: u8 = 4;
 
@@ -165,17 +165,17 @@ impl Entry {
 impl Wire for Entry {
     fn put(&self, out: &mut impl Fields) {
         let Self { version, key, state } = self;
-        debug_assert!(key.may_be(state), "{self:?}");
+        debug_assert!(key.allows(state), "{self:?}");
         version.put(out);
         key.put(out);
         match state {
-            EntryState::Arbiter => HOLDS.put(out),
+            EntryState::Arbiter => PRESENT.put(out),
             EntryState::Bound(binding) => {
-                HOLDS.put(out);
+                PRESENT.put(out);
                 binding.put(out);
             }
             EntryState::Joined(membership) => {
-                HOLDS.put(out);
+                PRESENT.put(out);
                 membership.put(out);
             }
             EntryState::Gone(reason) => reason.put(out),
@@ -185,18 +185,18 @@ impl Wire for Entry {
     fn take(body: &mut Bytes) -> Result<Self, WireError> {
         let (version, key) = (u64::take(body)?, EntryKey::take(body)?);
         let state = match (take_u8(body)?, &key) {
-            (HOLDS, EntryKey::Arbiter { .. }) => EntryState::Arbiter,
-            (HOLDS, EntryKey::Name(_)) => EntryState::Bound(Wire::take(body)?),
-            (HOLDS, EntryKey::Member { .. }) => EntryState::Joined(Wire::take(body)?),
+            (PRESENT, EntryKey::Arbiter { .. }) => EntryState::Arbiter,
+            (PRESENT, EntryKey::Name(_)) => EntryState::Bound(Wire::take(body)?),
+            (PRESENT, EntryKey::Member { .. }) => EntryState::Joined(Wire::take(body)?),
             (code, _) if EndReason::is_known(code) => EntryState::Gone(EndReason::take_fields(code, body)?),
             _ => return Err(WireError::Value("state")),
         };
-        if key.may_be(&state) { Ok(Self { version, key, state }) } else { Err(WireError::Value("state")) }
+        if key.allows(&state) { Ok(Self { version, key, state }) } else { Err(WireError::Value("state")) }
     }
 }
 
 impl EntryKey {
-    fn may_be(&self, state: &EntryState) -> bool {
+    fn allows(&self, state: &EntryState) -> bool {
         match state {
             EntryState::Arbiter => matches!(self, Self::Arbiter { .. }),
             EntryState::Joined(_) => matches!(self, Self::Member { .. }),
@@ -222,7 +222,7 @@ impl Wire for Entries {
         debug_assert!(self.are_versions_valid());
         Scope::put(scope, out);
         let flag = |is_set, flag| if is_set { flag } else { 0 };
-        let (owned, reset) = (flag(owner.is_some(), OF_OWNER), flag(*is_reset, RESET));
+        let (owned, reset) = (flag(owner.is_some(), WITH_OWNER), flag(*is_reset, RESET));
         out.bytes(&[owned | reset | flag(digest.is_some(), WITH_DIGEST)]);
         if let Some(owner) = owner {
             owner.put(out);
@@ -238,12 +238,12 @@ impl Wire for Entries {
     fn take(body: &mut Bytes) -> Result<Self, WireError> {
         let scope = Scope::take(body)?;
         let flags = take_u8(body)?;
-        if flags & !(OF_OWNER | RESET | WITH_DIGEST) != 0 {
+        if flags & !(WITH_OWNER | RESET | WITH_DIGEST) != 0 {
             return Err(WireError::Value("flags"));
         }
         let entries = Self {
             scope,
-            owner: if flags & OF_OWNER != 0 { Some(Wire::take(body)?) } else { None },
+            owner: if flags & WITH_OWNER != 0 { Some(Wire::take(body)?) } else { None },
             since: Wire::take(body)?,
             upto: Wire::take(body)?,
             is_reset: flags & RESET != 0,

@@ -47,7 +47,7 @@ fn numbered_frame_is_decoded_with_its_number() {
     assert_eq!(of("8f0401800000"), Err(WireError::Trailing));
     assert_eq!(of("8e00"), Err(WireError::UnknownFrame(0x8e)));
     assert_eq!(of("cf00"), Ok(None), "without a number");
-    assert_eq!(of("8f0301c000"), Ok(Some((1, Frame { kind: 0xc0, body: Bytes::new() }))), "what is skipped has one");
+    assert_eq!(of("8f0301c000"), Ok(Some((1, Frame { kind: 0xc0, body: Bytes::new() }))), "a skipped frame");
 }
 
 #[test]
@@ -241,8 +241,8 @@ fn values_out_of_range_are_rejected() {
 
 #[test]
 fn down_frame_with_too_many_delivery_points_is_rejected() {
-    let down = |cuts: usize| {
-        let body = [vec![5, 1], [1, 2].repeat(cuts)].concat();
+    let down = |points: usize| {
+        let body = [vec![5, 1], [1, 2].repeat(points)].concat();
         ServiceFrame::decode(Frame { kind: 0xa2, body: body.into() }).map(|_| ())
     };
     assert_eq!(down(MAX_CUTS), Ok(()));
@@ -278,20 +278,20 @@ fn largest_values_fit_into_a_frame() {
     assert_eq!(smallest.size_bound(), 16);
     assert!(MAX_ITEMS / smallest.size_bound() <= MAX_ENTRIES);
 
-    let held = LogSummary { owner: longest_node(), version: MAX_VARINT, digest: 0 };
-    let logs = vec![held.clone(); MAX_ITEMS / held.size_bound()];
+    let summary = LogSummary { owner: longest_node(), version: MAX_VARINT, digest: 0 };
+    let logs = vec![summary.clone(); MAX_ITEMS / summary.size_bound()];
     let scope: Text = "s".repeat(MAX_SCOPE_LEN).into();
     let vector = ReplicationFrame::LogVector { scope, logs, is_request: true };
     assert!(ServiceFrame::Replication(vector).body_len() <= MAX_CONTROL);
     let claim_id = ClaimId { node: longest_node(), number: MAX_VARINT };
     let pending = PendingGrant { name: longest(), claim_id, serial: MAX_VARINT, claimed_at: u64::MAX };
     let pending = vec![pending.clone(); MAX_ITEMS / pending.size_bound()];
-    let held = RegistryFrame::Response {
+    let summary = RegistryFrame::Response {
         number: MAX_VARINT,
         clock: u64::MAX,
         response: RegistryResponse::PendingGrants { arbiters: u64::MAX, pending },
     };
-    assert!(ServiceFrame::Registry(held).body_len() <= MAX_CONTROL);
+    assert!(ServiceFrame::Registry(summary).body_len() <= MAX_CONTROL);
 }
 
 /// A peer may have sent the maximum time.
@@ -436,16 +436,16 @@ fn items(service: &ServiceFrame) -> Vec<usize> {
             let response = RegistryResponse::PendingGrants { arbiters, pending };
             ServiceFrame::Registry(RegistryFrame::Response { number, clock, response })
         }),
-        ServiceFrame::Monitor(MonitorFrame::Down { serial, gone, delivery_points: mut cuts }) => {
-            cuts.pop().map(|_| ServiceFrame::Monitor(MonitorFrame::Down { serial, gone, delivery_points: cuts }))
+        ServiceFrame::Monitor(MonitorFrame::Down { serial, gone, delivery_points: mut points }) => {
+            points.pop().map(|_| ServiceFrame::Monitor(MonitorFrame::Down { serial, gone, delivery_points: points }))
         }
         ServiceFrame::Election(mut election) => {
-            let (ElectionMessage::VoteResponse { generations: lives, .. }
-            | ElectionMessage::RecoveryResponse { generations: lives, .. }) = &mut election.message
+            let (ElectionMessage::VoteResponse { generations: list, .. }
+            | ElectionMessage::RecoveryResponse { generations: list, .. }) = &mut election.message
             else {
                 return None;
             };
-            lives.pop().map(|_| ServiceFrame::Election(election))
+            list.pop().map(|_| ServiceFrame::Election(election))
         }
         _ => None,
     };
@@ -471,10 +471,10 @@ fn split_service(bytes: &[u8]) -> Frame {
 
 /// Decodes a frame as a stream delivers it.
 fn split(bytes: &[u8]) -> Frame {
-    let mut splitter = FrameReader::new(MAX_NUMBERED);
-    splitter.push(Bytes::copy_from_slice(bytes));
-    let frame = splitter.next_frame().expect("a frame").expect("a whole one");
-    assert_eq!((splitter.next_frame(), splitter.is_begun()), (Ok(None), false), "one frame and no more");
+    let mut reader = FrameReader::new(MAX_NUMBERED);
+    reader.push(Bytes::copy_from_slice(bytes));
+    let frame = reader.next_frame().expect("a frame").expect("a whole one");
+    assert_eq!((reader.next_frame(), reader.is_begun()), (Ok(None), false), "one frame and no more");
     frame
 }
 
@@ -555,17 +555,20 @@ fn golden() -> Vec<(&'static str, ServiceFrame)> {
             EntryState::Gone(EndReason::Replaced { by: b.clone(), old: binding(None) }),
         ),
     ];
-    let held = |owner: &NodeId, version, digest| LogSummary { owner: owner.clone(), version, digest };
-    let mine = |scope, version, digest| OwnLogSummary { scope, version, digest };
+    let summary = |owner: &NodeId, version, digest| LogSummary { owner: owner.clone(), version, digest };
+    let own_log = |scope, version, digest| OwnLogSummary { scope, version, digest };
     let replication = ServiceFrame::Replication;
     let request = |request| ServiceFrame::Registry(RegistryFrame::Request { number: 300, clock: 70_000, request });
-    let answer = |response| ServiceFrame::Registry(RegistryFrame::Response { number: 300, clock: 70_000, response });
+    let response_frame =
+        |response| ServiceFrame::Registry(RegistryFrame::Response { number: 300, clock: 70_000, response });
     let monitor = ServiceFrame::Monitor;
     let mut golden = vec![
         ("8000", ServiceFrame::Ready),
         (
             "811700412c8000000000000000026575000000000000000000",
-            replication(ReplicationFrame::Status { scopes: vec![mine("".into(), 300, 1 << 63), mine(scope(), 0, 0)] }),
+            replication(ReplicationFrame::Status {
+                scopes: vec![own_log("".into(), 300, 1 << 63), own_log(scope(), 0, 0)],
+            }),
         ),
         ("8100", replication(ReplicationFrame::Status { scopes: vec![] })),
         (
@@ -607,7 +610,7 @@ fn golden() -> Vec<(&'static str, ServiceFrame)> {
              0102030405060708000000000000000000",
             replication(ReplicationFrame::LogVector {
                 scope: scope(),
-                logs: vec![held(&a, 300, 0xf1), held(&b, 0, 0)],
+                logs: vec![summary(&a, 300, 0xf1), summary(&b, 0, 0)],
                 is_request: true,
             }),
         ),
@@ -676,39 +679,42 @@ fn golden() -> Vec<(&'static str, ServiceFrame)> {
         ("900a412c8001117007026575", request(RegistryRequest::PendingGrants { scope: scope() })),
         (
             "9122412c800111700180011171010b6240686f73743a343337300102030405060708412c",
-            answer(RegistryResponse::Granted { claimed_at: 70_001, after: after() }),
+            response_frame(RegistryResponse::Granted { claimed_at: 70_001, after: after() }),
         ),
         (
             "911d412c80011170020b6240686f73743a3433373001020304050607080601",
-            answer(RegistryResponse::Taken { owner: mailbox_id(6), is_confirmed: true }),
+            response_frame(RegistryResponse::Taken { owner: mailbox_id(6), is_confirmed: true }),
         ),
-        ("9107412c8001117003", answer(RegistryResponse::Retry)),
-        ("9107412c8001117004", answer(RegistryResponse::NotArbiter)),
-        ("9107412c8001117005", answer(RegistryResponse::NotInScope)),
-        ("9107412c8001117006", answer(RegistryResponse::Busy)),
+        ("9107412c8001117003", response_frame(RegistryResponse::Retry)),
+        ("9107412c8001117004", response_frame(RegistryResponse::NotArbiter)),
+        ("9107412c8001117005", response_frame(RegistryResponse::NotInScope)),
+        ("9107412c8001117006", response_frame(RegistryResponse::Busy)),
         (
             "911d412c8001117007010b6240686f73743a34333730010203040506070806",
-            answer(RegistryResponse::NotOwner { owner: Some(mailbox_id(6)) }),
+            response_frame(RegistryResponse::NotOwner { owner: Some(mailbox_id(6)) }),
         ),
-        ("9107412c8001117008", answer(RegistryResponse::Yes)),
+        ("9107412c8001117008", response_frame(RegistryResponse::Yes)),
         (
             "911c412c80011170090b6240686f73743a34333730010203040506070806",
-            answer(RegistryResponse::No { holder: mailbox_id(6) }),
+            response_frame(RegistryResponse::No { holder: mailbox_id(6) }),
         ),
-        ("9107412c800111700a", answer(RegistryResponse::Owns)),
-        ("9107412c800111700b", answer(RegistryResponse::Claiming)),
-        ("9109412c800111700c412c", answer(RegistryResponse::Free { version: 300 })),
-        ("9107412c800111700d", answer(RegistryResponse::KeepsName)),
-        ("9109412c800111700e412c", answer(RegistryResponse::GivesUpName { version: 300 })),
-        ("9107412c800111700f", answer(RegistryResponse::KeepNeither)),
-        ("910d412c8001117010412c80011171", answer(RegistryResponse::Released { version: 300, claimed_at: 70_001 })),
-        ("9109412c8001117011412c", answer(RegistryResponse::Updated { version: 300 })),
-        ("910e412c8001117012412c047a6f6e65", answer(RegistryResponse::Stale { version: 300, metadata })),
+        ("9107412c800111700a", response_frame(RegistryResponse::Owns)),
+        ("9107412c800111700b", response_frame(RegistryResponse::Claiming)),
+        ("9109412c800111700c412c", response_frame(RegistryResponse::Free { version: 300 })),
+        ("9107412c800111700d", response_frame(RegistryResponse::KeepsName)),
+        ("9109412c800111700e412c", response_frame(RegistryResponse::GivesUpName { version: 300 })),
+        ("9107412c800111700f", response_frame(RegistryResponse::KeepNeither)),
+        (
+            "910d412c8001117010412c80011171",
+            response_frame(RegistryResponse::Released { version: 300, claimed_at: 70_001 }),
+        ),
+        ("9109412c8001117011412c", response_frame(RegistryResponse::Updated { version: 300 })),
+        ("910e412c8001117012412c047a6f6e65", response_frame(RegistryResponse::Stale { version: 300, metadata })),
         (
             "91404a412c80011170130000000000000007\
              07636172742f34320b6140686f73743a34333730000000000000000709058001117101780b61\
              40686f73743a343337300000000000000007090601",
-            answer(RegistryResponse::PendingGrants {
+            response_frame(RegistryResponse::PendingGrants {
                 arbiters: 7,
                 pending: vec![
                     PendingGrant { name: name(), claim_id: token(), serial: 5, claimed_at: 70_001 },
@@ -837,9 +843,9 @@ fn any_service() -> BoxedStrategy<ServiceFrame> {
 }
 
 fn replication() -> BoxedStrategy<ReplicationFrame> {
-    let mine =
+    let own_log =
         (scope(), number(), any::<u64>()).prop_map(|(scope, version, digest)| OwnLogSummary { scope, version, digest });
-    let held =
+    let summary =
         (any_node(), number(), any::<u64>()).prop_map(|(owner, version, digest)| LogSummary { owner, version, digest });
     let log = btree_map(1..=MAX_VARINT, any_entry(), 0..20)
         .prop_map(|log| log.into_iter().map(|(version, entry)| Entry { version, ..entry }).collect::<Vec<_>>());
@@ -853,7 +859,7 @@ fn replication() -> BoxedStrategy<ReplicationFrame> {
         },
     );
     prop_oneof![
-        1 => vec(mine, 0..9).prop_map(|scopes| ReplicationFrame::Status { scopes }),
+        1 => vec(own_log, 0..9).prop_map(|scopes| ReplicationFrame::Status { scopes }),
         3 => entries,
         1 => (scope(), of(any_node()), number()).prop_map(|(scope, owner, version)| ReplicationFrame::Ack {
             scope,
@@ -861,7 +867,7 @@ fn replication() -> BoxedStrategy<ReplicationFrame> {
             version
         }),
         1 => (scope(), any::<u64>()).prop_map(|(scope, digest)| ReplicationFrame::Digest { scope, digest }),
-        1 => (scope(), vec(held, 0..9), any::<bool>()).prop_map(|(scope, logs, is_request)| ReplicationFrame::LogVector {
+        1 => (scope(), vec(summary, 0..9), any::<bool>()).prop_map(|(scope, logs, is_request)| ReplicationFrame::LogVector {
             scope,
             logs,
             is_request
@@ -877,7 +883,7 @@ fn registry() -> BoxedStrategy<RegistryFrame> {
             clock,
             request
         }),
-        7 => (number(), number(), answer()).prop_map(|(number, clock, response)| RegistryFrame::Response {
+        7 => (number(), number(), response_frame()).prop_map(|(number, clock, response)| RegistryFrame::Response {
             number,
             clock,
             response
@@ -944,7 +950,7 @@ fn request() -> BoxedStrategy<RegistryRequest> {
     .boxed()
 }
 
-fn answer() -> BoxedStrategy<RegistryResponse> {
+fn response_frame() -> BoxedStrategy<RegistryResponse> {
     let pending = (name(), token(), number(), number()).prop_map(|(name, claim_id, serial, claimed_at)| PendingGrant {
         name,
         claim_id,

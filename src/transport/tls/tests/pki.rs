@@ -40,21 +40,21 @@ impl World {
     }
 
     /// Checks that the good node rejects the other in both directions, and that both ends get the reason.
-    async fn refuses(&self, bad: &Tls, code: u64, why: AuthError) {
-        let met = meet(self.good.server_config(), bad.client_config(None)).await;
-        met.responder_refuses(code, why.clone()).await;
-        let met = meet(bad.server_config(), self.good.client_config(None)).await;
-        met.dialler_refuses(code, why);
+    async fn assert_rejects(&self, bad: &Tls, code: u64, reason: AuthError) {
+        let result = handshake(self.good.server_config(), bad.client_config(None)).await;
+        result.assert_responder_rejects(code, reason.clone()).await;
+        let result = handshake(bad.server_config(), self.good.client_config(None)).await;
+        result.assert_dialler_rejects(code, reason);
     }
 
-    async fn takes(&self, other: &Tls, name: &str) {
+    async fn assert_accepts(&self, other: &Tls, name: &str) {
         let name = node(name);
-        let met = meet(self.good.server_config(), other.client_config(Some(&node("a@10.0.0.1")))).await;
-        let seen = self.good.peer(met.responder.as_ref().unwrap()).unwrap();
+        let result = handshake(self.good.server_config(), other.client_config(Some(&node("a@10.0.0.1")))).await;
+        let seen = self.good.peer(result.responder.as_ref().unwrap()).unwrap();
         assert_eq!((*seen.spki(), seen.admits(&cluster(), &name)), (other.own_spki(), Ok(())));
-        assert!(met.dialler.is_ok());
-        let met = meet(other.server_config(), self.good.client_config(Some(&name))).await;
-        assert!(met.dialler.is_ok() && met.responder.is_ok());
+        assert!(result.dialler.is_ok());
+        let result = handshake(other.server_config(), self.good.client_config(Some(&name))).await;
+        assert!(result.dialler.is_ok() && result.responder.is_ok());
     }
 }
 
@@ -84,27 +84,27 @@ async fn all_key_types_and_chains_up_to_four_are_accepted() {
     let kinds: [&'static SignatureAlgorithm; 3] = [&PKCS_ECDSA_P256_SHA256, &PKCS_ECDSA_P384_SHA384, &PKCS_ED25519];
     for algorithm in kinds {
         let signed = world.ca.sign_key(algorithm, &["10.0.0.2"], &[], |_| {});
-        world.takes(&start(&world.ca, &signed, "b@10.0.0.2").unwrap(), "b@10.0.0.2").await;
+        world.assert_accepts(&start(&world.ca, &signed, "b@10.0.0.2").unwrap(), "b@10.0.0.2").await;
     }
     #[cfg(feature = "aws-lc-rs")]
     {
         let signed = world.ca.sign_key(&rcgen::PKCS_RSA_SHA256, &["10.0.0.2"], &[], |_| {});
-        world.takes(&start(&world.ca, &signed, "b@10.0.0.2").unwrap(), "b@10.0.0.2").await;
+        world.assert_accepts(&start(&world.ca, &signed, "b@10.0.0.2").unwrap(), "b@10.0.0.2").await;
     }
     let mut below = world.ca.below("first", |_| {});
     for depth in ["second", "third", "fourth"] {
         let signed = below.sign(&["10.0.0.2"], &[]);
-        world.takes(&start(&world.ca, &signed, "b@10.0.0.2").unwrap(), "b@10.0.0.2").await;
+        world.assert_accepts(&start(&world.ca, &signed, "b@10.0.0.2").unwrap(), "b@10.0.0.2").await;
         below = below.below(depth, |_| {});
     }
     // This certificate has four intermediates, so the chain has five certificates.
     let signed = below.sign(&["10.0.0.2"], &[]);
     assert_eq!(signed.chain.len(), 5);
-    let flaw = CertificateFault::TooMany { max: 4 };
-    assert_flaw(start(&world.ca, &signed, "b@10.0.0.2"), "the given certificate", flaw);
-    world.refuses(&world.bad(&signed), 0x12b, AuthError::InvalidCertificate).await;
+    let fault = CertificateFault::TooMany { max: 4 };
+    assert_fault(start(&world.ca, &signed, "b@10.0.0.2"), "the given certificate", fault);
+    world.assert_rejects(&world.bad(&signed), 0x12b, AuthError::InvalidCertificate).await;
     let without_usages = world.ca.sign_altered(&["10.0.0.2"], &[], |params| params.extended_key_usages.clear());
-    world.takes(&start(&world.ca, &without_usages, "b@10.0.0.2").unwrap(), "b@10.0.0.2").await;
+    world.assert_accepts(&start(&world.ca, &without_usages, "b@10.0.0.2").unwrap(), "b@10.0.0.2").await;
 }
 
 #[tokio::test]
@@ -112,12 +112,12 @@ async fn certificate_from_unknown_issuer_is_rejected() {
     let world = World::new();
     for name in ["other", "good"] {
         let other = Ca::root(name);
-        world.refuses(&world.bad(&other.sign(&["10.0.0.2"], &[])), 0x130, AuthError::UnknownIssuer).await;
+        world.assert_rejects(&world.bad(&other.sign(&["10.0.0.2"], &[])), 0x130, AuthError::UnknownIssuer).await;
     }
     // The peer does not send the intermediate certificate, and it cannot be obtained elsewhere.
     let mut signed = world.ca.below("below", |_| {}).sign(&["10.0.0.2"], &[]);
     signed.chain.truncate(1);
-    world.refuses(&world.bad(&signed), 0x130, AuthError::UnknownIssuer).await;
+    world.assert_rejects(&world.bad(&signed), 0x130, AuthError::UnknownIssuer).await;
 }
 
 #[tokio::test]
@@ -126,15 +126,15 @@ async fn nodes_with_cookie_and_with_pki_reject_each_other() {
     let with_cookie = tls(&Cookie::generate(), "b@10.0.0.2");
     let same_kind = world.ca.sign_key(&PKCS_ED25519, &["10.0.0.1"], &[], |_| {});
     let same_kind = start(&world.ca, &same_kind, "a@10.0.0.1").unwrap();
-    let met = meet(same_kind.server_config(), with_cookie.client_config(None)).await;
-    met.dialler_refuses(0x130, AuthError::UnknownIssuer);
-    let met = meet(with_cookie.server_config(), same_kind.client_config(None)).await;
-    met.dialler_refuses(0x130, AuthError::UnknownIssuer);
-    let met = meet(same_kind.server_config(), rogue_client(Some(&with_cookie), &[ALPN])).await;
-    met.responder_refuses(0x130, AuthError::UnknownIssuer).await;
+    let result = handshake(same_kind.server_config(), with_cookie.client_config(None)).await;
+    result.assert_dialler_rejects(0x130, AuthError::UnknownIssuer);
+    let result = handshake(with_cookie.server_config(), same_kind.client_config(None)).await;
+    result.assert_dialler_rejects(0x130, AuthError::UnknownIssuer);
+    let result = handshake(same_kind.server_config(), rogue_client(Some(&with_cookie), &[ALPN])).await;
+    result.assert_responder_rejects(0x130, AuthError::UnknownIssuer).await;
     // Nodes with a cookie only support Ed25519, so the handshake fails before the certificates are sent.
-    let met = meet(world.good.server_config(), with_cookie.client_config(None)).await;
-    met.responder_refuses(0x128, AuthError::UnsupportedProtocol).await;
+    let result = handshake(world.good.server_config(), with_cookie.client_config(None)).await;
+    result.assert_responder_rejects(0x128, AuthError::UnsupportedProtocol).await;
 }
 
 #[tokio::test]
@@ -146,9 +146,9 @@ async fn expired_or_not_yet_valid_certificate_is_rejected() {
     ];
     for alter in dates {
         let signed = world.ca.sign_altered(&["10.0.0.2"], &[], alter);
-        world.refuses(&world.bad(&signed), 0x12d, AuthError::Expired).await;
+        world.assert_rejects(&world.bad(&signed), 0x12d, AuthError::Expired).await;
         let signed = world.ca.below("below", alter).sign(&["10.0.0.2"], &[]);
-        world.refuses(&world.bad(&signed), 0x12d, AuthError::Expired).await;
+        world.assert_rejects(&world.bad(&signed), 0x12d, AuthError::Expired).await;
     }
 }
 
@@ -163,27 +163,29 @@ async fn certificate_with_wrong_usage_or_ca_flag_is_rejected() {
     ];
     for alter in kinds {
         let signed = world.ca.sign_altered(&["10.0.0.2"], &[], alter);
-        world.refuses(&world.bad(&signed), 0x12b, AuthError::InvalidCertificate).await;
+        world.assert_rejects(&world.bad(&signed), 0x12b, AuthError::InvalidCertificate).await;
     }
-    world.refuses(&world.bad(&self_signed(&["10.0.0.2"])), 0x12b, AuthError::InvalidCertificate).await;
+    world.assert_rejects(&world.bad(&self_signed(&["10.0.0.2"])), 0x12b, AuthError::InvalidCertificate).await;
     // The issuer is not an authority.
     let no_authority = world.ca.below("no authority", |params| params.is_ca = IsCa::ExplicitNoCa);
-    world.refuses(&world.bad(&no_authority.sign(&["10.0.0.2"], &[])), 0x12b, AuthError::InvalidCertificate).await;
+    world
+        .assert_rejects(&world.bad(&no_authority.sign(&["10.0.0.2"], &[])), 0x12b, AuthError::InvalidCertificate)
+        .await;
 }
 
 #[tokio::test]
 async fn certificate_without_its_private_key_is_rejected() {
     let world = World::new();
-    let (victim, thief) = (world.ca.sign(&["10.0.0.2"], &[]), world.ca.sign(&["10.0.0.3"], &[]));
-    let stolen = Signed { chain: victim.chain, ..thief };
-    world.refuses(&world.bad(&stolen), 0x12b, AuthError::InvalidCertificate).await;
+    let (victim, impostor) = (world.ca.sign(&["10.0.0.2"], &[]), world.ca.sign(&["10.0.0.3"], &[]));
+    let stolen = Signed { chain: victim.chain, ..impostor };
+    world.assert_rejects(&world.bad(&stolen), 0x12b, AuthError::InvalidCertificate).await;
 }
 
 #[tokio::test]
 async fn client_without_certificate_is_rejected() {
     let world = World::new();
-    let met = meet(world.good.server_config(), rogue_client(None, &[ALPN])).await;
-    met.responder_refuses(0x174, AuthError::NoCertificate).await;
+    let result = handshake(world.good.server_config(), rogue_client(None, &[ALPN])).await;
+    result.assert_responder_rejects(0x174, AuthError::NoCertificate).await;
 }
 
 #[tokio::test]
@@ -196,20 +198,20 @@ async fn revoked_certificate_and_blocked_key_are_rejected() {
         let list = authority.revoke(&[revoked.serial, 999]);
         for good in [good().crl_pem(&list), good().crl_pem(authority.revoke_der(&[revoked.serial]))] {
             let good = start_as(good, "a@10.0.0.1").unwrap();
-            let met = meet(good.server_config(), world.bad(revoked).client_config(None)).await;
-            met.responder_refuses(0x12c, AuthError::Revoked).await;
-            let met = meet(world.bad(revoked).server_config(), good.client_config(None)).await;
-            met.dialler_refuses(0x12c, AuthError::Revoked);
+            let result = handshake(good.server_config(), world.bad(revoked).client_config(None)).await;
+            result.assert_responder_rejects(0x12c, AuthError::Revoked).await;
+            let result = handshake(world.bad(revoked).server_config(), good.client_config(None)).await;
+            result.assert_dialler_rejects(0x12c, AuthError::Revoked);
             // The revocation list of one authority does not apply to the certificates of the other.
-            assert!(meet(good.server_config(), world.bad(other).client_config(None)).await.responder.is_ok());
+            assert!(handshake(good.server_config(), world.bad(other).client_config(None)).await.responder.is_ok());
         }
     }
     let member = world.member("b@10.0.0.2");
     let key = KeyFingerprint::from_bytes(member.own_spki());
     assert!(world.good.set_blocked(key, true).unwrap());
-    world.refuses(&member, 0x12c, AuthError::Revoked).await;
+    world.assert_rejects(&member, 0x12c, AuthError::Revoked).await;
     assert!(world.good.set_blocked(key, false).unwrap());
-    world.takes(&member, "b@10.0.0.2").await;
+    world.assert_accepts(&member, "b@10.0.0.2").await;
 }
 
 #[tokio::test]
@@ -218,14 +220,14 @@ async fn node_outside_the_allow_list_is_rejected() {
     let (member, other) = (world.member("b@10.0.0.2"), world.member("c@10.0.0.3"));
     world.good.set_allowed(Some(AllowList::new().key(KeyFingerprint::from_bytes(other.own_spki())))).unwrap();
     // The key is rejected in the TLS handshake, before any name is sent.
-    world.refuses(&member, 0x131, AuthError::NotAllowed).await;
-    world.takes(&other, "c@10.0.0.3").await;
+    world.assert_rejects(&member, 0x131, AuthError::NotAllowed).await;
+    world.assert_accepts(&other, "c@10.0.0.3").await;
     // A name is rejected in the TLS handshake by the dialling node, and in the HELLO exchange by the accepting node.
     world.good.set_allowed(Some(AllowList::new().name(node("c@10.0.0.3")))).unwrap();
-    let met = meet(member.server_config(), world.good.client_config(Some(&node("b@10.0.0.2")))).await;
-    met.dialler_refuses(0x131, AuthError::NotAllowed);
-    let met = meet(world.good.server_config(), member.client_config(None)).await;
-    let seen = world.good.peer(met.responder.as_ref().unwrap()).unwrap();
+    let result = handshake(member.server_config(), world.good.client_config(Some(&node("b@10.0.0.2")))).await;
+    result.assert_dialler_rejects(0x131, AuthError::NotAllowed);
+    let result = handshake(world.good.server_config(), member.client_config(None)).await;
+    let seen = world.good.peer(result.responder.as_ref().unwrap()).unwrap();
     assert_eq!(seen.admits(&cluster(), &node("b@10.0.0.2")), Err(AuthError::NotAllowed));
     assert_eq!(seen.admits(&cluster(), &node("c@10.0.0.3")), Err(AuthError::NameMismatch), "a lie does not help");
     assert!(!world.good.may_admit(&node("b@10.0.0.2")));
@@ -236,12 +238,12 @@ async fn node_outside_the_allow_list_is_rejected() {
 async fn certificate_for_another_host_is_rejected() {
     let world = World::new();
     let member = world.member("b@10.0.0.2");
-    let met = meet(member.server_config(), world.good.client_config(Some(&node("b@10.0.0.3")))).await;
-    met.dialler_refuses(0x12a, AuthError::NameMismatch);
-    let met = meet(world.good.server_config(), member.client_config(None)).await;
-    let seen = world.good.peer(met.responder.as_ref().unwrap()).unwrap();
+    let result = handshake(member.server_config(), world.good.client_config(Some(&node("b@10.0.0.3")))).await;
+    result.assert_dialler_rejects(0x12a, AuthError::NameMismatch);
+    let result = handshake(world.good.server_config(), member.client_config(None)).await;
+    let seen = world.good.peer(result.responder.as_ref().unwrap()).unwrap();
     assert_eq!(seen.admits(&cluster(), &node("b@10.0.0.3")), Err(AuthError::NameMismatch));
-    assert_eq!(seen.admits(&cluster(), &node("any@10.0.0.2:1")), Ok(()), "who has the host may bear any name there");
+    assert_eq!(seen.admits(&cluster(), &node("any@10.0.0.2:1")), Ok(()), "a host certificate covers all its nodes");
 }
 
 #[test]
@@ -315,7 +317,7 @@ fn pki_without_cookie_requires_member_restriction() {
 }
 
 #[track_caller]
-fn assert_flaw(started: Result<Tls, IdentityError>, at: &str, expected: CertificateFault) {
+fn assert_fault(started: Result<Tls, IdentityError>, at: &str, expected: CertificateFault) {
     let error = started.unwrap_err();
     assert!(error.to_string().contains(at), "{error}");
     match error {
@@ -339,53 +341,53 @@ fn invalid_own_certificate_fails_at_start() {
         (CertificateFault::Usages, |params| params.extended_key_usages = vec![Usage::ClientAuth]),
         (CertificateFault::IsAuthority, |params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)),
     ];
-    for (flaw, alter) in alter {
-        assert_flaw(start(&ca, &ca.sign_altered(&["10.0.0.2"], &[], alter), name), CERTIFICATE, flaw);
+    for (fault, alter) in alter {
+        assert_fault(start(&ca, &ca.sign_altered(&["10.0.0.2"], &[], alter), name), CERTIFICATE, fault);
     }
     let wanted = || CertificateFault::Name { wanted: "the host of b@10.0.0.2:4370".to_owned() };
-    assert_flaw(start(&ca, &ca.sign(&["10.0.0.3"], &[]), name), CERTIFICATE, wanted());
-    assert_flaw(
+    assert_fault(start(&ca, &ca.sign(&["10.0.0.3"], &[]), name), CERTIFICATE, wanted());
+    assert_fault(
         start(&Ca::root("other"), &ca.sign(&["10.0.0.2"], &[]), name),
         CERTIFICATE,
         CertificateFault::UnknownIssuer,
     );
-    assert_flaw(
+    assert_fault(
         start(&Ca::root("good"), &ca.sign(&["10.0.0.2"], &[]), name),
         CERTIFICATE,
         CertificateFault::UnknownIssuer,
     );
-    assert_flaw(start(&ca, &self_signed(&["10.0.0.2"]), name), CERTIFICATE, CertificateFault::UnknownIssuer);
+    assert_fault(start(&ca, &self_signed(&["10.0.0.2"]), name), CERTIFICATE, CertificateFault::UnknownIssuer);
     let signed = ca.sign(&["10.0.0.2"], &[]);
     let revoked = identity(&ca, &signed).crl_pem(ca.revoke(&[signed.serial]));
-    assert_flaw(start_as(revoked, name), CERTIFICATE, CertificateFault::Revoked);
+    assert_fault(start_as(revoked, name), CERTIFICATE, CertificateFault::Revoked);
 
     let (root, chain, key) = (ca.root_pem(), signed.chain_pem(), signed.key_pem());
     let texts = |root: &str, chain: &str, key: &str| start_as(Identity::from_pem_bytes(root, chain, key), name);
     assert!(texts(&root, &chain, &key).is_ok());
-    assert_flaw(texts("", &chain, &key), "the given authorities", CertificateFault::NoCertificate);
-    assert_flaw(texts(&root, &key, &key), CERTIFICATE, CertificateFault::NoCertificate);
-    assert_flaw(texts(&root, &chain, &chain), "the given key", CertificateFault::NoKey);
-    assert_flaw(texts(&root, &chain, ""), "the given key", CertificateFault::NoKey);
+    assert_fault(texts("", &chain, &key), "the given authorities", CertificateFault::NoCertificate);
+    assert_fault(texts(&root, &key, &key), CERTIFICATE, CertificateFault::NoCertificate);
+    assert_fault(texts(&root, &chain, &chain), "the given key", CertificateFault::NoKey);
+    assert_fault(texts(&root, &chain, ""), "the given key", CertificateFault::NoKey);
     let broken = chain.replacen("MI", "!!", 1);
-    assert_flaw(texts(&root, &broken, &key), CERTIFICATE, CertificateFault::NotPem);
+    assert_fault(texts(&root, &broken, &key), CERTIFICATE, CertificateFault::NotPem);
     let junk = ca::pem("CERTIFICATE", b"junk");
-    assert_flaw(texts(&root, &junk, &key), CERTIFICATE, CertificateFault::Malformed);
-    assert_flaw(texts(&junk, &chain, &key), "the given authorities", CertificateFault::Malformed);
-    assert_flaw(texts(&chain, &chain, &key), "the given authorities", CertificateFault::NotAuthority);
-    assert_flaw(
+    assert_fault(texts(&root, &junk, &key), CERTIFICATE, CertificateFault::Malformed);
+    assert_fault(texts(&junk, &chain, &key), "the given authorities", CertificateFault::Malformed);
+    assert_fault(texts(&chain, &chain, &key), "the given authorities", CertificateFault::NotAuthority);
+    assert_fault(
         texts(&self_signed(&["x"]).chain_pem(), &chain, &key),
         "the given authorities",
         CertificateFault::NotAuthority,
     );
-    assert_flaw(texts(&root.repeat(65), &chain, &key), "the given authorities", CertificateFault::TooMany { max: 64 });
+    assert_fault(texts(&root.repeat(65), &chain, &key), "the given authorities", CertificateFault::TooMany { max: 64 });
     assert!(texts(&root.repeat(64), &chain, &key).is_ok());
     let other = ca.sign(&["10.0.0.2"], &[]).key_pem();
-    assert_flaw(texts(&root, &chain, &other), "the given key", CertificateFault::KeyMismatch);
+    assert_fault(texts(&root, &chain, &other), "the given key", CertificateFault::KeyMismatch);
     let junk = ca::pem("PRIVATE KEY", b"junk");
-    assert_flaw(texts(&root, &chain, &junk), "the given key", CertificateFault::KeyKind);
+    assert_fault(texts(&root, &chain, &junk), "the given key", CertificateFault::KeyKind);
     for list in ["", "junk", &*root] {
         let with_list = Identity::from_pem_bytes(&root, &chain, &key).crl_pem(list);
-        assert_flaw(start_as(with_list, name), "the given revocation list", CertificateFault::Revocations);
+        assert_fault(start_as(with_list, name), "the given revocation list", CertificateFault::Revocations);
     }
 }
 
@@ -409,13 +411,13 @@ fn earliest_expiry_in_chain_limits_validity() {
 #[tokio::test]
 async fn certificate_reload_keeps_the_generation_key() {
     let world = World::new();
-    let (before, life, version) = (world.good.key(), world.good.generation_key(), world.good.version());
+    let (before, generation_key, version) = (world.good.key(), world.good.generation_key(), world.good.version());
     let signed = world.ca.sign(&["10.0.0.1"], &[]);
     assert!(world.good.reload(&identity(&world.ca, &signed).pem.unwrap()).unwrap());
     assert_ne!(world.good.key(), before);
-    assert_eq!(world.good.generation_key(), life);
+    assert_eq!(world.good.generation_key(), generation_key);
     assert!(world.good.version() > version);
-    world.takes(&world.member("b@10.0.0.2"), "b@10.0.0.2").await;
+    world.assert_accepts(&world.member("b@10.0.0.2"), "b@10.0.0.2").await;
     // Invalid certificates change nothing.
     let now = world.good.key();
     let wrong = identity(&world.ca, &world.ca.sign(&["10.0.0.7"], &[])).pem.unwrap();
@@ -431,19 +433,19 @@ fn truncated_or_altered_certificate_is_rejected() {
     let world = World::new();
     let trust = world.good.current().trust.clone();
     let good = world.ca.sign(&["10.0.0.2"], &[]).chain.remove(0);
-    assert!(trust.judge(&[CertificateDer::from(&good[..])], now()).is_ok());
+    assert!(trust.verify_chain(&[CertificateDer::from(&good[..])], now()).is_ok());
     for end in 0..good.len() {
-        assert!(trust.judge(&[CertificateDer::from(&good[..end])], now()).is_err(), "{end}");
+        assert!(trust.verify_chain(&[CertificateDer::from(&good[..end])], now()).is_err(), "{end}");
     }
     for at in 0..good.len() {
         let mut altered = good.clone();
         altered[at] ^= 1 << (at % 8);
-        assert!(trust.judge(&[CertificateDer::from(altered)], now()).is_err(), "byte {at}");
+        assert!(trust.verify_chain(&[CertificateDer::from(altered)], now()).is_err(), "byte {at}");
     }
-    assert_eq!(trust.judge(&[], now()).unwrap_err(), AuthError::NoCertificate);
+    assert_eq!(trust.verify_chain(&[], now()).unwrap_err(), AuthError::NoCertificate);
     let large = CertificateDer::from(vec![0x30; MAX_CERTIFICATE + 1]);
     assert_eq!(
-        trust.judge(&[CertificateDer::from(&good[..]), large], now()).unwrap_err(),
+        trust.verify_chain(&[CertificateDer::from(&good[..]), large], now()).unwrap_err(),
         AuthError::InvalidCertificate
     );
 }

@@ -65,10 +65,10 @@ pub(super) fn any_election() -> BoxedStrategy<ElectionFrame> {
     let leader = || any_node().prop_map(|node| node.name().clone());
     let release = (leader(), number()).prop_map(|(leader, term)| LeaseRelease { leader, term });
     let token = || (number(), number(), number()).prop_map(|(g, v, t)| FencingToken::new(g, v, t));
-    let answer = (generation(), number(), any::<bool>());
+    let response_frame = (generation(), number(), any::<bool>());
     let message = prop_oneof![
         number().prop_map(|round| ElectionMessage::PreVote { round }),
-        answer.prop_map(|(generation, round, is_granted)| ElectionMessage::PreVoteResponse {
+        response_frame.prop_map(|(generation, round, is_granted)| ElectionMessage::PreVoteResponse {
             generation,
             round,
             is_granted
