@@ -152,6 +152,30 @@ fn hello_of_a_later_minor_version_is_accepted() {
 }
 
 #[test]
+fn hello_of_minor_version_0_keeps_its_bytes() {
+    let samples = [
+        (
+            "01408c4453544200000101020304050607080000000000000000010000000201020470726f640b6140686f73743a343337\
+             3002040a00000211120620010db80000000000000000000000010050030000000000000006000000000000000700000000\
+             000000080001000000001000010101010101010101010101010101010101010101010101010101010101010101",
+            full_hello(),
+        ),
+        (
+            "014070445354420000020102030405060708000000000000000001000000000470726f640b6140686f73743a3433373000\
+             00000000000000000600000000000000070000000000000008000100000000100003010101010101010101010101010101\
+             0101010101010101010101010101010101",
+            bare_hello(),
+        ),
+    ];
+    for (hex, hello) in samples {
+        let flags = NodeFlags { relay: false, ..hello.flags };
+        let hello = Hello { minor: 0, flags, observed_address: None, purpose: Purpose::Session, ..hello };
+        assert_eq!(Any::Hello(hello.clone()).encoded(), from_hex(hex));
+        assert_eq!(Hello::decode(split_one(&from_hex(hex))), Ok(hello));
+    }
+}
+
+#[test]
 fn hello_of_minor_version_0_has_no_purpose() {
     let hello = Hello { minor: 0, observed_address: None, ..full_hello() };
     let body = split_one(&Any::Hello(hello.clone()).encoded()).body;
