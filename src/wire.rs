@@ -166,7 +166,7 @@ layouts! {
 pub(crate) const MAX_BROADCAST_RECIPIENTS: usize = 4096;
 
 /// Upper bound for the size of one recipient in a broadcast frame, in bytes.
-pub(crate) const MAX_COPY: usize = 16;
+pub(crate) const MAX_RECIPIENT_SIZE: usize = 16;
 
 layouts! {
     /// Frames of the control stream.
@@ -855,12 +855,12 @@ impl FrameReader {
     }
 
     /// Returns `true` if there is an incomplete frame.
-    pub(crate) fn is_begun(&self) -> bool {
+    pub(crate) fn has_partial_frame(&self) -> bool {
         !self.partial.is_empty()
     }
 
     /// Returns the length of the incomplete frame's body, or 0 if it is not known yet.
-    pub(crate) fn begun_len(&self) -> usize {
+    pub(crate) fn partial_len(&self) -> usize {
         match self.head(&self.partial) {
             Ok(Some((.., len))) => len,
             _ => 0,

@@ -213,7 +213,11 @@ impl Reader {
                 read => read.map_err(StreamFailure::code)?,
             };
             if !is_open && self.pieces.is_empty() {
-                return if self.splitter.is_begun() { Err(Some(CloseCode::PROTOCOL_VIOLATION)) } else { Ok(()) };
+                return if self.splitter.has_partial_frame() {
+                    Err(Some(CloseCode::PROTOCOL_VIOLATION))
+                } else {
+                    Ok(())
+                };
             }
             let bytes = || self.pieces.iter().map(Bytes::len).sum::<usize>();
             tracing::trace!(target: target::CONNECTION, stream = ?kind, bytes = bytes(), "stream read");
@@ -239,7 +243,7 @@ impl Reader {
 
     /// Waits for more data. Returns false at the end of the stream.
     async fn read_on(&mut self) -> Result<bool, StreamFailure> {
-        let read = if self.splitter.is_begun() {
+        let read = if self.splitter.has_partial_frame() {
             self.make_room().await?;
             match timeout(self.frame_timeout, self.progress()).await {
                 Ok(read) => read,
@@ -258,7 +262,7 @@ impl Reader {
     /// Reserves memory for the rest of a partially received frame. Meanwhile, the window of the stream limits the peer.
     async fn make_room(&mut self) -> Result<(), StreamFailure> {
         // The whole frame, because received bytes take memory too.
-        let bytes = self.splitter.begun_len();
+        let bytes = self.splitter.partial_len();
         let has_room = self.room.as_ref().map_or(UNMETERED_FRAME_SIZE, |room| room.bytes);
         if bytes > has_room {
             // Release the memory of the previous frame first, so that no reader waits while it holds memory.

@@ -139,7 +139,7 @@ impl NodeTask {
     ) {
         self.trust.waiting.extend(replaced);
         let current = self.shared.tls.current();
-        if !self.trust.credentials.presents_as(&current) {
+        if !self.trust.credentials.presents_same_as(&current) {
             // The peer may already use these connections, which were opened with the former certificate or cookie.
             let handshaking = self.entries.iter().filter(|(_, entry)| entry.is_handshaking());
             self.trust.handshakes.extend(handshaking.map(|(id, _)| *id));

@@ -177,7 +177,7 @@ struct ElectionContext {
     name: Text,
     params: Params,
     voters: Voters,
-    ballot: VoterSetId,
+    voter_set: VoterSetId,
     /// Index of this node among the voters, if it is one.
     index: Option<usize>,
 }
@@ -269,7 +269,7 @@ impl Election {
         let recovery = recovery.filter(|_| params.mutation != Some(Mutation::WaitOnly));
         let no_votes_until = if restarted { now + params.promise_duration } else { Time::ZERO };
         let reports = vec![None; voters.names().len()];
-        let context = ElectionContext { own_id, name, ballot: voters.ballot(), index, params, voters };
+        let context = ElectionContext { own_id, name, voter_set: voters.voter_set(), index, params, voters };
         let mut election = Self {
             context: Arc::new(context),
             vote,
@@ -369,7 +369,7 @@ impl Election {
     }
 
     fn on_frame(&mut self, from: NodeId, frame: Frame, now: Time) {
-        let Frame { ballot, term, message, .. } = frame;
+        let Frame { voter_set, term, message, .. } = frame;
         if let ElectionMessage::LeaderInfo { token, leader } = message {
             return self.on_leader_info(&from, token, leader, now);
         }
@@ -377,9 +377,9 @@ impl Election {
             return self.send_leader_info(&from);
         }
         #[cfg(test)]
-        let ballot = if self.has_mutation(Mutation::NoVersion) { self.context.ballot } else { ballot };
-        if ballot != self.context.ballot {
-            return self.on_voter_mismatch(&from, ballot, term, &message, now);
+        let voter_set = if self.has_mutation(Mutation::NoVersion) { self.context.voter_set } else { voter_set };
+        if voter_set != self.context.voter_set {
+            return self.on_voter_mismatch(&from, voter_set, term, &message, now);
         }
         let (Some(_), Some(index)) = (self.context.index, self.context.voters.index_of(from.name())) else {
             self.counters.non_voters += 1;
@@ -457,20 +457,20 @@ impl Election {
     fn on_voter_mismatch(
         &mut self,
         from: &NodeId,
-        ballot: VoterSetId,
+        voter_set: VoterSetId,
         term: u64,
         message: &ElectionMessage,
         now: Time,
     ) {
         self.counters.voter_mismatches += 1;
-        let epoch_and_version = |ballot: VoterSetId| (ballot.epoch, ballot.version);
-        if epoch_and_version(ballot) < epoch_and_version(self.context.ballot) {
+        let epoch_and_version = |voter_set: VoterSetId| (voter_set.epoch, voter_set.version);
+        if epoch_and_version(voter_set) < epoch_and_version(self.context.voter_set) {
             return self.send_leader_info(from);
         }
-        if epoch_and_version(ballot) > epoch_and_version(self.context.ballot)
+        if epoch_and_version(voter_set) > epoch_and_version(self.context.voter_set)
             && matches!(message, ElectionMessage::Heartbeat { .. })
         {
-            let token = FencingToken::new(ballot.epoch, ballot.version, term);
+            let token = FencingToken::new(voter_set.epoch, voter_set.version, term);
             self.on_leader_info(from, token, Some(from.name().clone()), now);
         }
     }
@@ -519,8 +519,8 @@ impl Election {
     }
 
     fn build_frame(&self, message: ElectionMessage) -> Frame {
-        let ElectionContext { name, ballot, .. } = &*self.context;
-        Frame { name: name.clone(), ballot: *ballot, term: self.vote.term, message }
+        let ElectionContext { name, voter_set, .. } = &*self.context;
+        Frame { name: name.clone(), voter_set: *voter_set, term: self.vote.term, message }
     }
 
     fn send_to(&mut self, to: NodeName, message: ElectionMessage) {

@@ -738,8 +738,8 @@ impl Registry {
             }
             RegistryRequest::Vote { .. } => return self.on_vote_request(from, number, request, now),
             RegistryRequest::Confirm { scope, name, serial } => self.confirm(&scope, &name, serial),
-            RegistryRequest::Challenge { scope, name, serial, contender, claimed_at } => {
-                match self.on_challenge(&from, number, &scope, &name, serial, &contender, claimed_at) {
+            RegistryRequest::Challenge { scope, name, serial, challenger, claimed_at } => {
+                match self.on_challenge(&from, number, &scope, &name, serial, &challenger, claimed_at) {
                     Some(response) => response,
                     None => return,
                 }
@@ -850,7 +850,7 @@ impl Registry {
     fn send(&mut self, to: &NodeId, via: Option<&NodeId>, frame: Frame) {
         if self.peers.contains(to) {
             self.outputs.push_back(Output::Send { to: to.clone(), frame });
-        } else if let Some(via) = via.filter(|via| self.peers.contains(via) && frame.is_contest()) {
+        } else if let Some(via) = via.filter(|via| self.peers.contains(via) && frame.is_challenge()) {
             let frame = Frame::Forward { from: self.id.clone(), to: to.clone(), frame: Box::new(frame) };
             self.outputs.push_back(Output::Send { to: via.clone(), frame });
         }

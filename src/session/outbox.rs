@@ -19,11 +19,11 @@ use crate::session::calls::LargeCall;
 use crate::session::schemas::SentSchemas;
 use crate::session::traffic::MessageStats;
 use crate::settings::Config;
-use crate::wire::services::monitor::{DeliveryPoint, MAX_CUTS};
+use crate::wire::services::monitor::{DeliveryPoint, MAX_DELIVERY_POINTS};
 use crate::wire::services::{MonitorFrame, ServiceFrame, put_numbered};
 use crate::wire::{
-    BroadcastHeader, CloseCode, ControlFrame, DecodeFailure, MAX_BROADCAST_RECIPIENTS, MAX_COPY, MAX_OVERHEAD,
-    MessageHeader, Schema, StreamKind, TraceContext, put_message_head, put_schema,
+    BroadcastHeader, CloseCode, ControlFrame, DecodeFailure, MAX_BROADCAST_RECIPIENTS, MAX_OVERHEAD,
+    MAX_RECIPIENT_SIZE, MessageHeader, Schema, StreamKind, TraceContext, put_message_head, put_schema,
 };
 
 /// Maximum number of schemas that each side may declare in one session.
@@ -581,7 +581,7 @@ impl Outbox {
         // The peer accepts no longer frame. Beside a body of the maximum size, there is still space for a few
         // recipients.
         let spare = (max_message + MAX_OVERHEAD).saturating_sub(body.len() + MAX_COPIES_HEAD);
-        let most = (spare / MAX_COPY).clamp(1, MAX_BROADCAST_RECIPIENTS);
+        let most = (spare / MAX_RECIPIENT_SIZE).clamp(1, MAX_BROADCAST_RECIPIENTS);
         for mailboxes in mailboxes.chunks(most) {
             if self.is_closing || self.broadcasts.len() >= MAX_COPIES_WAITING {
                 let rejection = if self.is_closing { SendRejection::SessionEnded } else { SendRejection::Full };
@@ -755,7 +755,7 @@ impl Outbox {
             ServiceFrame::Monitor(MonitorFrame::Down { serial, gone, delivery_points })
                 if !delivery_points.is_empty() =>
             {
-                for points in delivery_points.chunks(MAX_CUTS) {
+                for points in delivery_points.chunks(MAX_DELIVERY_POINTS) {
                     let points = points.iter().map(|DeliveryPoint { mailbox, .. }| {
                         let (mailbox, number) = (*mailbox, self.flows.next_number(*mailbox));
                         DeliveryPoint { mailbox, number }

@@ -204,8 +204,8 @@ async fn peer_cannot_change_names_of_other_scopes() {
                 spent: None,
             }
         };
-        let ((scope, name), contender) = (key(), MailboxId::new(own.clone(), 7));
-        let challenge = RegistryRequest::Challenge { scope, name, serial, contender, claimed_at: u64::MAX >> 4 };
+        let ((scope, name), challenger) = (key(), MailboxId::new(own.clone(), 7));
+        let challenge = RegistryRequest::Challenge { scope, name, serial, challenger, claimed_at: u64::MAX >> 4 };
         let ((scope, name), replacing) = (key(), Some(world.mailboxes[0].id()));
         let replace = RegistryRequest::Claim(Claim { scope, name, number: 6, serial: 7, replacing, has_voted: false });
         let (scope, name) = key();
@@ -307,8 +307,8 @@ async fn forged_challenge_or_response_ends_session() {
     let world = Scoped::new().await;
     let mut peer = world.peer(9).await;
     let (scope, name): (Text, Text) = ("x".into(), "name-a".into());
-    let (serial, contender) = (world.mailboxes[0].id().serial(), world.mailboxes[1].id());
-    let challenge = RegistryRequest::Challenge { scope, name, serial, contender, claimed_at: 0 };
+    let (serial, challenger) = (world.mailboxes[0].id().serial(), world.mailboxes[1].id());
+    let challenge = RegistryRequest::Challenge { scope, name, serial, challenger, claimed_at: 0 };
     let events = Sessions::of(&world.a);
     peer.send(ServiceFrame::Registry(RegistryFrame::Request { number: 1, clock: 1, request: challenge })).await;
     peer.expect_session_end(events).await;

@@ -18,11 +18,11 @@ const VOTERS: [&str; 3] = ["a@10.0.0.1:4370", "b@10.0.0.2:4370", "x@10.0.0.3:437
 fn voter_set_id(version: u64, voters: &[&str], config: &Config) -> VoterSetId {
     let names = voters.iter().map(|voter| NodeName::parse(voter).unwrap()).collect();
     let voters = VoterSet::new(version, names, None, Some(1)).unwrap();
-    voters.with_lease(config.election.lease_duration, config.election.max_clock_drift_ppm).ballot()
+    voters.with_lease(config.election.lease_duration, config.election.max_clock_drift_ppm).voter_set()
 }
 
-fn message(ballot: VoterSetId, term: u64, message: ElectionMessage) -> Frame {
-    Frame { name: "leader".into(), ballot, term, message }
+fn message(voter_set: VoterSetId, term: u64, message: ElectionMessage) -> Frame {
+    Frame { name: "leader".into(), voter_set, term, message }
 }
 
 /// Sends the frames in one packet on a stream, so that none is lost.

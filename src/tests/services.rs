@@ -8,7 +8,7 @@ use crate::proto::node::services::Input;
 use crate::session::Session;
 use crate::shared::commands::SessionCommand;
 use crate::transport::connection::Sender;
-use crate::wire::services::monitor::{DeliveryPoint, MAX_CUTS, MailboxEnd};
+use crate::wire::services::monitor::{DeliveryPoint, MAX_DELIVERY_POINTS, MailboxEnd};
 use crate::wire::services::replication::OwnLogSummary;
 use crate::wire::services::{MAX_NUMBERED, MonitorFrame, ReplicationFrame, ServiceFrame};
 use crate::wire::{CloseCode, ControlFrame, StreamKind, put_varint};
@@ -206,7 +206,8 @@ async fn down_frame_contains_message_count_of_each_flow() {
     to_a.push_service(down(MailboxEnd::Closed, vec![point(&used)]));
     to_a.push_service(down(MailboxEnd::Closed, vec![]));
     // More than fit one frame.
-    let many = (0..=MAX_CUTS as u64).map(|n| DeliveryPoint { mailbox: 1000 + n, number: 0 }).collect::<Vec<_>>();
+    let many =
+        (0..=MAX_DELIVERY_POINTS as u64).map(|n| DeliveryPoint { mailbox: 1000 + n, number: 0 }).collect::<Vec<_>>();
     to_a.push_service(down(MailboxEnd::Closed, many.clone()));
     to_a.push_service(mark(0));
     wait_for_marks(&a, 1).await;
@@ -231,8 +232,8 @@ async fn down_frame_contains_message_count_of_each_flow() {
             down(MailboxEnd::Panicked, vec![point_at(&used, 3), point_at(&unused, 0)]),
             down(MailboxEnd::Closed, vec![point_at(&used, 4)]),
             down(MailboxEnd::Closed, vec![]),
-            down(MailboxEnd::Closed, many[..MAX_CUTS].to_vec()),
-            down(MailboxEnd::Closed, many[MAX_CUTS..].to_vec()),
+            down(MailboxEnd::Closed, many[..MAX_DELIVERY_POINTS].to_vec()),
+            down(MailboxEnd::Closed, many[MAX_DELIVERY_POINTS..].to_vec()),
         ]
     );
     for n in 0..4 {

@@ -122,7 +122,7 @@ impl Connection {
 
     /// Returns whether the credentials of this side have changed since the handshake.
     pub(crate) fn is_outdated(&self, tls: &Tls) -> bool {
-        !self.own.presents_as(&tls.current())
+        !self.own.presents_same_as(&tls.current())
     }
 
     /// Returns the certificate of the peer if it is still trusted.

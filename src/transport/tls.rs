@@ -436,7 +436,7 @@ impl Credentials {
     }
 
     /// Returns whether both present the same certificate and proof to a peer.
-    pub(crate) fn presents_as(&self, other: &Self) -> bool {
+    pub(crate) fn presents_same_as(&self, other: &Self) -> bool {
         let is_same_key = match (&self.hello, &other.hello) {
             (Some(one), Some(other)) => one.is(other),
             (None, None) => true,

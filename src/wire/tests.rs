@@ -333,19 +333,19 @@ fn oversized_frame_is_rejected_before_its_body() {
 #[test]
 fn frame_reader_reports_missing_bytes() {
     let mut reader = FrameReader::new(1000);
-    assert!(!reader.is_begun());
+    assert!(!reader.has_partial_frame());
     for (byte, missing) in [(7, 1), (0x40, 1), (3, 3), (0, 2), (0, 1)] {
         reader.push(Bytes::copy_from_slice(&[byte]));
         assert_eq!(reader.next_frame(), Ok(None));
-        assert!(reader.is_begun());
+        assert!(reader.has_partial_frame());
         assert_eq!(reader.missing(), missing);
     }
     reader.push(Bytes::from_static(&[0, 8, 0]));
     assert_eq!(reader.next_frame(), Ok(Some(Frame { kind: 7, body: Bytes::from_static(&[0, 0, 0]) })));
-    assert!(!reader.is_begun());
+    assert!(!reader.has_partial_frame());
     assert_eq!(reader.next_frame(), Ok(Some(Frame { kind: 8, body: Bytes::new() })), "an empty body is a body");
     assert_eq!(reader.next_frame(), Ok(None));
-    assert!(!reader.is_begun());
+    assert!(!reader.has_partial_frame());
 }
 
 proptest! {
@@ -377,11 +377,11 @@ proptest! {
             while let Some(frame) = reader.next_frame().expect("none is too long") {
                 read.push((frame.kind, frame.body.to_vec()));
             }
-            if reader.is_begun() {
+            if reader.has_partial_frame() {
                 prop_assert!((1..=left.len()).contains(&reader.missing()));
             }
         }
-        prop_assert!(!reader.is_begun());
+        prop_assert!(!reader.has_partial_frame());
         prop_assert_eq!(read, frames);
     }
 
@@ -839,7 +839,7 @@ fn split_one(bytes: &[u8]) -> Frame {
     let mut reader = FrameReader::new(MAX_CONTROL);
     reader.push(Bytes::copy_from_slice(bytes));
     let frame = reader.next_frame().expect("a frame").expect("a whole one");
-    assert_eq!((reader.next_frame(), reader.is_begun()), (Ok(None), false), "one frame and no more");
+    assert_eq!((reader.next_frame(), reader.has_partial_frame()), (Ok(None), false), "one frame and no more");
     frame
 }
 

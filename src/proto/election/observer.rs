@@ -10,7 +10,7 @@ const TERMS_PER_MICROSECOND: u64 = MAX_VOTERS as u64 + 1;
 
 impl Election {
     pub(super) fn token(&self, term: u64) -> FencingToken {
-        let VoterSetId { epoch, version, .. } = self.context.ballot;
+        let VoterSetId { epoch, version, .. } = self.context.voter_set;
         FencingToken::new(epoch, version, term)
     }
 

@@ -77,8 +77,8 @@ impl Election {
         let message = match self.recovery {
             Some(_) => ElectionMessage::AlsoRecovering { generation },
             None => {
-                let has_begun = self.started_with.get(index) == Some(&generation);
-                ElectionMessage::RecoveryResponse { generation, has_begun, generations: self.generations.clone() }
+                let has_started = self.started_with.get(index) == Some(&generation);
+                ElectionMessage::RecoveryResponse { generation, has_started, generations: self.generations.clone() }
             }
         };
         self.send(index, message);
@@ -92,7 +92,7 @@ impl Election {
         message: ElectionMessage,
         now: Time,
     ) {
-        let ElectionMessage::RecoveryResponse { has_begun, generations, .. } = message else { return };
+        let ElectionMessage::RecoveryResponse { has_started, generations, .. } = message else { return };
         if self.recovery.is_none() || self.is_implausible_term(term, now) {
             return;
         }
@@ -110,7 +110,7 @@ impl Election {
         let voters = &self.context.voters;
         let quorum =
             consistent_quorum(&recovery.responses, &|indices| voters.is_quorum(|index| indices.contains(&index)));
-        if !has_begun && quorum.is_none() {
+        if !has_started && quorum.is_none() {
             return;
         }
         // A voter that was only late has forgotten no generations. It does not accept them from a single response,

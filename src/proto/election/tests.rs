@@ -145,7 +145,7 @@ impl Cluster {
                 ElectionMessage::VoteResponse { generation, is_granted: true, generations }
             }
             ElectionMessage::Recovery => {
-                ElectionMessage::RecoveryResponse { generation, has_begun: false, generations }
+                ElectionMessage::RecoveryResponse { generation, has_started: false, generations }
             }
             ElectionMessage::Heartbeat { number } => ElectionMessage::HeartbeatResponse { generation, number },
             _ => return,
@@ -197,20 +197,20 @@ impl Cluster {
     }
 
     fn receive_as(&mut self, from: NodeId, to: char, term: u64, message: ElectionMessage) -> Vec<ElectionMessage> {
-        let ballot = self.node(to).context.ballot;
-        self.receive_with(from, to, ballot, term, message)
+        let voter_set = self.node(to).context.voter_set;
+        self.receive_with(from, to, voter_set, term, message)
     }
 
     fn receive_with(
         &mut self,
         from: NodeId,
         to: char,
-        ballot: VoterSetId,
+        voter_set: VoterSetId,
         term: u64,
         message: ElectionMessage,
     ) -> Vec<ElectionMessage> {
         self.in_flight.clear();
-        let frame = Frame { name: "billing".into(), ballot, term, message };
+        let frame = Frame { name: "billing".into(), voter_set, term, message };
         self.handle(to, Input::Frame { from: from.clone(), frame });
         self.responses(from.name())
     }
@@ -637,7 +637,7 @@ fn messages_from_non_voters_and_other_voter_sets_are_ignored() {
     assert_eq!(cluster.receive('x', 'a', 5, request_vote()), []);
     assert_eq!(cluster.receive('x', 'a', 5, ElectionMessage::Heartbeat { number: 1 }), []);
     assert_eq!(cluster.node('a').counters().non_voters, 2);
-    let own = cluster.node('a').context.ballot;
+    let own = cluster.node('a').context.voter_set;
     for other in [
         VoterSetId { digest: own.digest + 1, ..own },
         VoterSetId { version: 0, ..own },
@@ -736,13 +736,13 @@ fn voter_retires_after_newer_voter_set_elects_leader() {
     let later = || Voters::new(2, names("abcd"), None, None).unwrap();
     let mut cluster = Cluster::of("abc");
     let from = |local| NodeId::new(name(local), 1);
-    cluster.receive_with(from('b'), 'a', later().ballot(), 9, request_vote());
+    cluster.receive_with(from('b'), 'a', later().voter_set(), 9, request_vote());
     assert_eq!(
         cluster.receive('c', 'a', 1, request_vote()),
         granted(1),
         "a candidate of the new set does not retire the voter"
     );
-    cluster.receive_with(from('d'), 'a', later().ballot(), 9, ElectionMessage::Heartbeat { number: 1 });
+    cluster.receive_with(from('d'), 'a', later().voter_set(), 9, ElectionMessage::Heartbeat { number: 1 });
     let token = FencingToken::new(0, 2, 9);
     let leads = || ElectionMessage::LeaderInfo { token, leader: Some(name('d')) };
     assert_eq!(
@@ -750,14 +750,14 @@ fn voter_retires_after_newer_voter_set_elects_leader() {
         granted(1),
         "a report of a non-voter does not retire the voter"
     );
-    cluster.receive_with(from('b'), 'a', later().ballot(), 9, leads());
+    cluster.receive_with(from('b'), 'a', later().voter_set(), 9, leads());
     assert_eq!(
         cluster.receive('c', 'a', 3, request_vote()),
         granted(1),
         "a report of one voter does not retire the voter"
     );
     assert_eq!(cluster.node('a').observed(), None);
-    cluster.receive_with(from('c'), 'a', later().ballot(), 9, leads());
+    cluster.receive_with(from('c'), 'a', later().voter_set(), 9, leads());
     assert_eq!(cluster.node('a').observed(), Some(&(token, Some(name('d')))));
     assert_eq!(cluster.receive('c', 'a', 4, request_vote()), [], "reports of a majority retire the voter");
     assert_eq!(cluster.receive('c', 'a', 4, ElectionMessage::Heartbeat { number: 1 }), []);
@@ -777,7 +777,7 @@ fn false_leader_report_of_one_voter_is_ignored() {
     let (leader, before) = cluster.leader().unwrap();
     let absent = NodeId::new(name('c'), 2);
     cluster.nodes.retain(|(id, _)| id.name() != absent.name());
-    let ballot = VoterSetId { epoch: 0, version: MAX_NUMBER, digest: 7 };
+    let voter_set = VoterSetId { epoch: 0, version: MAX_NUMBER, digest: 7 };
     let leads = |token| ElectionMessage::LeaderInfo { token, leader: Some(name('c')) };
     for local in ['a', 'b'] {
         for message in [
@@ -785,7 +785,7 @@ fn false_leader_report_of_one_voter_is_ignored() {
             leads(FencingToken::new(0, MAX_NUMBER, 1)),
             leads(FencingToken::new(0, 1, 1 << 32)),
         ] {
-            cluster.receive_with(absent.clone(), local, ballot, MAX_NUMBER, message);
+            cluster.receive_with(absent.clone(), local, voter_set, MAX_NUMBER, message);
         }
         assert_eq!(cluster.node(local).observed(), Some(&(before, Some(leader.clone()))));
     }
@@ -944,7 +944,7 @@ fn diskless_voters_start_together_and_recover_from_majority() {
         NodeId::new(name('c'), 1),
         'a',
         9,
-        ElectionMessage::RecoveryResponse { generation: 1, has_begun: true, generations },
+        ElectionMessage::RecoveryResponse { generation: 1, has_started: true, generations },
     );
     assert!(cluster.node('a').recovery.is_some(), "a response to an earlier generation");
     cluster.run(ms(1_000));
@@ -990,7 +990,7 @@ fn single_recovery_response_cannot_prevent_election() {
         cluster.run(ms(5_000));
         cluster.start('a', 2, diskless("abc")).unwrap();
         let message =
-            ElectionMessage::RecoveryResponse { generation: 2, has_begun: true, generations: generations.clone() };
+            ElectionMessage::RecoveryResponse { generation: 2, has_started: true, generations: generations.clone() };
         cluster.receive('c', 'a', term, message);
         cluster.handle('a', Input::Campaign);
         cluster.run(ms(20_000));
@@ -1108,15 +1108,15 @@ fn voter_does_not_panic_on_random_messages() {
                     leader: Some(leader),
                 },
                 11 => ElectionMessage::Recovery,
-                12 => ElectionMessage::RecoveryResponse { generation, has_begun: is_granted, generations },
+                12 => ElectionMessage::RecoveryResponse { generation, has_started: is_granted, generations },
                 _ => ElectionMessage::AlsoRecovering { generation },
             };
             let (from, to) =
                 (rng.choice(*b"abcox").map(char::from).unwrap(), rng.choice(*b"abco").map(char::from).unwrap());
-            let mut ballot = voters.ballot();
-            ballot.version += u64::from(rng.u8(..20) == 0);
+            let mut voter_set = voters.voter_set();
+            voter_set.version += u64::from(rng.u8(..20) == 0);
             let (from, term) = (NodeId::new(name(from), rng.u64(..3)), number(&mut rng));
-            cluster.receive_with(from, to, ballot, term, message);
+            cluster.receive_with(from, to, voter_set, term, message);
             cluster.now += ms(rng.u64(..30));
             for local in "abco".chars() {
                 if cluster.node(local).poll_timeout().is_some_and(|due| due <= cluster.now) {

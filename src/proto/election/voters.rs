@@ -135,7 +135,7 @@ impl Voters {
         self.is_diskless
     }
 
-    pub(crate) fn ballot(&self) -> VoterSetId {
+    pub(crate) fn voter_set(&self) -> VoterSetId {
         VoterSetId { epoch: self.epoch, version: self.set.version, digest: self.digest }
     }
 
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn voter_set_id_depends_on_lease_and_drift() {
-        let timed = |millis, drift| voters("abc").with_lease(Duration::from_millis(millis), drift).ballot();
+        let timed = |millis, drift| voters("abc").with_lease(Duration::from_millis(millis), drift).voter_set();
         assert_eq!(timed(1500, 10_000), timed(1500, 10_000));
         assert_ne!(timed(1500, 10_000), timed(1501, 10_000));
         assert_ne!(timed(1500, 10_000), timed(1500, 10_001));
@@ -340,10 +340,10 @@ mod tests {
     #[test]
     fn voter_set_ids_differ_between_sets() {
         let of = |version, locals: &str, previous: Option<&str>, epoch| {
-            Voters::new(version, names(locals), previous.map(names), epoch).unwrap().ballot()
+            Voters::new(version, names(locals), previous.map(names), epoch).unwrap().voter_set()
         };
-        let ballot = of(1, "abc", None, None);
-        assert_eq!(ballot, of(1, "cab", None, None), "the order of the names does not matter");
+        let voter_set = of(1, "abc", None, None);
+        assert_eq!(voter_set, of(1, "cab", None, None), "the order of the names does not matter");
         for other in [
             of(2, "abc", None, None),
             of(1, "abd", None, None),
@@ -351,7 +351,7 @@ mod tests {
             of(1, "abc", None, Some(0)),
             of(1, "abc", None, Some(1)),
         ] {
-            assert_ne!(ballot, other);
+            assert_ne!(voter_set, other);
         }
     }
 }

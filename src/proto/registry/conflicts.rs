@@ -70,7 +70,7 @@ impl Registry {
             scope: scope.clone(),
             name: name.clone(),
             serial: rival.binding.serial,
-            contender: own.mailbox_id(),
+            challenger: own.mailbox_id(),
             claimed_at: own.binding.claimed_at,
         };
         // A resolver may need longer than other requests.
@@ -115,7 +115,7 @@ impl Registry {
             return;
         }
         let is_valid = match &frame {
-            Frame::Request { request: RegistryRequest::Challenge { contender, .. }, .. } => *contender.node() == from,
+            Frame::Request { request: RegistryRequest::Challenge { challenger, .. }, .. } => *challenger.node() == from,
             Frame::Response { number, .. } => self
                 .requests
                 .get(number)
@@ -201,10 +201,10 @@ impl Registry {
         scope: &Text,
         name: &Text,
         serial: u64,
-        contender: &MailboxId,
+        challenger: &MailboxId,
         claimed_at: u64,
     ) -> Option<RegistryResponse> {
-        if contender.node() != from {
+        if challenger.node() != from {
             // A node may only challenge for its own mailboxes.
             self.counters.malformed += 1;
             self.outputs.push_back(Output::Violation { peer: from.clone() });
@@ -231,14 +231,14 @@ impl Registry {
                 rule.wins_over(&older, &newer)
             }
             ClaimOrder::Resolver => {
-                self.start_resolver(from, number, scope, name, &older, &newer, contender);
+                self.start_resolver(from, number, scope, name, &older, &newer, challenger);
                 return None;
             }
         };
         if older_wins {
             return Some(RegistryResponse::KeepsName);
         }
-        self.lose_name(scope, name, contender.clone(), AfterWrite::Yielded { peer: from.clone(), number });
+        self.lose_name(scope, name, challenger.clone(), AfterWrite::Yielded { peer: from.clone(), number });
         None
     }
 
@@ -251,12 +251,12 @@ impl Registry {
         name: &Text,
         older: &NodeBinding,
         newer: &NodeBinding,
-        contender: &MailboxId,
+        challenger: &MailboxId,
     ) {
         let same = self
             .conflicts
             .values_mut()
-            .find(|pending| pending.scope == *scope && pending.name == *name && pending.challenger == *contender);
+            .find(|pending| pending.scope == *scope && pending.name == *name && pending.challenger == *challenger);
         if let Some(pending) = same {
             // The challenge was repeated. The resolver is already running.
             let last = std::mem::replace(&mut pending.number, number);
@@ -274,7 +274,7 @@ impl Registry {
             scope: scope.clone(),
             name: name.clone(),
             serial: older.binding.serial,
-            challenger: contender.clone(),
+            challenger: challenger.clone(),
             peer: from.clone(),
             number,
         };

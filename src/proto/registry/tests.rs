@@ -718,7 +718,7 @@ fn forged_frames_of_a_third_node_are_ignored() {
         assert_eq!(receive(&mut a, attacker, forged("d", number)), [], "this node did not forward the request");
     }
     assert!(a.registry.own_binding(&"".into(), &"x".into()).is_some());
-    let challenge = |from: &str, contender: &str| Frame::Forward {
+    let challenge = |from: &str, challenger: &str| Frame::Forward {
         from: node(from),
         to: node("a"),
         frame: Box::new(Frame::Request {
@@ -728,13 +728,13 @@ fn forged_frames_of_a_third_node_are_ignored() {
                 scope: "".into(),
                 name: "x".into(),
                 serial: 1,
-                contender: mailbox_id(contender, 7),
+                challenger: mailbox_id(challenger, 7),
                 claimed_at: 60,
             },
         }),
     };
-    for (from, contender) in [("stranger", "stranger"), ("d", "e"), ("e", "e")] {
-        assert_eq!(receive(&mut a, "b", challenge(from, contender)), [], "{from} for {contender}");
+    for (from, challenger) in [("stranger", "stranger"), ("d", "e"), ("e", "e")] {
+        assert_eq!(receive(&mut a, "b", challenge(from, challenger)), [], "{from} for {challenger}");
     }
     assert_eq!(receive(&mut a, "b", challenge("d", "d")).len(), 1);
     let name = via.name().as_str().split('@').next().unwrap().to_owned();
@@ -771,8 +771,8 @@ fn responses_take_the_route_of_their_requests() {
     }
     a.handle(Input::SessionDown { peer: node("d") });
     let challenge = |via: &str, number, name: &str| {
-        let (scope, name, contender) = ("".into(), name.into(), mailbox_id("d", 7));
-        let request = RegistryRequest::Challenge { scope, name, serial: 1, contender, claimed_at: 60 };
+        let (scope, name, challenger) = ("".into(), name.into(), mailbox_id("d", 7));
+        let request = RegistryRequest::Challenge { scope, name, serial: 1, challenger, claimed_at: 60 };
         let frame = Box::new(Frame::Request { number, clock: 1, request });
         Input::Frame { from: node(via), frame: Frame::Forward { from: node("d"), to: node("a"), frame } }
     };
@@ -1028,7 +1028,7 @@ fn newer_claim_cannot_win_before_its_binding_arrives() {
         a.sent();
         let (scope, name): (Text, Text) = ("".into(), "x".into());
         let request =
-            RegistryRequest::Challenge { scope, name, serial: 1, contender: mailbox_id("d", 7), claimed_at: 60 };
+            RegistryRequest::Challenge { scope, name, serial: 1, challenger: mailbox_id("d", 7), claimed_at: 60 };
         assert_eq!(a.response_to("d", request.clone()), Some(response.clone()), "{rule:?}");
         a.changed("x", "d", 1, bound(7, 60, None));
         let response = a.response_to("d", request);

@@ -332,7 +332,7 @@ async fn handshake_keeps_credentials_from_its_start() {
     let result = handshake(b.server_config(), config).await;
     let seen = b.peer(result.responder.as_ref().unwrap()).unwrap();
     assert!(seen.proofs()[0].is(own.hello_key().unwrap()), "the certificate and the proof belong to one cookie");
-    assert!(!own.presents_as(&a.current()));
+    assert!(!own.presents_same_as(&a.current()));
     let result = handshake(b.server_config(), a.client_config(None)).await;
     let seen = b.peer(result.responder.as_ref().unwrap()).unwrap();
     assert!(seen.proofs()[0].is(a.current().hello_key().unwrap()));

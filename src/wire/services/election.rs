@@ -29,7 +29,7 @@ layouts! {
     #[derive(Hash)]
     pub(crate) struct ElectionFrame {
         name: Text,
-        ballot: VoterSetId,
+        voter_set: VoterSetId,
         /// Term of the sender.
         term: u64,
         message: ElectionMessage,
@@ -78,11 +78,11 @@ layouts! {
         10 = LeaderInfo { token: FencingToken, leader: Option<NodeName> },
         /// The sender has lost its votes.
         11 = Recovery,
-        /// `has_begun` means that the sender started together with this generation of the receiver, which therefore has
+        /// `has_started` means that the sender started together with this generation of the receiver, which thus has
         /// no votes to recover.
         12 = RecoveryResponse {
             generation: u64 as Fixed,
-            has_begun: bool,
+            has_started: bool,
             generations: Vec<u64> as ToEnd<MAX_VOTERS, Fixed>,
         },
         /// The sender has lost its votes too.

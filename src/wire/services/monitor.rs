@@ -5,7 +5,7 @@ use crate::wire::layout::{ToEnd, UpTo, codes, layouts};
 
 /// Maximum number of delivery points per frame. If a mailbox has more monitors, its end is reported in several frames
 /// with the same serial. The first one determines the reason, and each has different delivery points.
-pub(crate) const MAX_CUTS: usize = 4000;
+pub(crate) const MAX_DELIVERY_POINTS: usize = 4000;
 
 /// Maximum length of the reason why a mailbox failed, in bytes. Longer reasons are truncated.
 pub const MAX_FAILURE_REASON_LEN: usize = 256;
@@ -26,8 +26,12 @@ layouts! {
         /// Stops monitoring.
         0xa1 = Unwatch { serial: u64, mailbox: Option<u64> },
         /// A mailbox of the sender has ended. For each monitoring mailbox of the receiver, the frame contains the
-        /// number of the next message in the flow to it. One end may take several frames, see [`MAX_CUTS`].
-        0xa2 = Down { serial: u64, gone: MailboxEnd, delivery_points: Vec<DeliveryPoint> as ToEnd<MAX_CUTS> },
+        /// number of the next message in the flow to it. One end may take several frames, see [`MAX_DELIVERY_POINTS`].
+        0xa2 = Down {
+            serial: u64,
+            gone: MailboxEnd,
+            delivery_points: Vec<DeliveryPoint> as ToEnd<MAX_DELIVERY_POINTS>,
+        },
         /// A mailbox of the sender has failed for this reason. A [`MonitorFrame::Down`] with `Closed` follows, which is
         /// all that older peers understand. The frame can be skipped.
         0xe3 = Failed { serial: u64, reason: Text as UpTo<MAX_FAILURE_REASON_LEN> },

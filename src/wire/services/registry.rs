@@ -50,7 +50,7 @@ layouts! {
         /// To an owner or claimant: asks whether the mailbox owns the name.
         3 = Confirm { scope: Text as Scope, name: Text, serial: u64 },
         /// To the owner of the older claim: asks it to settle the conflict with a newer owner.
-        4 = Challenge { scope: Text as Scope, name: Text, serial: u64, contender: MailboxId, claimed_at: u64 },
+        4 = Challenge { scope: Text as Scope, name: Text, serial: u64, challenger: MailboxId, claimed_at: u64 },
         /// To the owner: releases the name, optionally for a successor.
         5 = Release { scope: Text as Scope, name: Text, serial: u64, successor: Option<MailboxId> },
         /// To the owner: sets the metadata if the binding still has this version.
@@ -149,7 +149,7 @@ impl PendingGrant {
 
 impl RegistryFrame {
     /// Returns whether this is a [`RegistryRequest::Challenge`] or a possible response to it. Only these are forwarded.
-    pub(crate) fn is_contest(&self) -> bool {
+    pub(crate) fn is_challenge(&self) -> bool {
         match self {
             Self::Request { request, .. } => matches!(request, RegistryRequest::Challenge { .. }),
             Self::Response { response, .. } => matches!(
@@ -167,12 +167,12 @@ impl RegistryFrame {
     }
 }
 
-/// A frame for which [`RegistryFrame::is_contest`] returns `true`.
+/// A frame for which [`RegistryFrame::is_challenge`] returns `true`.
 struct ChallengeFrame;
 
 impl Form<Box<RegistryFrame>> for ChallengeFrame {
     fn put(frame: &Box<RegistryFrame>, out: &mut impl Fields) {
-        debug_assert!(frame.is_contest(), "{frame:?}");
+        debug_assert!(frame.is_challenge(), "{frame:?}");
         out.bytes(&[frame.code()]);
         frame.put_fields(out);
     }
@@ -183,6 +183,6 @@ impl Form<Box<RegistryFrame>> for ChallengeFrame {
             kind @ (0x90 | 0x91) => RegistryFrame::take_fields(kind, body)?,
             _ => return Err(WireError::Value("forwarded frame")),
         };
-        if frame.is_contest() { Ok(Box::new(frame)) } else { Err(WireError::Value("forwarded frame")) }
+        if frame.is_challenge() { Ok(Box::new(frame)) } else { Err(WireError::Value("forwarded frame")) }
     }
 }

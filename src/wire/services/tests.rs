@@ -5,7 +5,7 @@ use proptest::option::of;
 use proptest::prelude::*;
 
 use super::election::ElectionMessage;
-use super::monitor::{DeliveryPoint, MAX_CUTS, MAX_FAILURE_REASON_LEN, MailboxEnd, reason};
+use super::monitor::{DeliveryPoint, MAX_DELIVERY_POINTS, MAX_FAILURE_REASON_LEN, MailboxEnd, reason};
 use super::registry::{Claim, ClaimId, ExpiredClaim, PendingGrant, RegistryRequest, RegistryResponse};
 use super::replication::{
     Binding, EndReason, Entries, Entry, EntryKey, EntryState, GroupMembership, LogSummary, MAX_ENTRIES, OwnLogSummary,
@@ -245,11 +245,14 @@ fn down_frame_with_too_many_delivery_points_is_rejected() {
         let body = [vec![5, 1], [1, 2].repeat(points)].concat();
         ServiceFrame::decode(Frame { kind: 0xa2, body: body.into() }).map(|_| ())
     };
-    assert_eq!(down(MAX_CUTS), Ok(()));
-    assert_eq!(down(MAX_CUTS + 1), Err(WireError::TooLong(2 * (MAX_CUTS as u64 + 1))));
+    assert_eq!(down(MAX_DELIVERY_POINTS), Ok(()));
+    assert_eq!(down(MAX_DELIVERY_POINTS + 1), Err(WireError::TooLong(2 * (MAX_DELIVERY_POINTS as u64 + 1))));
     let largest = DeliveryPoint { mailbox: MAX_VARINT, number: MAX_VARINT };
-    let frame =
-        MonitorFrame::Down { serial: MAX_VARINT, gone: MailboxEnd::Closed, delivery_points: vec![largest; MAX_CUTS] };
+    let frame = MonitorFrame::Down {
+        serial: MAX_VARINT,
+        gone: MailboxEnd::Closed,
+        delivery_points: vec![largest; MAX_DELIVERY_POINTS],
+    };
     assert!(ServiceFrame::Monitor(frame).body_len() <= MAX_CONTROL);
 }
 
@@ -474,7 +477,7 @@ fn split(bytes: &[u8]) -> Frame {
     let mut reader = FrameReader::new(MAX_NUMBERED);
     reader.push(Bytes::copy_from_slice(bytes));
     let frame = reader.next_frame().expect("a frame").expect("a whole one");
-    assert_eq!((reader.next_frame(), reader.is_begun()), (Ok(None), false), "one frame and no more");
+    assert_eq!((reader.next_frame(), reader.has_partial_frame()), (Ok(None), false), "one frame and no more");
     frame
 }
 
@@ -653,7 +656,7 @@ fn golden() -> Vec<(&'static str, ServiceFrame)> {
                 scope: scope(),
                 name: name(),
                 serial: 5,
-                contender: mailbox_id(6),
+                challenger: mailbox_id(6),
                 claimed_at: 70_001,
             }),
         ),
@@ -929,8 +932,8 @@ fn request() -> BoxedStrategy<RegistryRequest> {
             }
         ),
         head().prop_map(|(scope, name, serial)| RegistryRequest::Confirm { scope, name, serial }),
-        (head(), mailbox_id(), number()).prop_map(|((scope, name, serial), contender, claimed_at)| {
-            RegistryRequest::Challenge { scope, name, serial, contender, claimed_at }
+        (head(), mailbox_id(), number()).prop_map(|((scope, name, serial), challenger, claimed_at)| {
+            RegistryRequest::Challenge { scope, name, serial, challenger, claimed_at }
         }),
         (head(), of(mailbox_id())).prop_map(|((scope, name, serial), successor)| RegistryRequest::Release {
             scope,

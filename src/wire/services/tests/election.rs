@@ -4,8 +4,8 @@ use crate::error::ParseError;
 use crate::id::FencingToken;
 
 fn election(message: ElectionMessage) -> ElectionFrame {
-    let ballot = VoterSetId { epoch: 0, version: 2, digest: 0x0102_0304_0506_0708 };
-    ElectionFrame { name: "billing".into(), ballot, term: 300, message }
+    let voter_set = VoterSetId { epoch: 0, version: 2, digest: 0x0102_0304_0506_0708 };
+    ElectionFrame { name: "billing".into(), voter_set, term: 300, message }
 }
 
 pub(super) fn golden() -> Vec<(&'static str, ServiceFrame)> {
@@ -49,7 +49,7 @@ pub(super) fn golden() -> Vec<(&'static str, ServiceFrame)> {
         ("b0150762696c6c696e6700020102030405060708412c0b", ElectionMessage::Recovery),
         (
             "b02e0762696c6c696e6700020102030405060708412c0c00000000000000070100000000000000010000000000000002",
-            ElectionMessage::RecoveryResponse { generation: 7, has_begun: true, generations: vec![1, 2] },
+            ElectionMessage::RecoveryResponse { generation: 7, has_started: true, generations: vec![1, 2] },
         ),
         (
             "b01d0762696c6c696e6700020102030405060708412c0d0000000000000007",
@@ -87,15 +87,15 @@ pub(super) fn any_election() -> BoxedStrategy<ElectionFrame> {
             Just(ElectionMessage::Recovery)
         ],
         (token(), of(leader())).prop_map(|(token, leader)| ElectionMessage::LeaderInfo { token, leader }),
-        (generation(), any::<bool>(), generations()).prop_map(|(generation, has_begun, generations)| {
-            ElectionMessage::RecoveryResponse { generation, has_begun, generations }
+        (generation(), any::<bool>(), generations()).prop_map(|(generation, has_started, generations)| {
+            ElectionMessage::RecoveryResponse { generation, has_started, generations }
         }),
         generation().prop_map(|generation| ElectionMessage::AlsoRecovering { generation }),
     ];
-    let ballot = (number(), number(), any::<u64>());
-    let ballot = ballot.prop_map(|(epoch, version, digest)| VoterSetId { epoch, version, digest });
-    (name(), ballot, number(), message)
-        .prop_map(|(name, ballot, term, message)| ElectionFrame { name, ballot, term, message })
+    let voter_set = (number(), number(), any::<u64>());
+    let voter_set = voter_set.prop_map(|(epoch, version, digest)| VoterSetId { epoch, version, digest });
+    (name(), voter_set, number(), message)
+        .prop_map(|(name, voter_set, term, message)| ElectionFrame { name, voter_set, term, message })
         .boxed()
 }
 
