@@ -11,10 +11,12 @@ use crate::signature::{self, Argument};
 const HOOKS: [&str; 3] = ["started", "stopping", "undecodable"];
 
 struct Method<'a> {
-    docs: Vec<&'a Attribute>,
+    client_attributes: Vec<&'a Attribute>,
     visibility: &'a Visibility,
     name: &'a Ident,
     variant: Ident,
+    /// Field of the variant that contains the `ReplyTo`.
+    reply_to: Ident,
     is_async: bool,
     takes_context: bool,
     arguments: Vec<Argument>,
@@ -23,16 +25,18 @@ struct Method<'a> {
 
 pub(crate) fn expand(options: TokenStream, item: TokenStream) -> Result<TokenStream> {
     let mut message = Options::default();
-    let parser = syn::meta::parser(|meta| {
-        let known = "`tag`, `version`, `readable_since`, `previous`, `heap_size` or `crate`";
-        if message.read(&meta)? { Ok(()) } else { Err(meta.error(format!("unknown option; expected {known}"))) }
-    });
-    syn::parse::Parser::parse2(parser, options)?;
+    syn::parse::Parser::parse2(syn::meta::parser(|meta| message.read(&meta)), options)?;
 
     let mut block: ItemImpl = syn::parse2(item)?;
     let name = actor_name(&block)?;
-    let (hooks, functions): (Vec<_>, Vec<_>) = std::mem::take(&mut block.items).into_iter().partition(is_hook);
+    let (mut hooks, functions): (Vec<_>, Vec<_>) = std::mem::take(&mut block.items).into_iter().partition(is_hook);
     block.items = functions;
+    for hook in &mut hooks {
+        if let ImplItem::Fn(hook) = hook {
+            // The method moves into the implementation of a trait, which allows no visibility.
+            hook.vis = Visibility::Inherited;
+        }
+    }
     let mut functions = Vec::new();
     for item in &block.items {
         match item {
@@ -77,17 +81,27 @@ fn method(function: &ImplItemFn) -> Result<Method<'_>> {
                        move other functions to another `impl` block";
         return Err(Error::new_spanned(signature, message));
     }
+    if let Some(cfg) = signature::named(&function.attrs, &["cfg"]).first() {
+        let message = "messages are numbered by their position, so all builds need the same methods; \
+                       move `cfg` into the body";
+        return Err(Error::new_spanned(cfg, message));
+    }
     let mut arguments = signature::arguments(signature)?;
     let takes_context = arguments.first().is_some_and(|first| is_context(&first.ty));
     if takes_context {
         arguments.remove(0);
     }
     arguments.iter().try_for_each(|argument| signature::check_sent(&argument.ty))?;
+    let mut reply_to = format_ident!("reply_to");
+    while arguments.iter().any(|argument| argument.name == reply_to) {
+        reply_to = format_ident!("{reply_to}_");
+    }
     Ok(Method {
-        docs: function.attrs.iter().filter(|attribute| attribute.path().is_ident("doc")).collect(),
+        client_attributes: signature::client_attributes(&function.attrs),
         visibility: &function.vis,
         name: &signature.ident,
-        variant: signature::camel_case(&signature.ident),
+        variant: signature::camel_case(&signature.ident)?,
+        reply_to,
         is_async: signature.asyncness.is_some(),
         takes_context,
         arguments,
@@ -107,49 +121,63 @@ fn generated(name: &Ident, methods: &[Method<'_>], hooks: &[ImplItem], options: 
     let serde = quote!(#krate::__private::serde);
     let serde_path = serde.to_string().replace(' ', "");
     let variants = methods.iter().map(|method| {
-        let Method { docs, variant, arguments, response, .. } = method;
+        let Method { client_attributes, variant, reply_to, arguments, response, .. } = method;
+        let docs = client_attributes.iter().filter(|attribute| attribute.path().is_ident("doc"));
         let fields = arguments.iter().map(|Argument { name, ty }| quote!(#name: #ty));
-        quote!(#(#docs)* #variant { #(#fields,)* reply_to: #krate::ReplyTo<#response> })
+        quote!(#(#docs)* #variant { #(#fields,)* #reply_to: #krate::ReplyTo<#response> })
     });
+    let [context, response] = ["context", "response"].map(signature::variable);
     let arms = methods.iter().map(|method| {
-        let Method { name: function, variant, arguments, is_async, takes_context, .. } = method;
+        let Method { name: function, variant, reply_to, arguments, is_async, takes_context, .. } = method;
         let names: Vec<_> = arguments.iter().map(|argument| &argument.name).collect();
-        let context = takes_context.then(|| quote!(__context,));
+        let context = takes_context.then(|| quote!(#context,));
         let wait = is_async.then(|| quote!(.await));
         quote! {
-            #message::#variant { #(#names,)* reply_to: __reply_to } => {
-                let __response = #name::#function(self, #context #(#names),*) #wait;
+            #message::#variant { #(#names,)* #reply_to } => {
+                let #response = #name::#function(self, #context #(#names),*) #wait;
                 // The caller may be gone.
-                let _ = __reply_to.reply(__response).await;
+                let _ = #reply_to.reply(#response).await;
             }
         }
     });
     let calls = methods.iter().map(|method| {
-        let Method { docs, visibility, name, variant, arguments, response, .. } = method;
+        let Method { client_attributes, visibility, name, variant, reply_to, arguments, response, .. } = method;
         let names = arguments.iter().map(|argument| &argument.name);
         let arguments = arguments.iter().map(|Argument { name, ty }| quote!(#name: #ty));
         quote! {
-            #(#docs)*
+            #(#client_attributes)*
             #visibility fn #name(&self, #(#arguments),*) -> #krate::__private::MailboxCall<#message, #response> {
-                self.0.call(move |reply_to| #message::#variant { #(#names,)* reply_to })
+                self.0.call(move |#reply_to| #message::#variant { #(#names,)* #reply_to })
             }
         }
+    });
+    // The arguments need not implement `Debug`.
+    let debug_arms = methods.iter().map(|Method { variant, .. }| {
+        let text = variant.to_string();
+        quote!(Self::#variant { .. } => f.debug_struct(#text).finish_non_exhaustive())
     });
     let message_doc = format!("Messages of the actor [`{name}`].");
     let client_doc = format!("Calls the actor [`{name}`]. Cheap to clone.");
     Ok(quote! {
         #[doc = #message_doc]
-        #[derive(Debug, #serde::Serialize, #serde::Deserialize)]
+        #[derive(#serde::Serialize, #serde::Deserialize)]
         #[serde(crate = #serde_path)]
         #[allow(missing_docs)]
         #visibility enum #message { #(#variants),* }
 
         impl #krate::Message for #message { #items }
 
+        impl ::core::fmt::Debug for #message {
+            fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+                match self { #(#debug_arms),* }
+            }
+        }
+
         impl #krate::Actor for #name {
             type Message = #message;
 
-            async fn handle(&mut self, message: #message, __context: &#krate::ActorContext<#message>) {
+            #[allow(deprecated)]
+            async fn handle(&mut self, message: #message, #context: &#krate::ActorContext<#message>) {
                 match message { #(#arms)* }
             }
             #(#hooks)*
@@ -173,7 +201,8 @@ fn generated(name: &Ident, methods: &[Method<'_>], hooks: &[ImplItem], options: 
 /// The generated types are as visible as the most visible method.
 fn most_visible(methods: &[Method<'_>]) -> Visibility {
     let rank = |visibility: &Visibility| match visibility {
-        Visibility::Public(_) => 2,
+        Visibility::Public(_) => 3,
+        Visibility::Restricted(restricted) if restricted.path.is_ident("crate") => 2,
         Visibility::Restricted(_) => 1,
         Visibility::Inherited => 0,
     };

@@ -20,8 +20,8 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Reads one value. Returns false if the name is unknown.
-    pub(crate) fn read(&mut self, meta: &ParseNestedMeta<'_>) -> Result<bool> {
+    /// Reads one option.
+    pub(crate) fn read(&mut self, meta: &ParseNestedMeta<'_>) -> Result<()> {
         if meta.path.is_ident("crate") {
             self.krate = Some(meta.value()?.parse()?);
         } else if meta.path.is_ident("tag") {
@@ -40,9 +40,10 @@ impl Options {
         } else if meta.path.is_ident("heap_size") {
             self.heap_size = Some(meta.value()?.parse()?);
         } else {
-            return Ok(false);
+            let known = "`tag`, `version`, `readable_since`, `previous`, `heap_size` or `crate`";
+            return Err(meta.error(format!("unknown option; expected {known}")));
         }
-        Ok(true)
+        Ok(())
     }
 
     pub(crate) fn krate(&self) -> Path {
@@ -54,8 +55,12 @@ impl Options {
         let krate = self.krate();
         let tag = self.tag(name);
         let version = self.version();
-        if let (Some(since), Some(version)) = (&self.readable_since, &self.version)
-            && since.base10_parse::<u32>()? > version.base10_parse::<u32>()?
+        let number = self.version.as_ref().map_or(Ok(1), LitInt::base10_parse::<u32>)?;
+        if let (Some(previous), 1) = (&self.previous, number) {
+            return Err(Error::new_spanned(previous, "version 1 has no previous version; set `version = 2`"));
+        }
+        if let Some(since) = &self.readable_since
+            && since.base10_parse::<u32>()? > number
         {
             return Err(Error::new(since.span(), "`readable_since` cannot be later than `version`"));
         }
@@ -77,7 +82,7 @@ impl Options {
             #(#readable_since)*
 
             fn tag() -> ::std::borrow::Cow<'static, str> {
-                ::std::borrow::Cow::Borrowed(Self::TAG)
+                ::std::borrow::Cow::Borrowed(<Self as #krate::Message>::TAG)
             }
             #(#migrate)*
             #heap_size
@@ -118,10 +123,7 @@ fn version(meta: &ParseNestedMeta<'_>) -> Result<LitInt> {
 pub(crate) fn derive(input: &DeriveInput) -> Result<TokenStream> {
     let mut options = Options::default();
     for attribute in input.attrs.iter().filter(|attribute| attribute.path().is_ident("message")) {
-        attribute.parse_nested_meta(|meta| {
-            let known = "`tag`, `version`, `readable_since`, `previous`, `heap_size` or `crate`";
-            if options.read(&meta)? { Ok(()) } else { Err(meta.error(format!("unknown option; expected {known}"))) }
-        })?;
+        attribute.parse_nested_meta(|meta| options.read(&meta))?;
     }
     check_serde(input)?;
     let (name, krate) = (&input.ident, options.krate());
@@ -135,6 +137,12 @@ pub(crate) fn derive(input: &DeriveInput) -> Result<TokenStream> {
     let items = if has_parameters { generic_items(&options, &generics, name)? } else { options.items(name)? };
     for parameter in generics.type_params_mut() {
         parameter.bounds.push(syn::parse_quote!(#krate::Message));
+    }
+    if has_parameters {
+        // Serde's implementations may have further bounds.
+        let serde = quote!(#krate::__private::serde);
+        let bound = syn::parse_quote!(Self: #serde::Serialize + #serde::de::DeserializeOwned);
+        generics.make_where_clause().predicates.push(bound);
     }
     let (parameters, arguments, conditions) = generics.split_for_impl();
     Ok(quote! {
@@ -182,7 +190,7 @@ fn generic_items(options: &Options, generics: &syn::Generics, name: &syn::Ident)
 
         fn tag() -> ::std::borrow::Cow<'static, str> {
             let parts: &[::std::borrow::Cow<'static, str>] = &[#(#parts),*];
-            ::std::borrow::Cow::Owned(::std::format!("{}<{}>", Self::TAG, parts.join(",")))
+            ::std::borrow::Cow::Owned(::std::format!("{}<{}>", <Self as #krate::Message>::TAG, parts.join(",")))
         }
         #heap_size
     })
@@ -191,15 +199,7 @@ fn generic_items(options: &Options, generics: &syn::Generics, name: &syn::Ident)
 /// Rejects serde attributes with which a format without field names reads other values than it writes.
 fn check_serde(input: &DeriveInput) -> Result<()> {
     let mut errors = Errors::default();
-    for (option, span) in serde_options(&input.attrs) {
-        match &*option {
-            "untagged" | "tag" | "content" => errors.push(
-                span,
-                format!("`{option}` needs a format with field names; remove it: the variant is encoded as a number"),
-            ),
-            _ => {}
-        }
-    }
+    check_tagging(&serde_options(&input.attrs), &mut errors);
     match &input.data {
         Data::Struct(data) => check_fields(&data.fields, &mut errors),
         Data::Enum(data) => {
@@ -207,7 +207,8 @@ fn check_serde(input: &DeriveInput) -> Result<()> {
             for variant in &data.variants {
                 let options = serde_options(&variant.attrs);
                 check_skips(&options, &mut errors);
-                if options.iter().any(|(option, _)| option == "skip") {
+                check_tagging(&options, &mut errors);
+                if options.iter().any(|(option, _)| option == "skip" || option == "skip_deserializing") {
                     skipped = Some(&variant.ident);
                 } else if let Some(before) = skipped.take() {
                     let message = format!(
@@ -222,6 +223,18 @@ fn check_serde(input: &DeriveInput) -> Result<()> {
         Data::Union(_) => {}
     }
     errors.finish()
+}
+
+fn check_tagging(options: &[(String, Span)], errors: &mut Errors) {
+    for (option, span) in options {
+        match &**option {
+            "untagged" | "tag" | "content" => errors.push(
+                *span,
+                format!("`{option}` needs a format with field names; remove it: the variant is encoded as a number"),
+            ),
+            _ => {}
+        }
+    }
 }
 
 fn check_fields(fields: &Fields, errors: &mut Errors) {

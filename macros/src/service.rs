@@ -2,15 +2,17 @@
 
 use proc_macro2::{Ident, TokenStream};
 use quote::{format_ident, quote};
+use syn::ext::IdentExt;
 use syn::{
-    Attribute, Error, ItemTrait, LitStr, Path, Receiver, ReceiverKind, Result, ReturnType, Signature, TraitItem,
-    TraitItemFn, Type, Visibility,
+    Attribute, Error, ItemTrait, LitStr, Path, Receiver, ReceiverKind, Result, ReturnType, TraitItem, TraitItemFn,
+    Type, Visibility,
 };
 
 use crate::signature::{self, Argument};
 
 struct Method<'a> {
-    docs: Vec<&'a Attribute>,
+    client_attributes: Vec<&'a Attribute>,
+    cfgs: Vec<&'a Attribute>,
     name: &'a Ident,
     constant: Ident,
     arguments: Vec<Argument>,
@@ -36,12 +38,17 @@ pub(crate) fn expand(options: TokenStream, item: TokenStream) -> Result<TokenStr
 
     let mut service: ItemTrait = syn::parse2(item)?;
     check_trait(&service)?;
-    let prefix = prefix.map_or_else(|| service.ident.to_string(), |prefix| prefix.value());
+    let prefix = prefix.map_or_else(|| service.ident.unraw().to_string(), |prefix| prefix.value());
     let mut functions = Vec::new();
     for item in &service.items {
         match item {
             TraitItem::Fn(function) => functions.push(function.clone()),
-            _ => return Err(Error::new_spanned(item, "a service trait contains only `async fn`")),
+            _ => {
+                return Err(Error::new_spanned(
+                    item,
+                    "a service trait contains only `async fn`; move this out of the trait",
+                ));
+            }
         }
     }
     let methods = functions.iter().map(method).collect::<Result<Vec<_>>>()?;
@@ -61,13 +68,14 @@ fn check_trait(service: &ItemTrait) -> Result<()> {
     if let Some(parameter) = service.generics.params.first() {
         return Err(Error::new_spanned(
             parameter,
-            "a service trait has no generic parameters: its types are part of the protocol",
+            "a service trait has no generic parameters, because its types are part of the protocol; use concrete types",
         ));
     }
     if let Some(supertrait) = service.supertraits.first() {
         return Err(Error::new_spanned(
             supertrait,
-            "a service trait has no supertraits: they could not be called from other nodes",
+            "a service trait has no supertraits; remove them: `Send` and `Sync` are added, and a type can \
+             implement several services",
         ));
     }
     Ok(())
@@ -105,18 +113,14 @@ fn method(function: &TraitItemFn) -> Result<Method<'_>> {
     }
     arguments.iter().try_for_each(|argument| signature::check_sent(&argument.ty))?;
     Ok(Method {
-        docs: function.attrs.iter().filter(|attribute| attribute.path().is_ident("doc")).collect(),
+        client_attributes: signature::client_attributes(&function.attrs),
+        cfgs: signature::named(&function.attrs, &["cfg"]),
         name: &signature.ident,
-        constant: constant(signature),
+        constant: Ident::new(&signature.ident.unraw().to_string().to_uppercase(), signature.ident.span()),
         arguments,
         response,
         is_streaming: item.is_some(),
     })
-}
-
-fn constant(signature: &Signature) -> Ident {
-    let name = signature.ident.to_string();
-    Ident::new(&name.trim_start_matches("r#").to_uppercase(), signature.ident.span())
 }
 
 /// Replaces `async fn f() -> T` by `fn f() -> impl Future<Output = T> + Send`, because the calls run as tasks.
@@ -155,16 +159,18 @@ fn client(service: &ItemTrait, methods: &[Method<'_>], prefix: &str, krate: &Pat
     let (visibility, name) = (&service.vis, &service.ident);
     let client = format_ident!("{name}Client");
     let constants = methods.iter().map(|method| {
-        let (constant, request, response) = (&method.constant, method.request(), &method.response);
-        let text = format!("{prefix}.{}", method.name.to_string().trim_start_matches("r#"));
+        let Method { cfgs, constant, response, .. } = method;
+        let request = method.request();
+        let text = format!("{prefix}.{}", method.name.unraw());
         let doc = format!("The method `{text}`.");
         quote! {
             #[doc = #doc]
+            #(#cfgs)*
             pub const #constant: #krate::Method<#request, #response> = #krate::Method::new(#text);
         }
     });
     let calls = methods.iter().map(|method| {
-        let Method { docs, name, constant, arguments, response, .. } = method;
+        let Method { client_attributes, name, constant, arguments, response, .. } = method;
         let (request, names) = (method.request(), method.names());
         let arguments = arguments.iter().map(|Argument { name, ty }| quote!(#name: #ty));
         let (builder, function) = match method.is_streaming {
@@ -172,7 +178,7 @@ fn client(service: &ItemTrait, methods: &[Method<'_>], prefix: &str, krate: &Pat
             true => (quote!(StreamingCall), quote!(call_stream)),
         };
         quote! {
-            #(#docs)*
+            #(#client_attributes)*
             pub fn #name(&self, #(#arguments),*) -> #krate::__private::#builder<#request, #response> {
                 self.0.#function(Self::#constant, #names)
             }
@@ -202,20 +208,24 @@ fn client(service: &ItemTrait, methods: &[Method<'_>], prefix: &str, krate: &Pat
 fn server(service: &ItemTrait, methods: &[Method<'_>], krate: &Path) -> TokenStream {
     let (visibility, name): (&Visibility, _) = (&service.vis, &service.ident);
     let (client, server) = (format_ident!("{name}Client"), format_ident!("{name}Server"));
+    let [service, items] = ["service", "items"].map(signature::variable);
     let handlers = methods.iter().map(|method| {
-        let Method { name: function, constant, arguments, .. } = method;
+        let Method { name: function, cfgs, constant, arguments, .. } = method;
         let names = method.names();
         let arguments = arguments.iter().map(|argument| &argument.name);
         let (add, items, sender) = match method.is_streaming {
             false => (quote!(add), None, None),
-            true => (quote!(add_stream), Some(quote!(, __items)), Some(quote!(__items))),
+            true => (quote!(add_stream), Some(quote!(, #items)), Some(quote!(#items))),
         };
         let arguments = arguments.map(|name| quote!(#name)).chain(sender);
         quote! {
-            let service = ::std::sync::Arc::clone(&self.0);
-            methods.#add(#client::#constant, move |#names #items| {
-                let service = ::std::sync::Arc::clone(&service);
-                async move { <T as #name>::#function(&*service, #(#arguments),*).await }
+            #(#cfgs)*
+            methods.#add(#client::#constant, {
+                let #service = ::std::sync::Arc::clone(&self.0);
+                move |#names #items| {
+                    let #service = ::std::sync::Arc::clone(&#service);
+                    async move { <T as #name>::#function(&*#service, #(#arguments),*).await }
+                }
             });
         }
     });
@@ -227,12 +237,18 @@ fn server(service: &ItemTrait, methods: &[Method<'_>], krate: &Path) -> TokenStr
 
         #[allow(dead_code)]
         impl<T: #name> #server<T> {
-            /// Takes the implementation, or an `Arc` of it that other services share.
-            pub fn new(service: impl ::core::convert::Into<::std::sync::Arc<T>>) -> Self {
-                Self(service.into())
+            /// Creates a server for an implementation.
+            pub fn new(service: T) -> Self {
+                Self(::std::sync::Arc::new(service))
+            }
+
+            /// Creates a server for an implementation that is shared, for example with another service.
+            pub fn from_arc(service: ::std::sync::Arc<T>) -> Self {
+                Self(service)
             }
         }
 
+        #[allow(deprecated)]
         impl<T: #name> #krate::__private::Service for #server<T> {
             fn add_methods(self, methods: &mut #krate::__private::Methods<'_>) {
                 #(#handlers)*

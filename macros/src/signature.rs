@@ -1,8 +1,8 @@
 //! Arguments of methods in services and actors.
 
-use proc_macro2::TokenStream;
-use quote::quote;
-use syn::{Error, FnArg, GenericArgument, Ident, Pat, PathArguments, Result, ReturnType, Signature, Type};
+use proc_macro2::{Span, TokenStream, TokenTree};
+use quote::{ToTokens, quote};
+use syn::{Attribute, Error, FnArg, GenericArgument, Ident, Pat, PathArguments, Result, ReturnType, Signature, Type};
 
 /// Maximum number of arguments: that of the tuples that implement `Message`.
 pub(crate) const MAX_ARGUMENTS: usize = 6;
@@ -16,39 +16,79 @@ pub(crate) struct Argument {
 /// Checks that a method can be called from another node, and returns its arguments without `self`.
 pub(crate) fn arguments(signature: &Signature) -> Result<Vec<Argument>> {
     if let Some(parameter) = signature.generics.params.first() {
-        let message =
-            "a method that other nodes call has no generic parameters, because both sides must agree on its types";
+        let message = "a method that other nodes call has no generic parameters, because both sides must agree on its types; \
+             use concrete types";
         return Err(Error::new_spanned(parameter, message));
+    }
+    if signature.ident == "new" {
+        return Err(Error::new_spanned(&signature.ident, "`new` is the constructor of the client; rename this method"));
+    }
+    if let ReturnType::Type(_, ty) = &signature.output {
+        check_sent(ty)?;
     }
     signature.inputs.iter().filter_map(argument).collect()
 }
 
 fn argument(input: &FnArg) -> Option<Result<Argument>> {
     let FnArg::Typed(input) = input else { return None };
+    if let Some(cfg) = named(&input.attrs, &["cfg"]).first() {
+        let message = "all builds must agree on the arguments; remove `cfg`, and use an `Option`";
+        return Some(Err(Error::new_spanned(cfg, message)));
+    }
     let Pat::Ident(pattern) = &*input.pat else {
         let message = "an argument needs a name, which appears in the client; take patterns apart in the body";
         return Some(Err(Error::new_spanned(&input.pat, message)));
     };
-    Some(Ok(Argument { name: pattern.ident.clone(), ty: (*input.ty).clone() }))
+    Some(Ok(Argument { name: pattern.ident.clone(), ty: ungrouped(&input.ty).clone() }))
 }
 
 /// Rejects types that cannot be sent.
 pub(crate) fn check_sent(ty: &Type) -> Result<()> {
+    let message = match ungrouped(ty) {
+        Type::Reference(_) => "this value is sent to another node, so it must own its data; use `String` or `Vec`",
+        Type::ImplTrait(_) => "this value is sent to another node; use a concrete type",
+        _ if contains_self(ty.to_token_stream()) => "`Self` is another type in the client; write the name of the type",
+        _ => return Ok(()),
+    };
+    Err(Error::new_spanned(ty, message))
+}
+
+fn contains_self(tokens: TokenStream) -> bool {
+    tokens.into_iter().any(|token| match token {
+        TokenTree::Ident(name) => name == "Self",
+        TokenTree::Group(group) => contains_self(group.stream()),
+        _ => false,
+    })
+}
+
+/// Removes the invisible delimiters that `macro_rules!` puts around a type.
+fn ungrouped(ty: &Type) -> &Type {
     match ty {
-        Type::Reference(_) => Err(Error::new_spanned(
-            ty,
-            "arguments are sent to another node, so they own their data: use `String` or `Vec`",
-        )),
-        Type::ImplTrait(_) => {
-            Err(Error::new_spanned(ty, "arguments are sent to another node, so they need a concrete type"))
-        }
-        _ => Ok(()),
+        Type::Group(group) => ungrouped(&group.elem),
+        _ => ty,
     }
+}
+
+/// Returns the attributes with one of the names.
+pub(crate) fn named<'a>(attributes: &'a [Attribute], names: &[&str]) -> Vec<&'a Attribute> {
+    attributes.iter().filter(|attribute| names.iter().any(|name| attribute.path().is_ident(name))).collect()
+}
+
+/// Returns the attributes of a method that also apply to the method of the client.
+pub(crate) fn client_attributes(attributes: &[Attribute]) -> Vec<&Attribute> {
+    let mut attributes = named(attributes, &["allow", "cfg", "deprecated", "doc"]);
+    attributes.retain(|attribute| matches!(attribute.style, syn::AttrStyle::Outer));
+    attributes
+}
+
+/// Returns a variable of the generated code. It differs from an argument with the same name.
+pub(crate) fn variable(name: &str) -> Ident {
+    Ident::new(name, Span::mixed_site())
 }
 
 /// Returns `T` if the type is `Name<T>`, with any path before it.
 pub(crate) fn parameter_of<'a>(ty: &'a Type, name: &str) -> Option<&'a Type> {
-    let Type::Path(path) = ty else { return None };
+    let Type::Path(path) = ungrouped(ty) else { return None };
     let last = path.path.segments.last().filter(|segment| segment.ident == name)?;
     let PathArguments::AngleBracketed(arguments) = &last.arguments else { return None };
     arguments.args.iter().find_map(|argument| match argument {
@@ -65,7 +105,7 @@ pub(crate) fn output(signature: &Signature) -> TokenStream {
 }
 
 /// `hello_all` becomes `HelloAll`.
-pub(crate) fn camel_case(name: &Ident) -> Ident {
+pub(crate) fn camel_case(name: &Ident) -> Result<Ident> {
     let text = name.to_string();
     let words = text.trim_start_matches("r#").split('_').filter(|word| !word.is_empty());
     let text: String = words
@@ -74,5 +114,10 @@ pub(crate) fn camel_case(name: &Ident) -> Ident {
             letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect::<String>()
         })
         .collect();
-    Ident::new(&text, name.span())
+    match syn::parse_str::<Ident>(&text) {
+        Ok(_) => Ok(Ident::new(&text, name.span())),
+        Err(_) => {
+            Err(Error::new_spanned(name, format!("`{text}` cannot be the name of a message; rename this method")))
+        }
+    }
 }

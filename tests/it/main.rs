@@ -19,6 +19,7 @@ mod inspect;
 mod joining;
 mod lifecycle;
 mod loopback;
+mod macros;
 mod member_processes;
 mod membership;
 mod message_faults;

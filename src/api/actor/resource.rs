@@ -4,6 +4,7 @@ use std::fmt;
 use std::future::Future;
 use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Mutex, PoisonError};
 
 use crate::event_log::target;
 
@@ -42,13 +43,16 @@ pub struct Resource<T> {
 
 struct Held<T> {
     value: T,
-    close: Box<dyn FnOnce(T) + Send>,
+    /// The mutex only makes the type `Sync`.
+    close: Mutex<Close<T>>,
 }
+
+type Close<T> = Box<dyn FnOnce(T) + Send>;
 
 impl<T> Resource<T> {
     /// Creates a resource from a value and the function that closes it.
     pub fn new(value: T, close: impl FnOnce(T) + Send + 'static) -> Self {
-        Self { held: Some(Held { value, close: Box::new(close) }) }
+        Self { held: Some(Held { value, close: Mutex::new(Box::new(close)) }) }
     }
 
     /// Closes the resource.
@@ -93,6 +97,7 @@ impl<T: Send + 'static> Resource<T> {
 impl<T> Drop for Resource<T> {
     fn drop(&mut self) {
         let Some(Held { value, close }) = self.held.take() else { return };
+        let close = close.into_inner().unwrap_or_else(PoisonError::into_inner);
         // The drop may be caused by a panic, and a second panic would abort the process.
         if catch_unwind(AssertUnwindSafe(|| close(value))).is_err() {
             tracing::warn!(target: target::ACTOR, "close function of a resource panicked");
@@ -104,13 +109,13 @@ impl<T> Deref for Resource<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        &self.held.as_ref().expect("it is held until it is dropped").value
+        &self.held.as_ref().expect("only `drop` takes the value").value
     }
 }
 
 impl<T> DerefMut for Resource<T> {
     fn deref_mut(&mut self) -> &mut T {
-        &mut self.held.as_mut().expect("it is held until it is dropped").value
+        &mut self.held.as_mut().expect("only `drop` takes the value").value
     }
 }
 
