@@ -93,9 +93,9 @@ pub(crate) struct Shared {
     pub(crate) methods: Methods,
     pub(crate) pending_replies: PendingReplies,
     /// Load of the nodes to which this node makes calls through groups.
-    pub(crate) node_balancer: Mutex<Balancer<NodeId>>,
+    pub(crate) node_balancer: Arc<Mutex<Balancer<NodeId>>>,
     /// Load of the mailboxes to which this node makes calls through groups.
-    pub(crate) mailbox_balancer: Mutex<Balancer<MailboxId>>,
+    pub(crate) mailbox_balancer: Arc<Mutex<Balancer<MailboxId>>>,
     pub(crate) resolvers: Resolvers,
 
     // Views of the cluster, which the node task updates and handles read.

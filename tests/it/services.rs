@@ -9,13 +9,14 @@ use distribute::error::{CallError, CodecError, RegistryError, SendError};
 use distribute::groups::Pick;
 use distribute::rpc::StreamSender;
 use distribute::tower::{MethodClient, PermissionDenied, ServedCall};
-use distribute::{ActorContext, Effect, Group, Method, Name, Node, ReplyTo, Restart};
+use distribute::{ActorContext, Effect, Group, Message, Method, Name, Node, ReplyTo, Restart};
+use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tower::{Service, ServiceBuilder};
 
-use crate::common::{World, ip, millis, secs};
+use crate::common::{World, ip, millis, secs, within};
 
 const WORKERS: Group<()> = Group::new("workers");
 
@@ -91,15 +92,23 @@ async fn workers(world: &World, durations: &[u64], done: &Done) -> (Vec<Node>, N
     (workers, client)
 }
 
-/// Makes calls from several tasks. Returns the worker and the duration of each call.
-async fn call(client: &Node, callers: u64, calls: u64) -> Vec<(Result<String, CallError>, Duration)> {
+/// The worker that answered a call, and the duration of the call.
+type Answer = (Result<String, CallError>, Duration);
+
+/// Calls the group from several tasks. Returns the answers, grouped by task.
+async fn call(client: &Node, callers: u64, calls: u64) -> Vec<Answer> {
+    call_any(&[WorkerClient::new(client, WORKERS)], callers, calls).await
+}
+
+/// Like [`call`], with a random one of the clients for each call.
+async fn call_any(clients: &[WorkerClient], callers: u64, calls: u64) -> Vec<Answer> {
     let mut tasks = JoinSet::new();
     for caller in 0..callers {
-        let worker = WorkerClient::new(client, WORKERS);
+        let (clients, mut random) = (clients.to_vec(), fastrand::Rng::with_seed(caller));
         tasks.spawn(async move {
             let mut results = Vec::new();
             for call in 0..calls {
-                let start = Instant::now();
+                let (start, worker) = (Instant::now(), random.choice(&clients).unwrap());
                 results.push((worker.work(caller * calls + call).await, start.elapsed()));
             }
             results
@@ -187,25 +196,70 @@ async fn client_of_another_trait_gets_typed_errors() {
     }
 }
 
+/// Version 2 of the request and the response of `Worker`.
+#[derive(Debug, PartialEq, Serialize, Deserialize, Message)]
+#[message(tag = "u64", version = 2)]
+struct Number(u128);
+
+#[distribute::service(name = "Worker")]
+trait NewerWorker {
+    async fn work(&self, id: Number) -> String {
+        id.0.to_string()
+    }
+
+    async fn sum(&self, a: u64, b: u64) -> Number {
+        Number((a + b).into())
+    }
+}
+
+impl NewerWorker for () {}
+
+#[tokio::test(start_paused = true)]
+async fn client_of_another_version_gets_typed_errors() {
+    let (old, new) = World::new(15).pair().await;
+    let worker = MyWorker { name: "a".into(), duration: millis(0), done: Done::default() };
+    old.serve(WorkerServer::new(worker)).await.unwrap();
+    new.serve(NewerWorkerServer::new(())).await.unwrap();
+    let mismatch = |expected, found| CallError::TypeMismatch {
+        method: "Worker.work".into(),
+        expected: format!("u64 version {expected}"),
+        found: format!("u64 version {found}"),
+    };
+    assert_eq!(NewerWorkerClient::new(&new, old.name()).work(Number(7)).await, Err(mismatch(2, 1)));
+    let client = WorkerClient::new(&old, new.name());
+    assert_eq!(client.work(7).await, Err(mismatch(1, 2)));
+    let source = CodecError::Version { expected: 1, found: 2 };
+    assert_eq!(client.sum(1, 2).await, Err(CallError::BadResponse { method: "Worker.sum".into(), source }));
+}
+
+/// Each member is within 20 % of the mean.
 #[tokio::test(start_paused = true)]
 async fn equal_members_of_a_group_get_equal_load() {
     let (world, done) = (World::new(3), Done::default());
     let (_workers, client) = workers(&world, &[5; 4], &done).await;
     let mut loads: HashMap<_, u64> = HashMap::new();
-    for (worker, _) in call(&client, 20, 100).await {
+    let calls = if crate::seeds::is_long() { 10_000 } else { 2_000 };
+    for (worker, _) in call(&client, 20, calls / 20).await {
         *loads.entry(worker.unwrap()).or_default() += 1;
     }
-    assert!(loads.len() == 4 && loads.values().all(|load| (400..=600).contains(load)), "{loads:?}");
+    let mean = calls / 4;
+    assert!(loads.len() == 4 && loads.values().all(|load| load.abs_diff(mean) <= mean / 5), "{loads:?}");
 }
 
-/// Random selection would send a quarter of the calls to the slow member.
+/// The 99th percentile of the latency is at most half of that with random selection.
 #[tokio::test(start_paused = true)]
 async fn slow_member_of_a_group_is_avoided() {
     let (world, done) = (World::new(4), Done::default());
-    let (_workers, client) = workers(&world, &[10, 10, 10, 100], &done).await;
-    let mut durations: Vec<_> = call(&client, 20, 100).await.into_iter().map(|(_, duration)| duration).collect();
-    durations.sort();
-    assert!(durations[durations.len() * 99 / 100] <= millis(50), "{:?}", &durations[durations.len() - 100..]);
+    let (workers, client) = workers(&world, &[10, 10, 10, 100], &done).await;
+    let p99 = |mut answers: Vec<Answer>| {
+        assert!(answers.iter().all(|(worker, _)| worker.is_ok()));
+        answers.sort_by_key(|(_, duration)| *duration);
+        answers[answers.len() * 99 / 100].1
+    };
+    let balanced = p99(call(&client, 20, 100).await);
+    let clients: Vec<_> = workers.iter().map(|worker| WorkerClient::new(&client, worker.name())).collect();
+    let random = p99(call_any(&clients, 20, 10).await);
+    assert!(balanced <= random / 2, "balanced: {balanced:?}, random: {random:?}");
 }
 
 /// Calls that the killed member had received fail with an unknown effect. Later calls go to the others.
@@ -219,7 +273,15 @@ async fn killed_member_costs_each_caller_at_most_one_call() {
     };
     let (results, ()) = tokio::join!(call(&client, 10, 100), killing);
     let errors: Vec<_> = results.iter().filter_map(|(result, _)| result.as_ref().err()).collect();
-    assert!(errors.len() <= 10 && errors.iter().all(|error| error.effect() == Effect::Unknown), "{errors:?}");
+    assert!(!errors.is_empty() && errors.iter().all(|error| error.effect() == Effect::Unknown), "{errors:?}");
+    for caller in results.chunks(100) {
+        // A call that is repeated has waited for the killed member before.
+        let affected: Vec<_> = caller.iter().filter(|(result, time)| result.is_err() || *time > millis(100)).collect();
+        assert!(affected.len() <= 1, "{affected:?}");
+    }
+    // Each attempt counts as a call.
+    let repeated = client.stats().calls.made as usize - results.len();
+    assert!(errors.len() + repeated <= 10, "{repeated} calls were repeated");
     let done = done.0.lock().unwrap();
     assert!(done.values().all(|times| *times == 1), "a request ran twice");
     drop(workers);
@@ -231,10 +293,40 @@ async fn new_member_of_a_group_is_called_within_a_second() {
     let (_workers, client) = workers(&world, &[5, 5], &done).await;
     call(&client, 4, 50).await;
     let third = worker(&world, 3, millis(5), &done).await;
-    let (start, worker) = (Instant::now(), WorkerClient::new(&client, WORKERS));
-    while worker.work(1_000).await.unwrap() != third.name().as_str() {
-        assert!(start.elapsed() < secs(1));
+    let worker = WorkerClient::new(&client, WORKERS);
+    within(secs(1), async { while worker.work(1_000).await.unwrap() != third.name().as_str() {} }).await;
+}
+
+/// The rejection arrives after the caller has received its stream.
+#[tokio::test(start_paused = true)]
+async fn rejected_streaming_call_goes_to_another_member() {
+    let (world, done) = (World::new(16), Done::default());
+    let (_workers, client) = workers(&world, &[0], &done).await;
+    let without_service = client.mailbox();
+    client.groups().join(WORKERS, &without_service).unwrap();
+    for _ in 0..30 {
+        let mut numbers = WorkerClient::new(&client, WORKERS).count(2).await.unwrap();
+        assert_eq!([numbers.next().await, numbers.next().await], [Some(Ok(0)), Some(Ok(1))]);
+        assert_eq!(numbers.next().await, None);
     }
+    assert_eq!(client.stats().calls.rejected, 1, "the member is ejected");
+
+    let mut rejected = client.call_stream(WORKERS, Method::<u64, u64>::new("absent"), 0).await.unwrap();
+    assert_eq!(rejected.next().await, Some(Err(CallError::NoSuchMethod("absent".into()))));
+    assert_eq!(rejected.next().await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cast_to_unreachable_member_goes_to_another_one() {
+    let (world, done) = (World::new(17), Done::default());
+    let (workers, client) = workers(&world, &[0, 0], &done).await;
+    client.disconnect(workers[1].name()).await;
+    world.network.cut(ip(100), ip(2));
+    let start = Instant::now();
+    for id in 0..30 {
+        WorkerClient::new(&client, WORKERS).work(id).timeout(millis(400)).cast().await.unwrap();
+    }
+    assert!((millis(200)..millis(400)).contains(&start.elapsed()), "one cast waits for half of its timeout");
 }
 
 /// A request that an overloaded member rejects is sent to the others, until all have rejected it.

@@ -1,7 +1,7 @@
 //! Calls to names and groups: selection of the callee, and further attempts on others.
 
 use std::hash::Hash;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use tokio::time::Instant;
 
@@ -17,20 +17,20 @@ use crate::shared::Shared;
 use crate::sync::lock;
 
 /// A call to a name or a group: each attempt goes to another callee, which is a node or a mailbox.
-pub(super) struct Attempts<'a, K: Clone + Eq + Hash> {
-    balancer: &'a Mutex<Balancer<K>>,
+pub(super) struct Attempts<K: Clone + Eq + Hash> {
+    balancer: Arc<Mutex<Balancer<K>>>,
     deadline: Instant,
     /// Callees that did not execute the call.
     tried: Vec<K>,
     /// The attempt that runs.
-    current: Option<PendingAttempt<'a, K>>,
+    current: Option<PendingAttempt<K>>,
     has_others: bool,
     error: Option<CallError>,
 }
 
-impl<'a, K: Clone + Eq + Hash> Attempts<'a, K> {
-    pub(super) fn new(balancer: &'a Mutex<Balancer<K>>, deadline: Instant) -> Self {
-        Self { balancer, deadline, tried: Vec::new(), current: None, has_others: false, error: None }
+impl<K: Clone + Eq + Hash> Attempts<K> {
+    pub(super) fn new(balancer: &Arc<Mutex<Balancer<K>>>, deadline: Instant) -> Self {
+        Self { balancer: balancer.clone(), deadline, tried: Vec::new(), current: None, has_others: false, error: None }
     }
 
     /// Starts an attempt. `select` returns a callee that was not tried, and the number of all callees. Also returns the
@@ -45,14 +45,14 @@ impl<'a, K: Clone + Eq + Hash> Attempts<'a, K> {
         select: impl FnOnce(&Balancer<K>, &[K]) -> Option<(K, usize)>,
     ) -> Result<(K, Instant), CallError> {
         let start = crate::clock::now();
-        let mut balancer = lock(self.balancer);
+        let mut balancer = lock(&self.balancer);
         let Some((callee, count)) = select(&balancer, &self.tried) else {
             return Err(self.error.take().unwrap_or_else(|| SendError::NotFound(name.to_owned()).into()));
         };
         balancer.start(&callee, start);
         drop(balancer);
         self.current = Some(PendingAttempt {
-            balancer: self.balancer,
+            balancer: self.balancer.clone(),
             callee: callee.clone(),
             start,
             outcome: Outcome::Cancelled,
@@ -61,6 +61,15 @@ impl<'a, K: Clone + Eq + Hash> Attempts<'a, K> {
         let now = Instant::now();
         let remaining = self.deadline.saturating_duration_since(now);
         Ok((callee, if self.has_others { now + remaining / 2 } else { self.deadline }))
+    }
+
+    /// Sets a new deadline, and does not count the time so far as latency. The time until the first response of a stream
+    /// depends on its reader, and not only on the callee.
+    pub(super) fn restart_clock(&mut self, deadline: Instant) {
+        self.deadline = deadline;
+        if let Some(attempt) = &mut self.current {
+            attempt.start = crate::clock::now();
+        }
     }
 
     /// Records the result of an attempt. Returns it, unless the call is repeated on another callee.
@@ -73,12 +82,12 @@ impl<'a, K: Clone + Eq + Hash> Attempts<'a, K> {
         let outcome = if is_failure_of_callee(&error) { Outcome::Failed } else { Outcome::Responded };
         // An actor cannot call itself, but it can call the other members of its group.
         let is_permanent = error.is_permanent() && !matches!(error, CallError::NotSent(SendError::Deadlock(_)));
-        let is_over = error.effect() != Effect::NotDone || is_permanent || Instant::now() >= self.deadline;
+        let is_final = error.effect() != Effect::NotDone || is_permanent || Instant::now() >= self.deadline;
         if let Some(attempt) = current {
             self.tried.push(attempt.callee.clone());
             attempt.end(outcome);
         }
-        if is_over || !self.has_others {
+        if is_final || !self.has_others {
             return Some(Err(error));
         }
         self.error = Some(error);
@@ -86,7 +95,7 @@ impl<'a, K: Clone + Eq + Hash> Attempts<'a, K> {
     }
 }
 
-impl Attempts<'_, NodeId> {
+impl Attempts<NodeId> {
     /// Starts an attempt on a node.
     pub(super) fn next_node(&mut self, shared: &Shared, route: &Route) -> Result<(Target, Instant), CallError> {
         let (node, connect_by) = self.next(route.name(), |balancer, tried| match route {
@@ -112,7 +121,7 @@ impl Attempts<'_, NodeId> {
     }
 }
 
-impl Attempts<'_, MailboxId> {
+impl Attempts<MailboxId> {
     /// Starts an attempt on a member of a group.
     pub(super) fn next_member<M: Message>(
         &mut self,
@@ -141,21 +150,21 @@ fn is_failure_of_callee(error: &CallError) -> bool {
 }
 
 /// Counts as a pending call of the callee until it is dropped.
-struct PendingAttempt<'a, K: Clone + Eq + Hash> {
-    balancer: &'a Mutex<Balancer<K>>,
+struct PendingAttempt<K: Clone + Eq + Hash> {
+    balancer: Arc<Mutex<Balancer<K>>>,
     callee: K,
     start: std::time::Instant,
     outcome: Outcome,
 }
 
-impl<K: Clone + Eq + Hash> PendingAttempt<'_, K> {
+impl<K: Clone + Eq + Hash> PendingAttempt<K> {
     fn end(mut self, outcome: Outcome) {
         self.outcome = outcome;
     }
 }
 
-impl<K: Clone + Eq + Hash> Drop for PendingAttempt<'_, K> {
+impl<K: Clone + Eq + Hash> Drop for PendingAttempt<K> {
     fn drop(&mut self) {
-        lock(self.balancer).end(&self.callee, self.outcome, self.start, crate::clock::now());
+        lock(&self.balancer).end(&self.callee, self.outcome, self.start, crate::clock::now());
     }
 }

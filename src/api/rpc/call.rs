@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::coop::cooperative;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::balance::Attempts;
 use super::destination::{Route, Target};
@@ -336,13 +336,14 @@ async fn cast_route(
     request: &EncodedValue,
     options: CallOptions,
 ) -> Result<(), SendError> {
+    let deadline = Instant::now() + options.timeout;
     if let Route::Node(target) = to {
-        return cast(shared, target, method, request, options).await;
+        return cast(shared, target, method, request, options, deadline).await;
     }
-    let mut attempts = Attempts::new(&shared.node_balancer, Instant::now() + options.timeout);
+    let mut attempts = Attempts::new(&shared.node_balancer, deadline);
     loop {
-        let (target, _) = attempts.next_node(shared, to).map_err(cast_error)?;
-        let result = cast(shared, &target, method, request, options).await;
+        let (target, send_by) = attempts.next_node(shared, to).map_err(cast_error)?;
+        let result = cast(shared, &target, method, request, options, send_by).await;
         if let Some(result) = attempts.finish(result.map_err(CallError::from)) {
             return result.map_err(cast_error);
         }
@@ -356,6 +357,7 @@ async fn cast(
     method: &str,
     request: &EncodedValue,
     options: CallOptions,
+    send_by: Instant,
 ) -> Result<(), SendError> {
     let CallOptions { timeout: time, trace } = options;
     let trace = trace.or_else(TraceContext::current);
@@ -377,7 +379,7 @@ async fn cast(
             }
         }
     };
-    shared.in_runtime(|| timeout(time, sending)).await.unwrap_or(Err(SendError::Timeout(time)))?;
+    shared.in_runtime(|| timeout_at(send_by, sending)).await.unwrap_or(Err(SendError::Timeout(time)))?;
     CallCounters::count(&shared.counters.casts);
     Ok(())
 }

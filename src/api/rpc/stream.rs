@@ -4,7 +4,7 @@ use std::fmt;
 use std::future::{Future, IntoFuture, poll_fn};
 use std::marker::PhantomData;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -28,13 +28,15 @@ use crate::session::schemas::TypeInfo;
 use crate::session::traffic::CallCounters;
 use crate::shared::Shared;
 use crate::shared::methods::{EndOnDrop, stream_local};
+use crate::sync::lock;
 use crate::trace::TraceContext;
 use crate::wire::CallStatus;
 
 /// A streaming call, created by [`Node::call_stream`](crate::Node::call_stream). It is made when it is awaited, and
 /// returns a [`ResponseStream`].
 ///
-/// Returns when the request is accepted, before the handler starts.
+/// Returns when the request is accepted, before the handler starts. If a member of a group then rejects the call, the
+/// first read of the stream repeats it on another member.
 ///
 /// # Errors
 /// [`CallError`] if the request was not sent.
@@ -100,62 +102,77 @@ impl<Q: Message, R: Message> StreamingCall<Q, R> {
         let deadline = within_call(now + total_timeout);
         let total = deadline.saturating_duration_since(now);
         let opening = Opening {
-            shared: &shared,
-            method: method.name(),
+            shared,
+            to,
+            method: method.name().to_owned(),
             request: content(&request)?,
             trace: options.trace.or_else(TraceContext::current),
+            timeout: options.timeout,
+            total,
             deadline,
         };
         drop(request);
         let open_by = now + options.timeout.min(total);
-        let (source, callee, items) = match &to {
-            Route::Node(target) => opening.open(target, open_by).await?,
-            _ => {
-                let mut attempts = Attempts::new(&shared.node_balancer, open_by);
-                loop {
-                    let (target, connect_by) = attempts.next_node(&shared, &to)?;
-                    if let Some(opened) = attempts.finish(opening.open(&target, connect_by).await) {
-                        break opened?;
-                    }
-                }
-            }
-        };
-        CallCounters::count(&shared.counters.made);
-        Ok(ResponseStream {
-            source: Some(source),
-            callee,
-            method: method.name().to_owned(),
-            request: opening.request.kind,
-            items,
-            timeout: options.timeout,
-            total,
-            deadline,
-            timer: Box::pin(shared.in_runtime(|| tokio::time::sleep_until(deadline))),
-            is_waiting: false,
-            types: PhantomData,
-            shared,
-        })
+        if let Route::Node(target) = &opening.to {
+            return Ok(ResponseStream(State::Open(opening.open(target, open_by).await?)));
+        }
+        let mut attempts = Attempts::new(&opening.shared.node_balancer, open_by);
+        let responses = opening.open_next(&mut attempts).await?;
+        Ok(ResponseStream(State::First(Mutex::new(Box::pin(opening.first_response(responses, attempts))))))
     }
 }
 
 /// Request of a streaming call.
-struct Opening<'a> {
-    shared: &'a Arc<Shared>,
-    method: &'a str,
+struct Opening {
+    shared: Arc<Shared>,
+    to: Route,
+    method: String,
     request: EncodedValue,
     trace: Option<TraceContext>,
-    /// End of the stream.
+    /// Timeout for each response. `total` is the timeout for the whole stream, which ends at `deadline`.
+    timeout: Duration,
+    total: Duration,
     deadline: Instant,
 }
 
-impl Opening<'_> {
+impl Opening {
+    /// Waits for the first response, and repeats the call on other nodes as long as it is not executed.
+    async fn first_response<R: Message>(
+        self,
+        mut responses: Responses<R>,
+        mut attempts: Attempts<NodeId>,
+    ) -> (Responses<R>, Item<R>) {
+        let deadline = self.deadline.min(Instant::now() + self.timeout);
+        loop {
+            let first = poll_fn(|context| responses.poll_item(context)).await;
+            attempts.restart_clock(deadline);
+            if let Some(first) = attempts.finish(first.transpose()) {
+                return (responses, first.transpose());
+            }
+            match self.open_next(&mut attempts).await {
+                Ok(next) => responses = next,
+                Err(error) => return (responses, Some(Err(error))),
+            }
+        }
+    }
+
+    /// Sends the request to the next node that can be reached. Its attempt stays pending.
+    async fn open_next<R>(&self, attempts: &mut Attempts<NodeId>) -> Result<Responses<R>, CallError> {
+        loop {
+            let (target, connect_by) = attempts.next_node(&self.shared, &self.to)?;
+            let opened = self.open(&target, connect_by).await;
+            if opened.is_ok() {
+                return opened;
+            }
+            if let Some(failed) = attempts.finish(opened) {
+                return failed;
+            }
+        }
+    }
+
     /// Sends the request to a node.
-    async fn open(
-        &self,
-        target: &Target,
-        by: Instant,
-    ) -> Result<(Source, NodeId, Arc<ResponseStreamState>), CallError> {
-        let Self { shared, method, ref request, trace, deadline } = *self;
+    async fn open<R>(&self, target: &Target, by: Instant) -> Result<Responses<R>, CallError> {
+        let Self { ref shared, ref method, ref request, trace, total, deadline, .. } = *self;
         let timeout = by.saturating_duration_since(Instant::now());
         let window = shared.config.rpc.stream_window as u64;
         let opening = async {
@@ -185,7 +202,22 @@ impl Opening<'_> {
             }
         };
         let opened = shared.in_runtime(|| tokio::time::timeout_at(by, opening)).await;
-        opened.unwrap_or_else(|_| Err(unsent(shared, target.name(), timeout).into()))
+        let (source, callee, items) = opened.map_err(|_| unsent(shared, target.name(), timeout))??;
+        CallCounters::count(&shared.counters.made);
+        Ok(Responses {
+            shared: shared.clone(),
+            source: Some(source),
+            callee,
+            method: method.clone(),
+            request: request.kind,
+            items,
+            timeout: self.timeout,
+            total,
+            deadline,
+            timer: Box::pin(shared.in_runtime(|| tokio::time::sleep_until(deadline))),
+            is_waiting: false,
+            types: PhantomData,
+        })
     }
 }
 
@@ -196,7 +228,19 @@ impl Opening<'_> {
 /// stream ends with `None`, or after the first error. Dropping it cancels the call.
 ///
 /// See [`Node::handle_stream`](crate::Node::handle_stream) for an example.
-pub struct ResponseStream<R> {
+pub struct ResponseStream<R>(State<R>);
+
+enum State<R> {
+    /// A call to a name or a group, before its first response. The mutex only makes the type `Sync`.
+    First(Mutex<FirstResponse<R>>),
+    Open(Responses<R>),
+}
+
+type Item<R> = Option<Result<R, CallError>>;
+type FirstResponse<R> = Pin<Box<dyn Future<Output = (Responses<R>, Item<R>)> + Send>>;
+
+/// Responses of one callee.
+struct Responses<R> {
     shared: Arc<Shared>,
     /// `None` once the stream has ended.
     source: Option<Source>,
@@ -265,7 +309,25 @@ impl<R: Message> ResponseStream<R> {
     }
 
     /// Cancels the call. Returns whether the request was never sent.
+    #[cfg(all(test, feature = "sim"))]
     pub(crate) fn cancel(&mut self) -> bool {
+        let State::Open(responses) = &mut self.0 else { panic!("not a call to a node") };
+        responses.cancel()
+    }
+
+    fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Item<R>> {
+        let (responses, first) = match &mut self.0 {
+            State::Open(responses) => return responses.poll_item(context),
+            State::First(first) => ready!(lock(first).as_mut().poll(context)),
+        };
+        self.0 = State::Open(responses);
+        Poll::Ready(first)
+    }
+}
+
+impl<R: Message> Responses<R> {
+    /// Cancels the call. Returns whether the request was never sent.
+    fn cancel(&mut self) -> bool {
         self.source.as_mut().is_some_and(Source::cancel)
     }
 
@@ -284,7 +346,7 @@ impl<R: Message> ResponseStream<R> {
             return Poll::Ready(match item {
                 Ok((term, body)) => match decode_response(&self.shared, &self.method, &term, &body) {
                     Ok(item) => Some(Ok(item)),
-                    Err(error) => Some(Err(self.over(error))),
+                    Err(error) => Some(Err(self.fail(error))),
                 },
                 Err(end) => self.ended(end).map(Err),
             });
@@ -299,7 +361,7 @@ impl<R: Message> ResponseStream<R> {
             true => unsent(&self.shared, self.callee.name(), timeout).into(),
             false => CallError::Timeout(timeout),
         };
-        Poll::Ready(Some(Err(self.over(error))))
+        Poll::Ready(Some(Err(self.fail(error))))
     }
 
     /// Handles the end of the stream.
@@ -313,22 +375,22 @@ impl<R: Message> ResponseStream<R> {
                 CallCounters::count(&self.shared.counters.answered);
                 None
             }
-            StreamEnd::Status(CallStatus::DeadlineExceeded) => Some(self.over(CallError::Timeout(self.total))),
-            StreamEnd::Status(status) => Some(self.over(failed(status, &self.method))),
+            StreamEnd::Status(CallStatus::DeadlineExceeded) => Some(self.fail(CallError::Timeout(self.total))),
+            StreamEnd::Status(status) => Some(self.fail(failed(status, &self.method))),
             StreamEnd::TypeMismatch(term) => {
                 let error = type_mismatch(&self.method, self.request, &term.schema);
-                Some(self.over(error))
+                Some(self.fail(error))
             }
-            StreamEnd::SessionEnded => Some(self.over(CallError::Disconnected(self.callee.clone()))),
+            StreamEnd::SessionEnded => Some(self.fail(CallError::Disconnected(self.callee.clone()))),
             StreamEnd::Unsent => {
                 let unsent = SendError::NotConnected { node: self.callee.name().clone(), source: None };
-                Some(self.over(unsent.into()))
+                Some(self.fail(unsent.into()))
             }
         }
     }
 
     /// Ends the stream with an error.
-    fn over(&mut self, error: CallError) -> CallError {
+    fn fail(&mut self, error: CallError) -> CallError {
         self.source = None;
         let counters = &self.shared.counters;
         CallCounters::count(match error {
@@ -347,7 +409,7 @@ impl<R: Message> futures_core::Stream for ResponseStream<R> {
     }
 }
 
-impl<R> Drop for ResponseStream<R> {
+impl<R> Drop for Responses<R> {
     fn drop(&mut self) {
         if self.source.is_some() {
             CallCounters::count(&self.shared.counters.given_up);
@@ -357,9 +419,10 @@ impl<R> Drop for ResponseStream<R> {
 
 impl<R> fmt::Debug for ResponseStream<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ResponseStream")
-            .field("callee", &self.callee)
-            .field("method", &self.method)
-            .finish_non_exhaustive()
+        let mut output = f.debug_struct("ResponseStream");
+        if let State::Open(Responses { callee, method, .. }) = &self.0 {
+            output.field("callee", callee).field("method", method);
+        }
+        output.finish_non_exhaustive()
     }
 }
