@@ -769,6 +769,7 @@ async fn conflict_outcome_is_the_same_on_all_nodes() {
         resolver_calls.store(0, Ordering::Relaxed);
         let is_custom = index >= 3;
         let split = Split::new(730 + index as u64, closes_on_loss, |builder| match index % 2 {
+            0 if index == 2 => builder.conflict_policy_for(NameFilter::all(), policy.clone()),
             0 => builder.conflict_policy(policy.clone()),
             // The policy applies to this name only; other names have another one.
             _ => {

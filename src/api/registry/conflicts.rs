@@ -59,17 +59,17 @@ pub(crate) fn by_name(policies: Vec<(NameFilter, ConflictPolicy)>) -> (ByName<Cl
     let (mut orders, mut resolvers) = (ByName::default(), ByName::default());
     for (filter, policy) in policies {
         let (order, resolver) = policy.into_parts();
-        match filter.0 {
-            NameSelector::Family(prefix) => {
-                resolver.into_iter().for_each(|resolver| resolvers.set_family(prefix.clone(), resolver));
-                orders.set_family(prefix, order);
-            }
+        let prefix = match filter.0 {
             NameSelector::Name(name) => {
                 resolver.into_iter().for_each(|resolver| resolvers.set_name(name.clone(), resolver));
                 orders.set_name(name, order);
+                continue;
             }
-            NameSelector::All => {}
-        }
+            NameSelector::Family(prefix) => prefix,
+            NameSelector::All => "".into(),
+        };
+        resolver.into_iter().for_each(|resolver| resolvers.set_family(prefix.clone(), resolver));
+        orders.set_family(prefix, order);
     }
     (orders, resolvers)
 }
