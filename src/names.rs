@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use crate::error::ParseError;
 
-/// Maximum length of a key, in bytes.
+/// Maximum length of the name of a mailbox, a group or a method, in bytes.
 pub const MAX_NAME_LEN: usize = 255;
 
 /// A name of 1 to 255 bytes without control characters. Cheap to clone.
@@ -26,16 +26,11 @@ enum Text {
 }
 
 impl Label {
-    /// Creates a label from a constant.
+    /// Creates a label of at most `max` bytes from a constant.
     ///
     /// # Panics
     /// Panics if the name is invalid. In a constant, this is a compile-time error.
-    pub(crate) const fn new(name: &'static str) -> Self {
-        Self::new_within(name, MAX_NAME_LEN)
-    }
-
-    /// Like [`Label::new`], with at most `max` bytes.
-    pub(crate) const fn new_within(name: &'static str, max: usize) -> Self {
+    pub(crate) const fn new(name: &'static str, max: usize) -> Self {
         match check(name, max) {
             Ok(()) => Self(Text::Constant(name)),
             Err(ParseError::Empty) => panic!("name is empty"),
@@ -135,6 +130,69 @@ impl fmt::Debug for Label {
     }
 }
 
+/// Implements the functions and traits of a struct with the fields `name: Label` and `types: PhantomData`. Derived
+/// traits would have bounds on the type parameters.
+macro_rules! typed_name {
+    ($type:ident<$($parameter:ident),+>, $max:ident) => {
+        impl<$($parameter),+> $type<$($parameter),+> {
+            /// Creates a name without control characters, of 1 to
+            #[doc = concat!("[`", stringify!($max), "`](crate::limits::", stringify!($max), ") bytes.")]
+            ///
+            /// # Panics
+            /// Panics if the name is invalid. In a constant, this is a compile error.
+            pub const fn new(name: &'static str) -> Self {
+                Self { name: Label::new(name, $max), types: PhantomData }
+            }
+
+            /// Like [`new`](Self::new), for a name that is built at run time. Clones share the text.
+            ///
+            /// # Errors
+            /// Returns a [`ParseError`] if the name is invalid.
+            pub fn parse(name: impl Into<String>) -> Result<Self, ParseError> {
+                Ok(Self { name: Label::parse_within(name.into(), $max)?, types: PhantomData })
+            }
+
+            /// Returns the name as text.
+            pub fn name(&self) -> &str {
+                self.name.as_str()
+            }
+        }
+
+        impl<$($parameter),+> Clone for $type<$($parameter),+> {
+            fn clone(&self) -> Self {
+                Self { name: self.name.clone(), types: PhantomData }
+            }
+        }
+
+        impl<$($parameter),+> PartialEq for $type<$($parameter),+> {
+            fn eq(&self, other: &Self) -> bool {
+                self.name == other.name
+            }
+        }
+
+        impl<$($parameter),+> Eq for $type<$($parameter),+> {}
+
+        impl<$($parameter),+> std::hash::Hash for $type<$($parameter),+> {
+            fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+                self.name.hash(state);
+            }
+        }
+
+        impl<$($parameter),+> fmt::Display for $type<$($parameter),+> {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(self.name())
+            }
+        }
+
+        impl<$($parameter),+> fmt::Debug for $type<$($parameter),+> {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{}({:?})", stringify!($type), self.name)
+            }
+        }
+    };
+}
+pub(crate) use typed_name;
+
 /// Name of a mailbox, with the type of its messages.
 ///
 /// ```
@@ -155,67 +213,14 @@ impl fmt::Debug for Label {
 /// ```
 pub struct Name<M> {
     name: Label,
-    message: PhantomData<fn(M) -> M>,
+    types: PhantomData<fn(M) -> M>,
 }
+
+typed_name!(Name<M>, MAX_NAME_LEN);
 
 impl<M> Name<M> {
-    /// Creates a name of 1 to 255 bytes, without control characters.
-    ///
-    /// # Panics
-    /// Panics if the name is invalid. In a constant, this is a compile error.
-    pub const fn new(name: &'static str) -> Self {
-        Self { name: Label::new(name), message: PhantomData }
-    }
-
-    /// Creates a name at run time. It must have 1 to 255 bytes and no control characters. Clones share the text.
-    ///
-    /// # Errors
-    /// Returns a [`ParseError`] if the name is invalid.
-    pub fn parse(name: impl Into<String>) -> Result<Self, ParseError> {
-        Ok(Self { name: Label::parse(name.into())?, message: PhantomData })
-    }
-
-    /// Returns the name as text.
-    pub fn name(&self) -> &str {
-        self.name.as_str()
-    }
-
     pub(crate) fn to_text(&self) -> Arc<str> {
         self.name.to_text()
-    }
-}
-
-impl<M> TryFrom<String> for Name<M> {
-    type Error = ParseError;
-
-    fn try_from(name: String) -> Result<Self, ParseError> {
-        Self::parse(name)
-    }
-}
-
-impl<M> TryFrom<&str> for Name<M> {
-    type Error = ParseError;
-
-    fn try_from(name: &str) -> Result<Self, ParseError> {
-        Self::parse(name)
-    }
-}
-
-impl<M> Clone for Name<M> {
-    fn clone(&self) -> Self {
-        Self { name: self.name.clone(), message: PhantomData }
-    }
-}
-
-impl<M> fmt::Display for Name<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.name, f)
-    }
-}
-
-impl<M> fmt::Debug for Name<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Name({:?})", self.name)
     }
 }
 
@@ -243,7 +248,7 @@ impl<M> NameFamily<M> {
     /// # Panics
     /// Panics if the prefix is invalid. In a constant, this is a compile error.
     pub const fn new(prefix: &'static str) -> Self {
-        Self { prefix: Label::new_within(prefix, MAX_NAME_LEN - 2), message: PhantomData }
+        Self { prefix: Label::new(prefix, MAX_NAME_LEN - 2), message: PhantomData }
     }
 
     /// Creates a family at run time. The prefix must have 1 to 253 bytes and no control characters. Clones share the
@@ -347,47 +352,10 @@ impl<T> ByName<T> {
 /// ```
 pub struct Group<M> {
     name: Label,
-    message: PhantomData<fn(M) -> M>,
+    types: PhantomData<fn(M) -> M>,
 }
 
-impl<M> Group<M> {
-    /// Creates a group name of 1 to 255 bytes, without control characters.
-    ///
-    /// # Panics
-    /// Panics if the name is invalid. In a constant, this is a compile error.
-    pub const fn new(name: &'static str) -> Self {
-        Self { name: Label::new(name), message: PhantomData }
-    }
-
-    /// Creates a group name at run time. It must have 1 to 255 bytes and no control characters. Clones share the text.
-    ///
-    /// # Errors
-    /// Returns a [`ParseError`] if the name is invalid.
-    pub fn parse(name: impl Into<String>) -> Result<Self, ParseError> {
-        Ok(Self { name: Label::parse(name.into())?, message: PhantomData })
-    }
-
-    /// Returns the name as text.
-    pub fn name(&self) -> &str {
-        self.name.as_str()
-    }
-
-    pub(crate) fn to_text(&self) -> Arc<str> {
-        self.name.to_text()
-    }
-}
-
-impl<M> Clone for Group<M> {
-    fn clone(&self) -> Self {
-        Self { name: self.name.clone(), message: PhantomData }
-    }
-}
-
-impl<M> fmt::Debug for Group<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Group({:?})", self.name)
-    }
-}
+typed_name!(Group<M>, MAX_NAME_LEN);
 
 #[cfg(test)]
 mod tests {
@@ -420,7 +388,7 @@ mod tests {
         }
     }
 
-    const ORDERS: Label = Label::new("orders");
+    const ORDERS: Label = Label::new("orders", MAX_NAME_LEN);
 
     #[test]
     fn static_and_owned_labels_are_equal() {
@@ -430,6 +398,13 @@ mod tests {
         assert_eq!(BTreeSet::from([made.clone(), ORDERS]).len(), 1);
         assert!(Label::parse("order").unwrap() < ORDERS && ORDERS < Label::parse("p".to_owned()).unwrap());
         assert_eq!((format!("{made}"), format!("{made:?}")), ("orders".to_owned(), "\"orders\"".to_owned()));
+    }
+
+    #[test]
+    fn typed_names_are_compared_and_printed_by_their_text() {
+        let groups = HashSet::from([Group::<f64>::new("a"), Group::parse("a").unwrap(), Group::new("b")]);
+        assert_eq!(groups.len(), 2);
+        assert_eq!(format!("{0} {0:?}", Group::<f64>::new("a")), "a Group(\"a\")");
     }
 
     #[test]
@@ -457,7 +432,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "name is empty")]
     fn label_new_panics_on_empty_name() {
-        Label::new("");
+        Label::new("", MAX_NAME_LEN);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::api::message::envelope::Envelope;
 use crate::api::message::types::Message;
 use crate::error::{ParseError, SendError};
 use crate::id::NodeId;
-use crate::names::Label;
+use crate::names::{Label, typed_name};
 use crate::proto::membership;
 use crate::shared::commands::MemberCommand;
 use crate::shared::{Shared, with_decoding_node};
@@ -42,44 +42,10 @@ pub const MAX_PUBLICATION_SIZE: usize = membership::MAX_PUBLICATION_SIZE;
 /// ```
 pub struct Topic<T> {
     name: Label,
-    fact: PhantomData<fn(T) -> T>,
+    types: PhantomData<fn(T) -> T>,
 }
 
-impl<T> Topic<T> {
-    /// Creates a topic with a name of 1 to 64 bytes, without control characters.
-    ///
-    /// # Panics
-    /// Panics if the name is invalid. In a constant, this is a compile-time error.
-    pub const fn new(name: &'static str) -> Self {
-        Self { name: Label::new_within(name, MAX_TOPIC_LEN), fact: PhantomData }
-    }
-
-    /// Creates a topic from a name that is built at run time, of 1 to 64 bytes, without control characters. Clones
-    /// share the name.
-    ///
-    /// # Errors
-    /// Returns a [`ParseError`] if the name is invalid.
-    pub fn parse(name: impl Into<String>) -> Result<Self, ParseError> {
-        Ok(Self { name: Label::parse_within(name.into(), MAX_TOPIC_LEN)?, fact: PhantomData })
-    }
-
-    /// Returns the name.
-    pub fn name(&self) -> &str {
-        self.name.as_str()
-    }
-}
-
-impl<T> Clone for Topic<T> {
-    fn clone(&self) -> Self {
-        Self { name: self.name.clone(), fact: PhantomData }
-    }
-}
-
-impl<T> fmt::Debug for Topic<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Topic({:?})", self.name)
-    }
-}
+typed_name!(Topic<T>, MAX_TOPIC_LEN);
 
 /// Publishes values to all live nodes. Cheap to clone.
 ///
@@ -292,8 +258,9 @@ mod tests {
             let body = Envelope::new(&Price(price)).unwrap().to_bytes();
             node.shared().publications.deliver(node.id(), "price", body);
         }
-        let told = [prices.next().await.unwrap(), prices.next().await.unwrap()].map(|fact| (fact.value.0, fact.missed));
-        assert_eq!(told, [(1, 1), (2, 0)]);
+        let received = [prices.next().await.unwrap(), prices.next().await.unwrap()]
+            .map(|publication| (publication.value.0, publication.missed));
+        assert_eq!(received, [(1, 1), (2, 0)]);
     }
 
     /// The size limit includes the bytes around the body.

@@ -98,14 +98,14 @@ impl Groups {
         if !mailbox.is_of(&self.shared) {
             return Err(RegistryError::NotLocal(mailbox.id()));
         }
-        if self.is_over() {
+        if self.has_left() {
             return Err(RegistryError::Shutdown);
         }
         let joined =
             self.shared.groups.join(&self.scope, group.name(), mailbox.id().serial(), &schema::<M>().tag, |change| {
                 self.shared.command(ServiceCommand::Input(change));
             });
-        joined.map_err(|refused| match refused {
+        joined.map_err(|reason| match reason {
             NotJoined::Full => RegistryError::LimitReached { max: self.shared.config.registry.max_group_memberships },
             NotJoined::Closed => RegistryError::Shutdown,
         })
@@ -179,7 +179,7 @@ impl Groups {
     /// received in the order in which they were made.
     #[doc(alias = "monitor")]
     pub fn subscribe<M>(&self, group: Group<M>) -> Subscription<GroupEvent> {
-        self.subscribe_to(Some(group.to_text()))
+        self.subscribe_to(Some(group.name().into()))
     }
 
     /// Subscribes to all groups in the scope. See [`subscribe`](Self::subscribe).
@@ -251,7 +251,7 @@ impl Groups {
         self.shared.groups.view(&self.scope, group)
     }
 
-    fn is_over(&self) -> bool {
+    fn has_left(&self) -> bool {
         self.shared.is_stopping() || self.shared.members.is_closed()
     }
 }
