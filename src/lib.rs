@@ -40,7 +40,7 @@
 //! |---|---|
 //! | start a node and join a cluster | [`Node::builder`], [`Node::ready`], [`discovery`] |
 //! | send messages | [`Message`], [`Mailbox`], [`Address`] |
-//! | make calls | [`Node::call`], [`Node::handle`], [`rpc`] |
+//! | make calls | [`service`], [`Node::call`], [`Node::handle`], [`rpc`] |
 //! | find a mailbox by its name | [`Name`], [`registry`] |
 //! | reach several mailboxes | [`Group`], [`groups`] |
 //! | keep state that handles one message at a time | [`Actor`], [`Node::spawn`], [`actor`](mod@actor) |
@@ -204,7 +204,8 @@ pub mod message {
 /// [`Node::handle`] serves a method. [`Node::call`] calls it on one node, [`Node::multicall`] on several nodes, and
 /// [`Node::call_stream`] receives a stream of responses. A call ends with a response, at its deadline, or when the
 /// session with the callee ends. [`CallError::effect`](crate::error::CallError::effect) tells whether the handler of a
-/// failed call ran. A call is only repeated if [`Call::retry`](rpc::Call::retry) is set.
+/// failed call ran. A call that was not executed is repeated if it goes to a group, or if
+/// [`Call::retry`](rpc::Call::retry) is set.
 ///
 /// Deadlines are propagated: the request contains the remaining time, and calls of the handler end with its own call.
 ///
@@ -299,13 +300,8 @@ pub mod monitor {
 /// use distribute::{Actor, ActorContext, Cookie, Message, Name, Node, ReplyTo};
 /// use serde::{Deserialize, Serialize};
 ///
-/// #[derive(Serialize, Deserialize)]
+/// #[derive(Serialize, Deserialize, Message)]
 /// enum Till { Pay(u64), Total(ReplyTo<u64>) }
-///
-/// impl Message for Till {
-///     const TAG: &'static str = "shop.till";
-///     const VERSION: u32 = 1;
-/// }
 ///
 /// struct Desk { total: u64 }
 ///
@@ -527,6 +523,10 @@ pub mod tower {
 /// - [`CallContext::current`] returns the caller, the deadline and the trace context.
 /// - The client's methods return the same builders as [`Node::call`] and [`Node::call_stream`], with timeouts and
 ///   retries.
+/// - Several arguments are sent as a tuple, which is readable only in the same version. Use a single struct for a
+///   request that will get more fields.
+///
+/// A type can implement several services. `GreeterServer::from_arc` takes an `Arc`, so that they share one value.
 ///
 /// On the wire, a method is named `Greeter.hello`. `#[distribute::service(name = "shop.greeter")]` replaces the part
 /// before the dot. The constants of the client, such as `GreeterClient::HELLO`, are the methods for
@@ -571,13 +571,16 @@ pub use distribute_macros::service;
 /// ```
 ///
 /// # Methods
-/// - Methods take `&self` or `&mut self`, and may be `async`. Arguments and results are [`Message`]s.
+/// - Methods take `&self` or `&mut self`, and may be `async`. Results are [`Message`]s, and arguments implement
+///   serde's traits.
 /// - The first argument may be the context: `context: &ActorContext<CounterMessage>`.
 /// - `started`, `stopping` and `undecodable` are the methods of the trait [`Actor`]. Other functions belong into
 ///   another `impl` block.
+/// - The generated types are as visible as the most visible method, so a `pub` actor needs a `pub` method.
 ///
 /// The order of the methods is part of the protocol, so new methods belong at the end. The attribute has the options of
-/// `derive(Message)`: `#[distribute::actor(tag = "shop.counter", version = 2, readable_since = 1)]`.
+/// `derive(Message)`: `#[distribute::actor(tag = "shop.counter", version = 2, readable_since = 1)]`. Increase the version
+/// when the type of an argument changes. An actor skips a message that it cannot decode, so the call times out.
 #[cfg(feature = "macros")]
 pub use distribute_macros::actor;
 

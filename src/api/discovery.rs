@@ -124,12 +124,12 @@ impl Dns {
     /// # Errors
     /// Returns a [`ParseError`] if the text is invalid.
     pub fn new(seed: &str) -> Result<Self, ParseError> {
-        let anyone = NodeName::parse(&format!("any@{seed}"))?;
-        if anyone.port() == 0 {
+        let name = NodeName::parse(&format!("any@{seed}"))?;
+        if name.port() == 0 {
             return Err(NO_PORT);
         }
-        let port = anyone.port();
-        Ok(Self(match anyone.host_name() {
+        let port = name.port();
+        Ok(Self(match name.host_name() {
             HostName::Ip(ip) => Seed::Address((ip, port).into()),
             HostName::Dns(host) => Seed::Dns { host, port },
         }))
@@ -151,32 +151,32 @@ pub(crate) struct Seeds {
 
 impl fmt::Debug for Seeds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Ways").field("names", &self.names).field("sources", &self.sources.len()).finish()
+        f.debug_struct("Seeds").field("names", &self.names).field("sources", &self.sources.len()).finish()
     }
 }
 
 /// Maximum number of seeds in one round. If there are more, a random selection is used.
-const MAX_CONTACTS: usize = 64;
+const MAX_SEEDS: usize = 64;
 
 /// Maximum number of concurrent dials.
-const PARALLEL: usize = 4;
+const MAX_CONCURRENT_DIALS: usize = 4;
 
 /// First delay between rounds while no member is found. It doubles up to `reconnect_interval`.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const FIRST_DELAY: Duration = Duration::from_secs(1);
 
 /// Looks for other members until the node stops. While the node is alone, each round tries all seeds. Later rounds try
 /// one seed, to merge clusters that formed separately.
-pub(crate) async fn seek(shared: Arc<Shared>, seeds: Seeds, seed: u64, joins: Arc<Joins>) {
+pub(crate) async fn search(shared: Arc<Shared>, seeds: Seeds, seed: u64, joins: Arc<Joins>) {
     let rng = fastrand::Rng::with_seed(seed);
-    let mut seeker = Seeker { shared, seeds, rng, known: HashMap::new(), joins, is_first: true };
-    let (shared, joins) = (seeker.shared.clone(), seeker.joins.clone());
+    let mut search = Search { shared, seeds, rng, known: HashMap::new(), joins, is_first: true };
+    let (shared, joins) = (search.shared.clone(), search.joins.clone());
     tokio::select! {
         () = shared.closing() => joins.stopped(),
-        () = seeker.run() => {}
+        () = search.run() => {}
     }
 }
 
-struct Seeker {
+struct Search {
     shared: Arc<Shared>,
     seeds: Seeds,
     rng: fastrand::Rng,
@@ -188,24 +188,24 @@ struct Seeker {
     is_first: bool,
 }
 
-impl Seeker {
+impl Search {
     async fn run(&mut self) {
-        let mut pause = FIRST_PAUSE;
+        let mut delay = FIRST_DELAY;
         while !self.shared.is_stopping() && !self.shared.members.is_closed() {
-            let contacts = self.contacts().await;
-            self.known.retain(|address, _| contacts.contains(&Seed::Address(*address)));
+            let seeds = self.unknown_seeds().await;
+            self.known.retain(|address, _| seeds.contains(&Seed::Address(*address)));
             if self.is_alone() || self.is_first {
-                self.try_all(contacts).await;
+                self.try_all(seeds).await;
             } else {
-                self.try_all(contacts.into_iter().take(1).collect()).await;
+                self.try_all(seeds.into_iter().take(1).collect()).await;
             }
             if self.is_alone() {
                 let longest = self.shared.config.membership.reconnect_interval;
-                let next = self.jittered(pause.min(longest));
-                pause = (pause * 2).min(longest);
+                let next = self.jittered(delay.min(longest));
+                delay = (delay * 2).min(longest);
                 tokio::time::sleep(next).await;
             } else {
-                pause = FIRST_PAUSE;
+                delay = FIRST_DELAY;
                 let next = self.jittered(self.shared.config.membership.sync_interval);
                 let alone = self.shared.members.wait_for(|members| (members.live_count() <= 1).then_some(()));
                 let _ = tokio::time::timeout(next, alone).await;
@@ -219,30 +219,30 @@ impl Seeker {
     }
 
     /// Shortens a delay at random by up to half, so that nodes that start together do not search at the same time.
-    fn jittered(&mut self, pause: Duration) -> Duration {
-        pause.mul_f64(1.0 - self.rng.f64() / 2.0)
+    fn jittered(&mut self, delay: Duration) -> Duration {
+        delay.mul_f64(1.0 - self.rng.f64() / 2.0)
     }
 
     /// Returns the seeds that are not known to be live members, in random order.
-    async fn contacts(&mut self) -> Vec<Seed> {
+    async fn unknown_seeds(&mut self) -> Vec<Seed> {
         let mut found: Vec<_> = self.seeds.names.iter().cloned().map(Seed::Node).collect();
-        let mut asked = JoinSet::new();
+        let mut queries = JoinSet::new();
         for source in &self.seeds.sources {
             let source = source.clone();
             let limit = self.shared.config.connect_timeout;
-            asked.spawn(async move { tokio::time::timeout(limit, source.query()).await });
+            queries.spawn(async move { tokio::time::timeout(limit, source.query()).await });
         }
-        while let Some(answer) = asked.join_next().await {
-            match answer {
-                Ok(Ok(Ok(contacts))) => found.extend(contacts),
+        while let Some(result) = queries.join_next().await {
+            match result {
+                Ok(Ok(Ok(seeds))) => found.extend(seeds),
                 Ok(Ok(Err(error))) => tracing::warn!(%error, "discovery failed"),
                 Ok(Err(_)) => tracing::warn!("discovery timed out"),
                 Err(error) => tracing::warn!(%error, "discovery panicked"),
             }
         }
         let mut seeds = Vec::new();
-        for contact in found {
-            match contact {
+        for seed in found {
+            match seed {
                 Seed::Dns { host, port } => {
                     let Some(endpoint) = self.shared.endpoint() else { continue };
                     seeds
@@ -253,16 +253,17 @@ impl Seeker {
         }
         seeds.sort();
         seeds.dedup();
-        let met = KnownMembers::new(self.shared.id().name(), &self.shared.members.snapshot());
-        let (met, mut unmet): (Vec<_>, Vec<_>) =
-            seeds.into_iter().partition(|seed| met.holds(seed, &self.known) || self.has_session(seed));
-        self.rng.shuffle(&mut unmet);
-        unmet.truncate(MAX_CONTACTS);
-        self.joins.seeds(self.seeds.names.iter().cloned().map(Seed::Node).chain(met.iter().chain(&unmet).cloned()));
-        for seed in &met {
-            self.joins.met(seed, self.is_own(seed));
+        let live = KnownMembers::new(self.shared.id().name(), &self.shared.members.snapshot());
+        let (known, mut unknown): (Vec<_>, Vec<_>) =
+            seeds.into_iter().partition(|seed| live.contains(seed, &self.known) || self.has_session(seed));
+        self.rng.shuffle(&mut unknown);
+        unknown.truncate(MAX_SEEDS);
+        self.joins
+            .set_seeds(self.seeds.names.iter().cloned().map(Seed::Node).chain(known.iter().chain(&unknown).cloned()));
+        for seed in &known {
+            self.joins.skipped(seed, self.is_own(seed));
         }
-        unmet
+        unknown
     }
 
     fn is_own(&self, seed: &Seed) -> bool {
@@ -284,18 +285,18 @@ impl Seeker {
 
     /// Tries the seeds concurrently until one leads to a session. In the first round, the remaining seeds are tried in
     /// the background.
-    async fn try_all(&mut self, contacts: Vec<Seed>) {
-        let mut round = Round::new(&self.shared, &self.joins, contacts);
-        while let Some((seed, name, is_linked)) = round.next().await {
+    async fn try_all(&mut self, seeds: Vec<Seed>) {
+        let mut round = Round::new(&self.shared, &self.joins, seeds);
+        while let Some((seed, name, is_connected)) = round.next().await {
             if let (Seed::Address(address), Some(name)) = (seed, name) {
                 self.known.insert(address, name);
             }
-            if is_linked && self.is_first {
+            if is_connected && self.is_first {
                 self.is_first = false;
                 tokio::spawn(round.finish());
                 return;
             }
-            if is_linked {
+            if is_connected {
                 // Dials that have started continue in the node task.
                 return;
             }
@@ -309,32 +310,32 @@ impl Seeker {
 struct Round {
     shared: Arc<Shared>,
     joins: Arc<Joins>,
-    contacts: std::vec::IntoIter<Seed>,
-    tries: JoinSet<(Seed, Option<NodeName>, bool)>,
+    seeds: std::vec::IntoIter<Seed>,
+    dials: JoinSet<(Seed, Option<NodeName>, bool)>,
 }
 
 impl Round {
-    fn new(shared: &Arc<Shared>, joins: &Arc<Joins>, contacts: Vec<Seed>) -> Self {
+    fn new(shared: &Arc<Shared>, joins: &Arc<Joins>, seeds: Vec<Seed>) -> Self {
         let (shared, joins) = (shared.clone(), joins.clone());
-        Self { shared, joins, contacts: contacts.into_iter(), tries: JoinSet::new() }
+        Self { shared, joins, seeds: seeds.into_iter(), dials: JoinSet::new() }
     }
 
     /// Returns the next result: the seed, the node found there, and whether there is a session with it.
     async fn next(&mut self) -> Option<(Seed, Option<NodeName>, bool)> {
         loop {
-            while self.tries.len() < PARALLEL
-                && let Some(contact) = self.contacts.next()
+            while self.dials.len() < MAX_CONCURRENT_DIALS
+                && let Some(seed) = self.seeds.next()
             {
-                if let Seed::Node(name) = &contact
+                if let Seed::Node(name) = &seed
                     && self.shared.members.member(name).is_some_and(|member| member.state.is_live())
                 {
-                    self.joins.met(&contact, false);
+                    self.joins.skipped(&seed, false);
                     continue;
                 }
-                self.tries.spawn(enter(self.shared.clone(), self.joins.clone(), contact));
+                self.dials.spawn(dial_seed(self.shared.clone(), self.joins.clone(), seed));
             }
-            match self.tries.join_next().await? {
-                Ok(entered) => return Some(entered),
+            match self.dials.join_next().await? {
+                Ok(dialled) => return Some(dialled),
                 Err(_) => continue,
             }
         }
@@ -354,28 +355,28 @@ impl Round {
     }
 }
 
-async fn enter(shared: Arc<Shared>, joins: Arc<Joins>, seed: Seed) -> (Seed, Option<NodeName>, bool) {
-    let answers = match &seed {
+async fn dial_seed(shared: Arc<Shared>, joins: Arc<Joins>, seed: Seed) -> (Seed, Option<NodeName>, bool) {
+    let identified = match &seed {
         Seed::Node(name) => Ok(name.clone()),
         Seed::Address(address) => establish::identify_address(&shared, *address).await,
         // It was resolved before.
         Seed::Dns { .. } => return (seed, None, false),
     };
-    let name = answers.as_ref().ok().cloned();
-    let entered = match answers {
+    let name = identified.as_ref().ok().cloned();
+    let dialled = match identified {
         Ok(name) => shared.connect(&name, false).await.map(|_| name),
         Err(error) => Err(error),
     };
-    let is_linked = entered.is_ok();
-    match entered {
+    let is_connected = dialled.is_ok();
+    match dialled {
         Ok(name) => joins.connected(&seed, name),
-        Err(ConnectError::ToSelf) => joins.met(&seed, true),
+        Err(ConnectError::ToSelf) => joins.skipped(&seed, true),
         Err(error) => {
             tracing::info!(target: target::NODE, seed = ?seed, %error, "seed not reachable");
-            joins.failed(&seed, JoinResult::Failed(error));
+            joins.set_result(&seed, JoinResult::Failed(error));
         }
     }
-    (seed, name, is_linked)
+    (seed, name, is_connected)
 }
 
 /// Names and addresses of this node and all live members, which need no dial.
@@ -398,12 +399,12 @@ impl KnownMembers {
     }
 
     /// `connected` maps plain addresses to the nodes that responded there.
-    fn holds(&self, seed: &Seed, connected: &HashMap<SocketAddr, NodeName>) -> bool {
+    fn contains(&self, seed: &Seed, connected: &HashMap<SocketAddr, NodeName>) -> bool {
         match seed {
             Seed::Node(name) => self.names.contains(name),
             Seed::Address(address) => {
-                let is_met = |name| self.names.contains(name);
-                self.addresses.contains(address) || connected.get(address).is_some_and(is_met)
+                let is_known = |name| self.names.contains(name);
+                self.addresses.contains(address) || connected.get(address).is_some_and(is_known)
             }
             Seed::Dns { .. } => false,
         }
@@ -434,8 +435,8 @@ mod tests {
     struct List(Vec<Seed>, watch::Sender<usize>);
 
     impl List {
-        fn new(contacts: &[Seed]) -> Self {
-            Self(contacts.to_vec(), watch::Sender::new(0))
+        fn new(seeds: &[Seed]) -> Self {
+            Self(seeds.to_vec(), watch::Sender::new(0))
         }
     }
 
@@ -511,17 +512,17 @@ mod tests {
             member("c@c.internal:4370", MemberState::Alive, &[(ip(3), 4370).into()]),
             member("d@10.0.0.4:4370", MemberState::Dead, &[]),
         ];
-        let met = KnownMembers::new(&"a@10.0.0.1:4370".parse().unwrap(), &members);
+        let live = KnownMembers::new(&"a@10.0.0.1:4370".parse().unwrap(), &members);
         let name = |name: &str| name.parse::<NodeName>().unwrap();
         let connected = [(6, "c@c.internal:4370"), (7, "d@10.0.0.4:4370"), (8, "a@10.0.0.1:4370")];
-        let connected = connected.map(|(host, who)| ((ip(host), 4370).into(), name(who))).into();
-        let holds = |seed: Seed| met.holds(&seed, &connected);
+        let connected = connected.map(|(host, node)| ((ip(host), 4370).into(), name(node))).into();
+        let contains = |seed: Seed| live.contains(&seed, &connected);
         assert_eq!(
-            [1, 2, 3, 4, 5, 6, 7, 8].map(|host| holds(at(host))),
+            [1, 2, 3, 4, 5, 6, 7, 8].map(|host| contains(at(host))),
             [true, true, true, false, false, true, false, true]
         );
         let names = ["a@10.0.0.1:4370", "b@10.0.0.2:4370", "d@10.0.0.4:4370", "e@10.0.0.5:4370"];
-        assert_eq!(names.map(|text| holds(Seed::Node(name(text)))), [true, true, false, false]);
+        assert_eq!(names.map(|text| contains(Seed::Node(name(text)))), [true, true, false, false]);
     }
 
     /// The DNS record also contains this node and an address without a node.
@@ -570,13 +571,13 @@ mod tests {
     async fn node_with_unresolvable_host_is_found_by_address() {
         let world = World::new();
         let b = world.node("b@nowhere.internal:4370", 2).await;
-        let stranger = Node::builder("s@10.0.0.3:4370").cookie(Cookie::generate());
-        let stranger = stranger.network(&world.network.host(ip(3))).start().await.unwrap();
+        let outsider = Node::builder("s@10.0.0.3:4370").cookie(Cookie::generate());
+        let outsider = outsider.network(&world.network.host(ip(3))).start().await.unwrap();
         let list = List::new(&[at(3), at(2)]);
         let a = world.builder("a@10.0.0.1:4370", 1).discover(list).start().await.unwrap();
         assert_eq!(first_up(&a).await.0, b.id());
         assert_eq!(a.sessions(), [b.id()]);
-        assert_eq!(stranger.sessions(), []);
+        assert_eq!(outsider.sessions(), []);
     }
 
     /// Identifying the node at an address ends no session, and works after sessions have ended.
@@ -584,21 +585,21 @@ mod tests {
     async fn identifying_an_address_keeps_sessions() {
         let world = World::new();
         let (a, b) = (world.node("a@10.0.0.1:4370", 1).await, world.node("b@10.0.0.2:4370", 2).await);
-        let ask = || establish::identify_address(a.shared(), (ip(2), 4370).into());
-        assert_eq!(ask().await.as_ref(), Ok(b.name()), "before any session");
+        let identify = || establish::identify_address(a.shared(), (ip(2), 4370).into());
+        assert_eq!(identify().await.as_ref(), Ok(b.name()), "before any session");
         a.connect(b.name()).await.unwrap();
         first_up(&b).await;
         let mut events = [&a, &b].map(Node::subscribe);
         for events in &mut events {
             assert!(matches!(events.next().await, Some(Event::Snapshot(nodes)) if nodes.len() == 1));
         }
-        assert_eq!(ask().await.as_ref(), Ok(b.name()));
+        assert_eq!(identify().await.as_ref(), Ok(b.name()));
         for events in &mut events {
             assert!(tokio::time::timeout(Duration::from_secs(30), events.next()).await.is_err(), "nothing has ended");
         }
         for round in 0..3 {
             a.disconnect(b.name()).await;
-            assert_eq!(ask().await.as_ref(), Ok(b.name()), "{round}");
+            assert_eq!(identify().await.as_ref(), Ok(b.name()), "{round}");
             assert!(a.connect(b.name()).await.is_ok());
         }
         assert_eq!(
@@ -606,8 +607,8 @@ mod tests {
             Ok(a.name()),
             "itself"
         );
-        let nobody = establish::identify_address(a.shared(), (ip(9), 4370).into()).await;
-        assert!(matches!(nobody, Err(ConnectError::Timeout(_))), "{nobody:?}");
+        let absent = establish::identify_address(a.shared(), (ip(9), 4370).into()).await;
+        assert!(matches!(absent, Err(ConnectError::Timeout(_))), "{absent:?}");
     }
 
     /// A certificate for a host is valid for all nodes on that host, so each node sends its own name.
@@ -625,18 +626,18 @@ mod tests {
         let b = start("b@10.0.0.1:4371").await;
         let c = start("c@10.0.0.1:4372").await;
         let d = start("d@10.0.0.1:4373").await;
-        let who = async |port: u16| establish::identify_address(d.shared(), (ip(1), port).into()).await;
-        assert_eq!(who(4371).await.as_ref(), Ok(b.name()), "before any session");
+        let identify = async |port: u16| establish::identify_address(d.shared(), (ip(1), port).into()).await;
+        assert_eq!(identify(4371).await.as_ref(), Ok(b.name()), "before any session");
         d.connect(b.name()).await.unwrap();
-        assert_eq!(who(4372).await.as_ref(), Ok(c.name()), "beside a session");
-        assert_eq!(who(4371).await.as_ref(), Ok(b.name()), "within one");
+        assert_eq!(identify(4372).await.as_ref(), Ok(c.name()), "beside a session");
+        assert_eq!(identify(4371).await.as_ref(), Ok(b.name()), "within one");
         for node in [&b, &c] {
             d.connect(node.name()).await.unwrap();
             d.disconnect(node.name()).await;
         }
-        assert_eq!(who(4371).await.as_ref(), Ok(b.name()), "after one");
-        assert_eq!(who(4372).await.as_ref(), Ok(c.name()), "after one");
-        assert!(matches!(who(4373).await, Err(ConnectError::ToSelf)), "itself");
+        assert_eq!(identify(4371).await.as_ref(), Ok(b.name()), "after one");
+        assert_eq!(identify(4372).await.as_ref(), Ok(c.name()), "after one");
+        assert!(matches!(identify(4373).await, Err(ConnectError::ToSelf)), "itself");
     }
 
     /// Sources that fail, panic or hang do not prevent the use of other sources.
@@ -679,15 +680,15 @@ mod tests {
         a.shared().members.apply(MemberChange::Joined(other.clone()));
 
         let mut reads = list.1.subscribe();
-        let mut looked = Vec::new();
-        for look in 1..=4 {
-            reads.wait_for(|reads| *reads == look).await.unwrap();
-            looked.push(Instant::now());
+        let mut times = Vec::new();
+        for round in 1..=4 {
+            reads.wait_for(|reads| *reads == round).await.unwrap();
+            times.push(Instant::now());
         }
         // Each pause takes at least half of `sync_interval`, plus 5 s for the failed dial.
-        let pauses = looked.windows(2).map(|pair| pair[1] - pair[0]);
+        let delays = times.windows(2).map(|pair| pair[1] - pair[0]);
         let all = Duration::from_secs(20)..=Duration::from_millis(35_100);
-        assert!(pauses.clone().all(|pause| all.contains(&pause)), "{:?}", pauses.collect::<Vec<_>>());
+        assert!(delays.clone().all(|delay| all.contains(&delay)), "{:?}", delays.collect::<Vec<_>>());
 
         // The current round fails, and the next one would start 15 s later or more.
         tokio::time::sleep(Duration::from_secs(6)).await;

@@ -124,8 +124,8 @@ impl Voters {
         if let Some(error) = invalid {
             return Err(error);
         }
-        let of = |name: &NodeName| priorities.get(name).copied().unwrap_or_default();
-        let steps = names.iter().map(of).max().unwrap_or_default().saturating_sub(of(own));
+        let priority = |name: &NodeName| priorities.get(name).copied().unwrap_or_default();
+        let steps = names.iter().map(priority).max().unwrap_or_default().saturating_sub(priority(own));
         let voters = election::Voters::new(version, names, previous, epoch)?;
         Ok((voters, config.election.heartbeat_interval * u32::from(steps)))
     }
@@ -229,8 +229,8 @@ impl Election {
     pub(crate) async fn open(shared: &Arc<Shared>, name: String, voters: Voters) -> Result<Self, ElectionError> {
         let label = Label::parse(name.clone()).map_err(|source| ElectionError::InvalidName { name, source })?;
         let name = label.to_text();
-        let (voters, handicap) = shared.with_id(|id| voters.checked(id.name(), &shared.config))?;
-        let state = shared.open_election(name, voters, handicap).await?;
+        let (voters, priority_delay) = shared.with_id(|id| voters.checked(id.name(), &shared.config))?;
+        let state = shared.open_election(name, voters, priority_delay).await?;
         Ok(Self { shared: shared.clone(), state })
     }
 
@@ -274,7 +274,7 @@ impl Election {
         };
         let turn = tokio::select! {
             turn = self.state.turn.clone().lock_owned() => turn,
-            reason = is_closed(status.clone()) => return Err(closed(reason)),
+            reason = wait_closed(status.clone()) => return Err(closed(reason)),
         };
         loop {
             if let Some(reason) = status.borrow().closed {
@@ -412,7 +412,7 @@ impl Election {
     }
 }
 
-async fn is_closed(mut status: tokio::sync::watch::Receiver<ElectionStatus>) -> StepDownReason {
+async fn wait_closed(mut status: tokio::sync::watch::Receiver<ElectionStatus>) -> StepDownReason {
     let closed = status.wait_for(|status| status.closed.is_some()).await;
     closed.ok().and_then(|status| status.closed).unwrap_or(StepDownReason::Shutdown)
 }

@@ -130,10 +130,10 @@ impl Membership {
 
     fn wait_for<T: Send + 'static>(
         &self,
-        look: impl FnMut(&MemberView) -> Option<T> + Send + 'static,
+        condition: impl FnMut(&MemberView) -> Option<T> + Send + 'static,
     ) -> Operation<Option<T>> {
         let shared = self.shared.clone();
-        Operation::wait(&self.shared, None, async move { shared.members.wait_for(look).await })
+        Operation::wait(&self.shared, None, async move { shared.members.wait_for(condition).await })
     }
 
     /// Replaces the metadata of this node, for example its role, zone or version. The maximum size is
@@ -227,7 +227,7 @@ mod tests {
     fn quorum_is_more_than_half_of_expected_members() {
         let least = |expected| (0..10).find(|live| is_quorum(*live, expected)).unwrap();
         assert_eq!([1, 2, 3, 4, 5, 6, 7].map(least), [1, 2, 2, 3, 3, 4, 4]);
-        assert!(!is_quorum(0, 0), "a node that is gone is no quorum of anything");
+        assert!(!is_quorum(0, 0), "a node that has left has no quorum");
         assert!(!is_quorum(1 << 40, usize::MAX));
     }
 
@@ -237,10 +237,10 @@ mod tests {
         let node = node().await;
         let membership = node.membership();
         assert_eq!(membership.wait_for_alive(1).await, Some(vec![node.id()]));
-        let waiting = [false, true].map(|by_look| {
+        let waiting = [false, true].map(|by_condition| {
             let membership = membership.clone();
             tokio::spawn(async move {
-                if by_look {
+                if by_condition {
                     let members = membership.wait_until(|members| members.len() > 1).await;
                     return members.map(|members| members.into_iter().map(|member| member.id).collect());
                 }

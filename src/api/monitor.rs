@@ -247,16 +247,11 @@ impl<M: Message> Mailbox<M> {
     /// use distribute::{Cookie, Message, Node};
     /// use serde::{Deserialize, Serialize};
     ///
-    /// #[derive(Serialize, Deserialize)]
+    /// #[derive(Serialize, Deserialize, Message)]
     /// enum Event {
     ///     Order(u64),
     ///     #[serde(skip)]
     ///     Down(Down),
-    /// }
-    ///
-    /// impl Message for Event {
-    ///     const TAG: &'static str = "shop.event";
-    ///     const VERSION: u32 = 1;
     /// }
     ///
     /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;

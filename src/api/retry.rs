@@ -17,7 +17,7 @@ use crate::error::{Effect, Retryable};
 /// A send that fails with [`SendError::SessionEnded`](crate::error::SendError::SessionEnded) is also retried. This
 /// hides that *earlier* messages may be lost, so do not retry sends if you need to know.
 ///
-/// The pause between attempts doubles each time. A random part of up to the same length is added, so that many clients
+/// The delay between attempts doubles each time. A random part of up to the same length is added, so that many clients
 /// with the same failure do not retry at the same moment.
 ///
 /// ```
@@ -59,7 +59,7 @@ impl Default for Retry {
 }
 
 impl Retry {
-    /// Creates a policy with 5 attempts within 10 seconds, and pauses from 50 ms to 2 s.
+    /// Creates a policy with 5 attempts within 10 seconds, and delays from 50 ms to 2 s.
     pub const fn new() -> Self {
         Self {
             attempts: 5,
@@ -85,8 +85,8 @@ impl Retry {
         self
     }
 
-    /// Sets the first pause and the longest one. The defaults are 50 ms and 2 s. If `longest` is shorter than `first`,
-    /// `first` is used for both. With the random part, a pause can take up to twice as long.
+    /// Sets the first delay and the longest one. The defaults are 50 ms and 2 s. If `longest` is shorter than `first`,
+    /// `first` is used for both. With the random part, a delay can take up to twice as long.
     pub fn backoff(mut self, first: Duration, longest: Duration) -> Self {
         self.first = first.min(LONGEST);
         self.longest = longest.min(LONGEST).max(self.first);
@@ -96,7 +96,7 @@ impl Retry {
     /// Runs the operation until it succeeds, an error cannot be retried, or the limits on attempts or time are reached.
     ///
     /// # Panics
-    /// Panics if a pause is needed outside of a tokio runtime with time enabled.
+    /// Panics if a delay is needed outside of a tokio runtime with time enabled.
     ///
     /// # Errors
     /// The error of the last attempt.
@@ -110,17 +110,17 @@ impl Retry {
         Fut: Future<Output = Result<T, E>>,
     {
         tokio::task::consume_budget().await;
-        let begun = Instant::now();
-        let pauses = ExponentialBuilder::new()
+        let started = Instant::now();
+        let delays = ExponentialBuilder::new()
             .with_jitter()
             .with_min_delay(self.first)
             .with_max_delay(self.longest)
             .with_max_times(self.attempts - 1);
         attempt
-            .retry(pauses)
+            .retry(delays)
             .sleep(tokio::time::sleep)
             .when(|error| error.effect() == Effect::NotDone && !error.is_permanent())
-            .adjust(|_, pause| pause.filter(|pause| begun.elapsed() + *pause <= self.max_elapsed))
+            .adjust(|_, delay| delay.filter(|delay| started.elapsed() + *delay <= self.max_elapsed))
             .await
     }
 }
@@ -160,7 +160,7 @@ mod tests {
     /// Errors with a possible effect and permanent errors are not retried.
     #[tokio::test(start_paused = true)]
     async fn only_operations_without_effect_are_retried() {
-        let begun = Instant::now();
+        let started = Instant::now();
         for error in [
             CallError::Timeout(millis(1)),
             CallError::Panicked,
@@ -173,7 +173,7 @@ mod tests {
         ] {
             assert_eq!(fails(Retry::new(), 1, error.clone()).await, (Err(error), 1));
         }
-        assert_eq!(begun.elapsed(), Duration::ZERO, "nor is anything waited for");
+        assert_eq!(started.elapsed(), Duration::ZERO, "there is no delay");
         for error in [CallError::ShuttingDown, CallError::NoSuchMethod("x".into()), CallError::Overloaded] {
             assert_eq!(fails(Retry::new(), 1, error).await, (Ok(2), 2));
         }
@@ -182,14 +182,14 @@ mod tests {
     /// Wrapped errors have the effect of the inner error.
     #[test]
     fn wrapped_errors_keep_effect_and_permanence() {
-        let lasting = SendError::TooLarge { size: 2, max: 1 };
-        assert!(lasting.is_permanent() && CallError::from(lasting.clone()).is_permanent());
-        assert!(Error::from(lasting).is_permanent());
+        let permanent = SendError::TooLarge { size: 2, max: 1 };
+        assert!(permanent.is_permanent() && CallError::from(permanent.clone()).is_permanent());
+        assert!(Error::from(permanent).is_permanent());
         assert!(!Error::from(SendError::Full).is_permanent());
         assert_eq!(Retryable::effect(&Error::from(CallError::Panicked)), Effect::Unknown);
     }
 
-    /// Each pause is at least as long as configured and less than twice as long.
+    /// Each delay is at least as long as configured and less than twice as long.
     #[tokio::test(start_paused = true)]
     async fn retry_delay_doubles_up_to_maximum() {
         let retry = Retry::new().attempts(6).backoff(millis(100), millis(400)).max_elapsed(LONGEST);
@@ -199,11 +199,11 @@ mod tests {
             std::future::ready(Err::<(), _>(CallError::Overloaded))
         });
         assert_eq!(tried.await, Err(CallError::Overloaded));
-        let pauses: Vec<_> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
-        for (pause, least) in pauses.iter().zip([100, 200, 400, 400, 400].map(millis)) {
-            assert!((least..=2 * least + millis(1)).contains(pause), "{pauses:?}");
+        let delays: Vec<_> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
+        for (delay, least) in delays.iter().zip([100, 200, 400, 400, 400].map(millis)) {
+            assert!((least..=2 * least + millis(1)).contains(delay), "{delays:?}");
         }
-        assert_eq!(pauses.len(), 5);
+        assert_eq!(delays.len(), 5);
         let odd = Retry::new().backoff(millis(100), millis(1));
         assert_eq!((odd.first, odd.longest), (millis(100), millis(100)));
     }
@@ -212,10 +212,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn retry_stops_at_its_time_limit() {
         let retry = Retry::new().attempts(1000).backoff(millis(10), millis(10)).max_elapsed(millis(500));
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut last = Duration::ZERO;
         let tried = retry.run(|| {
-            last = begun.elapsed();
+            last = started.elapsed();
             async {
                 tokio::time::sleep(millis(90)).await;
                 Err::<(), _>(CallError::Overloaded)
@@ -223,6 +223,6 @@ mod tests {
         });
         assert_eq!(tried.await, Err(CallError::Overloaded));
         assert!((millis(390)..=millis(500)).contains(&last), "{last:?}");
-        assert_eq!(begun.elapsed(), last + millis(90));
+        assert_eq!(started.elapsed(), last + millis(90));
     }
 }

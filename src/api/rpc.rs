@@ -44,9 +44,8 @@ use crate::trace::TraceContext;
 impl Node {
     /// Calls a method of a node. Await the returned [`Call`].
     ///
-    /// The destination is a [`NodeName`](crate::NodeName), or a [`NodeId`](crate::NodeId) to call only this generation
-    /// of the node. Without a session, the node is dialled. Calls to this node itself also work, and need no
-    /// connection.
+    /// The [`Destination`] is a node, the owner of a name, or a group. Without a session, the node is dialled. Calls to
+    /// this node itself also work, and need no connection.
     pub fn call<Q: Message, R: Message>(&self, to: impl Destination, method: Method<Q, R>, request: Q) -> Call<Q, R> {
         Call::new(CallParts::new(self.shared(), method, request), to.into_route())
     }

@@ -29,16 +29,11 @@ use crate::sync::lock;
 /// use distribute::{Actor, ActorContext, Address, Cookie, Message, Node};
 /// use serde::{Deserialize, Serialize};
 ///
-/// #[derive(Serialize, Deserialize)]
+/// #[derive(Serialize, Deserialize, Message)]
 /// enum Event {
 ///     Join(Address<String>),
 ///     #[serde(skip)]
 ///     Gone(Down),
-/// }
-///
-/// impl Message for Event {
-///     const TAG: &'static str = "chat.event";
-///     const VERSION: u32 = 1;
 /// }
 ///
 /// /// A room that closes when the last guest has gone, or when nothing happens for an hour.

@@ -129,7 +129,7 @@ impl Restarts {
     }
 
     /// Returns whether the policy restarts an actor that ended this way, regardless of the number of restarts.
-    pub(super) fn follows(&self, ended: &Ended) -> bool {
+    pub(super) fn applies_to(&self, ended: &Ended) -> bool {
         let least = match ended {
             Ended::Requested | Ended::Closed => return false,
             Ended::Panicked(_) => When::OnPanic,
@@ -139,9 +139,9 @@ impl Restarts {
         self.policy.when >= least
     }
 
-    /// Counts a restart and returns the delay before it, or `None` if the limit is reached. `chance` is a random number
+    /// Counts a restart and returns the delay before it, or `None` if the limit is reached. `random` is a random number
     /// from 0 to 1.
-    pub(super) fn next(&mut self, now: Instant, chance: f64) -> Option<Duration> {
+    pub(super) fn next(&mut self, now: Instant, random: f64) -> Option<Duration> {
         let Restart { limit, within, first, longest, .. } = self.policy;
         while self.recent.front().is_some_and(|restart| now.saturating_duration_since(*restart) >= within) {
             self.recent.pop_front();
@@ -153,7 +153,7 @@ impl Restarts {
         let doubled = 1u32.checked_shl(self.recent.len().try_into().unwrap_or(u32::MAX)).unwrap_or(u32::MAX);
         let delay = first.saturating_mul(doubled).min(longest);
         self.recent.push_back(now);
-        Some(delay.mul_f64(1.0 - chance.clamp(0.0, 1.0) / 2.0))
+        Some(delay.mul_f64(1.0 - random.clamp(0.0, 1.0) / 2.0))
     }
 }
 
@@ -165,19 +165,19 @@ mod tests {
         Duration::from_secs(n)
     }
 
-    fn pauses(policy: Restart, chance: f64, times: u32) -> Vec<Option<Duration>> {
+    fn delays(policy: Restart, random: f64, times: u32) -> Vec<Option<Duration>> {
         let (mut restarts, now) = (Restarts::new(policy), Instant::now());
-        (0..times).map(|_| restarts.next(now, chance)).collect()
+        (0..times).map(|_| restarts.next(now, random)).collect()
     }
 
     #[test]
     fn restart_delay_doubles_up_to_maximum() {
         let policy = Restart::on_panic().limit(6, secs(60)).backoff(secs(1), secs(10));
         let whole = [1, 2, 4, 8, 10, 10].map(|n| Some(secs(n))).into_iter().chain([None]);
-        assert_eq!(pauses(policy.clone(), 0.0, 7), whole.collect::<Vec<_>>());
+        assert_eq!(delays(policy.clone(), 0.0, 7), whole.collect::<Vec<_>>());
         let half = [500, 1000, 2000, 4000, 5000, 5000].map(|n| Some(Duration::from_millis(n)));
-        assert_eq!(pauses(policy.clone(), 1.0, 6), half, "half is left out, at most");
-        let between = pauses(policy, 0.5, 1)[0];
+        assert_eq!(delays(policy.clone(), 1.0, 6), half, "jitter removes at most half");
+        let between = delays(policy, 0.5, 1)[0];
         assert_eq!(between, Some(Duration::from_millis(750)));
     }
 
@@ -188,20 +188,20 @@ mod tests {
         let mut at = |seconds| restarts.next(start + secs(seconds), 0.0);
         assert_eq!((at(0), at(1)), (Some(secs(1)), Some(secs(2))));
         assert_eq!(at(9), None, "the third within ten seconds");
-        assert_eq!(at(10), Some(secs(2)), "the first no longer counts, neither for the pause");
+        assert_eq!(at(10), Some(secs(2)), "the first no longer counts for the limit or the delay");
         assert_eq!(at(10), None);
-        assert_eq!((at(30), at(30), at(30)), (Some(secs(1)), Some(secs(2)), None), "as if nothing had been");
+        assert_eq!((at(30), at(30), at(30)), (Some(secs(1)), Some(secs(2)), None), "the window is empty again");
     }
 
     #[test]
     fn restart_policy_accepts_zero_and_maximum_values() {
-        assert_eq!(pauses(Restart::always().limit(0, secs(60)), 0.0, 1), [None]);
-        assert_eq!(pauses(Restart::always().limit(1, Duration::ZERO), 0.0, 9).iter().flatten().count(), 9, "no window");
+        assert_eq!(delays(Restart::always().limit(0, secs(60)), 0.0, 1), [None]);
+        assert_eq!(delays(Restart::always().limit(1, Duration::ZERO), 0.0, 9).iter().flatten().count(), 9, "no window");
         let policy = Restart::always().limit(u32::MAX, Duration::MAX).backoff(Duration::MAX, Duration::ZERO);
-        let all = pauses(policy, 0.0, MAX_RESTARTS + 1);
+        let all = delays(policy, 0.0, MAX_RESTARTS + 1);
         assert_eq!((all[0], all[40], all[MAX_RESTARTS as usize]), (Some(LONGEST), Some(LONGEST), None));
-        let none = pauses(Restart::always().limit(100, secs(60)).backoff(Duration::ZERO, secs(1)), 0.0, 100);
-        assert!(none.iter().all(|pause| *pause == Some(Duration::ZERO)), "no pause stays none");
+        let none = delays(Restart::always().limit(100, secs(60)).backoff(Duration::ZERO, secs(1)), 0.0, 100);
+        assert!(none.iter().all(|delay| *delay == Some(Duration::ZERO)), "a zero delay does not grow");
     }
 
     #[test]
@@ -213,11 +213,11 @@ mod tests {
             Ended::Requested,
             Ended::Closed,
         ];
-        for (policy, followed) in
+        for (policy, restarted) in
             [(Restart::never(), 0), (Restart::on_panic(), 1), (Restart::on_failure(), 2), (Restart::always(), 3)]
         {
             let restarts = Restarts::new(policy);
-            assert_eq!(ends.each_ref().map(|end| restarts.follows(end)), [0, 1, 2, 3, 4].map(|n| n < followed));
+            assert_eq!(ends.each_ref().map(|end| restarts.applies_to(end)), [0, 1, 2, 3, 4].map(|n| n < restarted));
         }
     }
 }

@@ -68,7 +68,7 @@ impl<A: Actor> Run<A> {
             let mut is_final = false;
             let ended = self.run_once(&mut is_final).await;
             self.drop_state();
-            if is_final || !self.restarts.follows(&ended) {
+            if is_final || !self.restarts.applies_to(&ended) {
                 return match ended {
                     Ended::Stopped | Ended::Requested | Ended::Closed => Exit::Stopped,
                     Ended::Failed(reason) => Exit::Failed(reason),

@@ -29,13 +29,8 @@ impl Node {
     /// use distribute::{Actor, ActorContext, Cookie, Message, Node, ReplyTo};
     /// use serde::{Deserialize, Serialize};
     ///
-    /// #[derive(Serialize, Deserialize)]
+    /// #[derive(Serialize, Deserialize, Message)]
     /// struct Add { number: u64, reply_to: ReplyTo<u64> }
-    ///
-    /// impl Message for Add {
-    ///     const TAG: &'static str = "sum.add";
-    ///     const VERSION: u32 = 1;
-    /// }
     ///
     /// struct Sum(u64);
     ///

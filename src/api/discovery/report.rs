@@ -69,7 +69,7 @@ impl JoinReport {
 /// Results of the search for seeds.
 #[derive(Debug)]
 pub(crate) struct Joins {
-    begun: Instant,
+    started: Instant,
     state: watch::Sender<State>,
 }
 
@@ -81,13 +81,13 @@ struct State {
 }
 
 impl Joins {
-    /// Creates an empty report. `has_ways` tells whether the node has seeds or discoveries.
-    pub(crate) fn new(has_ways: bool) -> Self {
-        Self { begun: Instant::now(), state: watch::Sender::new(State { is_tried: !has_ways, ..State::default() }) }
+    /// Creates an empty report. `has_seeds` tells whether the node has seeds or discoveries.
+    pub(crate) fn new(has_seeds: bool) -> Self {
+        Self { started: Instant::now(), state: watch::Sender::new(State { is_tried: !has_seeds, ..State::default() }) }
     }
 
     /// Replaces the list of seeds, and keeps known results.
-    pub(super) fn seeds(&self, seeds: impl IntoIterator<Item = Seed>) {
+    pub(super) fn set_seeds(&self, seeds: impl IntoIterator<Item = Seed>) {
         self.state.send_modify(|state| {
             let mut before = std::mem::take(&mut state.seeds);
             let known = |seed: Seed| {
@@ -99,10 +99,10 @@ impl Joins {
     }
 
     pub(super) fn connected(&self, seed: &Seed, node: NodeName) {
-        self.failed(seed, JoinResult::Connected { node, after: self.begun.elapsed() });
+        self.set_result(seed, JoinResult::Connected { node, after: self.started.elapsed() });
     }
 
-    pub(super) fn failed(&self, seed: &Seed, outcome: JoinResult) {
+    pub(super) fn set_result(&self, seed: &Seed, outcome: JoinResult) {
         self.state.send_modify(|state| {
             if let Some(known) = state.seeds.get_mut(seed) {
                 *known = outcome;
@@ -111,7 +111,7 @@ impl Joins {
     }
 
     /// Records that a seed is this node or a known member, so it is not dialled. An earlier response is kept.
-    pub(super) fn met(&self, seed: &Seed, is_own: bool) {
+    pub(super) fn skipped(&self, seed: &Seed, is_own: bool) {
         self.state.send_if_modified(|state| match state.seeds.get_mut(seed) {
             Some(JoinResult::Connected { .. }) | None => false,
             Some(known) => {

@@ -17,7 +17,7 @@ use crate::shared::Shared;
 use crate::views::elections::LeaderChange;
 
 /// Delay between two attempts to register the name.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Election {
     /// Runs a task with a named mailbox on the leader only. Call this method on each voter.
@@ -163,6 +163,6 @@ async fn keep_name<M: Message>(
                 tracing::debug!(target: target::ELECTION, %name, %error, "cannot register singleton")
             }
         }
-        shared.in_runtime(|| tokio::time::sleep(PAUSE)).await;
+        shared.in_runtime(|| tokio::time::sleep(RETRY_DELAY)).await;
     }
 }

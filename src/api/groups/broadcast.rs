@@ -160,19 +160,19 @@ pub enum Delivery {
 /// Outcomes of a broadcast for all addressed members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BroadcastReport {
-    iter: Vec<(MailboxId, Delivery)>,
+    outcomes: Vec<(MailboxId, Delivery)>,
 }
 
 impl BroadcastReport {
     /// Returns the number of addressed members.
     #[expect(clippy::len_without_is_empty, reason = "it is the group that may be empty")]
     pub fn len(&self) -> usize {
-        self.iter.len()
+        self.outcomes.len()
     }
 
     /// Returns the number of members with the given outcome.
     pub fn count(&self, outcome: Delivery) -> usize {
-        self.iter.iter().filter(|(_, other)| *other == outcome).count()
+        self.outcomes.iter().filter(|(_, other)| *other == outcome).count()
     }
 
     /// Returns the number of members that received the message.
@@ -187,13 +187,13 @@ impl BroadcastReport {
 
     /// Returns the outcome for one member, or `None` if it was not addressed.
     pub fn get(&self, member: &MailboxId) -> Option<Delivery> {
-        let at = self.iter.binary_search_by_key(&member, |(mailbox_id, _)| mailbox_id).ok()?;
-        Some(self.iter[at].1)
+        let at = self.outcomes.binary_search_by_key(&member, |(mailbox_id, _)| mailbox_id).ok()?;
+        Some(self.outcomes[at].1)
     }
 
     /// Returns all outcomes, ordered by node and mailbox.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&MailboxId, Delivery)> {
-        self.iter.iter().map(|(mailbox_id, outcome)| (mailbox_id, *outcome))
+        self.outcomes.iter().map(|(mailbox_id, outcome)| (mailbox_id, *outcome))
     }
 }
 
@@ -217,7 +217,7 @@ struct Targets {
 /// Confirmations expected from one node.
 struct Sent {
     targets: Targets,
-    copies: BroadcastResult,
+    result: BroadcastResult,
 }
 
 impl<M: Message> Broadcast<M> {
@@ -254,7 +254,7 @@ impl<M: Message> Broadcast<M> {
             }
             if is_own {
                 for (at, mailbox) in targets.at.iter().zip(&targets.mailboxes) {
-                    outcomes[*at].1 = deliver_here::<M>(shared, *mailbox, &sending);
+                    outcomes[*at].1 = deliver_locally::<M>(shared, *mailbox, &sending);
                 }
                 continue;
             }
@@ -281,7 +281,7 @@ impl<M: Message> Broadcast<M> {
                 settled.into_iter().for_each(|(at, outcome)| outcomes[at].1 = outcome);
             }
         }
-        Ok(BroadcastReport { iter: outcomes })
+        Ok(BroadcastReport { outcomes })
     }
 }
 
@@ -304,7 +304,7 @@ fn select(
     targets
 }
 
-fn deliver_here<M: Message>(shared: &Arc<Shared>, mailbox: u64, sending: &Sending) -> Delivery {
+fn deliver_locally<M: Message>(shared: &Arc<Shared>, mailbox: u64, sending: &Sending) -> Delivery {
     let Some(inbox) = shared.mailboxes.inbox(mailbox) else { return Delivery::MailboxClosed };
     let inbox: Arc<dyn Any + Send + Sync> = inbox.as_any();
     let Ok(queue) = inbox.downcast::<Queue<M>>() else { return Delivery::Rejected };
@@ -334,8 +334,8 @@ fn offer(
         return Err((targets.at, Delivery::Rejected));
     }
     let Some(schema) = session.declare(schema) else { return Err((targets.at, Delivery::Rejected)) };
-    let copies = session.offer_copies(&targets.mailboxes, schema, *trace, body, *stream);
-    Ok(Sent { targets, copies })
+    let result = session.offer_copies(&targets.mailboxes, schema, *trace, body, *stream);
+    Ok(Sent { targets, result })
 }
 
 async fn dial(shared: Arc<Shared>, node: NodeId, targets: Targets, sending: Sending) -> Vec<(usize, Delivery)> {
@@ -354,17 +354,17 @@ impl Sent {
 
     /// Waits for the confirmations, and returns the outcome for each member.
     async fn outcomes(self, shared: &Shared, deadline: Instant) -> Vec<(usize, Delivery)> {
-        let Self { targets, copies } = self;
+        let Self { targets, result } = self;
         let mut outcomes = Vec::with_capacity(targets.at.len());
-        let mut frames = copies.frames.into_iter();
+        let mut frames = result.frames.into_iter();
         // Members of the current frame, its confirmation, and the number of remaining members.
         let mut frame: (usize, Option<Vec<u64>>) = (0, None);
-        for ((at, mailbox), offered) in targets.at.into_iter().zip(targets.mailboxes).zip(copies.offered) {
+        for ((at, mailbox), offered) in targets.at.into_iter().zip(targets.mailboxes).zip(result.offered) {
             let outcome = match offered {
                 Ok(()) => {
                     if frame.0 == 0 {
-                        let Some((members, answer)) = frames.next() else { break };
-                        frame = (members, answered(shared, answer, deadline).await);
+                        let Some((members, ack)) = frames.next() else { break };
+                        frame = (members, wait_for_ack(shared, ack, deadline).await);
                     }
                     frame.0 -= 1;
                     match &frame.1 {
@@ -384,9 +384,9 @@ impl Sent {
 }
 
 /// Returns the confirmation of one frame, a sorted list of closed mailboxes, or `None` if there is none.
-async fn answered(shared: &Shared, answer: oneshot::Receiver<Vec<u64>>, deadline: Instant) -> Option<Vec<u64>> {
+async fn wait_for_ack(shared: &Shared, ack: oneshot::Receiver<Vec<u64>>, deadline: Instant) -> Option<Vec<u64>> {
     // A confirmation that has already arrived counts even after the deadline.
-    let mut closed = shared.in_runtime(|| timeout_at(deadline, answer)).await.ok()?.ok()?;
+    let mut closed = shared.in_runtime(|| timeout_at(deadline, ack)).await.ok()?.ok()?;
     // The peer may have sent the list in another order.
     closed.sort_unstable();
     Some(closed)

@@ -46,13 +46,8 @@ impl Groups {
 /// use distribute::{Cookie, Group, Message, Node, ReplyTo};
 /// use serde::{Deserialize, Serialize};
 ///
-/// #[derive(Serialize, Deserialize)]
+/// #[derive(Serialize, Deserialize, Message)]
 /// struct Load { reply_to: ReplyTo<u32> }
-///
-/// impl Message for Load {
-///     const TAG: &'static str = "shop.load";
-///     const VERSION: u32 = 1;
-/// }
 ///
 /// const WORKERS: Group<Load> = Group::new("workers");
 ///

@@ -76,8 +76,8 @@ mod tests {
             builder.start().await.unwrap()
         };
         let (a, z) = (node("a@10.0.0.1:4370", 1).await, node("z@10.0.0.2:4370", 2).await);
-        let silent = (100..140).map(|host| NodeId::new(format!("m@10.0.0.{host}:4370").parse().unwrap(), 1));
-        let others: Vec<_> = silent.chain([z.id()]).collect();
+        let unresponsive = (100..140).map(|host| NodeId::new(format!("m@10.0.0.{host}:4370").parse().unwrap(), 1));
+        let others: Vec<_> = unresponsive.chain([z.id()]).collect();
         for id in others.clone() {
             let (metadata, addresses) = (bytes::Bytes::new(), Vec::new());
             let (state, outbound_only, client) = (MemberState::Alive, false, false);
@@ -88,9 +88,9 @@ mod tests {
         let results = a.membership().ping_all().timeout(Duration::from_secs(3)).await;
         assert_eq!(begin.elapsed().as_secs(), 3);
         assert_eq!(results.iter().map(|(id, _)| id.clone()).collect::<Vec<_>>(), others, "not itself");
-        let (last, silent) = results.split_last().unwrap();
+        let (last, unresponsive) = results.split_last().unwrap();
         assert!(last.1.is_ok(), "{last:?}");
-        for (_, result) in silent {
+        for (_, result) in unresponsive {
             assert_eq!(*result, Err(ConnectError::Timeout(Duration::from_secs(1))), "a third of the time each");
         }
     }

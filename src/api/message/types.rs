@@ -32,15 +32,22 @@ use crate::wire::{MAX_TAG, Schema};
 /// use distribute::Message;
 /// use serde::{Deserialize, Serialize};
 ///
-/// #[derive(Serialize, Deserialize)]
+/// #[derive(Serialize, Deserialize, Message)]
+/// #[message(tag = "shop.order")]
 /// struct Order { id: u64 }
 ///
-/// impl Message for Order {
-///     const TAG: &'static str = "shop.order";
-///     const VERSION: u32 = 1;
-/// }
 /// assert_eq!(<Vec<Order> as Message>::tag(), "vec<shop.order>");
 /// ```
+///
+/// # Options of the derive
+/// | option | meaning | default |
+/// |---|---|---|
+/// | `tag = "shop.order"` | [`TAG`](Self::TAG) | `<package>.<Type>` |
+/// | `version = 2` | [`VERSION`](Self::VERSION) | 1 |
+/// | `readable_since = 1` | [`READABLE_SINCE`](Self::READABLE_SINCE) | the version |
+/// | `previous = OrderV1` | older messages are decoded as this type, and converted with `From` | they are rejected |
+/// | `heap_size = Self::size` | function for [`heap_size`](Self::heap_size) | 0 bytes |
+/// | `crate = path` | path of this crate | `::distribute` |
 ///
 /// # Schema evolution
 /// Increase the version with each change of the layout, including changes of nested types, because nested types have no
@@ -51,29 +58,21 @@ use crate::wire::{MAX_TAG, Schema};
 ///   [`READABLE_SINCE`](Self::READABLE_SINCE).
 ///
 /// ```
-/// # use distribute::error::CodecError;
-/// # use distribute::{Bytes, Message};
+/// # use distribute::Message;
 /// # use serde::{Deserialize, Serialize};
-/// #[derive(Serialize, Deserialize)]
+/// // Readers of version 1 ignore the note at the end.
+/// #[derive(Serialize, Deserialize, Message)]
+/// #[message(tag = "shop.order", version = 2, readable_since = 1, previous = OrderV1)]
 /// struct Order { id: u64, note: String }
 ///
-/// impl Message for Order {
-///     const TAG: &'static str = "shop.order";
-///     const VERSION: u32 = 2;
-///     const READABLE_SINCE: u32 = 1; // Readers of version 1 ignore the note at the end.
-///
-///     fn migrate(body: &Bytes, version: u32) -> Result<Self, CodecError> {
-///         let OrderV1 { id } = OrderV1::decode(body, version)?;
-///         Ok(Self { id, note: String::new() })
-///     }
-/// }
-///
-/// #[derive(Serialize, Deserialize)]
+/// #[derive(Serialize, Deserialize, Message)]
+/// #[message(tag = "shop.order")]
 /// struct OrderV1 { id: u64 }
 ///
-/// impl Message for OrderV1 {
-///     const TAG: &'static str = "shop.order";
-///     const VERSION: u32 = 1;
+/// impl From<OrderV1> for Order {
+///     fn from(old: OrderV1) -> Self {
+///         Self { id: old.id, note: String::new() }
+///     }
 /// }
 /// # let old = distribute::message::Envelope::new(&OrderV1 { id: 7 }).unwrap();
 /// # assert_eq!(old.decode::<Order>().unwrap().id, 7);
@@ -84,7 +83,8 @@ use crate::wire::{MAX_TAG, Schema};
 /// # Serde attributes
 /// The encoding contains no field names and no types, so values are read in the order in which the type declares them.
 /// If a type would read other values than it writes, sending fails with an error such as
-/// [`SendError::Codec`](crate::error::SendError::Codec), which names the cause:
+/// [`SendError::Codec`](crate::error::SendError::Codec), which names the cause. The derive already rejects such
+/// attributes of the type itself at compile time. The causes are:
 /// - fields that are not always written or read: `skip_serializing_if`, `skip_serializing`, `skip_deserializing`;
 /// - types that need field names: `flatten`, `untagged`, `tag`, and dynamic values such as `serde_json::Value`;
 /// - enum variants after a variant with `skip`: move skipped variants to the end;
@@ -95,28 +95,19 @@ use crate::wire::{MAX_TAG, Schema};
 /// self-describing format such as JSON.
 ///
 /// # Generic types
-/// The tag of a generic type contains its type parameters, so that a `Page<i64>` is never read as a `Page<u64>`. By
-/// default, they have the names that the compiler gives them: `shop.page<i64>`, `shop.page<shop::Order>`. Such a tag
-/// changes when the parameter is renamed or moved to another module, and then nodes with the old and the new tag reject
-/// each other's messages. To avoid this, build the tag from the tags of the parameters, and the version from their
-/// versions:
+/// The tag of a generic type contains its type parameters, so that a `Page<i64>` is never read as a `Page<u64>`. The
+/// derive combines the tags and versions of the parameters, and readers accept only the same version. Without the
+/// derive, [`tag`](Self::tag) uses the names that the compiler gives them, such as `shop.page<shop::Order>`, which change
+/// when a parameter is renamed or moved.
 ///
 /// ```
-/// use std::borrow::Cow;
 /// use distribute::Message;
 /// use serde::{Deserialize, Serialize};
 ///
-/// #[derive(Serialize, Deserialize)]
+/// #[derive(Serialize, Deserialize, Message)]
+/// #[message(tag = "shop.page")]
 /// struct Page<T> { items: Vec<T>, next: Option<u64> }
 ///
-/// impl<T: Message> Message for Page<T> {
-///     const TAG: &'static str = "shop.page";
-///     const VERSION: u32 = 1000 + T::VERSION; // 2000 with the next change of `Page` itself
-///
-///     fn tag() -> Cow<'static, str> {
-///         format!("{}<{}>", Self::TAG, T::tag()).into()
-///     }
-/// }
 /// assert_eq!(Page::<u64>::tag(), "shop.page<u64>");
 /// ```
 ///

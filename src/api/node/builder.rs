@@ -40,6 +40,19 @@ impl Node {
     ///
     /// With port 0 the system chooses a port, so the node has another name after each start. If such a node is killed,
     /// its peers notice it only by a timeout, even if it restarts at once.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), distribute::Error> {
+    /// use distribute::{Cookie, Node};
+    ///
+    /// # let directory = tempfile::tempdir().expect("a directory");
+    /// # let path = directory.path().join("cluster.cookie");
+    /// let cookie = Cookie::load_or_generate(path)?;
+    /// let node = Node::builder("shop@127.0.0.1:0").cookie(cookie).start().await?;
+    /// # node.shutdown().await;
+    /// # Ok(()) }
+    /// ```
     pub fn builder(name: impl IntoNodeName) -> NodeBuilder {
         NodeBuilder {
             name: name.into_node_name().map_err(invalid_name),
@@ -406,7 +419,7 @@ impl NodeBuilder {
             let tls = match (identified, identify) {
                 (Some(tls), _) => tls,
                 (None, Some(identify)) => identify(&name)?,
-                (None, None) => unreachable!("one of the two is there"),
+                (None, None) => unreachable!("TLS is set up either before or after binding"),
             };
             Ok((bound, name, votes, tls))
         };
@@ -449,7 +462,7 @@ impl NodeBuilder {
         let has_seeds = !seeds.names.is_empty() || !seeds.sources.is_empty();
         let joins = Arc::new(Joins::new(has_seeds));
         if has_seeds {
-            tokio::spawn(discovery::seek(shared.clone(), seeds, !seed, joins.clone()));
+            tokio::spawn(discovery::search(shared.clone(), seeds, !seed, joins.clone()));
         }
         #[cfg(feature = "metrics")]
         tokio::spawn(stats::metrics::publish(shared.clone()));

@@ -88,7 +88,9 @@ impl Node {
     /// # async fn main() -> Result<(), distribute::Error> {
     /// use distribute::{Cookie, Node};
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let cookie = Cookie::generate();
+    /// let shop = Node::builder("shop@127.0.0.1:0").cookie(cookie.clone()).start().await?;
+    /// let node = Node::builder("desk@127.0.0.1:0").cookie(cookie).join(shop.name()).start().await?;
     /// node.ready().await?;
     /// # node.shutdown().await;
     /// # Ok(()) }
@@ -134,6 +136,18 @@ impl Node {
     /// Afterwards sends and calls fail, mailboxes end once they are read, and the port is free. A second call waits for
     /// the first one. If the runtime of the node has ended, the node has stopped too, and this function returns at
     /// once.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), distribute::Error> {
+    /// # use distribute::{Cookie, Node};
+    /// # let node = Node::builder("shop@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// # if false {
+    /// let _ = tokio::signal::ctrl_c().await;
+    /// # }
+    /// node.shutdown().await;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Cancel safety
     /// If the operation is dropped after the first poll, the shutdown continues without waiting for running handlers.

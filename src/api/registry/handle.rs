@@ -104,6 +104,15 @@ impl Registry {
 
     /// Returns the address of the mailbox with this name. Reads the local copy of the registry and does not wait.
     ///
+    /// The name determines the type of the messages, so another type does not compile:
+    ///
+    /// ```compile_fail,E0308
+    /// # use distribute::{Address, Name, Node};
+    /// fn find(node: &Node, name: Name<u64>) -> Address<String> {
+    ///     node.registry().lookup(name).unwrap()
+    /// }
+    /// ```
+    ///
     /// # Errors
     /// Returns [`RegistryError::NotFound`] if the name has no owner, and [`RegistryError::TypeMismatch`] if its mailbox
     /// has another message type.
@@ -132,6 +141,28 @@ impl Registry {
     }
 
     /// Waits until a name is registered, and returns the address of its mailbox. There is no timeout by default.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), distribute::Error> {
+    /// use std::time::Duration;
+    /// use distribute::{Message, Name};
+    /// use serde::{Deserialize, Serialize};
+    ///
+    /// #[derive(Serialize, Deserialize, Message)]
+    /// struct Order { id: u64 }
+    ///
+    /// const ORDERS: Name<Order> = Name::new("orders");
+    ///
+    /// # let node = distribute::Node::builder("a@127.0.0.1:0").cookie(distribute::Cookie::generate()).start().await?;
+    /// # let mut mailbox = node.mailbox();
+    /// # node.registry().register(ORDERS, &mailbox).await?;
+    /// let orders = node.registry().wait_for(ORDERS).timeout(Duration::from_secs(5)).await?;
+    /// orders.send(Order { id: 7 }).await?;
+    /// # assert_eq!(mailbox.recv().await.map(|order| order.id), Some(7));
+    /// # node.shutdown().await;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// Returns [`RegistryError::NotFound`] at the timeout, [`RegistryError::TypeMismatch`] if the mailbox has another

@@ -25,7 +25,7 @@ async fn node(local: &str) -> Node {
 }
 
 /// Changes the local copy of the registry, without a claim.
-fn tell(node: &Node, name: &str, named: Option<NameOwner>) {
+fn set_owner(node: &Node, name: &str, named: Option<NameOwner>) {
     let reason = if named.is_some() { NameChangeReason::Registered } else { NameChangeReason::Unregistered };
     node.shared().names.apply("", name.into(), named, reason);
 }
@@ -42,7 +42,7 @@ async fn lookup_ignores_closed_local_mailbox() {
     assert_eq!(registry.lookup(DESK), Err(RegistryError::NotFound));
     let desk = node.mailbox::<u64>();
     let mailbox_id = desk.id();
-    tell(&node, "desk", Some(owned_by(mailbox_id.clone())));
+    set_owner(&node, "desk", Some(owned_by(mailbox_id.clone())));
     assert_eq!(registry.lookup(DESK), Ok(desk.address()));
     assert_eq!((registry.entry(DESK).unwrap().owner, registry.entries().len()), (mailbox_id.clone(), 1));
     drop(desk);
@@ -54,17 +54,17 @@ async fn lookup_ignores_closed_local_mailbox() {
     assert_eq!(updated, Err(RegistryError::NotFound));
 
     let former = crate::id::NodeId::new(node.name().clone(), node.id().generation() - 1);
-    tell(&node, "desk", Some(owned_by(MailboxId::new(former, 1))));
+    set_owner(&node, "desk", Some(owned_by(MailboxId::new(former, 1))));
     assert_eq!(registry.lookup(DESK), Err(RegistryError::NotFound), "a mailbox of a former generation");
-    tell(&node, "desk", Some(named("b@h", 1)));
-    assert_eq!(registry.lookup(DESK).unwrap().id(), &named("b@h", 1).mailbox_id, "of others the view is all there is");
+    set_owner(&node, "desk", Some(named("b@h", 1)));
+    assert_eq!(registry.lookup(DESK).unwrap().id(), &named("b@h", 1).mailbox_id, "a remote mailbox is not checked");
 }
 
 #[tokio::test(start_paused = true)]
 async fn mailbox_of_another_type_is_rejected() {
     let node = node("a").await;
     let text = node.mailbox::<String>();
-    tell(&node, "desk", Some(NameOwner { tag: "string".into(), ..owned_by(text.id()) }));
+    set_owner(&node, "desk", Some(NameOwner { tag: "string".into(), ..owned_by(text.id()) }));
     let (expected, found) = ("u64".to_owned(), "string".to_owned());
     let mismatch = RegistryError::TypeMismatch { expected: expected.clone(), found: found.clone() };
     assert_eq!(node.registry().lookup(DESK), Err(mismatch));
@@ -80,28 +80,27 @@ async fn mailbox_of_another_type_is_rejected() {
 #[tokio::test(start_paused = true)]
 async fn wait_for_name_ends_on_registration_timeout_or_shutdown() {
     let node = node("a").await;
-    let (registry, patience) = (node.registry(), Duration::from_secs(3));
+    let (registry, timeout) = (node.registry(), Duration::from_secs(3));
     let began = tokio::time::Instant::now();
-    assert_eq!(registry.wait_for(DESK).timeout(patience).await, Err(RegistryError::NotFound));
-    assert_eq!(began.elapsed(), patience);
+    assert_eq!(registry.wait_for(DESK).timeout(timeout).await, Err(RegistryError::NotFound));
+    assert_eq!(began.elapsed(), timeout);
     let wait = || tokio::spawn(registry.wait_for(DESK).into_future());
     let waits = wait();
     tokio::task::yield_now().await;
     let closed = node.mailbox::<u64>().id();
-    tell(&node, "desk", Some(owned_by(closed)));
+    set_owner(&node, "desk", Some(owned_by(closed)));
     tokio::task::yield_now().await;
     assert!(!waits.is_finished());
     let desk = node.mailbox::<u64>();
-    tell(&node, "desk", Some(owned_by(desk.id())));
+    set_owner(&node, "desk", Some(owned_by(desk.id())));
     assert_eq!(waits.await.unwrap(), Ok(desk.address()));
     assert_eq!(registry.wait_for(DESK).await, Ok(desk.address()), "it is there");
-    tell(&node, "desk", None);
+    set_owner(&node, "desk", None);
     let waits = wait();
     tokio::task::yield_now().await;
     node.shutdown().await;
     assert_eq!(waits.await.unwrap(), Err(RegistryError::Shutdown));
-    let refused = [registry.register(DESK, &desk).await.map(drop), Err(RegistryError::Shutdown)];
-    assert_eq!(refused[0], refused[1]);
+    assert_eq!(registry.register(DESK, &desk).await.map(drop), Err(RegistryError::Shutdown));
     assert_eq!(registry.unregister(DESK, &desk).await, Err(RegistryError::Shutdown));
     assert_eq!(node.ready().await, Err(RegistryError::Shutdown));
 }
@@ -123,7 +122,7 @@ async fn invalid_registration_or_update_is_rejected() {
     drop(desk);
     assert_eq!(register.await.unwrap_err(), RegistryError::MailboxClosed(mailbox_id.clone()));
     let home = node.mailbox::<u64>();
-    tell(&node, "desk", Some(owned_by(home.id())));
+    set_owner(&node, "desk", Some(owned_by(home.id())));
     let updated = registry.update(DESK, move |_| Some(large().into())).await;
     assert_eq!(updated, Err(RegistryError::MetadataTooLarge { size: 1025, max: 1024 }));
     assert_eq!(registry.update(DESK, |_| None).await, Err(RegistryError::Aborted));
@@ -178,7 +177,7 @@ async fn family_subscription_reports_only_names_in_family() {
     let mut changes = node.registry().subscribe(USERS);
     assert_eq!(changes.next().await, Some(NameEvent::Snapshot(vec![])));
     for name in ["user", "users/1", "user/42"] {
-        tell(&node, name, Some(named("b@h", 1)));
+        set_owner(&node, name, Some(named("b@h", 1)));
     }
     let Some(NameEvent::Change(change)) = changes.next().await else { panic!() };
     assert_eq!((&*change.name, change.reason), ("user/42", NameChangeReason::Registered));

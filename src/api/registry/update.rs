@@ -14,7 +14,7 @@ use crate::views::names::NameSelector;
 use crate::wire::services::{MAX_NAME_METADATA_SIZE, Text};
 
 /// Maximum time to wait for the new owner of a transferred name before the previous owner is asked again.
-const HANDOVER: Duration = Duration::from_millis(50);
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// A version that no name has. An update with it fails and returns the current version.
 const UNKNOWN_VERSION: u64 = (1 << 62) - 1;
@@ -136,7 +136,7 @@ impl Registry {
         }
     }
 
-    /// Waits until the local copy shows another owner or none, at most for [`HANDOVER`].
+    /// Waits until the local copy shows another owner or none, at most for [`HANDOVER_TIMEOUT`].
     async fn wait_for_handover(&self, name: &Text, owner: &MailboxId) {
         let mut changes = self.table.subscribe(NameSelector::Name(name.clone()));
         let changed = async {
@@ -146,6 +146,6 @@ impl Registry {
                 }
             }
         };
-        let _ = self.shared.in_runtime(|| tokio::time::timeout(HANDOVER, changed)).await;
+        let _ = self.shared.in_runtime(|| tokio::time::timeout(HANDOVER_TIMEOUT, changed)).await;
     }
 }

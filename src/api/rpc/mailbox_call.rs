@@ -32,13 +32,8 @@ impl<M: Message> Address<M> {
     /// use distribute::{Cookie, Message, Node, ReplyTo};
     /// use serde::{Deserialize, Serialize};
     ///
-    /// #[derive(Serialize, Deserialize)]
+    /// #[derive(Serialize, Deserialize, Message)]
     /// struct Stock { item: u64, reply_to: ReplyTo<u32> }
-    ///
-    /// impl Message for Stock {
-    ///     const TAG: &'static str = "shop.stock";
-    ///     const VERSION: u32 = 1;
-    /// }
     ///
     /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
     /// let mut requests = node.mailbox::<Stock>();

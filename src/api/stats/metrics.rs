@@ -13,7 +13,7 @@ use super::table::{METRICS, Value};
 use crate::shared::Shared;
 
 /// Interval between publications.
-const PUBLISH_EVERY: Duration = Duration::from_secs(5);
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Histogram of the round-trip time of each connection, recorded at each publication.
 const RTT: &str = "distribute_rtt_seconds";
@@ -51,9 +51,9 @@ pub(crate) async fn publish(shared: Arc<Shared>) {
     let stopped = shared.stopped();
     tokio::pin!(stopped);
     loop {
-        let is_over = tokio::time::timeout(PUBLISH_EVERY, &mut stopped).await.is_ok();
+        let has_stopped = tokio::time::timeout(PUBLISH_INTERVAL, &mut stopped).await.is_ok();
         super::node_stats(&shared).record();
-        if is_over {
+        if has_stopped {
             return;
         }
     }
