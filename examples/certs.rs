@@ -56,7 +56,7 @@ async fn main() -> Result<()> {
         println!("signed {name}");
     }
     if let Some(text) = options.nodes.first() {
-        try_out(&options, text).await?;
+        verify(&options, text).await?;
     }
     Ok(())
 }
@@ -78,11 +78,15 @@ impl Options {
                 "--cluster" => options.cluster = value()?,
                 "--days" => options.days = value()?.parse()?,
                 "--subject" => options.subject = value()?,
-                _ => return Err(format!("{option} is no option: --out DIR --node NAME [--node NAME ...]").into()),
+                _ => {
+                    return Err(
+                        format!("unknown option {option}; usage: --out DIR --node NAME [--node NAME ...]").into()
+                    );
+                }
             }
         }
         if options.out.as_os_str().is_empty() {
-            return Err("--out says in which directory the files go".into());
+            return Err("--out DIR is required".into());
         }
         Ok(options)
     }
@@ -105,7 +109,7 @@ fn authority(options: &Options) -> Result<(CertificateParams, KeyPair)> {
     let certificate = params.self_signed(&key)?;
     write(&key_file, 0o600, &pem("PRIVATE KEY", &key.serialize_der()))?;
     write(&certificate_file, 0o644, &pem("CERTIFICATE", certificate.der()))?;
-    println!("made an authority: {}", certificate_file.display());
+    println!("created a certificate authority: {}", certificate_file.display());
     Ok((params, key))
 }
 
@@ -126,14 +130,14 @@ fn node(options: &Options, name: &NodeName) -> Result<CertificateParams> {
             Err(_) => SanType::DnsName((*host).try_into()?),
         });
     }
-    let uri = format!("distribute://{}/{}", options.cluster, in_uri(name.as_str()));
+    let uri = format!("distribute://{}/{}", options.cluster, percent_encode(name.as_str()));
     params.subject_alt_names.push(SanType::URI(uri.try_into()?));
     valid_for(&mut params, options.days);
     Ok(params)
 }
 
 /// Percent-encodes a name for a URI: non-ASCII characters and those with a special meaning.
-fn in_uri(name: &str) -> String {
+fn percent_encode(name: &str) -> String {
     let encode = |byte: u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' | b'@' | b':' | b'[' | b']' => {
             char::from(byte).to_string()
@@ -143,9 +147,9 @@ fn in_uri(name: &str) -> String {
     name.bytes().map(encode).collect()
 }
 
-fn subject(name: &str, what: &str) -> DistinguishedName {
+fn subject(name: &str, organization: &str) -> DistinguishedName {
     let mut subject = DistinguishedName::new();
-    subject.push(DnType::OrganizationName, what);
+    subject.push(DnType::OrganizationName, organization);
     subject.push(DnType::CommonName, name);
     subject
 }
@@ -154,7 +158,7 @@ fn subject(name: &str, what: &str) -> DistinguishedName {
 fn valid_for(params: &mut CertificateParams, days: u64) {
     let today = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() / 86_400);
     let date = |days: u64| {
-        let (year, month, day) = civil(days);
+        let (year, month, day) = date_of(days);
         rcgen::date_time_ymd(year, month, day)
     };
     params.not_before = date(today.saturating_sub(1));
@@ -162,7 +166,7 @@ fn valid_for(params: &mut CertificateParams, days: u64) {
 }
 
 /// Converts days since 1970 to a date, up to the year 9999.
-fn civil(mut days: u64) -> (i32, u8, u8) {
+fn date_of(mut days: u64) -> (i32, u8, u8) {
     for year in 1970..=9999 {
         let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
         let months = [31, if is_leap { 29 } else { 28 }, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
@@ -196,7 +200,7 @@ fn write(path: &Path, mode: u32, text: &str) -> Result<()> {
 }
 
 /// Starts the first node with its new certificate, so that the library checks the files.
-async fn try_out(options: &Options, text: &str) -> Result<()> {
+async fn verify(options: &Options, text: &str) -> Result<()> {
     let name: NodeName = text.parse()?;
     let file = |end: &str| options.out.join(format!("{}.{end}", text.replace(':', "_")));
     let identity = Identity::from_pem(options.out.join("ca.pem"), file("pem"), file("key"))?;
@@ -207,7 +211,7 @@ async fn try_out(options: &Options, text: &str) -> Result<()> {
         .bind(([127, 0, 0, 1], 0).into())
         .start()
         .await?;
-    println!("{name} starts with it; its key is {}", node.trust().fingerprint());
+    println!("{name} starts with its certificate; its key is {}", node.trust().fingerprint());
     node.shutdown().await;
     Ok(())
 }

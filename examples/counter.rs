@@ -11,22 +11,19 @@
 //!
 //! The sum is kept in memory, and is lost with the process. During a partition, each side of the cluster may have a
 //! counter, because names are unique only among nodes that can reach each other.
-//!
-//! Start with [`Counter`] for the actor, [`keep`] for the takeover, and [`ask`] for calls from any node.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use distribute::error::RegistryError;
-use distribute::{Effect, Name, Node, Restart};
-use pico_args::Arguments;
+use distribute::node::NodeBuilder;
+use distribute::{Name, Node, Restart};
 
-use crate::common::{Place, Result, Stage, explain, say};
+use crate::common::{Result, explain, say};
 
 mod common;
-
-/// Time limit for finding the counter.
-const SOON: Duration = Duration::from_secs(5);
+#[path = "counter/demo.rs"]
+mod demo;
 
 const COUNTER: Name<CounterMessage> = Name::new("counter");
 
@@ -35,7 +32,7 @@ struct Counter {
     sum: i64,
 }
 
-#[distribute::actor(tag = "counter.message")]
+#[distribute::actor]
 impl Counter {
     /// Adds a number and returns the sum.
     fn add(&mut self, number: i64) -> i64 {
@@ -43,126 +40,64 @@ impl Counter {
         self.sum
     }
 
-    /// Panics.
     fn fail(&self) {
-        panic!("the counter was told to fail");
+        panic!("failure on request");
     }
 }
 
 /// Keeps a counter running in the cluster: starts one here unless another node has it.
-async fn keep(node: Node) -> Result<()> {
+async fn keep_running(node: &Node) -> Result<()> {
     loop {
-        let spawn = node.spawn(Counter::default()).named(COUNTER).restart(Restart::on_panic(), Counter::default);
-        match spawn.await {
+        match node.spawn(Counter::default()).named(COUNTER).restart(Restart::on_panic(), Counter::default).await {
             Ok(counter) => {
                 say!("* the counter is here");
-                // The actor ends with the node, or after too many panics.
                 say!("* the counter has ended: {}", counter.wait().await);
             }
             Err(RegistryError::Taken { owner, .. }) => {
                 say!("* the counter is on {}", owner.node().name());
-                let notice = node.monitor_until_dead(owner).await;
-                say!("* the counter is gone: {:?}", notice.reason);
+                say!("* the counter is down: {:?}", node.monitor_until_dead(owner).await.reason);
             }
             Err(error) => return Err(error.into()),
         }
     }
 }
 
-/// Sends a command to the counter, on whichever node it runs.
-async fn ask(node: &Node, typed: &str) -> Result<i64> {
+/// Sends a command to the counter, on any node, and returns the sum.
+async fn execute(node: &Node, line: &str) -> Result<i64> {
     // The counter may be moving to another node.
-    node.registry().wait_for(COUNTER).timeout(SOON).await?;
+    node.registry().wait_for(COUNTER).timeout(Duration::from_secs(5)).await?;
     let counter = CounterClient::new(node, COUNTER);
-    let (command, number) = typed.split_once(' ').unwrap_or((typed, ""));
-    let answer = match command {
-        "add" => counter.add(number.parse()?).await,
-        "get" => counter.add(0).await,
-        "fail" => {
-            counter.fail().cast().await?;
-            // Messages from one node are handled in order, so this call is handled after the failure.
-            counter.add(0).await
+    match line.split_once(' ').unwrap_or((line, "")) {
+        ("add", number) => return Ok(counter.add(number.parse()?).await?),
+        ("fail", _) => counter.fail().cast().await?,
+        ("get", _) => {}
+        _ => return Err("type `add NUMBER`, `get` or `fail`".into()),
+    }
+    Ok(counter.add(0).await?)
+}
+
+async fn prompt(node: &Node) {
+    let mut input = common::input();
+    while let Some(line) = input.recv().await {
+        match execute(node, &line).await {
+            Ok(sum) => say!("sum {sum}"),
+            Err(error) => say!("error: {}", explain(&*error)),
         }
-        _ => return Err("add NUMBER, get, or fail".into()),
-    };
-    // An addition that may have taken effect is not retried automatically. The user decides.
-    answer.map_err(|error| {
-        let effect = if error.effect() == Effect::NotDone { "it was not done" } else { "it may have been done" };
-        format!("{}; {effect}", explain(&error)).into()
-    })
+    }
+}
+
+async fn run(builder: NodeBuilder, (): ()) -> Result<()> {
+    let node = builder.start().await?;
+    say!("node {}", node.name());
+    node.ready().await?;
+    tokio::select! {
+        result = keep_running(&node) => result?,
+        () = prompt(&node) => node.shutdown().await,
+    }
+    Ok(())
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    common::end(run(Arguments::from_env()).await)
-}
-
-async fn run(mut arguments: Arguments) -> Result<()> {
-    if arguments.contains("--help") {
-        say!("usage: counter [OPTIONS]\n{}", Place::OPTIONS);
-        return Ok(());
-    }
-    let place = Place::take(&mut arguments)?;
-    common::done(arguments)?;
-    let Some(place) = place else { return demo().await };
-
-    let node = place.builder()?.start().await?;
-    say!("node {}", node.name());
-    node.ready().await?;
-    let mut keeping = tokio::spawn(keep(node.clone()));
-    let mut typed = common::input();
-    loop {
-        let line = tokio::select! {
-            line = typed.recv() => line,
-            kept = &mut keeping => return kept?,
-        };
-        let Some(line) = line else { break };
-        match ask(&node, &line).await {
-            Ok(sum) => say!("sum {sum}"),
-            Err(error) => say!("no answer: {}", explain(&*error)),
-        }
-    }
-    keeping.abort();
-    node.shutdown().await;
-    Ok(())
-}
-
-/// Runs three nodes on this host.
-async fn demo() -> Result<()> {
-    let mut stage = Stage::new()?;
-    let mut a = stage.start("a", &[]).await?;
-    a.expect("* the counter is here").await?;
-    let mut b = stage.start("b", &[]).await?;
-    let mut c = stage.start("c", &[]).await?;
-    for other in [&mut b, &mut c] {
-        other.expect(&format!("* the counter is on {}", a.node)).await?;
-    }
-    for (node, line, sum) in [(&mut a, "add 3", "sum 3"), (&mut b, "add 4", "sum 7"), (&mut c, "add 5", "sum 12")] {
-        node.say(line).await?;
-        node.expect(sum).await?;
-    }
-
-    say!("\nThe counter fails, and restarts with the same mailbox");
-    b.say("fail").await?;
-    b.expect("sum 0").await?;
-    c.say("add 6").await?;
-    c.expect("sum 6").await?;
-
-    say!("\nIts process is killed");
-    a.kill().await?;
-    for other in [&mut b, &mut c] {
-        other.expect("* the counter is gone: NodeDead").await?;
-    }
-    let is_here = |line: &str| line.strip_prefix("* the counter is ").map(|place| place == "here");
-    let of_b = b.until("where the counter is", is_here).await?;
-    let of_c = c.until("where the counter is", is_here).await?;
-    if of_b == of_c {
-        return Err("the counter is not in one place".into());
-    }
-    for (node, line, sum) in [(&mut b, "add 7", "sum 7"), (&mut c, "add 8", "sum 15")] {
-        node.say(line).await?;
-        node.expect(sum).await?;
-    }
-    c.end().await?;
-    b.end().await
+    common::main("", |_| Ok(()), run, demo::run).await
 }

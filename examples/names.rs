@@ -31,7 +31,7 @@ const ORDERS: Name<String> = Name::new("orders");
 const LEDGER: Name<String> = Name::new("ledger");
 
 /// Time limit for every wait, in virtual time.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A mailbox with a registered name.
 struct Desk {
@@ -54,7 +54,6 @@ impl Desk {
 }
 
 // A single thread, so that no task runs while the clock jumps.
-
 #[tokio::main(flavor = "current_thread", start_paused = true)]
 async fn main() -> Result<()> {
     let start = Instant::now();
@@ -69,10 +68,10 @@ async fn main() -> Result<()> {
     let south = builder("south@10.0.0.3", ips[2]).join(north.name()).start().await?;
     let nodes = [&north, &east, &south];
     for node in nodes {
-        timeout(PATIENCE, node.ready()).await??;
-        timeout(PATIENCE, node.membership().wait_for_alive(3)).await?;
+        timeout(TIMEOUT, node.ready()).await??;
+        timeout(TIMEOUT, node.membership().wait_for_alive(3)).await?;
     }
-    say("North, east and south are ready: each knows all names, of which there are none.");
+    say("North, east and south are ready. No name is registered yet.");
 
     println!("\nOne cluster, one owner");
     let desk = Desk::open(&north, ORDERS).await?;
@@ -81,46 +80,46 @@ async fn main() -> Result<()> {
     assert!(
         matches!(&error, RegistryError::Taken { owner, is_confirmed: true } if owner == desk.registration.mailbox())
     );
-    say(&format!("South tries to: \"{error}\". North has just confirmed it."));
+    say(&format!("South claims the same name: \"{error}\". North has just confirmed it."));
     drop(desk);
     all_see(&nodes, ORDERS, None).await?;
-    say("North's mailbox is dropped, and nobody has the name.");
+    say("North's mailbox is dropped, and the name is free.");
 
     println!("\nA partition");
     network.partition(&ips[..2], &ips[2..]);
     say("South is cut off from north and east.");
-    let alone = |node: &Node, size| {
+    let wait_for_size = |node: &Node, size| {
         let membership = node.membership();
         async move {
             timeout(
-                PATIENCE,
+                TIMEOUT,
                 membership
                     .wait_until(move |members| members.iter().filter(|member| member.state.is_live()).count() == size),
             )
             .await
         }
     };
-    alone(&south, 1).await?;
-    say("South has given up the two others,");
-    alone(&north, 2).await?;
-    alone(&east, 2).await?;
-    say("and they have given up south. Each side goes on alone.");
+    wait_for_size(&south, 1).await?;
+    say("South has declared the other two dead,");
+    wait_for_size(&north, 2).await?;
+    wait_for_size(&east, 2).await?;
+    say("and they have declared south dead. Each side continues alone.");
     let mut orders = [Desk::open(&north, ORDERS).await?, Desk::open(&south, ORDERS).await?];
-    say("North registers \"orders\", and south does: both are granted.");
+    say("North and south register \"orders\". Both claims are granted.");
     let mut ledgers = [Desk::open(&south, LEDGER).await?, Desk::open(&east, LEDGER).await?];
-    say("South registers \"ledger\", and east does.");
+    say("South and east register \"ledger\".");
     all_see(&[&north, &east], ORDERS, Some(orders[0].registration.mailbox())).await?;
     all_see(&[&south], ORDERS, Some(orders[1].registration.mailbox())).await?;
     for (node, order) in [(&east, "an order of east"), (&south, "an order of south")] {
         node.registry().send(ORDERS, order.to_owned()).await?;
         node.registry().send(LEDGER, format!("{order} is written down")).await?;
     }
-    say("An order is sent on each side, to whoever has the name there.");
+    say("An order is sent on each side, to the owner on that side.");
 
-    println!("\nThe two sides meet");
-    let mut tellers = JoinSet::new();
+    println!("\nThe partition heals");
+    let mut printers = JoinSet::new();
     for node in nodes {
-        tellers.spawn(tell_changes(
+        printers.spawn(print_changes(
             node.name().local().to_owned(),
             node.registry().subscribe(NameFilter::all()),
             start,
@@ -132,21 +131,22 @@ async fn main() -> Result<()> {
     let loser = lost(&orders).await?;
     let (winner, loser) = (orders[1 - loser].registration.mailbox().clone(), &mut orders[loser]);
     all_see(&nodes, ORDERS, Some(&winner)).await?;
-    say(&format!("{} has lost \"orders\", and its registration says to whom: {winner}.", loser.node()));
-    say("All three nodes see that one owner.");
+    say(&format!("{} has lost \"orders\", and its registration reports the winner: {winner}.", loser.node()));
+    say("All three nodes see this owner.");
     // The mailbox stays open, so no message is lost.
     while let Ok(order) = loser.mailbox.try_recv() {
-        say(&format!("{} sends \"{order}\", which came to it, to the owner.", loser.node()));
+        say(&format!("{} forwards \"{order}\" to the owner.", loser.node()));
         let its_node = nodes.into_iter().find(|node| node.name().local() == loser.node()).ok_or("no such node")?;
         its_node.registry().send(ORDERS, order).await?;
     }
-    let winner = orders.iter_mut().find(|desk| *desk.registration.mailbox() == winner).ok_or("nobody won")?;
-    let mut taken = Vec::new();
-    while taken.len() < 2 {
-        taken.extend(timeout(PATIENCE, winner.mailbox.recv()).await?);
+    let winner =
+        orders.iter_mut().find(|desk| *desk.registration.mailbox() == winner).ok_or("the name has no owner")?;
+    let mut received = Vec::new();
+    while received.len() < 2 {
+        received.extend(timeout(TIMEOUT, winner.mailbox.recv()).await?);
     }
-    taken.sort();
-    assert_eq!(taken, ["an order of east", "an order of south"]);
+    received.sort();
+    assert_eq!(received, ["an order of east", "an order of south"]);
     assert!(!winner.registration.is_lost());
     say(&format!("{} has both orders.", winner.node()));
 
@@ -154,21 +154,19 @@ async fn main() -> Result<()> {
     let (winner, loser) = (ledgers[1 - loser].registration.mailbox().clone(), &mut ledgers[loser]);
     all_see(&nodes, LEDGER, Some(&winner)).await?;
     say(&format!("{} has lost \"ledger\" to {winner}, which all nodes see.", loser.node()));
-    let entry = timeout(PATIENCE, loser.mailbox.recv()).await?;
+    let entry = timeout(TIMEOUT, loser.mailbox.recv()).await?;
     assert!(entry.is_some());
-    assert_eq!(timeout(PATIENCE, loser.mailbox.recv()).await?, None);
+    assert_eq!(timeout(TIMEOUT, loser.mailbox.recv()).await?, None);
     let error = loser.mailbox.address().send("too late".into()).await.unwrap_err();
     assert!(matches!(error, SendError::MailboxClosed(_)));
-    say(&format!(
-        "Its mailbox is closed by that: the last it reads is {entry:?}, and a send to it fails: \"{error}\"."
-    ));
+    say(&format!("Its mailbox is now closed. Its last message is {entry:?}, and a send to it fails: \"{error}\"."));
     for node in nodes {
         let entries = node.registry().entries();
         assert_eq!(entries.iter().map(|entry| &*entry.name).collect::<Vec<_>>(), ["ledger", "orders"]);
         assert_eq!(entries, north.registry().entries());
     }
     say("The names are the same on all nodes: \"ledger\" and \"orders\", each with one owner.");
-    tellers.abort_all();
+    printers.abort_all();
     for node in nodes {
         node.shutdown().await;
     }
@@ -176,7 +174,7 @@ async fn main() -> Result<()> {
 }
 
 /// Prints the changes of names that a node sees.
-async fn tell_changes(node: String, mut changes: Subscription<NameEvent>, start: Instant) {
+async fn print_changes(node: String, mut changes: Subscription<NameEvent>, start: Instant) {
     let at = |entry: Option<NameEntry>| {
         entry.map_or_else(|| "nowhere".to_owned(), |entry| format!("at {}", entry.owner.node().name().local()))
     };
@@ -191,7 +189,7 @@ async fn tell_changes(node: String, mut changes: Subscription<NameEvent>, start:
 /// Waits until one of the two desks has lost its name to the other. Returns the index of the loser.
 async fn lost(desks: &[Desk; 2]) -> Result<usize> {
     let [one, two] = desks.each_ref().map(|desk| &desk.registration);
-    let (loser, owner) = timeout(PATIENCE, async {
+    let (loser, owner) = timeout(TIMEOUT, async {
         tokio::select! {
             owner = one.lost() => (0, owner),
             owner = two.lost() => (1, owner),
@@ -209,7 +207,7 @@ async fn all_see(nodes: &[&Node], name: Name<String>, owner: Option<&MailboxId>)
     for node in nodes {
         let registry = node.registry();
         let mut changes = registry.subscribe(name.clone());
-        timeout(PATIENCE, async {
+        timeout(TIMEOUT, async {
             while registry.entry(name.clone()).map(|entry| entry.owner).as_ref() != owner {
                 changes.next().await.ok_or("the node has ended")?;
             }

@@ -11,7 +11,7 @@
 //! With `--script`, each response is one line. When the input ends, the node leaves the cluster gracefully. Set
 //! `RUST_LOG=distribute=debug` to see the logs of the node.
 //!
-//! Start with [`Prompt`] for the commands, and [`tell`] for the events.
+//! Start with [`Prompt`] for the commands, and [`print_events`] for the events.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::IsTerminal;
@@ -31,38 +31,38 @@ use tokio::task::AbortHandle;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-use crate::common::{Place, Result, explain, say};
+use crate::common::{NodeOptions, Result, explain, say};
 
 mod common;
 
 const COMMANDS: &str = "\
-  who                   the members, and whether each lives
-  wait N                waits until so many live
+  who                   lists the members and their states
+  wait N                waits until N members are alive
   ready                 waits until this node knows the names and groups of the cluster
-  names                 who has which name
-  groups                who is in which group
+  names                 lists the names and their owners
+  groups                lists the groups and their members
   register NAME         opens a mailbox with this name
-  unregister NAME       gives the name back
+  unregister NAME       unregisters the name
   join GROUP            opens a mailbox in this group
-  leave GROUP           closes it
+  leave GROUP           closes the mailbox in this group
   send NAME TEXT        sends to the mailbox that has the name
   broadcast GROUP TEXT  sends to all mailboxes in the group
-  call NODE TEXT        asks a node to shout, and prints its answer
-  ping NODE             asks a node for a sign of life, and prints how long that took
+  call NODE TEXT        calls a node, which returns the text in upper case
+  ping NODE             prints the round-trip time to a node
   route NODE            whether the connection to a node is direct, or through which relay
-  watch NODE|NAME       tells once when the node, or who has the name, is gone
-  lead NAME VERSION VOTER..  stands in the election of this name among these voters; tells who leads
-  resign NAME           gives up the lead
-  health                what is wrong, as far as this node knows
-  stats                 what it has counted
-  quit                  leaves in good order";
+  watch NODE|NAME       monitors a node or the owner of a name
+  lead NAME VERSION VOTER..  campaigns in an election, and prints its leaders
+  resign NAME           resigns as leader
+  health                prints the health issues of this node
+  stats                 prints counters
+  quit                  leaves the cluster gracefully";
 
 /// Method that every node serves. It returns the text in upper case.
 const SHOUT: Method<String, String> = Method::new("node.shout");
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    common::end(run(Arguments::from_env()).await)
+    common::exit_code(run(Arguments::from_env()).await)
 }
 
 async fn run(mut arguments: Arguments) -> Result<()> {
@@ -70,24 +70,24 @@ async fn run(mut arguments: Arguments) -> Result<()> {
     let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     tracing_subscriber::registry().with(log.with_filter(filter)).init();
     if arguments.contains("--help") {
-        say!("usage: node OPTIONS\n{}\n  --script             one line for each answer", Place::OPTIONS);
+        say!("usage: node OPTIONS\n{}\n  --script             one line for each response", NodeOptions::HELP);
         say!("  --votes DIRECTORY    where this node keeps its votes in elections\n");
         say!("commands:\n{COMMANDS}");
         return Ok(());
     }
     let is_script = arguments.contains("--script");
     let votes: Option<PathBuf> = arguments.opt_value_from_os_str("--votes", |path| Ok::<_, String>(path.into()))?;
-    let place = Place::take(&mut arguments)?.ok_or("--name is required; see --help")?;
-    common::done(arguments)?;
+    let options = NodeOptions::take(&mut arguments)?.ok_or("--name is required; see --help")?;
+    common::finish(arguments)?;
 
-    let mut builder = place.builder()?;
+    let mut builder = options.builder()?;
     if let Some(votes) = votes {
         builder = builder.vote_dir(votes);
     }
     let node = builder.start().await?;
     node.handle(SHOUT, |text| async move { text.to_uppercase() })?;
     say!("node {}", node.name());
-    let mut told = tokio::spawn(tell(node.clone()));
+    let mut printer = tokio::spawn(print_events(node.clone()));
     let mut prompt =
         Prompt { node, is_script, names: HashMap::new(), groups: HashMap::new(), elections: HashMap::new() };
     let mut input = common::input();
@@ -98,11 +98,11 @@ async fn run(mut arguments: Arguments) -> Result<()> {
         tokio::select! {
             line = input.recv() => match line {
                 Some(line) if line.trim() == "quit" => break,
-                Some(line) => prompt.answer(line.trim()).await,
+                Some(line) => prompt.execute(line.trim()).await,
                 None => break,
             },
             // The node has ended by itself, because a newer generation superseded it.
-            _ = &mut told => break,
+            _ = &mut printer => break,
         }
     }
     prompt.node.shutdown().await;
@@ -142,9 +142,9 @@ impl Drop for Reader {
 
 impl Prompt {
     /// Runs a command and prints the response.
-    async fn answer(&mut self, line: &str) {
+    async fn execute(&mut self, line: &str) {
         let (command, rest) = line.split_once(' ').unwrap_or((line, ""));
-        let answer = match (command, rest.trim()) {
+        let response = match (command, rest.trim()) {
             ("", _) => return,
             ("help", _) => return say!("{COMMANDS}"),
             ("who", _) => Ok(self.who()),
@@ -168,7 +168,7 @@ impl Prompt {
             ("stats", _) => Ok(self.stats()),
             _ => Err("no such command; try help".into()),
         };
-        match answer {
+        match response {
             Ok(items) if self.is_script || items.len() < 2 => {
                 say!("{}", [&[command.to_owned()], &*items].concat().join(" "))
             }
@@ -216,7 +216,7 @@ impl Prompt {
     }
 
     async fn unregister(&mut self, name: &str) -> Result<Vec<String>> {
-        let (registration, _reader) = self.names.remove(name).ok_or("it was not registered here")?;
+        let (registration, _reader) = self.names.remove(name).ok_or("this node has not registered the name")?;
         registration.unregister().await?;
         Ok(vec![name.to_owned()])
     }
@@ -231,7 +231,7 @@ impl Prompt {
     }
 
     fn leave(&mut self, group: &str) -> Result<Vec<String>> {
-        let (member, _reader) = self.groups.remove(group).ok_or("it was not joined here")?;
+        let (member, _reader) = self.groups.remove(group).ok_or("this node has not joined the group")?;
         self.node.groups().leave(Group::<String>::parse(group)?, member)?;
         Ok(vec![group.to_owned()])
     }
@@ -294,7 +294,7 @@ impl Prompt {
         let voters = Voters::new(version.parse()?, voters.iter().copied());
         let election = self.node.election(*name, voters).await?;
         if self.elections.insert((*name).to_owned(), election.clone()).is_none() {
-            tokio::spawn(tell_election(election.clone()));
+            tokio::spawn(print_election(election.clone()));
         }
         if election.is_voter() {
             tokio::spawn(async move { election.while_leading(|_| std::future::pending::<()>()).await });
@@ -303,7 +303,7 @@ impl Prompt {
     }
 
     async fn resign(&self, name: &str) -> Result<Vec<String>> {
-        self.elections.get(name).ok_or("it takes no part in this election")?.resign().await;
+        self.elections.get(name).ok_or("this node has not opened the election")?.resign().await;
         Ok(vec![name.to_owned()])
     }
 
@@ -319,7 +319,7 @@ impl Prompt {
             HealthIssue::Suspected(nodes) => format!("suspected={}", names_of(nodes).join(",")),
             HealthIssue::Died(nodes) => format!("died={}", names_of(nodes).join(",")),
             HealthIssue::ConnectedButDead(nodes) => format!("connected-but-dead={}", names_of(nodes).join(",")),
-            HealthIssue::Unresponsive { score } => format!("unwell={score}"),
+            HealthIssue::Unresponsive { score } => format!("unresponsive={score}"),
             other => lower(other),
         };
         [heading.to_owned()].into_iter().chain(status.issues().iter().map(reason)).collect()
@@ -333,13 +333,13 @@ impl Prompt {
             format!("sessions_lost={}", stats.events.sessions_lost),
             format!("messages_sent={}", stats.traffic.sent.messages),
             format!("messages_received={}", stats.traffic.received.messages),
-            format!("messages_refused={}", stats.events.undecodable_messages),
-            format!("calls_answered={}", stats.calls.completed),
-            format!("calls_served={}", stats.calls.handled),
+            format!("messages_undecodable={}", stats.events.undecodable_messages),
+            format!("calls_completed={}", stats.calls.completed),
+            format!("calls_handled={}", stats.calls.handled),
             format!("probes={}", stats.membership.probes),
             format!("probes_failed={}", stats.membership.failures),
             format!("deaths={}", stats.membership.deaths),
-            format!("false_alarms={}", stats.membership.false_positives),
+            format!("false_positives={}", stats.membership.false_positives),
             format!("name_changes={}", stats.registry.changes),
             format!("name_conflicts={}", stats.registry.conflicts),
         ]
@@ -347,7 +347,7 @@ impl Prompt {
 }
 
 /// Prints events until the node ends.
-async fn tell(node: Node) {
+async fn print_events(node: Node) {
     let (mut sessions, mut members) = (node.subscribe(), node.membership().subscribe());
     let (mut names, mut groups) = (node.registry().subscribe(NameFilter::all()), node.groups().subscribe_all());
     let ready = node.clone();
@@ -359,16 +359,16 @@ async fn tell(node: Node) {
     drop(node);
     loop {
         tokio::select! {
-            Some(event) = sessions.next() => tell_session(event),
-            Some(event) = members.next() => set_member(event),
-            Some(event) = names.next() => set_name(event),
-            Some(event) = groups.next() => tell_group(event),
+            Some(event) = sessions.next() => print_session(event),
+            Some(event) = members.next() => print_member(event),
+            Some(event) = names.next() => print_name(event),
+            Some(event) = groups.next() => print_group(event),
             else => break,
         }
     }
 }
 
-async fn tell_election(election: Election) {
+async fn print_election(election: Election) {
     let mut events = election.subscribe();
     while let Some(event) = events.next().await {
         match event {
@@ -382,7 +382,7 @@ async fn tell_election(election: Election) {
     }
 }
 
-fn tell_session(event: SessionEvent) {
+fn print_session(event: SessionEvent) {
     match event {
         Event::Change(SessionChange::Up(node)) => say!("* session {} up", node.name()),
         Event::Change(SessionChange::Down { node, reason }) => {
@@ -397,7 +397,7 @@ fn tell_session(event: SessionEvent) {
     }
 }
 
-fn set_member(event: MemberEvent) {
+fn print_member(event: MemberEvent) {
     // Members that are already present are not printed. The command `who` lists them.
     let Event::Change(event) = event else { return };
     match event {
@@ -405,14 +405,14 @@ fn set_member(event: MemberEvent) {
         MemberChange::Superseded { member, .. } => say!("* member {} replaced: it has restarted", member.id.name()),
         MemberChange::Suspected { member, by } => say!("* member {} suspected by {}", member.id.name(), by.name()),
         MemberChange::Refuted(member) => say!("* member {} cleared", member.id.name()),
-        MemberChange::Died { member, by } => say!("* member {} died, says {}", member.id.name(), by.name()),
+        MemberChange::Died { member, by } => say!("* member {} died, reported by {}", member.id.name(), by.name()),
         MemberChange::Returned(member) => say!("* member {} returned", member.id.name()),
         MemberChange::Left(member) => say!("* member {} left", member.id.name()),
         _ => {}
     }
 }
 
-fn set_name(event: NameEvent) {
+fn print_name(event: NameEvent) {
     let Event::Change(NameChange { name, before, after: now, reason, .. }) = event else { return };
     match (before, now) {
         (_, Some(now)) => say!("* name {name} at {}: {}", now.owner.node().name(), lower(reason)),
@@ -421,7 +421,7 @@ fn set_name(event: NameEvent) {
     }
 }
 
-fn tell_group(event: GroupEvent) {
+fn print_group(event: GroupEvent) {
     let who = |member: &GroupMember| format!("{}: {}", member.group, member.mailbox.node().name());
     match event {
         Event::Change(GroupChange::Joined { member, .. }) => say!("* group {} joined", who(&member)),

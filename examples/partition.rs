@@ -21,50 +21,34 @@ use std::time::Duration;
 use distribute::error::{CallError, SendError};
 use distribute::node::{DisconnectReason, SessionChange};
 use distribute::sim::Network;
-use distribute::{Cookie, Effect, Event, Message, Method, Node};
-use serde::{Deserialize, Serialize};
+use distribute::{Cookie, Effect, Event, Node};
 use tokio::time::{Instant, sleep};
 
 // The service: a counter with idempotent additions.
 
-/// Adds to the counter. The service remembers the number of each order and ignores duplicates, so a caller can safely
-/// retry when the effect of a call is unknown.
-#[derive(Clone, Serialize, Deserialize)]
-struct Add {
-    order: u64,
-    amount: u64,
+#[distribute::service]
+trait Account {
+    /// Adds to the counter. The service remembers the number of each order and ignores duplicates, so a caller can
+    /// safely retry when the effect of a call is unknown.
+    async fn add(&self, order: u64, amount: u64) -> u64;
 }
 
-impl Message for Add {
-    const TAG: &'static str = "counter.add";
-    const VERSION: u32 = 1;
-}
-
-const ADD: Method<Add, u64> = Method::new("counter.add");
-
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct Counter {
-    state: Arc<Mutex<(u64, HashSet<u64>)>>,
+    state: Mutex<(u64, HashSet<u64>)>,
 }
 
-impl Counter {
-    fn serve(&self, node: &Node) -> Result<(), distribute::Error> {
-        let counter = self.clone();
-        node.handle(ADD, move |add| {
-            let value = counter.add(&add);
-            async move { value }
-        })?;
-        Ok(())
-    }
-
-    fn add(&self, add: &Add) -> u64 {
+impl Account for Counter {
+    async fn add(&self, order: u64, amount: u64) -> u64 {
         let (value, orders) = &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if orders.insert(add.order) {
-            *value += add.amount;
+        if orders.insert(order) {
+            *value += amount;
         }
         *value
     }
+}
 
+impl Counter {
     fn value(&self) -> u64 {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).0
     }
@@ -83,12 +67,12 @@ async fn main() -> Result<(), distribute::Error> {
     let cookie = Cookie::generate();
     let shop = Node::builder("shop@10.0.0.1").cookie(cookie.clone()).network(&network.host(here)).start().await?;
     let bank = Node::builder("bank@10.0.0.2").cookie(cookie).network(&network.host(there)).start().await?;
-    let counter = Counter::default();
-    counter.serve(&bank)?;
+    let counter = Arc::new(Counter::default());
+    bank.serve(AccountServer::from_arc(counter.clone())).await?;
     let mut events = shop.subscribe();
     assert_eq!(events.next().await, Some(Event::Snapshot(Vec::new())));
 
-    let add = |order| shop.call(bank.name(), ADD, Add { order, amount: 1 });
+    let add = |order| AccountClient::new(&shop, bank.name()).add(order, 1);
     let secs = Duration::from_secs;
 
     assert_eq!(add(1).await?, 1);
@@ -105,15 +89,15 @@ async fn main() -> Result<(), distribute::Error> {
             network.heal(here, there);
         }
     });
-    let asked = Instant::now();
+    let called = Instant::now();
     assert_eq!(add(2).timeout(secs(20)).await?, 2);
-    assert!(healing.is_finished() && asked.elapsed() >= secs(4));
+    assert!(healing.is_finished() && called.elapsed() >= secs(4));
     say(&format!(
         "A call made during the cut was answered after {:.3} s: late, and once.",
-        asked.elapsed().as_secs_f64()
+        called.elapsed().as_secs_f64()
     ));
     assert_eq!(shop.sessions(), [bank.id()]);
-    say("The session is the one from before, and nobody was told of anything.");
+    say("The session has continued, so there was no event.");
 
     println!("\nA cut of 40 s, both ways");
     let cut = Instant::now();
@@ -129,7 +113,7 @@ async fn main() -> Result<(), distribute::Error> {
     let down = [DisconnectReason::Dead, DisconnectReason::ConnectionLost]
         .map(|reason| Some(Event::Change(SessionChange::Down { node: bank.id(), reason })));
     assert!(down.contains(&events.next().await));
-    say("The shop's node events say that the bank is down: its connection was lost, or membership declared it dead.");
+    say("The shop is notified that the bank is down: its connection was lost, or membership declared it dead.");
     let error = add(5).await.unwrap_err();
     assert!(matches!(error, CallError::NotSent(SendError::NotConnected { .. })));
     assert_eq!(error.effect(), Effect::NotDone);
@@ -144,14 +128,14 @@ async fn main() -> Result<(), distribute::Error> {
     assert_eq!(counter.value(), 5);
     say("The shop repeats the three orders: the node dials by itself, and the counter is at 5.");
 
-    println!("\nA cut of 40 s, of the answers only");
+    println!("\nA cut of 40 s, of the responses only");
     let cut = Instant::now();
     network.cut_one_way(there, here);
-    say("The bank hears the shop, the shop does not hear the bank.");
+    say("Packets of the shop arrive, and packets of the bank are lost.");
     let error = add(6).timeout(secs(60)).await.unwrap_err();
     assert_eq!((&error, error.effect()), (&CallError::Disconnected(bank.id()), Effect::Unknown));
     assert_eq!(counter.value(), 6);
-    say(&format!("\"{error}\". The same error, but this time the counter is at 6: \"unknown\" means it."));
+    say(&format!("\"{error}\". The same error, but this time the handler ran: the counter is at 6."));
     tokio::time::sleep_until(cut + secs(40)).await;
     network.heal_all();
     assert_eq!(add(6).timeout(secs(20)).await?, 6);
@@ -160,7 +144,7 @@ async fn main() -> Result<(), distribute::Error> {
     let counters = network.stats();
     shop.shutdown().await;
     bank.shutdown().await;
-    say("Both nodes have left in good order.");
-    println!("\n{} datagrams were sent, {} of them into a cut.", counters.sent, counters.cut);
+    say("Both nodes have left gracefully.");
+    println!("\n{} datagrams were sent, and the cuts dropped {} of them.", counters.sent, counters.cut);
     Ok(())
 }

@@ -9,14 +9,14 @@
 //! cargo run --bin singleton -- --name ledger@10.0.0.4 --cookie-file cluster.cookie --ledger
 //! cargo run --bin singleton -- --name a@10.0.0.1 --cookie-file cluster.cookie \
 //!     --join ledger@10.0.0.4 --voters $V --votes votes
-//!     on four hosts, with `b` and `c` like `a`, each with its own directory `votes`: type `pay WHAT` or `force WHAT`
+//!     on four hosts, with `b` and `c` like `a`, each with its own directory `votes`: type `pay ITEM` or `force ITEM`
 //! ```
 //!
 //! During a partition, each side can register the same name. A singleton is stricter: it runs only while its leader has
 //! a majority of the voters. A till that was frozen does no harm when it resumes, because the ledger has seen a newer
 //! token and rejects the old one.
 //!
-//! Start with [`till`] for the singleton, [`ledger`] for the protected resource, and [`Voter`] for the election.
+//! Start with [`till`] for the singleton, [`Ledger`] for the protected resource, and [`Voter`] for the election.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -24,54 +24,51 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use distribute::election::{Election, Fence, FencingToken, Lease, Voters};
+use distribute::error::StaleToken;
 use distribute::node::NodeBuilder;
-use distribute::{Mailbox, Message, Method, Name, Node, NodeName, ReplyTo};
+use distribute::{Mailbox, Message, Name, Node, NodeName, ReplyTo};
 use pico_args::Arguments;
 use serde::{Deserialize, Serialize};
 
-use crate::common::{Place, Process, Result, Stage, explain, say};
+use crate::common::{LocalCluster, Process, Result, explain, say};
 
 mod common;
 
 /// Request to the till to write an entry to the ledger. The reply is the fencing token of the write.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Message)]
+#[message(tag = "singleton.pay")]
 struct Pay(String, ReplyTo<Option<FencingToken>>);
-
-impl Message for Pay {
-    const TAG: &'static str = "singleton.pay";
-    const VERSION: u32 = 1;
-}
 
 const TILL: Name<Pay> = Name::new("till");
 const LEDGER: Name<()> = Name::new("ledger");
 
-/// Writes an entry to the ledger. Fails with the newest token if the ledger has seen a newer one.
-const ENTER: Method<(FencingToken, String), Result<(), FencingToken>> = Method::new("ledger.enter");
-
 /// Time limit for finding the till or the ledger.
-const SOON: Duration = Duration::from_secs(25);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// The protected resource. A real one stores the fence together with its data.
-async fn ledger(node: &Node) -> Result<Mailbox<()>> {
-    let fence = Mutex::new(Fence::default());
-    node.handle(ENTER, move |(token, line)| {
-        let admitted = fence.lock().map_or(Err(token), |mut fence| fence.check(token).map_err(|fenced| fenced.newest));
-        match &admitted {
-            Ok(()) => say!("* entered by {token}: {line}"),
-            Err(highest) => say!("* refused {token}, because {highest} has been seen: {line}"),
-        }
-        std::future::ready(admitted)
-    })?;
-    // The name leads callers to the node of the ledger.
-    let place = node.mailbox();
-    node.registry().register(LEDGER, &place).await?;
-    Ok(place)
+/// The protected resource.
+#[distribute::service]
+trait Ledger {
+    /// Writes an entry, unless the ledger has seen a newer token.
+    async fn write(&self, token: FencingToken, line: String) -> Result<(), StaleToken>;
+}
+
+/// Prints its entries. A real ledger stores the fence together with its data.
+struct PrintedLedger(Mutex<Fence>);
+
+impl Ledger for PrintedLedger {
+    async fn write(&self, token: FencingToken, line: String) -> Result<(), StaleToken> {
+        // The lock is held until the entry is written.
+        let mut fence = self.0.lock().expect("no holder panics");
+        fence.check(token).inspect_err(|stale| say!("* rejected {line:?}: {stale}"))?;
+        say!("* written with token {token}: {line}");
+        Ok(())
+    }
 }
 
 /// Writes an entry to the ledger with the token of a leadership.
-async fn enter(node: &Node, token: FencingToken, line: String) -> Result<Result<(), FencingToken>> {
-    let ledger = node.registry().wait_for(LEDGER).timeout(SOON).await?;
-    Ok(node.call(ledger.id().node().name(), ENTER, (token, line)).await?)
+async fn write(node: &Node, token: FencingToken, line: String) -> Result<Result<(), StaleToken>> {
+    node.registry().wait_for(LEDGER).timeout(LOOKUP_TIMEOUT).await?;
+    Ok(LedgerClient::new(node, LEDGER).write(token, line).await?)
 }
 
 /// The singleton. It runs on the leader, and is dropped when the node stops leading.
@@ -80,11 +77,11 @@ async fn till(node: Node, last: Arc<Mutex<Option<FencingToken>>>, lease: Lease, 
     if let Ok(mut last) = last.lock() {
         *last = Some(token);
     }
-    say!("* the till is here, by token {token}");
-    while let Some(Pay(what, reply_to)) = mailbox.recv().await {
-        let entered = enter(&node, token, what).await;
+    say!("* the till is here, with token {token}");
+    while let Some(Pay(item, reply_to)) = mailbox.recv().await {
+        let written = write(&node, token, item).await;
         // The caller may have cancelled.
-        let _ = reply_to.reply(matches!(entered, Ok(Ok(()))).then_some(token)).await;
+        let _ = reply_to.reply(matches!(written, Ok(Ok(()))).then_some(token)).await;
     }
 }
 
@@ -109,27 +106,30 @@ impl Voter {
     async fn lead(node: Node, election: Election, last: Arc<Mutex<Option<FencingToken>>>) {
         let leading = election.singleton(TILL, |lease, mailbox| till(node.clone(), last.clone(), lease, mailbox));
         if let Err(error) = leading.await {
-            say!("* no till here any more: {error}");
+            say!("* the election has ended: {error}");
         }
     }
 
-    async fn answer(&self, line: &str) -> Result<String> {
+    async fn execute(&self, line: &str) -> Result<String> {
         match line.split_once(' ').unwrap_or((line, "")) {
-            ("pay", what) => {
+            ("pay", item) => {
                 // The name may still lead to a till that was frozen or killed.
-                let till = self.election.find_singleton(TILL).timeout(SOON).await?;
-                let what = what.to_owned();
-                let token = till.call(|reply_to| Pay(what, reply_to)).await?;
-                Ok(token.map_or_else(|| "not paid: the ledger refused".into(), |token| format!("paid by {token}")))
+                let till = self.election.find_singleton(TILL).timeout(LOOKUP_TIMEOUT).await?;
+                let item = item.to_owned();
+                let token = till.call(|reply_to| Pay(item, reply_to)).await?;
+                Ok(token
+                    .map_or_else(|| "not paid: the write failed".into(), |token| format!("paid with token {token}")))
             }
             // Simulates a task that continues after the end of its leadership and does not check the lease.
-            ("force", what) => {
+            ("force", item) => {
                 let last = self.last.lock().ok().and_then(|last| *last).ok_or("the till was never here")?;
                 let mut tries = 0;
                 loop {
-                    match enter(&self.node, last, what.to_owned()).await {
-                        Ok(Ok(())) => return Ok(format!("entered by {last}")),
-                        Ok(Err(highest)) => return Ok(format!("refused: {last} is over, {highest} has been seen")),
+                    match write(&self.node, last, item.to_owned()).await {
+                        Ok(Ok(())) => return Ok(format!("written with token {last}")),
+                        Ok(Err(StaleToken { newest, .. })) => {
+                            return Ok(format!("rejected: {last} is older than {newest}"));
+                        }
                         // After a long freeze, the other nodes have declared this one dead and ended its sessions.
                         // Retry until it reconnects.
                         Err(_) if tries < 50 => tries += 1,
@@ -138,48 +138,40 @@ impl Voter {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
-            _ => Err("pay WHAT, or force WHAT".into()),
+            _ => Err("pay ITEM, or force ITEM".into()),
         }
     }
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    common::end(run(Arguments::from_env()).await)
+    let help = "--ledger             runs the ledger instead of a voter
+  --voters A,B,C       names of the voters, the same on all of them
+  --votes DIRECTORY    directory for the votes of this voter";
+    let parse = |line: &mut Arguments| match line.contains("--ledger") {
+        true => Ok(None),
+        false => Ok(Some((line.value_from_str("--voters")?, line.value_from_str("--votes")?))),
+    };
+    common::main(help, parse, run, demo).await
 }
 
-async fn run(mut arguments: Arguments) -> Result<()> {
-    if arguments.contains("--help") {
-        say!("usage: singleton [OPTIONS]\n{}", Place::OPTIONS);
-        say!(
-            "  --ledger             this node is the ledger\n  --voters A,B,C       the voters, the same on all of them"
-        );
-        say!("  --votes DIRECTORY    where this voter keeps its vote");
-        return Ok(());
-    }
-    let is_ledger = arguments.contains("--ledger");
-    let voters: Option<String> = arguments.opt_value_from_str("--voters")?;
-    let votes: Option<PathBuf> = arguments.opt_value_from_os_str("--votes", |path| Ok::<_, String>(path.into()))?;
-    let place = Place::take(&mut arguments)?;
-    common::done(arguments)?;
-    let Some(place) = place else { return demo().await };
-
-    let mut typed = common::input();
-    if is_ledger {
-        let node = place.builder()?.start().await?;
+/// Runs a voter with its list of voters and its directory, or else the ledger.
+async fn run(builder: NodeBuilder, voter: Option<(String, PathBuf)>) -> Result<()> {
+    let mut input = common::input();
+    let Some((voters, votes)) = voter else {
+        let node = builder.start().await?;
         node.ready().await?;
-        let _place = ledger(&node).await?;
+        node.serve(LedgerServer::new(PrintedLedger(Mutex::default()))).named(LEDGER).await?;
         say!("node {}", node.name());
-        while typed.recv().await.is_some() {}
+        while input.recv().await.is_some() {}
         node.shutdown().await;
         return Ok(());
-    }
-    let (voters, votes) = (voters.ok_or("--voters is required")?, votes.ok_or("--votes is required")?);
-    let voter = Voter::start(place.builder()?, &voters, votes).await?;
-    while let Some(line) = typed.recv().await {
-        match voter.answer(&line).await {
-            Ok(answer) => say!("{answer}"),
-            Err(error) => say!("not done: {}", explain(&*error)),
+    };
+    let voter = Voter::start(builder, &voters, votes).await?;
+    while let Some(line) = input.recv().await {
+        match voter.execute(&line).await {
+            Ok(response) => say!("{response}"),
+            Err(error) => say!("error: {}", explain(&*error)),
         }
     }
     voter.node.shutdown().await;
@@ -199,8 +191,8 @@ fn free_names(locals: &[&str]) -> Result<Vec<NodeName>> {
 }
 
 /// Waits for the next voter that runs the till. Returns its index and its token.
-async fn till_of(voters: &mut [Option<Process>]) -> Result<(usize, FencingToken)> {
-    let here = |line: &str| line.strip_prefix("* the till is here, by token ").and_then(|token| token.parse().ok());
+async fn next_till(voters: &mut [Option<Process>]) -> Result<(usize, FencingToken)> {
+    let here = |line: &str| line.strip_prefix("* the till is here, with token ").and_then(|token| token.parse().ok());
     let waits = voters.iter_mut().enumerate().filter_map(|(at, voter)| voter.as_mut().map(|voter| (at, voter)));
     let mut waits: Vec<_> =
         waits.map(|(at, voter)| Box::pin(async move { (at, voter.until("the till", here).await) })).collect();
@@ -216,9 +208,9 @@ async fn till_of(voters: &mut [Option<Process>]) -> Result<(usize, FencingToken)
 }
 
 async fn demo() -> Result<()> {
-    let mut stage = Stage::new()?;
+    let mut cluster = LocalCluster::new()?;
     let votes = tempfile::tempdir()?;
-    let mut ledger = stage.start("ledger", &["--ledger"]).await?;
+    let mut ledger = cluster.start("ledger", &["--ledger"]).await?;
     let names = free_names(&["a", "b", "c"])?;
     let list = names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(",");
     let mut voters = Vec::new();
@@ -226,42 +218,42 @@ async fn demo() -> Result<()> {
         let directory = votes.path().join(name.local());
         std::fs::create_dir(&directory)?;
         let directory = directory.to_string_lossy();
-        voters.push(Some(stage.start(name.as_str(), &["--voters", &list, "--votes", &directory]).await?));
+        voters.push(Some(cluster.start(name.as_str(), &["--voters", &list, "--votes", &directory]).await?));
     }
-    let (first, token) = till_of(&mut voters).await?;
+    let (first, token) = next_till(&mut voters).await?;
     for voter in voters.iter_mut().flatten() {
-        voter.say("pay for the tea").await?;
-        voter.expect(&format!("paid by {token}")).await?;
+        voter.type_line("pay for the tea").await?;
+        voter.expect(&format!("paid with token {token}")).await?;
     }
 
-    say!("\nThe till is frozen, and another takes its place");
+    say!("\nThe leader is frozen, and another voter runs the till");
     let frozen = voters[first].take().ok_or("no such voter")?;
     frozen.signal("STOP")?;
-    let (second, later) = till_of(&mut voters).await?;
+    let (second, later) = next_till(&mut voters).await?;
     let other = voters[second].as_mut().ok_or("no such voter")?;
-    other.say("pay for the cake").await?;
-    other.expect(&format!("paid by {later}")).await?;
+    other.type_line("pay for the cake").await?;
+    other.expect(&format!("paid with token {later}")).await?;
 
-    say!("\nThe frozen one goes on, and what it still does is refused");
+    say!("\nThe frozen node resumes, and the ledger rejects its write");
     frozen.signal("CONT")?;
     let old = voters[first].insert(frozen);
-    old.say("force the cake, again").await?;
-    old.expect(&format!("refused: {token} is over, {later} has been seen")).await?;
-    ledger.expect("* refused").await?;
-    old.say("pay for the coffee").await?;
-    old.expect(&format!("paid by {later}")).await?;
+    old.type_line("force the cake, again").await?;
+    old.expect(&format!("rejected: {token} is older than {later}")).await?;
+    ledger.expect("* rejected").await?;
+    old.type_line("pay for the coffee").await?;
+    old.expect(&format!("paid with token {later}")).await?;
 
-    say!("\nThe one with the till is killed");
+    say!("\nThe second leader is killed");
     voters[second].take().ok_or("no such voter")?.kill().await?;
-    let (third, last) = till_of(&mut voters).await?;
-    let heir = voters[third].as_mut().ok_or("no such voter")?;
-    heir.say("pay for the dinner").await?;
-    heir.expect(&format!("paid by {last}")).await?;
+    let (third, last) = next_till(&mut voters).await?;
+    let leader = voters[third].as_mut().ok_or("no such voter")?;
+    leader.type_line("pay for the dinner").await?;
+    leader.expect(&format!("paid with token {last}")).await?;
     if !(token < later && later < last) {
-        return Err("the tokens do not rise".into());
+        return Err("the tokens do not increase".into());
     }
     for voter in voters.into_iter().flatten() {
-        voter.end().await?;
+        voter.stop().await?;
     }
-    ledger.end().await
+    ledger.stop().await
 }

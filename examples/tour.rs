@@ -6,13 +6,13 @@
 //!                      ┌─ words ──▶ counter-1
 //!  FILE ─▶ coordinator ┤                           one process per node, on loopback;
 //!              ▲       └─ words ──▶ counter-2      found by name; counts are returned by calls
-//!              └── rejected ── stranger            a fourth process, with another cookie
+//!              └── rejected ── outsider            a fourth process, with another cookie
 //! ```
 //!
-//! Start with [`count_words`] for a service, [`stand_for_chief`] for a contested name, and [`work`] for a member of a
-//! group. Then read [`stream`] for messages, [`collect`] for calls, [`name_and_find`] and [`elect`] for names,
-//! [`share_out`] for groups, [`lose_one`] for failure detection, `tour/leader.rs` for elections, and [`turn_away`] for
-//! authentication. The rest starts processes and prints results.
+//! Start with [`WordCount`] for a service, [`serve_claims`] for a contested name, and [`work`] for a member of a group.
+//! Then read [`stream`] for messages, [`collect`] for calls, [`register_names`] and [`contest_names`] for names,
+//! [`broadcast`] for groups, [`kill_counter`] for failure detection, `tour/leader.rs` for elections, and
+//! [`reject_outsider`] for authentication. The rest starts processes and prints results.
 //!
 //! Without FILE, the tour counts the words of README.md. Set `RUST_LOG=distribute=debug` to see the logs of the nodes.
 
@@ -47,13 +47,13 @@ use tracing_subscriber::prelude::*;
 type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
 
 /// Time limit for every wait of the tour. It is reached only if something is wrong.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Minimum duration of the streaming part, which always sends the whole file.
 const STREAM_FOR: Duration = Duration::from_secs(1);
 
 /// Time limit for the streaming part. A single pass over a file of the maximum size takes long.
-const STREAM_PATIENCE: Duration = Duration::from_secs(120);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(120);
 
 const MAX_FILE: u64 = 8 << 20;
 const MAX_WORD: usize = 100;
@@ -62,29 +62,26 @@ const WARM_UP_CALLS: usize = 500;
 const PAGE: usize = 1_000;
 const REGISTRATIONS: usize = 100;
 const LOOKUPS: u32 = 200_000;
-const ELECTIONS: u32 = 20;
+const CONTESTS: u32 = 20;
 const LINE_WORDS: usize = 10;
 const MAX_LINES: usize = 1_000;
 
 /// A word that is sent to a counter.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Message)]
+#[message(tag = "tour.word")]
 struct Word(String);
-
-impl Message for Word {
-    const TAG: &'static str = "tour.word";
-    const VERSION: u32 = 1;
-}
 
 /// Prefix of the names of the word mailboxes, as in `words/counter-1`.
 const COUNTERS: NameFamily<Word> = NameFamily::new("words");
 
-/// Prefix of the names that all nodes claim, as in `tour.chief/1`.
-const CHIEFS: NameFamily<u64> = NameFamily::new("tour.chief");
+/// Prefix of the names that all nodes claim, as in `tour.contested/1`.
+const CONTESTED: NameFamily<u64> = NameFamily::new("tour.contested");
 
 /// Group of workers, with one member on each node.
 const WORKERS: Group<Work> = Group::new("tour.workers");
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Message)]
+#[message(tag = "tour.work")]
 enum Work {
     /// Words to count.
     Line(Vec<String>),
@@ -92,41 +89,35 @@ enum Work {
     Total(ReplyTo<u64>),
 }
 
-impl Message for Work {
-    const TAG: &'static str = "tour.work";
-    const VERSION: u32 = 1;
+#[distribute::service]
+trait WordCount {
+    /// Waits until the given number of words has been counted.
+    async fn wait_for(&self, total: u64);
+
+    /// Returns the next page of counts, starting after the given word.
+    async fn page(&self, after: String) -> Vec<(String, u64)>;
+
+    /// Returns the next number. This is a minimal call, for measuring latency.
+    async fn increment(&self, number: u64) -> u64;
 }
-
-/// Waits until the given number of words has been counted, and returns the number of different words.
-const COUNTED: Method<u64, u64> = Method::new("tour.counted");
-
-/// Returns the next page of counts, starting after the given word.
-const COUNTS: Method<String, Vec<(String, u64)>> = Method::new("tour.counts");
-
-/// Returns the next number. This is a minimal call, for measuring latency.
-const NEXT: Method<u64, u64> = Method::new("tour.next");
 
 /// Waits until the named member is declared dead. Returns the microseconds from the request to its suspicion and to its
 /// death.
-const MOURN: Method<NodeName, (u64, u64)> = Method::new("tour.mourn");
+const DETECT_DEATH: Method<NodeName, (u64, u64)> = Method::new("tour.detect_death");
 
-/// Claims a chief's name at a given time of the clock that these processes share. Returns the owner and the duration of
+/// Claims a contested name at a given time of the clock that these processes share. Returns the owner and the duration of
 /// the claim.
-const STAND: Method<(u32, SystemTime), Result<(MailboxId, Duration), String>> = Method::new("tour.stand");
+const CLAIM: Method<(u32, SystemTime), Result<(MailboxId, Duration), String>> = Method::new("tour.claim");
 
-/// Returns the owner of a chief's name, as soon as there is one.
-const CHIEF: Method<u32, Result<MailboxId, String>> = Method::new("tour.chief");
+/// Returns the owner of a contested name, as soon as there is one.
+const OWNER: Method<u32, Result<MailboxId, String>> = Method::new("tour.owner");
 
 /// The coordinator's monitor of a counter.
-#[derive(Serialize, Deserialize)]
-enum Watch {
+#[derive(Serialize, Deserialize, Message)]
+#[message(tag = "tour.notification")]
+enum Notification {
     #[serde(skip)]
-    Gone(Down),
-}
-
-impl Message for Watch {
-    const TAG: &'static str = "tour.watch";
-    const VERSION: u32 = 1;
+    Down(Down),
 }
 
 /// Prints a line and ignores a closed standard output.
@@ -150,7 +141,7 @@ async fn main() -> ExitCode {
     let outcome = match *role {
         // The tour starts its other processes with these arguments.
         ["--counter", name, cookie, join] => counter(name, cookie, join).await,
-        ["--stranger", coordinator] => stranger(coordinator).await,
+        ["--outsider", coordinator] => outsider(coordinator).await,
         [] | [_] => {
             let path = arguments.first().map_or_else(default_file, PathBuf::from);
             match read_words(&path) {
@@ -184,13 +175,30 @@ struct Counts {
     by_word: BTreeMap<String, u64>,
 }
 
+impl WordCount for watch::Sender<Counts> {
+    async fn wait_for(&self, total: u64) {
+        // No timeout is needed here: the deadline of the caller ends this wait.
+        let _ = self.subscribe().wait_for(|counts| counts.total >= total).await;
+    }
+
+    async fn page(&self, after: String) -> Vec<(String, u64)> {
+        let counts = self.borrow();
+        let rest = counts.by_word.range((Bound::Excluded(after), Bound::Unbounded));
+        rest.take(PAGE).map(|(word, count)| (word.clone(), *count)).collect()
+    }
+
+    async fn increment(&self, number: u64) -> u64 {
+        number.wrapping_add(1)
+    }
+}
+
 /// Runs a counter until its standard input ends, which happens at the latest when its parent process dies.
 async fn counter(name: &str, cookie: &str, join: &str) -> Result<()> {
     let builder = Node::builder(name).cookie(Cookie::load(cookie)?).join(join).config(Config::local());
     let node = builder.vote_dir(leader::votes(Path::new(cookie), name)?).start().await?;
-    leader::stand_for_election(&node, join.parse()?)?;
-    mourn(&node)?;
-    stand_for_chief(&node)?;
+    leader::serve_campaign(&node, join.parse()?)?;
+    serve_detection_times(&node)?;
+    serve_claims(&node)?;
     work(&node)?;
     report(node.name())?;
     // Before that, the node does not know which names are taken.
@@ -201,27 +209,12 @@ async fn counter(name: &str, cookie: &str, join: &str) -> Result<()> {
     Ok(())
 }
 
-/// The service: a registered mailbox for words, and three methods.
+/// Registers a mailbox for words, and serves their counts.
 async fn count_words(node: &Node) -> Result<()> {
     let mut words = node.mailbox::<Word>();
-    node.registry().register(COUNTERS.name(node.name().local())?, &words).await?;
     let counts = Arc::new(watch::Sender::new(Counts::default()));
-
-    let counted = counts.clone();
-    node.handle(COUNTED, move |expected| {
-        let mut counts = counted.subscribe();
-        // No timeout is needed here: the deadline of the caller ends this wait.
-        async move { counts.wait_for(|counts| counts.total >= expected).await.map_or(0, |c| c.by_word.len() as u64) }
-    })?;
-    let counted = counts.clone();
-    node.handle(COUNTS, move |after: String| {
-        let counts = counted.borrow();
-        let rest = counts.by_word.range::<str, _>((Bound::Excluded(after.as_str()), Bound::Unbounded));
-        let page = rest.take(PAGE).map(|(word, count)| (word.clone(), *count)).collect();
-        async move { page }
-    })?;
-    node.handle(NEXT, |number: u64| async move { number.wrapping_add(1) })?;
-
+    node.serve(WordCountServer::from_arc(counts.clone())).await?;
+    node.registry().register(COUNTERS.name(node.name().local())?, &words).await?;
     tokio::spawn(async move {
         // Ends when the node is shut down.
         while let Some(Word(word)) = words.recv().await {
@@ -235,11 +228,11 @@ async fn count_words(node: &Node) -> Result<()> {
 }
 
 /// Claims a name at the same moment as all other nodes.
-fn stand_for_chief(node: &Node) -> Result<()> {
+fn serve_claims(node: &Node) -> Result<()> {
     // Each name gets its own mailbox, because a closed mailbox loses all its names.
-    let (registry, office) = (node.registry(), node.mailbox());
-    node.handle(STAND, move |(number, at)| {
-        let claim = CHIEFS.name(number).map(|name| registry.register(name, &office));
+    let (registry, mailbox) = (node.registry(), node.mailbox());
+    node.handle(CLAIM, move |(number, at)| {
+        let claim = CONTESTED.name(number).map(|name| registry.register(name, &mailbox));
         async move {
             let claim = claim.map_err(|error| error.to_string())?;
             tokio::time::sleep(at.duration_since(SystemTime::now()).unwrap_or_default()).await;
@@ -253,11 +246,11 @@ fn stand_for_chief(node: &Node) -> Result<()> {
         }
     })?;
     let registry = node.registry();
-    node.handle(CHIEF, move |number: u32| {
-        let chief = CHIEFS.name(number).map(|name| registry.wait_for(name));
+    node.handle(OWNER, move |number: u32| {
+        let holder = CONTESTED.name(number).map(|name| registry.wait_for(name));
         async move {
-            let chief = chief.map_err(|error| error.to_string())?.await;
-            Ok(chief.map_err(|error| explain(&error))?.id().clone())
+            let holder = holder.map_err(|error| error.to_string())?.await;
+            Ok(holder.map_err(|error| explain(&error))?.id().clone())
         }
     })?;
     Ok(())
@@ -273,7 +266,7 @@ fn work(node: &Node) -> Result<()> {
             match work {
                 Work::Line(words) => total += words.len() as u64,
                 // The requester may have cancelled.
-                Work::Total(asker) => drop(asker.reply(total).await),
+                Work::Total(reply_to) => drop(reply_to.reply(total).await),
             }
         }
     });
@@ -281,14 +274,14 @@ fn work(node: &Node) -> Result<()> {
 }
 
 /// Reports, on request, when this node detected the death of another.
-fn mourn(node: &Node) -> Result<()> {
+fn serve_detection_times(node: &Node) -> Result<()> {
     let membership = node.membership();
-    node.handle(MOURN, move |name: NodeName| {
-        let (asked, mut changes) = (Instant::now(), membership.subscribe());
+    node.handle(DETECT_DEATH, move |name: NodeName| {
+        let (started, mut changes) = (Instant::now(), membership.subscribe());
         async move {
             let mut suspected = 0;
             while let Some(change) = changes.next().await {
-                let passed = asked.elapsed().as_micros() as u64;
+                let passed = started.elapsed().as_micros() as u64;
                 match change {
                     Event::Change(MemberChange::Suspected { member, .. }) if *member.id.name() == name => {
                         suspected = passed;
@@ -321,8 +314,8 @@ async fn tour(path: &Path, words: &[String]) -> Result<()> {
     let began = Instant::now();
     let builder = Node::builder("coordinator@127.0.0.1:0").cookie(cookie).config(Config::local());
     let node = builder.vote_dir(leader::votes(&cookie_file, "coordinator")?).start().await?;
-    mourn(&node)?;
-    stand_for_chief(&node)?;
+    serve_detection_times(&node)?;
+    serve_claims(&node)?;
     work(&node)?;
     let mut events = node.subscribe();
     say!("{} runs in process {}.", node.name(), std::process::id());
@@ -333,18 +326,15 @@ async fn tour(path: &Path, words: &[String]) -> Result<()> {
         say!("{name} runs in process {}.", process.id());
         let began = Instant::now();
         node.connect(&name).await?;
-        say!("Dialled it: both sides proved themselves within {}.", milliseconds(began.elapsed()));
-        let words = node.registry().wait_for(COUNTERS.name(name.local())?).timeout(PATIENCE).await?;
+        say!("The connection, with authentication of both sides, took {}.", milliseconds(began.elapsed()));
+        let words = node.registry().wait_for(COUNTERS.name(name.local())?).timeout(TIMEOUT).await?;
         counters.push(Counter { process, node: name, words });
     }
-    say!("They share a fresh random cookie, which travels only as a file that its owner alone can read.");
-    say!(
-        "All were up, and their mailboxes found by name, {} after the first was begun.",
-        milliseconds(began.elapsed())
-    );
+    say!("They share a new random cookie, in a file that only its owner can read.");
+    say!("Starting the nodes and finding their mailboxes by name took {}.", milliseconds(began.elapsed()));
 
     heading("Messages");
-    let streaming = within("streaming the words", STREAM_PATIENCE, stream(&node, &counters, words));
+    let streaming = within("streaming the words", STREAM_TIMEOUT, stream(&node, &counters, words));
     let (passes, took) = streaming.await?;
     let sent = passes * words.len() as u64;
     if sent == 0 {
@@ -352,13 +342,13 @@ async fn tour(path: &Path, words: &[String]) -> Result<()> {
     } else {
         say!("Sent the words of the file {} times over, each word as a message of its own,", grouped(passes));
         say!("alternately to one mailbox in each counter: {} messages in {:.2} s,", grouped(sent), took.as_secs_f64());
-        say!("from the first send until both counters had counted their last.");
+        say!("from the first send until both counters had counted the last word.");
         say!("That is {} messages per second, counting included.", grouped((sent as f64 / took.as_secs_f64()) as u64));
     }
 
     heading("Counts, collected by calls");
     let began = Instant::now();
-    let counts = within("collecting the counts", PATIENCE, collect(&node, &counters)).await?;
+    let counts = within("collecting the counts", TIMEOUT, collect(&node, &counters)).await?;
     say!("The counters answered with {} counts in {}.", grouped(counts.len()), milliseconds(began.elapsed()));
     let mut top: Vec<_> = counts.iter().collect();
     top.sort_by(|(a, m), (b, n)| n.cmp(m).then(a.cmp(b)));
@@ -372,44 +362,44 @@ async fn tour(path: &Path, words: &[String]) -> Result<()> {
     say!("All of them equal a local count: every message was delivered, and none twice.");
 
     heading("Call latency");
-    let mut latencies = within("calling", PATIENCE, call_and_measure(&node, &counters)).await?;
+    let mut latencies = within("calling", TIMEOUT, call_and_measure(&node, &counters)).await?;
     latencies.sort();
     let percentile = |percent: usize| microseconds(latencies[latencies.len() * percent / 100]);
-    say!("{} calls one after the other, a number there and its successor back, alternately to", grouped(CALLS));
-    say!("both counters: half within {}, 99 of 100 within {}.", percentile(50), percentile(99));
+    say!("{} calls with one number each were made one after the other, alternately to", grouped(CALLS));
+    say!("both counters: median {}, 99th percentile {}.", percentile(50), percentile(99));
 
     heading("Names");
-    name_and_find(&node).await?;
+    register_names(&node).await?;
 
-    heading("Three claim one name");
-    elect(&node, &counters).await?;
+    heading("Three nodes claim one name");
+    contest_names(&node, &counters).await?;
 
     heading("A group");
-    share_out(&node, words).await?;
+    broadcast(&node, words).await?;
 
     heading("A member dies");
-    lose_one(&node, &mut counters, cookie_file).await?;
+    kill_counter(&node, &mut counters, cookie_file).await?;
 
     heading("Leaders are frozen and killed");
-    leader::lose_leaders(&node, &mut counters, cookie_file).await?;
+    leader::fail_leaders(&node, &mut counters, cookie_file).await?;
 
-    heading("A stranger with another cookie");
-    turn_away(&node).await?;
+    heading("An outsider with another cookie");
+    reject_outsider(&node).await?;
 
-    heading("What protected all this");
+    heading("Encryption");
     say!("QUIC version 1 with TLS 1.3, and no other version of either. Both ends of a connection present a");
     say!("certificate, signed by an authority whose key each node derives from the cookie; then each proves in");
-    say!("its HELLO, keyed by a second secret and bound to this very TLS channel, that it holds the cookie.");
+    say!("its HELLO, keyed by a second secret and bound to this TLS channel, that it holds the cookie.");
     say!("Keys are agreed by X25519MLKEM768 wherever both nodes have the default TLS provider, as here.");
 
-    heading("Goodbye");
+    heading("Shutdown");
     let began = Instant::now();
     for counter in &mut counters {
-        counter.process.end().await?;
+        counter.process.stop().await?;
     }
     let mut left = 0;
     while left < counters.len() {
-        match within("the counters' leave", PATIENCE, async { Ok(events.next().await) }).await? {
+        match within("the counters' leave", TIMEOUT, async { Ok(events.next().await) }).await? {
             Some(Event::Change(SessionChange::Down { reason, .. })) => match reason {
                 DisconnectReason::Left => left += 1,
                 // This event belongs to the killed process.
@@ -421,7 +411,7 @@ async fn tour(path: &Path, words: &[String]) -> Result<()> {
         }
     }
     node.shutdown().await;
-    say!("Both counters left in good order, and the coordinator saw it, in {}.", milliseconds(began.elapsed()));
+    say!("Both counters left gracefully, and the coordinator was notified, in {}.", milliseconds(began.elapsed()));
     Ok(())
 }
 
@@ -448,7 +438,7 @@ async fn stream(node: &Node, counters: &[Counter], words: &[String]) -> Result<(
     }
     // Calls are not ordered with messages, so the call states the count to wait for.
     for (counter, sent) in counters.iter().zip(sent) {
-        node.call(&counter.node, COUNTED, sent).timeout(PATIENCE).await?;
+        WordCountClient::new(node, &counter.node).wait_for(sent).timeout(TIMEOUT).await?;
     }
     Ok((passes, began.elapsed()))
 }
@@ -459,7 +449,7 @@ async fn collect(node: &Node, counters: &[Counter]) -> Result<HashMap<String, u6
     for counter in counters {
         let mut last = String::new();
         loop {
-            let page = node.call(&counter.node, COUNTS, last).await?;
+            let page = WordCountClient::new(node, &counter.node).page(last).await?;
             let Some((word, _)) = page.last() else { break };
             last = word.clone();
             for (word, count) in page {
@@ -475,10 +465,10 @@ async fn call_and_measure(node: &Node, counters: &[Counter]) -> Result<Vec<Durat
     for n in 0..WARM_UP_CALLS + CALLS {
         let (number, callee) = (n as u64, &counters[n % counters.len()].node);
         let began = Instant::now();
-        let next = node.call(callee, NEXT, number).await?;
+        let next = WordCountClient::new(node, callee).increment(number).await?;
         let took = began.elapsed();
         if next != number + 1 {
-            return Err(format!("{callee} says that {next} follows {number}").into());
+            return Err(format!("{callee} returned {next} for {number}").into());
         }
         if n >= WARM_UP_CALLS {
             latencies.push(took);
@@ -488,7 +478,7 @@ async fn call_and_measure(node: &Node, counters: &[Counter]) -> Result<Vec<Durat
 }
 
 /// Registers and looks up names, and measures the latency.
-async fn name_and_find(node: &Node) -> Result<()> {
+async fn register_names(node: &Node) -> Result<()> {
     const ENTRIES: NameFamily<u64> = NameFamily::new("tour.entry");
     let (registry, mailbox) = (node.registry(), node.mailbox());
     let names = || registry.entries().into_iter().map(|entry| entry.name).collect::<Vec<_>>();
@@ -498,14 +488,12 @@ async fn name_and_find(node: &Node) -> Result<()> {
     let mut last = None;
     for n in 0..REGISTRATIONS {
         let began = Instant::now();
-        last = Some(registry.register(ENTRIES.name(n)?, &mailbox).timeout(PATIENCE).await?);
+        last = Some(registry.register(ENTRIES.name(n)?, &mailbox).timeout(TIMEOUT).await?);
         times.push(began.elapsed());
     }
     times.sort();
-    say!(
-        "{REGISTRATIONS} names registered one after the other, each granted by a majority of the nodes that decide on it:"
-    );
-    say!("half within {}, the slowest after {}.", median(&times), slowest(&times));
+    say!("{REGISTRATIONS} names registered one after the other, each granted by a majority of its arbiters:");
+    say!("median {}, maximum {}.", median(&times), slowest(&times));
 
     let name: Name<Word> = Name::parse(before[0].to_string())?;
     let began = Instant::now();
@@ -525,73 +513,67 @@ async fn name_and_find(node: &Node) -> Result<()> {
         return Err("a mailbox that is closed is found by its name".into());
     }
     let mut changes = registry.subscribe(ENTRIES);
-    within("the names of a closed mailbox to go", PATIENCE, async {
+    within("removing the names of a closed mailbox", TIMEOUT, async {
         while names() != before {
             changes.next().await.ok_or("the node has ended")?;
         }
         Ok(())
     })
     .await?;
-    say!("Their mailbox is dropped: all {REGISTRATIONS} are gone {} later.", milliseconds(began.elapsed()));
+    say!("Their mailbox is dropped: all {REGISTRATIONS} names are removed {} later.", milliseconds(began.elapsed()));
     Ok(())
 }
 
 /// Lets all nodes claim the same name at the same moment, repeatedly.
-async fn elect(node: &Node, counters: &[Counter]) -> Result<()> {
+async fn contest_names(node: &Node, counters: &[Counter]) -> Result<()> {
     let nodes: Vec<_> = [node.name()].into_iter().chain(counters.iter().map(|counter| &counter.node)).collect();
     let mut wins = BTreeMap::<_, u32>::new();
     let mut times = Vec::new();
-    for number in 0..ELECTIONS {
+    for number in 0..CONTESTS {
         let at = SystemTime::now() + Duration::from_millis(20);
-        let votes = ask_all(node, &nodes, STAND, (number, at)).await?;
-        let winners: Vec<_> = nodes.iter().zip(&votes).filter(|(at, (owner, _))| owner.node().name() == **at).collect();
-        let [(winner, (chief, _))] = winners[..] else {
+        let results = call_all(node, &nodes, CLAIM, (number, at)).await?;
+        let winners: Vec<_> =
+            nodes.iter().zip(&results).filter(|(at, (owner, _))| owner.node().name() == **at).collect();
+        let [(winner, (holder, _))] = winners[..] else {
             return Err(format!("{} claims of one name were granted", winners.len()).into());
         };
-        if votes.iter().any(|(owner, _)| owner != chief) {
-            return Err("a loser was told of another owner".into());
+        if results.iter().any(|(owner, _)| owner != holder) {
+            return Err("a rejected claim reported another owner".into());
         }
-        if ask_all(node, &nodes, CHIEF, number).await?.iter().any(|seen| seen != chief) {
+        if call_all(node, &nodes, OWNER, number).await?.iter().any(|seen| seen != holder) {
             return Err("not all nodes see one owner".into());
         }
         *wins.entry(winner.local()).or_default() += 1;
-        times.extend(votes.iter().map(|(_, took)| *took));
+        times.extend(results.iter().map(|(_, took)| *took));
     }
     times.sort();
     let wins: Vec<_> = wins.iter().map(|(node, wins)| format!("{node} {wins}")).collect();
-    say!("{ELECTIONS} names, each claimed by all three at one moment: exactly one got each ({}).", wins.join(", "));
-    say!("Both others were told by whom it is taken, and all three find that one under the name.");
+    say!("{CONTESTS} names, each claimed by all three at one moment: exactly one got each ({}).", wins.join(", "));
+    say!("The errors of the other two named the owner, and all three nodes find it by the name.");
     say!("Half of the claims were decided within {}, the slowest after {}.", median(&times), slowest(&times));
     Ok(())
 }
 
 /// Calls a method on all nodes at once.
-async fn ask_all<Q, A>(
+async fn call_all<Q, A>(
     node: &Node,
     nodes: &[&NodeName],
     method: Method<Q, Result<A, String>>,
-    question: Q,
+    request: Q,
 ) -> Result<Vec<A>>
 where
-    Q: Message + Copy,
+    Q: Message,
     A: Message,
 {
-    let mut calls = Vec::new();
-    for at in nodes {
-        calls.push(tokio::spawn(node.call(*at, method.clone(), question).timeout(PATIENCE).into_future()));
-    }
-    let mut answers = Vec::new();
-    for call in calls {
-        answers.push(call.await???);
-    }
-    Ok(answers)
+    let responses = node.multicall(nodes.iter().copied(), method, request).timeout(TIMEOUT).await;
+    responses.into_iter().map(|response| Ok(response??)).collect()
 }
 
 /// Broadcasts the words to all members of a group, and asks each member for its count.
-async fn share_out(node: &Node, words: &[String]) -> Result<()> {
+async fn broadcast(node: &Node, words: &[String]) -> Result<()> {
     let groups = node.groups();
     let mut changes = groups.subscribe(WORKERS);
-    within("the workers to join", PATIENCE, async {
+    within("waiting for the workers", TIMEOUT, async {
         while groups.count(WORKERS) < 3 {
             changes.next().await.ok_or("the node has ended")?;
         }
@@ -610,13 +592,13 @@ async fn share_out(node: &Node, words: &[String]) -> Result<()> {
                 Some(Delivery::Delivered) => {}
                 // A broadcast does not wait for slow members. A send does.
                 Some(Delivery::Full) => member.send(Work::Line(line.clone())).await?,
-                other => return Err(format!("a broadcast to {} came to {other:?}", member.id()).into()),
+                other => return Err(format!("a broadcast to {} ended with {other:?}", member.id()).into()),
             }
             again += usize::from(report.get(member.id()) == Some(Delivery::Full));
         }
     }
     let took = began.elapsed();
-    let totals = groups.gather(WORKERS, Work::Total).timeout(PATIENCE).await;
+    let totals = groups.gather(WORKERS, Work::Total).timeout(TIMEOUT).await;
     let expected = lines.iter().map(|line| line.len() as u64).sum::<u64>();
     if totals.len() != 3 || totals.iter().any(|(_, total)| *total != Ok(expected)) {
         return Err(format!("each of three workers should have counted {expected} words: {totals:?}").into());
@@ -626,37 +608,32 @@ async fn share_out(node: &Node, words: &[String]) -> Result<()> {
         WORKERS.name(),
         grouped(lines.len())
     );
-    say!(
-        "by as many broadcasts in {}, each awaited until all three nodes had said that they have it;",
-        milliseconds(took)
-    );
-    say!("{} deliveries were refused for want of room, and repeated.", grouped(again));
+    say!("by as many broadcasts in {}, each awaited until all three nodes had confirmed it;", milliseconds(took));
+    say!("{} deliveries found a full mailbox, and were repeated.", grouped(again));
     times.sort();
     say!("Half took at most {}, the slowest {}.", median(&times), slowest(&times));
-    say!(
-        "Asked at once, each of the three said that it counted {} words: that equals a local count.",
-        grouped(expected)
-    );
+    say!("A gather returned {} words for each of the three, which equals a local count.", grouped(expected));
     Ok(())
 }
 
 /// Kills a counter, reports how the other nodes detected its death, and restarts it.
-async fn lose_one(node: &Node, counters: &mut [Counter], cookie_file: &str) -> Result<()> {
+async fn kill_counter(node: &Node, counters: &mut [Counter], cookie_file: &str) -> Result<()> {
     let membership = node.membership();
-    within("all to see all", PATIENCE, async { Ok(membership.wait_for_alive(1 + counters.len()).await) }).await?;
+    within("waiting for all members", TIMEOUT, async { Ok(membership.wait_for_alive(1 + counters.len()).await) })
+        .await?;
     let alive: Vec<_> = membership.alive().iter().map(|id| id.name().local().to_string()).collect();
-    say!("Nobody was told of everybody, but all know all: {}.", alive.join(", "));
+    say!("Each counter joined through one seed. The members are {}.", alive.join(", "));
     let [survivor, victim] = counters else { return Err("the tour has two counters".into()) };
     let name = COUNTERS.name(victim.node.local())?;
-    let mut notices = node.mailbox();
-    notices.monitor_until_dead(&victim.words, Watch::Gone);
+    let mut notifications = node.mailbox();
+    notifications.monitor_until_dead(&victim.words, Notification::Down);
     let before = membership.member(&victim.node).ok_or("the victim is no member")?;
     let reports = [node.name(), &survivor.node].map(|at| {
-        let (at, call) = (at.clone(), node.call(at, MOURN, victim.node.clone()).timeout(PATIENCE));
+        let (at, call) = (at.clone(), node.call(at, DETECT_DEATH, victim.node.clone()).timeout(TIMEOUT));
         tokio::spawn(async move { (at, call.await) })
     });
     // Both nodes must have the request before the victim dies.
-    node.call(&survivor.node, NEXT, 0).await?;
+    WordCountClient::new(node, &survivor.node).increment(0).await?;
     let killed = Instant::now();
     victim.process.kill().await?;
     say!("Process {} is killed (SIGKILL): it does not leave gracefully.", victim.process.id());
@@ -670,15 +647,15 @@ async fn lose_one(node: &Node, counters: &mut [Counter], cookie_file: &str) -> R
             dead as f64 / 1e6
         );
     }
-    let stand_in = take_over(node, &mut notices, &name, killed).await?;
+    let replacement = take_over(node, &mut notifications, &name, killed).await?;
     let mut changes = membership.subscribe();
     let began = Instant::now();
     // This releases the name.
-    drop(stand_in);
+    drop(replacement);
     let arguments = ["--counter", victim.node.as_str(), cookie_file, node.name().as_str()];
     (victim.process, _) = launch::<NodeName>(&arguments).await?;
-    victim.words = node.registry().wait_for(name).timeout(PATIENCE).await?;
-    let back = within("the counter to come back", PATIENCE, async {
+    victim.words = node.registry().wait_for(name).timeout(TIMEOUT).await?;
+    let back = within("restarting the counter", TIMEOUT, async {
         loop {
             match changes.next().await.ok_or("the node has ended")? {
                 Event::Change(MemberChange::Joined(member)) if *member.id.name() == victim.node => {
@@ -689,14 +666,14 @@ async fn lose_one(node: &Node, counters: &mut [Counter], cookie_file: &str) -> R
         }
     })
     .await?;
-    say!("Started again it was back after {}, under the same name,", milliseconds(began.elapsed()));
+    say!("After a restart, it joined within {}, under the same name,", milliseconds(began.elapsed()));
     say!("with a new generation: {} after {}.", back.id.generation(), before.id.generation());
     if *victim.words.node() != back.id {
-        return Err(format!("the counter that is back does not have its name: {} has", victim.words.node()).into());
+        return Err(format!("the name of the restarted counter belongs to {}", victim.words.node()).into());
     }
-    say!("It has its name again, which the stand-in gave up.");
-    if !matches!(notices.try_recv(), Err(TryRecvError::Empty)) {
-        return Err("there was a second notice".into());
+    say!("It has registered its name again, which the replacement had released.");
+    if !matches!(notifications.try_recv(), Err(TryRecvError::Empty)) {
+        return Err("there was a second down notification".into());
     }
     Ok(())
 }
@@ -704,78 +681,78 @@ async fn lose_one(node: &Node, counters: &mut [Counter], cookie_file: &str) -> R
 /// Waits for the down notification of a counter, and claims its name at once.
 async fn take_over(
     node: &Node,
-    notices: &mut Mailbox<Watch>,
+    notifications: &mut Mailbox<Notification>,
     name: &Name<Word>,
     killed: Instant,
 ) -> Result<Mailbox<Word>> {
-    let Watch::Gone(notice) = timeout(PATIENCE, notices.recv()).await?.ok_or("the node has stopped")?;
+    let Notification::Down(down) = timeout(TIMEOUT, notifications.recv()).await?.ok_or("the node has stopped")?;
     let after = killed.elapsed();
-    if notice.reason != DownReason::NodeDead {
-        return Err(format!("the fate of the killed counter is {:?}", notice.reason).into());
+    if down.reason != DownReason::NodeDead {
+        return Err(format!("the monitor of the killed counter reported {:?}", down.reason).into());
     }
     say!(
-        "The coordinator watched the counter's mailbox until it was dead: told {:?} after {:.1} s, once.",
-        notice.reason,
+        "The coordinator's monitor of the counter's mailbox reported {:?} after {:.1} s.",
+        down.reason,
         after.as_secs_f64()
     );
     let registry = node.registry();
     if !matches!(registry.lookup(name.clone()), Err(RegistryError::NotFound)) {
-        return Err(format!("{name} is not free, though the notice is here").into());
+        return Err(format!("{name} is not free after the down notification").into());
     }
-    let (began, mut stand_in) = (Instant::now(), node.mailbox());
-    registry.register(name.clone(), &stand_in).timeout(PATIENCE).await?;
-    say!("{name} was free by then, and a stand-in has it {} later.", milliseconds(began.elapsed()));
+    let (began, mut replacement) = (Instant::now(), node.mailbox());
+    registry.register(name.clone(), &replacement).timeout(TIMEOUT).await?;
+    say!("{name} was free by then, and a replacement owns it {} later.", milliseconds(began.elapsed()));
     registry.send(name.clone(), Word("successor".into())).await?;
-    timeout(PATIENCE, stand_in.recv()).await?.ok_or("the node has stopped")?;
-    Ok(stand_in)
+    timeout(TIMEOUT, replacement.recv()).await?.ok_or("the node has stopped")?;
+    Ok(replacement)
 }
 
 // Untrusted node.
 
 /// Report of the untrusted node.
 #[derive(Serialize, Deserialize)]
-struct Refusal {
+struct Rejection {
     node: NodeName,
     text: String,
-    is_for_the_cookie: bool,
+    is_wrong_cookie: bool,
     took: Duration,
 }
 
 /// Runs a node with a different cookie. It dials the coordinator, and then waits to be dialled.
-async fn stranger(coordinator: &str) -> Result<()> {
+async fn outsider(coordinator: &str) -> Result<()> {
     let coordinator = NodeName::parse(coordinator)?;
-    let node = Node::builder("stranger@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
-    let refusal = knock(&node, &coordinator).await?;
-    report(&refusal)?;
+    let node = Node::builder("outsider@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    let rejection = expect_rejection(&node, &coordinator).await?;
+    report(&rejection)?;
     parent_is_done().await;
     node.shutdown().await;
     Ok(())
 }
 
 /// Dials a node that must reject the connection.
-async fn knock(node: &Node, at: &NodeName) -> Result<Refusal> {
+async fn expect_rejection(node: &Node, at: &NodeName) -> Result<Rejection> {
     let began = Instant::now();
     let Err(error) = node.connect(at).await else {
-        return Err(format!("{at} let in {}, which has another cookie", node.name()).into());
+        return Err(format!("{at} accepted {}, which has another cookie", node.name()).into());
     };
-    let is_for_the_cookie = matches!(error, ConnectError::Auth(AuthError::WrongCookie));
-    Ok(Refusal { node: node.name().clone(), text: explain(&error), is_for_the_cookie, took: began.elapsed() })
+    let is_wrong_cookie = matches!(error, ConnectError::Auth(AuthError::WrongCookie));
+    Ok(Rejection { node: node.name().clone(), text: explain(&error), is_wrong_cookie, took: began.elapsed() })
 }
 
 /// Checks that this node and the untrusted node reject each other, whichever dials.
-async fn turn_away(node: &Node) -> Result<()> {
-    let (mut process, theirs): (_, Refusal) = launch(&["--stranger", node.name().as_str()]).await?;
-    let ours = knock(node, &theirs.node).await?;
-    say!("{} runs in process {}, and nobody gave it the cookie.", theirs.node, process.id());
+async fn reject_outsider(node: &Node) -> Result<()> {
+    let (mut process, theirs): (_, Rejection) = launch(&["--outsider", node.name().as_str()]).await?;
+    let ours = expect_rejection(node, &theirs.node).await?;
+    say!("{} runs in process {}, without the cookie of the cluster.", theirs.node, process.id());
     say!("It dialled the coordinator, and was rejected after {}:\n    {}", milliseconds(theirs.took), theirs.text);
-    say!("The coordinator dialled it, and got none either, after {}:\n    {}", milliseconds(ours.took), ours.text);
-    if !(theirs.is_for_the_cookie && ours.is_for_the_cookie) {
-        return Err("the stranger was rejected for another reason than its cookie".into());
+    say!("The coordinator dialled it, and failed after {}:\n    {}", milliseconds(ours.took), ours.text);
+    if !(theirs.is_wrong_cookie && ours.is_wrong_cookie) {
+        return Err("the outsider was rejected for another reason than its cookie".into());
     }
     say!("Both errors are `ConnectError::Auth(AuthError::WrongCookie)`. The side that dials sees a certificate");
-    say!("first, so it is the one that breaks the TLS handshake off. One that did not would be refused next,");
+    say!("first, so it aborts the TLS handshake. If it continued, the other side would reject it,");
     say!("because it has to present a certificate as well.");
-    process.end().await
+    process.stop().await
 }
 
 // Processes.
@@ -794,16 +771,16 @@ impl Process {
 
     fn signal(&self, signal: &str) -> Result<()> {
         let sent = std::process::Command::new("sh").args(["-c", &format!("kill -{signal} {}", self.id)]).status()?;
-        if sent.success() { Ok(()) } else { Err(format!("process {} got no {signal}", self.id).into()) }
+        if sent.success() { Ok(()) } else { Err(format!("cannot send {signal} to process {}", self.id).into()) }
     }
 
     async fn kill(&mut self) -> Result<()> {
-        within("the end of a process", PATIENCE, async { Ok(self.child.kill().await?) }).await
+        within("the end of a process", TIMEOUT, async { Ok(self.child.kill().await?) }).await
     }
 
-    async fn end(&mut self) -> Result<()> {
+    async fn stop(&mut self) -> Result<()> {
         drop(self.input.take());
-        let status = within("the end of a process", PATIENCE, async { Ok(self.child.wait().await?) }).await?;
+        let status = within("the end of a process", TIMEOUT, async { Ok(self.child.wait().await?) }).await?;
         if status.success() { Ok(()) } else { Err(format!("process {} ended with {status}", self.id).into()) }
     }
 }
@@ -820,7 +797,7 @@ async fn launch<T: DeserializeOwned>(arguments: &[&str]) -> Result<(Process, T)>
     let id = child.id().unwrap_or_default();
     let mut line = String::new();
     let mut output = BufReader::new(output);
-    within("a process to start", PATIENCE, async { Ok(output.read_line(&mut line).await?) }).await?;
+    within("starting a process", TIMEOUT, async { Ok(output.read_line(&mut line).await?) }).await?;
     if line.is_empty() {
         return Err(format!("process {id} ended before it was ready").into());
     }
@@ -838,16 +815,16 @@ async fn parent_is_done() {
     let _ = tokio::io::stdin().read_to_end(&mut Vec::new()).await;
 }
 
-async fn within<T>(what: &str, patience: Duration, wait: impl Future<Output = Result<T>>) -> Result<T> {
-    let late = |_| format!("{what} took longer than {patience:?}");
-    timeout(patience, wait).await.map_err(late)?
+async fn within<T>(what: &str, limit: Duration, wait: impl Future<Output = Result<T>>) -> Result<T> {
+    let late = |_| format!("{what} took longer than {limit:?}");
+    timeout(limit, wait).await.map_err(late)?
 }
 
 // Words.
 
 fn default_file() -> PathBuf {
-    let of_the_project = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("README.md");
-    if of_the_project.exists() { of_the_project } else { "README.md".into() }
+    let readme = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("README.md");
+    if readme.exists() { readme } else { "README.md".into() }
 }
 
 /// Reads the words of any file. Invalid UTF-8 separates words, and long words are truncated.

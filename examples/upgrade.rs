@@ -7,7 +7,7 @@
 //! cargo run --bin upgrade -- --name one@10.0.0.1 --cookie-file cluster.cookie --release 1
 //! cargo run --bin upgrade -- --name two@10.0.0.2 --cookie-file cluster.cookie --join one@10.0.0.1 --release 2
 //!     on two hosts: `send NODE TEXT` sends an order, `call NODE TEXT` makes a call and prints how the peer read it,
-//!     `refusals NODE` prints the number of messages that NODE could not decode
+//!     `rejected NODE` prints the number of messages that NODE could not decode
 //! ```
 //!
 //! | | reads release 1 | reads release 2 | reads release 3 |
@@ -25,28 +25,24 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use distribute::node::NodeBuilder;
 use distribute::{Message, Method, Name, NodeName};
-use pico_args::Arguments;
 
-use crate::common::{PATIENCE, Place, Process, Result, Stage, explain, say};
+use crate::common::{LocalCluster, Process, Result, TIMEOUT, explain, say};
 
 mod common;
 
 /// Time limit for finding the desk of another node.
-const SOON: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 mod release_1 {
     use distribute::Message;
     use serde::{Deserialize, Serialize};
 
-    #[derive(Debug, Serialize, Deserialize)]
+    #[derive(Debug, Serialize, Deserialize, Message)]
+    #[message(tag = "shop.order")]
     pub(crate) struct Order {
         pub(crate) item: String,
-    }
-
-    impl Message for Order {
-        const TAG: &'static str = "shop.order";
-        const VERSION: u32 = 1;
     }
 
     impl From<String> for Order {
@@ -57,27 +53,22 @@ mod release_1 {
 }
 
 mod release_2 {
-    use distribute::error::CodecError;
-    use distribute::{Bytes, Message};
+    use distribute::Message;
     use serde::{Deserialize, Serialize};
 
     use crate::release_1;
 
-    #[derive(Debug, Serialize, Deserialize)]
+    /// Release 1 can read this version, because the only change is a field added at the end.
+    #[derive(Debug, Serialize, Deserialize, Message)]
+    #[message(tag = "shop.order", version = 2, readable_since = 1, previous = release_1::Order)]
     pub(crate) struct Order {
         pub(crate) item: String,
         pub(crate) note: String,
     }
 
-    impl Message for Order {
-        const TAG: &'static str = "shop.order";
-        const VERSION: u32 = 2;
-        // Release 1 can read this version, because the only change is a field added at the end.
-        const READABLE_SINCE: u32 = 1;
-
-        fn migrate(body: &Bytes, version: u32) -> Result<Self, CodecError> {
-            let release_1::Order { item } = release_1::Order::decode(body, version)?;
-            Ok(Self { item, note: "from before there were notes".into() })
+    impl From<release_1::Order> for Order {
+        fn from(old: release_1::Order) -> Self {
+            Self { item: old.item, note: "none".into() }
         }
     }
 
@@ -89,27 +80,23 @@ mod release_2 {
 }
 
 mod release_3 {
-    use distribute::error::CodecError;
-    use distribute::{Bytes, Message};
+    use distribute::Message;
     use serde::{Deserialize, Serialize};
 
     use crate::release_2;
 
     /// The item became a list, which no earlier release can read.
-    #[derive(Debug, Serialize, Deserialize)]
+    #[derive(Debug, Serialize, Deserialize, Message)]
+    #[message(tag = "shop.order", version = 3, previous = release_2::Order)]
     pub(crate) struct Order {
         pub(crate) items: Vec<String>,
         pub(crate) note: String,
     }
 
-    impl Message for Order {
-        const TAG: &'static str = "shop.order";
-        const VERSION: u32 = 3;
-
-        fn migrate(body: &Bytes, version: u32) -> Result<Self, CodecError> {
-            // Release 2 can also decode the messages of release 1.
-            let release_2::Order { item, note } = release_2::Order::decode(body, version)?;
-            Ok(Self { items: vec![item], note })
+    /// Messages of release 1 are converted to release 2 first.
+    impl From<release_2::Order> for Order {
+        fn from(old: release_2::Order) -> Self {
+            Self { items: vec![old.item], note: old.note }
         }
     }
 
@@ -122,32 +109,21 @@ mod release_3 {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    common::end(run(Arguments::from_env()).await)
-}
-
-async fn run(mut arguments: Arguments) -> Result<()> {
-    if arguments.contains("--help") {
-        say!("usage: upgrade [OPTIONS --release NUMBER]\n{}\n  --release NUMBER     1, 2 or 3", Place::OPTIONS);
-        return Ok(());
-    }
-    let release: Option<u32> = arguments.opt_value_from_str("--release")?;
-    let place = Place::take(&mut arguments)?;
-    common::done(arguments)?;
-    match (place, release) {
-        (Some(place), Some(1)) => desk::<release_1::Order>(&place).await,
-        (Some(place), Some(2)) => desk::<release_2::Order>(&place).await,
-        (Some(place), Some(3)) => desk::<release_3::Order>(&place).await,
-        (None, None) => demo().await,
-        _ => Err("--name and --release go together; see --help".into()),
-    }
+    let run = async |builder, release: u32| match release {
+        1 => desk::<release_1::Order>(builder).await,
+        2 => desk::<release_2::Order>(builder).await,
+        3 => desk::<release_3::Order>(builder).await,
+        _ => Err("--release must be 1, 2 or 3".into()),
+    };
+    common::main("--release NUMBER     1, 2 or 3", |line| line.value_from_str("--release"), run, demo).await
 }
 
 /// Runs a node of one release, which sends and receives orders.
-async fn desk<Order: Message + From<String> + std::fmt::Debug>(place: &Place) -> Result<()> {
-    let refused = |refused: &distribute::message::UndecodableMessage| {
-        say!("cannot read what {} sends: {}", refused.from.name(), refused.error)
+async fn desk<Order: Message + From<String> + std::fmt::Debug>(builder: NodeBuilder) -> Result<()> {
+    let report = |message: &distribute::message::UndecodableMessage| {
+        say!("cannot decode a message from {}: {}", message.from.name(), message.error)
     };
-    let node = place.builder()?.on_undecodable(refused).start().await?;
+    let node = builder.on_undecodable(report).start().await?;
     let read = Method::<Order, String>::new("shop.read");
     node.handle(read.clone(), |order| async move { format!("{order:?}") })?;
     say!("node {}", node.name());
@@ -157,10 +133,10 @@ async fn desk<Order: Message + From<String> + std::fmt::Debug>(place: &Place) ->
     node.registry().register(desk(node.name())?, &orders).await?;
     say!("ready, release {}", Order::VERSION);
 
-    let mut typed = common::input();
+    let mut input = common::input();
     loop {
         let line = tokio::select! {
-            line = typed.recv() => line,
+            line = input.recv() => line,
             Some(order) = orders.recv() => {
                 say!("reads {order:?}");
                 continue;
@@ -174,23 +150,24 @@ async fn desk<Order: Message + From<String> + std::fmt::Debug>(place: &Place) ->
         match command {
             "send" => {
                 // This node may not have received a new name yet.
-                let sending =
-                    async { Ok(node.registry().wait_for(desk(&other)?).timeout(SOON).await?.send(order).await?) };
+                let sending = async {
+                    Ok(node.registry().wait_for(desk(&other)?).timeout(LOOKUP_TIMEOUT).await?.send(order).await?)
+                };
                 match sending.await as Result<()> {
                     Ok(()) => say!("sent"),
                     Err(error) => say!("not sent: {}", explain(&*error)),
                 }
             }
             "call" => match node.call(&other, read.clone(), order).await {
-                Ok(answer) => say!("it was read as {answer}"),
+                Ok(response) => say!("it was read as {response}"),
                 Err(error) => say!("it was not read: {} (effect: {:?})", explain(&error), error.effect()),
             },
-            "refusals" => {
+            "rejected" => {
                 let peer = node.stats().peers.into_iter().find(|peer| *peer.id.name() == other);
                 let count = peer.map_or(0, |peer| peer.rejected.version);
-                say!("{other} could not read {count} of this node's messages, for their version");
+                say!("{other} could not read {count} of this node's messages because of their version");
             }
-            _ => say!("send NODE TEXT, call NODE TEXT, or refusals NODE"),
+            _ => say!("send NODE TEXT, call NODE TEXT, or rejected NODE"),
         }
     }
     node.shutdown().await;
@@ -199,73 +176,73 @@ async fn desk<Order: Message + From<String> + std::fmt::Debug>(place: &Place) ->
 
 /// Runs the upgrade on this host.
 async fn demo() -> Result<()> {
-    let mut stage = Stage::new()?;
-    let mut a = start(&mut stage, "a", 1).await?;
-    let mut b = start(&mut stage, "b", 1).await?;
+    let mut cluster = LocalCluster::new()?;
+    let mut a = start(&mut cluster, "a", 1).await?;
+    let mut b = start(&mut cluster, "b", 1).await?;
     send(&mut a, "tea", &mut b, r#"Order { item: "tea" }"#).await?;
 
     say!("\nNode b is upgraded, node a is not yet");
     let name = b.node.clone();
-    b.end().await?;
-    let mut b = start(&mut stage, &name, 2).await?;
-    send(&mut a, "cake", &mut b, r#"Order { item: "cake", note: "from before there were notes" }"#).await?;
+    b.stop().await?;
+    let mut b = start(&mut cluster, &name, 2).await?;
+    send(&mut a, "cake", &mut b, r#"Order { item: "cake", note: "none" }"#).await?;
     send(&mut b, "jam", &mut a, r#"Order { item: "jam" }"#).await?;
-    call(&mut a, "cake", &b, r#"read as Order { item: "cake", note: "from before there were notes" }"#).await?;
+    call(&mut a, "cake", &b, r#"read as Order { item: "cake", note: "none" }"#).await?;
     call(&mut b, "jam", &a, r#"read as Order { item: "jam" }"#).await?;
 
-    say!("\nA node of release 3 joins, and what it sends cannot be read by the others");
-    let mut c = start(&mut stage, "c", 3).await?;
-    send(&mut a, "milk", &mut c, r#"Order { items: ["milk"], note: "from before there were notes" }"#).await?;
+    say!("\nA node of release 3 joins, and the others cannot read its messages");
+    let mut c = start(&mut cluster, "c", 3).await?;
+    send(&mut a, "milk", &mut c, r#"Order { items: ["milk"], note: "none" }"#).await?;
     send(&mut b, "rice", &mut c, r#"Order { items: ["rice"], note: "soon" }"#).await?;
     for old in [&mut a, &mut b] {
-        c.say(&format!("send {} salt", old.node)).await?;
-        old.expect(&format!("cannot read what {} sends: ", c.node)).await?;
-        until_told(&mut c, &old.node).await?;
+        c.type_line(&format!("send {} salt", old.node)).await?;
+        old.expect(&format!("cannot decode a message from {}: ", c.node)).await?;
+        wait_for_rejection(&mut c, &old.node).await?;
         call(&mut c, "salt", old, "(effect: NotDone)").await?;
     }
 
-    say!("\nAll are upgraded");
-    let (of_a, of_b) = (a.node.clone(), b.node.clone());
-    a.end().await?;
-    b.end().await?;
-    let mut a = start(&mut stage, &of_a, 3).await?;
-    let mut b = start(&mut stage, &of_b, 3).await?;
+    say!("\nAll nodes are upgraded");
+    let (name_a, name_b) = (a.node.clone(), b.node.clone());
+    a.stop().await?;
+    b.stop().await?;
+    let mut a = start(&mut cluster, &name_a, 3).await?;
+    let mut b = start(&mut cluster, &name_b, 3).await?;
     for desk in [&mut a, &mut b] {
         send(&mut c, "salt", desk, r#"Order { items: ["salt"], note: "soon" }"#).await?;
     }
     for desk in [a, b, c] {
-        desk.end().await?;
+        desk.stop().await?;
     }
     Ok(())
 }
 
-async fn start(stage: &mut Stage, name: &str, release: u32) -> Result<Process> {
-    let mut desk = stage.start(name, &["--release", &release.to_string()]).await?;
+async fn start(cluster: &mut LocalCluster, name: &str, release: u32) -> Result<Process> {
+    let mut desk = cluster.start(name, &["--release", &release.to_string()]).await?;
     desk.expect("ready, release ").await?;
     Ok(desk)
 }
 
 async fn send(from: &mut Process, item: &str, to: &mut Process, reads: &str) -> Result<()> {
-    from.say(&format!("send {} {item}", to.node)).await?;
+    from.type_line(&format!("send {} {item}", to.node)).await?;
     from.expect("sent").await?;
     to.expect(&format!("reads {reads}")).await.map(drop)
 }
 
-async fn call(from: &mut Process, item: &str, to: &Process, answer: &str) -> Result<()> {
-    from.say(&format!("call {} {item}", to.node)).await?;
-    from.expect(answer).await.map(drop)
+async fn call(from: &mut Process, item: &str, to: &Process, response: &str) -> Result<()> {
+    from.type_line(&format!("call {} {item}", to.node)).await?;
+    from.expect(response).await.map(drop)
 }
 
 /// Waits until the sender is notified of the undecodable message, which happens with a short delay.
-async fn until_told(sender: &mut Process, reader: &str) -> Result<()> {
-    let asking = async {
+async fn wait_for_rejection(sender: &mut Process, reader: &str) -> Result<()> {
+    let polling = async {
         loop {
-            sender.say(&format!("refusals {reader}")).await?;
+            sender.type_line(&format!("rejected {reader}")).await?;
             if sender.expect("could not read").await?.contains("could not read 1 ") {
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, asking).await.map_err(|_| "the sender is not told")?
+    tokio::time::timeout(TIMEOUT, polling).await.map_err(|_| "the sender was not notified")?
 }

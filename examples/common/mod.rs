@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 pub(crate) type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
 
 /// Time limit for every wait of a demo. It is reached only if something is wrong.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Prints and flushes a line, and ignores a closed standard output.
 macro_rules! say {
@@ -36,8 +36,33 @@ pub(crate) fn print(line: &str) {
     let _ = writeln!(output, "{line}").and_then(|()| output.flush());
 }
 
+/// Runs the demo if the command line is empty, and one node otherwise. `help` describes the options that `parse` reads.
+pub(crate) async fn main<T>(
+    help: &str,
+    parse: impl FnOnce(&mut Arguments) -> Result<T, pico_args::Error>,
+    node: impl AsyncFnOnce(NodeBuilder, T) -> Result<()>,
+    demo: impl AsyncFnOnce() -> Result<()>,
+) -> ExitCode {
+    let run = async {
+        let mut arguments = Arguments::from_env();
+        if arguments.contains("--help") {
+            say!("Without options, the example runs a demo on this host. Options of one node:");
+            say!("  {}\n  {help}", NodeOptions::HELP);
+            return Ok(());
+        }
+        if std::env::args_os().len() == 1 {
+            return demo().await;
+        }
+        let options = NodeOptions::take(&mut arguments)?.ok_or("--name is required; see --help")?;
+        let more = parse(&mut arguments)?;
+        finish(arguments)?;
+        node(options.builder()?, more).await
+    };
+    exit_code(run.await)
+}
+
 /// Converts the result of an example to an exit code, and prints the error with its causes.
-pub(crate) fn end(outcome: Result<()>) -> ExitCode {
+pub(crate) fn exit_code(outcome: Result<()>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -54,7 +79,7 @@ pub(crate) fn explain(error: &(dyn Error + 'static)) -> String {
 }
 
 /// Address, identity and seeds of a node, from the command line.
-pub(crate) struct Place {
+pub(crate) struct NodeOptions {
     name: String,
     cookie_file: Option<PathBuf>,
     pki: Option<PathBuf>,
@@ -65,9 +90,9 @@ pub(crate) struct Place {
     config: Config,
 }
 
-impl Place {
+impl NodeOptions {
     /// Description of the options, for `--help`.
-    pub(crate) const OPTIONS: &str = "\
+    pub(crate) const HELP: &str = "\
   --name NAME          name of the node: local@host:port. Other nodes dial this address. The default port is 4370
   --cookie-file FILE   file with the cookie of the cluster. The first node creates it; copy it to the other hosts
   --pki DIR            directory with certificates, instead of a cookie or in addition: see the example `certs`
@@ -85,7 +110,7 @@ impl Place {
             "lan" => Config::lan(),
             "wan" => Config::wan(),
             "local" => Config::local(),
-            other => return Err(format!("no preset is called {other}").into()),
+            other => return Err(format!("unknown preset {other}; see --help").into()),
         };
         Ok(Some(Self {
             name,
@@ -151,10 +176,10 @@ fn path(arguments: &mut Arguments, option: &'static str) -> Result<Option<PathBu
 }
 
 /// Fails if unknown arguments are left.
-pub(crate) fn done(arguments: Arguments) -> Result<()> {
+pub(crate) fn finish(arguments: Arguments) -> Result<()> {
     match &*arguments.finish() {
         [] => Ok(()),
-        rest => Err(format!("not understood: {rest:?}; see --help").into()),
+        rest => Err(format!("unknown arguments {rest:?}; see --help").into()),
     }
 }
 
@@ -174,18 +199,18 @@ pub(crate) fn input() -> mpsc::Receiver<String> {
 }
 
 /// A cluster on this host, for the demos. Its nodes are child processes that run this program.
-pub(crate) struct Stage {
+pub(crate) struct LocalCluster {
     directory: TempDir,
     join: Option<String>,
 }
 
-impl Stage {
+impl LocalCluster {
     pub(crate) fn new() -> Result<Self> {
         Ok(Self { directory: tempfile::tempdir()?, join: None })
     }
 
     /// Returns the command-line options of another node, which joins the first one.
-    pub(crate) fn options(&self, name: &str) -> Vec<OsString> {
+    fn options(&self, name: &str) -> Vec<OsString> {
         let cookie_file = self.directory.path().join("cookie").into_os_string();
         let mut options: Vec<OsString> = ["--name", name, "--preset", "local", "--cookie-file"].map(Into::into).into();
         options.push(cookie_file);
@@ -226,7 +251,7 @@ pub(crate) struct Process {
 
 impl Process {
     /// Writes a line to the standard input of the process.
-    pub(crate) async fn say(&mut self, line: &str) -> Result<()> {
+    pub(crate) async fn type_line(&mut self, line: &str) -> Result<()> {
         let input = self.input.as_mut().ok_or("the process has ended")?;
         say!("{:>8} < {line}", self.title);
         input.write_all(format!("{line}\n").as_bytes()).await?;
@@ -250,8 +275,8 @@ impl Process {
             }
             Err(format!("{title} ended without printing {what}").into())
         };
-        let late = |_| format!("{title} did not print {what} within {PATIENCE:?}");
-        tokio::time::timeout(PATIENCE, reading).await.map_err(late)?
+        let late = |_| format!("{title} did not print {what} within {TIMEOUT:?}");
+        tokio::time::timeout(TIMEOUT, reading).await.map_err(late)?
     }
 
     /// Sends a signal: `STOP` freezes the process, `CONT` resumes it.
@@ -267,7 +292,7 @@ impl Process {
     }
 
     /// Closes the standard input, so that the node leaves gracefully, and prints the remaining output.
-    pub(crate) async fn end(mut self) -> Result<()> {
+    pub(crate) async fn stop(mut self) -> Result<()> {
         drop(self.input.take());
         let ending = async {
             while let Some(line) = self.output.next_line().await? {
@@ -276,6 +301,6 @@ impl Process {
             let status = self.child.wait().await?;
             if status.success() { Ok(()) } else { Err(format!("{} ended with {status}", self.title).into()) }
         };
-        tokio::time::timeout(PATIENCE, ending).await.map_err(|_| format!("{} does not end", self.title))?
+        tokio::time::timeout(TIMEOUT, ending).await.map_err(|_| format!("{} did not stop in time", self.title))?
     }
 }

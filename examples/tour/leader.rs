@@ -9,10 +9,10 @@ use distribute::election::{Fence, FencingToken, Voters};
 use distribute::{Method, Node, NodeName};
 use tokio::sync::watch;
 
-use super::{COUNTERS, Counter, PATIENCE, Result, launch, within};
+use super::{COUNTERS, Counter, Result, TIMEOUT, launch, within};
 
 /// Makes a counter a candidate in the election with the given voters.
-const STAND: Method<Vec<NodeName>, Result<(), String>> = Method::new("tour.stand_for_election");
+const CAMPAIGN: Method<Vec<NodeName>, Result<(), String>> = Method::new("tour.campaign");
 
 /// Writes as a leader. Returns false if the token is stale.
 const WRITE: Method<(NodeName, FencingToken), bool> = Method::new("tour.write");
@@ -26,15 +26,15 @@ pub(super) fn votes(cookie_file: &Path, node: &str) -> Result<PathBuf> {
 }
 
 /// Serves the method that makes this counter a candidate.
-pub(super) fn stand_for_election(node: &Node, coordinator: NodeName) -> Result<()> {
+pub(super) fn serve_campaign(node: &Node, coordinator: NodeName) -> Result<()> {
     let own = node.clone();
-    node.handle(STAND, move |voters: Vec<NodeName>| {
+    node.handle(CAMPAIGN, move |voters: Vec<NodeName>| {
         let (node, coordinator) = (own.clone(), coordinator.clone());
         async move {
-            let election = node.election("chair", Voters::new(1, &voters)).await.map_err(|error| error.to_string())?;
+            let election = node.election("writer", Voters::new(1, &voters)).await.map_err(|error| error.to_string())?;
             tokio::spawn(async move {
                 while let Ok(leadership) = election.campaign().await {
-                    tokio::spawn(write_on(node.clone(), coordinator.clone(), leadership.token()));
+                    tokio::spawn(write_until_rejected(node.clone(), coordinator.clone(), leadership.token()));
                     leadership.lost().await;
                 }
             });
@@ -45,7 +45,7 @@ pub(super) fn stand_for_election(node: &Node, coordinator: NodeName) -> Result<(
 }
 
 /// Writes until a write is rejected. The task never checks the lease, so only the fencing token can stop it.
-async fn write_on(node: Node, coordinator: NodeName, token: FencingToken) {
+async fn write_until_rejected(node: Node, coordinator: NodeName, token: FencingToken) {
     while !matches!(node.call(&coordinator, WRITE, (node.name().clone(), token)).await, Ok(false)) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -56,70 +56,79 @@ async fn write_on(node: Node, coordinator: NodeName, token: FencingToken) {
 struct Written {
     /// Token and node of the newest leader whose write was accepted, and the time of its first write.
     last: Option<(FencingToken, NodeName, Instant)>,
-    refused: Vec<FencingToken>,
+    rejected: Vec<FencingToken>,
 }
 
-pub(super) async fn lose_leaders(node: &Node, counters: &mut [Counter], cookie_file: &str) -> Result<()> {
+pub(super) async fn fail_leaders(node: &Node, counters: &mut [Counter], cookie_file: &str) -> Result<()> {
     let written = Arc::new(watch::Sender::new(Written::default()));
     let (fence, log) = (Mutex::new(Fence::default()), written.clone());
     node.handle(WRITE, move |(by, token)| {
-        let is_admitted = fence.lock().is_ok_and(|mut fence| fence.check(token).is_ok());
+        let is_accepted = fence.lock().is_ok_and(|mut fence| fence.check(token).is_ok());
         log.send_if_modified(|written| {
             let is_new = written.last.as_ref().is_none_or(|(last, ..)| token > *last);
-            if !is_admitted {
-                written.refused.push(token);
+            if !is_accepted {
+                written.rejected.push(token);
             } else if is_new {
                 written.last = Some((token, by, Instant::now()));
             }
-            !is_admitted || is_new
+            !is_accepted || is_new
         });
-        std::future::ready(is_admitted)
+        std::future::ready(is_accepted)
     })?;
     let mut written = written.subscribe();
     let voters: Vec<_> =
         std::iter::once(node.name()).chain(counters.iter().map(|counter| &counter.node)).cloned().collect();
-    node.election("chair", Voters::new(1, &voters)).await?;
+    node.election("writer", Voters::new(1, &voters)).await?;
     for counter in &*counters {
-        node.call(&counter.node, STAND, voters.clone()).await??;
+        node.call(&counter.node, CAMPAIGN, voters.clone()).await??;
     }
     let began = Instant::now();
     let (first, leader, at) = next_leader(&mut written, None).await?;
-    say!("{} leads by token {first}, {} after all three had begun to vote.", leader.local(), seconds(at - began));
+    say!("{} leads with token {first}, {} after all three had begun to vote.", leader.local(), seconds(at - began));
 
-    let at = of(counters, &leader)?;
+    let at = index_of(counters, &leader)?;
     counters[at].process.signal("STOP")?;
     let began = Instant::now();
-    let (second, heir, at_heir) = next_leader(&mut written, Some(first)).await?;
-    say!("Its process is stopped (SIGSTOP): {} leads by {second} after {}.", heir.local(), seconds(at_heir - began));
+    let (second, successor, elected) = next_leader(&mut written, Some(first)).await?;
+    say!(
+        "Its process is stopped (SIGSTOP): {} leads with token {second} after {}.",
+        successor.local(),
+        seconds(elected - began)
+    );
     counters[at].process.signal("CONT")?;
-    within("the write of the first leader", PATIENCE, async {
-        written.wait_for(|written| written.refused.contains(&first)).await?;
+    within("the write of the first leader", TIMEOUT, async {
+        written.wait_for(|written| written.rejected.contains(&first)).await?;
         Ok(())
     })
     .await?;
-    say!("It goes on, and writes as if it led still: the coordinator has seen {second}, and refuses {first}.");
+    say!("The old leader resumes and writes. The coordinator has seen {second}, so it rejects {first}.");
 
-    let at = of(counters, &heir)?;
+    let at = index_of(counters, &successor)?;
     let began = Instant::now();
     counters[at].process.kill().await?;
-    let (third, last, at_last) = next_leader(&mut written, Some(second)).await?;
-    say!("{} is killed: {} leads by {third} after {}.", heir.local(), last.local(), seconds(at_last - began));
+    let (third, last, elected) = next_leader(&mut written, Some(second)).await?;
+    say!(
+        "{} is killed: {} leads with token {third} after {}.",
+        successor.local(),
+        last.local(),
+        seconds(elected - began)
+    );
     let counter = &mut counters[at];
     let name = COUNTERS.name(counter.node.local())?;
     (counter.process, _) =
         launch::<NodeName>(&["--counter", counter.node.as_str(), cookie_file, node.name().as_str()]).await?;
-    within("the counter to come back", PATIENCE, async {
+    within("restarting the counter", TIMEOUT, async {
         // Calls may fail until the session with the previous generation has ended.
-        while node.call(&counter.node, STAND, voters.clone()).await.is_err() {}
+        while node.call(&counter.node, CAMPAIGN, voters.clone()).await.is_err() {}
         Ok(())
     })
     .await?;
-    counter.words = node.registry().wait_for(name).timeout(PATIENCE).await?;
-    say!("It is back, with the vote that it gave before: two of three were a majority meanwhile.");
+    counter.words = node.registry().wait_for(name).timeout(TIMEOUT).await?;
+    say!("It has restarted with its stored vote. Meanwhile, the other two voters were a majority.");
     Ok(())
 }
 
-fn of(counters: &[Counter], node: &NodeName) -> Result<usize> {
+fn index_of(counters: &[Counter], node: &NodeName) -> Result<usize> {
     counters.iter().position(|counter| counter.node == *node).ok_or_else(|| format!("{node} is no counter").into())
 }
 
@@ -127,12 +136,12 @@ async fn next_leader(
     written: &mut watch::Receiver<Written>,
     after: Option<FencingToken>,
 ) -> Result<(FencingToken, NodeName, Instant)> {
-    within("another leader", PATIENCE, async {
+    within("the election", TIMEOUT, async {
         let is_next = |written: &Written| {
             written.last.as_ref().is_some_and(|(token, ..)| after.is_none_or(|after| *token > after))
         };
         let written = written.wait_for(is_next).await?;
-        written.last.clone().ok_or_else(|| "nobody leads".into())
+        written.last.clone().ok_or_else(|| "there is no leader".into())
     })
     .await
 }

@@ -8,13 +8,9 @@ use serde::{Deserialize, Serialize};
 pub const CALCULATOR: Name<Add> = Name::new("calculator");
 
 /// Adds a number to the running sum, and replies with the sum.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, Message)]
+#[message(tag = "calculator.add")]
 pub struct Add {
     pub number: i64,
     pub reply_to: ReplyTo<i64>,
-}
-
-impl Message for Add {
-    const TAG: &'static str = "calculator.add";
-    const VERSION: u32 = 1;
 }
