@@ -16,6 +16,7 @@ RUN useradd --uid 10001 --create-home gateway
 COPY --from=build /usr/local/bin/gateway /usr/local/bin/
 USER 10001
 WORKDIR /home/gateway
+ENV HTTP_ADDRESS=0.0.0.0:8080
 EXPOSE 4370/udp 8080/tcp
 # The process itself receives SIGTERM, because no shell is in between.
 ENTRYPOINT ["gateway"]

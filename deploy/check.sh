@@ -52,13 +52,21 @@ fi
 if command -v systemd-analyze >/dev/null; then
     # The program is not installed here.
     sed 's|^ExecStart=.*|ExecStart=/bin/true|' gateway.service >"$work/gateway.service"
-    check gateway.service systemd-analyze verify "$work/gateway.service"
+    # Without this option, unknown settings are only warnings.
+    check gateway.service systemd-analyze verify --recursive-errors=no "$work/gateway.service"
 else
     skip "gateway.service: systemd-analyze is not installed"
 fi
 
 if command -v promtool >/dev/null; then
     check prometheus.yaml promtool check config prometheus.yaml
+    # promtool parses queries only as parts of rules.
+    {
+        echo 'groups: [{name: dashboard, rules: ['
+        grep -n '"expr":' grafana.json | sed 's/$__rate_interval/1m/; s/^\([0-9]*\):\(.*"\),\?$/  {record: line\1, \2},/'
+        echo ']}]'
+    } >"$work/rules.yaml"
+    check "queries of grafana.json" promtool check rules "$work/rules.yaml"
 else
-    skip "prometheus.yaml: promtool is not installed"
+    skip "prometheus.yaml and queries of grafana.json: promtool is not installed"
 fi

@@ -5,7 +5,7 @@
 name: gateway
 
 x-node: &node
-  image: gateway
+  build: { context: .., dockerfile: deploy/Dockerfile }
   restart: on-failure
   stop_grace_period: 20s
   # The first node creates the file with the cookie here.
@@ -17,25 +17,23 @@ x-node: &node
 x-environment: &environment
   SEEDS: node1,node2,node3
   NODES: "3"
-  HTTP_ADDRESS: 0.0.0.0:8080
 
 services:
   node1:
     <<: *node
-    build: { context: .., dockerfile: deploy/Dockerfile }
     hostname: node1
     environment: { <<: *environment, NODE_NAME: shop@node1 }
-    ports: ["8081:8080"]
+    ports: ["127.0.0.1:8081:8080"]
   node2:
     <<: *node
     hostname: node2
     environment: { <<: *environment, NODE_NAME: shop@node2 }
-    ports: ["8082:8080"]
+    ports: ["127.0.0.1:8082:8080"]
   node3:
     <<: *node
     hostname: node3
     environment: { <<: *environment, NODE_NAME: shop@node3 }
-    ports: ["8083:8080"]
+    ports: ["127.0.0.1:8083:8080"]
 
 volumes:
   cluster:
