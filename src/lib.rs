@@ -430,7 +430,7 @@ pub mod stats {
 pub mod inspect {
     pub use crate::api::inspect::page::{MAX_PAGE_LEN, Page, PageRequest};
     pub use crate::api::inspect::types::{
-        ElectionInfo, GroupInfo, LimitUsage, MailboxInfo, NameInfo, NodeInfo, SessionInfo,
+        Activity, ElectionInfo, GroupInfo, LimitUsage, MailboxInfo, NameInfo, NodeInfo, SessionInfo,
     };
     pub use crate::api::inspect::{Inspection, InspectionClient, InspectionServer};
     pub use crate::event_log::RecentEvent;

@@ -4,14 +4,17 @@ pub(crate) mod page;
 pub(crate) mod types;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use self::page::{Page, PageRequest, Selection};
-use self::types::{ElectionInfo, GroupInfo, LimitUsage, MailboxInfo, NameInfo, NodeInfo, SessionInfo};
+use self::types::{Activity, ElectionInfo, GroupInfo, LimitUsage, MailboxInfo, NameInfo, NodeInfo, SessionInfo};
 use crate::api::membership::health::health;
-use crate::api::node::handle::Node;
+use crate::api::message::envelope::Envelope;
+use crate::api::node::handle::{Node, WeakNode};
 use crate::api::stats::{self, NodeStats};
+use crate::error::CallError;
 use crate::event_log::RecentEvent;
 use crate::id::{MailboxId, NodeId, NodeName};
 use crate::proto::membership::Member;
@@ -24,8 +27,8 @@ use crate::wire::services::Text;
 /// Inspection of a node: its state, and its view of the cluster. Each node serves it, unless
 /// [`Config::inspection`](crate::Config::inspection) is false.
 ///
-/// The methods read local memory, except [`ping`](Self::ping). Lists are divided into [pages](Page). Each node has its
-/// own view: during a partition, the answers of two nodes differ.
+/// The methods read local memory, except [`ping`](Self::ping) and [`forward`](Self::forward). Lists are divided into
+/// [pages](Page). Each node has its own view: during a partition, the answers of two nodes differ.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -59,7 +62,7 @@ use crate::wire::services::Text;
 /// # Versions
 /// Nodes with different versions of this library understand each other. A newer node may send more fields, which an
 /// older one ignores. A call of a method that a node does not have fails with
-/// [`CallError::NoSuchMethod`](crate::error::CallError::NoSuchMethod), also if its inspection is off.
+/// [`CallError::NoSuchMethod`], also if its inspection is off.
 #[distribute_macros::service(name = "distribute.inspection", crate = crate)]
 pub trait Inspection {
     /// Returns the version, the clock, the health and the limits of the node.
@@ -67,6 +70,9 @@ pub trait Inspection {
 
     /// Returns the counters and gauges of the node, by the names that [`NodeStats`] lists.
     async fn metrics(&self) -> BTreeMap<String, f64>;
+
+    /// Returns a summary of the metrics, for tools that ask many nodes often.
+    async fn activity(&self) -> Activity;
 
     /// Returns the members that the node knows, ordered by name, as
     /// [`Membership::members`](crate::membership::Membership::members) does.
@@ -95,27 +101,47 @@ pub trait Inspection {
     /// Lets the node ping a member, and returns the round-trip time or the error. The node connects first if there is
     /// no connection. Names of other nodes are rejected.
     async fn ping(&self, member: String) -> Result<Duration, String>;
+
+    /// Lets the node call a method of this service on a member, and returns the response or the text of the error. This
+    /// is how a hidden node inspects an outbound-only member, which it cannot dial.
+    ///
+    /// `method` is the name of a method such as [`InspectionClient::SESSIONS`]. `forward` itself, methods of other
+    /// services, and nodes that are no members are rejected.
+    async fn forward(&self, member: NodeName, method: String, request: Envelope) -> Result<Envelope, String>;
 }
 
 /// Serves the inspection of a node.
 pub(crate) async fn serve(node: &Node) {
-    let inspector = Inspector(Arc::downgrade(node.shared()));
+    let inspector = Inspector {
+        node: node.downgrade(),
+        shared: Arc::downgrade(node.shared()),
+        handled: AtomicU64::new(0),
+        forwarded: AtomicU64::new(0),
+    };
     // Fails only if the methods are already served, and a new node serves none.
     let _ = node.serve(InspectionServer::new(inspector)).await;
 }
 
-/// Has a weak reference, because the node keeps its handlers.
-struct Inspector(Weak<Shared>);
+/// Has weak references, because the node keeps its handlers.
+struct Inspector {
+    node: WeakNode,
+    shared: Weak<Shared>,
+    /// Calls that this service has handled and made. [`Activity`] excludes them.
+    handled: AtomicU64,
+    forwarded: AtomicU64,
+}
 
 impl Inspector {
-    fn shared(&self) -> Arc<Shared> {
-        self.0.upgrade().expect("a running handler keeps the state of its node")
+    /// Counts a call, and returns the state of the node. Each method calls this once.
+    fn begin_call(&self) -> Arc<Shared> {
+        self.handled.fetch_add(1, Ordering::Relaxed);
+        self.shared.upgrade().expect("a running handler keeps the state of its node")
     }
 }
 
 impl Inspection for Inspector {
     async fn node(&self) -> NodeInfo {
-        let shared = self.shared();
+        let shared = self.begin_call();
         let stats = stats::node_stats(&shared);
         NodeInfo {
             id: shared.id(),
@@ -130,13 +156,32 @@ impl Inspection for Inspector {
     }
 
     async fn metrics(&self) -> BTreeMap<String, f64> {
-        let stats = stats::node_stats(&self.shared());
+        let stats = stats::node_stats(&self.begin_call());
         stats.metrics().map(|(name, value)| (name.to_owned(), value)).collect()
+    }
+
+    async fn activity(&self) -> Activity {
+        let NodeStats { traffic, calls, events, unread_messages, peers, .. } = stats::node_stats(&self.begin_call());
+        let failed_calls = calls.failed + calls.timed_out + calls.overloaded;
+        let dropped_messages = events.undecodable_messages + traffic.undeliverable;
+        Activity {
+            messages_sent: traffic.sent.messages + traffic.sent.broadcasts,
+            messages_received: traffic.received.messages + traffic.received.broadcasts,
+            calls_made: calls.made.saturating_sub(self.forwarded.load(Ordering::Relaxed)),
+            calls_handled: calls.handled.saturating_sub(self.handled.load(Ordering::Relaxed)),
+            errors: failed_calls
+                + dropped_messages
+                + events.handler_panics
+                + events.actor_panics
+                + events.sessions_lost,
+            unread_messages,
+            blocked: peers.iter().map(|peer| peer.queues.blocked).sum(),
+        }
     }
 
     async fn members(&self, request: PageRequest) -> Page<Member> {
         let mut members = Selection::new(&request, request.after.clone());
-        for member in self.shared().members.snapshot() {
+        for member in self.begin_call().members.snapshot() {
             let name = member.id.name().clone();
             if name.as_str().starts_with(&request.prefix) {
                 members.add(name.as_str(), || member);
@@ -146,7 +191,7 @@ impl Inspection for Inspector {
     }
 
     async fn sessions(&self, request: PageRequest) -> Page<SessionInfo> {
-        let shared = self.shared();
+        let shared = self.begin_call();
         let mut sessions = Selection::new(&request, request.after.clone());
         for session in shared.sessions() {
             let name = session.peer.name().clone();
@@ -160,12 +205,13 @@ impl Inspection for Inspector {
     }
 
     async fn names(&self, request: PageRequest) -> Page<NameInfo> {
-        let shared = self.shared();
+        let shared = self.begin_call();
         let mut names = Selection::new(&request, request.after.clone());
         if let Some(table) = shared.names.table(&request.scope) {
             for shard in 0..SHARDS {
                 table.visit(shard, |name, owner| {
-                    if name.starts_with(&request.prefix) {
+                    let is_on_node = request.owner.as_ref().is_none_or(|node| node == owner.mailbox_id.node().name());
+                    if is_on_node && name.starts_with(&request.prefix) {
                         names.add(name, || NameInfo {
                             name: name.to_owned(),
                             owner: owner.mailbox_id.clone(),
@@ -182,7 +228,7 @@ impl Inspection for Inspector {
     }
 
     async fn groups(&self, request: PageRequest) -> Page<GroupInfo> {
-        let shared = self.shared();
+        let shared = self.begin_call();
         let mut groups = Selection::new(&request, request.after.as_deref().and_then(group_position));
         for name in shared.groups.names(&request.scope) {
             // The groups are ordered, so all others follow the page.
@@ -202,7 +248,7 @@ impl Inspection for Inspector {
     }
 
     async fn mailboxes(&self, request: PageRequest) -> Page<MailboxInfo> {
-        let shared = self.shared();
+        let shared = self.begin_call();
         let mut mailboxes = Selection::new(&request, number(&request));
         shared.mailboxes.visit(|serial, mailbox, actor| {
             mailboxes.add(&serial, || MailboxInfo {
@@ -217,7 +263,7 @@ impl Inspection for Inspector {
 
     async fn elections(&self, request: PageRequest) -> Page<ElectionInfo> {
         let mut elections = Selection::new(&request, request.after.clone());
-        for election in self.shared().leaders.elections() {
+        for election in self.begin_call().leaders.elections() {
             if election.name.starts_with(&request.prefix) {
                 elections.add(&*election.name, || {
                     let leader = election.leader();
@@ -235,7 +281,7 @@ impl Inspection for Inspector {
     }
 
     async fn events(&self, request: PageRequest) -> Page<RecentEvent> {
-        let shared = self.shared();
+        let shared = self.begin_call();
         // The position contains the generation, because a restarted node counts from 1 again.
         let generation = shared.id().born();
         let position = request.after.as_deref().and_then(|after| after.split_once('.'));
@@ -247,13 +293,42 @@ impl Inspection for Inspector {
     }
 
     async fn ping(&self, member: String) -> Result<Duration, String> {
-        let shared = self.shared();
+        let shared = self.begin_call();
         let member = NodeName::parse(&member).map_err(|error| error.to_string())?;
-        if shared.members.member(&member).is_none() {
-            return Err("not a member in the view of this node".to_owned());
-        }
+        check_member(&shared, &member)?;
         shared.ping(&member, shared.config.connect_timeout).await.map_err(|error| error.to_string())
     }
+
+    async fn forward(&self, member: NodeName, method: String, request: Envelope) -> Result<Envelope, String> {
+        check_member(&self.begin_call(), &member)?;
+        let node = self.node.upgrade().ok_or("node is shutting down")?;
+        macro_rules! forward {
+            ($($name:ident),*) => {$(
+                if method == InspectionClient::$name.name() {
+                    let request = request.decode().map_err(|error| error.to_string())?;
+                    self.forwarded.fetch_add(1, Ordering::Relaxed);
+                    let response = node.call(&member, InspectionClient::$name, request).timeout(FORWARD_TIMEOUT).await;
+                    return Envelope::new(&response.map_err(describe)?).map_err(|error| error.to_string());
+                }
+            )*};
+        }
+        forward!(NODE, METRICS, ACTIVITY, MEMBERS, SESSIONS, NAMES, GROUPS, MAILBOXES, ELECTIONS, EVENTS, PING);
+        Err("method cannot be forwarded".to_owned())
+    }
+}
+
+/// Time limit for a forwarded call. The deadline of the original call also applies.
+pub(super) const FORWARD_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Rejects nodes that are no members, so that a caller cannot make this node dial arbitrary addresses.
+pub(super) fn check_member(shared: &Shared, name: &NodeName) -> Result<(), String> {
+    shared.members.member(name).map(drop).ok_or_else(|| "not a member in the view of this node".to_owned())
+}
+
+/// Returns the text of a failed call with its causes.
+pub(super) fn describe(error: CallError) -> String {
+    let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 /// Parses a position that is a number.

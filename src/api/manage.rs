@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::inspect::{FORWARD_TIMEOUT, check_member, describe};
 use crate::api::message::mailbox::Address;
 use crate::api::message::types::Message;
 use crate::api::node::handle::{Node, WeakNode};
 use crate::control::trust::TrustUpdate;
 use crate::error::IdentityError;
+use crate::id::NodeName;
 use crate::identity::Cookie;
 
 /// Changes of a running node by other nodes. A node serves it only if
@@ -32,6 +34,19 @@ pub trait Management {
     /// Begins to [drain](crate::Node::drain) the node. When it has ended, the node sends the number of handlers that
     /// still run to `done`.
     async fn drain(&self, timeout: Duration, done: Address<u64>);
+
+    /// Lets the node call [`change_cookie`](Self::change_cookie) on a member that the caller cannot dial. The member
+    /// must serve this service too.
+    async fn forward_change_cookie(
+        &self,
+        member: NodeName,
+        step: CookieStep,
+        cookie: String,
+    ) -> Result<TrustUpdate, String>;
+
+    /// Lets the node call [`drain`](Self::drain) on a member that the caller cannot dial, and waits for the end. Returns
+    /// the number of handlers that still run, or the text of the error. The member must serve this service too.
+    async fn forward_drain(&self, member: NodeName, timeout: Duration) -> Result<u64, String>;
 }
 
 /// A step of a cookie rotation: see [`Trust`](crate::trust::Trust).
@@ -86,5 +101,25 @@ impl Management for Manager {
             // The tool may have ended.
             let _ = done.send(running as u64).await;
         });
+    }
+
+    async fn forward_change_cookie(
+        &self,
+        member: NodeName,
+        step: CookieStep,
+        cookie: String,
+    ) -> Result<TrustUpdate, String> {
+        let node = self.0.upgrade().ok_or("node is shutting down")?;
+        check_member(node.shared(), &member)?;
+        let call = ManagementClient::new(&node, &member).change_cookie(step, cookie);
+        call.timeout(FORWARD_TIMEOUT).await.map_err(describe)?
+    }
+
+    async fn forward_drain(&self, member: NodeName, timeout: Duration) -> Result<u64, String> {
+        let node = self.0.upgrade().ok_or("node is shutting down")?;
+        check_member(node.shared(), &member)?;
+        let mut done = node.mailbox();
+        ManagementClient::new(&node, &member).drain(timeout, done.address()).await.map_err(describe)?;
+        Ok(done.recv().await.ok_or("node is shutting down")?)
     }
 }

@@ -3,9 +3,10 @@
 use distribute::actor::from_fn;
 use distribute::election::Voters;
 use distribute::error::CallError;
-use distribute::inspect::{InspectionClient, PageRequest};
+use distribute::inspect::{InspectionClient, NodeInfo, PageRequest};
 use distribute::membership::MemberState;
-use distribute::{ActorContext, Config, Group, Name};
+use distribute::message::Envelope;
+use distribute::{ActorContext, Config, Group, Method, Name, NodeName};
 
 use crate::common::{World, down, next};
 
@@ -37,6 +38,13 @@ async fn node_describes_itself_and_its_view() {
     assert!(sessions[0].mtu >= Some(1200) && sessions[0].requests_received >= 3, "{sessions:?}");
     assert!(inspection.metrics().await.unwrap()["distribute_calls_handled_total"] >= 4.0);
 
+    assert_eq!(inspection.activity().await.unwrap().calls_handled, 0, "inspection is not counted");
+
+    for (owner, count) in [(&a, 0), (&b, 1)] {
+        let mut request = all();
+        request.owner = Some(owner.name().clone());
+        assert_eq!(inspection.names(request).await.unwrap().items.len(), count);
+    }
     let names = inspection.names(all()).await.unwrap().items;
     assert_eq!((names.len(), &*names[0].name, &names[0].owner), (1, "desk", desk.id()));
     let groups = inspection.groups(all()).await.unwrap().items;
@@ -115,4 +123,39 @@ async fn inspection_can_be_turned_off() {
     let (a, b) = (world.node("a", 1).await, world.builder("b", 2).config(config).start().await.unwrap());
     let refused = InspectionClient::new(&a, b.name()).node().await;
     assert!(matches!(refused, Err(CallError::NoSuchMethod(_))), "{refused:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_inspection_of_members_is_forwarded() {
+    let world = World::new(5);
+    let (a, stranger) = world.pair().await;
+    let home = world.builder("home", 3).outbound_only().join(a.name()).start().await.unwrap();
+    home.handle(Method::<(), ()>::new("private"), async |()| {}).unwrap();
+    home.ready().await.unwrap();
+    let tool = world.builder("tool", 4).hidden().start().await.unwrap();
+    let inspection = InspectionClient::new(&tool, a.name());
+    let forward = async |to: &NodeName, method: &str| {
+        inspection.forward(to.clone(), method.to_owned(), Envelope::new(&()).unwrap()).await.unwrap()
+    };
+
+    let response = forward(home.name(), InspectionClient::NODE.name()).await.unwrap();
+    assert_eq!(response.decode::<NodeInfo>().unwrap().id, home.id());
+    assert_eq!(inspection.activity().await.unwrap().calls_made, 0);
+    for method in ["private", InspectionClient::FORWARD.name()] {
+        assert_eq!(forward(home.name(), method).await.unwrap_err(), "method cannot be forwarded");
+    }
+    assert!(forward(stranger.name(), InspectionClient::NODE.name()).await.unwrap_err().starts_with("not a member"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unused_inspection_has_no_task() {
+    let world = World::new(6);
+    let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    let mut config = Config::default();
+    config.inspection = false;
+    let at_start = tasks();
+    let _without = world.builder("a", 1).config(config).start().await.unwrap();
+    let with_one_node = tasks();
+    let _with = world.node("b", 2).await;
+    assert_eq!(tasks() - with_one_node, with_one_node - at_start);
 }

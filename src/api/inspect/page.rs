@@ -1,6 +1,6 @@
 //! Pages of long lists.
 
-use std::borrow::Borrow;
+use std::borrow::{Borrow, Cow};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use crate::api::message::envelope::Envelope;
 use crate::api::message::types::Message;
 use crate::codec;
 use crate::error::CodecError;
+use crate::id::NodeName;
 
 /// Maximum number of items of a page.
 pub const MAX_PAGE_LEN: usize = 1000;
@@ -27,6 +28,8 @@ pub struct PageRequest {
     pub scope: String,
     /// First characters of the selected names, groups, elections or nodes. Mailboxes and events ignore it.
     pub prefix: String,
+    /// Node that owns the selected names, or `None` for all nodes. Other lists ignore it.
+    pub owner: Option<NodeName>,
 }
 
 impl PageRequest {
@@ -52,6 +55,11 @@ pub struct Page<T> {
 impl<T: Message> Message for Page<T> {
     const TAG: &'static str = "distribute.inspection.page";
     const VERSION: u32 = 1;
+
+    // The default contains the Rust name of `T`, which may differ between versions. The envelopes identify the items.
+    fn tag() -> Cow<'static, str> {
+        Self::TAG.into()
+    }
 
     fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
         let items = self.items.iter().map(Envelope::new).collect::<Result<Vec<_>, _>>()?;
@@ -149,9 +157,7 @@ mod tests {
 
         let new = |name: &str| New { name: name.into(), size: 7 };
         let page = Page { items: vec![new("a"), new("b")], next: Some("b".into()) };
-        let mut body = Vec::new();
-        page.encode(&mut body).unwrap();
-        let read = Page::<Old>::decode(&body.into(), 1).unwrap();
+        let read: Page<Old> = Envelope::new(&page).unwrap().decode().unwrap();
         assert_eq!((&*read.items[0].name, &*read.items[1].name, read.next.as_deref()), ("a", "b", Some("b")));
     }
 }

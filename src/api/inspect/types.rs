@@ -11,10 +11,11 @@ use distribute_macros::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::api::message::types::Message as MessageTrait;
-use crate::api::stats::PeerStats;
+use crate::api::stats::{PeerStats, Route};
 use crate::event_log::RecentEvent;
 use crate::id::{FencingToken, MailboxId, NodeId, NodeName};
 use crate::proto::membership::{Member, MemberState};
+use crate::proto::punch::RelayReason;
 
 /// State of a node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, Message)]
@@ -52,6 +53,28 @@ pub struct LimitUsage {
     /// Number of calls, connections, members or entries that the node has rejected or dropped because of the limit
     /// since its start, as far as they are counted.
     pub exceeded: u64,
+}
+
+/// Summary of the metrics of a node. The counters start with the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Message)]
+#[message(crate = crate, tag = "distribute.inspection.activity")]
+#[non_exhaustive]
+pub struct Activity {
+    /// Messages sent to other nodes, including broadcasts.
+    pub messages_sent: u64,
+    /// Messages received from other nodes, including broadcasts.
+    pub messages_received: u64,
+    /// Calls made, except forwarded calls of the inspection service.
+    pub calls_made: u64,
+    /// Calls handled, except calls of the inspection service.
+    pub calls_handled: u64,
+    /// Sum of failed calls, calls rejected because of a limit, undecodable and undeliverable messages, panics, and lost
+    /// sessions.
+    pub errors: u64,
+    /// Current number of unread messages in all mailboxes.
+    pub unread_messages: u64,
+    /// Current number of operations that wait for credit or buffer space.
+    pub blocked: u64,
 }
 
 /// A session of a node.
@@ -97,12 +120,22 @@ pub struct SessionInfo {
     pub pending_calls: u64,
     /// Running handlers for calls from the peer.
     pub handlers: u64,
+    /// Member that forwards the packets of a relayed connection: see [`Route`].
+    pub relay: Option<NodeName>,
+    /// Text of the [`RelayReason`] of the connection. `None` if it is direct, and without a connection.
+    pub relay_reason: Option<String>,
+    /// Whether the connection is relayed, and the search for a direct path has not finished.
+    pub punching: bool,
 }
 
 impl From<PeerStats> for SessionInfo {
     fn from(stats: PeerStats) -> Self {
         let PeerStats { id, state, silent_for, traffic, queues, connection, .. } = stats;
         let packets = |count: fn(&crate::api::stats::ConnectionStats) -> u64| connection.as_ref().map_or(0, count);
+        let (relay, relay_reason) = match stats.route {
+            Some(Route::Relayed { relay, reason }) => (relay, Some(reason)),
+            Some(Route::Direct) | None => (None, None),
+        };
         Self {
             peer: id,
             state,
@@ -123,6 +156,9 @@ impl From<PeerStats> for SessionInfo {
             unread: queues.unread,
             pending_calls: stats.pending_calls as u64,
             handlers: stats.handlers as u64,
+            relay,
+            relay_reason: relay_reason.map(|reason| reason.to_string()),
+            punching: relay_reason == Some(RelayReason::Pending),
         }
     }
 }
