@@ -5,12 +5,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
+use distribute::error::CallError;
 use distribute::manage::{CookieStep, ManagementClient};
 use distribute::membership::MemberState;
 use distribute::{Cookie, NodeName};
 use serde_json::json;
 
-use crate::cluster::{Access, Cluster, each, unanswered};
+use crate::access::Access;
+use crate::cluster::{Cluster, Unanswered, each};
 use crate::output::{FAILED, Failure, Output, USAGE, explain};
 
 #[derive(Subcommand)]
@@ -26,7 +28,10 @@ pub(crate) enum CookieCommand {
 
 pub(crate) fn cookie(command: &CookieCommand, access: &Access, output: &Output) -> Result<(), Failure> {
     match command {
-        CookieCommand::New { file: None } => output.text(&format!("{}\n", Cookie::generate().reveal())),
+        CookieCommand::New { file: None } => {
+            let cookie = Cookie::generate().reveal();
+            output.line(&json!({ "cookie": cookie }), |_| cookie.clone())
+        }
         CookieCommand::New { file: Some(file) } if file.exists() => {
             Err(Failure::Failed(USAGE, format!("{} exists", file.display())))
         }
@@ -70,7 +75,7 @@ struct Rotation<'a> {
 impl Rotation<'_> {
     async fn run(&self, old: &Cookie, new: &Cookie) -> Result<(), Failure> {
         let stopped = |state: &str| {
-            self.output.text(&format!("stopped: {state}\n"))?;
+            self.output.line(&json!({ "done": false, "state": state }), |_| format!("stopped: {state}"))?;
             Err(Failure::Reported)
         };
 
@@ -83,33 +88,30 @@ impl Rotation<'_> {
                 break;
             }
             if !self.step(CookieStep::Accept, "accept the new cookie", new, others.clone()).await? {
-                return stopped("all members still use the old cookie. Mend the fault, and run the command again.");
+                return stopped("all members still use the old cookie. Fix the fault, and run the command again.");
             }
             following.extend(others);
         }
-        let members: Vec<_> = following.into_iter().collect();
+        let members: Vec<_> = following.iter().cloned().collect();
         if !self.step(CookieStep::Present, "present the new cookie", new, members.clone()).await? {
-            return stopped("all members accept both cookies. Mend the fault, and run the command again.");
+            return stopped("all members accept both cookies. Fix the fault, and run the command again.");
         }
         let presented = self.cluster.node.trust().present(new).await;
         presented.map_err(|error| Failure::Failed(FAILED, explain(&error)))?;
-        if self.members().await? != members {
+        if self.members().await?.iter().any(|member| !following.contains(member)) {
             return stopped("other members have joined. All members accept both cookies; run the command again.");
         }
         if !self.step(CookieStep::Forget, "reject the old cookie", old, members).await? {
-            return stopped("some members still accept the old cookie. Mend the fault, and run the command again.");
+            return stopped("some members still accept the old cookie. Fix the fault, and run the command again.");
         }
-        self.output.text("Now replace the cookie file on each host. Nodes read it when they start.\n")
+        let advice = "Now replace the cookie file on each host. Nodes read it when they start.";
+        self.output.line(&json!({ "done": true }), |_| advice.to_owned())
     }
 
     /// Returns the live members, if all members can follow.
     async fn members(&self) -> Result<Vec<NodeName>, Failure> {
         let members = self.cluster.members().await?;
-        let absent = members.iter().filter(|member| match member.state {
-            MemberState::Alive => member.outbound_only,
-            MemberState::Left => false,
-            _ => true,
-        });
+        let absent = members.iter().filter(|member| !matches!(member.state, MemberState::Alive | MemberState::Left));
         let absent: Vec<_> = absent.map(|member| member.id.name().as_str()).collect();
         if !absent.is_empty() && !self.ignore_dead {
             let message = format!(
@@ -118,17 +120,24 @@ impl Rotation<'_> {
             );
             return Err(Failure::Failed(FAILED, message));
         }
-        let live = members.iter().filter(|member| member.state == MemberState::Alive && !member.outbound_only);
+        let live = members.iter().filter(|member| member.state == MemberState::Alive);
         Ok(live.map(|member| member.id.name().clone()).collect())
     }
 
     /// Makes a step on all nodes, and prints the results. Returns whether all nodes have followed.
     async fn step(&self, step: CookieStep, what: &str, cookie: &Cookie, nodes: Vec<NodeName>) -> Result<bool, Failure> {
         let (count, members) = (nodes.len(), nodes.clone());
-        let asked = each(nodes, |node| {
-            let client = ManagementClient::new(&self.cluster.node, &node);
-            let cookie = cookie.reveal();
-            async move { client.change_cookie(step, cookie).timeout(STEP_TIMEOUT).await }
+        let asked = each(nodes, async |node| {
+            let client = |to| ManagementClient::new(&self.cluster.node, to);
+            match &self.cluster.forwarder(node) {
+                Some(contact) => {
+                    client(contact)
+                        .forward_change_cookie(node.clone(), step, cookie.reveal())
+                        .timeout(STEP_TIMEOUT)
+                        .await
+                }
+                None => client(node).change_cookie(step, cookie.reveal()).timeout(STEP_TIMEOUT).await,
+            }
         });
         let mut followed = 0;
         for (node, mut result) in asked.await {
@@ -146,35 +155,42 @@ impl Rotation<'_> {
                     format!("cannot reach these members with the new cookie: {}", peers.join(", "))
                 }
                 Ok(Err(error)) => error,
-                Err(error) => unmanaged(&error),
+                Err(error) => unmanaged(error),
             };
-            self.output.text(&format!("  {node}: {fault}\n"))?;
+            self.output
+                .line(&json!({ "step": step, "node": node, "error": fault }), |_| format!("  {node}: {fault}"))?;
         }
-        self.output.text(&format!("{what}: {followed} of {count} members\n"))?;
+        let progress = json!({ "step": step, "followed": followed, "members": count });
+        self.output.line(&progress, |_| format!("{what}: {followed} of {count} members"))?;
         Ok(followed == count)
     }
 }
 
 /// Describes why a node did not follow a command.
-fn unmanaged(error: &distribute::error::CallError) -> String {
+fn unmanaged(error: CallError) -> String {
     match error {
-        distribute::error::CallError::NoSuchMethod(_) => {
-            "cannot be changed from outside: its `Config::management` is false".to_owned()
-        }
-        error => unanswered(error),
+        CallError::NoSuchMethod(_) => "cannot be changed from outside: its `Config::management` is false".to_owned(),
+        error => Unanswered::from(error).to_string(),
     }
 }
 
-pub(crate) async fn drain(cluster: &Cluster, node: &str, wait: u64, output: &Output) -> Result<(), Failure> {
+pub(crate) async fn drain(cluster: &Cluster, node: &str, wait: u32, output: &Output) -> Result<(), Failure> {
     let node = cluster.find(&[node.to_owned()]).await?.remove(0);
-    let mut done = cluster.node.mailbox::<u64>();
-    let wait = Duration::from_secs(wait);
-    let begun = ManagementClient::new(&cluster.node, &node).drain(wait, done.address()).timeout(cluster.timeout).await;
-    begun.map_err(|error| Failure::Failed(FAILED, format!("{node} {}", unmanaged(&error))))?;
-    let lost = || Failure::Failed(FAILED, format!("{node} has not reported the end of its handlers"));
+    let wait = Duration::from_secs(wait.into());
     // Leaderships end before the handlers, within the duration of a lease.
     let limit = wait + STEP_TIMEOUT;
-    let running = tokio::time::timeout(limit, done.recv()).await.ok().flatten().ok_or_else(lost)?;
+    let failed = |node: &NodeName, text: String| Failure::Failed(FAILED, format!("{node} {text}"));
+    let running = if let Some(contact) = cluster.forwarder(&node) {
+        let call = ManagementClient::new(&cluster.node, &contact).forward_drain(node.clone(), wait);
+        let running = call.timeout(limit).await.map_err(|error| failed(&contact, unmanaged(error)))?;
+        running.map_err(|error| failed(&node, Unanswered::NotForwarded(contact, error).to_string()))?
+    } else {
+        let mut done = cluster.node.mailbox::<u64>();
+        let call = ManagementClient::new(&cluster.node, &node).drain(wait, done.address());
+        call.timeout(cluster.timeout).await.map_err(|error| failed(&node, unmanaged(error)))?;
+        let running = tokio::time::timeout(limit, done.recv()).await.ok().flatten();
+        running.ok_or_else(|| failed(&node, "has not reported the end of its handlers".to_owned()))?
+    };
     output.line(&json!({ "node": node, "running": running }), |_| match running {
         0 => format!("{node} is drained and can be stopped"),
         running => format!("{node} is drained, but {running} handlers still run"),

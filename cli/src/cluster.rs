@@ -1,90 +1,31 @@
 //! Connection to a cluster, and questions to its members.
 
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::fmt;
 use std::time::Duration;
 
-use clap::Args;
 use distribute::error::{AuthError, CallError, ConnectError, IdentityError};
 use distribute::inspect::{InspectionClient, Page, PageRequest};
-use distribute::membership::Member;
-use distribute::rpc::Call;
-use distribute::{Config, Cookie, Message, Node, NodeName};
-use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
+use distribute::membership::{Member, MemberState};
+use distribute::message::Envelope;
+use distribute::trust::AllowList;
+use distribute::{Cookie, Message, Method, Node, NodeName};
+use futures_util::{StreamExt, stream};
 
-use crate::output::{FAILED, Failure, NO_SUCH_NODE, NOT_CONNECTED, USAGE, explain};
-
-/// Options for the connection to a cluster.
-#[derive(Args)]
-pub(crate) struct Access {
-    /// Node to which the tool connects: `name@host` or `name@host:port`. Of several nodes, the first one that responds
-    /// is used.
-    #[arg(long = "node", short = 'n', global = true, env = "DISTRIBUTE_NODE", value_delimiter = ',')]
-    #[arg(value_name = "NODE")]
-    pub(crate) contacts: Vec<NodeName>,
-    /// File with the cookie of the cluster. The variable `DISTRIBUTE_COOKIE` may contain the cookie itself instead.
-    #[arg(long, short, global = true, env = "DISTRIBUTE_COOKIE_FILE", default_value = "cluster.cookie")]
-    pub(crate) cookie_file: PathBuf,
-    /// Name of the cluster.
-    #[arg(long, global = true, env = "DISTRIBUTE_CLUSTER", default_value = "default")]
-    pub(crate) cluster: String,
-    /// Time limit for each node, in seconds.
-    #[arg(long, global = true, default_value = "5", value_parser = seconds)]
-    pub(crate) timeout: Duration,
-}
-
-/// Parses a number of seconds above 0.
-pub(crate) fn seconds(text: &str) -> Result<Duration, String> {
-    let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    seconds.filter(|time| !time.is_zero()).ok_or_else(|| "expected a number of seconds above 0".to_owned())
-}
-
-/// Variable that may contain the cookie.
-const COOKIE: &str = "DISTRIBUTE_COOKIE";
-
-impl Access {
-    /// Loads the cookie of the cluster.
-    pub(crate) fn cookie(&self) -> Result<Cookie, Failure> {
-        let cookie = match std::env::var_os(COOKIE) {
-            Some(_) => Cookie::from_env(COOKIE),
-            None => Cookie::load(&self.cookie_file),
-        };
-        cookie.map_err(|error| {
-            let hint = "copy the file of a member, and pass its path with --cookie-file";
-            Failure::Failed(USAGE, format!("{}; {hint}", explain(&error)))
-        })
-    }
-
-    /// Starts a node that is no member.
-    pub(crate) async fn start_node(&self, cluster: &str) -> Result<Node, Failure> {
-        // Other nodes do not dial this name. It identifies the tool in their logs.
-        let host = std::fs::read_to_string("/etc/hostname").unwrap_or_default();
-        let local = format!("cli-{}", std::process::id());
-        let name = NodeName::parse(&format!("{local}@{}.tool.invalid:0", host.trim()));
-        let name = name.or_else(|_| NodeName::parse(&format!("{local}@tool.invalid:0")));
-        let name = name.map_err(|error| Failure::Failed(FAILED, error.to_string()))?;
-        let mut config = Config::default();
-        for limit in [&mut config.connection.handshake_timeout, &mut config.connection.hello_timeout] {
-            *limit = self.timeout.max(*limit);
-        }
-        let builder = Node::builder(name).hidden().cookie(self.cookie()?).cluster(cluster).config(config);
-        builder.start().await.map_err(|error| Failure::Failed(USAGE, explain(&error)))
-    }
-
-    /// Returns the nodes to connect to.
-    pub(crate) fn contacts(&self) -> Result<&[NodeName], Failure> {
-        let missing = "no node given: use --node NAME@HOST, or set DISTRIBUTE_NODE";
-        if self.contacts.is_empty() { Err(Failure::Failed(USAGE, missing.to_owned())) } else { Ok(&self.contacts) }
-    }
-}
+use crate::access::Access;
+use crate::output::{FAILED, Failure, NO_SUCH_NODE, NOT_CONNECTED, explain, natural};
 
 /// Describes why there is no connection to a node, and what to do.
 pub(crate) fn unreachable(node: &NodeName, error: &ConnectError) -> String {
     let hint = match error {
-        ConnectError::Auth(AuthError::WrongCookie) => {
+        ConnectError::Auth(AuthError::WrongCookie | AuthError::InvalidProof) => {
             "; `distribute cookie show-fingerprint` compares cookies, and --cluster sets the name of the cluster"
         }
+        ConnectError::Auth(AuthError::UnknownIssuer | AuthError::UnsupportedProtocol) => {
+            "; a cluster with a PKI needs --ca, --cert, --key and --name"
+        }
+        ConnectError::NameInUse => "; each running process needs its own --name",
         ConnectError::Timeout(_) | ConnectError::HandshakeTimeout => {
             "; the process is stopped or frozen, or a firewall drops UDP packets: see `distribute doctor`"
         }
@@ -93,34 +34,78 @@ pub(crate) fn unreachable(node: &NodeName, error: &ConnectError) -> String {
     format!("cannot connect to {node}: {}{hint}", explain(error))
 }
 
-/// Describes why a node did not answer, and what to do.
-pub(crate) fn unanswered(error: &CallError) -> String {
-    match error {
-        CallError::NoSuchMethod(_) => {
-            "does not answer: its inspection is off (`Config::inspection`), or its version is older".to_owned()
+/// Reason why a node did not answer. Its text follows the name of the node.
+#[derive(Debug)]
+pub(crate) enum Unanswered {
+    /// The node has no inspection service.
+    Off,
+    /// The types of its inspection service are unknown to this tool.
+    Incompatible,
+    Draining,
+    /// The contact could not forward the query to an outbound-only node.
+    NotForwarded(NodeName, String),
+    /// A list has more than [`MAX_PAGES`] pages.
+    TooLong,
+    Failed(CallError),
+}
+
+impl From<CallError> for Unanswered {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::NoSuchMethod(_) => Self::Off,
+            CallError::TypeMismatch { .. } | CallError::BadRequest | CallError::BadResponse { .. } => {
+                Self::Incompatible
+            }
+            CallError::ShuttingDown => Self::Draining,
+            error => Self::Failed(error),
         }
-        CallError::TypeMismatch { .. } => "has a newer, incompatible version: update this tool".to_owned(),
-        CallError::ShuttingDown => "is draining or shutting down".to_owned(),
-        CallError::NotSent(_) | CallError::Timeout(_) => format!(
-            "does not respond ({}): its process is stopped, frozen or overloaded, or the network drops its packets",
-            explain(error)
-        ),
-        _ => explain(error),
+    }
+}
+
+impl fmt::Display for Unanswered {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Off => {
+                write!(f, "does not answer: its inspection is off (`Config::inspection`), or its version is older")
+            }
+            Self::Incompatible => write!(f, "has a newer, incompatible version: update this tool"),
+            Self::Draining => write!(f, "is draining or shutting down"),
+            Self::NotForwarded(contact, error) => write!(f, "does not answer through {contact}: {error}"),
+            Self::TooLong => write!(f, "sends a list of more than {MAX_PAGES} pages"),
+            Self::Failed(error @ (CallError::NotSent(_) | CallError::Timeout(_))) => write!(
+                f,
+                "does not respond ({}): its process is stopped, frozen or overloaded, or the network drops its packets",
+                explain(error)
+            ),
+            Self::Failed(error) => write!(f, "does not answer: {}", explain(error)),
+        }
     }
 }
 
 /// A connection to a cluster.
 pub(crate) struct Cluster {
     pub(crate) node: Node,
-    /// The member to which the tool is connected.
-    pub(crate) contact: NodeName,
     pub(crate) timeout: Duration,
+    /// The member whose view the tool shows, followed by the members that replace it if it fails.
+    contacts: RefCell<Vec<NodeName>>,
+    /// Members that the tool reaches only through the contact.
+    outbound_only: RefCell<BTreeSet<NodeName>>,
 }
 
 /// Maximum number of nodes that are asked at a time.
 const CONCURRENT: usize = 64;
 
+/// Number of members that can replace the contact.
+const SPARE_CONTACTS: usize = 3;
+
+/// Maximum number of pages of a list, so that a faulty node cannot send pages forever.
+const MAX_PAGES: usize = 10_000;
+
 impl Cluster {
+    pub(crate) fn new(node: Node, contact: NodeName, timeout: Duration) -> Self {
+        Self { node, timeout, contacts: vec![contact].into(), outbound_only: RefCell::default() }
+    }
+
     /// Connects to the first node that responds.
     pub(crate) async fn connect(access: &Access) -> Result<Self, Failure> {
         let node = access.start_node(&access.cluster).await?;
@@ -144,41 +129,117 @@ impl Cluster {
 
     /// Returns whether members reject the cookie that this tool presents.
     async fn is_cookie_rejected(&self) -> Result<bool, Failure> {
-        let timeout = self.timeout;
-        let connecting = each(self.live().await?, |name| {
-            let node = self.node.clone();
-            async move { node.connect(&name).timeout(timeout).await.err() }
-        });
-        let errors = connecting.await;
-        Ok(errors.iter().any(|(_, error)| matches!(error, Some(ConnectError::Auth(AuthError::WrongCookie)))))
+        let dialable = self.live().await?.into_iter().filter(|name| self.forwarder(name).is_none());
+        let errors = each(dialable, async |name| self.node.connect(name).timeout(self.timeout).await.err()).await;
+        Ok(errors.iter().any(|(_, error)| {
+            matches!(error, Some(ConnectError::Auth(AuthError::WrongCookie | AuthError::InvalidProof)))
+        }))
     }
 
     async fn connect_with(node: Node, access: &Access) -> Result<Self, Failure> {
         let mut failures = Vec::new();
         for contact in access.contacts()? {
             match node.connect(contact).timeout(access.timeout).await {
-                Ok(_) => return Ok(Self { node, contact: contact.clone(), timeout: access.timeout }),
+                Ok(_) => return Ok(Self::new(node, contact.clone(), access.timeout)),
                 Err(error) => failures.push(unreachable(contact, &error)),
             }
         }
         Err(Failure::Failed(NOT_CONNECTED, failures.join("\n       ")))
     }
 
-    pub(crate) fn inspect(&self, node: &NodeName) -> InspectionClient {
-        InspectionClient::new(&self.node, node)
+    /// Returns the member whose view the tool shows.
+    pub(crate) fn contact(&self) -> NodeName {
+        self.contacts.borrow()[0].clone()
     }
 
-    /// Returns the members in the view of the contact.
+    /// Returns the member through which the tool reaches a node, if it cannot dial the node.
+    pub(crate) fn forwarder(&self, node: &NodeName) -> Option<NodeName> {
+        Some(self.contact()).filter(|contact| contact != node && self.outbound_only.borrow().contains(node))
+    }
+
+    /// Calls a method of the inspection service.
+    pub(crate) async fn ask<Q: Message, R: Message>(
+        &self,
+        node: &NodeName,
+        method: Method<Q, R>,
+        request: Q,
+    ) -> Result<R, Unanswered> {
+        self.ask_within(self.timeout, node, method, request).await
+    }
+
+    /// Like [`ask`](Self::ask), with another time limit.
+    pub(crate) async fn ask_within<Q: Message, R: Message>(
+        &self,
+        timeout: Duration,
+        node: &NodeName,
+        method: Method<Q, R>,
+        request: Q,
+    ) -> Result<R, Unanswered> {
+        let Some(contact) = self.forwarder(node) else {
+            return Ok(self.node.call(node, method, request).timeout(timeout).await?);
+        };
+        let request = Envelope::new(&request).map_err(CallError::from)?;
+        let call = InspectionClient::new(&self.node, &contact).forward(node.clone(), method.name().to_owned(), request);
+        let response = call.timeout(timeout).await.unwrap_or_else(|error| Err(explain(&error)));
+        response
+            .map_err(|error| Unanswered::NotForwarded(contact, error))?
+            .decode()
+            .map_err(|_| Unanswered::Incompatible)
+    }
+
+    /// Reads all pages of a list.
+    pub(crate) async fn list<T: Message>(
+        &self,
+        node: &NodeName,
+        method: Method<PageRequest, Page<T>>,
+        mut request: PageRequest,
+    ) -> Result<Vec<T>, Unanswered> {
+        let mut items = Vec::new();
+        for _ in 0..MAX_PAGES {
+            let page = self.ask(node, method.clone(), request.clone()).await?;
+            items.extend(page.items);
+            match page.next {
+                Some(next) => request.after = Some(next),
+                None => return Ok(items),
+            }
+        }
+        Err(Unanswered::TooLong)
+    }
+
+    /// Returns the members in the view of the contact, ordered by name. If the contact fails, a member of its last
+    /// answer replaces it.
     pub(crate) async fn members(&self) -> Result<Vec<Member>, Failure> {
-        let client = self.inspect(&self.contact);
-        let members = all(self.timeout, |request| client.members(request)).await;
-        members.map_err(|error| Failure::Failed(FAILED, format!("{} {}", self.contact, unanswered(&error))))
+        let (contacts, mut failures) = (self.contacts.borrow().clone(), Vec::new());
+        for contact in contacts {
+            match self.list(&contact, InspectionClient::MEMBERS, PageRequest::default()).await {
+                Ok(mut members) => {
+                    members.sort_by_cached_key(|member| natural(member.id.name()));
+                    self.adopt_view(contact, &members).await?;
+                    return Ok(members);
+                }
+                Err(error) => failures.push(format!("{contact} {error}")),
+            }
+        }
+        Err(Failure::Failed(FAILED, failures.swap_remove(0)))
     }
 
-    /// Returns the live members that can be dialled.
+    async fn adopt_view(&self, contact: NodeName, members: &[Member]) -> Result<(), Failure> {
+        let name = |member: &Member| member.id.name().clone();
+        let usable = members.iter().filter(|member| member.state == MemberState::Alive && !member.outbound_only);
+        let spare = usable.map(name).filter(|name| *name != contact).take(SPARE_CONTACTS);
+        self.contacts.replace([contact.clone()].into_iter().chain(spare).collect());
+        self.outbound_only.replace(members.iter().filter(|member| member.outbound_only).map(name).collect());
+        let trust = self.node.trust();
+        if trust.allow_list().is_some() {
+            let allowed = members.iter().map(name).fold(AllowList::new(), AllowList::name);
+            trust.set_allow_list(Some(allowed)).await.map_err(|error| Failure::Failed(FAILED, explain(&error)))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the live members.
     pub(crate) async fn live(&self) -> Result<Vec<NodeName>, Failure> {
-        let members = self.members().await?.into_iter();
-        let live = members.filter(|member| member.state.is_live() && !member.outbound_only);
+        let live = self.members().await?.into_iter().filter(|member| member.state.is_live());
         Ok(live.map(|member| member.id.name().clone()).collect())
     }
 
@@ -196,7 +257,7 @@ impl Cluster {
                 [one] => Ok((*one).clone()),
                 [] => Err(Failure::Failed(
                     NO_SUCH_NODE,
-                    format!("{} knows no member {text}: see `distribute members`", self.contact),
+                    format!("{} knows no member {text}: see `distribute members`", self.contact()),
                 )),
                 several => {
                     let names: Vec<_> = several.iter().map(|name| name.as_str()).collect();
@@ -209,7 +270,7 @@ impl Cluster {
 
     /// Like [`find`](Self::find), but the default is the contact.
     pub(crate) async fn find_or_contact(&self, names: &[String]) -> Result<Vec<NodeName>, Failure> {
-        if names.is_empty() { Ok(vec![self.contact.clone()]) } else { self.find(names).await }
+        if names.is_empty() { Ok(vec![self.contact()]) } else { self.find(names).await }
     }
 
     /// Like [`find`](Self::find), but the default is all live members.
@@ -218,39 +279,13 @@ impl Cluster {
     }
 }
 
-/// Reads all pages of a list.
-pub(crate) async fn all<T: Message>(
-    timeout: Duration,
-    page: impl Fn(PageRequest) -> Call<PageRequest, Page<T>>,
-) -> Result<Vec<T>, CallError> {
-    let mut request = PageRequest::default();
-    let mut items = Vec::new();
-    loop {
-        let page = page(request.clone()).timeout(timeout).await?;
-        items.extend(page.items);
-        match page.next {
-            Some(next) => request.after = Some(next),
-            None => return Ok(items),
-        }
-    }
-}
-
 /// Asks several nodes at the same time. The results are ordered by node.
-pub(crate) async fn each<T, F>(nodes: Vec<NodeName>, ask: impl Fn(NodeName) -> F) -> Vec<(NodeName, T)>
-where
-    T: Send + 'static,
-    F: Future<Output = T> + Send + 'static,
-{
-    let turns = Arc::new(Semaphore::new(CONCURRENT));
-    let mut asking = JoinSet::new();
-    for node in nodes {
-        let (turns, answer) = (turns.clone(), ask(node.clone()));
-        asking.spawn(async move {
-            let _turn = turns.acquire_owned().await;
-            (node, answer.await)
-        });
-    }
-    let mut answers = asking.join_all().await;
-    answers.sort_by(|(one, _), (other, _)| one.cmp(other));
+pub(crate) async fn each<T>(
+    nodes: impl IntoIterator<Item = NodeName>,
+    ask: impl AsyncFn(&NodeName) -> T,
+) -> Vec<(NodeName, T)> {
+    let asking = stream::iter(nodes).map(async |node| (node.clone(), ask(&node).await));
+    let mut answers: Vec<_> = asking.buffer_unordered(CONCURRENT).collect().await;
+    answers.sort_by_cached_key(|(node, _)| natural(node));
     answers
 }

@@ -6,13 +6,15 @@ use std::time::{Duration, SystemTime};
 
 use distribute::NodeName;
 use distribute::error::{AuthError, ConnectError};
-use distribute::inspect::{NodeInfo, SessionInfo};
+use distribute::inspect::{InspectionClient, NodeInfo, PageRequest, SessionInfo};
 use distribute::membership::{Member, MemberState};
 use serde::Serialize;
 use tokio::net::UdpSocket;
+use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Access, Cluster, all, each, unanswered};
-use crate::output::{Failure, Output, duration, explain};
+use crate::access::Access;
+use crate::cluster::{Cluster, Unanswered, each};
+use crate::output::{Failure, Output, duration, explain, printable};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -48,7 +50,7 @@ impl Finding {
 
 use Severity::{Note, Problem, Warning};
 
-pub(crate) async fn run(access: &Access, output: &Output) -> Result<(), Failure> {
+pub(crate) async fn run(access: &Access, nodes: &[String], output: &Output) -> Result<(), Failure> {
     let node = access.start_node(&access.cluster).await?;
     let mut findings = BTreeSet::new();
     let mut contact = None;
@@ -60,23 +62,42 @@ pub(crate) async fn run(access: &Access, output: &Output) -> Result<(), Failure>
     }
     let mut checked = 0;
     if let Some(contact) = contact {
-        let cluster = Cluster { node, contact, timeout: access.timeout };
-        checked = examine(&cluster, access, &mut findings).await?;
+        let cluster = Cluster::new(node, contact, access.timeout);
+        let examined = examine(&cluster, access, nodes, &mut findings).await;
         cluster.node.shutdown().await;
+        checked = examined?;
     }
 
     let findings: Vec<_> = findings.into_iter().collect();
     if output.json {
         output.list(&findings, [], |_| [])?;
     } else {
-        for Finding { severity, subject, text, advice, .. } in &findings {
-            let severity = format!("{severity:?}").to_lowercase();
-            output.text(&format!("{severity}: {subject}: {text}\n  {advice}\n"))?;
-        }
-        let problems = findings.iter().filter(|finding| finding.severity == Problem).count();
-        output.text(&format!("{checked} members checked, {problems} problems found\n"))?;
+        output.text(&summary(&findings, checked))?;
     }
     if findings.iter().any(|finding| finding.severity == Problem) { Err(Failure::Reported) } else { Ok(()) }
+}
+
+/// Maximum number of findings of one cause in the text.
+const LISTED: usize = 10;
+
+/// Formats sorted findings. Findings with the same cause share their heading and advice.
+fn summary(findings: &[Finding], checked: usize) -> String {
+    let mut lines = Vec::new();
+    for group in findings.chunk_by(|one, next| (one.cause, &one.advice) == (next.cause, &next.advice)) {
+        let Finding { severity, cause, advice, .. } = &group[0];
+        lines.push(format!("{severity:?}: {cause}").to_lowercase());
+        lines.extend(group.iter().take(LISTED).map(|finding| format!("  {}: {}", finding.subject, finding.text)));
+        if group.len() > LISTED {
+            lines.push(format!("  and {} more, which --json lists", group.len() - LISTED));
+        }
+        if !advice.is_empty() {
+            lines.push(format!("  help: {advice}"));
+        }
+        lines.push(String::new());
+    }
+    let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
+    lines.push(format!("members checked: {checked}, problems: {}, warnings: {}", count(Problem), count(Warning)));
+    lines.iter().map(|line| printable(line) + "\n").collect()
 }
 
 /// Answers of one member.
@@ -84,118 +105,143 @@ struct Report {
     info: NodeInfo,
     sessions: Vec<SessionInfo>,
     metrics: BTreeMap<String, f64>,
-    /// Difference between the clock of the member and that of this host, in seconds.
+    /// Smallest possible difference between the clock of the member and that of this host, in seconds.
     clock: f64,
 }
 
-/// Examines all members, and returns their number.
-async fn examine(cluster: &Cluster, access: &Access, findings: &mut BTreeSet<Finding>) -> Result<usize, Failure> {
-    let members = cluster.members().await?;
-    let present: Vec<_> = members.iter().filter(|member| member.state != MemberState::Left).collect();
-    let dialable = present.iter().filter(|member| !member.outbound_only).map(|member| member.id.name().clone());
-    let timeout = cluster.timeout;
-    let connected = each(dialable.collect(), |name| {
-        let node = cluster.node.clone();
-        async move { node.connect(&name).timeout(timeout).await }
+/// Examines the given members or all, and returns their number.
+async fn examine(
+    cluster: &Cluster,
+    access: &Access,
+    nodes: &[String],
+    findings: &mut BTreeSet<Finding>,
+) -> Result<usize, Failure> {
+    let selected = cluster.find(nodes).await?;
+    let mut members = cluster.members().await?;
+    members.retain(|member| {
+        if selected.is_empty() { member.state != MemberState::Left } else { selected.contains(member.id.name()) }
     });
-    let (mut reachable, mut unreachable_members) = (Vec::new(), BTreeSet::new());
-    for (name, result) in connected.await {
-        match result {
-            Ok(_) => reachable.push(name),
-            Err(error) => {
-                findings.insert(unreachable(access, &name, &error).await);
-                unreachable_members.insert(name);
-            }
-        }
-    }
-    for member in &present {
-        findings.extend(state(member, reachable.contains(member.id.name())));
-    }
 
-    let mut reports = BTreeMap::new();
-    for (name, report) in each(reachable.clone(), |name| report(cluster, name)).await {
+    let answers = each(members.iter().map(|member| member.id.name().clone()), async |name| {
+        if cluster.forwarder(name).is_none()
+            && let Err(error) = cluster.node.connect(name).timeout(cluster.timeout).await
+        {
+            return (false, Err(unreachable(access, name, &error).await));
+        }
+        let report = report(cluster, name).await;
+        let is_reachable = !matches!(report, Err(Unanswered::NotForwarded(..) | Unanswered::Failed(_)));
+        (is_reachable, report.map_err(|error| unanswered(name, &error)))
+    });
+    let (mut reachable, mut reports) = (Vec::new(), BTreeMap::new());
+    for (name, (is_reachable, report)) in answers.await {
+        if is_reachable {
+            reachable.push(name.clone());
+        }
         match report {
             Ok(report) => drop(reports.insert(name, report)),
-            Err(text) => {
-                let advice = "Update the older side, turn on `Config::inspection`, or look at the logs of the member.";
-                findings.insert(Finding::new(Warning, "no-inspection", name, text, advice));
-            }
+            Err(finding) => drop(findings.insert(finding)),
         }
     }
-    for (name, report) in &reports {
-        findings.extend(condition(name, report));
-    }
+    findings.extend(members.iter().filter_map(|member| state(member, reachable.contains(member.id.name()))));
+    findings.extend(reports.iter().flat_map(|(name, report)| condition(name, report)));
     findings.extend(issues(&reports));
     findings.extend(differences(&reports));
 
-    for (from, results) in each(reports.into_keys().collect(), |from| ping_others(cluster, from, &reachable)).await {
-        findings.extend(results.into_iter().map(|(to, error)| {
-            Finding::new(
-                Problem,
-                "unreachable-pair",
-                format!("{from} -> {to}"),
-                format!("the first member cannot reach the second one, which responds to this host: {error}"),
-                "Allow UDP from the first host to the port of the second one, in firewalls, security groups and routes. \
-                 Check that the host in the name of the second node leads to it from there.",
-            )
-        }));
-    }
-    Ok(present.len())
+    let pairs = each(reports.into_keys(), async |from| check_pairs(cluster, from, &reachable).await).await;
+    let pairs = pairs.into_iter().flat_map(|(_, findings)| findings);
+    findings.extend(pairs.filter(|finding| finding.cause != DIRECT || !selected.is_empty()));
+    Ok(members.len())
 }
 
 /// Asks a member about itself.
-fn report(cluster: &Cluster, name: NodeName) -> impl Future<Output = Result<Report, String>> + Send + use<> {
-    let (client, timeout) = (cluster.inspect(&name), cluster.timeout);
-    async move {
-        let asked = SystemTime::now();
-        let info = client.node().timeout(timeout).await.map_err(|error| unanswered(&error))?;
-        let answered = SystemTime::now();
-        let seconds = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-        // The member read its clock about halfway between.
-        let clock = seconds(info.time) - (seconds(asked) + seconds(answered)) / 2.0;
-        let sessions = all(timeout, |request| client.sessions(request)).await.map_err(|error| unanswered(&error))?;
-        let metrics = client.metrics().timeout(timeout).await.map_err(|error| unanswered(&error))?;
-        Ok(Report { info, sessions, metrics, clock })
-    }
+async fn report(cluster: &Cluster, name: &NodeName) -> Result<Report, Unanswered> {
+    let sessions = cluster.list(name, InspectionClient::SESSIONS, PageRequest::default()).await?;
+    let metrics = cluster.ask(name, InspectionClient::METRICS, ()).await?;
+    let asked = SystemTime::now();
+    let info = cluster.ask(name, InspectionClient::NODE, ()).await?;
+    Ok(Report { clock: clock_difference(asked, info.time, SystemTime::now()), info, sessions, metrics })
+}
+
+/// Returns the seconds by which the time of a member lies outside of the query. A slow answer is no wrong clock.
+fn clock_difference(asked: SystemTime, time: SystemTime, answered: SystemTime) -> f64 {
+    let after = |one: SystemTime, other| one.duration_since(other).unwrap_or_default().as_secs_f64();
+    after(time, answered) - after(asked, time)
+}
+
+/// Explains why a member sent no report.
+fn unanswered(name: &NodeName, error: &Unanswered) -> Finding {
+    let (severity, cause, advice) = match error {
+        Unanswered::Off => (Warning, "no-inspection", "Turn on `Config::inspection`, or read the logs of the member."),
+        Unanswered::Incompatible => (Warning, "newer-version", "Install the tool in the version of this member."),
+        Unanswered::Draining => (Note, "shutting-down", "Stop its process, or wait until it has restarted."),
+        _ => (Problem, "no-response", "Check that its process runs and has CPU time, and read its logs."),
+    };
+    Finding::new(severity, cause, name, format!("it {error}"), advice)
 }
 
 /// Maximum number of other members that a member pings, so that the work grows linearly with the cluster.
 const PINGED: usize = 16;
 
-/// Lets a member ping the members that follow it in the list, and returns the failures.
-fn ping_others(
-    cluster: &Cluster,
-    from: NodeName,
-    members: &[NodeName],
-) -> impl Future<Output = Vec<(NodeName, String)>> + Send + use<> {
-    let (client, timeout) = (cluster.inspect(&from), cluster.timeout);
-    let start = members.iter().position(|member| *member == from).unwrap_or_default();
+/// Time that a member may need to connect for a ping: `connect_timeout` of `Config::wan`.
+const CONNECT_TIME: Duration = Duration::from_secs(10);
+
+/// Cause of the note about a direct connection.
+const DIRECT: &str = "direct";
+
+/// Lets a member ping the members that follow it in the list. Returns the failures, and the routes of its connections.
+async fn check_pairs(cluster: &Cluster, from: &NodeName, members: &[NodeName]) -> Vec<Finding> {
+    let start = members.iter().position(|member| member == from).unwrap_or_default();
     let others = members.iter().cycle().skip(start + 1).take(members.len().saturating_sub(1).min(PINGED));
-    let others: Vec<_> = others.cloned().collect();
-    async move {
-        let pings = each(others, |to| {
-            // The member itself waits up to its own time limit.
-            let ping = client.ping(to.to_string()).timeout(timeout + Duration::from_secs(5));
-            async move { ping.await }
-        });
-        let failures = pings.await.into_iter().filter_map(|(to, result)| match result {
-            Ok(Ok(_)) => None,
-            Ok(Err(error)) => Some((to, error)),
-            Err(error) => Some((to, explain(&error))),
-        });
-        failures.collect()
-    }
+    let pings = each(others.cloned(), async |to| {
+        let answer = cluster.ask_within(cluster.timeout + CONNECT_TIME, from, InspectionClient::PING, to.to_string());
+        answer.await.unwrap_or_else(|error| Err(format!("{from} {error}")))
+    });
+    let failures: BTreeMap<_, _> = pings.await.into_iter().filter_map(|(to, ping)| Some((to, ping.err()?))).collect();
+
+    // The pings have opened connections, which begin as relayed ones between nodes behind NATs.
+    let deadline = Instant::now() + cluster.timeout;
+    let mut sessions = loop {
+        match cluster.list(from, InspectionClient::SESSIONS, PageRequest::default()).await {
+            Ok(sessions) if sessions.iter().any(|session| session.punching) && Instant::now() < deadline => {
+                sleep(cluster.timeout / 10).await;
+            }
+            Ok(sessions) => break sessions,
+            Err(error) => return vec![unanswered(from, &error)],
+        }
+    };
+    sessions.retain(|session| members.contains(session.peer.name()) && !failures.contains_key(session.peer.name()));
+    let failures = failures.iter().map(|(to, error)| {
+        let advice = "Both members respond to this tool. Allow UDP from the first host to the port of the second one, in \
+                      firewalls, security groups and routes. If a node is behind a NAT, start it with \
+                      `NodeBuilder::outbound_only`.";
+        Finding::new(Problem, "unreachable-pair", format!("{from} -> {to}"), format!("ping failed: {error}"), advice)
+    });
+    failures.chain(sessions.iter().filter_map(|session| route(from, session))).collect()
+}
+
+/// Describes how a member is connected to a peer. Returns `None` without a connection.
+fn route(from: &NodeName, session: &SessionInfo) -> Option<Finding> {
+    let (pair, rtt) = (format!("{from} -> {}", session.peer.name()), duration(session.rtt?));
+    let Some(reason) = &session.relay_reason else {
+        let text = format!("connected directly to {}, round trip {rtt}", session.address?);
+        return Some(Finding::new(Note, DIRECT, pair, text, ""));
+    };
+    let relay = session.relay.as_ref().map_or("a relay that has just failed", NodeName::as_str);
+    let text = format!("connected through {relay}, round trip {rtt}; not directly: {reason}");
+    let advice = "A relayed connection works, but is slower and loads the relay. If it stays relayed, forward a UDP port to \
+                  one of the nodes, use the public address in its name, and omit `outbound_only`.";
+    Some(Finding::new(Note, "relayed", pair, text, advice))
 }
 
 /// Finds the cause of a failed connection.
 async fn unreachable(access: &Access, name: &NodeName, error: &ConnectError) -> Finding {
     let problem = |cause, text: &str, advice: &str| Finding::new(Problem, cause, name, text, advice);
     match error {
-        ConnectError::Auth(AuthError::WrongCookie) => wrong_cookie(access, name).await,
+        ConnectError::Auth(AuthError::WrongCookie | AuthError::InvalidProof) => wrong_cookie(access, name).await,
         ConnectError::Auth(AuthError::NameMismatch) => problem(
             "wrong-node-name",
             "another node answers at its address",
-            "Check the host and port in the name of the node, and forwarded ports.",
+            "Check the host and port in the name of the node, and forwarded ports. With a PKI, also check --cert-names.",
         ),
         ConnectError::Auth(AuthError::UnsupportedProtocol) => problem(
             "protocol-version",
@@ -208,8 +254,18 @@ async fn unreachable(access: &Access, name: &NodeName, error: &ConnectError) -> 
             "Renew the certificate, or correct the clocks of both hosts.",
         ),
         ConnectError::Auth(AuthError::NotAllowed) => {
-            problem("not-allowed", "its allow list does not contain this tool", "Use a tool node that is on the list.")
+            problem("not-allowed", "its allow list does not contain this tool", "Pass a name of the list with --name.")
         }
+        ConnectError::Auth(error) => problem(
+            "wrong-credentials",
+            &error.to_string(),
+            "Use the same kind of credentials as the members: --cookie-file, or --ca, --cert and --key of their PKI, or both.",
+        ),
+        ConnectError::NameInUse => problem(
+            "duplicate-name",
+            "it is connected to another process with the name of this tool",
+            "Give each running process its own --name.",
+        ),
         ConnectError::NoAddress(_) | ConnectError::InvalidAddress(_) => problem(
             "name-not-dialable",
             "the host in its name has no usable address here",
@@ -338,7 +394,7 @@ fn condition(name: &NodeName, report: &Report) -> Vec<Finding> {
         add(Problem, "not-ready", text, "Check its seeds, and `NodeBuilder::bootstrap_expect`.");
     }
     for limit in &info.limits {
-        if limit.exceeded > 0 || limit.used > limit.max / 10 * 9 {
+        if limit.exceeded > 0 || limit.used as f64 > limit.max as f64 * 0.9 {
             let text = format!(
                 "it has reached `{}`: {} of {} used, {} rejected or dropped",
                 limit.setting, limit.used, limit.max, limit.exceeded
@@ -378,9 +434,17 @@ fn issues(reports: &BTreeMap<NodeName, Report>) -> Vec<Finding> {
     }
     let issues = issues.into_iter().map(|(issue, members)| {
         let advice = "The documentation of `membership::HealthIssue` explains the causes.";
-        Finding::new(Warning, "reported", members.join(", "), format!("reported: {issue}"), advice)
+        Finding::new(Warning, "reported", some_of(&members), issue, advice)
     });
     issues.collect()
+}
+
+/// Names the first nodes of a list, and counts the others.
+fn some_of(nodes: &[&str]) -> String {
+    match nodes {
+        [first, second, others @ ..] if others.len() > 1 => format!("{first}, {second} and {} others", others.len()),
+        few => few.join(", "),
+    }
 }
 
 /// UDP payload that fits every usual path: an MTU of 1300 minus the headers.
@@ -412,7 +476,7 @@ fn differences(reports: &BTreeMap<NodeName, Report>) -> Vec<Finding> {
         versions.entry(&report.info.version).or_default().push(name.as_str());
     }
     if versions.len() > 1 {
-        let text = versions.iter().map(|(version, nodes)| format!("{version} on {}", nodes.join(", ")));
+        let text = versions.iter().map(|(version, nodes)| format!("{version} on {}", some_of(nodes)));
         let text = format!("the members have different versions: {}", text.collect::<Vec<_>>().join("; "));
         let advice = "This is normal during an update. Finish it soon.";
         findings.push(Finding::new(Note, "different-versions", "cluster", text, advice));
@@ -422,8 +486,8 @@ fn differences(reports: &BTreeMap<NodeName, Report>) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use distribute::sim::Network;
-    use distribute::{Config, Cookie, Node};
+    use distribute::sim::{Conditions, Nat, Network};
+    use distribute::{Cookie, Node};
     use serde_json::json;
 
     use super::*;
@@ -461,6 +525,30 @@ mod tests {
     }
 
     #[test]
+    fn slow_answer_is_no_clock_difference() {
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        assert_eq!([7, 10, 14, 16].map(|time| clock_difference(at(10), at(time), at(14))), [-3.0, 0.0, 0.0, 2.0]);
+    }
+
+    #[test]
+    fn small_limit_is_not_reached_by_its_first_use() {
+        let findings = [1, 8].map(|used| {
+            let mut report = report(0.0, "1.0.0");
+            let limits = json!([{ "setting": "max_handlers", "used": used, "max": 8, "exceeded": 0 }]);
+            report.info.limits = serde_json::from_value(limits).unwrap();
+            condition(report.info.id.name(), &report).len()
+        });
+        assert_eq!(findings, [0, 1]);
+    }
+
+    #[test]
+    fn summary_shortens_long_groups_and_replaces_control_characters() {
+        let findings: Vec<_> = (0..25).map(|n| Finding::new(Problem, "cause", n, "\u{1b}[2J", "Act.")).collect();
+        let end = "  9: \u{fffd}[2J\n  and 15 more, which --json lists\n  help: Act.\n\nmembers checked: 3, problems: 25, warnings: 0\n";
+        assert!(summary(&findings, 3).ends_with(end), "{}", summary(&findings, 3));
+    }
+
+    #[test]
     fn different_versions_are_reported() {
         let names = ["a", "b"].map(|name| NodeName::parse(&format!("{name}@10.0.0.1")).unwrap());
         let reports = names.into_iter().zip([report(0.0, "1.0.0"), report(0.0, "1.1.0")]).collect();
@@ -471,11 +559,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn members_that_cannot_reach_each_other_are_reported() {
         let (network, cookie) = (Network::new(1), Cookie::generate());
-        let mut config = Config::default();
-        config.quic.max_mtu = 1200;
+        let mut conditions = Conditions::default();
+        conditions.mtu = 1220;
+        network.set_conditions(conditions);
         let start = async |name: &str, host: u8, seed: Option<&NodeName>| {
             let builder = Node::builder(name).cookie(cookie.clone()).network(&network.host([10, 0, 0, host]));
-            let builder = builder.config(config.clone());
             match seed {
                 Some(seed) => builder.join(seed).start().await.unwrap(),
                 None => builder.start().await.unwrap(),
@@ -488,25 +576,58 @@ mod tests {
         let tool = tool.start().await.unwrap();
         tool.connect(a.name()).await.unwrap();
         tool.connect(b.name()).await.unwrap();
-        let timeout = Duration::from_secs(5);
-        let access = Access { contacts: Vec::new(), cookie_file: "none".into(), cluster: "default".into(), timeout };
-        let cluster = Cluster { node: tool, contact: a.name().clone(), timeout };
+        let (access, cluster) = (Access::default(), Cluster::new(tool, a.name().clone(), Duration::from_secs(5)));
 
         let mut findings = BTreeSet::new();
-        assert_eq!(examine(&cluster, &access, &mut findings).await.unwrap(), 2);
+        assert_eq!(examine(&cluster, &access, &[], &mut findings).await.unwrap(), 2);
         assert_eq!(causes(findings), [], "too few packets to judge the path");
         for _ in 0..100 {
             a.ping(b.name()).await.unwrap();
         }
         let mut findings = BTreeSet::new();
-        examine(&cluster, &access, &mut findings).await.unwrap();
+        examine(&cluster, &access, &[], &mut findings).await.unwrap();
         assert_eq!(causes(findings), [&a, &b].map(|node| ("small-mtu", node.name().to_string())));
 
         network.cut([10, 0, 0, 1].into(), [10, 0, 0, 2].into());
         let mut findings = BTreeSet::new();
-        examine(&cluster, &access, &mut findings).await.unwrap();
+        examine(&cluster, &access, &[], &mut findings).await.unwrap();
         let pairs = causes(findings).into_iter().filter(|(cause, _)| *cause == "unreachable-pair");
         let pair = |from: &Node, to: &Node| format!("{} -> {}", from.name(), to.name());
         assert_eq!(pairs.map(|(_, pair)| pair).collect::<Vec<_>>(), [pair(&a, &b), pair(&b, &a)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn routes_between_members_behind_nats_are_explained() {
+        let (internet, cookie) = (Network::new(1), Cookie::generate());
+        let builder = |name: &str| Node::builder(name).cookie(cookie.clone());
+        let cloud = builder("cloud@203.0.113.1").network(&internet.host([203, 0, 113, 1])).start().await.unwrap();
+        // A node needs two relays to recognize a hard NAT.
+        let second = builder("cloud@203.0.113.2").network(&internet.host([203, 0, 113, 2])).join(cloud.name());
+        let mut nodes = vec![second.start().await.unwrap()];
+        for (n, name, nat) in [(3, "home", Nat::easy()), (4, "lab", Nat::easy()), (5, "office", Nat::hard())] {
+            let host = internet.nat([203, 0, 113, n], nat).host([192, 168, 1, n]);
+            let builder = builder(&format!("{name}@192.168.1.{n}")).network(&host).outbound_only();
+            nodes.push(builder.join(cloud.name()).start().await.unwrap());
+        }
+        for node in &nodes {
+            node.membership().wait_for_alive(5).await.unwrap();
+        }
+        let tool = builder("tool@203.0.113.9").network(&internet.host([203, 0, 113, 9])).hidden();
+        let cluster = Cluster::new(tool.start().await.unwrap(), cloud.name().clone(), Duration::from_secs(5));
+        let doctor = async |nodes: [&str; 2]| {
+            let mut findings = BTreeSet::new();
+            examine(&cluster, &Access::default(), &nodes.map(str::to_owned), &mut findings).await.unwrap();
+            summary(&Vec::from_iter(findings), 2)
+        };
+
+        let text = doctor(["home", "lab"]).await;
+        assert!(
+            text.contains("home@192.168.1.3:4370 -> lab@192.168.1.4:4370: connected directly to 203.0.113.4"),
+            "{text}"
+        );
+        let text = doctor(["home", "office"]).await;
+        assert!(text.contains("home@192.168.1.3:4370 -> office@192.168.1.5:4370: connected through cloud@"), "{text}");
+        assert!(text.contains("not directly: the NAT of this node uses another port for each destination"), "{text}");
+        assert!(text.ends_with("problems: 0, warnings: 0\n"), "{text}");
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! It connects as a hidden node, which the members do not list and which decides on nothing.
 
+mod access;
 mod change;
 mod cluster;
 mod doctor;
@@ -13,8 +14,9 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
-use crate::cluster::{Access, Cluster};
-use crate::output::{Failure, Output};
+use crate::access::Access;
+use crate::cluster::Cluster;
+use crate::output::{Failure, INTERRUPTED, Output};
 
 #[derive(Parser)]
 #[command(name = "distribute", version, about = "Shows and changes clusters of the Rust library distribute.")]
@@ -27,22 +29,24 @@ Examples:
   distribute events --follow            events of all members as they happen
   distribute top                        live view of the cluster
   distribute doctor                     looks for faults and explains them
+  distribute doctor home office         how two nodes are connected
   distribute --json members | jq        output for scripts
 
 Exit status:
-  0  success
-  1  the command found a fault, or failed on some nodes
-  2  wrong arguments
-  3  no connection to the cluster
-  4  no such node")]
+    0  success
+    1  the command found a fault, or failed on some nodes
+    2  wrong arguments
+    3  no connection to the cluster
+    4  no such node
+  130  interrupted before the end")]
 struct Arguments {
-    #[command(flatten)]
-    access: Access,
     /// Prints JSON instead of a table.
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
     command: Command,
+    #[command(flatten)]
+    access: Access,
 }
 
 #[derive(Subcommand)]
@@ -92,11 +96,16 @@ enum Command {
         nodes: Vec<String>,
     },
     /// Looks for faults of the cluster, and explains their causes.
-    Doctor,
+    Doctor {
+        /// Examines only these nodes, and prints how they are connected to each other. The default is all members.
+        nodes: Vec<String>,
+    },
     /// Creates and compares cookies. Needs no cluster.
     #[command(subcommand)]
     Cookie(change::CookieCommand),
-    /// Replaces the cookie of the whole cluster while it runs. Needs `Config::management` on all members.
+    /// Replaces the cookie of the whole cluster while it runs.
+    ///
+    /// Needs `Config::management` on all members.
     Trust {
         /// File with the new cookie; `distribute cookie new` creates one.
         new_cookie_file: std::path::PathBuf,
@@ -104,14 +113,16 @@ enum Command {
         #[arg(long)]
         ignore_dead: bool,
     },
-    /// Drains a node before its shutdown: it resigns leaderships, releases its names, rejects new calls, and finishes
+    /// Drains a node before its shutdown.
+    ///
+    /// It resigns leaderships, releases its names, rejects new calls, and finishes
     /// running ones. Cannot be undone. Needs `Config::management` on the node.
     Drain {
         /// The node.
         node: String,
         /// Time for running handlers, in seconds.
         #[arg(long, default_value_t = 30)]
-        wait: u64,
+        wait: u32,
     },
     /// Prints a completion script for a shell.
     Completions {
@@ -138,13 +149,14 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
             clap_complete::generate(shell, &mut Arguments::command(), "distribute", &mut script);
             return output.text(&String::from_utf8_lossy(&script));
         }
-        Command::Doctor => return doctor::run(&access, output).await,
+        Command::Doctor { nodes } => return doctor::run(&access, &nodes, output).await,
         Command::Trust { new_cookie_file, ignore_dead } => {
             return change::trust(&access, &new_cookie_file, ignore_dead, output).await;
         }
         _ => {}
     }
     let cluster = Cluster::connect(&access).await?;
+    let is_endless = matches!(command, Command::Top(_) | Command::Events { follow: true, .. });
     let work = async {
         match command {
             Command::Members => show::members(&cluster, output).await,
@@ -160,14 +172,16 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
             Command::Top(options) => top::run(&cluster, &options, output).await,
             Command::Ping { nodes } => show::ping(&cluster, &nodes, output).await,
             Command::Drain { node, wait } => change::drain(&cluster, &node, wait, output).await,
-            Command::Trust { .. } | Command::Doctor | Command::Cookie(_) | Command::Completions { .. } => {
+            Command::Trust { .. } | Command::Doctor { .. } | Command::Cookie(_) | Command::Completions { .. } => {
                 unreachable!("handled above")
             }
         }
     };
     let done = tokio::select! {
         done = work => done,
-        _ = tokio::signal::ctrl_c() => Ok(()),
+        _ = tokio::signal::ctrl_c() => {
+            if is_endless { Ok(()) } else { Err(Failure::Failed(INTERRUPTED, "interrupted".to_owned())) }
+        }
     };
     // Otherwise the members would report a lost session.
     cluster.node.shutdown().await;

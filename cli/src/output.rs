@@ -6,6 +6,8 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
+use distribute::NodeName;
+use distribute::inspect::RecentEvent;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -28,6 +30,8 @@ pub(crate) const USAGE: u8 = 2;
 pub(crate) const NOT_CONNECTED: u8 = 3;
 /// The cluster has no such node.
 pub(crate) const NO_SUCH_NODE: u8 = 4;
+/// SIGINT ended the command before it was complete.
+pub(crate) const INTERRUPTED: u8 = 130;
 
 impl Failure {
     pub(crate) fn report(self) -> ExitCode {
@@ -55,7 +59,9 @@ impl From<io::Error> for Failure {
 
 /// Prints a line to the standard error. Ignores that it may be closed.
 pub(crate) fn warn(message: impl Display) {
-    let _ = writeln!(io::stderr(), "{message}");
+    for line in message.to_string().lines() {
+        let _ = writeln!(io::stderr(), "{}", printable(line));
+    }
 }
 
 /// Returns an error with its causes.
@@ -100,9 +106,13 @@ impl Output {
     }
 }
 
+/// Maximum width to which a cell is padded. Longer cells are not aligned.
+const MAX_PADDING: usize = 255;
+
 /// Aligns the columns of a table.
 fn table<const N: usize>(rows: &[[String; N]]) -> String {
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default();
+    let width =
+        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default().min(MAX_PADDING);
     let widths: Vec<_> = (0..N).map(width).collect();
     let mut text = String::new();
     for row in rows {
@@ -114,7 +124,7 @@ fn table<const N: usize>(rows: &[[String; N]]) -> String {
 }
 
 /// Replaces control characters, because texts from nodes must not control the terminal.
-fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }
 
@@ -151,7 +161,34 @@ fn text_of(bytes: &Value) -> Value {
 
 /// Formats a time in UTC with milliseconds.
 pub(crate) fn time(time: SystemTime) -> String {
-    humantime::format_rfc3339_millis(time).to_string()
+    // The format ends with the year 9999, but a node can send any time.
+    let last = SystemTime::UNIX_EPOCH + Duration::from_secs(253_402_300_799);
+    humantime::format_rfc3339_millis(time.min(last)).to_string()
+}
+
+/// Returns a key that orders the numbers in names by value: `shop-2` before `shop-10`.
+pub(crate) fn natural(name: &NodeName) -> Vec<u8> {
+    let mut key = Vec::new();
+    for part in name.as_str().as_bytes().chunk_by(|one, next| one.is_ascii_digit() == next.is_ascii_digit()) {
+        if part[0].is_ascii_digit() {
+            key.extend([b'0', part.len() as u8]);
+        }
+        key.extend(part);
+    }
+    key
+}
+
+/// Formats an event without its time, and without the generations of nodes.
+pub(crate) fn event(event: &RecentEvent) -> String {
+    fn without_generation(word: &str) -> &str {
+        word.rsplit_once('#')
+            .filter(|(name, number)| name.contains('@') && number.parse::<u64>().is_ok())
+            .map_or(word, |(name, _)| name)
+    }
+    let [subject, detail] = [&event.subject, &event.detail]
+        .map(|text| text.split(' ').map(without_generation).collect::<Vec<_>>().join(" "));
+    let text = format!("{} {subject}", event.message);
+    if detail.is_empty() { text } else { format!("{text} ({detail})") }
 }
 
 /// Formats a duration with the unit that suits it.
@@ -184,6 +221,18 @@ mod tests {
             "metadata": [104, 105],
         });
         assert_eq!(plain(value), json!({ "rtt": 1.5, "time": "1970-01-01T00:00:00.000Z", "metadata": "hi" }));
+    }
+
+    #[test]
+    fn extreme_values_of_a_node_are_printed() {
+        assert_eq!(time(SystemTime::UNIX_EPOCH + Duration::from_secs(1 << 39)), "9999-12-31T23:59:59.000Z");
+        assert_eq!(table(&[["x".repeat(70_000)]]).len(), 70_001);
+    }
+
+    #[test]
+    fn numbers_in_names_are_ordered_by_value() {
+        let names = ["a-2@10.0.0.9", "a-2@10.0.0.10", "a-10@10.0.0.1", "b@10.0.0.1"];
+        assert!(names.is_sorted_by_key(|name| natural(&name.parse().unwrap())));
     }
 
     #[test]

@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use distribute::error::CallError;
-use distribute::inspect::{ElectionInfo, GroupInfo, PageRequest, RecentEvent};
+use distribute::inspect::{ElectionInfo, GroupInfo, InspectionClient, Page, PageRequest, RecentEvent};
 use distribute::membership::{Member, MemberState};
-use distribute::{Message, NodeName};
+use distribute::{Message, Method, NodeName};
 use serde::Serialize;
 
-use crate::cluster::{Cluster, all, each, unanswered, unreachable};
-use crate::output::{Failure, Output, duration, time, warn};
+use crate::cluster::{Cluster, Unanswered, each, unreachable};
+use crate::output::{FAILED, Failure, Output, duration, event, time, warn};
 
 /// Interval at which `events --follow` asks for new events.
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
@@ -28,10 +27,16 @@ pub(crate) struct Selected {
 }
 
 impl Selected {
-    fn request(&self, page: PageRequest) -> PageRequest {
-        let mut request = page;
+    /// Returns the selected items in the view of the contact.
+    async fn list<T: Message>(
+        &self,
+        cluster: &Cluster,
+        method: Method<PageRequest, Page<T>>,
+    ) -> Result<Vec<T>, Failure> {
+        let (contact, mut request) = (cluster.contact(), PageRequest::default());
         (request.prefix, request.scope) = (self.prefix.clone(), self.scope.clone());
-        request
+        let items = cluster.list(&contact, method, request).await;
+        items.map_err(|error| Failure::Failed(FAILED, format!("{contact} {error}")))
     }
 }
 
@@ -43,17 +48,13 @@ struct Of<T> {
     item: T,
 }
 
-fn failed(node: &NodeName, error: &CallError) -> Failure {
-    Failure::Failed(crate::output::FAILED, format!("{node} {}", unanswered(error)))
-}
-
 /// Separates answers from errors, and prints the errors.
-fn answers<T>(asked: Vec<(NodeName, Result<T, CallError>)>) -> (Vec<(NodeName, T)>, Result<(), Failure>) {
+fn answers<T>(asked: Vec<(NodeName, Result<T, Unanswered>)>) -> (Vec<(NodeName, T)>, Result<(), Failure>) {
     let mut done = Ok(());
     let answers = asked.into_iter().filter_map(|(node, answer)| match answer {
         Ok(answer) => Some((node, answer)),
         Err(error) => {
-            warn(format_args!("error: {node} {}", unanswered(&error)));
+            warn(format_args!("error: {node} {error}"));
             done = Err(Failure::Reported);
             None
         }
@@ -62,12 +63,13 @@ fn answers<T>(asked: Vec<(NodeName, Result<T, CallError>)>) -> (Vec<(NodeName, T
 }
 
 /// Asks several nodes for a list, and joins the answers.
-async fn lists<T, F>(nodes: Vec<NodeName>, ask: impl Fn(NodeName) -> F) -> (Vec<Of<T>>, Result<(), Failure>)
-where
-    T: Message,
-    F: Future<Output = Result<Vec<T>, CallError>> + Send + 'static,
-{
-    let (answers, done) = answers(each(nodes, ask).await);
+async fn lists<T: Message>(
+    cluster: &Cluster,
+    nodes: Vec<NodeName>,
+    method: Method<PageRequest, Page<T>>,
+) -> (Vec<Of<T>>, Result<(), Failure>) {
+    let asked = each(nodes, async |node| cluster.list(node, method.clone(), PageRequest::default()).await);
+    let (answers, done) = answers(asked.await);
     let items = answers.into_iter().flat_map(|(node, items)| {
         items.into_iter().map(move |item| Of { node: node.clone(), item }).collect::<Vec<_>>()
     });
@@ -100,19 +102,21 @@ fn role(member: &Member) -> String {
 
 pub(crate) async fn sessions(cluster: &Cluster, nodes: &[String], output: &Output) -> Result<(), Failure> {
     let nodes = cluster.find_or_contact(nodes).await?;
-    let timeout = cluster.timeout;
-    let (sessions, done) = lists(nodes, |node| {
-        let client = cluster.inspect(&node);
-        async move { all(timeout, |request| client.sessions(request)).await }
-    })
-    .await;
-    let headings = ["NODE", "PEER", "RTT", "MTU", "LOSS", "MESSAGES", "CALLS", "BUFFER", "BLOCKED"];
+    let (mut sessions, done) = lists(cluster, nodes, InspectionClient::SESSIONS).await;
+    sessions.retain(|session| session.item.peer != cluster.node.id());
+    let headings = ["NODE", "PEER", "ROUTE", "RTT", "MTU", "LOSS", "MESSAGES", "CALLS", "BUFFER", "BLOCKED"];
     output.list(&sessions, headings, |Of { node, item }| {
         let loss = item.packets_lost as f64 / item.packets_sent.max(1) as f64;
         [
             node.to_string(),
             item.peer.name().to_string(),
-            item.rtt.map_or_else(|| "no connection".to_owned(), duration),
+            match (&item.relay, &item.relay_reason, item.rtt) {
+                (Some(relay), ..) => format!("via {relay}"),
+                (_, Some(_), _) => "relayed".to_owned(),
+                (.., Some(_)) => "direct".to_owned(),
+                _ => "no connection".to_owned(),
+            },
+            item.rtt.map_or_else(|| "-".to_owned(), duration),
             item.mtu.map_or_else(|| "-".to_owned(), |mtu| mtu.to_string()),
             format!("{:.1}%", loss.min(1.0) * 100.0),
             format!("{} out, {} in", item.messages_sent, item.messages_received),
@@ -125,9 +129,7 @@ pub(crate) async fn sessions(cluster: &Cluster, nodes: &[String], output: &Outpu
 }
 
 pub(crate) async fn names(cluster: &Cluster, selected: &Selected, output: &Output) -> Result<(), Failure> {
-    let client = cluster.inspect(&cluster.contact);
-    let names = all(cluster.timeout, |request| client.names(selected.request(request))).await;
-    let names = names.map_err(|error| failed(&cluster.contact, &error))?;
+    let names = selected.list(cluster, InspectionClient::NAMES).await?;
     output.list(&names, ["NAME", "NODE", "MAILBOX", "MESSAGE"], |name| {
         let owner = &name.owner;
         [name.name.clone(), owner.node().name().to_string(), owner.serial().to_string(), name.tag.clone()]
@@ -135,9 +137,7 @@ pub(crate) async fn names(cluster: &Cluster, selected: &Selected, output: &Outpu
 }
 
 pub(crate) async fn groups(cluster: &Cluster, selected: &Selected, output: &Output) -> Result<(), Failure> {
-    let client = cluster.inspect(&cluster.contact);
-    let groups = all(cluster.timeout, |request| client.groups(selected.request(request))).await;
-    let groups = groups.map_err(|error| failed(&cluster.contact, &error))?;
+    let groups = selected.list(cluster, InspectionClient::GROUPS).await?;
     output.list(&groups, ["GROUP", "NODE", "MEMBERS"], |GroupInfo { name, node, members, .. }| {
         [name.clone(), node.name().to_string(), members.to_string()]
     })
@@ -145,12 +145,7 @@ pub(crate) async fn groups(cluster: &Cluster, selected: &Selected, output: &Outp
 
 pub(crate) async fn mailboxes(cluster: &Cluster, nodes: &[String], output: &Output) -> Result<(), Failure> {
     let nodes = cluster.find_or_contact(nodes).await?;
-    let timeout = cluster.timeout;
-    let (mailboxes, done) = lists(nodes, |node| {
-        let client = cluster.inspect(&node);
-        async move { all(timeout, |request| client.mailboxes(request)).await }
-    })
-    .await;
+    let (mailboxes, done) = lists(cluster, nodes, InspectionClient::MAILBOXES).await;
     output.list(&mailboxes, ["NODE", "MAILBOX", "UNREAD", "MESSAGE", "ACTOR"], |Of { node, item }| {
         let actor = item.actor.clone().unwrap_or_default();
         [node.to_string(), item.id.serial().to_string(), item.unread.to_string(), item.tag.clone(), actor]
@@ -159,12 +154,7 @@ pub(crate) async fn mailboxes(cluster: &Cluster, nodes: &[String], output: &Outp
 }
 
 pub(crate) async fn elections(cluster: &Cluster, output: &Output) -> Result<(), Failure> {
-    let timeout = cluster.timeout;
-    let (elections, done) = lists(cluster.live().await?, |node| {
-        let client = cluster.inspect(&node);
-        async move { all(timeout, |request| client.elections(request)).await }
-    })
-    .await;
+    let (elections, done) = lists(cluster, cluster.live().await?, InspectionClient::ELECTIONS).await;
     // A node may not know the latest leader yet.
     let mut latest: BTreeMap<String, ElectionInfo> = BTreeMap::new();
     for Of { item, .. } in elections {
@@ -191,11 +181,7 @@ struct Metric {
 
 pub(crate) async fn stats(cluster: &Cluster, nodes: &[String], filter: &str, output: &Output) -> Result<(), Failure> {
     let nodes = cluster.find_or_contact(nodes).await?;
-    let timeout = cluster.timeout;
-    let asked = each(nodes, |node| {
-        let client = cluster.inspect(&node);
-        async move { client.metrics().timeout(timeout).await }
-    });
+    let asked = each(nodes, async |node| cluster.ask(node, InspectionClient::METRICS, ()).await);
     let (answers, done) = answers(asked.await);
     let metrics = answers.into_iter().flat_map(|(node, metrics)| {
         let metrics = metrics.into_iter().filter(|(name, _)| name.contains(filter));
@@ -219,12 +205,10 @@ pub(crate) async fn events(
     let mut last: BTreeMap<NodeName, Option<String>> = BTreeMap::new();
     loop {
         // With `follow`, members that have joined since are included.
-        let asked = each(cluster.find_or_live(nodes).await?, |node| {
-            let client = cluster.inspect(&node);
+        let asked = each(cluster.find_or_live(nodes).await?, async |node| {
             let mut request = PageRequest::default();
-            request.after = last.get(&node).cloned().flatten();
-            let timeout = cluster.timeout;
-            async move { client.events(request).timeout(timeout).await }
+            request.after = last.get(node).cloned().flatten();
+            cluster.ask(node, InspectionClient::EVENTS, request).await
         });
         let (answers, done) = answers(asked.await);
         let mut events: Vec<Of<RecentEvent>> = Vec::new();
@@ -234,11 +218,10 @@ pub(crate) async fn events(
         }
         events.retain(|event| event.item.warning || !warnings);
         events.sort_by_key(|event| event.item.time);
-        for event in &events {
-            output.line(event, |Of { node, item }| {
+        for item in &events {
+            output.line(item, |Of { node, item }| {
                 let level = if item.warning { "warn" } else { "info" };
-                let text = format!("{} {level} {node}: {} {}", time(item.time), item.message, item.subject);
-                if item.detail.is_empty() { text } else { format!("{text} ({})", item.detail) }
+                format!("{} {level} {node}: {}", time(item.time), event(item))
             })?;
         }
         if !follow {
@@ -251,28 +234,31 @@ pub(crate) async fn events(
 #[derive(Serialize)]
 struct Pinged {
     rtt: Option<Duration>,
+    /// The member that pinged the node, if the tool cannot dial it.
+    from: Option<NodeName>,
     error: Option<String>,
 }
 
 pub(crate) async fn ping(cluster: &Cluster, nodes: &[String], output: &Output) -> Result<(), Failure> {
     let nodes = cluster.find_or_live(nodes).await?;
-    let timeout = cluster.timeout;
-    let pings = each(nodes, |name| {
-        let node = cluster.node.clone();
-        async move {
-            // The first ping may include the handshake.
-            node.connect(&name).timeout(timeout).await?;
-            node.ping(&name).timeout(timeout).await
+    let pings = each(nodes, async |name| {
+        if let Some(contact) = cluster.forwarder(name) {
+            let answer = cluster.ask(&contact, InspectionClient::PING, name.to_string()).await;
+            return answer.unwrap_or_else(|error| Err(error.to_string()));
         }
+        // The first ping may include the handshake.
+        cluster.node.connect(name).timeout(cluster.timeout).await.map_err(|error| unreachable(name, &error))?;
+        cluster.node.ping(name).timeout(cluster.timeout).await.map_err(|error| unreachable(name, &error))
     });
-    let pings = pings.await.into_iter().map(|(node, ping)| {
-        let error = ping.as_ref().err().map(|error| unreachable(&node, error));
-        Of { node, item: Pinged { rtt: ping.ok(), error } }
+    let pings = pings.await.into_iter().map(|(node, ping)| Of {
+        item: Pinged { rtt: ping.clone().ok(), from: cluster.forwarder(&node), error: ping.err() },
+        node,
     });
     let pings: Vec<_> = pings.collect();
     output.list(&pings, ["NODE", "ROUND TRIP"], |Of { node, item }| {
         let result = item.rtt.map(duration).or_else(|| item.error.clone());
-        [node.to_string(), result.unwrap_or_default()]
+        let from = item.from.as_ref().map(|from| format!(" (from {from})")).unwrap_or_default();
+        [node.to_string(), result.unwrap_or_default() + &from]
     })?;
     if pings.iter().any(|ping| ping.item.error.is_some()) { Err(Failure::Reported) } else { Ok(()) }
 }

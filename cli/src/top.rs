@@ -13,9 +13,9 @@ use ratatui::crossterm::event::{self, Event};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use self::collect::collect;
-use self::state::{Request, Snapshot, State};
-use crate::cluster::{Cluster, seconds};
+use self::state::State;
+use crate::access::seconds;
+use crate::cluster::Cluster;
 use crate::output::{Failure, Output, USAGE};
 
 /// Options of the live view.
@@ -33,11 +33,16 @@ pub(crate) struct Options {
 const SELECTION_DELAY: Duration = Duration::from_millis(100);
 
 pub(crate) async fn run(cluster: &Cluster, options: &Options, output: &Output) -> Result<(), Failure> {
-    let mut state = State::new(cluster.contact.clone());
+    if output.json {
+        return Err(Failure::Failed(USAGE, "`top` prints no JSON: use `distribute --json stats`".to_owned()));
+    }
+    let mut state = State::new(cluster.contact());
     if options.once {
-        state.update(collect(cluster, state.request()).await);
-        // Rates need a second snapshot.
-        state.update(collect_after(options.interval, cluster, state.request()).await);
+        // Rates need two snapshots.
+        for wait in [Duration::ZERO, options.interval] {
+            state.update(Ok(after(wait, collect::snapshot(cluster, state.last_event.clone())).await?));
+        }
+        state.update_details(collect::details(cluster, state.request()).await);
         return output.text(&draw::text(&mut state, 100, 30));
     }
     if !io::stdout().is_terminal() {
@@ -66,36 +71,39 @@ async fn show(
 ) -> Result<(), Failure> {
     let mut input = input();
     let mut request = state.request();
-    let mut next = Box::pin(collect_after(Duration::ZERO, cluster, request.clone()));
+    // The queries are separate, so that keys neither delay nor repeat the queries to all members.
+    let mut snapshot = Box::pin(after(Duration::ZERO, collect::snapshot(cluster, None)));
+    let mut details = Box::pin(after(interval, collect::details(cluster, request.clone())));
     loop {
         terminal.draw(|frame| draw::draw(frame, state))?;
-        let wait = tokio::select! {
+        if state.request() != request {
+            request = state.request();
+            details.set(after(SELECTION_DELAY, collect::details(cluster, request.clone())));
+        }
+        tokio::select! {
             event = input.recv() => match event {
-                Some(Event::Key(key)) if key.is_press() => {
-                    if state.press(key) {
-                        return Ok(());
-                    }
-                    if state.request() == request {
-                        continue;
-                    }
-                    SELECTION_DELAY
-                }
-                Some(_) => continue, // another size of the window
+                Some(Event::Key(key)) if key.is_press() && state.press(key) => return Ok(()),
+                Some(_) => {}
                 None => return Ok(()),
             },
-            snapshot = &mut next => {
-                state.update(snapshot);
-                interval
+            answer = &mut snapshot => {
+                state.update(match answer {
+                    Err(Failure::Failed(_, message)) => Err(message),
+                    answer => Ok(answer?),
+                });
+                snapshot.set(after(interval, collect::snapshot(cluster, state.last_event.clone())));
             }
-        };
-        request = state.request();
-        next = Box::pin(collect_after(wait, cluster, request.clone()));
+            answer = &mut details => {
+                state.update_details(answer);
+                details.set(after(interval, collect::details(cluster, request.clone())));
+            }
+        }
     }
 }
 
-async fn collect_after(wait: Duration, cluster: &Cluster, request: Request) -> Result<Snapshot, String> {
+async fn after<T>(wait: Duration, query: impl Future<Output = T>) -> T {
     sleep(wait).await;
-    collect(cluster, request).await
+    query.await
 }
 
 /// Reads the events of the terminal in a thread, which ends with the process.

@@ -1,133 +1,97 @@
 //! Queries of the live view.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use distribute::NodeName;
-use distribute::inspect::{InspectionClient, PageRequest};
-use distribute::membership::Member;
+use distribute::inspect::{Activity, InspectionClient, Page, PageRequest};
+use distribute::{Message, Method, NodeName};
 
 use super::state::{Counts, Details, LogEvent, Request, Sample, Session, Snapshot};
-use crate::cluster::{Cluster, all, each, unanswered};
+use crate::cluster::{Cluster, each};
+use crate::output::{Failure, event, natural};
 
-/// Time limit for one node, so that a frozen node does not delay the view.
+/// Time limit for one node, which is also the delay that a frozen node causes.
 const LIMIT: Duration = Duration::from_secs(2);
 
-/// Metrics that the table sums up as errors.
-const ERRORS: [&str; 8] = [
-    "distribute_calls_failed_total",
-    "distribute_calls_timed_out_total",
-    "distribute_calls_overloaded_total",
-    "distribute_handler_panics_total",
-    "distribute_actor_panics_total",
-    "distribute_messages_undecodable_total",
-    "distribute_messages_undeliverable_total",
-    "distribute_sessions_lost_total",
-];
+/// Asks all members for their counters, and the contact for the events after `last_event`.
+pub(super) async fn snapshot(cluster: &Cluster, last_event: Option<String>) -> Result<Snapshot, Failure> {
+    let members = cluster.members().await?;
+    let (contact, at) = (cluster.contact(), Instant::now());
+    let live = members.iter().filter(|member| member.state.is_live()).map(|member| member.id.name().clone());
+    let activities =
+        each(live, async |node| cluster.ask_within(LIMIT, node, InspectionClient::ACTIVITY, ()).await.ok());
+    let mut request = PageRequest::default();
+    request.after = last_event.clone(); // A new contact ignores the position of the previous one.
+    let (activities, events) =
+        tokio::join!(activities, cluster.ask_within(LIMIT, &contact, InspectionClient::EVENTS, request));
 
-/// Asks the cluster. Returns the reason if no contact responds.
-pub(super) async fn collect(cluster: &Cluster, request: Request) -> Result<Snapshot, String> {
-    let mut failure = None;
-    for contact in &request.contacts {
-        let client = cluster.inspect(contact);
-        match all(LIMIT, |page| client.members(page)).await {
-            Ok(members) => return Ok(snapshot(cluster, contact, members, &request).await),
-            Err(error) => failure = failure.or_else(|| Some(format!("{contact} {}", unanswered(&error)))),
-        }
-    }
-    Err(failure.unwrap_or_default())
-}
-
-async fn snapshot(cluster: &Cluster, contact: &NodeName, members: Vec<Member>, request: &Request) -> Snapshot {
-    let can_respond = |member: &&Member| member.state.is_live() && !member.outbound_only;
-    let live = members.iter().filter(can_respond).map(|member| member.id.name().clone()).collect();
-    let metrics = each(live, |node| {
-        let client = cluster.inspect(&node);
-        async move { client.metrics().timeout(LIMIT).await.ok() }
-    });
-    let sessions = each(request.sessions.clone(), |node| {
-        let client = cluster.inspect(&node);
-        async move { sessions(&client).await }
-    });
-    let details = async {
-        match &request.details {
-            Some(node) => details(&cluster.inspect(node), node).await,
-            None => Details::default(),
-        }
-    };
-    let mut after = PageRequest::default();
-    after.after = request.last_event.clone().filter(|_| request.contacts.first() == Some(contact));
-    let events = cluster.inspect(contact).events(after).timeout(LIMIT);
-    let (metrics, sessions, details, events) = tokio::join!(metrics, sessions, details, async { events.await });
-
-    // The connections over which the nodes have just responded.
     let stats = cluster.node.stats();
     let rtts: HashMap<_, _> =
         stats.peers.iter().filter_map(|peer| Some((peer.id.name(), peer.connection?.rtt))).collect();
-    let mut counts: HashMap<_, _> = metrics.into_iter().collect();
+    let mut activities: HashMap<_, _> = activities.into_iter().collect();
     let nodes = members.into_iter().map(|member| {
         let name = member.id.name().clone();
-        Sample {
-            state: member.state,
-            generation: member.id.generation(),
-            rtt: rtts.get(&name).copied(),
-            counts: counts.remove(&name).flatten().map(|metrics| summary(&metrics)),
-            name,
-        }
+        let counts = activities.remove(&name).flatten().map(counts);
+        let rtt = rtts.get(&name).copied().filter(|_| counts.is_some());
+        Sample { name, state: member.state, generation: member.id.generation(), rtt, counts }
     });
-    let (events, last_event) = match events {
-        Ok(page) => (page.items, page.next),
-        Err(_) => (Vec::new(), request.last_event.clone()),
-    };
-    let events = events.into_iter().map(|event| {
-        let detail = if event.detail.is_empty() { String::new() } else { format!(" ({})", event.detail) };
-        let text = format!("{} {}{detail}", event.message, event.subject);
-        LogEvent { time: event.time, is_warning: event.warning, text }
-    });
-    Snapshot {
-        at: Instant::now(),
-        contact: contact.clone(),
-        nodes: nodes.collect(),
-        sessions: sessions.into_iter().collect(),
-        details,
-        events: events.collect(),
-        last_event,
-    }
+    let (events, last_event) = events.map_or_else(|_| (Vec::new(), last_event), |page| (page.items, page.next));
+    let events = events.iter().map(|item| LogEvent { time: item.time, is_warning: item.warning, text: event(item) });
+    Ok(Snapshot { at, contact, nodes: nodes.collect(), events: events.collect(), last_event })
 }
 
-fn summary(metrics: &BTreeMap<String, f64>) -> Counts {
-    let get = |name: &str| metrics.get(name).copied().unwrap_or_default();
+fn counts(activity: Activity) -> Counts {
     Counts {
-        messages_sent: get("distribute_messages_sent_total") + get("distribute_broadcasts_sent_total"),
-        messages_received: get("distribute_messages_received_total") + get("distribute_broadcasts_received_total"),
-        calls_made: get("distribute_calls_made_total"),
-        calls_handled: get("distribute_calls_handled_total"),
-        errors: ERRORS.iter().map(|name| get(name)).sum(),
-        unread: get("distribute_unread_messages"),
-        blocked: get("distribute_peers_blocked"),
+        messages_sent: activity.messages_sent as f64,
+        messages_received: activity.messages_received as f64,
+        calls_made: activity.calls_made as f64,
+        calls_handled: activity.calls_handled as f64,
+        errors: activity.errors as f64,
+        unread: activity.unread_messages as f64,
+        blocked: activity.blocked as f64,
     }
 }
 
-/// Returns the first page of the sessions of a node.
-async fn sessions(client: &InspectionClient) -> Vec<Session> {
-    let page = client.sessions(PageRequest::default()).timeout(LIMIT).await;
-    let sessions = page.map(|page| page.items).unwrap_or_default().into_iter();
-    sessions
-        .filter(|session| session.state.is_some()) // not this tool
-        .map(|session| Session { peer: session.peer.name().clone(), rtt: session.rtt, is_blocked: session.blocked > 0 })
-        .collect()
+/// Asks the nodes on the screen for the first pages of their sessions, names and actors.
+pub(super) async fn details(cluster: &Cluster, request: Request) -> Details {
+    let sessions = each(request.sessions.clone(), async |node| sessions(cluster, node).await).await;
+    let sessions = sessions.into_iter().filter_map(|(node, sessions)| Some((node, sessions?))).collect();
+    let mut details = Details { sessions, request, ..Details::default() };
+    if let Some(node) = &details.request.selected {
+        let names = first_page(cluster, node, InspectionClient::NAMES).await.unwrap_or_default();
+        details.names = names.into_iter().map(|name| name.name).collect();
+        let mut mailboxes = first_page(cluster, node, InspectionClient::MAILBOXES).await.unwrap_or_default();
+        mailboxes.sort_by_key(|mailbox| std::cmp::Reverse(mailbox.unread));
+        let actors = mailboxes.iter().filter_map(|mailbox| {
+            // The name of the type, without its module and parameters.
+            let actor = mailbox.actor.as_ref()?.split('<').next()?.rsplit("::").next()?;
+            Some(if mailbox.unread == 0 { actor.to_owned() } else { format!("{actor}, {} unread", mailbox.unread) })
+        });
+        details.actors = actors.collect();
+    }
+    details
 }
 
-/// Returns the names and actors of a node, as far as they are on the first page of each list.
-async fn details(client: &InspectionClient, node: &NodeName) -> Details {
-    let names = client.names(PageRequest::default()).timeout(LIMIT);
-    let mailboxes = client.mailboxes(PageRequest::default()).timeout(LIMIT);
-    let (names, mailboxes) = tokio::join!(async { names.await }, async { mailboxes.await });
-    let names = names.map(|page| page.items).unwrap_or_default().into_iter();
-    let mailboxes = mailboxes.map(|page| page.items).unwrap_or_default().into_iter();
-    let actor = |unread: u64, actor: String| if unread == 0 { actor } else { format!("{actor}, {unread} unread") };
-    Details {
-        names: names.filter(|name| name.owner.node().name() == node).map(|name| name.name).collect(),
-        actors: mailboxes.filter_map(|mailbox| Some(actor(mailbox.unread, mailbox.actor?))).collect(),
-    }
+/// Returns the sessions of a node with members: first the blocked ones, then the connected ones.
+async fn sessions(cluster: &Cluster, node: &NodeName) -> Option<Vec<Session>> {
+    let sessions = first_page(cluster, node, InspectionClient::SESSIONS).await?;
+    let sessions = sessions.iter().filter(|session| session.state.is_some()).map(|session| Session {
+        peer: session.peer.name().clone(),
+        rtt: session.rtt,
+        is_blocked: session.blocked > 0,
+        is_relayed: session.relay_reason.is_some(),
+    });
+    let mut sessions: Vec<_> = sessions.collect();
+    sessions.sort_by_cached_key(|session| (!session.is_blocked, session.rtt.is_none(), natural(&session.peer)));
+    Some(sessions)
+}
+
+async fn first_page<T: Message>(
+    cluster: &Cluster,
+    node: &NodeName,
+    method: Method<PageRequest, Page<T>>,
+) -> Option<Vec<T>> {
+    let mut request = PageRequest::default();
+    request.owner = Some(node.clone());
+    Some(cluster.ask_within(LIMIT, node, method, request).await.ok()?.items)
 }

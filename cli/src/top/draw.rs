@@ -1,10 +1,13 @@
 //! Drawing of the live view.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
+use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use distribute::NodeName;
+use distribute::inspect::MAX_PAGE_LEN;
 use distribute::membership::MemberState;
+use distribute::node::DEFAULT_PORT;
 use ratatui::backend::TestBackend;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style, Stylize};
@@ -12,15 +15,14 @@ use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Block, Borders, Cell, Paragraph, Row, Table, TableState};
 use ratatui::{Frame, Terminal};
 
-use super::state::{Counts, Session, State};
+use super::state::{Counts, Sample, Session, State};
 use crate::output::time;
 
-/// Width from which the details are beside the table instead of below it.
-const WIDE: u16 = 140;
+/// Minimum width of the details and events if they are beside the table.
+const SIDE: u16 = 60;
 
-/// Columns of the table with their widths. The first one takes the remaining space.
-const COLUMNS: [(&str, u16); 11] = [
-    ("NODE", 18),
+/// Columns after the name of the node, with their widths.
+const COLUMNS: [(&str, u16); 10] = [
     ("STATE", 7),
     ("UP", 4),
     ("RTT", 6),
@@ -33,7 +35,7 @@ const COLUMNS: [(&str, u16); 11] = [
     ("ERR", 4),
 ];
 
-/// Width of the additional column with a sparkline.
+/// Preferred width of the sparklines in the table. They use the remaining space, if that is at least half as wide.
 const SPARKLINE: u16 = 16;
 
 /// Draws the view as a text.
@@ -48,45 +50,90 @@ pub(super) fn text(state: &mut State, width: u16, height: u16) -> String {
 pub(super) fn draw(frame: &mut Frame<'_>, state: &mut State) {
     let rows = [Constraint::Length(1), Constraint::Fill(1), Constraint::Length(1)];
     let [top, body, bottom] = Layout::vertical(rows).areas(frame.area());
-    let (table, panel, events) = if body.width >= WIDE {
-        let [table, side] = Layout::horizontal([Constraint::Fill(3), Constraint::Fill(2)]).spacing(1).areas(body);
+    let lines = u16::try_from(state.visible().len() + 1).unwrap_or(u16::MAX);
+    let table_width = name_width(state) + columns_width() + 1 + SPARKLINE;
+    // A short table leaves its space to the other parts.
+    let stacked = |most: u16, panel| {
+        Layout::vertical([Constraint::Length(lines.saturating_add(1).min(most)), panel, Constraint::Fill(1)])
+            .areas(body)
+    };
+    let [table, panel, events] = if state.shows_connections {
+        stacked(body.height - body.height / 5, Constraint::Length(0))
+    } else if lines > body.height / 2 && body.width > table_width + SIDE {
+        let [table, side] =
+            Layout::horizontal([Constraint::Length(table_width), Constraint::Fill(1)]).spacing(2).areas(body);
         let [panel, events] = Layout::vertical([Constraint::Fill(1); 2]).areas(side);
-        (table, panel, events)
+        [table, panel, events]
     } else {
-        let parts = if state.shows_connections { [2, 3, 1] } else { [2, 1, 1] };
-        let [table, panel, events] = Layout::vertical(parts.map(Constraint::Fill)).areas(body);
-        (table, panel, events)
+        stacked(body.height / 2, Constraint::Fill(1))
     };
     frame.render_widget(summary(state), top);
-    draw_table(frame, table, state);
     if state.shows_connections {
-        draw_connections(frame, panel, state);
+        draw_connections(frame, table, state);
     } else {
+        draw_table(frame, table, state);
         draw_details(frame, panel, state);
     }
     draw_events(frame, events, state);
     frame.render_widget(help(state), bottom);
 }
 
+/// Returns the name of a node without the default port.
+fn short(name: &NodeName) -> &str {
+    name.as_str().rsplit_once(':').filter(|_| name.port() == DEFAULT_PORT).map_or(name.as_str(), |(name, _)| name)
+}
+
+/// Shortens the name of a node. Nodes often differ only in the end of an IP address, or in the start of a DNS name.
+fn fitted(name: &NodeName, width: u16) -> String {
+    let (text, width) = (short(name).chars().collect::<Vec<_>>(), usize::from(width).max(1));
+    if text.len() <= width {
+        return text.into_iter().collect();
+    }
+    let tail = if name.host().parse::<IpAddr>().is_ok() { width / 3 } else { 0 };
+    text[..width - 1 - tail].iter().chain(&['…']).chain(&text[text.len() - tail..]).collect()
+}
+
+fn name_width(state: &State) -> u16 {
+    state.all().map(|row| short(&row.sample.name).chars().count() as u16).fold(4, u16::max)
+}
+
+fn columns_width() -> u16 {
+    COLUMNS.iter().map(|(_, width)| width + 1).sum()
+}
+
+/// Returns the state of a node as a word. A silent node is alive, but does not answer this tool.
+fn condition(sample: &Sample) -> (&'static str, Color) {
+    match sample.state {
+        MemberState::Alive if sample.counts.is_none() => ("silent", Color::Yellow),
+        MemberState::Alive => ("alive", Color::Green),
+        MemberState::Suspect => ("suspect", Color::Yellow),
+        MemberState::Dead => ("dead", Color::Red),
+        _ => ("left", Color::DarkGray),
+    }
+}
+
 fn summary(state: &State) -> Line<'static> {
-    let count = |wanted: MemberState| state.all().filter(|row| row.sample.state == wanted).count();
+    if let Some(failure) = &state.failure {
+        return format!("NOT UPDATED: {failure}").red().bold().into();
+    }
+    if state.all().next().is_none() {
+        return "connecting to the members".dim().into();
+    }
+    let count = |word| state.all().filter(|row| condition(&row.sample).0 == word).count();
     let sum = |rate: fn(&Counts) -> f64| state.all().filter_map(|row| row.rates.as_ref().map(rate)).sum::<f64>();
-    let mut spans = vec![format!("{} alive", count(MemberState::Alive)).green()];
-    for (wanted, name) in [(MemberState::Suspect, "suspected"), (MemberState::Dead, "dead")] {
-        if count(wanted) > 0 {
-            spans.push(format!(", {} {name}", count(wanted)).red());
+    let mut spans = vec![format!("{} alive", count("alive")).green()];
+    for word in ["silent", "suspect", "dead"] {
+        if count(word) > 0 {
+            spans.push(format!(", {} {word}", count(word)).red());
         }
     }
     let (messages, calls) = (sum(|rates| rates.messages_sent), sum(|rates| rates.calls_made));
     spans.push(format!("  {} messages/s, {} calls/s ", number(messages), number(calls)).into());
     spans.push(sparkline(&state.history, 12).cyan());
     if state.is_paused {
-        spans.push(" PAUSED".yellow().bold());
+        spans.insert(0, "PAUSED ".yellow().bold());
     }
-    match &state.failure {
-        Some(failure) => spans.push(format!("  {failure}").red()),
-        None => spans.push(format!("  view of {}", state.contact).dim()),
-    }
+    spans.push(format!("  view of {}", short(&state.contact)).dim());
     spans.into()
 }
 
@@ -96,39 +143,42 @@ fn help(state: &State) -> Line<'static> {
     }
     let filter = if state.filter.is_empty() { String::new() } else { format!(": {}", state.filter) };
     let panel = if state.shows_connections { "details" } else { "connections" };
-    format!("q quit  ↑↓ select  s sort: {}  / filter{filter}  p pause  c {panel}", state.sort.name()).dim().into()
+    let (window, count) = (&state.window, state.visible().len());
+    let rows = if window.len() < count {
+        format!("{}-{} of {count}", window.start + 1, window.end)
+    } else {
+        "select".to_owned()
+    };
+    format!("q quit  ↑↓ {rows}  s sort: {}  / filter{filter}  p pause  c {panel}", state.sort.name()).dim().into()
 }
 
 fn draw_table(frame: &mut Frame<'_>, area: Rect, state: &mut State) {
-    let width: u16 = COLUMNS.iter().map(|(_, width)| width + 1).sum();
-    let has_sparkline = area.width > width + SPARKLINE;
-    let mut widths: Vec<_> = COLUMNS.iter().map(|(_, width)| Constraint::Length(*width)).collect();
-    widths[0] = Constraint::Fill(1);
-    let mut headings: Vec<_> =
-        COLUMNS.iter().enumerate().map(|(at, (name, _))| cell(at, (*name).to_owned(), Style::new())).collect();
+    state.scroll(area.height.saturating_sub(1).into());
+    let free = area.width.saturating_sub(columns_width()).max(10);
+    let name_width = name_width(state).min(free);
+    let bars = (free - name_width).saturating_sub(1);
+    let has_sparkline = bars >= SPARKLINE / 2;
+    let columns = [("NODE", name_width)].into_iter().chain(COLUMNS).enumerate();
+    let (mut headings, mut widths): (Vec<_>, Vec<_>) =
+        columns.map(|(at, (name, width))| (cell(at, name.to_owned(), Style::new()), width)).unzip();
     if has_sparkline {
-        widths.push(Constraint::Length(SPARKLINE));
+        widths.push(bars);
         headings.push("TRAFFIC".into());
     }
     let now = SystemTime::now();
     let visible = state.visible();
-    let rows = visible.iter().map(|row| {
+    let rows = visible[state.window.clone()].iter().map(|row| {
         let sample = &row.sample;
         let started = SystemTime::UNIX_EPOCH + Duration::from_micros(sample.generation);
-        let (state, color) = match sample.state {
-            MemberState::Alive if sample.counts.is_none() => ("silent", Color::Yellow),
-            MemberState::Alive => ("alive", Color::Green),
-            MemberState::Suspect => ("suspect", Color::Yellow),
-            MemberState::Dead => ("dead", Color::Red),
-            _ => ("left", Color::DarkGray),
-        };
+        let uptime = now.duration_since(started).unwrap_or_default();
+        let (state, color) = condition(sample);
         let rate = |value: fn(&Counts) -> f64| row.rates.as_ref().map_or_else(|| "-".to_owned(), |r| number(value(r)));
         let is_blocked = row.rates.is_some_and(|rates| rates.blocked > 0.0);
         let alarm = |is_on: bool| if is_on { Style::new().yellow() } else { Style::new() };
         let texts = [
-            (sample.name.to_string(), Style::new()),
+            (fitted(&sample.name, name_width), Style::new()),
             (state.to_owned(), color.into()),
-            (age(now.duration_since(started).unwrap_or_default()), Style::new()),
+            (if sample.state.is_live() { age(uptime) } else { "-".to_owned() }, Style::new()),
             (sample.rtt.map_or_else(|| "-".to_owned(), round_trip), Style::new()),
             (rate(|rates| rates.messages_sent), Style::new()),
             (rate(|rates| rates.messages_received), Style::new()),
@@ -141,7 +191,7 @@ fn draw_table(frame: &mut Frame<'_>, area: Rect, state: &mut State) {
         let mut cells: Vec<_> =
             texts.into_iter().enumerate().map(|(at, (text, style))| cell(at, text, style)).collect();
         if has_sparkline {
-            cells.push(Cell::from(sparkline(&row.history, SPARKLINE.into())).cyan());
+            cells.push(Cell::from(sparkline(&row.history, bars.into())).cyan());
         }
         Row::new(cells)
     });
@@ -149,9 +199,8 @@ fn draw_table(frame: &mut Frame<'_>, area: Rect, state: &mut State) {
     let table = Table::new(rows, widths)
         .header(Row::new(headings).bold())
         .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
-    let mut position = TableState::new().with_offset(state.offset).with_selected(state.selected());
+    let mut position = TableState::new().with_selected(state.selected().map(|at| at - state.window.start));
     frame.render_stateful_widget(table, area, &mut position);
-    state.offset = position.offset();
 }
 
 /// Returns a cell. The first two columns contain words, and the others numbers.
@@ -170,16 +219,23 @@ fn draw_details(frame: &mut Frame<'_>, area: Rect, state: &State) {
     let block = panel(format!(" {}, generation {} ", row.sample.name, row.sample.generation));
     let inner = block.inner(area);
     frame.render_widget(block, area);
-    let sessions = state.sessions.get(&row.sample.name).into_iter().flatten().map(|session| {
-        let rtt = session.rtt.map_or_else(|| "-".to_owned(), round_trip);
-        format!("{rtt:>6} {}{}", session.peer, if session.is_blocked { " blocked" } else { "" })
+    let details = &state.details;
+    let is_current = details.request.selected.as_ref() == Some(&row.sample.name);
+    let Some(sessions) = details.sessions.get(&row.sample.name).filter(|_| is_current) else {
+        let text = if is_current || row.sample.counts.is_none() { "no answer" } else { "…" };
+        return frame.render_widget(text.dim(), inner);
+    };
+    let sessions = sessions.iter().map(|session| {
+        let rtt = if session.is_blocked {
+            "blocked".to_owned()
+        } else {
+            session.rtt.map_or_else(|| "-".to_owned(), round_trip)
+        };
+        format!("{rtt:>7} {}{}", short(&session.peer), if session.is_relayed { " relayed" } else { "" })
     });
-    let lists = [
-        ("sessions", sessions.collect()),
-        ("names", state.details.names.clone()),
-        ("actors", state.details.actors.clone()),
-    ];
-    let areas = Layout::horizontal([Constraint::Fill(1); 3]).spacing(1).areas::<3>(inner);
+    let lists =
+        [("sessions", sessions.collect()), ("names", details.names.clone()), ("actors", details.actors.clone())];
+    let areas = Layout::horizontal([3, 2, 2].map(Constraint::Fill)).spacing(1).areas::<3>(inner);
     for ((title, items), area) in lists.into_iter().zip(areas) {
         frame.render_widget(Paragraph::new(list(title, &items, area.height.into())), area);
     }
@@ -189,7 +245,8 @@ fn draw_details(frame: &mut Frame<'_>, area: Rect, state: &State) {
 fn list(title: &str, items: &[String], height: usize) -> Vec<Line<'static>> {
     let space = height.saturating_sub(1);
     let shown = if items.len() > space { space.saturating_sub(1) } else { items.len() };
-    let mut lines = vec![Line::from(format!("{title} ({})", items.len())).bold()];
+    let more = if items.len() == MAX_PAGE_LEN { "+" } else { "" };
+    let mut lines = vec![Line::from(format!("{title} ({}{more})", items.len())).bold()];
     lines.extend(items.iter().take(shown).cloned().map(Line::from));
     if shown < items.len() {
         lines.push(Line::from(format!("… {} more", items.len() - shown)).dim());
@@ -197,45 +254,53 @@ fn list(title: &str, items: &[String], height: usize) -> Vec<Line<'static>> {
     lines
 }
 
-fn draw_connections(frame: &mut Frame<'_>, area: Rect, state: &State) {
-    let block = panel(" connections: ● open, ! blocked, · none ".to_owned());
-    let inner = block.inner(area);
-    frame.render_widget(block, area);
-    let names: Vec<_> = state.connected().iter().map(|row| row.sample.name.clone()).collect();
-    let lines = matrix(&names, &state.sessions, inner.width.into(), inner.height.into());
-    frame.render_widget(Paragraph::new(lines), inner);
+/// Draws a matrix whose columns have the numbers of the rows. If necessary, several nodes share a column.
+fn draw_connections(frame: &mut Frame<'_>, area: Rect, state: &mut State) {
+    state.scroll(area.height.saturating_sub(2).into());
+    let names: Vec<_> = state.visible().iter().map(|row| &row.sample.name).collect();
+    let name_width = name_width(state).min(area.width / 3);
+    let label = |number: &str, name: &str, open: &str| format!("{number:>4} {name:0$} {open:>4} ", name_width.into());
+    let heading = label("", "NODE", "OPEN");
+    let space = usize::from(area.width).saturating_sub(heading.len()).max(1);
+    let per_column = names.len().div_ceil(space).max(1);
+    // The width of a column, and the number of columns from one heading to the next.
+    let (width, step) = if names.len() * 3 <= space { (3, 1) } else { (1, 10) };
+    let numbers = (1..=names.len()).step_by(per_column * step).map(|number| format!("{number:<0$}", width * step));
+    let mut lines = vec![Line::from(heading + &numbers.collect::<String>()).bold()];
+    let selected = state.selected();
+    for at in state.window.clone() {
+        let sessions = state.details.sessions.get(names[at]);
+        let open = sessions.into_iter().flatten().filter(|session| session.rtt.is_some() || session.is_blocked);
+        let open: HashMap<_, _> = open.map(|session| (&session.peer, session)).collect();
+        let count = sessions.map_or_else(|| "-".to_owned(), |_| open.len().to_string());
+        let label = Span::from(label(&(at + 1).to_string(), &fitted(names[at], name_width), &count));
+        let cells = names.chunks(per_column).filter(|_| sessions.is_some()).map(|peers| {
+            let others = peers.iter().filter(|peer| **peer != names[at]);
+            let symbol = connection_symbol(&others.map(|peer| open.get(peer).copied()).collect::<Vec<_>>());
+            Span::styled(format!("{:width$}", symbol.content), symbol.style)
+        });
+        lines.push([if selected == Some(at) { label.reversed() } else { label }].into_iter().chain(cells).collect());
+    }
+    let shared = if per_column > 1 { format!(", ○ some of {per_column} nodes") } else { String::new() };
+    let block = panel(format!(" connections: ● direct{shared}, r relayed, ! blocked, · none "));
+    frame.render_widget(Paragraph::new(lines).block(block), area);
 }
 
-/// Returns a matrix of the connections between nodes. Columns have the numbers of the rows.
-fn matrix(
-    names: &[NodeName],
-    sessions: &BTreeMap<NodeName, Vec<Session>>,
-    width: usize,
-    height: usize,
-) -> Vec<Line<'static>> {
-    const LABEL: usize = 24;
-    let fitting = names.len().min(height.saturating_sub(1)).min(width.saturating_sub(LABEL) / 3);
-    let names = &names[..fitting];
-    let numbers: String = (1..=fitting).map(|number| format!("{number:>3}")).collect();
-    let mut lines = vec![Line::from(format!("{:LABEL$}{numbers}", "")).dim()];
-    for (number, name) in (1..).zip(names) {
-        let cells = names.iter().map(|peer| {
-            let session = sessions.get(name).into_iter().flatten().find(|session| session.peer == *peer);
-            match session {
-                _ if name == peer => Span::from("   "),
-                Some(session) if session.is_blocked => "  !".red(),
-                Some(session) if session.rtt.is_some() => "  ●".green(),
-                _ => "  ·".dim(),
-            }
-        });
-        let label: String = format!("{number:>2} {name}").chars().take(LABEL).collect();
-        lines.push([Span::from(format!("{label:LABEL$}"))].into_iter().chain(cells).collect());
+/// Returns the symbol for the connections to the nodes of a column. `None` stands for a node without a connection.
+fn connection_symbol(sessions: &[Option<&Session>]) -> Span<'static> {
+    let open = || sessions.iter().flatten();
+    match open().count() {
+        _ if sessions.is_empty() => " ".into(),
+        0 => "·".dim(),
+        _ if open().any(|session| session.is_blocked) => "!".red(),
+        _ if open().any(|session| session.is_relayed) => "r".yellow(),
+        count if count < sessions.len() => "○".green(),
+        _ => "●".green(),
     }
-    lines
 }
 
 fn draw_events(frame: &mut Frame<'_>, area: Rect, state: &State) {
-    let block = panel(format!(" events of {} ", state.contact));
+    let block = panel(format!(" events of {}, UTC ", short(&state.contact)));
     let inner = block.inner(area);
     let skipped = state.events.len().saturating_sub(inner.height.into());
     let lines = state.events.iter().skip(skipped).map(|event| {
@@ -249,10 +314,11 @@ fn draw_events(frame: &mut Frame<'_>, area: Rect, state: &State) {
 
 /// Returns the last values as bars, relative to the largest of them.
 fn sparkline(values: &VecDeque<f64>, width: usize) -> String {
-    const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+    // Full blocks would merge with the bars of the row above.
+    const BARS: [char; 7] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇'];
     let values = values.iter().skip(values.len().saturating_sub(width));
     let largest = values.clone().copied().fold(1.0, f64::max);
-    values.map(|value| BARS[(value / largest * 7.0).round() as usize]).collect()
+    values.map(|value| BARS[(value / largest * 6.0).round() as usize]).collect()
 }
 
 /// Formats a number in at most 4 characters, if it is less than a billion.
@@ -269,7 +335,7 @@ fn number(value: f64) -> String {
 /// Formats a round-trip time in at most 6 characters.
 fn round_trip(rtt: Duration) -> String {
     match rtt.as_secs_f64() {
-        short if short < 0.01 => format!("{:.1}ms", short * 1e3),
+        short if short < 0.00995 => format!("{:.1}ms", short * 1e3),
         short if short < 1.0 => format!("{:.0}ms", short * 1e3),
         long => format!("{long:.1}s"),
     }
@@ -289,6 +355,8 @@ fn age(age: Duration) -> String {
 mod tests {
     use std::time::Instant;
 
+    use ratatui::crossterm::event::KeyCode;
+
     use super::super::state::tests::{name, sample, snapshot};
     use super::super::state::{Details, LogEvent};
     use super::*;
@@ -306,14 +374,30 @@ mod tests {
                 .collect();
             nodes[size - 1].state = MemberState::Dead;
             let mut snapshot = snapshot(start + Duration::from_secs(second), nodes);
-            let session = |peer| Session { peer, rtt: Some(Duration::from_millis(3)), is_blocked: false };
-            snapshot.sessions.insert(name("n0"), vec![session(name("n1"))]);
-            snapshot.details = Details { names: vec!["orders".into(), "\u{1b}[2Jusers".into()], actors: Vec::new() };
             let text = format!("session started {second}");
             snapshot.events = vec![LogEvent { time: SystemTime::UNIX_EPOCH, is_warning: false, text }];
             state.update(Ok(snapshot));
         }
+        press(&mut state, KeyCode::Char('s')); // by name
+        let session = |peer, is_relayed| Session {
+            peer: name(peer),
+            rtt: Some(Duration::from_millis(3)),
+            is_blocked: false,
+            is_relayed,
+        };
+        let sessions = [
+            ("n0", vec![session("n1", false)]),
+            ("n1", vec![]),
+            ("n198", vec![session("n0", false), session("n197", true)]),
+        ];
+        let sessions = sessions.map(|(node, sessions)| (name(node), sessions)).into();
+        let names = vec!["orders".into(), "\u{1b}[2Jusers".into()];
+        state.update_details(Details { request: state.request(), sessions, names, actors: Vec::new() });
         state
+    }
+
+    fn press(state: &mut State, key: KeyCode) {
+        state.press(key.into());
     }
 
     #[track_caller]
@@ -327,9 +411,9 @@ mod tests {
     fn small_window_shows_all_parts() {
         let screen = text(&mut state(3), 80, 24);
         assert_eq!(screen.lines().count(), 24);
-        assert_shows(&screen, &["2 alive, 1 dead  100 messages/s, 0 calls/s", "view of n0@10.0.0.1:4370"]);
-        assert_shows(&screen, &["MSG↑", "UNREAD", " ERR", "n2@10.0.0.1:4370     dead"]);
-        assert_shows(&screen, &["sessions (1)", " 3.0ms n1@10.0.0.1:4370", "names (2)", "orders", "actors (0)"]);
+        assert_shows(&screen, &["2 alive, 1 dead  100 messages/s, 0 calls/s", "view of n0@10.0.0.1"]);
+        assert_shows(&screen, &["MSG↑", "UNREAD", " ERR", "n2@10.0.0.1 dead"]);
+        assert_shows(&screen, &["sessions (1)", " 3.0ms n1@10.0.0.1", "names (2)", "orders", "actors (0)"]);
         assert_shows(&screen, &["events of n0", "00:00:00 session started 2", "q quit", "c connections"]);
         assert!(!screen.contains('\u{1b}'), "control characters reach the terminal");
     }
@@ -337,32 +421,47 @@ mod tests {
     #[test]
     fn large_window_shows_many_nodes_and_sparklines() {
         let screen = text(&mut state(200), 200, 60);
-        assert_shows(&screen, &["199 alive, 1 dead", "TRAFFIC", "██"]);
+        assert_shows(&screen, &["199 alive, 1 dead", "TRAFFIC", "▇▇"]);
         let rows = screen.lines().filter(|line| line.starts_with('n')).count();
         assert_eq!(rows, 57, "{screen}");
     }
 
     #[test]
     fn table_scrolls_to_selected_node() {
-        use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
-
         let mut state = state(200);
-        assert!(!text(&mut state, 80, 24).contains("n9@10.0.0.1:4370 "));
-        state.press(KeyEvent::new(KeyCode::End, KeyModifiers::NONE));
-        assert_shows(&text(&mut state, 80, 24), &["n9@10.0.0.1:4370 ", " n9@10.0.0.1:4370, generation 1 "]);
+        assert_shows(&text(&mut state, 80, 24), &["1-10 of 200", "orders"]);
+        press(&mut state, KeyCode::End);
+        let screen = text(&mut state, 80, 24);
+        assert_shows(&screen, &["191-200 of 200", "n199@10.0.0.1 dead", " n199@10.0.0.1:4370, generation 1 "]);
+        assert!(!screen.contains("orders"), "the details belong to another node:\n{screen}");
     }
 
     #[test]
     fn connections_are_drawn_as_matrix() {
         let mut state = state(3);
         state.shows_connections = true;
-        let screen = text(&mut state, 80, 24);
-        let rows = [
-            format!("{:24}  1  2  3\n", ""),
-            format!("{:24}     ●  ·\n", " 1 n0@10.0.0.1:4370"),
-            format!("{:24}  ·     ·\n", " 2 n1@10.0.0.1:4370"),
-        ];
-        assert_shows(&screen, &rows.each_ref().map(String::as_str));
+        let rows =
+            ["OPEN 1  2  3\n", "1 n0@10.0.0.1    1    ●  ·\n", "2 n1@10.0.0.1    0 ·     ·\n", "3 n2@10.0.0.1    -\n"];
+        assert_shows(&text(&mut state, 80, 24), &rows);
+    }
+
+    #[test]
+    fn matrix_in_a_small_window_reaches_all_of_200_nodes() {
+        let mut state = state(200);
+        state.shows_connections = true;
+        press(&mut state, KeyCode::End);
+        let row = format!("199 n198@10.0.0.1    2 ○{}r\n", "·".repeat(48));
+        assert_shows(&text(&mut state, 80, 24), &["○ some of 4 nodes", &row]);
+        assert_eq!(state.request().sessions.len(), 16, "only the rows on the screen are queried");
+    }
+
+    #[test]
+    fn shortened_names_keep_the_part_that_differs() {
+        let names = ["inventory@10.244.113.207", "shop@shop-12.nodes.example.com"];
+        assert_eq!(
+            names.map(|name| fitted(&name.parse().unwrap(), 20)),
+            ["inventory@10.…13.207", "shop@shop-12.nodes.…"]
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! State of the live view, without a terminal and without a cluster.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime};
 
 use distribute::NodeName;
@@ -12,9 +13,6 @@ const HISTORY: usize = 60;
 
 /// Number of events that are kept.
 const EVENTS: usize = 200;
-
-/// Maximum number of nodes in the picture of connections.
-const CONNECTED: usize = 64;
 
 /// Minimum time between two samples from which rates are computed.
 const MIN_ELAPSED: Duration = Duration::from_millis(500);
@@ -72,6 +70,7 @@ pub(super) struct Session {
     /// `None` without a connection.
     pub(super) rtt: Option<Duration>,
     pub(super) is_blocked: bool,
+    pub(super) is_relayed: bool,
 }
 
 /// A log event of a node.
@@ -82,9 +81,12 @@ pub(super) struct LogEvent {
     pub(super) text: String,
 }
 
-/// Names and actors of the selected node.
+/// Sessions of the nodes on the screen, and names and actors of the selected node.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Details {
+    pub(super) request: Request,
+    /// Contains only nodes that have responded.
+    pub(super) sessions: BTreeMap<NodeName, Vec<Session>>,
     pub(super) names: Vec<String>,
     pub(super) actors: Vec<String>,
 }
@@ -95,26 +97,21 @@ pub(super) struct Snapshot {
     pub(super) at: Instant,
     /// The member whose view of the cluster this is.
     pub(super) contact: NodeName,
+    /// The members, ordered by name.
     pub(super) nodes: Vec<Sample>,
-    pub(super) sessions: BTreeMap<NodeName, Vec<Session>>,
-    pub(super) details: Details,
     /// New events of the contact.
     pub(super) events: Vec<LogEvent>,
     /// Position after these events.
     pub(super) last_event: Option<String>,
 }
 
-/// Selects the contents of the next snapshot.
-#[derive(Clone, Debug, PartialEq)]
+/// Selects the [`Details`].
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Request {
-    /// Members to ask for their view of the cluster. The first one that responds is used.
-    pub(super) contacts: Vec<NodeName>,
-    /// Position after which events of the first contact are requested.
-    pub(super) last_event: Option<String>,
     /// Nodes whose sessions are requested.
     pub(super) sessions: Vec<NodeName>,
     /// Node whose names and actors are requested.
-    pub(super) details: Option<NodeName>,
+    pub(super) selected: Option<NodeName>,
 }
 
 /// A row of the table.
@@ -182,7 +179,7 @@ pub(super) enum Sort {
 
 impl Sort {
     const ALL: [Self; 7] =
-        [Self::Name, Self::State, Self::RoundTrip, Self::Messages, Self::Calls, Self::Unread, Self::Errors];
+        [Self::State, Self::Name, Self::RoundTrip, Self::Messages, Self::Calls, Self::Unread, Self::Errors];
 
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -210,6 +207,7 @@ impl Sort {
             Self::State => match row.sample.state {
                 MemberState::Suspect => 3.0,
                 MemberState::Dead => 2.0,
+                MemberState::Alive if row.sample.counts.is_none() => 1.5,
                 MemberState::Alive => 1.0,
                 _ => 0.0,
             },
@@ -226,11 +224,11 @@ impl Sort {
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) contact: NodeName,
-    rows: HashMap<NodeName, Row>,
-    pub(super) sessions: BTreeMap<NodeName, Vec<Session>>,
+    /// Ordered by name.
+    rows: Vec<Row>,
     pub(super) details: Details,
     pub(super) events: VecDeque<LogEvent>,
-    last_event: Option<String>,
+    pub(super) last_event: Option<String>,
     /// Sums of messages and calls of all nodes per second.
     pub(super) history: VecDeque<f64>,
     /// Reason why there is no newer snapshot.
@@ -240,31 +238,30 @@ pub(super) struct State {
     /// Whether letters are appended to the filter.
     pub(super) is_typing: bool,
     pub(super) is_paused: bool,
-    /// Whether the picture of connections is shown instead of details of the selected node.
+    /// Whether the picture of connections is shown instead of the counters and details.
     pub(super) shows_connections: bool,
     selected: Option<NodeName>,
-    /// First row that the window shows.
-    pub(super) offset: usize,
+    /// Positions of the rows that the window shows.
+    pub(super) window: Range<usize>,
 }
 
 impl State {
     pub(super) fn new(contact: NodeName) -> Self {
         Self {
             contact,
-            rows: HashMap::new(),
-            sessions: BTreeMap::new(),
+            rows: Vec::new(),
             details: Details::default(),
             events: VecDeque::new(),
             last_event: None,
             history: VecDeque::new(),
             failure: None,
-            sort: Sort::Name,
+            sort: Sort::State,
             filter: String::new(),
             is_typing: false,
             is_paused: false,
             shows_connections: false,
             selected: None,
-            offset: 0,
+            window: 0..0,
         }
     }
 
@@ -278,72 +275,65 @@ impl State {
             Err(failure) => return self.failure = Some(failure),
         };
         self.failure = None;
-        let mut rows = HashMap::new();
+        let mut before: HashMap<_, _> = self.rows.drain(..).map(|row| (row.sample.name.clone(), row)).collect();
         for sample in snapshot.nodes {
-            let name = sample.name.clone();
-            let row = match self.rows.remove(&name) {
+            let row = match before.remove(&sample.name) {
                 Some(mut row) => {
                     row.update(sample, snapshot.at);
                     row
                 }
                 None => Row::new(sample, snapshot.at),
             };
-            rows.insert(name, row);
+            self.rows.push(row);
         }
-        self.rows = rows;
-        let rates = self.rows.values().filter_map(|row| row.rates);
-        remember(&mut self.history, rates.map(|rates| rates.messages() + rates.calls()).sum(), HISTORY);
+        let rates = self.rows.iter().filter_map(|row| row.rates);
+        if let Some(sum) = rates.map(|rates| rates.messages() + rates.calls()).reduce(|sum, rate| sum + rate) {
+            remember(&mut self.history, sum, HISTORY);
+        }
         if self.contact != snapshot.contact {
             self.events.clear();
         }
         self.contact = snapshot.contact;
         self.last_event = snapshot.last_event;
         snapshot.events.into_iter().for_each(|event| remember(&mut self.events, event, EVENTS));
-        self.sessions = snapshot.sessions;
-        self.details = snapshot.details;
     }
 
-    /// Returns the contents of the next snapshot.
-    pub(super) fn request(&self) -> Request {
-        let visible = self.visible();
-        let live = |row: &&&Row| row.sample.state.is_live();
-        let others = self.rows.values().filter(|row| row.sample.counts.is_some()).map(|row| &row.sample.name);
-        let others = others.filter(|name| **name != self.contact).take(3);
-        let selected = self.selected().map(|at| visible[at]).filter(|row| live(&row));
-        let sessions = if self.shows_connections {
-            self.connected().iter().filter(live).map(|row| row.sample.name.clone()).collect()
-        } else {
-            selected.iter().map(|row| row.sample.name.clone()).collect()
-        };
-        Request {
-            contacts: [&self.contact].into_iter().chain(others).cloned().collect(),
-            last_event: self.last_event.clone(),
-            sessions,
-            details: selected.map(|row| row.sample.name.clone()).filter(|_| !self.shows_connections),
+    /// Applies details. A paused view accepts only the details of another selection.
+    pub(super) fn update_details(&mut self, details: Details) {
+        if !self.is_paused || details.request != self.details.request {
+            self.details = details;
         }
     }
 
-    /// Returns all rows, in any order.
+    /// Returns the details that the screen needs.
+    pub(super) fn request(&self) -> Request {
+        let visible = self.visible();
+        let responding = |at: usize| visible.get(at).and_then(|row| row.sample.counts.map(|_| row.sample.name.clone()));
+        if self.shows_connections {
+            return Request { sessions: self.window.clone().filter_map(responding).collect(), selected: None };
+        }
+        let selected = self.selected().and_then(responding);
+        Request { sessions: selected.iter().cloned().collect(), selected }
+    }
+
+    /// Moves a window of `height` rows as little as possible, so that it is full and contains the selected row.
+    pub(super) fn scroll(&mut self, height: usize) {
+        let (count, selected) = (self.visible().len(), self.selected().unwrap_or_default());
+        let first = self.window.start.max((selected + 1).saturating_sub(height)).min(selected);
+        let first = first.min(count.saturating_sub(height));
+        self.window = first..count.min(first + height);
+    }
+
+    /// Returns all rows, ordered by name.
     pub(super) fn all(&self) -> impl Iterator<Item = &Row> {
-        self.rows.values()
+        self.rows.iter()
     }
 
     /// Returns the rows that match the filter, in the order of the table.
     pub(super) fn visible(&self) -> Vec<&Row> {
-        let mut rows: Vec<_> =
-            self.rows.values().filter(|row| row.sample.name.as_str().contains(&self.filter)).collect();
-        rows.sort_by(|one, other| {
-            let by_value = self.sort.value(other).total_cmp(&self.sort.value(one));
-            by_value.then_with(|| one.sample.name.cmp(&other.sample.name))
-        });
+        let mut rows: Vec<_> = self.rows.iter().filter(|row| row.sample.name.as_str().contains(&self.filter)).collect();
+        rows.sort_by(|one, other| self.sort.value(other).total_cmp(&self.sort.value(one)));
         rows
-    }
-
-    /// Returns the rows in the picture of connections: the selected one and those after it, or the last ones.
-    pub(super) fn connected(&self) -> Vec<&Row> {
-        let visible = self.visible();
-        let first = self.selected().unwrap_or_default().min(visible.len().saturating_sub(CONNECTED));
-        visible.into_iter().skip(first).take(CONNECTED).collect()
     }
 
     /// Returns the position of the selected row. The default is the first row.
@@ -361,8 +351,8 @@ impl State {
         match key.code {
             KeyCode::Up => self.select(-1),
             KeyCode::Down => self.select(1),
-            KeyCode::PageUp => self.select(-10),
-            KeyCode::PageDown => self.select(10),
+            KeyCode::PageUp => self.select(-self.window.len().cast_signed()),
+            KeyCode::PageDown => self.select(self.window.len().cast_signed()),
             KeyCode::Home => self.select(isize::MIN),
             KeyCode::End => self.select(isize::MAX),
             KeyCode::Esc => (self.is_typing, self.filter) = (false, String::new()),
@@ -402,15 +392,7 @@ pub(super) mod tests {
 
     pub(crate) fn snapshot(at: Instant, nodes: Vec<Sample>) -> Snapshot {
         let contact = nodes[0].name.clone();
-        Snapshot {
-            at,
-            contact,
-            nodes,
-            sessions: BTreeMap::new(),
-            details: Details::default(),
-            events: Vec::new(),
-            last_event: None,
-        }
+        Snapshot { at, contact, nodes, events: Vec::new(), last_event: None }
     }
 
     fn counts(messages_sent: f64, errors: f64) -> Option<Counts> {
@@ -461,7 +443,7 @@ pub(super) mod tests {
         state.update(Ok(snapshot(start + Duration::from_secs(1), nodes([5.0, 50.0, 500.0]))));
         assert_eq!(names(&state), ["api-1", "api-2", "db"]);
         press(&mut state, "↓");
-        assert_eq!(state.request().details, Some(name("api-2")));
+        assert_eq!(state.request().selected, Some(name("api-2")));
         press(&mut state, "sss");
         assert_eq!((state.sort, names(&state)), (Sort::Messages, vec!["db", "api-2", "api-1"]));
         assert_eq!(state.selected(), Some(1));

@@ -1,0 +1,150 @@
+//! Options for the connection to a cluster: nodes and credentials.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use distribute::trust::{AllowList, CertificateNames};
+use distribute::{Config, Cookie, Identity, Node, NodeName};
+
+use crate::output::{Failure, USAGE, explain};
+
+/// Options for the connection to a cluster.
+#[derive(Args, Default)]
+#[command(next_help_heading = "Connection")]
+pub(crate) struct Access {
+    /// Node to which the tool connects: `name@host` or `name@host:port`.
+    ///
+    /// Of several nodes, the first one that responds is used.
+    #[arg(long = "node", short = 'n', global = true, env = "DISTRIBUTE_NODE", value_delimiter = ',')]
+    #[arg(value_name = "NODE")]
+    pub(crate) contacts: Vec<NodeName>,
+    /// File with the cookie of the cluster.
+    ///
+    /// The variable `DISTRIBUTE_COOKIE` may contain the cookie itself instead.
+    /// Without certificates, the default is `cluster.cookie`.
+    #[arg(long, short, global = true, env = "DISTRIBUTE_COOKIE_FILE")]
+    cookie_file: Option<PathBuf>,
+    /// Name of the cluster.
+    #[arg(long, global = true, env = "DISTRIBUTE_CLUSTER", default_value = "default")]
+    pub(crate) cluster: String,
+    /// Time limit for each node, in seconds.
+    #[arg(long, global = true, default_value = "5", value_parser = seconds)]
+    pub(crate) timeout: Duration,
+    #[command(flatten)]
+    pki: Pki,
+}
+
+#[derive(Args, Default)]
+#[command(next_help_heading = "Clusters with a PKI")]
+struct Pki {
+    /// PEM file with the trusted authorities.
+    #[arg(long, global = true, env = "DISTRIBUTE_CA", value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// PEM file with the certificate of this tool.
+    ///
+    /// Do not use the certificate of a member.
+    #[arg(long, global = true, env = "DISTRIBUTE_CERT", value_name = "FILE")]
+    cert: Option<PathBuf>,
+    /// PEM file with the private key of the certificate.
+    #[arg(long, global = true, env = "DISTRIBUTE_KEY", value_name = "FILE")]
+    key: Option<PathBuf>,
+    /// Node name of this tool, as in its certificate or on an allow list.
+    ///
+    /// One process at a time can use a name.
+    #[arg(long, global = true, env = "DISTRIBUTE_NAME")]
+    name: Option<NodeName>,
+    /// How certificates name their nodes: `Identity::certificate_names` of the members.
+    #[arg(long, global = true, env = "DISTRIBUTE_CERT_NAMES", value_enum, default_value_t)]
+    cert_names: Names,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, ValueEnum)]
+enum Names {
+    #[default]
+    Uri,
+    Host,
+    Any,
+}
+
+/// Parses a number of seconds above 0, up to a day.
+pub(crate) fn seconds(text: &str) -> Result<Duration, &'static str> {
+    let seconds = text.parse().ok().filter(|seconds| *seconds > 0.0 && *seconds <= 86_400.0);
+    seconds.map(Duration::from_secs_f64).ok_or("expected a number of seconds above 0, up to 86400")
+}
+
+fn invalid(error: impl std::error::Error) -> Failure {
+    Failure::Failed(USAGE, explain(&error))
+}
+
+/// Variable that may contain the cookie.
+const COOKIE: &str = "DISTRIBUTE_COOKIE";
+
+impl Access {
+    /// Loads the cookie of the cluster.
+    pub(crate) fn cookie(&self) -> Result<Cookie, Failure> {
+        let cookie = match &self.cookie_file {
+            None if std::env::var_os(COOKIE).is_some() => Cookie::from_env(COOKIE),
+            file => Cookie::load(file.as_deref().unwrap_or_else(|| Path::new("cluster.cookie"))),
+        };
+        cookie.map_err(|error| {
+            let hint = "copy the file of a member, and pass its path with --cookie-file";
+            Failure::Failed(USAGE, format!("{}; {hint}", explain(&error)))
+        })
+    }
+
+    fn is_cookie_given(&self) -> bool {
+        self.cookie_file.is_some() || std::env::var_os(COOKIE).is_some()
+    }
+
+    fn identity(&self) -> Result<Identity, Failure> {
+        let identity = match &self.pki {
+            Pki { ca: None, cert: None, key: None, .. } => return Ok(self.cookie()?.into()),
+            Pki { ca: Some(ca), cert: Some(cert), key: Some(key), name: Some(_), .. } => {
+                Identity::from_pem(ca, cert, key)
+            }
+            _ => return Err(Failure::Failed(USAGE, "a PKI needs all of --ca, --cert, --key and --name".to_owned())),
+        };
+        let identity = identity.map_err(invalid)?.certificate_names(match self.pki.cert_names {
+            Names::Uri => CertificateNames::Uri,
+            Names::Host => CertificateNames::Host,
+            Names::Any => CertificateNames::Any,
+        });
+        Ok(if self.is_cookie_given() { identity.with_cookie(self.cookie()?) } else { identity })
+    }
+
+    /// Returns the name of the tool. Other nodes do not dial it. It identifies the tool in their logs.
+    fn name(&self) -> String {
+        if let Some(name) = &self.pki.name {
+            return name.to_string();
+        }
+        let (process, host) = (std::process::id(), std::fs::read_to_string("/etc/hostname").unwrap_or_default());
+        let name = format!("cli-{process}@{}.tool.invalid:0", host.trim());
+        if NodeName::parse(&name).is_ok() { name } else { format!("cli-{process}@tool.invalid:0") }
+    }
+
+    /// Starts a node that is no member.
+    pub(crate) async fn start_node(&self, cluster: &str) -> Result<Node, Failure> {
+        let contacts = self.contacts()?;
+        let mut config = Config::default();
+        for limit in [&mut config.connection.handshake_timeout, &mut config.connection.hello_timeout] {
+            *limit = self.timeout.max(*limit);
+        }
+        // A member on this host may use the port in the name of the tool.
+        let ipv6 = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
+        let address = if UdpSocket::bind(ipv6).is_ok() { ipv6 } else { (Ipv4Addr::UNSPECIFIED, 0).into() };
+        let mut builder = Node::builder(self.name()).hidden().bind(address).identity(self.identity()?);
+        if self.pki.cert_names == Names::Host && !self.is_cookie_given() {
+            // The library requires a list for such certificates. `Cluster::members` adds the members.
+            builder = builder.allow(contacts.iter().cloned().fold(AllowList::new(), AllowList::name));
+        }
+        builder.cluster(cluster).config(config).start().await.map_err(invalid)
+    }
+
+    /// Returns the nodes to connect to.
+    pub(crate) fn contacts(&self) -> Result<&[NodeName], Failure> {
+        let missing = "no node given: use --node NAME@HOST, or set DISTRIBUTE_NODE";
+        if self.contacts.is_empty() { Err(Failure::Failed(USAGE, missing.to_owned())) } else { Ok(&self.contacts) }
+    }
+}

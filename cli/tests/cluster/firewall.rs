@@ -1,0 +1,70 @@
+//! A firewall between processes that needs no privileges: each node is behind a forwarded port on its own loopback
+//! address.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::{Arc, OnceLock};
+
+use tokio::net::UdpSocket;
+use tokio::runtime::Runtime;
+
+/// Source address of the tool.
+const TOOL: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+pub(crate) struct Firewall {
+    runtime: Runtime,
+    isolated: Arc<OnceLock<IpAddr>>,
+}
+
+impl Firewall {
+    pub(crate) fn new() -> Self {
+        Self { runtime: Runtime::new().unwrap(), isolated: Arc::default() }
+    }
+
+    /// Drops all packets between this host and other nodes from now on.
+    pub(crate) fn isolate(&self, host: IpAddr) {
+        self.isolated.set(host).unwrap();
+    }
+
+    /// Returns the address for the name of a node, and the address to which the node must bind.
+    pub(crate) fn forward_port(&self, host: IpAddr) -> (SocketAddr, SocketAddr) {
+        let outer = Arc::new(self.runtime.block_on(UdpSocket::bind((host, 0))).unwrap());
+        let (outside, inside, isolated) = (outer.local_addr().unwrap(), free_address(host), self.isolated.clone());
+        let passes = move |peer: IpAddr| peer == TOOL || isolated.get().is_none_or(|ip| ![host, peer].contains(ip));
+        self.runtime.spawn(async move {
+            let (mut inner, mut packet) = (HashMap::new(), [0; 2048]);
+            while let Ok((length, peer)) = outer.recv_from(&mut packet).await {
+                let socket = inner.entry(peer).or_insert_with(|| return_path(outer.clone(), peer, passes.clone()));
+                if passes(peer.ip()) {
+                    socket.send_to(&packet[..length], inside).await.unwrap();
+                }
+            }
+        });
+        (outside, inside)
+    }
+}
+
+/// Returns a socket that represents a peer, and forwards the packets of the node to that peer.
+fn return_path(
+    outer: Arc<UdpSocket>,
+    peer: SocketAddr,
+    passes: impl Fn(IpAddr) -> bool + Send + 'static,
+) -> Arc<UdpSocket> {
+    let socket = std::net::UdpSocket::bind((peer.ip(), 0)).unwrap();
+    socket.set_nonblocking(true).unwrap();
+    let socket = Arc::new(UdpSocket::from_std(socket).unwrap());
+    let (inner, mut packet) = (socket.clone(), [0; 2048]);
+    tokio::spawn(async move {
+        while let Ok((length, _)) = inner.recv_from(&mut packet).await {
+            if passes(peer.ip()) {
+                outer.send_to(&packet[..length], peer).await.unwrap();
+            }
+        }
+    });
+    socket
+}
+
+/// Returns an address with a port that is free at the moment.
+pub(crate) fn free_address(host: IpAddr) -> SocketAddr {
+    std::net::UdpSocket::bind((host, 0)).unwrap().local_addr().unwrap()
+}
