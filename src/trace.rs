@@ -64,9 +64,9 @@ use crate::random::fill_random;
 /// TraceFlags::new(trace.flags()), true, TraceState::NONE)`.
 ///
 /// The library opens a `tracing` span named `call` around each handler, without a parent. With `tracing-opentelemetry`,
-/// a handler can add this span to the trace of its caller: pass the converted context to
-/// `tracing::Span::current().set_parent(...)`. Then run further calls in the trace context of that span, with
-/// [`scope`](Self::scope) or [`Call::trace`](crate::rpc::Call::trace).
+/// the parent of an entered span cannot change. A handler therefore creates a span of its own, and passes the converted
+/// context to `set_parent`. Then it runs further calls in the trace context of that span, with [`scope`](Self::scope) or
+/// [`Call::trace`](crate::rpc::Call::trace). The example `gateway` does this in `telemetry.rs`.
 ///
 /// [trace context]: https://www.w3.org/TR/trace-context/#traceparent-header
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Three gateways with the settings of deploy/, but as processes on one machine, and requests to them: probes, prices, a
-# trace, metrics, a frozen node, and a shutdown. Needs curl, and Linux, where all addresses in 127.0.0.0/8 are local.
+# trace, metrics, a frozen node, and a shutdown. Needs curl, Python, and Linux, where all addresses in 127.0.0.0/8 are
+# local.
 #
 #   examples/gateway/run.sh
 cd "$(dirname "$0")/../.."
@@ -8,9 +9,20 @@ cd "$(dirname "$0")/../.."
 
 # With the examples, so that both use the same build of the library.
 cargo build --quiet --locked --package gateway --package distribute-examples --bin gateway --bin node
-program=$(dirname "$(node_program)")/gateway
-program=$(realpath "$program")
 began=$SECONDS
+
+# The entry point and the probes are taken from the deployment files.
+program=$(realpath "$(dirname "$(node_program)")/$(sed -n 's/^ENTRYPOINT \["\(.*\)"\]$/\1/p' deploy/Dockerfile)")
+probe() { grep -A 2 "$1:" deploy/kubernetes.yaml | sed -n 's/ *path: //p'; }
+liveness=$(probe livenessProbe)
+readiness=$(probe readinessProbe)
+health_check=$(grep -o 'CMD, .*"' deploy/compose.yaml | cut -d ' ' -f 2- | tr -d ',"')
+is_healthy() { ${health_check/localhost/${host[$1]}}; }
+
+python3 examples/gateway/collector.py >"$work/collector.log" 2>&1 &
+pid[collector]=$!
+within 20 "the collector prints its port" test -s "$work/collector.log"
+export OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:$(head -n 1 "$work/collector.log") OTEL_BSP_SCHEDULE_DELAY=100
 
 # gateway WORD HOST SETTING...: starts a gateway.
 gateway() {
@@ -26,29 +38,48 @@ get() { curl --silent --max-time 5 --write-out ' %{http_code}' "${@:3}" "http://
 responds() { [[ "$(get "$1" "$2")" == *" $3" ]]; }
 
 gateway a 127.0.1.1
-within 20 "a is alive" responds a /livez 200
-responds a /readyz 503 || fail "a is ready without the others"
+within 20 "a is alive" responds a "$liveness" 200
+responds a "$readiness" 503 || fail "a is ready without the others"
+! is_healthy a || fail "a passes the health check without the others"
 say "a is alive, and not ready without the others."
 
 gateway b 127.0.1.2 COOKIE_FILE="$work/cluster.cookie"
-gateway c 127.0.1.3 COOKIE_FILE="$work/cluster.cookie"
-for node in a b c; do within 20 "$node is ready" responds "$node" /readyz 200; done
+# c exports its spans only when it ends.
+gateway c 127.0.1.3 COOKIE_FILE="$work/cluster.cookie" OTEL_BSP_SCHEDULE_DELAY=3600000
+for node in a b c; do within 20 "$node is ready" responds "$node" "$readiness" 200; done
+is_healthy a || fail "a does not pass the health check"
 say "All three are ready."
 
-trace=4bf92f3577b34da6a3ce929d0e0e4736
+declare -A trace
 served_by() { # the response to a request to a comes from this node
     local expected='{"item":"tea","cents":300,"node":"shop@'${host[$1]}':4370"} 200'
-    [ "$(get a /prices/tea --header "traceparent: 00-$trace-00f067aa0ba902b7-01")" = "$expected" ]
+    trace[$1]=$(od -An -N16 -tx1 /dev/urandom | tr -d ' ')
+    [ "$(get a /prices/tea --header "traceparent: 00-${trace[$1]}-00f067aa0ba902b7-01")" = "$expected" ]
 }
 for node in a b c; do
     within 20 "$node responds to a request to a" served_by "$node"
-    grep -q "$trace.*price requested" "$work/$node.log" || fail "the trace did not arrive at $node"
+    grep -q "${trace[$node]}.*price requested" "$work/$node.log" || fail "the trace did not arrive at $node"
 done
 responds a /prices/gold 404 || fail "a should not know the price of gold: $(get a /prices/gold)"
 say "Requests to a are served by a, b and c, in the trace of the client."
 
-get a /metrics | grep -q '^distribute_sessions{node="shop@127.0.1.1:4370"} 2$' || fail "a should count two sessions"
-say "a exports metrics."
+# has_spans TRACE: whether the span of a request is a child of the client's span, and the parent of a handler's span.
+has_spans() {
+    local request
+    for request in $(sed -n "s|^$1 \(.*\) 00f067aa0ba902b7 GET /prices/{item}$|\1|p" "$work/collector.log"); do
+        grep -q "^$1 .* $request Prices.price$" "$work/collector.log" && return
+    done
+    return 1
+}
+within 20 "the spans of a request to a and its handler on b arrive" has_spans "${trace[b]}"
+say "The collector has received the spans of a request and its handler, in the trace of the client."
+
+metrics=$(get a /metrics)
+grep -q '^distribute_sessions{node="shop@127.0.1.1:4370"} 2$' <<<"$metrics" || fail "a should count two sessions"
+for metric in $(grep -o 'distribute_[a-z_]*' deploy/grafana.json); do
+    grep -q "^$metric{" <<<"$metrics" || fail "the dashboard uses $metric, which a does not export"
+done
+say "a exports the metrics of the dashboard."
 
 times_out() { [[ "$(get a /prices/tea --header 'x-envoy-expected-rq-timeout-ms: 200')" == *" 504" ]]; }
 kill -STOP "${pid[b]}"
@@ -59,6 +90,7 @@ say "b was frozen, and a request to it ended with 504 at its deadline."
 kill -TERM "${pid[c]}"
 wait "${pid[c]}" || fail "c ended with $?"
 unset "pid[c]"
+within 20 "the last spans of c arrive" has_spans "${trace[c]}"
 within 20 "a and b serve without c" served_by a
 for _ in {1..20}; do responds a /prices/tea 200 || fail "a request failed after c had left"; done
-say "c left after SIGTERM, and no request failed."
+say "c left after SIGTERM and exported its last spans, and no request failed."

@@ -2,18 +2,20 @@
 
 use std::time::Duration;
 
-use axum::extract::{Path, Request, State};
+use axum::extract::{MatchedPath, Path, Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use distribute::error::CallError;
-use distribute::trace::{TraceContext, TraceId};
+use distribute::trace::TraceId;
 use distribute::{Effect, Node};
 use metrics_exporter_prometheus::PrometheusHandle;
+use tracing::field::Empty;
 
 use crate::prices::{PRICES, Price, PricesClient};
+use crate::telemetry::in_span;
 
 /// Time limit for requests without a shorter one.
 const TIME_LIMIT: Duration = Duration::from_secs(2);
@@ -23,7 +25,7 @@ const TIME_LEFT: &str = "x-envoy-expected-rq-timeout-ms";
 
 pub(crate) fn router(node: Node, metrics: PrometheusHandle) -> Router {
     let prices = PricesClient::new(&node, PRICES);
-    let api = Router::new().route("/prices/{item}", get(price)).layer(from_fn(with_trace)).with_state(prices);
+    let api = Router::new().route("/prices/{item}", get(price)).route_layer(from_fn(with_trace)).with_state(prices);
 
     // The process is alive if it responds. It is ready once the node knows the names and groups of the cluster.
     let ready = node.clone();
@@ -51,12 +53,22 @@ fn time_limit(headers: &HeaderMap) -> Duration {
 }
 
 /// Runs a request in the trace of its client, or in a new one. All calls of the handler continue this trace.
-async fn with_trace(request: Request, next: Next) -> Response {
+async fn with_trace(route: MatchedPath, request: Request, next: Next) -> Response {
     let header = request.headers().get("traceparent").and_then(|value| value.to_str().ok()?.parse().ok());
-    match header {
-        Some(trace) => TraceContext::scope(trace, next.run(request)).await,
-        None => TraceId::generate().scope(next.run(request)).await,
+    let name = format!("{} {}", request.method(), route.as_str());
+    let span = tracing::info_span!(
+        "request",
+        otel.name = name,
+        otel.kind = "server",
+        otel.status_code = Empty,
+        http.response.status_code = Empty,
+    );
+    let response = in_span(span.clone(), header, next.run(request)).await;
+    span.record("http.response.status_code", i64::from(response.status().as_u16()));
+    if response.status().is_server_error() {
+        span.record("otel.status_code", "error");
     }
+    response
 }
 
 /// Response to a failed request: `{"error": "..."}`.

@@ -2,18 +2,19 @@
 //! handles calls. All nodes share the work, so you can ask any of them:
 //!
 //! ```text
-//! cargo run --bin gateway
+//! cargo run --package gateway
 //! curl http://127.0.0.1:8080/prices/tea
 //! ```
 //!
 //! [`prices`] contains the service. Replace it with your own, and [`http`] with your own routes.
+//! [`telemetry`] exports spans if `OTEL_EXPORTER_OTLP_ENDPOINT` is set, for example to `http://localhost:4318`.
 
 mod http;
 mod prices;
+mod telemetry;
 
 use std::env;
 use std::error::Error;
-use std::io::{IsTerminal, stdout};
 use std::time::Duration;
 
 use distribute::discovery::Dns;
@@ -21,14 +22,12 @@ use distribute::{Cookie, Node};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tracing_subscriber::EnvFilter;
 
 use crate::prices::{PRICES, PriceList, PricesServer};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_ansi(stdout().is_terminal()).init();
+    let tracer = telemetry::start()?;
     let metrics = PrometheusBuilder::new().install_recorder()?;
     // Register the handlers first, because a signal without a handler ends the process at once.
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
@@ -59,6 +58,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // Finishes the running requests, and then leaves the cluster.
     axum::serve(listener, http::router(node.clone(), metrics)).with_graceful_shutdown(stop).await?;
     node.shutdown().await;
+    if let Err(error) = tokio::task::spawn_blocking(move || tracer.shutdown()).await? {
+        tracing::warn!(%error, "last spans not exported");
+    }
     Ok(())
 }
 
