@@ -357,7 +357,7 @@ impl Monitors {
             }
         } else if self.has_session(&node) {
             if let Some(serial) = serial.filter(|_| is_first) {
-                self.send(&node, Frame::Watch { serial, mailbox: recipient });
+                self.send(&node, Frame::Start { serial, mailbox: recipient });
             }
             self.changed.insert(node);
         } else if !self.sessions.contains_key(node.name()) {
@@ -371,7 +371,7 @@ impl Monitors {
             && is_last
             && self.has_session(mailbox_id.node())
         {
-            self.send(mailbox_id.node(), Frame::Unwatch { serial: mailbox_id.serial(), mailbox: monitor.mailbox });
+            self.send(mailbox_id.node(), Frame::Stop { serial: mailbox_id.serial(), mailbox: monitor.mailbox });
         }
     }
 
@@ -514,7 +514,7 @@ impl Monitors {
 
     fn on_frame(&mut self, from: NodeId, frame: Frame) {
         match frame {
-            Frame::Watch { serial, mailbox } => {
+            Frame::Start { serial, mailbox } => {
                 let peer_monitors = self.peers.entry(from.clone()).or_default();
                 if peer_monitors.mailboxes.get(&serial).is_some_and(|recipients| recipients.contains(&mailbox)) {
                     return;
@@ -528,7 +528,7 @@ impl Monitors {
                 self.track(serial, from);
                 self.limit_monitors();
             }
-            Frame::Unwatch { serial, mailbox } => {
+            Frame::Stop { serial, mailbox } => {
                 let Some(peer_monitors) = self.peers.get_mut(&from) else { return };
                 // The notification and this request may have crossed on the way.
                 let Some(recipients) = peer_monitors.mailboxes.get_mut(&serial) else { return };
@@ -609,7 +609,7 @@ impl Monitors {
         if let Some(monitors) = self.nodes.get(&peer) {
             for (serial, mailbox) in &monitors.mailboxes {
                 let frames =
-                    mailbox.monitors.keys().map(|recipient| Frame::Watch { serial: *serial, mailbox: *recipient });
+                    mailbox.monitors.keys().map(|recipient| Frame::Start { serial: *serial, mailbox: *recipient });
                 self.outputs.extend(frames.map(|frame| Output::Send { to: peer.clone(), frame }));
             }
             self.changed.insert(peer.clone());

@@ -201,7 +201,7 @@ async fn peer_cannot_change_names_of_other_scopes() {
                 claimed_at: 1,
                 replacing: None,
                 released: None,
-                spent: None,
+                expired: None,
             }
         };
         let ((scope, name), challenger) = (key(), MailboxId::new(own.clone(), 7));
@@ -348,7 +348,7 @@ async fn peer_cannot_end_monitors_of_other_nodes() {
     let serials = world.mailboxes.each_ref().map(|owner| owner.id().serial());
     for serial in serials {
         for mailbox in [None, Some(inbox.id().serial())] {
-            peer.send(ServiceFrame::Monitor(MonitorFrame::Unwatch { serial, mailbox })).await;
+            peer.send(ServiceFrame::Monitor(MonitorFrame::Stop { serial, mailbox })).await;
         }
         let delivery_points =
             vec![crate::wire::services::monitor::DeliveryPoint { mailbox: inbox.id().serial(), number: 0 }];

@@ -17,7 +17,7 @@ const SERVICES: &[u8] = &[7];
 
 /// Returns a mark: a frame that cancels a monitor that does not exist. It has no effect, and tests recognize it.
 fn mark(n: u64) -> ServiceFrame {
-    ServiceFrame::Monitor(MonitorFrame::Unwatch { serial: n, mailbox: None })
+    ServiceFrame::Monitor(MonitorFrame::Stop { serial: n, mailbox: None })
 }
 
 fn marks(numbers: std::ops::Range<u64>) -> Vec<u8> {
@@ -31,7 +31,7 @@ fn received_marks(node: &Node) -> Vec<u64> {
 
 fn marks_of(inputs: &[Input]) -> Vec<u64> {
     let mark = |input: &Input| match input {
-        Input::Frame { frame: ServiceFrame::Monitor(MonitorFrame::Unwatch { serial, mailbox: None }), .. } => {
+        Input::Frame { frame: ServiceFrame::Monitor(MonitorFrame::Stop { serial, mailbox: None }), .. } => {
             Some(*serial)
         }
         _ => None,

@@ -660,11 +660,11 @@ impl Harness {
     }
 
     fn receive_request(&mut self, from: &NodeId, serial: u64, mailbox: Option<u64>) -> Vec<Output> {
-        self.receive(from, Frame::Watch { serial, mailbox })
+        self.receive(from, Frame::Start { serial, mailbox })
     }
 
     fn receive_cancel(&mut self, from: &NodeId, serial: u64, mailbox: Option<u64>) -> Vec<Output> {
-        self.receive(from, Frame::Unwatch { serial, mailbox })
+        self.receive(from, Frame::Stop { serial, mailbox })
     }
 
     fn receive_down(
@@ -689,11 +689,11 @@ fn mailbox(node: &NodeId, serial: u64) -> Target {
 }
 
 fn request(to: &NodeId, serial: u64, mailbox: Option<u64>) -> Output {
-    Output::Send { to: to.clone(), frame: Frame::Watch { serial, mailbox } }
+    Output::Send { to: to.clone(), frame: Frame::Start { serial, mailbox } }
 }
 
 fn cancellation(to: &NodeId, serial: u64, mailbox: Option<u64>) -> Output {
-    Output::Send { to: to.clone(), frame: Frame::Unwatch { serial, mailbox } }
+    Output::Send { to: to.clone(), frame: Frame::Stop { serial, mailbox } }
 }
 
 fn down_event(monitor: u64, reason: DownReason) -> Output {

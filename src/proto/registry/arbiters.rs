@@ -505,7 +505,7 @@ impl Registry {
         now: Instant,
     ) -> Result<(), Option<MailboxId>> {
         let Some(scope_state) = self.scopes.get_mut(scope) else { return Err(None) };
-        let (released, spent) = proofs;
+        let (released, expired) = proofs;
         let entry = scope_state.entry(name);
         let is_claimant = |mailbox_id: &MailboxId| *mailbox_id.node() == claim_id.node && mailbox_id.serial() == serial;
         // Only the owner itself can void its binding. A release that the coordinator reports counts for this vote only.
@@ -527,7 +527,7 @@ impl Registry {
         if is_bound {
             return Ok(());
         }
-        let is_expired = |vote: &ClaimVote| spent.is_some_and(|spent| vote.is_expired(spent));
+        let is_expired = |vote: &ClaimVote| expired.is_some_and(|expired| vote.is_expired(expired));
         // The owner that is being replaced may have a vote here if its binding has not arrived.
         let is_rival = |vote: &&ClaimVote| {
             vote.claim_id != *claim_id && !vote.is_bound && !is_expired(vote) && Some(&vote.claimant()) != replacing
@@ -641,7 +641,8 @@ impl Registry {
     }
 
     pub(super) fn on_vote_request(&mut self, from: NodeId, number: u64, request: RegistryRequest, now: Instant) {
-        let RegistryRequest::Vote { scope, name, claim_id, serial, claimed_at, replacing, released, spent } = &request
+        let RegistryRequest::Vote { scope, name, claim_id, serial, claimed_at, replacing, released, expired } =
+            &request
         else {
             return;
         };
@@ -659,11 +660,11 @@ impl Registry {
             let scope = scope.clone();
             return self.defer(&scope, DeferredRequest::Vote { from, number, request });
         }
-        let proofs = (released.as_ref(), spent.as_ref());
+        let proofs = (released.as_ref(), expired.as_ref());
         let vote = self.vote_on(scope, name, claim_id, *serial, *claimed_at, replacing.as_ref(), proofs, &from, now);
         let response = match vote {
             Ok(()) => RegistryResponse::Yes,
-            Err(Some(holder)) => RegistryResponse::No { holder },
+            Err(Some(rival)) => RegistryResponse::No { rival },
             Err(None) => RegistryResponse::NotInScope,
         };
         self.respond(from, number, response);

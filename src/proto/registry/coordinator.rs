@@ -32,7 +32,7 @@ pub(super) struct ClaimRound {
     arbiters: Vec<NodeId>,
     claimed_at: u64,
     after: Option<ReleaseProof>,
-    spent: Option<ExpiredClaim>,
+    expired: Option<ExpiredClaim>,
     /// Votes of the arbiters that received a request; `None` until they respond.
     votes: BTreeMap<NodeId, Option<bool>>,
     /// Arbiters that are being dialled.
@@ -95,7 +95,7 @@ impl Registry {
             arbiters,
             claimed_at,
             after,
-            spent: None,
+            expired: None,
             votes,
             dialled: BTreeSet::new(),
             confirming: None,
@@ -130,7 +130,7 @@ impl Registry {
                 }
                 self.request_votes(id, now);
             }
-            Err(Some(holder)) => self.confirm_owner(id, holder, now),
+            Err(Some(rival)) => self.confirm_owner(id, rival, now),
             Err(None) => self.end_round(id, RegistryResponse::NotInScope, now),
         }
     }
@@ -158,8 +158,8 @@ impl Registry {
         round.votes.insert(node.clone(), None);
         let ReceivedClaim { claim_id, claim: Claim { scope, name, serial, replacing, .. }, .. } =
             round.received.clone();
-        let (claimed_at, released, spent) = (round.claimed_at, round.after.clone(), round.spent.clone());
-        let request = RegistryRequest::Vote { scope, name, claim_id, serial, claimed_at, replacing, released, spent };
+        let (claimed_at, released, expired) = (round.claimed_at, round.after.clone(), round.expired.clone());
+        let request = RegistryRequest::Vote { scope, name, claim_id, serial, claimed_at, replacing, released, expired };
         self.send_request(node, RequestPurpose::Vote(id), request, now + self.params.arbiter_timeout);
     }
 
@@ -174,8 +174,8 @@ impl Registry {
                 if let Some(old) = round.received.claim.replacing.as_ref().filter(is_peer).cloned() {
                     self.request_release(id, &old, now);
                 }
-            } else if let Some(holder) = round.confirming.as_ref().filter(is_peer).cloned() {
-                self.confirm_owner(id, holder, now);
+            } else if let Some(rival) = round.confirming.as_ref().filter(is_peer).cloned() {
+                self.confirm_owner(id, rival, now);
             } else {
                 self.request_vote(id, peer, now);
             }
@@ -197,10 +197,10 @@ impl Registry {
                 round.votes.insert(from, Some(true));
                 self.grant_if_majority(id, now);
             }
-            Some(RegistryResponse::No { holder }) => {
+            Some(RegistryResponse::No { rival }) => {
                 round.votes.insert(from, Some(false));
                 if round.confirming.is_none() && !round.is_releasing {
-                    self.confirm_owner(id, holder, now);
+                    self.confirm_owner(id, rival, now);
                 }
             }
             // The node is not an arbiter or cannot be reached. The other votes may be enough.
@@ -314,29 +314,29 @@ impl Registry {
     }
 
     /// Asks the apparent owner whether it owns or claims the name.
-    fn confirm_owner(&mut self, id: RoundId, holder: MailboxId, now: Instant) {
+    fn confirm_owner(&mut self, id: RoundId, rival: MailboxId, now: Instant) {
         let Some(round) = self.rounds.get_mut(&id) else { return };
         round.owner_checks += 1;
         if round.owner_checks > MAX_OWNER_CHECKS {
             return self.end_round(id, RegistryResponse::Retry, now);
         }
-        round.confirming = Some(holder.clone());
+        round.confirming = Some(rival.clone());
         let (scope, name) = (round.received.claim.scope.clone(), round.received.claim.name.clone());
-        if *holder.node() == self.id {
-            let response = self.confirm(&scope, &name, holder.serial());
+        if *rival.node() == self.id {
+            let response = self.confirm(&scope, &name, rival.serial());
             let own = self.id.clone();
             return self.on_confirm_response(id, &own, Some(response), self.clock, now);
         }
-        if round.received.claim_id.node == *holder.node() && round.received.claim.serial == holder.serial() {
+        if round.received.claim_id.node == *rival.node() && round.received.claim.serial == rival.serial() {
             // The vote is for an earlier claim of the same mailbox, so the claimant can retry.
             return self.end_round(id, RegistryResponse::Retry, now);
         }
-        if !self.peers.contains(holder.node()) {
-            round.dialled.insert(holder.node().clone());
-            return self.outputs.push_back(Output::Dial { peer: holder.node().name().clone() });
+        if !self.peers.contains(rival.node()) {
+            round.dialled.insert(rival.node().clone());
+            return self.outputs.push_back(Output::Dial { peer: rival.node().name().clone() });
         }
-        let request = RegistryRequest::Confirm { scope, name, serial: holder.serial() };
-        self.send_request(holder.node(), RequestPurpose::Confirm(id), request, now + self.params.arbiter_timeout);
+        let request = RegistryRequest::Confirm { scope, name, serial: rival.serial() };
+        self.send_request(rival.node(), RequestPurpose::Confirm(id), request, now + self.params.arbiter_timeout);
     }
 
     /// Handles the response of the apparent owner. `time` is its Lamport time.
@@ -349,36 +349,36 @@ impl Registry {
         now: Instant,
     ) {
         let Some(round) = self.rounds.get_mut(&id) else { return };
-        let Some(holder) = round.confirming.take_if(|holder| holder.node() == from) else { return };
+        let Some(rival) = round.confirming.take_if(|rival| rival.node() == from) else { return };
         match response {
-            Some(RegistryResponse::Owns) if round.received.claim.replacing.as_ref() == Some(&holder) => {
+            Some(RegistryResponse::Owns) if round.received.claim.replacing.as_ref() == Some(&rival) => {
                 self.end_round(id, RegistryResponse::Retry, now);
             }
             Some(RegistryResponse::Owns) if round.received.claim.replacing.is_some() => {
-                self.end_round(id, RegistryResponse::NotOwner { owner: Some(holder) }, now);
+                self.end_round(id, RegistryResponse::NotOwner { owner: Some(rival) }, now);
             }
             Some(RegistryResponse::Owns) => {
-                self.end_round(id, RegistryResponse::Taken { owner: holder, is_confirmed: true }, now)
+                self.end_round(id, RegistryResponse::Taken { owner: rival, is_confirmed: true }, now)
             }
             Some(RegistryResponse::Free { version } | RegistryResponse::GivesUpName { version }) => {
                 let after = ReleaseProof { owner: from.clone(), version };
                 round.after = Some(after.clone());
-                let spent = ExpiredClaim { mailbox: holder, time };
-                round.spent = Some(spent.clone());
+                let expired = ExpiredClaim { mailbox: rival, time };
+                round.expired = Some(expired.clone());
                 // Request the denied votes again, now with the proof of the release.
                 round.votes.retain(|_, vote| *vote == Some(true));
                 let (scope, name) = (round.received.claim.scope.clone(), round.received.claim.name.clone());
                 let claim_id = round.received.claim_id.clone();
                 if let Some(scope_state) = self.scopes.get_mut(&scope) {
                     scope_state.entry(&name).confirm_release(after);
-                    self.forget_votes(&scope, &name, |vote| vote.claim_id != claim_id && vote.is_expired(&spent));
+                    self.forget_votes(&scope, &name, |vote| vote.claim_id != claim_id && vote.is_expired(&expired));
                 }
                 self.update_visible_owner(&scope, &name, NameChangeReason::Unregistered);
                 self.start_voting(id, now);
             }
             Some(RegistryResponse::Claiming) => self.end_round(id, RegistryResponse::Retry, now),
             Some(_) | None => {
-                self.end_round(id, RegistryResponse::Taken { owner: holder, is_confirmed: false }, now);
+                self.end_round(id, RegistryResponse::Taken { owner: rival, is_confirmed: false }, now);
             }
         }
     }
@@ -387,7 +387,7 @@ impl Registry {
     pub(super) fn on_round_timeout(&mut self, id: RoundId, now: Instant) {
         let Some(round) = self.rounds.get(&id) else { return };
         let response = match &round.confirming {
-            Some(holder) => RegistryResponse::Taken { owner: holder.clone(), is_confirmed: false },
+            Some(rival) => RegistryResponse::Taken { owner: rival.clone(), is_confirmed: false },
             None => RegistryResponse::Retry,
         };
         self.end_round(id, response, now);

@@ -209,7 +209,7 @@ fn vote(
         claimed_at,
         replacing: None,
         released,
-        spent: None,
+        expired: None,
     }
 }
 
@@ -231,7 +231,7 @@ fn vote_is_withdrawn_only_by_its_requester() {
     let mut a = Harness::new();
     assert_eq!(a.response_to("c", vote("x", claim_id("d", 1), 7, 100, None)), Some(RegistryResponse::Yes));
     assert_eq!(a.response_to("b", vote("x", claim_id("d", 1), 7, 101, None)), Some(RegistryResponse::Yes));
-    let no = Some(RegistryResponse::No { holder: mailbox_id("d", 7) });
+    let no = Some(RegistryResponse::No { rival: mailbox_id("d", 7) });
     for other in ["e", "c"] {
         a.withdraw(other, claim_id("d", 1));
         assert_eq!(a.response_to("c", vote("x", claim_id("e", 1), 8, 102, None)), no, "{other}");
@@ -263,7 +263,7 @@ fn repeated_vote_request_extends_the_vote() {
     assert_eq!(a.response_to("b", request), Some(RegistryResponse::Yes));
     let other = vote("x", claim_id("e", 1), 8, 101, None);
     a.advance(secs(10) - Duration::from_nanos(1));
-    assert_eq!(a.response_to("b", other.clone()), Some(RegistryResponse::No { holder: mailbox_id("d", 7) }));
+    assert_eq!(a.response_to("b", other.clone()), Some(RegistryResponse::No { rival: mailbox_id("d", 7) }));
     a.advance(Duration::from_nanos(1));
     assert_eq!(a.response_to("b", other), Some(RegistryResponse::Yes));
 }
@@ -294,12 +294,12 @@ fn release_report_does_not_void_vote_for_newer_claim() {
     let released = ReleaseProof { owner: node("d"), version: 5 };
     let request = |serial, time| match vote("x", claim_id("e", 1), 8, 101, Some(released.clone())) {
         RegistryRequest::Vote { scope, name, claim_id, claimed_at, replacing, released, .. } => {
-            let spent = Some(ExpiredClaim { mailbox: mailbox_id("d", serial), time });
-            RegistryRequest::Vote { scope, name, claim_id, serial: 8, claimed_at, replacing, released, spent }
+            let expired = Some(ExpiredClaim { mailbox: mailbox_id("d", serial), time });
+            RegistryRequest::Vote { scope, name, claim_id, serial: 8, claimed_at, replacing, released, expired }
         }
         other => other,
     };
-    let no = Some(RegistryResponse::No { holder: mailbox_id("d", 7) });
+    let no = Some(RegistryResponse::No { rival: mailbox_id("d", 7) });
     assert_eq!(a.response_to("c", vote("x", claim_id("e", 1), 8, 101, Some(released.clone()))), no);
     assert_eq!(a.response_to("c", request(6, 100)), no, "the report is about another mailbox");
     assert_eq!(a.response_to("c", request(7, 99)), no, "the claim is newer than the report");
@@ -317,9 +317,9 @@ fn vote_requests_contain_proof_of_release() {
     let votes = requests(a.receive_response("d", number, RegistryResponse::Free { version: 1 }));
     assert_eq!(votes.len(), 2);
     for (_, _, request) in votes {
-        let RegistryRequest::Vote { released, spent, .. } = request else { panic!("{request:?}") };
+        let RegistryRequest::Vote { released, expired, .. } = request else { panic!("{request:?}") };
         assert_eq!(released, Some(ReleaseProof { owner: node("d"), version: 1 }));
-        assert_eq!(spent, Some(ExpiredClaim { mailbox: mailbox_id("d", 6), time }));
+        assert_eq!(expired, Some(ExpiredClaim { mailbox: mailbox_id("d", 6), time }));
     }
 }
 
@@ -329,7 +329,7 @@ fn votes_are_withdrawn_after_claim_is_denied() {
     let mut a = Harness::new();
     let votes = requests(a.receive_request("e", claim(1, 8)));
     let to_c = votes.iter().find(|(to, _, _)| *to == node("c")).expect("c receives a vote request").1;
-    let confirm = requests(a.receive_response("c", to_c, RegistryResponse::No { holder: mailbox_id("d", 6) }));
+    let confirm = requests(a.receive_response("c", to_c, RegistryResponse::No { rival: mailbox_id("d", 6) }));
     let sent = a.receive_response("d", confirm[0].1, RegistryResponse::Owns);
     let withdrawn = sent.iter().filter(|(_, frame)| matches!(frame, Frame::Withdraw { .. })).map(|(to, _)| to.clone());
     assert_eq!(withdrawn.collect::<BTreeSet<_>>(), [node("b"), node("c")].into());
@@ -382,7 +382,7 @@ fn new_arbiter_waits_for_the_votes_of_others() {
     let pending = vec![PendingGrant { name: "x".into(), claim_id: claim_id("e", 1), serial: 8, claimed_at: 90 }];
     assert_eq!(responses(a.receive_response("b", number("b"), a.pending_grants(pending))), []);
     let responses = responses(a.receive_response("c", number("c"), a.pending_grants(Vec::new())));
-    assert!(responses.contains(&(node("b"), RegistryResponse::No { holder: mailbox_id("e", 8) })), "{responses:?}");
+    assert!(responses.contains(&(node("b"), RegistryResponse::No { rival: mailbox_id("e", 8) })), "{responses:?}");
 }
 
 /// Each change of the arbiters restarts the handover, but only up to twice its time limit, even if the arbiters never
@@ -412,7 +412,7 @@ fn handover_ends_despite_constant_arbiter_changes() {
 #[test]
 fn handover_waits_for_live_arbiters_until_votes_expire() {
     for (is_unresponsive, response) in
-        [(false, RegistryResponse::No { holder: mailbox_id("e", 8) }), (true, RegistryResponse::Yes)]
+        [(false, RegistryResponse::No { rival: mailbox_id("e", 8) }), (true, RegistryResponse::Yes)]
     {
         let mut a = Harness::new();
         a.handle(Input::Arbiter { scope: "".into(), node: node("a"), is_arbiter: false });
@@ -555,7 +555,7 @@ fn release_reported_by_coordinator_affects_only_its_claim() {
     a.withdraw("b", claim_id("b", 1));
     assert_eq!(
         a.response_to("c", vote("x", claim_id("e", 1), 8, 101, None)),
-        Some(RegistryResponse::No { holder: mailbox_id("d", 6) })
+        Some(RegistryResponse::No { rival: mailbox_id("d", 6) })
     );
     // The newer of two bindings challenges the older one.
     a.registry.write(&"".into(), &"x".into(), bound(1, 50, None), AfterWrite::Nothing);

@@ -22,9 +22,9 @@ layouts! {
     pub(crate) enum MonitorFrame {
         /// Monitors a mailbox of the receiver. With a mailbox of the sender, the down notification contains the number
         /// of messages that precede it in the flow to that mailbox.
-        0xa0 = Watch { serial: u64, mailbox: Option<u64> },
+        0xa0 = Start { serial: u64, mailbox: Option<u64> },
         /// Stops monitoring.
-        0xa1 = Unwatch { serial: u64, mailbox: Option<u64> },
+        0xa1 = Stop { serial: u64, mailbox: Option<u64> },
         /// A mailbox of the sender has ended. For each monitoring mailbox of the receiver, the frame contains the
         /// number of the next message in the flow to it. One end may take several frames, see [`MAX_DELIVERY_POINTS`].
         0xa2 = Down {

@@ -45,7 +45,7 @@ layouts! {
             /// Proof that an earlier owner has released the name.
             released: Option<ReleaseProof>,
             /// Identifies votes for an expired claim, which no longer count.
-            spent: Option<ExpiredClaim>,
+            expired: Option<ExpiredClaim>,
         },
         /// To an owner or claimant: asks whether the mailbox owns the name.
         3 = Confirm { scope: Text as Scope, name: Text, serial: u64 },
@@ -95,7 +95,7 @@ layouts! {
         7 = NotOwner { owner: Option<MailboxId> },
         /// To `Vote`.
         8 = Yes,
-        9 = No { holder: MailboxId },
+        9 = No { rival: MailboxId },
         /// To `Confirm` and `Challenge`.
         10 = Owns,
         /// The mailbox claims the name and has no response yet.

@@ -643,7 +643,7 @@ fn golden() -> Vec<(&'static str, ServiceFrame)> {
                 claimed_at: 70_001,
                 replacing: None,
                 released: after(),
-                spent: Some(ExpiredClaim { mailbox: mailbox_id(6), time: 9 }),
+                expired: Some(ExpiredClaim { mailbox: mailbox_id(6), time: 9 }),
             }),
         ),
         (
@@ -699,7 +699,7 @@ fn golden() -> Vec<(&'static str, ServiceFrame)> {
         ("9107412c8001117008", response_frame(RegistryResponse::Yes)),
         (
             "911c412c80011170090b6240686f73743a34333730010203040506070806",
-            response_frame(RegistryResponse::No { holder: mailbox_id(6) }),
+            response_frame(RegistryResponse::No { rival: mailbox_id(6) }),
         ),
         ("9107412c800111700a", response_frame(RegistryResponse::Owns)),
         ("9107412c800111700b", response_frame(RegistryResponse::Claiming)),
@@ -746,9 +746,9 @@ fn golden() -> Vec<(&'static str, ServiceFrame)> {
                 }),
             }),
         ),
-        ("a0040501412c", monitor(MonitorFrame::Watch { serial: 5, mailbox: Some(300) })),
-        ("a0020500", monitor(MonitorFrame::Watch { serial: 5, mailbox: None })),
-        ("a1040501412c", monitor(MonitorFrame::Unwatch { serial: 5, mailbox: Some(300) })),
+        ("a0040501412c", monitor(MonitorFrame::Start { serial: 5, mailbox: Some(300) })),
+        ("a0020500", monitor(MonitorFrame::Start { serial: 5, mailbox: None })),
+        ("a1040501412c", monitor(MonitorFrame::Stop { serial: 5, mailbox: Some(300) })),
         (
             "a20a0501412c800111700100",
             monitor(MonitorFrame::Down {
@@ -920,7 +920,7 @@ fn request() -> BoxedStrategy<RegistryRequest> {
             })
         ),
         (head(), token(), number(), of(mailbox_id()), of(after()), of((mailbox_id(), number()))).prop_map(
-            |((scope, name, serial), claim_id, claimed_at, replacing, released, spent)| RegistryRequest::Vote {
+            |((scope, name, serial), claim_id, claimed_at, replacing, released, expired)| RegistryRequest::Vote {
                 scope,
                 name,
                 claim_id,
@@ -928,7 +928,7 @@ fn request() -> BoxedStrategy<RegistryRequest> {
                 claimed_at,
                 replacing,
                 released,
-                spent: spent.map(|(mailbox, time)| ExpiredClaim { mailbox, time }),
+                expired: expired.map(|(mailbox, time)| ExpiredClaim { mailbox, time }),
             }
         ),
         head().prop_map(|(scope, name, serial)| RegistryRequest::Confirm { scope, name, serial }),
@@ -976,7 +976,7 @@ fn response_frame() -> BoxedStrategy<RegistryResponse> {
         (number(), of(after())).prop_map(|(claimed_at, after)| RegistryResponse::Granted { claimed_at, after }),
         (mailbox_id(), any::<bool>()).prop_map(|(owner, is_confirmed)| RegistryResponse::Taken { owner, is_confirmed }),
         of(mailbox_id()).prop_map(|owner| RegistryResponse::NotOwner { owner }),
-        mailbox_id().prop_map(|holder| RegistryResponse::No { holder }),
+        mailbox_id().prop_map(|rival| RegistryResponse::No { rival }),
         number().prop_map(|version| RegistryResponse::Free { version }),
         number().prop_map(|version| RegistryResponse::GivesUpName { version }),
         (number(), number()).prop_map(|(version, claimed_at)| RegistryResponse::Released { version, claimed_at }),
@@ -992,8 +992,8 @@ fn monitor() -> BoxedStrategy<MonitorFrame> {
     let gone = prop::sample::select(vec![MailboxEnd::Closed, MailboxEnd::Panicked, MailboxEnd::NotFound]);
     let cut = (number(), number()).prop_map(|(mailbox, number)| DeliveryPoint { mailbox, number });
     prop_oneof![
-        (number(), of(number())).prop_map(|(serial, mailbox)| MonitorFrame::Watch { serial, mailbox }),
-        (number(), of(number())).prop_map(|(serial, mailbox)| MonitorFrame::Unwatch { serial, mailbox }),
+        (number(), of(number())).prop_map(|(serial, mailbox)| MonitorFrame::Start { serial, mailbox }),
+        (number(), of(number())).prop_map(|(serial, mailbox)| MonitorFrame::Stop { serial, mailbox }),
         (number(), gone, vec(cut, 0..20)).prop_map(|(serial, gone, delivery_points)| MonitorFrame::Down {
             serial,
             gone,
