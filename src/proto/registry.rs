@@ -747,7 +747,7 @@ impl Registry {
             RegistryRequest::Release { .. } | RegistryRequest::Update { .. } => {
                 return self.handle_owner_request(requester, request);
             }
-            RegistryRequest::PendingGrants { scope } => self.pending_grants(&from, &scope, now),
+            RegistryRequest::PendingGrants { scope } => self.pending_grants(&from, &scope),
         };
         self.respond(from, number, response);
     }

@@ -10,7 +10,8 @@ use crate::proto::monitor::{self, DownReason, Monitors};
 use crate::proto::registry::{self, ClaimResult, Registry, RequestId};
 use crate::proto::replication::{self, Change, ChangeCause, Replication};
 use crate::wire::services::monitor::MailboxEnd;
-use crate::wire::services::replication::{EndReason, EntryKey, EntryState, GroupMembership};
+use crate::wire::services::registry::RegistryRequest;
+use crate::wire::services::replication::{EndReason, EntryKey, EntryState, GroupMembership, ReplicationFrame};
 use crate::wire::services::{
     ServiceFrame, Text, {self as wire},
 };
@@ -194,8 +195,7 @@ pub(crate) struct Services {
     is_withdrawn: bool,
     /// Live members that cannot be dialled, and clients.
     outbound_only: BTreeSet<NodeId>,
-    /// Outbound-only nodes that have declared themselves arbiters of a scope, and whether they are needed.
-    fallback_arbiters: BTreeMap<(Text, NodeId), bool>,
+    fallback_arbiters: BTreeMap<Text, FallbackArbiters>,
     scopes: Vec<Text>,
     replication: Replication,
     registry: Registry,
@@ -211,6 +211,14 @@ pub(crate) struct Services {
     /// Requests that wait until every live member has this node's log up to a version.
     replication_waits: BTreeMap<RequestId, ReplicationWait>,
     outputs: VecDeque<Output>,
+}
+
+/// Outbound-only nodes that have declared themselves arbiters of a scope.
+#[derive(Debug, Default)]
+struct FallbackArbiters {
+    nodes: BTreeSet<NodeId>,
+    /// Whether the registry counts them.
+    is_needed: bool,
 }
 
 #[derive(Debug)]
@@ -304,8 +312,13 @@ impl Services {
                     self.replication.handle(replication::Input::GenerationEnded { node: old }, now);
                 }
                 self.live.insert(node.clone());
-                if !may_be_arbiter {
-                    self.outbound_only.insert(node.clone());
+                if !may_be_arbiter && self.outbound_only.insert(node.clone()) {
+                    // The node may have declared itself before it became a member.
+                    for scope in self.scopes.clone() {
+                        if self.registry.has_declared(&scope, &node) {
+                            self.set_arbiter(scope, node.clone(), true, now);
+                        }
+                    }
                 }
                 self.replication.handle(replication::Input::Live { node: node.clone() }, now);
                 self.registry.handle(registry::Input::Live { node: node.clone(), may_be_arbiter }, now);
@@ -324,9 +337,7 @@ impl Services {
                 self.monitors.handle(monitor::Input::Ended { node, reason }, now);
             }
             Input::Frame { from, frame } => match frame {
-                ServiceFrame::Replication(frame) => {
-                    self.replication.handle(replication::Input::Frame { from, frame }, now);
-                }
+                ServiceFrame::Replication(frame) => self.on_replication_frame(from, frame, now),
                 ServiceFrame::Registry(frame) => self.on_registry_frame(from, frame, now),
                 ServiceFrame::Monitor(frame) => self.monitors.handle(monitor::Input::Frame { from, frame }, now),
                 ServiceFrame::Election(_) => {}
@@ -358,11 +369,8 @@ impl Services {
         self.settle(now);
     }
 
-    /// Counts a ready peer as an arbiter, unless it is a client. Reports of other nodes about it do not count.
+    /// Counts a ready peer as an arbiter. Reports of other nodes about it do not count.
     fn on_peer_ready(&mut self, peer: &NodeId, now: Instant) {
-        if self.clients.contains(peer) {
-            return;
-        }
         for scope in self.scopes.clone() {
             if self.replication.shares_scope(peer, &scope) == Some(true) {
                 self.set_arbiter(scope, peer.clone(), true, now);
@@ -370,42 +378,62 @@ impl Services {
         }
     }
 
-    /// Records whether a node has declared itself an arbiter.
-    fn set_arbiter(&mut self, scope: Text, node: NodeId, is_arbiter: bool, now: Instant) {
-        if !self.outbound_only.contains(&node) {
-            self.registry.handle(registry::Input::Arbiter { scope, node, is_arbiter }, now);
-        } else if is_arbiter {
-            self.fallback_arbiters.entry((scope, node)).or_insert(false);
-        } else if self.fallback_arbiters.remove(&(scope.clone(), node.clone())) == Some(true) {
-            self.registry.handle(registry::Input::Arbiter { scope, node, is_arbiter }, now);
+    /// Records whether a node has declared itself an arbiter. Every declaration passes through this function.
+    fn set_arbiter(&mut self, scope: Text, node: NodeId, mut is_arbiter: bool, now: Instant) {
+        if self.clients.contains(&node) || !self.scopes.contains(&scope) {
+            return;
         }
+        if self.outbound_only.contains(&node) {
+            let fallback = self.fallback_arbiters.entry(scope.clone()).or_default();
+            if is_arbiter {
+                fallback.nodes.insert(node.clone());
+            } else {
+                fallback.nodes.remove(&node);
+            }
+            is_arbiter &= fallback.is_needed;
+        }
+        self.registry.handle(registry::Input::Arbiter { scope, node, is_arbiter }, now);
         self.update_fallback_arbiters(now);
     }
 
     /// Outbound-only nodes are arbiters only if a scope has fewer than three others: not all nodes have a session with
     /// them, and all nodes must agree on the arbiters.
     fn update_fallback_arbiters(&mut self, now: Instant) {
-        for ((scope, node), is_arbiter) in &mut self.fallback_arbiters {
+        for (scope, fallback) in &mut self.fallback_arbiters {
             let others = self.registry.arbiters(scope).filter(|other| !self.outbound_only.contains(other));
             let is_needed = others.take(registry::ARBITERS).count() < registry::ARBITERS;
-            if std::mem::replace(is_arbiter, is_needed) != is_needed {
+            if std::mem::replace(&mut fallback.is_needed, is_needed) == is_needed {
+                continue;
+            }
+            for node in &fallback.nodes {
                 let (scope, node) = (scope.clone(), node.clone());
                 self.registry.handle(registry::Input::Arbiter { scope, node, is_arbiter: is_needed }, now);
             }
         }
     }
 
+    fn on_replication_frame(&mut self, from: NodeId, frame: ReplicationFrame, now: Instant) {
+        let may_start_log = self.is_withdrawn && self.replication.shares_scope(&from, "").is_none();
+        self.replication.handle(replication::Input::Frame { from: from.clone(), frame }, now);
+        if may_start_log && self.replication.shares_scope(&from, "") == Some(true) {
+            // The `Ready` frame of this session has declared this node an arbiter. The earlier tombstones do not revoke
+            // that: the peer already has them, or receives a snapshot without them.
+            self.resign_as_arbiter();
+        }
+    }
+
     /// Handles a registry frame. Only nodes in a scope decide on its names. A peer sends its scopes first.
     fn on_registry_frame(&mut self, from: NodeId, frame: wire::RegistryFrame, now: Instant) {
-        let input = match frame {
-            wire::RegistryFrame::Request { number, request, .. }
-                if self.replication.shares_scope(&from, request.scope()) != Some(true) =>
-            {
-                registry::Input::RequestOutOfScope { from, number }
+        if let wire::RegistryFrame::Request { number, request, .. } = &frame {
+            if self.replication.shares_scope(&from, request.scope()) != Some(true) {
+                return self.registry.handle(registry::Input::RequestOutOfScope { from, number: *number }, now);
             }
-            frame => registry::Input::Frame { from, frame },
-        };
-        self.registry.handle(input, now);
+            if let RegistryRequest::PendingGrants { scope } = request {
+                // Only arbiters send this request, and it may precede their `Ready` frame.
+                self.set_arbiter(scope.clone(), from.clone(), true, now);
+            }
+        }
+        self.registry.handle(registry::Input::Frame { from, frame }, now);
     }
 
     fn on_session_down(&mut self, peer: NodeId, reason: DisconnectReason, now: Instant) {
@@ -445,7 +473,7 @@ impl Services {
         self.registry.handle(registry::Input::Gone { node: node.clone(), is_final }, now);
         if is_final {
             self.outbound_only.remove(&node);
-            self.fallback_arbiters.retain(|(_, arbiter), _| *arbiter != node);
+            self.fallback_arbiters.values_mut().for_each(|fallback| _ = fallback.nodes.remove(&node));
         }
         self.update_fallback_arbiters(now);
         self.bootstrap.handle(bootstrap::Input::Gone { node }, now);
@@ -478,6 +506,12 @@ impl Services {
                 self.replication.write(&scope, member, EntryState::Gone(EndReason::Left));
             }
         }
+        self.resign_as_arbiter();
+    }
+
+    /// Revokes the declaration that the `Ready` frames of this node imply. A withdrawn node still sends these frames,
+    /// so that its successor can join through it.
+    fn resign_as_arbiter(&mut self) {
         if self.bootstrap.is_ready() && !self.is_client {
             for scope in self.scopes.clone() {
                 self.replication.write("", EntryKey::Arbiter { scope }, EntryState::Gone(EndReason::Unregistered));
@@ -599,7 +633,11 @@ impl Services {
             bootstrap::Output::Ready { is_founder } => {
                 tracing::debug!(target: "distribute::registry", is_founder, "node ready");
                 self.registry.handle(registry::Input::Ready { is_founder }, now);
-                if !self.is_client {
+                if self.is_withdrawn {
+                    // Send the `Ready` frames first.
+                    self.settle(now);
+                    self.resign_as_arbiter();
+                } else if !self.is_client {
                     for scope in self.scopes.clone() {
                         self.replication.write("", EntryKey::Arbiter { scope }, EntryState::Arbiter);
                     }

@@ -17,7 +17,9 @@
 //! A node counts as an arbiter only while it is a live member, and only if it has declared itself an arbiter in a
 //! session with this node. No node can add or remove another.
 //!
-//! Outbound-only nodes are arbiters only while a scope has fewer than three others: see `proto::node::services`.
+//! Outbound-only nodes are arbiters only while a scope has fewer than three others: see `proto::node::services`, which
+//! applies this rule to all declarations. A request for votes is a declaration too. If the rule excludes its sender,
+//! the response contains the votes, but a set without the sender, so the handover of the sender continues.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -183,6 +185,10 @@ impl Registry {
         self.scopes.get(scope).is_some_and(|scope| scope.arbiters.can_decide(&self.id, name))
     }
 
+    pub(crate) fn has_declared(&self, scope: &str, node: &NodeId) -> bool {
+        self.scopes.get(scope).is_some_and(|scope| scope.arbiters.declared.contains(node))
+    }
+
     /// Records whether a node has declared itself an arbiter. The node may be this one.
     pub(super) fn on_declaration(&mut self, scope: &Text, node: &NodeId, is_arbiter: bool, now: Instant) {
         let Some(scope_state) = self.scopes.get_mut(scope) else { return };
@@ -232,6 +238,10 @@ impl Registry {
         }
         if !arbiters.current.contains(&self.id) {
             arbiters.settled.remove(node);
+            if arbiters.handover.is_some() {
+                // Another request for votes would declare this node an arbiter again.
+                self.finish_handover(scope, now);
+            }
             return;
         }
         self.start_handover(scope, now);
@@ -454,17 +464,14 @@ impl Registry {
         removed.into_iter().for_each(|id| self.drop_round(id, now));
     }
 
-    /// Returns this node's votes for names of which the requesting node is an arbiter.
-    pub(super) fn pending_grants(&mut self, from: &NodeId, scope: &Text, now: Instant) -> RegistryResponse {
-        if !self.scopes.contains_key(scope) {
-            return RegistryResponse::NotInScope;
-        }
-        // The request shows that the sender is an arbiter.
-        self.on_declaration(scope, from, true, now);
+    /// Returns this node's votes for names of which the requesting member is an arbiter, or would be one if it counted.
+    pub(super) fn pending_grants(&mut self, from: &NodeId, scope: &Text) -> RegistryResponse {
         let Some(scope_state) = self.scopes.get_mut(scope) else { return RegistryResponse::NotInScope };
         let mut room = MAX_ITEMS;
         let mut pending = Vec::new();
-        let names = scope_state.voted.iter().filter(|name| scope_state.arbiters.for_name(name).contains(from));
+        let arbiters = scope_state.arbiters.current.iter().filter(|node| *node != from).chain(self.live.get(from));
+        let names =
+            scope_state.voted.iter().filter(|name| rendezvous::first(arbiters.clone(), name, ARBITERS).contains(&from));
         let names: Vec<&Text> = names.collect();
         // Votes without a binding come first, because nothing else protects their claims.
         for (name, is_bound) in names.iter().map(|name| (*name, false)).chain(names.iter().map(|name| (*name, true))) {

@@ -587,7 +587,7 @@ fn vote_requests_of_one_arbiter_leave_room_for_others() {
     assert!(a.registry.vote_count == 0 && a.registry.quotas.len() == 0, "{:?}", a.registry.quotas);
 }
 
-/// An arbiter sends its votes to a new arbiter, and accepts its vote requests from then on.
+/// An arbiter sends its votes to a new arbiter even before it counts it. It accepts vote requests only afterwards.
 #[test]
 fn new_arbiter_receives_pending_votes() {
     let mut a = Harness::new();
@@ -600,6 +600,7 @@ fn new_arbiter_receives_pending_votes() {
         a.response_to("c", RegistryRequest::PendingGrants { scope: "".into() }),
         Some(a.pending_grants(pending))
     );
+    a.handle(Input::Arbiter { scope: "".into(), node: node("c"), is_arbiter: true });
     assert_eq!(a.response_to("c", vote("y", claim_id("d", 2), 7, 101, None)), Some(RegistryResponse::Yes));
 }
 

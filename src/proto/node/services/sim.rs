@@ -588,12 +588,18 @@ impl World {
                     self.nodes[observer].as_ref().is_some_and(|process| !process.services.live.contains(node_id))
                 };
                 if let Some(node) = node_id.filter(is_unknown) {
-                    self.handle(observer, Input::Live { node, may_be_arbiter: true });
+                    self.handle(observer, Input::Live { node, may_be_arbiter: self.is_dialable(subject) });
                 }
             }
             Event::Freeze(node) => self.freeze(node),
             Event::Thaw(node) => self.thaw(node),
         }
+    }
+
+    /// Returns whether a node reports that it can be dialled. The simulated network does not enforce it.
+    fn is_dialable(&self, node: usize) -> bool {
+        let process = self.process(node);
+        !process.services.outbound_only.contains(&process.id)
     }
 
     fn end_session(&mut self, node: usize, peer: usize, reason: DisconnectReason) {
@@ -634,7 +640,7 @@ impl World {
             let source = IpAddr::from((peer as u32).to_be_bytes()).into();
             self.handle(node, Input::SessionUp { peer: node_id.clone(), source, is_client: false });
             if !is_known {
-                self.handle(node, Input::Live { node: node_id.clone(), may_be_arbiter: true });
+                self.handle(node, Input::Live { node: node_id.clone(), may_be_arbiter: self.is_dialable(peer) });
             }
             self.handle(node, Input::Connected { peer: node_id });
         }

@@ -1002,3 +1002,174 @@ fn claims_succeed_despite_invented_arbiters() {
         assert!(world.now - start < secs(3), "{node}: {:?}", world.now - start);
     }
 }
+
+fn node_id(name: &str) -> NodeId {
+    NodeId::new(NodeName::parse(&format!("{name}@h")).unwrap(), 1)
+}
+
+/// The services of one ready node, whose peers are played by the test.
+struct Single {
+    services: Services,
+    now: Instant,
+}
+
+impl Single {
+    fn with_arbiters(names: &[&str]) -> Self {
+        let now = start_time();
+        let mut this = Self { services: Services::new(node_id("own"), setup(BootstrapPlan::Found), 1, now), now };
+        for name in names {
+            this.live(name, true);
+            this.start_session(name, false);
+        }
+        this
+    }
+
+    fn handle(&mut self, input: Input) -> Vec<Output> {
+        self.services.handle(input, self.now);
+        self.services.outputs.drain(..).collect()
+    }
+
+    fn live(&mut self, name: &str, may_be_arbiter: bool) {
+        self.handle(Input::Live { node: node_id(name), may_be_arbiter });
+    }
+
+    /// Starts a session with a ready peer.
+    fn start_session(&mut self, name: &str, is_client: bool) -> Vec<Output> {
+        let source = std::net::IpAddr::from([10, 0, 0, 1]).into();
+        let mut outputs = self.handle(Input::SessionUp { peer: node_id(name), source, is_client });
+        let scopes = vec![wire::replication::OwnLogSummary { scope: text(""), version: 0, digest: 0 }];
+        for frame in [ServiceFrame::Replication(Frame::Status { scopes }), ServiceFrame::Ready] {
+            outputs.extend(self.handle(Input::Frame { from: node_id(name), frame }));
+        }
+        outputs
+    }
+
+    fn receive_pending_grants_request(&mut self, name: &str) {
+        let request = RegistryRequest::PendingGrants { scope: text("") };
+        let frame = ServiceFrame::Registry(wire::RegistryFrame::Request { number: 1, clock: 1, request });
+        self.handle(Input::Frame { from: node_id(name), frame });
+    }
+
+    fn is_arbiter(&self, name: &str) -> bool {
+        self.services.registry.arbiters("").any(|arbiter| *arbiter == node_id(name))
+    }
+}
+
+#[test]
+fn request_for_votes_makes_no_client_or_unneeded_outbound_only_node_an_arbiter() {
+    for is_client in [false, true] {
+        let mut node = Single::with_arbiters(&["a", "b"]);
+        node.live("other", false);
+        node.start_session("other", is_client);
+        node.receive_pending_grants_request("other");
+        assert!(!node.is_arbiter("other"), "client: {is_client}");
+        node.handle(Input::Gone { node: node_id("a"), how: MemberRemoval::Died });
+        assert_eq!(node.is_arbiter("other"), !is_client);
+    }
+}
+
+/// The request of a new arbiter precedes its `Ready` frame.
+#[test]
+fn request_for_votes_declares_an_arbiter() {
+    let mut node = Single::with_arbiters(&["a"]);
+    node.services.set_arbiter(text(""), node_id("a"), false, node.now);
+    node.receive_pending_grants_request("a");
+    assert!(node.is_arbiter("a"));
+}
+
+#[test]
+fn outbound_only_node_that_is_ready_before_it_is_live_is_arbiter_only_if_needed() {
+    for (others, is_needed) in [(&["a"][..], true), (&["a", "b"], false)] {
+        let mut node = Single::with_arbiters(others);
+        node.start_session("outbound", false);
+        node.live("outbound", false);
+        assert_eq!(node.is_arbiter("outbound"), is_needed);
+    }
+}
+
+#[test]
+fn needed_outbound_only_node_is_arbiter_again_after_it_returns() {
+    let mut node = Single::with_arbiters(&[]);
+    for round in 0..2 {
+        node.live("outbound", false);
+        node.start_session("outbound", false);
+        assert!(node.is_arbiter("outbound"), "round {round}");
+        node.handle(Input::Gone { node: node_id("outbound"), how: MemberRemoval::Died });
+        node.handle(Input::SessionDown { peer: node_id("outbound"), reason: DisconnectReason::Dead });
+    }
+}
+
+/// The request would declare the node an arbiter again.
+#[test]
+fn node_that_withdraws_during_a_handover_requests_no_more_votes() {
+    let is_request = |output: &Output| matches!(output, Output::Send { frame: ServiceFrame::Registry(_), .. });
+    let mut node = Single::with_arbiters(&["a", "b"]);
+    node.handle(Input::Gone { node: node_id("a"), how: MemberRemoval::Died });
+    assert!(node.start_session("c", false).iter().any(is_request));
+    node.handle(Input::Withdraw);
+    assert!(!node.start_session("d", false).iter().any(is_request));
+}
+
+/// Asserts that all nodes become ready, and agree that all of them except `withdrawn` are arbiters.
+fn assert_arbiters_without(world: &mut World, withdrawn: usize) {
+    world.run_for(secs(3));
+    let ids = world.all().map(|process| &process.id);
+    let expected: Vec<_> = ids.filter(|id| **id != world.process(withdrawn).id).collect();
+    for process in world.all() {
+        let arbiters: Vec<_> = process.services.registry.arbiters("").collect();
+        assert_eq!((process.is_ready, &arbiters), (true, &expected), "seed {}: {}", world.seed, process.id);
+    }
+}
+
+#[test]
+fn node_that_withdraws_before_it_is_ready_is_no_arbiter() {
+    for seed in seeds(SEEDS) {
+        let mut world = World::cluster(seed, 2);
+        let node = world.add();
+        world.handle(node, Input::Withdraw);
+        assert_arbiters_without(&mut world, node);
+    }
+}
+
+#[test]
+fn node_that_joins_through_a_withdrawn_node_does_not_count_it_as_arbiter() {
+    for seed in seeds(SEEDS) {
+        let mut world = World::cluster(seed, 1 + seed as usize % 3);
+        world.handle(0, Input::Withdraw);
+        world.add();
+        assert_arbiters_without(&mut world, 0);
+    }
+}
+
+/// Outbound-only nodes become arbiters while names are claimed, and each node notices this at another time.
+#[test]
+fn claims_have_one_winner_while_outbound_only_nodes_become_arbiters() {
+    for seed in seeds(SEEDS) {
+        let mut world = World::cluster(seed, 3);
+        world.tune = |setup| setup.is_outbound_only = true;
+        world.add();
+        world.add();
+        world.run_for(secs(3));
+        let has_arbiters =
+            |world: &World, count| world.all().all(|process| process.services.registry.arbiters("").count() == count);
+        assert!(has_arbiters(&world, 3), "seed {seed}");
+        let mut claims = Vec::new();
+        for n in 0..10 {
+            match (n, seed % 2) {
+                (5, 0) => world.crash(0),
+                (5, _) => world.handle(0, Input::Withdraw),
+                _ => {}
+            }
+            claims.push([1, 2, 3, 4].map(|node| {
+                let mailbox = world.open(node);
+                (node, world.register(node, &format!("name/{n}"), mailbox))
+            }));
+            world.run_for(Duration::from_millis(1));
+        }
+        for claims in claims {
+            let results = claims.map(|(node, id)| world.result(node, id));
+            assert_eq!(results.iter().flatten().count(), 1, "seed {seed}: {results:?}");
+        }
+        world.run_until("all count the outbound-only nodes", 30, |world| has_arbiters(world, 4));
+    }
+}
