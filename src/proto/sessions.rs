@@ -491,7 +491,7 @@ impl Sessions {
     fn upgrade(&mut self, peer: NodeName, candidates: Candidates) {
         let connection = ConnectionId(self.allocate_id());
         let Some(record) = self.peers.get_mut(&peer) else { return };
-        if !record.connections.iter().any(|connection| connection.state == State::Up) {
+        if self.is_stopping || !record.connections.iter().any(|connection| connection.state == State::Up) {
             return;
         }
         record

@@ -29,6 +29,19 @@ fn second_connect_request_causes_no_second_dial() {
 }
 
 #[test]
+fn stopping_node_dials_no_candidates() {
+    for is_stopping in [false, true] {
+        let mut side = side("a@h");
+        side.up("b@h", 7);
+        if is_stopping {
+            side.handle(Input::Shutdown);
+        }
+        let candidates = Candidates { addresses: vec![([192, 0, 2, 1], 1).into()], rtt: Duration::ZERO };
+        assert_eq!(side.handle(Input::Upgrade { peer: name("b@h"), candidates }).is_empty(), is_stopping);
+    }
+}
+
+#[test]
 fn session_starts_when_dialled_handshake_completes() {
     let mut side = side("a@h");
     side.connect("b@h");
