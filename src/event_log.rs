@@ -145,6 +145,8 @@ pub(crate) struct EventLog {
     connections_rejected: AtomicU64,
     dials_failed: AtomicU64,
     connections: RateLimit,
+    dials: RateLimit,
+    duplicates: RateLimit,
     entries: RateLimit,
     messages: RateLimit,
     calls: RateLimit,
@@ -206,7 +208,7 @@ impl DisconnectCause {
             Self::Gap => "missing messages",
             Self::Slow => "peer too slow",
             Self::Limit => "limit reached",
-            Self::Evicted => "evicted while idle",
+            Self::Evicted => "evicted for a new session",
         }
     }
 }
@@ -231,6 +233,23 @@ impl EventLog {
         }
         let number = recent.last;
         recent.events.push_back(RecentEvent { number, time, warning, message, subject, detail });
+    }
+
+    /// Remembers the failure of an attempt that is repeated without end. A repetition is skipped until another kind of
+    /// event concerns the same node name, because a rate limit alone would only delay the loss of all other events.
+    fn remember_once(&self, limit: &RateLimit, warning: bool, message: &str, node: &dyn Display, detail: &dyn Display) {
+        let (node, detail) = (node.to_string(), detail.to_string());
+        let name = node.split('#').next();
+        let is_repeated = lock(&self.recent)
+            .events
+            .iter()
+            .rev()
+            .filter(|event| event.subject.split('#').next() == name)
+            .take_while(|event| event.message == message)
+            .any(|event| event.detail == detail);
+        if !is_repeated && limit.try_acquire() {
+            self.remember(warning, message, &node, &detail);
+        }
     }
 
     /// Returns the remembered events after a number, oldest first.
@@ -347,7 +366,7 @@ impl EventLog {
     pub(crate) fn dial_failed(&self, peer: &impl Display, error: &impl Display) {
         count(&self.dials_failed);
         tracing::debug!(target: target::CONNECTION, %peer, %error, "dial failed");
-        self.remember(false, "dial failed", peer, error);
+        self.remember_once(&self.dials, false, "dial failed", peer, error);
     }
 
     /// Logs that the limit for names or memberships of other nodes was reached.
@@ -363,7 +382,13 @@ impl EventLog {
     pub(crate) fn duplicate_rejected(&self, live: &NodeId, rejected: &NodeId) {
         count(&self.duplicate_nodes_rejected);
         tracing::warn!(target: target::CONFLICT, %live, %rejected, "duplicate node rejected");
-        self.remember(true, "duplicate node rejected", rejected, &format_args!("{live} is alive"));
+        self.remember_once(
+            &self.duplicates,
+            true,
+            "duplicate node rejected",
+            rejected,
+            &format_args!("{live} is alive"),
+        );
     }
 
     /// Metadata belongs to the application and is not logged.
@@ -515,6 +540,27 @@ mod tests {
         assert!(!limit.try_acquire());
         tokio::time::advance(Duration::from_millis(1)).await;
         assert!(limit.try_acquire() && !limit.try_acquire());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn redials_do_not_displace_other_events() {
+        let log = EventLog::new(8);
+        let messages = || lock(&log.recent).events.iter().map(|event| event.message.clone()).collect::<Vec<_>>();
+        let [a, b, duplicate] =
+            [("a@h", 1), ("b@h", 1), ("b@h", 2)].map(|(name, n)| NodeId::new(name.parse().unwrap(), n));
+        for _ in 0..20 {
+            log.dial_failed(a.name(), &"timeout");
+            log.duplicate_rejected(&b, &duplicate);
+            tokio::time::advance(WARN_INTERVAL).await;
+        }
+        assert_eq!(messages(), ["dial failed", "duplicate node rejected"]);
+        // A failure after a session is new. Further ones in the same second exceed the rate limit.
+        log.session_up(&a, false);
+        log.dial_failed(a.name(), &"timeout");
+        assert_eq!(messages()[2..], ["session started", "dial failed"]);
+        (0..20).for_each(|peer| log.dial_failed(&peer, &"timeout"));
+        assert_eq!(messages().len(), 4);
+        assert_eq!(log.stats(&PacketCounters::default()).dials_failed, 41);
     }
 
     /// The oldest events are dropped, and numbers continue.

@@ -264,7 +264,7 @@ async fn evicted_session_is_logged_once() {
     wait_for_stats(&a, |stats| stats.peers.iter().any(|peer| peer.id == c.id())).await;
     let forced = log.only("disconnecting peer");
     let logged = [forced.field("peer"), forced.field("cause")];
-    assert_eq!(logged, [&*b.id().to_string(), "evicted while idle"]);
+    assert_eq!(logged, [&*b.id().to_string(), "evicted for a new session"]);
     assert_eq!(log.only("session lost").field("reason"), "LimitReached");
     let counters = a.stats().events;
     assert_eq!((counters.forced_disconnects, counters.sessions_lost), (1, 1));
