@@ -14,7 +14,7 @@ use crate::api::node::handle::Node;
 use crate::error::RegistryError;
 use crate::id::{MailboxId, NodeId};
 use crate::names::Group;
-use crate::proto::balance::Balancer;
+use crate::proto::balance::{self, Balancer};
 use crate::shared::Shared;
 use crate::shared::commands::ServiceCommand;
 use crate::sync::lock;
@@ -133,20 +133,21 @@ impl Groups {
     /// Members with another message type are left out. See [`entries`](Self::entries).
     #[doc(alias = "get_members")]
     pub fn members<M: Message>(&self, group: Group<M>) -> Vec<Address<M>> {
-        self.addresses(group, |_| true)
+        self.view(group.name()).map_or_else(Vec::new, |view| self.addresses(&view.members))
     }
 
     /// Returns the members on this node.
     #[doc(alias = "get_local_members")]
     pub fn local_members<M: Message>(&self, group: Group<M>) -> Vec<Address<M>> {
-        self.addresses(group, |node| self.shared.is_own(node))
+        let Some(view) = self.view(group.name()) else { return Vec::new() };
+        let own = self.shared.id();
+        let Ok(at) = view.nodes.binary_search_by(|(node, _)| node.cmp(&own)) else { return Vec::new() };
+        self.addresses(&view.members[view.nodes[at].1.clone()])
     }
 
-    fn addresses<M: Message>(&self, group: Group<M>, wanted: impl Fn(&NodeId) -> bool) -> Vec<Address<M>> {
-        let Some(view) = self.view(group.name()) else { return Vec::new() };
+    fn addresses<M: Message>(&self, members: &[SnapshotMember]) -> Vec<Address<M>> {
         let tag = schema::<M>().tag;
-        let nodes = view.nodes.iter().filter(|(node, _)| wanted(node));
-        let members = nodes.flat_map(|(_, range)| &view.members[range.clone()]).filter(|member| *member.tag == *tag);
+        let members = members.iter().filter(|member| *member.tag == *tag);
         members.map(|member| Address::bound(member.mailbox_id.clone(), &self.shared)).collect()
     }
 
@@ -199,24 +200,25 @@ impl Groups {
     /// Returns one of the current members, or `None` if the group has none.
     #[doc(alias = "get_closest_pid")]
     pub fn pick<M: Message>(&self, group: Group<M>, by: Pick) -> Option<Address<M>> {
-        if by == Pick::LeastLoaded {
-            let member = self.least_loaded(&group, &lock(&self.shared.mailbox_balancer), &[])?;
-            return Some(Address::bound(member, &self.shared));
-        }
-        let mut members = self.members(group);
-        match by {
-            Pick::First => return members.into_iter().next(),
-            Pick::Random | Pick::LeastLoaded => {}
+        let (view, tag) = (self.view(group.name())?, schema::<M>().tag);
+        let has_type = |member: &SnapshotMember| *member.tag == *tag;
+        let mut members = view.members.iter().filter(|member| has_type(member)).map(|member| &member.mailbox_id);
+        let mut random = |below: usize| fastrand::usize(..below);
+        let member = match by {
+            Pick::First => members.next()?.clone(),
+            Pick::Random => balance::pick(&view.members, has_type, &mut random)?.mailbox_id.clone(),
+            Pick::LeastLoaded => self.least_loaded(&group, &lock(&self.shared.mailbox_balancer), &[])?,
             Pick::Nearest => {
+                let members: Vec<_> = members.collect();
                 let nodes = members.chunk_by(|one, next| one.node() == next.node());
-                let distances: Vec<_> = nodes.map(|run| (self.distance(run[0].node()), run.len())).collect();
+                let distances: Vec<_> = nodes.map(|run| (self.distance(run[0].node()), run)).collect();
                 let nearest = distances.iter().map(|(distance, _)| *distance).min()?;
-                let mut is_near =
-                    distances.iter().flat_map(|(distance, run)| std::iter::repeat_n(*distance == nearest, *run));
-                members.retain(|_| is_near.next().unwrap_or_default());
+                let runs = distances.into_iter().filter(|(distance, _)| *distance == nearest);
+                let members: Vec<_> = runs.flat_map(|(_, run)| run).copied().collect();
+                members[random(members.len())].clone()
             }
-        }
-        (!members.is_empty()).then(|| members.swap_remove(fastrand::usize(..members.len())))
+        };
+        Some(Address::bound(member, &self.shared))
     }
 
     /// Returns the less loaded of two random members. Members in `excluded` are left out.

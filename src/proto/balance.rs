@@ -31,6 +31,8 @@ const MAX_UNUSED: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct Balancer<K> {
     entries: HashMap<K, Entry>,
+    /// Time at which unused entries were last removed.
+    pruned: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +57,7 @@ impl Entry {
 
 impl<K> Default for Balancer<K> {
     fn default() -> Self {
-        Self { entries: HashMap::new() }
+        Self { entries: HashMap::new(), pruned: None }
     }
 }
 
@@ -91,7 +93,10 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
         match self.entries.get_mut(candidate) {
             Some(entry) => entry.pending += 1,
             None => {
-                self.entries.retain(|_, entry| entry.pending > 0 || now < entry.updated + MAX_UNUSED);
+                if self.pruned.is_none_or(|at| at + MAX_UNUSED <= now) {
+                    self.pruned = Some(now);
+                    self.entries.retain(|_, entry| entry.pending > 0 || now < entry.updated + MAX_UNUSED);
+                }
                 let entry = Entry { pending: 1, latency: None, updated: now, failures: 0, ejected_until: None };
                 self.entries.insert(candidate.clone(), entry);
             }
@@ -145,7 +150,7 @@ pub(crate) enum Outcome {
 }
 
 /// Returns a random candidate that satisfies the condition. All of these have the same probability.
-fn pick<'a, T>(
+pub(crate) fn pick<'a, T>(
     candidates: &'a [T],
     is_good: impl Fn(&T) -> bool,
     random: &mut dyn FnMut(usize) -> usize,
