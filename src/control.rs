@@ -17,7 +17,7 @@ mod shutdown;
 mod start;
 pub(crate) mod trust;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -61,6 +61,8 @@ pub(crate) struct NodeTask {
     /// Whether a check for another running generation of this node's name is in progress.
     is_checking_superseded: bool,
     entries: HashMap<ConnectionId, ConnectionEntry>,
+    /// Index of the entries that have a session.
+    entries_by_session: BTreeSet<(SessionId, ConnectionId)>,
     sessions: HashMap<SessionId, Arc<Session>>,
     connecting: PendingConnects,
     /// Callers that wait for the result of a request.

@@ -7,6 +7,7 @@ pub(crate) mod bootstrap;
 pub(crate) mod callback;
 pub(crate) mod calls;
 pub(crate) mod connection;
+pub(crate) mod deadlines;
 pub(crate) mod election;
 pub(crate) mod flow;
 pub(crate) mod hello;

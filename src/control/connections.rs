@@ -105,6 +105,7 @@ impl NodeTask {
             return self.node.handle(Input::Closed { connection, code: None }, now());
         };
         entry.session = Some(session);
+        self.entries_by_session.insert((session, connection));
         if let Some(decision) = entry.decision.take() {
             let _ = decision.send(Ok(counters));
         }
@@ -185,24 +186,29 @@ impl NodeTask {
     /// has another connection.
     pub(super) fn mark_drained(&self, connection: ConnectionId) {
         let Some(session) = self.entries.get(&connection).and_then(|entry| entry.session) else { return };
-        let connections = self.entries.values().filter(|entry| entry.session == Some(session));
-        if let (1, Some(session)) = (connections.count(), self.sessions.get(&session)) {
+        if let (1, Some(session)) = (self.entries_of(session).count(), self.sessions.get(&session)) {
             session.drained();
         }
     }
 
     pub(super) fn forget(&mut self, connection: ConnectionId) {
-        if let Some(admitted) = self.entries.remove(&connection).and_then(|entry| entry.admitted) {
+        let Some(entry) = self.entries.remove(&connection) else { return };
+        if let Some(session) = entry.session {
+            self.entries_by_session.remove(&(session, connection));
+        }
+        if let Some(admitted) = entry.admitted {
             self.admission.release(admitted);
         }
     }
 
     pub(super) fn connection_of(&self, session: &Session) -> Option<Arc<ConnectionDriver>> {
         let current = session.connection().and_then(|current| self.entries.get(&current.id())?.driver.clone());
-        current.or_else(|| {
-            let mut drivers = self.entries.values().filter(|entry| entry.session == Some(session.id));
-            drivers.find_map(|entry| entry.driver.clone())
-        })
+        current.or_else(|| self.entries_of(session.id).find_map(|entry| entry.driver.clone()))
+    }
+
+    pub(super) fn entries_of(&self, session: SessionId) -> impl Iterator<Item = &ConnectionEntry> {
+        let connections = self.entries_by_session.range((session, ConnectionId(0))..=(session, ConnectionId(u64::MAX)));
+        connections.filter_map(|(_, connection)| self.entries.get(connection))
     }
 
     /// Returns the driver of a connection, and starts it on first use.

@@ -197,8 +197,7 @@ impl NodeTask {
             let driver = entry.driver.as_ref();
             driver.is_some_and(|driver| driver.closed_with() == Some(CloseCode::STALE_SESSION))
         };
-        let mut connections = self.entries.values().filter(|entry| entry.session == Some(session));
-        if reason == DisconnectReason::LimitReached && connections.all(is_evicted) {
+        if reason == DisconnectReason::LimitReached && self.entries_of(session).all(is_evicted) {
             self.shared.event_log.forced_disconnect(peer, DisconnectCause::Evicted);
         }
         self.shared.event_log.session_ended(peer, ended.is_hidden, reason);

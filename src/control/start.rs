@@ -1,6 +1,6 @@
 //! Start of a node: creates the shared state and the node task.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, RwLock};
@@ -158,6 +158,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         leaving: LeaveProgress::default(),
         is_checking_superseded: false,
         entries: HashMap::new(),
+        entries_by_session: BTreeSet::new(),
         sessions: HashMap::new(),
         connecting: PendingConnects::default(),
         requests: HashMap::new(),

@@ -69,13 +69,15 @@ pub(super) struct TrustState {
     waiting: Vec<oneshot::Sender<()>>,
     /// Connections in their handshake for which these callers also wait, because their credentials were chosen earlier.
     handshakes: BTreeSet<ConnectionId>,
+    /// Connections that were outdated at the last search. The next search waits until all of them are gone.
+    outdated: Vec<ConnectionId>,
     /// Credentials of this node at the last check of the connections.
     credentials: Arc<Credentials>,
 }
 
 impl TrustState {
     pub(super) fn new(tls: &Tls) -> Self {
-        Self { waiting: Vec::new(), handshakes: BTreeSet::new(), credentials: tls.current() }
+        Self { waiting: Vec::new(), handshakes: BTreeSet::new(), outdated: Vec::new(), credentials: tls.current() }
     }
 }
 
@@ -234,7 +236,20 @@ impl NodeTask {
         self.trust
             .handshakes
             .retain(|connection| self.entries.get(connection).is_some_and(ConnectionEntry::is_handshaking));
-        if self.trust.handshakes.is_empty() && self.outdated_peers().is_empty() {
+        if !self.trust.handshakes.is_empty() {
+            return;
+        }
+        let mut outdated = std::mem::take(&mut self.trust.outdated);
+        let is_outdated = |id: &ConnectionId| {
+            let established = self.entries.get(id).and_then(|entry| self.established(entry));
+            established.is_some_and(|(connection, _)| connection.is_outdated(&self.shared.tls))
+        };
+        while outdated.pop_if(|id| !is_outdated(id)).is_some() {}
+        if outdated.is_empty() {
+            outdated.extend(self.entries.keys().copied().filter(is_outdated));
+        }
+        self.trust.outdated = outdated;
+        if self.trust.outdated.is_empty() {
             for waiting in self.trust.waiting.drain(..) {
                 let _ = waiting.send(());
             }

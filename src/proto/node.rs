@@ -518,9 +518,9 @@ impl Node {
             membership::Output::Dial { peer } => {
                 // Membership had no room for this peer when it connected, so report the connection again.
                 let node = self.membership.member(&peer).map(|member| member.id);
-                let connected = self.connected.iter().filter_map(|session| self.peers.get(session));
-                if let Some(peer_state) = connected.into_iter().find(|peer_state| Some(&peer_state.id) == node.as_ref())
-                {
+                let session = self.sessions.session_of(&peer).filter(|session| self.connected.contains(session));
+                let connected = session.and_then(|session| self.peers.get(&session));
+                if let Some(peer_state) = connected.filter(|peer_state| Some(&peer_state.id) == node.as_ref()) {
                     let input = peer_state.connected_input(self.path);
                     return self.membership.handle(input, now);
                 }

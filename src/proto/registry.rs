@@ -683,7 +683,8 @@ impl Registry {
         let waiting: Vec<RequestId> = waiting.collect();
         waiting.into_iter().for_each(|id| self.next_coordinator(id, None, now));
         self.on_owner_unreachable(peer);
-        self.dialled.iter_mut().filter(|(node, _)| node.name() == peer).for_each(|(_, is_pending)| *is_pending = false);
+        let generations = self.dialled.range_mut(NodeId::new(peer.clone(), 0)..);
+        generations.take_while(|(node, _)| node.name() == peer).for_each(|(_, is_pending)| *is_pending = false);
         self.dial_for_handover(1);
     }
 

@@ -20,7 +20,7 @@ mod peer;
 mod replica;
 mod sync;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use self::log::Log;
@@ -170,6 +170,8 @@ pub(crate) struct Replication {
     own: BTreeMap<Text, Log>,
     owners: Owners,
     peers: BTreeMap<NodeId, PeerProgress>,
+    /// Peers with a full sync in progress.
+    syncing: BTreeSet<NodeId>,
     /// Requested logs.
     fetches: BTreeMap<(Text, NodeId), LogFetch>,
     next_round: Instant,
@@ -190,6 +192,7 @@ impl Replication {
             own: scopes.iter().map(|scope| (scope.clone(), Log::default())).collect(),
             owners: Owners::default(),
             peers: BTreeMap::new(),
+            syncing: BTreeSet::new(),
             fetches: BTreeMap::new(),
             next_round: now + phase,
             outputs: VecDeque::new(),
@@ -335,6 +338,7 @@ impl Replication {
 
     fn on_session_down(&mut self, peer: &NodeId) {
         self.peers.remove(peer);
+        self.syncing.remove(peer);
         self.fetches.retain(|_, fetch| fetch.peer != *peer);
         for owner in self.owners.nodes.values_mut() {
             owner.replicas.values_mut().for_each(|replica| replica.cancel_snapshot(peer));

@@ -413,6 +413,10 @@ impl Sessions {
         }
     }
 
+    pub(crate) fn session_of(&self, peer: &NodeName) -> Option<SessionId> {
+        Some(self.peers.get(peer)?.session.as_ref()?.id)
+    }
+
     /// Whether another session must end before one with this peer can start.
     pub(crate) fn is_full_for(&self, peer: &NodeName) -> bool {
         let has_session = self.peers.get(peer).is_some_and(|record| record.session.is_some());

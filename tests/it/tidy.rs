@@ -13,7 +13,7 @@ const LAYERS: &[&[&str]] = &[
     &["id names config settings identity trace error clock random sync budget seeds"],
     &["wire"],
     &["codec"],
-    &["proto/peer", "proto/rendezvous"],
+    &["proto/deadlines", "proto/peer", "proto/rendezvous"],
     &[
         "proto/hello",
         "proto/sessions",

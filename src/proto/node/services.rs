@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use crate::error::{DisconnectReason, RegistryError};
 use crate::id::{MailboxId, NodeId, NodeName, Source};
 use crate::proto::bootstrap::{self, Bootstrap, BootstrapPlan};
+use crate::proto::deadlines::Deadlines;
 use crate::proto::monitor::{self, DownReason, Monitors};
 use crate::proto::registry::{self, ClaimResult, Registry, RequestId};
 use crate::proto::replication::{self, Change, ChangeCause, Replication};
@@ -210,6 +211,7 @@ pub(crate) struct Services {
     written: BTreeMap<Text, u64>,
     /// Requests that wait until every live member has this node's log up to a version.
     replication_waits: BTreeMap<RequestId, ReplicationWait>,
+    replication_deadlines: Deadlines<RequestId>,
     outputs: VecDeque<Output>,
 }
 
@@ -226,7 +228,8 @@ struct ReplicationWait {
     scope: Text,
     version: u64,
     timeout: Duration,
-    deadline: Instant,
+    /// Members that lacked the version when all members were last checked.
+    lagging: Vec<NodeId>,
 }
 
 impl Services {
@@ -252,6 +255,7 @@ impl Services {
             dead: BTreeMap::new(),
             written: BTreeMap::new(),
             replication_waits: BTreeMap::new(),
+            replication_deadlines: Deadlines::new(),
             outputs: VecDeque::new(),
         };
         this.settle(now);
@@ -263,14 +267,13 @@ impl Services {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let replication_waits = self.replication_waits.values().map(|waiting| waiting.deadline);
         let machines = [
             self.replication.poll_timeout(),
             self.registry.poll_timeout(),
             self.bootstrap.poll_timeout(),
             self.monitors.poll_timeout(),
         ];
-        machines.into_iter().flatten().chain(replication_waits).min()
+        machines.into_iter().flatten().chain(self.replication_deadlines.earliest()).min()
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
@@ -278,11 +281,10 @@ impl Services {
         self.registry.handle_timeout(now);
         self.bootstrap.handle_timeout(now);
         self.monitors.handle_timeout(now);
-        let expired = self.replication_waits.iter().filter(|(_, waiting)| waiting.deadline <= now);
-        let expired: Vec<_> = expired.map(|(id, waiting)| (*id, waiting.timeout)).collect();
-        for (id, timeout) in expired {
-            self.replication_waits.remove(&id);
-            self.complete(id, Err(RegistryError::Timeout(timeout)));
+        for id in self.replication_deadlines.take_due(now) {
+            if let Some(wait) = self.replication_waits.remove(&id) {
+                self.complete(id, Err(RegistryError::Timeout(wait.timeout)));
+            }
         }
         self.settle(now);
     }
@@ -349,11 +351,12 @@ impl Services {
             Input::Registry(input) => self.registry.handle(input, now),
             Input::Monitor(input) => self.monitors.handle(input, now),
             Input::AwaitReplication { id, scope, version, timeout } => {
-                let deadline = now + timeout;
-                self.replication_waits.insert(id, ReplicationWait { scope, version, timeout, deadline });
+                self.replication_deadlines.set(&id, Some(now + timeout));
+                self.replication_waits.insert(id, ReplicationWait { scope, version, timeout, lagging: Vec::new() });
                 self.check_replication_waits();
             }
             Input::CancelRequest { id } => {
+                self.replication_deadlines.set(&id, None);
                 self.replication_waits.remove(&id);
                 self.registry.handle(registry::Input::Cancel { id }, now);
             }
@@ -523,18 +526,24 @@ impl Services {
     fn check_replication_waits(&mut self) {
         let mut done = Vec::new();
         let mut dialled = BTreeSet::new();
-        for (id, ReplicationWait { scope, version, .. }) in &self.replication_waits {
-            let lagging = self.live.iter().filter(|node| {
+        for (id, ReplicationWait { scope, version, lagging, .. }) in &mut self.replication_waits {
+            let is_lagging = |node: &NodeId| {
                 let is_in_scope = self.replication.shares_scope(node, scope) != Some(false);
-                **node != self.id && is_in_scope && self.replication.acknowledged(node, scope) < *version
-            });
-            let lagging: Vec<&NodeId> = lagging.collect();
+                *node != self.id && is_in_scope && self.replication.acknowledged(node, scope) < *version
+            };
+            // This runs for every acknowledgement. One lagging member shows that the wait continues.
+            while lagging.pop_if(|node| !self.live.contains(node) || !is_lagging(node)).is_some() {}
+            let checked_from = lagging.len().saturating_sub(1);
+            if lagging.is_empty() {
+                lagging.extend(self.live.iter().filter(|node| is_lagging(node)).cloned());
+            }
             if lagging.is_empty() {
                 done.push(*id);
             }
-            dialled.extend(lagging.into_iter().filter(|node| !self.replication.is_connected(node)).cloned());
+            dialled.extend(lagging[checked_from..].iter().filter(|node| !self.replication.is_connected(node)).cloned());
         }
         for id in done {
+            self.replication_deadlines.set(&id, None);
             self.replication_waits.remove(&id);
             self.complete(id, Ok(ClaimResult::Replicated));
         }

@@ -60,9 +60,7 @@ impl Replication {
             peer.offers.retain(|(_, owner), _| is_syncing || owners.is_live(owner));
         }
         self.fetch_omitted(now);
-        let syncing: Vec<_> =
-            self.peers.iter().filter(|(_, peer)| peer.syncing.is_some()).map(|(id, _)| id.clone()).collect();
-        for peer in syncing {
+        for peer in self.syncing.clone() {
             self.request_all_vectors(&peer, true);
         }
         for scope in self.scopes.clone() {
@@ -178,6 +176,7 @@ impl Replication {
     pub(super) fn sync_with(&mut self, peer: &NodeId) {
         if let Some(state) = self.peers.get_mut(peer).filter(|peer| !peer.has_violated) {
             state.syncing = Some(FullSync::default());
+            self.syncing.insert(peer.clone());
             self.request_all_vectors(peer, false);
         }
     }
@@ -433,14 +432,12 @@ impl Replication {
     }
 
     fn remove_missing(&mut self, is_done: impl Fn(&(Text, NodeId), u64) -> bool) {
-        let mut changed = Vec::new();
-        for (id, peer) in &mut self.peers {
-            if let Some(syncing) = &mut peer.syncing {
+        for peer in self.syncing.clone() {
+            if let Some(syncing) = self.peers.get_mut(&peer).and_then(|state| state.syncing.as_mut()) {
                 syncing.missing.retain(|key, version| !is_done(key, *version));
-                changed.push(id.clone());
             }
+            self.check_synced(&peer);
         }
-        changed.iter().for_each(|peer| self.check_synced(peer));
     }
 
     fn check_synced(&mut self, peer: &NodeId) {
@@ -450,6 +447,7 @@ impl Replication {
             && state.syncing.as_ref().is_some_and(is_done)
         {
             state.syncing = None;
+            self.syncing.remove(peer);
             self.outputs.push_back(Output::Synced { peer: peer.clone() });
         }
     }
