@@ -26,7 +26,7 @@ load() {
     for word; do before[$word]=$(ticks "$word"); done
     sleep "$duration"
     for word; do
-        awk "BEGIN { printf \"$word: %.1f %% of a core; \", ($(ticks "$word") - ${before[$word]}) * 100 / $(getconf CLK_TCK) / $duration }"
+        awk "BEGIN { printf \"$word: %.2f %% of a core; \", ($(ticks "$word") - ${before[$word]}) * 100 / $(getconf CLK_TCK) / $duration }"
     done
     echo
 }

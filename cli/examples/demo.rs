@@ -46,12 +46,14 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         if let Some(first) = nodes.first() {
             builder = builder.join(first.name());
         }
-        nodes.push(builder.start().await?);
+        // One after the other, because the handshakes of hundreds of joining nodes overload a small machine.
+        let node = builder.start().await?;
+        node.ready().await?;
+        nodes.push(node);
     }
     for node in &nodes {
         let complete = node.membership().wait_for_alive(nodes.len()).timeout(Duration::from_secs(120));
         complete.await.ok_or("the nodes have not found each other")?;
-        node.ready().await?;
         node.handle(PRICE, async |item| item * 100)?;
     }
     for node in nodes.iter().take(6) {

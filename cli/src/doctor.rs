@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use distribute::NodeName;
 use distribute::error::{AuthError, ConnectError};
-use distribute::inspect::{InspectionClient, NodeInfo, PageRequest, SessionInfo};
+use distribute::inspect::{InspectionClient, LimitUsage, NodeInfo, PageRequest, SessionInfo};
 use distribute::membership::{Member, MemberState};
 use serde::Serialize;
 use tokio::net::UdpSocket;
@@ -193,8 +193,13 @@ async fn check_pairs(cluster: &Cluster, from: &NodeName, members: &[NodeName]) -
     let start = members.iter().position(|member| member == from).unwrap_or_default();
     let others = members.iter().cycle().skip(start + 1).take(members.len().saturating_sub(1).min(PINGED));
     let pings = each(others.cloned(), async |to| {
-        let answer = cluster.ask_within(cluster.timeout + CONNECT_TIME, from, InspectionClient::PING, to.to_string());
-        answer.await.unwrap_or_else(|error| Err(format!("{from} {error}")))
+        let ping = async || {
+            let answer =
+                cluster.ask_within(cluster.timeout + CONNECT_TIME, from, InspectionClient::PING, to.to_string());
+            answer.await.unwrap_or_else(|error| Err(format!("{from} {error}")))
+        };
+        // A single ping also fails if its connection closes at that moment.
+        if let Ok(rtt) = ping().await { Ok(rtt) } else { ping().await }
     });
     let failures: BTreeMap<_, _> = pings.await.into_iter().filter_map(|(to, ping)| Some((to, ping.err()?))).collect();
 
@@ -394,12 +399,14 @@ fn condition(name: &NodeName, report: &Report) -> Vec<Finding> {
         add(Problem, "not-ready", text, "Check its seeds, and `NodeBuilder::bootstrap_expect`.");
     }
     for limit in &info.limits {
-        if limit.exceeded > 0 || limit.used as f64 > limit.max as f64 * 0.9 {
-            let text = format!(
-                "it has reached `{}`: {} of {} used, {} rejected or dropped",
-                limit.setting, limit.used, limit.max, limit.exceeded
-            );
-            add(Problem, "limit-reached", text, "Find the cause of the load, or raise the setting in `Config`.");
+        let LimitUsage { setting, used, max, exceeded, .. } = limit;
+        let advice = "Find the cause of the load, or raise the setting in `Config`.";
+        if *used as f64 > *max as f64 * 0.9 {
+            add(Problem, "limit-reached", format!("it uses {used} of {max} of `{setting}`"), advice);
+        } else if *exceeded > 0 {
+            // The counter never falls, so the overload may have ended long ago.
+            let text = format!("it has exceeded `{setting}` = {max} ({exceeded} times since its start)");
+            add(Warning, "limit-reached", text, advice);
         }
     }
     for session in sessions {
@@ -531,14 +538,14 @@ mod tests {
     }
 
     #[test]
-    fn small_limit_is_not_reached_by_its_first_use() {
-        let findings = [1, 8].map(|used| {
+    fn only_a_limit_that_is_reached_now_is_a_problem() {
+        let findings = [(1, 0), (1, 5), (8, 0)].map(|(used, exceeded)| {
             let mut report = report(0.0, "1.0.0");
-            let limits = json!([{ "setting": "max_handlers", "used": used, "max": 8, "exceeded": 0 }]);
+            let limits = json!([{ "setting": "max_handlers", "used": used, "max": 8, "exceeded": exceeded }]);
             report.info.limits = serde_json::from_value(limits).unwrap();
-            condition(report.info.id.name(), &report).len()
+            condition(report.info.id.name(), &report).first().map(|finding| finding.severity)
         });
-        assert_eq!(findings, [0, 1]);
+        assert_eq!(findings, [None, Some(Warning), Some(Problem)]);
     }
 
     #[test]
