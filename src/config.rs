@@ -432,7 +432,7 @@ pub struct MembershipConfig {
     pub dead_retention: Duration,
     /// Number of members to which a node that cannot be dialled keeps connections open, its relays. Default 3, between 1
     /// and 64. All members can tell which ones these are, and reach the node through them.
-    /// Only these members can probe the node. With one, the failure of that member looks like the death of the node.
+    /// Other members probe the node through them. With one, the failure of that member looks like the death of the node.
     pub kept_connections: usize,
     /// Maximum number of known members, including dead ones that are still remembered. Default 16384, between 2 and
     /// 2^18. Further members are ignored and counted. The name, addresses and metadata of a member take at most 1 KiB,
@@ -538,7 +538,7 @@ pub struct RelayConfig {
     /// limit are dropped, and the two nodes adapt to it as to a slow network.
     pub max_rate_per_member: u64,
     /// Maximum number of bytes per second that this node forwards for all members. Default 32 MiB. With 0, this node
-    /// forwards nothing. Nodes that cannot be dialled never do.
+    /// forwards nothing. Nodes that cannot be dialled never do. At the limit, each host gets at least an equal share.
     pub max_rate: u64,
     /// Maximum number of members for which this node forwards packets at the same time. Default 256. Further members
     /// use other relays.

@@ -49,6 +49,9 @@ use crate::wire::{CloseCode, ControlFrame, MAX_CONTROL, StreamKind};
 /// First sequence number of pings that users request. The clock's own pings have lower numbers.
 const USER_PINGS: u64 = 1 << 40;
 
+/// Sequence number of a ping whose pong is ignored.
+pub(crate) const UNTRACKED_PING: u64 = USER_PINGS;
+
 /// Interval of liveness checks while an operation is pending.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -10,6 +10,7 @@ mod conflicts;
 mod connections;
 mod elections;
 mod membership;
+mod nat;
 mod relay;
 pub(crate) mod services;
 mod sessions;
@@ -28,6 +29,7 @@ use self::admission::{AdmissionControl, Admitted};
 use self::connections::accept;
 use self::elections::Elections;
 use self::membership::log_hints;
+use self::nat::NatPaths;
 use self::relay::RelayConnections;
 use self::sessions::PendingConnects;
 use self::shutdown::LeaveProgress;
@@ -69,6 +71,7 @@ pub(crate) struct NodeTask {
     requests: HashMap<RequestId, oneshot::Sender<Result<ClaimResult, RegistryError>>>,
     trust: TrustState,
     relays: RelayConnections,
+    nat: NatPaths,
     /// Admission control for incoming connections.
     admission: AdmissionControl,
     tasks: JoinSet<()>,
@@ -112,8 +115,7 @@ impl NodeTask {
         self.drain_outputs();
         loop {
             let election = self.elections.poll_timeout(&self.shared.leaders);
-            let punching = lock(&self.shared.punching).poll_timeout();
-            let timeouts = [self.node.poll_timeout(), election, punching, self.leaving.deadline(), deadline];
+            let timeouts = [self.node.poll_timeout(), election, self.nat_deadline(), self.leaving.deadline(), deadline];
             let timeout = timeouts.into_iter().flatten().min();
             // No branch waits, so the loop always reacts to the next event.
             tokio::select! {
@@ -176,8 +178,7 @@ impl NodeTask {
         }
         self.node.handle_timeout(now);
         self.handle_election_timeouts();
-        lock(&self.shared.punching).handle_timeout(now);
-        self.punch();
+        self.handle_nat_timeouts(now);
         self.shared.members.set_score(self.node.membership().score());
         if self.leaving.deadline().is_some_and(|due| due <= now) {
             self.on_leave_sent();

@@ -298,6 +298,7 @@ impl Endpoint {
         let mut relayed_transport = transport(config, MAX_RELAYED_PACKET);
         // Larger packets are split, so every path supports this size.
         relayed_transport.initial_mtu(MAX_RELAYED_PACKET).mtu_discovery_config(None);
+        relayed_transport.congestion_controller_factory(Arc::new(relayed::acks::CountingCubic));
         let mut relay_transport = transport(config, config.quic.max_mtu);
         relay_transport
             .datagram_send_buffer_size(RELAY_BUFFER)
@@ -568,6 +569,8 @@ impl Incoming {
         let Self { incoming, endpoint } = self;
         let Some(own) = endpoint.identity.get().map(Tls::current) else { return Err(None) };
         let mut server = quinn::ServerConfig::with_crypto(own.server());
+        // A relay could otherwise move the connection to a virtual address that no other relay reaches.
+        server.migration(!is_relayed(incoming.remote_address().ip()));
         server.transport_config(if is_relayed(incoming.remote_address().ip()) {
             endpoint.relayed_transport.clone()
         } else if incoming.orig_dst_cid().len() == RELAY_CONNECTION_ID_LEN {

@@ -216,6 +216,9 @@ layouts! {
         0x4d = Candidates { is_hard_nat: bool, addresses: Vec<SocketAddr> as FirstOf<MAX_CANDIDATES> },
         /// Start of hole punching: the receiver dials the candidates of the sender now.
         0x4e = Sync,
+        /// The NAT of `from` has given it a new address. `to` dials it, so that its own NAT lets the packets of their
+        /// direct connection pass again. A relay of `to` forwards the frame, with the address that it sees itself.
+        0x50 = AddressChanged { from: ShortId, to: ShortId, address: SocketAddr },
     }
 }
 

@@ -15,15 +15,15 @@ use crate::connection::readers::kind_of;
 use crate::connection::relay;
 use crate::error::{AuthError, ConnectError};
 use crate::event_log::EventLog;
-use crate::id::{NodeId, NodeName};
+use crate::id::{HostName, NodeId, NodeName};
 use crate::identity::HandshakeRole;
 use crate::proto::hello::{Handshake, Input, LocalHello, Output, TlsContext};
 use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
-use crate::proto::punch::ATTEMPT_TIMEOUT;
+use crate::proto::punch::{ATTEMPT_TIMEOUT, is_private};
 use crate::proto::sessions::{Candidates, ConnectionId};
 use crate::shared::Shared;
 use crate::shared::addresses::MAX_ADDRESSES;
-use crate::shared::commands::{ConnectionCommand, EstablishedConnection, RelayCommand, SetupFailure};
+use crate::shared::commands::{ConnectionCommand, EstablishedConnection, RelayCommand, SessionCommand, SetupFailure};
 use crate::transport::connection::{CloseReason, HANDSHAKE_WINDOW, Receiver, StreamError};
 use crate::transport::tls::rejection_code;
 use crate::transport::{Connection, Incoming};
@@ -38,7 +38,21 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 pub(crate) async fn dial(shared: Arc<Shared>, id: ConnectionId, name: NodeName, counters: SessionCounters) {
     let dialling = race_addresses(&shared, &name, shared.purpose);
     let outcome = connect(&shared, id, shared.purpose, &name, counters, dialling).await;
+    let is_other_node =
+        outcome.as_ref().is_err_and(|failure| failure.error == ConnectError::Auth(AuthError::NameMismatch));
+    if is_other_node && may_be_in_other_network(&shared, &name) {
+        // If the member becomes known meanwhile, its relays are asked, and this failure does not count.
+        tokio::time::sleep(shared.config.connect_timeout / 2).await;
+    }
     report(&shared, id, outcome);
+}
+
+/// Returns whether this member is behind a NAT, and the name may belong to a new member in another private network with
+/// the same addresses.
+fn may_be_in_other_network(shared: &Shared, name: &NodeName) -> bool {
+    let is_private = matches!(name.host_name(), HostName::Ip(ip) if is_private(ip) && !ip.is_loopback());
+    let is_behind_nat = shared.flags.not_dialable && shared.purpose == Purpose::Session;
+    is_private && is_behind_nat && shared.members.member(name).is_none()
 }
 
 /// Dials all candidates of a peer at once, and runs the handshake on the first connection.
@@ -167,6 +181,12 @@ pub(crate) async fn accept(shared: Arc<Shared>, id: ConnectionId, arrival: Incom
 pub(crate) async fn is_generation_alive(shared: Arc<Shared>, old: NodeId, counters: SessionCounters) -> bool {
     let deadline = Instant::now() + shared.config.connection.generation_check_timeout;
     let asking = async {
+        if shared.members.member(old.name()).is_some_and(|member| member.id == old && member.outbound_only) {
+            // Only its relays reach it.
+            let (done, connected) = oneshot::channel();
+            shared.command(SessionCommand::Connect { peer: old.name().clone(), urgent: true, done: Some(done) });
+            return Some(connected.await.ok()?.ok()?.peer == old);
+        }
         let connection = race_addresses(&shared, old.name(), Purpose::Session).await.ok()?;
         let channel = channel(&shared, &connection).ok()?;
         let (mut machine, hello) = Handshake::dial(shared.local(), channel, old.name().clone(), counters);
@@ -395,7 +415,8 @@ impl HelloExchange<'_> {
                     }
                 }
                 Output::Decide(peer) => {
-                    let (id, purpose) = (peer.id.clone(), peer.purpose);
+                    let id = peer.id.clone();
+                    let VerifiedPeer { purpose, fingerprint, observed_address, .. } = *peer;
                     if let Some(key) = machine.proved_by() {
                         self.connection.set_proof_key(key.clone());
                     }
@@ -417,7 +438,7 @@ impl HelloExchange<'_> {
                         // Only the control stream, because packets are sent as datagrams.
                         Purpose::Relay => (1, (HANDSHAKE_WINDOW.into(), None)),
                     };
-                    established = Some((id, purpose, trust, window));
+                    established = Some((id, purpose, fingerprint, observed_address, trust, window));
                     if decision.is_ok() {
                         self.connection.raise_limits(streams, bytes);
                     }
@@ -436,13 +457,17 @@ impl HelloExchange<'_> {
                         Some(control) => control,
                         None => self.open_control().await?,
                     };
-                    let Some((peer, purpose, trust, window)) = established else { return Err(None) };
+                    let Some((peer, purpose, fingerprint, observed_address, trust, window)) = established else {
+                        return Err(None);
+                    };
                     return Ok(Box::new(EstablishedConnection {
                         connection: self.connection.clone(),
                         control,
                         peer_control,
                         peer,
                         purpose,
+                        fingerprint,
+                        observed_address,
                         trust,
                         window,
                     }));

@@ -7,15 +7,12 @@ use bytes::Bytes;
 
 use super::{ConnectionDriver, USER_PINGS};
 use crate::clock::now;
-use crate::id::NodeName;
 use crate::proto::flow::{CreditLimit, CreditScarcity};
-use crate::proto::punch;
 use crate::session::Session;
 use crate::session::batch::COPY_BELOW;
 use crate::session::calls::CallOutcome;
 use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
-use crate::shared::commands::RelayCommand;
 use crate::shared::methods::{self, HandlerPolls, IncomingCall};
 use crate::sync::lock;
 use crate::wire::services::ServiceFrame;
@@ -93,16 +90,6 @@ impl ConnectionDriver {
         }
     }
 
-    /// Handles a frame of hole punching. It is valid only on relayed connections.
-    fn punch(&self, input: impl FnOnce(NodeName) -> punch::Input) {
-        let Some(shared) = self.shared.upgrade().filter(|_| self.connection.is_relayed()) else { return };
-        let mut punching = lock(&shared.punching);
-        punching.handle(input(self.session.peer.name().clone()), now());
-        if punching.has_output() {
-            shared.command(RelayCommand::Punch);
-        }
-    }
-
     pub(super) fn handle_control(&self, frame: ControlFrame) -> Result<(), CloseCode> {
         let session = &self.session;
         match frame {
@@ -157,20 +144,13 @@ impl ConnectionDriver {
                 self.apply(outputs);
             }
             ControlFrame::CallsDrained => self.is_drained.store(true, Ordering::Release),
-            frame @ (ControlFrame::RelayRequest { .. } | ControlFrame::RelayResponse { .. }) => {
-                // If the node task is busy, the requester asks another relay.
-                self.node_inbox.try_hand_over_control(frame);
-            }
-            ControlFrame::ObservedAddress { address } => {
-                if let Some(shared) = self.shared.upgrade().filter(|_| !self.connection.is_relayed()) {
-                    let observer = self.session.peer.name().clone();
-                    lock(&shared.punching).handle(punch::Input::Observed { observer, address }, now());
-                }
-            }
-            ControlFrame::Candidates { is_hard_nat, addresses } => {
-                self.punch(|peer| punch::Input::Candidates { peer, is_hard_nat, addresses });
-            }
-            ControlFrame::Sync => self.punch(|peer| punch::Input::Sync { peer }),
+            // If the node task is busy, the peer asks another relay, or repeats hole punching.
+            frame @ (ControlFrame::RelayRequest { .. }
+            | ControlFrame::RelayResponse { .. }
+            | ControlFrame::ObservedAddress { .. }
+            | ControlFrame::AddressChanged { .. }
+            | ControlFrame::Candidates { .. }
+            | ControlFrame::Sync) => self.node_inbox.try_hand_over_control(frame),
             ControlFrame::GoAwayAck => {
                 let outputs = lock(&self.clock).on_goaway_ack();
                 self.apply(outputs);

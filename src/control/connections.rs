@@ -9,18 +9,18 @@ use crate::clock::now;
 use crate::connection::{ConnectionDriver, membership_path};
 use crate::error::{AuthError, ConnectError};
 use crate::event_log::{connection_span, target};
-use crate::id::{NodeId, NodeName};
+use crate::id::{NodeId, NodeName, relayed_address};
 use crate::identity::HandshakeRole;
 use crate::proto::connection::Idle;
 use crate::proto::node::Input;
 use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
-use crate::proto::punch;
 use crate::proto::sessions::{Candidates, ConnectionId, LivenessCheckId, SessionId};
 use crate::session::Session;
 use crate::shared::Shared;
 use crate::shared::commands::{ConnectionCommand, EstablishedConnection, SetupFailure};
 use crate::sync::lock;
 use crate::transport::connection::CloseReason;
+use crate::wire::membership::ShortId;
 use crate::wire::{CloseCode, Purpose};
 
 impl NodeTask {
@@ -79,6 +79,12 @@ impl NodeTask {
         peer: Box<VerifiedPeer>,
         decision: oneshot::Sender<Result<SessionCounters, Rejection>>,
     ) {
+        // A relay chooses the virtual address, and could give its own connection the address of another peer.
+        if peer.source.is_relayed()
+            && (peer.purpose == Purpose::Relay || peer.source != relayed_address(ShortId::of(&peer.id).0).ip().into())
+        {
+            return drop(decision.send(Err(CloseCode::PROTOCOL_VIOLATION.into())));
+        }
         if peer.purpose == Purpose::Relay {
             return drop(decision.send(self.judge_relay(role == HandshakeRole::Dialler, &peer)));
         }
@@ -86,10 +92,6 @@ impl NodeTask {
             // The connection was abandoned during its handshake.
             return drop(decision.send(Err(CloseCode::STALE_SESSION.into())));
         };
-        if let Some(address) = peer.observed_address {
-            let observer = peer.id.name().clone();
-            lock(&self.shared.punching).handle(punch::Input::Observed { observer, address }, now());
-        }
         entry.decision = Some(decision);
         if self.node.is_full_for(peer.id.name()) {
             let in_use = self.sessions.values().filter(|session| session.is_in_use());
@@ -218,6 +220,12 @@ impl NodeTask {
             let session = self.sessions.get(&entry.session?)?;
             let established = entry.established.take()?;
             let is_relayed = established.connection.is_relayed();
+            if is_relayed && let Some(endpoint) = self.shared.endpoint() {
+                self.tasks.spawn(endpoint.relayed_socket().clone().select_relay(established.connection.clone()));
+            }
+            if let Some(address) = established.observed_address.filter(|_| self.shared.flags.not_dialable) {
+                lock(&self.shared.punching).observe(session.peer.name(), address);
+            }
             let idle = idle(&self.shared, session, is_relayed, self.node.membership().own_relays());
             entry.task = None;
             let span = crate::event_log::End::Peer { peer: &session.peer, is_dialled: entry.dialled.is_some() };

@@ -41,7 +41,7 @@ impl NodeTask {
             Content::Packet { transport, path, packet } => {
                 self.node.handle(Input::Packet { from, transport, path, packet }, now());
             }
-            Content::Control(frame) => self.node.handle(Input::Relay { from, frame }, now()),
+            Content::Control(frame) => self.on_nat_frame(from, frame),
             Content::Service { session, frame } => {
                 // The services have already removed the state of an ended session.
                 if !self.sessions.contains_key(&session) {
@@ -74,6 +74,7 @@ impl NodeTask {
         self.shared.event_log.member_changed(&event);
         self.notify_elections(&event);
         self.admission.on_member_change(&event);
+        self.nat.on_member_change();
         self.shared.members.apply(event);
     }
 

@@ -9,14 +9,12 @@ use tokio::sync::{Notify, mpsc};
 use super::connections::idle;
 use super::{ConnectionEntry, NodeTask};
 use crate::clock::now;
-use crate::connection::{establish, relay};
+use crate::connection::{ConnectionDriver, establish, relay};
 use crate::error::{AuthError, ConnectError};
 use crate::event_log::{End, connection_span, target};
 use crate::id::{NodeId, NodeName};
-use crate::proto::node::Input;
 use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
-use crate::proto::punch;
-use crate::proto::sessions::{Candidates, ConnectionId};
+use crate::proto::sessions::ConnectionId;
 use crate::shared::commands::{EstablishedConnection, RelayCommand, SetupFailure};
 use crate::sync::lock;
 use crate::transport::Connection;
@@ -37,10 +35,18 @@ pub(super) struct RelayConnections {
 #[derive(Debug)]
 struct RelayConnection {
     connection: Connection,
-    peer: NodeName,
+    peer: NodeId,
+    fingerprint: [u8; 32],
     /// This node dialled the relay.
     is_own: bool,
     opened: Instant,
+}
+
+impl RelayConnection {
+    fn new(established: &EstablishedConnection, is_own: bool) -> Self {
+        let EstablishedConnection { connection, peer, fingerprint, .. } = established;
+        Self { connection: connection.clone(), peer: peer.clone(), fingerprint: *fingerprint, is_own, opened: now() }
+    }
 }
 
 /// A caller that waits for a connection to a relay, and the peer that it wants to reach through it.
@@ -53,11 +59,11 @@ struct PendingRelay {
 impl RelayConnections {
     /// Returns the established connections with their peers.
     pub(super) fn connections(&self) -> impl Iterator<Item = (ConnectionId, &Connection, &NodeName)> {
-        self.open.iter().map(|(id, open)| (*id, &open.connection, &open.peer))
+        self.open.iter().map(|(id, open)| (*id, &open.connection, open.peer.name()))
     }
 
     pub(super) fn get(&self, connection: ConnectionId) -> Option<(&Connection, &NodeName)> {
-        self.open.get(&connection).map(|open| (&open.connection, &open.peer))
+        self.open.get(&connection).map(|open| (&open.connection, open.peer.name()))
     }
 }
 
@@ -66,18 +72,12 @@ impl NodeTask {
         match command {
             RelayCommand::Open { relay, peer, done } => self.open_relay(relay, peer, done),
             RelayCommand::Dialled { connection, relay, outcome } => self.relay_dialled(connection, &relay, outcome),
-            RelayCommand::Punch => self.punch(),
         }
     }
 
     /// Keeps the connections to the relays of this node open, and no others.
-    pub(super) fn relays_changed(&mut self) {
-        if self.relays.open.values().any(|open| open.is_own) {
-            // Peers of relayed connections may send packets through the new relays.
-            for relay in self.node.membership().own_relays().to_vec() {
-                self.open_relay(relay, None, mpsc::unbounded_channel().0);
-            }
-        }
+    pub(super) fn relays_changed(&self) {
+        lock(&self.shared.punching).set_relays(self.node.membership().own_relays().to_vec());
         for entry in self.entries.values() {
             let session = entry.session.and_then(|session| self.sessions.get(&session));
             if let Some((driver, session)) = entry.driver.as_ref().zip(session) {
@@ -87,10 +87,15 @@ impl NodeTask {
         }
     }
 
+    /// Returns the connection to a peer.
+    pub(super) fn connection_to(&self, peer: &NodeId) -> Option<Arc<ConnectionDriver>> {
+        let session = self.shared.session(peer.name()).filter(|session| session.peer == *peer)?;
+        self.connection_of(&session)
+    }
+
     /// Sends a frame to a connected peer.
     pub(super) fn send_control(&self, to: &NodeId, frame: ControlFrame) {
-        let session = self.shared.session(to.name()).filter(|session| session.peer == *to);
-        if let Some(driver) = session.and_then(|session| self.connection_of(&session)) {
+        if let Some(driver) = self.connection_to(to) {
             driver.send_control(frame);
         }
     }
@@ -120,8 +125,8 @@ impl NodeTask {
     /// Opens connections to relays, so that another node can dial this one through them, then responds to the node that
     /// forwarded the request.
     pub(super) fn open_relays(&mut self, relays: Vec<NodeName>, to: &NodeId, response: ControlFrame) {
-        let session = self.shared.session(to.name()).filter(|session| session.peer == *to);
-        let Some(driver) = session.and_then(|session| self.connection_of(&session)) else { return };
+        let Some(driver) = self.connection_to(to) else { return };
+        self.refresh_address();
         let shared = self.shared.clone();
         self.tasks.spawn(async move {
             let response = match (relay::open(&shared, &relays, None).await, response) {
@@ -142,6 +147,7 @@ impl NodeTask {
         counters: SessionCounters,
         relays: Vec<NodeName>,
     ) {
+        self.refresh_address();
         let span = connection_span(connection, End::Dialled(peer.name()));
         tracing::debug!(target: target::CONNECTION, parent: &span, %peer, connection = connection.0, ?relays, "dialling through relays");
         let task = establish::dial_relayed(self.shared.clone(), connection, peer, counters, relays);
@@ -169,9 +175,7 @@ impl NodeTask {
             Ok(established) => {
                 socket.add_relay(relay.clone(), established.connection.clone());
                 waiting.iter().filter_map(|waiting| waiting.peer).for_each(|peer| socket.add_peer(relay, peer));
-                let (connected, peer) = (established.connection.clone(), relay.clone());
-                let open = RelayConnection { connection: connected, peer, is_own: true, opened: now() };
-                self.relays.open.insert(connection, open);
+                self.relays.open.insert(connection, RelayConnection::new(&established, true));
                 self.tasks.spawn(relay::receive(self.shared.clone(), connection, established));
                 Ok(())
             }
@@ -193,15 +197,16 @@ impl NodeTask {
         let Some(closed) = self.relays.open.remove(&connection) else { return false };
         let Some(endpoint) = self.shared.endpoint().filter(|_| closed.is_own) else { return true };
         let socket = endpoint.relayed_socket();
-        let is_in_use = socket.last_used(&closed.peer).is_some_and(|at| at + self.shared.config.idle_timeout > now());
+        let is_in_use =
+            socket.last_used(closed.peer.name()).is_some_and(|at| at + self.shared.config.idle_timeout > now());
         if is_in_use && !self.leaving.has_started() {
             let (shared, reopen_at) = (self.shared.clone(), closed.opened + REOPEN_INTERVAL);
             self.tasks.spawn(async move {
                 tokio::time::sleep_until(reopen_at.into()).await;
-                let _ = relay::open(&shared, &[closed.peer], None).await;
+                let _ = relay::open(&shared, std::slice::from_ref(closed.peer.name()), None).await;
             });
         } else {
-            socket.remove_relay(&closed.peer);
+            socket.remove_relay(closed.peer.name());
         }
         true
     }
@@ -212,9 +217,22 @@ impl NodeTask {
         if self.leaving.has_started() {
             return Err(CloseCode::SHUTDOWN.into());
         }
+        if is_own {
+            return Ok(SessionCounters::default());
+        }
+        if self.is_impostor(&peer.id, peer.fingerprint) {
+            return Err(CloseCode::NAME_IN_USE.into());
+        }
         let has_room =
-            is_own || self.shared.flags.relay && lock(&self.shared.relay).has_room_for(ShortId::of(&peer.id));
+            self.shared.flags.relay && lock(&self.shared.relay).has_room_for(ShortId::of(&peer.id), peer.source);
         if has_room { Ok(SessionCounters::default()) } else { Err(CloseCode::LIMIT_REACHED.into()) }
+    }
+
+    /// Returns whether a node with another key has this id. With a cookie, every member can claim any id. The node with
+    /// the session has precedence, and otherwise the node with the first relay connection.
+    fn is_impostor(&self, id: &NodeId, fingerprint: [u8; 32]) -> bool {
+        let first = || self.relays.open.values().find(|open| open.peer == *id).map(|open| open.fingerprint);
+        self.node.fingerprint_of(id).or_else(first).is_some_and(|known| known != fingerprint)
     }
 
     /// Starts to forward the packets of a member.
@@ -223,16 +241,16 @@ impl NodeTask {
         if self.check_relay(&established).is_err() {
             return;
         }
-        let peer = established.peer.name().clone();
-        for open in self.relays.open.values().filter(|open| !open.is_own && open.peer == peer) {
-            open.connection.close(CloseCode::DUPLICATE_CONNECTION, b"");
+        if self.is_impostor(&established.peer, established.fingerprint) {
+            return established.connection.close(CloseCode::NAME_IN_USE, b"");
         }
+        let (member, source) = (ShortId::of(&established.peer), established.connection.address().ip().into());
         let ready = Arc::new(Notify::new());
-        if !lock(&self.shared.relay).connected(ShortId::of(&established.peer), connection.0, ready.clone(), now()) {
-            return established.connection.close(CloseCode::LIMIT_REACHED, b"");
+        self.relays.open.insert(connection, RelayConnection::new(&established, false));
+        let surplus = lock(&self.shared.relay).connected(member, source, connection.0, ready.clone(), now());
+        if let Some(surplus) = surplus.and_then(|surplus| self.relays.open.get(&ConnectionId(surplus))) {
+            surplus.connection.close(CloseCode::LIMIT_REACHED, b"");
         }
-        let open = RelayConnection { connection: established.connection.clone(), peer, is_own: false, opened: now() };
-        self.relays.open.insert(connection, open);
         self.tasks.spawn(relay::forward(self.shared.clone(), connection, established, ready));
     }
 
@@ -242,48 +260,5 @@ impl NodeTask {
             established.connection.close(CloseCode::TRUST_CHANGED, b"");
             Err(error)
         })
-    }
-
-    /// Handles the first or another connection of a session. A relayed one should be replaced by a direct one.
-    pub(super) fn path_changed(&self, peer: &NodeName, connection: &Connection) {
-        let peer = peer.clone();
-        let input = if connection.is_relayed() {
-            punch::Input::Relayed { peer, rtt: connection.path().rtt }
-        } else {
-            punch::Input::Direct { peer }
-        };
-        let mut punching = lock(&self.shared.punching);
-        if connection.is_relayed() {
-            punching
-                .set_local(self.shared.endpoint().map(|endpoint| endpoint.outgoing_addresses()).unwrap_or_default());
-        }
-        punching.handle(input, now());
-    }
-
-    /// Handles the end of the last connection to a peer.
-    pub(super) fn path_lost(&self, peer: &NodeName) {
-        lock(&self.shared.punching).handle(punch::Input::Disconnected { peer: peer.clone() }, now());
-    }
-
-    /// Applies the outputs of hole punching.
-    pub(super) fn punch(&mut self) {
-        loop {
-            let Some(output) = lock(&self.shared.punching).poll_output() else { return };
-            let (peer, frame) = match output {
-                punch::Output::SendCandidates { peer, is_hard_nat, addresses } => {
-                    (peer, ControlFrame::Candidates { is_hard_nat, addresses })
-                }
-                punch::Output::SendSync { peer } => (peer, ControlFrame::Sync),
-                punch::Output::Dial { peer, addresses, rtt } => {
-                    let candidates = Candidates { addresses, rtt };
-                    self.node.handle(Input::Upgrade { peer, candidates }, now());
-                    continue;
-                }
-            };
-            let driver = self.shared.session(&peer).and_then(|session| self.connection_of(&session));
-            if let Some(driver) = driver.filter(|driver| driver.connection.is_relayed()) {
-                driver.push_control(frame);
-            }
-        }
     }
 }

@@ -183,7 +183,7 @@ impl NodeTask {
         if !driver.connection.is_relayed() {
             self.admission.on_connected(&name, driver.connection.address().ip());
         }
-        self.path_changed(&name, &driver.connection);
+        self.path_changed(&session, &driver);
         if !session.is_closing() {
             self.complete_connects(&name, &Ok(session));
         }

@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use super::NodeTask;
 use super::admission::AdmissionControl;
 use super::elections::Elections;
+use super::nat::NatPaths;
 use super::relay::RelayConnections;
 use super::services::RegistryOptions;
 use super::sessions::PendingConnects;
@@ -164,6 +165,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         requests: HashMap::new(),
         trust: TrustState::new(&shared.tls),
         relays: RelayConnections::default(),
+        nat: NatPaths::default(),
         admission: AdmissionControl::new(&shared.config),
         tasks: JoinSet::new(),
     };

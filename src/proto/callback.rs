@@ -13,6 +13,7 @@
 //! outbound-only node dials only live members, at the addresses that they advertise.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use crate::id::{NodeId, NodeName};
@@ -35,6 +36,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_FORWARDED: usize = 4096;
 const FORWARDED_PER_NODE: usize = 256;
 
+/// Number of requests that each peer may have beyond [`MAX_FORWARDED`], so that other peers cannot lock it out.
+const RESERVED_PER_NODE: usize = 8;
+
 #[derive(Clone, Debug)]
 pub(crate) enum Input {
     /// A connection to an outbound-only peer is needed. [`Output::Failed`] follows, unless the peer connects or
@@ -44,6 +48,8 @@ pub(crate) enum Input {
         /// The relays of the peer without this node, and whether each forwards packets.
         relays: Vec<(NodeId, bool)>,
     },
+    /// Report the new address of this node to a peer, through these relays of the peer.
+    AddressChanged { peer: NodeId, address: SocketAddr, relays: Vec<NodeId> },
     /// A peer is connected.
     Connected { peer: NodeId },
     /// A peer is not connected any more.
@@ -81,8 +87,12 @@ pub(crate) struct CallBacks {
     is_dialable: bool,
     connected: BTreeMap<ShortId, NodeId>,
     requests: BTreeMap<NodeName, Request>,
-    /// Forwarded requests by requester, peer and mode.
-    forwarded: BTreeMap<(ShortId, ShortId, u8), Forwarded>,
+    /// Forwarded requests by requester, peer and mode. Changes of addresses have no mode.
+    forwarded: BTreeMap<(ShortId, ShortId, Option<u8>), Forwarded>,
+    /// Time at which expired requests were last removed.
+    pruned: Option<Instant>,
+    /// New addresses to be reported to peers, by the relay that is being dialled for them.
+    unreported: BTreeMap<NodeName, BTreeMap<ShortId, SocketAddr>>,
     outputs: VecDeque<Output>,
 }
 
@@ -120,6 +130,8 @@ impl CallBacks {
             connected: BTreeMap::new(),
             requests: BTreeMap::new(),
             forwarded: BTreeMap::new(),
+            pruned: None,
+            unreported: BTreeMap::new(),
             outputs: VecDeque::new(),
         }
     }
@@ -147,7 +159,18 @@ impl CallBacks {
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
         match input {
             Input::Connect { peer, relays } => self.connect(peer, relays, now),
+            Input::AddressChanged { peer, address, relays } => {
+                for relay in relays {
+                    self.unreported.entry(relay.name().clone()).or_default().insert(ShortId::of(&peer), address);
+                    if self.connected.contains_key(&ShortId::of(&relay)) {
+                        self.report_addresses(&relay);
+                    } else {
+                        self.outputs.push_back(Output::Dial { peer: relay.name().clone(), urgent: true });
+                    }
+                }
+            }
             Input::Connected { peer } => {
+                self.report_addresses(&peer);
                 self.requests.remove(peer.name());
                 self.connected.insert(ShortId::of(&peer), peer.clone());
                 let waiting = self.concerned(|request| request.dialled.remove(peer.name()));
@@ -159,6 +182,7 @@ impl CallBacks {
                 waiting.iter().for_each(|name| self.ask_next(name, now));
             }
             Input::DialFailed { peer } => {
+                self.unreported.remove(&peer);
                 let waiting = self.concerned(|request| request.dialled.remove(&peer));
                 waiting.iter().for_each(|name| self.ask_next(name, now));
             }
@@ -167,6 +191,13 @@ impl CallBacks {
     }
 
     // Requester.
+
+    fn report_addresses(&mut self, relay: &NodeId) {
+        for (to, address) in self.unreported.remove(relay.name()).unwrap_or_default() {
+            let frame = ControlFrame::AddressChanged { from: self.own, to, address };
+            self.outputs.push_back(Output::Send { to: relay.clone(), frame });
+        }
+    }
 
     fn connect(&mut self, peer: NodeId, relays: Vec<(NodeId, bool)>, now: Instant) {
         let name = peer.name().clone();
@@ -271,7 +302,7 @@ impl CallBacks {
         match frame {
             ControlFrame::RelayRequest { from, to, mode } if to == self.own => {
                 // Each of these requests starts a task, and a peer can send them in the name of others.
-                if mode == RelayMode::Relay && !self.may_forward(ShortId::of(&sender), from, mode, now) {
+                if mode == RelayMode::Relay && !self.may_forward(ShortId::of(&sender), from, Some(mode), now) {
                     return;
                 }
                 let is_known = origin.as_ref().is_some_and(|(_, is_dialable)| *is_dialable || mode == RelayMode::Relay);
@@ -298,13 +329,18 @@ impl CallBacks {
                 let response = |status| ControlFrame::RelayResponse { from: to, to: from, status };
                 let (to, frame) = match self.connected.get(&to).cloned() {
                     None => (sender, response(RelayStatus::NotConnected)),
-                    Some(_) if !self.may_forward(from, to, mode, now) => return,
+                    Some(_) if !self.may_forward(from, to, Some(mode), now) => return,
                     Some(peer) => (peer, frame),
                 };
                 self.outputs.push_back(Output::Send { to, frame });
             }
+            ControlFrame::AddressChanged { from, to, .. } if from == ShortId::of(&sender) => {
+                if let Some(to) = self.connected.get(&to).cloned().filter(|_| self.may_forward(from, to, None, now)) {
+                    self.outputs.push_back(Output::Send { to, frame });
+                }
+            }
             ControlFrame::RelayResponse { from, to, .. } if from == ShortId::of(&sender) => {
-                let modes = RelayMode::ALL.map(|mode| (to, from, mode as u8));
+                let modes = RelayMode::ALL.map(|mode| (to, from, Some(mode as u8)));
                 let is_expected = modes.iter().any(|key| {
                     let request = self.forwarded.get_mut(key).filter(|request| now < request.at + RESPONSE_TIMEOUT);
                     request.is_some_and(|request| !std::mem::replace(&mut request.has_response, true))
@@ -319,19 +355,18 @@ impl CallBacks {
 
     /// Limits the requests of each node, and remembers this one for its response. For a request to this node, `from` is
     /// the relay, and `to` the requester.
-    fn may_forward(&mut self, from: ShortId, to: ShortId, mode: RelayMode, now: Instant) -> bool {
-        let key = (from, to, mode as u8);
+    fn may_forward(&mut self, from: ShortId, to: ShortId, mode: Option<RelayMode>, now: Instant) -> bool {
+        let key = (from, to, mode.map(|mode| mode as u8));
         if self.forwarded.get(&key).is_some_and(|last| now < last.at + REQUEST_INTERVAL) {
             return false;
         }
-        let of_node = |forwarded: &BTreeMap<_, _>| {
-            forwarded.range((from, ShortId(0), 0)..=(from, ShortId(u64::MAX), u8::MAX)).count()
-        };
-        if self.forwarded.len() >= MAX_FORWARDED || of_node(&self.forwarded) >= FORWARDED_PER_NODE {
+        if self.pruned.is_none_or(|at| at + REQUEST_INTERVAL <= now) {
+            self.pruned = Some(now);
             self.forwarded.retain(|_, request| now < request.at + RESPONSE_TIMEOUT);
-            if self.forwarded.len() >= MAX_FORWARDED || of_node(&self.forwarded) >= FORWARDED_PER_NODE {
-                return false;
-            }
+        }
+        let limit = if self.forwarded.len() < MAX_FORWARDED { FORWARDED_PER_NODE } else { RESERVED_PER_NODE };
+        if self.forwarded.range((from, ShortId(0), None)..=(from, ShortId(u64::MAX), Some(u8::MAX))).count() >= limit {
+            return false;
         }
         self.forwarded.insert(key, Forwarded { at: now, has_response: false });
         true

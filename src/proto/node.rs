@@ -128,6 +128,11 @@ pub(crate) enum Input {
         from: NodeId,
         frame: ControlFrame,
     },
+    /// This node has a new public address, which a directly connected peer behind a NAT must dial.
+    AddressChanged {
+        peer: NodeId,
+        address: SocketAddr,
+    },
     SetMetadata {
         metadata: Bytes,
     },
@@ -198,6 +203,8 @@ pub(crate) struct Node {
     hidden: BTreeSet<NodeId>,
     /// Sessions that have a connection.
     connected: BTreeSet<SessionId>,
+    /// Members have changed since this node selected its relays.
+    has_stale_relays: bool,
     /// Path of the most recent connection.
     path: PathInfo,
     outputs: VecDeque<Output>,
@@ -240,6 +247,7 @@ impl Node {
             peers: HashMap::new(),
             hidden: BTreeSet::new(),
             connected: BTreeSet::new(),
+            has_stale_relays: false,
             path,
             outputs: VecDeque::new(),
             #[cfg(test)]
@@ -257,6 +265,17 @@ impl Node {
     /// Returns whether [`Input::InUse`] is required before the handshake with this peer completes.
     pub(crate) fn is_full_for(&self, peer: &NodeName) -> bool {
         self.sessions.is_full_for(peer)
+    }
+
+    /// Returns the fingerprint of a node, if this node has a session with it.
+    pub(crate) fn fingerprint_of(&self, node: &NodeId) -> Option<[u8; 32]> {
+        self.sessions.fingerprint_of(node)
+    }
+
+    /// Returns the relays to which both ends of a relayed connection keep relay connections. `node` has accepted it.
+    pub(crate) fn standby_relays(&self, node: &NodeName) -> Vec<NodeName> {
+        let relays = self.membership.relays_of(node, STANDBY_RELAYS).into_iter().filter(|(_, forwards)| *forwards);
+        relays.map(|(relay, _)| relay.name().clone()).collect()
     }
 
     pub(crate) fn membership(&self) -> &Membership {
@@ -307,7 +326,7 @@ impl Node {
         match input {
             Input::Connect { peer, urgent } => {
                 if let Some(is_outbound_only) = membership.is_outbound_only(&peer).filter(|_| peer != self.name) {
-                    sessions.set_outbound_only(&peer, is_outbound_only);
+                    sessions.set_outbound_only(&peer, is_outbound_only, now);
                 }
                 sessions.handle(sessions::Input::Connect { peer, urgent }, now);
             }
@@ -340,7 +359,8 @@ impl Node {
             Input::PeerActivity { peer, at } => membership.handle(membership::Input::PeerActive { peer, at }, now),
             Input::Relay { from, frame } => {
                 let (ControlFrame::RelayRequest { from: origin, .. }
-                | ControlFrame::RelayResponse { from: origin, .. }) = frame
+                | ControlFrame::RelayResponse { from: origin, .. }
+                | ControlFrame::AddressChanged { from: origin, .. }) = frame
                 else {
                     return;
                 };
@@ -358,6 +378,11 @@ impl Node {
                     membership.ask_about(&from, origin, now);
                 }
                 self.call_backs.handle(callback::Input::Frame { sender: from, frame, origin: member }, now);
+            }
+            Input::AddressChanged { peer, address } => {
+                let relays =
+                    membership.relays_of(peer.name(), STANDBY_RELAYS).into_iter().map(|(relay, _)| relay).collect();
+                self.call_backs.handle(callback::Input::AddressChanged { peer, address, relays }, now);
             }
             Input::SetMetadata { metadata } => membership.handle(membership::Input::SetMetadata { metadata }, now),
             Input::Publish { topic, body } => membership.handle(membership::Input::Publish { topic, body }, now),
@@ -383,8 +408,12 @@ impl Node {
                 continue;
             }
             self.drain_services();
-            let Some(output) = self.membership.poll_output() else { return };
-            self.on_membership_output(output, now);
+            match self.membership.poll_output() {
+                Some(output) => self.on_membership_output(output, now),
+                // Once for all events of a packet, because the selection reads the whole membership list.
+                None if std::mem::take(&mut self.has_stale_relays) => self.membership.connect_relays(),
+                None => return,
+            }
         }
     }
 
@@ -416,9 +445,8 @@ impl Node {
     /// Returns the relays for a connection to an outbound-only node. `first` has forwarded the request. The standby relays
     /// follow, and both ends compute the same ones.
     fn forwarding_relays(&self, node: &NodeName, first: NodeName) -> Vec<NodeName> {
-        let relays = self.membership.relays_of(node, STANDBY_RELAYS).into_iter().filter(|(_, forwards)| *forwards);
-        let mut relays: Vec<_> =
-            relays.map(|(relay, _)| relay.name().clone()).filter(|relay| *relay != first).collect();
+        let mut relays = self.standby_relays(node);
+        relays.retain(|relay| *relay != first);
         relays.insert(0, first);
         relays
     }
@@ -577,6 +605,10 @@ impl Node {
             }
             _ => None,
         };
+        self.has_stale_relays |= gone.is_some() || live.is_some();
+        if let Some(member) = live.filter(|member| self.sessions.is_dial_requested(member.id.name())) {
+            self.sessions.set_outbound_only(member.id.name(), member.outbound_only, now);
+        }
         if let Some((node, how)) = gone.filter(|(node, _)| *node.name() != self.name) {
             self.notify_services(services::Input::Gone { node: node.clone(), how }, now);
         }

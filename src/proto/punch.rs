@@ -13,7 +13,11 @@
 //!
 //! Some NATs assign a port for each destination. Then the candidates are wrong, and the nodes do not try.
 //!
-//! A peer could name the addresses of others, so the number of attempts is limited, per peer and in total.
+//! If a NAT changes the address of a node, the NAT of the peer drops the packets of their direct connection. The peer
+//! learns the new address from one of its relays and dials it, which opens its NAT again.
+//!
+//! A peer could name the addresses of others, so the number of attempts is limited, per peer and in total. Only
+//! the relays of this node determine its own public address.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -36,8 +40,8 @@ const RETRY_DELAYS: [Duration; 3] = [Duration::from_secs(60), Duration::from_sec
 /// Maximum number of peers whose candidates are dialled within [`QUIET_TIME`].
 const MAX_DIALS: usize = 16;
 
-/// Maximum number of peers that report the address of this node.
-const MAX_OBSERVERS: usize = 16;
+/// Lower limit of the assumed round-trip time. It limits how often QUIC repeats a packet to a candidate.
+const MIN_RTT: Duration = Duration::from_millis(40);
 
 /// Reason why two nodes are connected through a relay and not directly. `Display` explains it in a few words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,8 +83,8 @@ pub(crate) enum Input {
     Direct { peer: NodeName },
     /// This peer is no longer connected.
     Disconnected { peer: NodeName },
-    /// A directly connected peer reports the address from which it receives the packets of this node.
-    Observed { observer: NodeName, address: SocketAddr },
+    /// A relay of this node reports the new address of a directly connected peer.
+    AddressChanged { peer: NodeName, address: SocketAddr, rtt: Duration },
     /// The peer has sent its candidates.
     Candidates { peer: NodeName, is_hard_nat: bool, addresses: Vec<SocketAddr> },
     /// The peer has sent `Sync`.
@@ -113,10 +117,12 @@ pub(crate) struct HolePunching {
     is_enabled: bool,
     /// Addresses of this machine.
     local: Vec<SocketAddr>,
+    /// Address of this node as seen by each directly connected peer.
     observed: BTreeMap<NodeName, SocketAddr>,
+    relays: Vec<NodeName>,
     peers: BTreeMap<NodeName, Peer>,
-    /// Times of the last dials.
-    dials: VecDeque<Instant>,
+    /// Times of the last dials, with the peer if the dial followed a change of its address.
+    dials: VecDeque<(Instant, Option<NodeName>)>,
     succeeded: u64,
     failed: u64,
     outputs: VecDeque<Output>,
@@ -157,6 +163,7 @@ impl HolePunching {
             is_enabled,
             local: Vec::new(),
             observed: BTreeMap::new(),
+            relays: Vec::new(),
             peers: BTreeMap::new(),
             dials: VecDeque::new(),
             succeeded: 0,
@@ -170,6 +177,18 @@ impl HolePunching {
         self.local = addresses;
     }
 
+    /// Sets the relays of this node.
+    pub(crate) fn set_relays(&mut self, relays: Vec<NodeName>) {
+        self.relays = relays;
+    }
+
+    /// Records the address from which a directly connected peer receives the packets of this node. Returns whether the
+    /// peer is a relay and has reported another address before.
+    pub(crate) fn observe(&mut self, observer: &NodeName, address: SocketAddr) -> bool {
+        let previous = self.observed.insert(observer.clone(), address);
+        previous.is_some_and(|previous| previous != address) && self.relays.contains(observer)
+    }
+
     /// Returns the numbers of successful and failed attempts.
     pub(crate) fn counts(&self) -> (u64, u64) {
         (self.succeeded, self.failed)
@@ -178,10 +197,6 @@ impl HolePunching {
     /// Returns why the connection to a peer is relayed.
     pub(crate) fn reason(&self, peer: &NodeName) -> RelayReason {
         self.peers.get(peer).map_or(RelayReason::Pending, |peer| peer.reason)
-    }
-
-    pub(crate) fn has_output(&self) -> bool {
-        !self.outputs.is_empty()
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
@@ -235,11 +250,11 @@ impl HolePunching {
                     (peer.is_relayed, peer.attempt) = (false, None);
                 }
             }
-            Input::Observed { observer, address } => {
-                if self.observed.len() >= MAX_OBSERVERS && !self.observed.contains_key(&observer) {
-                    self.observed.pop_first();
+            Input::AddressChanged { peer, address, rtt } => {
+                let addresses = self.usable(&[address]);
+                if self.is_enabled && !addresses.is_empty() && self.may_dial(Some(&peer), now) {
+                    self.outputs.push_back(Output::Dial { peer, addresses, rtt: rtt.max(MIN_RTT) });
                 }
-                self.observed.insert(observer, address);
             }
             Input::Candidates { peer, is_hard_nat, addresses } => {
                 self.on_candidates(&peer, is_hard_nat, &addresses, now);
@@ -296,19 +311,25 @@ impl HolePunching {
         }
     }
 
+    /// Counts a dial if the limits allow it. `moved` is the peer if the dial follows a change of its address.
+    fn may_dial(&mut self, moved: Option<&NodeName>, now: Instant) -> bool {
+        self.dials.retain(|(at, _)| now < *at + QUIET_TIME);
+        let is_repeated = moved.is_some() && self.dials.iter().any(|(_, peer)| peer.as_ref() == moved);
+        let may_dial = !is_repeated && self.dials.len() < MAX_DIALS;
+        if may_dial {
+            self.dials.push_back((now, moved.cloned()));
+        }
+        may_dial
+    }
+
     fn dial(&mut self, name: &NodeName, now: Instant) {
-        while self.dials.front().is_some_and(|at| *at + QUIET_TIME <= now) {
-            self.dials.pop_front();
-        }
+        let attempt = self.peers.get(name).and_then(|peer| peer.attempt.as_ref());
+        let may_dial = attempt.is_some_and(|attempt| !attempt.candidates.is_empty()) && self.may_dial(None, now);
         let Some(peer) = self.peers.get_mut(name) else { return };
-        let Some(attempt) = &mut peer.attempt else { return };
-        if self.dials.len() >= MAX_DIALS || attempt.candidates.is_empty() {
-            return peer.fail(self.own < *name, now);
-        }
-        self.dials.push_back(now);
+        let Some(attempt) = peer.attempt.as_mut().filter(|_| may_dial) else { return peer.fail(self.own < *name, now) };
         (attempt.step, attempt.due) = (Step::Dial, now + ATTEMPT_TIMEOUT);
         peer.not_before = attempt.due + QUIET_TIME;
-        let (addresses, rtt) = (attempt.candidates.clone(), peer.rtt);
+        let (addresses, rtt) = (attempt.candidates.clone(), peer.rtt.max(MIN_RTT));
         self.outputs.push_back(Output::Dial { peer: name.clone(), addresses, rtt });
     }
 
@@ -316,32 +337,36 @@ impl HolePunching {
         let theirs = self.peers.get(name).and_then(|peer| peer.attempt.as_ref());
         let shares_nat = theirs.is_some_and(|attempt| self.shares_nat(&attempt.candidates));
         let local = self.local.iter().filter(|address| shares_nat || !is_private(address.ip()));
-        let addresses: BTreeSet<_> = self.observed.values().chain(local).copied().collect();
+        let addresses: BTreeSet<_> = self.public_addresses().chain(local).copied().collect();
         let addresses = addresses.into_iter().filter(|_| self.is_enabled).take(MAX_CANDIDATES).collect();
         let is_hard_nat = self.is_hard_nat();
         self.outputs.push_back(Output::SendCandidates { peer: name.clone(), is_hard_nat, addresses });
     }
 
-    /// Returns whether different peers see different ports of this node.
+    /// Returns the addresses of this node as its relays see them.
+    fn public_addresses(&self) -> impl Iterator<Item = &SocketAddr> {
+        self.relays.iter().filter_map(|relay| self.observed.get(relay))
+    }
+
+    /// Returns whether different relays see different ports of this node.
     fn is_hard_nat(&self) -> bool {
         let mut ports = BTreeMap::new();
-        self.observed
-            .values()
+        self.public_addresses()
             .any(|address| *ports.entry(address.ip()).or_insert_with(|| address.port()) != address.port())
     }
 
     /// Returns whether a peer with these candidates is behind the same NAT.
     fn shares_nat(&self, candidates: &[SocketAddr]) -> bool {
-        self.observed.values().any(|own| candidates.iter().any(|candidate| candidate.ip() == own.ip()))
+        self.public_addresses().any(|own| candidates.iter().any(|candidate| candidate.ip() == own.ip()))
     }
 
-    /// Returns the candidates of a peer that this node may dial. A peer in another network cannot make this node dial
-    /// private addresses.
+    /// Returns the candidates of a peer that this node may dial. Private addresses are included only if the peer reports
+    /// the public address of this node, or if the relays are in a private network too.
     fn usable(&self, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
-        let is_private_network = self.observed.values().any(|own| is_private(own.ip()));
+        let is_private_network = self.public_addresses().any(|own| is_private(own.ip()));
         let may_be_private = is_private_network || self.shares_nat(addresses);
         let has_version = |address: &SocketAddr| {
-            self.observed.values().chain(&self.local).any(|own| own.is_ipv4() == address.is_ipv4())
+            self.public_addresses().chain(&self.local).any(|own| own.is_ipv4() == address.is_ipv4())
         };
         let usable = addresses.iter().copied().filter(|address| is_dialable(*address) && has_version(address));
         usable.filter(|address| may_be_private || !is_private(address.ip())).take(MAX_CANDIDATES).collect()
@@ -376,10 +401,19 @@ impl Attempt {
 }
 
 /// Returns whether an address belongs to a private network or to this machine.
-fn is_private(ip: IpAddr) -> bool {
+pub(crate) fn is_private(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => ip.is_private() || ip.is_loopback() || ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unique_local() || ip.is_loopback() || ip.is_unicast_link_local(),
+    }
+}
+
+#[cfg(test)]
+impl HolePunching {
+    /// Turns hole punching on, and allows the next attempts now.
+    pub(crate) fn enable(&mut self, now: Instant) {
+        self.is_enabled = true;
+        self.peers.values_mut().for_each(|peer| (peer.attempt, peer.not_before) = (None, now));
     }
 }
 
@@ -413,7 +447,8 @@ mod tests {
             for (node, (observed, peer)) in nodes.iter_mut().zip(observed.into_iter().zip([2, 1])) {
                 node.set_local(vec![address("192.168.1.5:4370"), address("[2001:db8::5]:4370")]);
                 for (observer, observed) in (10..).zip(observed) {
-                    node.handle(Input::Observed { observer: name(observer), address: address(observed) }, now);
+                    node.relays.push(name(observer));
+                    node.observe(&name(observer), address(observed));
                 }
                 node.handle(Input::Relayed { peer: name(peer), rtt: RTT }, now);
             }
@@ -519,12 +554,26 @@ mod tests {
         assert_eq!(reasons(&["[2001:db8::7]:6000"], one_version), ([NoAddress; 2], 0));
     }
 
+    #[test]
+    fn new_address_of_a_peer_is_dialled_once_in_the_quiet_time() {
+        let Pair { now, nodes: [mut node, _], .. } = Pair::new([&["203.0.113.1:5000"], &[]]);
+        let mut is_dialled = |text, now| {
+            node.handle(Input::AddressChanged { peer: name(3), address: address(text), rtt: RTT }, now);
+            node.poll_output().is_some()
+        };
+        assert!(!is_dialled("192.168.1.1:80", now));
+        assert!(is_dialled("198.51.100.1:1", now));
+        assert!(!is_dialled("198.51.100.1:2", now + QUIET_TIME / 2));
+        assert!(is_dialled("198.51.100.1:2", now + QUIET_TIME));
+    }
+
     /// A hostile peer repeats all frames. It can neither choose private addresses nor cause more attempts.
     #[test]
     fn peer_cannot_direct_traffic_at_others() {
         let start = Instant::now();
         let mut node = HolePunching::new(name(200), true);
-        node.handle(Input::Observed { observer: name(250), address: address("203.0.113.1:5000") }, start);
+        node.set_relays(vec![name(250)]);
+        node.observe(&name(250), address("203.0.113.1:5000"));
         let mut dials = Vec::new();
         for step in 0..10_000 {
             let now = start + step * Duration::from_millis(10);

@@ -276,18 +276,23 @@ struct ConnectionRecord {
     is_outdated: bool,
     /// The packets pass through a relay.
     is_relayed: bool,
-    /// The connection is dialled to replace a relayed one, so its failure does not count.
-    is_upgrade: bool,
+    /// The dial goes to addresses behind a NAT. Its failure does not count, and no other dial waits for it.
+    is_optional: bool,
 }
 
 impl ConnectionRecord {
     fn new(id: ConnectionId, is_outgoing: bool, state: State) -> Self {
-        Self { id, is_outgoing, state, certificate: [0; 32], is_outdated: false, is_relayed: false, is_upgrade: false }
+        Self { id, is_outgoing, state, certificate: [0; 32], is_outdated: false, is_relayed: false, is_optional: false }
     }
 
-    /// Whether this connection is closing or outdated, and so does not prevent a new dial.
+    /// Whether this connection is closing, outdated or an optional dial, and so does not prevent a new dial.
     fn needs_replacement(&self) -> bool {
-        self.state == State::Stopping || self.state == State::Up && self.is_outdated
+        match self.state {
+            State::Dialling => self.is_optional,
+            State::Accepted { .. } => false,
+            State::Up => self.is_outdated,
+            State::Stopping => true,
+        }
     }
 }
 
@@ -424,10 +429,32 @@ impl Sessions {
     }
 
     /// Records whether a peer cannot be dialled, from the membership list. A handshake with the peer also shows it.
-    pub(crate) fn set_outbound_only(&mut self, peer: &NodeName, is_outbound_only: bool) {
-        if is_outbound_only || self.peers.contains_key(peer) {
-            self.record_mut(peer).not_dialable = is_outbound_only;
+    pub(crate) fn set_outbound_only(&mut self, peer: &NodeName, is_outbound_only: bool, now: Instant) {
+        if !is_outbound_only && !self.peers.contains_key(peer) {
+            return;
         }
+        let record = self.record_mut(peer);
+        let was_dialable = !std::mem::replace(&mut record.not_dialable, is_outbound_only);
+        if was_dialable && is_outbound_only && record.is_dial_requested {
+            // The dial started before the member was known.
+            let dials = record.connections.iter_mut().filter(|connection| connection.state == State::Dialling);
+            dials.for_each(|dial| dial.is_optional = true);
+            self.connect(peer.clone(), true, now);
+        }
+    }
+
+    /// Returns whether an operation waits for a connection to this peer.
+    pub(crate) fn is_dial_requested(&self, peer: &NodeName) -> bool {
+        self.peers.get(peer).is_some_and(|record| record.is_dial_requested)
+    }
+
+    /// Returns the fingerprint of a node, if this node has a session with it.
+    pub(crate) fn fingerprint_of(&self, node: &NodeId) -> Option<[u8; 32]> {
+        let record = self
+            .peers
+            .get(node.name())
+            .filter(|record| record.session.as_ref().is_some_and(|session| session.is_up))?;
+        record.generation.filter(|(generation, _)| *generation == node.born()).map(|(_, fingerprint)| fingerprint)
     }
 
     fn allocate_id(&mut self) -> u64 {
@@ -500,7 +527,7 @@ impl Sessions {
         }
         record
             .connections
-            .push(ConnectionRecord { is_upgrade: true, ..ConnectionRecord::new(connection, true, State::Dialling) });
+            .push(ConnectionRecord { is_optional: true, ..ConnectionRecord::new(connection, true, State::Dialling) });
         let counters = record.counters();
         self.connections.insert(connection, peer.clone());
         self.outputs.push_back(Output::DialCandidates { connection, peer, counters, candidates });
@@ -761,7 +788,7 @@ impl Sessions {
         let record = self.record_mut(&name);
         match entry.state {
             State::Dialling | State::Accepted { .. } => {
-                if entry.is_outgoing && !entry.is_upgrade {
+                if entry.is_outgoing && !entry.is_optional {
                     self.on_dial_failed(&name, connection, code, now);
                 } else if record.is_dial_requested {
                     self.connect(name.clone(), false, now);

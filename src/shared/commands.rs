@@ -129,8 +129,6 @@ pub(crate) enum RelayCommand {
         relay: NodeName,
         outcome: Result<Box<EstablishedConnection>, SetupFailure>,
     },
-    /// Hole punching has outputs.
-    Punch,
 }
 
 /// Command after a change of the credentials of this node, or of its trust in others.
@@ -222,6 +220,10 @@ pub(crate) struct EstablishedConnection {
     pub(crate) peer_control: Option<(Receiver, FrameReader)>,
     pub(crate) peer: NodeId,
     pub(crate) purpose: Purpose,
+    /// See [`VerifiedPeer::fingerprint`].
+    pub(crate) fingerprint: [u8; 32],
+    /// Address of this node as seen by the peer.
+    pub(crate) observed_address: Option<std::net::SocketAddr>,
     /// Version of the trust settings under which the peer was accepted.
     pub(crate) trust: u64,
     /// Part of the budget for receive windows.

@@ -40,7 +40,7 @@ pub(crate) enum Content {
         path: PathInfo,
         packet: Bytes,
     },
-    /// A request to a relay, or its response.
+    /// A frame about relays or hole punching.
     Control(ControlFrame),
     /// Service frames arrive in the order of the session.
     Service {

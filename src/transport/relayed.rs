@@ -3,9 +3,13 @@
 //! A relayed connection is an ordinary connection of an endpoint whose socket is a [`RelayedSocket`]. The socket sends
 //! and receives packets as datagrams of *relay connections*. The address of a peer is virtual: see [`relayed_address`].
 //!
-//! Both ends may have connections to the same two relays. Packets go through one of them, or through both if nothing
-//! has arrived from the peer for [`UNRESPONSIVE_AFTER`]. QUIC ignores the duplicates.
+//! Both ends have connections to two or three common relays. Packets go through one of them, or through all if the peer
+//! has acknowledged nothing for [`UNRESPONSIVE_AFTER`]. QUIC ignores the duplicates. A relay can invent datagrams in the
+//! name of any peer, but no acknowledgements, so it cannot keep traffic that it does not deliver.
 
+pub(super) mod acks;
+
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -17,6 +21,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
+use tokio::sync::Notify;
 
 use super::Connection;
 use crate::clock::now;
@@ -25,8 +30,11 @@ use crate::sync::lock;
 use crate::wire::membership::ShortId;
 use crate::wire::relay::{Part, RelayDatagram, encode};
 
-/// Time without a packet from a peer after which packets to it are sent through all of its relays.
+/// Time without an acknowledgement from a peer after which packets to it are sent through all of its relays.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(1);
+
+/// Time between the arrival of a packet and the check whether QUIC has found an acknowledgement in it.
+const ACK_CHECK_DELAY: Duration = Duration::from_millis(20);
 
 /// Maximum number of received packets that wait for QUIC. Later ones are dropped.
 const MAX_ARRIVED: usize = 1024;
@@ -34,8 +42,13 @@ const MAX_ARRIVED: usize = 1024;
 /// Maximum number of peers behind one relay. At the limit, a new peer replaces the one that was silent longest.
 const MAX_PEERS: usize = 4096;
 
-/// Maximum number of first parts that wait for the second part of their packet, per relay.
-const MAX_PARTS: usize = 16;
+/// Maximum number of first parts that wait for the second part of their packet, per relay. A relay interleaves
+/// the datagrams of up to 64 senders.
+const MAX_PARTS: usize = 64;
+
+/// Time for which a part waits for the other one. Packet numbers repeat, so a part that stayed would corrupt a later
+/// packet, whose second part would stay in turn.
+const PART_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Socket of the relayed connections of a node.
 #[derive(Debug, Default)]
@@ -45,12 +58,24 @@ pub(crate) struct RelayedSocket {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Relay connections, in the order in which they are preferred. Both ends of a relayed connection prefer the same.
     relays: BTreeMap<NodeName, Relay>,
+    /// Peers with an established connection.
+    routes: HashMap<ShortId, Route>,
     arrived: VecDeque<(ShortId, Bytes)>,
     /// Waker of the endpoint, which waits for packets.
     reader: Option<Waker>,
     next_number: u16,
+}
+
+/// The selected relay for a peer.
+#[derive(Debug, Default)]
+struct Route {
+    relay: Option<NodeName>,
+    /// Time of the last acknowledgement from the peer.
+    acknowledged: Option<Instant>,
+    /// Notified by each packet in the name of the peer.
+    arrival: Arc<Notify>,
+    connections: usize,
 }
 
 /// A relay connection, from the side of its dialler.
@@ -60,7 +85,7 @@ struct Relay {
     /// Peers that can be reached through this relay, with the time of the last packet from them.
     peers: HashMap<ShortId, Option<Instant>>,
     /// Parts that arrived before the other part of their packet.
-    parts: VecDeque<RelayDatagram>,
+    parts: VecDeque<(Instant, RelayDatagram)>,
     used: Instant,
 }
 
@@ -74,7 +99,10 @@ impl RelayedSocket {
 
     /// Sends packets through other relays, if possible, because the connection to this one has ended.
     pub(crate) fn relay_lost(&self, relay: &NodeName) {
-        if let Some(relay) = lock(&self.state).relays.get_mut(relay) {
+        let mut state = lock(&self.state);
+        let routes = state.routes.values_mut().filter(|route| route.relay.as_ref() == Some(relay));
+        routes.for_each(|route| (route.relay, route.acknowledged) = (None, None));
+        if let Some(relay) = state.relays.get_mut(relay) {
             relay.peers.values_mut().for_each(|heard| *heard = None);
         }
     }
@@ -95,7 +123,7 @@ impl RelayedSocket {
         lock(&self.state).relays.get(relay).is_some_and(|relay| !relay.connection.is_closed())
     }
 
-    /// Returns the time at which the connection to a relay last carried a packet.
+    /// Returns the time at which the connection to a relay last carried a packet, or was the standby for one.
     pub(crate) fn last_used(&self, relay: &NodeName) -> Option<Instant> {
         lock(&self.state).relays.get(relay).map(|relay| relay.used)
     }
@@ -104,12 +132,48 @@ impl RelayedSocket {
     pub(crate) fn add_peer(&self, relay: &NodeName, peer: ShortId) {
         if let Some(relay) = lock(&self.state).relays.get_mut(relay) {
             relay.add_peer(peer, None);
+            relay.used = now();
         }
     }
 
     /// Returns the relay through which packets for this virtual address are sent.
     pub(crate) fn relay_of(&self, address: SocketAddr) -> Option<NodeName> {
-        lock(&self.state).relays_of(peer_at(address), now()).next().map(|(name, _)| name.clone())
+        let (state, peer) = (lock(&self.state), peer_at(address));
+        let any = || state.relays.iter().find(|(_, relay)| relay.peers.contains_key(&peer)).map(|(name, _)| name);
+        state.routes.get(&peer).and_then(|route| route.relay.as_ref()).or_else(any).cloned()
+    }
+
+    /// Selects the relay of a relayed connection, until the connection ends.
+    pub(crate) async fn select_relay(self: Arc<Self>, connection: Connection) {
+        let peer = peer_at(connection.address());
+        let arrival = {
+            let mut state = lock(&self.state);
+            let route = state.routes.entry(peer).or_default();
+            route.connections += 1;
+            route.arrival.clone()
+        };
+        let selecting = async {
+            let (mut acknowledged, mut lost) = (0, 0);
+            loop {
+                let packets = acks::acknowledged_packets(&connection.connection);
+                if std::mem::replace(&mut acknowledged, packets) < packets {
+                    let has_lost = std::mem::replace(&mut lost, connection.path().packets_lost) < lost;
+                    lock(&self.state).on_acknowledgement(peer, has_lost, now());
+                }
+                arrival.notified().await;
+                tokio::time::sleep(ACK_CHECK_DELAY).await;
+            }
+        };
+        tokio::select! {
+            _ = connection.closed() => {}
+            () = selecting => {}
+        }
+        if let Entry::Occupied(mut route) = lock(&self.state).routes.entry(peer) {
+            route.get_mut().connections -= 1;
+            if route.get().connections == 0 {
+                route.remove();
+            }
+        }
     }
 
     /// Receives a datagram from a relay.
@@ -125,8 +189,11 @@ impl RelayedSocket {
             return;
         }
         relay.add_peer(peer, Some(now));
-        let Some(packet) = relay.assemble(datagram) else { return };
+        let Some(packet) = relay.assemble(datagram, now) else { return };
         state.arrived.push_back((peer, packet));
+        if let Some(route) = state.routes.get(&peer) {
+            route.arrival.notify_one();
+        }
         let reader = state.reader.take();
         drop(state);
         if let Some(reader) = reader {
@@ -136,16 +203,24 @@ impl RelayedSocket {
 }
 
 impl State {
-    /// Returns the relays through which the next packet for a peer is sent.
-    fn relays_of(&mut self, peer: ShortId, now: Instant) -> impl Iterator<Item = (&NodeName, &mut Relay)> {
-        let is_recent = move |relay: &Relay| {
-            let heard = relay.peers.get(&peer).copied().flatten();
-            heard.is_some_and(|at| now.saturating_duration_since(at) < UNRESPONSIVE_AFTER)
+    /// Records an acknowledgement. After a silence, selects one of the relays that have delivered packets of the peer.
+    /// If the silence came with a loss of packets, the previous relay is the last choice, and otherwise the first.
+    fn on_acknowledgement(&mut self, peer: ShortId, has_lost: bool, now: Instant) {
+        let Some(route) = self.routes.get_mut(&peer) else { return };
+        if is_recent(route.acknowledged.replace(now), now) && route.relay.is_some() {
+            return;
+        }
+        let previous = route.relay.take();
+        let active = self.relays.iter().filter(|(_, relay)| is_recent(relay.peers.get(&peer).copied().flatten(), now));
+        let has_had_turn = |name: &&NodeName| {
+            previous.as_ref().is_some_and(|previous| *name < previous || has_lost && *name == previous)
         };
-        let recent = self.relays.iter().find(|(_, relay)| is_recent(relay)).map(|(name, _)| name.clone());
-        let is_used = move |name: &NodeName| recent.as_ref().is_none_or(|recent| recent == name);
-        self.relays.iter_mut().filter(move |(name, relay)| is_used(name) && relay.peers.contains_key(&peer))
+        route.relay = active.map(|(name, _)| name).min_by_key(has_had_turn).cloned();
     }
+}
+
+fn is_recent(time: Option<Instant>, now: Instant) -> bool {
+    time.is_some_and(|time| now.saturating_duration_since(time) < UNRESPONSIVE_AFTER)
 }
 
 impl Relay {
@@ -165,21 +240,22 @@ impl Relay {
 
     /// Returns the packet that a datagram completes. A packet from wrong parts is rejected by QUIC, which authenticates
     /// it.
-    fn assemble(&mut self, datagram: RelayDatagram) -> Option<Bytes> {
+    fn assemble(&mut self, datagram: RelayDatagram, now: Instant) -> Option<Bytes> {
         let other = match datagram.part {
             Part::Whole => return Some(datagram.packet),
             Part::First(number) => Part::Second(number),
             Part::Second(number) => Part::First(number),
         };
-        let is_other = |part: &RelayDatagram| part.peer == datagram.peer && part.part == other;
+        self.parts.retain(|(arrived, _)| now < *arrived + PART_TIMEOUT);
+        let is_other = |(_, part): &(_, RelayDatagram)| part.peer == datagram.peer && part.part == other;
         let Some(at) = self.parts.iter().position(is_other) else {
             if self.parts.len() >= MAX_PARTS {
                 self.parts.pop_front();
             }
-            self.parts.push_back(datagram);
+            self.parts.push_back((now, datagram));
             return None;
         };
-        let other = self.parts.remove(at)?;
+        let (_, other) = self.parts.remove(at)?;
         let (first, second) =
             if matches!(datagram.part, Part::First(_)) { (datagram, other) } else { (other, datagram) };
         let mut packet = BytesMut::from(first.packet);
@@ -206,8 +282,14 @@ impl AsyncUdpSocket for RelayedSocket {
         let mut state = lock(&self.state);
         state.next_number = state.next_number.wrapping_add(1);
         let (number, now) = (state.next_number, now());
-        for (_, relay) in state.relays_of(peer, now) {
+        let State { relays, routes, .. } = &mut *state;
+        let route = routes.get(&peer).filter(|route| is_recent(route.acknowledged, now));
+        let selected = route.and_then(|route| route.relay.as_ref());
+        for (name, relay) in relays.iter_mut().filter(|(_, relay)| relay.peers.contains_key(&peer)) {
             relay.used = now;
+            if selected.is_some_and(|selected| selected != name) {
+                continue;
+            }
             let max = relay.connection.max_datagram_size();
             for datagram in encode(peer, Part::Whole, transmit.contents, max, number) {
                 relay.connection.try_send_datagram(datagram);

@@ -45,6 +45,9 @@ impl RelayDatagram {
             2 => Part::Second(u16::from_be_bytes(take_array(&mut body)?)),
             _ => return Err(WireError::Value("part of a packet")),
         };
+        if body.len() > MAX_RELAYED_PACKET.into() {
+            return Err(WireError::TooLong(body.len() as u64));
+        }
         Ok(Self { peer, part, packet: body })
     }
 }
@@ -134,6 +137,7 @@ mod tests {
                 assert_eq!(RelayDatagram::decode(encoded.slice(..len)), Err(WireError::Truncated));
             }
         }
+        assert_eq!(RelayDatagram::decode(vec![0; 9 + 1401].into()), Err(WireError::TooLong(1401)));
         let unknown = [&[0; 8][..], &[3, 0, 0]].concat().into();
         assert_eq!(RelayDatagram::decode(unknown), Err(WireError::Value("part of a packet")));
     }

@@ -104,7 +104,7 @@ fn unknown_frame_is_rejected_unless_skippable() {
     }
     let skippable: Vec<_> = samples.iter().filter(|(hex, _)| from_hex(hex)[0] & SKIPPABLE != 0).collect();
     let kinds: BTreeSet<u8> = skippable.iter().map(|(hex, _)| from_hex(hex)[0]).collect();
-    assert!(kinds.into_iter().eq(0x4a..=0x4f), "a peer may not skip others: {skippable:?}");
+    assert!(kinds.into_iter().eq(0x4a..=0x50), "a peer may not skip others: {skippable:?}");
 }
 
 /// Covers the maximum number of recipients per frame, one more, none, and fewer than announced.
@@ -517,6 +517,10 @@ fn golden() -> Vec<(&'static str, Any)> {
         ),
         ("4d020000", Any::Control(ControlFrame::Candidates { is_hard_nat: false, addresses: vec![] })),
         ("4e00", Any::Control(ControlFrame::Sync)),
+        (
+            "501701020304050607080000000000000009040a0000021112",
+            Any::Control(ControlFrame::AddressChanged { from, to, address: full_hello().addresses[0] }),
+        ),
         ("0a0305023c", Any::Control(ControlFrame::CreditReturned { mailbox: 5, seq: 2, limit: 60 })),
         ("0b020301", Any::Control(ControlFrame::CreditScarce { seq: 3, on: true })),
         ("0c00", Any::Control(ControlFrame::ReclaimIdleCredit)),
@@ -733,7 +737,7 @@ fn any_frame() -> impl Strategy<Value = Any> {
 }
 
 fn control() -> impl Strategy<Value = ControlFrame> {
-    (0..19u8, number(), number(), number(), any::<(u32, bool)>()).prop_map(|(kind, mailbox, seq, limit, (code, on))| {
+    (0..20u8, number(), number(), number(), any::<(u32, bool)>()).prop_map(|(kind, mailbox, seq, limit, (code, on))| {
         let (from, to) = (ShortId(mailbox), ShortId(seq));
         let address = SocketAddr::from((code.to_be_bytes(), limit as u16));
         match kind {
@@ -755,6 +759,7 @@ fn control() -> impl Strategy<Value = ControlFrame> {
             15 => ControlFrame::RelayResponse { from, to, status: RelayStatus::ALL[code as usize % 3] },
             16 => ControlFrame::Candidates { is_hard_nat: on, addresses: vec![address; code as usize % 9] },
             17 => ControlFrame::Sync,
+            18 => ControlFrame::AddressChanged { from, to, address },
             _ => ControlFrame::GoAwayAck,
         }
     })

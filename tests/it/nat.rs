@@ -2,15 +2,20 @@
 //! happens when relays and NATs fail.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
 
+use distribute::error::ConnectError;
+use distribute::membership::MemberState;
 use distribute::node::SessionChange;
 use distribute::sim::{Conditions, Nat, Network};
 use distribute::stats::{RelayReason, Route};
-use distribute::{Bytes, Method, Node};
+use distribute::{Bytes, Config, Method, Node};
 use tokio::time::{Instant, sleep};
 
-use crate::common::{Sessions, World, ip, lossy, millis, next, no_event_within, print_measurement, secs, within};
-use crate::seeds::{is_long, seeds};
+use crate::common::{
+    Sessions, World, config_without_probes, ip, lossy, millis, next, no_event_within, print_measurement, secs, within,
+};
+use crate::seeds::seeds;
 
 const ECHO: Method<u64, u64> = Method::new("echo");
 
@@ -19,7 +24,7 @@ const HOME: u8 = 101;
 const OFFICE: u8 = 102;
 
 /// Time within which a relayed connection is replaced by a direct one, if that is possible.
-const UPGRADE: std::time::Duration = secs(10);
+const UPGRADE: Duration = secs(10);
 
 /// Address in a private network. All private networks of these tests use the same addresses.
 fn private(last: u8) -> IpAddr {
@@ -28,10 +33,14 @@ fn private(last: u8) -> IpAddr {
 
 /// Starts three public members, which relay, on hosts 1 to 3. The network has a latency of 20 ms.
 async fn relays(world: &World) -> Vec<Node> {
+    public(world, 3, &Config::default()).await
+}
+
+async fn public(world: &World, count: u8, config: &Config) -> Vec<Node> {
     world.network.set_conditions(Conditions::default().latency(millis(20)));
     let mut nodes: Vec<Node> = Vec::new();
-    for host in 1..=3 {
-        let builder = world.builder("relay", host);
+    for host in 1..=count {
+        let builder = world.builder("relay", host).config(config.clone());
         let builder = nodes.first().into_iter().fold(builder, |builder, first| builder.join(first.name()));
         nodes.push(builder.start().await.unwrap());
     }
@@ -45,8 +54,13 @@ fn serve(node: &Node) {
 
 /// Starts an outbound-only node in a private network, and waits until it is ready.
 async fn inside(world: &World, home: &Network, host: IpAddr, name: &str) -> Node {
+    inside_with(world, home, host, name, Config::default()).await
+}
+
+async fn inside_with(world: &World, home: &Network, host: IpAddr, name: &str, config: Config) -> Node {
     let first = format!("relay@{}", ip(1));
-    let node = world.builder_on(&home.host(host), name).outbound_only().join(first.as_str()).start().await.unwrap();
+    let builder = world.builder_on(&home.host(host), name).config(config);
+    let node = builder.outbound_only().join(first.as_str()).start().await.unwrap();
     serve(&node);
     within(secs(30), node.ready()).await.unwrap();
     node
@@ -59,7 +73,6 @@ async fn behind(world: &World, nats: [Nat; 2]) -> [Node; 2] {
     let office = world.network.nat(ip(OFFICE), office);
     let a = inside(world, &home, private(2), "a").await;
     let b = inside(world, &office, private(2), "b").await;
-    // Without the membership data of `b`, `a` would dial the address in its name, which is its own.
     within(secs(10), a.membership().wait_for_alive(5)).await.unwrap();
     [a, b]
 }
@@ -244,56 +257,141 @@ async fn messages_stay_complete_and_ordered_during_upgrade() {
     }
 }
 
-/// The standby relay takes over.
-#[tokio::test(start_paused = true)]
-async fn relayed_session_survives_death_of_relay() {
-    let world = World::new(508);
-    let relays = relays(&world).await;
-    let [a, b] = behind(&world, [Nat::hard(), Nat::hard()]).await;
-    call(&a, &b).await;
-    let mut sessions = Sessions::of(&a);
-    let Some(Route::Relayed { relay: Some(relay), .. }) = route(&a, &b) else { panic!("{:?}", route(&a, &b)) };
-    let dead = relays.iter().find(|node| *node.name() == relay).unwrap();
-    let mut inbox = b.mailbox::<u64>();
-    let there = inbox.address().bind(&a);
-    let sending = tokio::spawn(async move {
-        for n in 0..3000 {
-            there.send(n).await.unwrap();
-            sleep(millis(10)).await;
-        }
-    });
-    let (mut last, mut pause) = (Instant::now(), millis(0));
-    for n in 0..3000 {
-        assert_eq!(within(secs(30), inbox.recv()).await, Some(n));
-        pause = pause.max(last.elapsed());
-        last = Instant::now();
-        if n == 500 {
-            world.network.freeze(dead.name().host().parse().unwrap());
-        }
+/// Calls `to` again and again for this time. Returns the time of the slowest call. Panics if the session ends.
+async fn longest_pause(from: &Node, to: &Node, time: Duration) -> Duration {
+    let mut sessions = Sessions::of(from);
+    let (end, mut longest) = (Instant::now() + time, Duration::ZERO);
+    while Instant::now() < end {
+        let start = Instant::now();
+        call(from, to).await;
+        longest = longest.max(start.elapsed());
+        sleep(millis(500)).await;
     }
-    sending.await.unwrap();
-    print_measurement(format!("the death of a relay interrupts a relayed connection for {pause:?}"));
-    assert!(pause < secs(2), "{pause:?}");
     while let Ok(event) = tokio::time::timeout(millis(1), sessions.next()).await {
-        assert!(!matches!(&event, Some(SessionChange::Down { node, .. }) if *node == b.id()), "{event:?}");
+        assert!(!matches!(&event, Some(SessionChange::Down { node, .. }) if *node == to.id()), "{event:?}");
+    }
+    longest
+}
+
+/// The standby relay takes over, although it has carried nothing for longer than the idle timeout. Then another member
+/// becomes the standby.
+#[tokio::test(start_paused = true)]
+async fn relayed_session_survives_deaths_of_all_relays_but_one() {
+    let world = World::new(508);
+    let relays = public(&world, 4, &Config::default()).await;
+    let [a, b] = behind(&world, [Nat::hard(), Nat::hard()]).await;
+    longest_pause(&a, &b, secs(70)).await;
+    for (from, to) in [(&a, &b), (&b, &a), (&a, &b)] {
+        let Some(Route::Relayed { relay: Some(relay), .. }) = route(from, to) else { panic!("{:?}", route(from, to)) };
+        assert!(relays.iter().any(|node| *node.name() == relay));
+        world.network.freeze(relay.host().parse().unwrap());
+        let pause = longest_pause(from, to, secs(40)).await;
+        assert!(pause < secs(2), "{pause:?}");
     }
 }
 
-/// The NAT of either node changes its ports while they are connected directly. The next calls work, over the same or a
-/// new session.
+/// Starts three relays, and `a` and `b` behind NATs. As in a large cluster, no probes pass between these nodes.
+async fn sites_without_probes(world: &World, nat: Nat) -> (Vec<Node>, [Node; 2]) {
+    let relays = public(world, 3, &config_without_probes()).await;
+    let a =
+        inside_with(world, &world.network.nat(ip(HOME), nat.clone()), private(2), "a", config_without_probes()).await;
+    let b = inside_with(world, &world.network.nat(ip(OFFICE), nat), private(2), "b", config_without_probes()).await;
+    sleep(secs(12)).await;
+    (relays, [a, b])
+}
+
+/// After hole punching, `b` is the dialling side, because it has the greater name.
 #[tokio::test(start_paused = true)]
-async fn direct_connection_recovers_from_change_of_nat_ports() {
-    for nat in [HOME, OFFICE] {
+async fn session_survives_new_address_of_dialling_side() {
+    for (nat, is_caller) in [(Nat::easy(), true), (Nat::easy(), false), (Nat::hard(), true), (Nat::hard(), false)] {
         let world = World::new(509);
-        let _relays = relays(&world).await;
-        let [a, b] = behind(&world, [Nat::easy(), Nat::easy()]).await;
-        connects(&a, &b, true).await;
-        world.network.rebind(ip(nat));
-        let start = Instant::now();
-        while a.call(b.name(), ECHO, 7).timeout(secs(1)).await != Ok(7) {
-            assert!(start.elapsed() < secs(30));
-        }
-        print_measurement(format!("a call after the NAT of {nat} changed its ports took {:?}", start.elapsed()));
+        let (_relays, [a, b]) = sites_without_probes(&world, nat.clone()).await;
+        connects(&a, &b, !nat.hard).await;
+        world.network.rebind(ip(OFFICE));
+        let (from, to) = if is_caller { (&b, &a) } else { (&a, &b) };
+        let pause = longest_pause(from, to, secs(20)).await;
+        assert!(pause < millis(4500), "{pause:?}");
+        assert_eq!(is_relayed(&a, &b), nat.hard);
+    }
+}
+
+/// QUIC follows only the dialling side to a new address.
+#[tokio::test(start_paused = true)]
+async fn next_session_works_after_new_address_of_accepting_side() {
+    let world = World::new(509);
+    let (_relays, [a, b]) = sites_without_probes(&world, Nat::easy()).await;
+    connects(&a, &b, true).await;
+    let mut sessions = Sessions::of(&a);
+    world.network.rebind(ip(HOME));
+    assert!(a.call(b.name(), ECHO, 7).await.is_err());
+    while !matches!(next(&mut sessions).await, SessionChange::Down { node, .. } if node == b.id()) {}
+    longest_pause(&a, &b, secs(30)).await;
+    assert_eq!(route(&a, &b), Some(Route::Direct));
+}
+
+/// The candidates must contain the new address, although no keep-alive has reported it.
+#[tokio::test(start_paused = true)]
+async fn nodes_connect_directly_after_change_of_nat_ports() {
+    let world = World::new(513);
+    let (_relays, [a, b]) = sites_without_probes(&world, Nat::easy()).await;
+    world.network.rebind(ip(HOME));
+    connects(&a, &b, true).await;
+}
+
+/// The caller first dials the private address in the name. This is its own address, or no node has it.
+#[tokio::test(start_paused = true)]
+async fn call_reaches_member_behind_nat_that_is_not_known_yet() {
+    for host in [2, 3] {
+        let world = World::new(514);
+        let relays = relays(&world).await;
+        let a = inside(&world, &world.network.nat(ip(HOME), Nat::easy()), private(2), "a").await;
+        let host = world.network.nat(ip(OFFICE), Nat::easy()).host(private(host));
+        let b = world.builder_on(&host, "b").outbound_only().join(relays[0].name()).start().await.unwrap();
+        call(&b, &a).await;
+    }
+}
+
+/// Returns the members that have no connection to a node, and the others.
+fn split_by_connection<'a>(members: &'a [Node], node: &Node) -> (Vec<&'a Node>, Vec<&'a Node>) {
+    members.iter().partition(|member| route(member, node).is_none())
+}
+
+/// Two sites use the same name. The member cannot dial the first node to check whether it still runs.
+#[tokio::test(start_paused = true)]
+async fn second_node_with_name_of_member_behind_nat_is_rejected() {
+    let world = World::new(515);
+    let members = public(&world, 5, &config_without_probes()).await;
+    let a =
+        inside_with(&world, &world.network.nat(ip(HOME), Nat::easy()), private(2), "a", config_without_probes()).await;
+    sleep(secs(60)).await;
+    let (unconnected, _) = split_by_connection(&members, &a);
+    assert_eq!(unconnected.len(), 2);
+    let host = world.network.nat(ip(OFFICE), Nat::easy()).host(private(2));
+    let twin = world.builder_on(&host, "a").outbound_only().start().await.unwrap();
+    for member in unconnected {
+        assert_eq!(twin.connect(member.name()).await, Err(ConnectError::NameInUse));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_behind_nat_that_dies_with_its_relays_is_declared_dead() {
+    let world = World::new(516);
+    let members = public(&world, 5, &Config::default()).await;
+    let a =
+        inside_with(&world, &world.network.nat(ip(HOME), Nat::easy()), private(2), "a", config_without_probes()).await;
+    sleep(secs(30)).await;
+    for member in &members {
+        a.disconnect(member.name()).await;
+    }
+    sleep(secs(30)).await;
+    let (survivors, relays) = split_by_connection(&members, &a);
+    assert_eq!(survivors.len(), 2);
+    world.network.partition(&[ip(HOME)], &[1, 2, 3, 4, 5].map(ip));
+    relays.iter().for_each(|relay| world.network.freeze(relay.name().host().parse().unwrap()));
+    sleep(secs(120)).await;
+    for survivor in survivors {
+        let member = survivor.membership().members().into_iter().find(|member| member.id == a.id());
+        assert_eq!(member.map(|member| member.state), Some(MemberState::Dead));
     }
 }
 
@@ -327,10 +425,10 @@ fn idle_load(members: u8, behind_nats: u8) -> [u64; 3] {
     })
 }
 
-/// `LONG_TESTS=1` uses 200 members instead of 12. A quarter of them is behind NATs.
+/// A quarter of the members is behind NATs. The benchmark `nat` measures this with 200 members.
 #[test]
 fn nats_increase_idle_load_by_at_most_a_fifth() {
-    let members = if is_long() { 200 } else { 12 };
+    let members = 12;
     let (public, mixed) = (idle_load(members, 0), idle_load(members, members / 4));
     print_measurement(format!(
         "{members} members, idle packets, bytes and connections per member and minute: {public:?}, with NATs {mixed:?}"

@@ -220,13 +220,14 @@ fn relay_remembers_a_bounded_number_of_requests() {
     let mut relay = CallBacks::new(&id(R), true);
     let now = Instant::now();
     let ask = |relay: &mut CallBacks, from: u64, to: u64, now| {
-        relay.may_forward(ShortId(from), ShortId(to), RelayMode::CallBack, now)
+        relay.may_forward(ShortId(from), ShortId(to), Some(RelayMode::CallBack), now)
     };
     let accepted = (0..1000).filter(|to| ask(&mut relay, 0, *to, now)).count();
     assert_eq!(accepted, FORWARDED_PER_NODE);
     let accepted = (1..100).flat_map(|from| (0..100).map(move |to| (from, to)));
     let accepted = accepted.filter(|(from, to)| ask(&mut relay, *from, *to, now)).count();
-    assert_eq!(accepted, MAX_FORWARDED - FORWARDED_PER_NODE);
+    // The table is full after 39 nodes. The other 60 are not locked out.
+    assert_eq!(accepted, MAX_FORWARDED - FORWARDED_PER_NODE + 60 * RESERVED_PER_NODE);
     assert!(ask(&mut relay, 0, 1000, now + RESPONSE_TIMEOUT));
     assert_eq!(relay.forwarded.len(), 1);
 }

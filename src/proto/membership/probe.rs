@@ -74,7 +74,8 @@ impl Membership {
         for _ in 0..2 * self.table.slots() {
             let Some(slot) = self.order.next(self.table.slots(), &mut self.rng) else { return };
             let is_candidate = slot != self.own && self.table.get(slot).is_some_and(|record| record.is_live());
-            if is_candidate && self.is_reachable(slot) && !self.is_probed(slot) {
+            if is_candidate && !self.is_probed(slot) && (self.is_reachable(slot) || self.can_probe_through_relays(slot))
+            {
                 return self.start_probe(slot, now);
             }
         }

@@ -55,6 +55,15 @@ impl Membership {
         slots.filter(|slot| self.peer(*slot).is_some()).collect()
     }
 
+    /// Returns whether this node probes an outbound-only member through the relays of that member. It needs connections to
+    /// most of them, because the member may be unable to reach one. Outbound-only nodes leave these probes to the others.
+    pub(super) fn can_probe_through_relays(&self, member: Slot) -> bool {
+        let Some(record) = self.table.get(member).filter(|_| self.is_dialable(self.own)) else { return false };
+        let relays = self.relays_of(record.identity.id.name(), self.params.kept_connections);
+        let slots = relays.iter().filter_map(|(relay, _)| self.table.by_id(relay));
+        2 * slots.filter(|slot| *slot == self.own || self.peer(*slot).is_some()).count() > relays.len()
+    }
+
     fn select_relays(&self, name: &NodeName, count: usize, is_usable: impl Fn(Slot) -> bool) -> Vec<(NodeId, bool)> {
         let candidates = |relay: bool| {
             let members = self.table.iter().filter(|(slot, record)| record.is_live() && is_usable(*slot));
@@ -74,7 +83,7 @@ impl Membership {
 
     /// Opens the missing connections to the relays of an outbound-only node. A member that this node cannot reach is
     /// replaced by the next one.
-    pub(super) fn connect_relays(&mut self) {
+    pub(crate) fn connect_relays(&mut self) {
         if self.has_left || self.is_dialable(self.own) || self.unreachable.len() >= MAX_UNREACHABLE {
             return;
         }

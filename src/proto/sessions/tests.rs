@@ -201,7 +201,7 @@ fn direct_connection_replaces_relayed_one() {
 #[test]
 fn outbound_only_peer_is_dialled_through_relays() {
     let mut side = side("a@h");
-    side.sessions.set_outbound_only(&name("b@h"), true);
+    side.sessions.set_outbound_only(&name("b@h"), true, side.now);
     assert_eq!(side.connect("b@h"), [Output::NotDialable { peer: name("b@h") }]);
     let relays = vec![name("r@h")];
     let connect = Input::ConnectRelayed { peer: id("b@h", 7), relays: relays.clone() };
@@ -215,7 +215,7 @@ fn outbound_only_peer_is_dialled_through_relays() {
         side.handle(Input::Closed { connection, code: None }),
         [Output::DialFailed { connection, peer: name("b@h") }]
     );
-    side.sessions.set_outbound_only(&name("b@h"), false);
+    side.sessions.set_outbound_only(&name("b@h"), false, side.now);
     side.now += LIMITS.max_backoff;
     assert!(matches!(side.connect("b@h")[..], [Output::Dial { .. }]));
 }

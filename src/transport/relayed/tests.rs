@@ -77,7 +77,11 @@ async fn connect(a: &Peer, b: &Peer, relays: &[&Peer]) -> (Connection, Connectio
     }
     let accepting = async { b.endpoint.accept().await.unwrap().accept().await.unwrap() };
     let (dialled, accepted) = tokio::join!(a.endpoint.dial_relayed(&a.tls, B, &b.name), accepting);
-    (dialled.unwrap(), accepted)
+    let dialled = dialled.unwrap();
+    for (peer, connection) in [(a, &dialled), (b, &accepted)] {
+        tokio::spawn(peer.endpoint.relayed_socket().clone().select_relay(connection.clone()));
+    }
+    (dialled, accepted)
 }
 
 async fn send(from: &Connection, to: &Connection, len: usize) {
@@ -113,12 +117,13 @@ async fn relayed_connection_transfers_data_at_any_mtu() {
         assert_eq!((peer_at(dialled.address()), peer_at(accepted.address())), (B, A));
         send(&dialled, &accepted, 1 << 20).await;
         send(&accepted, &dialled, 1 << 20).await;
+        // QUIC does not repeat a lost close.
+        network.set_conditions(Conditions::default().latency(Duration::from_millis(5)).mtu(mtu));
         dialled.close(CloseCode::NORMAL, b"");
         assert_eq!(accepted.closed().await.code(), Some(CloseCode::NORMAL));
     }
 }
 
-/// The first relay disappears without a notification.
 /// Each restart of a peer gives it another id, so a relay connection that stays in use carries packets of ever more.
 #[tokio::test(start_paused = true)]
 async fn new_peer_replaces_a_silent_one_at_the_limit() {
@@ -136,6 +141,19 @@ async fn new_peer_replaces_a_silent_one_at_the_limit() {
     assert_eq!([0, 1, last].map(|peer| relay_of(peer).is_some()), [false, true, true]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn part_of_a_lost_packet_does_not_corrupt_a_later_packet_with_its_number() {
+    let (network, cookie) = (Network::new(1), Cookie::generate());
+    let [relay, node] = [1, 2].map(|host| Peer::new(&network, &cookie, host));
+    let _connection = node.open(&relay).await;
+    let socket = node.endpoint.relayed_socket();
+    socket.receive(&relay.name, encode(A, Part::Whole, &[1; 100], 70, 7).next().unwrap());
+    tokio::time::advance(PART_TIMEOUT).await;
+    encode(A, Part::Whole, &[2; 100], 70, 7).for_each(|part| socket.receive(&relay.name, part));
+    assert_eq!(lock(&socket.state).arrived, [(A, Bytes::from_static(&[2; 100]))]);
+}
+
+/// The first relay disappears without a notification.
 #[tokio::test(start_paused = true)]
 async fn relayed_connection_survives_the_loss_of_a_relay() {
     let network = Network::new(1);
@@ -193,7 +211,7 @@ async fn transfer_times(mtu: usize) -> [Duration; 2] {
 
 #[tokio::test(start_paused = true)]
 async fn relayed_connection_is_almost_as_fast_as_a_direct_one() {
-    for (mtu, share) in [(1472, 0.9), (1232, 0.85)] {
+    for (mtu, share) in [(1472, 0.9), (1232, 0.9)] {
         let [direct, relayed] = transfer_times(mtu).await;
         let ratio = direct.as_secs_f64() / relayed.as_secs_f64();
         println!("MTU {mtu}: direct {direct:?}, relayed {relayed:?}, ratio {ratio:.3}");

@@ -274,9 +274,9 @@ fn outbound_only_profile() -> Profile {
     Profile { flags, ..Profile::default() }
 }
 
-/// An outbound-only member is probed over the connection that it keeps, and only by its peers.
+/// An outbound-only member is probed over its connection, or else through its relays. It is never dialled.
 #[test]
-fn outbound_only_members_are_probed_by_their_peers() {
+fn outbound_only_members_are_probed_without_dialling() {
     let outbound_only = |name| {
         let flags = NodeFlags { not_dialable: true, ..NodeFlags::default() };
         SwimFrame::MemberInfo(MemberInfo { flags, ..member_info(id(name), MemberState::Alive, 0) })
@@ -289,7 +289,7 @@ fn outbound_only_members_are_probed_by_their_peers() {
     fixture.run(secs(60));
     assert_eq!(
         (fixture.dials(), fixture.state("x").0, fixture.state("y").0),
-        (vec![], MemberState::Alive, MemberState::Alive)
+        (vec![], MemberState::Dead, MemberState::Alive)
     );
     assert!(fixture.sent_to("y").iter().filter(|frame| matches!(frame, SwimFrame::Ping { .. })).count() >= 20);
     // As a helper, this node sends a nack for the disconnected member and probes the other.
