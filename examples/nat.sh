@@ -31,6 +31,9 @@ fi
 . examples/common/cluster.sh
 mount -t tmpfs none /run # `ip netns` keeps its names here
 
+has_ipv6() { [ -e /proc/sys/net/ipv6 ]; }
+has_ipv6 && any="[::]" || any=0.0.0.0
+
 # connect ROUTER GATEWAY HOST IP: connects a host to a router. With a route for each address, no bridge is necessary.
 connect() {
     local router=$1 gateway=$2 host=$3 ip=$4 bits=32 nodad=
@@ -50,7 +53,8 @@ connect() {
 }
 
 router() {
-    ip netns exec "$1" sh -c 'echo 1 >/proc/sys/net/ipv4/ip_forward; echo 1 >/proc/sys/net/ipv6/conf/all/forwarding'
+    ip netns exec "$1" sh -c 'echo 1 >/proc/sys/net/ipv4/ip_forward'
+    ! has_ipv6 || ip netns exec "$1" sh -c 'echo 1 >/proc/sys/net/ipv6/conf/all/forwarding'
 }
 
 # nat NAME PUBLIC-IP KIND: creates a private network of the hosts NAME-2 and NAME-3 behind a new NAT. An easy NAT uses the
@@ -59,7 +63,7 @@ nat() {
     local name=$1 ip=$2 random=
     [ "$3" = easy ] || random=fully-random
     remove "$name"
-    connect internet 10.77.0.254 "$name" "$ip"
+    connect internet 203.0.113.254 "$name" "$ip"
     router "$name"
     ip netns exec "$name" nft -f - <<END
 table ip nat {
@@ -91,18 +95,18 @@ ip netns add internet
 router internet
 cat >"$work/hosts" <<END
 127.0.0.1 localhost
-10.77.0.1 one.example
+203.0.113.1 one.example
 2001:db8::1 one.example
-10.77.0.2 two.example
+203.0.113.2 two.example
 2001:db8::2 two.example
 END
 mount --bind "$work/hosts" /etc/hosts
 for host in 1 2; do
-    connect internet 10.77.0.254 "public$host" "10.77.0.$host"
-    connect internet 2001:db8::ff "public$host" "2001:db8::$host"
+    connect internet 203.0.113.254 "public$host" "203.0.113.$host"
+    ! has_ipv6 || connect internet 2001:db8::ff "public$host" "2001:db8::$host"
 done
-start c ip netns exec public1 -- --name c@one.example --bind "[::]:4370"
-start d ip netns exec public2 -- --name d@two.example --bind "[::]:4370" --join c@one.example
+start c ip netns exec public1 -- --name c@one.example --bind "$any:4370"
+start d ip netns exec public2 -- --name d@two.example --bind "$any:4370" --join c@one.example
 within 30 "d is ready" said d "* ready"
 
 # begin WORD HOST IP: starts a node that cannot be dialled.
@@ -112,55 +116,56 @@ begin() {
 }
 
 reaches() { [ "$(ask "$1" call "${name[$2]}" hello)" = "call HELLO" ]; }
-is_direct() { [ "$(ask "$1" route "${name[$2]}")" = "route direct" ]; }
+has_route() { [[ $(ask a route "${name[b]}") == "route "$1 ]]; }
+has_session_ended() { said a "session ${name[b]} down"; }
 
-# expect ROUTE TITLE: checks the connection of `a` and `b`, while they use it.
+# expect PATTERN TITLE: checks the route from `a` to `b`. The reason of a relayed route shows that it stays relayed.
 expect() {
-    local route=$1 title=$2 start
-    within 20 "a reaches b: $title" reaches a b
-    if [ "$route" = direct ]; then
-        within 20 "a direct connection: $title" is_direct a b
-    else
-        for _ in {1..20}; do
-            reaches a b || fail "a does not reach b any more: $title"
-            sleep 0.25
-        done
-        ! is_direct a b || fail "a is connected to b directly: $title"
-    fi
-    ! said a "session ${name[b]} down" || fail "the session has ended: $title"
+    local route=$1 title=$2
+    reaches a b || fail "a does not reach b: $title"
+    within 20 "the route $route: $title" has_route "$route"
+    reaches b a || fail "b does not reach a: $title"
+    ! has_session_ended || fail "the session has ended: $title"
     say "$title: $(ask a route "${name[b]}")"
 }
 
-# recovers TITLE: checks that `a` reaches `b` again.
+# recovers continues|ends TITLE: checks that `a` reaches `b` again, and what has happened to their session.
 recovers() {
-    local start=${EPOCHREALTIME/./}
-    within 30 "a reaches b again: $1" reaches a b
-    say "$1: a reaches b after $(((${EPOCHREALTIME/./} - start) / 1000)) ms, $(ask a route "${name[b]}")"
+    local start=${EPOCHREALTIME/./} pause session=continues
+    within 30 "a reaches b again: $2" reaches a b
+    pause=$(((${EPOCHREALTIME/./} - start) / 1000))
+    ! has_session_ended || session=ends
+    [ "$session" = "$1" ] || fail "the session $session: $2"
+    say "$2: the session $session, a reaches b after $pause ms"
 }
 
-for kinds in "easy easy direct" "easy hard relayed" "hard hard relayed"; do
+# readdress NAME IP: changes the public address of a NAT. Linux removes the mappings together with the old address.
+readdress() {
+    ip -n "$1" address flush dev eth0
+    connect internet 203.0.113.254 "$1" "$2"
+}
+
+for kinds in "easy easy direct" "easy hard relayed*NAT of the peer*" "hard hard relayed*NAT of this node*"; do
     read -r first second route <<<"$kinds"
-    nat home 10.77.0.11 "$first"
-    nat office 10.77.0.12 "$second"
+    nat home 203.0.113.11 "$first"
+    nat office 203.0.113.12 "$second"
     begin a home-2 192.168.1.2
     begin b office-2 192.168.1.2
     expect "$route" "$first and $second NAT"
     if [ "$kinds" = "easy easy direct" ]; then
-        # Linux removes the mappings of a masqueraded address together with the address.
-        for nat in home office; do
-            [ "$nat" = home ] && ip=10.77.0.21 || ip=10.77.0.22
-            ip -n "$nat" address flush dev eth0
-            connect internet 10.77.0.254 "$nat" "$ip"
-            recovers "new address of the NAT $nat"
-        done
-    elif [ "$kinds" = "hard hard relayed" ]; then
+        # Both nodes dial for up to 3 s. They keep the connection that b has dialled, because it has the greater name.
+        sleep 3
+        readdress office 203.0.113.22
+        recovers continues "new NAT address of the side that dialled"
+        readdress home 203.0.113.21
+        recovers ends "new NAT address of the side that accepted"
+    elif [ "$first" = hard ]; then
         relay=$(ask a route "${name[b]}")
         [[ $relay == "route relayed by ${name[c]}: "* ]] && relay=c || relay=d
         crash "$relay"
-        recovers "death of the relay $relay"
-        ! said a "session ${name[b]} down" || fail "the session has ended with the relay"
+        recovers continues "death of the relay $relay"
         [ "$relay" = c ] && other=d host=public1 address=one || other=c host=public2 address=two
-        start "$relay" ip netns exec "$host" -- --name "$relay@$address.example" --bind "[::]:4370" \
+        start "$relay" ip netns exec "$host" -- --name "$relay@$address.example" --bind "$any:4370" \
             --join "${name[$other]}"
         within 30 "$relay is ready" said "$relay" "* ready"
     fi
@@ -168,7 +173,15 @@ for kinds in "easy easy direct" "easy hard relayed" "hard hard relayed"; do
     leave a
 done
 
-nat home 10.77.0.11 easy
+# The last NAT of the office is a hard one.
+connect internet 203.0.113.254 public3 203.0.113.3
+begin b office-2 192.168.1.2
+start a ip netns exec public3 -- --name a@203.0.113.3 --join c@one.example
+expect direct "hard NAT, the peer can be dialled"
+leave b
+leave a
+
+nat home 203.0.113.11 easy
 begin a home-2 192.168.1.2
 begin b home-3 192.168.1.3
 expect direct "same NAT"
@@ -177,16 +190,22 @@ leave a
 remove home
 remove office
 
-for host in 3 4; do
-    connect internet 2001:db8::ff "wall$host" "2001:db8::$host"
-    firewall "wall$host"
-done
-begin a wall3 "[2001:db8::3]"
-begin b wall4 "[2001:db8::4]"
-expect direct "IPv6 firewalls"
-leave b
-nat office 10.77.0.12 easy
-begin b office-2 192.168.1.2
-expect relayed "only IPv6 and only IPv4"
-for node in b a d c; do leave "$node"; done
+if has_ipv6; then
+    for host in 3 4; do
+        connect internet 2001:db8::ff "wall$host" "2001:db8::$host"
+        firewall "wall$host"
+    done
+    begin a wall3 "[2001:db8::3]"
+    begin b wall4 "[2001:db8::4]"
+    expect direct "IPv6 firewalls"
+    leave b
+    nat office 203.0.113.12 easy
+    begin b office-2 192.168.1.2
+    expect "relayed*IP version*" "only IPv6 and only IPv4"
+    leave b
+    leave a
+else
+    say "SKIPPED, because this kernel has no IPv6: IPv6 firewalls; only IPv6 and only IPv4"
+fi
+for node in d c; do leave "$node"; done
 say "All connections are as expected."
