@@ -149,7 +149,7 @@ impl Checker {
         self.late[node as usize] = Lateness { is_late, until: now };
     }
 
-    /// Checks and applies an event of a node.
+    /// Applies and checks an event of a node. An event that breaks a rule is applied too, as a subscriber would do.
     pub(super) fn event(
         &mut self,
         observer: Id,
@@ -170,11 +170,6 @@ impl Checker {
             }
             _ => now,
         };
-        if status.id.node == observer.node {
-            check_own_event(before, change, status, is_leaving)?;
-        } else {
-            check_peer_event(before, change, status)?;
-        }
         let after =
             ViewEntry { generation: status.id.generation, state: status.state, incarnation: status.incarnation, since };
         view.set(status.id.node, (change != Change::Forgotten).then_some(after));
@@ -184,7 +179,11 @@ impl Checker {
             let (generation, incarnation) = (status.id.generation, status.incarnation);
             self.due.push(Reverse(SuspicionDeadline { at, observer, subject, generation, incarnation, since }));
         }
-        Ok(())
+        if status.id.node == observer.node {
+            check_own_event(before, change, status, is_leaving)
+        } else {
+            check_peer_event(before, change, status)
+        }
     }
 
     /// Fails with the observer and the subject of a suspicion that should have ended by now.

@@ -129,6 +129,17 @@ fn connection_to_a_crashed_node_times_out() {
     assert_eq!(sim.report().faults.count(Fault::ConnectionLost), 1);
 }
 
+/// Other implementations need not follow the rules, and their views must still follow their events.
+#[test]
+fn event_that_breaks_a_rule_is_applied_if_rules_are_off() {
+    let mut sim: Sim<Toy> = Sim::new(3, Bug::Resurrects, Settings { rules: None, ..settings() }, start_time());
+    sim.start(2);
+    sim.crash(1);
+    sim.run_for(secs(30));
+    assert!(sim.report().flaps > 0);
+    assert_eq!(sim.live_count(0), 2);
+}
+
 /// A restarted process does not know the old connection, and its generation supersedes the old one.
 #[test]
 fn restarted_node_has_a_new_generation() {
