@@ -72,6 +72,7 @@ struct World {
     elected: BTreeMap<FencingToken, usize>,
     /// Start time, node and token of each leadership, in order.
     leaderships: Vec<(Time, usize, FencingToken)>,
+    /// The last token that each node has observed since its start.
     observed: BTreeMap<usize, FencingToken>,
     fence: Fence,
     rejected: u64,
@@ -150,6 +151,7 @@ impl World {
 
     fn crash(&mut self, at: usize) {
         self.trace(|| format!("{at} crashes"));
+        self.observed.remove(&at);
         let is_written = self.rng.bool();
         let node = &mut self.nodes[at];
         (node.election, node.frozen) = (None, None);
@@ -206,9 +208,8 @@ impl World {
                 }
                 Output::Observed { token, .. } => {
                     let before = self.observed.insert(at, token);
-                    let was_never_elected = self.nodes[at].election.as_ref().is_some_and(|e| e.counters().elected == 0);
                     assert!(
-                        before.is_none_or(|before| before <= token) || was_never_elected,
+                        before.is_none_or(|before| before <= token),
                         "seed {}: {at} observed an older token",
                         self.seed
                     );
