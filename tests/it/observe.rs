@@ -425,11 +425,14 @@ async fn panic_with_text(_: &mut (), text: String, _: &ActorContext<String>) {
 #[test]
 fn log_contains_no_payload_and_no_secret() {
     // Runs in a separate process, because a subscriber at this level makes all threads create all events.
-    let status = std::process::Command::new(std::env::current_exe().unwrap())
+    let output = std::process::Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "observe::child", "--nocapture"])
         .env(CHILD, "1")
-        .status();
-    assert!(status.unwrap().success());
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    let has_passed = output.status.success() && text.contains("test result: ok. 1 passed");
+    assert!(has_passed, "{text}\n{}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// Environment variable that is set in the separate process.
