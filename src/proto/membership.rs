@@ -620,18 +620,11 @@ impl Membership {
             SwimFrame::PingReq { seq, target } => self.on_ping_req(from, seq, target, now),
             SwimFrame::Nack { seq } => self.on_nack(from, seq),
             SwimFrame::WhoIs(subjects) => self.on_who_is(from, &subjects, now),
-            // From dead and departed members, accept only updates about themselves and about this node.
-            update @ (SwimFrame::Alive { .. }
-            | SwimFrame::Suspect { .. }
-            | SwimFrame::Dead { .. }
-            | SwimFrame::Left { .. }) => {
-                if self.is_live(from) || self.is_about(&update, [from, self.own]) {
-                    self.on_update(update, from, now);
-                }
+            SwimFrame::Alive { .. } | SwimFrame::Suspect { .. } | SwimFrame::Dead { .. } | SwimFrame::Left { .. } => {
+                self.on_update(frame, from, now)
             }
             SwimFrame::MemberInfo(info) => {
-                let names = [from, self.own].map(|slot| self.table.get(slot).map(|record| record.identity.id.name()));
-                if self.is_live(from) || names.contains(&Some(info.id.name())) {
+                if self.accepts_report(from, self.table.by_name(info.id.name())) {
                     self.on_member_info(info, from, now);
                 }
             }
@@ -644,15 +637,10 @@ impl Membership {
         }
     }
 
-    fn is_about(&self, update: &SwimFrame, slots: [Slot; 2]) -> bool {
-        let (SwimFrame::Alive { subject, .. }
-        | SwimFrame::Suspect { subject, .. }
-        | SwimFrame::Dead { subject, .. }
-        | SwimFrame::Left { subject, .. }) = update
-        else {
-            return false;
-        };
-        self.table.by_short(*subject).is_some_and(|slot| slots.contains(&slot))
+    /// Returns whether a peer may report on `subject`, which is `None` for an unknown member. Dead and departed members
+    /// may report only on themselves and on this node. After a partition, this lets both refute their deaths.
+    fn accepts_report(&self, from: Slot, subject: Option<Slot>) -> bool {
+        self.is_live(from) || subject.is_some_and(|slot| slot == from || slot == self.own)
     }
 
     /// Handles a new connection to this generation of a peer. It counts as an ack.

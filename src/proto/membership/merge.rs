@@ -52,7 +52,11 @@ impl Membership {
         else {
             return;
         };
-        let Some(slot) = self.table.by_short(subject) else {
+        let slot = self.table.by_short(subject);
+        if !self.accepts_report(from, slot) {
+            return;
+        }
+        let Some(slot) = slot else {
             // The death of an unknown member is irrelevant.
             if matches!(update, SwimFrame::Alive { .. } | SwimFrame::Suspect { .. }) {
                 self.request_member_info(from, subject, now);

@@ -225,13 +225,17 @@ impl Membership {
 
     fn probe_succeeded(&mut self, index: usize, now: Instant) {
         let target = self.probes.remove(index).target;
-        if let Some(DisputedReport { report, .. }) = self.disputed_members.remove(&target) {
-            // The member is alive, so let it refute the report.
-            self.send(target, Transport::Stream, PacketPriority::Sync, &[sync::member_info(&report)]);
-        }
-        self.counters.acks += 1;
+        self.on_probe_response(target);
         self.change_score(-1);
         self.start_urgent(now);
+    }
+
+    /// Records that a probed member is alive. It receives a disputed report about itself, so that it can refute it.
+    fn on_probe_response(&mut self, target: Slot) {
+        self.counters.acks += 1;
+        if let Some(DisputedReport { report, .. }) = self.disputed_members.remove(&target) {
+            self.send(target, Transport::Stream, PacketPriority::Sync, &[sync::member_info(&report)]);
+        }
     }
 
     fn start_urgent(&mut self, now: Instant) {
@@ -409,8 +413,7 @@ impl Membership {
         let probe = self.probes.remove(index);
         // Application data arrived meanwhile, so only the ping or its ack was lost.
         if self.peer(probe.target).is_some_and(|peer| peer.last_active >= probe.started) {
-            self.counters.acks += 1;
-            return;
+            return self.on_probe_response(probe.target);
         }
         self.counters.failures += 1;
         if probe.was_sent {
@@ -431,9 +434,12 @@ impl Membership {
     }
 
     /// Cancels all probes after a pause of this process, because their failure would not be the members' fault.
-    pub(super) fn cancel_probes_after_pause(&mut self) {
+    /// The checks of disputed reports start again.
+    pub(super) fn cancel_probes_after_pause(&mut self, now: Instant) {
         self.probes.clear();
         self.change_score(1);
+        let disputed: Vec<_> = self.disputed_members.keys().copied().collect();
+        disputed.into_iter().for_each(|slot| self.probe_soon(slot, now));
     }
 
     pub(super) fn probe_deadline(&self) -> Option<Instant> {

@@ -135,7 +135,7 @@ impl Membership {
         if !self.params.lifeguard.probe {
             return;
         }
-        self.cancel_probes_after_pause();
+        self.cancel_probes_after_pause(now);
         let until = now + self.params.probe_interval;
         let due: Vec<_> = self.suspicions.deadlines.iter().take_while(|(due, _)| *due < until).copied().collect();
         for (due, slot) in due {

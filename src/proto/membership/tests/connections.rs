@@ -181,6 +181,33 @@ fn reported_leave_is_checked_with_the_member() {
     assert_eq!(fixture.state("x").0, MemberState::Left);
 }
 
+#[test]
+fn application_data_ends_the_check_of_a_reported_leave() {
+    let mut fixture = Fixture::with(Params { requires_suspicion_before_death: true, ..params() }, Profile::default());
+    fixture.connect_all(&["a", "x"]);
+    fixture.set_behaviour("x", Behaviour::Unresponsive);
+    fixture.receive("a", &[left("x", 0)]);
+    fixture.run(millis(900));
+    fixture.handle(Input::PeerActive { peer: id("x"), at: fixture.now });
+    fixture.run(secs(10));
+    assert_eq!(fixture.state("x"), (MemberState::Alive, 0));
+    fixture.disconnect("x", DisconnectKind::Lost);
+    assert_eq!(fixture.state("x").0, MemberState::Alive);
+}
+
+#[test]
+fn check_of_a_reported_leave_restarts_after_a_pause() {
+    let mut fixture = Fixture::with(Params { requires_suspicion_before_death: true, ..params() }, Profile::default());
+    fixture.connect_all(&["a", "x"]);
+    fixture.set_behaviour("x", Behaviour::Unresponsive);
+    fixture.receive("a", &[left("x", 0)]);
+    fixture.now += secs(60);
+    fixture.set_behaviour("x", Behaviour::Healthy);
+    fixture.run(secs(10));
+    fixture.disconnect("x", DisconnectKind::Lost);
+    assert_eq!(fixture.state("x").0, MemberState::Alive);
+}
+
 /// A helper that knows that the member has left reports it at once. This may be the second report that the sender
 /// needs.
 #[test]

@@ -98,6 +98,24 @@ fn reports_from_dead_members_about_others_are_ignored() {
     assert_eq!(fixture.state("a"), (MemberState::Alive, 1));
 }
 
+#[test]
+fn summaries_from_dead_members_about_others_are_ignored() {
+    let mut fixture = with_reported_x();
+    fixture.set_behaviour("a", Behaviour::Unresponsive);
+    fixture.receive("b", &[dead("a", 0, "b"), dead("x", 3, "b")]);
+    let mut state_after_summary = |name, state, incarnation| {
+        let summaries = vec![Summary { subject: short(name), state, incarnation, profile: 0 }];
+        fixture.receive("a", &[SwimFrame::Summaries { buckets: 1, of: vec![], summaries }]);
+        fixture.state(name)
+    };
+    assert_eq!(state_after_summary("x", MemberState::Alive, 4), (MemberState::Dead, 3));
+    assert_eq!(state_after_summary("b", MemberState::Left, 0), (MemberState::Alive, 0));
+    // A partition heals: both nodes refute their deaths, and then all summaries count.
+    assert_eq!(state_after_summary("m", MemberState::Dead, 0), (MemberState::Alive, 1));
+    assert_eq!(state_after_summary("a", MemberState::Alive, 1), (MemberState::Alive, 1));
+    assert_eq!(state_after_summary("x", MemberState::Alive, 4), (MemberState::Alive, 4));
+}
+
 /// A node refutes each report once, with a higher incarnation that it queues for gossip.
 #[test]
 fn node_refutes_suspicion_and_death_reports_about_itself() {
