@@ -17,6 +17,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use crate::id::{NodeId, NodeName};
+use crate::proto::deadlines::Deadlines;
 use crate::wire::membership::ShortId;
 use crate::wire::{ControlFrame, RelayMode, RelayStatus};
 
@@ -87,6 +88,8 @@ pub(crate) struct CallBacks {
     is_dialable: bool,
     connected: BTreeMap<ShortId, NodeId>,
     requests: BTreeMap<NodeName, Request>,
+    /// Time of the next step of each request.
+    steps: Deadlines<NodeName>,
     /// Forwarded requests by requester, peer and mode. Changes of addresses have no mode.
     forwarded: BTreeMap<(ShortId, ShortId, Option<u8>), Forwarded>,
     /// Time at which expired requests were last removed.
@@ -112,8 +115,6 @@ struct Request {
     is_accepted: bool,
     /// The peer has refused the request once. It may not have known this node yet.
     was_refused: bool,
-    /// Time of the next step.
-    due: Instant,
 }
 
 #[derive(Debug)]
@@ -129,6 +130,7 @@ impl CallBacks {
             is_dialable,
             connected: BTreeMap::new(),
             requests: BTreeMap::new(),
+            steps: Deadlines::new(),
             forwarded: BTreeMap::new(),
             pruned: None,
             unreported: BTreeMap::new(),
@@ -141,13 +143,11 @@ impl CallBacks {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.requests.values().map(|request| request.due).min()
+        self.steps.earliest()
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
-        let due = self.requests.iter().filter(|(_, request)| request.due <= now);
-        let due: Vec<_> = due.map(|(name, _)| name.clone()).collect();
-        for name in due {
+        for name in self.steps.take_due(now) {
             if self.requests.get(&name).is_some_and(|request| request.rest.is_empty()) {
                 self.next_mode(&name, now);
             } else {
@@ -172,6 +172,7 @@ impl CallBacks {
             Input::Connected { peer } => {
                 self.report_addresses(&peer);
                 self.requests.remove(peer.name());
+                self.steps.set(peer.name(), None);
                 self.connected.insert(ShortId::of(&peer), peer.clone());
                 let waiting = self.concerned(|request| request.dialled.remove(peer.name()));
                 waiting.iter().for_each(|name| self.ask(name, peer.clone()));
@@ -211,8 +212,7 @@ impl CallBacks {
         let (dialled, asked) = (BTreeSet::new(), BTreeSet::new());
         let mode = if self.is_dialable { RelayMode::CallBack } else { RelayMode::Relay };
         let rest = VecDeque::new();
-        let request =
-            Request { peer, mode, relays, rest, dialled, asked, is_accepted: false, was_refused: false, due: now };
+        let request = Request { peer, mode, relays, rest, dialled, asked, is_accepted: false, was_refused: false };
         self.requests.insert(name.clone(), request);
         self.start(&name, mode, now);
     }
@@ -237,7 +237,7 @@ impl CallBacks {
             }
             return;
         };
-        request.due = now + if request.rest.is_empty() { LAST_STEP_TIMEOUT } else { NEXT_RELAY_AFTER };
+        self.steps.set(name, Some(now + if request.rest.is_empty() { LAST_STEP_TIMEOUT } else { NEXT_RELAY_AFTER }));
         if self.connected.contains_key(&ShortId::of(&relay)) {
             return self.ask(name, relay);
         }
@@ -258,6 +258,7 @@ impl CallBacks {
             Some(RelayMode::CallBack) => self.start(name, RelayMode::Relay, now),
             Some(RelayMode::Relay) => {
                 self.requests.remove(name);
+                self.steps.set(name, None);
                 self.outputs.push_back(Output::Failed { peer: name.clone() });
             }
             None => {}
@@ -281,16 +282,17 @@ impl CallBacks {
             (RelayStatus::Refused, _) => {
                 request.was_refused = true;
                 request.rest = [relay.clone()].into();
-                request.due = now + REQUEST_INTERVAL;
+                self.steps.set(peer.name(), Some(now + REQUEST_INTERVAL));
             }
             (RelayStatus::Accepted, RelayMode::CallBack) => {
                 request.is_accepted = true;
                 request.rest.clear();
-                request.due = now + LAST_STEP_TIMEOUT;
+                self.steps.set(peer.name(), Some(now + LAST_STEP_TIMEOUT));
             }
             (RelayStatus::Accepted, RelayMode::Relay) => {
                 let relay = relay.name().clone();
                 self.requests.remove(peer.name());
+                self.steps.set(peer.name(), None);
                 self.outputs.push_back(Output::DialRelayed { peer: peer.clone(), relay });
             }
         }

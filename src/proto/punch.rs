@@ -25,6 +25,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use crate::id::{NodeName, is_dialable};
+use crate::proto::deadlines::Deadlines;
 use crate::wire::MAX_CANDIDATES;
 
 /// Time limit for the direct handshake, and for each step before it.
@@ -121,6 +122,10 @@ pub(crate) struct HolePunching {
     observed: BTreeMap<NodeName, SocketAddr>,
     relays: Vec<NodeName>,
     peers: BTreeMap<NodeName, Peer>,
+    /// Time of the next step for each peer.
+    steps: Deadlines<NodeName>,
+    /// Times from which peers without a relayed connection can be forgotten.
+    expiries: Deadlines<NodeName>,
     /// Times of the last dials, with the peer if the dial followed a change of its address.
     dials: VecDeque<(Instant, Option<NodeName>)>,
     succeeded: u64,
@@ -165,6 +170,8 @@ impl HolePunching {
             observed: BTreeMap::new(),
             relays: Vec::new(),
             peers: BTreeMap::new(),
+            steps: Deadlines::new(),
+            expiries: Deadlines::new(),
             dials: VecDeque::new(),
             succeeded: 0,
             failed: 0,
@@ -204,14 +211,11 @@ impl HolePunching {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.peers.iter().filter_map(|(name, peer)| peer.due(self.own < *name)).min()
+        self.steps.earliest()
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
-        let own = &self.own;
-        let due = self.peers.iter().filter(|(name, peer)| peer.due(own < *name).is_some_and(|due| due <= now));
-        let due: Vec<_> = due.map(|(name, _)| name.clone()).collect();
-        for name in due {
+        for name in self.steps.take_due(now) {
             let Some(peer) = self.peers.get_mut(&name) else { continue };
             match peer.attempt.as_ref().map(|attempt| attempt.step) {
                 None => {
@@ -227,13 +231,35 @@ impl HolePunching {
                     peer.fail(self.own < name, now);
                 }
             }
+            self.schedule(&name);
         }
     }
 
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
+        let (Input::Relayed { peer, .. }
+        | Input::Direct { peer }
+        | Input::Disconnected { peer }
+        | Input::AddressChanged { peer, .. }
+        | Input::Candidates { peer, .. }
+        | Input::Sync { peer }) = &input;
+        let name = peer.clone();
+        self.apply(input, now);
+        self.schedule(&name);
+    }
+
+    /// Updates the deadlines of a peer after a change of its state.
+    fn schedule(&mut self, name: &NodeName) {
+        let Some(peer) = self.peers.get(name) else { return };
+        self.steps.set(name, peer.due(self.own < *name));
+        self.expiries.set(name, (!peer.is_relayed).then_some(peer.not_before));
+    }
+
+    fn apply(&mut self, input: Input, now: Instant) {
         match input {
             Input::Relayed { peer, rtt } => {
-                self.peers.retain(|_, peer| peer.is_relayed || peer.not_before > now);
+                for name in self.expiries.take_due(now) {
+                    self.peers.remove(&name);
+                }
                 let reason = RelayReason::Pending;
                 let new = Peer { is_relayed: true, reason, rtt, attempt: None, failures: 0, not_before: now };
                 let peer = self.peers.entry(peer).or_insert(new);
@@ -414,6 +440,8 @@ impl HolePunching {
     pub(crate) fn enable(&mut self, now: Instant) {
         self.is_enabled = true;
         self.peers.values_mut().for_each(|peer| (peer.attempt, peer.not_before) = (None, now));
+        let names: Vec<_> = self.peers.keys().cloned().collect();
+        names.iter().for_each(|name| self.schedule(name));
     }
 }
 
