@@ -137,11 +137,13 @@ pub(crate) trait Ask: Clone + Send + 'static {
 /// Starts callers that each make one call after another. They take turns among the services.
 pub(crate) fn ask_from(tasks: &mut JoinSet<()>, tally: &Arc<Tally>, callers: usize, services: &[impl Ask]) {
     for caller in 0..callers {
-        let (ask, tally) = (services[caller % services.len()].clone(), tally.clone());
+        // With more services than callers, each caller uses several.
+        let own: Vec<_> = services.iter().skip(caller % services.len()).step_by(callers).cloned().collect();
+        let tally = tally.clone();
         tasks.spawn(async move {
             for call in 0_usize.. {
                 let begun = Instant::now();
-                ask.ask().await;
+                own[call % own.len()].ask().await;
                 // With many callers, a lock for each call would reduce the measured rates.
                 if callers == 1 || call % 16 == caller % 16 {
                     tally.latencies.lock().unwrap().push(begun.elapsed());
