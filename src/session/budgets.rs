@@ -68,9 +68,9 @@ impl PoolChange {
         self.freed.is_empty() && !self.has_turned
     }
 
-    /// Returns whether the session may receive more credit, or must notify its peer.
-    pub(crate) fn affects(&self, session: SessionId) -> bool {
-        self.has_turned || self.freed.contains(&session.0)
+    /// Returns the sessions that may receive more credit, or `None` if all sessions must notify their peers.
+    pub(crate) fn affected(&self) -> Option<impl Iterator<Item = SessionId>> {
+        (!self.has_turned).then(|| self.freed.iter().copied().map(SessionId))
     }
 
     pub(crate) fn add(&mut self, other: Self) {

@@ -261,6 +261,11 @@ impl SessionTotals {
         lock(&self.0).live.insert(session.id, session.clone());
     }
 
+    /// Returns a session that has not ended.
+    pub(crate) fn session(&self, id: SessionId) -> Option<Arc<Session>> {
+        lock(&self.0).live.get(&id).cloned()
+    }
+
     /// Adds the counters of an ended session to the sum.
     pub(crate) fn close(&self, session: SessionId) {
         let mut totals = lock(&self.0);

@@ -168,9 +168,10 @@ impl Shared {
     pub(crate) fn pool_changed(&self, mut change: PoolChange) {
         while !change.is_nothing() {
             let mut next = PoolChange::default();
-            let sessions = self.sessions.by_peer.read().unwrap_or_else(PoisonError::into_inner);
-            let affected: Vec<_> = sessions.values().filter(|session| change.affects(session.id)).cloned().collect();
-            drop(sessions);
+            let affected = match change.affected() {
+                Some(ids) => ids.filter_map(|id| self.sessions.totals.session(id)).collect(),
+                None => self.sessions(),
+            };
             affected.iter().for_each(|session| next.add(session.pool_changed()));
             change = next;
         }
