@@ -240,7 +240,9 @@ impl Session {
     fn with_outbox<R>(&self, change: impl FnOnce(&mut Outbox) -> R) -> R {
         let mut sending = lock(&self.sending);
         let result = change(&mut sending.outbox);
-        self.unlock(sending);
+        if sending.outbox.has_wakeups() || sending.connection.is_none() {
+            self.unlock(sending);
+        }
         result
     }
 
@@ -344,6 +346,11 @@ impl Session {
                 Ok(SendOutcome::Waits(Box::new(BlockedSend { session, mailbox, ticket, outcome, _blocked })))
             }
         }
+    }
+
+    /// Handles the common case of [`offer`](Self::offer): see [`Outbox::try_send_small`].
+    pub(crate) fn try_send_small(&self, mailbox: u64, schema: u64, trace: Option<TraceContext>, body: &[u8]) -> bool {
+        body.len() <= self.max_message && self.with_outbox(|outbox| outbox.try_send_small(mailbox, schema, trace, body))
     }
 
     /// Sends one message to several mailboxes of the peer: see [`Outbox::broadcast`].

@@ -242,10 +242,12 @@ pub(crate) fn with_decoding_node<T>(shared: &Arc<Shared>, decode: impl FnOnce() 
 }
 
 /// Like [`with_decoding_node`], for callers that decode often. The reference to the node is moved instead of counted.
+#[inline]
 pub(crate) fn decode_within<T>(node: &mut Option<Arc<Shared>>, decode: impl FnOnce() -> T) -> T {
     /// Restores the previous value, even if the decoder panics.
     struct Restore<'a>(&'a mut Option<Arc<Shared>>);
     impl Drop for Restore<'_> {
+        #[inline]
         fn drop(&mut self) {
             INSIDE.with_borrow_mut(|inside| std::mem::swap(inside, self.0));
         }

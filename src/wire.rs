@@ -339,7 +339,7 @@ pub(crate) struct MessageHeader {
 }
 
 impl MessageHeader {
-    #[inline]
+    #[inline(always)]
     fn take(body: &mut impl Buf) -> Result<Self, WireError> {
         Ok(Self { mailbox: take_varint(body)?, number: take_varint(body)?, schema: take_varint(body)?, trace: None })
     }
@@ -363,16 +363,23 @@ pub(crate) fn put_schema(out: &mut Vec<u8>, id: u64, schema: &Schema) {
 }
 
 /// Writes the header of a message. The body must follow.
+#[inline]
 pub(crate) fn put_message_head(out: &mut Vec<u8>, head: &MessageHeader, body: usize) {
     let MessageHeader { mailbox, number, schema, trace } = head;
     let numbers = varint_len(*mailbox) + varint_len(*number) + varint_len(*schema);
-    let kind = if trace.is_some() { TRACED_MESSAGE } else { MESSAGE };
-    let len = numbers + trace.map_or(0, |trace| trace.0.len()) + body;
-    out.push(kind);
-    put_varint(out, len as u64);
-    put_varint(out, *mailbox);
-    put_varint(out, *number);
-    put_varint(out, *schema);
+    let len = numbers + trace.as_ref().map_or(0, |trace| trace.0.len()) + body;
+    // The kind and four varints. Space for their maximum length saves a check of the capacity for each.
+    let start = out.len();
+    out.extend_from_slice(&[0; 33]);
+    let space = &mut out[start..][..33];
+    space[0] = if trace.is_some() { TRACED_MESSAGE } else { MESSAGE };
+    let mut used = 1;
+    for value in [len as u64, *mailbox, *number, *schema] {
+        let (bytes, len) = encode_varint(value);
+        space[used..used + 8].copy_from_slice(&bytes);
+        used += len;
+    }
+    out.truncate(start + used);
     if let Some(trace) = trace {
         out.extend_from_slice(&trace.0);
     }
@@ -836,7 +843,8 @@ pub(crate) struct Frame {
 
 /// Splits the chunks of a stream into frames.
 ///
-/// It buffers at most one incomplete frame, and only the bytes that have arrived.
+/// It buffers at most one incomplete frame. Until [`reserve_missing`](Self::reserve_missing) is called, the buffer
+/// grows with the bytes that have arrived.
 #[derive(Debug)]
 pub(crate) struct FrameReader {
     /// Incomplete frame from earlier chunks.
@@ -876,6 +884,11 @@ impl FrameReader {
             Ok(Some((_, head, len))) => (head + len).saturating_sub(self.partial.len()),
             _ => 1,
         }
+    }
+
+    /// Allocates the memory for the rest of the incomplete frame. The caller must have a budget for it.
+    pub(crate) fn reserve_missing(&mut self) {
+        self.partial.reserve(self.missing());
     }
 
     /// Passes the next frames to `receive`, as long as they are messages without a trace, with a body of less than `max`
@@ -972,6 +985,7 @@ fn put_frame(out: &mut Vec<u8>, kind: u8, len: usize, body: impl FnOnce(&mut Vec
 /// Maximum value of a varint.
 const MAX_VARINT: u64 = (1 << 62) - 1;
 
+#[inline]
 fn varint_len(value: u64) -> usize {
     match value {
         0..=0x3f => 1,
@@ -985,28 +999,37 @@ fn varint_len(value: u64) -> usize {
 /// because no counter of this node grows that large.
 #[inline]
 pub(crate) fn put_varint(out: &mut Vec<u8>, value: u64) {
-    let value = value.min(MAX_VARINT);
-    let len = varint_len(value);
-    // Always copies 8 bytes, because a copy of a constant size needs no branches.
-    let bytes = (value << (64 - 8 * len) | u64::from(len.ilog2()) << 62).to_be_bytes();
+    let (bytes, len) = encode_varint(value);
     out.extend_from_slice(&bytes);
     out.truncate(out.len() - (8 - len));
 }
 
+/// Returns a varint and its length. It is padded to 8 bytes, because a copy of a constant size needs no branches.
 #[inline]
-fn peek_varint(bytes: &[u8]) -> Option<(u64, usize)> {
-    let first = *bytes.first()?;
-    let len = 1 << (first >> 6);
-    if let Some(eight) = bytes.first_chunk() {
-        // The two highest bits are the length.
-        return Some((u64::from_be_bytes(*eight) << 2 >> (66 - 8 * len), len));
-    }
-    let rest = bytes.get(1..len)?;
-    let value = rest.iter().fold(u64::from(first & 0x3f), |value, byte| value << 8 | u64::from(*byte));
-    Some((value, len))
+fn encode_varint(value: u64) -> ([u8; 8], usize) {
+    let len = varint_len(value);
+    let bits = match len {
+        1 => value << 56,
+        2 => value << 48 | 1 << 62,
+        4 => value << 32 | 2 << 62,
+        _ => value.min(MAX_VARINT) | 3 << 62,
+    };
+    (bits.to_be_bytes(), len)
 }
 
 #[inline]
+fn peek_varint(bytes: &[u8]) -> Option<(u64, usize)> {
+    // The two highest bits are the length. With a branch for each, the CPU can predict where the next field starts.
+    let first = *bytes.first()?;
+    Some(match first >> 6 {
+        0 => (first.into(), 1),
+        1 => (u64::from(u16::from_be_bytes(*bytes.first_chunk()?) & 0x3fff), 2),
+        2 => (u64::from(u32::from_be_bytes(*bytes.first_chunk()?) & 0x3fff_ffff), 4),
+        _ => (u64::from_be_bytes(*bytes.first_chunk()?) & MAX_VARINT, 8),
+    })
+}
+
+#[inline(always)]
 fn take_varint(body: &mut impl Buf) -> Result<u64, WireError> {
     let (value, len) = peek_varint(body.chunk()).ok_or(WireError::Truncated)?;
     body.advance(len);

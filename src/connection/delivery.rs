@@ -109,6 +109,7 @@ impl<'a> DeliveryPass<'a> {
     }
 
     /// Receives a message and copies its body.
+    #[inline(always)]
     pub(crate) fn small(&mut self, head: &MessageHeader, body: &[u8]) -> Result<(), CloseCode> {
         if body.len() > self.shared.config.max_message_size {
             return Err(CloseCode::FRAME_TOO_LARGE);

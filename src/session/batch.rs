@@ -40,6 +40,7 @@ impl MessageBatch {
 
     /// Returns the next body, or `None` after the last one. Small messages share one buffer, from which the body is
     /// copied if `is_copied`.
+    #[inline]
     pub(crate) fn next(&mut self, is_copied: bool) -> Option<Bytes> {
         if self.ends.is_empty() {
             self.read += 1;
@@ -58,6 +59,7 @@ impl MessageBatch {
     }
 
     /// Returns whether all messages have been read.
+    #[inline]
     pub(crate) fn is_read(&self) -> bool {
         self.read >= self.ends.len().max(1)
     }

@@ -54,6 +54,7 @@ pub(crate) struct StreamLayout {
 }
 
 impl StreamLayout {
+    #[inline]
     pub(crate) fn len(self) -> usize {
         self.services() + 1
     }
@@ -115,11 +116,13 @@ pub(crate) enum Body<'a> {
 }
 
 impl Body<'_> {
+    #[inline]
     pub(crate) fn len(self) -> usize {
         self.bytes().len()
     }
 
-    fn bytes(&self) -> &[u8] {
+    #[inline]
+    pub(crate) fn bytes(&self) -> &[u8] {
         match self {
             Self::Borrowed(bytes) => bytes,
             Self::Shared(bytes) => bytes,
@@ -450,6 +453,10 @@ impl Outbox {
         self.has_ended
     }
 
+    pub(crate) fn has_wakeups(&self) -> bool {
+        !self.wakeups.is_empty()
+    }
+
     /// Returns the streams whose writers must be woken.
     pub(crate) fn take_wakeups(&mut self) -> Wakeups {
         std::mem::take(&mut self.wakeups)
@@ -554,6 +561,25 @@ impl Outbox {
         sent
     }
 
+    /// Handles the common case of [`send`](Self::send): a small message that need not wait.
+    /// Otherwise returns false and changes nothing.
+    #[inline]
+    pub(crate) fn try_send_small(
+        &mut self,
+        mailbox: u64,
+        schema: u64,
+        trace: Option<TraceContext>,
+        body: &[u8],
+    ) -> bool {
+        if self.is_closing || flow::is_large(body.len(), self.large_from) {
+            return false;
+        }
+        let Some(number) = self.flows.try_accept(mailbox, body.len()) else { return false };
+        self.sent.message(1, body.len());
+        self.push_message(&MessageHeader { mailbox, number, schema, trace }, body);
+        true
+    }
+
     /// Cancels a blocked send. Returns false if the message has already been accepted or rejected.
     pub(crate) fn cancel_blocked(&mut self, mailbox: u64, ticket: BlockedSendId) -> bool {
         let was_blocked = self.blocked.remove(&ticket).is_some();
@@ -641,6 +667,7 @@ impl Outbox {
         self.wakeups.large_messages += 1;
     }
 
+    #[inline]
     fn push_message(&mut self, head: &MessageHeader, body: &[u8]) {
         let stream = self.layout.of_mailbox(head.mailbox);
         self.push(stream, body.len() as u64 + MESSAGE_OVERHEAD, |bytes| {
@@ -649,6 +676,7 @@ impl Outbox {
         });
     }
 
+    #[inline]
     fn push(&mut self, stream: usize, cost: u64, put: impl FnOnce(&mut Vec<u8>)) {
         let buffer = &mut self.streams[stream];
         self.wakeups.streams |= u64::from(buffer.bytes.is_empty()) << stream;

@@ -228,13 +228,14 @@ impl<M: Message> Mailbox<M> {
         &self.queue
     }
 
+    #[inline]
     pub(super) fn poll_read<T>(
         &mut self,
         context: &mut Context<'_>,
-        open: impl Fn(&mut Self, Opened<M>) -> Option<T>,
+        open: impl Fn(&mut Self, Opened<M>) -> Option<T> + Copy,
     ) -> Poll<Option<T>> {
         loop {
-            if let Some(message) = self.read(&open) {
+            if let Some(message) = self.read(open) {
                 return Poll::Ready(Some(message));
             }
             if !std::task::ready!(self.queue.poll_take(&mut self.taken, context)) {
@@ -244,6 +245,7 @@ impl<M: Message> Mailbox<M> {
     }
 
     /// Returns the next decodable message of those taken from the queue.
+    #[inline]
     fn read<T>(&mut self, open: impl Fn(&mut Self, Opened<M>) -> Option<T>) -> Option<T> {
         loop {
             // The batch stays in its place, so if a decoder or hook panics, the other messages are kept.
@@ -284,6 +286,7 @@ impl<M: Message> Mailbox<M> {
     /// Takes the next body of the current batch, and returns its credit to the sender. Credit is returned in batches,
     /// and completely when all available messages have been read, so that no sender waits for messages that were
     /// already read.
+    #[inline]
     fn next_body(&mut self) -> Option<Bytes> {
         let letter = self.letter.as_mut()?;
         // An application that keeps raw bytes must not keep the buffer that they share with other messages.
@@ -315,6 +318,7 @@ impl<M: Message> Mailbox<M> {
         }
     }
 
+    #[inline]
     fn message(&mut self, opened: Opened<M>) -> Option<M> {
         match opened {
             Opened::Local(message, _) => Some(message),
@@ -342,21 +346,27 @@ impl<M: Message> Mailbox<M> {
     }
 
     /// Decodes a body of the current batch.
+    #[inline]
     fn decode(&mut self, body: Bytes) -> Result<M, Box<UndecodableMessage>> {
         let schema = &current(&self.letter).schema;
         // The schema of a sender is checked once, not for each message.
         let is_known = self.readable.as_ref().is_some_and(|readable| Arc::ptr_eq(readable, schema));
         let decoded = if is_known { Ok(()) } else { check::<M>(schema) }
             .and_then(|()| decode_within(&mut self.decoding_node, || M::from_body(body, schema.version)));
-        let error = match decoded {
+        match decoded {
             Ok(message) => {
                 if !is_known {
                     self.readable = Some(schema.clone());
                 }
-                return Ok(message);
+                Ok(message)
             }
-            Err(error) => error,
-        };
+            Err(error) => Err(self.report_undecodable(error)),
+        }
+    }
+
+    /// Reports an undecodable message of the current batch to its sender, the log and the hooks.
+    #[cold]
+    fn report_undecodable(&mut self, error: CodecError) -> Box<UndecodableMessage> {
         let MessageBatch { schema, from, .. } = current(&self.letter);
         let (schema, from) = (schema.clone(), from.clone());
         self.undecodable += 1;
@@ -377,11 +387,12 @@ impl<M: Message> Mailbox<M> {
         for hook in self.on_undecodable.iter().chain(&self.shared.on_undecodable) {
             hook.call(&refused);
         }
-        Err(Box::new(refused))
+        Box::new(refused)
     }
 }
 
 /// Returns the batch of the body that is being decoded.
+#[inline]
 fn current(batch: &Option<MessageBatch>) -> &MessageBatch {
     batch.as_ref().expect("bodies are part of a batch")
 }
@@ -520,6 +531,7 @@ impl<M: Message> Unsent<M> {
     }
 
     /// Passes the encoded message to a function.
+    #[inline]
     fn with_body<T>(&self, then: impl FnOnce(Body<'_>) -> Result<T, SendError>) -> Result<T, SendError> {
         match self {
             Self::Value(message) => with_body(message, then),
@@ -544,6 +556,7 @@ thread_local! {
 const MAX_SCRATCH: usize = 64 * 1024;
 
 /// Encodes a message and passes the bytes to a function.
+#[inline]
 fn with_body<M: Message, T>(message: &M, then: impl FnOnce(Body<'_>) -> Result<T, SendError>) -> Result<T, SendError> {
     if let Some(body) = message.shared_body() {
         return then(Body::Shared(body));
@@ -628,7 +641,12 @@ impl<M: Message> Address<M> {
         if !has_budget_remaining() {
             consume_budget().await;
         }
-        let Err(error) = self.send_by(&mut Unsent::Value(message), None).await else { return Ok(()) };
+        let sent = match self.try_send_small(message) {
+            Ok(None) => return Ok(()),
+            Ok(Some(mut unsent)) => self.send_by(&mut unsent, None).await,
+            Err(error) => Err(error),
+        };
+        let Err(error) = sent else { return Ok(()) };
         poll_fn(|context| {
             let _ = pin!(consume_budget()).poll(context);
             Poll::Ready(())
@@ -637,13 +655,26 @@ impl<M: Message> Address<M> {
         Err(error)
     }
 
+    /// Handles the common case of a send: a small message, in the session of the last one, that need not wait.
+    /// Otherwise returns the message.
+    #[inline]
+    fn try_send_small(&self, message: M) -> Result<Option<Unsent<M>>, SendError> {
+        let Some(sent_in) = self.sent_in.get() else { return Ok(Some(Unsent::Value(message))) };
+        with_body(&message, |body| {
+            let is_sent = lock(sent_in).as_ref().is_some_and(|SentIn { session, schema, has_sent }| {
+                *has_sent && session.try_send_small(self.id.serial(), *schema, TraceContext::current(), body.bytes())
+            });
+            Ok((!is_sent).then(|| Unsent::Encoded(body.into_owned())))
+        })
+    }
+
     /// Like [`send`](Self::send), but with a deadline. Returns `None` if the message was not sent in time.
     pub(crate) async fn send_by(
         &self,
         unsent: &mut Unsent<M>,
         deadline: Option<Instant>,
     ) -> Result<Option<()>, SendError> {
-        let shared = self.shared.as_ref().ok_or(SendError::Unbound)?;
+        let Some(shared) = &self.shared else { return Err(SendError::Unbound) };
         // An address that has sent to another node does not belong to this one, so the comparison can be skipped.
         if self.sent_in.get().is_none() && shared.is_own(self.node()) {
             consume_budget().await;

@@ -42,6 +42,7 @@ impl CallContext {
 
     /// Returns the call that this task handles. Returns `None` outside of a handler, and in tasks that a handler has
     /// spawned without [`scope`](Self::scope).
+    #[inline]
     pub fn current() -> Option<Self> {
         let call = SCOPE.try_with(|scope| scope.call.clone()).ok().flatten()?;
         Some(Self { call })
@@ -165,6 +166,7 @@ impl TraceContext {
 
     /// Returns the trace context of the current task: that of the call it handles, or of the enclosing
     /// [`scope`](Self::scope).
+    #[inline]
     pub fn current() -> Option<Self> {
         SCOPE.try_with(|scope| scope.trace).ok().flatten()
     }
@@ -172,6 +174,7 @@ impl TraceContext {
 
 impl TraceId {
     /// Returns the trace id of the current task: that of the call it handles, or of the enclosing scope.
+    #[inline]
     pub fn current() -> Option<Self> {
         TraceContext::current().map(|trace| trace.trace_id())
     }

@@ -154,6 +154,16 @@ impl<T> FlowSender<T> {
         }
     }
 
+    /// Accepts a small message if its flow exists and it need not wait, and returns its number. This is the common case
+    /// of [`offer`](Self::offer).
+    #[inline]
+    pub(crate) fn try_accept(&mut self, mailbox: u64, body: usize) -> Option<u64> {
+        let flow = self.flows.get_mut(&mailbox)?;
+        let cost = body as u64 + MESSAGE_OVERHEAD;
+        let can_send = flow.waiting.is_empty() && flow.sent + cost <= flow.limit && self.small.has_space();
+        can_send.then(|| flow.accept(&mut self.small, cost))
+    }
+
     /// Requests to send a message. The messages to one mailbox keep the order of the calls. `item` is called only if
     /// the message has to wait.
     pub(crate) fn offer(
@@ -389,6 +399,7 @@ impl<T> SendFlow<T> {
         self.next_number == 0 && self.seq == 0 && self.waiting.is_empty()
     }
 
+    #[inline]
     fn accept(&mut self, buffer: &mut SendBuffer, cost: u64) -> u64 {
         buffer.used += cost;
         self.sent += cost;
