@@ -748,7 +748,9 @@ pub struct QuicConfig {
     /// Number of message streams per connection. Small messages are distributed over them by mailbox. Default 8, at
     /// most 16.
     pub message_streams: usize,
-    /// Number of streams per connection that carry small requests and responses. Default 2, at most 8.
+    /// Number of streams per connection that carry small requests and responses. Default 1, at most 8.
+    ///
+    /// With more streams, a lost packet delays fewer calls, but fewer calls share a packet.
     pub call_streams: usize,
     /// Number of large messages that are written to one connection concurrently. The same number applies to large
     /// requests and responses. Default 4, at most 8.
@@ -774,7 +776,7 @@ impl Default for QuicConfig {
     fn default() -> Self {
         Self {
             message_streams: 8,
-            call_streams: 2,
+            call_streams: 1,
             large_message_streams: 4,
             idle_timeout: Duration::from_secs(90),
             max_streams: 64,

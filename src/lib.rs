@@ -113,6 +113,7 @@ mod connection;
 mod control;
 pub mod error;
 mod event_log;
+mod handoff;
 mod id;
 mod identity;
 mod names;

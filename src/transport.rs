@@ -3,6 +3,7 @@
 //! An [`Endpoint`] binds a socket of a [`Network`]. It dials and accepts [`Connection`]s, and TLS authenticates both
 //! ends.
 
+mod congestion;
 pub(crate) mod connection;
 pub(crate) mod relayed;
 #[cfg(test)]
@@ -10,9 +11,12 @@ pub(crate) mod rogue;
 #[cfg(feature = "sim")]
 pub(crate) mod sim;
 pub(crate) mod tls;
+#[cfg(target_os = "linux")]
+mod udp;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
@@ -27,6 +31,7 @@ pub(crate) use self::connection::Connection;
 use self::relayed::RelayedSocket;
 use self::tls::Tls;
 use crate::error::{AuthError, ConnectError};
+use crate::handoff::Handoff;
 use crate::id::{HostName, NodeName, is_dialable, is_relayed, relayed_address};
 use crate::identity::ResetKey;
 use crate::random::fill_random;
@@ -159,6 +164,8 @@ impl From<&sim::Host> for Network {
 #[derive(Debug)]
 struct Runtime {
     tasks: Mutex<JoinSet<()>>,
+    /// Whether the tasks of the endpoints have started. All later tasks drive connections.
+    has_endpoints: AtomicBool,
     _released: watch::Sender<()>,
 }
 
@@ -176,10 +183,18 @@ impl quinn::Runtime for Runtime {
     fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
         let mut tasks = self.tasks();
         while tasks.try_join_next().is_some() {}
-        tasks.spawn(task);
+        // An endpoint that polled its connections would keep all of them on one thread.
+        if self.has_endpoints.load(Ordering::Relaxed) {
+            tasks.spawn(Handoff::new(task));
+        } else {
+            tasks.spawn(task);
+        }
     }
 
     fn wrap_udp_socket(&self, socket: std::net::UdpSocket) -> io::Result<Arc<dyn quinn::AsyncUdpSocket>> {
+        #[cfg(target_os = "linux")]
+        return Ok(Arc::new(udp::Socket::new(socket)?));
+        #[cfg(not(target_os = "linux"))]
         quinn::TokioRuntime.wrap_udp_socket(socket)
     }
 
@@ -276,7 +291,7 @@ impl Endpoint {
         let mut relayed_endpoint = endpoint.clone();
         relayed_endpoint.max_udp_payload_size(MAX_RELAYED_PACKET).map_err(io::Error::other)?;
         let (_released, released) = watch::channel(());
-        let runtime = Arc::new(Runtime { tasks: Mutex::default(), _released });
+        let runtime = Arc::new(Runtime { tasks: Mutex::default(), has_endpoints: AtomicBool::new(false), _released });
         let quinn = match &network.0 {
             Kind::System => {
                 let socket = std::net::UdpSocket::bind(address)?;
@@ -295,6 +310,7 @@ impl Endpoint {
         let relayed_socket = Arc::new(RelayedSocket::default());
         let socket = relayed_socket.clone();
         let relayed = quinn::Endpoint::new_with_abstract_socket(relayed_endpoint, None, socket, runtime.clone())?;
+        runtime.has_endpoints.store(true, Ordering::Relaxed);
         let mut relayed_transport = transport(config, MAX_RELAYED_PACKET);
         // Larger packets are split, so every path supports this size.
         relayed_transport.initial_mtu(MAX_RELAYED_PACKET).mtu_discovery_config(None);
@@ -304,11 +320,7 @@ impl Endpoint {
             .datagram_send_buffer_size(RELAY_BUFFER)
             .keep_alive_interval(Some(config.connection.keep_alive_interval));
         let mut local_transport = transport(config, LOOPBACK_MTU);
-        // The default window holds one packet of this size. quinn-proto 0.11.19 never sends the close of a connection whose
-        // window is full, and the peer then waits for its liveness timeout (https://github.com/quinn-rs/quinn/issues/2785).
-        let mut congestion = quinn::congestion::CubicConfig::default();
-        congestion.initial_window(10 * u64::from(LOOPBACK_MTU));
-        local_transport.congestion_controller_factory(Arc::new(congestion));
+        local_transport.congestion_controller_factory(Arc::new(congestion::LocalCongestion));
         Ok(Self {
             quinn,
             relayed,

@@ -10,14 +10,17 @@ use tokio::time::timeout;
 use tracing::Instrument;
 
 use super::receive::receive_call;
+use super::writers::run_ready_tasks;
 use super::{ConnectionDriver, frame_memory};
 use crate::clock::now;
 use crate::connection::delivery::DeliveryPass;
 use crate::connection::frame_memory::FrameMemory;
 use crate::event_log::target;
+use crate::handoff::{Handoff, in_own_task};
 use crate::session::batch::COPY_BELOW;
 use crate::session::calls::ResponseBatch;
 use crate::session::schemas::PeerSchemas;
+use crate::shared::Shared;
 use crate::shared::methods::HandlerPolls;
 use crate::sync::lock;
 use crate::transport::connection::{Receiver, StreamError};
@@ -104,7 +107,11 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, mut control: O
                     };
                     let mut splitter = FrameReader::new(max);
                     splitter.push(first.slice_ref(rest));
-                    read(Reader::new(stream, splitter, frame_timeout, driver), kind).await;
+                    let reader = Reader::new(stream, splitter, frame_timeout, driver);
+                    match kind {
+                        StreamKind::Calls => Handoff::new(read(reader, kind).in_current_span()).await,
+                        _ => read(reader, kind).await,
+                    }
                 }
                 None if kind & SKIPPABLE != 0 => {
                     driver.skipped(*kind);
@@ -203,9 +210,11 @@ impl Reader {
     async fn read_frames(&mut self, kind: StreamKind) -> Result<(), Option<CloseCode>> {
         loop {
             match kind {
-                StreamKind::Membership => self.hand_over_packets().await.map_err(Some)?,
-                StreamKind::Services => self.hand_over_services().await.map_err(Some)?,
-                _ => self.handle_frames(kind).map_err(Some)?,
+                StreamKind::Membership => self.hand_over_packets().await?,
+                StreamKind::Services => self.hand_over_services().await?,
+                StreamKind::Calls | StreamKind::LargeCall => self.handle_calls(kind).await?,
+                StreamKind::Messages | StreamKind::LargeMessage => self.handle_messages()?,
+                StreamKind::Control => self.handle_control()?,
             }
             let is_open = match self.read_on().await {
                 // The peer cancelled the only frame of this stream.
@@ -237,6 +246,9 @@ impl Reader {
                 // A large body may already have arrived completely. Yield, so that other tasks need not wait until all
                 // of it is copied.
                 tokio::task::yield_now().await;
+            } else {
+                // quinn's reads do not yield while data arrives.
+                tokio::task::consume_budget().await;
             }
         }
     }
@@ -270,6 +282,7 @@ impl Reader {
             let received = bytes.saturating_sub(self.splitter.missing());
             let room = frame_memory::reserve(&self.driver.session, &self.driver.connection, bytes, received).await;
             self.room = room.map_err(StreamFailure::Undecodable)?;
+            self.splitter.reserve_missing();
         }
         Ok(())
     }
@@ -301,28 +314,23 @@ impl Reader {
         }
     }
 
-    fn handle_frames(&mut self, kind: StreamKind) -> Result<(), CloseCode> {
-        match kind {
-            StreamKind::Control => {
-                while let Some(frame) = self.next_frame()? {
-                    let kind = frame.kind;
-                    match ControlFrame::decode(frame)? {
-                        Some(frame) => self.driver.handle_control(frame)?,
-                        None => self.driver.skipped(kind),
-                    }
-                }
-                Ok(())
+    fn handle_control(&mut self) -> Result<(), CloseCode> {
+        while let Some(frame) = self.next_frame()? {
+            let kind = frame.kind;
+            match ControlFrame::decode(frame)? {
+                Some(frame) => self.driver.handle_control(frame)?,
+                None => self.driver.skipped(kind),
             }
-            StreamKind::Messages | StreamKind::LargeMessage => {
-                let shared = self.driver.shared.upgrade().ok_or(CloseCode::SHUTDOWN)?;
-                let session = self.driver.session.clone();
-                let mut delivery = DeliveryPass::start(&session, shared)?;
-                let delivered = self.deliver(&mut delivery);
-                delivery.finish().and(delivered)
-            }
-            StreamKind::Calls | StreamKind::LargeCall => self.handle_calls(kind),
-            StreamKind::Membership | StreamKind::Services => Ok(()),
         }
+        Ok(())
+    }
+
+    fn handle_messages(&mut self) -> Result<(), CloseCode> {
+        let shared = self.driver.shared.upgrade().ok_or(CloseCode::SHUTDOWN)?;
+        let session = self.driver.session.clone();
+        let mut delivery = DeliveryPass::start(&session, shared)?;
+        let delivered = self.deliver(&mut delivery);
+        delivery.finish().and(delivered)
     }
 
     /// Passes packets to the node task one by one. While its inbox is full, the window of the stream limits the peer.
@@ -366,17 +374,38 @@ impl Reader {
         }
     }
 
-    fn handle_calls(&mut self, kind: StreamKind) -> Result<(), CloseCode> {
-        let driver = self.driver.clone();
-        let (handled, channels) = ResponseBatch::collect(&driver.session, || self.handle_call_frames(kind));
-        let has_responses = |channel: &usize| channels & 1 << channel != 0;
-        driver.session.call_channels().filter(has_responses).for_each(|channel| driver.try_write_calls(channel));
-        handled
+    async fn handle_calls(&mut self, kind: StreamKind) -> Result<(), CloseCode> {
+        let shared = self.driver.shared.upgrade().ok_or(CloseCode::SHUTDOWN)?;
+        while let Some(frame) = self.next_call_frame(kind)? {
+            if matches!(frame.head, CallHeader::Request { .. }) {
+                let driver = self.driver.clone();
+                let serve = || ResponseBatch::collect(&driver.session, || self.serve(&shared, frame, kind));
+                let (served, channels) = in_own_task(serve).await;
+                let channels = driver.session.call_channels().filter(|channel| channels & 1 << channel != 0);
+                channels.for_each(|channel| driver.try_write_calls(channel));
+                if self.polls.has_slow_handlers() {
+                    // tokio runs a new task next on this thread. The yield wakes another thread for the network.
+                    run_ready_tasks().await;
+                }
+                return served;
+            }
+            receive_call(&shared, &self.driver.session, &mut self.schemas, frame, &mut self.polls)?;
+        }
+        Ok(())
     }
 
-    fn handle_call_frames(&mut self, kind: StreamKind) -> Result<(), CloseCode> {
-        let Some(shared) = self.driver.shared.upgrade() else { return Err(CloseCode::SHUTDOWN) };
+    /// Handles a request and all frames that arrived after it. This runs handlers.
+    fn serve(&mut self, shared: &Arc<Shared>, request: CallFrame, kind: StreamKind) -> Result<(), CloseCode> {
         self.polls.start_read();
+        let mut next = Some(request);
+        while let Some(frame) = next {
+            receive_call(shared, &self.driver.session, &mut self.schemas, frame, &mut self.polls)?;
+            next = self.next_call_frame(kind)?;
+        }
+        Ok(())
+    }
+
+    fn next_call_frame(&mut self, kind: StreamKind) -> Result<Option<CallFrame>, CloseCode> {
         while let Some(frame) = self.next_frame()? {
             let skipped = frame.kind;
             let Some(frame) = CallFrame::decode(frame)? else {
@@ -385,14 +414,14 @@ impl Reader {
             };
             if kind == StreamKind::LargeCall {
                 // The stream carries schema declarations, followed by one frame with a body.
-                let is_term = matches!(frame.head, CallHeader::Schema { .. });
-                if self.is_served || !(is_term || frame.head.has_body()) {
+                let is_schema = matches!(frame.head, CallHeader::Schema { .. });
+                if self.is_served || !(is_schema || frame.head.has_body()) {
                     return Err(CloseCode::PROTOCOL_VIOLATION);
                 }
-                self.is_served = !is_term;
+                self.is_served = !is_schema;
             }
-            receive_call(&shared, &self.driver.session, &mut self.schemas, frame, &mut self.polls)?;
+            return Ok(Some(frame));
         }
-        Ok(())
+        Ok(None)
     }
 }

@@ -3,16 +3,19 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
 use super::ConnectionDriver;
+use crate::clock::now;
 use crate::event_log::target;
+use crate::handoff::Handoff;
 use crate::proto::membership::{PacketPriority, Transport};
 use crate::session::Session;
-use crate::session::calls::LargeCall;
+use crate::session::calls::{LargeCall, SessionCalls};
 use crate::session::outbox::{BUFFER_KEPT, LargeStream, WriteStep};
 use crate::sync::lock;
 use crate::transport::connection::{DatagramError, Sender, StreamError};
@@ -27,6 +30,12 @@ const MAX_PIECE: usize = 64 * 1024;
 /// Maximum number of bytes written to the membership stream at once. It limits the delay of a probe.
 const PACKETS_AT_ONCE: usize = 64 * 1024;
 
+/// Maximum number of times that the writer of a call stream yields to callers before a write.
+const MAX_BATCH_YIELDS: usize = 16;
+
+/// Time after which that writer does not yield again. On a busy runtime, one yield takes longer.
+const MAX_BATCH_DELAY: Duration = Duration::from_micros(100);
+
 pub(super) fn start_writers(driver: &Arc<ConnectionDriver>, tasks: &mut JoinSet<()>) {
     let started = driver.started.load(Ordering::Relaxed);
     let mut finishing = lock(&driver.finishing);
@@ -38,6 +47,7 @@ pub(super) fn start_writers(driver: &Arc<ConnectionDriver>, tasks: &mut JoinSet<
     for channel in (0..driver.channels.len()).filter(|channel| new & 1 << channel != 0) {
         finishing.running += 1;
         let driver = driver.clone();
+        let is_call_stream = driver.session.call_channels().contains(&channel);
         let writing = async move {
             let result = if channel == driver.membership {
                 write_packets(&driver).await
@@ -45,14 +55,17 @@ pub(super) fn start_writers(driver: &Arc<ConnectionDriver>, tasks: &mut JoinSet<
                 write_large_messages(&driver, channel).await
             } else if driver.large_calls.contains(&channel) {
                 write_large_calls(&driver, channel).await
-            } else if driver.session.call_channels().contains(&channel) {
+            } else if is_call_stream {
                 write_calls(&driver, channel).await
             } else {
                 write_channel(&driver, channel).await
             };
             writer_ended(&driver, result);
         };
-        tasks.spawn(writing.in_current_span());
+        match is_call_stream {
+            true => tasks.spawn(Handoff::new(writing.in_current_span())),
+            false => tasks.spawn(writing.in_current_span()),
+        };
     }
     if finishing.asked {
         finishing.begun = true;
@@ -204,6 +217,7 @@ async fn write_channel(connection: &ConnectionDriver, channel: usize) -> Result<
 /// Writes a call stream, together with readers that have responses for it.
 async fn write_calls(connection: &ConnectionDriver, channel: usize) -> Result<(), StreamError> {
     let stream = &connection.call_streams[channel - connection.session.call_channels().start];
+    let mut idle_callers = 0;
     loop {
         let mut stream = stream.lock().await;
         if !stream.write(connection, channel).await? {
@@ -212,17 +226,33 @@ async fn write_calls(connection: &ConnectionDriver, channel: usize) -> Result<()
         }
         drop(stream);
         connection.channels[channel].notified().await;
-        // Other calls may be about to send too. Their frames then share packets and system calls with this one.
-        if connection.session.exchange.open() > 1 {
+        wait_for_more_calls(&connection.session.exchange, &mut idle_callers).await;
+    }
+}
+
+/// Lets other calls queue their frames, so that they share packets and system calls. A single caller does not wait.
+///
+/// `idle_callers` is the number of woken callers that did not run during the last wait. Their futures may not be polled
+/// for a long time.
+async fn wait_for_more_calls(calls: &SessionCalls, idle_callers: &mut usize) {
+    if calls.open() > 1 || calls.woken_callers() > *idle_callers {
+        // A caller that has received a response often makes its next call at once. It may run on another thread, so
+        // one yield is not enough.
+        let start = now();
+        for _ in 0..MAX_BATCH_YIELDS {
             run_ready_tasks().await;
+            if calls.woken_callers() == 0 || now() - start >= MAX_BATCH_DELAY {
+                break;
+            }
         }
     }
+    *idle_callers = calls.woken_callers();
 }
 
 /// Lets the tasks run that are ready now.
 ///
 /// `tokio::task::yield_now` would also wait for the I/O driver, and thereby for other workers that block.
-async fn run_ready_tasks() {
+pub(super) async fn run_ready_tasks() {
     let mut has_yielded = false;
     std::future::poll_fn(|context| {
         if std::mem::replace(&mut has_yielded, true) {

@@ -9,8 +9,8 @@
 //! The locks of `OutgoingCalls` and `IncomingCalls` are released before another lock of the session is taken.
 
 use std::cell::Cell;
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -21,6 +21,7 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::event_log::target;
+use crate::id::BySerial;
 use crate::proto::calls::{EarlyCancels, Violation};
 use crate::session::Session;
 use crate::session::handlers::{CallState, HandlerLimits};
@@ -79,6 +80,8 @@ pub(crate) struct SessionCalls {
     terms: Mutex<HashMap<u64, Arc<CallSchema>>>,
     /// Number of open calls in both directions.
     open: AtomicUsize,
+    /// Number of callers that have not taken their response. It may have arrived.
+    callers: AtomicUsize,
     /// Number of rejections since the last write.
     rejections: AtomicUsize,
     small: CallBuffer,
@@ -102,7 +105,7 @@ struct ReceivedTotals {
 #[derive(Debug, Default)]
 struct OutgoingCalls {
     last: u64,
-    waiting: HashMap<u64, PendingCall>,
+    waiting: BySerial<PendingCall>,
     has_ended: bool,
 }
 
@@ -145,7 +148,7 @@ impl OutgoingCalls {
     }
 
     /// Ends all calls, and returns them.
-    fn end(&mut self) -> HashMap<u64, PendingCall> {
+    fn end(&mut self) -> BySerial<PendingCall> {
         self.has_ended = true;
         std::mem::take(&mut self.waiting)
     }
@@ -161,14 +164,14 @@ enum PendingCall {
 #[derive(Debug)]
 struct IncomingCalls {
     last: u64,
-    running: HashMap<u64, Running>,
+    running: BTreeMap<u64, Running>,
     cancelled: EarlyCancels,
     has_ended: bool,
 }
 
 impl IncomingCalls {
     fn new() -> Self {
-        Self { last: 0, running: HashMap::new(), cancelled: EarlyCancels::new(CANCELS_REMEMBERED), has_ended: false }
+        Self { last: 0, running: BTreeMap::new(), cancelled: EarlyCancels::new(CANCELS_REMEMBERED), has_ended: false }
     }
 
     /// Adds a call, unless the session has ended, the id is in use, or the call was cancelled before it arrived.
@@ -202,7 +205,7 @@ impl IncomingCalls {
     }
 
     /// Ends all calls, and returns them.
-    fn end(&mut self) -> HashMap<u64, Running> {
+    fn end(&mut self) -> BTreeMap<u64, Running> {
         self.has_ended = true;
         std::mem::take(&mut self.running)
     }
@@ -230,6 +233,7 @@ impl SessionCalls {
             incoming: Mutex::new(IncomingCalls::new()),
             terms: Mutex::default(),
             open: AtomicUsize::new(0),
+            callers: AtomicUsize::new(0),
             rejections: AtomicUsize::new(0),
             small: CallBuffer::new(config.flow_control.send_buffer_size, blocked_meter),
             large: CallBuffer::new(config.flow_control.large_send_buffer_size, blocked_meter),
@@ -257,6 +261,11 @@ impl SessionCalls {
     /// Returns the number of open calls in both directions.
     pub(crate) fn open(&self) -> usize {
         self.open.load(Ordering::Acquire)
+    }
+
+    /// Returns a lower bound for the number of callers that have received a response and have not run since.
+    pub(crate) fn woken_callers(&self) -> usize {
+        self.callers.load(Ordering::Relaxed).saturating_sub(self.open())
     }
 
     /// Returns the number of outgoing calls that wait for a response.
@@ -464,6 +473,7 @@ impl PendingResponse {
 
 impl Drop for PendingResponse {
     fn drop(&mut self) {
+        self.session.exchange.callers.fetch_sub(1, Ordering::Relaxed);
         self.cancel_call();
     }
 }
@@ -488,6 +498,7 @@ impl Session {
     ) -> Result<PendingResponse, RequestError> {
         let (done, answer) = oneshot::channel();
         let (id, _wanted) = self.push_request(room, PendingCall::Answer(done), ask, ResponseMode::Unary)?;
+        self.exchange.callers.fetch_add(1, Ordering::Relaxed);
         Ok(PendingResponse { session: self.clone(), id, answer, is_over: false, _wanted })
     }
 
@@ -816,7 +827,9 @@ impl Session {
             self.finished(served);
             return self.reject(id, status);
         }
+        // Most handlers have already returned.
         if before == 0
+            && self.exchange.open() > 0
             && let Some(carrier) = self.connection()
         {
             carrier.work_began();

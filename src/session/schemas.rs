@@ -1,7 +1,7 @@
 //! Schemas and methods that calls refer to by number.
 
 use std::any::TypeId;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::wire::{CallHeader, CallSchema, CallSchemaRef, CloseCode, Schema};
@@ -20,7 +20,7 @@ pub(crate) struct TypeInfo {
 #[derive(Debug, Default)]
 pub(crate) struct SentSchemas {
     list: Vec<CallSchema>,
-    numbers: HashMap<String, Vec<(TypeId, u64)>>,
+    numbers: BTreeMap<String, Vec<(TypeId, u64)>>,
 }
 
 impl SentSchemas {

@@ -1,7 +1,7 @@
 //! Methods that a node serves, and their running handlers.
 
 use std::any::Any;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::future::{Future, poll_fn};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
@@ -62,23 +62,31 @@ pub(crate) struct HandlerPolls {
     now: Instant,
     /// Time that handlers have taken since.
     used: Duration,
+    has_slow_handlers: bool,
     /// Slow methods, with the number of calls that get their own tasks.
     slow: Vec<(String, u32)>,
 }
 
 impl HandlerPolls {
     pub(crate) fn new() -> Self {
-        Self { now: Instant::now(), used: Duration::ZERO, slow: Vec::new() }
+        Self { now: Instant::now(), used: Duration::ZERO, has_slow_handlers: false, slow: Vec::new() }
     }
 
     /// Starts the time of a read.
     pub(crate) fn start_read(&mut self) {
         (self.now, self.used) = (Instant::now(), Duration::ZERO);
+        self.has_slow_handlers = false;
+    }
+
+    /// Returns whether this read has spawned a handler of a slow method.
+    pub(crate) fn has_slow_handlers(&self) -> bool {
+        self.has_slow_handlers
     }
 
     /// Returns whether the next handler of a method needs its own task.
     fn needs_task(&mut self, method: &str) -> bool {
         let Some(at) = self.slow.iter().position(|(slow, _)| slow == method) else { return self.used >= MAX_POLL_TIME };
+        self.has_slow_handlers = true;
         let calls = &mut self.slow[at].1;
         *calls -= 1;
         if *calls == 0 {
@@ -119,7 +127,7 @@ type Served = (u64, Arc<dyn MethodHandler>);
 
 /// Methods of a node, by name.
 pub(crate) struct Methods {
-    served: RwLock<HashMap<String, Served>>,
+    served: RwLock<BTreeMap<String, Served>>,
     next: AtomicU64,
     load: Arc<HandlerLimits>,
     /// Running handlers of casts, so that the end of the node also stops them.

@@ -421,23 +421,16 @@ async fn late_frames_are_ignored() {
     stream.write(&call(5, "double", 1000)).await.unwrap();
     stream.write(&call(6, "nothing", MAX_VARINT)).await.unwrap();
     stream.write(&call(7, "nothing", 0)).await.unwrap();
-    let mut odd_stream = None;
-    for _ in 0..2 {
-        let mut frames = next_stream(&joined.connection).await.unwrap();
-        let Some(CallFrame { head: CallHeader::End { id, status: CallStatus::NoSuchMethod, .. }, .. }) =
-            frames.next_call().await
-        else {
-            panic!("expected a rejection")
-        };
-        assert_eq!(frames.kind(), Some(StreamKind::Calls));
-        if id == 7 {
-            odd_stream = Some(frames);
-        }
+    let mut frames = next_stream(&joined.connection).await.unwrap();
+    for id in [6, 7] {
+        let rejection = frames.next_call().await.unwrap().head;
+        assert_eq!(rejection, CallHeader::End { id, status: CallStatus::NoSuchMethod, items: 0 });
     }
+    assert_eq!(frames.kind(), Some(StreamKind::Calls));
     assert_eq!(world.attacker_calls.load(Ordering::Relaxed), 1);
     stream.write(&call_frame(&CallHeader::Cancel { id: 5 }, &[])).await.unwrap();
     stream.write(&call(5, "double", MAX_VARINT)).await.unwrap();
-    let response = odd_stream.unwrap().next_call().await;
+    let response = frames.next_call().await;
     let CallFrame { head, body } = response.unwrap();
     assert!(matches!(head, CallHeader::Response { id: 5, .. }) && body[..] == [42], "{head:?}");
     assert_eq!(world.attacker_calls.load(Ordering::Relaxed), 2);

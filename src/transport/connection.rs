@@ -185,12 +185,12 @@ impl Connection {
 
     pub(crate) async fn open_control(&self) -> Result<(Sender, Receiver), StreamError> {
         let (send, recv) = self.connection.open_bi().await.map_err(|_| StreamError::ConnectionEnded)?;
-        Ok((Sender { stream: send, is_finished: false }, Receiver { stream: recv }))
+        Ok((Sender { stream: send, is_finished: false }, Receiver::new(recv)))
     }
 
     pub(crate) async fn accept_control(&self) -> Result<(Sender, Receiver), StreamError> {
         let (send, recv) = self.connection.accept_bi().await.map_err(|_| StreamError::ConnectionEnded)?;
-        Ok((Sender { stream: send, is_finished: false }, Receiver { stream: recv }))
+        Ok((Sender { stream: send, is_finished: false }, Receiver::new(recv)))
     }
 
     /// Opens a stream and sends its kind. Waits while the peer allows no more streams.
@@ -204,7 +204,7 @@ impl Connection {
 
     pub(crate) async fn accept(&self) -> Result<Receiver, StreamError> {
         let stream = self.connection.accept_uni().await.map_err(|_| StreamError::ConnectionEnded)?;
-        Ok(Receiver { stream })
+        Ok(Receiver::new(stream))
     }
 
     /// Passes a datagram to QUIC, which buffers one datagram of full size. Waits while the buffer is full. If the
@@ -353,9 +353,15 @@ fn write_error(error: quinn::WriteError) -> StreamError {
 #[derive(Debug)]
 pub(crate) struct Receiver {
     stream: quinn::RecvStream,
+    /// Empty chunks for [`Receiver::read_many`] to fill.
+    chunks: Vec<Bytes>,
 }
 
 impl Receiver {
+    fn new(stream: quinn::RecvStream) -> Self {
+        Self { stream, chunks: Vec::new() }
+    }
+
     /// Returns the next chunk, or `None` at the end of the stream.
     pub(crate) async fn read(&mut self) -> Result<Option<Bytes>, StreamError> {
         match self.stream.read_chunk(MAX_CHUNK, true).await {
@@ -367,10 +373,10 @@ impl Receiver {
 
     /// Waits for data and appends all available chunks, about 64 KiB at most. Returns `false` at the end of the stream.
     pub(crate) async fn read_many(&mut self, pieces: &mut VecDeque<Bytes>) -> Result<bool, StreamError> {
-        let mut some: [Bytes; PIECES] = std::array::from_fn(|_| Bytes::new());
-        match self.stream.read_chunks(&mut some).await {
+        self.chunks.resize(PIECES, Bytes::new());
+        match self.stream.read_chunks(&mut self.chunks).await {
             Ok(Some(read)) => {
-                pieces.extend(some.into_iter().take(read));
+                pieces.extend(self.chunks[..read].iter_mut().map(std::mem::take));
                 Ok(true)
             }
             Ok(None) => Ok(false),

@@ -679,7 +679,7 @@ async fn one_peer_cannot_use_all_handlers() {
     assert_eq!(b.stats().calls.overloaded, 3);
 }
 
-/// Handlers run in the two tasks that read the requests. After a slow call, the next 64 calls of its method on the same
+/// Handlers run in the task that reads the requests. After a slow call, the next 64 calls of its method on the same
 /// stream get their own tasks.
 #[tokio::test(start_paused = true)]
 async fn only_handlers_of_slow_methods_get_their_own_tasks() {
@@ -694,17 +694,13 @@ async fn only_handlers_of_slow_methods_get_their_own_tasks() {
     .unwrap();
     let (mut fast, mut slow) = (HashSet::new(), Vec::new());
     for _ in 0..66 {
-        for _ in 0..2 {
-            slow.push(a.call(b.name(), SLOW, ()).await.unwrap());
-        }
-        for _ in 0..2 {
-            fast.insert(a.call(b.name(), FAST, ()).await.unwrap());
-        }
+        slow.push(a.call(b.name(), SLOW, ()).await.unwrap());
+        fast.insert(a.call(b.name(), FAST, ()).await.unwrap());
     }
-    assert_eq!(fast.len(), 2);
-    assert!(slow[..2].iter().chain(&slow[130..]).all(|task| fast.contains(task)));
-    let own: HashSet<_> = slow[2..130].iter().collect();
-    assert_eq!(own.len(), 128);
+    assert_eq!(fast.len(), 1);
+    assert!(fast.contains(&slow[0]) && fast.contains(&slow[65]));
+    let own: HashSet<_> = slow[1..65].iter().collect();
+    assert_eq!(own.len(), 64);
     assert!(own.iter().all(|task| !fast.contains(*task)));
 }
 

@@ -118,7 +118,15 @@ impl<Q: Message, R: Message> IntoFuture for Call<Q, R> {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(cooperative(self.run()))
+        let Self { parts, to: Route::Node(target), retry: None } = self else {
+            return Box::pin(cooperative(self.run()));
+        };
+        // The common case has a smaller future, because allocations above 1 KiB are slow.
+        Box::pin(cooperative(async move {
+            let encoded = content(&parts.request)?;
+            drop(parts.request);
+            call(&parts.shared, &target, parts.method.name(), encoded, &parts.options.start()).await
+        }))
     }
 }
 
@@ -288,7 +296,7 @@ async fn send_and_wait(
 ) -> Result<(Arc<CallSchema>, Bytes), CallError> {
     let (size, kind) = (request.body.len(), request.kind);
     let &StartedCall { timeout, deadline, connect_by, trace } = started;
-    let mut ready = ready_session(shared, target, method, size)?;
+    let mut ready = ready_session(shared, target, method, size);
     let (mut response, session) = loop {
         let (session, room) = match ready.take() {
             Some(ready) => ready,
@@ -315,9 +323,9 @@ async fn send_and_wait(
         let outgoing = OutgoingRequest { method, question: &request, timeout_ms: started.remaining_ms(), trace };
         match session.request(room, outgoing) {
             Ok(response) => break (response, session),
-            Err(RequestError::Overloaded) => return Err(CallError::Overloaded),
+            Err(RequestError::Overloaded) if !session.is_closing() => return Err(CallError::Overloaded),
             // The session is closing, and `resolve` waits for the next one.
-            Err(RequestError::SessionEnded) => {}
+            Err(_) => {}
         }
     };
     drop(request);
@@ -430,11 +438,11 @@ fn ready_session(
     target: &Target,
     method: &str,
     size: usize,
-) -> Result<Option<(Arc<Session>, BufferReservation)>, CallError> {
-    let Some(session) = shared.open_session(target.name()) else { return Ok(None) };
-    check(shared, &session, target, method, size)?;
-    let room = session.try_call_room(size);
-    Ok(room.map(|room| (session, room)))
+) -> Option<(Arc<Session>, BufferReservation)> {
+    // If the session is closing, it rejects the request later. That saves a lock here.
+    let is_usable = |session: &Arc<Session>| check(shared, session, target, method, size).is_ok();
+    let session = shared.session(target.name()).filter(is_usable)?;
+    session.try_call_room(size).map(|room| (session, room))
 }
 
 /// Resolved destination of a call.
