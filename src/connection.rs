@@ -68,7 +68,7 @@ pub(crate) struct ConnectionDriver {
     session: Arc<Session>,
     shared: Weak<Shared>,
     clock: Mutex<ConnectionTimers>,
-    clock_changed: Notify,
+    timers_changed: Notify,
     /// Control frames that belong to this connection and not to the session.
     control: Mutex<Vec<u8>>,
     control_ready: Notify,
@@ -83,8 +83,8 @@ pub(crate) struct ConnectionDriver {
     /// Bit set of the channels that have been signalled at least once, so their writers must run.
     started: AtomicU64,
     start: Notify,
-    next_body: AtomicUsize,
-    bodies: std::ops::Range<usize>,
+    next_large_message: AtomicUsize,
+    large_messages: std::ops::Range<usize>,
     next_large_call: AtomicUsize,
     large_calls: std::ops::Range<usize>,
     membership: usize,
@@ -102,8 +102,8 @@ pub(crate) struct ConnectionDriver {
 struct GoAwayProgress {
     /// Whether the graceful close was requested. After the writers for accepted data have started, no other writer
     /// starts.
-    asked: bool,
-    begun: bool,
+    is_requested: bool,
+    has_started: bool,
     /// Bit set of the channels that ever had a writer, and the number of running writers.
     writers: u64,
     running: usize,
@@ -141,8 +141,8 @@ impl ConnectionDriver {
             idle,
         };
         let writers = session.channels();
-        let bodies = writers..writers + config.quic.large_message_streams;
-        let large_calls = bodies.end..bodies.end + config.quic.large_message_streams;
+        let large_messages = writers..writers + config.quic.large_message_streams;
+        let large_calls = large_messages.end..large_messages.end + config.quic.large_message_streams;
         let membership = large_calls.end;
         let driver = Arc::new(Self {
             id,
@@ -150,7 +150,7 @@ impl ConnectionDriver {
             session: session.clone(),
             shared: Arc::downgrade(shared),
             clock: Mutex::new(ConnectionTimers::new(times, now())),
-            clock_changed: Notify::new(),
+            timers_changed: Notify::new(),
             control: Mutex::default(),
             control_ready: Notify::new(),
             packets: PacketQueues::default(),
@@ -159,8 +159,8 @@ impl ConnectionDriver {
             channels: (0..=membership).map(|_| Notify::new()).collect(),
             started: AtomicU64::new(0),
             start: Notify::new(),
-            next_body: AtomicUsize::new(0),
-            bodies,
+            next_large_message: AtomicUsize::new(0),
+            large_messages,
             next_large_call: AtomicUsize::new(0),
             large_calls,
             membership,
@@ -208,7 +208,7 @@ impl ConnectionDriver {
     /// Changes what happens to the connection when it is unused.
     pub(crate) fn set_idle(&self, idle: Idle) {
         lock(&self.clock).set_idle(idle);
-        self.clock_changed.notify_one();
+        self.timers_changed.notify_one();
     }
 
     /// Sends a control frame. Drops it if the peer does not read the control stream.
@@ -243,7 +243,7 @@ impl ConnectionDriver {
 
     /// Returns whether the graceful close is complete: this node has read all data from the peer, and has sent all of
     /// its own.
-    pub(crate) fn is_agreed(&self) -> bool {
+    pub(crate) fn is_goaway_complete(&self) -> bool {
         lock(&self.clock).is_goaway_complete()
     }
 
@@ -265,7 +265,7 @@ impl ConnectionDriver {
 
     /// Returns whether calls without a response are known not to have been executed by the peer.
     pub(crate) fn is_drained(&self) -> bool {
-        self.is_drained.load(Ordering::Acquire) && self.is_agreed()
+        self.is_drained.load(Ordering::Acquire) && self.is_goaway_complete()
     }
 
     /// Returns the code with which this node closed the connection, if it did.
@@ -335,7 +335,7 @@ impl ConnectionDriver {
                     }
                     self.command(ConnectionCommand::Stopping { connection: self.id });
                     self.session.detach(self.id, code);
-                    lock(&self.finishing).asked = true;
+                    lock(&self.finishing).is_requested = true;
                     self.signal_all();
                     self.start.notify_one();
                 }
@@ -344,7 +344,7 @@ impl ConnectionDriver {
                 Output::Close(code) => self.close(code),
             }
         }
-        self.clock_changed.notify_one();
+        self.timers_changed.notify_one();
     }
 
     fn finished(&self, opened: u64) {
@@ -365,20 +365,20 @@ impl ConnectionDriver {
     }
 
     fn is_finishing(&self) -> bool {
-        lock(&self.finishing).asked
+        lock(&self.finishing).is_requested
     }
 
-    fn touched(&self) {
+    fn mark_used(&self) {
         lock(&self.clock).on_use(now());
     }
 
-    fn wrote(&self) {
+    fn on_write(&self) {
         let mut clock = lock(&self.clock);
         let was_waiting = clock.is_waiting();
         clock.on_write(now());
         drop(clock);
         if !was_waiting {
-            self.clock_changed.notify_one();
+            self.timers_changed.notify_one();
         }
     }
 }
@@ -408,8 +408,8 @@ impl SessionConnection for ConnectionDriver {
         self.channels[channel].notify_one();
     }
 
-    fn signal_body(&self) {
-        self.signal_one_of(self.bodies.clone(), &self.next_body);
+    fn signal_large_message(&self) {
+        self.signal_one_of(self.large_messages.clone(), &self.next_large_message);
     }
 
     fn signal_large_call(&self) {
@@ -425,7 +425,7 @@ impl SessionConnection for ConnectionDriver {
         self.control_ready.notify_one();
     }
 
-    fn work_began(&self) {
+    fn on_operation_started(&self) {
         let mut clock = lock(&self.clock);
         let was_waiting = clock.is_waiting();
         // Counted under the clock's lock, so that concurrent updates cannot leave an outdated count.
@@ -433,7 +433,7 @@ impl SessionConnection for ConnectionDriver {
         let has_changed = !was_waiting && clock.is_waiting();
         drop(clock);
         if has_changed {
-            self.clock_changed.notify_one();
+            self.timers_changed.notify_one();
         }
     }
 }
@@ -472,7 +472,7 @@ async fn run(driver: Arc<ConnectionDriver>, established: EstablishedConnection) 
             // No branch waits for the network, so the loop always reacts to the other events.
             tokio::select! {
                 end = &mut closed => break end,
-                () = driver.clock_changed.notified() => {}
+                () = driver.timers_changed.notified() => {}
                 () = driver.start.notified() => start_writers(&driver, &mut tasks),
                 () = sleep_until(timeout) => {
                     let received = connection.packets_received();

@@ -36,7 +36,7 @@ use crate::proto::peer::VerifiedPeer;
 use crate::proto::sessions::{ConnectionId, SessionId};
 use crate::session::batch::MessageBatch;
 use crate::session::blocked::{BlockedSend, SendOutcome, SendRejection};
-use crate::session::budgets::{NodeBudgets, PoolChange, ROOM_STEP};
+use crate::session::budgets::{BUDGET_STEP, NodeBudgets, PoolChange};
 use crate::session::calls::{LargeCall, ResponseBatch, SessionCalls};
 use crate::session::handlers::HandlerLimits;
 use crate::session::inbox::{Gap, Inbox};
@@ -57,7 +57,7 @@ use crate::wire::{CloseCode, DecodeFailure, MAX_OVERHEAD, NodeFlags, Purpose, Sc
 const MAX_CLOSES: usize = 64 * 1024;
 
 /// Maximum size of queued broadcast acks that the peer has not read, in bytes.
-const MAX_RESPONSES: usize = 1 << 20;
+const MAX_UNREAD_ACKS: usize = 1 << 20;
 
 /// Upper bound for the memory of a schema or method that a peer declares, without its names, in bytes.
 const DECLARATION_COST: usize = 256;
@@ -87,7 +87,7 @@ pub(crate) trait SessionConnection: Any + Send + Sync {
     fn signal(&self, channel: usize);
 
     /// Notifies a writer that a large message is queued.
-    fn signal_body(&self);
+    fn signal_large_message(&self);
 
     /// Notifies a writer that a large call frame is queued.
     fn signal_large_call(&self);
@@ -100,14 +100,14 @@ pub(crate) trait SessionConnection: Any + Send + Sync {
 
     /// Updates the timers when a call, blocked send or monitor may be the first pending one. From then on, the peer
     /// must respond to pings. The end of the last pending operation is noticed at the next pong.
-    fn work_began(&self);
+    fn on_operation_started(&self);
 }
 
 /// Number of messages that the peer could not decode, by reason.
 #[derive(Debug, Default)]
-pub(crate) struct Refusals([AtomicU64; DecodeFailure::ALL.len()]);
+pub(crate) struct UndecodableCounts([AtomicU64; DecodeFailure::ALL.len()]);
 
-impl Refusals {
+impl UndecodableCounts {
     pub(crate) fn count(&self, reason: DecodeFailure) -> u64 {
         self.0[reason as usize - 1].load(Ordering::Relaxed)
     }
@@ -127,7 +127,7 @@ pub(crate) struct Session {
     /// Largest body that both sides accept, in bytes.
     pub(crate) max_message: usize,
     /// Messages from this node that the peer could not decode.
-    pub(crate) refusals: Refusals,
+    pub(crate) refusals: UndecodableCounts,
     /// Number of messages from the peer that mailboxes of this node could not decode.
     unreadable: AtomicU64,
     pub(crate) blocked_meter: Arc<BlockedMeter>,
@@ -140,7 +140,7 @@ pub(crate) struct Session {
     /// Number of blocked sends.
     sends_waiting: Arc<AtomicUsize>,
     pub(crate) inbox: Mutex<Inbox>,
-    pub(crate) exchange: SessionCalls,
+    pub(crate) calls: SessionCalls,
     /// See [`Session::drained`].
     is_drained: AtomicBool,
     pub(crate) services: Mutex<ReorderBuffer>,
@@ -179,7 +179,7 @@ impl Sending {
             connection.signal(streams.trailing_zeros() as usize);
             streams &= streams - 1;
         }
-        (0..wakeups.large_messages).for_each(|_| connection.signal_body());
+        (0..wakeups.large_messages).for_each(|_| connection.signal_large_message());
         (0..wakeups.large_calls).for_each(|_| connection.signal_large_call());
         if wakeups.control {
             connection.signal_control();
@@ -210,7 +210,7 @@ impl Session {
             peer_flags: peer.flags,
             is_hidden: peer.purpose == Purpose::Hidden,
             max_message: config.max_message_size.min(peer.max_message as usize),
-            refusals: Refusals::default(),
+            refusals: UndecodableCounts::default(),
             unreadable: AtomicU64::new(0),
             node,
             budgets: budgets.clone(),
@@ -219,7 +219,7 @@ impl Session {
             sends_waiting: outbox.blocked_count(),
             sending: Mutex::new(Sending { outbox, connection: None, is_requested: false }),
             inbox: Mutex::new(Inbox::new(id, config)),
-            exchange: SessionCalls::new(config, &blocked_meter),
+            calls: SessionCalls::new(config, &blocked_meter),
             blocked_meter,
             is_drained: AtomicBool::new(false),
             services: Mutex::default(),
@@ -277,7 +277,7 @@ impl Session {
         change: impl FnOnce(&mut FlowReceiver<MessageBatch>, &mut CreditPool, &mut Vec<CreditLimit>) -> R,
     ) -> Option<R> {
         let (result, pool) = self.change_flows(change)?;
-        self.tell_others(pool);
+        self.notify_other_sessions(pool);
         Some(result)
     }
 
@@ -309,8 +309,8 @@ impl Session {
         Some((result, change))
     }
 
-    fn tell_others(&self, change: PoolChange) {
-        if !change.is_nothing()
+    fn notify_other_sessions(&self, change: PoolChange) {
+        if !change.is_empty()
             && let Some(node) = self.node.upgrade()
         {
             node.pool_changed(change);
@@ -339,11 +339,11 @@ impl Session {
             Sent::Blocked(blocked) => {
                 let StartedWait { ticket, outcome, is_first } = *blocked;
                 if let Some(connection) = self.connection().filter(|_| is_first) {
-                    connection.work_began();
+                    connection.on_operation_started();
                 }
                 let _blocked = Some(self.blocked_meter.enter());
                 let session = self.clone();
-                Ok(SendOutcome::Waits(Box::new(BlockedSend { session, mailbox, ticket, outcome, _blocked })))
+                Ok(SendOutcome::Blocked(Box::new(BlockedSend { session, mailbox, ticket, outcome, _blocked })))
             }
         }
     }
@@ -354,7 +354,7 @@ impl Session {
     }
 
     /// Sends one message to several mailboxes of the peer: see [`Outbox::broadcast`].
-    pub(crate) fn offer_copies(
+    pub(crate) fn offer_broadcast(
         &self,
         mailboxes: &[u64],
         schema: u64,
@@ -366,7 +366,7 @@ impl Session {
     }
 
     /// Cancels a blocked send. Returns false if the message has already been accepted or rejected.
-    pub(crate) fn take_back(&self, mailbox: u64, ticket: BlockedSendId) -> bool {
+    pub(crate) fn cancel_send(&self, mailbox: u64, ticket: BlockedSendId) -> bool {
         self.with_outbox(|outbox| outbox.cancel_blocked(mailbox, ticket))
     }
 
@@ -399,7 +399,7 @@ impl Session {
     }
 
     /// Returns whether the session accepts messages and has a connection for them.
-    pub(crate) fn is_linked(&self) -> bool {
+    pub(crate) fn is_connected(&self) -> bool {
         let sending = lock(&self.sending);
         sending.connection.is_some() && !sending.outbox.is_closing()
     }
@@ -420,7 +420,7 @@ impl Session {
         if let Some(old) = old {
             old.signal_all();
         }
-        connection.work_began();
+        connection.on_operation_started();
     }
 
     /// Stops sending new frames on a connection that is closing. If the close code ends the session, messages accepted
@@ -443,7 +443,7 @@ impl Session {
     /// Returns the number of open calls in both directions, blocked sends and monitors. All of them need to detect the
     /// end of the peer.
     pub(crate) fn outstanding(&self) -> usize {
-        self.exchange.open() + self.sends_waiting.load(Ordering::Acquire) + self.monitors.load(Ordering::Acquire)
+        self.calls.open() + self.sends_waiting.load(Ordering::Acquire) + self.monitors.load(Ordering::Acquire)
     }
 
     /// Returns whether the session needs a connection.
@@ -497,7 +497,7 @@ impl Session {
         drop(pool);
         drop(inbox);
         lock(&self.services).end();
-        self.tell_others(change);
+        self.notify_other_sessions(change);
         (downs, mailboxes)
     }
 
@@ -507,12 +507,12 @@ impl Session {
         sending.connection = None;
         let unsent = sending.outbox.end();
         drop(sending);
-        self.exchange.end(unsent.ids(), self.is_drained.load(Ordering::Acquire));
+        self.calls.end(unsent.ids(), self.is_drained.load(Ordering::Acquire));
     }
 
     /// Queues a service frame. Returns false if the peer has left too many frames unread.
     pub(crate) fn push_service(&self, frame: ServiceFrame) -> bool {
-        let reserve = |memory: &mut _, bytes| self.budgets.services.cover(memory, self.source, bytes, ROOM_STEP);
+        let reserve = |memory: &mut _, bytes| self.budgets.services.cover(memory, self.source, bytes, BUDGET_STEP);
         self.with_outbox(|outbox| outbox.push_service(frame, reserve))
     }
 
@@ -520,7 +520,7 @@ impl Session {
     pub(crate) fn set_monitor_count(&self, monitors: usize) {
         let had_any = self.monitors.swap(monitors, Ordering::AcqRel) > 0;
         if let Some(connection) = self.connection().filter(|_| monitors > 0 && !had_any) {
-            connection.work_began();
+            connection.on_operation_started();
         }
     }
 
@@ -537,7 +537,7 @@ impl Session {
     }
 
     /// Removes the deferred notification of a cancelled monitor.
-    pub(crate) fn unpark(&self, mailbox: u64, number: u64, monitor: MonitorId) {
+    pub(crate) fn cancel_down(&self, mailbox: u64, number: u64, monitor: MonitorId) {
         lock(&self.inbox).cancel_down(mailbox, number, monitor);
     }
 
@@ -596,16 +596,16 @@ impl Session {
         match self.kind_of(channel) {
             StreamKind::Messages => self.with_outbox(|outbox| outbox.messages_written(cost, false)),
             StreamKind::Services => lock(&self.sending).outbox.services_written(),
-            _ => self.exchange.written(cost),
+            _ => self.calls.written(cost),
         }
     }
 
     /// Returns the next large message. Fails if this connection has no more to send.
-    pub(crate) fn take_body(&self, connection: ConnectionId) -> Result<Option<LargeStream>, ()> {
+    pub(crate) fn take_large_message(&self, connection: ConnectionId) -> Result<Option<LargeStream>, ()> {
         self.take_for(connection, Outbox::take_large_message).unwrap_or(Err(()))
     }
 
-    pub(crate) fn body_written(&self, cost: u64) {
+    pub(crate) fn large_message_written(&self, cost: u64) {
         self.with_outbox(|outbox| outbox.messages_written(cost, true));
     }
 
@@ -613,7 +613,7 @@ impl Session {
     pub(crate) fn take_large_call(&self, connection: ConnectionId) -> Result<Option<LargeCall>, ()> {
         loop {
             match self.take_for(connection, Outbox::take_large_call).unwrap_or(Err(()))? {
-                Some(large) if !large.is_wanted() => self.exchange.large_written(large.cost),
+                Some(large) if !large.is_wanted() => self.calls.large_written(large.cost),
                 large => return Ok(large),
             }
         }
@@ -627,14 +627,14 @@ impl Session {
     // Used by connections to receive.
 
     /// Handles the peer's ack for a broadcast frame. `closed` lists the mailboxes that do not exist.
-    pub(crate) fn copies_delivered(&self, id: u64, closed: Vec<u64>) -> Result<(), CloseCode> {
+    pub(crate) fn on_broadcast_ack(&self, id: u64, closed: Vec<u64>) -> Result<(), CloseCode> {
         lock(&self.sending).outbox.on_broadcast_ack(id, closed)
     }
 
     /// Acknowledges broadcast frames, each with its mailboxes that do not exist.
-    pub(crate) fn answer_copies(&self, delivered: Vec<(u64, Vec<u64>)>) -> Result<(), CloseCode> {
+    pub(crate) fn ack_broadcasts(&self, delivered: Vec<(u64, Vec<u64>)>) -> Result<(), CloseCode> {
         let unread = self.push_control(|control| control.ack_broadcasts(delivered));
-        if unread > MAX_RESPONSES { Err(CloseCode::LIMIT_REACHED) } else { Ok(()) }
+        if unread > MAX_UNREAD_ACKS { Err(CloseCode::LIMIT_REACHED) } else { Ok(()) }
     }
 
     /// Reports to the peer that these mailboxes do not exist.
@@ -645,22 +645,22 @@ impl Session {
 
     /// Reserves memory for a schema or method that the peer declares, until the session is dropped. `names` is the
     /// length of its names.
-    pub(crate) fn make_room_to_declare(&self, names: usize) -> Result<(), CloseCode> {
+    pub(crate) fn reserve_for_schema(&self, names: usize) -> Result<(), CloseCode> {
         let share = self.budgets.schemas.try_take(self.source, names + DECLARATION_COST);
         lock(&self.declared).push(share.ok_or(CloseCode::LIMIT_REACHED)?);
         Ok(())
     }
 
     /// Reserves memory for messages that wait for an earlier one.
-    pub(crate) fn make_room_for_early(&self, inbox: &mut Inbox) -> Result<(), CloseCode> {
+    pub(crate) fn reserve_for_reordered(&self, inbox: &mut Inbox) -> Result<(), CloseCode> {
         let bytes = inbox.flows.reordered() as usize;
-        let has_room = self.budgets.small_frames.cover(&mut inbox.early_memory, self.source, bytes, ROOM_STEP);
+        let has_room = self.budgets.small_frames.cover(&mut inbox.early_memory, self.source, bytes, BUDGET_STEP);
         if has_room { Ok(()) } else { Err(CloseCode::LIMIT_REACHED) }
     }
 
     /// Records that the peer could not decode `messages` messages. More reports than sent messages violate the
     /// protocol.
-    pub(crate) fn refused_by_peer(&self, reason: DecodeFailure, messages: u64) -> Result<(), CloseCode> {
+    pub(crate) fn on_undecodable_report(&self, reason: DecodeFailure, messages: u64) -> Result<(), CloseCode> {
         // The lock also serializes the check and the update between two connections of the session.
         let sending = lock(&self.sending);
         let sent = sending.outbox.sent.messages + sending.outbox.sent.broadcasts;
@@ -707,25 +707,25 @@ impl Session {
         match is_unknown {
             None | Some(Ok(false)) => Ok(()),
             Some(Ok(true)) => self.refuse_mailboxes(&[mailbox]),
-            Some(Err(violation)) => Err(self.broken(violation)),
+            Some(Err(violation)) => Err(self.on_flow_violation(violation)),
         }
     }
 
     pub(crate) fn on_credit_returned(&self, mailbox: u64, seq: u64, limit: u64) -> Result<(), CloseCode> {
         let returned =
             self.with_flows(|flows, pool, limits| flows.on_credit_returned(mailbox, seq, limit, pool, limits));
-        returned.unwrap_or(Ok(())).map_err(|violation| self.broken(violation))
+        returned.unwrap_or(Ok(())).map_err(|violation| self.on_flow_violation(violation))
     }
 
-    pub(crate) fn broken(&self, violation: Violation) -> CloseCode {
+    pub(crate) fn on_flow_violation(&self, violation: Violation) -> CloseCode {
         tracing::debug!(target: target::PROTOCOL, peer = %self.peer, %violation, "flow control violation");
         CloseCode::PROTOCOL_VIOLATION
     }
 
-    // Used by calls. See also `exchange`.
+    // Used by calls. See also `calls`.
 
     pub(crate) fn handlers(&self) -> &Arc<HandlerLimits> {
-        &self.exchange.load
+        &self.calls.load
     }
 
     /// Returns whether a call frame with a body of this size gets its own stream.
@@ -757,10 +757,10 @@ impl Session {
         let large = if small.is_none() { sending.outbox.withdraw_large_request(id) } else { None };
         drop(sending);
         if let Some(cost) = small {
-            self.exchange.withdrawn(cost);
+            self.calls.withdrawn(cost);
         }
         if let Some(large) = &large {
-            self.exchange.large_written(large.cost);
+            self.calls.large_written(large.cost);
         }
         small.is_some() || large.is_some()
     }
@@ -773,7 +773,7 @@ impl Session {
         let inbox = lock(&self.inbox);
         let (mut received, undeliverable) = (inbox.received, inbox.undeliverable);
         drop(inbox);
-        self.exchange.count(&mut received);
+        self.calls.count(&mut received);
         let sending = lock(&self.sending);
         let (sent, full) = (sending.outbox.sent, sending.outbox.full);
         drop(sending);
@@ -791,7 +791,7 @@ impl Session {
             blocked: self.blocked_meter.snapshot().0,
             send_buffer: buffered,
             large_send_buffer: large,
-            call_buffer: self.exchange.buffered(),
+            call_buffer: self.calls.buffered(),
             unread,
             packets: connection.map_or(0, |connection| connection.packets_waiting()),
         }

@@ -161,7 +161,7 @@ impl Shared {
             max_message: self.config.max_message_size as u32,
             addresses: self.addresses.clone(),
             flags: self.flags,
-            first_credit: self.config.flow_control.initial_window as u32,
+            initial_window: self.config.flow_control.initial_window as u32,
             max_flows: self.config.flow_control.max_mailboxes_per_peer as u32,
             purpose: self.purpose,
         }

@@ -66,7 +66,7 @@ enum Kind {
     #[default]
     System,
     #[cfg(feature = "sim")]
-    Fabric(sim::Host),
+    Sim(sim::Host),
 }
 
 impl Network {
@@ -89,7 +89,7 @@ impl Network {
                 Err(_) => Ipv4Addr::UNSPECIFIED.into(),
             },
             #[cfg(feature = "sim")]
-            Kind::Fabric(host) => host.ip(),
+            Kind::Sim(host) => host.ip(),
         }
     }
 
@@ -99,7 +99,7 @@ impl Network {
             // The system binds sockets only to its own addresses.
             Kind::System => std::net::UdpSocket::bind((ip.to_canonical(), 0)).is_ok(),
             #[cfg(feature = "sim")]
-            Kind::Fabric(_) => false,
+            Kind::Sim(_) => false,
         }
     }
 
@@ -113,7 +113,7 @@ impl Network {
                 found.await.flatten().unwrap_or_default()
             }
             #[cfg(feature = "sim")]
-            (Kind::Fabric(network), HostName::Dns(name)) => {
+            (Kind::Sim(network), HostName::Dns(name)) => {
                 network.resolve(name).into_iter().map(|ip| (ip, port).into()).collect()
             }
         }
@@ -145,7 +145,7 @@ impl fmt::Debug for Network {
         match &self.0 {
             Kind::System => f.write_str("Network::System"),
             #[cfg(feature = "sim")]
-            Kind::Fabric(host) => write!(f, "Network::Fabric({})", host.ip()),
+            Kind::Sim(host) => write!(f, "Network::Sim({})", host.ip()),
         }
     }
 }
@@ -153,7 +153,7 @@ impl fmt::Debug for Network {
 #[cfg(feature = "sim")]
 impl From<&sim::Host> for Network {
     fn from(host: &sim::Host) -> Self {
-        Self(Kind::Fabric(host.clone()))
+        Self(Kind::Sim(host.clone()))
     }
 }
 
@@ -300,7 +300,7 @@ impl Endpoint {
                 quinn::Endpoint::new(endpoint, None, socket, runtime.clone())?
             }
             #[cfg(feature = "sim")]
-            Kind::Fabric(host) => {
+            Kind::Sim(host) => {
                 if !address.ip().is_unspecified() && address.ip() != host.ip() {
                     return Err(io::ErrorKind::AddrNotAvailable.into());
                 }

@@ -473,22 +473,22 @@ pub(crate) struct CallFrame {
 layouts! {
     /// Header of a [`CallFrame`].
     pub(crate) enum CallHeader {
-        0x20 = Request { id: u64, term: CallSchemaRef, timeout_ms: u64, options: RequestOptions },
-        0x21 = Response { id: u64, term: CallSchemaRef },
+        0x20 = Request { id: u64, signature: CallSchemaRef, timeout_ms: u64, options: RequestOptions },
+        0x21 = Response { id: u64, signature: CallSchemaRef },
         /// The caller no longer waits for the response.
         0x22 = Cancel { id: u64 },
         /// End of a call without a response, or after the given number of streamed responses.
         0x23 = End { id: u64, status: CallStatus, items: u64 },
         /// Assigns a number to a schema in this session. Sent on each stream before the first use there.
-        0x24 = Schema { number: u64 as SchemaNumber, term: CallSchema },
+        0x24 = Schema { number: u64 as SchemaNumber, signature: CallSchema },
         /// A streamed response, counted from 0.
-        0x25 = StreamItem { id: u64, number: u64, term: CallSchemaRef },
+        0x25 = StreamItem { id: u64, number: u64, signature: CallSchemaRef },
         /// Total credit for the streamed responses of a call.
         0x26 = MaxStreamData { id: u64, limit: u64 },
         /// Reply to a message that carries a `ReplyTo`.
-        0x27 = Reply { serial: u64, secret: [u8; 8], term: CallSchemaRef },
+        0x27 = Reply { serial: u64, secret: [u8; 8], signature: CallSchemaRef },
         /// End of a call whose request has another type than the method takes. The schema is that of the method.
-        0x28 = TypeMismatch { id: u64, term: CallSchemaRef },
+        0x28 = TypeMismatch { id: u64, signature: CallSchemaRef },
     }
 
     /// Data that many calls share: a method with the schema of its requests, or the schema of responses.
@@ -599,9 +599,9 @@ impl Wire for CallSchemaRef {
     fn put(&self, out: &mut impl Fields) {
         match self {
             Self::Indexed(number) => out.number(*number),
-            Self::Literal(term) => {
+            Self::Literal(signature) => {
                 out.number(0);
-                term.as_ref().put(out);
+                signature.as_ref().put(out);
             }
         }
     }

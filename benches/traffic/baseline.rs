@@ -12,7 +12,7 @@ use quinn::{Connection, Endpoint, ReadError, RecvStream, SendStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use crate::load::Ask;
+use crate::load::Client;
 
 /// The first byte of a stream states its contents.
 const MESSAGES: u8 = 1;
@@ -98,11 +98,11 @@ async fn answer(mut send: SendStream, mut receive: RecvStream) -> Result<(), End
     if first.bytes[0] == CALLS {
         return answer_many(send, Frames { stream: receive, buffer: first.bytes[1..].into() }).await;
     }
-    let mut question = BytesMut::from(&first.bytes[1..]);
+    let mut request = BytesMut::from(&first.bytes[1..]);
     while let Some(chunk) = receive.read_chunk(usize::MAX, true).await? {
-        question.extend_from_slice(&chunk.bytes);
+        request.extend_from_slice(&chunk.bytes);
     }
-    send.write_chunk(question.freeze()).await?;
+    send.write_chunk(request.freeze()).await?;
     send.finish()?;
     Ok(())
 }
@@ -110,8 +110,8 @@ async fn answer(mut send: SendStream, mut receive: RecvStream) -> Result<(), End
 async fn answer_many(mut send: SendStream, mut frames: Frames) -> Result<(), Ended> {
     let mut answers = Vec::new();
     loop {
-        while let Some(question) = frames.split() {
-            put_frame(&mut answers, &[&question]);
+        while let Some(request) = frames.split() {
+            put_frame(&mut answers, &[&request]);
         }
         send.write_all(&answers).await?;
         answers.clear();
@@ -235,8 +235,8 @@ impl StreamCalls {
     }
 }
 
-impl Ask for StreamCalls {
-    async fn ask(&self) {
+impl Client for StreamCalls {
+    async fn call(&self) {
         let (mut send, mut receive) = self.connection.open_bi().await.unwrap();
         send.write_chunk(self.request.clone()).await.unwrap();
         send.finish().unwrap();
@@ -250,7 +250,7 @@ impl Ask for StreamCalls {
 pub(crate) struct MuxCalls {
     requests: mpsc::UnboundedSender<(u64, Bytes)>,
     waiting: Arc<Mutex<Waiting>>,
-    question: Bytes,
+    request: Bytes,
 }
 
 #[derive(Default)]
@@ -269,12 +269,12 @@ impl MuxCalls {
             let (send, receive) = connection.open_bi().await?;
             tokio::try_join!(write_requests(send, queue), read_answers(receive, to_reader))
         });
-        Self { requests, waiting, question: vec![7; size].into() }
+        Self { requests, waiting, request: vec![7; size].into() }
     }
 }
 
-impl Ask for MuxCalls {
-    async fn ask(&self) {
+impl Client for MuxCalls {
+    async fn call(&self) {
         let (done, answer) = oneshot::channel();
         let id = {
             let mut waiting = self.waiting.lock().unwrap();
@@ -283,8 +283,8 @@ impl Ask for MuxCalls {
             waiting.answers.insert(id, done);
             id
         };
-        self.requests.send((id, self.question.clone())).unwrap();
-        assert_eq!(answer.await.unwrap().len(), self.question.len());
+        self.requests.send((id, self.request.clone())).unwrap();
+        assert_eq!(answer.await.unwrap().len(), self.request.len());
     }
 }
 
@@ -292,8 +292,8 @@ async fn write_requests(mut send: SendStream, mut queue: mpsc::UnboundedReceiver
     let mut batch = vec![CALLS];
     let mut requests = Vec::new();
     while queue.recv_many(&mut requests, CHANNEL).await > 0 {
-        for (id, question) in requests.drain(..) {
-            put_frame(&mut batch, &[&id.to_be_bytes(), &question]);
+        for (id, request) in requests.drain(..) {
+            put_frame(&mut batch, &[&id.to_be_bytes(), &request]);
         }
         send.write_all(&batch).await?;
         batch.clear();

@@ -1,7 +1,7 @@
 //! The far end, which serves the requests and counts messages, in a child process.
 //!
 //! The child process runs this program again. The first line of its input contains its [`Secrets`], and it responds
-//! with its [`Places`]. It responds to each further line with a [`Report`]. It exits when its input ends, so
+//! with its [`Addresses`]. It responds to each further line with a [`Report`]. It exits when its input ends, so
 //! it never outlives the near end.
 
 use std::io::{BufRead, BufReader, Write};
@@ -34,7 +34,7 @@ pub(crate) struct Secrets {
 
 /// Addresses of the far end.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Places {
+pub(crate) struct Addresses {
     pub(crate) raw: SocketAddr,
     pub(crate) tarpc: SocketAddr,
     pub(crate) node: NodeName,
@@ -56,7 +56,7 @@ pub(crate) struct Far {
     child: Child,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
-    pub(crate) places: Places,
+    pub(crate) places: Addresses,
 }
 
 impl Secrets {
@@ -71,7 +71,7 @@ impl Far {
         let mut child = command.arg(ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (mut input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
         let mut output = BufReader::new(output);
-        let places = ask(&mut input, &mut output, secrets);
+        let places = call(&mut input, &mut output, secrets);
         Self { child, input, output, places }
     }
 
@@ -80,7 +80,7 @@ impl Far {
     }
 
     pub(crate) fn report(&mut self) -> Report {
-        ask(&mut self.input, &mut self.output, &())
+        call(&mut self.input, &mut self.output, &())
     }
 
     /// Waits until all messages in flight have arrived.
@@ -98,8 +98,8 @@ impl Far {
 }
 
 /// Writes a line and reads the next one.
-fn ask<T: DeserializeOwned>(input: &mut impl Write, output: &mut impl BufRead, question: &impl Serialize) -> T {
-    writeln!(input, "{}", serde_json::to_string(question).unwrap()).expect("the far end reads");
+fn call<T: DeserializeOwned>(input: &mut impl Write, output: &mut impl BufRead, request: &impl Serialize) -> T {
+    writeln!(input, "{}", serde_json::to_string(request).unwrap()).expect("the far end reads");
     let mut answer = String::new();
     output.read_line(&mut answer).unwrap();
     serde_json::from_str(&answer).expect("the far end answers")
@@ -114,9 +114,9 @@ impl Drop for Far {
 
 /// Servers of the far end.
 struct Server {
-    begun: Instant,
+    started: Instant,
     arrived: Arc<AtomicU64>,
-    places: Places,
+    places: Addresses,
     _node: Node,
 }
 
@@ -128,15 +128,15 @@ impl Server {
         let node = ours::start("far", &secrets.cookie).await;
         ours::serve(&node, &secrets.cookie, &arrived);
         let (raw, tarpc) = (endpoint.local_addr().unwrap(), listener.local_addr().unwrap());
-        let places = Places { raw, tarpc, node: node.name().clone() };
+        let places = Addresses { raw, tarpc, node: node.name().clone() };
         tokio::spawn(baseline::serve(endpoint, arrived.clone()));
         tokio::spawn(tarpc::serve(listener, Raw::new(secrets.identity.clone()), arrived.clone()));
-        Self { begun: Instant::now(), arrived, places, _node: node }
+        Self { started: Instant::now(), arrived, places, _node: node }
     }
 
     fn report(&self) -> Report {
         let arrived = self.arrived.load(Ordering::Relaxed);
-        Report { at: self.begun.elapsed(), arrived, cpu: machine::cpu(), resident_kib: resident_kib() }
+        Report { at: self.started.elapsed(), arrived, cpu: machine::cpu(), resident_kib: resident_kib() }
     }
 }
 

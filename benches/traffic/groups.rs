@@ -5,8 +5,8 @@ use quinn::Connection;
 use tokio::task::JoinSet;
 
 use crate::baseline::{self, MuxCalls, Pace, StreamCalls};
-use crate::far::{Far, Places, Secrets};
-use crate::load::{Contender, Sample, ask_from};
+use crate::far::{Addresses, Far, Secrets};
+use crate::load::{Contender, Sample, start_callers};
 use crate::measure::resident_kib;
 use crate::ours::{self, BLOCK_HANDLER, BLOCK_TASK, Pair, Reading, send_to_all};
 use crate::raw::Raw;
@@ -90,7 +90,7 @@ pub(crate) enum Target {
 /// Both ends, as the setup of a group uses them.
 struct Ends<'a> {
     secrets: &'a Secrets,
-    places: &'a Places,
+    places: &'a Addresses,
 }
 
 impl Ends<'_> {
@@ -227,12 +227,12 @@ async fn calls(ends: &Ends<'_>, callers: usize, rows: Vec<Row>) -> Group {
     let (raw, tarpc, pair) = (ends.raw().await, [ends.tarpc().await], ends.pair().await);
     let (streams, ours) = ([StreamCalls::new(&raw, SMALL)], [pair.calls(SMALL)]);
     let contenders = vec![
-        Contender::near("raw streams", move |tasks, tally| ask_from(tasks, tally, callers, &streams)),
-        Contender::near("raw mux", move |tasks, tally| {
-            ask_from(tasks, tally, callers, &[MuxCalls::start(&raw, SMALL)]);
+        Contender::near("raw streams", move |tasks, counters| start_callers(tasks, counters, callers, &streams)),
+        Contender::near("raw mux", move |tasks, counters| {
+            start_callers(tasks, counters, callers, &[MuxCalls::start(&raw, SMALL)]);
         }),
-        Contender::near("tarpc", move |tasks, tally| ask_from(tasks, tally, callers, &tarpc)),
-        Contender::near("ours", move |tasks, tally| ask_from(tasks, tally, callers, &ours)),
+        Contender::near("tarpc", move |tasks, counters| start_callers(tasks, counters, callers, &tarpc)),
+        Contender::near("ours", move |tasks, counters| start_callers(tasks, counters, callers, &ours)),
     ];
     Group { contenders, rows, notes: Vec::new(), _pairs: vec![pair] }
 }
@@ -244,13 +244,13 @@ async fn call_beside_bulk(ends: &Ends<'_>) -> Group {
     let contenders = vec![
         raw_call_beside_bulk("raw", raw.clone(), Pace::Taken),
         raw_call_beside_bulk("raw acknowledged", raw, Pace::Acknowledged),
-        Contender::near("tarpc", move |tasks, tally| {
+        Contender::near("tarpc", move |tasks, counters| {
             tarpc[0].send(tasks, SENDERS, &for_tarpc);
-            ask_from(tasks, tally, 1, &tarpc);
+            start_callers(tasks, counters, 1, &tarpc);
         }),
-        Contender::near("ours", move |tasks, tally| {
+        Contender::near("ours", move |tasks, counters| {
             send_bulk(tasks, &addresses, &message);
-            ask_from(tasks, tally, 1, &calls);
+            start_callers(tasks, counters, 1, &calls);
         }),
     ];
     let rows = vec![
@@ -263,9 +263,9 @@ async fn call_beside_bulk(ends: &Ends<'_>) -> Group {
 }
 
 fn raw_call_beside_bulk(name: &str, raw: Connection, pace: Pace) -> Contender {
-    Contender::near(name, move |tasks, tally| {
+    Contender::near(name, move |tasks, counters| {
         baseline::large_messages(tasks, &raw, SENDERS, LARGE, pace);
-        ask_from(tasks, tally, 1, &[StreamCalls::new(&raw, SMALL)]);
+        start_callers(tasks, counters, 1, &[StreamCalls::new(&raw, SMALL)]);
     })
 }
 
@@ -275,9 +275,9 @@ async fn beside_blocking_handler(ends: &Ends<'_>) -> Group {
     let pair = ends.pair().await;
     let contenders = [("blocked task", BLOCK_TASK), ("blocked handler", BLOCK_HANDLER)].map(|(name, method)| {
         let (pair, calls) = (pair.clone(), [pair.calls(SMALL)]);
-        Contender::near(name, move |tasks, tally| {
+        Contender::near(name, move |tasks, counters| {
             pair.call_blocking(tasks, method.clone());
-            ask_from(tasks, tally, CALLERS, &calls);
+            start_callers(tasks, counters, CALLERS, &calls);
         })
     });
     let what = "64 callers beside a handler that blocks for 2 ms";
@@ -288,7 +288,7 @@ async fn beside_blocking_handler(ends: &Ends<'_>) -> Group {
 async fn local(ends: &Ends<'_>) -> Group {
     let pair = ends.pair().await;
     let node = pair.near.clone();
-    let contenders = vec![Contender::near("ours", move |tasks, tally| ours::send_within(&node, tasks, tally))];
+    let contenders = vec![Contender::near("ours", move |tasks, counters| ours::send_within(&node, tasks, counters))];
     let rows = vec![row("send on one node, 64 B", Quantity::PerSecond, "ours", &[], Target::Value(5e6))];
     Group { contenders, rows, notes: Vec::new(), _pairs: vec![pair] }
 }
@@ -302,7 +302,7 @@ async fn unread(ends: &Ends<'_>, far: &mut Far) -> Group {
     for unread in UNREAD {
         let pair = ends.pair().await;
         let before = resident_mib(far);
-        pair.stuff(unread, SMALL).await;
+        pair.fill_unread(unread, SMALL).await;
         let grown = resident_mib(far) - before;
         group
             .notes
@@ -311,8 +311,8 @@ async fn unread(ends: &Ends<'_>, far: &mut Far) -> Group {
         let messages = Contender::far(format!("messages, {unread}"), move |tasks| {
             send_to_all(tasks, addresses.clone(), &message);
         });
-        let calls = Contender::near(format!("calls, {unread}"), move |tasks, tally| {
-            ask_from(tasks, tally, CALLERS, &calls);
+        let calls = Contender::near(format!("calls, {unread}"), move |tasks, counters| {
+            start_callers(tasks, counters, CALLERS, &calls);
         });
         group.contenders.extend([messages, calls]);
         group._pairs.push(pair);
@@ -351,8 +351,8 @@ async fn peers(ends: &Ends<'_>, far: &mut Far) -> Group {
         group.contenders.push(Contender::far(format!("messages, {peers}"), move |tasks| {
             send_to_all(tasks, addresses.clone(), &message);
         }));
-        group.contenders.push(Contender::near(format!("calls, {peers}"), move |tasks, tally| {
-            ask_from(tasks, tally, CALLERS, &calls);
+        group.contenders.push(Contender::near(format!("calls, {peers}"), move |tasks, counters| {
+            start_callers(tasks, counters, CALLERS, &calls);
         }));
     }
     for (what, kind) in [("one-way 64 B", "messages"), ("64 callers", "calls")] {

@@ -25,7 +25,7 @@ pub(crate) struct Contender {
 }
 
 /// Starts the tasks of a load.
-type Start = Box<dyn Fn(&mut JoinSet<()>, &Arc<Tally>)>;
+type Start = Box<dyn Fn(&mut JoinSet<()>, &Arc<Counters>)>;
 
 /// The end that counts the operations.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ enum Counted {
 
 /// Counters of the near end: finished operations, and the latency of each call.
 #[derive(Default)]
-pub(crate) struct Tally {
+pub(crate) struct Counters {
     done: AtomicU64,
     latencies: Mutex<Vec<Duration>>,
 }
@@ -53,7 +53,7 @@ pub(crate) struct Sample {
     pub(crate) beside_per_second: f64,
 }
 
-impl Tally {
+impl Counters {
     pub(crate) fn add_one(&self) {
         self.done.fetch_add(1, Ordering::Relaxed);
     }
@@ -61,7 +61,7 @@ impl Tally {
 
 impl Contender {
     /// A load whose operations finish at the near end, such as calls.
-    pub(crate) fn near(name: impl Into<String>, start: impl Fn(&mut JoinSet<()>, &Arc<Tally>) + 'static) -> Self {
+    pub(crate) fn near(name: impl Into<String>, start: impl Fn(&mut JoinSet<()>, &Arc<Counters>) + 'static) -> Self {
         Self { name: name.into(), counted: Counted::Near, start: Box::new(start) }
     }
 
@@ -72,23 +72,23 @@ impl Contender {
 
     /// Starts the load, warms up, measures, and stops the load.
     pub(crate) async fn measure(&self, far: &mut Far, times: Times) -> Sample {
-        let tally = Arc::new(Tally::default());
+        let counters = Arc::new(Counters::default());
         let mut tasks = JoinSet::new();
-        (self.start)(&mut tasks, &tally);
+        (self.start)(&mut tasks, &counters);
         tokio::time::sleep(times.warm_up).await;
-        tally.latencies.lock().unwrap().clear();
-        let before = Moment::now(&tally, far);
+        counters.latencies.lock().unwrap().clear();
+        let before = Moment::now(&counters, far);
         tokio::time::sleep(times.span).await;
-        let after = Moment::now(&tally, far);
+        let after = Moment::now(&counters, far);
         if let Some(ended) = tasks.try_join_next() {
             panic!("the load {:?} ended: {ended:?}", self.name);
         }
         tasks.shutdown().await;
         far.settle().await;
-        self.sample(&before, &after, &tally)
+        self.sample(&before, &after, &counters)
     }
 
-    fn sample(&self, before: &Moment, after: &Moment, tally: &Tally) -> Sample {
+    fn sample(&self, before: &Moment, after: &Moment, counters: &Counters) -> Sample {
         let near = (after.done - before.done) as f64;
         let far = (after.arrived - before.arrived) as f64;
         let near_per_second = near / (after.near - before.near).as_secs_f64();
@@ -98,7 +98,7 @@ impl Contender {
             Counted::Far => (far, far_per_second),
         };
         let cpu = (after.cpu - before.cpu).as_secs_f64() * 1e6;
-        let (p50_us, p99_us) = percentiles(&mut tally.latencies.lock().unwrap());
+        let (p50_us, p99_us) = percentiles(&mut counters.latencies.lock().unwrap());
         Sample { per_second, p50_us, p99_us, cpu_us: cpu / done.max(1.0), beside_per_second: far_per_second }
     }
 }
@@ -113,9 +113,9 @@ struct Moment {
 }
 
 impl Moment {
-    fn now(tally: &Tally, far: &mut Far) -> Self {
+    fn now(counters: &Counters, far: &mut Far) -> Self {
         let there = far.report();
-        let (near, done) = (Instant::now(), tally.done.load(Ordering::Relaxed));
+        let (near, done) = (Instant::now(), counters.done.load(Ordering::Relaxed));
         Self { near, done, far: there.at, arrived: there.arrived, cpu: machine::cpu() + there.cpu }
     }
 }
@@ -130,25 +130,30 @@ fn percentiles(latencies: &mut [Duration]) -> (f64, f64) {
 }
 
 /// A service that responds to requests.
-pub(crate) trait Ask: Clone + Send + 'static {
-    fn ask(&self) -> impl Future<Output = ()> + Send;
+pub(crate) trait Client: Clone + Send + 'static {
+    fn call(&self) -> impl Future<Output = ()> + Send;
 }
 
 /// Starts callers that each make one call after another. They take turns among the services.
-pub(crate) fn ask_from(tasks: &mut JoinSet<()>, tally: &Arc<Tally>, callers: usize, services: &[impl Ask]) {
+pub(crate) fn start_callers(
+    tasks: &mut JoinSet<()>,
+    counters: &Arc<Counters>,
+    callers: usize,
+    services: &[impl Client],
+) {
     for caller in 0..callers {
         // With more services than callers, each caller uses several.
         let own: Vec<_> = services.iter().skip(caller % services.len()).step_by(callers).cloned().collect();
-        let tally = tally.clone();
+        let counters = counters.clone();
         tasks.spawn(async move {
             for call in 0_usize.. {
-                let begun = Instant::now();
-                own[call % own.len()].ask().await;
+                let started = Instant::now();
+                own[call % own.len()].call().await;
                 // With many callers, a lock for each call would reduce the measured rates.
                 if callers == 1 || call % 16 == caller % 16 {
-                    tally.latencies.lock().unwrap().push(begun.elapsed());
+                    counters.latencies.lock().unwrap().push(started.elapsed());
                 }
-                tally.add_one();
+                counters.add_one();
             }
         });
     }

@@ -81,7 +81,7 @@ fn main() -> ExitCode {
 struct Bench {
     options: Options,
     watchdog: Watchdog,
-    begun: Instant,
+    started: Instant,
     cpus: Vec<u32>,
     outcomes: Vec<Outcome>,
     notes: Vec<String>,
@@ -89,8 +89,8 @@ struct Bench {
 
 impl Bench {
     fn new(options: Options) -> Self {
-        let (watchdog, begun) = (Watchdog::start(), Instant::now());
-        Self { options, watchdog, begun, cpus: machine::allowed_cpus(), outcomes: Vec::new(), notes: Vec::new() }
+        let (watchdog, started) = (Watchdog::start(), Instant::now());
+        Self { options, watchdog, started, cpus: machine::allowed_cpus(), outcomes: Vec::new(), notes: Vec::new() }
     }
 
     fn run(mut self) -> ExitCode {
@@ -142,7 +142,7 @@ impl Bench {
                 self.watchdog.step(name);
                 samples.push(contender.measure(far, self.options.times()).await);
             }
-            let (seconds, of) = (self.begun.elapsed().as_secs_f64(), self.options.rounds);
+            let (seconds, of) = (self.started.elapsed().as_secs_f64(), self.options.rounds);
             eprintln!("[{seconds:5.1} s] {name}, round {round} of {of}: {}", brief(group, &samples));
             rounds.push(samples);
         }

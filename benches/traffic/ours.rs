@@ -8,7 +8,7 @@ use distribute::{Address, Bytes, Config, Cookie, Mailbox, Message, Method, Node,
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use crate::load::{Ask, Tally};
+use crate::load::{Client, Counters};
 
 const ECHO: Method<Bytes, Bytes> = Method::new("bench.echo");
 /// Opens mailboxes that are read until the node ends.
@@ -22,7 +22,7 @@ pub(crate) const BLOCK_TASK: Method<(), ()> = Method::new("bench.block-task");
 /// Opens mailboxes that are never read.
 const OPEN_UNREAD: Method<u32, Vec<Address<Bytes>>> = Method::new("bench.open-unread");
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 const BLOCK_TIME: Duration = Duration::from_millis(2);
 
@@ -61,7 +61,7 @@ pub(crate) async fn start(name: &str, cookie: &str) -> Node {
 
 /// Serves the methods that the loads call.
 pub(crate) fn serve(node: &Node, cookie: &str, arrived: &Arc<AtomicU64>) {
-    node.handle(ECHO, |question| async move { question }).unwrap();
+    node.handle(ECHO, |request| async move { request }).unwrap();
     node.handle(BLOCK_HANDLER, |()| async { std::thread::sleep(BLOCK_TIME) }).unwrap();
     node.handle(BLOCK_TASK, |()| async {
         tokio::spawn(async { std::thread::sleep(BLOCK_TIME) }).await.unwrap();
@@ -132,16 +132,16 @@ impl Pair {
 
     /// Opens `mailboxes` mailboxes at the far end, which are all read, and returns their addresses.
     pub(crate) async fn open(&self, mailboxes: u32) -> Vec<Address<Bytes>> {
-        self.near.call(&self.far, OPEN, mailboxes).timeout(PATIENCE).await.unwrap()
+        self.near.call(&self.far, OPEN, mailboxes).timeout(TIMEOUT).await.unwrap()
     }
 
     pub(crate) async fn open_readings(&self) -> Address<Reading> {
-        self.near.call(&self.far, OPEN_READINGS, ()).timeout(PATIENCE).await.unwrap()
+        self.near.call(&self.far, OPEN_READINGS, ()).timeout(TIMEOUT).await.unwrap()
     }
 
     /// Opens mailboxes at the far end that are never read, and fills them.
-    pub(crate) async fn stuff(&self, mailboxes: u32, size: usize) {
-        let opened = self.near.call(&self.far, OPEN_UNREAD, mailboxes).timeout(PATIENCE).await.unwrap();
+    pub(crate) async fn fill_unread(&self, mailboxes: u32, size: usize) {
+        let opened = self.near.call(&self.far, OPEN_UNREAD, mailboxes).timeout(TIMEOUT).await.unwrap();
         let message = Bytes::from(vec![7; size]);
         // A send also fails while the send buffer is full. Repeat until a pass finds no room in any mailbox.
         loop {
@@ -160,7 +160,7 @@ impl Pair {
 
     /// Starts more nodes at the far end and connects to them.
     pub(crate) async fn connect_peers(&self, peers: u32) -> Vec<Self> {
-        let names = self.near.call(&self.far, START, peers).timeout(PATIENCE).await.unwrap();
+        let names = self.near.call(&self.far, START, peers).timeout(TIMEOUT).await.unwrap();
         let mut pairs = Vec::new();
         for name in names {
             pairs.push(Self::connect(self.near.clone(), &name).await);
@@ -173,24 +173,24 @@ impl Pair {
         let (near, far) = (self.near.clone(), self.far.clone());
         tasks.spawn(async move {
             loop {
-                near.call(&far, method.clone(), ()).timeout(PATIENCE).await.unwrap();
+                near.call(&far, method.clone(), ()).timeout(TIMEOUT).await.unwrap();
             }
         });
     }
 
     pub(crate) fn calls(&self, size: usize) -> Calls {
-        Calls { node: self.near.clone(), callee: self.far.clone(), question: vec![7; size].into() }
+        Calls { node: self.near.clone(), callee: self.far.clone(), request: vec![7; size].into() }
     }
 }
 
 /// Sends messages between two tasks on one node.
-pub(crate) fn send_within(node: &Node, tasks: &mut JoinSet<()>, tally: &Arc<Tally>) {
+pub(crate) fn send_within(node: &Node, tasks: &mut JoinSet<()>, counters: &Arc<Counters>) {
     let mut mailbox = node.mailbox::<Reading>();
-    let (address, tally) = (mailbox.address(), tally.clone());
+    let (address, counters) = (mailbox.address(), counters.clone());
     // This task is not part of the load, because it must outlive the sender. It ends with the node.
     tokio::spawn(async move {
         while mailbox.recv().await.is_some() {
-            tally.add_one();
+            counters.add_one();
         }
     });
     send_to_all(tasks, vec![address], &Reading::example());
@@ -213,12 +213,12 @@ pub(crate) fn send_to_all<M: Message + Clone + Sync>(tasks: &mut JoinSet<()>, ad
 pub(crate) struct Calls {
     node: Node,
     callee: NodeName,
-    question: Bytes,
+    request: Bytes,
 }
 
-impl Ask for Calls {
-    async fn ask(&self) {
-        let answer = self.node.call(&self.callee, ECHO, self.question.clone()).timeout(PATIENCE).await.unwrap();
-        assert_eq!(answer.len(), self.question.len());
+impl Client for Calls {
+    async fn call(&self) {
+        let answer = self.node.call(&self.callee, ECHO, self.request.clone()).timeout(TIMEOUT).await.unwrap();
+        assert_eq!(answer.len(), self.request.len());
     }
 }

@@ -17,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::load::Ask;
+use crate::load::Client;
 use crate::raw::Raw;
 
 #[tarpc::service]
@@ -95,8 +95,8 @@ impl Calls {
     }
 }
 
-impl Ask for Calls {
-    async fn ask(&self) {
+impl Client for Calls {
+    async fn call(&self) {
         let answer = self.client.echo(context::current(), self.body.clone()).await.unwrap();
         assert_eq!(answer.len(), self.body.len());
     }

@@ -15,14 +15,14 @@ pub(crate) struct Watchdog {
 
 impl Watchdog {
     pub(crate) fn start() -> Self {
-        let begun = Instant::now();
-        let step = Arc::new(Mutex::new(("the start", begun)));
+        let started = Instant::now();
+        let step = Arc::new(Mutex::new(("the start", started)));
         let watched = step.clone();
         std::thread::spawn(move || {
             loop {
                 std::thread::sleep(Duration::from_millis(500));
                 let (name, since) = *watched.lock().unwrap();
-                if since.elapsed() > MAX_STEP || begun.elapsed() > MAX_RUN {
+                if since.elapsed() > MAX_STEP || started.elapsed() > MAX_RUN {
                     eprintln!("gave up: {name} takes too long");
                     std::process::exit(1);
                 }

@@ -304,7 +304,7 @@ pub(crate) fn monitor_into<M: Message>(
             is_wanted.then(|| message(Down { target: monitored, reason }))
         };
         if let Some(queue) = queue.upgrade() {
-            queue.push_notice(mailboxes::LazyMessage::new(make));
+            queue.push_notification(mailboxes::LazyMessage::new(make));
         }
     };
     let id = match resolved {

@@ -299,7 +299,7 @@ pub(crate) fn peer_stats(shared: &Shared, session: &Session, traffic: TrafficSta
         queues: session.queues(),
         pending_calls: session.calls_waiting(),
         pending_streams: session.streams_waiting(),
-        handlers: session.handlers_at_work(),
+        handlers: session.running_handlers(),
         connection: connection.map(|connection| {
             let path = connection.transport().path();
             ConnectionStats {

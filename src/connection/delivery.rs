@@ -25,7 +25,7 @@ const MAX_RUN: usize = 4096;
 pub(crate) struct DeliveryPass<'a> {
     session: &'a Arc<Session>,
     shared: Arc<Shared>,
-    inn: MutexGuard<'a, Inbox>,
+    inbox: MutexGuard<'a, Inbox>,
     /// Mailbox of the last message.
     to: Option<(u64, Arc<dyn MailboxSink>)>,
     /// Addressed mailboxes that do not exist.
@@ -37,12 +37,12 @@ pub(crate) struct DeliveryPass<'a> {
 impl<'a> DeliveryPass<'a> {
     /// Starts a delivery. It holds the lock of the receiving side, so there is only one at a time.
     pub(crate) fn start(session: &'a Arc<Session>, shared: Arc<Shared>) -> Result<Self, CloseCode> {
-        let inn = lock(&session.inbox);
-        if inn.has_ended() {
+        let inbox = lock(&session.inbox);
+        if inbox.has_ended() {
             // The connection is closed by the code that ended the session.
             return Err(CloseCode::STALE_SESSION);
         }
-        Ok(Self { session, shared, inn, to: None, closes: Vec::new(), delivered: Vec::new() })
+        Ok(Self { session, shared, inbox, to: None, closes: Vec::new(), delivered: Vec::new() })
     }
 
     pub(crate) fn frame(&mut self, frame: MessageStreamFrame) -> Result<(), CloseCode> {
@@ -52,13 +52,13 @@ impl<'a> DeliveryPass<'a> {
                     return Err(CloseCode::LIMIT_REACHED);
                 }
                 let id = id as usize;
-                let schemas = &mut self.inn.schemas;
+                let schemas = &mut self.inbox.schemas;
                 schemas.resize(schemas.len().max(id + 1), None);
                 match &schemas[id] {
                     Some(known) if **known == schema => {}
                     Some(_) => return Err(CloseCode::PROTOCOL_VIOLATION),
                     None => {
-                        self.session.make_room_to_declare(schema.tag.len())?;
+                        self.session.reserve_for_schema(schema.tag.len())?;
                         schemas[id] = Some(Arc::new(schema));
                     }
                 }
@@ -82,13 +82,13 @@ impl<'a> DeliveryPass<'a> {
             }
             MessageStreamFrame::Broadcast(BroadcastFrame { head, body }) => {
                 self.flush()?;
-                self.copies(head, body)
+                self.broadcast(head, body)
             }
         }
     }
 
     /// Receives one message for several mailboxes, which share its body.
-    fn copies(&mut self, head: BroadcastHeader, body: Bytes) -> Result<(), CloseCode> {
+    fn broadcast(&mut self, head: BroadcastHeader, body: Bytes) -> Result<(), CloseCode> {
         if body.len() > self.shared.config.max_message_size {
             return Err(CloseCode::FRAME_TOO_LARGE);
         }
@@ -114,18 +114,18 @@ impl<'a> DeliveryPass<'a> {
         if body.len() > self.shared.config.max_message_size {
             return Err(CloseCode::FRAME_TOO_LARGE);
         }
-        let run = &mut self.inn.run;
-        let goes_on = !run.ends.is_empty()
+        let run = &mut self.inbox.run;
+        let continues_run = !run.ends.is_empty()
             && run.mailbox == head.mailbox
             && run.schema == head.schema
             && run.first + run.ends.len() as u64 == head.number
             && run.bodies.len() + body.len() <= MAX_RUN;
-        if !goes_on {
+        if !continues_run {
             self.flush()?;
-            let run = &mut self.inn.run;
+            let run = &mut self.inbox.run;
             (run.mailbox, run.schema, run.first) = (head.mailbox, head.schema, head.number);
         }
-        let run = &mut self.inn.run;
+        let run = &mut self.inbox.run;
         run.bodies.extend_from_slice(body);
         run.ends.push(run.bodies.len() as u32);
         Ok(())
@@ -133,7 +133,7 @@ impl<'a> DeliveryPass<'a> {
 
     /// Receives the messages of the current run.
     fn flush(&mut self) -> Result<(), CloseCode> {
-        let run = &mut self.inn.run;
+        let run = &mut self.inbox.run;
         let messages = run.ends.len();
         if messages == 0 {
             return Ok(());
@@ -151,9 +151,9 @@ impl<'a> DeliveryPass<'a> {
 
     fn count(&mut self, is_taken: bool, messages: u64, received: impl FnOnce(&mut MessageStats)) {
         if is_taken {
-            received(&mut self.inn.received);
+            received(&mut self.inbox.received);
         } else {
-            self.inn.undeliverable += messages;
+            self.inbox.undeliverable += messages;
         }
     }
 
@@ -167,45 +167,45 @@ impl<'a> DeliveryPass<'a> {
         ends: Box<[u32]>,
     ) -> Result<bool, CloseCode> {
         let MessageHeader { mailbox, number, schema, trace } = head;
-        let inn = &mut *self.inn;
-        let known = usize::try_from(schema).ok().and_then(|id| inn.schemas.get(id)?.as_ref());
+        let inbox = &mut *self.inbox;
+        let known = usize::try_from(schema).ok().and_then(|id| inbox.schemas.get(id)?.as_ref());
         let schema = known.ok_or(CloseCode::PROTOCOL_VIOLATION)?.clone();
         if self.to.as_ref().is_none_or(|(open, _)| *open != mailbox) {
-            if let Some((_, inbox)) = self.to.take() {
-                inbox.deliver(&mut inn.ready);
+            if let Some((_, sink)) = self.to.take() {
+                sink.deliver(&mut inbox.ready);
             }
-            let inbox = self.shared.mailboxes.inbox_for(mailbox, self.session, &inn.flows);
-            self.to = inbox.map(|inbox| (mailbox, inbox));
+            let sink = self.shared.mailboxes.inbox_for(mailbox, self.session, &inbox.flows);
+            self.to = sink.map(|sink| (mailbox, sink));
         }
         if self.to.is_none() {
-            if inn.flows.reject(mailbox) {
+            if inbox.flows.reject(mailbox) {
                 self.closes.push(mailbox);
             }
             return Ok(false);
         }
         let from = self.session.clone();
-        let letter = MessageBatch::new(schema, trace, from, bodies, ends);
-        let arrived = flow::ReceivedMessages { mailbox, number, messages, cost, item: letter };
-        let received = inn.flows.receive(arrived, &mut inn.ready);
-        received.map_err(|violation| self.session.broken(violation))?;
-        self.session.make_room_for_early(inn)?;
+        let batch = MessageBatch::new(schema, trace, from, bodies, ends);
+        let arrived = flow::ReceivedMessages { mailbox, number, messages, cost, item: batch };
+        let received = inbox.flows.receive(arrived, &mut inbox.ready);
+        received.map_err(|violation| self.session.on_flow_violation(violation))?;
+        self.session.reserve_for_reordered(inbox)?;
         Ok(true)
     }
 
     /// Delivers all received messages to the mailboxes, and sends the acks.
     pub(crate) fn finish(mut self) -> Result<(), CloseCode> {
         let flushed = self.flush();
-        if let Some((_, inbox)) = self.to.take() {
-            inbox.deliver(&mut self.inn.ready);
+        if let Some((_, sink)) = self.to.take() {
+            sink.deliver(&mut self.inbox.ready);
         }
-        let due = self.inn.take_due_downs();
-        let Self { session, shared, inn, closes, delivered, .. } = self;
-        drop(inn);
+        let due = self.inbox.take_due_downs();
+        let Self { session, shared, inbox, closes, delivered, .. } = self;
+        drop(inbox);
         due.into_iter().for_each(|(monitor, reason)| shared.monitors.deliver(monitor, reason));
         flushed?;
         if !closes.is_empty() {
             session.refuse_mailboxes(&closes)?;
         }
-        if delivered.is_empty() { Ok(()) } else { session.answer_copies(delivered) }
+        if delivered.is_empty() { Ok(()) } else { session.ack_broadcasts(delivered) }
     }
 }

@@ -41,9 +41,9 @@ const MAX_PIECES: usize = 64;
 
 pub(super) async fn read_datagrams(driver: Arc<ConnectionDriver>) {
     while let Ok(packet) = driver.connection.read_datagram().await {
-        driver.touched();
+        driver.mark_used();
         tracing::trace!(target: target::MEMBERSHIP, bytes = packet.len(), "datagram received");
-        let is_taken = driver.node_inbox.try_hand_over(packet, || driver.path());
+        let is_taken = driver.node_inbox.try_enqueue(packet, || driver.path());
         if let Some(shared) = driver.shared.upgrade().filter(|_| !is_taken) {
             shared.packets.dropped_in();
         }
@@ -63,9 +63,9 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, mut control: O
     let mut readers = JoinSet::new();
     let mut has_control = false;
     loop {
-        if let Some((stream, splitter)) = control.take() {
+        if let Some((stream, frames)) = control.take() {
             has_control = true;
-            let reader = Reader::new(stream, splitter, frame_timeout, driver.clone());
+            let reader = Reader::new(stream, frames, frame_timeout, driver.clone());
             readers.spawn(read(reader, StreamKind::Control).in_current_span());
         }
         let mut stream = tokio::select! {
@@ -77,12 +77,11 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, mut control: O
         };
         // The control stream is always the first one that the peer opens.
         if !has_control {
-            let Ok(Some(splitter)) = kind_of(&mut stream, stream_timeout, MAX_CONTROL, StreamKind::Control).await
-            else {
+            let Ok(Some(frames)) = kind_of(&mut stream, stream_timeout, MAX_CONTROL, StreamKind::Control).await else {
                 driver.close(CloseCode::PROTOCOL_VIOLATION);
                 break;
             };
-            control = Some((stream, splitter));
+            control = Some((stream, frames));
             continue;
         }
         let driver = driver.clone();
@@ -105,9 +104,9 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, mut control: O
                         StreamKind::Services => MAX_NUMBERED,
                         _ => max_message + MAX_OVERHEAD,
                     };
-                    let mut splitter = FrameReader::new(max);
-                    splitter.push(first.slice_ref(rest));
-                    let reader = Reader::new(stream, splitter, frame_timeout, driver);
+                    let mut frames = FrameReader::new(max);
+                    frames.push(first.slice_ref(rest));
+                    let reader = Reader::new(stream, frames, frame_timeout, driver);
                     match kind {
                         StreamKind::Calls => Handoff::new(read(reader, kind).in_current_span()).await,
                         _ => read(reader, kind).await,
@@ -140,9 +139,9 @@ pub(crate) async fn kind_of(
     if *kind != expected.to_byte() {
         return Ok(None);
     }
-    let mut splitter = FrameReader::new(max);
-    splitter.push(chunk.slice_ref(rest));
-    Ok(Some(splitter))
+    let mut frames = FrameReader::new(max);
+    frames.push(chunk.slice_ref(rest));
+    Ok(Some(frames))
 }
 
 /// Reader of one stream of the peer.
@@ -150,11 +149,11 @@ struct Reader {
     stream: Receiver,
     /// Received data that has not been split into frames yet.
     pieces: VecDeque<Bytes>,
-    splitter: FrameReader,
+    frames: FrameReader,
     frame_timeout: Duration,
     driver: Arc<ConnectionDriver>,
     /// Memory for the partially received frame.
-    room: Option<FrameMemory>,
+    memory: Option<FrameMemory>,
     /// Schemas and methods that the peer has declared on this stream.
     schemas: PeerSchemas,
     polls: HandlerPolls,
@@ -200,33 +199,29 @@ impl StreamFailure {
 }
 
 impl Reader {
-    fn new(stream: Receiver, splitter: FrameReader, frame_timeout: Duration, driver: Arc<ConnectionDriver>) -> Self {
+    fn new(stream: Receiver, frames: FrameReader, frame_timeout: Duration, driver: Arc<ConnectionDriver>) -> Self {
         let (pieces, schemas) = (VecDeque::new(), PeerSchemas::default());
         let polls = HandlerPolls::new();
-        Self { stream, pieces, splitter, frame_timeout, driver, room: None, schemas, polls, is_served: false }
+        Self { stream, pieces, frames, frame_timeout, driver, memory: None, schemas, polls, is_served: false }
     }
 
     /// Reads and handles all frames. Returns `Err(None)` if the connection has ended.
     async fn read_frames(&mut self, kind: StreamKind) -> Result<(), Option<CloseCode>> {
         loop {
             match kind {
-                StreamKind::Membership => self.hand_over_packets().await?,
-                StreamKind::Services => self.hand_over_services().await?,
+                StreamKind::Membership => self.forward_packets().await?,
+                StreamKind::Services => self.forward_services().await?,
                 StreamKind::Calls | StreamKind::LargeCall => self.handle_calls(kind).await?,
                 StreamKind::Messages | StreamKind::LargeMessage => self.handle_messages()?,
                 StreamKind::Control => self.handle_control()?,
             }
-            let is_open = match self.read_on().await {
+            let is_open = match self.read_more().await {
                 // The peer cancelled the only frame of this stream.
                 Err(StreamFailure::Reset) if kind == StreamKind::LargeCall => return Ok(()),
                 read => read.map_err(StreamFailure::code)?,
             };
             if !is_open && self.pieces.is_empty() {
-                return if self.splitter.has_partial_frame() {
-                    Err(Some(CloseCode::PROTOCOL_VIOLATION))
-                } else {
-                    Ok(())
-                };
+                return if self.frames.has_partial_frame() { Err(Some(CloseCode::PROTOCOL_VIOLATION)) } else { Ok(()) };
             }
             let bytes = || self.pieces.iter().map(Bytes::len).sum::<usize>();
             tracing::trace!(target: target::CONNECTION, stream = ?kind, bytes = bytes(), "stream read");
@@ -254,15 +249,15 @@ impl Reader {
     }
 
     /// Waits for more data. Returns false at the end of the stream.
-    async fn read_on(&mut self) -> Result<bool, StreamFailure> {
-        let read = if self.splitter.has_partial_frame() {
-            self.make_room().await?;
+    async fn read_more(&mut self) -> Result<bool, StreamFailure> {
+        let read = if self.frames.has_partial_frame() {
+            self.reserve_memory().await?;
             match timeout(self.frame_timeout, self.progress()).await {
                 Ok(read) => read,
                 Err(_) => return Err(StreamFailure::Slow),
             }
         } else {
-            self.room = None;
+            self.memory = None;
             self.stream.read_many(&mut self.pieces).await
         };
         read.map_err(|error| match error {
@@ -272,24 +267,24 @@ impl Reader {
     }
 
     /// Reserves memory for the rest of a partially received frame. Meanwhile, the window of the stream limits the peer.
-    async fn make_room(&mut self) -> Result<(), StreamFailure> {
+    async fn reserve_memory(&mut self) -> Result<(), StreamFailure> {
         // The whole frame, because received bytes take memory too.
-        let bytes = self.splitter.partial_len();
-        let has_room = self.room.as_ref().map_or(UNMETERED_FRAME_SIZE, |room| room.bytes);
-        if bytes > has_room {
+        let bytes = self.frames.partial_len();
+        let reserved = self.memory.as_ref().map_or(UNMETERED_FRAME_SIZE, |memory| memory.bytes);
+        if bytes > reserved {
             // Release the memory of the previous frame first, so that no reader waits while it holds memory.
-            self.room = None;
-            let received = bytes.saturating_sub(self.splitter.missing());
-            let room = frame_memory::reserve(&self.driver.session, &self.driver.connection, bytes, received).await;
-            self.room = room.map_err(StreamFailure::Undecodable)?;
-            self.splitter.reserve_missing();
+            self.memory = None;
+            let received = bytes.saturating_sub(self.frames.missing());
+            let memory = frame_memory::reserve(&self.driver.session, &self.driver.connection, bytes, received).await;
+            self.memory = memory.map_err(StreamFailure::Undecodable)?;
+            self.frames.reserve_missing();
         }
         Ok(())
     }
 
     /// Reads more of a partially received frame, until it is complete or [`MIN_FRAME_PROGRESS`] bytes have arrived.
     async fn progress(&mut self) -> Result<bool, StreamError> {
-        let needed = self.splitter.missing().min(MIN_FRAME_PROGRESS);
+        let needed = self.frames.missing().min(MIN_FRAME_PROGRESS);
         while self.pieces.iter().map(Bytes::len).sum::<usize>() < needed {
             if !self.stream.read_many(&mut self.pieces).await? {
                 return Ok(false);
@@ -306,11 +301,11 @@ impl Reader {
     /// Returns the next complete frame of the received data.
     fn next_frame(&mut self) -> Result<Option<Frame>, CloseCode> {
         loop {
-            if let Some(frame) = self.splitter.next_frame()? {
+            if let Some(frame) = self.frames.next_frame()? {
                 return Ok(Some(frame));
             }
             let Some(piece) = self.pieces.pop_front() else { return Ok(None) };
-            self.splitter.push(piece);
+            self.frames.push(piece);
         }
     }
 
@@ -334,7 +329,7 @@ impl Reader {
     }
 
     /// Passes packets to the node task one by one. While its inbox is full, the window of the stream limits the peer.
-    async fn hand_over_packets(&mut self) -> Result<(), CloseCode> {
+    async fn forward_packets(&mut self) -> Result<(), CloseCode> {
         while let Some(frame) = self.next_frame()? {
             let kind = frame.kind;
             match packet(frame)? {
@@ -346,7 +341,7 @@ impl Reader {
     }
 
     /// Passes service frames to the session, which restores their order across connections.
-    async fn hand_over_services(&mut self) -> Result<(), CloseCode> {
+    async fn forward_services(&mut self) -> Result<(), CloseCode> {
         while let Some(frame) = self.next_frame()? {
             let kind = frame.kind;
             let Some((number, frame)) = numbered(frame)? else {
@@ -364,7 +359,7 @@ impl Reader {
 
     fn deliver(&mut self, delivery: &mut DeliveryPass<'_>) -> Result<(), CloseCode> {
         loop {
-            self.splitter.small_messages(COPY_BELOW, |head, body| delivery.small(head, body))?;
+            self.frames.small_messages(COPY_BELOW, |head, body| delivery.small(head, body))?;
             let Some(frame) = self.next_frame()? else { return Ok(()) };
             let kind = frame.kind;
             match MessageStreamFrame::decode(frame)? {

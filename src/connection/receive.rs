@@ -36,26 +36,28 @@ pub(super) fn receive_call(
         return Err(CloseCode::FRAME_TOO_LARGE);
     }
     match &head {
-        CallHeader::Request { .. } => session.exchange.arrived(true, body.len()),
-        head if head.has_body() => session.exchange.arrived(false, body.len()),
+        CallHeader::Request { .. } => session.calls.arrived(true, body.len()),
+        head if head.has_body() => session.calls.arrived(false, body.len()),
         _ => {}
     }
     let is_expected = match head {
-        CallHeader::Schema { number, term } => {
-            session.on_call_schema(schemas, number, term)?;
+        CallHeader::Schema { number, signature } => {
+            session.on_call_schema(schemas, number, signature)?;
             true
         }
-        CallHeader::Request { id, term, timeout_ms, options: RequestOptions { mode, trace } } => {
-            let call = IncomingCall { id, timeout_ms, mode, trace, term: schemas.read(term)?, body };
+        CallHeader::Request { id, signature, timeout_ms, options: RequestOptions { mode, trace } } => {
+            let call = IncomingCall { id, timeout_ms, mode, trace, signature: schemas.read(signature)?, body };
             methods::serve(shared, session, call, polls)?;
             true
         }
-        CallHeader::Response { id, term } => {
-            session.on_response(id, CallOutcome::Answered { term: schemas.read(term)?, body })?
+        CallHeader::Response { id, signature } => {
+            session.on_response(id, CallOutcome::Answered { signature: schemas.read(signature)?, body })?
         }
-        CallHeader::StreamItem { id, number, term } => session.on_stream_item(id, number, schemas.read(term)?, body)?,
+        CallHeader::StreamItem { id, number, signature } => {
+            session.on_stream_item(id, number, schemas.read(signature)?, body)?
+        }
         CallHeader::End { id, status, items } => session.on_call_ended(id, status, items)?,
-        CallHeader::TypeMismatch { id, term } => session.on_type_mismatch(id, schemas.read(term)?)?,
+        CallHeader::TypeMismatch { id, signature } => session.on_type_mismatch(id, schemas.read(signature)?)?,
         CallHeader::Cancel { id } => {
             session.on_cancel(id);
             true
@@ -64,8 +66,8 @@ pub(super) fn receive_call(
             session.on_stream_credit(id, limit);
             true
         }
-        CallHeader::Reply { serial, secret, term } => {
-            shared.pending_replies.replied(serial, secret, schemas.read(term)?, body)
+        CallHeader::Reply { serial, secret, signature } => {
+            shared.pending_replies.replied(serial, secret, schemas.read(signature)?, body)
         }
     };
     if !is_expected {
@@ -109,8 +111,8 @@ impl ConnectionDriver {
             }
             ControlFrame::CreditScarce { seq, on } => session.on_credit_scarce(CreditScarcity { seq, on }),
             ControlFrame::ReclaimIdleCredit => session.on_reclaim_idle_credit(),
-            ControlFrame::Undecodable { reason, messages } => session.refused_by_peer(reason, messages)?,
-            ControlFrame::BroadcastAck { id, closed } => session.copies_delivered(id, closed)?,
+            ControlFrame::Undecodable { reason, messages } => session.on_undecodable_report(reason, messages)?,
+            ControlFrame::BroadcastAck { id, closed } => session.on_broadcast_ack(id, closed)?,
             ControlFrame::Ping { seq } => {
                 // Limits the pongs that a peer leaves unread.
                 if lock(&self.control).len() > MAX_CONTROL {
@@ -118,7 +120,7 @@ impl ConnectionDriver {
                 }
                 if seq < USER_PINGS {
                     // A peer with pending operations sends pings, and needs the connection to stay open.
-                    self.touched();
+                    self.mark_used();
                 }
                 self.push_control(ControlFrame::Pong { seq });
                 // A NAT may have assigned another port to the peer, which needs it for hole punching.
@@ -137,7 +139,7 @@ impl ConnectionDriver {
                 clock.calls_open(self.session.outstanding(), now());
                 clock.pong(seq, now());
                 drop(clock);
-                self.clock_changed.notify_one();
+                self.timers_changed.notify_one();
             }
             ControlFrame::GoAway { code, streams } => {
                 let outputs = lock(&self.clock).on_goaway(code, streams, now());
@@ -150,7 +152,7 @@ impl ConnectionDriver {
             | ControlFrame::ObservedAddress { .. }
             | ControlFrame::AddressChanged { .. }
             | ControlFrame::Candidates { .. }
-            | ControlFrame::Sync) => self.node_inbox.try_hand_over_control(frame),
+            | ControlFrame::Sync) => self.node_inbox.try_enqueue_control(frame),
             ControlFrame::GoAwayAck => {
                 let outputs = lock(&self.clock).on_goaway_ack();
                 self.apply(outputs);
@@ -174,7 +176,7 @@ impl ConnectionDriver {
             let (kind, bytes) = (next.kind, next.body.len());
             match ServiceFrame::decode(next)? {
                 Some(service) => {
-                    let Some(slot) = self.node_inbox.room_for_service(bytes).await else { return Ok(()) };
+                    let Some(slot) = self.node_inbox.reserve_for_service(bytes).await else { return Ok(()) };
                     slot.send(service);
                 }
                 None => self.skipped(kind),

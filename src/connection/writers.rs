@@ -39,7 +39,7 @@ const MAX_BATCH_DELAY: Duration = Duration::from_micros(100);
 pub(super) fn start_writers(driver: &Arc<ConnectionDriver>, tasks: &mut JoinSet<()>) {
     let started = driver.started.load(Ordering::Relaxed);
     let mut finishing = lock(&driver.finishing);
-    if finishing.begun {
+    if finishing.has_started {
         return;
     }
     let new = started & !finishing.writers;
@@ -51,7 +51,7 @@ pub(super) fn start_writers(driver: &Arc<ConnectionDriver>, tasks: &mut JoinSet<
         let writing = async move {
             let result = if channel == driver.membership {
                 write_packets(&driver).await
-            } else if driver.bodies.contains(&channel) {
+            } else if driver.large_messages.contains(&channel) {
                 write_large_messages(&driver, channel).await
             } else if driver.large_calls.contains(&channel) {
                 write_large_calls(&driver, channel).await
@@ -67,8 +67,8 @@ pub(super) fn start_writers(driver: &Arc<ConnectionDriver>, tasks: &mut JoinSet<
             false => tasks.spawn(writing.in_current_span()),
         };
     }
-    if finishing.asked {
-        finishing.begun = true;
+    if finishing.is_requested {
+        finishing.has_started = true;
         let opened = (finishing.running == 0).then_some(finishing.opened);
         drop(finishing);
         if let Some(opened) = opened {
@@ -86,7 +86,7 @@ fn writer_ended(driver: &ConnectionDriver, result: Result<(), StreamError>) {
     let all_finished = {
         let mut finishing = lock(&driver.finishing);
         finishing.running -= 1;
-        (finishing.begun && finishing.running == 0).then_some(finishing.opened)
+        (finishing.has_started && finishing.running == 0).then_some(finishing.opened)
     };
     if let Some(opened) = all_finished {
         driver.finished(opened);
@@ -185,7 +185,7 @@ impl ChannelStream {
             let kind = connection.session.kind_of(channel);
             // Background frames do not keep a connection open.
             if kind != StreamKind::Services || cost > 0 {
-                connection.wrote();
+                connection.on_write();
             }
             tracing::trace!(target: target::CONNECTION, stream = ?kind, bytes = self.bytes.len(), "stream written");
         }
@@ -226,7 +226,7 @@ async fn write_calls(connection: &ConnectionDriver, channel: usize) -> Result<()
         }
         drop(stream);
         connection.channels[channel].notified().await;
-        wait_for_more_calls(&connection.session.exchange, &mut idle_callers).await;
+        wait_for_more_calls(&connection.session.calls, &mut idle_callers).await;
     }
 }
 
@@ -288,7 +288,7 @@ async fn write_packets(driver: &ConnectionDriver) -> Result<(), StreamError> {
             driver.channels[driver.membership].notified().await;
             continue;
         }
-        driver.touched();
+        driver.mark_used();
         let stream = match &mut stream {
             Some(stream) => stream,
             none => none.insert(driver.open(StreamKind::Membership, CALL_PRIORITY).await?),
@@ -305,17 +305,17 @@ async fn write_packets(driver: &ConnectionDriver) -> Result<(), StreamError> {
 async fn write_large_messages(driver: &ConnectionDriver, channel: usize) -> Result<(), StreamError> {
     let session = &driver.session;
     loop {
-        match session.take_body(driver.id) {
+        match session.take_large_message(driver.id) {
             Err(()) => return Ok(()),
             Ok(None) => driver.channels[channel].notified().await,
             Ok(Some(LargeStream { head, body, cost })) => {
-                driver.wrote();
+                driver.on_write();
                 let mut stream = driver.open(StreamKind::LargeMessage, 0).await?;
                 stream.write(&head).await?;
                 stream.write_chunk(body).await?;
                 // Without waiting, QUIC would buffer all large messages at once, and divide the bandwidth among them.
                 stream.finish_and_wait().await?;
-                session.body_written(cost);
+                session.large_message_written(cost);
             }
         }
     }
@@ -340,7 +340,7 @@ async fn write_large_calls(driver: &ConnectionDriver, channel: usize) -> Result<
             Err(()) => return Ok(()),
             Ok(None) => driver.channels[channel].notified().await,
             Ok(Some(LargeCall { head, body, cost, mut on_written, .. })) => {
-                driver.wrote();
+                driver.on_write();
                 let mut stream = match opened.take() {
                     Some(stream) => stream,
                     None => driver.open(StreamKind::LargeCall, 0).await?,
@@ -380,7 +380,7 @@ pub(super) async fn write_control(driver: Arc<ConnectionDriver>, mut stream: Sen
         driver.session.take_control(driver.id, &mut bytes);
         if !bytes.is_empty() {
             // Only the session's control frames count as use of the connection, not the connection's own.
-            driver.wrote();
+            driver.on_write();
         }
         bytes.append(&mut lock(&driver.control));
         if bytes.is_empty() {
@@ -415,7 +415,7 @@ pub(super) async fn write_datagrams(driver: Arc<ConnectionDriver>) {
             }
         };
         match sent {
-            Some(Ok(())) => driver.touched(),
+            Some(Ok(())) => driver.mark_used(),
             // The path MTU has shrunk since the packet was built, or the path supports no datagrams.
             Some(Err(DatagramError::TooLarge)) => {
                 let rank = if datagram.is_probe { PacketPriority::Probe } else { PacketPriority::Gossip };

@@ -168,17 +168,19 @@ impl NodeTask {
             }
             // The peer no longer knows the connection. After an agreed close, only the packet with the close code was
             // lost. If the peer has restarted instead, its next HELLO ends the session.
-            CloseReason::Forgotten => driver.filter(|driver| driver.is_agreed()).map(|driver| driver.stop_code()),
+            CloseReason::Forgotten => {
+                driver.filter(|driver| driver.is_goaway_complete()).map(|driver| driver.stop_code())
+            }
             _ => end.code(),
         };
-        let is_agreed = driver.is_some_and(|driver| driver.is_agreed());
+        let is_goaway_complete = driver.is_some_and(|driver| driver.is_goaway_complete());
         if driver.is_some_and(|driver| driver.is_drained()) {
             self.mark_drained(connection);
         }
         // If the peer closes the connection before all data was read, the session is broken, even if the close code
         // would keep it.
-        let code =
-            code.map(|code| if code.keeps_session() && !is_agreed { CloseCode::PROTOCOL_VIOLATION } else { code });
+        let code = code
+            .map(|code| if code.keeps_session() && !is_goaway_complete { CloseCode::PROTOCOL_VIOLATION } else { code });
         self.node.handle(Input::Closed { connection, code }, now());
         self.drain_outputs();
         self.forget(connection);

@@ -87,7 +87,7 @@ impl NodeTask {
         }
         let session = self.shared.session(&peer);
         let is_closing = session.as_ref().is_some_and(|session| session.is_closing());
-        match (session.filter(|session| session.is_linked()), done) {
+        match (session.filter(|session| session.is_connected()), done) {
             (Some(session), Some(done)) => return drop(done.send(Ok(session))),
             (Some(_), None) => {}
             (None, Some(done)) => {

@@ -61,7 +61,7 @@ pub(crate) struct LocalHello {
     pub(crate) max_message: u32,
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) flags: NodeFlags,
-    pub(crate) first_credit: u32,
+    pub(crate) initial_window: u32,
     pub(crate) max_flows: u32,
     /// Use of the connection. The responder repeats the purpose of the dialler.
     pub(crate) purpose: Purpose,
@@ -182,7 +182,7 @@ impl Handshake {
     }
 
     fn hello(&self, counters: SessionCounters) -> Bytes {
-        let LocalHello { id, cluster, max_message, addresses, flags, first_credit, max_flows, purpose } = &self.local;
+        let LocalHello { id, cluster, max_message, addresses, flags, initial_window, max_flows, purpose } = &self.local;
         let input = ProofInput {
             exporter: &self.tls.exporter,
             role: self.role,
@@ -206,7 +206,7 @@ impl Handshake {
             known_generation: counters.known_generation,
             sessions_ended: counters.ended,
             peer_sessions_ended: counters.seen_ended,
-            initial_window: *first_credit,
+            initial_window: *initial_window,
             max_mailboxes: *max_flows,
             mode: self.tls.mode,
             proof,
@@ -289,7 +289,7 @@ impl Handshake {
             addresses: hello.addresses,
             flags: hello.flags,
             max_message: hello.max_message,
-            first_credit: hello.initial_window,
+            initial_window: hello.initial_window,
             max_flows: hello.max_mailboxes,
             observed_address: hello.observed_address,
             purpose: hello.purpose,
@@ -328,7 +328,7 @@ mod tests {
         let [Output::Decide(peer)] = &outputs[..] else { panic!("{outputs:?}") };
         assert_eq!((&peer.id, peer.fingerprint), (&id("a@h", 5), [0xaa; 32]));
         assert_eq!(peer.counters, SessionCounters { known_generation: 6, ended: 0, seen_ended: 1 });
-        assert_eq!((peer.max_message, peer.first_credit, peer.max_flows), (1000, 100, 7));
+        assert_eq!((peer.max_message, peer.initial_window, peer.max_flows), (1000, 100, 7));
 
         let sent = responder.handle(Input::Decision(Ok(counters)));
         let [Output::Send(response)] = &sent[..] else { panic!("{sent:?}") };
@@ -753,7 +753,7 @@ mod tests {
             max_message: 1000,
             addresses: vec![],
             flags: NodeFlags::default(),
-            first_credit: 100,
+            initial_window: 100,
             max_flows: 7,
             purpose: Purpose::Session,
         }

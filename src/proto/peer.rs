@@ -20,7 +20,7 @@ pub(crate) struct VerifiedPeer {
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) flags: NodeFlags,
     pub(crate) max_message: u32,
-    pub(crate) first_credit: u32,
+    pub(crate) initial_window: u32,
     pub(crate) max_flows: u32,
     /// Address of this node as seen by the peer.
     pub(crate) observed_address: Option<SocketAddr>,

@@ -461,7 +461,7 @@ impl<M: Machine> Sim<M> {
 
     /// Returns whether each running node considers exactly the running nodes live, in their current generations.
     pub fn is_converged(&self) -> bool {
-        self.divergence.is_agreed(self.expected_digest)
+        self.divergence.is_goaway_complete(self.expected_digest)
     }
 
     /// Runs until all running nodes have the correct membership list. A timeout violates the rules.

@@ -24,7 +24,7 @@ pub(crate) enum SendRejection {
 pub(crate) enum SendOutcome {
     Accepted,
     /// Boxed, because most sends are accepted, and a large result takes longer to return.
-    Waits(Box<BlockedSend>),
+    Blocked(Box<BlockedSend>),
 }
 
 /// Message that waits for credit. Dropping it cancels the send, unless the message has been accepted meanwhile.
@@ -49,14 +49,14 @@ impl BlockedSend {
 
     /// Cancels the send. Returns false if the message has already been accepted or rejected. The result is then
     /// available.
-    pub(crate) fn take_back(&self) -> bool {
-        self.session.take_back(self.mailbox, self.ticket)
+    pub(crate) fn cancel_send(&self) -> bool {
+        self.session.cancel_send(self.mailbox, self.ticket)
     }
 }
 
 impl Drop for BlockedSend {
     fn drop(&mut self) {
-        self.session.take_back(self.mailbox, self.ticket);
+        self.session.cancel_send(self.mailbox, self.ticket);
     }
 }
 

@@ -12,7 +12,7 @@ use crate::wire::MAX_OVERHEAD;
 /// Memory that each session may use for queued service frames, and for messages that wait for an earlier one, in bytes.
 /// A session that needs more takes parts of this size from the budgets of the node. These are limited per host, because
 /// a member can use any number of names.
-pub(crate) const ROOM_STEP: usize = 1024 * 1024;
+pub(crate) const BUDGET_STEP: usize = 1024 * 1024;
 
 /// Memory that all sessions of a node share.
 #[derive(Debug)]
@@ -42,11 +42,11 @@ impl NodeBudgets {
         Arc::new(Self {
             credit: Mutex::new(CreditPool::new(config.flow_control.window_budget as u64, total as u64)),
             large_frames: MemoryBudget::new(total, config.max_message_size + MAX_OVERHEAD),
-            small_frames: MemoryBudget::new(total, ROOM_STEP),
+            small_frames: MemoryBudget::new(total, BUDGET_STEP),
             unread: MemoryBudget::new(total, config.quic.stream_window as usize),
             stream_window: config.quic.stream_window,
             schemas: MemoryBudget::new(total, 0),
-            services: MemoryBudget::new(total, ROOM_STEP),
+            services: MemoryBudget::new(total, BUDGET_STEP),
             windows: MemoryBudget::new(total, 0),
         })
     }
@@ -56,25 +56,25 @@ impl NodeBudgets {
 #[derive(Debug, Default)]
 pub(crate) struct PoolChange {
     freed: BTreeSet<u64>,
-    has_turned: bool,
+    has_scarcity_changed: bool,
 }
 
 impl PoolChange {
     pub(crate) fn of(pool: &mut CreditPool) -> Self {
-        Self { freed: pool.take_unblocked_sessions(), has_turned: pool.take_scarcity_change() }
+        Self { freed: pool.take_unblocked_sessions(), has_scarcity_changed: pool.take_scarcity_change() }
     }
 
-    pub(crate) fn is_nothing(&self) -> bool {
-        self.freed.is_empty() && !self.has_turned
+    pub(crate) fn is_empty(&self) -> bool {
+        self.freed.is_empty() && !self.has_scarcity_changed
     }
 
     /// Returns the sessions that may receive more credit, or `None` if all sessions must notify their peers.
     pub(crate) fn affected(&self) -> Option<impl Iterator<Item = SessionId>> {
-        (!self.has_turned).then(|| self.freed.iter().copied().map(SessionId))
+        (!self.has_scarcity_changed).then(|| self.freed.iter().copied().map(SessionId))
     }
 
     pub(crate) fn add(&mut self, other: Self) {
         self.freed.extend(other.freed);
-        self.has_turned |= other.has_turned;
+        self.has_scarcity_changed |= other.has_scarcity_changed;
     }
 }

@@ -26,7 +26,7 @@ use crate::proto::calls::{EarlyCancels, Violation};
 use crate::session::Session;
 use crate::session::handlers::{CallState, HandlerLimits};
 use crate::session::response_stream::{ResponseStreamCredit, ResponseStreamState, StreamEnd};
-use crate::session::schemas::{MAX_TERMS, PeerSchemas, TypeInfo};
+use crate::session::schemas::{MAX_CALL_SCHEMAS, PeerSchemas, TypeInfo};
 use crate::session::traffic::{BlockedMeter, MessageStats};
 use crate::settings::Config;
 use crate::sync::lock;
@@ -38,13 +38,13 @@ use crate::wire::{
 const CANCELS_REMEMBERED: usize = 1024;
 
 /// Maximum number of rejections that a peer may leave unread.
-const MAX_REFUSALS: usize = 64 * 1024;
+const MAX_UNREAD_REJECTIONS: usize = 64 * 1024;
 
 /// Result of a call.
 #[derive(Debug)]
 pub(crate) enum CallOutcome {
     Answered {
-        term: Arc<CallSchema>,
+        signature: Arc<CallSchema>,
         body: Bytes,
     },
     Failed(CallStatus),
@@ -66,7 +66,7 @@ pub(crate) struct EncodedValue {
 #[derive(Debug)]
 pub(crate) struct OutgoingRequest<'a> {
     pub(crate) method: &'a str,
-    pub(crate) question: &'a EncodedValue,
+    pub(crate) request: &'a EncodedValue,
     pub(crate) timeout_ms: u64,
     pub(crate) trace: Option<TraceContext>,
 }
@@ -77,7 +77,7 @@ pub(crate) struct SessionCalls {
     outgoing: Mutex<OutgoingCalls>,
     incoming: Mutex<IncomingCalls>,
     /// Schemas and methods that the peer has declared.
-    terms: Mutex<HashMap<u64, Arc<CallSchema>>>,
+    schemas: Mutex<HashMap<u64, Arc<CallSchema>>>,
     /// Number of open calls in both directions.
     open: AtomicUsize,
     /// Number of callers that have not taken their response. It may have arrived.
@@ -97,8 +97,8 @@ pub(crate) struct SessionCalls {
 struct ReceivedTotals {
     requests: AtomicU64,
     request_bytes: AtomicU64,
-    answers: AtomicU64,
-    answer_bytes: AtomicU64,
+    responses: AtomicU64,
+    response_bytes: AtomicU64,
 }
 
 /// Calls of this node that wait for responses of the peer.
@@ -138,7 +138,7 @@ impl OutgoingCalls {
     fn complete(&mut self, id: u64) -> Result<Option<oneshot::Sender<CallOutcome>>, CloseCode> {
         match self.waiting.remove(&id) {
             None => Ok(None),
-            Some(PendingCall::Answer(done)) => Ok(Some(done)),
+            Some(PendingCall::Unary(done)) => Ok(Some(done)),
             Some(stream) => {
                 // The end of the session also ends this call.
                 self.waiting.insert(id, stream);
@@ -156,7 +156,7 @@ impl OutgoingCalls {
 
 #[derive(Debug)]
 enum PendingCall {
-    Answer(oneshot::Sender<CallOutcome>),
+    Unary(oneshot::Sender<CallOutcome>),
     Items(Arc<ResponseStreamState>),
 }
 
@@ -231,7 +231,7 @@ impl SessionCalls {
         Self {
             outgoing: Mutex::default(),
             incoming: Mutex::new(IncomingCalls::new()),
-            terms: Mutex::default(),
+            schemas: Mutex::default(),
             open: AtomicUsize::new(0),
             callers: AtomicUsize::new(0),
             rejections: AtomicUsize::new(0),
@@ -285,19 +285,19 @@ impl SessionCalls {
 
     /// Adds the statistics of received calls.
     pub(crate) fn count(&self, received: &mut MessageStats) {
-        let ReceivedTotals { requests, request_bytes, answers, answer_bytes } = &self.received;
-        let [requests, request_bytes, answers, answer_bytes] =
-            [requests, request_bytes, answers, answer_bytes].map(|counter| counter.load(Ordering::Relaxed));
+        let ReceivedTotals { requests, request_bytes, responses, response_bytes } = &self.received;
+        let [requests, request_bytes, responses, response_bytes] =
+            [requests, request_bytes, responses, response_bytes].map(|counter| counter.load(Ordering::Relaxed));
         received.requests += requests;
         received.request_bytes += request_bytes;
-        received.responses += answers;
-        received.response_bytes += answer_bytes;
+        received.responses += responses;
+        received.response_bytes += response_bytes;
     }
 
     /// Counts a received request or response.
     pub(crate) fn arrived(&self, is_request: bool, bytes: usize) {
-        let ReceivedTotals { requests, request_bytes, answers, answer_bytes } = &self.received;
-        let (count, sum) = if is_request { (requests, request_bytes) } else { (answers, answer_bytes) };
+        let ReceivedTotals { requests, request_bytes, responses, response_bytes } = &self.received;
+        let (count, sum) = if is_request { (requests, request_bytes) } else { (responses, response_bytes) };
         count.fetch_add(1, Ordering::Relaxed);
         sum.fetch_add(bytes as u64, Ordering::Relaxed);
     }
@@ -316,7 +316,7 @@ impl SessionCalls {
         self.closed(unsent.len());
         for waiter in unsent {
             match waiter {
-                PendingCall::Answer(done) => drop(done.send(CallOutcome::Unsent)),
+                PendingCall::Unary(done) => drop(done.send(CallOutcome::Unsent)),
                 PendingCall::Items(items) => items.cut(StreamEnd::Unsent),
             }
         }
@@ -324,10 +324,10 @@ impl SessionCalls {
         self.closed(waiting.len() + running.len());
         for waiter in waiting.into_values() {
             match waiter {
-                PendingCall::Answer(done) if is_drained => {
+                PendingCall::Unary(done) if is_drained => {
                     drop(done.send(CallOutcome::Failed(CallStatus::ShuttingDown)))
                 }
-                PendingCall::Answer(done) => drop(done.send(CallOutcome::SessionEnded)),
+                PendingCall::Unary(done) => drop(done.send(CallOutcome::SessionEnded)),
                 PendingCall::Items(items) if is_drained => items.cut(StreamEnd::Status(CallStatus::ShuttingDown)),
                 PendingCall::Items(items) => items.cut(StreamEnd::SessionEnded),
             }
@@ -445,7 +445,7 @@ impl LargeCall {
 pub(crate) struct PendingResponse {
     session: Arc<Session>,
     id: u64,
-    answer: oneshot::Receiver<CallOutcome>,
+    response: oneshot::Receiver<CallOutcome>,
     is_over: bool,
     /// Dropping it cancels the transfer of a large request.
     _wanted: Option<oneshot::Receiver<()>>,
@@ -455,9 +455,9 @@ impl Future for PendingResponse {
     type Output = CallOutcome;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CallOutcome> {
-        let answer = ready!(Pin::new(&mut self.answer).poll(context));
+        let response = ready!(Pin::new(&mut self.response).poll(context));
         self.is_over = true;
-        Poll::Ready(answer.unwrap_or(CallOutcome::SessionEnded))
+        Poll::Ready(response.unwrap_or(CallOutcome::SessionEnded))
     }
 }
 
@@ -473,7 +473,7 @@ impl PendingResponse {
 
 impl Drop for PendingResponse {
     fn drop(&mut self) {
-        self.session.exchange.callers.fetch_sub(1, Ordering::Relaxed);
+        self.session.calls.callers.fetch_sub(1, Ordering::Relaxed);
         self.cancel_call();
     }
 }
@@ -482,56 +482,61 @@ impl Session {
     // Used by handles.
 
     /// Waits for buffer space for a frame with a body of this size. Returns `None` if the session ends.
-    pub(crate) async fn call_room(&self, body: usize) -> Option<BufferReservation> {
-        self.exchange.room(self.is_large_call(body)).take(body + HEAD_COST).await.map(BufferReservation)
+    pub(crate) async fn reserve_call_buffer(&self, body: usize) -> Option<BufferReservation> {
+        self.calls.room(self.is_large_call(body)).take(body + HEAD_COST).await.map(BufferReservation)
     }
 
-    pub(crate) fn try_call_room(&self, body: usize) -> Option<BufferReservation> {
-        self.exchange.room(self.is_large_call(body)).try_take(body + HEAD_COST).map(BufferReservation)
+    pub(crate) fn try_reserve_call_buffer(&self, body: usize) -> Option<BufferReservation> {
+        self.calls.room(self.is_large_call(body)).try_take(body + HEAD_COST).map(BufferReservation)
     }
 
     /// Starts a call with reserved buffer space.
     pub(crate) fn request(
         self: &Arc<Self>,
         room: BufferReservation,
-        ask: OutgoingRequest<'_>,
+        outgoing: OutgoingRequest<'_>,
     ) -> Result<PendingResponse, RequestError> {
-        let (done, answer) = oneshot::channel();
-        let (id, _wanted) = self.push_request(room, PendingCall::Answer(done), ask, ResponseMode::Unary)?;
-        self.exchange.callers.fetch_add(1, Ordering::Relaxed);
-        Ok(PendingResponse { session: self.clone(), id, answer, is_over: false, _wanted })
+        let (done, response) = oneshot::channel();
+        let (id, _wanted) = self.push_request(room, PendingCall::Unary(done), outgoing, ResponseMode::Unary)?;
+        self.calls.callers.fetch_add(1, Ordering::Relaxed);
+        Ok(PendingResponse { session: self.clone(), id, response, is_over: false, _wanted })
     }
 
     /// Starts a streaming call with reserved buffer space. [`Session::cancel_call`] cancels it.
     pub(crate) fn request_items(
         &self,
         room: BufferReservation,
-        ask: OutgoingRequest<'_>,
+        outgoing: OutgoingRequest<'_>,
         items: Arc<ResponseStreamState>,
         limit: u64,
     ) -> Result<(u64, Option<oneshot::Receiver<()>>), RequestError> {
-        self.push_request(room, PendingCall::Items(items), ask, ResponseMode::Stream { limit })
+        self.push_request(room, PendingCall::Items(items), outgoing, ResponseMode::Stream { limit })
     }
 
     /// Sends a cast with reserved buffer space.
-    pub(crate) fn cast(&self, room: BufferReservation, ask: OutgoingRequest<'_>) -> Result<(), RequestError> {
-        let id = lock(&self.exchange.outgoing).next_id();
-        let OutgoingRequest { method, question, timeout_ms, trace } = ask;
+    pub(crate) fn cast(&self, room: BufferReservation, outgoing: OutgoingRequest<'_>) -> Result<(), RequestError> {
+        let id = lock(&self.calls.outgoing).next_id();
+        let OutgoingRequest { method, request, timeout_ms, trace } = outgoing;
         let options = RequestOptions { mode: ResponseMode::None, trace };
-        self.push(room, id, method, question, false, |term| CallHeader::Request { id, term, timeout_ms, options })?;
+        self.push(room, id, method, request, false, |signature| CallHeader::Request {
+            id,
+            signature,
+            timeout_ms,
+            options,
+        })?;
         Ok(())
     }
 
     fn register(&self, waiter: PendingCall, room: &BufferReservation, is_large: bool) -> Result<u64, RequestError> {
-        let mut outgoing = lock(&self.exchange.outgoing);
-        let started = outgoing.start(waiter, self.exchange.max_calls);
+        let mut outgoing = lock(&self.calls.outgoing);
+        let started = outgoing.start(waiter, self.calls.max_calls);
         if started.is_ok() {
             // Under the lock, so that the call is counted before it can end.
-            self.exchange.open.fetch_add(1, Ordering::AcqRel);
+            self.calls.open.fetch_add(1, Ordering::AcqRel);
         }
         drop(outgoing);
         if started == Err(RequestError::Overloaded) {
-            self.exchange.room(is_large).give(room.0);
+            self.calls.room(is_large).give(room.0);
         }
         started
     }
@@ -540,18 +545,18 @@ impl Session {
         &self,
         room: BufferReservation,
         waiter: PendingCall,
-        ask: OutgoingRequest<'_>,
+        outgoing: OutgoingRequest<'_>,
         mode: ResponseMode,
     ) -> Result<(u64, Option<oneshot::Receiver<()>>), RequestError> {
-        let OutgoingRequest { method, question, timeout_ms, trace } = ask;
-        let id = self.register(waiter, &room, self.is_large_call(question.body.len()))?;
+        let OutgoingRequest { method, request, timeout_ms, trace } = outgoing;
+        let id = self.register(waiter, &room, self.is_large_call(request.body.len()))?;
         let options = RequestOptions { mode, trace };
-        let head = |term| CallHeader::Request { id, term, timeout_ms, options };
-        match self.push(room, id, method, question, true, head) {
+        let head = |signature| CallHeader::Request { id, signature, timeout_ms, options };
+        match self.push(room, id, method, request, true, head) {
             Ok(on_written) => Ok((id, on_written)),
             Err(error) => {
-                let was_open = lock(&self.exchange.outgoing).remove(id);
-                self.exchange.closed(usize::from(was_open));
+                let was_open = lock(&self.calls.outgoing).remove(id);
+                self.calls.closed(usize::from(was_open));
                 Err(error)
             }
         }
@@ -573,11 +578,11 @@ impl Session {
         let is_large = self.is_large_call(body.len());
         let (on_written, written) = (is_large && is_revocable).then(oneshot::channel).unzip();
         let is_queued = if is_large {
-            self.push_large_call(is_request, |terms| {
+            self.push_large_call(is_request, |schemas| {
                 let mut out = Vec::new();
-                let term = terms.refer(method, *kind);
-                terms.declare_one(&term, &mut out);
-                head(term).put(&mut out, body.len());
+                let signature = schemas.refer(method, *kind);
+                schemas.declare_one(&signature, &mut out);
+                head(signature).put(&mut out, body.len());
                 LargeCall {
                     head: out,
                     body: body.clone(),
@@ -587,41 +592,41 @@ impl Session {
                 }
             })
         } else {
-            self.push_call(key, room.0, Some((is_request, body.len())), |terms, out| {
-                head(terms.refer(method, *kind)).put(out, body.len());
+            self.push_call(key, room.0, Some((is_request, body.len())), |schemas, out| {
+                head(schemas.refer(method, *kind)).put(out, body.len());
                 out.extend_from_slice(body);
             })
         };
         if !is_queued {
-            self.exchange.room(is_large).give(room.0);
+            self.calls.room(is_large).give(room.0);
             return Err(RequestError::SessionEnded);
         }
         Ok(written)
     }
 
-    fn push_bare(&self, key: u64, head: &CallHeader) {
+    fn push_header(&self, key: u64, head: &CallHeader) {
         self.push_call(key, 0, None, |_, out| head.put(out, 0));
     }
 
     /// Cancels a call: withdraws its request, or notifies the callee. Returns true if the request was never sent, so
     /// the handler will not run.
     pub(crate) fn cancel_call(&self, id: u64) -> bool {
-        if !lock(&self.exchange.outgoing).remove(id) {
+        if !lock(&self.calls.outgoing).remove(id) {
             return false;
         }
-        self.exchange.closed(1);
+        self.calls.closed(1);
         if self.withdraw_request(id) {
             return true;
         }
         // A cancel reserves no buffer space: it is small, and there is at most one for each request, which had space.
-        self.push_bare(id, &CallHeader::Cancel { id });
+        self.push_header(id, &CallHeader::Cancel { id });
         false
     }
 
     /// Raises the credit limit of a streaming call after its responses were read.
     pub(crate) fn credit(&self, id: u64, limit: u64) {
         // Reserves no buffer space, because it is sent only once per half window.
-        self.push_bare(id, &CallHeader::MaxStreamData { id, limit });
+        self.push_header(id, &CallHeader::MaxStreamData { id, limit });
     }
 
     /// Sends a reply to the sender of a message with a `ReplyTo`.
@@ -632,29 +637,31 @@ impl Session {
         secret: [u8; 8],
         content: &EncodedValue,
     ) -> Result<(), RequestError> {
-        self.push(room, serial, "", content, false, |term| CallHeader::Reply { serial, secret, term }).map(drop)
+        self.push(room, serial, "", content, false, |signature| CallHeader::Reply { serial, secret, signature })
+            .map(drop)
     }
 
     // Used by handlers.
 
     /// Sends a response if this is possible without waiting. Otherwise returns it.
-    pub(crate) fn answer_now(&self, served: ServedId, content: EncodedValue) -> Option<EncodedValue> {
+    pub(crate) fn try_respond(&self, served: ServedId, content: EncodedValue) -> Option<EncodedValue> {
         if self.is_large_call(content.body.len()) {
             return Some(content);
         }
-        let Some(room) = self.try_call_room(content.body.len()) else { return Some(content) };
+        let Some(room) = self.try_reserve_call_buffer(content.body.len()) else { return Some(content) };
         let id = served.id;
         // If the session has ended, the caller is notified of that.
-        let _ = self.push(room, id, "", &content, true, |term| CallHeader::Response { id, term });
+        let _ = self.push(room, id, "", &content, true, |signature| CallHeader::Response { id, signature });
         self.finished(served);
         None
     }
 
     /// Sends a response. Waits for buffer space, and until a large response has been passed to QUIC.
-    pub(crate) async fn answer(&self, served: ServedId, content: EncodedValue) {
+    pub(crate) async fn respond(&self, served: ServedId, content: EncodedValue) {
         let id = served.id;
-        if let Some(room) = self.call_room(content.body.len()).await
-            && let Ok(Some(written)) = self.push(room, id, "", &content, true, |term| CallHeader::Response { id, term })
+        if let Some(room) = self.reserve_call_buffer(content.body.len()).await
+            && let Ok(Some(written)) =
+                self.push(room, id, "", &content, true, |signature| CallHeader::Response { id, signature })
         {
             drop(content);
             let _ = written.await;
@@ -669,12 +676,12 @@ impl Session {
     pub(crate) async fn item(&self, served: ServedId, items: &ResponseStreamCredit, content: EncodedValue) -> bool {
         let id = served.id;
         items.credit().await;
-        let Some(room) = self.call_room(content.body.len()).await else { return false };
+        let Some(room) = self.reserve_call_buffer(content.body.len()).await else { return false };
         let Some(number) = items.number(content.body.len()) else {
-            self.exchange.room(self.is_large_call(content.body.len())).give(room.0);
+            self.calls.room(self.is_large_call(content.body.len())).give(room.0);
             return false;
         };
-        self.push(room, id, "", &content, false, |term| CallHeader::StreamItem { id, number, term }).is_ok()
+        self.push(room, id, "", &content, false, |signature| CallHeader::StreamItem { id, number, signature }).is_ok()
     }
 
     /// Ends a call without a response, or after its streamed responses, unless it was cancelled.
@@ -682,29 +689,29 @@ impl Session {
         let id = served.id;
         if self.finished(served) {
             // Reserves no buffer space, because the number of handlers is limited.
-            self.push_bare(id, &CallHeader::End { id, status, items });
+            self.push_header(id, &CallHeader::End { id, status, items });
         }
     }
 
     /// Ends a call whose request has another type than the method takes, and sends the type that it takes. Returns false
     /// if there is no buffer space.
     pub(crate) fn reject_type(&self, served: ServedId, expected: TypeInfo) -> bool {
-        let Some(room) = self.try_call_room(0) else { return false };
+        let Some(room) = self.try_reserve_call_buffer(0) else { return false };
         let id = served.id;
         let is_queued = self.finished(served)
-            && self.push_call(id, room.0, None, |terms, out| {
-                CallHeader::TypeMismatch { id, term: terms.refer("", expected) }.put(out, 0);
+            && self.push_call(id, room.0, None, |schemas, out| {
+                CallHeader::TypeMismatch { id, signature: schemas.refer("", expected) }.put(out, 0);
             });
         if !is_queued {
-            self.exchange.room(false).give(room.0);
+            self.calls.room(false).give(room.0);
         }
         true
     }
 
     /// Removes the call. Returns whether it was still open.
     fn finished(&self, served: ServedId) -> bool {
-        let was_open = lock(&self.exchange.incoming).finish(served);
-        self.exchange.closed(usize::from(was_open));
+        let was_open = lock(&self.calls.incoming).finish(served);
+        self.calls.closed(usize::from(was_open));
         was_open
     }
 
@@ -715,17 +722,17 @@ impl Session {
         &self,
         schemas: &mut PeerSchemas,
         number: u64,
-        term: CallSchema,
+        signature: CallSchema,
     ) -> Result<(), CloseCode> {
-        if number > MAX_TERMS {
+        if number > MAX_CALL_SCHEMAS {
             return Err(CloseCode::LIMIT_REACHED);
         }
-        let mut terms = lock(&self.exchange.terms);
-        if !terms.contains_key(&number) {
-            self.make_room_to_declare(term.method.len() + term.schema.tag.len())?;
+        let mut declared = lock(&self.calls.schemas);
+        if !declared.contains_key(&number) {
+            self.reserve_for_schema(signature.method.len() + signature.schema.tag.len())?;
         }
-        let known = terms.entry(number).or_insert_with(|| Arc::new(term.clone()));
-        if **known != term {
+        let known = declared.entry(number).or_insert_with(|| Arc::new(signature.clone()));
+        if **known != signature {
             return Err(CloseCode::PROTOCOL_VIOLATION);
         }
         schemas.add(number, known.clone());
@@ -734,8 +741,8 @@ impl Session {
 
     /// Handles a response. Returns false if the call was cancelled, so the response is discarded.
     pub(crate) fn on_response(&self, id: u64, response: CallOutcome) -> Result<bool, CloseCode> {
-        let Some(done) = lock(&self.exchange.outgoing).complete(id)? else { return Ok(false) };
-        self.exchange.closed(1);
+        let Some(done) = lock(&self.calls.outgoing).complete(id)? else { return Ok(false) };
+        self.calls.closed(1);
         let _ = done.send(response);
         Ok(true)
     }
@@ -745,15 +752,15 @@ impl Session {
         &self,
         id: u64,
         number: u64,
-        term: Arc<CallSchema>,
+        signature: Arc<CallSchema>,
         body: Bytes,
     ) -> Result<bool, CloseCode> {
-        let items = match lock(&self.exchange.outgoing).waiting.get(&id) {
+        let items = match lock(&self.calls.outgoing).waiting.get(&id) {
             Some(PendingCall::Items(items)) => items.clone(),
-            Some(PendingCall::Answer(_)) => return Err(CloseCode::PROTOCOL_VIOLATION),
+            Some(PendingCall::Unary(_)) => return Err(CloseCode::PROTOCOL_VIOLATION),
             None => return Ok(false),
         };
-        items.arrived(number, term, body).map_err(|violation| self.broken_call(violation))?;
+        items.arrived(number, signature, body).map_err(|violation| self.on_call_violation(violation))?;
         Ok(true)
     }
 
@@ -761,49 +768,49 @@ impl Session {
     /// cancelled.
     pub(crate) fn on_call_ended(&self, id: u64, status: CallStatus, items: u64) -> Result<bool, CloseCode> {
         let Some(stream) = self.stream(id) else { return self.on_response(id, CallOutcome::Failed(status)) };
-        stream.finish(items, StreamEnd::Status(status)).map_err(|violation| self.broken_call(violation))?;
+        stream.finish(items, StreamEnd::Status(status)).map_err(|violation| self.on_call_violation(violation))?;
         Ok(true)
     }
 
     /// Handles the end of a call whose method takes requests with another schema. Returns false if the call was
     /// cancelled.
-    pub(crate) fn on_type_mismatch(&self, id: u64, term: Arc<CallSchema>) -> Result<bool, CloseCode> {
-        let Some(stream) = self.stream(id) else { return self.on_response(id, CallOutcome::TypeMismatch(term)) };
-        stream.finish(0, StreamEnd::TypeMismatch(term)).map_err(|violation| self.broken_call(violation))?;
+    pub(crate) fn on_type_mismatch(&self, id: u64, signature: Arc<CallSchema>) -> Result<bool, CloseCode> {
+        let Some(stream) = self.stream(id) else { return self.on_response(id, CallOutcome::TypeMismatch(signature)) };
+        stream.finish(0, StreamEnd::TypeMismatch(signature)).map_err(|violation| self.on_call_violation(violation))?;
         Ok(true)
     }
 
     /// Returns the responses of an outgoing streaming call.
     fn stream(&self, id: u64) -> Option<Arc<ResponseStreamState>> {
-        match lock(&self.exchange.outgoing).waiting.get(&id) {
+        match lock(&self.calls.outgoing).waiting.get(&id) {
             Some(PendingCall::Items(stream)) => Some(stream.clone()),
             _ => None,
         }
     }
 
     /// Removes a streaming call whose responses have all been read.
-    pub(crate) fn stream_over(&self, id: u64) {
-        let was_open = lock(&self.exchange.outgoing).remove(id);
-        self.exchange.closed(usize::from(was_open));
+    pub(crate) fn on_stream_ended(&self, id: u64) {
+        let was_open = lock(&self.calls.outgoing).remove(id);
+        self.calls.closed(usize::from(was_open));
     }
 
-    fn broken_call(&self, violation: Violation) -> CloseCode {
+    fn on_call_violation(&self, violation: Violation) -> CloseCode {
         tracing::debug!(target: target::PROTOCOL, peer = %self.peer, %violation, "call protocol violation");
         CloseCode::PROTOCOL_VIOLATION
     }
 
     /// Stops the handler of a call that the peer has cancelled.
     pub(crate) fn on_cancel(&self, id: u64) {
-        let running = lock(&self.exchange.incoming).cancel(id);
+        let running = lock(&self.calls.incoming).cancel(id);
         if let Some(running) = running {
-            self.exchange.closed(1);
+            self.calls.closed(1);
             running.call.end();
         }
     }
 
     /// Handles more credit for streamed responses to the peer.
     pub(crate) fn on_stream_credit(&self, id: u64, limit: u64) {
-        let items = lock(&self.exchange.incoming).running.get(&id).and_then(|running| running.items.clone());
+        let items = lock(&self.calls.incoming).running.get(&id).and_then(|running| running.items.clone());
         if let Some(items) = items {
             items.grant(limit);
         }
@@ -819,9 +826,9 @@ impl Session {
         start: impl FnOnce(ServedId) -> Result<(), CallStatus>,
     ) -> Result<(), CloseCode> {
         // The call is added first, because its handler may end immediately.
-        let mut incoming = lock(&self.exchange.incoming);
+        let mut incoming = lock(&self.calls.incoming);
         let Some(served) = incoming.start(id, call, items) else { return Ok(()) };
-        let before = self.exchange.open.fetch_add(1, Ordering::AcqRel);
+        let before = self.calls.open.fetch_add(1, Ordering::AcqRel);
         drop(incoming);
         if let Err(status) = start(served) {
             self.finished(served);
@@ -829,38 +836,38 @@ impl Session {
         }
         // Most handlers have already returned.
         if before == 0
-            && self.exchange.open() > 0
-            && let Some(carrier) = self.connection()
+            && self.calls.open() > 0
+            && let Some(connection) = self.connection()
         {
-            carrier.work_began();
+            connection.on_operation_started();
         }
         Ok(())
     }
 
     /// Rejects a call. Fails if the peer leaves too many rejections unread.
     fn reject(&self, id: u64, status: CallStatus) -> Result<(), CloseCode> {
-        self.push_bare(id, &CallHeader::End { id, status, items: 0 });
-        let unread = self.exchange.rejections.fetch_add(1, Ordering::Relaxed);
-        if unread > MAX_REFUSALS { Err(CloseCode::LIMIT_REACHED) } else { Ok(()) }
+        self.push_header(id, &CallHeader::End { id, status, items: 0 });
+        let unread = self.calls.rejections.fetch_add(1, Ordering::Relaxed);
+        if unread > MAX_UNREAD_REJECTIONS { Err(CloseCode::LIMIT_REACHED) } else { Ok(()) }
     }
 
     pub(crate) fn large_call_written(&self, cost: usize) {
-        self.exchange.large_written(cost);
+        self.calls.large_written(cost);
     }
 
     /// Returns the number of outgoing calls that wait for a response.
     pub(crate) fn calls_waiting(&self) -> usize {
-        self.exchange.waiting()
+        self.calls.waiting()
     }
 
     /// Returns the number of outgoing streaming calls.
     pub(crate) fn streams_waiting(&self) -> usize {
-        self.exchange.streams()
+        self.calls.streams()
     }
 
     /// Returns the number of handlers that run for the peer.
-    pub(crate) fn handlers_at_work(&self) -> usize {
-        self.exchange.load.handlers()
+    pub(crate) fn running_handlers(&self) -> usize {
+        self.calls.load.handlers()
     }
 }
 

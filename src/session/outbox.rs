@@ -30,10 +30,10 @@ use crate::wire::{
 pub(crate) const MAX_SCHEMAS: u64 = 4096;
 
 /// Maximum number of broadcast frames without an ack from the peer.
-pub(crate) const MAX_COPIES_WAITING: usize = 16 * 1024;
+pub(crate) const MAX_PENDING_BROADCASTS: usize = 16 * 1024;
 
 /// Upper bound for the header of a broadcast frame without its recipients, in bytes.
-const MAX_COPIES_HEAD: usize = 128;
+const MAX_BROADCAST_HEADER: usize = 128;
 
 /// Limit on queued service frames, in bytes. One more frame may exceed it. A peer that requests more responses than it
 /// reads ends its session.
@@ -412,7 +412,7 @@ impl Outbox {
             layout,
             large_from: config.flow_control.large_message_size,
             flows: FlowSender::new(
-                peer.first_credit.into(),
+                peer.initial_window.into(),
                 peer.max_flows as usize,
                 config.flow_control.send_buffer_size as u64,
                 config.flow_control.large_send_buffer_size as u64,
@@ -606,10 +606,10 @@ impl Outbox {
         let is_large = flow::is_large(body.len(), self.large_from);
         // The peer accepts no longer frame. Beside a body of the maximum size, there is still space for a few
         // recipients.
-        let spare = (max_message + MAX_OVERHEAD).saturating_sub(body.len() + MAX_COPIES_HEAD);
+        let spare = (max_message + MAX_OVERHEAD).saturating_sub(body.len() + MAX_BROADCAST_HEADER);
         let most = (spare / MAX_RECIPIENT_SIZE).clamp(1, MAX_BROADCAST_RECIPIENTS);
         for mailboxes in mailboxes.chunks(most) {
-            if self.is_closing || self.broadcasts.len() >= MAX_COPIES_WAITING {
+            if self.is_closing || self.broadcasts.len() >= MAX_PENDING_BROADCASTS {
                 let rejection = if self.is_closing { SendRejection::SessionEnded } else { SendRejection::Full };
                 self.full += if self.is_closing { 0 } else { mailboxes.len() as u64 };
                 result.offered.extend(mailboxes.iter().map(|_| Err(rejection)));

@@ -49,9 +49,9 @@ impl ResponseStreamState {
         }
     }
 
-    pub(crate) fn arrived(&self, number: u64, term: Arc<CallSchema>, body: Bytes) -> Result<(), Violation> {
+    pub(crate) fn arrived(&self, number: u64, signature: Arc<CallSchema>, body: Bytes) -> Result<(), Violation> {
         let mut state = lock(&self.state);
-        let is_new = state.flow.receive(number, body.len(), (term, body))?;
+        let is_new = state.flow.receive(number, body.len(), (signature, body))?;
         Self::wake(state, is_new);
         Ok(())
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::wire::{CallHeader, CallSchema, CallSchemaRef, CloseCode, Schema};
 
 /// Maximum number of call schemas that each side may declare in one session. Further calls carry their schema in full.
-pub(super) const MAX_TERMS: u64 = 4096;
+pub(super) const MAX_CALL_SCHEMAS: u64 = 4096;
 
 /// Type in this process. Its schema is created when it is first declared.
 #[derive(Clone, Copy, Debug)]
@@ -31,28 +31,28 @@ impl SentSchemas {
         {
             return CallSchemaRef::Indexed(*number);
         }
-        let term = CallSchema { method: method.to_owned(), schema: (kind.schema)() };
+        let signature = CallSchema { method: method.to_owned(), schema: (kind.schema)() };
         let number = self.list.len() as u64 + 1;
-        if number > MAX_TERMS {
-            return CallSchemaRef::Literal(Box::new(term));
+        if number > MAX_CALL_SCHEMAS {
+            return CallSchemaRef::Literal(Box::new(signature));
         }
-        self.list.push(term);
+        self.list.push(signature);
         self.numbers.entry(method.to_owned()).or_default().push((kind.id, number));
         CallSchemaRef::Indexed(number)
     }
 
     /// Writes the declarations that a stream does not have yet. `declared` is the number that it has.
     pub(crate) fn declare(&self, declared: &mut usize, out: &mut Vec<u8>) {
-        for (at, term) in self.list.iter().enumerate().skip(*declared) {
-            CallHeader::Schema { number: at as u64 + 1, term: term.clone() }.put(out, 0);
+        for (at, signature) in self.list.iter().enumerate().skip(*declared) {
+            CallHeader::Schema { number: at as u64 + 1, signature: signature.clone() }.put(out, 0);
         }
         *declared = self.list.len();
     }
 
-    pub(super) fn declare_one(&self, term: &CallSchemaRef, out: &mut Vec<u8>) {
-        if let CallSchemaRef::Indexed(number) = term {
-            let term = self.list[*number as usize - 1].clone();
-            CallHeader::Schema { number: *number, term }.put(out, 0);
+    pub(super) fn declare_one(&self, signature: &CallSchemaRef, out: &mut Vec<u8>) {
+        if let CallSchemaRef::Indexed(number) = signature {
+            let signature = self.list[*number as usize - 1].clone();
+            CallHeader::Schema { number: *number, signature }.put(out, 0);
         }
     }
 }
@@ -63,12 +63,12 @@ pub(crate) struct PeerSchemas(Vec<Option<Arc<CallSchema>>>);
 
 impl PeerSchemas {
     /// Returns the schema that a call frame refers to.
-    pub(crate) fn read(&self, term: CallSchemaRef) -> Result<Arc<CallSchema>, CloseCode> {
-        match term {
-            CallSchemaRef::Literal(term) => Ok(Arc::new(*term)),
+    pub(crate) fn read(&self, signature: CallSchemaRef) -> Result<Arc<CallSchema>, CloseCode> {
+        match signature {
+            CallSchemaRef::Literal(signature) => Ok(Arc::new(*signature)),
             CallSchemaRef::Indexed(number) => {
-                let term = usize::try_from(number).ok().and_then(|number| self.0.get(number));
-                term.cloned().flatten().ok_or(CloseCode::PROTOCOL_VIOLATION)
+                let signature = usize::try_from(number).ok().and_then(|number| self.0.get(number));
+                signature.cloned().flatten().ok_or(CloseCode::PROTOCOL_VIOLATION)
             }
         }
     }

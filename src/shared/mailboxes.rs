@@ -300,9 +300,9 @@ pub(crate) enum QueuedEntry<T> {
         room: u32,
     },
     /// One or more encoded messages from a peer.
-    Letter(MessageBatch),
+    Remote(MessageBatch),
     /// A down notification.
-    Notice(LazyMessage<T>),
+    Notification(LazyMessage<T>),
 }
 
 /// Converts a notification into a message when it is read. Returns `None` if it is no longer wanted.
@@ -378,13 +378,13 @@ impl<T: Send + 'static> Queue<T> {
     }
 
     /// Enqueues a notification. It needs no space, because each one was requested.
-    pub(crate) fn push_notice(&self, notice: LazyMessage<T>) {
+    pub(crate) fn push_notification(&self, notice: LazyMessage<T>) {
         let mut state = lock(&self.state);
         if state.is_closed {
             return;
         }
         state.arrived += 1;
-        state.entries.push_back(QueuedEntry::Notice(notice));
+        state.entries.push_back(QueuedEntry::Notification(notice));
         let reader = state.reader.take();
         drop(state);
         if let Some(reader) = reader {
@@ -444,7 +444,7 @@ impl<T: Send + 'static> MailboxSink for Queue<T> {
         }
         let mut state = lock(&self.state);
         state.arrived += batches.iter().map(MessageBatch::messages).sum::<u64>();
-        state.entries.extend(batches.drain(..).map(QueuedEntry::Letter));
+        state.entries.extend(batches.drain(..).map(QueuedEntry::Remote));
         let reader = state.reader.take();
         drop(state);
         if let Some(reader) = reader {

@@ -29,7 +29,7 @@ use crate::wire::{CallSchema, CallStatus, CloseCode, ResponseMode};
 #[derive(Debug)]
 pub(crate) struct HandlerRequest {
     pub(crate) call: Arc<CallState>,
-    pub(crate) term: Arc<CallSchema>,
+    pub(crate) signature: Arc<CallSchema>,
     pub(crate) body: Bytes,
 }
 
@@ -96,8 +96,8 @@ impl HandlerPolls {
     }
 
     fn run(&mut self, handler: Arc<dyn MethodHandler>, request: HandlerRequest, reply: Responder) {
-        let term = request.term.clone();
-        if self.needs_task(&term.method) {
+        let signature = request.signature.clone();
+        if self.needs_task(&signature.method) {
             return spawn(handler, request, reply);
         }
         let start = Instant::now();
@@ -110,7 +110,7 @@ impl HandlerPolls {
         let used = start.elapsed();
         self.used += used;
         if used >= MAX_POLL_TIME {
-            self.slow.push((term.method.clone(), SLOW_METHOD_CALLS));
+            self.slow.push((signature.method.clone(), SLOW_METHOD_CALLS));
         }
     }
 }
@@ -181,12 +181,12 @@ impl Methods {
         }
         let handler = self.handler(name).ok_or(CallStatus::NoSuchMethod)?;
         // A cast may use both kinds of methods. Streamed responses to it are discarded.
-        let is_meant = match mode {
+        let is_matching = match mode {
             ResponseMode::Unary => !handler.is_stream(),
             ResponseMode::Stream { .. } => handler.is_stream(),
             ResponseMode::None => true,
         };
-        if is_meant { Ok(handler) } else { Err(CallStatus::StreamMismatch) }
+        if is_matching { Ok(handler) } else { Err(CallStatus::StreamMismatch) }
     }
 
     /// Waits until no handler runs.
@@ -230,7 +230,7 @@ pub(crate) struct Responder {
 enum ResponseTarget {
     Peer { session: Arc<Session>, call: ServedId, items: Option<Arc<ResponseStreamCredit>> },
     Local(Mutex<Option<oneshot::Sender<CallOutcome>>>),
-    LocalItems { out: Arc<ResponseStreamCredit>, inn: Arc<ResponseStreamState> },
+    LocalItems { credit: Arc<ResponseStreamCredit>, stream: Arc<ResponseStreamState> },
     Cast { id: u64, from: Option<Arc<Session>> },
 }
 
@@ -283,7 +283,7 @@ impl Responder {
         if content.body.len() <= self.max_size()
             && let ResponseTarget::Peer { session, call, .. } = &self.to
         {
-            let content = session.answer_now(*call, content);
+            let content = session.try_respond(*call, content);
             self.is_over.store(content.is_none(), Ordering::Relaxed);
             return content;
         }
@@ -297,13 +297,13 @@ impl Responder {
         }
         match &self.to {
             ResponseTarget::Peer { session, call, .. } => {
-                session.answer(*call, content).await;
+                session.respond(*call, content).await;
                 self.is_over.store(true, Ordering::Relaxed);
             }
             ResponseTarget::Local(done) => {
-                let term = CallSchema { method: String::new(), schema: (content.kind.schema)() };
+                let signature = CallSchema { method: String::new(), schema: (content.kind.schema)() };
                 if let Some(done) = lock(done).take() {
-                    let _ = done.send(CallOutcome::Answered { term: Arc::new(term), body: content.body });
+                    let _ = done.send(CallOutcome::Answered { signature: Arc::new(signature), body: content.body });
                 }
                 self.is_over.store(true, Ordering::Relaxed);
             }
@@ -315,11 +315,11 @@ impl Responder {
     pub(crate) async fn item(&self, content: EncodedValue) -> bool {
         match &self.to {
             ResponseTarget::Peer { session, call, items: Some(items) } => session.item(*call, items, content).await,
-            ResponseTarget::LocalItems { out, inn } => {
-                out.credit().await;
-                let Some(number) = out.number(content.body.len()) else { return false };
-                let term = CallSchema { method: String::new(), schema: (content.kind.schema)() };
-                inn.arrived(number, Arc::new(term), content.body).is_ok()
+            ResponseTarget::LocalItems { credit, stream } => {
+                credit.credit().await;
+                let Some(number) = credit.number(content.body.len()) else { return false };
+                let signature = CallSchema { method: String::new(), schema: (content.kind.schema)() };
+                stream.arrived(number, Arc::new(signature), content.body).is_ok()
             }
             // The response is discarded, but the handler of a cast continues.
             _ => !self.is_over.load(Ordering::Relaxed),
@@ -328,13 +328,15 @@ impl Responder {
 
     /// Ends the call because its request has another type than the method takes.
     pub(crate) fn reject_type(&self, expected: TypeInfo) {
-        let term = || Arc::new(CallSchema { method: String::new(), schema: (expected.schema)() });
+        let signature = || Arc::new(CallSchema { method: String::new(), schema: (expected.schema)() });
         let is_over = match &self.to {
             ResponseTarget::Peer { session, call, .. } => session.reject_type(*call, expected),
             ResponseTarget::Local(done) => {
-                lock(done).take().is_some_and(|done| done.send(CallOutcome::TypeMismatch(term())).is_ok())
+                lock(done).take().is_some_and(|done| done.send(CallOutcome::TypeMismatch(signature())).is_ok())
             }
-            ResponseTarget::LocalItems { out, inn } => inn.finish(out.end(), StreamEnd::TypeMismatch(term())).is_ok(),
+            ResponseTarget::LocalItems { credit, stream } => {
+                stream.finish(credit.end(), StreamEnd::TypeMismatch(signature())).is_ok()
+            }
             // The caller does not wait. The failure is logged when the handler ends.
             ResponseTarget::Cast { .. } => false,
         };
@@ -355,7 +357,9 @@ impl Responder {
                     let _ = done.send(CallOutcome::Failed(status));
                 }
             }
-            ResponseTarget::LocalItems { out, inn } => drop(inn.finish(out.end(), StreamEnd::Status(status))),
+            ResponseTarget::LocalItems { credit, stream } => {
+                let _ = stream.finish(credit.end(), StreamEnd::Status(status));
+            }
             ResponseTarget::Cast { id, .. } => {
                 let call = lock(&self.shared.methods.casts).remove(id);
                 if status != CallStatus::Ok {
@@ -386,7 +390,7 @@ pub(crate) struct IncomingCall {
     pub(crate) timeout_ms: u64,
     pub(crate) mode: ResponseMode,
     pub(crate) trace: Option<TraceContext>,
-    pub(crate) term: Arc<CallSchema>,
+    pub(crate) signature: Arc<CallSchema>,
     pub(crate) body: Bytes,
 }
 
@@ -400,12 +404,12 @@ pub(crate) fn serve(
     call: IncomingCall,
     polls: &mut HandlerPolls,
 ) -> Result<(), CloseCode> {
-    let IncomingCall { id, timeout_ms, mode, trace, term, body } = call;
+    let IncomingCall { id, timeout_ms, mode, trace, signature, body } = call;
     let deadline = polls.now + Duration::from_millis(timeout_ms).min(LONGEST);
     let methods = &shared.methods;
-    let handler = methods.find(shared, &term.method, mode);
+    let handler = methods.find(shared, &signature.method, mode);
     let call = CallState::new(session.peer.clone(), false, deadline, trace);
-    let request = HandlerRequest { call: call.clone(), term, body };
+    let request = HandlerRequest { call: call.clone(), signature, body };
     let start = |to| start(shared, handler, request, to, Some(polls));
     if mode == ResponseMode::None {
         methods.cast(shared, call, Some(session.clone()), start);
@@ -429,7 +433,7 @@ fn start(
     let is_cast = matches!(to, ResponseTarget::Cast { .. });
     let placed = handler.and_then(|handler| Ok((handler, Responder::new(shared, to, request.body.len())?)));
     let (handler, reply) = placed.inspect_err(|status| {
-        let (caller, method) = (&request.call.caller, request.term.method.as_str());
+        let (caller, method) = (&request.call.caller, request.signature.method.as_str());
         shared.counters.rejected(*status);
         if is_cast {
             shared.event_log.cast_failed(caller, Some(method), *status);
@@ -470,7 +474,7 @@ impl Methods {
         request: HandlerRequest,
         to: ResponseTarget,
     ) -> Result<(), CallStatus> {
-        let handler = self.find(shared, &request.term.method, mode);
+        let handler = self.find(shared, &request.signature.method, mode);
         shared.in_runtime(|| start(shared, handler, request, to, None))
     }
 }
@@ -487,29 +491,29 @@ impl Drop for EndOnDrop {
 
 /// Calls a method of this node.
 pub(crate) async fn call_local(shared: &Arc<Shared>, request: HandlerRequest) -> CallOutcome {
-    let (done, answer) = oneshot::channel();
+    let (done, response) = oneshot::channel();
     let _running = EndOnDrop(request.call.clone());
     let to = ResponseTarget::Local(Mutex::new(Some(done)));
     if let Err(status) = shared.methods.start_local(shared, ResponseMode::Unary, request, to) {
         return CallOutcome::Failed(status);
     }
-    answer.await.unwrap_or(CallOutcome::Failed(CallStatus::Cancelled))
+    response.await.unwrap_or(CallOutcome::Failed(CallStatus::Cancelled))
 }
 
 /// Makes a streaming call to a method of this node.
 pub(crate) fn stream_local(
     shared: &Arc<Shared>,
     request: HandlerRequest,
-    inn: &Arc<ResponseStreamState>,
+    stream: &Arc<ResponseStreamState>,
     limit: u64,
 ) -> (EndOnDrop, Arc<ResponseStreamCredit>) {
-    let out = ResponseStreamCredit::new(limit);
+    let credit = ResponseStreamCredit::new(limit);
     let running = EndOnDrop(request.call.clone());
-    let to = ResponseTarget::LocalItems { out: out.clone(), inn: inn.clone() };
+    let to = ResponseTarget::LocalItems { credit: credit.clone(), stream: stream.clone() };
     if let Err(status) = shared.methods.start_local(shared, ResponseMode::Stream { limit }, request, to) {
-        let _ = inn.finish(0, StreamEnd::Status(status));
+        let _ = stream.finish(0, StreamEnd::Status(status));
     }
-    (running, out)
+    (running, credit)
 }
 
 /// Sends a cast to a method of this node.

@@ -169,7 +169,7 @@ impl Shared {
             // The monitor has ended, and its notification waits for earlier messages.
             Some(Waiter::Mailbox { mailbox, parked: Some((session, number)), .. }) => {
                 if let Some(session) = session.upgrade() {
-                    session.unpark(mailbox, number, monitor);
+                    session.cancel_down(mailbox, number, monitor);
                 }
             }
             Some(_) => self.command(ServiceCommand::Input(Input::Monitor(monitor::Input::Cancel { monitor }))),

@@ -22,7 +22,7 @@ const WAITING_PER_CONNECTION: usize = 32;
 /// size that a frame counts for. With these limits, service frames take at most half of [`MAX_WAITING`].
 const MAX_SERVICES_WAITING: usize = 4 * 1024 * 1024;
 const SERVICES_PER_CONNECTION: usize = 256 * 1024;
-const SERVICE_LEAST: usize = 8 * 1024;
+const MIN_SERVICE_COST: usize = 8 * 1024;
 
 /// Packet or service frame that arrived on a connection.
 #[derive(Debug)]
@@ -105,7 +105,7 @@ impl NodeQueue {
 
 impl NodeInbox {
     /// Passes a datagram to the node task. Returns false if a queue is full.
-    pub(crate) fn try_hand_over(&self, packet: Bytes, path: impl FnOnce() -> PathInfo) -> bool {
+    pub(crate) fn try_enqueue(&self, packet: Bytes, path: impl FnOnce() -> PathInfo) -> bool {
         let Ok(place) = self.places.clone().try_acquire_owned() else { return false };
         let Ok(slot) = self.arrivals.sender.try_reserve() else { return false };
         slot.send(self.packet(Transport::Datagram, path(), packet, place));
@@ -113,7 +113,7 @@ impl NodeInbox {
     }
 
     /// Passes a control frame to the node task, unless a queue is full.
-    pub(crate) fn try_hand_over_control(&self, frame: ControlFrame) {
+    pub(crate) fn try_enqueue_control(&self, frame: ControlFrame) {
         let Ok(place) = self.places.clone().try_acquire_owned() else { return };
         let Ok(slot) = self.arrivals.sender.try_reserve() else { return };
         let places = QueuePermits { _of_connection: place, _of_all: None };
@@ -128,8 +128,8 @@ impl NodeInbox {
     }
 
     /// Waits for a slot for a service frame of `bytes` bytes. Returns `None` if the node has stopped.
-    pub(crate) async fn room_for_service(&self, bytes: usize) -> Option<ServiceSlot<'_>> {
-        let bytes = bytes.clamp(SERVICE_LEAST, SERVICES_PER_CONNECTION) as u32;
+    pub(crate) async fn reserve_for_service(&self, bytes: usize) -> Option<ServiceSlot<'_>> {
+        let bytes = bytes.clamp(MIN_SERVICE_COST, SERVICES_PER_CONNECTION) as u32;
         let of_connection = self.services.clone().acquire_many_owned(bytes).await.ok()?;
         let of_all = self.arrivals.services.clone().acquire_many_owned(bytes).await.ok()?;
         let slot = self.arrivals.sender.reserve().await.ok()?;
@@ -174,10 +174,10 @@ mod tests {
         let [one, other] = ["a@h", "b@h"].map(|name| NodeId::new(NodeName::parse(name).unwrap(), 1));
         let (one, other) = (arrivals.node_inbox(one, SessionId(1)), arrivals.node_inbox(other, SessionId(2)));
         for n in 0..WAITING_PER_CONNECTION {
-            assert!(one.try_hand_over(packet(n), path));
+            assert!(one.try_enqueue(packet(n), path));
         }
-        assert!(!one.try_hand_over(packet(99), path), "its places are taken");
-        assert!(other.try_hand_over(packet(0), path));
+        assert!(!one.try_enqueue(packet(99), path), "its places are taken");
+        assert!(other.try_enqueue(packet(0), path));
         let waits = one.enqueue(packet(100), path);
         tokio::pin!(waits);
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
@@ -200,15 +200,15 @@ mod tests {
         let node = |n: u64| NodeId::new(NodeName::parse("a@h").unwrap(), n);
         let (one, other) = (arrivals.node_inbox(node(1), SessionId(1)), arrivals.node_inbox(node(2), SessionId(2)));
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
-        for _ in 0..SERVICES_PER_CONNECTION / SERVICE_LEAST {
-            one.room_for_service(1).await.unwrap().send(ServiceFrame::Ready);
+        for _ in 0..SERVICES_PER_CONNECTION / MIN_SERVICE_COST {
+            one.reserve_for_service(1).await.unwrap().send(ServiceFrame::Ready);
         }
-        let waits = one.room_for_service(1);
+        let waits = one.reserve_for_service(1);
         tokio::pin!(waits);
         assert!(waits.as_mut().poll(&mut context).is_pending(), "the places of one connection are taken");
-        other.room_for_service(1).await.unwrap().send(ServiceFrame::Ready);
+        other.reserve_for_service(1).await.unwrap().send(ServiceFrame::Ready);
         for n in 0..WAITING_PER_CONNECTION {
-            assert!(one.try_hand_over(packet(n), path));
+            assert!(one.try_enqueue(packet(n), path));
         }
         let first = inbox.recv().await.unwrap();
         assert_eq!(first.from, node(1));
@@ -224,10 +224,10 @@ mod tests {
         let node = NodeId::new(NodeName::parse("a@h").unwrap(), 1);
         let node_inbox = arrivals.node_inbox(node, SessionId(1));
         for _ in 0..4 {
-            node_inbox.room_for_service(SERVICES_PER_CONNECTION / 4).await.unwrap().send(ServiceFrame::Ready);
+            node_inbox.reserve_for_service(SERVICES_PER_CONNECTION / 4).await.unwrap().send(ServiceFrame::Ready);
         }
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
-        let waits = node_inbox.room_for_service(1);
+        let waits = node_inbox.reserve_for_service(1);
         tokio::pin!(waits);
         assert!(waits.as_mut().poll(&mut context).is_pending());
         drop(inbox.recv().await);
@@ -250,9 +250,9 @@ mod tests {
         for n in 0..100 {
             let node = NodeId::new(NodeName::parse("a@h").unwrap(), n);
             let node_inbox = arrivals.node_inbox(node, SessionId(n));
-            for _ in 0..SERVICES_PER_CONNECTION / SERVICE_LEAST {
+            for _ in 0..SERVICES_PER_CONNECTION / MIN_SERVICE_COST {
                 // Without this, the cooperative scheduling of tokio would return `Pending` after a number of polls.
-                let room = tokio::task::unconstrained(node_inbox.room_for_service(1));
+                let room = tokio::task::unconstrained(node_inbox.reserve_for_service(1));
                 tokio::pin!(room);
                 if let std::task::Poll::Ready(Some(room)) = room.as_mut().poll(&mut context) {
                     room.send(ServiceFrame::Ready);
@@ -262,7 +262,7 @@ mod tests {
             doorways.push(node_inbox);
         }
         assert_eq!(sent, MAX_WAITING / 2);
-        assert!(doorways.iter().all(|node_inbox| node_inbox.try_hand_over(packet(0), path)));
+        assert!(doorways.iter().all(|node_inbox| node_inbox.try_enqueue(packet(0), path)));
         while inbox.try_recv().is_ok() {}
     }
 }

@@ -43,7 +43,7 @@ struct PendingReply {
 /// Outcome of a request.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    Replied { term: Arc<CallSchema>, body: Bytes },
+    Replied { signature: Arc<CallSchema>, body: Bytes },
     MailboxClosed,
     SessionEnded,
 }
@@ -102,14 +102,14 @@ impl PendingReplies {
     }
 
     /// Delivers a reply. Returns whether its request was still pending.
-    pub(crate) fn replied(&self, serial: u64, secret: [u8; 8], term: Arc<CallSchema>, body: Bytes) -> bool {
+    pub(crate) fn replied(&self, serial: u64, secret: [u8; 8], signature: Arc<CallSchema>, body: Bytes) -> bool {
         let mut state = lock(&self.state);
         if state.waiting.get(&serial).is_none_or(|pending| pending.secret != secret) {
             return false;
         }
         let done = state.remove(serial);
         drop(state);
-        done.is_some_and(|done| done.send(Outcome::Replied { term, body }).is_ok())
+        done.is_some_and(|done| done.send(Outcome::Replied { signature, body }).is_ok())
     }
 
     /// Marks the requests to a mailbox that is closed or never existed. Returns whether there are any that were not marked

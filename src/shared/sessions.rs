@@ -82,8 +82,8 @@ impl Shared {
     }
 
     /// Returns whether the peer is connected.
-    pub(crate) fn is_linked(&self, peer: &NodeName) -> bool {
-        self.session(peer).is_some_and(|session| session.is_linked())
+    pub(crate) fn is_connected(&self, peer: &NodeName) -> bool {
+        self.session(peer).is_some_and(|session| session.is_connected())
     }
 
     /// Creates a session with a peer.
@@ -166,7 +166,7 @@ impl Shared {
     /// Handles a change of the credit pool. Sessions that wait for credit try again. If credit has become scarce or is
     /// no longer scarce, all sessions notify their peers.
     pub(crate) fn pool_changed(&self, mut change: PoolChange) {
-        while !change.is_nothing() {
+        while !change.is_empty() {
             let mut next = PoolChange::default();
             let affected = match change.affected() {
                 Some(ids) => ids.filter_map(|id| self.sessions.totals.session(id)).collect(),

@@ -16,7 +16,7 @@ const LARGE: &[u8] = &[5];
 const MAX_VARINT: u64 = (1 << 62) - 1;
 
 fn item(id: u64, number: u64, body: &[u8]) -> Vec<u8> {
-    call_frame(&CallHeader::StreamItem { id, number, term: literal_schema("") }, body)
+    call_frame(&CallHeader::StreamItem { id, number, signature: literal_schema("") }, body)
 }
 
 fn end(id: u64, items: u64) -> Vec<u8> {
@@ -24,7 +24,7 @@ fn end(id: u64, items: u64) -> Vec<u8> {
 }
 
 fn response(id: u64) -> Vec<u8> {
-    call_frame(&CallHeader::Response { id, term: literal_schema("") }, &[1])
+    call_frame(&CallHeader::Response { id, signature: literal_schema("") }, &[1])
 }
 
 fn cancel(id: u64) -> Vec<u8> {
@@ -158,7 +158,7 @@ async fn unusual_response_sequences_are_accepted() {
 
     let cases: [(Vec<u8>, CallError); 4] = [
         (
-            call_frame(&CallHeader::Response { id: 0, term: literal_schema("") }, b"no number"),
+            call_frame(&CallHeader::Response { id: 0, signature: literal_schema("") }, b"no number"),
             CallError::BadResponse { method: "double".into(), source: CodecError::TooDeep },
         ),
         (call_frame(&CallHeader::End { id: 0, status: CallStatus::Ok, items: 7 }, &[]), CallError::Cancelled),
@@ -258,14 +258,14 @@ async fn flood_of_frames_for_unknown_calls_is_dropped() {
     let mut joined = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     let mut calls = joined.open(CALLS).await;
-    let term = || literal_schema("");
+    let signature = || literal_schema("");
     let kinds: [&dyn Fn(u64) -> Vec<u8>; 6] = [
         &cancel,
         &|id| call_frame(&CallHeader::MaxStreamData { id, limit: MAX_VARINT }, &[]),
         &response,
         &|id| item(id, id, &[1]),
         &|id| end(id, id),
-        &|serial| call_frame(&CallHeader::Reply { serial, secret: serial.to_be_bytes(), term: term() }, &[1]),
+        &|serial| call_frame(&CallHeader::Reply { serial, secret: serial.to_be_bytes(), signature: signature() }, &[1]),
     ];
     let before = world.a.stats().calls.late_responses;
     for kind in kinds {
@@ -353,16 +353,17 @@ async fn concurrent_calls() {
     let joined = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     let schema = crate::api::message::types::schema::<Bytes>();
-    let term = crate::wire::CallSchema { method: "hold".to_owned(), schema };
+    let signature = crate::wire::CallSchema { method: "hold".to_owned(), schema };
     let mut body = Vec::new();
     crate::Message::encode(&Bytes::from(vec![7; 32 << 10]), &mut body).unwrap();
-    let mut calls = joined.open(&[CALLS, &call_frame(&CallHeader::Schema { number: 1, term }, &[])].concat()).await;
+    let mut calls =
+        joined.open(&[CALLS, &call_frame(&CallHeader::Schema { number: 1, signature }, &[])].concat()).await;
     let before = flood::resident_kib();
     for id in 0..CONCURRENT_CALLS {
-        let term = crate::wire::CallSchemaRef::Indexed(1);
+        let signature = crate::wire::CallSchemaRef::Indexed(1);
         let head = CallHeader::Request {
             id,
-            term,
+            signature,
             timeout_ms: MAX_VARINT,
             options: RequestOptions { mode: ResponseMode::Unary, trace: None },
         };

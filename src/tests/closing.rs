@@ -67,12 +67,12 @@ async fn request_after_a_failed_dial_dials_again() {
     let (network, _cookie, a, b) = pair(Config::with(|config| config.connection.handshake_timeout = millis(150))).await;
     let session = a.shared().session(b.name()).unwrap();
     network.set_conditions(Conditions::default().latency(millis(100)));
-    while session.is_linked() {
+    while session.is_connected() {
         sleep(millis(1)).await;
     }
     assert!(a.call(b.name(), DOUBLE, 1).timeout(millis(160)).await.is_err());
     sleep(secs(5)).await;
-    assert!(!session.is_ended() && !session.is_linked());
+    assert!(!session.is_ended() && !session.is_connected());
     network.set_conditions(Conditions::default());
     assert_eq!(a.call(b.name(), DOUBLE, 2).await, Ok(4));
 }
@@ -143,9 +143,9 @@ async fn request_dropped_by_writer_counts_as_unsent() {
     let (_network, _cookie, a, b) = pair(Config::default()).await;
     let session = a.shared().session(b.name()).unwrap();
     let large = Bytes::from(vec![7; 1 << 20]);
-    let question = content(&large).unwrap();
-    let room = session.try_call_room(question.body.len()).unwrap();
-    let request = OutgoingRequest { method: "large", question: &question, timeout_ms: 1000, trace: None };
+    let request = content(&large).unwrap();
+    let room = session.try_reserve_call_buffer(request.body.len()).unwrap();
+    let request = OutgoingRequest { method: "large", request: &request, timeout_ms: 1000, trace: None };
     let mut response = session.request(room, request).unwrap();
     run_writer_on_cancel(&session);
     assert!(response.cancel_call(), "a call");

@@ -10,7 +10,7 @@ use crate::api::message::types::{Message, schema};
 use crate::id::MailboxId;
 use crate::names::Group;
 use crate::proto::replication::ChangeCause;
-use crate::session::outbox::MAX_COPIES_WAITING;
+use crate::session::outbox::MAX_PENDING_BROADCASTS;
 use crate::wire::{BroadcastFrame, CloseCode, ControlFrame, MessageStreamFrame, StreamKind};
 
 const NUMBERS: Group<u64> = Group::new("numbers");
@@ -308,8 +308,8 @@ async fn unacknowledged_broadcasts_are_bounded() {
     });
     let session = world.a.shared().session(fake.name()).unwrap();
     let schema = session.declare(&number_schema()).unwrap();
-    let offer = |mailbox| session.offer_copies(&[mailbox], schema, None, &Bytes::new(), 0).offered[0];
-    for mailbox in 1..=MAX_COPIES_WAITING as u64 {
+    let offer = |mailbox| session.offer_broadcast(&[mailbox], schema, None, &Bytes::new(), 0).offered[0];
+    for mailbox in 1..=MAX_PENDING_BROADCASTS as u64 {
         while offer(mailbox % 1000).is_err() {
             // The send buffer to the peer must be emptied.
             sleep(Duration::from_millis(10)).await;

@@ -43,7 +43,7 @@ fn peer(n: u64) -> VerifiedPeer {
         addresses: vec![],
         flags: NodeFlags::default(),
         max_message: 16 << 20,
-        first_credit: 32 << 10,
+        initial_window: 32 << 10,
         max_flows: 8 << 10,
         observed_address: None,
         purpose: Purpose::Session,

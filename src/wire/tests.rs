@@ -256,8 +256,8 @@ fn values_out_of_range_are_rejected() {
 #[test]
 fn unlimited_call_timeout_is_encoded_as_maximum() {
     let call = |timeout_ms| {
-        let (term, mode) = (CallSchemaRef::Indexed(1), ResponseMode::Unary);
-        let head = CallHeader::Request { id: 9, term, timeout_ms, options: RequestOptions { mode, trace: None } };
+        let (signature, mode) = (CallSchemaRef::Indexed(1), ResponseMode::Unary);
+        let head = CallHeader::Request { id: 9, signature, timeout_ms, options: RequestOptions { mode, trace: None } };
         Any::Call(CallFrame { head, body: Bytes::new() })
     };
     assert_eq!(call(u64::MAX).encoded(), call(MAX_VARINT).encoded());
@@ -266,11 +266,11 @@ fn unlimited_call_timeout_is_encoded_as_maximum() {
 /// Overhead of a small call, after a million calls in the session and with the default timeout.
 #[test]
 fn small_request_header_takes_10_bytes_and_response_7() {
-    let (id, term) = (1_000_000, CallSchemaRef::Indexed(3));
+    let (id, signature) = (1_000_000, CallSchemaRef::Indexed(3));
     let len = |head: CallHeader| Any::Call(CallFrame { head, body: Bytes::new() }).encoded().len();
     let options = RequestOptions { mode: ResponseMode::Unary, trace: None };
-    assert_eq!(len(CallHeader::Request { id, term: term.clone(), timeout_ms: 5_000, options }), 10);
-    assert_eq!(len(CallHeader::Response { id, term }), 7);
+    assert_eq!(len(CallHeader::Request { id, signature: signature.clone(), timeout_ms: 5_000, options }), 10);
+    assert_eq!(len(CallHeader::Response { id, signature }), 7);
 }
 
 #[test]
@@ -469,14 +469,14 @@ fn golden() -> Vec<(&'static str, Any)> {
         Any::Messages(MessageStreamFrame::Broadcast(BroadcastFrame { head, body: Bytes::from_static(b"body") }))
     };
     let message = MessageHeader { mailbox: 5, number: 70_000, schema: 3, trace: None };
-    let term = CallSchema { method: "shop.quote".to_owned(), schema: schema.clone() };
+    let signature = CallSchema { method: "shop.quote".to_owned(), schema: schema.clone() };
     let numbered = || CallSchemaRef::Indexed(3);
-    let literal = || CallSchemaRef::Literal(Box::new(term.clone()));
+    let literal = || CallSchemaRef::Literal(Box::new(signature.clone()));
     let bare = |head| Any::Call(CallFrame { head, body: Bytes::new() });
     let full = |head| Any::Call(CallFrame { head, body: body.clone() });
-    let call = |term, mode, trace| {
+    let call = |signature, mode, trace| {
         let options = RequestOptions { mode, trace };
-        full(CallHeader::Request { id: 9, term, timeout_ms: 5_000, options })
+        full(CallHeader::Request { id: 9, signature, timeout_ms: 5_000, options })
     };
     let end = |status| bare(CallHeader::End { id: 9, status, items: 0 });
     let (from, to) = (ShortId(0x0102_0304_0506_0708), ShortId(9));
@@ -556,12 +556,12 @@ fn golden() -> Vec<(&'static str, Any)> {
             "2026090353880580040000000102030405060708090a0b0c0d0e0f101112131415161718626f6479",
             call(numbered(), ResponseMode::Stream { limit: 1 << 18 }, Some(trace)),
         ),
-        ("21060903626f6479", full(CallHeader::Response { id: 9, term: numbered() })),
+        ("21060903626f6479", full(CallHeader::Response { id: 9, signature: numbered() })),
         (
             "212009000a73686f702e71756f74650a73686f702e6f72646572412c0201626f6479",
-            full(CallHeader::Response { id: 9, term: literal() }),
+            full(CallHeader::Response { id: 9, signature: literal() }),
         ),
-        ("250809412c03626f6479", full(CallHeader::StreamItem { id: 9, number: 300, term: numbered() })),
+        ("250809412c03626f6479", full(CallHeader::StreamItem { id: 9, number: 300, signature: numbered() })),
         ("2303090000", end(CallStatus::Ok)),
         ("2303090100", end(CallStatus::NoSuchMethod)),
         ("2303090200", end(CallStatus::TypeMismatch)),
@@ -574,17 +574,17 @@ fn golden() -> Vec<(&'static str, Any)> {
         ("2303090900", end(CallStatus::ResponseTooLarge)),
         ("2303090a00", end(CallStatus::StreamMismatch)),
         ("2303090b00", end(CallStatus::PermissionDenied)),
-        ("28020903", bare(CallHeader::TypeMismatch { id: 9, term: numbered() })),
+        ("28020903", bare(CallHeader::TypeMismatch { id: 9, signature: numbered() })),
         ("2306090080011170", bare(CallHeader::End { id: 9, status: CallStatus::Ok, items: 70_000 })),
         ("220109", bare(CallHeader::Cancel { id: 9 })),
         ("26050980100000", bare(CallHeader::MaxStreamData { id: 9, limit: 1 << 20 })),
         (
             "270e09010203040506070803626f6479",
-            full(CallHeader::Reply { serial: 9, secret: [1, 2, 3, 4, 5, 6, 7, 8], term: numbered() }),
+            full(CallHeader::Reply { serial: 9, secret: [1, 2, 3, 4, 5, 6, 7, 8], signature: numbered() }),
         ),
         (
             "241b030a73686f702e71756f74650a73686f702e6f72646572412c0201",
-            bare(CallHeader::Schema { number: 3, term: term.clone() }),
+            bare(CallHeader::Schema { number: 3, signature: signature.clone() }),
         ),
     ]
 }
@@ -765,13 +765,13 @@ fn control() -> impl Strategy<Value = ControlFrame> {
     })
 }
 
-fn term() -> impl Strategy<Value = CallSchema> {
+fn signature() -> impl Strategy<Value = CallSchema> {
     ("[a-z.]{0,255}", schema()).prop_map(|(method, schema)| CallSchema { method, schema })
 }
 
 fn schema_ref() -> impl Strategy<Value = CallSchemaRef> {
     let number = prop_oneof![1..100u64, 1..=MAX_VARINT].prop_map(CallSchemaRef::Indexed);
-    prop_oneof![number, term().prop_map(|term| CallSchemaRef::Literal(Box::new(term)))]
+    prop_oneof![number, signature().prop_map(|signature| CallSchemaRef::Literal(Box::new(signature)))]
 }
 
 fn mode() -> impl Strategy<Value = ResponseMode> {
@@ -784,25 +784,29 @@ fn mode() -> impl Strategy<Value = ResponseMode> {
 
 fn call() -> impl Strategy<Value = CallFrame> {
     let head = prop_oneof![
-        (number(), number(), schema_ref(), mode(), trace()).prop_map(|(id, timeout_ms, term, mode, trace)| {
-            CallHeader::Request { id, timeout_ms, term, options: RequestOptions { mode, trace } }
+        (number(), number(), schema_ref(), mode(), trace()).prop_map(|(id, timeout_ms, signature, mode, trace)| {
+            CallHeader::Request { id, timeout_ms, signature, options: RequestOptions { mode, trace } }
         }),
-        (number(), schema_ref()).prop_map(|(id, term)| CallHeader::Response { id, term }),
-        (number(), number(), schema_ref()).prop_map(|(id, number, term)| CallHeader::StreamItem { id, number, term }),
+        (number(), schema_ref()).prop_map(|(id, signature)| CallHeader::Response { id, signature }),
+        (number(), number(), schema_ref()).prop_map(|(id, number, signature)| CallHeader::StreamItem {
+            id,
+            number,
+            signature
+        }),
         (number(), 0..CallStatus::ALL.len(), number()).prop_map(|(id, status, items)| CallHeader::End {
             id,
             status: CallStatus::ALL[status],
             items
         }),
-        (number(), schema_ref()).prop_map(|(id, term)| CallHeader::TypeMismatch { id, term }),
+        (number(), schema_ref()).prop_map(|(id, signature)| CallHeader::TypeMismatch { id, signature }),
         number().prop_map(|id| CallHeader::Cancel { id }),
         (number(), number()).prop_map(|(id, limit)| CallHeader::MaxStreamData { id, limit }),
-        (number(), any::<[u8; 8]>(), schema_ref()).prop_map(|(serial, secret, term)| CallHeader::Reply {
+        (number(), any::<[u8; 8]>(), schema_ref()).prop_map(|(serial, secret, signature)| CallHeader::Reply {
             serial,
             secret,
-            term
+            signature
         }),
-        (1..=MAX_VARINT, term()).prop_map(|(number, term)| CallHeader::Schema { number, term }),
+        (1..=MAX_VARINT, signature()).prop_map(|(number, signature)| CallHeader::Schema { number, signature }),
     ];
     (head, body()).prop_map(|(head, body)| {
         let body = if head.has_body() { body } else { Bytes::new() };

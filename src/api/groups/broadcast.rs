@@ -261,7 +261,7 @@ impl<M: Message> Broadcast<M> {
             // A session without a connection would queue the message, which cannot be withdrawn at the deadline. A
             // session that is closing accepts none.
             let session = shared.open_session(node.name());
-            match session.filter(|session| session.is_linked() || timeout.is_zero()) {
+            match session.filter(|session| session.is_connected() || timeout.is_zero()) {
                 Some(session) => match offer(&session, node, targets, &sending) {
                     Ok(offered) => sent.push(offered),
                     Err((at, outcome)) => at.into_iter().for_each(|at| outcomes[at].1 = outcome),
@@ -334,7 +334,7 @@ fn offer(
         return Err((targets.at, Delivery::Rejected));
     }
     let Some(schema) = session.declare(schema) else { return Err((targets.at, Delivery::Rejected)) };
-    let result = session.offer_copies(&targets.mailboxes, schema, *trace, body, *stream);
+    let result = session.offer_broadcast(&targets.mailboxes, schema, *trace, body, *stream);
     Ok(Sent { targets, result })
 }
 

@@ -102,12 +102,12 @@ pub struct Mailbox<M: Message> {
     /// Messages taken from the queue, to be read without locking it.
     taken: VecDeque<QueuedEntry<M>>,
     /// Batch that is being read.
-    letter: Option<MessageBatch>,
+    batch: Option<MessageBatch>,
     /// The node, for [`decode_within`].
     decoding_node: Option<Arc<Shared>>,
     /// Schema of the last sender whose messages can be decoded.
     readable: Option<Arc<Schema>>,
-    owed: UnreturnedCredit,
+    unreturned: UnreturnedCredit,
     undecodable: u64,
     pub(super) on_undecodable: Option<UndecodableHook>,
     /// Reason that monitors receive when the mailbox is dropped.
@@ -136,10 +136,10 @@ impl<M: Message> Mailbox<M> {
             queue,
             shared: shared.clone(),
             taken: VecDeque::new(),
-            letter: None,
+            batch: None,
             decoding_node: Some(shared.clone()),
             readable: None,
-            owed: UnreturnedCredit::default(),
+            unreturned: UnreturnedCredit::default(),
             undecodable: 0,
             on_undecodable: None,
             ending: CloseCause::Closed,
@@ -251,29 +251,30 @@ impl<M: Message> Mailbox<M> {
             // The batch stays in its place, so if a decoder or hook panics, the other messages are kept.
             while let Some(body) = self.next_body() {
                 let opened = open(self, Opened::Body(body));
-                if self.letter.as_ref().is_some_and(MessageBatch::is_read) {
-                    self.letter = None;
+                if self.batch.as_ref().is_some_and(MessageBatch::is_read) {
+                    self.batch = None;
                 }
                 if opened.is_some() {
                     return opened;
                 }
             }
             match self.taken.pop_front()? {
-                QueuedEntry::Letter(letter) => self.letter = Some(letter),
+                QueuedEntry::Remote(batch) => self.batch = Some(batch),
                 QueuedEntry::Local { message, trace, room } => {
                     self.queue.count_read();
-                    self.owed.room += room as usize;
+                    self.unreturned.room += room as usize;
                     if self.taken.is_empty()
-                        || self.owed.room >= self.shared.config.flow_control.mailbox_capacity_bytes / OWED_PART
+                        || self.unreturned.room
+                            >= self.shared.config.flow_control.mailbox_capacity_bytes / RETURN_FRACTION
                     {
-                        self.pay();
+                        self.return_credit();
                     }
                     return open(self, Opened::Local(message, trace));
                 }
-                QueuedEntry::Notice(notice) => {
+                QueuedEntry::Notification(notice) => {
                     self.queue.count_read();
                     if self.taken.is_empty() {
-                        self.pay();
+                        self.return_credit();
                     }
                     if let Some(message) = notice.into_message() {
                         return open(self, Opened::Local(message, None));
@@ -288,28 +289,28 @@ impl<M: Message> Mailbox<M> {
     /// already read.
     #[inline]
     fn next_body(&mut self) -> Option<Bytes> {
-        let letter = self.letter.as_mut()?;
+        let batch = self.batch.as_mut()?;
         // An application that keeps raw bytes must not keep the buffer that they share with other messages.
-        let Some(body) = letter.next(M::codec() == codec::RAW) else {
-            self.letter = None;
+        let Some(body) = batch.next(M::codec() == codec::RAW) else {
+            self.batch = None;
             return None;
         };
         self.queue.count_read();
-        let is_last = letter.is_read() && self.taken.is_empty();
-        if self.owed.to.as_ref().is_none_or(|to| !Arc::ptr_eq(to, &letter.from)) {
-            let from = letter.from.clone();
-            self.pay();
-            self.owed.to = Some(from);
+        let is_last = batch.is_read() && self.taken.is_empty();
+        if self.unreturned.to.as_ref().is_none_or(|to| !Arc::ptr_eq(to, &batch.from)) {
+            let from = batch.from.clone();
+            self.return_credit();
+            self.unreturned.to = Some(from);
         }
-        self.owed.cost += cost(body.len());
-        if is_last || self.owed.cost >= OWED_COST {
-            self.pay();
+        self.unreturned.cost += cost(body.len());
+        if is_last || self.unreturned.cost >= RETURN_THRESHOLD {
+            self.return_credit();
         }
         Some(body)
     }
 
-    fn pay(&mut self) {
-        let UnreturnedCredit { room, cost, to } = std::mem::take(&mut self.owed);
+    fn return_credit(&mut self) {
+        let UnreturnedCredit { room, cost, to } = std::mem::take(&mut self.unreturned);
         if room > 0 {
             self.queue.make_room(room);
         }
@@ -338,8 +339,8 @@ impl<M: Message> Mailbox<M> {
             Opened::Local(message, trace) => (message, self.shared.id(), trace.map(|trace| *trace)),
             Opened::Body(body) => {
                 let message = self.decode(body)?;
-                let letter = current(&self.letter);
-                (message, letter.from.peer.clone(), letter.trace.as_deref().copied())
+                let batch = current(&self.batch);
+                (message, batch.from.peer.clone(), batch.trace.as_deref().copied())
             }
         };
         Ok(Received { message, from, trace })
@@ -348,7 +349,7 @@ impl<M: Message> Mailbox<M> {
     /// Decodes a body of the current batch.
     #[inline]
     fn decode(&mut self, body: Bytes) -> Result<M, Box<UndecodableMessage>> {
-        let schema = &current(&self.letter).schema;
+        let schema = &current(&self.batch).schema;
         // The schema of a sender is checked once, not for each message.
         let is_known = self.readable.as_ref().is_some_and(|readable| Arc::ptr_eq(readable, schema));
         let decoded = if is_known { Ok(()) } else { check::<M>(schema) }
@@ -367,7 +368,7 @@ impl<M: Message> Mailbox<M> {
     /// Reports an undecodable message of the current batch to its sender, the log and the hooks.
     #[cold]
     fn report_undecodable(&mut self, error: CodecError) -> Box<UndecodableMessage> {
-        let MessageBatch { schema, from, .. } = current(&self.letter);
+        let MessageBatch { schema, from, .. } = current(&self.batch);
         let (schema, from) = (schema.clone(), from.clone());
         self.undecodable += 1;
         let reason = match &error {
@@ -406,8 +407,8 @@ pub(super) enum Opened<M> {
 
 /// Capacity is returned to senders in batches: to senders on this node after this fraction of the capacity was read,
 /// and to a peer after this number of bytes.
-const OWED_PART: usize = 16;
-const OWED_COST: u64 = 16 * 1024;
+const RETURN_FRACTION: usize = 16;
+const RETURN_THRESHOLD: u64 = 16 * 1024;
 
 /// A message with its sender and trace context, returned by [`Mailbox::recv_from`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -734,11 +735,11 @@ impl<M: Message> Address<M> {
         loop {
             match taken {
                 Some(SendOutcome::Accepted) => return Ok(Some(())),
-                Some(SendOutcome::Waits(mut waiting)) => {
+                Some(SendOutcome::Blocked(mut waiting)) => {
                     let has_sent = self.has_sent_in(waiting.session());
                     let outcome = match until(shared, deadline, waiting.accepted()).await {
                         Some(outcome) => outcome,
-                        None if waiting.take_back() => return Ok(None),
+                        None if waiting.cancel_send() => return Ok(None),
                         None => waiting.accepted().await,
                     };
                     match outcome {
@@ -819,8 +820,8 @@ impl<M: Message> Address<M> {
     /// Offers a message to the session of the last send, or else to the current one. Returns `None` if there is no
     /// session yet.
     fn offer(&self, shared: &Shared, body: Body<'_>, wait: bool) -> Result<Option<SendOutcome>, SendError> {
-        let mut memo = lock(self.sent_in());
-        if let Some(sent_in) = &mut *memo {
+        let mut cached = lock(self.sent_in());
+        if let Some(sent_in) = &mut *cached {
             let refused = match sent_in.offer(self.id.serial(), body, wait)? {
                 Ok(taken) => {
                     sent_in.has_sent |= matches!(taken, SendOutcome::Accepted);
@@ -829,10 +830,10 @@ impl<M: Message> Address<M> {
                 Err(refused) => refused,
             };
             let session = sent_in.session.clone();
-            drop(memo);
+            drop(cached);
             self.refused(&session, refused, false)?;
         } else {
-            drop(memo);
+            drop(cached);
         }
         if shared.id().name() == self.node().name() {
             return Err(self.not_connected(ConnectError::Superseded(self.node().clone())));
@@ -852,44 +853,44 @@ impl<M: Message> Address<M> {
         }
         let schema = session.declare(&schema::<M>()).ok_or(SendError::TooManyTypes)?;
         // Locked until the session is stored, before another task can send with this address.
-        let mut memo = lock(self.sent_in());
+        let mut cached = lock(self.sent_in());
         let mut sent_in = SentIn { schema, session, has_sent: false };
         match sent_in.offer(self.id.serial(), body, wait)? {
             Ok(taken) => {
                 sent_in.has_sent = matches!(taken, SendOutcome::Accepted);
-                match &mut *memo {
+                match &mut *cached {
                     Some(before) if Arc::ptr_eq(&before.session, &sent_in.session) => {
                         before.has_sent |= sent_in.has_sent
                     }
                     // The earlier session has ended, and the next send must report that.
                     Some(before) if before.has_sent => {}
-                    _ => *memo = Some(sent_in),
+                    _ => *cached = Some(sent_in),
                 }
                 Ok(Some(taken))
             }
             Err(refused) => {
-                drop(memo);
+                drop(cached);
                 self.refused(&sent_in.session, refused, false).map(|()| None)
             }
         }
     }
 
     fn has_sent_in(&self, session: &Arc<Session>) -> bool {
-        let memo = lock(self.sent_in());
-        memo.as_ref().is_some_and(|sent_in| sent_in.has_sent && Arc::ptr_eq(&sent_in.session, session))
+        let cached = lock(self.sent_in());
+        cached.as_ref().is_some_and(|sent_in| sent_in.has_sent && Arc::ptr_eq(&sent_in.session, session))
     }
 
     /// Records that a waiting message was accepted.
     fn accepted(&self, session: &Arc<Session>) {
-        let mut memo = lock(self.sent_in());
-        match &mut *memo {
+        let mut cached = lock(self.sent_in());
+        match &mut *cached {
             Some(sent_in) if Arc::ptr_eq(&sent_in.session, session) => sent_in.has_sent = true,
             // The earlier session has ended, and the next send must report that.
             Some(before) if before.has_sent && before.session.is_closing() => {}
             _ => {
                 // The schema was already declared when the message was offered.
                 let schema = session.declare(&schema::<M>()).unwrap_or_default();
-                *memo = Some(SentIn { session: session.clone(), schema, has_sent: true });
+                *cached = Some(SentIn { session: session.clone(), schema, has_sent: true });
             }
         }
     }

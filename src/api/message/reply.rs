@@ -76,7 +76,7 @@ impl<R: Message> ReplyTo<R> {
             };
             self.check(&session, &content)?;
             // A session that has ended rejects the reply, and the loop waits for the next one.
-            if let Some(room) = session.call_room(content.body.len()).await
+            if let Some(room) = session.reserve_call_buffer(content.body.len()).await
                 && session.reply(room, self.ticket.serial, self.ticket.secret, &content).is_ok()
             {
                 return Ok(());
@@ -97,7 +97,7 @@ impl<R: Message> ReplyTo<R> {
             return Err(SendError::NotConnected { node: self.node.name().clone(), source: None });
         };
         self.check(&session, &content)?;
-        let room = session.try_call_room(content.body.len()).ok_or(SendError::Full)?;
+        let room = session.try_reserve_call_buffer(content.body.len()).ok_or(SendError::Full)?;
         let sent = session.reply(room, self.ticket.serial, self.ticket.secret, &content);
         sent.map_err(|_| SendError::NotConnected { node: self.node.name().clone(), source: None })
     }
@@ -113,8 +113,13 @@ impl<R: Message> ReplyTo<R> {
         drop(value);
         SendError::check_size(content.body.len(), shared.config.max_message_size)?;
         if shared.is_own(&self.node) {
-            let term = CallSchema { method: String::new(), schema: (content.kind.schema)() };
-            if !shared.pending_replies.replied(self.ticket.serial, self.ticket.secret, Arc::new(term), content.body) {
+            let signature = CallSchema { method: String::new(), schema: (content.kind.schema)() };
+            if !shared.pending_replies.replied(
+                self.ticket.serial,
+                self.ticket.secret,
+                Arc::new(signature),
+                content.body,
+            ) {
                 shared.counters.late();
             }
             return Ok(None);

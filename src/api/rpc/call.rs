@@ -283,8 +283,8 @@ async fn call<R: Message>(
     started: &StartedCall,
 ) -> Result<R, CallError> {
     let counted = Counted::new(shared);
-    let (term, body) = counted.end(send_and_wait(shared, target, method, request, started).await)?;
-    decode_response(shared, method, &term, &body)
+    let (signature, body) = counted.end(send_and_wait(shared, target, method, request, started).await)?;
+    decode_response(shared, method, &signature, &body)
 }
 
 async fn send_and_wait(
@@ -320,7 +320,7 @@ async fn send_and_wait(
                 }
             }
         };
-        let outgoing = OutgoingRequest { method, question: &request, timeout_ms: started.remaining_ms(), trace };
+        let outgoing = OutgoingRequest { method, request: &request, timeout_ms: started.remaining_ms(), trace };
         match session.request(room, outgoing) {
             Ok(response) => break (response, session),
             Err(RequestError::Overloaded) if !session.is_closing() => return Err(CallError::Overloaded),
@@ -380,7 +380,7 @@ async fn cast(
                 Callee::Peer(session, room) => {
                     let timeout_ms = time.as_millis() as u64;
                     // A closing session rejects the cast, and `resolve` waits for the next one.
-                    if session.cast(room, OutgoingRequest { method, question: request, timeout_ms, trace }).is_ok() {
+                    if session.cast(room, OutgoingRequest { method, request, timeout_ms, trace }).is_ok() {
                         return Ok(());
                     }
                 }
@@ -402,8 +402,8 @@ pub(super) fn cast_error(error: CallError) -> SendError {
 
 /// Returns a request to a handler of this node.
 pub(super) fn local_request(call: Arc<CallState>, method: &str, request: EncodedValue) -> HandlerRequest {
-    let term = CallSchema { method: method.to_owned(), schema: (request.kind.schema)() };
-    HandlerRequest { call, term: Arc::new(term), body: request.body }
+    let signature = CallSchema { method: method.to_owned(), schema: (request.kind.schema)() };
+    HandlerRequest { call, signature: Arc::new(signature), body: request.body }
 }
 
 /// Converts the outcome of a call to the result for the caller.
@@ -414,10 +414,10 @@ fn outcome(
     timeout: Duration,
 ) -> Result<(Arc<CallSchema>, Bytes), CallError> {
     match outcome {
-        CallOutcome::Answered { term, body } => Ok((term, body)),
+        CallOutcome::Answered { signature, body } => Ok((signature, body)),
         CallOutcome::Failed(CallStatus::DeadlineExceeded) => Err(CallError::Timeout(timeout)),
         CallOutcome::Failed(status) => Err(failed(status, method)),
-        CallOutcome::TypeMismatch(term) => Err(type_mismatch(method, request, &term.schema)),
+        CallOutcome::TypeMismatch(signature) => Err(type_mismatch(method, request, &signature.schema)),
         CallOutcome::SessionEnded => Err(CallError::Disconnected(callee.clone())),
         CallOutcome::Unsent => Err(SendError::NotConnected { node: callee.name().clone(), source: None }.into()),
     }
@@ -425,7 +425,7 @@ fn outcome(
 
 /// Returns the error for a request that was not sent before the timeout.
 pub(crate) fn unsent(shared: &Shared, node: &NodeName, timeout: Duration) -> SendError {
-    if shared.with_id(|own| own.name() == node) || shared.is_linked(node) {
+    if shared.with_id(|own| own.name() == node) || shared.is_connected(node) {
         // There is a connection, so the mailbox or the send buffer is full.
         return SendError::Timeout(timeout);
     }
@@ -442,7 +442,7 @@ fn ready_session(
     // If the session is closing, it rejects the request later. That saves a lock here.
     let is_usable = |session: &Arc<Session>| check(shared, session, target, method, size).is_ok();
     let session = shared.session(target.name()).filter(is_usable)?;
-    session.try_call_room(size).map(|room| (session, room))
+    session.try_reserve_call_buffer(size).map(|room| (session, room))
 }
 
 /// Resolved destination of a call.
@@ -477,7 +477,7 @@ pub(super) async fn resolve(
         };
         check(shared, &session, target, method, size)?;
         // `None` means that the session has ended since.
-        if let Some(room) = session.call_room(size).await {
+        if let Some(room) = session.reserve_call_buffer(size).await {
             return Ok(Callee::Peer(session, room));
         }
     }
@@ -509,10 +509,10 @@ fn superseded(target: &Target) -> CallError {
 pub(super) fn decode_response<R: Message>(
     shared: &Arc<Shared>,
     method: &str,
-    term: &CallSchema,
+    signature: &CallSchema,
     body: &Bytes,
 ) -> Result<R, CallError> {
-    with_decoding_node(shared, || decode(&term.schema, body))
+    with_decoding_node(shared, || decode(&signature.schema, body))
         .map_err(|source| CallError::BadResponse { method: method.to_owned(), source })
 }
 

@@ -114,9 +114,9 @@ impl fmt::Debug for CallContext {
 
 /// Marks the call as ended when dropped.
 #[derive(Debug)]
-pub(super) struct OverGuard(pub(super) Arc<CallState>);
+pub(super) struct EndGuard(pub(super) Arc<CallState>);
 
-impl Drop for OverGuard {
+impl Drop for EndGuard {
     fn drop(&mut self) {
         self.0.end();
     }

@@ -10,7 +10,7 @@ use tracing::Span;
 use tracing::field::Empty;
 
 use super::Method;
-use super::context::{CallScope, OverGuard};
+use super::context::{CallScope, EndGuard};
 use crate::api::message::types::{Message, content, decode, type_info};
 use crate::api::node::handle::Node;
 use crate::error::{CodecError, RegistryError, SendError};
@@ -217,11 +217,11 @@ where
 {
     fn handle(self: Arc<Self>, request: HandlerRequest, reply: Responder) -> Option<HandlerFuture> {
         Some(Box::pin(async move {
-            let (over, span) = (OverGuard(request.call.clone()), span(&request));
+            let (over, span) = (EndGuard(request.call.clone()), span(&request));
             let outcome = {
-                let HandlerRequest { call, term, body } = request;
+                let HandlerRequest { call, signature, body } = request;
                 let work = std::pin::pin!(CallScope::of(call).run(async {
-                    let request = decode_request(&reply, &term, body)?;
+                    let request = decode_request(&reply, &signature, body)?;
                     let response = (self.handler)(request).await;
                     let response = encoded(&response)?;
                     if let Some(response) = reply.send_now(response) {
@@ -253,9 +253,9 @@ where
     F: Fn(Q) -> R + Send + Sync + 'static,
 {
     fn handle(self: Arc<Self>, request: HandlerRequest, reply: Responder) -> Option<HandlerFuture> {
-        let (over, span) = (OverGuard(request.call.clone()), span(&request));
-        let HandlerRequest { call, term, body } = request;
-        let handle = || catch_panic(|| encoded(&(self.handler)(decode_request(&reply, &term, body)?)));
+        let (over, span) = (EndGuard(request.call.clone()), span(&request));
+        let HandlerRequest { call, signature, body } = request;
+        let handle = || catch_panic(|| encoded(&(self.handler)(decode_request(&reply, &signature, body)?)));
         let response = span.in_scope(|| CallScope::of(call).enter(handle));
         let outcome = match response.map(|response| reply.send_now(response)) {
             Ok(None) => Ok(()),
@@ -302,13 +302,13 @@ where
 {
     fn handle(self: Arc<Self>, request: HandlerRequest, reply: Responder) -> Option<HandlerFuture> {
         Some(Box::pin(async move {
-            let (over, span) = (OverGuard(request.call.clone()), span(&request));
+            let (over, span) = (EndGuard(request.call.clone()), span(&request));
             // The handler may pass the sender to another task, but the stream ends with the handler.
             let ending = Ending(Arc::new(reply));
             let outcome = {
-                let HandlerRequest { call, term, body } = request;
+                let HandlerRequest { call, signature, body } = request;
                 let work = std::pin::pin!(CallScope::of(call).run(async {
-                    let request = decode_request(&ending.0, &term, body)?;
+                    let request = decode_request(&ending.0, &signature, body)?;
                     let sender = StreamSender { reply: ending.0.clone(), items: PhantomData };
                     (self.handler)(request, sender).await;
                     Ok(())
@@ -335,8 +335,8 @@ impl Drop for Ending {
 
 /// Returns the span of a handler. It has no parent span, because it belongs to the trace of the caller.
 fn span(request: &HandlerRequest) -> Span {
-    let HandlerRequest { call, term, .. } = request;
-    let (method, caller) = (term.method.as_str(), &call.caller);
+    let HandlerRequest { call, signature, .. } = request;
+    let (method, caller) = (signature.method.as_str(), &call.caller);
     let trace_id = call.trace.map(|trace| tracing::field::display(trace.trace_id()));
     tracing::info_span!(target: target::CALL, parent: None, "call", method, %caller, trace_id, outcome = Empty)
 }
@@ -354,8 +354,8 @@ fn end(reply: &Responder, span: &Span, outcome: Result<(), CallStatus>) {
 }
 
 /// Decodes the request of a call, and drops the encoded one, which may keep the buffer of a packet.
-fn decode_request<Q: Message>(reply: &Responder, term: &CallSchema, body: Bytes) -> Result<Q, CallStatus> {
-    with_decoding_node(reply.shared(), || decode(&term.schema, &body)).map_err(|error| match error {
+fn decode_request<Q: Message>(reply: &Responder, signature: &CallSchema, body: Bytes) -> Result<Q, CallStatus> {
+    with_decoding_node(reply.shared(), || decode(&signature.schema, &body)).map_err(|error| match error {
         CodecError::Tag { .. } | CodecError::Version { .. } | CodecError::UnknownCodec(_) => {
             reply.reject_type(type_info::<Q>());
             CallStatus::TypeMismatch

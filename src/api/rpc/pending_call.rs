@@ -79,8 +79,10 @@ impl<R: Message> PendingCall<R> {
         }
         match until(shared, Some(deadline), outcome).await {
             None => Err(CallError::Timeout(timeout)),
-            Some(Ok(Outcome::Replied { term, body })) => with_decoding_node(shared, || decode(&term.schema, &body))
-                .map_err(|source| CallError::BadResponse { method: schema::<M>().tag, source }),
+            Some(Ok(Outcome::Replied { signature, body })) => {
+                with_decoding_node(shared, || decode(&signature.schema, &body))
+                    .map_err(|source| CallError::BadResponse { method: schema::<M>().tag, source })
+            }
             Some(Ok(Outcome::MailboxClosed)) => Err(CallError::MailboxClosed(address.id().clone())),
             Some(Ok(Outcome::SessionEnded) | Err(_)) => Err(CallError::Disconnected(address.node().clone())),
         }
@@ -96,7 +98,7 @@ pub(super) async fn send<M: Message>(
     deadline: Instant,
 ) -> Result<bool, SendError> {
     let node = address.node().name();
-    if shared.with_id(|own| own.name() != node) && !shared.is_linked(node) {
+    if shared.with_id(|own| own.name() != node) && !shared.is_connected(node) {
         let Some(connected) = until(shared, Some(deadline), shared.connect(node, false)).await else {
             return Ok(false);
         };

@@ -187,7 +187,7 @@ impl Opening {
                     }
                     Callee::Peer(session, room) => {
                         let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
-                        let outgoing = OutgoingRequest { method, question: request, timeout_ms, trace };
+                        let outgoing = OutgoingRequest { method, request, timeout_ms, trace };
                         match session.request_items(room, outgoing, items.clone(), window) {
                             Ok((id, _wanted)) => {
                                 let callee = session.peer.clone();
@@ -344,7 +344,7 @@ impl<R: Message> Responses<R> {
                 source.credit(limit);
             }
             return Poll::Ready(match item {
-                Ok((term, body)) => match decode_response(&self.shared, &self.method, &term, &body) {
+                Ok((signature, body)) => match decode_response(&self.shared, &self.method, &signature, &body) {
                     Ok(item) => Some(Ok(item)),
                     Err(error) => Some(Err(self.fail(error))),
                 },
@@ -367,7 +367,7 @@ impl<R: Message> Responses<R> {
     /// Handles the end of the stream.
     fn ended(&mut self, end: StreamEnd) -> Option<CallError> {
         if let Some(Source::Peer { session, id, .. }) = &self.source {
-            session.stream_over(*id);
+            session.on_stream_ended(*id);
         }
         match end {
             StreamEnd::Status(CallStatus::Ok) => {
@@ -377,8 +377,8 @@ impl<R: Message> Responses<R> {
             }
             StreamEnd::Status(CallStatus::DeadlineExceeded) => Some(self.fail(CallError::Timeout(self.total))),
             StreamEnd::Status(status) => Some(self.fail(failed(status, &self.method))),
-            StreamEnd::TypeMismatch(term) => {
-                let error = type_mismatch(&self.method, self.request, &term.schema);
+            StreamEnd::TypeMismatch(signature) => {
+                let error = type_mismatch(&self.method, self.request, &signature.schema);
                 Some(self.fail(error))
             }
             StreamEnd::SessionEnded => Some(self.fail(CallError::Disconnected(self.callee.clone()))),

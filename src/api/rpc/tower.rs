@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::context::{CallScope, OverGuard};
+use super::context::{CallScope, EndGuard};
 use super::service::{Client, Serve};
 use super::{Call, CallContext, Destination, Method};
 use crate::api::message::types::Message;
@@ -96,7 +96,7 @@ pub struct ServedCall {
 impl ServedCall {
     /// Returns the name of the method.
     pub fn method(&self) -> &str {
-        &self.request.term.method
+        &self.request.signature.method
     }
 
     /// Returns the caller, the deadline and the trace context.
@@ -220,7 +220,7 @@ where
 {
     fn handle(self: Arc<Self>, request: HandlerRequest, responder: Responder) -> Option<HandlerFuture> {
         Some(Box::pin(async move {
-            let state = OverGuard(request.call.clone());
+            let state = EndGuard(request.call.clone());
             let responder = Arc::new(Mutex::new(Some(responder)));
             let call = ServedCall { handler: self.handler.clone(), request, responder: responder.clone() };
             let mut service = lock(&self.service).clone();

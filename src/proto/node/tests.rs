@@ -388,7 +388,7 @@ impl Side {
             addresses: vec![],
             flags: NodeFlags::default(),
             max_message: 1,
-            first_credit: 1,
+            initial_window: 1,
             max_flows: 1,
             observed_address: None,
             purpose: Purpose::Session,

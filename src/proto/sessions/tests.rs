@@ -1154,7 +1154,7 @@ fn peer(id: &NodeId, key: u8, counters: SessionCounters) -> Box<VerifiedPeer> {
         addresses: vec![],
         flags: NodeFlags::default(),
         max_message: 1,
-        first_credit: 1,
+        initial_window: 1,
         max_flows: 1,
         observed_address: None,
         purpose: Purpose::Session,

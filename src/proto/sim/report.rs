@@ -228,7 +228,7 @@ impl Divergence {
     }
 
     /// Returns whether all running nodes consider exactly this set live.
-    pub(super) fn is_agreed(&self, view: u64) -> bool {
+    pub(super) fn is_goaway_complete(&self, view: u64) -> bool {
         self.views.is_empty() || (self.views.len() == 1 && self.views.contains_key(&view))
     }
 
