@@ -108,7 +108,9 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, mut control: O
                     frames.push(first.slice_ref(rest));
                     let reader = Reader::new(stream, frames, frame_timeout, driver);
                     match kind {
-                        StreamKind::Calls => Handoff::new(read(reader, kind).in_current_span()).await,
+                        StreamKind::Calls | StreamKind::LargeCall | StreamKind::LargeMessage => {
+                            Handoff::new(read(reader, kind).in_current_span()).await
+                        }
                         _ => read(reader, kind).await,
                     }
                 }

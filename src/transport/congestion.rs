@@ -13,7 +13,7 @@ use quinn_proto::RttEstimator;
 use super::LOOPBACK_MTU;
 
 /// Limit of the window on a path without delay, in bytes.
-const BASE_LIMIT: u64 = 512 * 1024;
+const BASE_LIMIT: u64 = 320 * 1024;
 
 /// Rate that the limit allows on a path with delay, in bytes per microsecond. A local address may lead to a tunnel.
 const MIN_RATE: u64 = 1000;
