@@ -320,6 +320,10 @@ impl Endpoint {
             .datagram_send_buffer_size(RELAY_BUFFER)
             .keep_alive_interval(Some(config.connection.keep_alive_interval));
         let mut local_transport = transport(config, LOOPBACK_MTU);
+        // Large probes take much CPU time. With these steps, the search needs three of them.
+        let mut discovery = quinn::MtuDiscoveryConfig::default();
+        discovery.upper_bound(LOOPBACK_MTU).minimum_change(1000);
+        local_transport.mtu_discovery_config(Some(discovery));
         local_transport.congestion_controller_factory(Arc::new(congestion::LocalCongestion));
         Ok(Self {
             quinn,
