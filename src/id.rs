@@ -484,7 +484,7 @@ pub struct MailboxId {
     serial: u64,
 }
 
-/// Map with serials as keys, such as those of mailboxes.
+/// Map with the serials of mailboxes or calls as keys.
 pub(crate) type BySerial<T> = HashMap<u64, T, BuildHasherDefault<SerialHasher>>;
 
 /// Hashes serials with Fibonacci hashing (Knuth, The Art of Computer Programming, volume 3, 6.4). Each node assigns its
