@@ -500,11 +500,14 @@ impl Outbox {
         self.flow_outputs.shrink_to_fit();
     }
 
-    /// Allocated bytes of the buffers.
+    /// Allocated bytes of the buffers, without digests that wait for the next connection.
     #[cfg(test)]
     pub(crate) fn capacity(&self) -> usize {
+        let services = &self.streams[self.layout.services()];
+        let digests = if services.cost == 0 { services.bytes.len() } else { 0 };
         self.control.broadcast_acks.capacity()
             + self.streams.iter().map(|buffer| buffer.bytes.capacity()).sum::<usize>()
+            - digests
     }
 
     // Messages.
