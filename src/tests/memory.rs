@@ -381,6 +381,10 @@ async fn idle_sessions() {
     let [b, a] = &nodes[..] else { unreachable!() };
     time_traffic(a, b).await;
     sleep(secs(120)).await;
+    // The first probe and sync are sent at a random time, and may have used the connection.
+    if a.shared().is_connected(b.name()) || b.shared().is_connected(a.name()) {
+        sleep(secs(120)).await;
+    }
     for (node, peer) in [(a, b), (b, a)] {
         let session = node.shared().session(peer.name()).unwrap();
         assert!(session.connection().is_none(), "the idle connection is closed");
