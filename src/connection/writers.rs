@@ -186,6 +186,7 @@ impl ChannelStream {
             // Background frames do not keep a connection open.
             if kind != StreamKind::Services || cost > 0 {
                 connection.on_write();
+                connection.connection.on_small_frames();
             }
             tracing::trace!(target: target::CONNECTION, stream = ?kind, bytes = self.bytes.len(), "stream written");
         }

@@ -1,19 +1,26 @@
 //! Congestion control between nodes on one machine.
 //!
 //! Such a path loses no packets, so CUBIC (RFC 9438) raises its window until megabytes wait in the queues of the
-//! receiver. A small call then waits behind them. This controller is CUBIC with an upper limit.
+//! receiver. A small call then waits behind them. This controller is CUBIC with an upper limit, which is higher while
+//! the connection carries only large frames.
 
 use std::any::Any;
 use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 
 use super::LOOPBACK_MTU;
 
-/// Limit of the window on a path without delay, in bytes.
-const BASE_LIMIT: u64 = 320 * 1024;
+/// Limit of the window on a path without delay, in bytes. It costs about a quarter of the rate of a transfer.
+const LOW_LIMIT: u64 = 320 * 1024;
+
+/// Replaces [`LOW_LIMIT`] if no small frame was written for [`LOW_LIMIT_TIME`].
+const HIGH_LIMIT: u64 = 1024 * 1024;
+
+const LOW_LIMIT_TIME: Duration = Duration::from_secs(1);
 
 /// Rate that the limit allows on a path with delay, in bytes per microsecond. A local address may lead to a tunnel.
 const MIN_RATE: u64 = 1000;
@@ -27,18 +34,46 @@ impl ControllerFactory for LocalCongestion {
         // (https://github.com/quinn-rs/quinn/issues/2785).
         let mut cubic = CubicConfig::default();
         cubic.initial_window(10 * u64::from(LOOPBACK_MTU));
-        Box::new(LimitedCubic { cubic: Arc::new(cubic).build(now, mtu), limit: BASE_LIMIT })
+        let cubic = Arc::new(cubic).build(now, mtu);
+        Box::new(LimitedCubic { cubic, limit: LOW_LIMIT, low_until: now, small_frames: SmallFrames::default() })
+    }
+}
+
+/// Notifies the controller of a connection that small frames were written.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SmallFrames(Arc<AtomicBool>);
+
+impl SmallFrames {
+    /// Returns `None` for a controller that is not from [`LocalCongestion`].
+    pub(super) fn of(controller: Box<dyn Controller>) -> Option<Self> {
+        Some(controller.into_any().downcast::<LimitedCubic>().ok()?.small_frames)
+    }
+
+    pub(super) fn on_write(&self) {
+        self.0.store(true, Ordering::Relaxed);
     }
 }
 
 struct LimitedCubic {
     cubic: Box<dyn Controller>,
     limit: u64,
+    low_until: Instant,
+    small_frames: SmallFrames,
+}
+
+impl LimitedCubic {
+    fn update_limit(&mut self, now: Instant, min_rtt: Duration) {
+        if self.small_frames.0.swap(false, Ordering::Relaxed) {
+            self.low_until = now + LOW_LIMIT_TIME;
+        }
+        let limit = if now < self.low_until { LOW_LIMIT } else { HIGH_LIMIT };
+        self.limit = limit.max(MIN_RATE.saturating_mul(min_rtt.as_micros() as u64));
+    }
 }
 
 impl Controller for LimitedCubic {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
-        self.limit = BASE_LIMIT.max(MIN_RATE.saturating_mul(rtt.min().as_micros() as u64));
+        self.update_limit(now, rtt.min());
         // A window that grew beyond the limit would not react to losses.
         let is_limited = app_limited || self.cubic.window() >= self.limit;
         self.cubic.on_ack(now, sent, bytes, is_limited, rtt);
@@ -57,7 +92,7 @@ impl Controller for LimitedCubic {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self { cubic: self.cubic.clone_box(), limit: self.limit })
+        Box::new(Self { cubic: self.cubic.clone_box(), small_frames: self.small_frames.clone(), ..*self })
     }
 
     fn initial_window(&self) -> u64 {
@@ -66,5 +101,27 @@ impl Controller for LimitedCubic {
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limit_is_low_after_small_frames_unless_the_path_has_delay() {
+        let start = Instant::now();
+        let controller = Arc::new(LocalCongestion).build(start, LOOPBACK_MTU);
+        let small_frames = SmallFrames::of(controller.clone_box()).unwrap();
+        let mut controller = controller.into_any().downcast::<LimitedCubic>().unwrap();
+        let mut limit = |time, min_rtt| {
+            controller.update_limit(start + time, Duration::from_micros(min_rtt));
+            controller.limit
+        };
+        assert_eq!(limit(Duration::ZERO, 50), HIGH_LIMIT);
+        small_frames.on_write();
+        assert_eq!([limit(Duration::ZERO, 50), limit(LOW_LIMIT_TIME / 2, 50)], [LOW_LIMIT; 2]);
+        assert_eq!(limit(LOW_LIMIT_TIME / 2, 10_000), 10_000_000);
+        assert_eq!(limit(LOW_LIMIT_TIME, 50), HIGH_LIMIT);
     }
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{ConnectionError, VarInt};
 
+use super::congestion::SmallFrames;
 use super::tls::{self, Credentials, PeerCertificate, Tls};
 use crate::error::{AuthError, ConnectError};
 use crate::id::{ClusterName, NodeName, is_relayed};
@@ -96,11 +97,19 @@ pub(crate) struct Connection {
     proved: Arc<OnceLock<HelloKey>>,
     /// Receive window of the connection, in bytes.
     window: Arc<Mutex<u64>>,
+    /// `None` unless the peer is on this machine.
+    small_frames: Option<SmallFrames>,
 }
 
 impl Connection {
     pub(super) fn new(connection: quinn::Connection, own: Arc<Credentials>) -> Self {
-        Self { connection, own, proved: Arc::default(), window: Arc::default() }
+        let small_frames = SmallFrames::of(connection.congestion_state());
+        Self { connection, own, proved: Arc::default(), window: Arc::default(), small_frames }
+    }
+
+    /// Records a write of small frames, whose latency then has priority over the throughput of large ones.
+    pub(crate) fn on_small_frames(&self) {
+        self.small_frames.iter().for_each(SmallFrames::on_write);
     }
 
     /// Returns the current address of the peer.
@@ -371,7 +380,7 @@ impl Receiver {
         }
     }
 
-    /// Waits for data and appends all available chunks, about 64 KiB at most. Returns `false` at the end of the stream.
+    /// Waits for data and appends up to [`PIECES`] chunks. Returns `false` at the end of the stream.
     pub(crate) async fn read_many(&mut self, pieces: &mut VecDeque<Bytes>) -> Result<bool, StreamError> {
         self.chunks.resize(PIECES, Bytes::new());
         match self.stream.read_chunks(&mut self.chunks).await {
