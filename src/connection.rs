@@ -77,6 +77,8 @@ pub(crate) struct ConnectionDriver {
     node_inbox: NodeInbox,
     /// Call streams, which are written by their writer tasks and by readers.
     call_streams: Vec<tokio::sync::Mutex<ChannelStream>>,
+    /// Whether a reader has woken several callers since the last write. Callers often make their next calls at once.
+    has_woken_callers: AtomicBool,
     /// One per channel: message streams, call streams, services, writers of large messages, writers of large calls, and
     /// packets.
     channels: Vec<Notify>,
@@ -156,6 +158,7 @@ impl ConnectionDriver {
             packets: PacketQueues::default(),
             node_inbox: shared.arrivals.node_inbox(session.peer.clone(), session.id),
             call_streams: session.call_channels().map(|_| tokio::sync::Mutex::default()).collect(),
+            has_woken_callers: AtomicBool::new(false),
             channels: (0..=membership).map(|_| Notify::new()).collect(),
             started: AtomicU64::new(0),
             start: Notify::new(),

@@ -23,6 +23,9 @@ use crate::sync::lock;
 /// Maximum number of woken futures that a task polls before it returns to the scheduler.
 const MAX_POLLS: usize = 8;
 
+/// Number of items from which [`wake_all`] spawns its helper.
+const MIN_ITEMS_FOR_HELPER: usize = 8;
+
 thread_local! {
     /// The future that this thread is polling.
     static CURRENT: Cell<Option<Current>> = const { Cell::new(None) };
@@ -158,6 +161,22 @@ pub(crate) async fn in_own_task<T>(run: impl FnOnce() -> T) -> T {
     result
 }
 
+/// Calls `wake` for each item, to wake many tasks.
+///
+/// Each woken task may wake an idle thread of the runtime. If that thread preempts this one, it runs the single task
+/// and sleeps again, so each task would cost two context switches. Therefore the first task that it finds is a helper,
+/// which wakes the remaining ones.
+pub(crate) fn wake_all<T: Send + 'static>(items: Vec<T>, wake: fn(T)) {
+    if items.len() < MIN_ITEMS_FOR_HELPER {
+        return items.into_iter().for_each(wake);
+    }
+    let items = Arc::new(Mutex::new(items.into_iter()));
+    let wake_rest = move || std::iter::from_fn(|| lock(&items).next()).for_each(wake);
+    let helper = wake_rest.clone();
+    tokio::spawn(async move { helper() });
+    wake_rest();
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::sync::{mpsc, oneshot};
@@ -223,6 +242,20 @@ mod tests {
         let tasks = ping_pong(100_000);
         tokio::spawn(async {}).await.unwrap();
         assert!(!tasks.iter().any(JoinHandle::is_finished));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn helper_wakes_the_rest_while_the_waking_thread_is_stopped() {
+        let (woken, all_woken) = std::sync::mpsc::channel();
+        let mut items: Vec<Box<dyn FnOnce() + Send>> = Vec::new();
+        let (done, finished) = oneshot::channel();
+        items.push(Box::new(move || {
+            let others = std::iter::from_fn(|| all_woken.recv_timeout(std::time::Duration::from_secs(60)).ok());
+            done.send(others.count()).unwrap();
+        }));
+        items.extend(vec![woken; 20].into_iter().map(|woken| Box::new(move || woken.send(()).unwrap()) as _));
+        wake_all(items, |wake| wake());
+        assert_eq!(finished.await, Ok(20));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

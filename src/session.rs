@@ -118,6 +118,7 @@ impl UndecodableCounts {
 }
 
 /// Session with one generation of a peer.
+#[repr(align(64))] // Each call changes the reference count, which must not share a cache line with fields.
 pub(crate) struct Session {
     pub(crate) id: SessionId,
     pub(crate) peer: NodeId,

@@ -12,10 +12,10 @@ pub(crate) mod pending_replies;
 pub(crate) mod resolvers;
 pub(crate) mod sessions;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -54,6 +54,7 @@ use crate::wire::{NodeFlags, Purpose};
 
 /// Shared state of a node.
 #[derive(Debug)]
+#[repr(align(64))] // Each call changes the reference count, which must not share a cache line with fields.
 pub(crate) struct Shared {
     // The node itself.
     pub(crate) config: Config,
@@ -232,32 +233,40 @@ impl Shared {
 }
 
 thread_local! {
-    /// The node in which a value is being decoded, so that addresses in it are bound to that node.
-    static INSIDE: RefCell<Option<Arc<Shared>>> = const { RefCell::new(None) };
+    /// The node in which this thread decoded last. It stays here, because threads would compete for a reference count
+    /// that changes with each value.
+    static LAST_NODE: RefCell<Weak<Shared>> = const { RefCell::new(Weak::new()) };
+    /// Whether a value is being decoded in `LAST_NODE`.
+    static IS_DECODING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs a decoder, and binds decoded addresses to this node.
-pub(crate) fn with_decoding_node<T>(shared: &Arc<Shared>, decode: impl FnOnce() -> T) -> T {
-    decode_within(&mut Some(shared.clone()), decode)
-}
-
-/// Like [`with_decoding_node`], for callers that decode often. The reference to the node is moved instead of counted.
 #[inline]
-pub(crate) fn decode_within<T>(node: &mut Option<Arc<Shared>>, decode: impl FnOnce() -> T) -> T {
-    /// Restores the previous value, even if the decoder panics.
-    struct Restore<'a>(&'a mut Option<Arc<Shared>>);
-    impl Drop for Restore<'_> {
+pub(crate) fn with_decoding_node<T>(shared: &Arc<Shared>, decode: impl FnOnce() -> T) -> T {
+    /// Restores the state of an enclosing decoder, even if this one panics.
+    struct Restore {
+        was_decoding: bool,
+        replaced: Option<Weak<Shared>>,
+    }
+    impl Drop for Restore {
         #[inline]
         fn drop(&mut self) {
-            INSIDE.with_borrow_mut(|inside| std::mem::swap(inside, self.0));
+            IS_DECODING.set(self.was_decoding);
+            if self.was_decoding
+                && let Some(node) = self.replaced.take()
+            {
+                LAST_NODE.set(node);
+            }
         }
     }
-    INSIDE.with_borrow_mut(|inside| std::mem::swap(inside, node));
-    let _restore = Restore(node);
+    let replaced = LAST_NODE.with_borrow_mut(|last| {
+        (last.as_ptr() != Arc::as_ptr(shared)).then(|| std::mem::replace(last, Arc::downgrade(shared)))
+    });
+    let _restore = Restore { was_decoding: IS_DECODING.replace(true), replaced };
     decode()
 }
 
 /// Returns the node in which a value is being decoded, if any.
 pub(crate) fn decoding_node() -> Option<Arc<Shared>> {
-    INSIDE.with_borrow(Clone::clone)
+    IS_DECODING.get().then(|| LAST_NODE.with_borrow(Weak::upgrade))?
 }

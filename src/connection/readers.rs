@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,9 +17,9 @@ use crate::clock::now;
 use crate::connection::delivery::DeliveryPass;
 use crate::connection::frame_memory::FrameMemory;
 use crate::event_log::target;
-use crate::handoff::{Handoff, in_own_task};
+use crate::handoff::{Handoff, in_own_task, wake_all};
 use crate::session::batch::COPY_BELOW;
-use crate::session::calls::ResponseBatch;
+use crate::session::calls::{CompletedCall, ResponseBatch};
 use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
 use crate::shared::methods::HandlerPolls;
@@ -38,6 +39,13 @@ const MIN_FRAME_PROGRESS: usize = 1024;
 
 /// Maximum number of received pieces of one frame. Above it, they are joined.
 const MAX_PIECES: usize = 64;
+
+/// Maximum number of call frames in a batch. The responses of a batch are written together, and the peer handles them
+/// while this node runs the next batch.
+const MAX_BATCH_FRAMES: usize = 32;
+
+/// Number of batches of one read after which other tasks can run.
+const BATCHES_PER_YIELD: usize = 8;
 
 pub(super) async fn read_datagrams(driver: Arc<ConnectionDriver>) {
     while let Ok(packet) = driver.connection.read_datagram().await {
@@ -373,35 +381,66 @@ impl Reader {
 
     async fn handle_calls(&mut self, kind: StreamKind) -> Result<(), CloseCode> {
         let shared = self.driver.shared.upgrade().ok_or(CloseCode::SHUTDOWN)?;
-        while let Some(frame) = self.next_call_frame(kind)? {
-            if matches!(frame.head, CallHeader::Request { .. }) {
-                let driver = self.driver.clone();
-                let serve = || ResponseBatch::collect(&driver.session, || self.serve(&shared, frame, kind));
-                let (served, channels) = in_own_task(serve).await;
-                let channels = driver.session.call_channels().filter(|channel| channels & 1 << channel != 0);
-                channels.for_each(|channel| driver.try_write_calls(channel));
-                if self.polls.has_slow_handlers() {
-                    // tokio runs a new task next on this thread. The yield wakes another thread for the network.
-                    run_ready_tasks().await;
-                }
-                return served;
+        let driver = self.driver.clone();
+        let mut batches = 0;
+        while let Some(request) = self.receive_until_request(&shared, kind)? {
+            let serve = || ResponseBatch::collect(&driver.session, || self.serve_batch(&shared, request, kind));
+            let (served, channels) = in_own_task(serve).await;
+            let channels = driver.session.call_channels().filter(|channel| channels & 1 << channel != 0);
+            channels.for_each(|channel| driver.try_write_calls(channel));
+            served?;
+            batches += 1;
+            // tokio runs a new task next on this thread. For a slow handler, the yield wakes another thread for the
+            // network.
+            if self.polls.has_slow_handlers() || batches % BATCHES_PER_YIELD == 0 {
+                run_ready_tasks().await;
             }
-            receive_call(&shared, &self.driver.session, &mut self.schemas, frame, &mut self.polls)?;
         }
         Ok(())
     }
 
-    /// Handles a request and all frames that arrived after it. This runs handlers.
-    fn serve(&mut self, shared: &Arc<Shared>, request: CallFrame, kind: StreamKind) -> Result<(), CloseCode> {
-        self.polls.start_read();
-        let mut next = Some(request);
-        while let Some(frame) = next {
-            receive_call(shared, &self.driver.session, &mut self.schemas, frame, &mut self.polls)?;
-            next = self.next_call_frame(kind)?;
+    /// Handles the frames before the next request, and returns that request.
+    fn receive_until_request(
+        &mut self,
+        shared: &Arc<Shared>,
+        kind: StreamKind,
+    ) -> Result<Option<CallFrame>, CloseCode> {
+        let mut completed = Vec::new();
+        let mut receive = || {
+            while let Some(frame) = self.next_call_frame(kind)? {
+                if matches!(frame.head, CallHeader::Request { .. }) {
+                    return Ok(Some(frame));
+                }
+                completed.extend(self.receive_call(shared, frame)?);
+            }
+            Ok(None)
+        };
+        let request = receive();
+        if completed.len() > 1 {
+            self.driver.has_woken_callers.store(true, Ordering::Relaxed);
+        }
+        wake_all(completed, CompletedCall::wake_caller);
+        request
+    }
+
+    /// Handles a request and the frames after it, up to [`MAX_BATCH_FRAMES`] in total. This runs handlers.
+    fn serve_batch(&mut self, shared: &Arc<Shared>, request: CallFrame, kind: StreamKind) -> Result<(), CloseCode> {
+        self.polls.start_batch();
+        self.receive_call(shared, request)?;
+        for _ in 1..MAX_BATCH_FRAMES {
+            let Some(frame) = self.next_call_frame(kind)? else { break };
+            // The next handler may block, so the caller is woken at once.
+            self.receive_call(shared, frame)?.into_iter().for_each(CompletedCall::wake_caller);
         }
         Ok(())
     }
 
+    #[inline]
+    fn receive_call(&mut self, shared: &Arc<Shared>, frame: CallFrame) -> Result<Option<CompletedCall>, CloseCode> {
+        receive_call(shared, &self.driver.session, &mut self.schemas, frame, &mut self.polls)
+    }
+
+    #[inline]
     fn next_call_frame(&mut self, kind: StreamKind) -> Result<Option<CallFrame>, CloseCode> {
         while let Some(frame) = self.next_frame()? {
             let skipped = frame.kind;

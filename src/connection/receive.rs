@@ -10,7 +10,7 @@ use crate::clock::now;
 use crate::proto::flow::{CreditLimit, CreditScarcity};
 use crate::session::Session;
 use crate::session::batch::COPY_BELOW;
-use crate::session::calls::CallOutcome;
+use crate::session::calls::{CallOutcome, CompletedCall};
 use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
 use crate::shared::methods::{self, HandlerPolls, IncomingCall};
@@ -18,7 +18,7 @@ use crate::sync::lock;
 use crate::wire::services::ServiceFrame;
 use crate::wire::{CallFrame, CallHeader, CloseCode, ControlFrame, Frame, MAX_CONTROL, RequestOptions};
 
-/// Handles a call frame. Never waits.
+/// Handles a call frame. Never waits. For a response, returns the call whose caller must be woken.
 ///
 /// # Errors
 /// The code to close the connection with, if the peer violated the protocol or reached a limit.
@@ -28,7 +28,7 @@ pub(super) fn receive_call(
     schemas: &mut PeerSchemas,
     CallFrame { head, mut body }: CallFrame,
     polls: &mut HandlerPolls,
-) -> Result<(), CloseCode> {
+) -> Result<Option<CompletedCall>, CloseCode> {
     if body.len() < COPY_BELOW {
         body = Bytes::copy_from_slice(&body);
     }
@@ -51,7 +51,10 @@ pub(super) fn receive_call(
             true
         }
         CallHeader::Response { id, signature } => {
-            session.on_response(id, CallOutcome::Answered { signature: schemas.read(signature)?, body })?
+            match session.on_response(id, CallOutcome::Answered { signature: schemas.read(signature)?, body })? {
+                None => false,
+                completed => return Ok(completed),
+            }
         }
         CallHeader::StreamItem { id, number, signature } => {
             session.on_stream_item(id, number, schemas.read(signature)?, body)?
@@ -73,7 +76,7 @@ pub(super) fn receive_call(
     if !is_expected {
         shared.counters.late();
     }
-    Ok(())
+    Ok(None)
 }
 
 impl ConnectionDriver {

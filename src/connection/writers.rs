@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
-use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -29,12 +28,6 @@ const MAX_PIECE: usize = 64 * 1024;
 
 /// Maximum number of bytes written to the membership stream at once. It limits the delay of a probe.
 const PACKETS_AT_ONCE: usize = 64 * 1024;
-
-/// Maximum number of times that the writer of a call stream yields to callers before a write.
-const MAX_BATCH_YIELDS: usize = 16;
-
-/// Time after which that writer does not yield again. On a busy runtime, one yield takes longer.
-const MAX_BATCH_DELAY: Duration = Duration::from_micros(100);
 
 pub(super) fn start_writers(driver: &Arc<ConnectionDriver>, tasks: &mut JoinSet<()>) {
     let started = driver.started.load(Ordering::Relaxed);
@@ -218,36 +211,19 @@ async fn write_channel(connection: &ConnectionDriver, channel: usize) -> Result<
 /// Writes a call stream, together with readers that have responses for it.
 async fn write_calls(connection: &ConnectionDriver, channel: usize) -> Result<(), StreamError> {
     let stream = &connection.call_streams[channel - connection.session.call_channels().start];
-    let mut idle_callers = 0;
     loop {
-        let mut stream = stream.lock().await;
-        if !stream.write(connection, channel).await? {
-            stream.finish();
+        let mut locked = stream.lock().await;
+        if !locked.write(connection, channel).await? {
+            locked.finish();
             return Ok(());
         }
-        drop(stream);
+        drop(locked);
         connection.channels[channel].notified().await;
-        wait_for_more_calls(&connection.session.calls, &mut idle_callers).await;
-    }
-}
-
-/// Lets other calls queue their frames, so that they share packets and system calls. A single caller does not wait.
-///
-/// `idle_callers` is the number of woken callers that did not run during the last wait. Their futures may not be polled
-/// for a long time.
-async fn wait_for_more_calls(calls: &SessionCalls, idle_callers: &mut usize) {
-    if calls.open() > 1 || calls.woken_callers() > *idle_callers {
-        // A caller that has received a response often makes its next call at once. It may run on another thread, so
-        // one yield is not enough.
-        let start = now();
-        for _ in 0..MAX_BATCH_YIELDS {
+        if connection.has_woken_callers.swap(false, Ordering::Relaxed) || connection.session.calls.open() > 1 {
+            // Other calls can now share the packet and the system call. A single caller does not wait.
             run_ready_tasks().await;
-            if calls.woken_callers() == 0 || now() - start >= MAX_BATCH_DELAY {
-                break;
-            }
         }
     }
-    *idle_callers = calls.woken_callers();
 }
 
 /// Lets the tasks run that are ready now.

@@ -206,7 +206,7 @@ impl EarlyCancels {
 
     /// Returns whether this id was cancelled, and forgets it.
     pub(crate) fn take(&mut self, id: u64) -> bool {
-        if !self.ids.remove(&id) {
+        if self.ids.is_empty() || !self.ids.remove(&id) {
             return false;
         }
         self.order.retain(|other| *other != id);

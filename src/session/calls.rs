@@ -15,10 +15,12 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot};
+use tokio::task::AbortHandle;
 
 use crate::event_log::target;
 use crate::id::BySerial;
@@ -40,6 +42,9 @@ const CANCELS_REMEMBERED: usize = 1024;
 /// Maximum number of rejections that a peer may leave unread.
 const MAX_UNREAD_REJECTIONS: usize = 64 * 1024;
 
+/// Maximum time until the shared timer of a session wakes a caller.
+pub(crate) const SHARED_TIMER_DELAY: Duration = Duration::from_millis(100);
+
 /// Result of a call.
 #[derive(Debug)]
 pub(crate) enum CallOutcome {
@@ -53,6 +58,19 @@ pub(crate) enum CallOutcome {
     SessionEnded,
     /// The session ended before any connection had taken the request.
     Unsent,
+}
+
+/// Call whose outcome has not been passed to its caller yet.
+#[derive(Debug)]
+pub(crate) struct CompletedCall {
+    done: oneshot::Sender<CallOutcome>,
+    outcome: CallOutcome,
+}
+
+impl CompletedCall {
+    pub(crate) fn wake_caller(self) {
+        let _ = self.done.send(self.outcome);
+    }
 }
 
 /// Encoded value with its type.
@@ -80,8 +98,6 @@ pub(crate) struct SessionCalls {
     schemas: Mutex<HashMap<u64, Arc<CallSchema>>>,
     /// Number of open calls in both directions.
     open: AtomicUsize,
-    /// Number of callers that have not taken their response. It may have arrived.
-    callers: AtomicUsize,
     /// Number of rejections since the last write.
     rejections: AtomicUsize,
     small: CallBuffer,
@@ -106,6 +122,8 @@ struct ReceivedTotals {
 struct OutgoingCalls {
     last: u64,
     waiting: BySerial<PendingCall>,
+    /// Task that will wake the callers without a timer of their own.
+    shared_timer: Option<AbortHandle>,
     has_ended: bool,
 }
 
@@ -138,7 +156,7 @@ impl OutgoingCalls {
     fn complete(&mut self, id: u64) -> Result<Option<oneshot::Sender<CallOutcome>>, CloseCode> {
         match self.waiting.remove(&id) {
             None => Ok(None),
-            Some(PendingCall::Unary(done)) => Ok(Some(done)),
+            Some(PendingCall::Unary(done, _)) => Ok(Some(done)),
             Some(stream) => {
                 // The end of the session also ends this call.
                 self.waiting.insert(id, stream);
@@ -147,16 +165,30 @@ impl OutgoingCalls {
         }
     }
 
+    /// Returns the wakers of the callers that rely on the shared timer, which has expired.
+    fn on_shared_timer(&mut self) -> Vec<Waker> {
+        self.shared_timer = None;
+        let wakers = self.waiting.values_mut().filter_map(|call| match call {
+            PendingCall::Unary(_, waker) => waker.take(),
+            PendingCall::Items(_) => None,
+        });
+        wakers.collect()
+    }
+
     /// Ends all calls, and returns them.
     fn end(&mut self) -> BySerial<PendingCall> {
         self.has_ended = true;
+        if let Some(timer) = self.shared_timer.take() {
+            timer.abort();
+        }
         std::mem::take(&mut self.waiting)
     }
 }
 
 #[derive(Debug)]
 enum PendingCall {
-    Unary(oneshot::Sender<CallOutcome>),
+    /// The waker is for the shared timer.
+    Unary(oneshot::Sender<CallOutcome>, Option<Waker>),
     Items(Arc<ResponseStreamState>),
 }
 
@@ -233,7 +265,6 @@ impl SessionCalls {
             incoming: Mutex::new(IncomingCalls::new()),
             schemas: Mutex::default(),
             open: AtomicUsize::new(0),
-            callers: AtomicUsize::new(0),
             rejections: AtomicUsize::new(0),
             small: CallBuffer::new(config.flow_control.send_buffer_size, blocked_meter),
             large: CallBuffer::new(config.flow_control.large_send_buffer_size, blocked_meter),
@@ -261,11 +292,6 @@ impl SessionCalls {
     /// Returns the number of open calls in both directions.
     pub(crate) fn open(&self) -> usize {
         self.open.load(Ordering::Acquire)
-    }
-
-    /// Returns a lower bound for the number of callers that have received a response and have not run since.
-    pub(crate) fn woken_callers(&self) -> usize {
-        self.callers.load(Ordering::Relaxed).saturating_sub(self.open())
     }
 
     /// Returns the number of outgoing calls that wait for a response.
@@ -316,7 +342,7 @@ impl SessionCalls {
         self.closed(unsent.len());
         for waiter in unsent {
             match waiter {
-                PendingCall::Unary(done) => drop(done.send(CallOutcome::Unsent)),
+                PendingCall::Unary(done, _) => drop(done.send(CallOutcome::Unsent)),
                 PendingCall::Items(items) => items.cut(StreamEnd::Unsent),
             }
         }
@@ -324,10 +350,10 @@ impl SessionCalls {
         self.closed(waiting.len() + running.len());
         for waiter in waiting.into_values() {
             match waiter {
-                PendingCall::Unary(done) if is_drained => {
+                PendingCall::Unary(done, _) if is_drained => {
                     drop(done.send(CallOutcome::Failed(CallStatus::ShuttingDown)))
                 }
-                PendingCall::Unary(done) => drop(done.send(CallOutcome::SessionEnded)),
+                PendingCall::Unary(done, _) => drop(done.send(CallOutcome::SessionEnded)),
                 PendingCall::Items(items) if is_drained => items.cut(StreamEnd::Status(CallStatus::ShuttingDown)),
                 PendingCall::Items(items) => items.cut(StreamEnd::SessionEnded),
             }
@@ -443,7 +469,7 @@ impl LargeCall {
 /// Future of a response. Dropping it cancels the call.
 #[derive(Debug)]
 pub(crate) struct PendingResponse {
-    session: Arc<Session>,
+    pub(crate) session: Arc<Session>,
     id: u64,
     response: oneshot::Receiver<CallOutcome>,
     is_over: bool,
@@ -473,7 +499,6 @@ impl PendingResponse {
 
 impl Drop for PendingResponse {
     fn drop(&mut self) {
-        self.session.calls.callers.fetch_sub(1, Ordering::Relaxed);
         self.cancel_call();
     }
 }
@@ -490,21 +515,22 @@ impl Session {
         self.calls.room(self.is_large_call(body)).try_take(body + HEAD_COST).map(BufferReservation)
     }
 
-    /// Starts a call with reserved buffer space.
+    /// Starts a call with reserved buffer space. Unless the call ends first, a task of the current runtime wakes `waker`
+    /// within [`SHARED_TIMER_DELAY`].
     pub(crate) fn request(
-        self: &Arc<Self>,
+        self: Arc<Self>,
         room: BufferReservation,
         outgoing: OutgoingRequest<'_>,
+        waker: Option<Waker>,
     ) -> Result<PendingResponse, RequestError> {
         let (done, response) = oneshot::channel();
-        let (id, _wanted) = self.push_request(room, PendingCall::Unary(done), outgoing, ResponseMode::Unary)?;
-        self.calls.callers.fetch_add(1, Ordering::Relaxed);
-        Ok(PendingResponse { session: self.clone(), id, response, is_over: false, _wanted })
+        let (id, _wanted) = self.push_request(room, PendingCall::Unary(done, waker), outgoing, ResponseMode::Unary)?;
+        Ok(PendingResponse { session: self, id, response, is_over: false, _wanted })
     }
 
     /// Starts a streaming call with reserved buffer space. [`Session::cancel_call`] cancels it.
     pub(crate) fn request_items(
-        &self,
+        self: &Arc<Self>,
         room: BufferReservation,
         outgoing: OutgoingRequest<'_>,
         items: Arc<ResponseStreamState>,
@@ -527,22 +553,46 @@ impl Session {
         Ok(())
     }
 
-    fn register(&self, waiter: PendingCall, room: &BufferReservation, is_large: bool) -> Result<u64, RequestError> {
+    fn register(
+        self: &Arc<Self>,
+        waiter: PendingCall,
+        room: &BufferReservation,
+        is_large: bool,
+    ) -> Result<u64, RequestError> {
         let mut outgoing = lock(&self.calls.outgoing);
+        let needs_timer = matches!(waiter, PendingCall::Unary(_, Some(_))) && outgoing.shared_timer.is_none();
         let started = outgoing.start(waiter, self.calls.max_calls);
         if started.is_ok() {
             // Under the lock, so that the call is counted before it can end.
             self.calls.open.fetch_add(1, Ordering::AcqRel);
+            if needs_timer {
+                outgoing.shared_timer = Some(self.start_shared_timer());
+            }
         }
         drop(outgoing);
         if started == Err(RequestError::Overloaded) {
             self.calls.room(is_large).give(room.0);
+            if self.is_closing() {
+                return Err(RequestError::SessionEnded);
+            }
         }
         started
     }
 
+    #[cold]
+    fn start_shared_timer(self: &Arc<Self>) -> AbortHandle {
+        let (session, expired) = (Arc::downgrade(self), tokio::time::sleep(SHARED_TIMER_DELAY));
+        let timer = tokio::spawn(async move {
+            expired.await;
+            let Some(session) = session.upgrade() else { return };
+            let wakers = lock(&session.calls.outgoing).on_shared_timer();
+            wakers.into_iter().for_each(Waker::wake);
+        });
+        timer.abort_handle()
+    }
+
     fn push_request(
-        &self,
+        self: &Arc<Self>,
         room: BufferReservation,
         waiter: PendingCall,
         outgoing: OutgoingRequest<'_>,
@@ -739,12 +789,15 @@ impl Session {
         Ok(())
     }
 
-    /// Handles a response. Returns false if the call was cancelled, so the response is discarded.
-    pub(crate) fn on_response(&self, id: u64, response: CallOutcome) -> Result<bool, CloseCode> {
-        let Some(done) = lock(&self.calls.outgoing).complete(id)? else { return Ok(false) };
+    /// Ends the call of a response. Returns `None` if the call was cancelled, so the response is discarded.
+    pub(crate) fn on_response(&self, id: u64, outcome: CallOutcome) -> Result<Option<CompletedCall>, CloseCode> {
+        let Some(done) = lock(&self.calls.outgoing).complete(id)? else { return Ok(None) };
         self.calls.closed(1);
-        let _ = done.send(response);
-        Ok(true)
+        Ok(Some(CompletedCall { done, outcome }))
+    }
+
+    fn fail_call(&self, id: u64, outcome: CallOutcome) -> Result<bool, CloseCode> {
+        Ok(self.on_response(id, outcome)?.map(CompletedCall::wake_caller).is_some())
     }
 
     /// Handles a streamed response. Returns false if the call was cancelled, so the response is discarded.
@@ -757,7 +810,7 @@ impl Session {
     ) -> Result<bool, CloseCode> {
         let items = match lock(&self.calls.outgoing).waiting.get(&id) {
             Some(PendingCall::Items(items)) => items.clone(),
-            Some(PendingCall::Unary(_)) => return Err(CloseCode::PROTOCOL_VIOLATION),
+            Some(PendingCall::Unary(..)) => return Err(CloseCode::PROTOCOL_VIOLATION),
             None => return Ok(false),
         };
         items.arrived(number, signature, body).map_err(|violation| self.on_call_violation(violation))?;
@@ -767,7 +820,7 @@ impl Session {
     /// Handles the end of a call without a response, or after its streamed responses. Returns false if the call was
     /// cancelled.
     pub(crate) fn on_call_ended(&self, id: u64, status: CallStatus, items: u64) -> Result<bool, CloseCode> {
-        let Some(stream) = self.stream(id) else { return self.on_response(id, CallOutcome::Failed(status)) };
+        let Some(stream) = self.stream(id) else { return self.fail_call(id, CallOutcome::Failed(status)) };
         stream.finish(items, StreamEnd::Status(status)).map_err(|violation| self.on_call_violation(violation))?;
         Ok(true)
     }
@@ -775,7 +828,7 @@ impl Session {
     /// Handles the end of a call whose method takes requests with another schema. Returns false if the call was
     /// cancelled.
     pub(crate) fn on_type_mismatch(&self, id: u64, signature: Arc<CallSchema>) -> Result<bool, CloseCode> {
-        let Some(stream) = self.stream(id) else { return self.on_response(id, CallOutcome::TypeMismatch(signature)) };
+        let Some(stream) = self.stream(id) else { return self.fail_call(id, CallOutcome::TypeMismatch(signature)) };
         stream.finish(0, StreamEnd::TypeMismatch(signature)).map_err(|violation| self.on_call_violation(violation))?;
         Ok(true)
     }

@@ -18,30 +18,58 @@ pub(crate) struct CallState {
     pub(crate) trace: Option<TraceContext>,
     /// Whether the call was cancelled, or its handler has returned.
     is_over: AtomicBool,
-    cancelled: Notify,
+    cancelled: LazyNotify,
 }
 
 impl CallState {
     pub(crate) fn new(caller: NodeId, is_local: bool, deadline: Instant, trace: Option<TraceContext>) -> Arc<Self> {
-        Arc::new(Self { caller, is_local, deadline, trace, is_over: AtomicBool::new(false), cancelled: Notify::new() })
+        Arc::new(Self {
+            caller,
+            is_local,
+            deadline,
+            trace,
+            is_over: AtomicBool::new(false),
+            cancelled: LazyNotify::default(),
+        })
     }
 
     pub(crate) fn end(&self) {
-        self.is_over.store(true, Ordering::Release);
-        self.cancelled.notify_waiters();
+        self.is_over.store(true, Ordering::SeqCst);
+        self.cancelled.notify();
     }
 
     pub(crate) fn is_over(&self) -> bool {
-        self.is_over.load(Ordering::Acquire)
+        self.is_over.load(Ordering::SeqCst)
     }
 
     pub(crate) async fn over(&self) {
-        let cancelled = self.cancelled.notified();
-        tokio::pin!(cancelled);
-        // Registered before the check, so that no notification is missed.
-        cancelled.as_mut().enable();
-        if !self.is_over() {
-            cancelled.await;
+        self.cancelled.wait_until(|| self.is_over()).await;
+    }
+}
+
+/// A [`Notify`] that takes no lock until a task has waited for it. The condition must use [`Ordering::SeqCst`].
+#[derive(Debug, Default)]
+struct LazyNotify {
+    has_waited: AtomicBool,
+    notify: Notify,
+}
+
+impl LazyNotify {
+    fn notify(&self) {
+        if self.has_waited.load(Ordering::SeqCst) {
+            self.notify.notify_waiters();
+        }
+    }
+
+    async fn wait_until(&self, condition: impl Fn() -> bool) {
+        self.has_waited.store(true, Ordering::SeqCst);
+        loop {
+            // Created before the check, so that no notification is missed.
+            let notified = self.notify.notified();
+            if condition() {
+                return;
+            }
+            notified.await;
         }
     }
 }
@@ -53,12 +81,18 @@ pub(crate) struct HandlerLimits {
     max_handlers: usize,
     pub(crate) bytes: AtomicUsize,
     max_bytes: usize,
-    pub(crate) idle: Notify,
+    idle: LazyNotify,
 }
 
 impl HandlerLimits {
     pub(crate) fn new(max_handlers: usize, max_bytes: usize) -> Self {
-        Self { handlers: AtomicUsize::new(0), max_handlers, bytes: AtomicUsize::new(0), max_bytes, idle: Notify::new() }
+        Self {
+            handlers: AtomicUsize::new(0),
+            max_handlers,
+            bytes: AtomicUsize::new(0),
+            max_bytes,
+            idle: LazyNotify::default(),
+        }
     }
 
     pub(crate) fn handlers(&self) -> usize {
@@ -80,8 +114,13 @@ impl HandlerLimits {
 
     pub(crate) fn give(&self, bytes: usize) {
         self.bytes.fetch_sub(bytes, Ordering::AcqRel);
-        if self.handlers.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.idle.notify_waiters();
+        if self.handlers.fetch_sub(1, Ordering::SeqCst) == 1 {
+            self.idle.notify();
         }
+    }
+
+    /// Waits until no handler runs.
+    pub(crate) async fn idle(&self) {
+        self.idle.wait_until(|| self.handlers() == 0).await;
     }
 }

@@ -20,15 +20,19 @@ pub(crate) struct TypeInfo {
 #[derive(Debug, Default)]
 pub(crate) struct SentSchemas {
     list: Vec<CallSchema>,
-    numbers: BTreeMap<String, Vec<(TypeId, u64)>>,
+    /// Numbers of the schemas of requests, by method.
+    requests: BTreeMap<String, Vec<(TypeId, u64)>>,
+    responses: BTreeMap<TypeId, u64>,
 }
 
 impl SentSchemas {
     /// Returns the reference to the schema of a method's requests, or of responses, for which `method` is empty.
     pub(super) fn refer(&mut self, method: &str, kind: TypeInfo) -> CallSchemaRef {
-        if let Some(known) = self.numbers.get(method)
-            && let Some((_, number)) = known.iter().find(|(id, _)| *id == kind.id)
-        {
+        let known = match method.is_empty() {
+            true => self.responses.get(&kind.id),
+            false => self.requests.get(method).and_then(|known| Some(&known.iter().find(|(id, _)| *id == kind.id)?.1)),
+        };
+        if let Some(number) = known {
             return CallSchemaRef::Indexed(*number);
         }
         let signature = CallSchema { method: method.to_owned(), schema: (kind.schema)() };
@@ -37,7 +41,11 @@ impl SentSchemas {
             return CallSchemaRef::Literal(Box::new(signature));
         }
         self.list.push(signature);
-        self.numbers.entry(method.to_owned()).or_default().push((kind.id, number));
+        if method.is_empty() {
+            self.responses.insert(kind.id, number);
+        } else {
+            self.requests.entry(method.to_owned()).or_default().push((kind.id, number));
+        }
         CallSchemaRef::Indexed(number)
     }
 

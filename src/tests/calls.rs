@@ -383,3 +383,18 @@ async fn concurrent_calls() {
     assert_eq!(world.a.stats().calls.handler_bytes, 0);
     world.assert_unharmed().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn nested_decoder_restores_the_decoding_node() {
+    use crate::shared::{decoding_node, with_decoding_node};
+    let world = World::new().await;
+    let (a, b) = (&world.a, &world.b);
+    let current = || decoding_node().map(|shared| shared.id());
+    with_decoding_node(a.shared(), || {
+        for inner in [b, a] {
+            assert_eq!(with_decoding_node(inner.shared(), current), Some(inner.id()));
+            assert_eq!(current(), Some(a.id()));
+        }
+    });
+    assert_eq!(current(), None);
+}

@@ -143,10 +143,10 @@ async fn request_dropped_by_writer_counts_as_unsent() {
     let (_network, _cookie, a, b) = pair(Config::default()).await;
     let session = a.shared().session(b.name()).unwrap();
     let large = Bytes::from(vec![7; 1 << 20]);
-    let request = content(&large).unwrap();
+    let request = content(large.clone()).unwrap();
     let room = session.try_reserve_call_buffer(request.body.len()).unwrap();
     let request = OutgoingRequest { method: "large", request: &request, timeout_ms: 1000, trace: None };
-    let mut response = session.request(room, request).unwrap();
+    let mut response = session.clone().request(room, request, None).unwrap();
     run_writer_on_cancel(&session);
     assert!(response.cancel_call(), "a call");
     let mut stream = a.call_stream(b.name(), STREAM, large).await.unwrap();

@@ -704,6 +704,40 @@ async fn only_handlers_of_slow_methods_get_their_own_tasks() {
     assert!(own.iter().all(|task| !fast.contains(*task)));
 }
 
+/// The caller can handle the first responses while the callee runs the handlers of later requests.
+#[tokio::test(start_paused = true)]
+async fn responses_are_sent_after_each_batch_of_requests() {
+    const SENT: Method<(), u64> = Method::new("sent");
+    let (a, b) = World::new(1).pair_without_probes().await;
+    let callee = b.clone();
+    b.handle_inline(SENT, move |()| callee.stats().peers[0].connection.as_ref().unwrap().bytes_sent).unwrap();
+    a.call(b.name(), SENT, ()).await.unwrap();
+    let sent = a.multicall([b.name(); 64], SENT, ()).await;
+    let batches: Vec<_> = sent.chunk_by(|one, next| one == next).map(<[_]>::len).collect();
+    assert_eq!(batches, [32, 32]);
+}
+
+/// Concurrent calls share a timer at first. The network is down, so that the callee does not report the deadlines.
+#[tokio::test(start_paused = true)]
+async fn concurrent_calls_time_out_at_their_own_deadlines() {
+    let world = World::new(1);
+    let (a, b) = world.pair().await;
+    a.connect(b.name()).await.unwrap();
+    world.network.set_conditions(distribute::sim::Conditions::default().loss(1.0));
+    let mut calls = tokio::task::JoinSet::new();
+    for n in 0..40 {
+        let timeout = Duration::from_millis([3000, 250, 201, 200, 20][n % 5]);
+        let call = a.call(b.name(), NEVER, 0).timeout(timeout);
+        calls.spawn(async move {
+            tokio::time::sleep(Duration::from_millis(11 * n as u64)).await;
+            let start = tokio::time::Instant::now();
+            assert_eq!(call.await, Err(CallError::Timeout(timeout)));
+            assert_eq!(start.elapsed(), timeout);
+        });
+    }
+    calls.join_all().await;
+}
+
 /// Inline handlers return small and large responses, and handle panics, requests of another type, casts and local
 /// calls.
 #[tokio::test(start_paused = true)]

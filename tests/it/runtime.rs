@@ -224,6 +224,24 @@ fn operations_fail_when_the_runtime_of_their_node_has_ended() {
     });
 }
 
+/// The calls on the runtime of the node share a timer, which stops with that runtime.
+#[test]
+fn call_on_another_runtime_times_out_while_the_runtime_of_its_node_is_not_running() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let [a, b] = runtime.block_on(pair());
+    let _pending = runtime.block_on(async {
+        a.connect(b.name()).await.unwrap();
+        let mut calls: Vec<_> = (0..16).map(|_| a.call(b.name(), NEVER, 1).timeout(TIMEOUT).into_future()).collect();
+        for call in &mut calls {
+            assert!(call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        }
+        calls
+    });
+    let (timeout, other) = (Duration::from_millis(300), Runtime::new().unwrap());
+    let call = other.spawn(a.call(b.name(), NEVER, 1).timeout(timeout).into_future());
+    assert_eq!(block_on(call).unwrap(), Err(SendError::Timeout(timeout).into()));
+}
+
 /// A node can start on the port of an earlier node as soon as that node has shut down or failed to start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn port_is_free_after_shutdown() {

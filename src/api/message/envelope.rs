@@ -53,7 +53,7 @@ impl Envelope {
     /// # Errors
     /// [`CodecError`] if the message cannot be decoded as this type.
     pub fn decode<M: Message>(&self) -> Result<M, CodecError> {
-        types::decode(&self.schema, &self.body)
+        types::decode(&self.schema, self.body.clone())
     }
 
     /// Returns whether the message has the tag of this type. Its version may still be unreadable.

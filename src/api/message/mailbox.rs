@@ -25,7 +25,7 @@ use crate::session::batch::{MessageBatch, cost};
 use crate::session::blocked::{SendOutcome, SendRejection};
 use crate::session::outbox::Body;
 use crate::shared::mailboxes::{CloseCause, LocalSendError, Queue, QueuedEntry, UndecodableHook, UndecodableMessage};
-use crate::shared::{Shared, decode_within, decoding_node, with_decoding_node};
+use crate::shared::{Shared, decoding_node, with_decoding_node};
 use crate::sync::lock;
 use crate::trace::TraceContext;
 use crate::wire::services::monitor;
@@ -103,8 +103,6 @@ pub struct Mailbox<M: Message> {
     taken: VecDeque<QueuedEntry<M>>,
     /// Batch that is being read.
     batch: Option<MessageBatch>,
-    /// The node, for [`decode_within`].
-    decoding_node: Option<Arc<Shared>>,
     /// Schema of the last sender whose messages can be decoded.
     readable: Option<Arc<Schema>>,
     unreturned: UnreturnedCredit,
@@ -137,7 +135,6 @@ impl<M: Message> Mailbox<M> {
             shared: shared.clone(),
             taken: VecDeque::new(),
             batch: None,
-            decoding_node: Some(shared.clone()),
             readable: None,
             unreturned: UnreturnedCredit::default(),
             undecodable: 0,
@@ -353,7 +350,7 @@ impl<M: Message> Mailbox<M> {
         // The schema of a sender is checked once, not for each message.
         let is_known = self.readable.as_ref().is_some_and(|readable| Arc::ptr_eq(readable, schema));
         let decoded = if is_known { Ok(()) } else { check::<M>(schema) }
-            .and_then(|()| decode_within(&mut self.decoding_node, || M::from_body(body, schema.version)));
+            .and_then(|()| with_decoding_node(&self.shared, || M::from_body(body, schema.version)));
         match decoded {
             Ok(message) => {
                 if !is_known {
@@ -527,7 +524,7 @@ impl<M: Message> Unsent<M> {
         match std::mem::replace(self, Self::Encoded(Bytes::new())) {
             Self::Value(message) if shared.config.encode_local => recoded(shared, &message),
             Self::Value(message) => Ok(message),
-            Self::Encoded(body) => Ok(with_decoding_node(shared, || decode(&schema::<M>(), &body))?),
+            Self::Encoded(body) => Ok(with_decoding_node(shared, || decode(&schema::<M>(), body))?),
         }
     }
 
@@ -545,7 +542,7 @@ impl<M: Message> Unsent<M> {
 fn recoded<M: Message>(shared: &Arc<Shared>, message: &M) -> Result<M, SendError> {
     let body = body(message)?;
     SendError::check_size(body.len(), shared.config.max_message_size)?;
-    Ok(with_decoding_node(shared, || decode(&schema::<M>(), &body))?)
+    Ok(with_decoding_node(shared, || decode(&schema::<M>(), body))?)
 }
 
 thread_local! {

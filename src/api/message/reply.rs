@@ -109,8 +109,7 @@ impl<R: Message> ReplyTo<R> {
         if self.ticket.serial == ReplyTicket::NONE.serial {
             return Ok(None);
         }
-        let content = content(&value)?;
-        drop(value);
+        let content = content(value)?;
         SendError::check_size(content.body.len(), shared.config.max_message_size)?;
         if shared.is_own(&self.node) {
             let signature = CallSchema { method: String::new(), schema: (content.kind.schema)() };

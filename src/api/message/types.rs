@@ -217,6 +217,12 @@ pub trait Message: Serialize + DeserializeOwned + Send + 'static {
         None
     }
 
+    /// Like [`encode`](Self::encode), for a value that is no longer needed.
+    #[doc(hidden)]
+    fn into_body(self) -> Result<Bytes, CodecError> {
+        body(&self)
+    }
+
     /// Like [`decode`](Self::decode), for a body that the value may keep.
     #[doc(hidden)]
     fn from_body(body: Bytes, version: u32) -> Result<Self, CodecError> {
@@ -337,14 +343,14 @@ pub(crate) fn type_info<M: Message>() -> TypeInfo {
 }
 
 /// Encodes a request or response, together with its type.
-pub(crate) fn content<M: Message>(value: &M) -> Result<EncodedValue, CodecError> {
-    Ok(EncodedValue { kind: type_info::<M>(), body: body(value)? })
+pub(crate) fn content<M: Message>(value: M) -> Result<EncodedValue, CodecError> {
+    Ok(EncodedValue { kind: type_info::<M>(), body: value.into_body()? })
 }
 
 /// Decodes a body after checking its schema.
-pub(crate) fn decode<M: Message>(schema: &Schema, body: &Bytes) -> Result<M, CodecError> {
+pub(crate) fn decode<M: Message>(schema: &Schema, body: Bytes) -> Result<M, CodecError> {
     check::<M>(schema)?;
-    M::decode(body, schema.version)
+    M::from_body(body, schema.version)
 }
 
 /// Checks that bodies with this schema can be decoded as a type.
@@ -415,6 +421,11 @@ impl Message for Bytes {
         Some(self)
     }
 
+    fn into_body(self) -> Result<Bytes, CodecError> {
+        Ok(self)
+    }
+
+    #[inline]
     fn from_body(body: Bytes, _version: u32) -> Result<Self, CodecError> {
         Ok(body)
     }
@@ -568,8 +579,8 @@ mod tests {
     #[test]
     fn migration_rejects_trailing_bytes() {
         let long = Bytes::from_static(&[7, 7]);
-        assert_eq!(decode::<OrderV2>(&schema::<OrderV1>(), &long), Err(CodecError::TrailingBytes(1)));
-        assert_eq!(decode::<OrderV3>(&schema::<OrderV1>(), &long), Err(CodecError::TrailingBytes(1)));
+        assert_eq!(decode::<OrderV2>(&schema::<OrderV1>(), long.clone()), Err(CodecError::TrailingBytes(1)));
+        assert_eq!(decode::<OrderV3>(&schema::<OrderV1>(), long.clone()), Err(CodecError::TrailingBytes(1)));
     }
 
     #[test]
@@ -587,12 +598,12 @@ mod tests {
     fn trailing_bytes_are_accepted_only_from_newer_version() {
         let body = Bytes::from_static(&[7, 0, 0]);
         let told = |version, readable_since| Schema { version, readable_since, ..schema::<OrderV1>() };
-        assert_eq!(decode::<OrderV1>(&told(1, 1), &body), Err(CodecError::TrailingBytes(2)));
-        assert_eq!(decode::<OrderV1>(&told(2, 1), &body), Ok(OrderV1 { id: 7 }));
-        assert_eq!(decode::<OrderV1>(&told(2, 0), &body), Ok(OrderV1 { id: 7 }));
-        assert_eq!(decode::<OrderV1>(&told(2, 2), &body), version(1, 2));
-        assert_eq!(decode::<OrderV1>(&told(0, 0), &body), version(1, 0));
-        assert!(decode::<OrderV1>(&told(2, 1), &Bytes::new()).is_err());
+        assert_eq!(decode::<OrderV1>(&told(1, 1), body.clone()), Err(CodecError::TrailingBytes(2)));
+        assert_eq!(decode::<OrderV1>(&told(2, 1), body.clone()), Ok(OrderV1 { id: 7 }));
+        assert_eq!(decode::<OrderV1>(&told(2, 0), body.clone()), Ok(OrderV1 { id: 7 }));
+        assert_eq!(decode::<OrderV1>(&told(2, 2), body.clone()), version(1, 2));
+        assert_eq!(decode::<OrderV1>(&told(0, 0), body.clone()), version(1, 0));
+        assert!(decode::<OrderV1>(&told(2, 1), Bytes::new()).is_err());
     }
 
     #[test]
@@ -746,7 +757,7 @@ mod tests {
     }
 
     fn sent<A: Message, B: Message>(message: &A) -> Result<B, CodecError> {
-        decode(&schema::<A>(), &body(message).unwrap())
+        decode(&schema::<A>(), body(message).unwrap())
     }
 
     fn comes_back<M: Message + PartialEq + Debug>(message: M) {

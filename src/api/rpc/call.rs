@@ -1,14 +1,16 @@
 //! Calls with one response, and calls without a response.
 
 use std::fmt;
-use std::future::{Future, IntoFuture};
+use std::future::{Future, IntoFuture, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::runtime::Handle;
 use tokio::task::coop::cooperative;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::balance::Attempts;
 use super::destination::{Route, Target};
@@ -18,7 +20,9 @@ use crate::api::retry::Retry;
 use crate::error::{CallError, CodecError, ConnectError, SendError};
 use crate::id::{NodeId, NodeName};
 use crate::session::Session;
-use crate::session::calls::{BufferReservation, CallOutcome, EncodedValue, OutgoingRequest, RequestError};
+use crate::session::calls::{
+    BufferReservation, CallOutcome, EncodedValue, OutgoingRequest, PendingResponse, RequestError, SHARED_TIMER_DELAY,
+};
 use crate::session::handlers::CallState;
 use crate::session::schemas::TypeInfo;
 use crate::session::traffic::CallCounters;
@@ -26,6 +30,9 @@ use crate::shared::methods::{HandlerRequest, call_local, cast_local};
 use crate::shared::{Shared, with_decoding_node};
 use crate::trace::TraceContext;
 use crate::wire::{CallSchema, CallStatus, MAX_TAG, Schema};
+
+/// Number of open calls of a session from which further calls use its shared timer, which needs a task.
+const MIN_CALLS_FOR_SHARED_TIMER: usize = 4;
 
 /// A call to a method, created by [`Node::call`](crate::Node::call). It is made when it is awaited.
 ///
@@ -123,8 +130,7 @@ impl<Q: Message, R: Message> IntoFuture for Call<Q, R> {
         };
         // The common case has a smaller future, because allocations above 1 KiB are slow.
         Box::pin(cooperative(async move {
-            let encoded = content(&parts.request)?;
-            drop(parts.request);
+            let encoded = content(parts.request)?;
             call(&parts.shared, &target, parts.method.name(), encoded, &parts.options.start()).await
         }))
     }
@@ -133,9 +139,7 @@ impl<Q: Message, R: Message> IntoFuture for Call<Q, R> {
 impl<Q: Message, R: Message> Call<Q, R> {
     async fn run(self) -> Result<R, CallError> {
         let Self { parts: CallParts { shared, method, request, options }, to, retry } = self;
-        let encoded = content(&request)?;
-        // Only the encoded request is kept while waiting for the response.
-        drop(request);
+        let encoded = content(request)?;
         match retry {
             None => call_route(&shared, &to, method.name(), encoded, &options.start()).await,
             Some(retry) => {
@@ -178,8 +182,7 @@ impl<Q: Message, R: Message> Call<Q, R> {
     /// If the future is dropped, the request was either not sent or already accepted.
     pub async fn cast(self) -> Result<(), SendError> {
         let Self { parts: CallParts { shared, method, request, options }, to, retry } = self;
-        let encoded = content(&request)?;
-        drop(request);
+        let encoded = content(request)?;
         let attempt = async || cast_route(&shared, &to, method.name(), &encoded, options).await;
         match retry {
             None => cooperative(attempt()).await,
@@ -212,10 +215,6 @@ impl StartedCall {
         let now = Instant::now();
         let deadline = within_call(now + timeout);
         Self { timeout: deadline.saturating_duration_since(now), deadline, connect_by: deadline, trace }
-    }
-
-    fn remaining_ms(&self) -> u64 {
-        self.deadline.saturating_duration_since(Instant::now()).as_millis() as u64
     }
 }
 
@@ -283,57 +282,83 @@ async fn call<R: Message>(
     started: &StartedCall,
 ) -> Result<R, CallError> {
     let counted = Counted::new(shared);
-    let (signature, body) = counted.end(send_and_wait(shared, target, method, request, started).await)?;
-    decode_response(shared, method, &signature, &body)
-}
-
-async fn send_and_wait(
-    shared: &Arc<Shared>,
-    target: &Target,
-    method: &str,
-    request: EncodedValue,
-    started: &StartedCall,
-) -> Result<(Arc<CallSchema>, Bytes), CallError> {
-    let (size, kind) = (request.body.len(), request.kind);
-    let &StartedCall { timeout, deadline, connect_by, trace } = started;
-    let mut ready = ready_session(shared, target, method, size);
-    let (mut response, session) = loop {
+    let (kind, timeout) = (request.kind, started.timeout);
+    let mut ready = ready_session(shared, target, method, request.body.len());
+    // The common case has a session with buffer space. The others are boxed to keep the future small.
+    let result = loop {
         let (session, room) = match ready.take() {
             Some(ready) => ready,
-            // Usually there is a session with room, and only the response is awaited. The other cases are boxed to keep
-            // the future small.
             None => {
-                match Box::pin(shared.in_runtime(|| timeout_at(connect_by, resolve(shared, target, method, size))))
-                    .await
-                {
-                    Err(_) => return Err(unsent(shared, target.name(), timeout).into()),
-                    Ok(Err(error)) => return Err(error),
+                let resolving = || timeout_at(started.connect_by, resolve(shared, target, method, request.body.len()));
+                match Box::pin(shared.in_runtime(resolving)).await {
+                    Err(_) => break Err(unsent(shared, target.name(), timeout).into()),
+                    Ok(Err(error)) => break Err(error),
                     Ok(Ok(Callee::Peer(session, room))) => (session, room),
-                    Ok(Ok(Callee::Local(caller))) => {
-                        let call = CallState::new(caller.clone(), true, deadline, trace);
-                        let request = local_request(call, method, request);
-                        let response =
-                            Box::pin(shared.in_runtime(|| timeout_at(deadline, call_local(shared, request)))).await;
-                        let response = response.map_err(|_| CallError::Timeout(timeout))?;
-                        return outcome(response, &caller, (method, kind), timeout);
+                    Ok(Ok(Callee::Local(own))) => {
+                        break Box::pin(call_own_node(shared, own, method, request, started)).await;
                     }
                 }
             }
         };
-        let outgoing = OutgoingRequest { method, request: &request, timeout_ms: started.remaining_ms(), trace };
-        match session.request(room, outgoing) {
-            Ok(response) => break (response, session),
-            Err(RequestError::Overloaded) if !session.is_closing() => return Err(CallError::Overloaded),
-            // The session is closing, and `resolve` waits for the next one.
-            Err(_) => {}
-        }
+        let remaining = started.deadline.saturating_duration_since(Instant::now());
+        let shares_timer = can_share_timer(shared, &session, remaining);
+        let waker = poll_fn(|context| Poll::Ready(shares_timer.then(|| context.waker().clone()))).await;
+        let (timeout_ms, trace) = (remaining.as_millis() as u64, started.trace);
+        let mut response =
+            match session.request(room, OutgoingRequest { method, request: &request, timeout_ms, trace }, waker) {
+                Ok(response) => response,
+                Err(RequestError::Overloaded) => break Err(CallError::Overloaded),
+                // The session is closing, and `resolve` waits for the next one.
+                Err(RequestError::SessionEnded) => continue,
+            };
+        drop(request);
+        break match response_by(shared, &mut response, started.deadline, shares_timer).await {
+            Some(received) => outcome(received, &response.session.peer, (method, kind), timeout),
+            None if response.cancel_call() => Err(unsent(shared, target.name(), timeout).into()),
+            None => Err(CallError::Timeout(timeout)),
+        };
     };
-    drop(request);
-    match shared.in_runtime(|| timeout_at(deadline, &mut response)).await {
-        Ok(response) => outcome(response, &session.peer, (method, kind), timeout),
-        Err(_) if response.cancel_call() => Err(unsent(shared, target.name(), timeout).into()),
-        Err(_) => Err(CallError::Timeout(timeout)),
-    }
+    let (signature, body) = counted.end(result)?;
+    decode_response(shared, method, &signature, body)
+}
+
+/// Returns whether a call can start without a timer of its own. The timers of a runtime share one lock, for which
+/// concurrent callers would compete. A caller on another runtime must time out even if the node's runtime is blocked.
+fn can_share_timer(shared: &Shared, session: &Session, remaining: Duration) -> bool {
+    session.calls.open() >= MIN_CALLS_FOR_SHARED_TIMER
+        && remaining > 2 * SHARED_TIMER_DELAY
+        && Handle::try_current().is_ok_and(|runtime| runtime.id() == shared.runtime.id())
+}
+
+/// Waits for a response until the deadline. With `shares_timer`, the own timer starts only after the first wake-up.
+fn response_by(
+    shared: &Shared,
+    response: &mut PendingResponse,
+    deadline: Instant,
+    mut shares_timer: bool,
+) -> impl Future<Output = Option<CallOutcome>> {
+    let mut timer = None;
+    poll_fn(move |context| {
+        let polled = Pin::new(&mut *response).poll(context).map(Some);
+        if polled.is_ready() || std::mem::take(&mut shares_timer) {
+            return polled;
+        }
+        let timer = timer.get_or_insert_with(|| Box::pin(shared.in_runtime(|| sleep_until(deadline))));
+        timer.as_mut().poll(context).map(|()| None)
+    })
+}
+
+async fn call_own_node(
+    shared: &Arc<Shared>,
+    own: NodeId,
+    method: &str,
+    request: EncodedValue,
+    started: &StartedCall,
+) -> Result<(Arc<CallSchema>, Bytes), CallError> {
+    let (kind, &StartedCall { timeout, deadline, trace, .. }) = (request.kind, started);
+    let request = local_request(CallState::new(own.clone(), true, deadline, trace), method, request);
+    let response = shared.in_runtime(|| timeout_at(deadline, call_local(shared, request))).await;
+    outcome(response.map_err(|_| CallError::Timeout(timeout))?, &own, (method, kind), timeout)
 }
 
 /// Sends a request to a node, or to one node after the other until one of them accepts it.
@@ -510,7 +535,7 @@ pub(super) fn decode_response<R: Message>(
     shared: &Arc<Shared>,
     method: &str,
     signature: &CallSchema,
-    body: &Bytes,
+    body: Bytes,
 ) -> Result<R, CallError> {
     with_decoding_node(shared, || decode(&signature.schema, body))
         .map_err(|source| CallError::BadResponse { method: method.to_owned(), source })

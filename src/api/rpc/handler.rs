@@ -223,7 +223,7 @@ where
                 let work = std::pin::pin!(CallScope::of(call).run(async {
                     let request = decode_request(&reply, &signature, body)?;
                     let response = (self.handler)(request).await;
-                    let response = encoded(&response)?;
+                    let response = encoded(response)?;
                     if let Some(response) = reply.send_now(response) {
                         Box::pin(reply.send(response)).await;
                     }
@@ -255,7 +255,7 @@ where
     fn handle(self: Arc<Self>, request: HandlerRequest, reply: Responder) -> Option<HandlerFuture> {
         let (over, span) = (EndGuard(request.call.clone()), span(&request));
         let HandlerRequest { call, signature, body } = request;
-        let handle = || catch_panic(|| encoded(&(self.handler)(decode_request(&reply, &signature, body)?)));
+        let handle = || catch_panic(|| encoded((self.handler)(decode_request(&reply, &signature, body)?)));
         let response = span.in_scope(|| CallScope::of(call).enter(handle));
         let outcome = match response.map(|response| reply.send_now(response)) {
             Ok(None) => Ok(()),
@@ -279,7 +279,7 @@ where
 }
 
 /// Encodes a response.
-fn encoded<R: Message>(response: &R) -> Result<EncodedValue, CallStatus> {
+fn encoded<R: Message>(response: R) -> Result<EncodedValue, CallStatus> {
     content(response).map_err(|_| {
         // The error is not logged, because it may quote the response.
         tracing::debug!(target: target::CALL, "cannot encode response");
@@ -355,7 +355,7 @@ fn end(reply: &Responder, span: &Span, outcome: Result<(), CallStatus>) {
 
 /// Decodes the request of a call, and drops the encoded one, which may keep the buffer of a packet.
 fn decode_request<Q: Message>(reply: &Responder, signature: &CallSchema, body: Bytes) -> Result<Q, CallStatus> {
-    with_decoding_node(reply.shared(), || decode(&signature.schema, &body)).map_err(|error| match error {
+    with_decoding_node(reply.shared(), || decode(&signature.schema, body)).map_err(|error| match error {
         CodecError::Tag { .. } | CodecError::Version { .. } | CodecError::UnknownCodec(_) => {
             reply.reject_type(type_info::<Q>());
             CallStatus::TypeMismatch
@@ -386,8 +386,7 @@ impl<R: Message> StreamSender<R> {
     /// If the future is dropped, the response is not sent.
     pub async fn send(&mut self, item: R) -> Result<(), SendError> {
         tokio::task::consume_budget().await;
-        let content = content(&item)?;
-        drop(item);
+        let content = content(item)?;
         SendError::check_size(content.body.len(), self.reply.max_size())?;
         if self.reply.item(content).await { Ok(()) } else { Err(SendError::StreamClosed) }
     }

@@ -86,7 +86,7 @@ impl<Q: Message, R: Message> Multicall<Q, R> {
     async fn run(self) -> Vec<Result<R, CallError>> {
         let Self { parts: CallParts { shared, method, request, options }, targets } = self;
         let started = options.start();
-        let request = match content(&request) {
+        let request = match content(request) {
             Ok(request) => request,
             Err(error) => return targets.iter().map(|_| Err(error.clone().into())).collect(),
         };

@@ -80,7 +80,7 @@ impl<R: Message> PendingCall<R> {
         match until(shared, Some(deadline), outcome).await {
             None => Err(CallError::Timeout(timeout)),
             Some(Ok(Outcome::Replied { signature, body })) => {
-                with_decoding_node(shared, || decode(&signature.schema, &body))
+                with_decoding_node(shared, || decode(&signature.schema, body))
                     .map_err(|source| CallError::BadResponse { method: schema::<M>().tag, source })
             }
             Some(Ok(Outcome::MailboxClosed)) => Err(CallError::MailboxClosed(address.id().clone())),

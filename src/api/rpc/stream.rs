@@ -105,13 +105,12 @@ impl<Q: Message, R: Message> StreamingCall<Q, R> {
             shared,
             to,
             method: method.name().to_owned(),
-            request: content(&request)?,
+            request: content(request)?,
             trace: options.trace.or_else(TraceContext::current),
             timeout: options.timeout,
             total,
             deadline,
         };
-        drop(request);
         let open_by = now + options.timeout.min(total);
         if let Route::Node(target) = &opening.to {
             return Ok(ResponseStream(State::Open(opening.open(target, open_by).await?)));
@@ -344,7 +343,7 @@ impl<R: Message> Responses<R> {
                 source.credit(limit);
             }
             return Poll::Ready(match item {
-                Ok((signature, body)) => match decode_response(&self.shared, &self.method, &signature, &body) {
+                Ok((signature, body)) => match decode_response(&self.shared, &self.method, &signature, body) {
                     Ok(item) => Some(Ok(item)),
                     Err(error) => Some(Err(self.fail(error))),
                 },
