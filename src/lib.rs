@@ -106,6 +106,7 @@ compile_error!("distribute needs a TLS provider: enable the feature `aws-lc-rs` 
 
 mod api;
 mod budget;
+mod buffers;
 mod clock;
 mod codec;
 pub mod config;

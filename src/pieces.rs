@@ -16,7 +16,8 @@ use crate::proto::flow::{
 };
 use crate::proto::registry::{NameChangeReason, NameOwner};
 use crate::proto::replication::ChangeCause;
-use crate::wire::{FrameReader, MessageHeader, WireError, put_message_head};
+use crate::wire::batch::{MAX_BATCH, MessageWriter};
+use crate::wire::{FrameReader, MessageHeader, MessageStreamFrame};
 
 /// Simulator of large clusters.
 pub mod membership {
@@ -33,9 +34,9 @@ pub fn set_member<M: Message>(node: &Node, group: &Group<M>, member: &Mailbox<M>
 pub fn flow(messages: u64, body: usize) -> Bytes {
     let mut bytes = Vec::new();
     let body = vec![7; body];
+    let mut writer = MessageWriter::default();
     for number in 0..messages {
-        put_message_head(&mut bytes, &MessageHeader { mailbox: 5, number, schema: 0, trace: None }, body.len());
-        bytes.extend_from_slice(&body);
+        writer.put(&mut bytes, &MessageHeader { mailbox: 5, number, schema: 0, trace: None }, &body, MAX_BATCH);
     }
     bytes.into()
 }
@@ -47,14 +48,12 @@ pub fn split(flow: &Bytes, piece: usize) -> usize {
     let mut rest = flow.clone();
     while !rest.is_empty() {
         splitter.push(rest.split_to(piece.min(rest.len())));
-        loop {
-            let small = splitter.small_messages::<WireError>(4096, |_, body| {
-                bodies += body.len();
-                Ok(())
-            });
-            small.expect("a message stream");
-            let Some(frame) = splitter.next_frame().expect("a message stream") else { break };
-            bodies += frame.body.len();
+        while let Some(frame) = splitter.next_frame().expect("a message stream") {
+            bodies += match MessageStreamFrame::decode(frame) {
+                Ok(Some(MessageStreamFrame::Message(message))) => message.body.len(),
+                Ok(Some(MessageStreamFrame::Batch(batch))) => batch.size(),
+                other => unreachable!("{other:?} is not a message"),
+            };
         }
     }
     bodies

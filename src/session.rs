@@ -350,7 +350,7 @@ impl Session {
     }
 
     /// Handles the common case of [`offer`](Self::offer): see [`Outbox::try_send_small`].
-    pub(crate) fn try_send_small(&self, mailbox: u64, schema: u64, trace: Option<TraceContext>, body: &[u8]) -> bool {
+    pub(crate) fn try_send_small(&self, mailbox: u64, schema: u64, trace: Option<&TraceContext>, body: &[u8]) -> bool {
         body.len() <= self.max_message && self.with_outbox(|outbox| outbox.try_send_small(mailbox, schema, trace, body))
     }
 
@@ -482,7 +482,7 @@ impl Session {
     /// Allocated bytes of the buffers.
     #[cfg(test)]
     pub(crate) fn buffer_capacity(&self) -> usize {
-        lock(&self.inbox).run.capacity() + lock(&self.sending).outbox.capacity()
+        lock(&self.inbox).ready.capacity() * size_of::<MessageBatch>() + lock(&self.sending).outbox.capacity()
     }
 
     /// Ends the receiving side, which delivers no more messages. Returns the down notifications that waited for earlier

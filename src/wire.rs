@@ -7,6 +7,7 @@
 //!
 //! [RFC 9000, section 16]: https://www.rfc-editor.org/rfc/rfc9000#section-16
 
+pub(crate) mod batch;
 mod layout;
 pub(crate) mod membership;
 pub(crate) mod relay;
@@ -15,10 +16,12 @@ pub(crate) mod services;
 use std::net::SocketAddr;
 use std::str;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 
+use self::batch::BatchFrame;
 use self::layout::{FirstOf, Form, UpTo, Variants, Wire, codes, layouts};
 use self::membership::ShortId;
+use crate::buffers;
 use crate::id::{MAX_NODE_NAME_LEN, NodeName};
 pub(crate) use crate::trace::TraceContext;
 
@@ -300,6 +303,7 @@ pub(crate) enum MessageStreamFrame {
         schema: Schema,
     },
     Message(MessageFrame),
+    Batch(BatchFrame),
     Broadcast(BroadcastFrame),
 }
 
@@ -354,6 +358,7 @@ const MESSAGE: u8 = 0x11;
 const TRACED_MESSAGE: u8 = 0x12;
 const BROADCAST: u8 = 0x13;
 const TRACED_BROADCAST: u8 = 0x14;
+const BATCH: u8 = 0x15;
 
 pub(crate) fn put_schema(out: &mut Vec<u8>, id: u64, schema: &Schema) {
     let mut body = Vec::new();
@@ -368,18 +373,10 @@ pub(crate) fn put_message_head(out: &mut Vec<u8>, head: &MessageHeader, body: us
     let MessageHeader { mailbox, number, schema, trace } = head;
     let numbers = varint_len(*mailbox) + varint_len(*number) + varint_len(*schema);
     let len = numbers + trace.as_ref().map_or(0, |trace| trace.0.len()) + body;
-    // The kind and four varints. Space for their maximum length saves a check of the capacity for each.
-    let start = out.len();
-    out.extend_from_slice(&[0; 33]);
-    let space = &mut out[start..][..33];
-    space[0] = if trace.is_some() { TRACED_MESSAGE } else { MESSAGE };
-    let mut used = 1;
-    for value in [len as u64, *mailbox, *number, *schema] {
-        let (bytes, len) = encode_varint(value);
-        space[used..used + 8].copy_from_slice(&bytes);
-        used += len;
+    out.push(if trace.is_some() { TRACED_MESSAGE } else { MESSAGE });
+    for field in [len as u64, *mailbox, *number, *schema] {
+        put_varint(out, field);
     }
-    out.truncate(start + used);
     if let Some(trace) = trace {
         out.extend_from_slice(&trace.0);
     }
@@ -441,6 +438,7 @@ impl MessageStreamFrame {
                 }
                 Ok(Some(Self::Message(head.with(body))))
             }
+            BATCH => Ok(Some(Self::Batch(BatchFrame::decode(body)?))),
             BROADCAST | TRACED_BROADCAST => {
                 let head = BroadcastHeader::take(&mut body, frame.kind == TRACED_BROADCAST)?;
                 Ok(Some(Self::Broadcast(BroadcastFrame { head, body })))
@@ -596,6 +594,7 @@ impl Fields for Count {
 }
 
 impl Wire for CallSchemaRef {
+    #[inline]
     fn put(&self, out: &mut impl Fields) {
         match self {
             Self::Indexed(number) => out.number(*number),
@@ -606,6 +605,7 @@ impl Wire for CallSchemaRef {
         }
     }
 
+    #[inline]
     fn take(body: &mut Bytes) -> Result<Self, WireError> {
         Ok(match take_varint(body)? {
             0 => Self::Literal(Box::new(CallSchema::take(body)?)),
@@ -658,6 +658,7 @@ impl CallHeader {
 }
 
 impl CallFrame {
+    #[inline]
     pub(crate) fn decode(frame: Frame) -> Result<Option<Self>, WireError> {
         let Frame { kind, mut body } = frame;
         if !CallHeader::is_known(kind) {
@@ -678,6 +679,9 @@ const HELLO_MAGIC: &[u8; 4] = b"DSTB";
 
 /// Minor version of this wire format. Peers with a higher one also support this one.
 pub(crate) const MINOR: u16 = 1;
+
+/// Bit in [`Hello::capabilities`]: the node accepts [batches](batch) of messages.
+pub(crate) const ACCEPTS_BATCHES: u64 = 1;
 
 codes! {
     /// Authentication of a node in the HELLO exchange.
@@ -848,7 +852,7 @@ pub(crate) struct Frame {
 #[derive(Debug)]
 pub(crate) struct FrameReader {
     /// Incomplete frame from earlier chunks.
-    partial: BytesMut,
+    partial: Vec<u8>,
     chunk: Bytes,
     max: usize,
 }
@@ -856,7 +860,7 @@ pub(crate) struct FrameReader {
 impl FrameReader {
     /// Creates a splitter that rejects bodies of more than `max` bytes.
     pub(crate) fn new(max: usize) -> Self {
-        Self { partial: BytesMut::new(), chunk: Bytes::new(), max }
+        Self { partial: Vec::new(), chunk: Bytes::new(), max }
     }
 
     /// Adds a received chunk. Take all complete frames before adding the next one.
@@ -888,32 +892,11 @@ impl FrameReader {
 
     /// Allocates the memory for the rest of the incomplete frame. The caller must have a budget for it.
     pub(crate) fn reserve_missing(&mut self) {
-        self.partial.reserve(self.missing());
-    }
-
-    /// Passes the next frames to `receive`, as long as they are messages without a trace, with a body of less than `max`
-    /// bytes, and complete in the current chunk. This path neither allocates nor counts references.
-    ///
-    /// # Errors
-    /// The first error of a frame or of `receive`. The stream cannot be read further.
-    pub(crate) fn small_messages<E: From<WireError>>(
-        &mut self,
-        max: usize,
-        mut receive: impl FnMut(&MessageHeader, &[u8]) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let mut rest = if self.partial.is_empty() { &self.chunk[..] } else { &[] };
-        while rest.first() == Some(&MESSAGE)
-            && let Some((_, head, len)) = self.head(rest)?
-            && let Some(mut body) = rest.get(head..head + len).filter(|_| len < max)
-        {
-            receive(&MessageHeader::take(&mut body)?, body)?;
-            rest = &rest[head + len..];
+        let size = self.partial.len() + self.missing();
+        if self.partial.capacity() < size {
+            let received = std::mem::replace(&mut self.partial, buffers::take(size));
+            self.partial.extend_from_slice(&received);
         }
-        if self.partial.is_empty() {
-            let rest = rest.len();
-            self.chunk.advance(self.chunk.len() - rest);
-        }
-        Ok(())
     }
 
     /// Returns the next complete frame, or `None` if more data is needed.
@@ -925,6 +908,7 @@ impl FrameReader {
                 return Ok(None);
             };
             if self.chunk.len() < head + len {
+                self.partial.reserve((head + len).min(4 * self.chunk.len()));
                 self.partial.extend_from_slice(&self.chunk);
                 self.chunk.clear();
                 return Ok(None);
@@ -936,7 +920,7 @@ impl FrameReader {
             let missing = match self.head(&self.partial)? {
                 None => 1,
                 Some((kind, head, len)) if self.partial.len() == head + len => {
-                    let mut whole = std::mem::take(&mut self.partial).freeze();
+                    let mut whole = buffers::share(std::mem::take(&mut self.partial));
                     whole.advance(head);
                     return Ok(Some(Frame { kind, body: whole }));
                 }
@@ -999,22 +983,12 @@ fn varint_len(value: u64) -> usize {
 /// because no counter of this node grows that large.
 #[inline]
 pub(crate) fn put_varint(out: &mut Vec<u8>, value: u64) {
-    let (bytes, len) = encode_varint(value);
-    out.extend_from_slice(&bytes);
-    out.truncate(out.len() - (8 - len));
-}
-
-/// Returns a varint and its length. It is padded to 8 bytes, because a copy of a constant size needs no branches.
-#[inline]
-fn encode_varint(value: u64) -> ([u8; 8], usize) {
-    let len = varint_len(value);
-    let bits = match len {
-        1 => value << 56,
-        2 => value << 48 | 1 << 62,
-        4 => value << 32 | 2 << 62,
-        _ => value.min(MAX_VARINT) | 3 << 62,
-    };
-    (bits.to_be_bytes(), len)
+    match varint_len(value) {
+        1 => out.push(value as u8),
+        2 => out.extend_from_slice(&(value as u16 | 1 << 14).to_be_bytes()),
+        4 => out.extend_from_slice(&(value as u32 | 2 << 30).to_be_bytes()),
+        _ => out.extend_from_slice(&(value.min(MAX_VARINT) | 3 << 62).to_be_bytes()),
+    }
 }
 
 #[inline]

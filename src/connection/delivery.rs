@@ -1,15 +1,14 @@
 //! Delivery of received messages to mailboxes.
-//!
-//! Consecutive small messages to one mailbox are copied into one buffer and take one entry in the queue of the mailbox.
-//! This shares the cost per entry among them.
 
 use std::sync::{Arc, MutexGuard};
+use std::task::Waker;
 
 use bytes::Bytes;
 
+use crate::handoff::wake_all;
 use crate::proto::flow::{self, MESSAGE_OVERHEAD};
 use crate::session::Session;
-use crate::session::batch::{COPY_BELOW, MessageBatch, cost};
+use crate::session::batch::{MessageBatch, cost, detach};
 use crate::session::inbox::Inbox;
 use crate::session::outbox::MAX_SCHEMAS;
 use crate::session::traffic::MessageStats;
@@ -18,9 +17,6 @@ use crate::shared::mailboxes::MailboxSink;
 use crate::sync::lock;
 use crate::wire::{BroadcastFrame, BroadcastHeader, CloseCode, MessageHeader, MessageStreamFrame};
 
-/// Maximum size of a run in bytes. Its buffer stays in memory until the last message is read.
-const MAX_RUN: usize = 4096;
-
 /// Delivery of the frames from one read. If a frame is invalid, the frames before it are still delivered.
 pub(crate) struct DeliveryPass<'a> {
     session: &'a Arc<Session>,
@@ -28,6 +24,8 @@ pub(crate) struct DeliveryPass<'a> {
     inbox: MutexGuard<'a, Inbox>,
     /// Mailbox of the last message.
     to: Option<(u64, Arc<dyn MailboxSink>)>,
+    /// Waiting readers of the mailboxes. They are woken after the lock is released, because they need it for credit.
+    readers: Vec<Waker>,
     /// Addressed mailboxes that do not exist.
     closes: Vec<u64>,
     /// Received broadcast frames, each with its mailboxes that do not exist.
@@ -42,7 +40,7 @@ impl<'a> DeliveryPass<'a> {
             // The connection is closed by the code that ended the session.
             return Err(CloseCode::STALE_SESSION);
         }
-        Ok(Self { session, shared, inbox, to: None, closes: Vec::new(), delivered: Vec::new() })
+        Ok(Self { session, shared, inbox, to: None, readers: Vec::new(), closes: Vec::new(), delivered: Vec::new() })
     }
 
     pub(crate) fn frame(&mut self, frame: MessageStreamFrame) -> Result<(), CloseCode> {
@@ -64,27 +62,29 @@ impl<'a> DeliveryPass<'a> {
                 }
                 Ok(())
             }
-            MessageStreamFrame::Message(message) if message.head.trace.is_none() && message.body.len() < COPY_BELOW => {
-                self.small(&message.head, &message.body)
+            MessageStreamFrame::Message(message) => self.messages(message.head, message.body.len(), message.body, None),
+            MessageStreamFrame::Batch(batch) => {
+                self.messages(batch.head, batch.size(), batch.bodies, Some(batch.messages))
             }
-            MessageStreamFrame::Message(message) => {
-                self.flush()?;
-                if message.body.len() > self.shared.config.max_message_size {
-                    return Err(CloseCode::FRAME_TOO_LARGE);
-                }
-                let small = message.body.len() < COPY_BELOW;
-                let body = if small { Bytes::copy_from_slice(&message.body) } else { message.body };
-                let cost = cost(body.len());
-                let size = body.len();
-                let is_taken = self.receive(message.head, 1, cost, body, Box::default())?;
-                self.count(is_taken, 1, |received| received.message(1, size));
-                Ok(())
-            }
-            MessageStreamFrame::Broadcast(BroadcastFrame { head, body }) => {
-                self.flush()?;
-                self.broadcast(head, body)
-            }
+            MessageStreamFrame::Broadcast(BroadcastFrame { head, body }) => self.broadcast(head, body),
         }
+    }
+
+    /// Receives one message, or a batch frame with `batched` messages. `size` is the total size of the bodies.
+    fn messages(
+        &mut self,
+        head: MessageHeader,
+        size: usize,
+        bodies: Bytes,
+        batched: Option<usize>,
+    ) -> Result<(), CloseCode> {
+        if size > self.shared.config.max_message_size {
+            return Err(CloseCode::FRAME_TOO_LARGE);
+        }
+        let messages = batched.unwrap_or(1) as u64;
+        let is_taken = self.receive(head, size as u64 + messages * MESSAGE_OVERHEAD, detach(bodies), batched)?;
+        self.count(is_taken, messages, |received| received.message(messages, size));
+        Ok(())
     }
 
     /// Receives one message for several mailboxes, which share its body.
@@ -92,60 +92,18 @@ impl<'a> DeliveryPass<'a> {
         if body.len() > self.shared.config.max_message_size {
             return Err(CloseCode::FRAME_TOO_LARGE);
         }
-        let small = body.len() < COPY_BELOW;
-        let body = if small { Bytes::copy_from_slice(&body) } else { body };
+        let body = detach(body);
         let BroadcastHeader { id, schema, trace, to } = head;
         let mut closed = Vec::new();
         for (mailbox, number) in to {
             let head = MessageHeader { mailbox, number, schema, trace };
-            let is_taken = self.receive(head, 1, cost(body.len()), body.clone(), Box::default())?;
+            let is_taken = self.receive(head, cost(body.len()), body.clone(), None)?;
             self.count(is_taken, 1, |received| received.copy(body.len()));
             if !is_taken {
                 closed.push(mailbox);
             }
         }
         self.delivered.push((id, closed));
-        Ok(())
-    }
-
-    /// Receives a message and copies its body.
-    #[inline(always)]
-    pub(crate) fn small(&mut self, head: &MessageHeader, body: &[u8]) -> Result<(), CloseCode> {
-        if body.len() > self.shared.config.max_message_size {
-            return Err(CloseCode::FRAME_TOO_LARGE);
-        }
-        let run = &mut self.inbox.run;
-        let continues_run = !run.ends.is_empty()
-            && run.mailbox == head.mailbox
-            && run.schema == head.schema
-            && run.first + run.ends.len() as u64 == head.number
-            && run.bodies.len() + body.len() <= MAX_RUN;
-        if !continues_run {
-            self.flush()?;
-            let run = &mut self.inbox.run;
-            (run.mailbox, run.schema, run.first) = (head.mailbox, head.schema, head.number);
-        }
-        let run = &mut self.inbox.run;
-        run.bodies.extend_from_slice(body);
-        run.ends.push(run.bodies.len() as u32);
-        Ok(())
-    }
-
-    /// Receives the messages of the current run.
-    fn flush(&mut self) -> Result<(), CloseCode> {
-        let run = &mut self.inbox.run;
-        let messages = run.ends.len();
-        if messages == 0 {
-            return Ok(());
-        }
-        let head = MessageHeader { mailbox: run.mailbox, number: run.first, schema: run.schema, trace: None };
-        let cost = run.bodies.len() as u64 + messages as u64 * MESSAGE_OVERHEAD;
-        let (bodies, size) = (Bytes::copy_from_slice(&run.bodies), run.bodies.len());
-        let ends = if messages == 1 { Box::default() } else { Box::from(&run.ends[..]) };
-        run.bodies.clear();
-        run.ends.clear();
-        let is_taken = self.receive(head, messages as u64, cost, bodies, ends)?;
-        self.count(is_taken, messages as u64, |received| received.message(messages as u64, size));
         Ok(())
     }
 
@@ -161,10 +119,9 @@ impl<'a> DeliveryPass<'a> {
     fn receive(
         &mut self,
         head: MessageHeader,
-        messages: u64,
         cost: u64,
         bodies: Bytes,
-        ends: Box<[u32]>,
+        batched: Option<usize>,
     ) -> Result<bool, CloseCode> {
         let MessageHeader { mailbox, number, schema, trace } = head;
         let inbox = &mut *self.inbox;
@@ -172,7 +129,7 @@ impl<'a> DeliveryPass<'a> {
         let schema = known.ok_or(CloseCode::PROTOCOL_VIOLATION)?.clone();
         if self.to.as_ref().is_none_or(|(open, _)| *open != mailbox) {
             if let Some((_, sink)) = self.to.take() {
-                sink.deliver(&mut inbox.ready);
+                self.readers.extend(sink.deliver(&mut inbox.ready));
             }
             let sink = self.shared.mailboxes.inbox_for(mailbox, self.session, &inbox.flows);
             self.to = sink.map(|sink| (mailbox, sink));
@@ -184,8 +141,8 @@ impl<'a> DeliveryPass<'a> {
             return Ok(false);
         }
         let from = self.session.clone();
-        let batch = MessageBatch::new(schema, trace, from, bodies, ends);
-        let arrived = flow::ReceivedMessages { mailbox, number, messages, cost, item: batch };
+        let batch = MessageBatch::new(schema, trace, from, bodies, batched);
+        let arrived = flow::ReceivedMessages { mailbox, number, messages: batch.unread(), cost, item: batch };
         let received = inbox.flows.receive(arrived, &mut inbox.ready);
         received.map_err(|violation| self.session.on_flow_violation(violation))?;
         self.session.reserve_for_reordered(inbox)?;
@@ -194,15 +151,14 @@ impl<'a> DeliveryPass<'a> {
 
     /// Delivers all received messages to the mailboxes, and sends the acks.
     pub(crate) fn finish(mut self) -> Result<(), CloseCode> {
-        let flushed = self.flush();
         if let Some((_, sink)) = self.to.take() {
-            sink.deliver(&mut self.inbox.ready);
+            self.readers.extend(sink.deliver(&mut self.inbox.ready));
         }
         let due = self.inbox.take_due_downs();
-        let Self { session, shared, inbox, closes, delivered, .. } = self;
+        let Self { session, shared, inbox, readers, closes, delivered, .. } = self;
         drop(inbox);
+        wake_all(readers, Waker::wake);
         due.into_iter().for_each(|(monitor, reason)| shared.monitors.deliver(monitor, reason));
-        flushed?;
         if !closes.is_empty() {
             session.refuse_mailboxes(&closes)?;
         }

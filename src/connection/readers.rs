@@ -18,7 +18,6 @@ use crate::connection::delivery::DeliveryPass;
 use crate::connection::frame_memory::FrameMemory;
 use crate::event_log::target;
 use crate::handoff::{Handoff, in_own_task, wake_all};
-use crate::session::batch::COPY_BELOW;
 use crate::session::calls::{CompletedCall, ResponseBatch};
 use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
@@ -368,15 +367,14 @@ impl Reader {
     }
 
     fn deliver(&mut self, delivery: &mut DeliveryPass<'_>) -> Result<(), CloseCode> {
-        loop {
-            self.frames.small_messages(COPY_BELOW, |head, body| delivery.small(head, body))?;
-            let Some(frame) = self.next_frame()? else { return Ok(()) };
+        while let Some(frame) = self.next_frame()? {
             let kind = frame.kind;
             match MessageStreamFrame::decode(frame)? {
                 Some(frame) => delivery.frame(frame)?,
                 None => self.driver.skipped(kind),
             }
         }
+        Ok(())
     }
 
     async fn handle_calls(&mut self, kind: StreamKind) -> Result<(), CloseCode> {

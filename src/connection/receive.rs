@@ -3,13 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
-
 use super::{ConnectionDriver, USER_PINGS};
 use crate::clock::now;
 use crate::proto::flow::{CreditLimit, CreditScarcity};
 use crate::session::Session;
-use crate::session::batch::COPY_BELOW;
+use crate::session::batch::detach;
 use crate::session::calls::{CallOutcome, CompletedCall};
 use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
@@ -26,12 +24,10 @@ pub(super) fn receive_call(
     shared: &Arc<Shared>,
     session: &Arc<Session>,
     schemas: &mut PeerSchemas,
-    CallFrame { head, mut body }: CallFrame,
+    CallFrame { head, body }: CallFrame,
     polls: &mut HandlerPolls,
 ) -> Result<Option<CompletedCall>, CloseCode> {
-    if body.len() < COPY_BELOW {
-        body = Bytes::copy_from_slice(&body);
-    }
+    let body = detach(body);
     if body.len() > shared.config.max_message_size {
         return Err(CloseCode::FRAME_TOO_LARGE);
     }

@@ -9,13 +9,13 @@ use tokio::task::JoinSet;
 use tracing::Instrument;
 
 use super::ConnectionDriver;
-use crate::clock::now;
+use crate::buffers;
 use crate::event_log::target;
 use crate::handoff::Handoff;
 use crate::proto::membership::{PacketPriority, Transport};
 use crate::session::Session;
-use crate::session::calls::{LargeCall, SessionCalls};
-use crate::session::outbox::{BUFFER_KEPT, LargeStream, WriteStep};
+use crate::session::calls::LargeCall;
+use crate::session::outbox::{BUFFER_KEPT, FULL_BUFFER, LargeStream, WriteStep};
 use crate::sync::lock;
 use crate::transport::connection::{DatagramError, Sender, StreamError};
 use crate::wire::{CloseCode, StreamKind, put_packet};
@@ -126,6 +126,14 @@ impl ChannelStream {
                         none => none.insert(connection.open(kind, priority).await?),
                     };
                     let rest = self.bytes.len() - self.written;
+                    if kind == StreamKind::Messages && rest >= FULL_BUFFER {
+                        // QUIC keeps the buffer instead of a copy. Its windows do not count unused capacity.
+                        self.bytes.shrink_to(BUFFER_KEPT);
+                        sender.write_chunk(buffers::share(std::mem::take(&mut self.bytes))).await?;
+                        self.bytes = buffers::take(BUFFER_KEPT);
+                        self.finish_write(session, channel, cost);
+                        continue;
+                    }
                     let piece = rest.min(MAX_PIECE);
                     sender.write(&self.bytes[self.written..][..piece]).await?;
                     self.written += piece;

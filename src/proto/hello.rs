@@ -23,7 +23,7 @@ use bytes::Bytes;
 use crate::id::{ClusterName, NodeId, NodeName, is_relayed, max_generation};
 use crate::identity::{HandshakeRole, HelloKey, ProofInput};
 use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
-use crate::wire::{CloseCode, Frame, Hello, MINOR, Mode, NodeFlags, Purpose, WireError};
+use crate::wire::{ACCEPTS_BATCHES, CloseCode, Frame, Hello, MINOR, Mode, NodeFlags, Purpose, WireError};
 
 /// Properties of the TLS connection.
 pub(crate) struct TlsContext {
@@ -196,7 +196,7 @@ impl Handshake {
             minor: MINOR,
             role: self.role as u8,
             generation: id.born(),
-            capabilities: 0,
+            capabilities: ACCEPTS_BATCHES,
             max_message: *max_message,
             codecs: vec![crate::codec::BINCODE],
             cluster: cluster.as_str().to_owned(),
@@ -291,6 +291,7 @@ impl Handshake {
             max_message: hello.max_message,
             initial_window: hello.initial_window,
             max_flows: hello.max_mailboxes,
+            accepts_batches: hello.capabilities & ACCEPTS_BATCHES != 0,
             observed_address: hello.observed_address,
             purpose: hello.purpose,
         })

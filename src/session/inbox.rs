@@ -7,7 +7,7 @@ use crate::budget::MemoryShare;
 use crate::proto::flow::{FlowReceiver, InboundLimits};
 use crate::proto::monitor::{DownReason, MonitorId};
 use crate::proto::sessions::SessionId;
-use crate::session::batch::{MessageBatch, SmallMessageRun};
+use crate::session::batch::MessageBatch;
 use crate::session::reorder::ReorderBuffer;
 use crate::session::traffic::MessageStats;
 use crate::settings::Config;
@@ -23,8 +23,6 @@ pub(crate) struct Inbox {
     /// Schemas by their numbers, which the peer assigns in ascending order.
     pub(crate) schemas: Vec<Option<Arc<Schema>>>,
     pub(crate) ready: Vec<MessageBatch>,
-    /// Small messages collected during a delivery. Empty between deliveries.
-    pub(crate) run: SmallMessageRun,
     /// Budget for messages that wait for an earlier one.
     pub(super) early_memory: Vec<MemoryShare>,
     /// Down notifications that wait for earlier messages. The key is the mailbox and the message number that must be
@@ -59,7 +57,6 @@ impl Inbox {
             undeliverable: 0,
             schemas: Vec::new(),
             ready: Vec::new(),
-            run: SmallMessageRun::default(),
             early_memory: Vec::new(),
             deferred_downs: BTreeMap::new(),
             gap_at: None,
@@ -139,7 +136,6 @@ impl Inbox {
     /// Releases the memory of empty buffers.
     pub(crate) fn shrink(&mut self) {
         self.ready.shrink_to_fit();
-        self.run.shrink();
     }
 
     /// Ends the delivery of messages. Returns the deferred down notifications.

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::budget::MemoryShare;
+use crate::buffers;
 use crate::proto::flow::{
     self, AcceptedSend, BlockedSendId, CreditLimit, CreditScarcity, FlowSender, MESSAGE_OVERHEAD, SendRequest,
     SendResult,
@@ -19,6 +20,7 @@ use crate::session::calls::LargeCall;
 use crate::session::schemas::SentSchemas;
 use crate::session::traffic::MessageStats;
 use crate::settings::Config;
+use crate::wire::batch::{MAX_BATCH, MessageWriter};
 use crate::wire::services::monitor::{DeliveryPoint, MAX_DELIVERY_POINTS};
 use crate::wire::services::{MonitorFrame, ServiceFrame, put_numbered};
 use crate::wire::{
@@ -44,6 +46,10 @@ const REQUESTS_KEPT: usize = 1024;
 
 /// Capacity that each of the two buffers of a stream keeps while no frames are queued, in bytes.
 pub(crate) const BUFFER_KEPT: usize = 64 * 1024;
+
+/// Size from which the buffer of a message stream is full, in bytes. Later messages start a new buffer. A single buffer
+/// would be copied as it grows, and the allocator would map and unmap it for each burst.
+pub(crate) const FULL_BUFFER: usize = BUFFER_KEPT - 4 * 1024;
 
 /// The streams of a connection that carry small frames: the message streams, then the call streams, then the service
 /// stream.
@@ -208,8 +214,11 @@ pub(crate) type Counted = Option<(bool, usize)>;
 /// Frames that wait for one stream.
 #[derive(Debug, Default)]
 struct StreamBuffer {
+    /// Full buffers of messages, with their costs. They precede `bytes`, which is not empty while there are any.
+    full: VecDeque<(Vec<u8>, u64)>,
     bytes: Vec<u8>,
     cost: u64,
+    messages: MessageWriter,
     /// Requests in `bytes`, in order.
     requests: Vec<Request>,
     /// Whether the writer has been notified of the call frames in `bytes`.
@@ -225,6 +234,13 @@ struct Request {
 }
 
 impl StreamBuffer {
+    #[cold]
+    fn start_next_buffer(&mut self) {
+        let full = std::mem::replace(&mut self.bytes, buffers::take(BUFFER_KEPT));
+        self.full.push_back((full, std::mem::take(&mut self.cost)));
+        self.messages = MessageWriter::default();
+    }
+
     /// Removes a request. Returns its cost, or `None` if a connection has already taken it.
     fn withdraw(&mut self, id: u64) -> Option<u64> {
         let at = self.requests.iter().position(|request| request.id == id)?;
@@ -376,6 +392,8 @@ pub(crate) struct Outbox {
     layout: StreamLayout,
     /// Size from which a message has its own stream, in bytes.
     large_from: usize,
+    /// Size of the largest batch frame that the peer accepts, in bytes.
+    max_batch: usize,
     flows: FlowSender<QueuedMessage>,
     flow_outputs: Vec<flow::Output<QueuedMessage>>,
     pub(crate) sent: MessageStats,
@@ -411,6 +429,7 @@ impl Outbox {
         Self {
             layout,
             large_from: config.flow_control.large_message_size,
+            max_batch: if peer.accepts_batches { MAX_BATCH.min(peer.max_message as usize) } else { 0 },
             flows: FlowSender::new(
                 peer.initial_window.into(),
                 peer.max_flows as usize,
@@ -492,7 +511,10 @@ impl Outbox {
 
     /// Releases the memory of empty buffers.
     pub(crate) fn shrink(&mut self) {
-        self.streams.iter_mut().for_each(|buffer| buffer.bytes.shrink_to_fit());
+        for buffer in &mut self.streams {
+            buffer.full.shrink_to_fit();
+            buffer.bytes.shrink_to_fit();
+        }
         self.large_messages.shrink_to_fit();
         self.broadcasts.shrink_to_fit();
         self.control.broadcast_acks.shrink_to_fit();
@@ -571,7 +593,7 @@ impl Outbox {
         &mut self,
         mailbox: u64,
         schema: u64,
-        trace: Option<TraceContext>,
+        trace: Option<&TraceContext>,
         body: &[u8],
     ) -> bool {
         if self.is_closing || flow::is_large(body.len(), self.large_from) {
@@ -579,7 +601,7 @@ impl Outbox {
         }
         let Some(number) = self.flows.try_accept(mailbox, body.len()) else { return false };
         self.sent.message(1, body.len());
-        self.push_message(&MessageHeader { mailbox, number, schema, trace }, body);
+        self.push_message(&MessageHeader { mailbox, number, schema, trace: trace.copied() }, body);
         true
     }
 
@@ -647,10 +669,10 @@ impl Outbox {
                 head.put(&mut bytes, body.len());
                 self.push_large(LargeMessage { schema, head: bytes, body: body.clone(), cost });
             } else {
-                self.push(self.layout.of_mailbox(stream), cost, |bytes| {
-                    head.put(bytes, body.len());
-                    bytes.extend_from_slice(body);
-                });
+                let buffer = self.buffer_for(self.layout.of_mailbox(stream), cost);
+                buffer.messages = MessageWriter::default();
+                head.put(&mut buffer.bytes, body.len());
+                buffer.bytes.extend_from_slice(body);
             }
         }
         self.apply_flow_outputs();
@@ -670,21 +692,24 @@ impl Outbox {
         self.wakeups.large_messages += 1;
     }
 
-    #[inline]
+    #[inline(always)]
     fn push_message(&mut self, head: &MessageHeader, body: &[u8]) {
-        let stream = self.layout.of_mailbox(head.mailbox);
-        self.push(stream, body.len() as u64 + MESSAGE_OVERHEAD, |bytes| {
-            put_message_head(bytes, head, body.len());
-            bytes.extend_from_slice(body);
-        });
+        let max_batch = self.max_batch;
+        let buffer = self.buffer_for(self.layout.of_mailbox(head.mailbox), body.len() as u64 + MESSAGE_OVERHEAD);
+        buffer.messages.put(&mut buffer.bytes, head, body, max_batch);
     }
 
-    #[inline]
-    fn push(&mut self, stream: usize, cost: u64, put: impl FnOnce(&mut Vec<u8>)) {
+    /// Returns the buffer of a message stream, to which the caller must append a frame of this cost.
+    #[inline(always)]
+    fn buffer_for(&mut self, stream: usize, cost: u64) -> &mut StreamBuffer {
         let buffer = &mut self.streams[stream];
-        self.wakeups.streams |= u64::from(buffer.bytes.is_empty()) << stream;
-        put(&mut buffer.bytes);
+        if buffer.bytes.is_empty() {
+            self.wakeups.streams |= 1 << stream;
+        } else if buffer.bytes.len() >= FULL_BUFFER {
+            buffer.start_next_buffer();
+        }
         buffer.cost += cost;
+        buffer
     }
 
     /// Applies the outputs of the flows.
@@ -874,7 +899,7 @@ impl Outbox {
         !self.large_calls.is_empty()
     }
 
-    /// Moves the frames that wait for a stream into `bytes`, which must be empty. `declared` is the number of schemas
+    /// Moves the next frames of a stream into `bytes`, which must be empty. `declared` is the number of schemas
     /// already declared on this stream.
     pub(crate) fn take(&mut self, stream: usize, declared: &mut usize, bytes: &mut Vec<u8>) -> WriteStep {
         if !self.has_frames(stream) {
@@ -894,13 +919,19 @@ impl Outbox {
             _ => self.call_schemas.declare(declared, bytes),
         }
         let buffer = &mut self.streams[stream];
+        buffer.messages = MessageWriter::default();
         buffer.requests.clear();
         buffer.requests.shrink_to(REQUESTS_KEPT);
-        if bytes.is_empty() {
-            std::mem::swap(bytes, &mut buffer.bytes);
-        } else {
-            bytes.append(&mut buffer.bytes);
+        let mut move_from = |frames: &mut Vec<u8>| match bytes.is_empty() {
+            true => std::mem::swap(bytes, frames),
+            false => bytes.append(frames),
+        };
+        if let Some((mut frames, cost)) = buffer.full.pop_front() {
+            move_from(&mut frames);
+            buffers::recycle(frames);
+            return WriteStep::Bytes { cost };
         }
+        move_from(&mut buffer.bytes);
         WriteStep::Bytes { cost: std::mem::take(&mut buffer.cost) }
     }
 

@@ -68,8 +68,9 @@ pub(crate) enum CloseCause {
 
 /// A mailbox as sessions see it.
 pub(crate) trait MailboxSink: Send + Sync {
-    /// Enqueues all messages, in order. Their size is already bounded by credit.
-    fn deliver(&self, batches: &mut Vec<MessageBatch>);
+    /// Enqueues all messages, in order. Their size is already bounded by credit. Returns the waker of a waiting reader.
+    #[must_use]
+    fn deliver(&self, batches: &mut Vec<MessageBatch>) -> Option<Waker>;
     /// Closes the queue. The reader still receives the messages that have arrived.
     fn close(&self);
     /// Returns the number of unread messages, and of all messages that this node itself has sent here.
@@ -438,18 +439,14 @@ impl<T: Send + 'static> Queue<T> {
 }
 
 impl<T: Send + 'static> MailboxSink for Queue<T> {
-    fn deliver(&self, batches: &mut Vec<MessageBatch>) {
+    fn deliver(&self, batches: &mut Vec<MessageBatch>) -> Option<Waker> {
         if batches.is_empty() {
-            return;
+            return None;
         }
         let mut state = lock(&self.state);
-        state.arrived += batches.iter().map(MessageBatch::messages).sum::<u64>();
+        state.arrived += batches.iter().map(MessageBatch::unread).sum::<u64>();
         state.entries.extend(batches.drain(..).map(QueuedEntry::Remote));
-        let reader = state.reader.take();
-        drop(state);
-        if let Some(reader) = reader {
-            reader.wake();
-        }
+        state.reader.take()
     }
 
     fn tag(&self) -> String {

@@ -45,6 +45,7 @@ fn peer(n: u64) -> VerifiedPeer {
         max_message: 16 << 20,
         initial_window: 32 << 10,
         max_flows: 8 << 10,
+        accepts_batches: true,
         observed_address: None,
         purpose: Purpose::Session,
     }

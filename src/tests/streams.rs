@@ -100,13 +100,14 @@ async fn garbage_on_message_stream_ends_the_session() {
     let victim = world.victim.id().serial();
     let many_schemas: Vec<u8> = (0..4097).flat_map(|id| schema_frame(id, &tagged(&id.to_string()))).collect();
     let huge = header(0x11, (16 << 20) + MAX_OVERHEAD as u64 + 1);
+    let batch = |number, bodies: &[u8]| frame(0x15, &[&[victim as u8, number, 0], bodies].concat());
     let attacks = vec![
         violation("malformed data", &[MESSAGES, &[0x1d; 100]]),
         violation("an empty message", &[MESSAGES, &frame(0x11, &[])]),
         violation("an empty traced message", &[MESSAGES, &frame(0x12, &[])]),
         violation("an empty schema", &[MESSAGES, &frame(0x10, &[])]),
         violation("a trace cut off", &[MESSAGES, &schema(0), &frame(0x12, &[1, 0, 0, 7, 7])]),
-        violation("an unknown frame", &[MESSAGES, &frame(0x15, &[])]),
+        violation("an unknown frame", &[MESSAGES, &frame(0x16, &[])]),
         violation("a frame of the control stream", &[MESSAGES, &control_frame(ControlFrame::Ping { seq: 1 })]),
         violation("a frame of calls", &[MESSAGES, &call(0, "double", 1000)]),
         violation("HELLO again", &[MESSAGES, &frame(0x01, &[0; 100])]),
@@ -156,6 +157,12 @@ async fn garbage_on_message_stream_ends_the_session() {
             "a broadcast over the limit",
             &[LARGE_MESSAGE, &schema(0), &header(0x13, (16 << 20) + MAX_OVERHEAD as u64 + 1)],
         ),
+        violation("a batch without messages", &[MESSAGES, &schema(0), &batch(0, &[])]),
+        violation("a truncated batch", &[MESSAGES, &schema(0), &batch(0, &[0, 1, 7, 0, 2, 7])]),
+        violation("a batch of an undeclared schema", &[MESSAGES, &batch(0, &[0, 1, 7])]),
+        violation("a batch over credit", &[MESSAGES, &schema(0), &batch(1, &[0; 2 * 257])]),
+        violation("batches that overlap", &[MESSAGES, &schema(0), &batch(2, &[0; 2]), &batch(1, &[0; 4])]),
+        too_large("a batch over the limit", &[MESSAGES, &schema(0), &batch(0, &[0; 4094])]),
         violation("a malformed large message", &[LARGE_MESSAGE, &[0x1d; 100]]),
         too_large("a large message over the limit", &[LARGE_MESSAGE, &schema(0), &huge]),
         too_large("a large message of the maximum length", &[LARGE_MESSAGE, &schema(0), &header(0x11, MAX_VARINT)]),

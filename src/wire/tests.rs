@@ -84,6 +84,8 @@ fn frame_with_trailing_bytes_is_rejected() {
         match frame {
             Any::Messages(MessageStreamFrame::Message(_) | MessageStreamFrame::Broadcast(_)) => {}
             Any::Call(call) if call.head.has_body() => {}
+            // The byte starts the length of another message.
+            Any::Messages(MessageStreamFrame::Batch(_)) => assert_eq!(frame.decoded(longer), Err(WireError::Truncated)),
             _ => assert_eq!(frame.decoded(longer), Err(WireError::Trailing), "{hex}"),
         }
     }
@@ -441,6 +443,12 @@ impl Any {
                 put_message_head(&mut out, head, body.len());
                 out.extend_from_slice(body);
             }
+            Self::Messages(MessageStreamFrame::Batch(BatchFrame { head, bodies, .. })) => {
+                let mut body = Vec::new();
+                [head.mailbox, head.number, head.schema].into_iter().for_each(|field| put_varint(&mut body, field));
+                body.extend_from_slice(bodies);
+                put_frame(&mut out, BATCH, body.len(), |out| out.extend_from_slice(&body));
+            }
             Self::Call(CallFrame { head, body }) => {
                 head.put(&mut out, body.len());
                 out.extend_from_slice(body);
@@ -539,6 +547,14 @@ fn golden() -> Vec<(&'static str, Any)> {
             Any::Messages(MessageStreamFrame::Message(
                 MessageHeader { trace: Some(trace), ..message }.with(body.clone()),
             )),
+        ),
+        (
+            "150c0580011170030004626f6479",
+            Any::Messages(MessageStreamFrame::Batch(BatchFrame {
+                head: message,
+                messages: 1,
+                bodies: Bytes::from_static(b"\0\x04body"),
+            })),
         ),
         ("130e09030205800111700600626f6479", broadcast(None)),
         ("14270903000102030405060708090a0b0c0d0e0f1011121314151617180205800111700600626f6479", broadcast(Some(trace))),

@@ -18,7 +18,7 @@ const ECHO: Method<u64, u64> = Method::new("echo");
 /// `LONG_TESTS=1` sends a million.
 #[tokio::test(start_paused = true)]
 async fn messages_arrive_once_and_in_order_under_packet_loss() {
-    let messages = if is_long() { 1_000_000 } else { 100_000 };
+    let messages = if is_long() { 1_000_000 } else { 200_000 };
     let world = World::new(1);
     let (a, b) = world.pair().await;
     let mut inbox = b.mailbox::<u64>();

@@ -442,6 +442,37 @@ async fn message_above_limit_of_the_peer_is_rejected() {
     }
 }
 
+/// A burst fills several send buffers. Each message fits the limit of the peer, but two of them together do not.
+#[tokio::test]
+async fn burst_arrives_in_order_at_a_peer_with_a_small_limit() {
+    let cookie = Cookie::generate();
+    let mut config = Config::default();
+    (config.max_message_size, config.flow_control.initial_window) = (1000, 1 << 20);
+    let (a, b) = (node("a", &cookie).await, node_with("b", &cookie, config).await);
+    let mut inbox = b.mailbox::<Bytes>();
+    let messages = || (0..2000).map(|n| Bytes::from(vec![n as u8; n % 700]));
+    send_all(&inbox.address().bind(&a), messages()).await.unwrap();
+    for message in messages() {
+        assert_eq!(within(TIMEOUT, inbox.recv()).await, Some(message));
+    }
+}
+
+/// Each session accepts several messages, so that the address has cached it when it ends.
+#[tokio::test]
+async fn address_reports_the_end_of_each_session_once() {
+    let (a, b) = pair().await;
+    let mut inbox = b.mailbox::<u64>();
+    let remote = inbox.address().bind(&a);
+    for _ in 0..3 {
+        for n in 0..3 {
+            remote.send(n).await.unwrap();
+            assert_eq!(within(TIMEOUT, inbox.recv()).await, Some(n));
+        }
+        a.disconnect(b.name()).await;
+        assert_eq!(remote.send(3).await, Err(SendError::SessionEnded(b.id())));
+    }
+}
+
 /// A received message carries its sender and trace context, whether local or remote, small or large. Messages sent
 /// while handling it continue the trace.
 #[tokio::test]

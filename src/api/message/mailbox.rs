@@ -8,6 +8,7 @@ use std::future::poll_fn;
 use std::hash::{Hash, Hasher};
 use std::marker::PhantomData;
 use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll};
 
@@ -316,7 +317,7 @@ impl<M: Message> Mailbox<M> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn message(&mut self, opened: Opened<M>) -> Option<M> {
         match opened {
             Opened::Local(message, _) => Some(message),
@@ -344,22 +345,28 @@ impl<M: Message> Mailbox<M> {
     }
 
     /// Decodes a body of the current batch.
-    #[inline]
+    #[inline(always)]
     fn decode(&mut self, body: Bytes) -> Result<M, Box<UndecodableMessage>> {
         let schema = &current(&self.batch).schema;
+        let version = schema.version;
         // The schema of a sender is checked once, not for each message.
-        let is_known = self.readable.as_ref().is_some_and(|readable| Arc::ptr_eq(readable, schema));
-        let decoded = if is_known { Ok(()) } else { check::<M>(schema) }
-            .and_then(|()| with_decoding_node(&self.shared, || M::from_body(body, schema.version)));
-        match decoded {
-            Ok(message) => {
-                if !is_known {
-                    self.readable = Some(schema.clone());
-                }
-                Ok(message)
-            }
-            Err(error) => Err(self.report_undecodable(error)),
+        if !self.readable.as_ref().is_some_and(|readable| Arc::ptr_eq(readable, schema)) {
+            self.check_schema()?;
         }
+        let decoded = match M::codec() {
+            // Raw bodies contain no addresses.
+            codec::RAW => M::from_body(body, version),
+            _ => with_decoding_node(&self.shared, || M::from_body(body, version)),
+        };
+        decoded.map_err(|error| self.report_undecodable(error))
+    }
+
+    #[cold]
+    fn check_schema(&mut self) -> Result<(), Box<UndecodableMessage>> {
+        let schema = current(&self.batch).schema.clone();
+        check::<M>(&schema).map_err(|error| self.report_undecodable(error))?;
+        self.readable = Some(schema);
+        Ok(())
     }
 
     /// Reports an undecodable message of the current batch to its sender, the log and the hooks.
@@ -486,8 +493,35 @@ pub struct Address<M: Message> {
     id: MailboxId,
     shared: Option<Arc<Shared>>,
     /// Set when the address first sends to another node. Calls share it.
-    sent_in: OnceLock<Arc<Mutex<Option<SentIn>>>>,
+    sent_in: OnceLock<Arc<UsedSessions>>,
     message: PhantomData<fn(M)>,
+}
+
+/// Sessions in which an address has sent.
+#[derive(Default)]
+struct UsedSessions {
+    last: Mutex<Option<SentIn>>,
+    /// Copy of the first value of `last` with an accepted message. Most addresses use only one session, and then need
+    /// no lock.
+    first: OnceLock<SentIn>,
+    has_first_ended: AtomicBool,
+}
+
+impl UsedSessions {
+    /// Returns the result of `send` for the last session, or false if that session has not accepted a message yet.
+    /// `send` must fail if its session is closing.
+    #[inline]
+    fn try_send(&self, send: impl Fn(&SentIn) -> bool) -> bool {
+        if let Some(first) = self.first.get()
+            && !self.has_first_ended.load(Ordering::Relaxed)
+        {
+            return send(first);
+        }
+        let last = lock(&self.last);
+        let Some(last) = last.as_ref().filter(|last| last.has_sent) else { return false };
+        self.first.get_or_init(|| last.clone());
+        send(last)
+    }
 }
 
 /// The session in which an address last sent.
@@ -587,10 +621,10 @@ impl<M: Message> Address<M> {
 
     /// Returns the session in which the address last sent.
     pub(crate) fn last_session(&self) -> Option<Arc<Session>> {
-        lock(self.sent_in.get()?).as_ref().map(|sent_in| sent_in.session.clone())
+        lock(&self.sent_in.get()?.last).as_ref().map(|sent_in| sent_in.session.clone())
     }
 
-    fn sent_in(&self) -> &Arc<Mutex<Option<SentIn>>> {
+    fn sent_in(&self) -> &Arc<UsedSessions> {
         self.sent_in.get_or_init(Arc::default)
     }
 
@@ -633,15 +667,33 @@ impl<M: Message> Address<M> {
     /// If the future is dropped, the message was either not sent or already accepted.
     #[doc(alias = "!")]
     pub async fn send(&self, message: M) -> Result<(), SendError> {
-        // The credit limits a loop of successful sends. A loop of failing sends uses up the cooperative budget of its
-        // task and yields here, before the state of the address changes. Otherwise, a `SessionEnded` error could be
-        // lost if the future is dropped.
-        if !has_budget_remaining() {
+        // The credit limits a loop of successful sends to another node. Other loops use up the cooperative budget of
+        // their task and yield here, before the state of the address changes. Otherwise, a `SessionEnded` error could
+        // be lost if the future is dropped.
+        if !has_budget_remaining() || self.sent_in.get().is_none() {
             consume_budget().await;
         }
-        let sent = match self.try_send_small(message) {
-            Ok(None) => return Ok(()),
-            Ok(Some(mut unsent)) => self.send_by(&mut unsent, None).await,
+        let Some(rest) = self.start_send(message) else { return Ok(()) };
+        rest.await
+    }
+
+    /// Sends a message if it need not wait. Otherwise returns the rest of the work. It is boxed, because the future of
+    /// [`send`](Self::send) is copied for each message.
+    #[inline]
+    fn start_send(&self, message: M) -> Option<Pin<Box<impl Future<Output = Result<(), SendError>>>>> {
+        let unsent = match (self.sent_in.get(), &self.shared) {
+            (Some(sent_in), _) => self.try_send_small(sent_in, &message).transpose()?.map(Unsent::Encoded),
+            (None, Some(shared)) if shared.is_own(self.node()) => {
+                Ok(Unsent::Value(self.try_send_local(shared, message).err()?.message))
+            }
+            (None, _) => Ok(Unsent::Value(message)),
+        };
+        Some(Box::pin(self.finish_send(unsent)))
+    }
+
+    async fn finish_send(&self, unsent: Result<Unsent<M>, SendError>) -> Result<(), SendError> {
+        let sent = match unsent {
+            Ok(mut unsent) => self.send_by(&mut unsent, None).await,
             Err(error) => Err(error),
         };
         let Err(error) = sent else { return Ok(()) };
@@ -654,15 +706,15 @@ impl<M: Message> Address<M> {
     }
 
     /// Handles the common case of a send: a small message, in the session of the last one, that need not wait.
-    /// Otherwise returns the message.
+    /// Otherwise returns the encoded message.
     #[inline]
-    fn try_send_small(&self, message: M) -> Result<Option<Unsent<M>>, SendError> {
-        let Some(sent_in) = self.sent_in.get() else { return Ok(Some(Unsent::Value(message))) };
-        with_body(&message, |body| {
-            let is_sent = lock(sent_in).as_ref().is_some_and(|SentIn { session, schema, has_sent }| {
-                *has_sent && session.try_send_small(self.id.serial(), *schema, TraceContext::current(), body.bytes())
+    fn try_send_small(&self, sent_in: &UsedSessions, message: &M) -> Result<Option<Bytes>, SendError> {
+        with_body(message, |body| {
+            let trace = TraceContext::current();
+            let is_sent = sent_in.try_send(|SentIn { session, schema, .. }| {
+                session.try_send_small(self.id.serial(), *schema, trace.as_ref(), body.bytes())
             });
-            Ok((!is_sent).then(|| Unsent::Encoded(body.into_owned())))
+            Ok((!is_sent).then(|| body.into_owned()))
         })
     }
 
@@ -769,23 +821,7 @@ impl<M: Message> Address<M> {
     pub fn try_send(&self, message: M) -> Result<(), TrySendError<M>> {
         let Some(shared) = &self.shared else { return Err(TrySendError { message, error: SendError::Unbound }) };
         if shared.is_own(self.node()) {
-            let queue = match self.local(shared) {
-                Ok(queue) => queue,
-                Err(error) => return Err(TrySendError { message, error }),
-            };
-            let (message, original) = match shared.config.encode_local.then(|| recoded(shared, &message)) {
-                None => (message, None),
-                Some(Ok(copy)) => (copy, Some(message)),
-                Some(Err(error)) => return Err(TrySendError { message, error }),
-            };
-            let size = footprint(&message);
-            return queue.try_push(message, size, TraceContext::current()).map_err(|refused| {
-                let (message, error) = match refused {
-                    LocalSendError::Full(message) => (message, SendError::Full),
-                    LocalSendError::Closed(message) => (message, self.closed(shared)),
-                };
-                TrySendError { message: original.unwrap_or(message), error }
-            });
+            return self.try_send_local(shared, message);
         }
         let attempt = with_body(&message, |body| {
             SendError::check_size(body.len(), shared.config.max_message_size)?;
@@ -800,6 +836,26 @@ impl<M: Message> Address<M> {
             }
             Err(error) => Err(TrySendError { message, error }),
         }
+    }
+
+    fn try_send_local(&self, shared: &Arc<Shared>, message: M) -> Result<(), TrySendError<M>> {
+        let queue = match self.local(shared) {
+            Ok(queue) => queue,
+            Err(error) => return Err(TrySendError { message, error }),
+        };
+        let (message, original) = match shared.config.encode_local.then(|| recoded(shared, &message)) {
+            None => (message, None),
+            Some(Ok(copy)) => (copy, Some(message)),
+            Some(Err(error)) => return Err(TrySendError { message, error }),
+        };
+        let size = footprint(&message);
+        queue.try_push(message, size, TraceContext::current()).map_err(|refused| {
+            let (message, error) = match refused {
+                LocalSendError::Full(message) => (message, SendError::Full),
+                LocalSendError::Closed(message) => (message, self.closed(shared)),
+            };
+            TrySendError { message: original.unwrap_or(message), error }
+        })
     }
 
     fn local(&self, shared: &Shared) -> Result<Arc<Queue<M>>, SendError> {
@@ -817,7 +873,7 @@ impl<M: Message> Address<M> {
     /// Offers a message to the session of the last send, or else to the current one. Returns `None` if there is no
     /// session yet.
     fn offer(&self, shared: &Shared, body: Body<'_>, wait: bool) -> Result<Option<SendOutcome>, SendError> {
-        let mut cached = lock(self.sent_in());
+        let mut cached = lock(&self.sent_in().last);
         if let Some(sent_in) = &mut *cached {
             let refused = match sent_in.offer(self.id.serial(), body, wait)? {
                 Ok(taken) => {
@@ -850,7 +906,7 @@ impl<M: Message> Address<M> {
         }
         let schema = session.declare(&schema::<M>()).ok_or(SendError::TooManyTypes)?;
         // Locked until the session is stored, before another task can send with this address.
-        let mut cached = lock(self.sent_in());
+        let mut cached = lock(&self.sent_in().last);
         let mut sent_in = SentIn { schema, session, has_sent: false };
         match sent_in.offer(self.id.serial(), body, wait)? {
             Ok(taken) => {
@@ -873,13 +929,13 @@ impl<M: Message> Address<M> {
     }
 
     fn has_sent_in(&self, session: &Arc<Session>) -> bool {
-        let cached = lock(self.sent_in());
+        let cached = lock(&self.sent_in().last);
         cached.as_ref().is_some_and(|sent_in| sent_in.has_sent && Arc::ptr_eq(&sent_in.session, session))
     }
 
     /// Records that a waiting message was accepted.
     fn accepted(&self, session: &Arc<Session>) {
-        let mut cached = lock(self.sent_in());
+        let mut cached = lock(&self.sent_in().last);
         match &mut *cached {
             Some(sent_in) if Arc::ptr_eq(&sent_in.session, session) => sent_in.has_sent = true,
             // The earlier session has ended, and the next send must report that.
@@ -901,8 +957,9 @@ impl<M: Message> Address<M> {
             SendRejection::MailboxClosed => SendError::MailboxClosed(self.id.clone()),
             SendRejection::TooManyMailboxes => SendError::TooManyMailboxes(self.node().name().clone()),
             SendRejection::SessionEnded => {
+                self.sent_in().has_first_ended.store(true, Ordering::Relaxed);
                 // Another sender may have reported the end of the session, and may have sent in the next one since.
-                let ended = lock(self.sent_in()).take_if(|sent_in| Arc::ptr_eq(&sent_in.session, session));
+                let ended = lock(&self.sent_in().last).take_if(|sent_in| Arc::ptr_eq(&sent_in.session, session));
                 if !has_sent && !ended.is_some_and(|sent_in| sent_in.has_sent) {
                     return Ok(());
                 }
@@ -926,8 +983,9 @@ pub(crate) async fn until<T>(shared: &Shared, deadline: Option<Instant>, what: i
 
 impl<M: Message> Clone for Address<M> {
     fn clone(&self) -> Self {
-        let sent_in = self.sent_in.get().map(|sent_in| lock(sent_in).clone());
-        let sent_in = sent_in.map_or_else(OnceLock::new, |sent_in| Arc::new(Mutex::new(sent_in)).into());
+        let last = self.sent_in.get().map(|sent_in| Mutex::new(lock(&sent_in.last).clone()));
+        let sent_in =
+            last.map_or_else(OnceLock::new, |last| Arc::new(UsedSessions { last, ..Default::default() }).into());
         Self { id: self.id.clone(), shared: self.shared.clone(), sent_in, message: PhantomData }
     }
 }

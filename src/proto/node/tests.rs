@@ -390,6 +390,7 @@ impl Side {
             max_message: 1,
             initial_window: 1,
             max_flows: 1,
+            accepts_batches: true,
             observed_address: None,
             purpose: Purpose::Session,
         });

@@ -1156,6 +1156,7 @@ fn peer(id: &NodeId, key: u8, counters: SessionCounters) -> Box<VerifiedPeer> {
         max_message: 1,
         initial_window: 1,
         max_flows: 1,
+        accepts_batches: true,
         observed_address: None,
         purpose: Purpose::Session,
     })
