@@ -18,6 +18,20 @@ pub(crate) fn first<'a>(nodes: impl IntoIterator<Item = &'a NodeId>, key: &str, 
     best.into_iter().map(|(_, node)| node).collect()
 }
 
+/// Returns whether [`first`] would select `node` if it were one of the `nodes`.
+///
+/// The search ends after `count` lower weights, so the average cost over all keys is logarithmic in the number of
+/// nodes.
+pub(crate) fn is_among_first<'a>(
+    node: &NodeId,
+    nodes: impl IntoIterator<Item = &'a NodeId>,
+    key: &str,
+    count: usize,
+) -> bool {
+    let weighed = (weight(node, key), node);
+    nodes.into_iter().filter(|other| (weight(other, key), *other) < weighed).take(count).count() < count
+}
+
 /// FNV-1a (Fowler, Noll, Vo) with the finalizer of SplitMix64, because the last bytes have too little influence on
 /// FNV-1a alone.
 pub(crate) fn weight(node: &NodeId, key: &str) -> u64 {

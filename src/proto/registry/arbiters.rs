@@ -469,10 +469,10 @@ impl Registry {
         let Some(scope_state) = self.scopes.get_mut(scope) else { return RegistryResponse::NotInScope };
         let mut room = MAX_ITEMS;
         let mut pending = Vec::new();
-        let arbiters = scope_state.arbiters.current.iter().filter(|node| *node != from).chain(self.live.get(from));
-        let names =
-            scope_state.voted.iter().filter(|name| rendezvous::first(arbiters.clone(), name, ARBITERS).contains(&from));
-        let names: Vec<&Text> = names.collect();
+        let is_live = self.live.contains(from);
+        let arbiters = &scope_state.arbiters.current;
+        let is_arbiter = |name: &&Text| is_live && rendezvous::is_among_first(from, arbiters, name, ARBITERS);
+        let names: Vec<&Text> = scope_state.voted.iter().filter(is_arbiter).collect();
         // Votes without a binding come first, because nothing else protects their claims.
         for (name, is_bound) in names.iter().map(|name| (*name, false)).chain(names.iter().map(|name| (*name, true))) {
             let Some(entry) = scope_state.names.get_mut(name) else { continue };
@@ -708,6 +708,21 @@ mod tests {
             assert!(before.iter().zip(stayed).all(|(one, other)| one == other), "{name}");
         }
         assert!(share.values().all(|share| (2_800..3_200).contains(share)), "{share:?}");
+    }
+
+    #[test]
+    fn check_of_one_node_agrees_with_selection() {
+        for count in [1, 3, 4, 20] {
+            let all = nodes(count);
+            for name in (0..100).map(|n| Text::from(format!("name/{n}"))) {
+                let selected = select_arbiters(&all, &name);
+                for node in &all {
+                    let others = all.iter().filter(|other| *other != node);
+                    assert_eq!(rendezvous::is_among_first(node, &all, &name, ARBITERS), selected.contains(node));
+                    assert_eq!(rendezvous::is_among_first(node, others, &name, ARBITERS), selected.contains(node));
+                }
+            }
+        }
     }
 
     #[test]
