@@ -102,13 +102,11 @@ impl Arbiters {
         select_arbiters(&self.current, name)
     }
 
-    pub(super) fn is_arbiter(&self, id: &NodeId, name: &Text) -> bool {
-        self.current.contains(id) && self.for_name(name).contains(id)
-    }
-
-    /// Returns whether this node is an arbiter of the name and has completed the handover for it.
-    pub(super) fn can_decide(&self, id: &NodeId, name: &Text) -> bool {
-        self.settled.contains(id) && self.is_arbiter(id, name) && select_arbiters(&self.settled, name).contains(id)
+    /// Returns whether this node has completed the handover for a name. It must be an arbiter of the name.
+    pub(super) fn is_settled(&self, id: &NodeId, name: &Text) -> bool {
+        debug_assert!(self.handover.is_some() || self.settled == self.current);
+        self.handover.is_none()
+            || self.settled.contains(id) && rendezvous::is_among_first(id, &self.settled, name, ARBITERS)
     }
 
     #[cfg(test)]
@@ -179,10 +177,6 @@ impl Registry {
     /// Returns the live arbiters of a scope.
     pub(crate) fn arbiters(&self, scope: &str) -> impl Iterator<Item = &NodeId> {
         self.scopes.get(scope).into_iter().flat_map(|scope| &scope.arbiters.current)
-    }
-
-    pub(super) fn can_decide(&self, scope: &Text, name: &Text) -> bool {
-        self.scopes.get(scope).is_some_and(|scope| scope.arbiters.can_decide(&self.id, name))
     }
 
     pub(crate) fn has_declared(&self, scope: &str, node: &NodeId) -> bool {
@@ -656,14 +650,14 @@ impl Registry {
         let Some(scope_state) = self.scopes.get(scope) else {
             return self.respond(from, number, RegistryResponse::NotInScope);
         };
-        let is_arbiter = self.is_ready && !self.is_leaving && scope_state.arbiters.is_arbiter(&self.id, name);
-        if !is_arbiter || !scope_state.arbiters.for_name(name).contains(&from) {
+        let arbiters = scope_state.arbiters.for_name(name);
+        if !self.is_ready || self.is_leaving || !arbiters.contains(&self.id) || !arbiters.contains(&from) {
             return self.respond(from, number, RegistryResponse::NotArbiter);
         }
         if !self.has_room(&from) {
             return self.respond(from, number, RegistryResponse::Busy);
         }
-        if !scope_state.arbiters.can_decide(&self.id, name) {
+        if !scope_state.arbiters.is_settled(&self.id, name) {
             let scope = scope.clone();
             return self.defer(&scope, DeferredRequest::Vote { from, number, request });
         }

@@ -122,9 +122,9 @@ impl Registry {
         let Some(scope_state) = self.scopes.get(scope) else { return };
         let arbiters = scope_state.arbiters.for_name(name);
         let others = || arbiters.iter().filter(|node| !claim.unresponsive_arbiters.contains(node));
+        let can_decide = arbiters.contains(&self.id) && scope_state.arbiters.is_settled(&self.id, name);
         // Prefer other arbiters while this node waits for a handover.
-        let can_decide = |node: &&NodeId| **node != self.id || scope_state.arbiters.can_decide(&self.id, name);
-        let target = others().find(can_decide).or_else(|| others().next()).cloned();
+        let target = others().find(|node| **node != self.id || can_decide).or_else(|| others().next()).cloned();
         let Some(target) = target else {
             // No arbiter is known or responsive. Try all of them again after a pause.
             let name = name.clone();
@@ -152,7 +152,7 @@ impl Registry {
             return self.retry_at(id, now + self.params.arbiter_timeout);
         }
         // With this node's vote and the coordinator's, two of three arbiters agree without another request.
-        request.has_voted = arbiters.contains(&self.id) && self.vote_for_own(id, now);
+        request.has_voted = can_decide && self.vote_for_own(id, now);
         let (request, due) = (RegistryRequest::Claim(request), now + self.params.arbiter_timeout);
         let number = self.send_request(&target, RequestPurpose::Claim(id), request, due);
         self.set_stage(id, ClaimStage::Sent(Some(number)));
@@ -368,14 +368,11 @@ impl Registry {
         }
     }
 
-    /// Casts this node's vote for its own claim, if it is an arbiter of the name.
+    /// Casts this node's vote for its own claim. This node must be an arbiter that can decide on the name.
     fn vote_for_own(&mut self, id: RequestId, now: Instant) -> bool {
         let Some(claim) = self.claims.get(&id) else { return false };
         let ClaimRequest { scope, name, serial, replacing, .. } = claim.request.clone();
         let claim_id = ClaimId { node: self.id.clone(), number: claim.number };
-        if !self.can_decide(&scope, &name) {
-            return false;
-        }
         let (claimed_at, own) = (self.tick(now), self.id.clone());
         self.vote_on(&scope, &name, &claim_id, serial, claimed_at, replacing.as_ref(), (None, None), &own, now).is_ok()
     }

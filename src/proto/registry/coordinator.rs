@@ -53,17 +53,17 @@ impl Registry {
         let Some(scope_state) = self.scopes.get(scope) else {
             return self.reply(received.from, RegistryResponse::NotInScope, now);
         };
-        if !self.is_ready || self.is_leaving || !scope_state.arbiters.is_arbiter(&self.id, name) {
+        let arbiters = scope_state.arbiters.for_name(name);
+        if !self.is_ready || self.is_leaving || !arbiters.contains(&self.id) {
             return self.reply(received.from, RegistryResponse::NotArbiter, now);
         }
         if !self.has_room(&claim_id.node) {
             return self.reply(received.from, RegistryResponse::Busy, now);
         }
-        if !scope_state.arbiters.can_decide(&self.id, name) {
+        if !scope_state.arbiters.is_settled(&self.id, name) {
             let scope = scope.clone();
             return self.defer(&scope, DeferredRequest::Claim(received));
         }
-        let arbiters = scope_state.arbiters.for_name(name);
         let after = scope_state.names.get(name).and_then(|entry| entry.released());
         // The claimant repeats its claim, so its previous attempt has ended.
         let is_of_name = |round: &ClaimRound| round.received.is_of_name(scope, name);
