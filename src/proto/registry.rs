@@ -347,6 +347,8 @@ pub(crate) struct Registry {
     live: BTreeSet<NodeId>,
     /// Live members that were dialled because they are or may be arbiters, and whether the dial is still pending.
     dialled: BTreeMap<NodeId, bool>,
+    /// Other nodes that are in `live`, but neither in `peers` nor in `dialled`.
+    uncontacted: BTreeSet<NodeId>,
     /// Names that this node owns, by the serial number of the mailbox.
     own_names: BTreeMap<u64, BTreeSet<(Text, Text)>>,
     own_count: usize,
@@ -531,6 +533,7 @@ impl Registry {
             peers: BTreeSet::new(),
             live: BTreeSet::new(),
             dialled: BTreeMap::new(),
+            uncontacted: BTreeSet::new(),
             own_names: BTreeMap::new(),
             own_count: 0,
             claims: BTreeMap::new(),
@@ -601,6 +604,7 @@ impl Registry {
                 if !may_be_arbiter {
                     self.dialled.insert(node.clone(), false);
                 }
+                self.update_uncontacted(&node);
                 self.on_arbiter_alive(&node, now);
             }
             Input::Gone { node, is_final } => self.on_member_gone(&node, is_final, now),
@@ -653,6 +657,7 @@ impl Registry {
 
     fn on_session_start(&mut self, peer: NodeId, now: Instant) {
         self.peers.insert(peer.clone());
+        self.uncontacted.remove(&peer);
         if let Some(is_pending) = self.dialled.get_mut(&peer) {
             *is_pending = false;
         }
@@ -664,6 +669,7 @@ impl Registry {
 
     fn on_session_end(&mut self, peer: &NodeId, now: Instant) {
         self.peers.remove(peer);
+        self.update_uncontacted(peer);
         self.time_out_requests(|request| request.to == *peer || request.via.as_ref() == Some(peer), now);
         self.forget_requests_of(peer, now);
         if !self.live.contains(peer) {
@@ -691,6 +697,7 @@ impl Registry {
     fn on_member_gone(&mut self, node: &NodeId, is_final: bool, now: Instant) {
         self.live.remove(node);
         self.dialled.remove(node);
+        self.uncontacted.remove(node);
         self.rivals_dialled.retain(|(rival, _, _)| rival != node);
         self.on_owner_gone(node);
         let scopes: Vec<Text> = self.scopes.keys().cloned().collect();

@@ -319,26 +319,38 @@ impl Registry {
     /// shows which members are arbiters.
     pub(super) fn dial_for_handover(&mut self, count: usize) {
         if self.scopes.values().any(|scope_state| scope_state.arbiters.handover.is_some()) {
-            let members: Vec<NodeId> = self.uncontacted_members().take(count).cloned().collect();
+            let members: Vec<NodeId> = self.uncontacted_members().iter().take(count).cloned().collect();
             self.dial_members(members);
         }
     }
 
     /// Dials the members that are most likely the arbiters of a name.
     pub(super) fn dial_likely_arbiters(&mut self, name: &Text) {
-        let members: BTreeSet<NodeId> = self.uncontacted_members().cloned().collect();
-        self.dial_members(select_arbiters(&members, name));
+        self.dial_members(select_arbiters(self.uncontacted_members(), name));
     }
 
     /// Returns the live members that have no session with this node and have not been dialled to find arbiters.
-    fn uncontacted_members(&self) -> impl Iterator<Item = &NodeId> {
-        let others = self.live.iter().filter(|node| **node != self.id);
-        others.filter(|node| !self.peers.contains(node) && !self.dialled.contains_key(node))
+    fn uncontacted_members(&self) -> &BTreeSet<NodeId> {
+        debug_assert!(self.live.iter().filter(|node| self.is_uncontacted(node)).eq(&self.uncontacted));
+        &self.uncontacted
+    }
+
+    fn is_uncontacted(&self, node: &NodeId) -> bool {
+        *node != self.id && self.live.contains(node) && !self.peers.contains(node) && !self.dialled.contains_key(node)
+    }
+
+    pub(super) fn update_uncontacted(&mut self, node: &NodeId) {
+        if self.is_uncontacted(node) {
+            self.uncontacted.insert(node.clone());
+        } else {
+            self.uncontacted.remove(node);
+        }
     }
 
     fn dial_members(&mut self, members: Vec<NodeId>) {
         for node in members {
             self.outputs.push_back(Output::Dial { peer: node.name().clone() });
+            self.uncontacted.remove(&node);
             self.dialled.insert(node, true);
         }
     }
