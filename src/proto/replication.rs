@@ -340,9 +340,7 @@ impl Replication {
         self.peers.remove(peer);
         self.syncing.remove(peer);
         self.fetches.retain(|_, fetch| fetch.peer != *peer);
-        for owner in self.owners.nodes.values_mut() {
-            owner.replicas.values_mut().for_each(|replica| replica.cancel_snapshot(peer));
-        }
+        self.owners.cancel_snapshots(peer);
         if let Some(owner) = self.owners.nodes.get_mut(peer) {
             owner.replicas.values_mut().for_each(|replica| replica.is_synced = false);
         }

@@ -21,6 +21,8 @@ pub(super) struct Owners {
     pub(super) size: usize,
     /// Size of the entries by the host of the owner.
     by_source: BTreeMap<Option<Source>, usize>,
+    /// Owners of which a snapshot may be in progress. `cancel_snapshots` removes the owners that have none.
+    in_transfer: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Default)]
@@ -196,9 +198,22 @@ impl Owners {
 
     /// Removes all state of a node.
     pub(super) fn remove(&mut self, node: &NodeId) {
+        self.in_transfer.remove(node);
         if let Some(owner) = self.nodes.remove(node) {
             self.resize(owner.source, owner.size(), 0);
         }
+    }
+
+    /// Cancels the snapshots from a peer whose session ended.
+    pub(super) fn cancel_snapshots(&mut self, from: &NodeId) {
+        debug_assert!(self.nodes.iter().all(|(node, owner)| !owner.has_snapshot() || self.in_transfer.contains(node)));
+        self.in_transfer.retain(|node| {
+            let Some(owner) = self.nodes.get_mut(node) else { return false };
+            for replica in owner.replicas.values_mut() {
+                replica.snapshot.take_if(|snapshot| snapshot.from == *from);
+            }
+            owner.has_snapshot()
+        });
     }
 
     /// Counts a change in the size of a log.
@@ -260,6 +275,9 @@ impl Owners {
         let mut reporter = ChangeReporter { scope: batch.scope, owner: batch.owner, is_visible, outputs };
         let outcome = replica.apply(batch, quota, max_tombstones, &mut reporter);
         *omitted += replica.omitted.saturating_sub(omitted_before) as u64;
+        if replica.snapshot.is_some() {
+            self.in_transfer.insert(reporter.owner.clone());
+        }
         let after = replica.log.size();
         self.resize(source, size, after);
         outcome
@@ -267,6 +285,10 @@ impl Owners {
 }
 
 impl Owner {
+    fn has_snapshot(&self) -> bool {
+        self.replicas.values().any(|replica| replica.snapshot.is_some())
+    }
+
     pub(super) fn visible_len(&self) -> usize {
         self.replicas.values().map(|replica| replica.log.visible_len()).sum()
     }
@@ -316,13 +338,6 @@ impl Replica {
         self.omitted = 0;
         self.partial_upto = self.partial_upto.max(self.log.version());
         self.log.rewind();
-    }
-
-    /// Cancels the snapshot from a peer whose session ended.
-    pub(super) fn cancel_snapshot(&mut self, from: &NodeId) {
-        if self.snapshot.as_ref().is_some_and(|snapshot| snapshot.from == *from) {
-            self.snapshot = None;
-        }
     }
 
     fn apply(
