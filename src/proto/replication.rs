@@ -172,6 +172,8 @@ pub(crate) struct Replication {
     peers: BTreeMap<NodeId, PeerProgress>,
     /// Peers with a full sync in progress.
     syncing: BTreeSet<NodeId>,
+    /// Peers that may have offers. `fetch_offers` removes the peers that have none.
+    offering: BTreeSet<NodeId>,
     /// Requested logs.
     fetches: BTreeMap<(Text, NodeId), LogFetch>,
     next_round: Instant,
@@ -193,6 +195,7 @@ impl Replication {
             owners: Owners::default(),
             peers: BTreeMap::new(),
             syncing: BTreeSet::new(),
+            offering: BTreeSet::new(),
             fetches: BTreeMap::new(),
             next_round: now + phase,
             outputs: VecDeque::new(),
@@ -339,6 +342,7 @@ impl Replication {
     fn on_session_down(&mut self, peer: &NodeId) {
         self.peers.remove(peer);
         self.syncing.remove(peer);
+        self.offering.remove(peer);
         self.fetches.retain(|_, fetch| fetch.peer != *peer);
         self.owners.cancel_snapshots(peer);
         if let Some(owner) = self.owners.nodes.get_mut(peer) {
@@ -356,8 +360,7 @@ impl Replication {
         }
         self.owners.nodes.entry(node.clone()).or_default().liveness = Liveness::Live;
         self.owners.report(&node, ChangeCause::Synced, &mut self.outputs);
-        let ids: Vec<_> = self.peers.keys().cloned().collect();
-        ids.iter().for_each(|peer| self.fetch(peer));
+        self.fetch_offers();
     }
 
     fn on_dead(&mut self, node: &NodeId) {

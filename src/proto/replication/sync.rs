@@ -73,8 +73,7 @@ impl Replication {
             }
             self.dial_scope_member(&scope, direct.is_empty());
         }
-        let ids: Vec<_> = self.peers.keys().cloned().collect();
-        ids.iter().for_each(|peer| self.fetch(peer));
+        self.fetch_offers();
     }
 
     /// Cancels requests for logs of which nothing arrived in a whole interval.
@@ -326,6 +325,7 @@ impl Replication {
         let is_divergent = differs && !is_direct && self.rng.bool();
         if (local_version < version || is_divergent) && !is_direct && key.1 != *from && peer.offers.len() < max_offers {
             peer.offers.insert(key, NewerLog { version, is_divergent });
+            self.offering.insert(from.clone());
         }
     }
 
@@ -367,6 +367,13 @@ impl Replication {
         let fetch = LogFetch { peer: peer.clone(), version, has_progress: true };
         self.fetches.insert((scope.clone(), owner.clone()), fetch);
         self.send(peer, Frame::LogRequest { scope: scope.clone(), owner: owner.clone(), since });
+    }
+
+    /// Requests the offered logs from all peers.
+    pub(super) fn fetch_offers(&mut self) {
+        self.offering.retain(|id| self.peers.get(id).is_some_and(|peer| !peer.offers.is_empty()));
+        debug_assert!(self.peers.iter().all(|(id, peer)| peer.offers.is_empty() || self.offering.contains(id)));
+        self.offering.clone().iter().for_each(|peer| self.fetch(peer));
     }
 
     /// Requests the logs of which a peer has newer versions and that the owner cannot provide, up to a limit.
