@@ -358,7 +358,7 @@ impl Replication {
         if node == self.id || self.owners.is_live(&node) {
             return;
         }
-        self.owners.nodes.entry(node.clone()).or_default().liveness = Liveness::Live;
+        self.owners.show(&node);
         self.owners.report(&node, ChangeCause::Synced, &mut self.outputs);
         self.fetch_offers();
     }

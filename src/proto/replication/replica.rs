@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
-use super::log::{Log, is_tombstone, is_valid_state, size};
+use super::log::{Log, hash_log, is_tombstone, is_valid_state, size};
 use super::{Change, ChangeCause, Limits, Output, ProtocolViolation};
 use crate::id::{NodeId, Source};
 use crate::wire::services::Text;
@@ -23,6 +23,9 @@ pub(super) struct Owners {
     by_source: BTreeMap<Option<Source>, usize>,
     /// Owners of which a snapshot may be in progress. `cancel_snapshots` removes the owners that have none.
     in_transfer: BTreeSet<NodeId>,
+    /// Sum of the replicas' hashes in each scope. [`Owner::update_digests`] must follow each change of a log or of the
+    /// liveness of its owner.
+    digests: BTreeMap<Text, u64>,
 }
 
 #[derive(Debug, Default)]
@@ -46,6 +49,8 @@ pub(super) enum Liveness {
 #[derive(Debug, Default)]
 pub(super) struct Replica {
     pub(super) log: Log,
+    /// Contribution of the log to the digest of its scope.
+    hash: u64,
     /// Snapshot that is being received.
     pub(super) snapshot: Option<SnapshotTransfer>,
     /// Highest version that was received with an incomplete snapshot.
@@ -152,6 +157,16 @@ impl Owners {
             .filter(|(_, replica)| !replica.log.is_empty())
     }
 
+    /// Returns the digest of the logs of live nodes in a scope.
+    pub(super) fn digest(&self, scope: &str) -> u64 {
+        let digest = self.digests.get(scope).copied().unwrap_or_default();
+        debug_assert_eq!(
+            digest,
+            self.live(scope).map(|(node, replica)| hash_log(node, &replica.log)).fold(0, u64::wrapping_add)
+        );
+        digest
+    }
+
     /// Returns a log that can be relayed.
     pub(super) fn relayable_log(&self, node: &NodeId, scope: &str) -> Option<&Log> {
         let owner = self.nodes.get(node).filter(|owner| owner.liveness == Liveness::Live)?;
@@ -179,8 +194,28 @@ impl Owners {
     /// Applies the limit for tombstones, which decreases as the number of nodes grows.
     pub(super) fn trim_tombstones(&mut self, limits: &Limits) {
         let max = self.max_tombstones(limits);
-        let replicas = self.nodes.values_mut().flat_map(|owner| owner.replicas.values_mut());
-        replicas.for_each(|replica| replica.log.trim_tombstones(max));
+        for (node, owner) in &mut self.nodes {
+            owner.replicas.values_mut().for_each(|replica| replica.log.trim_tombstones(max));
+            // A log at version 0 is empty after its last tombstone is removed.
+            owner.update_digests(node, &mut self.digests);
+        }
+    }
+
+    /// Starts a replica again from the beginning, because there may be room for the omitted entries.
+    pub(super) fn reset_progress(&mut self, node: &NodeId, scope: &str) {
+        let Some(owner) = self.nodes.get_mut(node) else { return };
+        let Some(replica) = owner.replicas.get_mut(scope) else { return };
+        replica.omitted = 0;
+        replica.partial_upto = replica.partial_upto.max(replica.log.version());
+        replica.log.rewind();
+        owner.update_digests(node, &mut self.digests);
+    }
+
+    /// Makes the entries of a live member visible.
+    pub(super) fn show(&mut self, node: &NodeId) {
+        let owner = self.nodes.entry(node.clone()).or_default();
+        owner.liveness = Liveness::Live;
+        owner.update_digests(node, &mut self.digests);
     }
 
     /// Hides the entries of a node that was declared dead. They are kept for its return, unless they came only from
@@ -188,6 +223,7 @@ impl Owners {
     pub(super) fn hide(&mut self, node: &NodeId) {
         let Some(owner) = self.nodes.get_mut(node) else { return };
         owner.liveness = Liveness::Dead;
+        owner.update_digests(node, &mut self.digests);
         owner.replicas.values_mut().for_each(|replica| replica.is_synced = false);
         if owner.source.is_none() {
             let size = owner.size();
@@ -198,6 +234,8 @@ impl Owners {
 
     /// Removes all state of a node.
     pub(super) fn remove(&mut self, node: &NodeId) {
+        // Subtracts its logs from the digests.
+        self.hide(node);
         self.in_transfer.remove(node);
         if let Some(owner) = self.nodes.remove(node) {
             self.resize(owner.source, owner.size(), 0);
@@ -279,12 +317,26 @@ impl Owners {
             self.in_transfer.insert(reporter.owner.clone());
         }
         let after = replica.log.size();
+        owner.update_digests(reporter.owner, &mut self.digests);
         self.resize(source, size, after);
         outcome
     }
 }
 
 impl Owner {
+    /// Replaces the contributions of this owner's logs to the digests of their scopes.
+    fn update_digests(&mut self, node: &NodeId, digests: &mut BTreeMap<Text, u64>) {
+        for (scope, replica) in &mut self.replicas {
+            let is_counted = self.liveness == Liveness::Live && !replica.log.is_empty();
+            let hash = if is_counted { hash_log(node, &replica.log) } else { 0 };
+            if hash != replica.hash {
+                let digest = digests.entry(scope.clone()).or_default();
+                *digest = digest.wrapping_sub(replica.hash).wrapping_add(hash);
+                replica.hash = hash;
+            }
+        }
+    }
+
     fn has_snapshot(&self) -> bool {
         self.replicas.values().any(|replica| replica.snapshot.is_some())
     }
@@ -331,13 +383,6 @@ impl Replica {
 
     pub(super) fn can_relay(&self) -> bool {
         self.is_complete() && self.log.version() > 0
-    }
-
-    /// Starts again from the beginning, because there may be room for the omitted entries.
-    pub(super) fn reset_progress(&mut self) {
-        self.omitted = 0;
-        self.partial_upto = self.partial_upto.max(self.log.version());
-        self.log.rewind();
     }
 
     fn apply(

@@ -43,8 +43,7 @@ impl Replication {
     /// Returns the digest of all logs in a scope.
     pub(super) fn digest(&self, scope: &Text) -> u64 {
         let own = self.own.get(scope).filter(|own| own.version() > 0).map_or(0, |own| hash_log(&self.id, own));
-        let others = self.owners.live(scope).map(|(owner, replica)| hash_log(owner, &replica.log));
-        others.fold(own, u64::wrapping_add)
+        own.wrapping_add(self.owners.digest(scope))
     }
 
     /// Compares state with one peer in each scope, and checks the pending requests.
@@ -149,8 +148,8 @@ impl Replication {
         for (owner, scope) in to_request {
             if self.is_direct(&owner) {
                 self.repair(&owner, &scope, now);
-            } else if let Some(replica) = self.owners.replica_mut(&owner, &scope) {
-                replica.reset_progress();
+            } else {
+                self.owners.reset_progress(&owner, &scope);
             }
         }
     }

@@ -348,3 +348,32 @@ fn node_without_peers_in_its_scope_dials_a_member() {
     net.assert_converged("x");
     assert_eq!(net.dialled, []);
 }
+
+/// The digest of a scope is kept as a sum, which must follow each change of a replica and of its owner.
+#[test]
+fn digest_counts_only_nonempty_logs_of_live_owners() {
+    let mut harness = Harness::new();
+    let digest = |harness: &Harness| harness.node.digest(&text(""));
+    let owner = id("owner");
+    harness.connect(&owner);
+    let first = [entry(1, "a", bound(1))];
+    harness.receive(&owner, snapshot(1, Some(digest_of(&first)), first.to_vec()));
+    let complete = digest(&harness);
+    assert_ne!(complete, 0);
+    harness.handle(Input::Dead { node: owner.clone() });
+    assert_eq!(digest(&harness), 0);
+    harness.live(&owner);
+    assert_eq!(digest(&harness), complete);
+
+    harness.receive(&owner, delta(1, 2, Some(0), vec![entry(2, "a", gone())]));
+    let released = digest(&harness);
+    harness.node.owners.reset_progress(&owner, "");
+    assert!(![0, complete, released].contains(&digest(&harness)));
+    harness.node.owners.trim_tombstones(&Limits { max_tombstones: 0, ..LIMITS });
+    assert_eq!(digest(&harness), 0, "the log is empty");
+
+    harness.receive(&owner, snapshot(1, Some(digest_of(&first)), first.to_vec()));
+    assert_eq!(digest(&harness), complete);
+    harness.handle(Input::GenerationEnded { node: owner });
+    assert_eq!(digest(&harness), 0);
+}
