@@ -293,7 +293,7 @@ impl Session {
         let mut limits = Vec::new();
         let mut pool = lock(&self.budgets.credit);
         let result = change(&mut inbox.flows, &mut pool, &mut limits);
-        let scarcity = inbox.flows.take_scarcity_report(&pool);
+        let scarcity = inbox.flows.take_scarcity_report(&mut pool);
         let reclaims = inbox.flows.take_reclaim_request();
         let change = PoolChange::of(&mut pool);
         drop(pool);

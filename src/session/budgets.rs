@@ -55,26 +55,26 @@ impl NodeBudgets {
 /// Changes of the credit pool that affect other sessions.
 #[derive(Debug, Default)]
 pub(crate) struct PoolChange {
-    freed: BTreeSet<u64>,
-    has_scarcity_changed: bool,
+    affected: BTreeSet<u64>,
 }
 
 impl PoolChange {
     pub(crate) fn of(pool: &mut CreditPool) -> Self {
-        Self { freed: pool.take_unblocked_sessions(), has_scarcity_changed: pool.take_scarcity_change() }
+        let mut affected = pool.take_unblocked_sessions();
+        affected.extend(pool.take_sessions_to_report());
+        Self { affected }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.freed.is_empty() && !self.has_scarcity_changed
+        self.affected.is_empty()
     }
 
-    /// Returns the sessions that may receive more credit, or `None` if all sessions must notify their peers.
-    pub(crate) fn affected(&self) -> Option<impl Iterator<Item = SessionId>> {
-        (!self.has_scarcity_changed).then(|| self.freed.iter().copied().map(SessionId))
+    /// Returns the sessions that may receive more credit, or may have to notify their peers.
+    pub(crate) fn affected(&self) -> impl Iterator<Item = SessionId> {
+        self.affected.iter().copied().map(SessionId)
     }
 
     pub(crate) fn add(&mut self, other: Self) {
-        self.freed.extend(other.freed);
-        self.has_scarcity_changed |= other.has_scarcity_changed;
+        self.affected.extend(other.affected);
     }
 }

@@ -164,15 +164,12 @@ impl Shared {
     }
 
     /// Handles a change of the credit pool. Sessions that wait for credit try again. If credit has become scarce or is
-    /// no longer scarce, all sessions notify their peers.
+    /// no longer scarce, the sessions that use the pool notify their peers.
     pub(crate) fn pool_changed(&self, mut change: PoolChange) {
         while !change.is_empty() {
             let mut next = PoolChange::default();
-            let affected = match change.affected() {
-                Some(ids) => ids.filter_map(|id| self.sessions.totals.session(id)).collect(),
-                None => self.sessions(),
-            };
-            affected.iter().for_each(|session| next.add(session.pool_changed()));
+            let affected = change.affected().filter_map(|id| self.sessions.totals.session(id));
+            affected.for_each(|session| next.add(session.pool_changed()));
             change = next;
         }
     }

@@ -59,6 +59,9 @@ pub(crate) struct CreditPool {
     large_message_credit: CreditBudget,
     /// Sessions with a flow that waits for large-message credit of the pool.
     waiting: BTreeSet<u64>,
+    /// Sessions that hold credit or whose last report says that credit is scarce. No other session has a change of
+    /// scarcity to report.
+    reporting: BTreeSet<u64>,
     is_scarce: bool,
 }
 
@@ -70,6 +73,7 @@ impl CreditPool {
             windows: CreditBudget::new(max_windows),
             large_message_credit: CreditBudget::new(max_large),
             waiting: BTreeSet::new(),
+            reporting: BTreeSet::new(),
             is_scarce: false,
         }
     }
@@ -83,17 +87,25 @@ impl CreditPool {
         }
     }
 
-    /// Returns whether credit has become scarce, or is no longer scarce, since the last call. Each session must then
-    /// notify its peer.
-    pub(crate) fn take_scarcity_change(&mut self) -> bool {
+    /// Returns the sessions that may have to notify their peers, because credit has become scarce or is no longer
+    /// scarce since the last call.
+    pub(crate) fn take_sessions_to_report(&mut self) -> BTreeSet<u64> {
         let is_scarce = !self.waiting.is_empty();
-        std::mem::replace(&mut self.is_scarce, is_scarce) != is_scarce
+        let has_changed = std::mem::replace(&mut self.is_scarce, is_scarce) != is_scarce;
+        if has_changed { self.reporting.clone() } else { BTreeSet::new() }
     }
 
     /// Returns the credit granted beyond the initial windows, in bytes.
     #[cfg(test)]
     pub(crate) fn used(&self) -> u64 {
         self.windows.used + self.large_message_credit.used
+    }
+
+    /// Checks that the pool lists exactly the sessions that can report a change of scarcity.
+    #[cfg(test)]
+    pub(super) fn check_reporting<'a, T: 'a>(&self, sessions: impl Iterator<Item = &'a FlowReceiver<T>>) {
+        let reporting = sessions.filter(|flows| flows.used() > 0 || flows.last_reported.on);
+        assert_eq!(self.reporting, reporting.map(|flows| flows.session).collect());
     }
 }
 
@@ -437,15 +449,25 @@ impl<T> FlowReceiver<T> {
         pool.windows.replace(self.windows.used, 0);
         pool.large_message_credit.replace(self.large_message_credit.used, 0);
         pool.waiting.remove(&self.session);
+        pool.reporting.remove(&self.session);
         *self = Self::new(self.session, ENDED_LIMITS);
     }
 
     /// Returns the state of the credit budgets if the peer must be notified of a change. A peer without credit from the
     /// budgets is not notified of scarcity: it has nothing to return, and each idle session would need a connection for
     /// the notification.
-    pub(crate) fn take_scarcity_report(&mut self, pool: &CreditPool) -> Option<CreditScarcity> {
+    ///
+    /// Must be called after each change of the session's credit, because it also registers the session for
+    /// [`CreditPool::take_sessions_to_report`].
+    pub(crate) fn take_scarcity_report(&mut self, pool: &mut CreditPool) -> Option<CreditScarcity> {
         let is_scarce = !self.blocked_flows.is_empty() || !pool.waiting.is_empty();
-        let on = is_scarce && (self.last_reported.on || self.windows.used + self.large_message_credit.used > 0);
+        let has_credit = self.windows.used + self.large_message_credit.used > 0;
+        let on = is_scarce && (self.last_reported.on || has_credit);
+        if on || has_credit {
+            pool.reporting.insert(self.session);
+        } else {
+            pool.reporting.remove(&self.session);
+        }
         (on != self.last_reported.on).then(|| {
             self.last_reported = CreditScarcity { seq: self.last_reported.seq + 1, on };
             self.last_reported

@@ -434,13 +434,13 @@ fn large_message_waits_when_shared_budget_is_used_up() {
         Ok(Some(CreditLimit { mailbox: 2, seq: 1, limit: large })),
         "one message may exceed the budget"
     );
-    assert_eq!(receiver.flows.take_scarcity_report(&receiver.pool), None);
+    assert_eq!(receiver.flows.take_scarcity_report(&mut receiver.pool), None);
     assert_eq!(receiver.request_credit(3, 1, large), Ok(None), "the two hold more than the budget");
-    assert_eq!(receiver.flows.take_scarcity_report(&receiver.pool), Some(CreditScarcity { seq: 1, on: true }));
+    assert_eq!(receiver.flows.take_scarcity_report(&mut receiver.pool), Some(CreditScarcity { seq: 1, on: true }));
     assert_eq!(receiver.receive(1, 0, LIMITS.max_message as usize), Ok(()));
     let grants = receiver.consumed(1, LIMITS.max_message as usize);
     assert_eq!(grants, [CreditLimit { mailbox: 3, seq: 1, limit: large }]);
-    assert_eq!(receiver.flows.take_scarcity_report(&receiver.pool), Some(CreditScarcity { seq: 2, on: false }));
+    assert_eq!(receiver.flows.take_scarcity_report(&mut receiver.pool), Some(CreditScarcity { seq: 2, on: false }));
 }
 
 /// When the window of a flow grows beyond its large-message credit, that credit is released and granted to blocked
@@ -489,12 +489,16 @@ fn credit_pool_is_shared_between_sessions() {
     let mut grants = Vec::new();
     assert_eq!(one.on_blocked(7, 1, 0, large, &mut pool, &mut grants), Ok(()));
     assert_eq!(std::mem::take(&mut grants).len(), 1);
+    assert_eq!(one.take_scarcity_report(&mut pool), None);
     assert_eq!(two.on_blocked(7, 1, 0, large, &mut pool, &mut grants), Ok(()));
     assert_eq!(grants, []);
-    assert!(pool.take_scarcity_change());
-    assert!(one.take_scarcity_report(&pool).is_some_and(|scarcity| scarcity.on), "the peer with credit is notified");
+    assert_eq!(pool.take_sessions_to_report(), BTreeSet::from([1]));
+    assert!(
+        one.take_scarcity_report(&mut pool).is_some_and(|scarcity| scarcity.on),
+        "the peer with credit is notified"
+    );
     assert_eq!(
-        FlowReceiver::<()>::new(3, limits).take_scarcity_report(&pool),
+        FlowReceiver::<()>::new(3, limits).take_scarcity_report(&mut pool),
         None,
         "a peer without credit is not notified"
     );
@@ -596,11 +600,10 @@ impl World {
                 break;
             }
         }
-        if self.pool.take_scarcity_change() {
-            for pair in &mut self.pairs {
-                pair.report_scarcity(&self.pool);
-            }
+        for session in self.pool.take_sessions_to_report() {
+            self.pairs[session as usize].report_scarcity(&mut self.pool);
         }
+        self.pool.check_reporting(self.pairs.iter().map(|pair| &pair.receiver));
     }
 }
 
@@ -664,7 +667,7 @@ impl Pair {
     }
 
     /// Reports to the peer whether credit is scarce.
-    fn report_scarcity(&mut self, pool: &CreditPool) {
+    fn report_scarcity(&mut self, pool: &mut CreditPool) {
         if let Some(scarcity) = self.receiver.take_scarcity_report(pool) {
             self.send(4, Frame::CreditScarce(scarcity));
         }
@@ -1026,10 +1029,12 @@ proptest! {
                 for victim in &mut victims {
                     let mut grants = Vec::new();
                     victim.flows.grant_blocked(&mut pool, &mut grants);
+                    victim.flows.take_scarcity_report(&mut pool);
                     victim.limits.extend(grants.into_iter().map(|grant| (grant.mailbox, grant.limit)));
                 }
             }
-            pool.take_scarcity_change();
+            pool.take_sessions_to_report();
+            pool.check_reporting(victims.iter().map(|victim| &victim.flows));
             let max_cost = LIMITS.max_message + MESSAGE_OVERHEAD;
             // Credit that remains after a return counts as window credit, even if the budget is exhausted.
             let leftover = (SESSIONS * LIMITS.max_flows) as u64 * LIMITS.window;
