@@ -139,10 +139,7 @@ impl Groups {
     /// Returns the members on this node.
     #[doc(alias = "get_local_members")]
     pub fn local_members<M: Message>(&self, group: Group<M>) -> Vec<Address<M>> {
-        let Some(view) = self.view(group.name()) else { return Vec::new() };
-        let own = self.shared.id();
-        let Ok(at) = view.nodes.binary_search_by(|(node, _)| node.cmp(&own)) else { return Vec::new() };
-        self.addresses(&view.members[view.nodes[at].1.clone()])
+        self.view(group.name()).map_or_else(Vec::new, |view| self.addresses(view.members_on(&self.shared.id())))
     }
 
     fn addresses<M: Message>(&self, members: &[SnapshotMember]) -> Vec<Address<M>> {
@@ -153,7 +150,7 @@ impl Groups {
 
     /// Returns the number of members of all message types. Each member counts once.
     pub fn count<M>(&self, group: Group<M>) -> usize {
-        self.view(group.name()).map_or(0, |view| view.members.len())
+        self.shared.groups.count(&self.scope, group.name())
     }
 
     /// Returns the members of all message types, with their number of joins, in the same order as
@@ -209,6 +206,9 @@ impl Groups {
             Pick::Random => balance::pick(&view.members, has_type, &mut random)?.mailbox_id.clone(),
             Pick::LeastLoaded => self.least_loaded(&group, &lock(&self.shared.mailbox_balancer), &[])?,
             Pick::Nearest => {
+                if let Some(local) = balance::pick(view.members_on(&self.shared.id()), has_type, &mut random) {
+                    return Some(Address::bound(local.mailbox_id.clone(), &self.shared));
+                }
                 let members: Vec<_> = members.collect();
                 let nodes = members.chunk_by(|one, next| one.node() == next.node());
                 let distances: Vec<_> = nodes.map(|run| (self.distance(run[0].node()), run)).collect();
@@ -241,9 +241,6 @@ impl Groups {
     }
 
     fn distance(&self, node: &NodeId) -> Distance {
-        if self.shared.is_own(node) {
-            return Distance::Here;
-        }
         let session = self.shared.session(node.name()).filter(|session| session.peer == *node);
         let connection = session.and_then(|session| session.connection());
         connection.map_or(Distance::Unknown, |connection| Distance::Rtt(connection.transport().path().rtt))
@@ -295,16 +292,17 @@ pub enum Pick {
     Random,
     /// A member on this node if there is one, else one on the connected node with the shortest round-trip time, else
     /// any. Equally near members are selected at random.
+    ///
+    /// Without a member on this node, each pick compares all nodes of the group, so its cost grows with the group.
     Nearest,
     /// The member that would get a call to the group: the less loaded of two random members. Only calls to groups
     /// count as load. See [`Groups::call`].
     LeastLoaded,
 }
 
-/// Distance to a node, in ascending order.
+/// Distance to another node, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Distance {
-    Here,
     Rtt(std::time::Duration),
     Unknown,
 }

@@ -182,6 +182,11 @@ impl GroupView {
         Some(group.snapshot.get_or_init(|| Arc::new(GroupSnapshot::new(&group.members))).clone())
     }
 
+    /// Returns the number of members of a group.
+    pub(crate) fn count(&self, scope: &str, group: &str) -> usize {
+        self.read().scopes.get(scope).and_then(|scope| scope.groups.get(group)).map_or(0, |group| group.members.len())
+    }
+
     /// Returns the groups that have members, sorted by name.
     pub(crate) fn names(&self, scope: &str) -> Vec<Text> {
         self.read().scopes.get(scope).map(|scope| scope.groups.keys().cloned().collect()).unwrap_or_default()
@@ -403,6 +408,12 @@ impl GroupSnapshot {
             (run[0].mailbox_id.node().clone(), at - run.len()..at)
         });
         Self { nodes: nodes.collect(), members }
+    }
+
+    /// Returns the members on one node.
+    pub(crate) fn members_on(&self, node: &NodeId) -> &[SnapshotMember] {
+        let at = self.nodes.binary_search_by(|(other, _)| other.cmp(node));
+        at.map_or(&[], |at| &self.members[self.nodes[at].1.clone()])
     }
 }
 
