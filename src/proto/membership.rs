@@ -264,6 +264,9 @@ pub(crate) struct Membership {
     forwarded_probes: Vec<ForwardedProbe>,
     /// Members to which this outbound-only node keeps connections.
     own_relays: Vec<NodeName>,
+    /// Cache of [`Membership::ranked_relays`], and the value of [`Table::changes`] for which it is valid.
+    ranked_relays: Vec<NodeId>,
+    ranked_at: Option<u64>,
     /// Members that this outbound-only node has failed to dial in the current `reconnect_interval`.
     unreachable: BTreeSet<Slot>,
     seq: u32,
@@ -375,6 +378,8 @@ impl Membership {
             urgent_probes: VecDeque::new(),
             forwarded_probes: Vec::new(),
             own_relays: Vec::new(),
+            ranked_relays: Vec::new(),
+            ranked_at: None,
             unreachable: BTreeSet::new(),
             seq: 0,
             score: 0,

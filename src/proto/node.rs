@@ -368,7 +368,7 @@ impl Node {
                 // its relays can request one, and not every member.
                 let own = ShortId::of(membership.id());
                 if matches!(frame, ControlFrame::RelayRequest { to, mode: RelayMode::Relay, .. } if to == own)
-                    && !membership.relays_of(&self.name, RELAYS_ASKED).iter().any(|(relay, _)| *relay == from)
+                    && !membership.ranked_relays().iter().take(RELAYS_ASKED).any(|relay| *relay == from)
                 {
                     return;
                 }
@@ -624,7 +624,7 @@ impl Node {
 const STANDBY_RELAYS: usize = 2;
 
 /// Number of relays that are asked for a connection: twice the default of `kept_connections`, because an outbound-only
-/// node may not reach all of its relays.
+/// node may not reach all of its relays. [`Membership::ranked_relays`] must have room for this number.
 const RELAYS_ASKED: usize = 6;
 
 impl From<&Member> for ReportedGeneration {

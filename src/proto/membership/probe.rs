@@ -4,6 +4,7 @@
 //! stream. Without an ack by the end of the interval, the member is suspected. Lifeguard's local health (section 4.1 of
 //! the paper) slows all of this down while this node's own probes fail.
 
+use std::cell::OnceCell;
 use std::time::{Duration, Instant};
 
 use super::table::Slot;
@@ -70,11 +71,14 @@ impl Membership {
 
     /// Probes the next member in the probe order.
     pub(super) fn probe_next(&mut self, now: Instant) {
+        let relay_candidates = OnceCell::new();
         // Two rounds, because the first member of this round may be the last of the next.
         for _ in 0..2 * self.table.slots() {
             let Some(slot) = self.order.next(self.table.slots(), &mut self.rng) else { return };
             let is_candidate = slot != self.own && self.table.get(slot).is_some_and(|record| record.is_live());
-            if is_candidate && !self.is_probed(slot) && (self.is_reachable(slot) || self.can_probe_through_relays(slot))
+            if is_candidate
+                && !self.is_probed(slot)
+                && (self.is_reachable(slot) || self.can_probe_through_relays(slot, &relay_candidates))
             {
                 return self.start_probe(slot, now);
             }

@@ -4,6 +4,7 @@
 //! compute them from its membership list: the first live members that accept connections, by rendezvous hashing. Members
 //! that do not relay packets come last, because they can only forward requests.
 
+use std::cell::OnceCell;
 use std::time::Instant;
 
 use super::table::Slot;
@@ -39,7 +40,18 @@ impl Membership {
 
     /// Returns the first `count` relays of a member, and whether each forwards packets.
     pub(crate) fn relays_of(&self, name: &NodeName, count: usize) -> Vec<(NodeId, bool)> {
-        self.select_relays(name, count, |_| true)
+        self.select_relays(&self.relay_candidates(), name, count)
+    }
+
+    /// Returns the first `kept_connections` relays of this node, followed by [`MAX_UNREACHABLE`] replacements. Reads
+    /// the membership list only if it has changed.
+    pub(crate) fn ranked_relays(&mut self) -> &[NodeId] {
+        let changes = self.table.changes();
+        if self.ranked_at.replace(changes) != Some(changes) {
+            let relays = self.relays_of(self.id.name(), self.params.kept_connections + MAX_UNREACHABLE);
+            self.ranked_relays = relays.into_iter().map(|(relay, _)| relay).collect();
+        }
+        &self.ranked_relays
     }
 
     /// Returns the relays to which this node keeps connections. Empty if other nodes can dial it.
@@ -57,20 +69,27 @@ impl Membership {
 
     /// Returns whether this node probes an outbound-only member through the relays of that member. It needs connections to
     /// most of them, because the member may be unable to reach one. Outbound-only nodes leave these probes to the others.
-    pub(super) fn can_probe_through_relays(&self, member: Slot) -> bool {
+    ///
+    /// `candidates` lets consecutive calls share one pass over the membership list.
+    pub(super) fn can_probe_through_relays(&self, member: Slot, candidates: &OnceCell<Vec<Slot>>) -> bool {
         let Some(record) = self.table.get(member).filter(|_| self.is_dialable(self.own)) else { return false };
-        let relays = self.relays_of(record.identity.id.name(), self.params.kept_connections);
+        let candidates = candidates.get_or_init(|| self.relay_candidates());
+        let relays = self.select_relays(candidates, record.identity.id.name(), self.params.kept_connections);
         let slots = relays.iter().filter_map(|(relay, _)| self.table.by_id(relay));
         2 * slots.filter(|slot| *slot == self.own || self.peer(*slot).is_some()).count() > relays.len()
     }
 
-    fn select_relays(&self, name: &NodeName, count: usize, is_usable: impl Fn(Slot) -> bool) -> Vec<(NodeId, bool)> {
+    /// Returns the live members that accept connections.
+    fn relay_candidates(&self) -> Vec<Slot> {
+        let live = self.table.iter().filter(|(_, record)| record.is_live());
+        live.filter(|(_, record)| !record.identity.profile.flags.not_dialable).map(|(slot, _)| slot).collect()
+    }
+
+    fn select_relays(&self, among: &[Slot], name: &NodeName, count: usize) -> Vec<(NodeId, bool)> {
         let candidates = |relay: bool| {
-            let members = self.table.iter().filter(|(slot, record)| record.is_live() && is_usable(*slot));
-            let identities = members.map(|(_, record)| &record.identity).filter(|identity| identity.id.name() != name);
-            let flagged = identities
-                .filter(move |identity| !identity.profile.flags.not_dialable && identity.profile.flags.relay == relay);
-            flagged.map(|identity| &identity.id)
+            let identities = among.iter().filter_map(|slot| self.table.get(*slot)).map(|record| &record.identity);
+            let flagged = identities.filter(move |identity| identity.profile.flags.relay == relay);
+            flagged.map(|identity| &identity.id).filter(|id| id.name() != name)
         };
         let mut relays: Vec<_> = rendezvous::first(candidates(true), name.as_str(), count)
             .into_iter()
@@ -87,9 +106,9 @@ impl Membership {
         if self.has_left || self.is_dialable(self.own) || self.unreachable.len() >= MAX_UNREACHABLE {
             return;
         }
-        let relays =
-            self.select_relays(self.id.name(), self.params.kept_connections, |slot| !self.unreachable.contains(&slot));
-        let relays: Vec<_> = relays.into_iter().map(|(relay, _)| relay.name().clone()).collect();
+        let mut relays: Vec<_> = self.ranked_relays().iter().map(|relay| relay.name().clone()).collect();
+        relays.retain(|relay| self.table.by_name(relay).is_some_and(|slot| !self.unreachable.contains(&slot)));
+        relays.truncate(self.params.kept_connections);
         for relay in &relays {
             if let Some(slot) = self.table.by_name(relay).filter(|slot| self.peer(*slot).is_none()) {
                 self.dial(slot);

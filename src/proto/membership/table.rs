@@ -63,6 +63,7 @@ pub(super) struct Table {
     live: usize,
     /// Digests of the live members, by bucket.
     digests: Vec<u64>,
+    changes: u64,
 }
 
 impl Table {
@@ -83,6 +84,11 @@ impl Table {
     /// Returns the number of live members.
     pub(super) fn live(&self) -> usize {
         self.live
+    }
+
+    /// Returns the number of changes so far. A value derived from the table is valid while this number stays the same.
+    pub(super) fn changes(&self) -> u64 {
+        self.changes
     }
 
     pub(super) fn get(&self, slot: Slot) -> Option<&Record> {
@@ -155,6 +161,7 @@ impl Table {
         self.live -= usize::from(entry.as_ref().is_some_and(Record::is_live));
         self.live += usize::from(record.as_ref().is_some_and(Record::is_live));
         *entry = record;
+        self.changes += 1;
     }
 
     /// Returns a hash of all live members with their incarnations and profile versions, independent of their order.

@@ -339,6 +339,25 @@ fn outbound_only_members_are_probed_without_dialling() {
     assert_eq!((fixture.dials(), fixture.state("y").0), (vec![], MemberState::Suspect));
 }
 
+#[test]
+fn ranked_relays_follow_changes_of_the_membership_list() {
+    let mut fixture = Fixture::with(params(), outbound_only_profile());
+    let check = |fixture: &mut Fixture, count: usize| {
+        let computed = fixture.node.relays_of(id("m").name(), count + 1);
+        assert_eq!(computed.len(), count);
+        assert!(computed.iter().map(|(relay, _)| relay).eq(fixture.node.ranked_relays()));
+    };
+    check(&mut fixture, 0);
+    fixture.connect_all(&["a"]);
+    fixture.receive_member_info("a", &["b", "c", "d"]);
+    check(&mut fixture, 4);
+    fixture.connect(&id("b"));
+    fixture.disconnect("b", DisconnectKind::Left);
+    check(&mut fixture, 3);
+    fixture.connect(&NodeId::new(id("c").name().clone(), id("c").generation() + 1));
+    check(&mut fixture, 3);
+}
+
 /// An outbound-only node keeps connections to its relays, which all members compute alike.
 #[test]
 fn outbound_only_node_keeps_connections_to_its_relays() {
