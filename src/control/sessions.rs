@@ -204,7 +204,7 @@ impl NodeTask {
         self.path_lost(peer.name());
         self.shared.sessions.remove(&ended);
         self.shared.end_session(&ended);
-        self.shared.pending_replies.session_ended(session);
+        self.shared.pending_replies.session_ended(&ended.peer, session);
         self.shared.events.publish(SessionChange::Down { node: peer.clone(), reason });
         // Callers that requested a connection while this session was closing need the next session.
         if self.connecting.contains(peer.name()) {

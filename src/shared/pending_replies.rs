@@ -4,6 +4,7 @@
 //! has a number on this node, and a secret that only the message contains.
 
 use std::collections::{BTreeSet, HashMap};
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -117,7 +118,7 @@ impl PendingReplies {
     pub(crate) fn start_closing(&self, node: &NodeId, mailbox: u64) -> bool {
         let mut state = lock(&self.state);
         let mut is_new = false;
-        for serial in state.requests_to(node, mailbox) {
+        for serial in state.requests_to(node, mailbox..=mailbox) {
             let pending = state.waiting.get_mut(&serial);
             is_new |= pending.is_some_and(|pending| !std::mem::replace(&mut pending.is_closing, true));
         }
@@ -127,26 +128,29 @@ impl PendingReplies {
     /// Fails the requests to a mailbox that is closed or never existed.
     pub(crate) fn mailbox_closed(&self, node: &NodeId, mailbox: u64) {
         let mut state = lock(&self.state);
-        let serials = state.requests_to(node, mailbox);
+        let serials = state.requests_to(node, mailbox..=mailbox);
         let waiting: Vec<_> = serials.into_iter().filter_map(|serial| state.remove(serial)).collect();
         drop(state);
         waiting.into_iter().for_each(|reply| drop(reply.send(Outcome::MailboxClosed)));
     }
 
-    /// Fails the requests that were sent through an ended session.
-    pub(crate) fn session_ended(&self, session: SessionId) {
-        self.end(|pending| pending.session == Some(session));
+    /// Fails the requests that were sent through an ended session with this peer.
+    pub(crate) fn session_ended(&self, peer: &NodeId, session: SessionId) {
+        self.end(|state| {
+            let mut serials = state.requests_to(peer, 0..=u64::MAX);
+            serials.retain(|serial| state.waiting.get(serial).is_some_and(|pending| pending.session == Some(session)));
+            serials
+        });
     }
 
     /// Fails all requests because the node has stopped.
     pub(crate) fn end_all(&self) {
-        self.end(|_| true);
+        self.end(|state| state.waiting.keys().copied().collect());
     }
 
-    fn end(&self, has_ended: impl Fn(&PendingReply) -> bool) {
+    fn end(&self, select: impl FnOnce(&State) -> Vec<u64>) {
         let mut state = lock(&self.state);
-        let ended: Vec<_> =
-            state.waiting.iter().filter(|(_, pending)| has_ended(pending)).map(|(serial, _)| *serial).collect();
+        let ended = select(&state);
         let waiting: Vec<_> = ended.into_iter().filter_map(|serial| state.remove(serial)).collect();
         drop(state);
         waiting.into_iter().for_each(|done| drop(done.send(Outcome::SessionEnded)));
@@ -159,12 +163,12 @@ impl PendingReplies {
 }
 
 impl State {
-    fn requests_to(&self, node: &NodeId, mailbox: u64) -> Vec<u64> {
+    fn requests_to(&self, node: &NodeId, mailboxes: RangeInclusive<u64>) -> Vec<u64> {
         if self.waiting.is_empty() {
             return Vec::new();
         }
-        let target = MailboxId::new(node.clone(), mailbox);
-        self.by_target.range((target.clone(), 0)..=(target, u64::MAX)).map(|(_, serial)| *serial).collect()
+        let [first, last] = [mailboxes.start(), mailboxes.end()].map(|mailbox| MailboxId::new(node.clone(), *mailbox));
+        self.by_target.range((first, 0)..=(last, u64::MAX)).map(|(_, serial)| *serial).collect()
     }
 
     fn remove(&mut self, serial: u64) -> Option<oneshot::Sender<Outcome>> {
