@@ -69,6 +69,12 @@ impl SessionView {
         state.subscribers.add(Some(Event::Snapshot(sessions))).into()
     }
 
+    /// Like [`subscribe`](Self::subscribe), but without the first snapshot, which copies the ids of all peers.
+    pub(crate) fn subscribe_to_changes(&self) -> Subscription<SessionEvent> {
+        let mut state = lock(&self.state);
+        if state.is_closed { Subscription::ended() } else { state.subscribers.add(None).into() }
+    }
+
     pub(crate) fn publish(&self, change: SessionChange) {
         let State { up, subscribers, .. } = &mut *lock(&self.state);
         match &change {

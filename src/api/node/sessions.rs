@@ -65,7 +65,7 @@ impl Node {
         let (shared, name) = (self.shared().clone(), name.clone());
         cooperative(async move {
             let Some(session) = shared.session(&name) else { return };
-            let mut events = shared.events.subscribe();
+            let mut events = shared.events.subscribe_to_changes();
             shared.command(SessionCommand::Disconnect { peer: name });
             while !session.is_ended() && events.next().await.is_some() {}
         })
