@@ -57,7 +57,10 @@ impl AdmissionControl {
 
     /// Updates the known addresses after a change of a member.
     pub(crate) fn on_member_change(&mut self, event: &MemberChange) {
-        self.members = None;
+        // These events change no address, and they are frequent when the cluster is overloaded.
+        if !matches!(event, MemberChange::Suspected { .. } | MemberChange::Refuted(_) | MemberChange::Died { .. }) {
+            self.members = None;
+        }
         if let MemberChange::Forgotten(node) = event {
             self.addresses.remove(node.name());
         }
@@ -142,6 +145,33 @@ impl NodeTask {
 mod tests {
     use super::*;
     use crate::id::NodeId;
+
+    #[test]
+    fn possible_addresses_are_kept_until_they_can_change() {
+        let id = NodeId::new(NodeName::parse("n@10.0.0.1").unwrap(), 1);
+        let member = |state| Member {
+            id: id.clone(),
+            state,
+            incarnation: 0,
+            metadata: bytes::Bytes::new(),
+            addresses: Vec::new(),
+            outbound_only: false,
+            client: false,
+        };
+        let addresses = |state| possible_addresses(vec![member(state)], &mut BTreeMap::new());
+        let mut admission = AdmissionControl::new(&Config::default());
+        admission.members = Some(addresses(MemberState::Alive));
+        for (event, state) in [
+            (MemberChange::Suspected { member: member(MemberState::Suspect), by: id.clone() }, MemberState::Suspect),
+            (MemberChange::Refuted(member(MemberState::Alive)), MemberState::Alive),
+            (MemberChange::Died { member: member(MemberState::Dead), by: id.clone() }, MemberState::Dead),
+        ] {
+            admission.on_member_change(&event);
+            assert_eq!(admission.members, Some(addresses(state)));
+        }
+        admission.on_member_change(&MemberChange::Left(member(MemberState::Left)));
+        assert_eq!(admission.members, None);
+    }
 
     /// Addresses of forgotten members are removed, and their number is limited to the maximum number of members.
     #[test]
