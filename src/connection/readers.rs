@@ -39,12 +39,9 @@ const MIN_FRAME_PROGRESS: usize = 1024;
 /// Maximum number of received pieces of one frame. Above it, they are joined.
 const MAX_PIECES: usize = 64;
 
-/// Maximum number of call frames in a batch. The responses of a batch are written together, and the peer handles them
-/// while this node runs the next batch.
-const MAX_BATCH_FRAMES: usize = 32;
-
-/// Number of batches of one read after which other tasks can run.
-const BATCHES_PER_YIELD: usize = 8;
+/// Maximum number of call frames that a reader handles before it writes their responses. The peer handles these
+/// responses while this node runs the next handlers.
+const CALL_FRAMES_PER_WRITE: usize = 32;
 
 pub(super) async fn read_datagrams(driver: Arc<ConnectionDriver>) {
     while let Ok(packet) = driver.connection.read_datagram().await {
@@ -379,20 +376,23 @@ impl Reader {
 
     async fn handle_calls(&mut self, kind: StreamKind) -> Result<(), CloseCode> {
         let shared = self.driver.shared.upgrade().ok_or(CloseCode::SHUTDOWN)?;
+        let Some(mut request) = self.receive_until_request(&shared, kind)? else { return Ok(()) };
         let driver = self.driver.clone();
-        let mut batches = 0;
-        while let Some(request) = self.receive_until_request(&shared, kind)? {
+        self.polls.start_read();
+        loop {
             let serve = || ResponseBatch::collect(&driver.session, || self.serve_batch(&shared, request, kind));
             let (served, channels) = in_own_task(serve).await;
             let channels = driver.session.call_channels().filter(|channel| channels & 1 << channel != 0);
             channels.for_each(|channel| driver.try_write_calls(channel));
             served?;
-            batches += 1;
-            // tokio runs a new task next on this thread. For a slow handler, the yield wakes another thread for the
-            // network.
-            if self.polls.has_slow_handlers() || batches % BATCHES_PER_YIELD == 0 {
-                run_ready_tasks().await;
-            }
+            let Some(next) = self.receive_until_request(&shared, kind)? else { break };
+            request = next;
+            self.polls.start_batch();
+            tokio::task::consume_budget().await;
+        }
+        if self.polls.has_slow_handlers() {
+            // tokio runs a new task next on this thread. The yield wakes another thread for the network.
+            run_ready_tasks().await;
         }
         Ok(())
     }
@@ -421,11 +421,10 @@ impl Reader {
         request
     }
 
-    /// Handles a request and the frames after it, up to [`MAX_BATCH_FRAMES`] in total. This runs handlers.
+    /// Handles a request and the frames after it, up to [`CALL_FRAMES_PER_WRITE`] in total. This runs handlers.
     fn serve_batch(&mut self, shared: &Arc<Shared>, request: CallFrame, kind: StreamKind) -> Result<(), CloseCode> {
-        self.polls.start_batch();
         self.receive_call(shared, request)?;
-        for _ in 1..MAX_BATCH_FRAMES {
+        for _ in 1..CALL_FRAMES_PER_WRITE {
             let Some(frame) = self.next_call_frame(kind)? else { break };
             // The next handler may block, so the caller is woken at once.
             self.receive_call(shared, frame)?.into_iter().for_each(CompletedCall::wake_caller);

@@ -124,6 +124,8 @@ struct OutgoingCalls {
     waiting: BySerial<PendingCall>,
     /// Task that will wake the callers without a timer of their own.
     shared_timer: Option<AbortHandle>,
+    /// Whether that task has started. Until then, it may wait behind a task that blocks its thread.
+    is_shared_timer_running: bool,
     has_ended: bool,
 }
 
@@ -167,7 +169,7 @@ impl OutgoingCalls {
 
     /// Returns the wakers of the callers that rely on the shared timer, which has expired.
     fn on_shared_timer(&mut self) -> Vec<Waker> {
-        self.shared_timer = None;
+        (self.shared_timer, self.is_shared_timer_running) = (None, false);
         let wakers = self.waiting.values_mut().filter_map(|call| match call {
             PendingCall::Unary(_, waker) => waker.take(),
             PendingCall::Items(_) => None,
@@ -515,8 +517,8 @@ impl Session {
         self.calls.room(self.is_large_call(body)).try_take(body + HEAD_COST).map(BufferReservation)
     }
 
-    /// Starts a call with reserved buffer space. Unless the call ends first, a task of the current runtime wakes `waker`
-    /// within [`SHARED_TIMER_DELAY`].
+    /// Starts a call with reserved buffer space. Unless the call ends first, `waker` is woken within
+    /// [`SHARED_TIMER_DELAY`], by a task of the current runtime.
     pub(crate) fn request(
         self: Arc<Self>,
         room: BufferReservation,
@@ -555,21 +557,25 @@ impl Session {
 
     fn register(
         self: &Arc<Self>,
-        waiter: PendingCall,
+        mut waiter: PendingCall,
         room: &BufferReservation,
         is_large: bool,
     ) -> Result<u64, RequestError> {
         let mut outgoing = lock(&self.calls.outgoing);
-        let needs_timer = matches!(waiter, PendingCall::Unary(_, Some(_))) && outgoing.shared_timer.is_none();
+        let without_timer = match &mut waiter {
+            PendingCall::Unary(_, waker) if !outgoing.is_shared_timer_running => waker.take(),
+            _ => None,
+        };
         let started = outgoing.start(waiter, self.calls.max_calls);
         if started.is_ok() {
             // Under the lock, so that the call is counted before it can end.
             self.calls.open.fetch_add(1, Ordering::AcqRel);
-            if needs_timer {
+            if without_timer.is_some() && outgoing.shared_timer.is_none() {
                 outgoing.shared_timer = Some(self.start_shared_timer());
             }
         }
         drop(outgoing);
+        without_timer.into_iter().for_each(Waker::wake);
         if started == Err(RequestError::Overloaded) {
             self.calls.room(is_large).give(room.0);
             if self.is_closing() {
@@ -581,8 +587,10 @@ impl Session {
 
     #[cold]
     fn start_shared_timer(self: &Arc<Self>) -> AbortHandle {
-        let (session, expired) = (Arc::downgrade(self), tokio::time::sleep(SHARED_TIMER_DELAY));
+        let session = Arc::downgrade(self);
         let timer = tokio::spawn(async move {
+            let expired = tokio::time::sleep(SHARED_TIMER_DELAY);
+            session.upgrade().inspect(|session| lock(&session.calls.outgoing).is_shared_timer_running = true);
             expired.await;
             let Some(session) = session.upgrade() else { return };
             let wakers = lock(&session.calls.outgoing).on_shared_timer();

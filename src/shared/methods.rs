@@ -54,42 +54,53 @@ const SLOW_METHOD_CALLS: u32 = 64;
 /// Runs handlers in the task that reads their requests, until they have to wait. Most handlers never do, so they need
 /// no task of their own.
 ///
-/// A handler that blocks delays the other calls on its stream. Therefore the time per batch is limited, and the next
-/// calls of a slow method get their own tasks.
+/// A handler that blocks delays the other calls on its stream. Therefore the time per batch is limited. After a
+/// slow handler, the other requests of the read and the next calls of its method get their own tasks.
 #[derive(Debug)]
 pub(crate) struct HandlerPolls {
-    /// Start of the batch.
-    started: Instant,
-    /// Time at which the last handler returned or began to wait.
+    /// Time of the read.
     now: Instant,
+    /// Time that the handlers of the batch have taken.
+    used: Duration,
+    /// Whether a slow handler has delayed the read.
+    is_delayed: bool,
     has_slow_handlers: bool,
-    /// Numbers of the handlers of slow methods, each with the number of calls that get their own tasks.
-    slow: Vec<(u64, u32)>,
+    /// Slow methods, with the number of calls that get their own tasks.
+    slow: Vec<(String, u32)>,
 }
 
 impl HandlerPolls {
     pub(crate) fn new() -> Self {
-        let now = Instant::now();
-        Self { started: now, now, has_slow_handlers: false, slow: Vec::new() }
+        Self {
+            now: Instant::now(),
+            used: Duration::ZERO,
+            is_delayed: false,
+            has_slow_handlers: false,
+            slow: Vec::new(),
+        }
     }
 
-    /// Starts the time of a batch.
+    /// Starts the time of a read.
+    pub(crate) fn start_read(&mut self) {
+        (self.now, self.used) = (Instant::now(), Duration::ZERO);
+        (self.is_delayed, self.has_slow_handlers) = (false, false);
+    }
+
+    /// Starts the time of another batch of the same read.
     pub(crate) fn start_batch(&mut self) {
-        self.started = Instant::now();
-        self.now = self.started;
-        self.has_slow_handlers = false;
+        if !self.is_delayed {
+            self.used = Duration::ZERO;
+        }
     }
 
-    /// Returns whether this batch has spawned a handler of a slow method.
+    /// Returns whether this read has spawned a handler of a slow method.
     pub(crate) fn has_slow_handlers(&self) -> bool {
         self.has_slow_handlers
     }
 
-    /// Returns whether the next call of a handler needs its own task.
-    fn needs_task(&mut self, handler: u64) -> bool {
-        let Some(at) = self.slow.iter().position(|(slow, _)| *slow == handler) else {
-            return self.now - self.started >= MAX_POLL_TIME;
-        };
+    /// Returns whether the next handler of a method needs its own task.
+    fn needs_task(&mut self, method: &str) -> bool {
+        let Some(at) = self.slow.iter().position(|(slow, _)| slow == method) else { return self.used >= MAX_POLL_TIME };
         self.has_slow_handlers = true;
         let calls = &mut self.slow[at].1;
         *calls -= 1;
@@ -99,22 +110,23 @@ impl HandlerPolls {
         true
     }
 
-    fn run(&mut self, (number, handler): Served, request: HandlerRequest, reply: Responder) {
-        if self.needs_task(number) {
-            spawn(handler, request, reply);
-            // The spawn may have woken a thread. That time must not count for the next handler.
-            self.now = Instant::now();
-            return;
+    fn run(&mut self, handler: Arc<dyn MethodHandler>, request: HandlerRequest, reply: Responder) {
+        let signature = request.signature.clone();
+        if self.needs_task(&signature.method) {
+            return spawn(handler, request, reply);
         }
+        let start = Instant::now();
         if let Some(mut work) = handler.handle(request, reply) {
             // The new task polls the handler again, and registers its own waker.
             if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
                 tokio::spawn(work);
             }
         }
-        let before = std::mem::replace(&mut self.now, Instant::now());
-        if self.now - before >= MAX_POLL_TIME {
-            self.slow.push((number, SLOW_METHOD_CALLS));
+        let used = start.elapsed();
+        self.used += used;
+        if used >= MAX_POLL_TIME {
+            self.is_delayed = true;
+            self.slow.push((signature.method.clone(), SLOW_METHOD_CALLS));
         }
     }
 }
@@ -173,23 +185,24 @@ impl Methods {
         }
     }
 
-    fn handler(&self, name: &str) -> Option<Served> {
-        self.served.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
+    fn handler(&self, name: &str) -> Option<Arc<dyn MethodHandler>> {
+        let served = self.served.read().unwrap_or_else(PoisonError::into_inner);
+        served.get(name).map(|(_, handler)| handler.clone())
     }
 
     /// Returns the handler for a request, or the reason why there is none.
-    fn find(&self, shared: &Shared, name: &str, mode: ResponseMode) -> Result<Served, CallStatus> {
+    fn find(&self, shared: &Shared, name: &str, mode: ResponseMode) -> Result<Arc<dyn MethodHandler>, CallStatus> {
         if shared.is_stopping() {
             return Err(CallStatus::ShuttingDown);
         }
-        let (number, handler) = self.handler(name).ok_or(CallStatus::NoSuchMethod)?;
+        let handler = self.handler(name).ok_or(CallStatus::NoSuchMethod)?;
         // A cast may use both kinds of methods. Streamed responses to it are discarded.
         let is_matching = match mode {
             ResponseMode::Unary => !handler.is_stream(),
             ResponseMode::Stream { .. } => handler.is_stream(),
             ResponseMode::None => true,
         };
-        if is_matching { Ok((number, handler)) } else { Err(CallStatus::StreamMismatch) }
+        if is_matching { Ok(handler) } else { Err(CallStatus::StreamMismatch) }
     }
 
     /// Waits until no handler runs.
@@ -400,7 +413,7 @@ pub(crate) fn serve(
     polls: &mut HandlerPolls,
 ) -> Result<(), CloseCode> {
     let IncomingCall { id, timeout_ms, mode, trace, signature, body } = call;
-    let deadline = polls.started + Duration::from_millis(timeout_ms).min(LONGEST);
+    let deadline = polls.now + Duration::from_millis(timeout_ms).min(LONGEST);
     let methods = &shared.methods;
     let handler = methods.find(shared, &signature.method, mode);
     let call = CallState::new(session.peer.clone(), false, deadline, trace);
@@ -420,7 +433,7 @@ pub(crate) fn serve(
 /// Starts a handler, if the method exists and the limits allow it.
 fn start(
     shared: &Arc<Shared>,
-    handler: Result<Served, CallStatus>,
+    handler: Result<Arc<dyn MethodHandler>, CallStatus>,
     request: HandlerRequest,
     to: ResponseTarget,
     polls: Option<&mut HandlerPolls>,
@@ -439,7 +452,7 @@ fn start(
     shared.counters.served();
     match polls {
         Some(polls) => polls.run(handler, request, reply),
-        None => spawn(handler.1, request, reply),
+        None => spawn(handler, request, reply),
     }
     Ok(())
 }

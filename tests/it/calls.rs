@@ -704,6 +704,22 @@ async fn only_handlers_of_slow_methods_get_their_own_tasks() {
     assert!(own.iter().all(|task| !fast.contains(*task)));
 }
 
+/// The first handler takes 2 ms. The later ones arrive with it, so none of them may delay the reader again.
+#[tokio::test(start_paused = true)]
+async fn slow_handler_runs_in_the_reader_once_per_read() {
+    const SLOW: Method<(), String> = Method::new("slow");
+    let (a, b) = World::new(1).pair_without_probes().await;
+    b.handle(SLOW, |()| async {
+        let task = tokio::task::id().to_string();
+        tokio::time::advance(Duration::from_millis(2)).await;
+        task
+    })
+    .unwrap();
+    a.connect(b.name()).await.unwrap();
+    let tasks = a.multicall([b.name(); 100], SLOW, ()).await;
+    assert_eq!(tasks.into_iter().map(Result::unwrap).collect::<HashSet<_>>().len(), 100);
+}
+
 /// The caller can handle the first responses while the callee runs the handlers of later requests.
 #[tokio::test(start_paused = true)]
 async fn responses_are_sent_after_each_batch_of_requests() {

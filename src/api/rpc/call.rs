@@ -284,7 +284,7 @@ async fn call<R: Message>(
     let counted = Counted::new(shared);
     let (kind, timeout) = (request.kind, started.timeout);
     let mut ready = ready_session(shared, target, method, request.body.len());
-    // The common case has a session with buffer space. The others are boxed to keep the future small.
+    // Usually there is a session with buffer space. The futures of other cases are boxed to keep this one small.
     let result = loop {
         let (session, room) = match ready.take() {
             Some(ready) => ready,
@@ -301,8 +301,8 @@ async fn call<R: Message>(
             }
         };
         let remaining = started.deadline.saturating_duration_since(Instant::now());
-        let shares_timer = can_share_timer(shared, &session, remaining);
-        let waker = poll_fn(|context| Poll::Ready(shares_timer.then(|| context.waker().clone()))).await;
+        let has_shared_timer = can_share_timer(shared, &session, remaining);
+        let waker = poll_fn(|context| Poll::Ready(has_shared_timer.then(|| context.waker().clone()))).await;
         let (timeout_ms, trace) = (remaining.as_millis() as u64, started.trace);
         let mut response =
             match session.request(room, OutgoingRequest { method, request: &request, timeout_ms, trace }, waker) {
@@ -312,7 +312,7 @@ async fn call<R: Message>(
                 Err(RequestError::SessionEnded) => continue,
             };
         drop(request);
-        break match response_by(shared, &mut response, started.deadline, shares_timer).await {
+        break match response_by(shared, &mut response, started.deadline, has_shared_timer).await {
             Some(received) => outcome(received, &response.session.peer, (method, kind), timeout),
             None if response.cancel_call() => Err(unsent(shared, target.name(), timeout).into()),
             None => Err(CallError::Timeout(timeout)),
@@ -323,24 +323,26 @@ async fn call<R: Message>(
 }
 
 /// Returns whether a call can start without a timer of its own. The timers of a runtime share one lock, for which
-/// concurrent callers would compete. A caller on another runtime must time out even if the node's runtime is blocked.
+/// concurrent callers would compete.
+///
+/// Only callers on the node's runtime share the timer, because the others must time out even if that runtime is blocked.
 fn can_share_timer(shared: &Shared, session: &Session, remaining: Duration) -> bool {
     session.calls.open() >= MIN_CALLS_FOR_SHARED_TIMER
         && remaining > 2 * SHARED_TIMER_DELAY
         && Handle::try_current().is_ok_and(|runtime| runtime.id() == shared.runtime.id())
 }
 
-/// Waits for a response until the deadline. With `shares_timer`, the own timer starts only after the first wake-up.
+/// Waits for a response until the deadline. With a shared timer, the timer of the call starts at the first wake-up.
 fn response_by(
     shared: &Shared,
     response: &mut PendingResponse,
     deadline: Instant,
-    mut shares_timer: bool,
+    mut has_shared_timer: bool,
 ) -> impl Future<Output = Option<CallOutcome>> {
     let mut timer = None;
     poll_fn(move |context| {
         let polled = Pin::new(&mut *response).poll(context).map(Some);
-        if polled.is_ready() || std::mem::take(&mut shares_timer) {
+        if polled.is_ready() || std::mem::take(&mut has_shared_timer) {
             return polled;
         }
         let timer = timer.get_or_insert_with(|| Box::pin(shared.in_runtime(|| sleep_until(deadline))));
