@@ -1,7 +1,7 @@
 //! Large buffers that the nodes of a process reuse.
 //!
-//! Allocators return large free blocks to the system. During a transfer, the page faults of new blocks then take up to
-//! a fifth of the CPU time.
+//! Allocators return large free blocks to the system. A transfer then spends much of its time on the page faults of
+//! new blocks: see `docs/benchmarks.md`.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;

@@ -163,9 +163,9 @@ pub(crate) async fn in_own_task<T>(run: impl FnOnce() -> T) -> T {
 
 /// Calls `wake` for each item, to wake many tasks.
 ///
-/// Each woken task may wake an idle thread of the runtime. If that thread preempts this one, it runs the single task
-/// and sleeps again, so each task would cost two context switches. Therefore the first task that it finds is a helper,
-/// which wakes the remaining ones.
+/// Each wake-up may unpark an idle worker. If that worker preempts the caller, it runs the single task and parks
+/// again, so each task costs two context switches. Therefore a helper task is queued first. The worker runs the helper,
+/// which wakes the remaining tasks.
 pub(crate) fn wake_all<T: Send + 'static>(items: Vec<T>, wake: fn(T)) {
     if items.len() < MIN_ITEMS_FOR_HELPER {
         return items.into_iter().for_each(wake);

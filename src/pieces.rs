@@ -16,7 +16,7 @@ use crate::proto::flow::{
 };
 use crate::proto::registry::{NameChangeReason, NameOwner};
 use crate::proto::replication::ChangeCause;
-use crate::wire::batch::{MAX_BATCH, MessageWriter};
+use crate::wire::batch::{MAX_BATCH_SIZE, MessageWriter};
 use crate::wire::{FrameReader, MessageHeader, MessageStreamFrame};
 
 /// Simulator of large clusters.
@@ -36,7 +36,7 @@ pub fn flow(messages: u64, body: usize) -> Bytes {
     let body = vec![7; body];
     let mut writer = MessageWriter::default();
     for number in 0..messages {
-        writer.put(&mut bytes, &MessageHeader { mailbox: 5, number, schema: 0, trace: None }, &body, MAX_BATCH);
+        writer.put(&mut bytes, &MessageHeader { mailbox: 5, number, schema: 0, trace: None }, &body, MAX_BATCH_SIZE);
     }
     bytes.into()
 }

@@ -848,7 +848,7 @@ pub(crate) struct Frame {
 /// Splits the chunks of a stream into frames.
 ///
 /// It buffers at most one incomplete frame. Until [`reserve_missing`](Self::reserve_missing) is called, the buffer
-/// grows with the bytes that have arrived.
+/// grows in proportion to the bytes that have arrived.
 #[derive(Debug)]
 pub(crate) struct FrameReader {
     /// Incomplete frame from earlier chunks.

@@ -70,19 +70,19 @@ impl<'a> DeliveryPass<'a> {
         }
     }
 
-    /// Receives one message, or a batch frame with `batched` messages. `size` is the total size of the bodies.
+    /// Receives one message, or a batch frame with `batch_len` messages. `size` is the total size of the bodies.
     fn messages(
         &mut self,
         head: MessageHeader,
         size: usize,
         bodies: Bytes,
-        batched: Option<usize>,
+        batch_len: Option<usize>,
     ) -> Result<(), CloseCode> {
         if size > self.shared.config.max_message_size {
             return Err(CloseCode::FRAME_TOO_LARGE);
         }
-        let messages = batched.unwrap_or(1) as u64;
-        let is_taken = self.receive(head, size as u64 + messages * MESSAGE_OVERHEAD, detach(bodies), batched)?;
+        let messages = batch_len.unwrap_or(1) as u64;
+        let is_taken = self.receive(head, size as u64 + messages * MESSAGE_OVERHEAD, detach(bodies), batch_len)?;
         self.count(is_taken, messages, |received| received.message(messages, size));
         Ok(())
     }
@@ -121,7 +121,7 @@ impl<'a> DeliveryPass<'a> {
         head: MessageHeader,
         cost: u64,
         bodies: Bytes,
-        batched: Option<usize>,
+        batch_len: Option<usize>,
     ) -> Result<bool, CloseCode> {
         let MessageHeader { mailbox, number, schema, trace } = head;
         let inbox = &mut *self.inbox;
@@ -141,7 +141,7 @@ impl<'a> DeliveryPass<'a> {
             return Ok(false);
         }
         let from = self.session.clone();
-        let batch = MessageBatch::new(schema, trace, from, bodies, batched);
+        let batch = MessageBatch::new(schema, trace, from, bodies, batch_len);
         let arrived = flow::ReceivedMessages { mailbox, number, messages: batch.unread(), cost, item: batch };
         let received = inbox.flows.receive(arrived, &mut inbox.ready);
         received.map_err(|violation| self.session.on_flow_violation(violation))?;

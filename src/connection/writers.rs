@@ -1,4 +1,4 @@
-//! Writers: one task per stream, and one for datagrams. Each write takes all queued frames.
+//! Writers: one task per stream, and one for datagrams. A write takes many queued frames at once.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -126,8 +126,8 @@ impl ChannelStream {
                         none => none.insert(connection.open(kind, priority).await?),
                     };
                     let rest = self.bytes.len() - self.written;
-                    if kind == StreamKind::Messages && rest >= FULL_BUFFER {
-                        // QUIC keeps the buffer instead of a copy. Its windows do not count unused capacity.
+                    if kind == StreamKind::Messages && self.written == 0 && rest >= FULL_BUFFER {
+                        // QUIC keeps the buffer instead of a copy. It is shrunk, because QUIC limits only its length.
                         self.bytes.shrink_to(BUFFER_KEPT);
                         sender.write_chunk(buffers::share(std::mem::take(&mut self.bytes))).await?;
                         self.bytes = buffers::take(BUFFER_KEPT);

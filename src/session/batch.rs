@@ -28,15 +28,15 @@ pub(crate) struct MessageBatch {
 }
 
 impl MessageBatch {
-    /// Creates a batch. `batched` is the number of messages of a batch frame, or `None` for a single body.
+    /// Creates a batch. `batch_len` is the number of messages of a batch frame, or `None` for a single body.
     pub(crate) fn new(
         schema: Arc<Schema>,
         trace: Option<TraceContext>,
         from: Arc<Session>,
         bodies: Bytes,
-        batched: Option<usize>,
+        batch_len: Option<usize>,
     ) -> Self {
-        let (offset, unread) = (batched.map(|_| 0), batched.unwrap_or(1));
+        let (offset, unread) = (batch_len.map(|_| 0), batch_len.unwrap_or(1));
         Self { schema, trace: trace.map(Box::new), from, bodies, offset, unread }
     }
 

@@ -20,7 +20,7 @@ use crate::session::calls::LargeCall;
 use crate::session::schemas::SentSchemas;
 use crate::session::traffic::MessageStats;
 use crate::settings::Config;
-use crate::wire::batch::{MAX_BATCH, MessageWriter};
+use crate::wire::batch::{MAX_BATCH_SIZE, MessageWriter};
 use crate::wire::services::monitor::{DeliveryPoint, MAX_DELIVERY_POINTS};
 use crate::wire::services::{MonitorFrame, ServiceFrame, put_numbered};
 use crate::wire::{
@@ -429,7 +429,7 @@ impl Outbox {
         Self {
             layout,
             large_from: config.flow_control.large_message_size,
-            max_batch: if peer.accepts_batches { MAX_BATCH.min(peer.max_message as usize) } else { 0 },
+            max_batch: if peer.accepts_batches { MAX_BATCH_SIZE.min(peer.max_message as usize) } else { 0 },
             flows: FlowSender::new(
                 peer.initial_window.into(),
                 peer.max_flows as usize,

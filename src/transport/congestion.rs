@@ -14,7 +14,7 @@ use quinn_proto::RttEstimator;
 
 use super::LOOPBACK_MTU;
 
-/// Limit of the window on a path without delay, in bytes. It costs about a quarter of the rate of a transfer.
+/// Limit of the window on a path without delay, in bytes. It trades the rate of a transfer for the latency of calls.
 const LOW_LIMIT: u64 = 320 * 1024;
 
 /// Replaces [`LOW_LIMIT`] if no small frame was written for [`LOW_LIMIT_TIME`].
@@ -39,7 +39,8 @@ impl ControllerFactory for LocalCongestion {
     }
 }
 
-/// Notifies the controller of a connection that small frames were written.
+/// Notifies the controller of a connection that small frames were written. If the IP address of the peer changes, quinn
+/// builds a new controller, which always uses [`HIGH_LIMIT`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct SmallFrames(Arc<AtomicBool>);
 

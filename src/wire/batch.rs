@@ -1,14 +1,14 @@
 //! Batches: frames with consecutive small messages of one type to one mailbox.
 //!
-//! A batch has the header of its first message, without a trace context. Each body follows its length, which takes two
-//! bytes in big-endian order.
+//! A batch has the header of its first message, without a trace context. Each body is prefixed with its length, which
+//! takes two bytes in big-endian order.
 
 use bytes::Bytes;
 
 use super::{BATCH, MessageHeader, WireError, put_message_head, put_varint};
 
 /// Maximum size of a batch in bytes. The receiver keeps the whole batch until its last message is read.
-pub(crate) const MAX_BATCH: usize = 4096;
+pub(crate) const MAX_BATCH_SIZE: usize = 4096;
 
 /// Size of the length of a body, and of the length of the frame, in bytes.
 pub(crate) const LENGTH_SIZE: usize = 2;
@@ -27,7 +27,7 @@ pub(crate) struct BatchFrame {
 
 impl BatchFrame {
     pub(super) fn decode(mut bodies: Bytes) -> Result<Self, WireError> {
-        if bodies.len() > MAX_BATCH {
+        if bodies.len() > MAX_BATCH_SIZE {
             return Err(WireError::TooLong(bodies.len() as u64));
         }
         let head = MessageHeader::take(&mut bodies)?;
@@ -64,7 +64,7 @@ pub(crate) struct MessageWriter {
 }
 
 impl MessageWriter {
-    /// Appends a message. `max_batch` is the size of the largest batch that the peer accepts, up to [`MAX_BATCH`].
+    /// Appends a message. `max_batch` is the size of the largest batch that the peer accepts, up to [`MAX_BATCH_SIZE`].
     #[inline(always)]
     pub(crate) fn put(&mut self, out: &mut Vec<u8>, head: &MessageHeader, body: &[u8], max_batch: usize) {
         let &MessageHeader { mailbox, number, schema, .. } = head;
@@ -116,7 +116,7 @@ mod tests {
     fn round_trip(messages: &Messages, max_batch: usize) -> (Messages, Vec<usize>) {
         let (mut writer, mut out) = (MessageWriter::default(), Vec::new());
         messages.iter().for_each(|(head, body)| writer.put(&mut out, head, body, max_batch));
-        let mut reader = FrameReader::new(2 * MAX_BATCH);
+        let mut reader = FrameReader::new(2 * MAX_BATCH_SIZE);
         reader.push(out.into());
         let (mut read, mut batches) = (Vec::new(), Vec::new());
         while let Some(frame) = reader.next_frame().unwrap() {
@@ -142,14 +142,14 @@ mod tests {
     fn consecutive_messages_fill_batches() {
         let head = |number| MessageHeader { mailbox: 1, number, schema: 0, trace: None };
         let messages: Messages = (0..64).map(|number| (head(number), vec![7; 64])).collect();
-        assert_eq!(round_trip(&messages, MAX_BATCH), (messages, vec![3 + 62 * 66, 3 + 66]));
+        assert_eq!(round_trip(&messages, MAX_BATCH_SIZE), (messages, vec![3 + 62 * 66, 3 + 66]));
     }
 
     proptest! {
         #[test]
         fn messages_are_read_unchanged_from_batches_within_the_limit(
             steps in vec((0..16u8, prop_oneof![8 => 0..100usize, 1 => 0..5000usize]), 0..200),
-            max_batch in prop_oneof![Just(0), Just(MAX_BATCH), 0..MAX_BATCH],
+            max_batch in prop_oneof![Just(0), Just(MAX_BATCH_SIZE), 0..MAX_BATCH_SIZE],
         ) {
             let mut head = MessageHeader { mailbox: 60, number: 16_300, schema: 0, trace: None };
             let messages: Messages = steps.into_iter().map(|(change, size)| {

@@ -501,10 +501,11 @@ pub struct Address<M: Message> {
 #[derive(Default)]
 struct UsedSessions {
     last: Mutex<Option<SentIn>>,
-    /// Copy of the first value of `last` with an accepted message. Most addresses use only one session, and then need
-    /// no lock.
+    /// First session that accepted a message. Most addresses use no other one, and then send without the lock of
+    /// `last`. The address keeps this session in memory, even after it has ended.
     first: OnceLock<SentIn>,
-    has_first_ended: AtomicBool,
+    /// Whether a send has found an ended session. `first` is not used afterwards.
+    has_session_ended: AtomicBool,
 }
 
 impl UsedSessions {
@@ -513,7 +514,7 @@ impl UsedSessions {
     #[inline]
     fn try_send(&self, send: impl Fn(&SentIn) -> bool) -> bool {
         if let Some(first) = self.first.get()
-            && !self.has_first_ended.load(Ordering::Relaxed)
+            && !self.has_session_ended.load(Ordering::Relaxed)
         {
             return send(first);
         }
@@ -677,8 +678,8 @@ impl<M: Message> Address<M> {
         rest.await
     }
 
-    /// Sends a message if it need not wait. Otherwise returns the rest of the work. It is boxed, because the future of
-    /// [`send`](Self::send) is copied for each message.
+    /// Sends a message if it need not wait. Otherwise returns a future that sends it. The box keeps the future of
+    /// [`send`](Self::send) small, which is moved for each message.
     #[inline]
     fn start_send(&self, message: M) -> Option<Pin<Box<impl Future<Output = Result<(), SendError>>>>> {
         let unsent = match (self.sent_in.get(), &self.shared) {
@@ -957,7 +958,7 @@ impl<M: Message> Address<M> {
             SendRejection::MailboxClosed => SendError::MailboxClosed(self.id.clone()),
             SendRejection::TooManyMailboxes => SendError::TooManyMailboxes(self.node().name().clone()),
             SendRejection::SessionEnded => {
-                self.sent_in().has_first_ended.store(true, Ordering::Relaxed);
+                self.sent_in().has_session_ended.store(true, Ordering::Relaxed);
                 // Another sender may have reported the end of the session, and may have sent in the next one since.
                 let ended = lock(&self.sent_in().last).take_if(|sent_in| Arc::ptr_eq(&sent_in.session, session));
                 if !has_sent && !ended.is_some_and(|sent_in| sent_in.has_sent) {
