@@ -235,6 +235,8 @@ fn call_on_another_runtime_times_out_while_the_runtime_of_its_node_is_not_runnin
         for call in &mut calls {
             assert!(call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         }
+        // Starts the task of the timer.
+        tokio::task::yield_now().await;
         calls
     });
     let (timeout, other) = (Duration::from_millis(300), Runtime::new().unwrap());
