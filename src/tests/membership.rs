@@ -120,6 +120,8 @@ async fn partitioned_node_is_declared_dead_until_heal() {
 #[tokio::test(start_paused = true)]
 async fn shutdown_marks_member_as_left() {
     let (_network, _cookie, nodes) = three_members().await;
+    // A probe may have started a handshake between these nodes, whose end would delay the shutdown by a second.
+    nodes[2].ping(nodes[0].name()).await.unwrap();
     let started = tokio::time::Instant::now();
     nodes[2].shutdown().await;
     assert!(started.elapsed() < secs(1), "{:?}", started.elapsed());
