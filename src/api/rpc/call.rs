@@ -325,7 +325,7 @@ async fn call<R: Message>(
 /// Returns whether a call can start without a timer of its own. The timers of a runtime share one lock, for which
 /// concurrent callers would compete.
 ///
-/// Only callers on the node's runtime share the timer, because the others must time out even if that runtime is blocked.
+/// Only callers on the node's runtime share the timer. The others must time out even if that runtime is blocked.
 fn can_share_timer(shared: &Shared, session: &Session, remaining: Duration) -> bool {
     session.calls.open() >= MIN_CALLS_FOR_SHARED_TIMER
         && remaining > 2 * SHARED_TIMER_DELAY
