@@ -314,7 +314,7 @@ impl Endpoint {
         let mut relayed_transport = transport(config, MAX_RELAYED_PACKET);
         // Larger packets are split, so every path supports this size.
         relayed_transport.initial_mtu(MAX_RELAYED_PACKET).mtu_discovery_config(None);
-        relayed_transport.congestion_controller_factory(Arc::new(relayed::acks::CountingCubic));
+        relayed_transport.congestion_controller_factory(Arc::new(relayed::acks::AckTimingCubic));
         let mut relay_transport = transport(config, config.quic.max_mtu);
         relay_transport
             .datagram_send_buffer_size(RELAY_BUFFER)

@@ -144,8 +144,9 @@ async fn relay_cannot_attract_traffic_with_forged_packets() {
         let first = slowest_call(a, b).await;
         sleep(secs(3)).await;
         let later = slowest_call(b, a).await;
-        // Each of the two nodes needs a little over a second to notice it.
-        assert!(first < secs(3) && later < Duration::from_millis(50), "{first:?}, then {later:?}");
+        // The first probe of QUIC after a second of silence uses all relays. The intervals of the probes double.
+        assert!(first < Duration::from_millis(2200), "{first:?}");
+        assert!(later < Duration::from_millis(50), "{later:?}");
         forging.abort();
     }
 }

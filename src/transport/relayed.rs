@@ -71,7 +71,7 @@ struct State {
 #[derive(Debug, Default)]
 struct Route {
     relay: Option<NodeName>,
-    /// Time of the last acknowledgement from the peer.
+    /// Time at which the last acknowledgement from the peer was due.
     acknowledged: Option<Instant>,
     /// Notified by each packet in the name of the peer.
     arrival: Arc<Notify>,
@@ -153,12 +153,12 @@ impl RelayedSocket {
             route.arrival.clone()
         };
         let selecting = async {
-            let (mut acknowledged, mut lost) = (0, 0);
+            let (mut previous, mut lost) = (None, 0);
             loop {
-                let packets = acks::acknowledged_packets(&connection.connection);
-                if std::mem::replace(&mut acknowledged, packets) < packets {
+                let (acknowledged, now) = (acks::last_acknowledgement(&connection.connection), now());
+                if std::mem::replace(&mut previous, acknowledged) < acknowledged && is_recent(acknowledged, now) {
                     let has_lost = std::mem::replace(&mut lost, connection.path().packets_lost) < lost;
-                    lock(&self.state).on_acknowledgement(peer, has_lost, now());
+                    lock(&self.state).on_acknowledgement(peer, acknowledged, has_lost, now);
                 }
                 arrival.notified().await;
                 tokio::time::sleep(ACK_CHECK_DELAY).await;
@@ -205,9 +205,11 @@ impl RelayedSocket {
 impl State {
     /// Records an acknowledgement. After a silence, selects one of the relays that have delivered packets of the peer.
     /// If the silence came with a loss of packets, the previous relay is the last choice, and otherwise the first.
-    fn on_acknowledgement(&mut self, peer: ShortId, has_lost: bool, now: Instant) {
+    fn on_acknowledgement(&mut self, peer: ShortId, acknowledged: Option<Instant>, has_lost: bool, now: Instant) {
         let Some(route) = self.routes.get_mut(&peer) else { return };
-        if is_recent(route.acknowledged.replace(now), now) && route.relay.is_some() {
+        let was_responsive = is_recent(route.acknowledged, now);
+        route.acknowledged = route.acknowledged.max(acknowledged);
+        if was_responsive && route.relay.is_some() {
             return;
         }
         let previous = route.relay.take();

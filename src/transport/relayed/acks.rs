@@ -1,5 +1,5 @@
-//! Counting of acknowledged packets. quinn reports them only to the congestion controller. Its statistics count ACK
-//! frames, which a peer repeats even if it receives nothing.
+//! Time of the last acknowledgement. quinn reports acknowledged packets only to the congestion controller. Its statistics
+//! count ACK frames, which a peer repeats even if it receives nothing.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -8,28 +8,31 @@ use std::time::Instant;
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 
-/// Returns the number of packets that the peer has acknowledged, if the connection uses [`CountingCubic`].
-pub(super) fn acknowledged_packets(connection: &quinn::Connection) -> u64 {
-    connection.congestion_state().into_any().downcast::<Counter>().map_or(0, |counter| counter.packets)
+/// Returns the time at which the acknowledgement of the newest delivered packet was due, if the connection uses
+/// [`AckTimingCubic`].
+///
+/// An acknowledgement can arrive much later, after an outage. It then shows only that the path worked before the outage.
+pub(super) fn last_acknowledgement(connection: &quinn::Connection) -> Option<Instant> {
+    connection.congestion_state().into_any().downcast::<AckTimer>().ok()?.acknowledged
 }
 
-/// The default congestion control of quinn, with a count of acknowledged packets.
-pub(crate) struct CountingCubic;
+/// The default congestion control of quinn, with the time of the last acknowledgement.
+pub(crate) struct AckTimingCubic;
 
-impl ControllerFactory for CountingCubic {
+impl ControllerFactory for AckTimingCubic {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(Counter { cubic: Arc::new(CubicConfig::default()).build(now, mtu), packets: 0 })
+        Box::new(AckTimer { cubic: Arc::new(CubicConfig::default()).build(now, mtu), acknowledged: None })
     }
 }
 
-struct Counter {
+struct AckTimer {
     cubic: Box<dyn Controller>,
-    packets: u64,
+    acknowledged: Option<Instant>,
 }
 
-impl Controller for Counter {
+impl Controller for AckTimer {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, is_app_limited: bool, rtt: &RttEstimator) {
-        self.packets += 1;
+        self.acknowledged = self.acknowledged.max(Some(now.min(sent + rtt.get())));
         self.cubic.on_ack(now, sent, bytes, is_app_limited, rtt);
     }
 
@@ -50,7 +53,7 @@ impl Controller for Counter {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self { cubic: self.cubic.clone_box(), packets: self.packets })
+        Box::new(Self { cubic: self.cubic.clone_box(), acknowledged: self.acknowledged })
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
