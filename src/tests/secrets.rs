@@ -1,6 +1,6 @@
 //! Tests for copies of secrets in the memory of a process that has started nodes.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 
@@ -82,6 +82,8 @@ async fn memory_after_start() {
 fn search<'a>(secrets: &[(&'a str, Vec<u8>)]) -> HashMap<&'a str, usize> {
     let memory = File::open("/proc/self/mem").unwrap();
     let mut copies = HashMap::new();
+    // An address can be read twice: chunks overlap, and the kernel repeats a mapping that grows while it is listed.
+    let mut counted = HashSet::new();
     let mut bytes = vec![0; 1 << 20];
     // The buffer itself is skipped, because it contains the memory that was read before.
     let own = bytes.as_ptr() as usize..bytes.as_ptr() as usize + bytes.len();
@@ -100,7 +102,9 @@ fn search<'a>(secrets: &[(&'a str, Vec<u8>)]) -> HashMap<&'a str, usize> {
             for at in (0..read).filter(|at| is_first[usize::from(bytes[*at])] && !own.contains(&(start + at))) {
                 for (name, secret) in secrets {
                     let found = bytes[at..read].get(..secret.len());
-                    if found.is_some_and(|found| found.iter().zip(secret).all(|(found, secret)| *found == !secret)) {
+                    if found.is_some_and(|found| found.iter().zip(secret).all(|(found, secret)| *found == !secret))
+                        && counted.insert((*name, start + at))
+                    {
                         *copies.entry(*name).or_default() += 1;
                     }
                 }
