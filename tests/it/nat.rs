@@ -125,7 +125,7 @@ async fn relay_and_node_behind_nat_call_each_other() {
     }
 }
 
-/// After the NAT has lost its mappings, the next keep-alive tells the peers the new address. Until then, calls wait.
+/// After the NAT has lost its mappings, the next packet to a peer tells it the new address. Until then, calls wait.
 #[tokio::test(start_paused = true)]
 async fn session_survives_change_of_nat_ports() {
     for nat in [Nat::easy(), Nat::hard()] {
@@ -140,7 +140,8 @@ async fn session_survives_change_of_nat_ports() {
         for _ in 0..5 {
             sleep(secs(25)).await;
             world.network.rebind(ip(HOME));
-            call(&relays[0], &a).await;
+            // `a` probes three members in a new order in each round, so up to 5 s pass between two probes of one.
+            assert_eq!(relays[0].call(a.name(), ECHO, 7).timeout(secs(6)).await, Ok(7));
         }
         assert!(no_event_within(&mut sessions, secs(60)).await);
     }
