@@ -281,6 +281,7 @@ async fn relayed_session_survives_deaths_of_all_relays_but_one() {
     let world = World::new(508);
     let relays = public(&world, 4, &Config::default()).await;
     let [a, b] = behind(&world, [Nat::hard(), Nat::hard()]).await;
+    within(secs(30), a.membership().wait_for_alive(6)).await.unwrap();
     longest_pause(&a, &b, secs(70)).await;
     for (from, to) in [(&a, &b), (&b, &a), (&a, &b)] {
         let Some(Route::Relayed { relay: Some(relay), .. }) = route(from, to) else { panic!("{:?}", route(from, to)) };
