@@ -125,7 +125,7 @@ async fn relay_and_node_behind_nat_call_each_other() {
     }
 }
 
-/// After the NAT has lost its mappings, the next packet to a peer tells it the new address. Until then, calls wait.
+/// After the NAT has lost its mappings, calls wait until the caller receives a packet from the new address.
 #[tokio::test(start_paused = true)]
 async fn session_survives_change_of_nat_ports() {
     for nat in [Nat::easy(), Nat::hard()] {
