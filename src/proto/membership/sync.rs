@@ -69,6 +69,9 @@ impl SyncBudget {
     }
 }
 
+/// Longest interval of a [`SyncBudget`].
+const MAX_BUDGET_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Time limit of a sync, after which the next one may start.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -125,6 +128,12 @@ impl Membership {
         }
     }
 
+    /// Returns the interval of a [`SyncBudget`]. A long `probe_interval` must not lengthen it, because peers with other
+    /// settings would get no response to their syncs.
+    fn budget_interval(&self) -> Duration {
+        self.params.probe_interval.min(MAX_BUDGET_INTERVAL)
+    }
+
     fn digest(&self) -> SwimFrame {
         SwimFrame::Digest { members: self.table.live() as u64, digest: self.table.digest() }
     }
@@ -175,7 +184,7 @@ impl Membership {
             // Respond with buckets. A late response that looked like a request would cause another response, and so on.
             return self.send(from, Transport::Stream, PacketPriority::Sync, &[SwimFrame::Buckets(vec![digest])]);
         }
-        let interval = self.params.probe_interval;
+        let interval = self.budget_interval();
         if !self.peer_mut(from).is_some_and(|peer| peer.sync_budget.try_start_sync(interval, now)) {
             return;
         }
@@ -305,7 +314,7 @@ impl Membership {
 
     pub(super) fn on_who_is(&mut self, from: Slot, subjects: &[ShortId], now: Instant) {
         let known: BTreeSet<_> = subjects.iter().filter_map(|short| self.table.by_short(*short)).collect();
-        let (members, interval) = (self.table.len(), self.params.probe_interval);
+        let (members, interval) = (self.table.len(), self.budget_interval());
         let Some(peer) = self.peer_mut(from) else { return };
         let count = peer.sync_budget.take_members(known.len(), members, interval, now);
         let known: Vec<_> = known.into_iter().take(count).collect();

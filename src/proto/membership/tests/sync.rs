@@ -284,3 +284,16 @@ fn queued_syncs_run_one_after_the_other() {
     fixture.run(secs(20));
     assert_eq!((digests(&mut fixture), fixture.node.queued_syncs.len()), (vec![], 0));
 }
+
+/// The members of a cluster may have different intervals, for example while a setting is rolled out.
+#[test]
+fn node_with_long_probe_interval_answers_each_sync() {
+    let mut cluster = pair(0, &[], &[]);
+    cluster.node("b").params.probe_interval = secs(3600);
+    for name in ["x", "y"] {
+        add_member(cluster.node("b"), name);
+        cluster.now += secs(1);
+        run_sync(&mut cluster, "a", "b");
+        assert!(names(&cluster, "a").contains(&id(name)), "{name}");
+    }
+}
