@@ -35,9 +35,14 @@ impl Sites {
     async fn new(count: u8, nat: Nat, config: Config) -> Self {
         let (network, cookie) = (Network::new(3), Cookie::generate());
         network.set_conditions(Conditions::default().latency(Duration::from_millis(10)).bandwidth(12_500_000));
-        let mut relays = Vec::new();
+        let mut relays = Vec::<Node>::new();
         for host in 1..=count {
-            relays.push(node(&network, &cookie, &format!("r@10.0.0.{host}"), config.clone()).await);
+            let relay = node(&network, &cookie, &format!("r@10.0.0.{host}"), config.clone()).await;
+            // These nodes have no periodic syncs, and gossip alone can miss a member.
+            for other in &relays {
+                relay.connect(other.name()).await.unwrap();
+            }
+            relays.push(relay);
         }
         let inside = async |name: &str, host: u8| {
             let home = network.nat(IpAddr::from([10, 0, 0, host]), nat.clone());
