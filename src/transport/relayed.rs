@@ -39,8 +39,12 @@ const ACK_CHECK_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of received packets that wait for QUIC. Later ones are dropped.
 const MAX_ARRIVED: usize = 1024;
 
-/// Maximum number of peers behind one relay. At the limit, a new peer replaces the one that was silent longest.
+/// Maximum number of peers behind one relay.
 const MAX_PEERS: usize = 4096;
+
+/// Number of peers that are removed at [`MAX_PEERS`]. The search visits all peers of the relay, and a relay can invent a
+/// new peer for each datagram.
+const EVICTED_PEERS: usize = MAX_PEERS / 16;
 
 /// Maximum number of first parts that wait for the second part of their packet, per relay. A relay interleaves
 /// the datagrams of up to 64 senders.
@@ -59,6 +63,8 @@ pub(crate) struct RelayedSocket {
 #[derive(Debug, Default)]
 struct State {
     relays: BTreeMap<NodeName, Relay>,
+    /// Names of the relays through which each peer can be reached, in ascending order. An index of `Relay::peers`.
+    relays_by_peer: HashMap<ShortId, Vec<NodeName>>,
     /// Peers with an established connection.
     routes: HashMap<ShortId, Route>,
     arrived: VecDeque<(ShortId, Bytes)>,
@@ -109,12 +115,18 @@ impl RelayedSocket {
 
     /// Removes a relay.
     pub(crate) fn remove_relay(&self, relay: &NodeName) {
-        lock(&self.state).relays.remove(relay);
+        let mut state = lock(&self.state);
+        if let Some(removed) = state.relays.remove(relay) {
+            removed.peers.into_keys().for_each(|peer| state.remove_from_index(relay, peer));
+        }
     }
 
     /// Removes all relay connections, which would otherwise keep the real socket open.
     pub(super) fn clear(&self) {
-        let relays = std::mem::take(&mut lock(&self.state).relays);
+        let mut state = lock(&self.state);
+        state.relays_by_peer.clear();
+        let relays = std::mem::take(&mut state.relays);
+        drop(state);
         drop(relays);
     }
 
@@ -130,16 +142,18 @@ impl RelayedSocket {
 
     /// Sends packets for a peer through this relay. This is necessary only before the first packet of the peer.
     pub(crate) fn add_peer(&self, relay: &NodeName, peer: ShortId) {
-        if let Some(relay) = lock(&self.state).relays.get_mut(relay) {
-            relay.add_peer(peer, None);
-            relay.used = now();
+        let mut state = lock(&self.state);
+        let Some(known) = state.relays.get_mut(relay) else { return };
+        known.used = now();
+        if !known.peers.contains_key(&peer) {
+            state.add_peer(relay, peer, None);
         }
     }
 
     /// Returns the relay through which packets for this virtual address are sent.
     pub(crate) fn relay_of(&self, address: SocketAddr) -> Option<NodeName> {
         let (state, peer) = (lock(&self.state), peer_at(address));
-        let any = || state.relays.iter().find(|(_, relay)| relay.peers.contains_key(&peer)).map(|(name, _)| name);
+        let any = || state.relays_by_peer.get(&peer)?.first();
         state.routes.get(&peer).and_then(|route| route.relay.as_ref()).or_else(any).cloned()
     }
 
@@ -177,19 +191,23 @@ impl RelayedSocket {
     }
 
     /// Receives a datagram from a relay.
-    pub(crate) fn receive(&self, relay: &NodeName, datagram: Bytes) {
+    pub(crate) fn receive(&self, name: &NodeName, datagram: Bytes) {
         let Ok(datagram) = RelayDatagram::decode(datagram) else { return };
         let mut state = lock(&self.state);
         let is_full = state.arrived.len() >= MAX_ARRIVED;
-        let Some(relay) = state.relays.get_mut(relay) else { return };
+        let Some(relay) = state.relays.get_mut(name) else { return };
         let peer = datagram.peer;
         let now = now();
         relay.used = now;
         if is_full {
             return;
         }
-        relay.add_peer(peer, Some(now));
-        let Some(packet) = relay.assemble(datagram, now) else { return };
+        let packet = relay.assemble(datagram, now);
+        match relay.peers.get_mut(&peer) {
+            Some(heard) => *heard = Some(now),
+            None => state.add_peer(name, peer, Some(now)),
+        }
+        let Some(packet) = packet else { return };
         state.arrived.push_back((peer, packet));
         if let Some(route) = state.routes.get(&peer) {
             route.arrival.notify_one();
@@ -203,6 +221,34 @@ impl RelayedSocket {
 }
 
 impl State {
+    /// Adds a peer that the relay does not have yet. At the limit, removes the peers that were silent longest.
+    fn add_peer(&mut self, name: &NodeName, peer: ShortId, heard: Option<Instant>) {
+        let Some(relay) = self.relays.get_mut(name) else { return };
+        let mut evicted = Vec::new();
+        if relay.peers.len() >= MAX_PEERS {
+            // A peer that was not heard yet is being dialled.
+            evicted.extend(relay.peers.iter().map(|(peer, heard)| (heard.is_none(), *heard, *peer)));
+            evicted.select_nth_unstable(EVICTED_PEERS);
+            evicted.truncate(EVICTED_PEERS);
+        }
+        for (.., silent) in &evicted {
+            relay.peers.remove(silent);
+        }
+        relay.peers.insert(peer, heard);
+        evicted.into_iter().for_each(|(.., silent)| self.remove_from_index(name, silent));
+        let names = self.relays_by_peer.entry(peer).or_default();
+        names.insert(names.partition_point(|other| other < name), name.clone());
+    }
+
+    fn remove_from_index(&mut self, relay: &NodeName, peer: ShortId) {
+        if let Entry::Occupied(mut names) = self.relays_by_peer.entry(peer) {
+            names.get_mut().retain(|name| name != relay);
+            if names.get().is_empty() {
+                names.remove();
+            }
+        }
+    }
+
     /// Records an acknowledgement. After a silence, selects one of the relays that have delivered packets of the peer.
     /// If the silence came with a loss of packets, the previous relay is the last choice, and otherwise the first.
     fn on_acknowledgement(&mut self, peer: ShortId, acknowledged: Option<Instant>, has_lost: bool, now: Instant) {
@@ -213,11 +259,12 @@ impl State {
             return;
         }
         let previous = route.relay.take();
-        let active = self.relays.iter().filter(|(_, relay)| is_recent(relay.peers.get(&peer).copied().flatten(), now));
+        let heard = |name: &NodeName| *self.relays.get(name)?.peers.get(&peer)?;
+        let active = self.relays_by_peer.get(&peer).into_iter().flatten().filter(|name| is_recent(heard(name), now));
         let has_had_turn = |name: &&NodeName| {
             previous.as_ref().is_some_and(|previous| *name < previous || has_lost && *name == previous)
         };
-        route.relay = active.map(|(name, _)| name).min_by_key(has_had_turn).cloned();
+        route.relay = active.min_by_key(has_had_turn).cloned();
     }
 }
 
@@ -226,20 +273,6 @@ fn is_recent(time: Option<Instant>, now: Instant) -> bool {
 }
 
 impl Relay {
-    /// Records that a peer can be reached.
-    fn add_peer(&mut self, peer: ShortId, heard: Option<Instant>) {
-        if let Some(known) = self.peers.get_mut(&peer) {
-            *known = heard.or(*known);
-            return;
-        }
-        if self.peers.len() >= MAX_PEERS {
-            // A peer that was not heard yet is being dialled.
-            let silent = self.peers.iter().min_by_key(|(_, heard)| (heard.is_none(), **heard)).map(|(peer, _)| *peer);
-            silent.and_then(|silent| self.peers.remove(&silent));
-        }
-        self.peers.insert(peer, heard);
-    }
-
     /// Returns the packet that a datagram completes. A packet from wrong parts is rejected by QUIC, which authenticates
     /// it.
     fn assemble(&mut self, datagram: RelayDatagram, now: Instant) -> Option<Bytes> {
@@ -284,10 +317,11 @@ impl AsyncUdpSocket for RelayedSocket {
         let mut state = lock(&self.state);
         state.next_number = state.next_number.wrapping_add(1);
         let (number, now) = (state.next_number, now());
-        let State { relays, routes, .. } = &mut *state;
+        let State { relays, relays_by_peer, routes, .. } = &mut *state;
         let route = routes.get(&peer).filter(|route| is_recent(route.acknowledged, now));
         let selected = route.and_then(|route| route.relay.as_ref());
-        for (name, relay) in relays.iter_mut().filter(|(_, relay)| relay.peers.contains_key(&peer)) {
+        for name in relays_by_peer.get(&peer).into_iter().flatten() {
+            let Some(relay) = relays.get_mut(name) else { continue };
             relay.used = now;
             if selected.is_some_and(|selected| selected != name) {
                 continue;

@@ -126,7 +126,7 @@ async fn relayed_connection_transfers_data_at_any_mtu() {
 
 /// Each restart of a peer gives it another id, so a relay connection that stays in use carries packets of ever more.
 #[tokio::test(start_paused = true)]
-async fn new_peer_replaces_a_silent_one_at_the_limit() {
+async fn new_peer_replaces_silent_ones_at_the_limit() {
     let (network, cookie) = (Network::new(1), Cookie::generate());
     let [relay, node] = [1, 2].map(|host| Peer::new(&network, &cookie, host));
     let _connection = node.open(&relay).await;
@@ -138,7 +138,10 @@ async fn new_peer_replaces_a_silent_one_at_the_limit() {
         socket.receive(&relay.name, datagram);
         tokio::time::advance(Duration::from_millis(1)).await;
     }
-    assert_eq!([0, 1, last].map(|peer| relay_of(peer).is_some()), [false, true, true]);
+    let kept: Vec<_> = (0..=last).filter(|peer| relay_of(*peer).is_some()).collect();
+    assert_eq!(kept, Vec::from_iter(EVICTED_PEERS as u64..=last));
+    socket.remove_relay(&relay.name);
+    assert!(lock(&socket.state).relays_by_peer.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -178,6 +181,55 @@ async fn relayed_connection_survives_the_loss_of_a_relay() {
     assert!((Duration::from_secs(1)..Duration::from_secs(2)).contains(&pause), "{pause:?}");
     send(&accepted, &dialled, 1 << 20).await;
     assert_eq!(relay_of(&b, &accepted), Some(second.name.clone()));
+}
+
+/// The relay delivers a packet, and keeps its acknowledgement for three seconds.
+#[tokio::test(start_paused = true)]
+async fn late_acknowledgement_does_not_count_as_recent() {
+    let network = Network::new(1);
+    network.set_conditions(Conditions::default().latency(Duration::from_millis(10)));
+    let cookie = Cookie::generate();
+    let [relay, a, b] = [1, 2, 3].map(|host| Peer::new(&network, &cookie, host));
+    let (_, from_a) = a.open(&relay).await;
+    let (_, from_b) = b.open(&relay).await;
+    let [to_b, to_a] = forward(from_a.clone(), from_b.clone());
+    let (dialled, accepted) = connect(&a, &b, &[&relay]).await;
+    send(&dialled, &accepted, 1000).await;
+    let last = || acks::last_acknowledgement(&dialled.connection);
+    let before = last();
+
+    to_a.abort();
+    dialled.try_send_datagram(Bytes::from_static(b"delivered"));
+    accepted.read_datagram().await.unwrap();
+    to_b.abort();
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let [to_b, _to_a] = forward(from_a, from_b);
+    to_b.abort();
+    accepted.try_send_datagram(Bytes::from_static(b"after the acknowledgement"));
+    dialled.read_datagram().await.unwrap();
+    assert!(last() > before);
+    assert!(!is_recent(last(), now()));
+}
+
+/// The round trip exceeds [`UNRESPONSIVE_AFTER`], but acknowledgements arrive all the time during a transfer.
+#[tokio::test(start_paused = true)]
+async fn transfer_on_a_slow_path_uses_one_relay() {
+    const SIZE: usize = 4 << 20;
+    let network = Network::new(1);
+    network.set_conditions(Conditions::default().latency(Duration::from_millis(300)));
+    let cookie = Cookie::generate();
+    let [first, second, a, b] = [1, 2, 3, 4].map(|host| Peer::new(&network, &cookie, host));
+    let mut uplinks = Vec::new();
+    for relay in [&first, &second] {
+        let (uplink, from_a) = a.open(relay).await;
+        let (_, from_b) = b.open(relay).await;
+        forward(from_a, from_b);
+        uplinks.push(uplink);
+    }
+    let (dialled, accepted) = connect(&a, &b, &[&first, &second]).await;
+    send(&dialled, &accepted, SIZE).await;
+    let sent: u64 = uplinks.iter().map(|uplink| uplink.connection.stats().udp_tx.bytes).sum();
+    assert!(sent < SIZE as u64 * 3 / 2, "{sent} bytes for {SIZE}");
 }
 
 /// Returns the time of a transfer over 100 Mbit/s with a round trip of 40 ms, directly and through a relay.
