@@ -4,8 +4,10 @@ mod broadcast;
 mod call;
 pub(crate) mod gather;
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 pub use self::broadcast::{Broadcast, BroadcastReport, Delivery};
 use crate::api::message::mailbox::{Address, Mailbox};
@@ -18,7 +20,7 @@ use crate::proto::balance::{self, Balancer};
 use crate::shared::Shared;
 use crate::shared::commands::ServiceCommand;
 use crate::sync::lock;
-use crate::views::groups::{GroupEvent, GroupMember, GroupSnapshot, NotJoined, SnapshotMember};
+use crate::views::groups::{GroupEvent, GroupMember, GroupSnapshot, NearestMembers, NotJoined, SnapshotMember};
 use crate::views::subscription::{Queue, Subscription};
 
 /// The groups of the cluster, as one node sees them. Cheap to clone.
@@ -199,23 +201,14 @@ impl Groups {
     pub fn pick<M: Message>(&self, group: Group<M>, by: Pick) -> Option<Address<M>> {
         let (view, tag) = (self.view(group.name())?, schema::<M>().tag);
         let has_type = |member: &SnapshotMember| *member.tag == *tag;
-        let mut members = view.members.iter().filter(|member| has_type(member)).map(|member| &member.mailbox_id);
         let mut random = |below: usize| fastrand::usize(..below);
         let member = match by {
-            Pick::First => members.next()?.clone(),
+            Pick::First => view.members.iter().find(|member| has_type(member))?.mailbox_id.clone(),
             Pick::Random => balance::pick(&view.members, has_type, &mut random)?.mailbox_id.clone(),
             Pick::LeastLoaded => self.least_loaded(&group, &lock(&self.shared.mailbox_balancer), &[])?,
             Pick::Nearest => {
-                if let Some(local) = balance::pick(view.members_on(&self.shared.id()), has_type, &mut random) {
-                    return Some(Address::bound(local.mailbox_id.clone(), &self.shared));
-                }
-                let members: Vec<_> = members.collect();
-                let nodes = members.chunk_by(|one, next| one.node() == next.node());
-                let distances: Vec<_> = nodes.map(|run| (self.distance(run[0].node()), run)).collect();
-                let nearest = distances.iter().map(|(distance, _)| *distance).min()?;
-                let runs = distances.into_iter().filter(|(distance, _)| *distance == nearest);
-                let members: Vec<_> = runs.flat_map(|(_, run)| run).copied().collect();
-                members[random(members.len())].clone()
+                let local = balance::pick(view.members_on(&self.shared.id()), has_type, &mut random);
+                local.or_else(|| self.nearest(&view, &tag))?.mailbox_id.clone()
             }
         };
         Some(Address::bound(member, &self.shared))
@@ -238,6 +231,23 @@ impl Groups {
             &mut |below| fastrand::usize(..below),
         );
         member.map(|member| member.mailbox_id.clone())
+    }
+
+    /// Returns a random one of the nearest members with this tag.
+    fn nearest<'a>(&self, view: &'a GroupSnapshot, tag: &str) -> Option<&'a SnapshotMember> {
+        let now = crate::clock::now();
+        let mut nearest = lock(&view.nearest);
+        nearest.take_if(|nearest| nearest.expires <= now || *nearest.tag != *tag);
+        let nearest = nearest.get_or_insert_with(|| {
+            let with_tag = |range: &Range<usize>| range.clone().filter(|at| *view.members[*at].tag == *tag);
+            let nodes = view.nodes.iter().filter(|(_, range)| with_tag(range).next().is_some());
+            let distances: Vec<_> = nodes.map(|(node, range)| (self.distance(node), range)).collect();
+            let shortest = distances.iter().map(|(distance, _)| *distance).min();
+            let ranges = distances.into_iter().filter(|(distance, _)| Some(*distance) == shortest);
+            let positions = ranges.flat_map(|(_, range)| with_tag(range)).collect();
+            NearestMembers { tag: tag.into(), positions, expires: now + NEAREST_KEPT_FOR }
+        });
+        fastrand::choice(&nearest.positions).map(|at| &view.members[*at])
     }
 
     fn distance(&self, node: &NodeId) -> Distance {
@@ -293,16 +303,19 @@ pub enum Pick {
     /// A member on this node if there is one, else one on the connected node with the shortest round-trip time, else
     /// any. Equally near members are selected at random.
     ///
-    /// Without a member on this node, each pick compares all nodes of the group, so its cost grows with the group.
+    /// Round-trip times are compared again after 100 ms, or when the members of the group change.
     Nearest,
     /// The member that would get a call to the group: the less loaded of two random members. Only calls to groups
     /// count as load. See [`Groups::call`].
     LeastLoaded,
 }
 
+/// Time for which [`Pick::Nearest`] reuses its comparison, which visits the connection to each node of the group.
+const NEAREST_KEPT_FOR: Duration = Duration::from_millis(100);
+
 /// Distance to another node, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Distance {
-    Rtt(std::time::Duration),
+    Rtt(Duration),
     Unknown,
 }

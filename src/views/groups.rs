@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::Instant;
 
 use crate::id::{BySerial, MailboxId, NodeId};
 use crate::proto::node::services::Input;
@@ -82,6 +83,17 @@ pub(crate) struct GroupSnapshot {
     pub(crate) members: Vec<SnapshotMember>,
     /// Nodes, with the positions of their members.
     pub(crate) nodes: Vec<(NodeId, Range<usize>)>,
+    /// Result of the last search for the nearest members.
+    pub(crate) nearest: Mutex<Option<NearestMembers>>,
+}
+
+/// The members with one message type that have the shortest round-trip time.
+#[derive(Debug)]
+pub(crate) struct NearestMembers {
+    pub(crate) tag: Text,
+    /// Positions in [`GroupSnapshot::members`].
+    pub(crate) positions: Vec<usize>,
+    pub(crate) expires: Instant,
 }
 
 #[derive(Clone, Debug)]
@@ -407,7 +419,7 @@ impl GroupSnapshot {
             at += run.len();
             (run[0].mailbox_id.node().clone(), at - run.len()..at)
         });
-        Self { nodes: nodes.collect(), members }
+        Self { nodes: nodes.collect(), members, nearest: Mutex::default() }
     }
 
     /// Returns the members on one node.

@@ -340,6 +340,21 @@ async fn pick_nearest_selects_lowest_round_trip_time() {
     for _ in 0..20 {
         assert_eq!(nodes[0].groups().pick(NUMBERS, Pick::Nearest), Some(near.address()));
     }
+    // The choice follows a change of the paths.
+    for (from, to) in [(1, 2), (2, 1)] {
+        world.network.set_conditions_between(ip(from), ip(to), Conditions::default().latency(millis(200)));
+    }
+    for _ in 0..20 {
+        nodes[0].ping(nodes[1].name()).timeout(secs(5)).await.unwrap();
+    }
+    assert_eq!(nodes[0].groups().pick(NUMBERS, Pick::Nearest), Some(far.address()));
+    // A change of the members takes effect at once. Each message type has its own nearest member.
+    let (texts, text) = (Group::<String>::new("numbers"), nodes[2].mailbox());
+    nodes[2].groups().join(texts.clone(), &text).unwrap();
+    nodes[2].groups().leave(NUMBERS, &far).unwrap();
+    wait_for_listing(&nodes[0], &NUMBERS, vec![(near.id(), 1), (text.id(), 1)]).await;
+    assert_eq!(nodes[0].groups().pick(NUMBERS, Pick::Nearest), Some(near.address()));
+    assert_eq!(nodes[0].groups().pick(texts, Pick::Nearest), Some(text.address()));
 }
 
 /// During a partition, one side leaves one group and joins another, and both sides join a third. After the heal, all
