@@ -94,9 +94,9 @@ impl NodeTask {
         };
         entry.decision = Some(decision);
         if self.node.is_full_for(peer.id.name()) {
-            let in_use = self.sessions.values().filter(|session| session.is_in_use());
-            let sessions = in_use.map(|session| session.id).collect();
-            self.node.handle(Input::InUse { sessions }, now());
+            let is_unused = |id: &SessionId| self.sessions.get(id).is_none_or(|session| !session.is_in_use());
+            let session = self.node.replaceable_by(&peer).find(is_unused);
+            self.node.handle(Input::Unused { session }, now());
         }
         self.node.handle(Input::HelloReceived { connection, role, peer }, now());
     }

@@ -73,8 +73,8 @@ pub(crate) enum Input {
         peer: NodeName,
         urgent: bool,
     },
-    InUse {
-        sessions: BTreeSet<SessionId>,
+    Unused {
+        session: Option<SessionId>,
     },
     HelloReceived {
         connection: ConnectionId,
@@ -262,9 +262,14 @@ impl Node {
         self.sessions.next_connection_id()
     }
 
-    /// Returns whether [`Input::InUse`] is required before the handshake with this peer completes.
+    /// Returns whether [`Input::Unused`] is required before the handshake with this peer completes.
     pub(crate) fn is_full_for(&self, peer: &NodeName) -> bool {
         self.sessions.is_full_for(peer)
+    }
+
+    /// Returns the sessions that may end to make room for this peer, in order of preference.
+    pub(crate) fn replaceable_by(&self, peer: &VerifiedPeer) -> impl Iterator<Item = SessionId> {
+        self.sessions.replaceable_by(peer.source).map(|(_, session)| session)
     }
 
     /// Returns the fingerprint of a node, if this node has a session with it.
@@ -330,7 +335,7 @@ impl Node {
                 }
                 sessions.handle(sessions::Input::Connect { peer, urgent }, now);
             }
-            Input::InUse { sessions: in_use } => sessions.handle(sessions::Input::InUse { sessions: in_use }, now),
+            Input::Unused { session } => sessions.handle(sessions::Input::Unused { session }, now),
             Input::HelloReceived { connection, role, peer } => {
                 let reported = membership.member(peer.id.name()).as_ref().map(ReportedGeneration::from);
                 sessions.handle(sessions::Input::HelloReceived { connection, role, peer, reported }, now);

@@ -17,11 +17,13 @@
 //! first has ended. The first generation is the generation with a session, or else the generation that other nodes
 //! reported.
 
-use std::cmp::Reverse;
+mod eviction;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use self::eviction::EvictionOrder;
 use crate::error::DisconnectReason;
 use crate::id::{NodeId, NodeName, Source};
 use crate::identity::HandshakeRole;
@@ -72,10 +74,10 @@ pub(crate) enum Input {
         peer: NodeName,
         urgent: bool,
     },
-    /// Calls, monitors or unread messages depend on these sessions, and on no others. While [`Sessions::is_full_for`]
-    /// returns true for a peer, this input must precede its [`Input::HelloReceived`].
-    InUse {
-        sessions: BTreeSet<SessionId>,
+    /// The first of [`Sessions::replaceable_by`] on which no calls, monitors or unread messages depend. While
+    /// [`Sessions::is_full_for`] returns true for a peer, this input must precede its [`Input::HelloReceived`].
+    Unused {
+        session: Option<SessionId>,
     },
     /// An incoming connection has sent its HELLO, or a dial of this node has reached its peer.
     HelloReceived {
@@ -221,6 +223,11 @@ pub(crate) struct Sessions {
     checks: BTreeMap<LivenessCheckId, NodeName>,
     /// Number of peers with a session.
     session_count: usize,
+    /// Names of the other peers.
+    without_session: BTreeSet<NodeName>,
+    eviction_order: EvictionOrder,
+    /// See [`Input::Unused`].
+    unused: Option<SessionId>,
     dials_due: BTreeSet<(Instant, NodeName)>,
     /// Highest number of sessions that this node ended with any one peer.
     max_ended: u64,
@@ -255,10 +262,8 @@ struct SessionRecord {
     is_up: bool,
     /// `disconnect` was called while the last connection was already closing for another reason.
     is_disconnecting: bool,
-    /// Orders the sessions without a connection.
-    idle_since: u64,
-    /// See [`Input::InUse`].
-    is_in_use: bool,
+    /// Orders the sessions whose last established connection has closed.
+    idle_since: Option<u64>,
     /// Network source of the peer's last HELLO.
     source: Source,
 }
@@ -348,6 +353,9 @@ const MAX_CONNECTIONS: usize = 16;
 /// Maximum number of connections that wait for one liveness check.
 const MAX_NEWCOMERS: usize = 4;
 
+/// Number of the newest sessions of a source among which an unused one is preferred, if the source must lose one.
+const MAX_CROWDED_CANDIDATES: usize = 16;
+
 impl Sessions {
     /// Creates the state of a node with this identity. `seed` seeds the jitter of the backoff.
     pub(crate) fn new(id: NodeId, fingerprint: [u8; 32], limits: Limits, seed: u64) -> Self {
@@ -360,6 +368,9 @@ impl Sessions {
             connections: BTreeMap::new(),
             checks: BTreeMap::new(),
             session_count: 0,
+            without_session: BTreeSet::new(),
+            eviction_order: EvictionOrder::default(),
+            unused: None,
             dials_due: BTreeSet::new(),
             max_ended: 0,
             last_id: 1,
@@ -397,11 +408,7 @@ impl Sessions {
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
         match input {
             Input::Connect { peer, urgent } => self.connect(peer, urgent, now),
-            Input::InUse { sessions } => {
-                for session in self.peers.values_mut().filter_map(|record| record.session.as_mut()) {
-                    session.is_in_use = sessions.contains(&session.id);
-                }
-            }
+            Input::Unused { session } => self.unused = session,
             Input::HelloReceived { connection, role, peer, reported } => {
                 self.resolve_generations(Newcomer { connection, role, peer, reported })
             }
@@ -426,6 +433,19 @@ impl Sessions {
     pub(crate) fn is_full_for(&self, peer: &NodeName) -> bool {
         let has_session = self.peers.get(peer).is_some_and(|record| record.session.is_some());
         !has_session && self.session_count >= self.limits.max_peers
+    }
+
+    /// Returns the sessions that may end to make room for a new peer from this source, in order of preference.
+    ///
+    /// Sessions without a connection come first: of the source with the most sessions, the one that has been idle
+    /// longest. They are followed by the newest sessions of the source with the most sessions, provided that it has at
+    /// least two more than the source of the new peer. Thus one host cannot take all sessions by using many names.
+    pub(crate) fn replaceable_by(&self, source: Source) -> impl Iterator<Item = (&NodeName, SessionId)> {
+        let idle = self.eviction_order.idle().filter(|name| {
+            self.peers.get(*name).is_some_and(|record| record.connections.is_empty() && !record.is_dial_requested)
+        });
+        let crowded = self.eviction_order.crowded(source).take(MAX_CROWDED_CANDIDATES);
+        idle.chain(crowded).filter_map(|name| Some((name, self.session_of(name)?)))
     }
 
     /// Records whether a peer cannot be dialled, from the membership list. A handshake with the peer also shows it.
@@ -464,11 +484,14 @@ impl Sessions {
 
     /// Returns the record of a name, and creates it if necessary. At the limit, an unused record is removed first.
     fn record_mut(&mut self, name: &NodeName) -> &mut PeerRecord {
-        if !self.peers.contains_key(name) && self.peers.len() >= self.limits.max_remembered {
-            let idle = self.peers.iter().find(|(_, record)| record.is_idle()).map(|(name, _)| name.clone());
-            if let Some(idle) = idle {
+        if !self.peers.contains_key(name) {
+            if self.peers.len() >= self.limits.max_remembered
+                && let Some(idle) = self.without_session.iter().find(|name| self.peers[*name].is_idle()).cloned()
+            {
                 self.peers.remove(&idle);
+                self.without_session.remove(&idle);
             }
+            self.without_session.insert(name.clone());
         }
         self.peers.entry(name.clone()).or_insert(PeerRecord {
             generation: None,
@@ -661,11 +684,9 @@ impl Sessions {
             id: next_session,
             is_up: false,
             is_disconnecting: false,
-            idle_since: 0,
-            is_in_use: false,
+            idle_since: None,
             source,
         });
-        session.source = source;
         let session = session.id;
         let counters = record.counters();
         let certificate = peer.certificate;
@@ -680,6 +701,8 @@ impl Sessions {
             }),
         }
         self.session_count += usize::from(is_new);
+        self.without_session.remove(&name);
+        self.update_session(&name, |session| session.source = source);
         self.connections.insert(connection, name);
         self.outputs.push_back(Output::Accept { connection, session, counters });
     }
@@ -695,14 +718,14 @@ impl Sessions {
         };
         let is_same_generation = record.generation == Some((peer.id.born(), peer.fingerprint));
         let is_current = is_same_generation && (ended, seen_ended) == (ended_at_accept, seen_at_accept);
-        let Some(session) = record.session.as_mut().filter(|_| is_current) else {
+        let Some(session) = record.session.as_ref().filter(|_| is_current) else {
             // The session for which this connection was accepted has ended since.
             self.outputs.push_back(Output::Close { connection, code: CloseCode::STALE_SESSION });
             return self.on_closed(connection, Some(CloseCode::STALE_SESSION), now);
         };
         entry.state = State::Up;
         let session_id = session.id;
-        let is_first = !std::mem::replace(&mut session.is_up, true);
+        let is_first = !session.is_up;
         record.is_dial_requested = false;
         record.failures = 0;
         record.dial_after = None;
@@ -735,6 +758,7 @@ impl Sessions {
                 connection.id
             })
             .collect();
+        self.update_session(&name, |session| (session.is_up, session.idle_since) = (true, None));
         if is_first {
             self.outputs.push_back(Output::SessionUp { session: session_id, peer });
         }
@@ -811,9 +835,9 @@ impl Sessions {
                             .connections
                             .iter()
                             .any(|connection| matches!(connection.state, State::Up | State::Stopping));
-                        if let Some(session) = record.session.as_mut().filter(|_| has_no_connection) {
-                            session.idle_since = order;
+                        if let Some(session) = record.session.as_ref().filter(|_| has_no_connection) {
                             let session = session.id;
+                            self.update_session(&name, |session| session.idle_since = Some(order));
                             self.outputs.push_back(Output::SessionIdle { session, peer: name });
                         }
                     }
@@ -954,6 +978,8 @@ impl Sessions {
             return;
         }
         self.session_count -= 1;
+        self.without_session.insert(name.clone());
+        self.eviction_order.remove(&session);
         // The user requested the end, so this remains the reason even if the connection was lost afterwards.
         let reason = if session.is_disconnecting { DisconnectReason::Disconnected } else { reason };
         if is_counted {
@@ -974,32 +1000,19 @@ impl Sessions {
         self.outputs.push_back(Output::SessionEnded { session: session.id, peer, reason });
     }
 
-    /// Returns the peer whose session must end to make room for a new peer from this source, if there is one.
-    ///
-    /// Sessions that have no connection and are not in use end first: of the source with the most sessions, the one
-    /// that has been idle longest. If there is none, the source with the most sessions loses its newest one, provided
-    /// that it has at least two more than the source of the new peer. Thus one host cannot take all sessions by using
-    /// many names.
+    /// Changes the session of a name, and its place in the order of eviction.
+    fn update_session(&mut self, name: &NodeName, update: impl FnOnce(&mut SessionRecord)) {
+        let Some(session) = self.peers.get_mut(name).and_then(|record| record.session.as_mut()) else { return };
+        self.eviction_order.remove(session);
+        update(session);
+        self.eviction_order.insert(name, session);
+    }
+
+    /// Returns the peer whose session must end to make room for a new peer from this source, if there is one. A session
+    /// that is in use ends only if its source has too many.
     fn session_to_end_for(&self, source: Source) -> Option<NodeName> {
-        let sessions = || {
-            let record =
-                self.peers.iter().filter(|(_, record)| record.session.as_ref().is_some_and(|session| session.is_up));
-            record.filter_map(|(name, record)| record.session.as_ref().map(|session| (name, record, session)))
-        };
-        let mut per_source = BTreeMap::<Source, usize>::new();
-        sessions().for_each(|(.., session)| *per_source.entry(session.source).or_default() += 1);
-        let newcomer_count = per_source.get(&source).copied().unwrap_or_default();
-        let idle = sessions()
-            .filter(|(_, record, session)| {
-                record.connections.is_empty() && !record.is_dial_requested && !session.is_in_use
-            })
-            .max_by_key(|(.., session)| (per_source[&session.source], Reverse(session.idle_since)));
-        let newest = || {
-            sessions()
-                .filter(|(.., session)| per_source[&session.source] > newcomer_count + 1)
-                .max_by_key(|(.., session)| (per_source[&session.source], !session.is_in_use, session.id))
-        };
-        idle.or_else(newest).map(|(name, ..)| name.clone())
+        let unused = self.unused.and_then(|unused| self.replaceable_by(source).find(|(_, id)| *id == unused));
+        unused.map(|(name, _)| name).or_else(|| self.eviction_order.crowded(source).next()).cloned()
     }
 
     /// Removes a session that was never established once its connections are closed.
@@ -1007,6 +1020,7 @@ impl Sessions {
         let record = self.record_mut(name);
         if record.connections.is_empty() && record.session.take_if(|session| !session.is_up).is_some() {
             self.session_count -= 1;
+            self.without_session.insert(name.clone());
         }
     }
 

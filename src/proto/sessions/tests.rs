@@ -837,6 +837,35 @@ fn peer_beyond_the_session_limit_is_rejected() {
     assert!(matches!(&accepted[..], [Output::Accept { .. }]), "{accepted:?}");
 }
 
+/// Reports the first replaceable session that does not belong to one of these peers, as the node task does.
+fn report_unused(side: &mut Side, in_use: &[&str]) {
+    let is_unused = |(peer, _): &(&NodeName, _)| in_use.iter().all(|used| name(used) != **peer);
+    let session = side.sessions.replaceable_by(peer_from(99, "new@h").source).find(is_unused).map(|(_, id)| id);
+    side.handle(Input::Unused { session });
+}
+
+#[test]
+fn idle_sessions_are_replaced_by_size_of_their_host_and_then_by_age() {
+    let mut side = side("a@h");
+    let mut connections = Vec::new();
+    for (host, peer) in [(2, "b@h"), (1, "c@h"), (3, "d@h"), (3, "e@h"), (3, "f@h")] {
+        let (connection, peer) = (side.sessions.next_connection_id(), peer_from(host, peer));
+        side.handle(Input::HelloReceived { connection, role: HandshakeRole::Responder, peer, reported: None });
+        side.handle(Input::Ready { connection });
+        connections.push(connection);
+    }
+    for at in [0, 1, 3, 2] {
+        side.handle(Input::Closed { connection: connections[at], code: Some(CloseCode::IDLE) });
+    }
+    let order = |side: &Side, host| -> Vec<_> {
+        side.sessions.replaceable_by(peer_from(host, "new@h").source).map(|(peer, _)| peer.clone()).collect()
+    };
+    assert_eq!(order(&side, 3), ["e@h", "d@h", "b@h", "c@h"].map(name));
+    assert_eq!(order(&side, 1)[4..], ["f@h", "e@h", "d@h"].map(name), "host 3 has two more sessions");
+    side.connect("e@h");
+    assert_eq!(order(&side, 3), ["d@h", "b@h", "c@h"].map(name), "a session that is being dialled is not idle");
+}
+
 /// Sessions are in use while there are open calls, monitors or unread messages.
 #[test]
 fn unused_idle_session_is_ended_first_at_the_limit() {
@@ -847,13 +876,12 @@ fn unused_idle_session_is_ended_first_at_the_limit() {
     }
     let session = |side: &Side, peer| side.sessions.peers[&name(peer)].session.as_ref().map(|session| session.id);
     assert!(side.sessions.is_full_for(&name("e@h")) && !side.sessions.is_full_for(&name("b@h")));
-    let in_use = [session(&side, "b@h").unwrap(), session(&side, "d@h").unwrap()].into();
-    side.handle(Input::InUse { sessions: in_use });
+    report_unused(&mut side, &["b@h", "d@h"]);
     side.accept("e@h", 7, counters(1, 0, 0));
     assert_eq!(session(&side, "c@h"), None, "only this session is unused");
     let next = side.sessions.next_connection_id();
     assert_eq!(side.hello(next, "f@h", 7, counters(1, 0, 0)), [reject(next, CloseCode::LIMIT_REACHED)]);
-    side.handle(Input::InUse { sessions: [session(&side, "b@h").unwrap()].into() });
+    report_unused(&mut side, &["b@h"]);
     side.accept("f@h", 7, counters(1, 0, 0));
     assert_eq!(session(&side, "d@h"), None, "it is no longer in use");
 }
@@ -865,6 +893,7 @@ fn rejected_peer_does_not_displace_a_session() {
     side.handle(Input::Closed { connection, code: None });
     let connection = side.up("b@h", 7);
     side.handle(Input::Closed { connection, code: Some(CloseCode::IDLE) });
+    report_unused(&mut side, &[]);
     let late = side.sessions.next_connection_id();
     assert_eq!(side.hello(late, "c@h", 7, counters(1, 2, 0)), [reject(late, CloseCode::STALE_SESSION)]);
     assert!(side.sessions.peers[&name("b@h")].session.is_some());

@@ -598,6 +598,17 @@ impl Sim {
             let machine = &node.machine;
             let listed: usize = machine.peers.values().map(|record| record.connections.len()).sum();
             assert_eq!(listed, machine.connections.len());
+            let without_session = machine.peers.iter().filter(|(_, record)| record.session.is_none());
+            assert!(without_session.map(|(name, _)| name).eq(&machine.without_session));
+            let mut order = EvictionOrder::default();
+            for (name, record) in &machine.peers {
+                if let Some(session) = record.session.as_ref().filter(|session| session.is_up) {
+                    order.insert(name, session);
+                    let is_established = |it: &ConnectionRecord| matches!(it.state, State::Up | State::Stopping);
+                    assert_eq!(session.idle_since.is_none(), record.connections.iter().any(is_established));
+                }
+            }
+            assert_eq!(order, machine.eviction_order);
             for (name, record) in &machine.peers {
                 for connection in &record.connections {
                     assert_eq!(machine.connections.get(&connection.id), Some(name));
