@@ -222,12 +222,14 @@ impl RelayedSocket {
 
 impl State {
     /// Adds a peer that the relay does not have yet. At the limit, removes the peers that were silent longest.
+    /// Peers with a connection are removed last.
     fn add_peer(&mut self, name: &NodeName, peer: ShortId, heard: Option<Instant>) {
         let Some(relay) = self.relays.get_mut(name) else { return };
         let mut evicted = Vec::new();
         if relay.peers.len() >= MAX_PEERS {
-            // A peer that was not heard yet is being dialled.
-            evicted.extend(relay.peers.iter().map(|(peer, heard)| (heard.is_none(), *heard, *peer)));
+            // A peer that was not heard yet may be in the middle of a dial.
+            let rank = |peer, heard: Option<_>| (self.routes.contains_key(&peer), heard.is_none(), heard, peer);
+            evicted.extend(relay.peers.iter().map(|(peer, heard)| rank(*peer, *heard)));
             evicted.select_nth_unstable(EVICTED_PEERS);
             evicted.truncate(EVICTED_PEERS);
         }

@@ -133,13 +133,16 @@ async fn new_peer_replaces_silent_ones_at_the_limit() {
     let socket = node.endpoint.relayed_socket();
     let relay_of = |peer| socket.relay_of(relayed_address(peer));
     let last = MAX_PEERS as u64;
+    // The first peer has a connection.
+    lock(&socket.state).routes.insert(ShortId(0), Route::default());
     for peer in 0..=last {
         let datagram = encode(ShortId(peer), Part::Whole, &[0; 8], 100, 0).next().unwrap();
         socket.receive(&relay.name, datagram);
         tokio::time::advance(Duration::from_millis(1)).await;
     }
     let kept: Vec<_> = (0..=last).filter(|peer| relay_of(*peer).is_some()).collect();
-    assert_eq!(kept, Vec::from_iter(EVICTED_PEERS as u64..=last));
+    assert_eq!(kept, Vec::from_iter([0].into_iter().chain(EVICTED_PEERS as u64 + 1..=last)));
+    assert_eq!(lock(&socket.state).relays[&relay.name].peers.len(), kept.len());
     socket.remove_relay(&relay.name);
     assert!(lock(&socket.state).relays_by_peer.is_empty());
 }
