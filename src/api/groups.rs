@@ -237,17 +237,16 @@ impl Groups {
     fn nearest<'a>(&self, view: &'a GroupSnapshot, tag: &str) -> Option<&'a SnapshotMember> {
         let now = crate::clock::now();
         let mut nearest = lock(&view.nearest);
-        nearest.take_if(|nearest| nearest.expires <= now || *nearest.tag != *tag);
-        let nearest = nearest.get_or_insert_with(|| {
+        if nearest.get(tag).is_none_or(|nearest| nearest.expires <= now) {
             let with_tag = |range: &Range<usize>| range.clone().filter(|at| *view.members[*at].tag == *tag);
             let nodes = view.nodes.iter().filter(|(_, range)| with_tag(range).next().is_some());
             let distances: Vec<_> = nodes.map(|(node, range)| (self.distance(node), range)).collect();
             let shortest = distances.iter().map(|(distance, _)| *distance).min();
             let ranges = distances.into_iter().filter(|(distance, _)| Some(*distance) == shortest);
             let positions = ranges.flat_map(|(_, range)| with_tag(range)).collect();
-            NearestMembers { tag: tag.into(), positions, expires: now + NEAREST_KEPT_FOR }
-        });
-        fastrand::choice(&nearest.positions).map(|at| &view.members[*at])
+            nearest.insert(tag.into(), NearestMembers { positions, expires: now + NEAREST_KEPT_FOR });
+        }
+        fastrand::choice(&nearest[tag].positions).map(|at| &view.members[*at])
     }
 
     fn distance(&self, node: &NodeId) -> Distance {
@@ -303,7 +302,7 @@ pub enum Pick {
     /// A member on this node if there is one, else one on the connected node with the shortest round-trip time, else
     /// any. Equally near members are selected at random.
     ///
-    /// Round-trip times are compared again after 100 ms, or when the members of the group change.
+    /// Changes of connections and round-trip times take effect within 100 ms, and changes of the members at once.
     Nearest,
     /// The member that would get a call to the group: the less loaded of two random members. Only calls to groups
     /// count as load. See [`Groups::call`].

@@ -83,14 +83,13 @@ pub(crate) struct GroupSnapshot {
     pub(crate) members: Vec<SnapshotMember>,
     /// Nodes, with the positions of their members.
     pub(crate) nodes: Vec<(NodeId, Range<usize>)>,
-    /// Result of the last search for the nearest members.
-    pub(crate) nearest: Mutex<Option<NearestMembers>>,
+    /// Result of the last search for the nearest members, by the tags for which this node has picked members.
+    pub(crate) nearest: Mutex<BTreeMap<Text, NearestMembers>>,
 }
 
 /// The members with one message type that have the shortest round-trip time.
 #[derive(Debug)]
 pub(crate) struct NearestMembers {
-    pub(crate) tag: Text,
     /// Positions in [`GroupSnapshot::members`].
     pub(crate) positions: Vec<usize>,
     pub(crate) expires: Instant,
@@ -424,8 +423,12 @@ impl GroupSnapshot {
 
     /// Returns the members on one node.
     pub(crate) fn members_on(&self, node: &NodeId) -> &[SnapshotMember] {
-        let at = self.nodes.binary_search_by(|(other, _)| other.cmp(node));
-        at.map_or(&[], |at| &self.members[self.nodes[at].1.clone()])
+        self.position_of(node).map_or(&[], |at| &self.members[self.nodes[at].1.clone()])
+    }
+
+    /// Returns the position of a node in `nodes`.
+    pub(crate) fn position_of(&self, node: &NodeId) -> Option<usize> {
+        self.nodes.binary_search_by(|(other, _)| other.cmp(node)).ok()
     }
 }
 

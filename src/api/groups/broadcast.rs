@@ -242,11 +242,12 @@ impl<M: Message> Broadcast<M> {
         let mut outcomes = Vec::new();
         let mut sent = Vec::new();
         let mut dials = JoinSet::new();
-        for node in 0..view.nodes.len() {
+        let nodes = match only_local {
+            true => view.position_of(&shared.id()).map_or(0..0, |own| own..own + 1),
+            false => 0..view.nodes.len(),
+        };
+        for node in nodes {
             let is_own = shared.is_own(&view.nodes[node].0);
-            if only_local && !is_own {
-                continue;
-            }
             let targets = select(&view, node, &sending.schema.tag, &except, &mut outcomes);
             let node = &view.nodes[node].0;
             if targets.at.is_empty() {
