@@ -74,7 +74,7 @@ impl NodeTask {
         self.shared.event_log.member_changed(&event);
         self.notify_elections(&event);
         self.admission.on_member_change(&event);
-        self.nat.on_member_change();
+        self.nat.on_member_change(&event);
         self.shared.members.apply(event);
     }
 

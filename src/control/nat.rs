@@ -10,6 +10,7 @@ use super::NodeTask;
 use crate::clock::now;
 use crate::connection::{ConnectionDriver, UNTRACKED_PING};
 use crate::id::{NodeId, NodeName};
+use crate::proto::membership::MemberChange;
 use crate::proto::node::Input;
 use crate::proto::punch;
 use crate::proto::sessions::Candidates;
@@ -44,8 +45,9 @@ struct Path {
 }
 
 impl NatPaths {
-    pub(super) fn on_member_change(&mut self) {
-        self.has_stale_relays = true;
+    pub(super) fn on_member_change(&mut self, event: &MemberChange) {
+        // Suspected members remain relays.
+        self.has_stale_relays |= !matches!(event, MemberChange::Suspected { .. } | MemberChange::Refuted(_));
     }
 }
 

@@ -138,6 +138,11 @@ impl CallBacks {
         }
     }
 
+    /// Returns whether a request for a connection to this peer is in progress.
+    pub(crate) fn is_requesting(&self, peer: &NodeName) -> bool {
+        self.requests.contains_key(peer)
+    }
+
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }

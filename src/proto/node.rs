@@ -438,6 +438,10 @@ impl Node {
     /// Asks the relays of an outbound-only peer for a connection. Returns `false` if it has none.
     fn call_back(&mut self, peer: &NodeName, now: Instant) -> bool {
         let Some(member) = self.membership.member(peer).filter(|member| member.state.is_live()) else { return false };
+        // The selection reads the whole membership list, and each waiting call or message requests the connection.
+        if self.call_backs.is_requesting(peer) {
+            return true;
+        }
         let mut relays = self.membership.relays_of(peer, RELAYS_ASKED);
         relays.retain(|(relay, _)| *relay.name() != self.name);
         let has_relays = !relays.is_empty();
