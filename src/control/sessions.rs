@@ -34,7 +34,11 @@ pub(super) struct PendingConnects(BTreeMap<NodeName, Vec<PendingConnect>>);
 impl PendingConnects {
     fn add(&mut self, peer: &NodeName, done: oneshot::Sender<Result<Arc<Session>, ConnectError>>) {
         let waiting = self.0.entry(peer.clone()).or_default();
-        waiting.retain(|waiter| !waiter.done.is_closed());
+        // A search for each caller would take quadratic time in a burst of calls.
+        if waiting.len() == waiting.capacity() {
+            waiting.retain(|waiter| !waiter.done.is_closed());
+            waiting.reserve(waiting.len());
+        }
         waiting.push(PendingConnect { since: now(), done });
     }
 
