@@ -9,6 +9,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::time::Instant;
 
 use super::log::{Cursor, Log, hash_log, is_tombstone};
@@ -426,21 +427,25 @@ impl Replication {
     /// Records the progress of a log, which may complete a full sync.
     pub(super) fn on_log_advanced(&mut self, owner: &NodeId, scope: &Text) {
         let version = self.owners.version(owner, scope);
-        self.remove_missing(|(log_scope, log_owner), missing| {
-            log_owner == owner && log_scope == scope && missing <= version
+        self.remove_missing(|missing| {
+            if let Entry::Occupied(log) = missing.entry((scope.clone(), owner.clone()))
+                && *log.get() <= version
+            {
+                log.remove();
+            }
         });
     }
 
     /// Stops waiting for the log of a node that has ended.
     pub(super) fn stop_fetching(&mut self, node: &NodeId) {
         self.fetches.retain(|(_, owner), _| owner != node);
-        self.remove_missing(|(_, owner), _| owner == node);
+        self.remove_missing(|missing| missing.retain(|(_, owner), _| owner != node));
     }
 
-    fn remove_missing(&mut self, is_done: impl Fn(&(Text, NodeId), u64) -> bool) {
+    fn remove_missing(&mut self, remove: impl Fn(&mut BTreeMap<(Text, NodeId), u64>)) {
         for peer in self.syncing.clone() {
             if let Some(syncing) = self.peers.get_mut(&peer).and_then(|state| state.syncing.as_mut()) {
-                syncing.missing.retain(|key, version| !is_done(key, *version));
+                remove(&mut syncing.missing);
             }
             self.check_synced(&peer);
         }
