@@ -437,9 +437,9 @@ impl Sessions {
 
     /// Returns the sessions that may end to make room for a new peer from this source, in order of preference.
     ///
-    /// Sessions without a connection come first: of the source with the most sessions, the one that has been idle
-    /// longest. They are followed by the newest sessions of the source with the most sessions, provided that it has at
-    /// least two more than the source of the new peer. Thus one host cannot take all sessions by using many names.
+    /// Idle sessions come first, ordered by the number of sessions of their source and then by idle time. The newest
+    /// sessions of the largest source follow, if it has at least two more sessions than the source of the new peer.
+    /// Thus one host cannot take all sessions by using many names.
     pub(crate) fn replaceable_by(&self, source: Source) -> impl Iterator<Item = (&NodeName, SessionId)> {
         let idle = self.eviction_order.idle().filter(|name| {
             self.peers.get(*name).is_some_and(|record| record.connections.is_empty() && !record.is_dial_requested)
