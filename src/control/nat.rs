@@ -46,8 +46,8 @@ struct Path {
 
 impl NatPaths {
     pub(super) fn on_member_change(&mut self, event: &MemberChange) {
-        // Suspected members remain relays.
-        self.has_stale_relays |= !matches!(event, MemberChange::Suspected { .. } | MemberChange::Refuted(_));
+        // A suspected member remains a relay. After its refutation, a failed connection to it is dialled again.
+        self.has_stale_relays |= !matches!(event, MemberChange::Suspected { .. });
     }
 }
 
