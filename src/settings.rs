@@ -49,8 +49,8 @@ pub struct Config {
     ///
     /// At the limit, a new peer replaces an idle session: one without a connection, calls, monitors and unread
     /// messages. The oldest idle session of the address with the most sessions ends first. Without an idle session, the
-    /// address with the most sessions loses its newest one, if it has at least two more than the address of the new
-    /// peer. Otherwise the new peer is rejected with
+    /// address with the most sessions loses one of its 16 newest, preferably an unused one, if it has at least two
+    /// more than the address of the new peer. Otherwise the new peer is rejected with
     /// [`ConnectError::PeerOverloaded`](crate::error::ConnectError::PeerOverloaded). An address is an IPv4 address or a
     /// /64 network of IPv6. An idle session takes about 3 KiB.
     pub max_sessions: usize,

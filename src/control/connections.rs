@@ -37,6 +37,8 @@ impl NodeTask {
             ConnectionCommand::Stopping { connection } => self.node.handle(Input::Stopping { connection }, now()),
             ConnectionCommand::Closed { connection, end } => self.connection_closed(connection, &end),
             ConnectionCommand::Checked { check, alive } => {
+                // Another peer may have replaced the session that was reported before the check.
+                self.report_unused_session();
                 self.node.handle(Input::CheckFinished { check, alive }, now());
             }
         }
@@ -94,11 +96,17 @@ impl NodeTask {
         };
         entry.decision = Some(decision);
         if self.node.is_full_for(peer.id.name()) {
-            let is_unused = |id: &SessionId| self.sessions.get(id).is_none_or(|session| !session.is_in_use());
-            let session = self.node.replaceable_by(&peer).find(is_unused);
-            self.node.handle(Input::Unused { session }, now());
+            self.report_unused_session();
         }
         self.node.handle(Input::HelloReceived { connection, role, peer }, now());
+    }
+
+    /// Tells the state machine which session a new peer should replace at the limit.
+    fn report_unused_session(&mut self) {
+        let is_unused = |id| self.sessions.get(&id).is_none_or(|session| !session.is_in_use());
+        let session = self.node.replaceable_sessions().find(|(_, id)| is_unused(*id));
+        let session = session.map(|(peer, id)| (peer.clone(), id));
+        self.node.handle(Input::Unused { session }, now());
     }
 
     pub(super) fn accept_hello(&mut self, connection: ConnectionId, session: SessionId, counters: SessionCounters) {

@@ -74,7 +74,7 @@ pub(crate) enum Input {
         urgent: bool,
     },
     Unused {
-        session: Option<SessionId>,
+        session: Option<(NodeName, SessionId)>,
     },
     HelloReceived {
         connection: ConnectionId,
@@ -267,9 +267,9 @@ impl Node {
         self.sessions.is_full_for(peer)
     }
 
-    /// Returns the sessions that may end to make room for this peer, in order of preference.
-    pub(crate) fn replaceable_by(&self, peer: &VerifiedPeer) -> impl Iterator<Item = SessionId> {
-        self.sessions.replaceable_by(peer.source).map(|(_, session)| session)
+    /// Returns the sessions that may end to make room for a new peer, in order of preference.
+    pub(crate) fn replaceable_sessions(&self) -> impl Iterator<Item = (&NodeName, SessionId)> {
+        self.sessions.replaceable()
     }
 
     /// Returns the fingerprint of a node, if this node has a session with it.
@@ -438,7 +438,7 @@ impl Node {
     /// Asks the relays of an outbound-only peer for a connection. Returns `false` if it has none.
     fn call_back(&mut self, peer: &NodeName, now: Instant) -> bool {
         let Some(member) = self.membership.member(peer).filter(|member| member.state.is_live()) else { return false };
-        // The selection reads the whole membership list, and each waiting call or message requests the connection.
+        // Each waiting call or message gets here, and selecting relays reads the whole membership list.
         if self.call_backs.is_requesting(peer) {
             return true;
         }

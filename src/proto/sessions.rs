@@ -74,10 +74,13 @@ pub(crate) enum Input {
         peer: NodeName,
         urgent: bool,
     },
-    /// The first of [`Sessions::replaceable_by`] on which no calls, monitors or unread messages depend. While
-    /// [`Sessions::is_full_for`] returns true for a peer, this input must precede its [`Input::HelloReceived`].
+    /// The first unused session in [`Sessions::replaceable`], if there is one. A session is in use while calls, monitors
+    /// or unread messages depend on it.
+    ///
+    /// This input must precede [`Input::CheckFinished`], and [`Input::HelloReceived`] if [`Sessions::is_full_for`]
+    /// returns true for the peer.
     Unused {
-        session: Option<SessionId>,
+        session: Option<(NodeName, SessionId)>,
     },
     /// An incoming connection has sent its HELLO, or a dial of this node has reached its peer.
     HelloReceived {
@@ -223,11 +226,11 @@ pub(crate) struct Sessions {
     checks: BTreeMap<LivenessCheckId, NodeName>,
     /// Number of peers with a session.
     session_count: usize,
-    /// Names of the other peers.
+    /// Names of the peers without a session.
     without_session: BTreeSet<NodeName>,
     eviction_order: EvictionOrder,
     /// See [`Input::Unused`].
-    unused: Option<SessionId>,
+    unused: Option<(NodeName, SessionId)>,
     dials_due: BTreeSet<(Instant, NodeName)>,
     /// Highest number of sessions that this node ended with any one peer.
     max_ended: u64,
@@ -262,7 +265,7 @@ struct SessionRecord {
     is_up: bool,
     /// `disconnect` was called while the last connection was already closing for another reason.
     is_disconnecting: bool,
-    /// Orders the sessions whose last established connection has closed.
+    /// Value of `closed_count` when the last established connection closed. `None` while one is open.
     idle_since: Option<u64>,
     /// Network source of the peer's last HELLO.
     source: Source,
@@ -353,7 +356,7 @@ const MAX_CONNECTIONS: usize = 16;
 /// Maximum number of connections that wait for one liveness check.
 const MAX_NEWCOMERS: usize = 4;
 
-/// Number of the newest sessions of a source among which an unused one is preferred, if the source must lose one.
+/// Number of sessions of the largest source that are searched for an unused one, newest first.
 const MAX_CROWDED_CANDIDATES: usize = 16;
 
 impl Sessions {
@@ -435,17 +438,18 @@ impl Sessions {
         !has_session && self.session_count >= self.limits.max_peers
     }
 
-    /// Returns the sessions that may end to make room for a new peer from this source, in order of preference.
+    /// Returns the sessions that may end to make room for a new peer, in order of preference.
     ///
     /// Idle sessions come first, ordered by the number of sessions of their source and then by idle time. The newest
-    /// sessions of the largest source follow, if it has at least two more sessions than the source of the new peer.
-    /// Thus one host cannot take all sessions by using many names.
-    pub(crate) fn replaceable_by(&self, source: Source) -> impl Iterator<Item = (&NodeName, SessionId)> {
-        let idle = self.eviction_order.idle().filter(|name| {
-            self.peers.get(*name).is_some_and(|record| record.connections.is_empty() && !record.is_dial_requested)
-        });
-        let crowded = self.eviction_order.crowded(source).take(MAX_CROWDED_CANDIDATES);
+    /// sessions of the largest source follow.
+    pub(crate) fn replaceable(&self) -> impl Iterator<Item = (&NodeName, SessionId)> {
+        let idle = self.eviction_order.idle().filter(|name| self.is_without_connection(name));
+        let crowded = self.eviction_order.largest().take(MAX_CROWDED_CANDIDATES);
         idle.chain(crowded).filter_map(|name| Some((name, self.session_of(name)?)))
+    }
+
+    fn is_without_connection(&self, name: &NodeName) -> bool {
+        self.peers.get(name).is_some_and(|record| record.connections.is_empty() && !record.is_dial_requested)
     }
 
     /// Records whether a peer cannot be dialled, from the membership list. A handshake with the peer also shows it.
@@ -1008,11 +1012,17 @@ impl Sessions {
         self.eviction_order.insert(name, session);
     }
 
-    /// Returns the peer whose session must end to make room for a new peer from this source, if there is one. A session
-    /// that is in use ends only if its source has too many.
+    /// Returns the peer whose session must end to make room for a new peer from this source, if there is one.
+    ///
+    /// A session that is connected or in use ends only if its source has at least two more sessions than the source of
+    /// the new peer. Thus one host cannot take all sessions by using many names.
     fn session_to_end_for(&self, source: Source) -> Option<NodeName> {
-        let unused = self.unused.and_then(|unused| self.replaceable_by(source).find(|(_, id)| *id == unused));
-        unused.map(|(name, _)| name).or_else(|| self.eviction_order.crowded(source).next()).cloned()
+        let unused = self.unused.as_ref().filter(|(name, id)| self.session_of(name) == Some(*id)).map(|(name, _)| name);
+        if self.eviction_order.has_larger_source_than(source) {
+            unused.or_else(|| self.eviction_order.largest().next()).cloned()
+        } else {
+            unused.filter(|name| self.is_without_connection(name)).cloned()
+        }
     }
 
     /// Removes a session that was never established once its connections are closed.

@@ -1,4 +1,4 @@
-//! Order in which sessions end at the limit. It is kept up to date, so that a handshake does not visit all sessions.
+//! Order in which sessions end at the limit. A handshake visits the sessions in this order, up to the first unused one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,13 +41,16 @@ impl EvictionOrder {
         self.with_idle.iter().flat_map(|(.., source)| self.idle_of(*source)).map(|(_, name)| name)
     }
 
-    /// Returns the peers of the source with the most sessions, newest first, if it has at least two more sessions than
-    /// `newcomer`.
-    pub(super) fn crowded(&self, newcomer: Source) -> impl Iterator<Item = &NodeName> {
-        let own = self.counts.get(&newcomer).copied().unwrap_or_default();
-        let largest = self.by_count.first().filter(|(Reverse(count), _)| *count > own + 1);
+    /// Returns the peers of the source with the most sessions, newest first.
+    pub(super) fn largest(&self) -> impl Iterator<Item = &NodeName> {
         let of = |source| self.sessions.range((source, SessionId(0))..=(source, SessionId(u64::MAX)));
-        largest.into_iter().flat_map(move |(_, source)| of(*source).rev()).map(|(_, name)| name)
+        self.by_count.first().into_iter().flat_map(move |(_, source)| of(*source).rev()).map(|(_, name)| name)
+    }
+
+    /// Returns whether another source has at least two more sessions than this one.
+    pub(super) fn has_larger_source_than(&self, source: Source) -> bool {
+        let own = self.counts.get(&source).copied().unwrap_or_default();
+        self.by_count.first().is_some_and(|(Reverse(count), _)| *count > own + 1)
     }
 
     fn idle_of(&self, source: Source) -> impl Iterator<Item = (u64, &NodeName)> {

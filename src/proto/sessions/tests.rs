@@ -840,7 +840,7 @@ fn peer_beyond_the_session_limit_is_rejected() {
 /// Reports the first replaceable session that does not belong to one of these peers, as the node task does.
 fn report_unused(side: &mut Side, in_use: &[&str]) {
     let is_unused = |(peer, _): &(&NodeName, _)| in_use.iter().all(|used| name(used) != **peer);
-    let session = side.sessions.replaceable_by(peer_from(99, "new@h").source).find(is_unused).map(|(_, id)| id);
+    let session = side.sessions.replaceable().find(is_unused).map(|(peer, id)| (peer.clone(), id));
     side.handle(Input::Unused { session });
 }
 
@@ -857,13 +857,30 @@ fn idle_sessions_are_replaced_by_size_of_their_host_and_then_by_age() {
     for at in [0, 1, 3, 2] {
         side.handle(Input::Closed { connection: connections[at], code: Some(CloseCode::IDLE) });
     }
-    let order = |side: &Side, host| -> Vec<_> {
-        side.sessions.replaceable_by(peer_from(host, "new@h").source).map(|(peer, _)| peer.clone()).collect()
-    };
-    assert_eq!(order(&side, 3), ["e@h", "d@h", "b@h", "c@h"].map(name));
-    assert_eq!(order(&side, 1)[4..], ["f@h", "e@h", "d@h"].map(name), "host 3 has two more sessions");
+    let order = |side: &Side| -> Vec<_> { side.sessions.replaceable().map(|(peer, _)| peer.clone()).collect() };
+    assert_eq!(order(&side)[..4], ["e@h", "d@h", "b@h", "c@h"].map(name));
+    assert_eq!(order(&side)[4..], ["f@h", "e@h", "d@h"].map(name), "host 3 has the most sessions");
     side.connect("e@h");
-    assert_eq!(order(&side, 3), ["d@h", "b@h", "c@h"].map(name), "a session that is being dialled is not idle");
+    assert_eq!(order(&side)[..3], ["d@h", "b@h", "c@h"].map(name), "a session that is being dialled is not idle");
+    for moved in ["d@h", "f@h"] {
+        let (connection, peer) = (side.sessions.next_connection_id(), peer_from(1, moved));
+        side.handle(Input::HelloReceived { connection, role: HandshakeRole::Responder, peer, reported: None });
+    }
+    assert_eq!(order(&side), ["c@h", "b@h", "f@h", "d@h", "c@h"].map(name), "host 1 has the most sessions");
+}
+
+#[test]
+fn unused_connected_session_ends_only_for_a_peer_of_a_smaller_host() {
+    let mut side = with_limits("a@h", Limits { max_peers: 3, ..LIMITS });
+    for peer in ["b@h", "c@h", "d@h"] {
+        side.up(peer, 7);
+    }
+    for (host, remaining) in [(1, [true, true, true]), (2, [true, false, true])] {
+        report_unused(&mut side, &["d@h"]);
+        let (connection, peer) = (side.sessions.next_connection_id(), peer_from(host, "new@h"));
+        side.handle(Input::HelloReceived { connection, role: HandshakeRole::Responder, peer, reported: None });
+        assert_eq!(["b@h", "c@h", "d@h"].map(|peer| side.sessions.session_of(&name(peer)).is_some()), remaining);
+    }
 }
 
 /// Sessions are in use while there are open calls, monitors or unread messages.
