@@ -34,7 +34,7 @@ pub(super) struct PendingConnects(BTreeMap<NodeName, Vec<PendingConnect>>);
 impl PendingConnects {
     fn add(&mut self, peer: &NodeName, done: oneshot::Sender<Result<Arc<Session>, ConnectError>>) {
         let waiting = self.0.entry(peer.clone()).or_default();
-        // A search for each caller would take quadratic time in a burst of calls.
+        // Cancelled callers are removed only when the vector is full. Doing so for each caller takes quadratic time.
         if waiting.len() == waiting.capacity() {
             waiting.retain(|waiter| !waiter.done.is_closed());
             waiting.reserve(waiting.len());

@@ -42,8 +42,8 @@ const MAX_ARRIVED: usize = 1024;
 /// Maximum number of peers behind one relay.
 const MAX_PEERS: usize = 4096;
 
-/// Number of peers that are removed at [`MAX_PEERS`]. The search visits all peers of the relay, and a relay can invent a
-/// new peer for each datagram.
+/// Number of peers that are removed at once at [`MAX_PEERS`]. This spreads the cost of the search, because a relay can
+/// invent a peer for each datagram.
 const EVICTED_PEERS: usize = MAX_PEERS / 16;
 
 /// Maximum number of first parts that wait for the second part of their packet, per relay. A relay interleaves
@@ -227,7 +227,7 @@ impl State {
         let Some(relay) = self.relays.get_mut(name) else { return };
         let mut evicted = Vec::new();
         if relay.peers.len() >= MAX_PEERS {
-            // A peer that was not heard yet may be in the middle of a dial.
+            // A peer without received packets may be in the middle of a dial.
             let rank = |peer, heard: Option<_>| (self.routes.contains_key(&peer), heard.is_none(), heard, peer);
             evicted.extend(relay.peers.iter().map(|(peer, heard)| rank(*peer, *heard)));
             evicted.select_nth_unstable(EVICTED_PEERS);

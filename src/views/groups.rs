@@ -83,7 +83,7 @@ pub(crate) struct GroupSnapshot {
     pub(crate) members: Vec<SnapshotMember>,
     /// Nodes, with the positions of their members.
     pub(crate) nodes: Vec<(NodeId, Range<usize>)>,
-    /// Result of the last search for the nearest members, by the tags for which this node has picked members.
+    /// Cached result of `Pick::Nearest` for each message tag.
     pub(crate) nearest: Mutex<BTreeMap<Text, NearestMembers>>,
 }
 

@@ -229,7 +229,7 @@ fn with_large_table() -> (Fixture, usize) {
 #[test]
 fn member_info_responses_per_peer_are_bounded() {
     let (mut fixture, table) = with_large_table();
-    // The interval of the limit is a second at most.
+    // The budget is renewed every second, even with a long probe interval.
     fixture.node.params.probe_interval = secs(3600);
     let all: Vec<_> = (0..1000).map(|n| short(&format!("n{n}"))).collect();
     fixture.receive("h", &[SwimFrame::WhoIs(vec![all[0]; MAX_WHO_IS])]);
