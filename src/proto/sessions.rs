@@ -74,8 +74,8 @@ pub(crate) enum Input {
         peer: NodeName,
         urgent: bool,
     },
-    /// The first unused session in [`Sessions::replaceable`], if there is one. A session is in use while calls, monitors
-    /// or unread messages depend on it.
+    /// The first unused session in [`Sessions::replaceable`], if there is one. A session is in use while calls,
+    /// monitors or unread messages depend on it.
     ///
     /// This input must precede [`Input::CheckFinished`], and [`Input::HelloReceived`] if [`Sessions::is_full_for`]
     /// returns true for the peer.
