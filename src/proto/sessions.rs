@@ -224,8 +224,6 @@ pub(crate) struct Sessions {
     peers: BTreeMap<NodeName, PeerRecord>,
     connections: BTreeMap<ConnectionId, NodeName>,
     checks: BTreeMap<LivenessCheckId, NodeName>,
-    /// Number of peers with a session.
-    session_count: usize,
     /// Names of the peers without a session.
     without_session: BTreeSet<NodeName>,
     eviction_order: EvictionOrder,
@@ -265,7 +263,7 @@ struct SessionRecord {
     is_up: bool,
     /// `disconnect` was called while the last connection was already closing for another reason.
     is_disconnecting: bool,
-    /// Value of `closed_count` when the last established connection closed. `None` while one is open.
+    /// Value of `closed_count` when the last established connection closed. `None` if the session is not idle.
     idle_since: Option<u64>,
     /// Network source of the peer's last HELLO.
     source: Source,
@@ -357,7 +355,7 @@ const MAX_CONNECTIONS: usize = 16;
 const MAX_NEWCOMERS: usize = 4;
 
 /// Number of sessions of the largest source that are searched for an unused one, newest first.
-const MAX_CROWDED_CANDIDATES: usize = 16;
+const MAX_NEWEST_CANDIDATES: usize = 16;
 
 impl Sessions {
     /// Creates the state of a node with this identity. `seed` seeds the jitter of the backoff.
@@ -370,7 +368,6 @@ impl Sessions {
             peers: BTreeMap::new(),
             connections: BTreeMap::new(),
             checks: BTreeMap::new(),
-            session_count: 0,
             without_session: BTreeSet::new(),
             eviction_order: EvictionOrder::default(),
             unused: None,
@@ -435,7 +432,7 @@ impl Sessions {
     /// Whether another session must end before one with this peer can start.
     pub(crate) fn is_full_for(&self, peer: &NodeName) -> bool {
         let has_session = self.peers.get(peer).is_some_and(|record| record.session.is_some());
-        !has_session && self.session_count >= self.limits.max_peers
+        !has_session && self.peers.len() - self.without_session.len() >= self.limits.max_peers
     }
 
     /// Returns the sessions that may end to make room for a new peer, in order of preference.
@@ -444,8 +441,8 @@ impl Sessions {
     /// sessions of the largest source follow.
     pub(crate) fn replaceable(&self) -> impl Iterator<Item = (&NodeName, SessionId)> {
         let idle = self.eviction_order.idle().filter(|name| self.is_without_connection(name));
-        let crowded = self.eviction_order.largest().take(MAX_CROWDED_CANDIDATES);
-        idle.chain(crowded).filter_map(|name| Some((name, self.session_of(name)?)))
+        let newest = self.eviction_order.largest().take(MAX_NEWEST_CANDIDATES);
+        idle.chain(newest).filter_map(|name| Some((name, self.session_of(name)?)))
     }
 
     fn is_without_connection(&self, name: &NodeName) -> bool {
@@ -683,7 +680,6 @@ impl Sessions {
         let record = self.record_mut(&name);
         record.not_dialable = peer.flags.not_dialable;
         let source = peer.source;
-        let is_new = record.session.is_none();
         let session = record.session.get_or_insert(SessionRecord {
             id: next_session,
             is_up: false,
@@ -704,7 +700,6 @@ impl Sessions {
                 ..ConnectionRecord::new(connection, role == HandshakeRole::Dialler, state)
             }),
         }
-        self.session_count += usize::from(is_new);
         self.without_session.remove(&name);
         self.update_session(&name, |session| session.source = source);
         self.connections.insert(connection, name);
@@ -981,7 +976,6 @@ impl Sessions {
             record.session = Some(session);
             return;
         }
-        self.session_count -= 1;
         self.without_session.insert(name.clone());
         self.eviction_order.remove(&session);
         // The user requested the end, so this remains the reason even if the connection was lost afterwards.
@@ -1029,7 +1023,6 @@ impl Sessions {
     fn remove_unestablished_session(&mut self, name: &NodeName) {
         let record = self.record_mut(name);
         if record.connections.is_empty() && record.session.take_if(|session| !session.is_up).is_some() {
-            self.session_count -= 1;
             self.without_session.insert(name.clone());
         }
     }

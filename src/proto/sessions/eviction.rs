@@ -13,6 +13,7 @@ pub(super) struct EvictionOrder {
     sessions: BTreeMap<(Source, SessionId), NodeName>,
     /// Sessions without a connection, by their source and `idle_since`.
     idle: BTreeMap<(Source, u64), NodeName>,
+    /// Number of sessions of each source.
     counts: BTreeMap<Source, usize>,
     by_count: BTreeSet<(Reverse<usize>, Source)>,
     /// Sources with idle sessions, by their number of sessions and their earliest `idle_since`.
