@@ -206,6 +206,7 @@ async fn late_acknowledgement_does_not_count_as_recent() {
     accepted.read_datagram().await.unwrap();
     to_b.abort();
     tokio::time::sleep(Duration::from_secs(3)).await;
+    // Only the direction to A resumes, so that no newer packet of A is acknowledged.
     let [to_b, _to_a] = forward(from_a, from_b);
     to_b.abort();
     accepted.try_send_datagram(Bytes::from_static(b"after the acknowledgement"));
