@@ -154,7 +154,8 @@ async fn killed_process_fails_only_calls_to_its_workers() {
     println!("all workers replied again {:?} after the start", started.elapsed());
 
     // Calls without a response are pending at all workers of the process that is killed, and at one other worker.
-    let on_two = |mailbox_id: &distribute::MailboxId| *mailbox_id.node().name() == two.name;
+    let name_of_two = two.name.clone();
+    let on_two = |mailbox_id: &distribute::MailboxId| *mailbox_id.node().name() == name_of_two;
     let monitor = node.monitor(members.iter().find(|member| on_two(member.id())).unwrap());
     let mut waiting = JoinSet::new();
     for member in members.iter().filter(|member| on_two(member.id())) {
@@ -165,7 +166,7 @@ async fn killed_process_fails_only_calls_to_its_workers() {
     let mut unaffected = tokio::spawn(async move { survivor.call(Work::Never).timeout(secs(3)).await });
     // The pending calls have arrived, because later messages to the same mailboxes have been handled.
     assert!(call_all(&node).await.iter().all(|(_, result)| result.is_ok()));
-    two.child.kill().unwrap();
+    two.kill();
     let killed = Instant::now();
     let outcomes = within_limit("the pending calls", waiting.join_all()).await;
     assert_eq!(outcomes.len(), 333);

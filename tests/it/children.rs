@@ -5,6 +5,8 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use distribute::{Node, NodeName};
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 /// A child process, which is killed on drop.
 pub(crate) struct Process {
@@ -29,9 +31,25 @@ impl Process {
         Self { child, name: name.expect("the child prints its name") }
     }
 
-    pub(crate) fn signal(&self, signal: &str) {
-        let status = Command::new("sh").args(["-c", &format!("kill -{signal} {}", self.child.id())]).status();
-        assert!(status.unwrap().success());
+    /// Sends SIGSTOP and waits until all threads have stopped. The signal is asynchronous: on a busy machine, the node
+    /// can still answer calls after it was sent.
+    pub(crate) fn stop(&self) {
+        let pid = Pid::from_child(&self.child);
+        kill_process(pid, Signal::STOP).unwrap();
+        let (_, status) = retry_on_intr(|| waitpid(Some(pid), WaitOptions::UNTRACED)).unwrap().unwrap();
+        assert!(status.stopped(), "{} has ended: {status:?}", self.name);
+    }
+
+    /// Sends SIGCONT.
+    #[allow(dead_code, reason = "the tests of the command-line tool share this file and resume no process")]
+    pub(crate) fn resume(&self) {
+        kill_process(Pid::from_child(&self.child), Signal::CONT).unwrap();
+    }
+
+    /// Sends SIGKILL and waits until the process has ended.
+    pub(crate) fn kill(&mut self) {
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
     }
 }
 

@@ -164,12 +164,6 @@ impl Cluster {
         }
     }
 
-    /// Kills a child without a shutdown.
-    fn kill(&mut self, index: usize) {
-        self.children[index].child.kill().unwrap();
-        self.children[index].child.wait().unwrap();
-    }
-
     /// Restarts a child with the same name and its stored vote.
     async fn restart(&mut self, index: usize) {
         let name = self.children[index].name.to_string();
@@ -220,7 +214,7 @@ async fn killed_leader_is_replaced() {
             cluster.wait_until_observed(index, token).await;
         }
         let killed = Instant::now();
-        cluster.kill(leader);
+        cluster.children[leader].kill();
         let (next, successor, first) = cluster.wait_for_write_after(Some(token)).await;
         times.push(first - killed);
         cluster.restart(leader).await;
@@ -235,11 +229,11 @@ async fn killed_leader_is_replaced() {
 async fn frozen_leader_cannot_write_after_it_is_replaced() {
     let cluster = Cluster::new().await;
     let (old, frozen, _) = cluster.wait_for_write_after(None).await;
-    cluster.children[frozen].signal("STOP");
+    cluster.children[frozen].stop();
     let (new, successor, _) = cluster.wait_for_write_after(Some(old)).await;
     assert!(new > old && successor != frozen);
     assert_eq!(cluster.resource.lock().unwrap().rejected.get(&old), None);
-    cluster.children[frozen].signal("CONT");
+    cluster.children[frozen].resume();
     let resumed = Instant::now();
     // The writer continues with the old token.
     while cluster.resource.lock().unwrap().rejected.get(&old).copied().unwrap_or_default() < 10 {
@@ -260,7 +254,7 @@ async fn fencing_tokens_are_unique_across_process_kills() {
     let (mut token, _, _) = cluster.wait_for_write_after(None).await;
     for is_together in [false, true] {
         if is_together {
-            (0..3).for_each(|index| cluster.kill(index));
+            cluster.children.iter_mut().for_each(Process::kill);
             for index in 0..3 {
                 let name = cluster.children[index].name.to_string();
                 cluster.children[index] = cluster.start(&name);
@@ -271,7 +265,7 @@ async fn fencing_tokens_are_unique_across_process_kills() {
             token = next;
         } else {
             for index in 0..3 {
-                cluster.kill(index);
+                cluster.children[index].kill();
                 cluster.restart(index).await;
             }
             let latest = cluster.resource.lock().unwrap().fence.newest().unwrap();

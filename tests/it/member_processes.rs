@@ -169,7 +169,7 @@ fn member_of(change: &MemberChange) -> Option<&Member> {
 async fn killed_member_is_declared_dead() {
     let (cluster, one, mut two) = Cluster::with_two_children().await;
     let mut changes = cluster.membership().subscribe();
-    two.child.kill().unwrap();
+    two.kill();
     let killed = Instant::now();
     assert!(matches!(next_change_of(&mut changes, &two.name).await, MemberChange::Suspected { .. }));
     let suspected = killed.elapsed();
@@ -185,9 +185,9 @@ async fn killed_member_is_declared_dead() {
 async fn briefly_stopped_process_refutes_suspicion() {
     let (cluster, one, two) = Cluster::with_two_children().await;
     let mut changes = cluster.membership().subscribe();
-    two.signal("STOP");
+    two.stop();
     assert!(matches!(next_change_of(&mut changes, &two.name).await, MemberChange::Suspected { .. }));
-    two.signal("CONT");
+    two.resume();
     let change = next_change_of(&mut changes, &two.name).await;
     assert!(matches!(change, MemberChange::Refuted(_)), "{change:?}");
     cluster.wait_for_member(&one.name, &two.name, "Alive", 0, 1).await;
@@ -199,14 +199,14 @@ async fn briefly_stopped_process_refutes_suspicion() {
 async fn resumed_process_refutes_death_and_keeps_generation() {
     let (cluster, one, two) = Cluster::with_two_children().await;
     let before = cluster.wait_for_state(&one.name, &two.name, "Alive").await;
-    two.signal("STOP");
+    two.stop();
     cluster.wait_for_state(&one.name, &two.name, "Dead").await;
     let membership = cluster.membership();
     let name = two.name.clone();
     let is_dead = move |member: &Member| *member.id.name() == name && member.state == MemberState::Dead;
     within_limit("detecting the death", membership.wait_until(move |members| members.iter().any(&is_dead))).await;
     let mut changes = membership.subscribe();
-    two.signal("CONT");
+    two.resume();
     let continued = Instant::now();
     assert!(matches!(next_change_of(&mut changes, &two.name).await, MemberChange::Returned(_)));
     let after = cluster.wait_for_member(&one.name, &two.name, "Alive", 0, before.1 + 1).await;
@@ -220,8 +220,7 @@ async fn clock_that_stepped_back_does_not_block_a_restart() {
     const HOUR: u64 = 3_600_000_000;
     let (cluster, one, mut two) = Cluster::with_two_children().await;
     let (before, _) = cluster.wait_for_state(&one.name, &two.name, "Alive").await;
-    two.child.kill().unwrap();
-    two.child.wait().unwrap();
+    two.kill();
     let restarted = Instant::now();
     let successor = cluster.child(two.name.as_str(), Some(before - HOUR));
     cluster.wait_for_member(&one.name, &successor.name, "Alive", before + 1, 0).await;

@@ -90,7 +90,7 @@ async fn pending_call_to_killed_process_fails() {
     assert!(matches!(next(&mut events).await, SessionChange::Up(_)));
     let waiting = tokio::spawn(node.call(&other.name, SLEEP, ()).timeout(secs(60)).into_future());
     node.ping(&other.name).timeout(secs(5)).await.unwrap();
-    other.child.kill().unwrap();
+    other.kill();
     let killed = Instant::now();
     let error = waiting.await.unwrap().unwrap_err();
     println!("a killed process was noticed after {:?}", killed.elapsed());
@@ -109,17 +109,18 @@ async fn stopped_process_loses_session_and_reconnects() {
     assert_eq!(node.call(&other.name, ECHO, 1).await, Ok(1));
     assert!(matches!(next(&mut events).await, SessionChange::Up(_)));
 
-    other.signal("STOP");
+    other.stop();
     let slow = tokio::spawn(node.call(&other.name, ECHO, 2).timeout(secs(60)).into_future());
     assert!(no_event_within(&mut events, secs(1)).await);
-    other.signal("CONT");
+    other.resume();
     assert_eq!(slow.await.unwrap(), Ok(2));
 
-    other.signal("STOP");
+    other.stop();
     let stuck = tokio::spawn(node.call(&other.name, ECHO, 3).timeout(secs(60)).into_future());
     assert!(matches!(next(&mut events).await, SessionChange::Down { reason: DisconnectReason::ConnectionLost, .. }));
-    assert!(matches!(stuck.await.unwrap(), Err(CallError::Disconnected(_))));
-    other.signal("CONT");
+    let result = stuck.await.unwrap();
+    assert!(matches!(result, Err(CallError::Disconnected(_))), "{result:?}");
+    other.resume();
     let deadline = Instant::now() + secs(120);
     while node.call(&other.name, ECHO, 4).await != Ok(4) {
         assert!(Instant::now() < deadline, "the process does not reconnect");

@@ -266,7 +266,7 @@ fn commands_show_and_change_five_processes() {
     tops[1].wait_for(&["TRAFFIC"]);
 
     // One process is killed.
-    cluster.nodes[4].child.kill().unwrap();
+    cluster.nodes[4].kill();
     follow.wait_for(&[&format!("member declared dead {}", names[4])]);
     follow.quit("\x03");
     for mut top in tops {
@@ -312,7 +312,7 @@ fn wrong_input_has_a_clear_message_and_exit_status() {
     cluster.add("newer@127.0.0.1:0", "newer");
     assert_eq!(cluster.run("mailboxes newer").0, 0, "additional fields are ignored");
     assert_eq!(cluster.run("cookie new other").0, 0);
-    cluster.add("frozen@127.0.0.1:0", "").signal("STOP");
+    cluster.add("frozen@127.0.0.1:0", "").stop();
     let (status, out, _) = cluster.run("ping frozen --timeout 2");
     assert!(status == 1 && out.contains("the process is stopped or frozen"), "{out}");
     let frozen_contact = format!("members --timeout 1 -n {}", cluster.nodes[2].name);
@@ -368,8 +368,8 @@ fn doctor_names_the_causes_of_faults() {
         cluster.add(name, options);
     }
     cluster.wait_for_alive(8);
-    cluster.nodes[1].child.kill().unwrap();
-    cluster.nodes[2].signal("STOP");
+    cluster.nodes[1].kill();
+    cluster.nodes[2].stop();
     let findings = cluster.json("doctor --timeout 3");
     for (node, (.., advice)) in cluster.nodes[1..].iter().zip(faults) {
         assert_finds(&findings, node.name.local(), node.name.as_str(), advice);
