@@ -19,7 +19,7 @@ use crate::children::{Process, run_child};
 use crate::firewall::Firewall;
 use crate::terminal::Terminal;
 
-#[path = "../../../tests/it/children.rs"]
+#[path = "../../../tests/processes/children.rs"]
 mod children;
 mod firewall;
 mod terminal;

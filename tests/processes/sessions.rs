@@ -50,7 +50,7 @@ async fn child() {
 }
 
 fn start(cookie_file: &Path) -> Process {
-    Process::start("processes::child", COOKIE_FILE, cookie_file)
+    Process::start("sessions::child", COOKIE_FILE, cookie_file)
 }
 
 async fn parent() -> (Node, tempfile::TempDir, PathBuf) {
@@ -96,7 +96,8 @@ async fn pending_call_to_killed_process_fails() {
     println!("a killed process was noticed after {:?}", killed.elapsed());
     assert!(matches!(error, CallError::Disconnected(_)), "{error:?}");
     assert_eq!(error.effect(), Effect::Unknown);
-    assert!(matches!(next(&mut events).await, SessionChange::Down { reason: DisconnectReason::ConnectionLost, .. }));
+    let change = next(&mut events).await;
+    assert!(matches!(change, SessionChange::Down { reason: DisconnectReason::ConnectionLost, .. }), "{change:?}");
 }
 
 /// A process that is stopped for less than the liveness timeout keeps its session. One that is stopped for longer
@@ -117,7 +118,8 @@ async fn stopped_process_loses_session_and_reconnects() {
 
     other.stop();
     let stuck = tokio::spawn(node.call(&other.name, ECHO, 3).timeout(secs(60)).into_future());
-    assert!(matches!(next(&mut events).await, SessionChange::Down { reason: DisconnectReason::ConnectionLost, .. }));
+    let change = next(&mut events).await;
+    assert!(matches!(change, SessionChange::Down { reason: DisconnectReason::ConnectionLost, .. }), "{change:?}");
     let result = stuck.await.unwrap();
     assert!(matches!(result, Err(CallError::Disconnected(_))), "{result:?}");
     other.resume();

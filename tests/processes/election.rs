@@ -146,7 +146,7 @@ impl Cluster {
         let cookie = self.directory.path().join("cookie");
         let (cookie, directory) = (cookie.to_str().unwrap(), directory.to_str().unwrap());
         let arguments = [cookie, name, self.node.name().as_str(), directory].join("|");
-        Process::start("election_processes::child", CHILD, arguments)
+        Process::start("election::child", CHILD, arguments)
     }
 
     async fn open(&self, index: usize) {

@@ -126,7 +126,7 @@ async fn killed_process_fails_only_calls_to_its_workers() {
         let arguments = [cookie_file.to_str().unwrap(), name, node.name().as_str(), members].join("|");
         // The child prints its name when it is ready, which requires this node to run. The wait must therefore not
         // block.
-        tokio::task::spawn_blocking(move || Process::start("actor_processes::child", CHILD, arguments))
+        tokio::task::spawn_blocking(move || Process::start("actors::child", CHILD, arguments))
     };
     let (one, two) = (child("one@127.0.0.1:0", "333"), child("two@127.0.0.1:0", "333"));
     let (one, mut two) = (one.await.unwrap(), two.await.unwrap());

@@ -89,7 +89,7 @@ impl Cluster {
     fn child(&self, name: &str, generation: Option<u64>) -> Process {
         let generation = generation.map_or_else(String::new, |generation| generation.to_string());
         let arguments = [self.cookie_file.to_str().unwrap(), name, self.node.name().as_str(), &generation].join("|");
-        Process::start("member_processes::child", CHILD, arguments)
+        Process::start("membership::child", CHILD, arguments)
     }
 
     /// Starts the parent and two children. Returns when all see each other.

@@ -1,0 +1,19 @@
+//! Nodes in separate processes that are killed, stopped and restarted.
+//!
+//! These tests have their own binary for two reasons. They run in real time, so they should not compete with simulations
+//! for the CPU. And a new process holds the sockets of its parent until `exec`, which would fail the tests that expect a
+//! free port after a shutdown.
+
+#![cfg(unix)]
+
+mod actors;
+mod children;
+#[allow(dead_code, reason = "these tests use no in-memory network")]
+#[path = "../it/common.rs"]
+mod common;
+mod election;
+mod membership;
+#[allow(dead_code, reason = "these tests are not random")]
+#[path = "../../src/seeds.rs"]
+mod seeds;
+mod sessions;
