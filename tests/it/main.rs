@@ -23,6 +23,7 @@ mod monitors;
 mod nat;
 mod observe;
 mod partitions;
+mod ports;
 mod registry;
 mod retries;
 mod rolling;

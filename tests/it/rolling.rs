@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::common::{Sessions, World, millis, print_measurement, secs};
+use crate::ports::reserve_name;
 
 const NODES: usize = 5;
 /// Does the work item with this number, which takes a moment.
@@ -295,7 +296,8 @@ async fn rolling_restart_over_real_sockets_causes_no_failed_calls() {
     let cookie = Cookie::generate();
     let start = |name: &str| Node::builder(name).cookie(cookie.clone());
     let x = start("x@127.0.0.1:0").start().await.unwrap();
-    let builder = |name: Option<&NodeName>, _: usize| start(name.map_or("n@127.0.0.1:0", NodeName::as_str));
+    let builder =
+        |name: Option<&NodeName>, _: usize| start(&name.map_or_else(|| reserve_name("n"), NodeName::to_string));
     rolling_restart(builder, &[x], 2).await;
 }
 

@@ -1,6 +1,5 @@
 //! Nodes, their tokio runtimes, and their ports.
 
-use std::net::{SocketAddr, UdpSocket};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
@@ -17,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
 use crate::common::{Sessions, World};
+use crate::ports::{is_free, reserve_name};
 use crate::seeds::is_long;
 
 const SERVICE: Name<u64> = Name::new("service");
@@ -72,8 +72,8 @@ fn spawn_pending(future: impl Future<Output = ()> + Send + 'static) -> JoinHandl
 /// Starts two connected nodes of one cluster, on loopback.
 async fn pair() -> [Node; 2] {
     let cookie = Cookie::generate();
-    let a = Node::builder("a@127.0.0.1:0").cookie(cookie.clone()).start().await.unwrap();
-    let b = Node::builder("b@127.0.0.1:0").cookie(cookie).join(a.name()).start().await.unwrap();
+    let a = Node::builder(reserve_name("a")).cookie(cookie.clone()).start().await.unwrap();
+    let b = Node::builder(reserve_name("b")).cookie(cookie).join(a.name()).start().await.unwrap();
     b.ready().await.unwrap();
     for node in [&a, &b] {
         node.handle(DOUBLE, |n| async move { 2 * n }).unwrap();
@@ -87,10 +87,6 @@ async fn pair() -> [Node; 2] {
         node.handle_stream(NEVER_STREAM, |_, _| std::future::pending()).unwrap();
     }
     [a, b]
-}
-
-fn is_free(address: SocketAddr) -> bool {
-    UdpSocket::bind(address).is_ok()
 }
 
 #[test]

@@ -13,6 +13,7 @@ use distribute::{Config, Cookie, Method, Node, NodeId, NodeName};
 
 use crate::children::{Process, run_child};
 use crate::common::{millis, print_measurement, secs};
+use crate::ports::reserve_name;
 use crate::seeds::is_long;
 
 /// Makes a child join the election.
@@ -130,7 +131,7 @@ impl Cluster {
         let mut cluster = Self { node, resource, children: Vec::new(), directory };
         for local in ["a", "b", "c"] {
             std::fs::create_dir(cluster.vote_dir(local)).unwrap();
-            let child = cluster.start(&format!("{local}@127.0.0.1:0"));
+            let child = cluster.start(&reserve_name(local));
             cluster.children.push(child);
         }
         cluster.open_all().await;

@@ -13,6 +13,8 @@ mod children;
 mod common;
 mod election;
 mod membership;
+#[path = "../it/ports.rs"]
+mod ports;
 #[allow(dead_code, reason = "these tests are not random")]
 #[path = "../../src/seeds.rs"]
 mod seeds;

@@ -7,6 +7,7 @@ use distribute::{Config, Cookie, Method, Node, NodeName, Subscription};
 
 use crate::children::{Process, run_child};
 use crate::common::{millis, secs};
+use crate::ports::reserve_name;
 
 /// Returns the names of all members that the node has suspected so far.
 const SUSPECTED: Method<(), Vec<String>> = Method::new("suspected");
@@ -95,7 +96,7 @@ impl Cluster {
     /// Starts the parent and two children. Returns when all see each other.
     async fn with_two_children() -> (Self, Process, Process) {
         let cluster = Self::new().await;
-        let (one, two) = (cluster.child("one@127.0.0.1:0", None), cluster.child("two@127.0.0.1:0", None));
+        let (one, two) = (cluster.child("one@127.0.0.1:0", None), cluster.child(&reserve_name("two"), None));
         within_limit("forming the cluster", cluster.membership().wait_for_alive(3)).await;
         for child in [&one, &two] {
             for target in [&one, &two] {

@@ -8,6 +8,8 @@ use std::sync::{Arc, OnceLock};
 use tokio::net::UdpSocket;
 use tokio::runtime::Runtime;
 
+use crate::ports::reserve_address;
+
 /// Source address of the tool.
 const TOOL: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
@@ -29,7 +31,7 @@ impl Firewall {
     /// Returns the address for the name of a node, and the address to which the node must bind.
     pub(crate) fn forward_port(&self, host: IpAddr) -> (SocketAddr, SocketAddr) {
         let outer = Arc::new(self.runtime.block_on(UdpSocket::bind((host, 0))).unwrap());
-        let (outside, inside, isolated) = (outer.local_addr().unwrap(), free_address(host), self.isolated.clone());
+        let (outside, inside, isolated) = (outer.local_addr().unwrap(), reserve_address(host), self.isolated.clone());
         let passes = move |peer: IpAddr| peer == TOOL || isolated.get().is_none_or(|ip| ![host, peer].contains(ip));
         self.runtime.spawn(async move {
             let (mut inner, mut packet) = (HashMap::new(), [0; 2048]);
@@ -62,9 +64,4 @@ fn return_path(
         }
     });
     socket
-}
-
-/// Returns an address with a port that is free at the moment.
-pub(crate) fn free_address(host: IpAddr) -> SocketAddr {
-    std::net::UdpSocket::bind((host, 0)).unwrap().local_addr().unwrap()
 }

@@ -17,11 +17,14 @@ use serde_json::{Value, from_value, json};
 
 use crate::children::{Process, run_child};
 use crate::firewall::Firewall;
+use crate::ports::{reserve_address, reserve_name};
 use crate::terminal::Terminal;
 
 #[path = "../../../tests/processes/children.rs"]
 mod children;
 mod firewall;
+#[path = "../../../tests/it/ports.rs"]
+mod ports;
 mod terminal;
 
 /// Time after which a test stops waiting.
@@ -355,8 +358,9 @@ fn doctor_names_the_causes_of_faults() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
     // Each node is named after its fault.
+    let not_running = reserve_name("not-running");
     let faults = [
-        ("not-running@127.0.0.1:0", "", "Start the process"),
+        (not_running.as_str(), "", "Start the process"),
         ("no-response@127.0.0.1:0", "", "frozen"),
         ("no-inspection@127.0.0.1:0", "uninspected", "`Config::inspection`"),
         ("limit-reached@127.0.0.1:0", "one-election", "raise the setting"),
@@ -477,7 +481,7 @@ fn issue_certificates(cluster: &Cluster, names: &[String]) {
 #[test]
 fn tool_connects_with_certificates_of_a_pki() {
     const TOOL: &str = "admin@admin.invalid:4370";
-    let addresses = [1, 2].map(|host| firewall::free_address([127, 0, 3, host].into()));
+    let addresses = [1, 2].map(|host| reserve_address([127, 0, 3, host]));
     let names = [format!("a@{}", addresses[0]), format!("b@{}", addresses[1]), TOOL.to_owned()];
     let allow_list = names.join(",");
     for (mode, options, wrong_options) in [
