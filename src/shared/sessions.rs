@@ -30,7 +30,7 @@ pub(crate) struct SessionTable {
     pub(crate) totals: SessionTotals,
     budgets: Arc<NodeBudgets>,
     /// Peers for which [`Shared::request_connection`] has queued a command, so that repeated sends queue only one.
-    pub(crate) requested: Mutex<HashSet<NodeName>>,
+    requested: Mutex<HashSet<NodeName>>,
 }
 
 impl SessionTable {

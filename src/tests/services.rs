@@ -1,6 +1,8 @@
 //! Tests of the service channel of a session: between honest nodes, and with protocol violations of a member.
 
 use std::collections::BTreeSet;
+use std::pin::Pin;
+use std::task::{Context, Wake, Waker};
 
 use super::fake::{Fake, Frames, Joined, closed, service_frame};
 use super::*;
@@ -153,6 +155,14 @@ async fn sent_frames_are_processed_before_the_session_ends() {
 /// The node task is kept busy until the connection that carried the frames has ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn busy_node_processes_frames_before_session_end() {
+    /// A waker that blocks the task that calls it, until it is released.
+    struct Blocks(tokio::sync::mpsc::UnboundedSender<()>, std::sync::Mutex<std::sync::mpsc::Receiver<()>>);
+    impl Wake for Blocks {
+        fn wake(self: Arc<Self>) {
+            self.0.send(()).unwrap();
+            let _ = lock(&self.1).recv();
+        }
+    }
     let (_network, a, b) = pair().await;
     let mut events = Sessions::of(&a);
     let (to_a, id) = (session(&b, &a), b.id());
@@ -162,16 +172,13 @@ async fn busy_node_processes_frames_before_session_end() {
     assert_eq!(wait_for_marks(&a, 1).await, [20]);
     a.ping(b.name()).timeout(secs(60)).await.unwrap();
     b.ping(a.name()).timeout(secs(60)).await.unwrap();
-    let (release, released) = std::sync::mpsc::channel::<()>();
-    let (locked, is_locked) = tokio::sync::oneshot::channel();
-    let shared = a.shared().clone();
-    let holder = std::thread::spawn(move || {
-        let _guard = lock(&shared.sessions.requested);
-        locked.send(()).unwrap();
-        let _ = released.recv();
-    });
-    is_locked.await.unwrap();
-    a.shared().command(SessionCommand::Connect { peer: b.name().clone(), urgent: false, done: None });
+    let (blocked, mut is_blocked) = tokio::sync::mpsc::unbounded_channel();
+    let (release, released) = std::sync::mpsc::channel();
+    let waker = Waker::from(Arc::new(Blocks(blocked, released.into())));
+    let (done, mut connected) = tokio::sync::oneshot::channel();
+    assert!(Pin::new(&mut connected).poll(&mut Context::from_waker(&waker)).is_pending());
+    a.shared().command(SessionCommand::Connect { peer: b.name().clone(), urgent: false, done: Some(done) });
+    is_blocked.recv().await.unwrap();
     for n in 0..20 {
         to_a.push_service(mark(n));
     }
@@ -181,7 +188,6 @@ async fn busy_node_processes_frames_before_session_end() {
     sleep(Duration::from_millis(50)).await;
     assert_eq!(received_marks(&a), [20]);
     release.send(()).unwrap();
-    holder.join().unwrap();
     let end = SessionChange::Down { node: id, reason: DisconnectReason::Left };
     while timeout(secs(60), events.next()).await.expect("the session ends").unwrap() != end {}
     assert_eq!(received_marks(&a)[1..], (0..20).collect::<Vec<_>>());

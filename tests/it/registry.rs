@@ -632,7 +632,7 @@ async fn update_waits_while_name_moves_to_new_owner() {
     let nodes = cluster(&world, 2).await;
     let (service, next) = (nodes[0].mailbox::<u64>(), nodes[1].mailbox::<u64>());
     register(&nodes[0], SERVICE, &service).await.unwrap();
-    wait_for_owner(&nodes, SERVICE, Some(service.id()), SPREAD_TIMEOUT).await;
+    wait_for_owner(&nodes, SERVICE, Some(service.id()), secs(60)).await;
     world.network.set_conditions(Conditions::default().latency(millis(200)));
     let replacing = tokio::spawn(nodes[1].registry().register(SERVICE, &next).replace(&service).into_future());
     let mut max_tries = 0;

@@ -252,30 +252,25 @@ async fn frozen_leader_cannot_write_after_it_is_replaced() {
 #[tokio::test]
 async fn fencing_tokens_are_unique_across_process_kills() {
     let mut cluster = Cluster::new().await;
-    let (mut token, _, _) = cluster.wait_for_write_after(None).await;
-    for is_together in [false, true] {
-        if is_together {
-            cluster.children.iter_mut().for_each(Process::kill);
-            for index in 0..3 {
-                let name = cluster.children[index].name.to_string();
-                cluster.children[index] = cluster.start(&name);
-            }
-            cluster.open_all().await;
-            // The resource panics if two nodes write with the same token.
-            let (next, _, _) = cluster.wait_for_write_after(Some(token)).await;
-            token = next;
-        } else {
-            for index in 0..3 {
-                cluster.children[index].kill();
-                cluster.restart(index).await;
-            }
-            let latest = cluster.resource.lock().unwrap().fence.newest().unwrap();
-            for index in 0..3 {
-                cluster.wait_until_observed(index, latest).await;
-            }
-            token = latest;
-        }
+    let (first, ..) = cluster.wait_for_write_after(None).await;
+
+    for index in 0..3 {
+        cluster.children[index].kill();
+        cluster.restart(index).await;
     }
-    let resource = cluster.resource.lock().unwrap();
-    assert!(resource.writers.len() >= 3 && resource.fence.newest() >= Some(token));
+    let (second, ..) = cluster.wait_for_write_after(Some(first)).await;
+    for index in 0..3 {
+        cluster.wait_until_observed(index, second).await;
+    }
+
+    cluster.children.iter_mut().for_each(Process::kill);
+    let before = cluster.resource.lock().unwrap().fence.newest();
+    for index in 0..3 {
+        let name = cluster.children[index].name.to_string();
+        cluster.children[index] = cluster.start(&name);
+    }
+    cluster.open_all().await;
+    cluster.wait_for_write_after(before).await;
+    // A write panics, and poisons the lock, if two nodes use the same token.
+    assert!(cluster.resource.lock().unwrap().writers.len() >= 3);
 }

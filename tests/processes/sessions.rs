@@ -8,7 +8,7 @@ use distribute::node::{DisconnectReason, SessionChange};
 use distribute::{Address, Config, Cookie, Effect, Method, Node};
 
 use crate::children::{Process, run_child};
-use crate::common::{Sessions, millis, next, no_event_within, secs};
+use crate::common::{Sessions, config_without_probes, millis, next, no_event_within, secs};
 
 const ECHO: Method<u64, u64> = Method::new("echo");
 const SLEEP: Method<(), ()> = Method::new("sleep");
@@ -17,11 +17,11 @@ const SUM: Method<(), u64> = Method::new("sum");
 
 const COOKIE_FILE: &str = "DISTRIBUTE_TEST_COOKIE_FILE";
 
-/// Configuration with five times as many pings as the default, so that a dead process is detected within 2 s.
+/// Configuration that detects a dead process after 4 s. Without probes, only the liveness timeout ends a session.
 fn config() -> Config {
-    let mut config = Config::default();
+    let mut config = config_without_probes();
     config.connection.ping_interval = millis(600);
-    config.connection.liveness_timeout = secs(2);
+    config.connection.liveness_timeout = secs(4);
     config
 }
 
