@@ -128,7 +128,8 @@ impl Access {
     pub(crate) async fn start_node(&self, cluster: &str) -> Result<Node, Failure> {
         let contacts = self.contacts()?;
         let mut config = Config::default();
-        for limit in [&mut config.connection.handshake_timeout, &mut config.connection.hello_timeout] {
+        let connection = &mut config.connection;
+        for limit in [&mut config.connect_timeout, &mut connection.handshake_timeout, &mut connection.hello_timeout] {
             *limit = self.timeout.max(*limit);
         }
         // A member on this host may use the port in the name of the tool.

@@ -354,6 +354,14 @@ fn wrong_input_has_a_clear_message_and_exit_status() {
 }
 
 #[test]
+fn timeout_above_the_default_applies_to_connecting() {
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let cluster = Cluster::new();
+    let (status, _, error) = cluster.run(&format!("members --timeout 6 -n a@{}", silent.local_addr().unwrap()));
+    assert!(status == 3 && error.contains("no response within 6s"), "{error}");
+}
+
+#[test]
 fn doctor_names_the_causes_of_faults() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
