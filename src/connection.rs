@@ -39,7 +39,7 @@ use crate::proto::membership::{PacketPriority, PathInfo, Transport};
 use crate::proto::sessions::ConnectionId;
 use crate::session::{Session, SessionConnection};
 use crate::shared::Shared;
-use crate::shared::commands::{ConnectionCommand, EstablishedConnection};
+use crate::shared::commands::{ConnectionCommand, EstablishedConnection, PingAnswer};
 use crate::shared::node_queue::NodeInbox;
 use crate::sync::lock;
 use crate::transport::Connection;
@@ -116,7 +116,7 @@ struct GoAwayProgress {
 #[derive(Debug, Default)]
 struct Pings {
     next: u64,
-    waiting: HashMap<u64, oneshot::Sender<()>>,
+    waiting: HashMap<u64, oneshot::Sender<PingAnswer>>,
 }
 
 impl std::fmt::Debug for ConnectionDriver {
@@ -307,8 +307,8 @@ impl ConnectionDriver {
         self.apply(output);
     }
 
-    /// Sends a ping. The receiver resolves when the pong arrives.
-    pub(crate) fn ping(&self) -> oneshot::Receiver<()> {
+    /// Sends a ping. The receiver resolves when the peer answers.
+    pub(crate) fn ping(&self) -> oneshot::Receiver<PingAnswer> {
         let (done, pong) = oneshot::channel();
         let mut pings = lock(&self.pings);
         pings.next += 1;
@@ -318,6 +318,13 @@ impl ConnectionDriver {
         drop(pings);
         self.push_control(ControlFrame::Ping { seq });
         pong
+    }
+
+    /// Resolves the pings that wait for a pong, after a graceful close that keeps the session.
+    pub(crate) fn resolve_pings(&self) {
+        for (_, done) in lock(&self.pings).waiting.drain() {
+            let _ = done.send(PingAnswer::Closed);
+        }
     }
 
     pub(crate) fn push_control(&self, frame: ControlFrame) {

@@ -11,6 +11,7 @@ use crate::session::batch::detach;
 use crate::session::calls::{CallOutcome, CompletedCall};
 use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
+use crate::shared::commands::PingAnswer;
 use crate::shared::methods::{self, HandlerPolls, IncomingCall};
 use crate::sync::lock;
 use crate::wire::services::ServiceFrame;
@@ -130,7 +131,7 @@ impl ConnectionDriver {
             }
             ControlFrame::Pong { seq } if seq >= USER_PINGS => {
                 if let Some(done) = lock(&self.pings).waiting.remove(&seq) {
-                    let _ = done.send(());
+                    let _ = done.send(PingAnswer::Pong);
                 }
             }
             ControlFrame::Pong { seq } => {

@@ -189,6 +189,9 @@ impl NodeTask {
         // would keep it.
         let code = code
             .map(|code| if code.keeps_session() && !is_goaway_complete { CloseCode::PROTOCOL_VIOLATION } else { code });
+        if let Some(driver) = driver.filter(|_| code.is_some_and(CloseCode::keeps_session)) {
+            driver.resolve_pings();
+        }
         self.node.handle(Input::Closed { connection, code }, now());
         self.drain_outputs();
         self.forget(connection);
@@ -284,7 +287,7 @@ impl NodeTask {
             let alive = match ping {
                 Some(pong) => matches!(
                     tokio::time::timeout(shared.config.connection.generation_check_timeout, pong).await,
-                    Ok(Ok(()))
+                    Ok(Ok(_))
                 ),
                 None => crate::connection::establish::is_generation_alive(shared.clone(), old, counters).await,
             };

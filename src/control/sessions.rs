@@ -16,7 +16,7 @@ use crate::proto::peer::VerifiedPeer;
 use crate::proto::sessions::{self, ConnectionId, SessionId};
 use crate::session::Session;
 use crate::session::inbox::Gap;
-use crate::shared::commands::SessionCommand;
+use crate::shared::commands::{PingAnswer, SessionCommand};
 use crate::views::sessions::SessionChange;
 use crate::wire::{CloseCode, Purpose};
 
@@ -116,7 +116,7 @@ impl NodeTask {
         self.complete_connects(&peer, &Err(ConnectError::ConnectionLost));
     }
 
-    pub(super) fn ping(&self, peer: &NodeName, done: oneshot::Sender<Option<oneshot::Receiver<()>>>) {
+    pub(super) fn ping(&self, peer: &NodeName, done: oneshot::Sender<Option<oneshot::Receiver<PingAnswer>>>) {
         let driver = self.shared.session(peer).and_then(|session| self.connection_of(&session));
         let _ = done.send(driver.map(|driver| driver.ping()));
     }

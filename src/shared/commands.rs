@@ -77,8 +77,16 @@ pub(crate) enum SessionCommand {
     /// The response resolves when the peer answers the ping. It is `None` without a connection.
     Ping {
         peer: NodeName,
-        done: oneshot::Sender<Option<oneshot::Receiver<()>>>,
+        done: oneshot::Sender<Option<oneshot::Receiver<PingAnswer>>>,
     },
+}
+
+/// Answer to a ping. Both variants show that the peer is running. If the connection is lost, there is no answer.
+#[derive(Debug)]
+pub(crate) enum PingAnswer {
+    Pong,
+    /// The peer completed a graceful close before it sent the pong. The session continues.
+    Closed,
 }
 
 /// Event of a connection, or of its setup.

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use super::Shared;
-use super::commands::SessionCommand;
+use super::commands::{PingAnswer, SessionCommand};
 use crate::budget::MemoryShare;
 use crate::error::ConnectError;
 use crate::id::{NodeName, Source};
@@ -153,12 +153,19 @@ impl Shared {
             return Ok(Duration::ZERO);
         }
         let ping = async {
-            self.connect(peer, false).await?;
-            let sent = Instant::now();
-            let pinged = self.query(|done| SessionCommand::Ping { peer: peer.clone(), done });
-            let pong = pinged.await.flatten().ok_or(ConnectError::ConnectionLost)?;
-            pong.await.map_err(|_| ConnectError::ConnectionLost)?;
-            Ok(sent.elapsed())
+            loop {
+                let session = self.connect(peer, false).await?;
+                let sent = Instant::now();
+                let answer = match self.query(|done| SessionCommand::Ping { peer: peer.clone(), done }).await {
+                    Some(Some(answer)) => answer.await.ok(),
+                    Some(None) if !session.is_ended() => Some(PingAnswer::Closed),
+                    _ => None,
+                };
+                match answer.ok_or(ConnectError::ConnectionLost)? {
+                    PingAnswer::Pong => return Ok(sent.elapsed()),
+                    PingAnswer::Closed => {}
+                }
+            }
         };
         self.in_runtime(|| timeout(limit, ping)).await.unwrap_or(Err(ConnectError::Timeout(limit)))
     }

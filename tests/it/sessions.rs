@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use distribute::error::{CallError, ConnectError, SendError};
-use distribute::node::SessionChange;
+use distribute::node::{DEFAULT_PORT, SessionChange};
 use distribute::sim::Conditions;
 use distribute::{Address, Bytes, Effect, Group, Mailbox, Method, Name, Node, ReplyTo, Retry};
 use tokio::time::{Instant, sleep};
@@ -154,6 +154,46 @@ async fn session_survives_packet_loss_during_idle_close() {
             }
         }
     }
+}
+
+/// Starts nodes `a` and `b`, and returns 100 ms before `a` learns that `b` closes their idle connection. Packets from
+/// `a` are lost for 200 ms, so `b` receives a ping together with the end of the close, and sends no pong.
+async fn pair_before_idle_close(world: &World) -> (Node, Node) {
+    world.network.set_conditions(Conditions::default().latency(millis(20)));
+    let mut config = config_without_probes();
+    config.idle_timeout = secs(30);
+    // The liveness ping after the call is the last use of the connection.
+    let closes_after = config.connection.ping_interval + config.idle_timeout;
+    let a = world.node_without_probes("a", 1).await;
+    let b = world.builder("b", 2).config(config).start().await.unwrap();
+    b.handle(ECHO, |n| async move { n }).unwrap();
+    a.connect(b.name()).await.unwrap();
+    sleep(secs(10)).await;
+    a.call(b.name(), ECHO, 1).await.unwrap();
+    sleep(closes_after - millis(100)).await;
+    let network = world.network.clone();
+    network.cut_one_way(ip(1), ip(2));
+    tokio::spawn(async move {
+        sleep(millis(200)).await;
+        network.heal_all();
+    });
+    (a, b)
+}
+
+#[tokio::test(start_paused = true)]
+async fn ping_succeeds_while_peer_closes_idle_connection() {
+    let (a, b) = pair_before_idle_close(&World::new(3)).await;
+    let round_trip = a.ping(b.name()).await.unwrap();
+    assert!((millis(40)..millis(60)).contains(&round_trip), "{round_trip:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn duplicate_is_rejected_while_running_node_closes_idle_connection() {
+    let world = World::new(3);
+    let (a, _b) = pair_before_idle_close(&world).await;
+    let builder = world.builder("b", 2).network(&world.network.host(ip(3)));
+    let duplicate = builder.bind((ip(3), DEFAULT_PORT).into()).start().await.unwrap();
+    assert_eq!(duplicate.connect(a.name()).await, Err(ConnectError::NameInUse));
 }
 
 /// Sends requests of every kind to an unreachable node, and checks that none took effect.
