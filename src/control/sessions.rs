@@ -183,6 +183,10 @@ impl NodeTask {
         let driver = self.driver(connection);
         let Some((session, driver)) = self.sessions.get(&session).cloned().zip(driver) else { return };
         session.attach(driver.clone());
+        // The driver may have started to close and detached itself, before the state machine has its command.
+        if driver.is_stopping() {
+            session.detach(connection, driver.stop_code());
+        }
         let name = session.peer.name().clone();
         if !driver.connection.is_relayed() {
             self.admission.on_connected(&name, driver.connection.address().ip());
