@@ -320,7 +320,7 @@ impl ConnectionDriver {
         pong
     }
 
-    /// Resolves the pings that wait for a pong, after a graceful close that keeps the session.
+    /// Resolves the pings that wait for a pong, after a graceful close.
     pub(crate) fn resolve_pings(&self) {
         for (_, done) in lock(&self.pings).waiting.drain() {
             let _ = done.send(PingAnswer::Closed);

@@ -6,6 +6,7 @@ use tokio::sync::oneshot;
 
 use super::{ConnectionEntry, NodeTask};
 use crate::clock::now;
+use crate::connection::establish::is_generation_alive;
 use crate::connection::{ConnectionDriver, membership_path};
 use crate::error::{AuthError, ConnectError};
 use crate::event_log::{connection_span, target};
@@ -17,7 +18,7 @@ use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
 use crate::proto::sessions::{Candidates, ConnectionId, LivenessCheckId, SessionId};
 use crate::session::Session;
 use crate::shared::Shared;
-use crate::shared::commands::{ConnectionCommand, EstablishedConnection, SetupFailure};
+use crate::shared::commands::{ConnectionCommand, EstablishedConnection, PingAnswer, SetupFailure};
 use crate::sync::lock;
 use crate::transport::connection::CloseReason;
 use crate::wire::membership::ShortId;
@@ -189,11 +190,13 @@ impl NodeTask {
         // would keep it.
         let code = code
             .map(|code| if code.keeps_session() && !is_goaway_complete { CloseCode::PROTOCOL_VIOLATION } else { code });
-        if let Some(driver) = driver.filter(|_| code.is_some_and(CloseCode::keeps_session)) {
-            driver.resolve_pings();
-        }
+        let closed_gracefully = driver.filter(|_| is_goaway_complete).cloned();
         self.node.handle(Input::Closed { connection, code }, now());
         self.drain_outputs();
+        // This comes after the outputs, so that the callers see whether the session has ended.
+        if let Some(driver) = closed_gracefully {
+            driver.resolve_pings();
+        }
         self.forget(connection);
     }
 
@@ -284,12 +287,15 @@ impl NodeTask {
         let ping = connection.and_then(|connection| self.driver(connection)).map(|driver| driver.ping());
         let shared = self.shared.clone();
         self.tasks.spawn(async move {
-            let alive = match ping {
-                Some(pong) => matches!(
-                    tokio::time::timeout(shared.config.connection.generation_check_timeout, pong).await,
-                    Ok(Ok(_))
-                ),
-                None => crate::connection::establish::is_generation_alive(shared.clone(), old, counters).await,
+            let limit = shared.config.connection.generation_check_timeout;
+            let answer = match ping {
+                Some(answer) => tokio::time::timeout(limit, answer).await.ok().and_then(Result::ok),
+                None => Some(PingAnswer::Closed),
+            };
+            let alive = match answer {
+                Some(PingAnswer::Pong) => true,
+                Some(PingAnswer::Closed) => is_generation_alive(shared.clone(), old, counters).await,
+                None => false,
             };
             shared.command(ConnectionCommand::Checked { check, alive });
         });

@@ -81,11 +81,11 @@ pub(crate) enum SessionCommand {
     },
 }
 
-/// Answer to a ping. Both variants show that the peer is running. If the connection is lost, there is no answer.
+/// Answer to a ping. If the connection is lost, there is no answer.
 #[derive(Debug)]
 pub(crate) enum PingAnswer {
     Pong,
-    /// The peer completed a graceful close before it sent the pong. The session continues.
+    /// The connection was closed gracefully before the pong. The peer may still be running.
     Closed,
 }
 

@@ -156,14 +156,15 @@ impl Shared {
             loop {
                 let session = self.connect(peer, false).await?;
                 let sent = Instant::now();
-                let answer = match self.query(|done| SessionCommand::Ping { peer: peer.clone(), done }).await {
-                    Some(Some(answer)) => answer.await.ok(),
-                    Some(None) if !session.is_ended() => Some(PingAnswer::Closed),
-                    _ => None,
+                let answer = match self.query(|done| SessionCommand::Ping { peer: peer.clone(), done }).await.flatten()
+                {
+                    Some(answer) => answer.await.ok(),
+                    None => Some(PingAnswer::Closed),
                 };
-                match answer.ok_or(ConnectError::ConnectionLost)? {
-                    PingAnswer::Pong => return Ok(sent.elapsed()),
-                    PingAnswer::Closed => {}
+                match answer {
+                    Some(PingAnswer::Pong) => return Ok(sent.elapsed()),
+                    Some(PingAnswer::Closed) if !session.is_closing() => {}
+                    _ => return Err(ConnectError::ConnectionLost),
                 }
             }
         };

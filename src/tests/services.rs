@@ -155,9 +155,9 @@ async fn sent_frames_are_processed_before_the_session_ends() {
 /// The node task is kept busy until the connection that carried the frames has ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn busy_node_processes_frames_before_session_end() {
-    /// A waker that blocks the task that calls it, until it is released.
-    struct Blocks(tokio::sync::mpsc::UnboundedSender<()>, std::sync::Mutex<std::sync::mpsc::Receiver<()>>);
-    impl Wake for Blocks {
+    /// Reports the wake-up on the first channel, then blocks the waking task until the second channel has a value.
+    struct BlockingWaker(tokio::sync::mpsc::UnboundedSender<()>, std::sync::Mutex<std::sync::mpsc::Receiver<()>>);
+    impl Wake for BlockingWaker {
         fn wake(self: Arc<Self>) {
             self.0.send(()).unwrap();
             let _ = lock(&self.1).recv();
@@ -174,7 +174,7 @@ async fn busy_node_processes_frames_before_session_end() {
     b.ping(a.name()).timeout(secs(60)).await.unwrap();
     let (blocked, mut is_blocked) = tokio::sync::mpsc::unbounded_channel();
     let (release, released) = std::sync::mpsc::channel();
-    let waker = Waker::from(Arc::new(Blocks(blocked, released.into())));
+    let waker = Waker::from(Arc::new(BlockingWaker(blocked, released.into())));
     let (done, mut connected) = tokio::sync::oneshot::channel();
     assert!(Pin::new(&mut connected).poll(&mut Context::from_waker(&waker)).is_pending());
     a.shared().command(SessionCommand::Connect { peer: b.name().clone(), urgent: false, done: Some(done) });

@@ -156,8 +156,8 @@ async fn session_survives_packet_loss_during_idle_close() {
     }
 }
 
-/// Starts nodes `a` and `b`, and returns 100 ms before `a` learns that `b` closes their idle connection. Packets from
-/// `a` are lost for 200 ms, so `b` receives a ping together with the end of the close, and sends no pong.
+/// Returns nodes `a` and `b`, 100 ms before `a` receives the GOAWAY for their idle connection. Packets from `a` are
+/// lost for 200 ms, so `b` receives a ping together with the end of the close, and sends no pong.
 async fn pair_before_idle_close(world: &World) -> (Node, Node) {
     world.network.set_conditions(Conditions::default().latency(millis(20)));
     let mut config = config_without_probes();
@@ -188,12 +188,44 @@ async fn ping_succeeds_while_peer_closes_idle_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn duplicate_is_rejected_while_running_node_closes_idle_connection() {
+async fn pending_ping_does_not_reconnect_after_disconnect() {
+    let (a, b) = pair_before_idle_close(&World::new(3)).await;
+    let (pong, ()) = tokio::join!(a.ping(b.name()).into_future(), async {
+        sleep(millis(150)).await;
+        a.disconnect(b.name()).await;
+    });
+    assert_eq!((pong, a.sessions()), (Err(ConnectError::ConnectionLost), vec![]));
+}
+
+/// Starts another node `b` on its own host.
+async fn second_b(world: &World) -> Node {
+    let builder = world.builder("b", 2).network(&world.network.host(ip(3)));
+    builder.bind((ip(3), DEFAULT_PORT).into()).start().await.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn duplicate_is_rejected_while_running_node_closes_its_connection() {
+    for is_disconnecting in [false, true] {
+        let world = World::new(3);
+        let (a, b) = pair_before_idle_close(&world).await;
+        let duplicate = second_b(&world).await;
+        let (connected, ()) = tokio::join!(duplicate.connect(a.name()).into_future(), async {
+            if is_disconnecting {
+                sleep(millis(70)).await;
+                b.disconnect(a.name()).await;
+            }
+        });
+        assert_eq!(connected, Err(ConnectError::NameInUse), "disconnecting: {is_disconnecting}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn successor_is_accepted_if_node_is_unreachable_after_closing_its_connection() {
     let world = World::new(3);
     let (a, _b) = pair_before_idle_close(&world).await;
-    let builder = world.builder("b", 2).network(&world.network.host(ip(3)));
-    let duplicate = builder.bind((ip(3), DEFAULT_PORT).into()).start().await.unwrap();
-    assert_eq!(duplicate.connect(a.name()).await, Err(ConnectError::NameInUse));
+    // The small packets of the close arrive, but the first packet of a new connection does not.
+    world.network.set_conditions_between(ip(1), ip(2), Conditions::default().latency(millis(20)).mtu(1000));
+    assert_eq!(second_b(&world).await.connect(a.name()).await, Ok(a.id()));
 }
 
 /// Sends requests of every kind to an unreachable node, and checks that none took effect.

@@ -32,7 +32,7 @@ impl Process {
     }
 
     /// Sends SIGSTOP and waits until all threads have stopped. The signal is asynchronous: on a busy machine, the node
-    /// can still answer calls after it was sent.
+    /// can still answer calls after the signal was sent.
     pub(crate) fn stop(&self) {
         let pid = Pid::from_child(&self.child);
         kill_process(pid, Signal::STOP).unwrap();

@@ -40,7 +40,7 @@ impl Node {
     }
 
     /// Sends a ping to a node and returns the round-trip time. Connects first if there is no connection. If the
-    /// connection is replaced or closed as idle before the response, the ping is repeated on the next one.
+    /// connection is replaced or closed as idle before the response, the ping is repeated on the next connection.
     ///
     /// A failed ping does not close the connection or end the session. A node that pings itself gets zero. The default
     /// timeout is [`Config::connect_timeout`](crate::Config::connect_timeout).
