@@ -63,6 +63,8 @@ pub(crate) struct CreditPool {
     /// scarcity to report.
     reporting: BTreeSet<u64>,
     is_scarce: bool,
+    /// Whether large-message credit was released since the last search for unblocked sessions.
+    has_released: bool,
 }
 
 impl CreditPool {
@@ -75,12 +77,14 @@ impl CreditPool {
             waiting: BTreeSet::new(),
             reporting: BTreeSet::new(),
             is_scarce: false,
+            has_released: false,
         }
     }
 
     /// Returns the sessions that may request large-message credit again, because some was released.
     pub(crate) fn take_unblocked_sessions(&mut self) -> BTreeSet<u64> {
-        if self.large_message_credit.used <= self.large_message_credit.max {
+        // A flow's own credit does not count against it, so a release may unblock it although the pool is exceeded.
+        if std::mem::take(&mut self.has_released) || self.large_message_credit.used <= self.large_message_credit.max {
             std::mem::take(&mut self.waiting)
         } else {
             BTreeSet::new()
@@ -417,6 +421,7 @@ impl<T> FlowReceiver<T> {
         ] {
             budget.replace(before, after);
         }
+        pool.has_released |= large_credit < flow.large_message_credit;
         flow.window_credit = window_credit;
         flow.large_message_credit = large_credit;
     }
@@ -429,6 +434,17 @@ impl<T> FlowReceiver<T> {
                 // First come, first served: the flows behind this one wait too.
                 self.blocked_flows.rotate_right(1);
                 break;
+            }
+        }
+        // Flows that hold a part of their credit are an exception, because the first flow may wait for that part.
+        for at in 1..self.blocked_flows.len() {
+            let mailbox = self.blocked_flows[at];
+            if self.flows.get(&mailbox).is_some_and(|flow| flow.large_message_credit > 0) {
+                let used = self.large_message_credit.used;
+                grants.extend(self.grant_credit(mailbox, pool));
+                if self.large_message_credit.used < used {
+                    return self.grant_blocked(pool, grants);
+                }
             }
         }
     }
@@ -448,6 +464,7 @@ impl<T> FlowReceiver<T> {
     pub(crate) fn end(&mut self, pool: &mut CreditPool) {
         pool.windows.replace(self.windows.used, 0);
         pool.large_message_credit.replace(self.large_message_credit.used, 0);
+        pool.has_released |= self.large_message_credit.used > 0;
         pool.waiting.remove(&self.session);
         pool.reporting.remove(&self.session);
         *self = Self::new(self.session, ENDED_LIMITS);

@@ -511,6 +511,37 @@ fn credit_pool_is_shared_between_sessions() {
     assert_eq!(pool.used(), 0);
 }
 
+/// Two flows hold more than the budget of the session, and both need more. They wait behind a flow without credit.
+#[test]
+fn flow_with_partial_credit_does_not_wait_behind_flow_without_credit() {
+    let mut receiver = Receiver::new(InboundLimits { window: 0, max_windows: 0, ..LIMITS });
+    for (mailbox, limit) in [(1, 3000), (2, 2000), (3, 4000)] {
+        assert!(receiver.request_credit(mailbox, 1, limit).unwrap().is_some());
+    }
+    assert_eq!(receiver.request_credit(4, 1, 100), Ok(None));
+    assert!(receiver.request_credit(3, 2, 4500).unwrap().is_some(), "the latest grant may grow");
+    assert_eq!(receiver.request_credit(1, 2, 5000), Ok(None));
+    receiver.flows.close(2, &mut receiver.pool, &mut receiver.grants);
+    assert_eq!(receiver.grants, [CreditLimit { mailbox: 1, seq: 2, limit: 5000 }]);
+    receiver.flows.check();
+}
+
+/// The pool is still exceeded after a release, but not without the credit that the waiting flow holds itself.
+#[test]
+fn session_with_partial_credit_is_unblocked_while_pool_is_exceeded() {
+    let limits = InboundLimits { window: 0, max_windows: 0, ..LIMITS };
+    let (mut pool, mut grants) = (CreditPool::new(0, 6000), Vec::new());
+    let mut sessions = [0, 1, 2].map(|session| FlowReceiver::<()>::new(session, limits));
+    for (session, seq, limit) in [(0, 1, 3000), (1, 1, 3000), (2, 1, 4000), (0, 2, 5000)] {
+        sessions[session].on_blocked(7, seq, 0, limit, &mut pool, &mut grants).unwrap();
+    }
+    assert_eq!(std::mem::take(&mut grants).len(), 3, "the last request waits");
+    sessions[1].end(&mut pool);
+    assert_eq!(pool.take_unblocked_sessions(), BTreeSet::from([0]));
+    sessions[0].grant_blocked(&mut pool, &mut grants);
+    assert_eq!(grants, [CreditLimit { mailbox: 7, seq: 2, limit: 5000 }]);
+}
+
 #[derive(Clone, Debug)]
 enum Step {
     Send {
