@@ -66,7 +66,7 @@ pub struct ConnectionConfig {
     /// time detects a dead peer sooner, but also ends sessions after shorter network interruptions.
     pub liveness_timeout: Duration,
     /// Time within which the older generation of a node name must respond before a new node with that name replaces it.
-    /// Default 1 s.
+    /// Default 1 s. If its connection closes gracefully during the check, it is dialled and gets this time again.
     pub generation_check_timeout: Duration,
     /// Interval at which the certificates of all connections are checked again for expiry and trust. Default 1 h. A
     /// connection may outlive the certificate of its peer by this time. A change of the trust settings triggers the

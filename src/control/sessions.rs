@@ -183,7 +183,7 @@ impl NodeTask {
         let driver = self.driver(connection);
         let Some((session, driver)) = self.sessions.get(&session).cloned().zip(driver) else { return };
         session.attach(driver.clone());
-        // The driver may have started to close and detached itself, before the state machine has its command.
+        // The driver may be closing already, with its `Stopping` command still queued. It does not detach twice.
         if driver.is_stopping() {
             session.detach(connection, driver.stop_code());
         }

@@ -85,7 +85,7 @@ pub(crate) enum SessionCommand {
 #[derive(Debug)]
 pub(crate) enum PingAnswer {
     Pong,
-    /// The connection was closed gracefully before the pong. The peer may still be running.
+    /// The connection closed gracefully before the pong, or there was no connection. The peer may still be running.
     Closed,
 }
 

@@ -168,6 +168,7 @@ async fn pair_before_idle_close(world: &World) -> (Node, Node) {
     let b = world.builder("b", 2).config(config).start().await.unwrap();
     b.handle(ECHO, |n| async move { n }).unwrap();
     a.connect(b.name()).await.unwrap();
+    // The pings that follow the handshake must be over, because they would move the idle close.
     sleep(secs(10)).await;
     a.call(b.name(), ECHO, 1).await.unwrap();
     sleep(closes_after - millis(100)).await;
@@ -191,6 +192,7 @@ async fn ping_succeeds_while_peer_closes_idle_connection() {
 async fn pending_ping_does_not_reconnect_after_disconnect() {
     let (a, b) = pair_before_idle_close(&World::new(3)).await;
     let (pong, ()) = tokio::join!(a.ping(b.name()).into_future(), async {
+        // The GOAWAY has arrived, and the close is not complete.
         sleep(millis(150)).await;
         a.disconnect(b.name()).await;
     });
@@ -211,6 +213,7 @@ async fn duplicate_is_rejected_while_running_node_closes_its_connection() {
         let duplicate = second_b(&world).await;
         let (connected, ()) = tokio::join!(duplicate.connect(a.name()).into_future(), async {
             if is_disconnecting {
+                // `a` has started its check, and the idle close has not begun.
                 sleep(millis(70)).await;
                 b.disconnect(a.name()).await;
             }

@@ -443,6 +443,7 @@ impl<T> FlowReceiver<T> {
                 let used = self.large_message_credit.used;
                 grants.extend(self.grant_credit(mailbox, pool));
                 if self.large_message_credit.used < used {
+                    // The released credit may unblock the first flow.
                     return self.grant_blocked(pool, grants);
                 }
             }
