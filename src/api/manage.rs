@@ -79,8 +79,13 @@ struct Manager(WeakNode);
 impl Management for Manager {
     async fn change_cookie(&self, step: CookieStep, cookie: String) -> Result<TrustUpdate, String> {
         let node = self.0.upgrade().ok_or("node is shutting down")?;
+        // The text must denote the same secret as in the tool and on nodes of other versions. A new cookie must also
+        // stay the same when a node reads it from a file.
+        if step == CookieStep::Accept {
+            Cookie::check_clean(&cookie).map_err(|error| error.to_string())?;
+        }
         // The strength is a matter of the operator, who may replace a weak passphrase.
-        let cookie = Cookie::from_weak_passphrase(cookie).map_err(|error| error.to_string())?;
+        let cookie = Cookie::from_verbatim(cookie).map_err(|error| error.to_string())?;
         let trust = node.trust();
         let changed = match step {
             CookieStep::Accept => trust.accept(&cookie).await,

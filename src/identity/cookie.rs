@@ -1,5 +1,7 @@
 //! The cookie: the shared secret of a cluster, and where it is stored.
 
+mod text;
+
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
@@ -22,6 +24,9 @@ pub const MAX_COOKIE_LEN: usize = 1024;
 
 /// Minimum length of a passphrase, in bytes. Only [`Cookie::from_weak_passphrase`] accepts shorter ones.
 pub const MIN_PASSPHRASE_LEN: usize = 16;
+
+/// Maximum size of a file or a text with a cookie, in bytes. It may also contain comments.
+const MAX_SOURCE_LEN: usize = 16 * 1024;
 
 /// Secret that all nodes of a cluster share. Every party that holds the cookie can join the cluster.
 ///
@@ -48,9 +53,16 @@ pub const MIN_PASSPHRASE_LEN: usize = 16;
 /// the text: `Debug` hides it, and `Display` and `Serialize` are not implemented.
 ///
 /// # Format
-/// A generated cookie is `pk1-` followed by 58 letters and digits, of which the last six are a checksum. Any other text
-/// is a passphrase: at most 1024 bytes of UTF-8, without control characters and without white space at either end. It
-/// is used as is, without Unicode normalisation. No passphrase starts with `pk1-`.
+/// A generated cookie is `pk1-` followed by 58 letters and digits, of which the last six are a checksum. A text that
+/// contains one gives that cookie or an error, and never another secret. These additions are ignored: a byte order mark,
+/// white space, lines that start with `#`, quotes, and `NAME=`, `export NAME=` or `name:` before the cookie.
+///
+/// Any other text is a passphrase: at most 1024 bytes of UTF-8, without control characters and without white space at
+/// either end. Except for a byte order mark, it is used as is, with any quotes and without Unicode normalisation. No
+/// passphrase starts with `pk1-`.
+///
+/// Version 0.1.0 takes a byte order mark, quotes and `NAME=` as part of a passphrase, even around a generated cookie. A
+/// warning is logged for such a text, and [`Cookie::from_verbatim`] returns the secret of that version.
 #[derive(Clone)]
 #[doc(alias = "secret")]
 pub struct Cookie(Arc<Secret>);
@@ -100,7 +112,8 @@ impl Cookie {
 
     /// Loads a generated cookie or a passphrase from a file that only its owner can access.
     ///
-    /// One line break at the end of the file is ignored. File modes are checked only on Unix.
+    /// The file is UTF-8, or UTF-16 with a byte order mark. One line break at the end is ignored; see also the
+    /// [format](Cookie#format). File modes are checked only on Unix.
     ///
     /// # Errors
     /// Returns [`IdentityError::Read`] if the file cannot be read, [`IdentityError::Exposed`] if other users can access it,
@@ -137,7 +150,7 @@ impl Cookie {
         let name = variable.as_ref().to_string_lossy();
         let value = std::env::var_os(&variable).ok_or_else(|| IdentityError::NotSet { variable: name.to_string() })?;
         let value = Zeroizing::new(value.into_encoded_bytes());
-        Self::parse_line(&value, Accept::Strong).map_err(|fault| fault.found_in(format!("environment variable {name}")))
+        Self::from_saved(&value, Accept::Strong, &format!("environment variable {name}"))
     }
 
     /// Parses a generated cookie, for programs that keep it in a secret store.
@@ -147,7 +160,7 @@ impl Cookie {
     /// # Errors
     /// Returns [`IdentityError::InvalidCookie`] if the text is not a generated cookie.
     pub fn from_text(text: impl AsRef<str>) -> Result<Self, IdentityError> {
-        Self::parse_line(text.as_ref().as_bytes(), Accept::Generated).map_err(|fault| fault.found_in("the given text"))
+        Self::from_saved(text.as_ref().as_bytes(), Accept::Generated, "the given text")
     }
 
     /// Creates a cookie from a passphrase.
@@ -161,7 +174,7 @@ impl Cookie {
     /// Returns [`IdentityError::InvalidCookie`] if the passphrase has fewer than 16 bytes or fewer than 8 different ones, is a
     /// well-known default, or is not valid as a cookie.
     pub fn from_passphrase(passphrase: impl AsRef<str>) -> Result<Self, IdentityError> {
-        Self::parse(passphrase.as_ref(), Accept::Strong).map_err(|fault| fault.found_in("the given passphrase"))
+        Self::find(passphrase.as_ref(), Accept::Strong, "the given passphrase")
     }
 
     /// Creates a cookie from a passphrase without checking its strength, and logs a warning.
@@ -172,12 +185,45 @@ impl Cookie {
     /// # Errors
     /// Returns [`IdentityError::InvalidCookie`] if the passphrase is empty or not valid as a cookie.
     pub fn from_weak_passphrase(passphrase: impl AsRef<str>) -> Result<Self, IdentityError> {
-        let text = passphrase.as_ref();
-        let cookie = Self::parse(text, Accept::Weak).map_err(|fault| fault.found_in("the given passphrase"))?;
-        if Self::parse(text, Accept::Strong).is_err() {
+        Self::find(passphrase.as_ref(), Accept::Weak, "the given passphrase").inspect(Self::warn_if_weak)
+    }
+
+    /// Creates a cookie from a whole text, as version 0.1.0 reads it: a byte order mark, quotes and `NAME=` are part of
+    /// the secret. One line break at the end is ignored.
+    ///
+    /// Use this only to upgrade a cluster that runs on such a file without stopping it, and then
+    /// [replace the cookie](crate::trust::Trust#cookie-rotation).
+    ///
+    /// ```
+    /// use distribute::Cookie;
+    ///
+    /// let cookie = Cookie::generate();
+    /// let file = format!("COOKIE={}\n", cookie.reveal());
+    /// assert_eq!(Cookie::from_text(&file)?.fingerprint(), cookie.fingerprint());
+    /// assert_ne!(Cookie::from_verbatim(&file)?.fingerprint(), cookie.fingerprint());
+    /// # Ok::<(), distribute::error::IdentityError>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Cookie::from_weak_passphrase`], and also logs its warning.
+    pub fn from_verbatim(text: impl AsRef<str>) -> Result<Self, IdentityError> {
+        let cookie = with_clean_stack(|| Self::parse(text::line(text.as_ref()), Accept::Weak));
+        cookie.map_err(|fault| fault.found_in("the given text")).inspect(Self::warn_if_weak)
+    }
+
+    /// Returns an error unless all versions read the same secret from a text.
+    #[cfg(feature = "macros")]
+    pub(crate) fn check_clean(text: &str) -> Result<(), IdentityError> {
+        match with_clean_stack(|| Self::essence(text)) {
+            Ok(essence) if essence.len() == text.len() => Ok(()),
+            _ => Err(CookieFault::Wrapped.found_in("the given text")),
+        }
+    }
+
+    fn warn_if_weak(&self) {
+        if matches!(&*self.0, Secret::Passphrase { text, .. } if check_strength(text).is_err()) {
             tracing::warn!("weak cookie; anyone who reaches a node can guess it and join");
         }
-        Ok(cookie)
     }
 
     /// Returns the text of the cookie, for a file or a secret store.
@@ -231,28 +277,48 @@ impl Cookie {
         if let Some(mode) = access_of_others(&file).map_err(failed)? {
             exposed(mode)?;
         }
-        // Reserve enough capacity, because growing would leave copies of the secret in memory. The limit includes two
-        // bytes for a line break, and one more to detect a cookie that is too long.
-        let limit = MAX_COOKIE_LEN + 3;
+        // Reserve enough capacity, because growing would leave copies of the secret in memory. The limit includes one
+        // more byte to detect a file that is too long.
+        let limit = MAX_SOURCE_LEN + 1;
         let mut bytes = Zeroizing::new(Vec::with_capacity(limit + 64));
         file.take(limit as u64).read_to_end(&mut bytes).map_err(failed)?;
-        Self::parse_line(&bytes, Accept::Strong)
-            .map_err(|fault| fault.found_in(format!("cookie file {}", path.display())))
+        Self::from_saved(&bytes, Accept::Strong, &format!("cookie file {}", path.display()))
     }
 
-    fn parse_line(bytes: &[u8], accept: Accept) -> Result<Self, CookieFault> {
-        let line = bytes.strip_suffix(b"\n").map_or(bytes, |line| line.strip_suffix(b"\r").unwrap_or(line));
-        if line.len() > MAX_COOKIE_LEN {
-            return Err(CookieFault::TooLong);
+    /// Parses the content of a file, a variable or an entry of a secret store.
+    fn from_saved(bytes: &[u8], accept: Accept, place: &str) -> Result<Self, IdentityError> {
+        if bytes.len() > MAX_SOURCE_LEN {
+            return Err(CookieFault::TooLong.found_in(place));
         }
-        Self::parse(std::str::from_utf8(line).map_err(|_| CookieFault::NotUtf8)?, accept)
+        let text = with_clean_stack(|| text::decode(bytes)).map_err(|fault| fault.found_in(place))?;
+        let cookie = Self::find(text::line(&text), accept, place)?;
+        if matches!(&*cookie.0, Secret::Passphrase { text, .. } if text::looks_wrapped(text)) {
+            tracing::warn!(target: "distribute::trust", place, "quotes or a variable name are part of the passphrase");
+        }
+        Ok(cookie)
+    }
+
+    /// Parses the cookie in a text that may have additions.
+    fn find(text: &str, accept: Accept, place: &str) -> Result<Self, IdentityError> {
+        let found = with_clean_stack(|| {
+            let essence = Self::essence(text)?;
+            let is_also_passphrase = essence.len() != text.len() && Self::parse(text, Accept::Weak).is_ok();
+            Ok((Self::parse(essence, accept)?, is_also_passphrase))
+        });
+        let (cookie, is_also_passphrase) = found.map_err(|fault: CookieFault| fault.found_in(place))?;
+        if is_also_passphrase {
+            let hint = "nodes of version 0.1.0 read another secret from this text; see `Cookie::from_verbatim`";
+            tracing::warn!(target: "distribute::trust", place, hint, "text around the cookie is ignored");
+        }
+        Ok(cookie)
+    }
+
+    /// Returns the part of a text that is the secret.
+    fn essence(text: &str) -> Result<&str, CookieFault> {
+        Ok(text::find_generated(text)?.unwrap_or_else(|| text.trim_start_matches(text::BYTE_ORDER_MARK)))
     }
 
     fn parse(text: &str, accept: Accept) -> Result<Self, CookieFault> {
-        with_clean_stack(|| Self::check_and_parse(text, accept))
-    }
-
-    fn check_and_parse(text: &str, accept: Accept) -> Result<Self, CookieFault> {
         if text.is_empty() {
             return Err(CookieFault::Empty);
         }
@@ -265,8 +331,7 @@ impl Cookie {
         if text.trim() != text {
             return Err(CookieFault::Space);
         }
-        // Ignore case, so that a damaged cookie is not taken for a passphrase, which would form another cluster.
-        if text.get(..GENERATED_PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(GENERATED_PREFIX)) {
+        if text::after_prefix(text).is_some() {
             let bytes = generated_bytes(text).ok_or(CookieFault::Damaged)?;
             return Ok(Self(Arc::new(Secret::Generated(bytes))));
         }
@@ -310,6 +375,13 @@ enum CookieFault {
     Space,
     #[error("the generated cookie is incomplete or altered; copy it again, whole")]
     Damaged,
+    #[error(
+        "there is a generated cookie among other text; keep only `{GENERATED_PREFIX}` and its 58 letters and digits"
+    )]
+    Embedded,
+    #[cfg(feature = "macros")]
+    #[error("there is text around the cookie, such as a byte order mark or quotes; remove it")]
+    Wrapped,
     #[error("this is not a generated cookie; a passphrase goes to `Cookie::from_passphrase`")]
     NotGenerated,
     #[error("the passphrase has fewer than {MIN_PASSPHRASE_LEN} bytes, so it can be guessed; use a generated cookie")]
@@ -473,12 +545,13 @@ fn write_private(path: &Path, text: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Returns the permission bits of a file if they let its group or others do anything.
+/// Returns the permission bits of a file if they let its group or others do anything. A directory fails when it is read.
 #[cfg(unix)]
 pub(super) fn access_of_others(file: &File) -> io::Result<Option<u32>> {
     use std::os::unix::fs::PermissionsExt;
-    let mode = file.metadata()?.permissions().mode() & 0o7777;
-    Ok((mode & 0o077 != 0).then_some(mode))
+    let metadata = file.metadata()?;
+    let mode = metadata.permissions().mode() & 0o7777;
+    Ok((mode & 0o077 != 0 && !metadata.is_dir()).then_some(mode))
 }
 
 #[cfg(not(unix))]
@@ -551,7 +624,7 @@ mod tests {
     fn cookie_from_text_rejects_passphrase() {
         check(Cookie::from_text("a long enough passphrase"), Err(CookieFault::NotGenerated));
         check(Cookie::from_text(format!("{GENERATED}\n")), Ok(()));
-        check(Cookie::from_text(format!("{GENERATED}\n\n")), Err(CookieFault::Control));
+        check(Cookie::from_text(format!("{GENERATED}\n\n")), Ok(()));
     }
 
     #[test]
@@ -641,7 +714,7 @@ mod tests {
             assert_eq!(keys(&cookie, "default").ca_seed, plain.ca_seed, "{end:?}");
         }
         for end in ["\n\n", "\r", "\n\r", "\r\r\n"] {
-            check(load(format!("{GENERATED}{end}").as_bytes()), Err(CookieFault::Control));
+            check(load(format!("abcdefgh12345678{end}").as_bytes()), Err(CookieFault::Control));
         }
         check(load(b""), Err(CookieFault::Empty));
         check(load(b"\n"), Err(CookieFault::Empty));
@@ -660,7 +733,7 @@ mod tests {
         let path = dir.path().join("cookie");
         let error = Cookie::load(&path).unwrap_err();
         assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
-        assert!(matches!(Cookie::load(dir.path()), Err(IdentityError::Read { .. } | IdentityError::Exposed { .. })));
+        assert!(matches!(Cookie::load(dir.path()), Err(IdentityError::Read { .. })));
         let nowhere = dir.path().join("missing/cookie");
         assert!(matches!(Cookie::load_or_generate(nowhere), Err(IdentityError::Create { .. })));
     }
