@@ -82,6 +82,9 @@ pub(crate) fn with_clean_stack<T>(compute: impl FnOnce() -> T) -> T {
 /// intermediate certificates may follow the certificate of the node. [`NodeBuilder::start`](crate::node::NodeBuilder::start)
 /// checks all of this as a peer would.
 ///
+/// Files are PEM or DER. Byte order marks, UTF-16, any line breaks, indentation and text between PEM blocks are
+/// accepted, also in concatenated files. A truncated, damaged or unsupported block is an error that names its line.
+///
 /// Keys and cookies are wiped from memory when they are no longer needed, except for the copy inside the TLS library.
 #[derive(Clone)]
 pub struct Identity {
@@ -162,27 +165,40 @@ impl Identity {
         self
     }
 
-    /// Adds a certificate revocation list from a file, PEM or DER, of at most 16 MiB. Without certificates, this has no
-    /// effect.
+    /// Adds the certificate revocation lists in a file, PEM or DER, of at most 16 MiB. Without certificates, this only
+    /// logs a warning.
     ///
-    /// A list applies to the authority that signed it, including intermediate ones. Without a list, no certificate of
-    /// an authority is revoked. A list that is past its next update still applies.
+    /// A list applies to the authority whose key signed it, including intermediate ones. All lists apply, in any order,
+    /// also those in the files of the certificates: a certificate is revoked if any of them contains it. Only an entry
+    /// with the reason `certificateHold` ends when a newer list omits it. Without a list, no certificate of an authority
+    /// is revoked. A list that is past its next update still applies.
+    ///
+    /// The lists are checked when the node starts. They must be complete, direct lists of version 2. A list of an
+    /// authority that the node does not know is logged as a warning, and applies to peers with such an intermediate
+    /// certificate.
     ///
     /// # Errors
     /// Returns [`IdentityError::Read`] if the file cannot be read, and [`IdentityError::FileTooLarge`] if it is too large.
     pub fn crl_file(mut self, path: impl AsRef<Path>) -> Result<Self, IdentityError> {
-        if let Some(pem) = &mut self.pem {
-            pem.revocations.push(PemText::read_revocations(path.as_ref())?);
+        if let Some(lists) = self.revocations() {
+            lists.push(PemText::read_revocations(path.as_ref())?);
         }
         Ok(self)
     }
 
-    /// Adds a certificate revocation list, PEM or DER. See [`Identity::crl_file`].
+    /// Adds certificate revocation lists, PEM or DER. See [`Identity::crl_file`].
     pub fn crl_pem(mut self, list: impl AsRef<[u8]>) -> Self {
-        if let Some(pem) = &mut self.pem {
-            pem.revocations.push(PemText::given("the given revocation list", list.as_ref()));
+        if let Some(lists) = self.revocations() {
+            lists.push(PemText::given("the given revocation list", list.as_ref()));
         }
         self
+    }
+
+    fn revocations(&mut self) -> Option<&mut Vec<PemText>> {
+        if self.pem.is_none() {
+            tracing::warn!(target: "distribute::trust", "revocation list has no effect without certificates");
+        }
+        self.pem.as_mut().map(|pem| &mut pem.revocations)
     }
 }
 

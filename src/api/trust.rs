@@ -132,8 +132,9 @@ impl Trust {
         self.shared.tls.cookies()
     }
 
-    /// Replaces the certificates of a PKI and the trusted authorities. Cookies do not change, even if `identity`
-    /// contains one. Peers still recognise the node, even if its key is new.
+    /// Replaces the certificates of a PKI, the trusted authorities and all revocation lists: an `identity` without lists
+    /// revokes nothing. Cookies do not change, even if `identity` contains one. Peers still recognise the node, even if
+    /// its key is new.
     ///
     /// # Errors
     /// Returns [`IdentityError::InvalidCertificate`] if the certificates cannot be used; nothing changes then. Returns
@@ -164,9 +165,8 @@ impl Trust {
     ///
     /// # Errors
     /// Returns [`IdentityError::LimitReached`] if the list has more than
-    /// [`MAX_ALLOW_LIST_LEN`](crate::limits::MAX_ALLOW_LIST_LEN) entries. Returns [`IdentityError::InvalidCertificate`]
-    /// if nothing else distinguishes members from other holders of certificates; see
-    /// [`IdentityError::TooPermissive`].
+    /// [`MAX_ALLOW_LIST_LEN`](crate::limits::MAX_ALLOW_LIST_LEN) entries. Returns [`IdentityError::TooPermissive`]
+    /// if nothing else distinguishes members from other holders of certificates.
     pub fn set_allow_list(
         &self,
         list: Option<AllowList>,
@@ -215,8 +215,9 @@ impl Trust {
     }
 
     /// Returns when the node's certificate or an intermediate one expires. `None` if the node uses only a cookie.
-    /// Warnings are logged 14, 3 and 1 days before, and [`Health`](crate::membership::Health) reports the issue from
-    /// 14 days before.
+    ///
+    /// A warning is logged when a quarter, a tenth and a twentieth of the lifetime of a certificate are left, but at most
+    /// 14, 3 and 1 days before it expires. [`Health`](crate::membership::Health) reports the issue from the first one.
     pub fn expires_at(&self) -> Option<SystemTime> {
         self.shared.tls.not_after()
     }

@@ -4,9 +4,10 @@
 //! TLS checks certificates only when a connection begins. All connections are therefore checked again after each change
 //! of trust, and periodically.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -23,7 +24,7 @@ use crate::proto::sessions::{ConnectionId, SessionId};
 use crate::shared::Shared;
 use crate::shared::commands::{EstablishedConnection, TrustCommand};
 use crate::transport::Connection;
-use crate::transport::tls::{Credentials, Tls};
+use crate::transport::tls::{Credentials, Expiry, Tls};
 use crate::wire::CloseCode;
 
 /// Number of connections that are checked in one batch. Each takes some tenths of a millisecond.
@@ -32,9 +33,14 @@ const CHECKS_PER_BATCH: usize = 8;
 /// Time limit for the graceful close of a connection whose peer is no longer trusted.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Remaining validity of the certificate at which warnings are logged, once each.
-const EXPIRY_WARNINGS: [Duration; 4] =
-    [Duration::from_secs(14 * DAY), Duration::from_secs(3 * DAY), Duration::from_secs(DAY), Duration::ZERO];
+/// Remaining validity of a certificate at which warnings are logged, once each: the shorter of a time, and the lifetime
+/// divided by a number. Automatic renewal usually happens when a third of the lifetime is left, before the first one.
+const EXPIRY_WARNINGS: [(Duration, u32); 4] = [
+    (Duration::from_secs(14 * DAY), 4),
+    (Duration::from_secs(3 * DAY), 10),
+    (Duration::from_secs(DAY), 20),
+    (Duration::ZERO, 1),
+];
 
 const DAY: u64 = 24 * 60 * 60;
 
@@ -49,7 +55,10 @@ pub(crate) async fn derive(
     }
     let (cookie, cluster) = (cookie.clone(), cluster.clone());
     let derived = tokio::task::spawn_blocking(move || ClusterKeys::derive(&cookie, &cluster)).await;
-    derived.map_err(|error| IdentityError::Tls(error.to_string()))
+    derived.map_err(|error| match error.try_into_panic() {
+        Ok(panic) => std::panic::resume_unwind(panic),
+        Err(_) => IdentityError::Shutdown,
+    })
 }
 
 /// Result of a change of trust.
@@ -308,39 +317,51 @@ async fn check_connections(
     }
 }
 
-/// Checks the connections periodically, because certificates expire.
+/// Checks the connections and the certificate of this node periodically, because certificates expire.
 pub(crate) async fn recheck_periodically(shared: Arc<Shared>) {
-    let mut warned = 0;
-    loop {
-        warned = warn_of_expiry(&shared.tls, warned);
-        sleep(shared.config.connection.trust_recheck_interval).await;
-        shared.command(TrustCommand::Recheck { disconnected: None, replaced: None });
-    }
-}
-
-/// Logs each warning about the certificate's expiry once. Returns the number of warnings so far.
-fn warn_of_expiry(tls: &Tls, warned: usize) -> usize {
-    let Some(left) = tls.validity_left() else { return 0 };
-    let due = warnings_due(left);
-    if due > warned {
-        let hours_left = left.as_secs() / 3600;
-        if left.is_zero() {
-            tracing::error!(target: target::TRUST, "certificate expired");
-        } else {
-            tracing::warn!(target: target::TRUST, hours_left, "certificate expires soon");
+    let recheck = async {
+        loop {
+            sleep(shared.config.connection.trust_recheck_interval).await;
+            shared.command(TrustCommand::Recheck { disconnected: None, replaced: None });
         }
+    };
+    tokio::join!(recheck, warn_of_expiry(&shared.tls));
+}
+
+/// Logs each warning about the expiry of a certificate once. Returns at once for a node without a PKI.
+async fn warn_of_expiry(tls: &Tls) {
+    let mut warned = None;
+    while let Some(lifetime) = tls.expiries().iter().map(|expiry| expiry.lifetime).min() {
+        let urgent = most_urgent(tls);
+        let warning = urgent.map(|expiry| (expiry.at, warnings_due(expiry)));
+        if let Some(Expiry { left, .. }) = urgent.filter(|_| warning != warned) {
+            let (hours_left, minutes_left) = (left.as_secs() / 3600, left.as_secs() / 60);
+            if left.is_zero() {
+                tracing::error!(target: target::TRUST, "certificate expired");
+            } else {
+                tracing::warn!(target: target::TRUST, hours_left, minutes_left, "certificate expires soon");
+            }
+        }
+        warned = warning;
+        // The system clock may jump and the certificate may be replaced, so the time of the next warning is unknown.
+        sleep((lifetime / 100).clamp(Duration::from_secs(1), Duration::from_secs(60))).await;
     }
-    due
 }
 
-/// Returns the number of warnings that are due for a remaining validity.
-fn warnings_due(left: Duration) -> usize {
-    EXPIRY_WARNINGS.iter().filter(|before| left <= **before).count()
+/// Returns the number of warnings that are due for a certificate.
+fn warnings_due(expiry: Expiry) -> usize {
+    EXPIRY_WARNINGS.iter().filter(|(time, parts)| expiry.left <= (*time).min(expiry.lifetime / *parts)).count()
 }
 
-/// Returns whether the certificate expires soon enough for a warning.
-pub(crate) fn expires_soon(tls: &Tls) -> bool {
-    tls.validity_left().is_some_and(|left| warnings_due(left) > 0)
+/// Returns the certificate of the node's chain with the most warnings, if any is due.
+fn most_urgent(tls: &Tls) -> Option<Expiry> {
+    let due = tls.expiries().into_iter().filter(|expiry| warnings_due(*expiry) > 0);
+    due.max_by_key(|expiry| (warnings_due(*expiry), Reverse(expiry.at)))
+}
+
+/// Returns when a certificate expires, if that is soon enough for a warning.
+pub(crate) fn expires_soon(tls: &Tls) -> Option<SystemTime> {
+    most_urgent(tls).map(|expiry| expiry.at)
 }
 
 #[cfg(test)]
@@ -348,12 +369,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn certificate_warnings_are_due_at_14_3_and_1_days() {
-        let second = Duration::from_secs(1);
-        for (at, days) in (1..).zip([14, 3, 1]) {
-            let days = Duration::from_secs(days * DAY);
-            assert_eq!([days + second, days].map(warnings_due), [at - 1, at]);
+    fn certificate_warnings_are_due_at_a_time_or_a_share_of_the_lifetime() {
+        for (lifetime, times) in [(365 * DAY, [14 * DAY, 3 * DAY, DAY, 0]), (3600, [900, 360, 180, 0])] {
+            let due = |left| {
+                let [left, lifetime] = [left, lifetime].map(Duration::from_secs);
+                warnings_due(Expiry { at: SystemTime::UNIX_EPOCH, left, lifetime })
+            };
+            for (before, left) in times.into_iter().enumerate() {
+                assert_eq!([left + 1, left].map(due), [before, before + 1]);
+            }
         }
-        assert_eq!([second, Duration::ZERO].map(warnings_due), [3, 4]);
     }
 }

@@ -194,17 +194,48 @@ impl PemText {
 /// Reason why certificates, a key or a revocation list cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CertificateFault {
-    #[error("this is not PEM")]
-    NotPem,
+    #[error("line {line}: {problem}")]
+    NotPem { line: usize, problem: &'static str },
+    #[error(
+        "line {line}: a block of the type {label} is not supported; convert it to certificates or revocation lists"
+    )]
+    UnsupportedBlock { line: usize, label: String },
+    #[error(
+        "binary data in it is truncated, mixed with PEM, or no DER of a certificate, a revocation list or an unencrypted key"
+    )]
+    NotDer,
     #[error("there is no certificate in it")]
     NoCertificate,
     #[error("there are more than {max} certificates in it")]
     TooMany { max: usize },
-    #[error("there is no private key in it; it must be PKCS#8, PKCS#1 or SEC1, and not encrypted")]
+    #[error("a certificate has more than {max} bytes")]
+    TooLarge { max: usize },
+    #[error("there is no private key in it; it must be PKCS#8, PKCS#1 or SEC1")]
     NoKey,
-    #[error("a certificate cannot be read; it must be X.509 version 3")]
+    #[error("the private key is encrypted; decrypt it with `openssl pkey`")]
+    EncryptedKey,
+    #[error("a certificate is malformed")]
     Malformed,
-    #[error("the private key is not an Ed25519, ECDSA or RSA key that the TLS provider supports")]
+    #[error("a certificate has an old format without extensions; it must be X.509 version 3")]
+    Version,
+    #[error("a certificate has a critical extension that is not supported")]
+    CriticalExtension,
+    #[error("a signature uses {algorithm} that is not supported; sign with SHA-256 or SHA-384")]
+    SignatureAlgorithm { algorithm: &'static str },
+    #[error(
+        "a signature does not fit the key of the authority with the issuer's name: another authority made it, or the \
+         TLS provider does not support this combination of key and hash function"
+    )]
+    IssuerKeyKind,
+    #[error("the RSA key of an issuer has fewer than 2048 bits")]
+    WeakIssuer,
+    #[error("an intermediate certificate is not an authority; it needs the basic constraint `CA:TRUE`")]
+    IssuerNotAuthority,
+    #[error("a name in the certificate violates a name constraint of an authority")]
+    NameConstraint,
+    #[error("the chain has more intermediate certificates than the path length constraint of an authority allows")]
+    PathLength,
+    #[error("the private key is malformed, or is not Ed25519, ECDSA (P-256, P-384) or RSA with at least 2048 bits")]
     KeyKind,
     #[error("the private key does not belong to the certificate")]
     KeyMismatch,
@@ -218,14 +249,30 @@ pub(crate) enum CertificateFault {
     Expired,
     #[error("the certificate is not valid yet, or an intermediate one is not")]
     NotYetValid,
-    #[error("the certificate was revoked")]
+    #[error("the validity of a certificate ends before it begins")]
+    NeverValid,
+    #[error("the certificate was revoked, or that of an issuer was")]
     Revoked,
-    #[error("the certificate is not for servers and clients: it needs both extended key usages, or none")]
+    #[error(
+        "the certificate or an intermediate one is not for servers and clients: it needs both extended key usages, or none"
+    )]
     Usages,
     #[error("the certificate is not for this node: it needs {wanted} as a subject alternative name")]
     Name { wanted: String },
-    #[error("the list of revocations cannot be read; it must be a complete, direct X.509 version 2 list")]
-    Revocations,
+    #[error("there is no revocation list in it")]
+    NoList,
+    #[error("a revocation list {problem}")]
+    Revocations { problem: &'static str },
+    #[error(
+        "the signature of a revocation list does not match the authority that it names: the list is damaged, or belongs \
+         to another authority with the same name"
+    )]
+    ListSignature,
+    #[error("an intermediate authority signed a revocation list, but lacks the key usage `cRLSign`")]
+    NotListSigner,
+    /// A rare error, with its name in webpki.
+    #[error("a certificate is not valid: {0}")]
+    Other(String),
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ use sha2::{Digest, Sha256};
 use webpki::EndEntityCert;
 
 use self::authority::Authority;
-use self::pki::Pki;
+use self::pki::{Pki, Validity};
 use self::trust::{MAX_EPOCHS, Roots, TrustPolicy, TrustedCookie};
 use self::verifier::Verifier;
 use crate::error::{AuthError, IdentityError};
@@ -107,8 +107,18 @@ struct Leaf {
     key: Arc<CertifiedKey>,
     /// SHA-256 of the public key.
     spki: [u8; 32],
-    /// Time at which the certificate expires; `None` for never.
-    not_after: Option<UnixTime>,
+    /// Validity of the certificate and of its intermediate ones. Empty if it never expires.
+    validity: Vec<Validity>,
+}
+
+/// End of the validity of a certificate.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Expiry {
+    pub(crate) at: SystemTime,
+    /// Zero if the certificate has expired.
+    pub(crate) left: Duration,
+    /// Length of the whole validity period.
+    pub(crate) lifetime: Duration,
 }
 
 impl Tls {
@@ -126,8 +136,7 @@ impl Tls {
         let hello = keys.as_ref().map(|keys| keys.hello.clone());
         let (leaf, roots) = with_clean_stack(|| match (&keys, &pem) {
             (_, Some(pem)) => {
-                let pki = Pki::read(pem)?;
-                let leaf = pki.own_leaf(pem, cluster, node, now())?;
+                let (pki, leaf) = Pki::load(pem, cluster, node, now())?;
                 Ok::<_, IdentityError>((
                     leaf,
                     Roots::Pki { pki: Arc::new(pki), proofs: hello.iter().cloned().collect() },
@@ -188,17 +197,19 @@ impl Tls {
         KeyFingerprint::from_bytes(self.current().leaf.spki)
     }
 
-    /// Returns when the certificate of this node expires; `None` for never.
+    /// Returns when the certificate of this node or an intermediate one expires; `None` for never.
     pub(crate) fn not_after(&self) -> Option<SystemTime> {
-        let not_after = self.current().leaf.not_after?;
-        Some(SystemTime::UNIX_EPOCH + Duration::from_secs(not_after.as_secs()))
+        self.expiries().iter().map(|expiry| expiry.at).min()
     }
 
-    /// Returns how long the certificate of this node is still valid: zero if it has expired, `None` if it never
-    /// expires.
-    pub(crate) fn validity_left(&self) -> Option<Duration> {
-        let not_after = self.current().leaf.not_after?;
-        Some(Duration::from_secs(not_after.as_secs().saturating_sub(now().as_secs())))
+    /// Returns the expiry of the certificate of this node and of each intermediate one. Empty without a PKI.
+    pub(crate) fn expiries(&self) -> Vec<Expiry> {
+        let expiry = |validity: &Validity| Expiry {
+            at: SystemTime::UNIX_EPOCH + Duration::from_secs(validity.not_after.as_secs()),
+            left: Duration::from_secs(validity.not_after.as_secs().saturating_sub(now().as_secs())),
+            lifetime: validity.lifetime(),
+        };
+        self.current().leaf.validity.iter().map(expiry).collect()
     }
 
     /// Returns the nodes that may connect; `None` for all members.
@@ -324,9 +335,8 @@ impl Tls {
             return Err(IdentityError::NoCertificates);
         }
         // Parse before taking the lock, because parsing is slow.
-        let pki = Arc::new(Pki::read(pem)?);
-        let leaf = with_clean_stack(|| pki.own_leaf(pem, &self.0.cluster, &self.0.node, now()))?;
-        let leaf = Arc::new(leaf);
+        let (pki, leaf) = with_clean_stack(|| Pki::load(pem, &self.0.cluster, &self.0.node, now()))?;
+        let (pki, leaf) = (Arc::new(pki), Arc::new(leaf));
         self.change(|now| {
             let Roots::Pki { proofs, .. } = now.trust.roots() else { return Err(IdentityError::NoCertificates) };
             let trust = now.trust.with_roots(Roots::Pki { pki, proofs: proofs.clone() });
@@ -334,7 +344,8 @@ impl Tls {
                 return Err(IdentityError::TooPermissive);
             }
             // Connections that present the same certificate need not be replaced.
-            let leaf = if leaf.key.cert == now.leaf.key.cert { now.leaf.clone() } else { leaf };
+            let is_same = leaf.key.cert == now.leaf.key.cert && leaf.validity == now.leaf.validity;
+            let leaf = if is_same { now.leaf.clone() } else { leaf };
             Ok(Some(Credentials::new(now.version + 1, leaf, now.hello.clone(), trust, Some(pem.without_key()))))
         })
     }

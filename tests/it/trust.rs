@@ -17,6 +17,10 @@ use crate::common::{Sessions, config_without_probes, down, ip, millis, next, no_
 
 #[path = "../../src/transport/tls/tests/ca.rs"]
 mod ca;
+mod certificates;
+mod cookies;
+mod expiry;
+mod revocations;
 
 use self::ca::{Ca, Signed};
 
@@ -40,6 +44,64 @@ async fn dial(from: &Node, to: &Node) -> Result<(), ConnectError> {
 
 fn rejected(error: AuthError) -> Result<(), ConnectError> {
     Err(ConnectError::Auth(error))
+}
+
+/// Returns a text as editors, shells and operating systems save it, with a description of each form.
+fn saved_forms(text: &str) -> Vec<(&'static str, Vec<u8>)> {
+    let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    vec![
+        ("clean", text.into()),
+        ("byte order mark", format!("\u{feff}{text}").into()),
+        ("no final line break", text.trim_end().into()),
+        ("Windows", windows.clone().into()),
+        ("UTF-16 LE", windows.encode_utf16().flat_map(u16::to_le_bytes).collect()),
+        ("UTF-16 BE", windows.encode_utf16().flat_map(u16::to_be_bytes).collect()),
+    ]
+}
+
+/// Returns [`saved_forms`], and other forms that PEM files have.
+fn pem_forms(text: &str) -> Vec<(&'static str, Vec<u8>)> {
+    let mut forms = saved_forms(text);
+    forms.extend([
+        ("CR", text.replace('\n', "\r").into()),
+        ("one line", text.replace('\n', " ").into()),
+        ("indented", text.lines().map(|line| format!("  \t{line} \n")).collect::<String>().into()),
+        ("text around", format!("Bag Attributes\n  name: caf\u{e9}\n-----\n{text}\nthe END of it\n").into()),
+    ]);
+    forms
+}
+
+/// Writes a file that only its owner can access.
+fn write_private(path: &std::path::Path, bytes: impl AsRef<[u8]>) {
+    std::fs::write(path, bytes).unwrap();
+    #[cfg(unix)]
+    std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+}
+
+/// Starts the node `a`, and returns the text of the error if its identity is rejected.
+async fn try_start(identity: Identity) -> Result<(), String> {
+    match builder(&Network::new(1), "a", 1, identity.certificate_names(CertificateNames::Uri)).start().await {
+        Ok(node) => {
+            node.shutdown().await;
+            Ok(())
+        }
+        Err(StartError::Identity(error)) => Err(error.to_string()),
+        Err(error) => panic!("{error:?}"),
+    }
+}
+
+#[track_caller]
+fn assert_names(result: Result<(), String>, cause: &str) {
+    assert!(result.as_ref().is_err_and(|error| error.contains(cause)), "{result:?} does not name {cause:?}");
+}
+
+/// Signs the certificate of a node that has the address of its host number.
+fn sign(ca: &Ca, local: &str, host: u8) -> Signed {
+    sign_altered(ca, local, host, |_| {})
+}
+
+fn sign_altered(ca: &Ca, local: &str, host: u8, alter: impl FnOnce(&mut rcgen::CertificateParams)) -> Signed {
+    ca.sign_altered(&[&format!("10.0.0.{host}")], &[&format!("distribute://default/{}:4370", name(local, host))], alter)
 }
 
 /// Continuous messages and calls between each pair of nodes. Lost, late or reordered messages fail the test.
@@ -275,7 +337,7 @@ impl Pki {
     }
 
     fn sign(&self, local: &str, host: u8) -> Signed {
-        self.ca.sign(&[&format!("10.0.0.{host}")], &[&format!("distribute://default/{}:4370", name(local, host))])
+        sign(&self.ca, local, host)
     }
 
     fn identity(&self, signed: &Signed) -> Identity {

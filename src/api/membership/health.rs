@@ -71,7 +71,8 @@ pub enum HealthIssue {
         /// The health score; 0 is best.
         score: u32,
     },
-    /// This node's certificate has expired or expires within 14 days. See [`Trust`](crate::trust::Trust).
+    /// This node's certificate or an intermediate one has expired, or expires soon: within a quarter of its lifetime,
+    /// and within 14 days. See [`Trust`](crate::trust::Trust).
     CertificateExpires {
         /// End of its validity.
         at: SystemTime,
@@ -89,6 +90,9 @@ impl fmt::Display for HealthIssue {
             Self::ConnectedButDead(nodes) => write!(f, "connected members that are considered dead: {}", names(nodes)),
             Self::Unresponsive { score } => write!(f, "the node responds too slowly (health score {score})"),
             Self::CertificateExpires { at } => match at.duration_since(SystemTime::now()) {
+                Ok(left) if left.as_secs() < 2 * 3600 => {
+                    write!(f, "the certificate expires in {} minutes", left.as_secs() / 60)
+                }
                 Ok(left) => write!(f, "the certificate expires in {} hours", left.as_secs() / 3600),
                 Err(_) => f.write_str("the certificate has expired"),
             },
@@ -114,7 +118,7 @@ pub(crate) fn health(shared: &Shared) -> Health {
         connected_but_dead,
         shared.members.score(),
         shared.config.membership.max_health_score,
-        shared.tls.not_after().filter(|_| expires_soon(&shared.tls)),
+        expires_soon(&shared.tls),
     )
 }
 

@@ -67,7 +67,7 @@ impl Authority {
         Ok(Leaf {
             spki: Sha256::digest(key.subject_public_key_info()).into(),
             key: Arc::new(CertifiedKey::new(vec![certificate.der().clone()], signer.map_err(generation_error)?)),
-            not_after: None,
+            validity: Vec::new(),
         })
     }
 
@@ -85,7 +85,7 @@ impl Authority {
         let params = leaf_params(certificate_name(cluster, node));
         let certificate = params.signed_by(&Ed25519Public(raw), &issuer).map_err(generation_error)?;
         let key = CertifiedKey::new(vec![certificate.der().clone()], leaf.key.key.clone());
-        Ok(Leaf { spki: leaf.spki, key: Arc::new(key), not_after: None })
+        Ok(Leaf { spki: leaf.spki, key: Arc::new(key), validity: Vec::new() })
     }
 }
 

@@ -1,25 +1,29 @@
 //! Certificates of a user's PKI: parses the PEM files, and verifies the certificates of this node and of its peers.
 
+mod blocks;
+mod revocations;
+mod x509;
+
 use std::sync::Arc;
-use std::time::Duration;
+use std::{ptr, slice};
 
 use rustls::crypto::WebPkiSupportedAlgorithms;
-use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{
-    CertificateDer, CertificateRevocationListDer, DnsName, PrivateKeyDer, ServerName, TrustAnchor, UnixTime,
-};
+use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer, ServerName, TrustAnchor, UnixTime};
 use rustls::sign::CertifiedKey;
 use sha2::{Digest, Sha256};
 use webpki::{
-    BorrowedCertRevocationList, CertRevocationList, EndEntityCert, ExpirationPolicy, ExtendedKeyUsageValidator,
-    KeyPurposeId, KeyPurposeIdIter, KeyUsage, RequiredEkuNotFoundContext, RevocationCheckDepth,
-    RevocationOptionsBuilder, UnknownStatusPolicy,
+    EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeId, KeyPurposeIdIter, KeyUsage, RequiredEkuNotFoundContext,
+    VerifiedPath,
 };
 
+use self::blocks::Blocks;
+use self::revocations::Revocations;
+use self::x509::Certificate;
+pub(super) use self::x509::Validity;
 use super::{Leaf, provider};
 use crate::error::{AuthError, IdentityError};
 use crate::id::{ClusterName, HostName, NodeName};
-use crate::identity::{CertificateFault, CertificateNames, MAX_CERTIFICATES, Pem, PemText};
+use crate::identity::{CertificateFault, CertificateNames, MAX_CERTIFICATES, Pem};
 
 /// Maximum size of a certificate, in bytes. Typical ones have one or two thousand.
 pub(super) const MAX_CERTIFICATE: usize = 16 * 1024;
@@ -27,67 +31,85 @@ pub(super) const MAX_CERTIFICATE: usize = 16 * 1024;
 /// Maximum number of trusted authorities.
 const MAX_AUTHORITIES: usize = 64;
 
-/// A time after the expiry of any certificate.
-const END_OF_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
-
 /// Authorities of a PKI, with their revocation lists.
 pub(super) struct Pki {
     anchors: Vec<TrustAnchor<'static>>,
-    revocations: Vec<CertRevocationList<'static>>,
+    /// Certificates of the anchors, in the same order.
+    authorities: Vec<Certificate>,
+    /// For each anchor, whether another one revoked it. A file of authorities may contain intermediate ones.
+    is_revoked: Vec<bool>,
+    revocations: Revocations,
     names: CertificateNames,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Pki {
-    /// Parses the authorities and their revocation lists.
-    pub(super) fn read(pem: &Pem) -> Result<Self, IdentityError> {
-        let authorities = certificates(&pem.authorities, MAX_AUTHORITIES)?;
-        let anchors = authorities.iter().map(anchor).collect::<Result<_, _>>();
-        let lists = pem.revocations.iter().map(revocations);
-        Ok(Self {
-            anchors: anchors.map_err(|fault| pem.authorities.invalid(fault))?,
-            revocations: lists.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect(),
-            names: pem.names,
-            algorithms: provider::default_provider().signature_verification_algorithms,
-        })
+    /// Parses the files of an identity, and verifies the certificate of this node as a peer would.
+    pub(super) fn load(
+        pem: &Pem,
+        cluster: &ClusterName,
+        node: &NodeName,
+        now: UnixTime,
+    ) -> Result<(Self, Leaf), IdentityError> {
+        // OpenSSL also reads revocation lists from the files of certificates, so they apply wherever they are.
+        let mut lists = Vec::new();
+        let mut read = |source| {
+            let mut blocks = Blocks::read(source)?;
+            let has_list = !blocks.revocations.is_empty();
+            lists.extend(blocks.revocations.drain(..).map(|list| (source, list)));
+            Ok::<_, IdentityError>((blocks, has_list))
+        };
+        let (roots, mut chain) = (read(&pem.authorities)?.0.certificates, read(&pem.certificate)?.0.certificates);
+        let (key, _) = read(&pem.key)?;
+        for source in &pem.revocations {
+            if let (_, false) = read(source)? {
+                return Err(source.invalid(CertificateFault::NoList));
+            }
+        }
+
+        let (anchors, authorities) = anchors(&roots).map_err(|fault| pem.authorities.invalid(fault))?;
+        let own = parse(&chain, MAX_CERTIFICATES).map_err(|fault| pem.certificate.invalid(fault))?;
+        // TLS sends the certificate of the node first, whatever the order in the file.
+        chain[..=own.iter().position(|own| !own.is_authority).unwrap_or(0)].rotate_right(1);
+        let intermediates: Vec<_> = own.into_iter().filter(|own| own.is_authority).collect();
+
+        let algorithms = provider::default_provider().signature_verification_algorithms;
+        let revocations = Revocations::read(lists, &authorities, &intermediates, algorithms)?;
+        let is_revoked = revocations.of_authorities(&roots, &authorities);
+        let pki = Self { anchors, authorities, is_revoked, revocations, names: pem.names, algorithms };
+        let (spki, validity) =
+            pki.verify_own(&chain, cluster, node, now).map_err(|fault| pem.certificate.invalid(fault))?;
+        let key = certified_key(chain, &key).map_err(|fault| pem.key.invalid(fault))?;
+        Ok((pki, Leaf { key: Arc::new(key), spki, validity }))
     }
 
     pub(super) fn names(&self) -> CertificateNames {
         self.names
     }
 
-    /// Parses the certificate and key of this node, and verifies them as a peer would.
-    pub(super) fn own_leaf(
+    /// Returns the hash of the key of this node, and the validity of each certificate below the trusted authority.
+    fn verify_own(
         &self,
-        pem: &Pem,
+        chain: &[CertificateDer<'_>],
         cluster: &ClusterName,
         node: &NodeName,
         now: UnixTime,
-    ) -> Result<Leaf, IdentityError> {
-        let chain = certificates(&pem.certificate, MAX_CERTIFICATES)?;
-        let invalid = |fault| pem.certificate.invalid(fault);
-        let (leaf, rest) = chain.split_first().ok_or_else(|| invalid(CertificateFault::NoCertificate))?;
+    ) -> Result<([u8; 32], Vec<Validity>), CertificateFault> {
+        let (leaf, rest) = chain.split_first().ok_or(CertificateFault::NoCertificate)?;
         if chain.iter().any(|certificate| certificate.len() > MAX_CERTIFICATE) {
-            return Err(invalid(CertificateFault::Malformed));
+            return Err(CertificateFault::TooLarge { max: MAX_CERTIFICATE });
         }
-        let leaf = EndEntityCert::try_from(leaf).map_err(|_| invalid(CertificateFault::Malformed))?;
-        self.verify(&leaf, rest, now).map_err(|error| invalid(fault(&error)))?;
+        let leaf = EndEntityCert::try_from(leaf).map_err(|error| self.fault(&error, &[]))?;
+        let path = self.verify(&leaf, rest, now).map_err(|error| self.fault(&error, chain))?;
         if !self.is_for(&leaf, cluster, node) {
             let wanted = match self.names {
                 CertificateNames::Uri => format!("the URI {}", uri_of(cluster, node)),
                 _ => format!("the host of {node}"),
             };
-            return Err(invalid(CertificateFault::Name { wanted }));
+            return Err(CertificateFault::Name { wanted });
         }
-        let key =
-            PrivateKeyDer::from_pem_slice(pem.key.bytes()).map_err(|_| pem.key.invalid(CertificateFault::NoKey))?;
-        let signer = provider::default_provider().key_provider.load_private_key(key);
-        let signer = signer.map_err(|_| pem.key.invalid(CertificateFault::KeyKind))?;
-        let spki = Sha256::digest(leaf.subject_public_key_info()).into();
-        let not_after = self.not_after(&leaf, rest);
-        let key = CertifiedKey::new(chain.clone(), signer);
-        key.keys_match().map_err(|_| pem.key.invalid(CertificateFault::KeyMismatch))?;
-        Ok(Leaf { key: Arc::new(key), spki, not_after })
+        let path = certificates_of(&path).map_err(|_| CertificateFault::Malformed)?;
+        Ok((Sha256::digest(leaf.subject_public_key_info()).into(), path.iter().map(|own| own.validity).collect()))
     }
 
     /// Returns an error if the certificate of a peer is invalid.
@@ -97,32 +119,85 @@ impl Pki {
         rest: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), AuthError> {
-        self.verify(leaf, rest, now).map_err(|error| match error {
+        let Err(error) = self.verify(leaf, rest, now) else { return Ok(()) };
+        // A TLS alert cannot carry the reason. Anyone can cause this event, so it is no warning.
+        tracing::debug!(target: "distribute::trust", reason = %self.fault(&error, &[]), "peer certificate rejected");
+        Err(match error {
             // A self-signed certificate has no issuer that could be trusted.
             webpki::Error::UnknownIssuer if leaf.issuer() == leaf.subject() => AuthError::InvalidCertificate,
-            // The issuer has the same name as a trusted authority, but another key.
-            webpki::Error::InvalidSignatureForPublicKey => AuthError::UnknownIssuer,
+            error if is_of_namesake(&error) => AuthError::UnknownIssuer,
             error => error_for(&error),
         })
     }
 
-    fn verify(
-        &self,
-        leaf: &EndEntityCert<'_>,
-        rest: &[CertificateDer<'_>],
+    fn verify<'p>(
+        &'p self,
+        leaf: &'p EndEntityCert<'p>,
+        rest: &'p [CertificateDer<'p>],
         now: UnixTime,
-    ) -> Result<(), webpki::Error> {
-        let lists: Vec<_> = self.revocations.iter().collect();
-        // Authorities without a revocation list are accepted, and expired lists still count.
-        let revocation = RevocationOptionsBuilder::new(&lists).ok().map(|options| {
-            options
-                .with_depth(RevocationCheckDepth::Chain)
-                .with_status_policy(UnknownStatusPolicy::Allow)
-                .with_expiration_policy(ExpirationPolicy::Ignore)
-                .build()
-        });
-        let algorithms = self.algorithms.all;
-        leaf.verify_for_usage(algorithms, &self.anchors, rest, now, Usages::BothOrNone, revocation, None).map(drop)
+    ) -> Result<VerifiedPath<'p>, webpki::Error> {
+        let check = |path: &VerifiedPath<'_>| self.check_revocations(path);
+        let verify = |anchors| {
+            leaf.verify_for_usage(self.algorithms.all, anchors, rest, now, Usages::BothOrNone, None, Some(&check))
+        };
+        verify(&self.anchors).map_err(|error| {
+            if !is_of_namesake(&error) {
+                return error;
+            }
+            // webpki prefers this error to the one that the true issuer causes, if there is one.
+            let mut errors = self.anchors.iter().filter_map(|anchor| verify(slice::from_ref(anchor)).err());
+            errors.find(|error| !is_of_namesake(error) && *error != webpki::Error::UnknownIssuer).unwrap_or(error)
+        })
+    }
+
+    /// Checks each certificate of a path whose signatures are valid.
+    fn check_revocations(&self, path: &VerifiedPath<'_>) -> Result<(), webpki::Error> {
+        if self.revocations.is_empty() {
+            return Ok(());
+        }
+        let anchor = self.anchors.iter().position(|anchor| ptr::eq(anchor, path.anchor()));
+        let anchor = anchor.ok_or(webpki::Error::UnknownIssuer)?;
+        if self.is_revoked[anchor] {
+            return Err(webpki::Error::CertRevoked);
+        }
+        let path = certificates_of(path)?;
+        let issuers = path.iter().skip(1).chain([&self.authorities[anchor]]);
+        path.iter()
+            .zip(issuers)
+            .try_for_each(|(certificate, issuer)| self.revocations.check(&certificate.serial, issuer))
+    }
+
+    /// Describes an error of the validation. `chain` may be empty, and only refines the result.
+    fn fault(&self, error: &webpki::Error, chain: &[CertificateDer<'_>]) -> CertificateFault {
+        use webpki::Error;
+        let has_weak_issuer = || {
+            let chain: Vec<_> = chain.iter().filter_map(|der| Certificate::parse(der)).collect();
+            let mut weak = self.authorities.iter().chain(&chain).filter(|issuer| issuer.has_short_rsa_key());
+            weak.any(|issuer| chain.iter().any(|signed| signed.issuer == issuer.subject))
+        };
+        match error {
+            Error::CertExpired { .. } => CertificateFault::Expired,
+            Error::CertNotValidYet { .. } => CertificateFault::NotYetValid,
+            Error::InvalidCertValidity => CertificateFault::NeverValid,
+            Error::CertRevoked => CertificateFault::Revoked,
+            Error::IssuerNotCrlSigner => CertificateFault::NotListSigner,
+            Error::InvalidCrlSignatureForPublicKey => CertificateFault::ListSignature,
+            Error::CaUsedAsEndEntity => CertificateFault::IsAuthority,
+            Error::EndEntityUsedAsCa => CertificateFault::IssuerNotAuthority,
+            Error::RequiredEkuNotFoundContext(_) | Error::EmptyEkuExtension => CertificateFault::Usages,
+            Error::InvalidSignatureForPublicKey if has_weak_issuer() => CertificateFault::WeakIssuer,
+            Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => CertificateFault::UnknownIssuer,
+            Error::UnsupportedSignatureAlgorithmContext(context) => {
+                x509::unsupported_algorithm(&context.signature_algorithm_id)
+            }
+            Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => CertificateFault::IssuerKeyKind,
+            Error::NameConstraintViolation => CertificateFault::NameConstraint,
+            Error::PathLenConstraintViolated => CertificateFault::PathLength,
+            Error::UnsupportedCriticalExtension => CertificateFault::CriticalExtension,
+            Error::UnsupportedCertVersion => CertificateFault::Version,
+            Error::BadDer | Error::BadDerTime | Error::TrailingData(_) => CertificateFault::Malformed,
+            error => CertificateFault::Other(error.to_string()),
+        }
     }
 
     /// Returns whether the certificate is for this node.
@@ -142,77 +217,55 @@ impl Pki {
             CertificateNames::Any => true,
         }
     }
-
-    /// Returns when a valid chain expires.
-    fn not_after(&self, leaf: &EndEntityCert<'_>, rest: &[CertificateDer<'_>]) -> Option<UnixTime> {
-        // webpki returns the expiry time of the first expired certificate that it finds, and checks the leaf first.
-        let own = expired_at(&self.verify(leaf, rest, END_OF_TIME))?;
-        Some(expired_at(&self.verify(leaf, rest, own)).map_or(own, |earlier| earlier.min(own)))
-    }
 }
 
-/// Parses the certificates in a PEM text.
-fn certificates(pem_text: &PemText, max: usize) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-    let mut certificates = Vec::new();
-    for certificate in CertificateDer::pem_slice_iter(pem_text.bytes()) {
-        certificates.push(certificate.map_err(|_| pem_text.invalid(CertificateFault::NotPem))?);
-        if certificates.len() > max {
-            return Err(pem_text.invalid(CertificateFault::TooMany { max }));
-        }
-    }
-    if certificates.is_empty() {
-        return Err(pem_text.invalid(CertificateFault::NoCertificate));
-    }
-    Ok(certificates)
-}
-
-/// Parses a trusted authority. Other certificates are rejected, because a trusted certificate may sign nodes.
-fn anchor(certificate: &CertificateDer<'static>) -> Result<TrustAnchor<'static>, CertificateFault> {
-    let anchor = webpki::anchor_from_trusted_cert(certificate).map_err(|_| CertificateFault::Malformed)?.to_owned();
-    let is_authority = match EndEntityCert::try_from(certificate) {
-        Ok(parsed) => {
-            // webpki checks whether a certificate is an authority after its dates and before its issuer.
-            let check = |at| parsed.verify_for_usage(&[], &[], &[], at, Usages::BothOrNone, None, None).map(drop);
-            let last_day = expired_at(&check(END_OF_TIME)).ok_or(CertificateFault::Malformed)?;
-            matches!(check(last_day), Err(webpki::Error::CaUsedAsEndEntity))
-        }
-        // Authorities may have constraints that webpki does not support in end-entity certificates.
-        Err(webpki::Error::UnsupportedCriticalExtension) => true,
-        Err(_) => false,
+/// Parses the certificates of a file.
+fn parse(certificates: &[CertificateDer<'_>], max: usize) -> Result<Vec<Certificate>, CertificateFault> {
+    let parse = |der: &CertificateDer<'_>| match Certificate::parse(der) {
+        Some(certificate) if certificate.is_version_3 => Ok(certificate),
+        Some(_) => Err(CertificateFault::Version),
+        None => Err(CertificateFault::Malformed),
     };
-    if is_authority { Ok(anchor) } else { Err(CertificateFault::NotAuthority) }
+    match certificates.len() {
+        0 => Err(CertificateFault::NoCertificate),
+        count if count > max => Err(CertificateFault::TooMany { max }),
+        _ => certificates.iter().map(parse).collect(),
+    }
 }
 
-/// Parses revocation lists: any number in PEM, or one in DER.
-fn revocations(pem_text: &PemText) -> Result<Vec<CertRevocationList<'static>>, IdentityError> {
-    let list = |der: &[u8]| {
-        let list = BorrowedCertRevocationList::from_der(der).and_then(|list| list.to_owned());
-        list.map(CertRevocationList::from).map_err(|_| pem_text.invalid(CertificateFault::Revocations))
+/// Parses the trusted authorities. Other certificates are rejected, because a trusted certificate may sign nodes.
+fn anchors(roots: &[CertificateDer<'_>]) -> Result<(Vec<TrustAnchor<'static>>, Vec<Certificate>), CertificateFault> {
+    let anchor = |(der, certificate): (_, Certificate)| match webpki::anchor_from_trusted_cert(der) {
+        Err(_) => Err(CertificateFault::Malformed),
+        // The key usages of a trust anchor do not restrict it (RFC 5280, section 6.1.1).
+        Ok(anchor) if certificate.is_authority => {
+            Ok((anchor.to_owned(), Certificate { may_sign_lists: true, ..certificate }))
+        }
+        Ok(_) => Err(CertificateFault::NotAuthority),
     };
-    let sections: Result<Vec<_>, pem::Error> = CertificateRevocationListDer::pem_slice_iter(pem_text.bytes()).collect();
-    match sections {
-        Ok(sections) if !sections.is_empty() => sections.iter().map(|section| list(section)).collect(),
-        _ => Ok(vec![list(pem_text.bytes())?]),
-    }
+    roots.iter().zip(parse(roots, MAX_AUTHORITIES)?).map(anchor).collect()
 }
 
-fn expired_at(verified: &Result<(), webpki::Error>) -> Option<UnixTime> {
-    match verified {
-        Err(webpki::Error::CertExpired { not_after, .. }) => Some(*not_after),
-        _ => None,
-    }
+/// Returns the certificates of a path, from that of the node to the last one below the trusted authority.
+fn certificates_of(path: &VerifiedPath<'_>) -> Result<Vec<Certificate>, webpki::Error> {
+    let path = [&**path.end_entity()].into_iter().chain(path.intermediate_certificates());
+    path.map(|certificate| Certificate::parse(&certificate.der()).ok_or(webpki::Error::BadDer)).collect()
 }
 
-fn fault(error: &webpki::Error) -> CertificateFault {
-    match error {
-        webpki::Error::CertExpired { .. } => CertificateFault::Expired,
-        webpki::Error::CertNotValidYet { .. } => CertificateFault::NotYetValid,
-        webpki::Error::CertRevoked => CertificateFault::Revoked,
-        webpki::Error::CaUsedAsEndEntity => CertificateFault::IsAuthority,
-        webpki::Error::RequiredEkuNotFoundContext(_) | webpki::Error::EmptyEkuExtension => CertificateFault::Usages,
-        webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey => CertificateFault::UnknownIssuer,
-        _ => CertificateFault::Malformed,
-    }
+/// Combines a chain with the first key of a file.
+fn certified_key(chain: Vec<CertificateDer<'static>>, file: &Blocks) -> Result<CertifiedKey, CertificateFault> {
+    let missing = if file.has_encrypted_key { CertificateFault::EncryptedKey } else { CertificateFault::NoKey };
+    let key = PrivateKeyDer::try_from(&file.keys.first().ok_or(missing)?[..]).map_err(|_| CertificateFault::KeyKind)?;
+    let signer = provider::default_provider().key_provider.load_private_key(key.clone_key());
+    let key = CertifiedKey::new(chain, signer.map_err(|_| CertificateFault::KeyKind)?);
+    key.keys_match().map_err(|_| CertificateFault::KeyMismatch)?;
+    Ok(key)
+}
+
+/// Returns whether an authority with the name of the issuer, but with another key, causes this error.
+fn is_of_namesake(error: &webpki::Error) -> bool {
+    use webpki::Error::{InvalidSignatureForPublicKey, UnsupportedSignatureAlgorithmForPublicKeyContext};
+    matches!(error, InvalidSignatureForPublicKey | UnsupportedSignatureAlgorithmForPublicKeyContext(_))
 }
 
 /// Returns the URI in the certificate of a node. Non-ASCII and reserved characters are percent-encoded (RFC 3986).

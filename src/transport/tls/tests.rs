@@ -631,7 +631,7 @@ impl Tls {
 
     fn presenting(self, alter: impl FnOnce(&CertifiedKey) -> CertifiedKey) -> Self {
         let leaf = self.leaf();
-        self.with_leaf(Leaf { key: alter(&leaf.key).into(), spki: leaf.spki, not_after: None })
+        self.with_leaf(Leaf { key: alter(&leaf.key).into(), spki: leaf.spki, validity: Vec::new() })
     }
 
     fn trusting(self, cookies: &[&Cookie]) -> Self {

@@ -56,12 +56,23 @@ impl Ca {
         Self { params, key, intermediates, root: self.root.clone() }
     }
 
+    /// Lets this authority sign revocation lists, whatever its certificate allows.
+    pub(crate) fn signing_lists(mut self) -> Self {
+        self.params.key_usages.push(KeyUsagePurpose::CrlSign);
+        self
+    }
+
     fn issuer(&self) -> Issuer<'_, &KeyPair> {
         Issuer::from_params(&self.params, &self.key)
     }
 
     pub(crate) fn root_pem(&self) -> String {
         pem("CERTIFICATE", &self.root)
+    }
+
+    /// Returns the certificate of this authority.
+    pub(crate) fn own_pem(&self) -> String {
+        pem("CERTIFICATE", self.intermediates.first().unwrap_or(&self.root))
     }
 
     /// Signs the certificate of a node for these hosts and URIs.
@@ -98,6 +109,15 @@ impl Ca {
     }
 
     pub(crate) fn revoke_der(&self, serials: &[u64]) -> Vec<u8> {
+        self.revoke_altered(serials, |_| {})
+    }
+
+    /// Returns a revocation list of this authority in DER.
+    pub(crate) fn revoke_altered(
+        &self,
+        serials: &[u64],
+        alter: impl FnOnce(&mut CertificateRevocationListParams),
+    ) -> Vec<u8> {
         let day = rcgen::date_time_ymd(2024, 1, 1);
         let revoked = |serial: &u64| RevokedCertParams {
             serial_number: SerialNumber::from(*serial),
@@ -105,7 +125,7 @@ impl Ca {
             reason_code: None,
             invalidity_date: None,
         };
-        let list = CertificateRevocationListParams {
+        let mut list = CertificateRevocationListParams {
             this_update: day,
             // The list has expired, but still counts.
             next_update: rcgen::date_time_ymd(2024, 2, 1),
@@ -114,6 +134,7 @@ impl Ca {
             revoked_certs: serials.iter().map(revoked).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
+        alter(&mut list);
         list.signed_by(&self.issuer()).unwrap().der().to_vec()
     }
 }

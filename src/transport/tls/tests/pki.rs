@@ -30,7 +30,7 @@ impl World {
         let signer = provider::default_provider().key_provider.load_private_key(der).unwrap();
         let chain = signed.chain.iter().cloned().map(CertificateDer::from).collect();
         let key = CertifiedKey::new(chain, signer);
-        self.member("z@10.0.0.9").with_leaf(Leaf { key: Arc::new(key), spki: [0; 32], not_after: None })
+        self.member("z@10.0.0.9").with_leaf(Leaf { key: Arc::new(key), spki: [0; 32], validity: Vec::new() })
     }
 
     /// Returns a node with a valid certificate.
@@ -369,7 +369,11 @@ fn invalid_own_certificate_fails_at_start() {
     assert_fault(texts(&root, &chain, &chain), "the given key", CertificateFault::NoKey);
     assert_fault(texts(&root, &chain, ""), "the given key", CertificateFault::NoKey);
     let broken = chain.replacen("MI", "!!", 1);
-    assert_fault(texts(&root, &broken, &key), CERTIFICATE, CertificateFault::NotPem);
+    assert_fault(
+        texts(&root, &broken, &key),
+        CERTIFICATE,
+        CertificateFault::NotPem { line: 1, problem: "the block is not valid base64" },
+    );
     let junk = ca::pem("CERTIFICATE", b"junk");
     assert_fault(texts(&root, &junk, &key), CERTIFICATE, CertificateFault::Malformed);
     assert_fault(texts(&junk, &chain, &key), "the given authorities", CertificateFault::Malformed);
@@ -387,7 +391,7 @@ fn invalid_own_certificate_fails_at_start() {
     assert_fault(texts(&root, &chain, &junk), "the given key", CertificateFault::KeyKind);
     for list in ["", "junk", &*root] {
         let with_list = Identity::from_pem_bytes(&root, &chain, &key).crl_pem(list);
-        assert_fault(start_as(with_list, name), "the given revocation list", CertificateFault::Revocations);
+        assert_fault(start_as(with_list, name), "the given revocation list", CertificateFault::NoList);
     }
 }
 
@@ -402,7 +406,7 @@ fn earliest_expiry_in_chain_limits_validity() {
         let tls = start(&ca, &signed, "b@10.0.0.2").unwrap();
         assert_eq!(tls.not_after(), Some(year(expected)), "{below}, {own}");
         let left = year(expected).duration_since(SystemTime::now()).unwrap();
-        assert!(tls.validity_left().unwrap().abs_diff(left) < Duration::from_secs(5));
+        assert!(tls.expiries().iter().map(|expiry| expiry.left).min().unwrap().abs_diff(left) < Duration::from_secs(5));
     }
     assert_eq!(tls(&Cookie::generate(), "a@host").not_after(), None);
 }
