@@ -8,7 +8,7 @@
 //! `shop@10.0.0.2.pem` and `shop@10.0.0.2.key`. Copy these two files and `ca.pem` to the host of the node. The
 //! certificates contain the node in both forms that `CertificateNames` supports: its host, and its full name as a URI.
 //! Keep `ca.key` away from the hosts of nodes, because its owner can sign a certificate for any node. To add nodes, run
-//! the program again with their names: it uses the existing authority. It never overwrites a file.
+//! the program again with their names and the same `--cluster` and `--subject`: it uses the existing authority. It never overwrites a file.
 //!
 //! Options: `--cluster NAME` (default `default`), `--days N` (validity in days, default 365), `--subject TEXT`
 //! (organization in the certificates, default `DEVELOPMENT ONLY`).
@@ -18,7 +18,7 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use distribute::trust::CertificateNames;
 use distribute::{Cookie, Identity, Node, NodeName};
@@ -102,8 +102,9 @@ fn authority(options: &Options) -> Result<(CertificateParams, KeyPair)> {
     valid_for(&mut params, options.days);
     if key_file.exists() {
         // A certificate refers to its issuer by name and key, and both are unchanged.
-        let der = PrivatePkcs8KeyDer::from_pem_file(&key_file)?;
-        return Ok((params, KeyPair::try_from(&der)?));
+        let key =
+            read_key(&key_file).map_err(|error| format!("{} is no PKCS#8 key in PEM: {error}", key_file.display()))?;
+        return Ok((params, key));
     }
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let certificate = params.self_signed(&key)?;
@@ -111,6 +112,12 @@ fn authority(options: &Options) -> Result<(CertificateParams, KeyPair)> {
     write(&certificate_file, 0o644, &pem("CERTIFICATE", certificate.der()))?;
     println!("created a certificate authority: {}", certificate_file.display());
     Ok((params, key))
+}
+
+fn read_key(path: &Path) -> Result<KeyPair> {
+    let text = std::fs::read_to_string(path)?;
+    let der = PrivatePkcs8KeyDer::from_pem_slice(text.trim_start_matches('\u{feff}').as_bytes())?;
+    Ok(KeyPair::try_from(&der)?)
 }
 
 /// Returns the contents of a node's certificate.
@@ -154,30 +161,13 @@ fn subject(name: &str, organization: &str) -> DistinguishedName {
     subject
 }
 
-/// Validity starts yesterday, because clocks differ.
+/// Validity starts a day ago, because clocks differ. It ends in the year 9999 at the latest.
 fn valid_for(params: &mut CertificateParams, days: u64) {
-    let today = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() / 86_400);
-    let date = |days: u64| {
-        let (year, month, day) = date_of(days);
-        rcgen::date_time_ymd(year, month, day)
-    };
-    params.not_before = date(today.saturating_sub(1));
-    params.not_after = date(today + days);
-}
-
-/// Converts days since 1970 to a date, up to the year 9999.
-fn date_of(mut days: u64) -> (i32, u8, u8) {
-    for year in 1970..=9999 {
-        let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
-        let months = [31, if is_leap { 29 } else { 28 }, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
-        for (month, length) in (1..).zip(months) {
-            if days < length {
-                return (year, month, days as u8 + 1);
-            }
-            days -= length;
-        }
-    }
-    (9999, 12, 31)
+    const DAY: u64 = 86_400;
+    let now = rcgen::date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed().unwrap_or_default();
+    let longest = (rcgen::date_time_ymd(9999, 12, 31) - now).unsigned_abs();
+    params.not_before = now - Duration::from_secs(DAY);
+    params.not_after = now + Duration::from_secs(days.saturating_mul(DAY)).min(longest);
 }
 
 /// Encodes DER as PEM (RFC 7468).

@@ -28,7 +28,6 @@ use distribute::stats::Route;
 use distribute::{Event, Group, Mailbox, MailboxId, Method, Name, Node, NodeId, NodeName};
 use pico_args::Arguments;
 use tokio::task::AbortHandle;
-use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 use crate::common::{NodeOptions, Result, explain, say};
@@ -66,7 +65,7 @@ async fn main() -> ExitCode {
 }
 
 async fn run(mut arguments: Arguments) -> Result<()> {
-    let filter: Targets = std::env::var("RUST_LOG").unwrap_or_default().parse().unwrap_or_default();
+    let filter = common::log_filter()?;
     let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     tracing_subscriber::registry().with(log.with_filter(filter)).init();
     if arguments.contains("--help") {

@@ -17,6 +17,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::mpsc;
+use tracing_subscriber::filter::Targets;
 
 pub(crate) type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
 
@@ -175,6 +176,13 @@ fn path(arguments: &mut Arguments, option: &'static str) -> Result<Option<PathBu
     Ok(arguments.opt_value_from_os_str(option, |path| Ok::<_, String>(path.into()))?)
 }
 
+/// Returns the log filter in `RUST_LOG`.
+pub(crate) fn log_filter() -> Result<Targets> {
+    let text = std::env::var_os("RUST_LOG").unwrap_or_default();
+    let filter = text.to_string_lossy().trim().trim_matches(['\u{feff}', '"', '\'']).parse();
+    Ok(filter.map_err(|error| format!("RUST_LOG: {error}"))?)
+}
+
 /// Fails if unknown arguments are left.
 pub(crate) fn finish(arguments: Arguments) -> Result<()> {
     match &*arguments.finish() {
@@ -188,8 +196,11 @@ pub(crate) fn finish(arguments: Arguments) -> Result<()> {
 pub(crate) fn input() -> mpsc::Receiver<String> {
     let (lines, input) = mpsc::channel(1);
     std::thread::spawn(move || {
-        let typed = std::io::stdin().lock().lines().map_while(Result::ok);
-        for line in typed {
+        for line in std::io::stdin().lock().lines() {
+            let line = match line {
+                Ok(line) => line.trim_start_matches('\u{feff}').to_owned(),
+                Err(error) => return eprintln!("error: cannot read the input: {error}"),
+            };
             if lines.blocking_send(line).is_err() {
                 return;
             }
