@@ -150,6 +150,7 @@ pub(crate) struct EventLog {
     entries: RateLimit,
     messages: RateLimit,
     calls: RateLimit,
+    requests: RateLimit,
     casts: RateLimit,
 }
 
@@ -438,6 +439,13 @@ impl EventLog {
     pub(crate) fn call_rejected(&self, caller: &NodeId, method: &str, status: CallStatus) {
         if warn_limited!(self.calls, target: target::CALL, %caller, method, ?status, "call rejected") {
             self.remember(true, "call rejected", caller, &format_args!("{method}: {status:?}"));
+        }
+    }
+
+    /// Logs why a request cannot be decoded. `reason` must not quote the request.
+    pub(crate) fn undecodable_request(&self, caller: &NodeId, method: &str, reason: &str) {
+        if warn_limited!(self.requests, target: target::CALL, %caller, method, reason, "undecodable request") {
+            self.remember(true, "undecodable request", caller, &format_args!("{}: {reason}", method.escape_debug()));
         }
     }
 
