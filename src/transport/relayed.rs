@@ -8,6 +8,7 @@
 //! name of any peer, but no acknowledgements, so it cannot keep traffic that it does not deliver.
 
 pub(super) mod acks;
+pub(crate) mod detour;
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -23,12 +24,13 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::Notify;
 
+use self::detour::Detours;
 use super::Connection;
 use crate::clock::now;
 use crate::id::{NodeName, relayed_address};
 use crate::sync::lock;
 use crate::wire::membership::ShortId;
-use crate::wire::relay::{Part, RelayDatagram, encode};
+use crate::wire::relay::{DetourPacket, Part, RelayDatagram, encode};
 
 /// Time without an acknowledgement from a peer after which packets to it are sent through all of its relays.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(1);
@@ -58,6 +60,7 @@ const PART_TIMEOUT: Duration = Duration::from_millis(200);
 #[derive(Debug, Default)]
 pub(crate) struct RelayedSocket {
     state: Mutex<State>,
+    pub(crate) detours: Detours,
 }
 
 #[derive(Debug, Default)]
@@ -190,6 +193,27 @@ impl RelayedSocket {
         }
     }
 
+    /// Sends a packet to a peer through the selected relay, or through all of its relays.
+    fn send(&self, peer: ShortId, packet: &[u8]) {
+        let mut state = lock(&self.state);
+        state.next_number = state.next_number.wrapping_add(1);
+        let (number, now) = (state.next_number, now());
+        let State { relays, relays_by_peer, routes, .. } = &mut *state;
+        let route = routes.get(&peer).filter(|route| is_recent(route.acknowledged, now));
+        let selected = route.and_then(|route| route.relay.as_ref());
+        for name in relays_by_peer.get(&peer).into_iter().flatten() {
+            let Some(relay) = relays.get_mut(name) else { continue };
+            relay.used = now;
+            if selected.is_some_and(|selected| selected != name) {
+                continue;
+            }
+            let max = relay.connection.max_datagram_size();
+            for datagram in encode(peer, Part::Whole, packet, max, number) {
+                relay.connection.try_send_datagram(datagram);
+            }
+        }
+    }
+
     /// Receives a datagram from a relay.
     pub(crate) fn receive(&self, name: &NodeName, datagram: Bytes) {
         let Ok(datagram) = RelayDatagram::decode(datagram) else { return };
@@ -208,6 +232,10 @@ impl RelayedSocket {
             None => state.add_peer(name, peer, Some(now)),
         }
         let Some(packet) = packet else { return };
+        if let Some(packet) = DetourPacket::decode(&packet) {
+            drop(state);
+            return self.detours.receive(peer, packet, now);
+        }
         state.arrived.push_back((peer, packet));
         if let Some(route) = state.routes.get(&peer) {
             route.arrival.notify_one();
@@ -315,24 +343,7 @@ impl AsyncUdpSocket for RelayedSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let peer = peer_at(transmit.destination);
-        let mut state = lock(&self.state);
-        state.next_number = state.next_number.wrapping_add(1);
-        let (number, now) = (state.next_number, now());
-        let State { relays, relays_by_peer, routes, .. } = &mut *state;
-        let route = routes.get(&peer).filter(|route| is_recent(route.acknowledged, now));
-        let selected = route.and_then(|route| route.relay.as_ref());
-        for name in relays_by_peer.get(&peer).into_iter().flatten() {
-            let Some(relay) = relays.get_mut(name) else { continue };
-            relay.used = now;
-            if selected.is_some_and(|selected| selected != name) {
-                continue;
-            }
-            let max = relay.connection.max_datagram_size();
-            for datagram in encode(peer, Part::Whole, transmit.contents, max, number) {
-                relay.connection.try_send_datagram(datagram);
-            }
-        }
+        self.send(peer_at(transmit.destination), transmit.contents);
         Ok(())
     }
 

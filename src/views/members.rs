@@ -31,6 +31,9 @@ pub(crate) struct MemberView {
 struct State {
     members: BTreeMap<NodeName, Member>,
     live: BTreeSet<NodeName>,
+    own: NodeName,
+    /// The other live members that accept connections.
+    dialable: BTreeSet<NodeName>,
     /// Times at which the dead members were declared dead.
     died: BTreeMap<NodeName, Instant>,
     subscribers: Subscribers<MemberEvent>,
@@ -50,10 +53,16 @@ pub(crate) struct HealthCheck {
 impl MemberView {
     /// Creates a view with this node as its only member, and a limit on the unread events of each subscriber.
     pub(crate) fn new(event_capacity: usize, own: Member) -> Self {
-        let live = BTreeSet::from([own.id.name().clone()]);
-        let members = BTreeMap::from([(own.id.name().clone(), own)]);
-        let died = BTreeMap::new();
-        let state = State { members, live, died, subscribers: Subscribers::default(), is_closed: false };
+        let name = own.id.name().clone();
+        let state = State {
+            members: BTreeMap::from([(name.clone(), own)]),
+            live: BTreeSet::from([name.clone()]),
+            own: name,
+            dialable: BTreeSet::new(),
+            died: BTreeMap::new(),
+            subscribers: Subscribers::default(),
+            is_closed: false,
+        };
         Self { event_capacity, state: Mutex::new(state), changed: watch::Sender::new(()), score: AtomicU32::new(0) }
     }
 
@@ -77,6 +86,7 @@ impl MemberView {
         state.is_closed = true;
         state.members.clear();
         state.live.clear();
+        state.dialable.clear();
         state.died.clear();
         state.subscribers.close();
         drop(state);
@@ -119,6 +129,12 @@ impl MemberView {
 
     pub(crate) fn live_count(&self) -> usize {
         lock(&self.state).live.len()
+    }
+
+    /// Returns whether no other live member accepts connections. Outbound-only members do not count, because they
+    /// cannot replace a relay or lead to a member that has restarted.
+    pub(crate) fn is_alone(&self) -> bool {
+        lock(&self.state).dialable.is_empty()
     }
 
     /// Returns the greatest name among the live members.
@@ -188,6 +204,7 @@ impl State {
                 if self.members.get(id.name()).is_some_and(|known| known.id == *id) {
                     self.members.remove(id.name());
                     self.live.remove(id.name());
+                    self.dialable.remove(id.name());
                     self.died.remove(id.name());
                 }
                 return true;
@@ -198,6 +215,11 @@ impl State {
             self.live.insert(name.clone());
         } else {
             self.live.remove(name);
+        }
+        if member.state.is_live() && !member.outbound_only && *name != self.own {
+            self.dialable.insert(name.clone());
+        } else {
+            self.dialable.remove(name);
         }
         match member.state {
             MemberState::Dead => drop(self.died.entry(name.clone()).or_insert(now)),

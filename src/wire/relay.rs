@@ -9,6 +9,8 @@
 //!
 //! A packet that exceeds the maximum size of a datagram is sent in two parts. On a path with an MTU of 1280 bytes, a
 //! datagram is a few bytes too small for the minimum packet size of QUIC. A part of a packet is never split again.
+//!
+//! A packet of a direct connection can also pass through a relay: see [`DetourPacket`].
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -52,6 +54,29 @@ impl RelayDatagram {
     }
 }
 
+/// A packet of a direct connection that takes a detour through a relay.
+///
+/// It follows five bytes that make it a Version Negotiation packet of QUIC, which a node without detours ignores. The
+/// lowest bit of the first byte is `is_cut_off`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DetourPacket {
+    /// Whether the sender receives nothing on the direct path.
+    pub(crate) is_cut_off: bool,
+    pub(crate) packet: Bytes,
+}
+
+impl DetourPacket {
+    pub(crate) fn encode(is_cut_off: bool, packet: &[u8]) -> Vec<u8> {
+        [&[0xc0 | u8::from(is_cut_off), 0, 0, 0, 0], packet].concat()
+    }
+
+    /// Returns `None` for the packets of relayed connections.
+    pub(crate) fn decode(bytes: &Bytes) -> Option<Self> {
+        let [first @ (0xc0 | 0xc1), 0, 0, 0, 0, packet @ ..] = &bytes[..] else { return None };
+        Some(Self { is_cut_off: first & 1 == 1, packet: bytes.slice_ref(packet) })
+    }
+}
+
 /// Encodes a packet, or a part of one, as datagrams of at most `max` bytes. Datagrams that would be larger are omitted.
 /// `number` is used if the packet is split, and should differ from that of the previous packets.
 pub(crate) fn encode(
@@ -61,7 +86,9 @@ pub(crate) fn encode(
     max: usize,
     number: u16,
 ) -> impl Iterator<Item = Bytes> + use<> {
-    let fits = |part: &Part, packet: &[u8]| part.header_len() + packet.len() <= max;
+    let fits = |part: &Part, packet: &[u8]| {
+        packet.len() <= MAX_RELAYED_PACKET.into() && part.header_len() + packet.len() <= max
+    };
     let parts = if part == Part::Whole && !fits(&part, packet) {
         let (first, second) = packet.split_at(packet.len().div_ceil(2));
         [Some((Part::First(number), first)), Some((Part::Second(number), second))]
@@ -124,6 +151,15 @@ mod tests {
         }
         assert_eq!(encoded(Part::First(1), 100, 111).len(), 1);
         assert_eq!(encoded(Part::First(1), 100, 110).len(), 0, "a part is not split again");
+    }
+
+    #[test]
+    fn detour_packet_has_its_documented_layout_and_is_split_for_relays() {
+        let bytes = Bytes::from(DetourPacket::encode(true, &[7, 8]));
+        assert_eq!(bytes[..], [0xc1, 0, 0, 0, 0, 7, 8]);
+        assert_eq!(DetourPacket::decode(&bytes), Some(DetourPacket { is_cut_off: true, packet: vec![7, 8].into() }));
+        assert_eq!(DetourPacket::decode(&vec![0xc0, 0, 0, 0, 1, 7].into()), None, "first packet of QUIC version 1");
+        assert_eq!(encoded(Part::Whole, 1401, 6000).len(), 2);
     }
 
     #[test]
