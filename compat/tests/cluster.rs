@@ -1,0 +1,266 @@
+//! Clusters of both builds. Each cluster is arranged so that only one node can have the role under test.
+
+use std::fs;
+
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
+use serde_json::json;
+
+use crate::harness::{Build, Cluster, Process, lead, until, wait_until_members};
+use crate::ports::reserve_name;
+
+in_both_orders! {
+    seed_introduces_members,
+    nodes_bootstrap_together,
+    certificates_of_a_pki_are_accepted,
+    caller_reaches_callee,
+    sole_arbiter_decides_on_names,
+    arbiters_vote_together,
+    older_owner_keeps_name_when_clusters_merge,
+    groups_reach_all_members,
+    monitors_report_reasons,
+    killed_member_is_declared_dead,
+    gossip_reaches_subscriber,
+    relay_forwards_between_outbound_only_nodes,
+    relay_asks_outbound_only_node_to_dial,
+    hole_punching_replaces_relay,
+    leader_is_elected_and_succeeded,
+}
+
+/// Checks calls, streams, and small, batched and large messages in one direction.
+fn check_traffic(from: &Process, to: &Process) {
+    for kind in ["calls", "streams", "messages"] {
+        from.run(format!("traffic {kind} {to}"));
+    }
+}
+
+fn stop<const N: usize>(nodes: [Process; N]) {
+    nodes.into_iter().rev().for_each(Process::stop);
+}
+
+fn seed_introduces_members(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let seed = cluster.start(one, "seed", "");
+    let early = cluster.join(one, "early", &seed, "");
+    early.run("set-metadata before");
+    early.run("name old register");
+    let late = cluster.join(other, "late", &seed, "");
+    wait_until_members(&[&seed, &early, &late]);
+    late.run(format!("wait-metadata {early} before"));
+    late.run(format!("name old wait {early} new"));
+    late.run("set-metadata after");
+    early.run(format!("wait-metadata {late} after"));
+    stop([seed, early, late]);
+}
+
+/// The node with the lowest name creates the cluster.
+fn nodes_bootstrap_together(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let a = cluster.spawn(one, "a", "expect=2");
+    let b = cluster.start(other, "b", &format!("expect=2 join={a}"));
+    a.run("ready");
+    stop([a, b]);
+}
+
+fn certificates_of_a_pki_are_accepted(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let write = |file: &str, label: &str, der: &[u8]| {
+        let text = data_encoding::BASE64.encode(der);
+        cluster.write(file, &format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n"));
+    };
+    let (mut authority, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    write("ca.pem", "CERTIFICATE", authority.self_signed(&key).unwrap().der());
+    let issuer = Issuer::new(authority, key);
+    let [a, b] = ["a", "b"].map(|local| {
+        let (name, mut node, key) = (reserve_name(local), CertificateParams::default(), KeyPair::generate().unwrap());
+        node.subject_alt_names = vec![SanType::URI(format!("distribute://default/{name}").try_into().unwrap())];
+        write(&format!("{local}.pem"), "CERTIFICATE", node.signed_by(&key, &issuer).unwrap().der());
+        write(&format!("{local}.key"), "PRIVATE KEY", &key.serialize_der());
+        name
+    });
+    let a = cluster.start(one, &a, "pki=a");
+    let b = cluster.join(other, &b, &a, "pki=b");
+    b.run(format!("traffic calls {a}"));
+    stop([a, b]);
+}
+
+fn caller_reaches_callee(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let callee = cluster.start(one, "callee", "");
+    let caller = cluster.join(other, "caller", &callee, "");
+    check_traffic(&caller, &callee);
+    stop([callee, caller]);
+}
+
+/// Takes a name through all its states, with `a` and `b` as owners.
+fn check_name(name: &str, a: &Process, b: &Process) {
+    let run = |node: &Process, command: &str| node.run(format!("name {name} {command}"));
+    assert_eq!(run(a, "register"), a.name);
+    assert_eq!(run(b, "register"), a.name, "the name is taken");
+    run(a, "update changed");
+    run(b, &format!("wait {a} changed"));
+    assert_eq!(run(b, "replace"), b.name);
+    run(a, "wait-lost");
+    run(a, &format!("wait {b} new"));
+    run(a, "unregister");
+    run(b, "wait");
+}
+
+fn sole_arbiter_decides_on_names(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let arbiter = cluster.start(one, "arbiter", "");
+    let (a, b) = (cluster.join(other, "a", &arbiter, "client"), cluster.join(one, "b", &arbiter, "client"));
+    wait_until_members(&[&a, &b]);
+    assert_eq!(a.run("arbiters"), json!([arbiter.name]));
+    check_name("first", &a, &b);
+    check_name("second", &b, &a);
+    stop([arbiter, a, b]);
+}
+
+/// A majority of two arbiters is both. The hash of a name selects its coordinator, so the test uses many names.
+fn arbiters_vote_together(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let a = cluster.start(one, "a", "");
+    let b = cluster.join(other, "b", &a, "");
+    assert_eq!(a.run("arbiters"), json!([a.name, b.name]));
+    (0..32).for_each(|number| check_name(&number.to_string(), &a, &b));
+    stop([a, b]);
+}
+
+fn older_owner_keeps_name_when_clusters_merge(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let (older, newer) = (cluster.start(one, "older", ""), cluster.start(other, "newer", ""));
+    for node in [&older, &newer] {
+        assert_eq!(node.run("name cron register"), node.name);
+    }
+    newer.run(format!("connect {older}"));
+    newer.run("name cron wait-lost");
+    for node in [&older, &newer] {
+        node.run(format!("name cron wait {older} new"));
+    }
+    stop([older, newer]);
+}
+
+fn groups_reach_all_members(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let members = cluster.start(one, "members", "");
+    members.run("traffic join-group");
+    let sender = cluster.join(other, "sender", &members, "");
+    members.run("traffic join-group");
+    sender.run("traffic wait-group 2");
+    assert_eq!(sender.run("traffic broadcast 0"), 2);
+    assert_eq!(sender.run("traffic gather"), json!([1, 1]));
+    assert_eq!(sender.run("traffic call-group"), 1);
+    members.run("traffic leave-group");
+    sender.run("traffic wait-group 0");
+    stop([members, sender]);
+}
+
+fn monitors_report_reasons(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let watcher = cluster.start(one, "watcher", "");
+    let target = cluster.join(other, "target", &watcher, "");
+    target.run("name job register");
+    watcher.run("monitor mailbox job");
+    // The response to a later request on the same stream shows that the monitor has arrived.
+    watcher.run("name job replace");
+    target.run("name job fail broken");
+    assert_eq!(watcher.run("wait-down job"), r#"Failed("broken")"#);
+
+    let name = target.name.clone();
+    watcher.run(format!("monitor node {name}"));
+    drop(target);
+    let target = cluster.join(other, &name, &watcher, "");
+    assert_eq!(watcher.run(format!("wait-down {name}")), "Superseded");
+
+    watcher.run(format!("monitor node {name}"));
+    target.stop();
+    assert_eq!(watcher.run(format!("wait-down {name}")), "NodeLeft");
+    watcher.stop();
+}
+
+/// Only one node has timeouts that end within the test, so the other one learns of the death from it.
+fn killed_member_is_declared_dead(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let detector = cluster.start(one, "detector", "detect-failures");
+    let (listener, victim) = (cluster.join(other, "listener", &detector, ""), cluster.join(one, "c", &detector, ""));
+    wait_until_members(&[&listener, &victim]);
+    let name = victim.name.clone();
+    drop(victim);
+    detector.run(format!("wait-dead {name}"));
+    listener.run(format!("wait-dead {name}"));
+    stop([detector, listener]);
+}
+
+fn gossip_reaches_subscriber(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let publisher = cluster.start(one, "publisher", "");
+    let subscriber = cluster.join(other, "subscriber", &publisher, "");
+    until("a publication arrives", || {
+        publisher.run("traffic publish hello");
+        subscriber.run("traffic next-publication") == json!([publisher.name, "hello"])
+    });
+    stop([publisher, subscriber]);
+}
+
+fn relay_forwards_between_outbound_only_nodes(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let relay = cluster.start(one, "relay", "");
+    let (a, b) = (cluster.join(one, "a", &relay, "outbound-only"), cluster.join(other, "b", &relay, "outbound-only"));
+    wait_until_members(&[&a, &b]);
+    b.run(format!("traffic calls {a}"));
+    a.run(format!("traffic messages {b}"));
+    assert_eq!(a.run(format!("route {b}")), relay.name);
+    assert_eq!(b.run(format!("route {a}")), relay.name);
+    assert!(relay.run("forwarded").as_u64().unwrap() > 6 << 20);
+    stop([relay, a, b]);
+}
+
+fn relay_asks_outbound_only_node_to_dial(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let relay = cluster.start(one, "relay", "");
+    let callee = cluster.join(other, "callee", &relay, "outbound-only");
+    for build in [one, other] {
+        // A client is no relay, so the callee keeps no connection to it.
+        let caller = cluster.join(build, "caller", &relay, "client");
+        caller.run(format!("wait-alive {callee}"));
+        caller.run(format!("traffic calls {callee}"));
+        assert_eq!(caller.run(format!("route {callee}")), "direct");
+        caller.stop();
+    }
+    stop([relay, callee]);
+}
+
+/// The node with the lower name initiates.
+fn hole_punching_replaces_relay(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let relay = cluster.start(one, "relay", "");
+    let a = cluster.join(one, "a", &relay, "outbound-only punch");
+    let b = cluster.join(other, "b", &relay, "outbound-only punch");
+    wait_until_members(&[&a, &b]);
+    until("the connection is direct", || {
+        a.run(format!("traffic streams {b}"));
+        a.run(format!("route {b}")) == "direct"
+    });
+    assert!(relay.run("forwarded").as_u64().unwrap() > 0);
+    b.run(format!("traffic calls {a}"));
+    stop([relay, a, b]);
+}
+
+/// The first leader is the only voter of its build, so it needs a vote of the other. With two voters, so does the next.
+fn leader_is_elected_and_succeeded(one: Build, other: Build) {
+    for (storage, voters) in [("disk", 2), ("memory", 3)] {
+        let cluster = Cluster::new();
+        ["a", "b"].iter().for_each(|votes| fs::create_dir(cluster.path().join(votes)).unwrap());
+        let a = cluster.start(one, "a", "votes=a");
+        let (b, c) = (cluster.join(other, "b", &a, "votes=b"), cluster.join(other, "c", &a, ""));
+        let voters = [&*a.name, &b.name, &c.name][..voters].join(" ");
+        for node in [&a, &b, &c] {
+            assert_eq!(node.run(format!("election open {storage} 1 {voters}")), json!(null));
+        }
+        let first = lead(&a, &[&b, &c]);
+        a.run("election resign");
+        assert!(lead(&b, &[&a, &c]) > first);
+        stop([a, b, c]);
+    }
+}

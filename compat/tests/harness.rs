@@ -1,0 +1,168 @@
+//! Processes of the node program.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
+use std::{fmt, thread};
+
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::ports::reserve_name;
+
+/// Time after which a test stops waiting.
+const PATIENCE: Duration = Duration::from_secs(90);
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Build {
+    Released,
+    Current,
+}
+
+/// The working directory of all processes of a test, with their cookie.
+pub(crate) struct Cluster(TempDir);
+
+impl Cluster {
+    pub(crate) fn new() -> Self {
+        let cluster = Self(tempfile::tempdir().unwrap());
+        let created = cluster.command(Build::Released, "distribute").args(["cookie", "new", "cookie"]).status();
+        assert!(created.unwrap().success());
+        cluster
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        self.0.path()
+    }
+
+    /// Writes a file that only its owner can read.
+    pub(crate) fn write(&self, file: &str, content: &str) {
+        let mut options = OpenOptions::new();
+        let mut file = options.write(true).create_new(true).mode(0o600).open(self.path().join(file)).unwrap();
+        file.write_all(content.as_bytes()).unwrap();
+    }
+
+    /// Returns a command for a program of a build, without the settings of the user.
+    pub(crate) fn command(&self, build: Build, program: &str) -> Command {
+        let builds = PathBuf::from(std::env::var_os("COMPAT_BUILDS").expect("compat/check.sh runs the tests"));
+        let mut command = Command::new(builds.join(format!("{build:?}").to_lowercase()).join(program));
+        command.current_dir(self.path()).env_clear();
+        command
+    }
+
+    /// Starts a node with the options of `compat/node/main.rs`. A name without a host gets a free port on loopback.
+    pub(crate) fn spawn(&self, build: Build, name: &str, options: &str) -> Process {
+        let name = if name.contains('@') { name.to_owned() } else { reserve_name(name) };
+        let log = self.path().join(format!("{name}.log"));
+        let mut command = self.command(build, "compat-node");
+        command.args([&name, "cookie=cookie"]).args(options.split_whitespace());
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(File::create(&log).unwrap());
+        let mut child = command.spawn().unwrap();
+        let (sender, lines) = channel();
+        let output = BufReader::new(child.stdout.take().unwrap());
+        thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+        let process = Process { build, name, child, lines, log };
+        assert_eq!(process.result("the start"), process.name);
+        process
+    }
+
+    /// Starts a node, and waits until it is ready.
+    pub(crate) fn start(&self, build: Build, name: &str, options: &str) -> Process {
+        let process = self.spawn(build, name, options);
+        process.run("ready");
+        process
+    }
+
+    /// Starts a node with a seed, and waits until it is ready and both list each other.
+    pub(crate) fn join(&self, build: Build, name: &str, seed: &Process, options: &str) -> Process {
+        let process = self.start(build, name, &format!("join={seed} {options}"));
+        wait_until_members(&[seed, &process]);
+        process
+    }
+}
+
+/// A node, which is killed on drop. `Display` writes its name.
+pub(crate) struct Process {
+    build: Build,
+    pub(crate) name: String,
+    child: Child,
+    lines: Receiver<String>,
+    log: PathBuf,
+}
+
+impl Process {
+    /// Runs a command of the node program, and returns its result.
+    #[track_caller]
+    pub(crate) fn run(&self, command: impl AsRef<str>) -> Value {
+        // If the process has ended, there is no result either.
+        let _ = writeln!(self.child.stdin.as_ref().unwrap(), "{}", command.as_ref());
+        self.result(command.as_ref())
+    }
+
+    #[track_caller]
+    fn result(&self, of: &str) -> Value {
+        match self.lines.recv_timeout(PATIENCE) {
+            Ok(line) => serde_json::from_str(&line).unwrap(),
+            Err(error) => panic!("{self} ({:?}) has no result of `{of}`: {error}", self.build),
+        }
+    }
+
+    /// Shuts the node down, and checks that it has understood all input.
+    #[track_caller]
+    pub(crate) fn stop(self) {
+        self.run("shutdown");
+        let rejected = self.run("rejected");
+        assert!(rejected.as_object().unwrap().values().all(|count| count == 0), "{self} rejected {rejected}");
+    }
+}
+
+impl fmt::Display for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        // The output is shown if the test fails.
+        let log = fs::read_to_string(&self.log).unwrap_or_default();
+        let lines: Vec<_> = log.lines().collect();
+        println!("-- {self} ({:?})\n{}", self.build, lines[lines.len().saturating_sub(20)..].join("\n"));
+    }
+}
+
+/// Waits until each node lists all others as alive.
+#[track_caller]
+pub(crate) fn wait_until_members(nodes: &[&Process]) {
+    for node in nodes {
+        for other in nodes {
+            node.run(format!("wait-alive {other}"));
+        }
+    }
+}
+
+/// Polls a condition for which the library has no event.
+#[track_caller]
+pub(crate) fn until(what: &str, mut is_true: impl FnMut() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !is_true() {
+        assert!(Instant::now() < deadline, "not in time: {what}");
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Lets a voter lead, and waits until the other nodes know it. Returns the numbers of its fencing token.
+#[track_caller]
+pub(crate) fn lead(leader: &Process, others: &[&Process]) -> Vec<u64> {
+    let mut token = Value::Null;
+    until("all nodes know the leader", || {
+        token = leader.run("election lead");
+        others.iter().all(|other| other.run("election leader") == serde_json::json!([leader.name, token]))
+    });
+    token.as_str().unwrap().split('.').map(|number| number.parse().unwrap()).collect()
+}

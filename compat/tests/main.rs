@@ -1,0 +1,36 @@
+//! Processes of the released build and of the current build together. `compat/check.sh` builds them and runs these
+//! tests.
+//!
+//! A test is a function of two builds, and runs in both orders. To cover another feature, add a command to the program
+//! in `compat/node`, and a function here.
+
+#![cfg(unix)]
+
+/// Declares two tests for each function: one with the released build as its first argument, and one with the current.
+macro_rules! in_both_orders {
+    ($($test:ident),* $(,)?) => {$(
+        mod $test {
+            use crate::harness::Build::{Current, Released};
+
+            #[test]
+            #[ignore = "run compat/check.sh"]
+            fn released_first() {
+                super::$test(Released, Current);
+            }
+
+            #[test]
+            #[ignore = "run compat/check.sh"]
+            fn current_first() {
+                super::$test(Current, Released);
+            }
+        }
+    )*};
+}
+
+mod cluster;
+mod harness;
+#[path = "../../tests/it/ports.rs"]
+mod ports;
+mod rolling;
+mod stored;
+mod tool;
