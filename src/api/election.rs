@@ -347,9 +347,12 @@ impl Election {
                 () = self.shared.stopped() => None,
             }
         };
+        let started = tokio::time::Instant::now();
         match self.shared.in_runtime(|| tokio::time::timeout(limit, next)).await {
             Ok(next) if next.as_ref() == Some(&to) => Ok(()),
-            _ => Err(ElectionError::TransferTimeout { to, after: limit }),
+            // Another voter leads, or this node has stopped.
+            Ok(_) => Err(ElectionError::TransferTimeout { to, after: started.elapsed() }),
+            Err(_) => Err(ElectionError::TransferTimeout { to, after: limit }),
         }
     }
 

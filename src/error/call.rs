@@ -22,11 +22,12 @@ pub enum CallError {
     /// The request was not sent, or not in time. Effect: `NotDone`.
     #[error("request was not sent")]
     NotSent(#[from] SendError),
-    /// Too many calls are pending on this node, or too many handlers run on the callee. Effect: `NotDone`.
-    #[error("overloaded")]
+    /// Too many calls are pending on this node, too many handlers run on the callee, or middleware of the callee failed
+    /// before the handler. Effect: `NotDone`.
+    #[error("caller or callee is overloaded, or middleware of the callee rejected the call")]
     Overloaded,
-    /// The callee is shutting down. Effect: `NotDone`.
-    #[error("callee is shutting down")]
+    /// The callee is draining or shutting down. Effect: `NotDone`.
+    #[error("callee is draining or shutting down")]
     ShuttingDown,
     /// The callee does not serve the method. Effect: `NotDone`.
     #[error("callee does not serve method {0:?}")]
@@ -46,13 +47,19 @@ pub enum CallError {
     #[error("caller and callee disagree on whether method {0:?} returns a stream")]
     StreamMismatch(String),
     /// The callee could not decode the request. Effect: `NotDone`.
-    #[error("callee could not decode the request")]
+    ///
+    /// The callee logs the reason in the event `undecodable request`, which `distribute events` also shows. Usually the
+    /// two nodes define the request type differently under one tag and version, or the value exceeds a limit of
+    /// [`CodecError`].
+    #[error("callee could not decode the request; its log event `undecodable request` has the reason")]
     BadRequest,
     /// The callee denies the method to this caller. Effect: `NotDone`.
     #[error("callee denies method {0:?} to this node")]
     PermissionDenied(String),
     /// The request was sent, but no response arrived in time. A handler is cancelled, a mailbox may still receive the
     /// request, and a late response is dropped. Effect: `Unknown`.
+    ///
+    /// For a stream, the duration is the limit for one response or for all of them, whichever ended first.
     #[error("no response within {0:?}")]
     Timeout(Duration),
     /// The session ended before the response. Effect: `Unknown`.
@@ -63,11 +70,13 @@ pub enum CallError {
     #[error("mailbox {0} closed before the reply")]
     #[doc(alias = "noproc")]
     MailboxClosed(MailboxId),
-    /// The handler panicked, and may have done a part of its work. Effect: `Unknown`.
-    #[error("handler panicked")]
+    /// The handler panicked, and may have done a part of its work. Or its response cannot be encoded; the callee then
+    /// logs `cannot encode response`. Effect: `Unknown`.
+    #[error("handler panicked, or its response cannot be encoded")]
     Panicked,
-    /// The callee cancelled the handler, which may have done a part of its work. Effect: `Unknown`.
-    #[error("handler was cancelled")]
+    /// The callee or its middleware ended the call without a response, or the runtime of a node has stopped. The handler
+    /// may have done a part of its work. Effect: `Unknown`.
+    #[error("call was cancelled before its response")]
     Cancelled,
     /// The response cannot be decoded, for example because it has another type. Effect: `Done`.
     #[error("cannot decode the response to {method:?}")]

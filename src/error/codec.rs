@@ -17,7 +17,7 @@ pub enum CodecError {
     TrailingBytes(usize),
     /// Values are nested more than 128 levels deep. A value of more than 512 bytes in a collection or box counts as one
     /// more level for each 512 bytes.
-    #[error("value is nested more than 128 levels deep")]
+    #[error("value is nested more than 128 levels deep, where each 512 bytes of a nested value count as a level")]
     TooDeep,
     /// The value would take more memory than its body allows: 64 times the length of the body, plus 64 KiB.
     #[error("body of {body} bytes needs more than {max} bytes of memory")]
@@ -43,8 +43,9 @@ pub enum CodecError {
         /// Tag that was sent.
         found: String,
     },
-    /// The codec of the body is unknown, or the format of the envelope. It may be from a later version of this crate.
-    #[error("unknown codec or format {0:#04x}")]
+    /// The body has another codec than its type, or the format of the envelope is unknown. It may be from a later
+    /// version of this crate.
+    #[error("unexpected codec or format {0:#04x}")]
     UnknownCodec(u8),
 }
 

@@ -85,8 +85,9 @@ pub enum IdentityError {
     /// The node was started without a cookie. All nodes of a cluster must use the same kind of authentication.
     #[error("this node was started without a cookie")]
     NoCookie,
-    /// The node was started without certificates. All nodes of a cluster must use the same kind of authentication.
-    #[error("this node was started without certificates")]
+    /// The node was started without certificates, or the new identity has none. All nodes of a cluster must use the same
+    /// kind of authentication.
+    #[error("this node was started without certificates, or the given identity has none")]
     NoCertificates,
     /// The node has the maximum number of accepted cookies, blocked keys or allowed nodes.
     #[error("at most {max} {what} are allowed")]
@@ -96,8 +97,8 @@ pub enum IdentityError {
         /// Maximum number.
         max: usize,
     },
-    /// The node has shut down.
-    #[error("node is shutting down")]
+    /// The node is shutting down or has stopped.
+    #[error("node is shutting down or has stopped")]
     Shutdown,
 }
 
@@ -117,21 +118,23 @@ pub enum AuthError {
     )]
     WrongCookie,
     /// The other node does not trust the authority of the certificate, or one node uses a cookie and the other a PKI.
-    #[error("certificate of an untrusted authority")]
+    #[error("certificate of an untrusted authority, or only one of the nodes uses a PKI")]
     UnknownIssuer,
     /// The dialling side presented no certificate, so it is not a node of a cluster.
     #[error("client presented no certificate")]
     NoCertificate,
     /// The certificate is malformed or of a wrong kind: self-signed, a certificate of an authority, not for servers and
-    /// clients, or with a key that the node does not hold.
-    #[error("certificate is not valid for a node")]
+    /// clients, with an unsupported signature, against a constraint of an authority, or with a key that the node does
+    /// not hold. Or a revocation list of its issuer is unusable. The rejecting node logs the reason of a failed
+    /// validation at debug level, as `peer certificate rejected`.
+    #[error("certificate is not valid for a node, or the revocation list of its issuer is unusable")]
     InvalidCertificate,
     /// The dialled address belongs to another node, or the name of the node does not match its certificate.
     #[error("certificate is for another node name; check the address of the node")]
     NameMismatch,
     /// The peer does not speak this version of the protocol or is not a node at all. Or one node uses a cookie, and the
     /// other a PKI with a different kind of key.
-    #[error("peer does not support this protocol version")]
+    #[error("peer does not support this protocol version, or only one of the nodes uses a PKI")]
     UnsupportedProtocol,
     /// A certificate has expired or is not valid yet.
     #[error("certificate has expired or is not valid yet; renew it, or check the clocks of both hosts")]
@@ -140,7 +143,7 @@ pub enum AuthError {
     #[error("certificate is revoked or its key is blocked")]
     Revoked,
     /// One of the nodes has an allow list that does not contain the other.
-    #[error("node is not on the allow list of the peer")]
+    #[error("one of the nodes is not on the allow list of the other")]
     NotAllowed,
     /// Only one of the nodes requires a cookie in addition to the certificate.
     #[error("only one of the nodes requires a cookie")]
@@ -152,7 +155,7 @@ pub enum AuthError {
     /// The certificate is valid, but the proof in HELLO is not. With certificates of a PKI, the nodes have different
     /// cookies. Otherwise the connection is relayed by an attacker, or the trust of one side changed during the
     /// handshake; in the latter case, a retry succeeds.
-    #[error("peer could not prove that it has the cookie")]
+    #[error("one of the nodes could not prove that it has the cookie of the other")]
     InvalidProof,
 }
 

@@ -62,8 +62,8 @@ pub enum RegistryError {
     /// The mailbox belongs to another node.
     #[error("mailbox {0} belongs to another node")]
     NotLocal(MailboxId),
-    /// This node has the maximum number of names, memberships or methods.
-    #[error("this node has reached its limit of {max}")]
+    /// This node has the maximum number of names or group memberships.
+    #[error("this node has reached its limit of {max} names or group memberships")]
     LimitReached {
         /// The limit.
         max: usize,
@@ -85,14 +85,14 @@ pub enum RegistryError {
     /// No decision was made in time. The operation may have taken effect, or may still do so. Effect: `Unknown`.
     #[error("no decision within {0:?}")]
     Timeout(Duration),
-    /// The name is registered, but not every live member confirmed it in time. Effect: `Done`.
+    /// The name is registered, but not every live member confirmed it in time, or before this node stopped. Effect: `Done`.
     #[error("registered, but not confirmed by every member within {0:?}")]
     NotEverywhere(Duration),
     /// This node does not belong to the scope. Join it with [`NodeBuilder::scope`](crate::node::NodeBuilder::scope).
     #[error("this node is not in scope {0:?}")]
     NotInScope(String),
     /// The node is shutting down or has stopped.
-    #[error("node has shut down")]
+    #[error("node is shutting down or has stopped")]
     Shutdown,
 }
 

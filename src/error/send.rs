@@ -14,10 +14,10 @@ use crate::id::{MailboxId, NodeId, NodeName};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
-    /// The mailbox or the send buffer is full, and the operation does not wait.
-    #[error("mailbox or send buffer is full")]
+    /// The mailbox, the send buffer or the queue of publications is full, and the operation does not wait.
+    #[error("mailbox, send buffer or queue of publications is full")]
     Full,
-    /// The mailbox or the send buffer remained full until the timeout.
+    /// The mailbox or the send buffer remained full until the timeout, or there was no connection until then.
     #[error("not accepted within {0:?}")]
     Timeout(Duration),
     /// There is no session with the node, and none could be established.
@@ -36,19 +36,19 @@ pub enum SendError {
     #[error("mailbox {0} is closed")]
     #[doc(alias = "noproc")]
     MailboxClosed(MailboxId),
-    /// The name has no owner.
-    #[error("name {0:?} is not registered")]
+    /// The name has no owner, or the group has no member.
+    #[error("{0:?} is not registered as a name, or has no members as a group")]
     NotFound(String),
     /// The mailbox takes another message type.
-    #[error("mailbox takes {found:?}, not {expected:?}")]
+    #[error("mailbox takes {}", mismatch(expected, found))]
     TypeMismatch {
         /// Tag of the message.
         expected: String,
         /// Tag that the mailbox accepts.
         found: String,
     },
-    /// The message is larger than the limit of this node or of the peer.
-    #[error("message has {size} bytes, at most {max} are allowed")]
+    /// The message, or the metadata of a member, is larger than the limit of this node or of the peer.
+    #[error("payload has {size} bytes, at most {max} are allowed")]
     TooLarge {
         /// Size of the encoded message, in bytes.
         size: usize,
@@ -75,7 +75,7 @@ pub enum SendError {
     #[error("the handler of actor {0} cannot wait for its own actor")]
     Deadlock(MailboxId),
     /// This node has left the cluster, or is shutting down.
-    #[error("node is shutting down")]
+    #[error("node is shutting down or has stopped")]
     Shutdown,
 }
 
@@ -89,6 +89,15 @@ retryable!(SendError {
         | Self::Shutdown
 });
 
+/// Within a node, messages are not encoded, so equal tags are not sufficient.
+fn mismatch(expected: &str, found: &str) -> String {
+    if expected == found {
+        format!("another Rust type with the tag {found:?}")
+    } else {
+        format!("{found:?}, not {expected:?}")
+    }
+}
+
 impl SendError {
     /// Returns the error for a failed attempt to connect.
     pub(crate) fn not_connected(node: &NodeName, source: ConnectError) -> Self {
@@ -96,6 +105,14 @@ impl SendError {
             ConnectError::Shutdown => Self::Shutdown,
             source => Self::NotConnected { node: node.clone(), source: Some(source) },
         }
+    }
+
+    /// Returns the error for a destination whose name belongs to another generation. That one may also be the older one,
+    /// whose session has not ended yet.
+    pub(crate) fn other_generation(wanted: &NodeId, present: &NodeId) -> Self {
+        let is_superseded = wanted.generation() <= present.generation();
+        let source = is_superseded.then(|| ConnectError::Superseded(wanted.clone()));
+        Self::NotConnected { node: wanted.name().clone(), source }
     }
 
     /// Checks the size of an encoded message.

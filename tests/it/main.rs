@@ -8,6 +8,7 @@ mod captured;
 mod churn;
 mod common;
 mod election;
+mod error_causes;
 mod evolution;
 mod faults;
 mod groups;

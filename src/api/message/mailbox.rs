@@ -890,7 +890,7 @@ impl<M: Message> Address<M> {
             drop(cached);
         }
         if shared.id().name() == self.node().name() {
-            return Err(self.not_connected(ConnectError::Superseded(self.node().clone())));
+            return Err(SendError::other_generation(self.node(), &shared.id()));
         }
         match shared.open_session(self.node().name()) {
             Some(session) => self.offer_first(session, body, wait),
@@ -903,7 +903,7 @@ impl<M: Message> Address<M> {
     /// mailbox's node. Returns `None` if the session is closing.
     fn offer_first(&self, session: Arc<Session>, body: Body<'_>, wait: bool) -> Result<Option<SendOutcome>, SendError> {
         if session.peer != *self.node() {
-            return Err(self.not_connected(ConnectError::Superseded(self.node().clone())));
+            return Err(SendError::other_generation(self.node(), &session.peer));
         }
         let schema = session.declare(&schema::<M>()).ok_or(SendError::TooManyTypes)?;
         // Locked until the session is stored, before another task can send with this address.

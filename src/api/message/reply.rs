@@ -93,6 +93,9 @@ impl<R: Message> ReplyTo<R> {
     pub fn try_reply(&self, value: R) -> Result<(), SendError> {
         let Some((shared, content)) = self.prepare(value)? else { return Ok(()) };
         let Some(session) = shared.open_session(self.node.name()) else {
+            if shared.is_closing() {
+                return Err(SendError::Shutdown);
+            }
             shared.request_connection(self.node.name());
             return Err(SendError::NotConnected { node: self.node.name().clone(), source: None });
         };
@@ -124,14 +127,14 @@ impl<R: Message> ReplyTo<R> {
             return Ok(None);
         }
         if shared.id().name() == self.node.name() {
-            return Err(self.not_connected(ConnectError::Superseded(self.node.clone())));
+            return Err(SendError::other_generation(&self.node, &shared.id()));
         }
         Ok(Some((shared, content)))
     }
 
     fn check(&self, session: &Session, content: &EncodedValue) -> Result<(), SendError> {
         if session.peer != self.node {
-            return Err(self.not_connected(ConnectError::Superseded(self.node.clone())));
+            return Err(SendError::other_generation(&self.node, &session.peer));
         }
         SendError::check_size(content.body.len(), session.max_message)
     }

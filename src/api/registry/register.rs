@@ -226,7 +226,11 @@ impl<M: Message> Register<M> {
         {
             let (scope, rest) = (table.scope().clone(), timeout.saturating_sub(started.elapsed()));
             let replicated = shared.request(|id| Input::AwaitReplication { id, scope, version, timeout: rest });
-            replicated.await.map_err(|_| RegistryError::NotEverywhere(timeout))?;
+            // A shutdown ends the wait early.
+            replicated.await.map_err(|error| match error {
+                RegistryError::Timeout(_) => RegistryError::NotEverywhere(timeout),
+                _ => RegistryError::NotEverywhere(started.elapsed()),
+            })?;
         }
         Ok(registration)
     }

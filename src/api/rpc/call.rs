@@ -495,7 +495,7 @@ pub(super) async fn resolve(
                 SendError::check_size(size, shared.config.max_message_size)?;
                 let own = shared.id();
                 if name == own.name() {
-                    return if target.is(&own) { Ok(Callee::Local(own)) } else { Err(superseded(target)) };
+                    return if target.is(&own) { Ok(Callee::Local(own)) } else { Err(other_generation(target, &own)) };
                 }
                 checked_name(method)?;
                 let connected = shared.connect(name, false).await;
@@ -513,7 +513,7 @@ pub(super) async fn resolve(
 /// Checks whether a call can be made in a session.
 fn check(shared: &Shared, session: &Session, target: &Target, method: &str, size: usize) -> Result<(), CallError> {
     if !target.is(&session.peer) {
-        return Err(superseded(target));
+        return Err(other_generation(target, &session.peer));
     }
     checked_name(method)?;
     SendError::check_size(size, shared.config.max_message_size)?;
@@ -525,12 +525,11 @@ fn checked_name(method: &str) -> Result<(), CallError> {
     if method.len() > MAX_TAG { Err(CallError::NoSuchMethod(method.to_owned())) } else { Ok(()) }
 }
 
-fn superseded(target: &Target) -> CallError {
-    let source = match target {
-        Target::Name(_) => None,
-        Target::Id(id) => Some(ConnectError::Superseded(id.clone())),
-    };
-    SendError::NotConnected { node: target.name().clone(), source }.into()
+fn other_generation(target: &Target, present: &NodeId) -> CallError {
+    match target {
+        Target::Name(name) => SendError::NotConnected { node: name.clone(), source: None }.into(),
+        Target::Id(id) => SendError::other_generation(id, present).into(),
+    }
 }
 
 pub(super) fn decode_response<R: Message>(
@@ -547,6 +546,7 @@ pub(super) fn decode_response<R: Message>(
 pub(super) fn type_mismatch(method: &str, request: TypeInfo, found: &Schema) -> CallError {
     let expected = (request.schema)();
     let name = |schema: &Schema| match expected.tag == found.tag {
+        true if expected.codec != found.codec => format!("{} with codec {}", schema.tag, schema.codec),
         true => format!("{} version {}", schema.tag, schema.version),
         false => schema.tag.clone(),
     };

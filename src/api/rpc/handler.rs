@@ -11,11 +11,12 @@ use tracing::field::Empty;
 
 use super::Method;
 use super::context::{CallScope, EndGuard};
-use crate::api::message::types::{Message, content, decode, type_info};
+use crate::api::message::types::{Message, check, content, decode, schema, type_info};
 use crate::api::node::handle::Node;
 use crate::error::{CodecError, RegistryError, SendError};
 use crate::event_log::target;
 use crate::session::calls::EncodedValue;
+use crate::session::handlers::CallState;
 use crate::shared::methods::{HandlerFuture, HandlerRequest, MethodHandler, Responder, catch_panic, supervise};
 use crate::shared::{Shared, with_decoding_node};
 use crate::wire::{CallSchema, CallStatus};
@@ -221,7 +222,7 @@ where
             let outcome = {
                 let HandlerRequest { call, signature, body } = request;
                 let work = std::pin::pin!(CallScope::of(call).run(async {
-                    let request = decode_request(&reply, &signature, body)?;
+                    let request = decode_request(&reply, &over.0, &signature, body)?;
                     let response = (self.handler)(request).await;
                     let response = encoded(response)?;
                     if let Some(response) = reply.send_now(response) {
@@ -255,7 +256,7 @@ where
     fn handle(self: Arc<Self>, request: HandlerRequest, reply: Responder) -> Option<HandlerFuture> {
         let (over, span) = (EndGuard(request.call.clone()), span(&request));
         let HandlerRequest { call, signature, body } = request;
-        let handle = || catch_panic(|| encoded((self.handler)(decode_request(&reply, &signature, body)?)));
+        let handle = || catch_panic(|| encoded((self.handler)(decode_request(&reply, &over.0, &signature, body)?)));
         let response = span.in_scope(|| CallScope::of(call).enter(handle));
         let outcome = match response.map(|response| reply.send_now(response)) {
             Ok(None) => Ok(()),
@@ -282,7 +283,7 @@ where
 fn encoded<R: Message>(response: R) -> Result<EncodedValue, CallStatus> {
     content(response).map_err(|_| {
         // The error is not logged, because it may quote the response.
-        tracing::debug!(target: target::CALL, "cannot encode response");
+        tracing::warn!(target: target::CALL, "cannot encode response");
         CallStatus::Panicked
     })
 }
@@ -308,7 +309,7 @@ where
             let outcome = {
                 let HandlerRequest { call, signature, body } = request;
                 let work = std::pin::pin!(CallScope::of(call).run(async {
-                    let request = decode_request(&ending.0, &signature, body)?;
+                    let request = decode_request(&ending.0, &over.0, &signature, body)?;
                     let sender = StreamSender { reply: ending.0.clone(), items: PhantomData };
                     (self.handler)(request, sender).await;
                     Ok(())
@@ -354,14 +355,41 @@ fn end(reply: &Responder, span: &Span, outcome: Result<(), CallStatus>) {
 }
 
 /// Decodes the request of a call, and drops the encoded one, which may keep the buffer of a packet.
-fn decode_request<Q: Message>(reply: &Responder, signature: &CallSchema, body: Bytes) -> Result<Q, CallStatus> {
-    with_decoding_node(reply.shared(), || decode(&signature.schema, body)).map_err(|error| match error {
-        CodecError::Tag { .. } | CodecError::Version { .. } | CodecError::UnknownCodec(_) => {
-            reply.reject_type(type_info::<Q>());
-            CallStatus::TypeMismatch
-        }
-        _ => CallStatus::BadRequest,
-    })
+fn decode_request<Q: Message>(
+    reply: &Responder,
+    call: &CallState,
+    signature: &CallSchema,
+    body: Bytes,
+) -> Result<Q, CallStatus> {
+    let decoded = with_decoding_node(reply.shared(), || decode(&signature.schema, body));
+    decoded.map_err(|error| reject_request::<Q>(reply, call, signature, &error))
+}
+
+/// Logs why a request cannot be decoded, because a status has no room for the reason.
+#[cold]
+fn reject_request<Q: Message>(
+    reply: &Responder,
+    call: &CallState,
+    signature: &CallSchema,
+    error: &CodecError,
+) -> CallStatus {
+    let (sent, own) = (&signature.schema, schema::<Q>());
+    let cause = match error {
+        // These may quote the request.
+        CodecError::Encode(_) | CodecError::Malformed(_) | CodecError::Tag { .. } => error.kind().to_owned(),
+        error => error.to_string(),
+    };
+    let reason = format!(
+        "cannot read {:?} version {} as {:?} version {}: {cause}",
+        sent.tag, sent.version, own.tag, own.version
+    );
+    reply.shared().event_log.undecodable_request(&call.caller, &signature.method, &reason);
+    // The same errors may concern a value inside a request of the right type.
+    if check::<Q>(sent).is_err() || matches!(error, CodecError::Version { .. }) && sent.version != own.version {
+        reply.reject_type(type_info::<Q>());
+        return CallStatus::TypeMismatch;
+    }
+    CallStatus::BadRequest
 }
 
 /// Sends the responses of a streaming call, see [`Node::handle_stream`].
