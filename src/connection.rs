@@ -12,6 +12,7 @@ pub(crate) mod delivery;
 pub(crate) mod establish;
 pub(crate) mod frame_memory;
 pub(crate) mod packets;
+mod race;
 pub(crate) mod readers;
 mod receive;
 pub(crate) mod relay;
@@ -36,6 +37,7 @@ use crate::connection::writers::{ChannelStream, start_writers, write_control, wr
 use crate::event_log::target;
 use crate::proto::connection::{ConnectionTimers, Idle, Output, Timeouts};
 use crate::proto::membership::{PacketPriority, PathInfo, Transport};
+use crate::proto::peer::SessionCounters;
 use crate::proto::sessions::ConnectionId;
 use crate::session::{Session, SessionConnection};
 use crate::shared::Shared;
@@ -65,7 +67,10 @@ pub(crate) const CONTROL_PRIORITY: i32 = 2;
 pub(crate) struct ConnectionDriver {
     pub(crate) id: ConnectionId,
     pub(crate) connection: Connection,
-    session: Arc<Session>,
+    pub(crate) session: Arc<Session>,
+    /// Session counters of this node, for the HELLO of a check whether the peer has restarted.
+    pub(crate) counters: SessionCounters,
+    pub(crate) is_checking_restart: AtomicBool,
     shared: Weak<Shared>,
     clock: Mutex<ConnectionTimers>,
     timers_changed: Notify,
@@ -150,6 +155,8 @@ impl ConnectionDriver {
             id,
             connection: established.connection.clone(),
             session: session.clone(),
+            counters: established.counters,
+            is_checking_restart: AtomicBool::new(false),
             shared: Arc::downgrade(shared),
             clock: Mutex::new(ConnectionTimers::new(times, now())),
             timers_changed: Notify::new(),

@@ -28,6 +28,7 @@ pub const MAX_CLUSTER_NAME_LEN: usize = 64;
 
 const NODE_NAME: ParseError = ParseError::expected("`name@host` or `name@host:port`");
 const HOST: ParseError = ParseError::expected("an IP address or a DNS name after the `@`");
+const BRACKETS: ParseError = ParseError::expected("an IPv6 address in brackets, as in `name@[fd00::1]:4370`");
 const PORT: ParseError = ParseError::expected("a port from 0 to 65535 after the `:`");
 /// Only a node that is not bound yet may have port 0 in its name.
 pub(crate) const NO_PORT: ParseError = ParseError::expected("a port other than 0");
@@ -50,6 +51,10 @@ pub(crate) enum HostName {
 /// Names have 1 to 255 bytes. The local part is UTF-8 without control characters, white space, `@`, `/` or `:`. DNS
 /// names are converted to lower case.
 ///
+/// A DNS name may end with a dot. The dot is not part of the name: `a@db.prod.` equals `a@db.prod`, and is printed and
+/// sent without the dot. It makes the lookup of this value absolute, so the resolver does not try its search list. A
+/// node whose own name has the dot looks up all hosts of the same parent domain in this way.
+///
 /// ```
 /// use distribute::NodeName;
 ///
@@ -59,9 +64,12 @@ pub(crate) enum HostName {
 /// assert!("shop".parse::<NodeName>().is_err());
 /// # Ok::<(), distribute::error::ParseError>(())
 /// ```
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone)]
 #[doc(alias = "node")]
-pub struct NodeName(Arc<str>);
+pub struct NodeName(
+    /// The name, followed by a dot if the host is absolute.
+    Arc<str>,
+);
 
 impl NodeName {
     /// Parses `local@host` or `local@host:port`.
@@ -86,9 +94,14 @@ impl NodeName {
         if let Some(at) = local.find(|c: char| c.is_control() || c.is_whitespace() || matches!(c, '/' | ':')) {
             return Err(ParseError::InvalidCharacter { at });
         }
-        let (host, port) = split_port(place)?;
-        let host = parse_host(host)?;
-        let name = match host {
+        if !place.starts_with('[') && place.matches(':').count() > 1 {
+            return Err(BRACKETS);
+        }
+        let (written, port) = split_port(place)?;
+        let host = parse_host(written.strip_suffix('.').unwrap_or(written))?;
+        let is_absolute = written.ends_with('.');
+        let mut name = match host {
+            HostName::Ip(_) if is_absolute => return Err(HOST),
             HostName::Ip(IpAddr::V6(ip)) => format!("{local}@[{ip}]:{port}"),
             HostName::Ip(ip) => format!("{local}@{ip}:{port}"),
             HostName::Dns(dns) => format!("{local}@{dns}:{port}"),
@@ -97,12 +110,13 @@ impl NodeName {
         if name.len() > MAX_NODE_NAME_LEN {
             return Err(ParseError::TooLong { len: name.len(), max: MAX_NODE_NAME_LEN });
         }
+        name.extend(is_absolute.then_some('.'));
         Ok(Self(name.into()))
     }
 
     /// Returns the full name.
     pub fn as_str(&self) -> &str {
-        &self.0
+        self.0.strip_suffix('.').unwrap_or(&self.0)
     }
 
     /// Returns the part before `@`.
@@ -112,12 +126,27 @@ impl NodeName {
 
     /// Returns the host: an IP address or a DNS name. An IPv6 address has no brackets here.
     pub fn host(&self) -> &str {
-        let place = self.0.split_once('@').map_or("", |(_, place)| place);
+        let place = self.as_str().split_once('@').map_or("", |(_, place)| place);
         split_port(place).map_or("", |(host, _)| host.trim_matches(['[', ']']))
     }
 
     pub(crate) fn host_name(&self) -> HostName {
         self.place().0
+    }
+
+    /// Returns the host as the node `own` passes it to the resolver: with a dot at the end if it is absolute.
+    pub(crate) fn host_to_look_up(&self, own: &Self) -> HostName {
+        let [domain, own_domain] = [self, own].map(|name| name.host().split_once('.').map(|(_, domain)| domain));
+        let is_absolute = self.is_absolute() || own.is_absolute() && domain.is_some() && domain == own_domain;
+        match self.host_name() {
+            // The hosts file has this name without a dot.
+            HostName::Dns(host) if is_absolute && host != "localhost" => HostName::Dns(host + "."),
+            host => host,
+        }
+    }
+
+    fn is_absolute(&self) -> bool {
+        self.0.ends_with('.')
     }
 
     /// Returns the port.
@@ -134,7 +163,7 @@ impl NodeName {
     }
 
     fn place(&self) -> (HostName, u16) {
-        let place = self.0.split_once('@').map_or("", |(_, place)| place);
+        let place = self.as_str().split_once('@').map_or("", |(_, place)| place);
         let (host, port) = split_port(place).expect("checked when the name was made");
         (parse_host(host).expect("checked when the name was made"), port)
     }
@@ -142,7 +171,33 @@ impl NodeName {
     /// Returns the name with another port, for a node that was bound to port 0.
     pub(crate) fn with_port(&self, port: u16) -> Self {
         let stem = self.0.rsplit_once(':').map_or("", |(stem, _)| stem);
-        Self(format!("{stem}:{port}").into())
+        Self(format!("{stem}:{port}{}", if self.is_absolute() { "." } else { "" }).into())
+    }
+}
+
+impl PartialEq for NodeName {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0) || self.as_str() == other.as_str()
+    }
+}
+
+impl Eq for NodeName {}
+
+impl Hash for NodeName {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.as_str().hash(state);
+    }
+}
+
+impl PartialOrd for NodeName {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for NodeName {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.as_str().cmp(other.as_str())
     }
 }
 
@@ -241,13 +296,13 @@ fn parse_host(host: &str) -> Result<HostName, ParseError> {
 
 impl fmt::Display for NodeName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(self.as_str())
     }
 }
 
 impl fmt::Debug for NodeName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(self.as_str())
     }
 }
 
@@ -312,7 +367,7 @@ where
 
 impl Serialize for NodeName {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.0)
+        serializer.serialize_str(self.as_str())
     }
 }
 
@@ -686,7 +741,33 @@ mod tests {
         check("a@host:", Err(PORT));
         check("a@host:65536", Err(PORT));
         check("a@host:+1", Err(PORT));
-        check("a@::1", Err(HOST));
+        for unbracketed in ["a@::1", "a@fd00::a", "a@fd00::1:4370"] {
+            check(unbracketed, Err(BRACKETS));
+        }
+        for dotted in ["a@.", "a@db..", "a@.db", "a@10.0.0.1.", "a@[::1].:1"] {
+            check(dotted, Err(HOST));
+        }
+        check("a@db:1.", Err(PORT));
+    }
+
+    #[test]
+    fn trailing_dot_matters_only_for_lookups() {
+        let [absolute, relative] = ["a@DB.prod.:0", "a@db.prod:9"].map(|text| NodeName::parse(text).unwrap());
+        let absolute = absolute.with_port(9);
+        assert_eq!(std::collections::HashSet::from([&absolute, &relative]).len(), 1);
+        assert!(absolute.cmp(&relative).is_eq());
+        assert_eq!((absolute.host(), absolute.port()), ("db.prod", 9));
+        assert_eq!(serde_json::to_string(&absolute).unwrap(), r#""a@db.prod:9""#);
+        for (text, own, host) in [
+            ("b@x.prod.", &relative, "x.prod."),
+            ("b@x.prod", &relative, "x.prod"),
+            ("b@x.prod", &absolute, "x.prod."),
+            ("b@x.test", &absolute, "x.test"),
+            ("b@x", &absolute, "x"),
+            ("b@localhost.", &absolute, "localhost"),
+        ] {
+            assert_eq!(NodeName::parse(text).unwrap().host_to_look_up(own), HostName::Dns(host.into()), "{text}");
+        }
     }
 
     #[test]

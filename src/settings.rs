@@ -51,7 +51,8 @@ pub struct Config {
     /// messages. The oldest idle session of the address with the most sessions ends first. Without an idle session, the
     /// address with the most sessions loses one of its 16 newest, preferably an unused one, if it has at least two
     /// more than the address of the new peer. Otherwise the new peer is rejected with
-    /// [`ConnectError::PeerOverloaded`](crate::error::ConnectError::PeerOverloaded). An address is an IPv4 address or a
+    /// [`ConnectError::PeerOverloaded`](crate::error::ConnectError::PeerOverloaded), and a dial of this node fails with
+    /// [`ConnectError::Overloaded`](crate::error::ConnectError::Overloaded). An address is an IPv4 address or a
     /// /64 network of IPv6. An idle session takes about 3 KiB.
     pub max_sessions: usize,
     /// Maximum number of concurrent handlers. Default 4096. At the limit, calls fail with `Overloaded` and casts are
@@ -249,6 +250,11 @@ impl Config {
     /// connections itself, in an orderly way.
     pub(crate) fn quic_idle_timeout(&self) -> Duration {
         self.quic.idle_timeout.max(self.idle_timeout.mul_f64(1.5))
+    }
+
+    /// Returns the time after which a dial fails with a cause that it has found, while its callers still wait.
+    pub(crate) fn diagnosis_timeout(&self) -> Duration {
+        self.connect_timeout - self.connect_timeout / 10
     }
 
     /// Returns the effective number of peers whose session counters are remembered: at least one for each session.

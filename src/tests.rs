@@ -9,12 +9,14 @@ mod calls;
 #[path = "../tests/it/captured.rs"]
 mod captured;
 mod closing;
+mod dials;
 mod elections;
 mod fake;
 mod flood;
 mod generations;
 mod groups;
 mod hello;
+mod hosts;
 mod log;
 mod membership;
 mod memory;

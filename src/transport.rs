@@ -5,7 +5,11 @@
 
 mod congestion;
 pub(crate) mod connection;
+mod dns;
+mod first_packet;
+mod notices;
 pub(crate) mod relayed;
+mod resets;
 #[cfg(test)]
 pub(crate) mod rogue;
 #[cfg(feature = "sim")]
@@ -14,25 +18,30 @@ pub(crate) mod tls;
 #[cfg(target_os = "linux")]
 mod udp;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::collections::HashSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use quinn::VarInt;
-use quinn::crypto::{CryptoError, HmacKey};
-use quinn_proto::{ConnectionId, ConnectionIdGenerator, InvalidCid};
-use tokio::sync::{Semaphore, oneshot, watch};
+use quinn::{Runtime as _, VarInt};
+use quinn_proto::ConnectionId;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub(crate) use self::connection::Connection;
+use self::dns::Resolver;
+use self::first_packet::FirstPackets;
+use self::notices::Notices;
 use self::relayed::RelayedSocket;
+use self::relayed::detour::DetourSocket;
+use self::resets::ResetKeys;
 use self::tls::Tls;
 use crate::error::{AuthError, ConnectError};
 use crate::handoff::Handoff;
-use crate::id::{HostName, NodeName, is_dialable, is_relayed, relayed_address};
+use crate::id::{NodeName, is_dialable, is_relayed, relayed_address};
 use crate::identity::ResetKey;
 use crate::random::fill_random;
 use crate::settings::Config;
@@ -51,8 +60,11 @@ const SOCKET_BUFFER: usize = 2 * 1024 * 1024;
 /// for one packet, as on other connections, the throughput is lower by 40 %.
 const RELAY_BUFFER: usize = 64 * 1024;
 
-/// Length of the first connection id of relay connections, in bytes. On other connections it has 20 bytes. The responder
-/// sees it before the handshake, in which it needs the size of the buffer.
+/// Length of the first connection id of a dial, in bytes.
+const CONNECTION_ID_LEN: usize = 20;
+
+/// Length of the first connection id of relay connections, in bytes. The responder sees it before the handshake, in
+/// which it needs the size of the buffer.
 const RELAY_CONNECTION_ID_LEN: usize = 16;
 
 /// Network that a node uses.
@@ -83,10 +95,10 @@ impl Network {
     /// Returns the address to bind for all addresses of this machine.
     pub(crate) fn all_addresses(&self) -> IpAddr {
         match &self.0 {
-            // An IPv6 socket also accepts IPv4 if the system supports IPv6.
-            Kind::System => match std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)) {
-                Ok(_) => Ipv6Addr::UNSPECIFIED.into(),
-                Err(_) => Ipv4Addr::UNSPECIFIED.into(),
+            Kind::System => match bind_udp((Ipv6Addr::UNSPECIFIED, 0).into()).and_then(|socket| socket.only_v6()) {
+                Ok(false) => Ipv6Addr::UNSPECIFIED.into(),
+                // The system has no IPv6, or no sockets for both versions.
+                Ok(true) | Err(_) => Ipv4Addr::UNSPECIFIED.into(),
             },
             #[cfg(feature = "sim")]
             Kind::Sim(host) => host.ip(),
@@ -102,42 +114,23 @@ impl Network {
             Kind::Sim(_) => false,
         }
     }
-
-    /// Returns the current addresses of a host.
-    async fn resolve(&self, host: &HostName, port: u16) -> Vec<SocketAddr> {
-        match (&self.0, host) {
-            (_, HostName::Ip(ip)) => vec![(*ip, port).into()],
-            (Kind::System, HostName::Dns(name)) => {
-                let name = name.clone();
-                let found = lookup(move || (name.as_str(), port).to_socket_addrs().ok().map(Iterator::collect));
-                found.await.flatten().unwrap_or_default()
-            }
-            #[cfg(feature = "sim")]
-            (Kind::Sim(network), HostName::Dns(name)) => {
-                network.resolve(name).into_iter().map(|ip| (ip, port).into()).collect()
-            }
-        }
-    }
 }
 
-/// Maximum number of simultaneous DNS lookups of a process.
-const MAX_LOOKUPS: usize = 512;
+/// Binds a UDP socket of the system.
+fn bind_udp(address: SocketAddr) -> io::Result<socket2::Socket> {
+    bind_socket(socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::DGRAM, None)?, address)
+}
 
-/// Runs a DNS lookup in a separate thread, which is never joined. Returns `None` if the thread cannot be started.
-///
-/// `tokio::net::lookup_host` runs in the blocking pool, and a runtime waits for its pool when it shuts down. An
-/// unresponsive DNS server would therefore delay the end of the process until the resolver times out.
-async fn lookup<T: Send + 'static>(look: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    static LOOKUPS: Semaphore = Semaphore::const_new(MAX_LOOKUPS);
-    let permit = LOOKUPS.acquire().await.ok()?;
-    let (done, found) = oneshot::channel();
-    let thread = std::thread::Builder::new().name("distribute-dns".to_owned());
-    let started = thread.spawn(move || {
-        let _permit = permit;
-        let _ = done.send(look());
-    });
-    started.ok()?;
-    found.await.ok()
+/// Binds a new socket. With `[::]`, it also carries IPv4 if the system can do that.
+fn bind_socket(socket: socket2::Socket, address: SocketAddr) -> io::Result<socket2::Socket> {
+    if address.is_ipv6() {
+        // The option is set by default on Windows and BSD, and by `net.ipv6.bindv6only` on Linux.
+        let _ = socket.set_only_v6(false);
+    }
+    // The system may allow less, and the node works with any size.
+    let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
+    socket.bind(&address.into())?;
+    Ok(socket)
 }
 
 impl fmt::Debug for Network {
@@ -203,55 +196,6 @@ impl quinn::Runtime for Runtime {
     }
 }
 
-impl HmacKey for ResetKey {
-    fn sign(&self, data: &[u8], signature: &mut [u8]) {
-        signature.copy_from_slice(&Self::sign(self, data));
-    }
-
-    fn signature_len(&self) -> usize {
-        32
-    }
-
-    fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
-        if Self::verify(self, data, signature) { Ok(()) } else { Err(CryptoError) }
-    }
-}
-
-/// Generator of connection ids that later processes of the node recognise, so that they send stateless resets only for
-/// connections of this node.
-///
-/// An id consists of four random bytes and their message authentication code. Without the key, an attacker cannot
-/// create an id and request its reset token.
-struct ConnectionIds(Arc<ResetKey>);
-
-impl ConnectionIds {
-    fn code(&self, random: &[u8]) -> [u8; 4] {
-        let code = self.0.sign(&[b"connection id", random].concat());
-        [code[0], code[1], code[2], code[3]]
-    }
-}
-
-impl ConnectionIdGenerator for ConnectionIds {
-    fn generate_cid(&mut self) -> ConnectionId {
-        let mut random = [0; 4];
-        fill_random(&mut random);
-        ConnectionId::new(&[random, self.code(&random)].concat())
-    }
-
-    fn validate(&self, id: &ConnectionId) -> Result<(), InvalidCid> {
-        let (random, code) = id.split_at_checked(4).ok_or(InvalidCid)?;
-        if self.code(random) == *code { Ok(()) } else { Err(InvalidCid) }
-    }
-
-    fn cid_len(&self) -> usize {
-        8
-    }
-
-    fn cid_lifetime(&self) -> Option<Duration> {
-        None
-    }
-}
-
 /// A bound socket that dials and accepts connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
@@ -259,9 +203,12 @@ pub(crate) struct Endpoint {
     /// Endpoint of the relayed connections.
     relayed: quinn::Endpoint,
     relayed_socket: Arc<RelayedSocket>,
+    notices: Arc<Notices>,
+    relayed_notices: Arc<Notices>,
     runtime: Arc<Runtime>,
     released: watch::Receiver<()>,
     network: Network,
+    resolver: Resolver,
     transport: Arc<quinn::TransportConfig>,
     /// For peers on this machine.
     local_transport: Arc<quinn::TransportConfig>,
@@ -269,6 +216,8 @@ pub(crate) struct Endpoint {
     /// For connections to and from relays.
     relay_transport: Arc<quinn::TransportConfig>,
     handshake_timeout: Duration,
+    /// Time after which the callers of a dial stop waiting.
+    connect_timeout: Duration,
     identity: Arc<OnceLock<Tls>>,
     /// Server configuration that replaces the identity in tests.
     #[cfg(test)]
@@ -283,32 +232,29 @@ impl Endpoint {
         reset_key: ResetKey,
         config: &Config,
     ) -> io::Result<Self> {
-        let reset_key = Arc::new(reset_key);
-        let mut endpoint = quinn::EndpointConfig::new(reset_key.clone());
-        endpoint.cid_generator(move || Box::new(ConnectionIds(reset_key.clone())));
-        endpoint.supported_versions(vec![1]);
-        endpoint.max_udp_payload_size(LOOPBACK_MTU).map_err(io::Error::other)?;
-        let mut relayed_endpoint = endpoint.clone();
+        let identity = Arc::<OnceLock<Tls>>::default();
+        let mut endpoint = ResetKeys::derived(reset_key, identity.clone()).into_config();
+        endpoint.supported_versions(vec![1]).max_udp_payload_size(LOOPBACK_MTU).map_err(io::Error::other)?;
+        // A virtual address belongs to one generation.
+        let mut relayed_endpoint = ResetKeys::random().into_config();
+        relayed_endpoint.supported_versions(vec![1]);
         relayed_endpoint.max_udp_payload_size(MAX_RELAYED_PACKET).map_err(io::Error::other)?;
         let (_released, released) = watch::channel(());
         let runtime = Arc::new(Runtime { tasks: Mutex::default(), has_endpoints: AtomicBool::new(false), _released });
-        let quinn = match &network.0 {
-            Kind::System => {
-                let socket = std::net::UdpSocket::bind(address)?;
-                // The system may allow less, and the node works with any size.
-                let _ = socket2::SockRef::from(&socket).set_recv_buffer_size(SOCKET_BUFFER);
-                quinn::Endpoint::new(endpoint, None, socket, runtime.clone())?
-            }
+        let socket = match &network.0 {
+            Kind::System => runtime.wrap_udp_socket(bind_udp(address)?.into())?,
             #[cfg(feature = "sim")]
             Kind::Sim(host) => {
                 if !address.ip().is_unspecified() && address.ip() != host.ip() {
                     return Err(io::ErrorKind::AddrNotAvailable.into());
                 }
-                quinn::Endpoint::new_with_abstract_socket(endpoint, None, host.bind(address.port())?, runtime.clone())?
+                host.bind(address.port())?
             }
         };
         let relayed_socket = Arc::new(RelayedSocket::default());
-        let socket = relayed_socket.clone();
+        let (notices, socket) = Notices::wrap(DetourSocket::wrap(socket, relayed_socket.clone())?);
+        let quinn = quinn::Endpoint::new_with_abstract_socket(endpoint, None, socket, runtime.clone())?;
+        let (relayed_notices, socket) = Notices::wrap(relayed_socket.clone());
         let relayed = quinn::Endpoint::new_with_abstract_socket(relayed_endpoint, None, socket, runtime.clone())?;
         runtime.has_endpoints.store(true, Ordering::Relaxed);
         let mut relayed_transport = transport(config, MAX_RELAYED_PACKET);
@@ -329,15 +275,19 @@ impl Endpoint {
             quinn,
             relayed,
             relayed_socket,
+            notices,
+            relayed_notices,
             runtime,
             released,
+            resolver: Resolver::new(network.clone()),
             network,
             transport: Arc::new(transport(config, config.quic.max_mtu)),
             local_transport: Arc::new(local_transport),
             relayed_transport: Arc::new(relayed_transport),
             relay_transport: Arc::new(relay_transport),
             handshake_timeout: config.connection.handshake_timeout,
-            identity: Arc::default(),
+            connect_timeout: config.connect_timeout,
+            identity,
             #[cfg(test)]
             posing: Arc::default(),
         })
@@ -348,7 +298,7 @@ impl Endpoint {
         let _ = self.identity.set(tls.clone());
         // Each incoming handshake gets its own configuration with the current credentials. This one stays for the
         // lifetime of the endpoint, because it contains the key of the retry tokens.
-        let mut server = quinn::ServerConfig::with_crypto(Arc::new(tls::closed_config()));
+        let mut server = quinn::ServerConfig::with_crypto(Arc::new(FirstPackets(Arc::new(tls::closed_config()))));
         let mut tokens = quinn::ValidationTokenConfig::default();
         tokens.sent(0);
         server
@@ -382,14 +332,20 @@ impl Endpoint {
         targets.into_iter().filter_map(route_to).collect()
     }
 
-    /// Returns the current addresses of a node.
-    pub(crate) async fn resolve(&self, name: &NodeName) -> Vec<SocketAddr> {
-        self.resolve_host(&name.host_name(), name.port()).await
+    pub(crate) fn resolver(&self) -> &Resolver {
+        &self.resolver
     }
 
-    /// Returns the current addresses of a host.
-    pub(crate) async fn resolve_host(&self, host: &HostName, port: u16) -> Vec<SocketAddr> {
-        self.network.resolve(host, port).await
+    /// Notifies all later diallers that this node is shutting down.
+    pub(crate) fn announce_stop(&self) {
+        self.notices.announce_stop();
+        self.relayed_notices.announce_stop();
+    }
+
+    /// Waits until peers report that they do not recognize packets of this endpoint, and returns their addresses. The
+    /// reports may be forged.
+    pub(crate) async fn unrecognized(&self) -> HashSet<SocketAddr> {
+        self.notices.unrecognized().await
     }
 
     /// Returns the socket of the relayed connections.
@@ -418,10 +374,7 @@ impl Endpoint {
         address: SocketAddr,
         expected: Option<&NodeName>,
     ) -> Result<Connection, ConnectError> {
-        self.connect(tls, address, expected, |client| {
-            client.transport_config(self.transport_to(address));
-        })
-        .await
+        self.connect(tls, address, expected, self.transport_to(address), CONNECTION_ID_LEN).await
     }
 
     /// Dials an address of a relay, for a connection that carries the packets of relayed connections.
@@ -431,14 +384,7 @@ impl Endpoint {
         address: SocketAddr,
         relay: &NodeName,
     ) -> Result<Connection, ConnectError> {
-        self.connect(tls, address, Some(relay), |client| {
-            client.transport_config(self.relay_transport.clone()).initial_dst_cid_provider(Arc::new(|| {
-                let mut random = [0; RELAY_CONNECTION_ID_LEN];
-                fill_random(&mut random);
-                ConnectionId::new(&random)
-            }));
-        })
-        .await
+        self.connect(tls, address, Some(relay), self.relay_transport.clone(), RELAY_CONNECTION_ID_LEN).await
     }
 
     /// Dials a node through the relays that the [`RelayedSocket`] has for it.
@@ -448,10 +394,8 @@ impl Endpoint {
         peer: ShortId,
         expected: &NodeName,
     ) -> Result<Connection, ConnectError> {
-        self.connect(tls, relayed_address(peer.0), Some(expected), |client| {
-            client.transport_config(self.relayed_transport.clone());
-        })
-        .await
+        let transport = self.relayed_transport.clone();
+        self.connect(tls, relayed_address(peer.0), Some(expected), transport, CONNECTION_ID_LEN).await
     }
 
     /// Dials an address of a node behind a NAT. The first packets may be lost. `rtt` determines when they are repeated.
@@ -465,10 +409,7 @@ impl Endpoint {
     ) -> Result<Connection, ConnectError> {
         let mut transport = transport(config, config.quic.max_mtu);
         transport.initial_rtt(rtt);
-        self.connect(tls, address, Some(expected), |client| {
-            client.transport_config(Arc::new(transport));
-        })
-        .await
+        self.connect(tls, address, Some(expected), Arc::new(transport), CONNECTION_ID_LEN).await
     }
 
     async fn connect(
@@ -476,26 +417,52 @@ impl Endpoint {
         tls: &Tls,
         address: SocketAddr,
         expected: Option<&NodeName>,
-        configure: impl FnOnce(&mut quinn::ClientConfig),
+        transport: Arc<quinn::TransportConfig>,
+        id_len: usize,
     ) -> Result<Connection, ConnectError> {
-        let endpoint = match is_relayed(address.ip()) {
-            true => &self.relayed,
+        let (endpoint, notices) = match is_relayed(address.ip()) {
+            true => (&self.relayed, &self.relayed_notices),
             // Addresses come from members, which must not be able to make this node scan addresses where no node can be.
-            false if !is_dialable(address) => return Err(ConnectError::InvalidAddress(address)),
-            false => &self.quinn,
+            false if !is_dialable(address) || !self.has_ip_version_of(address) => {
+                return Err(ConnectError::InvalidAddress(address));
+            }
+            false => (&self.quinn, &self.notices),
         };
+        let mut id = [0; CONNECTION_ID_LEN];
+        fill_random(&mut id);
+        let notices = notices.listen(std::array::from_fn(|at| id[at]));
         let (client, own) = tls.dial(expected);
         let mut client = quinn::ClientConfig::new(Arc::new(client));
-        client.version(1);
-        configure(&mut client);
+        client.version(1).transport_config(transport);
+        client.initial_dst_cid_provider(Arc::new(move || ConnectionId::new(&id[..id_len])));
         let connecting = endpoint.connect_with(client, address, tls::SERVER_NAME).map_err(|error| match error {
             quinn::ConnectError::EndpointStopping => ConnectError::Shutdown,
             _ => ConnectError::InvalidAddress(address),
         })?;
-        match tokio::time::timeout(self.handshake_timeout, connecting).await {
-            Err(_) => Err(ConnectError::Timeout(self.handshake_timeout)),
-            Ok(Err(error)) => Err(connection::connect_error(&error, self.handshake_timeout)),
-            Ok(Ok(connection)) => Ok(Connection::new(connection, own)),
+        let limit = self.handshake_timeout;
+        tokio::select! {
+            biased;
+            connected = tokio::time::timeout(limit, connecting) => match connected {
+                Ok(Ok(connection)) => Ok(Connection::new(connection, own)),
+                _ if notices.is_stopping() => Err(ConnectError::PeerShuttingDown),
+                Ok(Err(error)) => Err(connection::connect_error(&error, limit)),
+                Err(_) => Err(ConnectError::Timeout(limit)),
+            },
+            () = notices.stopping() => Err(ConnectError::PeerShuttingDown),
+            // Relays split large packets.
+            true = notices.is_path_narrow(address, limit.min(self.connect_timeout)), if !is_relayed(address.ip()) => {
+                Err(ConnectError::PathTooNarrow(address))
+            }
+        }
+    }
+
+    /// Returns whether the socket can send to an address of this IP version.
+    fn has_ip_version_of(&self, peer: SocketAddr) -> bool {
+        match (&self.network.0, self.local_addr().map(|own| own.ip().to_canonical())) {
+            (Kind::System, Ok(own)) => {
+                own == Ipv6Addr::UNSPECIFIED || own.is_ipv4() == peer.ip().to_canonical().is_ipv4()
+            }
+            _ => true,
         }
     }
 
@@ -641,21 +608,7 @@ fn transport(config: &Config, max_mtu: u16) -> quinn::TransportConfig {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc;
-
     use super::*;
-
-    #[test]
-    fn connection_id_is_valid_only_with_its_key() {
-        let key = Arc::new(ResetKey::random());
-        let (mut ids, later) = (ConnectionIds(key.clone()), ConnectionIds(key));
-        let id = ids.generate_cid();
-        assert!(later.validate(&id).is_ok());
-        assert!(ConnectionIds(Arc::new(ResetKey::random())).validate(&id).is_err());
-        for wrong in [&id[..4], &id[..3], &[]] {
-            assert!(later.validate(&ConnectionId::new(wrong)).is_err());
-        }
-    }
 
     #[test]
     fn only_bindable_addresses_belong_to_this_machine() {
@@ -665,24 +618,15 @@ mod tests {
         assert!(!is_this_machine("192.0.2.1"));
     }
 
-    /// The lookup blocks until the test ends.
+    /// The socket has the default of Windows. Without IPv6, there is nothing to test.
     #[test]
-    fn runtime_ends_while_a_lookup_hangs() {
-        let (_release, hangs) = mpsc::channel::<()>();
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        runtime.block_on(async {
-            let (begin, begun) = oneshot::channel();
-            tokio::spawn(lookup(move || {
-                begin.send(()).unwrap();
-                hangs.recv()
-            }));
-            begun.await.unwrap();
-        });
-        let (end, ended) = mpsc::channel();
-        std::thread::spawn(move || {
-            drop(runtime);
-            end.send(()).unwrap();
-        });
-        ended.recv_timeout(Duration::from_secs(60)).expect("the lookup does not block the end of the runtime");
+    fn socket_for_all_ipv6_addresses_also_receives_ipv4() {
+        let Ok(socket) = socket2::Socket::new(socket2::Domain::IPV6, socket2::Type::DGRAM, None) else { return };
+        socket.set_only_v6(true).unwrap();
+        let socket = std::net::UdpSocket::from(bind_socket(socket, (Ipv6Addr::UNSPECIFIED, 0).into()).unwrap());
+        let sender = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        sender.send_to(b"v4", ("127.0.0.1", socket.local_addr().unwrap().port())).unwrap();
+        socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        assert_eq!(socket.recv(&mut [0; 8]).unwrap(), 2);
     }
 }

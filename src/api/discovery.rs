@@ -34,7 +34,9 @@ use crate::shared::Shared;
 /// impl Discovery for Lines {
 ///     async fn seeds(&self) -> io::Result<Vec<Seed>> {
 ///         let text = std::fs::read_to_string(&self.0)?;
-///         Ok(text.lines().filter_map(|line| line.parse().ok()).map(Seed::Node).collect())
+///         // Editors on Windows may start a file with a byte order mark.
+///         let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim).filter(|line| !line.is_empty());
+///         lines.map(|line| line.parse().map(Seed::Node).map_err(io::Error::other)).collect()
 ///     }
 /// }
 /// ```
@@ -68,7 +70,7 @@ pub enum Seed {
     Address(SocketAddr),
     /// All addresses to which a host name resolves.
     Dns {
-        /// The host name.
+        /// The host name. With a dot at the end, the resolver does not try its search list.
         host: String,
         /// Port of the nodes.
         port: u16,
@@ -77,7 +79,8 @@ pub enum Seed {
 
 /// Discovery through a DNS name with the addresses of members, such as a headless service.
 ///
-/// The name is resolved again in each round, so it works even after the addresses of all members have changed.
+/// The name is resolved again in each round, so it works even after the addresses of all members have changed. If
+/// the lookup fails, the error is logged, and the name is a failed seed in [`Node::join_report`](crate::Node::join_report).
 ///
 /// # Kubernetes
 /// Use the name of a headless service. By default its DNS name lists only pods that are ready. If
@@ -96,9 +99,11 @@ pub enum Seed {
 ///     app: shop
 /// ```
 ///
-/// Name each node by the IP address of its pod (`status.podIP`), and start it with `.discover(Dns::new("shop-nodes")?)`
-/// and [`bootstrap_expect`](crate::node::NodeBuilder::bootstrap_expect). A node that waits for other members for more
-/// than a minute logs a warning.
+/// Run the nodes as a StatefulSet of this service, and name each node by the DNS name of its pod, such as
+/// `shop@shop-0.shop-nodes.prod.svc`. Unlike the IP address of the pod, this name stays the same after an update, which
+/// [voters](crate::election::Voters), certificates and allow lists require. Start each node with
+/// `.discover(Dns::new("shop-nodes")?)` and [`bootstrap_expect`](crate::node::NodeBuilder::bootstrap_expect). A node
+/// that waits for other members for more than a minute logs a warning.
 ///
 /// # Example
 /// ```
@@ -120,6 +125,7 @@ pub struct Dns(Seed);
 
 impl Dns {
     /// Creates a discovery from `host` or `host:port`. The default port is [`DEFAULT_PORT`](crate::node::DEFAULT_PORT).
+    /// If the host ends with a dot, the resolver does not try its search list.
     ///
     /// # Errors
     /// Returns a [`ParseError`] if the text is invalid.
@@ -129,7 +135,7 @@ impl Dns {
             return Err(NO_PORT);
         }
         let port = name.port();
-        Ok(Self(match name.host_name() {
+        Ok(Self(match name.host_to_look_up(&name) {
             HostName::Ip(ip) => Seed::Address((ip, port).into()),
             HostName::Dns(host) => Seed::Dns { host, port },
         }))
@@ -207,15 +213,15 @@ impl Search {
             } else {
                 delay = FIRST_DELAY;
                 let next = self.jittered(self.shared.config.membership.sync_interval);
-                let alone = self.shared.members.wait_for(|members| (members.live_count() <= 1).then_some(()));
+                let alone = self.shared.members.wait_for(|members| members.is_alone().then_some(()));
                 let _ = tokio::time::timeout(next, alone).await;
             }
         }
     }
 
-    /// Returns whether this node sees no other live member.
+    /// Returns whether no other live member accepts connections.
     fn is_alone(&self) -> bool {
-        self.shared.members.live_count() <= 1
+        self.shared.members.is_alone()
     }
 
     /// Shortens a delay at random by up to half, so that nodes that start together do not search at the same time.
@@ -240,17 +246,7 @@ impl Search {
                 Err(error) => tracing::warn!(%error, "discovery panicked"),
             }
         }
-        let mut seeds = Vec::new();
-        for seed in found {
-            match seed {
-                Seed::Dns { host, port } => {
-                    let Some(endpoint) = self.shared.endpoint() else { continue };
-                    seeds
-                        .extend(endpoint.resolve_host(&HostName::Dns(host), port).await.into_iter().map(Seed::Address));
-                }
-                seed => seeds.push(seed),
-            }
-        }
+        let (mut seeds, unresolved) = self.resolve(found).await;
         seeds.sort();
         seeds.dedup();
         let live = KnownMembers::new(self.shared.id().name(), &self.shared.members.snapshot());
@@ -258,12 +254,50 @@ impl Search {
             seeds.into_iter().partition(|seed| live.contains(seed, &self.known) || self.has_session(seed));
         self.rng.shuffle(&mut unknown);
         unknown.truncate(MAX_SEEDS);
-        self.joins
-            .set_seeds(self.seeds.names.iter().cloned().map(Seed::Node).chain(known.iter().chain(&unknown).cloned()));
+        let names = self.seeds.names.iter().cloned().map(Seed::Node);
+        let hosts = unresolved.iter().map(|(seed, _)| seed);
+        self.joins.set_seeds(names.chain(known.iter().chain(&unknown).chain(hosts).cloned()));
+        for (seed, error) in unresolved {
+            seed_failed(&self.joins, &seed, error);
+        }
         for seed in &known {
             self.joins.skipped(seed, self.is_own(seed));
         }
         unknown
+    }
+
+    /// Replaces DNS names by their addresses. Also returns the names without addresses, and the reasons.
+    async fn resolve(&mut self, found: Vec<Seed>) -> (Vec<Seed>, Vec<(Seed, ConnectError)>) {
+        let Some(resolver) = self.shared.endpoint().map(|endpoint| endpoint.resolver().clone()) else {
+            return Default::default();
+        };
+        let (mut hosts, mut seeds): (Vec<_>, _) = found.into_iter().partition(|seed| matches!(seed, Seed::Dns { .. }));
+        self.rng.shuffle(&mut hosts);
+        let mut lookups = JoinSet::new();
+        for seed in hosts.into_iter().take(MAX_SEEDS) {
+            let Seed::Dns { host, port } = seed.clone() else { continue };
+            let (resolver, limit) = (resolver.clone(), self.shared.config.diagnosis_timeout());
+            lookups.spawn(async move {
+                let result = resolver.resolve(&host, port, limit).await;
+                let late = resolver.take_late(&host, port);
+                let result = match result {
+                    Ok(addresses) if addresses.is_empty() => {
+                        Err(ConnectError::LookupFailed { host: host.into(), reason: "the name has no address".into() })
+                    }
+                    Err(_) if !late.is_empty() => Ok(late),
+                    result => result,
+                };
+                (seed, result)
+            });
+        }
+        let mut unresolved = Vec::new();
+        while let Some(Ok((seed, result))) = lookups.join_next().await {
+            match result {
+                Ok(addresses) => seeds.extend(addresses.into_iter().map(Seed::Address)),
+                Err(error) => unresolved.push((seed, error)),
+            }
+        }
+        (seeds, unresolved)
     }
 
     fn is_own(&self, seed: &Seed) -> bool {
@@ -371,12 +405,16 @@ async fn dial_seed(shared: Arc<Shared>, joins: Arc<Joins>, seed: Seed) -> (Seed,
     match dialled {
         Ok(name) => joins.connected(&seed, name),
         Err(ConnectError::ToSelf) => joins.skipped(&seed, true),
-        Err(error) => {
-            tracing::info!(target: target::NODE, seed = ?seed, %error, "seed not reachable");
-            joins.set_result(&seed, JoinResult::Failed(error));
-        }
+        Err(error) => seed_failed(&joins, &seed, error),
     }
     (seed, name, is_connected)
+}
+
+fn seed_failed(joins: &Joins, seed: &Seed, error: ConnectError) {
+    // The text of the outer error does not contain its cause.
+    let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
+    tracing::info!(target: target::NODE, seed = ?seed, error = %format_args!("{error}{cause}"), "seed not reachable");
+    joins.set_result(seed, JoinResult::Failed(error));
 }
 
 /// Names and addresses of this node and all live members, which need no dial.

@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::connection::race::race_addresses;
 use crate::connection::readers::kind_of;
 use crate::connection::relay;
 use crate::error::{AuthError, ConnectError};
@@ -22,22 +23,17 @@ use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
 use crate::proto::punch::{ATTEMPT_TIMEOUT, is_private};
 use crate::proto::sessions::{Candidates, ConnectionId};
 use crate::shared::Shared;
-use crate::shared::addresses::MAX_ADDRESSES;
 use crate::shared::commands::{ConnectionCommand, EstablishedConnection, RelayCommand, SessionCommand, SetupFailure};
-use crate::transport::connection::{CloseReason, HANDSHAKE_WINDOW, Receiver, StreamError};
+use crate::transport::connection::{CloseReason, HANDSHAKE_WINDOW, Receiver, StreamError, rejection_error};
 use crate::transport::tls::rejection_code;
 use crate::transport::{Connection, Incoming};
 use crate::wire::{
     CloseCode, ControlFrame, Frame, FrameReader, MAX_CONTROL, MAX_HELLO, Mode, Purpose, StreamKind, WireError,
 };
 
-/// Head start of an address before the next one is tried, as recommended by RFC 8305, section 8.
-const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-
 /// Dials a node and runs the handshake, then reports the result to the node task.
 pub(crate) async fn dial(shared: Arc<Shared>, id: ConnectionId, name: NodeName, counters: SessionCounters) {
-    let dialling = race_addresses(&shared, &name, shared.purpose);
-    let outcome = connect(&shared, id, shared.purpose, &name, counters, dialling).await;
+    let outcome = connect_by_name(&shared, id, shared.purpose, &name, counters).await;
     let is_other_node =
         outcome.as_ref().is_err_and(|failure| failure.error == ConnectError::Auth(AuthError::NameMismatch));
     if is_other_node && may_be_in_other_network(&shared, &name) {
@@ -101,9 +97,27 @@ pub(crate) async fn dial_relayed(
 
 /// Opens a connection to a relay, then reports the result to the node task.
 pub(crate) async fn dial_relay(shared: Arc<Shared>, id: ConnectionId, relay: NodeName) {
-    let dialling = race_addresses(&shared, &relay, Purpose::Relay);
-    let outcome = connect(&shared, id, Purpose::Relay, &relay, SessionCounters::default(), dialling).await;
+    let outcome = connect_by_name(&shared, id, Purpose::Relay, &relay, SessionCounters::default()).await;
     shared.command(RelayCommand::Dialled { connection: id, relay, outcome });
+}
+
+/// Dials the addresses of a node, and runs the handshake on the first connection.
+async fn connect_by_name(
+    shared: &Arc<Shared>,
+    id: ConnectionId,
+    purpose: Purpose,
+    name: &NodeName,
+    counters: SessionCounters,
+) -> Result<Box<EstablishedConnection>, SetupFailure> {
+    loop {
+        let outcome = connect(shared, id, purpose, name, counters, race_addresses(shared, name, purpose)).await;
+        // If a certificate is valid for several nodes, another node at the last address may have won the race.
+        let codes = [CloseCode::NAME_MISMATCH, CloseCode::TO_SELF, CloseCode::INVALID_PROOF, CloseCode::NOT_ALLOWED];
+        let code = outcome.as_ref().err().and_then(|failure| failure.code);
+        if !(code.is_some_and(|code| codes.contains(&code)) && shared.forget_last_address(name)) {
+            return outcome;
+        }
+    }
 }
 
 /// Runs the handshake on the connection that `dialling` returns.
@@ -166,6 +180,8 @@ pub(crate) async fn accept(shared: Arc<Shared>, id: ConnectionId, arrival: Incom
             ConnectError::Auth(error) => shared.event_log.connection_rejected(&address, error),
             error @ (ConnectError::HandshakeTimeout
             | ConnectError::ProtocolViolation
+            | ConnectError::Overloaded
+            | ConnectError::MemberListFull
             | ConnectError::PeerOverloaded) => {
                 shared.event_log.connection_rejected(&address, error);
             }
@@ -188,19 +204,43 @@ pub(crate) async fn is_generation_alive(shared: Arc<Shared>, old: NodeId, counte
             return Some(connected.await.ok()?.ok()?.peer == old);
         }
         let connection = race_addresses(&shared, old.name(), Purpose::Session).await.ok()?;
-        let channel = channel(&shared, &connection).ok()?;
-        let (mut machine, hello) = Handshake::dial(shared.local(), channel, old.name().clone(), counters);
-        let Output::Send(hello) = hello else { return None };
-        let (mut send, mut recv) = connection.open_control().await.ok()?;
-        send.write(&hello).await.ok()?;
-        let outputs = machine.handle(Input::Frame(read_frame(&mut recv).await.ok()?));
-        connection.close(CloseCode::NORMAL, b"");
-        outputs.into_iter().find_map(|output| match output {
-            Output::Decide(peer) => Some(peer.id == old),
-            _ => None,
-        })
+        Some(generation_at(&shared, &connection, old.name(), counters).await? == old)
     };
     timeout_at(deadline, asking).await.ok().flatten().unwrap_or(false)
+}
+
+/// Checks whether another generation of a peer responds at the address of its connection.
+pub(crate) async fn has_restarted(
+    shared: &Shared,
+    peer: &NodeId,
+    address: SocketAddr,
+    counters: SessionCounters,
+) -> bool {
+    let asking = async {
+        let connection = shared.endpoint()?.dial(&shared.tls, address, peer.name()).await.ok()?;
+        generation_at(shared, &connection, peer.name(), counters).await
+    };
+    timeout(shared.config.connect_timeout, asking).await.ok().flatten().is_some_and(|found| found != *peer)
+}
+
+/// Returns the id in the HELLO of the peer, and closes the connection.
+async fn generation_at(
+    shared: &Shared,
+    connection: &Connection,
+    name: &NodeName,
+    counters: SessionCounters,
+) -> Option<NodeId> {
+    let channel = channel(shared, connection).ok()?;
+    let (mut machine, hello) = Handshake::dial(shared.local(), channel, name.clone(), counters);
+    let Output::Send(hello) = hello else { return None };
+    let (mut send, mut recv) = connection.open_control().await.ok()?;
+    send.write(&hello).await.ok()?;
+    let outputs = machine.handle(Input::Frame(read_frame(&mut recv).await.ok()?));
+    connection.close(CloseCode::NORMAL, b"");
+    outputs.into_iter().find_map(|output| match output {
+        Output::Decide(peer) => Some(peer.id),
+        _ => None,
+    })
 }
 
 /// Checks whether another generation of this node's name responds at the address of the name and rejects this one.
@@ -234,74 +274,10 @@ impl From<CloseReason> for SetupFailure {
                 _ => ConnectError::ConnectionLost.into(),
             };
         };
+        let error = rejection_error(code, &reason, by_peer);
         let generation = <[u8; 8]>::try_from(reason).ok().filter(|_| by_peer).map(u64::from_be_bytes);
-        Self {
-            error: refused(code),
-            code: Some(code),
-            live_generation: generation.filter(|_| code == CloseCode::NAME_IN_USE),
-        }
+        Self { error, code: Some(code), live_generation: generation.filter(|_| code == CloseCode::NAME_IN_USE) }
     }
-}
-
-/// Converts a close code during the handshake to the error for the caller.
-fn refused(code: CloseCode) -> ConnectError {
-    match code {
-        CloseCode::HELLO_TIMEOUT => ConnectError::HandshakeTimeout,
-        CloseCode::INVALID_PROOF => ConnectError::Auth(AuthError::InvalidProof),
-        CloseCode::NAME_MISMATCH => ConnectError::Auth(AuthError::NameMismatch),
-        CloseCode::NAME_IN_USE => ConnectError::NameInUse,
-        CloseCode::TO_SELF => ConnectError::ToSelf,
-        CloseCode::LIMIT_REACHED => ConnectError::PeerOverloaded,
-        CloseCode::MODE_MISMATCH => ConnectError::Auth(AuthError::ModeMismatch),
-        CloseCode::NOT_ALLOWED => ConnectError::Auth(AuthError::NotAllowed),
-        CloseCode::TRUST_CHANGED => ConnectError::Auth(AuthError::TrustChanged),
-        CloseCode::SHUTDOWN => ConnectError::PeerShuttingDown,
-        CloseCode::UNSUPPORTED_VERSION | CloseCode::PROTOCOL_VIOLATION | CloseCode::FRAME_TOO_LARGE => {
-            ConnectError::ProtocolViolation
-        }
-        _ => ConnectError::ConnectionLost,
-    }
-}
-
-/// Tries the addresses of a node. Each one gets a head start before the next is tried in parallel. The first successful
-/// connection is used, as in RFC 8305, section 5.
-async fn race_addresses(shared: &Arc<Shared>, name: &NodeName, purpose: Purpose) -> Result<Connection, ConnectError> {
-    let Some(endpoint) = shared.endpoint() else { return Err(ConnectError::Shutdown) };
-    if !shared.tls.may_admit(name) {
-        return Err(ConnectError::Auth(AuthError::NotAllowed));
-    }
-    let mut addresses = endpoint.resolve(name).await;
-    addresses.truncate(MAX_ADDRESSES);
-    for advertised in shared.advertised(name) {
-        if !addresses.contains(&advertised) {
-            addresses.push(advertised);
-        }
-    }
-    let mut attempts = JoinSet::new();
-    let mut last = ConnectError::NoAddress(name.clone());
-    for address in addresses {
-        let (endpoint, tls, name) = (endpoint.clone(), shared.tls.clone(), name.clone());
-        attempts.spawn(async move {
-            match purpose {
-                Purpose::Session | Purpose::Hidden => endpoint.dial(&tls, address, &name).await,
-                Purpose::Relay => endpoint.dial_relay(&tls, address, &name).await,
-            }
-        });
-        if let Ok(Some(Ok(outcome))) = timeout(ATTEMPT_DELAY, attempts.join_next()).await {
-            match outcome {
-                Ok(connection) => return Ok(connection),
-                Err(error) => last = error,
-            }
-        }
-    }
-    while let Some(attempt) = attempts.join_next().await {
-        match attempt {
-            Ok(Ok(connection)) => return Ok(connection),
-            Ok(Err(error)) => last = error,
-            Err(_) => {}
-        }
-    }
-    Err(last)
 }
 
 /// Returns the TLS data to which the HELLO exchange is bound: the certificates that both sides presented on this
@@ -371,7 +347,7 @@ impl HelloExchange<'_> {
 
     fn refuse(&self, Rejection { code, reason }: Rejection) -> SetupFailure {
         self.connection.close(code, &reason);
-        SetupFailure { code: Some(code), ..refused(code).into() }
+        SetupFailure { code: Some(code), ..rejection_error(code, &reason, false).into() }
     }
 
     /// Runs the state machine until the handshake is complete. Returns `Err(None)` if the connection has ended.
@@ -438,7 +414,8 @@ impl HelloExchange<'_> {
                         // Only the control stream, because packets are sent as datagrams.
                         Purpose::Relay => (1, (HANDSHAKE_WINDOW.into(), None)),
                     };
-                    established = Some((id, purpose, fingerprint, observed_address, trust, window));
+                    let counters = decision.as_ref().copied().unwrap_or_default();
+                    established = Some((id, purpose, fingerprint, observed_address, trust, window, counters));
                     if decision.is_ok() {
                         self.connection.raise_limits(streams, bytes);
                     }
@@ -457,7 +434,8 @@ impl HelloExchange<'_> {
                         Some(control) => control,
                         None => self.open_control().await?,
                     };
-                    let Some((peer, purpose, fingerprint, observed_address, trust, window)) = established else {
+                    let Some((peer, purpose, fingerprint, observed_address, trust, window, counters)) = established
+                    else {
                         return Err(None);
                     };
                     return Ok(Box::new(EstablishedConnection {
@@ -470,6 +448,7 @@ impl HelloExchange<'_> {
                         observed_address,
                         trust,
                         window,
+                        counters,
                     }));
                 }
                 Output::Reject(rejection) => return Err(Some(self.refuse(rejection))),
@@ -570,11 +549,11 @@ pub(crate) async fn identify_address(shared: &Arc<Shared>, address: SocketAddr) 
         };
         let outputs = machine.handle(Input::Frame(frame));
         connection.close(CloseCode::NORMAL, b"");
-        let answers = outputs.into_iter().find_map(|output| match output {
-            Output::Decide(peer) => Some((peer.id.name().clone(), peer.addresses)),
-            _ => None,
-        });
-        answers.ok_or(ConnectError::ProtocolViolation)
+        match outputs.into_iter().next() {
+            Some(Output::Decide(peer)) => Ok((peer.id.name().clone(), peer.addresses)),
+            Some(Output::Reject(Rejection { code, reason })) => Err(rejection_error(code, &reason, false)),
+            _ => Err(ConnectError::ProtocolViolation),
+        }
     };
     let limit = shared.config.connect_timeout;
     let (name, addresses) = timeout(limit, asking).await.unwrap_or(Err(ConnectError::Timeout(limit)))?;

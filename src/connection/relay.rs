@@ -110,7 +110,11 @@ pub(crate) async fn open(shared: &Shared, relays: &[NodeName], peer: Option<Shor
 /// Dials a node through relays, to which the node must have relay connections too. The second relay is a standby.
 pub(crate) async fn dial(shared: &Shared, peer: &NodeId, relays: &[NodeName]) -> Result<Connection, ConnectError> {
     let short = ShortId::of(peer);
-    open(shared, relays, Some(short)).await?;
+    open(shared, relays, Some(short)).await.map_err(|error| match error {
+        ConnectError::Shutdown if !relays.is_empty() => error,
+        // The error describes a relay, and callers would take it for one of the peer.
+        _ => ConnectError::OutboundOnly(peer.name().clone()),
+    })?;
     let endpoint = shared.endpoint().ok_or(ConnectError::Shutdown)?;
     endpoint.dial_relayed(&shared.tls, short, peer.name()).await
 }

@@ -1,12 +1,16 @@
 //! Connections: dials, handshakes and closes.
 
+use std::collections::HashSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 
 use super::{ConnectionEntry, NodeTask};
 use crate::clock::now;
-use crate::connection::establish::is_generation_alive;
+use crate::connection::establish::{has_restarted, is_generation_alive};
 use crate::connection::{ConnectionDriver, membership_path};
 use crate::error::{AuthError, ConnectError};
 use crate::event_log::{connection_span, target};
@@ -24,6 +28,9 @@ use crate::transport::connection::CloseReason;
 use crate::wire::membership::ShortId;
 use crate::wire::{CloseCode, Purpose};
 
+/// Minimum time between two searches for the connections whose packets a peer does not recognize.
+const UNRECOGNIZED_INTERVAL: Duration = Duration::from_millis(10);
+
 impl NodeTask {
     pub(super) fn on_connection_command(&mut self, command: ConnectionCommand) {
         match command {
@@ -37,6 +44,7 @@ impl NodeTask {
             ConnectionCommand::SetupFailed { connection, failure } => self.setup_failed(connection, failure),
             ConnectionCommand::Stopping { connection } => self.node.handle(Input::Stopping { connection }, now()),
             ConnectionCommand::Closed { connection, end } => self.connection_closed(connection, &end),
+            ConnectionCommand::Unrecognized { addresses } => self.check_restarts(&addresses),
             ConnectionCommand::Checked { check, alive } => {
                 // Another peer may have replaced the session that was reported before the check.
                 self.report_unused_session();
@@ -276,6 +284,29 @@ impl NodeTask {
         self.forget(connection);
     }
 
+    /// Closes the connections to these addresses if another generation of the peer responds there. A process that has
+    /// restarted with other secrets cannot reset them itself.
+    fn check_restarts(&mut self, addresses: &HashSet<SocketAddr>) {
+        for driver in self.entries.values().filter_map(|entry| entry.driver.as_ref()) {
+            let address = driver.connection.address();
+            if !addresses.contains(&address) || driver.is_checking_restart.swap(true, Ordering::Relaxed) {
+                continue;
+            }
+            let relays = self.relays.connections().map(|(_, connection, _)| connection);
+            let relays: Vec<_> = relays.filter(|relay| relay.address() == address).cloned().collect();
+            let (shared, driver) = (self.shared.clone(), driver.clone());
+            self.tasks.spawn(async move {
+                if has_restarted(&shared, &driver.session.peer, address, driver.counters).await {
+                    relays.iter().for_each(|relay| relay.close(CloseCode::LIVENESS_TIMEOUT, b""));
+                    return driver.close(CloseCode::LIVENESS_TIMEOUT);
+                }
+                // Forged reports must not cause many handshakes.
+                tokio::time::sleep(shared.config.connection.generation_check_timeout).await;
+                driver.is_checking_restart.store(false, Ordering::Relaxed);
+            });
+        }
+    }
+
     pub(super) fn check_generation(
         &mut self,
         check: LivenessCheckId,
@@ -321,9 +352,22 @@ pub(super) fn idle(shared: &Shared, session: &Session, is_relayed: bool, relays:
     }
 }
 
+/// Passes incoming handshakes, and reports of unrecognized packets, to the node task.
 pub(super) async fn accept(shared: Arc<Shared>) {
     let Some(endpoint) = shared.endpoint() else { return };
-    while let Some(arrival) = endpoint.accept().await {
-        shared.command(ConnectionCommand::Incoming { arrival: Box::new(arrival) });
+    let accepting = async {
+        while let Some(arrival) = endpoint.accept().await {
+            shared.command(ConnectionCommand::Incoming { arrival: Box::new(arrival) });
+        }
+    };
+    let reporting = async {
+        loop {
+            shared.command(ConnectionCommand::Unrecognized { addresses: endpoint.unrecognized().await });
+            tokio::time::sleep(UNRECOGNIZED_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        () = accepting => {}
+        () = reporting => {}
     }
 }

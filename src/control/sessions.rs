@@ -190,6 +190,9 @@ impl NodeTask {
         let name = session.peer.name().clone();
         if !driver.connection.is_relayed() {
             self.admission.on_connected(&name, driver.connection.address().ip());
+            if !session.peer_flags.not_dialable {
+                self.shared.set_last_address(&name, driver.connection.address());
+            }
         }
         self.path_changed(&session, &driver);
         if !session.is_closing() {

@@ -133,6 +133,9 @@ impl NodeTask {
         if !self.leaving.has_started() {
             self.resign_elections();
             self.leaving.state = LeaveState::Notifying(now() + LEAVE_TIMEOUT);
+            if let Some(endpoint) = self.shared.endpoint() {
+                endpoint.announce_stop();
+            }
             self.withdraw();
             self.node.handle(node::Input::Leave, now());
         }

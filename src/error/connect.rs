@@ -1,6 +1,7 @@
 //! Errors of connections.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::AuthError;
@@ -14,16 +15,32 @@ pub enum ConnectError {
     /// The nodes do not trust each other, or they do not support the same protocol.
     #[error("authentication failed")]
     Auth(#[from] AuthError),
-    /// The host name has no address.
+    /// DNS has responded that the host name has no address.
     #[error("host of {0} has no address")]
     NoAddress(NodeName),
-    /// The address cannot be dialled: its port is 0, or it is unspecified or multicast.
-    #[error("{0} cannot be dialled")]
+    /// The resolver failed or did not respond in time, or the host of a [`Dns`](crate::discovery::Dns) seed has no
+    /// address.
+    #[error("cannot resolve {host}: {reason}")]
+    #[non_exhaustive]
+    LookupFailed {
+        /// The name that was looked up.
+        host: Arc<str>,
+        /// The error of the resolver, as text.
+        reason: Arc<str>,
+    },
+    /// The address cannot be dialled: its port is 0, it is unspecified or multicast, or this node is bound to an
+    /// address of the other IP version.
+    #[error("{0} cannot be dialled: it is no address of a host, or this node is bound to the other IP version")]
     InvalidAddress(SocketAddr),
     /// The peer is an outbound-only node, and no other member could arrange a connection to it.
-    #[error("{0} accepts no connections, and no relay is connected to it")]
+    #[error("{0} accepts no connections, and no relay could arrange one")]
     OutboundOnly(NodeName),
-    /// The peer did not respond in time. It may be overloaded.
+    /// A node responds to small packets at this address, but not to those of 1200 bytes, the minimum for QUIC. The MTU
+    /// of the path must be at least 1228 bytes with IPv4, and 1248 bytes with IPv6.
+    #[error("the path to {0} drops UDP payloads of 1200 bytes, which QUIC needs; raise the MTU of its tunnel or VPN")]
+    PathTooNarrow(SocketAddr),
+    /// The peer did not respond in time. It may be stopped or overloaded, or the network may drop its packets. A node
+    /// also ignores an address for a while after many failed handshakes from it.
     #[error("no response within {0:?}")]
     Timeout(Duration),
     /// The peer did not complete the handshake in time.
@@ -39,20 +56,29 @@ pub enum ConnectError {
     /// The peer has reached its limit of connections or sessions.
     #[error("peer accepts no more connections")]
     PeerOverloaded,
-    /// The peer is shutting down.
-    #[error("peer is shutting down")]
+    /// This node has reached [`Config::max_sessions`](crate::Config::max_sessions), or its limit of connections with
+    /// the peer.
+    #[error("this node accepts no more sessions or connections")]
+    Overloaded,
+    /// One of the nodes has reached [`max_members`](crate::config::MembershipConfig::max_members), and the other one is
+    /// not in its membership list.
+    #[error("the membership list of one of the two nodes is full; raise `membership.max_members` on all nodes")]
+    MemberListFull,
+    /// The peer is shutting down, or has left the cluster.
+    #[error("peer is shutting down or has left the cluster")]
     PeerShuttingDown,
     /// The peer violated the protocol, or reports that this node did.
     #[error("protocol violation")]
     ProtocolViolation,
-    /// The connection was lost during the handshake or a ping.
+    /// The connection was lost or closed during the handshake or a ping, for example by
+    /// [`Node::disconnect`](crate::Node::disconnect).
     #[error("connection lost")]
     ConnectionLost,
     /// The requested generation of the node has ended. A newer generation has its name.
     #[error("{0} was superseded by a newer generation")]
     Superseded(NodeId),
-    /// This node is shutting down.
-    #[error("node is shutting down")]
+    /// This node is shutting down, or has left the cluster.
+    #[error("node is shutting down or has left the cluster")]
     Shutdown,
 }
 

@@ -4,12 +4,13 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum DisconnectReason {
-    /// The connection was lost, or the peer was unresponsive. The node may still be alive.
+    /// The connection was lost, the peer was unresponsive, or the dial for an idle session failed. The node may still
+    /// be alive.
     #[doc(alias = "noconnection")]
     ConnectionLost,
     /// The cluster declared the node dead: it responded to no member, and did not refute the suspicion in time.
     Dead,
-    /// The node left the cluster.
+    /// The node left the cluster or shut down.
     Left,
     /// One of the nodes disconnected on request of the application.
     Disconnected,
@@ -19,11 +20,11 @@ pub enum DisconnectReason {
     Superseded,
     /// One of the nodes violated the protocol.
     ProtocolViolation,
-    /// One of the nodes reached a limit.
+    /// One of the nodes reached a limit of memory or sessions, or took too long to send or read a frame.
     LimitReached,
     /// One of the nodes no longer trusts the other: its cookie was removed, its certificate expired or was revoked, its
     /// key was blocked, or it was removed from the allow list.
     TrustChanged,
-    /// This node shut down.
+    /// This node left the cluster or shut down.
     Shutdown,
 }

@@ -99,9 +99,9 @@ impl fmt::Debug for HelloKey {
 
 /// Key of a node's connection ids and stateless resets (RFC 9000, section 10.3).
 ///
-/// All generations of a node derive the same key, so a restarted node can reset the connections of its earlier
-/// generation. Different nodes have different keys. Otherwise, an attacker could get the reset tokens of one node from
-/// another (RFC 9000, section 21.11). Members with the same cookie can derive each other's keys.
+/// Generations of a node with the same secret derive the same key, so a restarted node can reset the connections of its
+/// earlier generation. Different nodes have different keys. Otherwise, an attacker could get the reset tokens of one
+/// node from another (RFC 9000, section 21.11). Members with the same cookie can derive each other's keys.
 #[derive(Clone)]
 pub(crate) struct ResetKey(Arc<SecretKey>);
 

@@ -43,8 +43,15 @@ pub(crate) struct SessionCounters {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rejection {
     pub(crate) code: CloseCode,
-    /// Reason bytes of the close frame: empty, or the generation for [`CloseCode::NAME_IN_USE`].
+    /// Reason bytes of the close frame: empty, the generation for [`CloseCode::NAME_IN_USE`], or the name of a limit.
     pub(crate) reason: Vec<u8>,
+}
+
+impl Rejection {
+    /// Returns the rejection of a peer for which the membership list has no room.
+    pub(crate) fn member_list_full() -> Self {
+        Self { code: CloseCode::LIMIT_REACHED, reason: b"members".to_vec() }
+    }
 }
 
 impl From<CloseCode> for Rejection {

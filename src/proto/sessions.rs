@@ -843,7 +843,9 @@ impl Sessions {
                     _ if is_stopping => self.end_session(&name, DisconnectReason::Shutdown, true),
                     // A restarted node resets the connections of its previous generation, perhaps before the liveness
                     // check ends.
-                    None if is_superseded => self.end_session(&name, DisconnectReason::Superseded, true),
+                    None | Some(CloseCode::LIVENESS_TIMEOUT) if is_superseded => {
+                        self.end_session(&name, DisconnectReason::Superseded, true)
+                    }
                     code => self.end_session(&name, disconnect_reason(code), true),
                 }
             }
@@ -882,7 +884,9 @@ impl Sessions {
             self.outputs.push_back(Output::DialFailed { connection, peer: name.clone() });
             if has_no_connection {
                 // The session has no connection and the peer is unreachable, so the last messages may be lost.
-                self.end_session(name, DisconnectReason::ConnectionLost, true);
+                let reason =
+                    if self.is_stopping { DisconnectReason::Shutdown } else { DisconnectReason::ConnectionLost };
+                self.end_session(name, reason, true);
             }
         }
     }

@@ -11,19 +11,50 @@ use crate::sync::lock;
 /// Maximum number of addresses of one name that a dial tries.
 pub(crate) const MAX_ADDRESSES: usize = 8;
 
-/// Addresses at which nodes were reached or which they advertise, in addition to their names. The names without
-/// addresses also count as known peers.
-pub(crate) type KnownAddresses = Mutex<BTreeMap<NodeName, Vec<SocketAddr>>>;
+/// Addresses of nodes, in addition to their names. Each map has at most `max_known_peers` names.
+#[derive(Debug, Default)]
+pub(crate) struct KnownAddresses {
+    /// Addresses that nodes advertise, or at which they were identified. The names without addresses also count as
+    /// known peers.
+    advertised: Mutex<BTreeMap<NodeName, Vec<SocketAddr>>>,
+    /// Address of the last connection of each node with a DNS name.
+    last: Mutex<BTreeMap<NodeName, SocketAddr>>,
+}
 
 impl Shared {
     pub(crate) fn advertised(&self, peer: &NodeName) -> Vec<SocketAddr> {
-        lock(&self.addresses_of_peers).get(peer).cloned().unwrap_or_default()
+        lock(&self.addresses_of_peers.advertised).get(peer).cloned().unwrap_or_default()
+    }
+
+    /// Returns the address of the last connection of a node with a DNS name. Another node may have it by now.
+    pub(crate) fn last_address(&self, peer: &NodeName) -> Option<SocketAddr> {
+        lock(&self.addresses_of_peers.last).get(peer).copied()
+    }
+
+    /// Records the address of a direct connection.
+    pub(crate) fn set_last_address(&self, peer: &NodeName, address: SocketAddr) {
+        let mut last = lock(&self.addresses_of_peers.last);
+        if last.get(peer) == Some(&address) {
+            return;
+        }
+        last.retain(|name, known| *known != address && name != peer);
+        if matches!(peer.host_name(), HostName::Dns(_)) {
+            if last.len() >= self.config.max_known_peers() {
+                last.pop_first();
+            }
+            last.insert(peer.clone(), address);
+        }
+    }
+
+    /// Forgets the last address of a node. Returns whether there was one.
+    pub(crate) fn forget_last_address(&self, peer: &NodeName) -> bool {
+        lock(&self.addresses_of_peers.last).remove(peer).is_some()
     }
 
     /// Stores the advertised addresses of a node, even if there are none: the keys also serve as the list of known
     /// peers.
     pub(crate) fn remember_addresses(&self, node: &NodeName, addresses: &[SocketAddr]) {
-        let mut advertised = lock(&self.addresses_of_peers);
+        let mut advertised = lock(&self.addresses_of_peers.advertised);
         advertised.remove(node);
         if advertised.len() >= self.config.max_known_peers() {
             advertised.pop_first();
@@ -37,7 +68,7 @@ impl Shared {
         let mut names: Vec<_> = self.sessions().iter().map(|session| session.peer.name().clone()).collect();
         names.push(self.id().name().clone());
         names.extend(self.members.snapshot().into_iter().map(|member| member.id.name().clone()));
-        names.extend(lock(&self.addresses_of_peers).keys().cloned());
+        names.extend(lock(&self.addresses_of_peers.advertised).keys().cloned());
         names
     }
 
@@ -51,7 +82,7 @@ impl Shared {
 
     /// Adds addresses at which a node was reached, or which it advertises.
     pub(crate) fn add_addresses(&self, name: &NodeName, addresses: impl Iterator<Item = SocketAddr>) {
-        let mut advertised = lock(&self.addresses_of_peers);
+        let mut advertised = lock(&self.addresses_of_peers.advertised);
         if !advertised.contains_key(name) && advertised.len() >= self.config.max_known_peers() {
             advertised.pop_first();
         }

@@ -116,6 +116,10 @@ pub(crate) enum ConnectionCommand {
         connection: ConnectionId,
         end: CloseReason,
     },
+    /// Peers at these addresses report that they do not recognize packets of this node.
+    Unrecognized {
+        addresses: std::collections::HashSet<std::net::SocketAddr>,
+    },
     /// Result of a liveness check.
     Checked {
         check: LivenessCheckId,
@@ -236,6 +240,8 @@ pub(crate) struct EstablishedConnection {
     pub(crate) trust: u64,
     /// Part of the budget for receive windows.
     pub(crate) window: Option<MemoryShare>,
+    /// Session counters of this node. They stay the same until the session ends.
+    pub(crate) counters: SessionCounters,
 }
 
 /// Reason why a connection setup failed.

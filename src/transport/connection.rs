@@ -11,13 +11,14 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quinn::{ConnectionError, VarInt};
+use quinn::{ConnectionError, TransportErrorCode as Code, VarInt};
 
 use super::congestion::SmallFrames;
 use super::tls::{self, Credentials, PeerCertificate, Tls};
 use crate::error::{AuthError, ConnectError};
 use crate::id::{ClusterName, NodeName, is_relayed};
 use crate::identity::HelloKey;
+use crate::proto::peer::Rejection;
 use crate::wire::{CloseCode, StreamKind};
 
 /// Receive window of a connection until the HELLO exchange is complete, in bytes.
@@ -413,6 +414,13 @@ fn end(error: &ConnectionError) -> CloseReason {
         ConnectionError::LocallyClosed => {
             CloseReason::Closed { code: CloseCode::NORMAL, reason: Vec::new(), by_peer: false }
         }
+        // The peer has closed the connection during the TLS handshake, in which QUIC hides the close code, or it has
+        // restarted since its Retry.
+        ConnectionError::ConnectionClosed(close)
+            if [Code::NO_ERROR, Code::APPLICATION_ERROR, Code::INVALID_TOKEN].contains(&close.error_code) =>
+        {
+            CloseReason::Lost
+        }
         ConnectionError::TransportError(_) | ConnectionError::ConnectionClosed(_) => {
             CloseReason::Closed { code: CloseCode::PROTOCOL_VIOLATION, reason: Vec::new(), by_peer: true }
         }
@@ -421,15 +429,39 @@ fn end(error: &ConnectionError) -> CloseReason {
     }
 }
 
+/// Converts the end of a connection during its TLS handshake. `limit` is the time limit of the handshake.
 pub(super) fn connect_error(error: &ConnectionError, limit: Duration) -> ConnectError {
-    match end(error) {
-        CloseReason::Auth(auth) => ConnectError::Auth(auth),
-        CloseReason::Forgotten | CloseReason::Lost => ConnectError::Timeout(limit),
-        // QUIC's CONNECTION_REFUSED: the peer has no capacity for another handshake.
-        CloseReason::Closed { .. } if matches!(error, ConnectionError::ConnectionClosed(close) if close.error_code == quinn::TransportErrorCode::CONNECTION_REFUSED) => {
+    match (error, end(error)) {
+        (ConnectionError::TimedOut, _) => ConnectError::Timeout(limit),
+        (ConnectionError::ConnectionClosed(close), _) if close.error_code == Code::CONNECTION_REFUSED => {
             ConnectError::PeerOverloaded
         }
-        CloseReason::Closed { by_peer: false, .. } => ConnectError::Shutdown,
-        CloseReason::Closed { .. } => ConnectError::ProtocolViolation,
+        (_, CloseReason::Auth(auth)) => ConnectError::Auth(auth),
+        (_, CloseReason::Forgotten | CloseReason::Lost) => ConnectError::ConnectionLost,
+        (_, CloseReason::Closed { by_peer: false, .. }) => ConnectError::Shutdown,
+        (_, CloseReason::Closed { code, reason, .. }) => rejection_error(code, &reason, true),
+    }
+}
+
+/// Converts the close code and reason with which one side has ended a handshake.
+pub(crate) fn rejection_error(code: CloseCode, reason: &[u8], by_peer: bool) -> ConnectError {
+    match code {
+        CloseCode::HELLO_TIMEOUT => ConnectError::HandshakeTimeout,
+        CloseCode::INVALID_PROOF => ConnectError::Auth(AuthError::InvalidProof),
+        CloseCode::NAME_MISMATCH => ConnectError::Auth(AuthError::NameMismatch),
+        CloseCode::NAME_IN_USE => ConnectError::NameInUse,
+        CloseCode::TO_SELF => ConnectError::ToSelf,
+        CloseCode::LIMIT_REACHED if reason == Rejection::member_list_full().reason => ConnectError::MemberListFull,
+        CloseCode::LIMIT_REACHED if by_peer => ConnectError::PeerOverloaded,
+        CloseCode::LIMIT_REACHED => ConnectError::Overloaded,
+        CloseCode::MODE_MISMATCH => ConnectError::Auth(AuthError::ModeMismatch),
+        CloseCode::NOT_ALLOWED => ConnectError::Auth(AuthError::NotAllowed),
+        CloseCode::TRUST_CHANGED => ConnectError::Auth(AuthError::TrustChanged),
+        CloseCode::SHUTDOWN if by_peer => ConnectError::PeerShuttingDown,
+        CloseCode::SHUTDOWN => ConnectError::Shutdown,
+        CloseCode::UNSUPPORTED_VERSION | CloseCode::PROTOCOL_VIOLATION | CloseCode::FRAME_TOO_LARGE => {
+            ConnectError::ProtocolViolation
+        }
+        _ => ConnectError::ConnectionLost,
     }
 }

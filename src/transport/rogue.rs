@@ -97,3 +97,29 @@ pub(crate) fn spray(host: &crate::transport::sim::Host, to: SocketAddr, datagram
         let _ = socket.try_send(&transmit);
     }
 }
+
+/// Returns the first datagram that arrives at a port. A `request` is sent from that port first.
+#[cfg(feature = "sim")]
+pub(crate) async fn first_datagram(
+    host: &super::sim::Host,
+    port: u16,
+    request: Option<(SocketAddr, &[u8])>,
+) -> Vec<u8> {
+    let socket = host.bind(port).expect("a free port");
+    if let Some((destination, contents)) = request {
+        let _ = socket.try_send(&quinn::udp::Transmit {
+            destination,
+            ecn: None,
+            contents,
+            segment_size: None,
+            src_ip: None,
+        });
+    }
+    let (mut bytes, mut meta) = (vec![0; 2000], [quinn::udp::RecvMeta::default()]);
+    let receive = |context: &mut std::task::Context<'_>| {
+        socket.poll_recv(context, &mut [std::io::IoSliceMut::new(&mut bytes)], &mut meta)
+    };
+    std::future::poll_fn(receive).await.expect("no errors in memory");
+    bytes.truncate(meta[0].len);
+    bytes
+}

@@ -149,6 +149,12 @@ impl Network {
         self.lock().names.insert(dns_key(name), ips);
     }
 
+    /// Replaces DNS by a function, which receives each name as it is looked up.
+    #[cfg(test)]
+    pub(crate) fn set_resolver(&self, resolver: impl FnMut(&str) -> DnsResponse + Send + 'static) {
+        self.lock().resolver = Some(Box::new(resolver));
+    }
+
     /// Sets the conditions of all directions without conditions of their own. Datagrams in flight keep the old
     /// conditions.
     pub fn set_conditions(&self, conditions: Conditions) {
@@ -271,11 +277,30 @@ impl Host {
         Ok(Arc::new(Socket { network: self.network.clone(), at, timer: Mutex::new(None) }))
     }
 
+    /// Looks up a DNS name.
+    pub(crate) async fn look_up(&self, dns_name: &str) -> io::Result<Vec<IpAddr>> {
+        #[cfg(test)]
+        let response = self.network.lock().resolver.as_mut().map(|resolver| resolver(dns_name));
+        #[cfg(test)]
+        if let Some((delay, result)) = response {
+            tokio::time::sleep(delay).await;
+            return result;
+        }
+        Ok(self.resolve(dns_name))
+    }
+
     /// Returns the addresses of a DNS name, or none if the network does not have the name.
     pub(crate) fn resolve(&self, dns_name: &str) -> Vec<IpAddr> {
         self.network.lock().names.get(&dns_key(dns_name)).cloned().unwrap_or_default()
     }
 }
+
+/// Duration and result of a lookup.
+#[cfg(test)]
+pub(crate) type DnsResponse = (std::time::Duration, io::Result<Vec<IpAddr>>);
+
+#[cfg(test)]
+type Resolver = Box<dyn FnMut(&str) -> DnsResponse + Send>;
 
 fn dns_key(name: &str) -> String {
     name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()

@@ -157,8 +157,8 @@ impl NodeBuilder {
     /// The start does not wait for the seeds: see [`Node::join_report`] and
     /// [`Membership::wait_for_alive`](crate::membership::Membership::wait_for_alive).
     ///
-    /// All seeds are tried once. While the node has no other live member, at its start or later, it tries all seeds
-    /// again: first after at most one second, then with a growing delay of up to
+    /// All seeds are tried once. While no other member that accepts connections is alive, at the start or later, the
+    /// node tries all seeds again: first after at most one second, then with a growing delay of up to
     /// [`MembershipConfig::reconnect_interval`](crate::config::MembershipConfig::reconnect_interval). Otherwise it
     /// tries one seed that is not a live member every
     /// [`MembershipConfig::sync_interval`](crate::config::MembershipConfig::sync_interval), so that two clusters whose
@@ -265,14 +265,14 @@ impl NodeBuilder {
     /// ```
     ///
     /// By default, the node binds to the host of its name if that is an IP address, and to all addresses of the machine
-    /// if it is a DNS name.
+    /// if it is a DNS name. `[::]` includes the IPv4 addresses, on all systems that have sockets for both versions.
     pub fn bind(mut self, address: SocketAddr) -> Self {
         self.bind = Some(address);
         self
     }
 
     /// Advertises another address at which peers can dial this node, in addition to the host and port of its name. At
-    /// most [`MAX_ADVERTISED_ADDRESSES`] are used.
+    /// most [`MAX_ADVERTISED_ADDRESSES`] are used. Peers try them also while the lookup of the host is slow or fails.
     pub fn advertise(mut self, address: SocketAddr) -> Self {
         self.advertise.push(address);
         self

@@ -274,3 +274,29 @@ async fn relayed_connection_is_almost_as_fast_as_a_direct_one() {
         assert!(ratio > share, "{ratio} at an MTU of {mtu}");
     }
 }
+
+/// A relay sees the connection ids of both endpoints of a node. It presents one to the other endpoint, which does not
+/// know it, and passes the response on to the peer (RFC 9000, section 21.11).
+#[tokio::test(start_paused = true)]
+async fn relay_cannot_obtain_the_reset_token_of_a_relayed_connection() {
+    let (network, cookie) = (Network::new(1), Cookie::generate());
+    let [a, b, relay] = [1, 2, 3].map(|host| Peer::new(&network, &cookie, host));
+    let (from_a, from_b) = (a.open(&relay).await.1, b.open(&relay).await.1);
+    let forwarding = forward(from_a.clone(), from_b.clone());
+    let (dialled, accepted) = connect(&a, &b, &[&relay]).await;
+    send(&dialled, &accepted, 100).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    forwarding.iter().for_each(JoinHandle::abort);
+
+    assert!(dialled.send_datagram(vec![0; 100].into()));
+    let packet = RelayDatagram::decode(from_a.read_datagram().await.unwrap()).unwrap().packet;
+    let (host, address) = (network.host(ip(3)), b.endpoint.local_addr().unwrap());
+    let response = crate::transport::rogue::first_datagram(&host, 9, Some((address, &packet)));
+    if let Ok(response) = tokio::time::timeout(Duration::from_secs(1), response).await {
+        for datagram in encode(B, Part::Whole, &response, from_a.max_datagram_size(), 0) {
+            assert!(from_a.try_send_datagram(datagram));
+        }
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(dialled.is_open());
+}

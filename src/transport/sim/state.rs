@@ -50,6 +50,9 @@ pub(super) struct State {
     /// Directions between two addresses of a network.
     links: BTreeMap<(usize, IpAddr, IpAddr), Direction>,
     pub(super) names: BTreeMap<String, Vec<IpAddr>>,
+    /// Replaces `names`.
+    #[cfg(test)]
+    pub(super) resolver: Option<super::Resolver>,
     pub(super) stats: NetworkStats,
     sequence: u64,
 }
@@ -143,6 +146,8 @@ impl State {
             orphans: BTreeMap::new(),
             links: BTreeMap::new(),
             names: BTreeMap::new(),
+            #[cfg(test)]
+            resolver: None,
             stats: NetworkStats::default(),
             sequence: 0,
         }

@@ -1,0 +1,142 @@
+//! Race between the addresses of a node, and the lookup of its host, as in RFC 8305.
+//!
+//! The results of the lookup are tried first. If it takes longer than [`RESOLUTION_DELAY`] or fails, the race starts
+//! with the addresses that are known without it. The first successful connection is used.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+
+use crate::error::{AuthError, ConnectError};
+use crate::id::{HostName, NodeName};
+use crate::proto::membership::MemberState;
+use crate::shared::Shared;
+use crate::shared::addresses::MAX_ADDRESSES;
+use crate::transport::Connection;
+use crate::wire::Purpose;
+
+/// Head start of the lookup, as recommended by RFC 8305, section 8.
+const RESOLUTION_DELAY: Duration = Duration::from_millis(50);
+
+/// Head start of an address before the next one is tried, as recommended by RFC 8305, section 8.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+
+/// Returns a connection to a node after its TLS handshake.
+pub(super) async fn race_addresses(
+    shared: &Shared,
+    name: &NodeName,
+    purpose: Purpose,
+) -> Result<Connection, ConnectError> {
+    let Some(endpoint) = shared.endpoint() else { return Err(ConnectError::Shutdown) };
+    if !shared.tls.may_admit(name) {
+        return Err(ConnectError::Auth(AuthError::NotAllowed));
+    }
+    let (own, limit) = (shared.id().name().clone(), shared.config.diagnosis_timeout());
+    let host = name.host_to_look_up(&own);
+    let mut lookup = pin!(async {
+        match &host {
+            HostName::Ip(ip) => Ok(vec![SocketAddr::new(*ip, name.port())]),
+            HostName::Dns(host) => endpoint.resolver().resolve(host, name.port(), limit).await,
+        }
+    });
+    let mut failures = Failures { current: shared.advertised(name), errors: Vec::new(), lookup: None };
+    let late = match &host {
+        HostName::Ip(_) => Vec::new(),
+        HostName::Dns(host) => endpoint.resolver().take_late(host, name.port()),
+    };
+    let known = shared.last_address(name).into_iter().chain(failures.current.iter().copied());
+    let mut waiting: VecDeque<_> = known.chain(late.into_iter().take(MAX_ADDRESSES)).collect();
+    let (mut attempts, mut tried, mut is_resolved) = (JoinSet::new(), Vec::new(), false);
+    // A node dials its own name to find another process there. The known addresses lead only to itself.
+    let mut next_attempt = Instant::now() + if *name == own { limit } else { RESOLUTION_DELAY };
+    let deadline = Instant::now() + limit;
+    loop {
+        waiting.retain(|address| !tried.contains(address));
+        if next_attempt <= Instant::now()
+            && let Some(address) = waiting.pop_front()
+        {
+            tried.push(address);
+            next_attempt = Instant::now() + ATTEMPT_DELAY;
+            let (endpoint, tls, name) = (endpoint.clone(), shared.tls.clone(), name.clone());
+            attempts.spawn(async move {
+                match purpose {
+                    Purpose::Session | Purpose::Hidden => (address, endpoint.dial(&tls, address, &name).await),
+                    Purpose::Relay => (address, endpoint.dial_relay(&tls, address, &name).await),
+                }
+            });
+        }
+        if is_resolved && attempts.is_empty() && waiting.is_empty() {
+            break;
+        }
+        tokio::select! {
+            biased;
+            Some(attempt) = attempts.join_next() => {
+                next_attempt = Instant::now();
+                match attempt {
+                    Ok((_, Ok(connection))) => return Ok(connection),
+                    Ok((address, Err(error))) => {
+                        if matches!(error, ConnectError::Auth(_)) && shared.last_address(name) == Some(address) {
+                            shared.forget_last_address(name);
+                        }
+                        failures.errors.push((address, error));
+                    }
+                    Err(_) => {}
+                }
+            }
+            result = &mut lookup, if !is_resolved => {
+                (is_resolved, next_attempt) = (true, Instant::now());
+                match result {
+                    Ok(found) if found.is_empty() => failures.lookup = Some(ConnectError::NoAddress(name.clone())),
+                    Ok(found) => {
+                        for address in found.into_iter().take(MAX_ADDRESSES).rev() {
+                            waiting.push_front(address);
+                            failures.current.push(address);
+                        }
+                    }
+                    Err(error) => failures.lookup = Some(error),
+                }
+            }
+            () = sleep_until(next_attempt), if !waiting.is_empty() => {}
+            // The callers would otherwise get a timeout, although the cause is known.
+            () = sleep_until(deadline), if failures.cause().is_some() => break,
+        }
+    }
+    let has_left = || shared.members.member(name).is_some_and(|member| member.state == MemberState::Left);
+    Err(match failures.cause().or_else(|| failures.any()) {
+        // Without a notice, both rejections are the same packet.
+        Some(ConnectError::PeerOverloaded) if has_left() => ConnectError::PeerShuttingDown,
+        Some(error) => error.clone(),
+        None => ConnectError::Shutdown,
+    })
+}
+
+/// Failures of one race.
+struct Failures {
+    /// Addresses that were looked up or are advertised. The other ones may belong to another node by now.
+    current: Vec<SocketAddr>,
+    errors: Vec<(SocketAddr, ConnectError)>,
+    lookup: Option<ConnectError>,
+}
+
+impl Failures {
+    /// Returns the error that explains why the node is not reachable, if there is one.
+    fn cause(&self) -> Option<&ConnectError> {
+        let is_cause = |(address, error): &&(SocketAddr, ConnectError)| match error {
+            ConnectError::Timeout(_) | ConnectError::InvalidAddress(_) => false,
+            _ => self.current.contains(address),
+        };
+        self.errors.iter().rfind(is_cause).map(|(_, error)| error).or(self.lookup.as_ref())
+    }
+
+    /// Returns an error of a current address, and preferably of one that could be dialled.
+    fn any(&self) -> Option<&ConnectError> {
+        let rank = |(address, error): &&(SocketAddr, ConnectError)| {
+            (self.current.contains(address), !matches!(error, ConnectError::InvalidAddress(_)))
+        };
+        self.errors.iter().max_by_key(rank).map(|(_, error)| error)
+    }
+}
