@@ -5,6 +5,8 @@
 //! because a voter that started without it might vote twice in a term. A directory that was restored from a backup has
 //! the same risk, and cannot be detected.
 //!
+//! The file `lock` is never removed, so it also shows that a node has used the directory.
+//!
 //! ```text
 //! "distvote"  format: u16  cluster  node  election  set  term: u64  choice  led: 0 | 1 set  seen: u64
 //!         SHA-256 of all preceding bytes
@@ -43,6 +45,8 @@ pub(crate) struct VoteDir {
     path: PathBuf,
     cluster: ClusterName,
     node: NodeName,
+    /// Whether the user has declared that the directory is not new.
+    is_existing: bool,
     _lock: File,
 }
 
@@ -53,14 +57,46 @@ fn invalid(path: &Path, reason: impl Display) -> ElectionError {
 const DAMAGED: &str = "the vote is damaged";
 const NOT_A_VOTE: &str = "this is not a vote file";
 
+const LOCK: &str = "lock";
+
+/// Returns whether a node has used the directory. Other entries, such as `lost+found`, do not count.
+fn is_used(path: &Path) -> Result<bool, ElectionError> {
+    for entry in fs::read_dir(path).map_err(|error| invalid(path, error))? {
+        let name = entry.map_err(|error| invalid(path, error))?.file_name();
+        if name == LOCK || Path::new(&name).extension().is_some_and(|extension| extension == "vote") {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn check_used(path: &Path) -> Result<(), ElectionError> {
+    if is_used(path)? { Ok(()) } else { Err(ElectionError::VoteDirEmpty(path.to_owned())) }
+}
+
 impl VoteDir {
+    /// Opens a directory that a node has used before. Otherwise nothing is created, so the next attempt fails too.
+    pub(crate) fn open_existing(path: &Path, cluster: ClusterName, node: NodeName) -> Result<Self, ElectionError> {
+        check_used(path)?;
+        Ok(Self { is_existing: true, ..Self::open(path, cluster, node)? })
+    }
+
+    /// Fails if the volume of an existing directory was unmounted or emptied after the start.
+    fn check_mounted(&self) -> Result<(), ElectionError> {
+        if self.is_existing { check_used(&self.path) } else { Ok(()) }
+    }
+
     /// Opens the directory, which must exist: a missing one may be a volume that is not mounted.
     pub(crate) fn open(path: &Path, cluster: ClusterName, node: NodeName) -> Result<Self, ElectionError> {
-        let lock = path.join("lock");
+        if is_used(path) == Ok(false) {
+            let path = path.display();
+            tracing::warn!(target: "distribute::election", %path, "vote directory is empty; node starts as a new voter");
+        }
+        let lock = path.join(LOCK);
         let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&lock);
         let file = opened.map_err(|error| invalid(&lock, error))?;
         match file.try_lock() {
-            Ok(()) => Ok(Self { path: path.to_owned(), cluster, node, _lock: file }),
+            Ok(()) => Ok(Self { path: path.to_owned(), cluster, node, is_existing: false, _lock: file }),
             Err(TryLockError::WouldBlock) => Err(ElectionError::VoteDirInUse(path.to_owned())),
             Err(TryLockError::Error(error)) => Err(invalid(&lock, error)),
         }
@@ -75,6 +111,7 @@ impl VoteDir {
 
     /// Returns the latest vote, or `None` if there is none.
     pub(crate) fn load(&self, election: &str) -> Result<Option<Vote>, ElectionError> {
+        self.check_mounted()?;
         let path = self.file(election);
         let size = match fs::metadata(&path) {
             Ok(metadata) => metadata.len(),
@@ -90,6 +127,7 @@ impl VoteDir {
 
     /// Replaces the vote. Once this returns, the vote survives a crash of the machine. Blocks.
     pub(crate) fn store(&self, election: &str, vote: &Vote) -> Result<(), ElectionError> {
+        self.check_mounted()?;
         let (path, bytes) = (self.file(election), self.encode(election, vote));
         let temporary = path.with_extension("new");
         let written = File::create(&temporary).and_then(|mut file| {

@@ -64,7 +64,7 @@ pub enum ElectionError {
     },
     /// The node is not a voter of the election, so it cannot lead. Also returned if a leader transfers the leadership
     /// to itself.
-    #[error("{0} is not another voter of the election")]
+    #[error("{0} is not a voter of the election, or is the leader that transfers it")]
     NotAVoter(NodeName),
     /// This node is not the leader.
     #[error("node is not the leader")]
@@ -87,9 +87,17 @@ pub enum ElectionError {
     /// The election was opened again on this node with other voters.
     #[error("election was opened with other voters")]
     VotersChanged,
-    /// This node is shutting down.
-    #[error("node is shutting down")]
+    /// This node is shutting down or has stopped.
+    #[error("node is shutting down or has stopped")]
     Shutdown,
+    /// No node has used the directory that was passed to `NodeBuilder::existing_vote_dir`. Its volume may not be
+    /// mounted, or may have been replaced.
+    #[error(
+        "vote directory {} is empty, so earlier votes may be lost; mount its volume, or start this node as a new voter \
+         if it has never voted",
+        .0.display()
+    )]
+    VoteDirEmpty(PathBuf),
 }
 
 retryable!(ElectionError {
@@ -100,6 +108,7 @@ retryable!(ElectionError {
         | Self::ConflictingVoters { .. }
         | Self::NoVoteDir
         | Self::VoteDirInUse(_)
+        | Self::VoteDirEmpty(_)
         | Self::VoteFile { .. }
         | Self::NotAVoter(_)
         | Self::VotersChanged
