@@ -8,7 +8,8 @@
 //! `shop@10.0.0.2.pem` and `shop@10.0.0.2.key`. Copy these two files and `ca.pem` to the host of the node. The
 //! certificates contain the node in both forms that `CertificateNames` supports: its host, and its full name as a URI.
 //! Keep `ca.key` away from the hosts of nodes, because its owner can sign a certificate for any node. To add nodes, run
-//! the program again with their names and the same `--cluster` and `--subject`: it uses the existing authority. It never overwrites a file.
+//! the program again with their names and the same `--cluster` and `--subject`: it uses the existing authority. It
+//! never overwrites a file.
 //!
 //! Options: `--cluster NAME` (default `default`), `--days N` (validity in days, default 365), `--subject TEXT`
 //! (organization in the certificates, default `DEVELOPMENT ONLY`).

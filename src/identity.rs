@@ -170,8 +170,8 @@ impl Identity {
     ///
     /// A list applies to the authority whose key signed it, including intermediate ones. All lists apply, in any order,
     /// also those in the files of the certificates: a certificate is revoked if any of them contains it. Only an entry
-    /// with the reason `certificateHold` ends when a newer list omits it. Without a list, no certificate of an authority
-    /// is revoked. A list that is past its next update still applies.
+    /// with the reason `certificateHold` ends when a newer list omits it. Without a list, no certificate of an
+    /// authority is revoked. A list that is past its next update still applies.
     ///
     /// The lists are checked when the node starts. They must be complete, direct lists of version 2. A list of an
     /// authority that the node does not know is logged as a warning, and applies to peers with such an intermediate

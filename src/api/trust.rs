@@ -132,9 +132,9 @@ impl Trust {
         self.shared.tls.cookies()
     }
 
-    /// Replaces the certificates of a PKI, the trusted authorities and all revocation lists: an `identity` without lists
-    /// revokes nothing. Cookies do not change, even if `identity` contains one. Peers still recognise the node, even if
-    /// its key is new.
+    /// Replaces the certificates of a PKI, the trusted authorities and all revocation lists: an `identity` without
+    /// lists revokes nothing. Cookies do not change, even if `identity` contains one. Peers still recognise the node,
+    /// even if its key is new.
     ///
     /// # Errors
     /// Returns [`IdentityError::InvalidCertificate`] if the certificates cannot be used; nothing changes then. Returns
@@ -216,8 +216,9 @@ impl Trust {
 
     /// Returns when the node's certificate or an intermediate one expires. `None` if the node uses only a cookie.
     ///
-    /// A warning is logged when a quarter, a tenth and a twentieth of the lifetime of a certificate are left, but at most
-    /// 14, 3 and 1 days before it expires. [`Health`](crate::membership::Health) reports the issue from the first one.
+    /// A warning is logged when a quarter, a tenth and a twentieth of the lifetime of a certificate are left, but at
+    /// most 14, 3 and 1 days before it expires. [`Health`](crate::membership::Health) reports the issue from the first
+    /// one.
     pub fn expires_at(&self) -> Option<SystemTime> {
         self.shared.tls.not_after()
     }

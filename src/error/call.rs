@@ -74,8 +74,8 @@ pub enum CallError {
     /// logs `cannot encode response`. Effect: `Unknown`.
     #[error("handler panicked, or its response cannot be encoded")]
     Panicked,
-    /// The callee or its middleware ended the call without a response, or the runtime of a node has stopped. The handler
-    /// may have done a part of its work. Effect: `Unknown`.
+    /// The callee or its middleware ended the call without a response, or the runtime of a node has stopped. The
+    /// handler may have done a part of its work. Effect: `Unknown`.
     #[error("call was cancelled before its response")]
     Cancelled,
     /// The response cannot be decoded, for example because it has another type. Effect: `Done`.

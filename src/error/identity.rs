@@ -85,8 +85,8 @@ pub enum IdentityError {
     /// The node was started without a cookie. All nodes of a cluster must use the same kind of authentication.
     #[error("this node was started without a cookie")]
     NoCookie,
-    /// The node was started without certificates, or the new identity has none. All nodes of a cluster must use the same
-    /// kind of authentication.
+    /// The node was started without certificates, or the new identity has none. All nodes of a cluster must use the
+    /// same kind of authentication.
     #[error("this node was started without certificates, or the given identity has none")]
     NoCertificates,
     /// The node has the maximum number of accepted cookies, blocked keys or allowed nodes.

@@ -85,7 +85,8 @@ pub enum RegistryError {
     /// No decision was made in time. The operation may have taken effect, or may still do so. Effect: `Unknown`.
     #[error("no decision within {0:?}")]
     Timeout(Duration),
-    /// The name is registered, but not every live member confirmed it in time, or before this node stopped. Effect: `Done`.
+    /// The name is registered, but not every live member confirmed it in time, or before this node stopped. Effect:
+    /// `Done`.
     #[error("registered, but not confirmed by every member within {0:?}")]
     NotEverywhere(Duration),
     /// This node does not belong to the scope. Join it with [`NodeBuilder::scope`](crate::node::NodeBuilder::scope).

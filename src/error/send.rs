@@ -107,8 +107,8 @@ impl SendError {
         }
     }
 
-    /// Returns the error for a destination whose name belongs to another generation. That one may also be the older one,
-    /// whose session has not ended yet.
+    /// Returns the error for a destination whose name belongs to another generation. That one may also be the older
+    /// one, whose session has not ended yet.
     pub(crate) fn other_generation(wanted: &NodeId, present: &NodeId) -> Self {
         let is_superseded = wanted.generation() <= present.generation();
         let source = is_superseded.then(|| ConnectError::Superseded(wanted.clone()));

@@ -54,8 +54,8 @@ const MAX_SOURCE_LEN: usize = 16 * 1024;
 ///
 /// # Format
 /// A generated cookie is `pk1-` followed by 58 letters and digits, of which the last six are a checksum. A text that
-/// contains one gives that cookie or an error, and never another secret. These additions are ignored: a byte order mark,
-/// white space, lines that start with `#`, quotes, and `NAME=`, `export NAME=` or `name:` before the cookie.
+/// contains one gives that cookie or an error, and never another secret. These additions are ignored: a byte order
+/// mark, white space, lines that start with `#`, quotes, and `NAME=`, `export NAME=` or `name:` before the cookie.
 ///
 /// Any other text is a passphrase: at most 1024 bytes of UTF-8, without control characters and without white space at
 /// either end. Except for a byte order mark, it is used as is, with any quotes and without Unicode normalisation. No
@@ -292,8 +292,10 @@ impl Cookie {
         }
         let text = with_clean_stack(|| text::decode(bytes)).map_err(|fault| fault.found_in(place))?;
         let cookie = Self::find(text::line(&text), accept, place)?;
-        if matches!(&*cookie.0, Secret::Passphrase { text, .. } if text::looks_wrapped(text)) {
-            tracing::warn!(target: "distribute::trust", place, "quotes or a variable name are part of the passphrase");
+        if let Secret::Passphrase { text, .. } = &*cookie.0
+            && let Some(part) = text::doubtful_part(text)
+        {
+            tracing::warn!(target: "distribute::trust", place, part, "passphrase may contain unintended text");
         }
         Ok(cookie)
     }
@@ -545,7 +547,8 @@ fn write_private(path: &Path, text: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Returns the permission bits of a file if they let its group or others do anything. A directory fails when it is read.
+/// Returns the permission bits of a file if they let its group or others do anything. A directory fails when it is
+/// read.
 #[cfg(unix)]
 pub(super) fn access_of_others(file: &File) -> io::Result<Option<u32>> {
     use std::os::unix::fs::PermissionsExt;

@@ -201,7 +201,8 @@ pub(crate) enum CertificateFault {
     )]
     UnsupportedBlock { line: usize, label: String },
     #[error(
-        "binary data in it is truncated, mixed with PEM, or no DER of a certificate, a revocation list or an unencrypted key"
+        "binary data in it is truncated, mixed with PEM, or no DER of a certificate, a revocation list or an \
+         unencrypted key"
     )]
     NotDer,
     #[error("there is no certificate in it")]
@@ -254,7 +255,8 @@ pub(crate) enum CertificateFault {
     #[error("the certificate was revoked, or that of an issuer was")]
     Revoked,
     #[error(
-        "the certificate or an intermediate one is not for servers and clients: it needs both extended key usages, or none"
+        "the certificate or an intermediate one is not for servers and clients: it needs both extended key usages, \
+         or none"
     )]
     Usages,
     #[error("the certificate is not for this node: it needs {wanted} as a subject alternative name")]
@@ -264,8 +266,8 @@ pub(crate) enum CertificateFault {
     #[error("a revocation list {problem}")]
     Revocations { problem: &'static str },
     #[error(
-        "the signature of a revocation list does not match the authority that it names: the list is damaged, or belongs \
-         to another authority with the same name"
+        "the signature of a revocation list does not match the authority that it names: the list is damaged, or \
+         belongs to another authority with the same name"
     )]
     ListSignature,
     #[error("an intermediate authority signed a revocation list, but lacks the key usage `cRLSign`")]

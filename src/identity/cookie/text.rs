@@ -49,10 +49,22 @@ pub(super) fn find_generated(text: &str) -> Result<Option<&str>, CookieFault> {
     if contains_generated(text) { Err(CookieFault::Embedded) } else { Ok(None) }
 }
 
-/// Returns whether a passphrase looks like a line of a shell script. Base64 ends in `=`, but has no value after it.
-pub(super) fn looks_wrapped(passphrase: &str) -> bool {
-    let is_assignment = assigned(passphrase).is_some_and(|value| !value.trim_matches('=').is_empty());
-    unquoted(passphrase).is_some() || is_assignment && passphrase.contains('=')
+/// Returns a part of a passphrase that its author may not have intended. It stays, because it may also be intended.
+pub(super) fn doubtful_part(passphrase: &str) -> Option<&'static str> {
+    // Base64 also ends in `=`.
+    let has_value = |value: &str| !value.trim_matches('=').is_empty() || passphrase.contains("COOKIE");
+    let is_invisible = |c: char| c != ' ' && is_blank(c);
+    if unquoted(passphrase).is_some() {
+        Some("quotes")
+    } else if passphrase.contains('=') && assigned(passphrase).is_some_and(has_value) {
+        Some("a variable name")
+    } else if passphrase.contains(is_invisible) {
+        Some("an invisible character or a special space")
+    } else if passphrase.contains(|c| matches!(c, '\u{300}'..='\u{36f}')) {
+        Some("a combining accent")
+    } else {
+        None
+    }
 }
 
 /// Returns the text after the prefix of generated cookies. Case is ignored, so that a damaged cookie is not taken for a
@@ -77,9 +89,13 @@ fn contains_generated(text: &str) -> bool {
     candidates.any(|digits| generated_bytes(&Zeroizing::new([GENERATED_PREFIX, digits].concat())).is_some())
 }
 
-/// Removes white space and invisible characters from both ends.
 fn trim(text: &str) -> &str {
-    text.trim_matches(|c: char| c.is_whitespace() || matches!(c, BYTE_ORDER_MARK | '\u{200b}'..='\u{200f}'))
+    text.trim_matches(is_blank)
+}
+
+/// Returns whether a character is white space or has no width.
+fn is_blank(c: char) -> bool {
+    c.is_whitespace() || matches!(c, BYTE_ORDER_MARK | '\u{200b}'..='\u{200f}')
 }
 
 /// Returns the value in `NAME=value`, `export NAME=value` or `name: value`.

@@ -69,7 +69,7 @@ impl Pki {
 
         let (anchors, authorities) = anchors(&roots).map_err(|fault| pem.authorities.invalid(fault))?;
         let own = parse(&chain, MAX_CERTIFICATES).map_err(|fault| pem.certificate.invalid(fault))?;
-        // TLS sends the certificate of the node first, whatever the order in the file.
+        // TLS sends the certificate of the node first. The file may have any order.
         chain[..=own.iter().position(|own| !own.is_authority).unwrap_or(0)].rotate_right(1);
         let intermediates: Vec<_> = own.into_iter().filter(|own| own.is_authority).collect();
 
@@ -144,7 +144,7 @@ impl Pki {
             if !is_of_namesake(&error) {
                 return error;
             }
-            // webpki prefers this error to the one that the true issuer causes, if there is one.
+            // webpki prefers this error to any error in the path to the true issuer.
             let mut errors = self.anchors.iter().filter_map(|anchor| verify(slice::from_ref(anchor)).err());
             errors.find(|error| !is_of_namesake(error) && *error != webpki::Error::UnknownIssuer).unwrap_or(error)
         })

@@ -103,10 +103,21 @@ fn ambiguous_cookie_file_is_logged() {
         load(text).unwrap();
     }
     assert_eq!(log.with_message(WARNING).len(), 3);
-    for text in [format!("\"{PASSPHRASE}\""), format!("COOKIE={PASSPHRASE}")] {
+    for (text, part) in [
+        (format!("\"{PASSPHRASE}\""), "quotes"),
+        (format!("COOKIE={PASSPHRASE}"), "variable name"),
+        ("SHOP_CLUSTER_COOKIE=".to_owned(), "variable name"),
+        (PASSPHRASE.replace(' ', "\u{a0}"), "special space"),
+        (PASSPHRASE.replace('\u{e8}', "e\u{300}"), "accent"),
+    ] {
         assert_eq!(load(&text), Ok(text));
+        let line = log.lines().pop().unwrap();
+        assert!(
+            line.message == "passphrase may contain unintended text" && line.field("part").contains(part),
+            "{line:?}"
+        );
     }
-    assert_eq!(log.with_message("quotes or a variable name are part of the passphrase").len(), 2);
+    assert_eq!(log.lines().len(), 8);
     assert!(!log.text().contains(&GENERATED[4..]) && !log.text().contains(PASSPHRASE));
 }
 
