@@ -551,6 +551,30 @@ async fn invalid_elections_are_rejected() {
     assert!(matches!(limited.election("two", voters(1, &[5])).await, Err(ElectionError::LimitReached { max: 1 })));
 }
 
+/// The mount point of a volume that is not mounted is an empty directory.
+#[tokio::test(start_paused = true)]
+async fn empty_vote_directory_is_reported_or_rejected() {
+    const WARNING: &str = "vote directory is empty; node starts as a new voter";
+    let (cluster, (log, _guard)) = (Cluster::new(16), crate::captured::Log::capture(tracing::Level::WARN));
+    let directory = tempfile::tempdir().unwrap();
+    let existing = || cluster.world.builder("n", 1).existing_vote_dir(directory.path()).start();
+    let rejected = existing().await;
+    assert!(
+        matches!(rejected, Err(StartError::VoteDir(ElectionError::VoteDirEmpty(path))) if path == directory.path())
+    );
+
+    let lead_once = async |node: Node| {
+        let election = node.election("leader", voters(1, &[1])).await.unwrap();
+        let token = within(secs(10), election.campaign()).await.unwrap().token();
+        node.shutdown().await;
+        token
+    };
+    let first = lead_once(cluster.world.builder("n", 1).vote_dir(directory.path()).start().await.unwrap()).await;
+    assert_eq!(log.only(WARNING).field("path"), directory.path().to_str().unwrap());
+    assert!(lead_once(existing().await.unwrap()).await > first);
+    assert_eq!(log.with_message(WARNING).len(), 1);
+}
+
 /// A campaign waits until the previous leadership of the same node has ended. A task runs only during its own
 /// leadership.
 #[tokio::test(start_paused = true)]

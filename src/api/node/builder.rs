@@ -98,7 +98,8 @@ pub struct NodeBuilder {
     purpose: Purpose,
     on_undecodable: Option<UndecodableHook>,
     generation: Option<u64>,
-    vote_dir: Option<PathBuf>,
+    /// The path, and whether a node must have used it before.
+    vote_dir: Option<(PathBuf, bool)>,
     config: Config,
 }
 
@@ -339,8 +340,23 @@ impl NodeBuilder {
     /// The start fails if another node uses the directory, or if it does not exist. It is not created automatically,
     /// because a missing directory may be a volume that is not mounted, and a voter without its votes could elect a
     /// second leader. For the same reason, do not empty the directory or restore it from a backup.
+    ///
+    /// With an empty directory, the node logs a warning and starts as a voter that has never voted. The mount point of
+    /// a volume that is not mounted is empty too, so use [`existing_vote_dir`](Self::existing_vote_dir) after the first
+    /// start.
     pub fn vote_dir(mut self, path: impl Into<PathBuf>) -> Self {
-        self.vote_dir = Some(path.into());
+        self.vote_dir = Some((path.into(), false));
+        self
+    }
+
+    /// Like [`vote_dir`](Self::vote_dir), for a directory with which the node has started before. Call `vote_dir` only
+    /// when an operator declares the voter as new, and this method for all other starts.
+    ///
+    /// If the directory is empty, the start fails with [`StartError::VoteDir`] and
+    /// [`ElectionError::VoteDirEmpty`](crate::error::ElectionError::VoteDirEmpty). While it is empty at a later time,
+    /// the node does not vote, and [`Node::election`] returns that error on a voter.
+    pub fn existing_vote_dir(mut self, path: impl Into<PathBuf>) -> Self {
+        self.vote_dir = Some((path.into(), true));
         self
     }
 
@@ -415,7 +431,11 @@ impl NodeBuilder {
         let prepare = || {
             let bound = endpoint.local_addr().map_err(|source| StartError::Bind { address, source })?;
             let name = if name.port() == 0 { name.with_port(bound.port()) } else { name };
-            let votes = vote_dir.map(|path| VoteDir::open(&path, cluster.clone(), name.clone())).transpose()?;
+            let votes = vote_dir.map(|(path, is_existing)| {
+                let open = if is_existing { VoteDir::open_existing } else { VoteDir::open };
+                open(&path, cluster.clone(), name.clone())
+            });
+            let votes = votes.transpose()?;
             let tls = match (identified, identify) {
                 (Some(tls), _) => tls,
                 (None, Some(identify)) => identify(&name)?,
