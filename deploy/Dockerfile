@@ -13,10 +13,12 @@ FROM debian:trixie-slim
 # curl runs the health check.
 RUN apt-get update && apt-get install --yes --no-install-recommends curl && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 10001 --create-home gateway
+# A new volume for the votes gets the owner of this directory.
+RUN install --directory --owner 10001 /var/lib/gateway
 COPY --from=build /usr/local/bin/gateway /usr/local/bin/
 USER 10001
 WORKDIR /home/gateway
-ENV HTTP_ADDRESS=0.0.0.0:8080
+ENV HTTP_ADDRESS=[::]:8080
 EXPOSE 4370/udp 8080/tcp
 # The process itself receives SIGTERM, because no shell is in between.
 ENTRYPOINT ["gateway"]

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks the files of this folder: names of metrics and settings against the code, and formats with the tools of their
-# makers. Tools that are not installed are skipped with a message.
+# makers. Tools that are not installed are skipped with a message, and the exit status is then 77.
 #
 #   deploy/check.sh
 set -euo pipefail
@@ -13,7 +13,8 @@ check() {
     "${@:2}" >"$work/output" 2>&1 || { printf 'FAILED: %s\n' "$1" >&2; cat "$work/output" >&2; exit 1; }
     printf 'ok: %s\n' "$1"
 }
-skip() { printf 'skipped: %s\n' "$*"; }
+status=0
+skip() { printf 'skipped: %s\n' "$*"; status=77; }
 
 # The dashboard uses only metrics that the documentation of `NodeStats` lists.
 metrics_are_documented() {
@@ -26,12 +27,17 @@ check "metrics of grafana.json" metrics_are_documented
 
 # The manifest contains every setting of the gateway.
 settings_are_set() {
-    local name
-    for name in $(grep -oE '(setting|var_os)\("[A-Z_]+"' ../examples/gateway/src/main.rs | grep -oE '[A-Z_]{3,}'); do
+    local name names
+    names=$(grep -ohE 'settings::[a-z]+(::<[A-Za-z]+>)?\("[A-Z_]+"' ../examples/gateway/src/*.rs | grep -oE '[A-Z_]{3,}') || return 1
+    for name in $names; do
         grep -q "name: $name\$" kubernetes.yaml || { echo "kubernetes.yaml does not set $name"; return 1; }
     done
 }
 check "settings of kubernetes.yaml" settings_are_set
+
+# `systemd-analyze` accepts all that its own version knows. Ubuntu 22.04 has systemd 249, which lacks these specifiers.
+unit_suits_systemd_249() { ! grep -E '^[^#]*%[dDqyY]' gateway.service; }
+check "specifiers of gateway.service" unit_suits_systemd_249
 
 if python3 -m venv "$work/python" >"$work/output" 2>&1 &&
     "$work/python/bin/pip" install --quiet kubernetes-validate==1.37.0 >"$work/output" 2>&1; then
@@ -70,3 +76,5 @@ if command -v promtool >/dev/null; then
 else
     skip "prometheus.yaml and queries of grafana.json: promtool is not installed"
 fi
+
+exit "$status"

@@ -8,8 +8,6 @@ x-node: &node
   build: { context: .., dockerfile: deploy/Dockerfile }
   restart: on-failure
   stop_grace_period: 20s
-  # The first node creates the file with the cookie here.
-  volumes: ["cluster:/home/gateway"]
   healthcheck:
     test: [CMD, curl, --fail, --silent, "http://localhost:8080/readyz"]
     interval: 5s
@@ -17,23 +15,34 @@ x-node: &node
 x-environment: &environment
   SEEDS: node1,node2,node3
   NODES: "3"
+  VOTERS: shop@node1,shop@node2,shop@node3
+  VOTE_DIR: /var/lib/gateway
+  # Remove this line after the first start. A node that has lost its volume then does not start.
+  NEW_VOTER: "true"
 
+# The first node creates the file with the cookie in the volume `cluster`. Each node has its own volume for its votes.
 services:
   node1:
     <<: *node
     hostname: node1
     environment: { <<: *environment, NODE_NAME: shop@node1 }
+    volumes: ["cluster:/home/gateway", "votes1:/var/lib/gateway"]
     ports: ["127.0.0.1:8081:8080"]
   node2:
     <<: *node
     hostname: node2
     environment: { <<: *environment, NODE_NAME: shop@node2 }
+    volumes: ["cluster:/home/gateway", "votes2:/var/lib/gateway"]
     ports: ["127.0.0.1:8082:8080"]
   node3:
     <<: *node
     hostname: node3
     environment: { <<: *environment, NODE_NAME: shop@node3 }
+    volumes: ["cluster:/home/gateway", "votes3:/var/lib/gateway"]
     ports: ["127.0.0.1:8083:8080"]
 
 volumes:
   cluster:
+  votes1:
+  votes2:
+  votes3:

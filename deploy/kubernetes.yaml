@@ -1,9 +1,12 @@
 # Three nodes in Kubernetes. Replace the image, create a secret with the cookie, and apply this file:
 #
 #   kubectl create secret generic gateway --from-file=cookie=cluster.cookie
+#   kubectl create configmap gateway-first-start --from-literal=NEW_VOTER=true
 #   kubectl apply --filename deploy/kubernetes.yaml
+#   kubectl rollout status statefulset/gateway
+#   kubectl delete configmap gateway-first-start
 ---
-# The DNS name through which the nodes find each other.
+# The DNS name through which the nodes find each other. It also gives each pod a DNS name of its own.
 apiVersion: v1
 kind: Service
 metadata:
@@ -72,20 +75,40 @@ spec:
         - name: gateway
           image: registry.example.com/gateway:1.0.0
           env:
-            - name: POD_IP
+            - name: POD_NAME
               valueFrom:
                 fieldRef:
-                  fieldPath: status.podIP
+                  fieldPath: metadata.name
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
+            - name: DOMAIN
+              value: gateway-nodes.$(NAMESPACE).svc
+            # Voters need names that stay the same. The IP address of a pod changes with each update.
             - name: NODE_NAME
-              value: shop@$(POD_IP)
+              value: shop@$(POD_NAME).$(DOMAIN)
             - name: SEEDS
               value: gateway-nodes
             - name: NODES
               value: "3"
+            - name: VOTERS
+              value: shop@gateway-0.$(DOMAIN),shop@gateway-1.$(DOMAIN),shop@gateway-2.$(DOMAIN)
+            - name: VOTERS_VERSION
+              value: "1"
+            - name: VOTE_DIR
+              value: /var/lib/gateway
+            # Without this config map, a voter whose volume is empty does not start.
+            - name: NEW_VOTER
+              valueFrom:
+                configMapKeyRef:
+                  name: gateway-first-start
+                  key: NEW_VOTER
+                  optional: true
             - name: COOKIE_FILE
               value: /run/secrets/gateway/cookie
             - name: HTTP_ADDRESS
-              value: 0.0.0.0:8080
+              value: "[::]:8080"
           ports:
             - name: cluster
               containerPort: 4370
@@ -115,8 +138,19 @@ spec:
             - name: cookie
               mountPath: /run/secrets/gateway
               readOnly: true
+            - name: votes
+              mountPath: /var/lib/gateway
       volumes:
         - name: cookie
           secret:
             secretName: gateway
             defaultMode: 0400
+  # Each pod gets its volume again after an update.
+  volumeClaimTemplates:
+    - metadata:
+        name: votes
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests:
+            storage: 1Gi

@@ -7,3 +7,6 @@ scrape_configs:
       - names: [gateway-nodes]
         type: A
         port: 8080
+      - names: [gateway-nodes]
+        type: AAAA
+        port: 8080

@@ -1,5 +1,6 @@
 //! The HTTP API, and the endpoints for operation.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::{MatchedPath, Path, Request, State};
@@ -8,6 +9,7 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use distribute::election::Election;
 use distribute::error::CallError;
 use distribute::trace::TraceId;
 use distribute::{Effect, Node};
@@ -23,9 +25,10 @@ const TIME_LIMIT: Duration = Duration::from_secs(2);
 /// Header in which the proxy Envoy sends the time that is left for a request, in milliseconds.
 const TIME_LEFT: &str = "x-envoy-expected-rq-timeout-ms";
 
-pub(crate) fn router(node: Node, metrics: PrometheusHandle) -> Router {
+pub(crate) fn router(node: Node, election: Option<Election>, metrics: PrometheusHandle) -> Router {
     let prices = PricesClient::new(&node, PRICES);
     let api = Router::new().route("/prices/{item}", get(price)).route_layer(from_fn(with_trace)).with_state(prices);
+    let api = api.route("/leader", get(leader).with_state(election));
 
     // The process is alive if it responds. It is ready once the node knows the names and groups of the cluster.
     let ready = node.clone();
@@ -44,6 +47,13 @@ async fn price(
 ) -> Result<Json<Price>, Failure> {
     let price = prices.price(item).timeout(time_limit(&headers)).await?;
     price.map(Json).ok_or_else(|| Failure(StatusCode::NOT_FOUND, "no such item".to_owned()))
+}
+
+/// Returns the leader as this node knows it, and its fencing token.
+async fn leader(State(election): State<Option<Election>>) -> Result<Json<BTreeMap<&'static str, String>>, Failure> {
+    let election = election.ok_or_else(|| Failure(StatusCode::NOT_FOUND, "VOTERS is not set".to_owned()))?;
+    let leader = election.leader().ok_or_else(|| Failure(StatusCode::SERVICE_UNAVAILABLE, "no leader".to_owned()))?;
+    Ok(Json([("node", leader.node.to_string()), ("token", leader.token.to_string())].into()))
 }
 
 /// Returns the time that is left for a request.
@@ -88,6 +98,6 @@ impl From<CallError> for Failure {
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
-        (self.0, Json([("error", self.1)].into_iter().collect::<std::collections::BTreeMap<_, _>>())).into_response()
+        (self.0, Json(BTreeMap::from([("error", self.1)]))).into_response()
     }
 }

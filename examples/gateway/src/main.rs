@@ -8,17 +8,31 @@
 //!
 //! [`prices`] contains the service. Replace it with your own, and [`http`] with your own routes.
 //! [`telemetry`] exports spans if `OTEL_EXPORTER_OTLP_ENDPOINT` is set, for example to `http://localhost:4318`.
+//!
+//! The settings are environment variables:
+//! - `NODE_NAME`: `name@host`, where other nodes reach the host. An IPv6 address needs brackets.
+//! - `HTTP_ADDRESS`: address of the HTTP server. The default is `127.0.0.1:8080`.
+//! - `COOKIE_FILE`: file with the cookie. By default, `cluster.cookie` is created in the working directory.
+//! - `SEEDS`: addresses or DNS names of other nodes, separated by commas. Without it, the node starts a cluster.
+//! - `NODES`: number of nodes that start a new cluster together
+//! - `VOTERS`: names of the nodes that elect a leader, separated by commas. Without it, there is no election.
+//! - `VOTERS_VERSION`: increase it with each change of `VOTERS`. The default is 1.
+//! - `VOTE_DIR`: directory in which a voter stores its votes
+//! - `NEW_VOTER`: `true` for the first start of a voter. Otherwise, a voter does not start with an empty `VOTE_DIR`.
 
 mod http;
 mod prices;
+mod settings;
 mod telemetry;
 
-use std::env;
 use std::error::Error;
+use std::io;
+use std::process::ExitCode;
 use std::time::Duration;
 
 use distribute::discovery::Dns;
-use distribute::{Cookie, Node};
+use distribute::election::{Election, Lease, Voters};
+use distribute::{Cookie, Node, NodeName};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -26,16 +40,27 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::prices::{PRICES, PriceList, PricesServer};
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> ExitCode {
+    let Err(error) = run().await else { return ExitCode::SUCCESS };
+    eprintln!("error: {}", settings::explain(&*error));
+    ExitCode::FAILURE
+}
+
+async fn run() -> Result<(), Box<dyn Error>> {
     let tracer = telemetry::start()?;
     let metrics = PrometheusBuilder::new().install_recorder()?;
     // Register the handlers first, because a signal without a handler ends the process at once.
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
 
-    let node = start_node().await?;
+    let (node, election) = start_node().await?;
+    if let Some(election) = election.clone().filter(Election::is_voter) {
+        // Ends when the node shuts down.
+        tokio::spawn(async move { election.while_leading(lead).await });
+    }
     node.serve(PricesServer::new(PriceList::new(&node))).in_group(PRICES).await?;
 
-    let listener = TcpListener::bind(setting("HTTP_ADDRESS", "127.0.0.1:8080")).await?;
+    let listener = listen(&settings::value::<String>("HTTP_ADDRESS", "127.0.0.1:8080")?).await;
+    let listener = listener.map_err(|error| settings::invalid("HTTP_ADDRESS", &error))?;
     tracing::info!(address = %listener.local_addr()?, "HTTP server started");
     // Without this task, the recorder would keep all samples of histograms until the next scrape.
     let upkeep = metrics.clone();
@@ -56,7 +81,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
     };
     // Finishes the running requests, and then leaves the cluster.
-    axum::serve(listener, http::router(node.clone(), metrics)).with_graceful_shutdown(stop).await?;
+    axum::serve(listener, http::router(node.clone(), election, metrics)).with_graceful_shutdown(stop).await?;
     node.shutdown().await;
     if let Err(error) = tokio::task::spawn_blocking(move || tracer.shutdown()).await? {
         tracing::warn!(%error, "last spans not exported");
@@ -64,23 +89,41 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Starts the node with the settings in the environment:
-/// - `NODE_NAME`: `name@host`, where other nodes reach the host
-/// - `COOKIE_FILE`: file with the cookie. By default, `cluster.cookie` is created in the working directory.
-/// - `SEEDS`: addresses or DNS names of other nodes, separated by commas. Without it, the node starts a cluster.
-/// - `NODES`: number of nodes that start a new cluster together
-async fn start_node() -> Result<Node, Box<dyn Error>> {
-    let cookie = match env::var_os("COOKIE_FILE") {
-        Some(path) => Cookie::load_shared(path)?,
+/// Starts the node, and opens the election if there are voters.
+async fn start_node() -> Result<(Node, Option<Election>), Box<dyn Error>> {
+    let cookie = match settings::path("COOKIE_FILE")? {
+        Some(path) => Cookie::load_shared(path).map_err(|error| settings::invalid("COOKIE_FILE", &error))?,
         None => Cookie::load_or_generate("cluster.cookie")?,
     };
-    let mut builder = Node::builder(setting("NODE_NAME", "shop@127.0.0.1")).cookie(cookie);
-    for seed in setting("SEEDS", "").split(',').filter(|seed| !seed.is_empty()) {
-        builder = builder.discover(Dns::new(seed)?);
+    let name: NodeName = settings::value("NODE_NAME", "shop@127.0.0.1")?;
+    let mut builder = Node::builder(&name).cookie(cookie).bootstrap_expect(settings::value("NODES", "1")?);
+    for seed in settings::list("SEEDS", Dns::new)? {
+        builder = builder.discover(seed);
     }
-    Ok(builder.bootstrap_expect(setting("NODES", "1").parse()?).start().await?)
+    let voters = settings::list("VOTERS", NodeName::parse)?;
+    if voters.contains(&name) {
+        let directory = settings::path("VOTE_DIR")?.ok_or("a voter needs VOTE_DIR")?;
+        let is_new = settings::value("NEW_VOTER", "false")?;
+        builder = if is_new { builder.vote_dir(directory) } else { builder.existing_vote_dir(directory) };
+    }
+    let node = builder.start().await?;
+    if voters.is_empty() {
+        return Ok((node, None));
+    }
+    let election = node.election("leader", Voters::new(settings::value("VOTERS_VERSION", "1")?, voters)).await?;
+    Ok((node, Some(election)))
 }
 
-fn setting(name: &str, default: &str) -> String {
-    env::var(name).unwrap_or_else(|_| default.to_owned())
+/// Runs on one node at a time. Replace it with your own task, and send the token with each of its writes.
+async fn lead(lease: Lease) {
+    tracing::info!(token = %lease.token(), "task of the leader started");
+    std::future::pending().await
+}
+
+async fn listen(address: &str) -> io::Result<TcpListener> {
+    match (TcpListener::bind(address).await, address.strip_prefix("[::]:")) {
+        // On Linux, `[::]` includes IPv4, but a kernel without IPv6 rejects it.
+        (Err(_), Some(port)) => TcpListener::bind(format!("0.0.0.0:{port}")).await,
+        (bound, _) => bound,
+    }
 }
