@@ -6,7 +6,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType}
 use serde_json::json;
 
 use crate::harness::{Build, Cluster, Process, lead, until, wait_until_members};
-use crate::ports::reserve_name;
+use crate::ports::{reserve_address, reserve_name};
 
 in_both_orders! {
     seed_introduces_members,
@@ -19,6 +19,7 @@ in_both_orders! {
     groups_reach_all_members,
     monitors_report_reasons,
     killed_member_is_declared_dead,
+    killed_node_is_reached_after_its_restart,
     gossip_reaches_subscriber,
     relay_forwards_between_outbound_only_nodes,
     relay_asks_outbound_only_node_to_dial,
@@ -190,6 +191,28 @@ fn killed_member_is_declared_dead(one: Build, other: Build) {
     detector.run(format!("wait-dead {name}"));
     listener.run(format!("wait-dead {name}"));
     stop([detector, listener]);
+}
+
+/// The restarted node has no seed, so the other one must notice that its connection is dead, and dial.
+fn killed_node_is_reached_after_its_restart(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let survivor = cluster.start(one, "survivor", "detect-failures");
+    let name = cluster.join(other, "killed", &survivor, "").name.clone();
+    let restarted = cluster.start(other, &name, "");
+    wait_until_members(&[&restarted, &survivor]);
+    restarted.run(format!("traffic calls {survivor}"));
+    stop([survivor, restarted]);
+}
+
+#[test]
+#[ignore = "run compat/check.sh"]
+fn released_node_accepts_a_name_with_a_trailing_dot() {
+    let cluster = Cluster::new();
+    let seed = cluster.start(Build::Released, "seed", "");
+    let name = format!("dot@localhost.:{}", reserve_address([127, 0, 0, 1]).port());
+    let dot = cluster.join(Build::Current, &name, &seed, "");
+    seed.run(format!("traffic calls {dot}"));
+    stop([seed, dot]);
 }
 
 fn gossip_reaches_subscriber(one: Build, other: Build) {

@@ -64,8 +64,8 @@ impl Cluster {
         let (sender, lines) = channel();
         let output = BufReader::new(child.stdout.take().unwrap());
         thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
-        let process = Process { build, name, child, lines, log };
-        assert_eq!(process.result("the start"), process.name);
+        let mut process = Process { build, name, child, lines, log };
+        process.name = process.result("the start").as_str().unwrap().to_owned();
         process
     }
 

@@ -1,6 +1,7 @@
 //! The command-line tool of one build with nodes of the other.
 
 use std::collections::BTreeSet;
+use std::fs;
 
 use serde_json::{Value, json};
 
@@ -78,6 +79,21 @@ fn tool_changes_nodes(tool: Build, nodes: Build) {
     try_tool(&cluster, tool, &a, "cookie new next").expect("the cookie is created");
     try_tool(&cluster, tool, &a, "trust next").expect("trust succeeds");
     cluster.join(tool, "c", &a, "cookie=next").stop();
+    a.stop();
+}
+
+/// The upgrade step of `docs/security.md` for a cookie file that the released build takes for a passphrase.
+#[test]
+#[ignore = "run compat/check.sh"]
+fn released_tool_replaces_a_cookie_with_a_byte_order_mark() {
+    let cluster = Cluster::new();
+    let file = cluster.path().join("cookie");
+    fs::write(&file, format!("\u{feff}{}", fs::read_to_string(&file).unwrap())).unwrap();
+    let (a, b) = start(&cluster, Build::Released);
+    try_tool(&cluster, Build::Released, &a, "cookie new clean").expect("the cookie is created");
+    try_tool(&cluster, Build::Released, &a, "trust clean").expect("trust succeeds");
+    b.stop();
+    cluster.join(Build::Current, "b", &a, "cookie=clean").stop();
     a.stop();
 }
 
