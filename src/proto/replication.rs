@@ -13,9 +13,11 @@
 //! ```
 //!
 //! While an owner is connected and responds, only its own log counts. Otherwise the replicas of other nodes count:
-//! `sync` finds the newest.
+//! `sync` finds the newest, and `fetch` requests it.
 
+mod fetch;
 mod log;
+mod pace;
 mod peer;
 mod replica;
 mod sync;
@@ -23,10 +25,11 @@ mod sync;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
+use self::fetch::LogFetch;
 use self::log::Log;
+use self::pace::Silence;
 use self::peer::{PeerProgress, SendProgress, Sources};
 use self::replica::{ApplyResult, Batch, Liveness, Owners};
-use self::sync::LogFetch;
 use crate::id::{NodeId, NodeName, Source};
 use crate::wire::services::Text;
 use crate::wire::services::replication::{
@@ -176,6 +179,12 @@ pub(crate) struct Replication {
     offering: BTreeSet<NodeId>,
     /// Requested logs.
     fetches: BTreeMap<(Text, NodeId), LogFetch>,
+    /// Whether a full sync has received a part of a long log in this round.
+    has_copied: bool,
+    /// The same for the previous round. Comparisons pause then, because they would only take bandwidth.
+    is_copying: bool,
+    /// Whether entries of live nodes were missing because of the limits, at the start of this round.
+    has_omitted: bool,
     next_round: Instant,
     outputs: VecDeque<Output>,
     counters: Counters,
@@ -197,6 +206,9 @@ impl Replication {
             syncing: BTreeSet::new(),
             offering: BTreeSet::new(),
             fetches: BTreeMap::new(),
+            has_copied: false,
+            is_copying: false,
+            has_omitted: false,
             next_round: now + phase,
             outputs: VecDeque::new(),
             counters: Counters::default(),
@@ -223,7 +235,7 @@ impl Replication {
             Input::SessionUp { peer, source } => self.on_session_up(peer, source),
             Input::Connected { peer } => {
                 if let Some(state) = self.peers.get_mut(&peer) {
-                    (state.is_connected, state.is_unresponsive) = (true, false);
+                    (state.is_connected, state.silence) = (true, Silence::default());
                     self.push(&peer);
                     self.fetch(&peer);
                 }
@@ -311,6 +323,10 @@ impl Replication {
         Some(peer.shares_scope(scope))
     }
 
+    pub(crate) fn has_omitted_entries(&self) -> bool {
+        self.has_omitted
+    }
+
     pub(crate) fn counters(&self) -> Counters {
         self.counters
     }
@@ -359,6 +375,7 @@ impl Replication {
             return;
         }
         self.owners.show(&node);
+        self.on_owner_known(&node);
         self.owners.report(&node, ChangeCause::Synced, &mut self.outputs);
         self.fetch_offers();
     }
@@ -381,11 +398,15 @@ impl Replication {
 
     fn on_frame(&mut self, from: &NodeId, frame: Frame, now: Instant) {
         let Some(peer) = self.peers.get_mut(from).filter(|peer| !peer.has_violated) else { return };
-        (peer.has_responded, peer.is_unresponsive) = (true, false);
         let source = peer.source;
         match frame {
             Frame::Status { scopes } => self.on_status(from, scopes),
             Frame::Entries(Entries { scope, owner, since, upto, is_reset, digest, entries }) => {
+                peer.silence.on_response();
+                // A peer sends changes of its own log also if it has dropped the requests for other logs.
+                if owner.is_some() || digest.is_none() {
+                    self.on_progress(from);
+                }
                 self.counters.entries_received += entries.len() as u64;
                 let fetch = owner.as_ref().and_then(|owner| self.fetches.get(&(scope.clone(), owner.clone())));
                 let min_version = fetch.filter(|fetch| fetch.peer == *from).map_or(0, |fetch| fetch.version);
@@ -439,7 +460,7 @@ impl Replication {
         if let Err(violation) = batch.check() {
             return self.report_violation(from, violation);
         }
-        let is_from_owner = owner == from;
+        let (is_from_owner, is_last) = (owner == from, batch.digest.is_some());
         let key = (scope.clone(), owner.clone());
         let is_requested = self.fetches.get(&key).is_some_and(|fetch| fetch.peer == *from);
         let is_accepted = is_from_owner || is_requested && self.owners.is_live(owner) && !self.is_direct(owner);
@@ -453,10 +474,9 @@ impl Replication {
         };
         match outcome {
             Some(ApplyResult::Violation(violation)) => return self.report_violation(from, violation),
-            Some(ApplyResult::Partial) => _ = self.fetches.get_mut(&key).map(|fetch| fetch.has_progress = true),
-            Some(ApplyResult::Complete) => _ = self.fetches.remove(&key),
+            Some(ApplyResult::Complete) => self.end_fetch(&key, Some(from)),
             Some(ApplyResult::Differs) => {
-                self.fetches.remove(&key);
+                self.end_fetch(&key, Some(from));
                 if is_from_owner {
                     self.repair(owner, scope, now);
                 }
@@ -467,7 +487,9 @@ impl Replication {
                 let local_version = self.owners.version(owner, scope);
                 self.start_fetch(owner, scope, owner, local_version, local_version);
             }
-            Some(ApplyResult::Gap) | None => {}
+            // The owner has become the source.
+            None if is_requested => self.end_fetch(&key, is_last.then_some(from)),
+            Some(ApplyResult::Partial | ApplyResult::Gap) | None => {}
         }
         let version = if *owner == self.id { self.own_version(scope) } else { self.owners.version(owner, scope) };
         self.send(from, Frame::Ack { scope: scope.clone(), owner: relayed.cloned(), version });
@@ -491,7 +513,7 @@ impl Replication {
 
     fn on_ack(&mut self, from: &NodeId, scope: &Text, owner: Option<NodeId>, version: u64, now: Instant) {
         let Some(peer) = self.peers.get_mut(from) else { return };
-        peer.on_ack(scope, owner.as_ref());
+        peer.on_ack(scope, owner.as_ref(), now);
         if owner.is_none()
             && let Some(sent) = peer.own.as_mut().and_then(|own| own.get_mut(scope))
         {

@@ -63,6 +63,10 @@ impl Cursor {
         Self { mode: TransferMode::StartSnapshot, ..Self::default() }
     }
 
+    pub(super) fn is_snapshot(&self) -> bool {
+        self.mode != TransferMode::Delta
+    }
+
     pub(super) fn is_done(&self) -> bool {
         self.is_done
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use super::log::{Cursor, Log};
+use super::pace::{Silence, Window};
 use super::replica::Owners;
 use super::{Counters, Limits, Output};
 use crate::id::{NodeId, Source};
@@ -12,6 +13,9 @@ use crate::wire::services::replication::{Entries, ReplicationFrame as Frame};
 
 /// Maximum size of the entries in one frame, in bytes.
 const MAX_CHUNK_SIZE: usize = 48 * 1024;
+
+/// Minimum number of frames into which a window is divided. Each frame shows the peer that the transfer advances.
+const FRAMES_PER_WINDOW: usize = 4;
 
 /// Approximate size of a frame without its entries and names, in bytes.
 const FRAME_OVERHEAD: usize = 64;
@@ -22,23 +26,24 @@ pub(super) const MAX_LOG_REQUESTS: usize = 256;
 /// Maximum number of requests per peer, interval and scope.
 const MAX_REQUESTS: usize = 64;
 
+/// Number of comparisons for which a full sync waits until the owner of a log becomes a member.
+pub(super) const MAX_RETRIES_FOR_UNKNOWN: u32 = 5;
+
 #[derive(Debug, Default)]
 pub(super) struct PeerProgress {
     pub(super) source: Option<Source>,
     pub(super) is_connected: bool,
     /// Whether the peer violated the protocol. Nothing more is read from it or sent to it.
     pub(super) has_violated: bool,
-    /// Whether a frame arrived from the peer since the last round.
-    pub(super) has_responded: bool,
-    /// Whether it failed to respond to a request for its own log. Until its next frame, the replicas of other peers
-    /// count.
-    pub(super) is_unresponsive: bool,
+    /// While the peer is overdue, the replicas of other peers count, and other peers may take over its requests.
+    pub(super) silence: Silence,
     /// The newest versions of its own log that other peers hold, where this node has less.
     pub(super) seen_by_others: BTreeMap<Text, u64>,
     /// This node's own log in each shared scope, once the peer has reported its scopes.
     pub(super) own: Option<BTreeMap<Text, SendProgress>>,
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
+    window: Window,
     /// Logs of other nodes that the peer requested.
     requests: VecDeque<LogRequest>,
     /// Number of requests of the peer in this interval.
@@ -65,8 +70,24 @@ pub(super) struct FullSync {
     pub(super) pending: Option<BTreeMap<Text, usize>>,
     /// Missing logs, and the version that each must reach.
     pub(super) missing: BTreeMap<(Text, NodeId), u64>,
-    /// Whether the peer was asked a second time. From then on, logs of nodes that are not live here are not awaited.
-    pub(super) is_retry: bool,
+    /// Number of repeated requests since the owner of a missing log last became a member.
+    pub(super) retries: u32,
+    /// The missing logs at the time of a repeated request.
+    pub(super) missed_before: Option<BTreeMap<(Text, NodeId), u64>>,
+}
+
+impl FullSync {
+    /// Returns whether the logs of nodes that are not members here are awaited. The membership list is on its way too,
+    /// but this node may never accept some of its members.
+    pub(super) fn awaits_unknown_owners(&self) -> bool {
+        self.retries < MAX_RETRIES_FOR_UNKNOWN
+    }
+
+    /// Returns the version that a log must reach if the peer reports `version`. A repeated request raises no target,
+    /// or a node on a slow path would never catch up.
+    pub(super) fn target(&self, log: &(Text, NodeId), version: u64) -> Option<u64> {
+        self.missed_before.as_ref().map_or(Some(version), |before| Some(version.min(*before.get(log)?)))
+    }
 }
 
 /// Progress of sending one of this node's logs to the peer.
@@ -84,6 +105,7 @@ struct InFlight {
     scope: Text,
     owner: Option<NodeId>,
     bytes: usize,
+    is_snapshot: bool,
 }
 
 #[derive(Debug)]
@@ -117,7 +139,13 @@ impl PeerProgress {
 
     /// Returns whether the peer is the source of its own log.
     pub(super) fn is_direct(&self) -> bool {
-        self.is_open() && !self.is_unresponsive
+        self.is_open() && !self.silence.is_overdue()
+    }
+
+    /// Returns whether the peer has yet to acknowledge a part of a snapshot of this node's log.
+    pub(super) fn awaits_snapshot(&self, scope: &Text) -> bool {
+        self.own.as_ref().and_then(|own| own.get(scope)).is_some_and(|sent| sent.cursor.is_snapshot())
+            || self.in_flight.iter().any(|sent| sent.is_snapshot && sent.owner.is_none() && sent.scope == *scope)
     }
 
     /// Counts a request, and returns whether the limit allows it.
@@ -142,11 +170,12 @@ impl PeerProgress {
     }
 
     /// Handles an acknowledgement, if it matches the oldest entries in flight.
-    pub(super) fn on_ack(&mut self, scope: &Text, owner: Option<&NodeId>) {
+    pub(super) fn on_ack(&mut self, scope: &Text, owner: Option<&NodeId>, now: Instant) {
         let first = self.in_flight.front().filter(|first| first.scope == *scope && first.owner.as_ref() == owner);
         if let Some(bytes) = first.map(|first| first.bytes) {
             self.in_flight.pop_front();
             self.in_flight_bytes -= bytes;
+            self.window.on_ack(bytes, now);
         }
     }
 
@@ -167,18 +196,22 @@ impl PeerProgress {
         if !self.is_open() {
             return;
         }
+        let window = self.window.size(limits.window);
+        let max_chunk = MAX_CHUNK_SIZE.min(window / FRAMES_PER_WINDOW);
         let Self { own, in_flight, in_flight_bytes, requests, .. } = self;
         let mut send = |scope: &Text, owner: Option<&NodeId>, log: &Log, cursor: &mut Cursor| {
             let cost = FRAME_OVERHEAD + scope.len() + owner.map_or(0, |owner| owner.name().as_str().len());
-            let room = limits.window.saturating_sub(*in_flight_bytes + cost).min(MAX_CHUNK_SIZE);
+            let room = window.saturating_sub(*in_flight_bytes + cost).min(max_chunk);
             let is_window_empty = in_flight.is_empty();
             if room == 0 && !is_window_empty {
                 return false;
             }
+            let was_snapshot = cursor.is_snapshot();
             let Some(chunk) = log.next_chunk(cursor, room, is_window_empty) else { return false };
             let bytes = cost + chunk.bytes;
             *in_flight_bytes += bytes;
-            in_flight.push_back(InFlight { scope: scope.clone(), owner: owner.cloned(), bytes });
+            let is_snapshot = was_snapshot || chunk.is_reset;
+            in_flight.push_back(InFlight { scope: scope.clone(), owner: owner.cloned(), bytes, is_snapshot });
             counters.entries_sent += chunk.entries.len() as u64;
             counters.snapshots_sent += u64::from(chunk.is_reset);
             let frame = Frame::Entries(Entries {

@@ -57,6 +57,8 @@ pub(super) struct Replica {
     partial_upto: u64,
     /// Whether the replica was equal to its source, so that later entries are new writes.
     pub(super) is_synced: bool,
+    /// Whether the source had more entries than it has sent so far.
+    pub(super) is_partial: bool,
     /// Size of the entries that were omitted because of the limits.
     pub(super) omitted: usize,
     /// Time of the last request for the complete log because the replica differed from the owner's log.
@@ -419,6 +421,9 @@ impl Replica {
                 return ApplyResult::Violation(violation);
             }
         }
+        if batch.upto >= local_version {
+            self.is_partial = batch.digest.is_none();
+        }
         self.log.advance(batch.upto);
         self.compare(batch.upto, batch.digest)
     }
@@ -444,7 +449,13 @@ impl Replica {
             }
         }
         snapshot.upto = batch.upto;
-        if batch.digest.is_none() {
+        self.is_partial = batch.digest.is_none();
+        if self.is_partial {
+            // Without entries from outside the snapshot, the replica is valid so far, and a later transfer continues it.
+            let has_only_snapshot = snapshot.stale.is_empty() && self.partial_upto == batch.upto;
+            if has_only_snapshot && self.omitted == 0 && self.log.version() < batch.upto {
+                self.log.rebase(batch.upto);
+            }
             self.snapshot = Some(snapshot);
             return ApplyResult::Partial;
         }

@@ -9,9 +9,9 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::time::Instant;
 
+use super::fetch::MAX_FETCHES;
 use super::log::{Cursor, Log, hash_log, is_tombstone};
 use super::peer::{FullSync, NewerLog, PeerProgress, Sources};
 use super::replica::Liveness;
@@ -20,25 +20,12 @@ use crate::id::NodeId;
 use crate::wire::services::Text;
 use crate::wire::services::replication::{EntryKey, LogSummary, ReplicationFrame as Frame};
 
-/// Maximum number of logs that are requested from one peer at the same time.
-pub(super) const MAX_FETCHES: usize = 64;
-
 /// Maximum number of remembered logs of which peers have newer versions. All peers share the limit, except for a peer
 /// from which this node fetches everything. The next comparison finds the remaining logs.
 pub(super) const MAX_OFFERS: usize = 16 * 1024;
 
 /// Maximum size of the log summaries in one frame, in bytes.
 const MAX_VECTOR_SIZE: usize = 48 * 1024;
-
-/// A requested log.
-#[derive(Clone, Debug)]
-pub(super) struct LogFetch {
-    pub(super) peer: NodeId,
-    /// Version that the peer has reported. Its log has at least this version.
-    pub(super) version: u64,
-    /// Whether entries arrived in this interval.
-    pub(super) has_progress: bool,
-}
 
 impl Replication {
     /// Returns the digest of all logs in a scope.
@@ -49,17 +36,20 @@ impl Replication {
 
     /// Compares state with one peer in each scope, and checks the pending requests.
     pub(super) fn start_comparisons(&mut self, now: Instant) {
-        self.cancel_stalled_fetches();
         self.fetch_from_late_owners();
+        self.check_fetches();
         self.owners.trim_tombstones(&self.limits);
         let owners = &self.owners;
         for peer in self.peers.values_mut() {
             peer.request_count = 0;
-            peer.has_responded = false;
             let is_syncing = peer.syncing.is_some();
             peer.offers.retain(|(_, owner), _| is_syncing || owners.is_live(owner));
         }
         self.fetch_omitted(now);
+        self.is_copying = std::mem::take(&mut self.has_copied);
+        if self.is_copying {
+            return self.fetch_offers();
+        }
         for peer in self.syncing.clone() {
             self.request_all_vectors(&peer, true);
         }
@@ -74,41 +64,6 @@ impl Replication {
             self.dial_scope_member(&scope, direct.is_empty());
         }
         self.fetch_offers();
-    }
-
-    /// Cancels requests for logs of which nothing arrived in a whole interval.
-    fn cancel_stalled_fetches(&mut self) {
-        let peers = &mut self.peers;
-        self.fetches.retain(|(_, owner), fetch| {
-            let has_progress = std::mem::take(&mut fetch.has_progress);
-            if !has_progress
-                && fetch.peer == *owner
-                && let Some(peer) = peers.get_mut(owner)
-            {
-                peer.is_unresponsive |= !peer.has_responded;
-            }
-            has_progress
-        });
-    }
-
-    /// Requests entries from their owners if other peers have them and this node lacks them.
-    ///
-    /// Usually the owner has sent them in the meantime. If not, its connection may be broken. Only a request can tell,
-    /// because an owner without changes sends nothing either.
-    fn fetch_from_late_owners(&mut self) {
-        let mut late = Vec::new();
-        for (owner, peer) in &mut self.peers {
-            let is_direct = peer.is_direct();
-            for (scope, version) in std::mem::take(&mut peer.seen_by_others) {
-                let local_version = self.owners.version(owner, &scope);
-                if is_direct && local_version < version && !self.fetches.contains_key(&(scope.clone(), owner.clone())) {
-                    late.push((owner.clone(), scope, local_version, version));
-                }
-            }
-        }
-        for (owner, scope, local_version, version) in late {
-            self.start_fetch(&owner, &scope, &owner, local_version, version);
-        }
     }
 
     /// Dials a random member of a scope if no member is connected, or if this node has neither a session with that
@@ -138,9 +93,11 @@ impl Replication {
     fn fetch_omitted(&mut self, now: Instant) {
         let own = self.own_size();
         let mut to_request = Vec::new();
+        self.has_omitted = false;
         for (node, owner) in &self.owners.nodes {
             let room = self.owners.room(owner.source, own, &self.limits);
             for (scope, replica) in &owner.replicas {
+                self.has_omitted |= replica.omitted > 0 && owner.liveness == Liveness::Live;
                 if replica.omitted > 0 && replica.omitted <= room {
                     to_request.push((node.clone(), scope.clone()));
                 }
@@ -160,7 +117,7 @@ impl Replication {
         if !peer.count_request() {
             return self.report_violation(from, ProtocolViolation::TooManyRequests);
         }
-        if self.digest(scope) != digest {
+        if !self.is_copying && self.digest(scope) != digest {
             self.request_vector(from, scope);
         }
     }
@@ -192,14 +149,16 @@ impl Replication {
         let pending = scopes
             .iter()
             .map(|scope| (scope.clone(), 1 + state.pending_vectors.get(scope).copied().unwrap_or_default()));
-        *syncing = FullSync { pending: Some(pending.collect()), missing: BTreeMap::new(), is_retry };
+        let missed_before = is_retry.then(|| std::mem::take(&mut syncing.missing));
+        let retries = syncing.retries.saturating_add(is_retry.into());
+        *syncing = FullSync { pending: Some(pending.collect()), missing: BTreeMap::new(), retries, missed_before };
         for scope in scopes {
             self.send_vector_request(peer, &scope);
         }
         self.check_synced(peer);
     }
 
-    fn send_vector_request(&mut self, to: &NodeId, scope: &Text) {
+    pub(super) fn send_vector_request(&mut self, to: &NodeId, scope: &Text) {
         if let Some(peer) = self.peers.get_mut(to) {
             *peer.pending_vectors.entry(scope.clone()).or_default() += 1;
             self.send_vector(to, scope, true);
@@ -216,9 +175,12 @@ impl Replication {
                 }
             }
         };
-        if let Some(peer) = self.peers.get_mut(from) {
-            count_down(&mut peer.pending_vectors);
-            peer.syncing.as_mut().and_then(|syncing| syncing.pending.as_mut()).map(count_down);
+        let Some(peer) = self.peers.get_mut(from) else { return };
+        peer.silence.on_response();
+        count_down(&mut peer.pending_vectors);
+        peer.syncing.as_mut().and_then(|syncing| syncing.pending.as_mut()).map(count_down);
+        if !peer.pending_vectors.contains_key(scope) {
+            self.remove_dropped_fetches(from, scope);
         }
     }
 
@@ -285,6 +247,7 @@ impl Replication {
         let replica = self.owners.replica(&owner, scope);
         let differs = replica
             .is_some_and(|replica| local_version == version && replica.is_complete() && replica.log.digest() != digest);
+        let is_partial = replica.is_some_and(|replica| replica.is_partial);
         if owner == *from && differs {
             self.repair(from, scope, now);
         }
@@ -302,23 +265,24 @@ impl Replication {
         let share = (MAX_OFFERS / self.peers.len().max(1)).max(MAX_FETCHES);
         let Some(peer) = self.peers.get_mut(from) else { return };
         let max_offers = if peer.syncing.is_some() { MAX_OFFERS } else { share };
-        let awaits_unknown = peer.syncing.as_ref().map(|syncing| !syncing.is_retry);
+        let awaits_unknown = peer.syncing.as_ref().is_some_and(FullSync::awaits_unknown_owners);
         let is_eligible = match liveness {
             Liveness::Live => true,
             // The membership update may still arrive.
-            Liveness::Unknown => owner == *from || awaits_unknown == Some(true),
+            Liveness::Unknown => owner == *from || awaits_unknown,
             Liveness::Dead => owner == *from,
         };
         if !is_eligible || version == 0 {
             return;
         }
         let key = (scope.clone(), owner);
-        if local_version < version
-            && is_response
+        if is_response
             && let Some(syncing) = &mut peer.syncing
+            && let Some(target) = syncing.target(&key, version)
+            && (local_version < target || is_partial)
             && syncing.missing.len() < MAX_OFFERS
         {
-            syncing.missing.insert(key.clone(), version);
+            syncing.missing.insert(key.clone(), target);
         }
         // Two replicas of a third node's log differ, and neither peer is connected to the owner. A random choice makes
         // them converge.
@@ -338,11 +302,12 @@ impl Replication {
         }
     }
 
-    /// Sends the complete log to a peer whose replica differs from it, at most once per interval.
+    /// Sends the complete log to a peer whose replica differs from it, at most once per interval. The replica
+    /// differs until the last part has arrived, which is no reason to start again.
     pub(super) fn send_snapshot(&mut self, to: &NodeId, scope: &Text, now: Instant) {
         let interval = self.limits.sync_interval;
-        let sent = self.peers.get_mut(to).and_then(|peer| peer.own.as_mut()?.get_mut(scope));
-        let Some(sent) = sent else { return };
+        let peer = self.peers.get_mut(to).filter(|peer| !peer.awaits_snapshot(scope));
+        let Some(sent) = peer.and_then(|peer| peer.own.as_mut()?.get_mut(scope)) else { return };
         if sent.repaired_at.is_none_or(|last| last + interval <= now) {
             (sent.repaired_at, sent.cursor) = (Some(now), Cursor::full());
             self.counters.repairs += 1;
@@ -360,49 +325,6 @@ impl Replication {
         replica.repaired_at = Some(now);
         self.counters.repairs += 1;
         self.start_fetch(owner, scope, owner, 0, 0);
-    }
-
-    /// Requests a log from a peer, starting after that version.
-    pub(super) fn start_fetch(&mut self, peer: &NodeId, scope: &Text, owner: &NodeId, since: u64, version: u64) {
-        let fetch = LogFetch { peer: peer.clone(), version, has_progress: true };
-        self.fetches.insert((scope.clone(), owner.clone()), fetch);
-        self.send(peer, Frame::LogRequest { scope: scope.clone(), owner: owner.clone(), since });
-    }
-
-    /// Requests the offered logs from all peers.
-    pub(super) fn fetch_offers(&mut self) {
-        self.offering.retain(|id| self.peers.get(id).is_some_and(|peer| !peer.offers.is_empty()));
-        debug_assert!(self.peers.iter().all(|(id, peer)| peer.offers.is_empty() || self.offering.contains(id)));
-        self.offering.clone().iter().for_each(|peer| self.fetch(peer));
-    }
-
-    /// Requests the logs of which a peer has newer versions and that the owner cannot provide, up to a limit.
-    pub(super) fn fetch(&mut self, from: &NodeId) {
-        let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.is_direct() && !peer.offers.is_empty()) else {
-            return;
-        };
-        let mut pending = self.fetches.values().filter(|fetch| fetch.peer == *from).count();
-        let offers = std::mem::take(&mut peer.offers);
-        let mut rest = BTreeMap::new();
-        for (key, offer) in offers {
-            let (scope, owner) = &key;
-            let local_version = self.owners.version(owner, scope);
-            let is_useful = local_version < offer.version || offer.is_divergent && local_version == offer.version;
-            match self.owners.liveness(owner) {
-                Liveness::Live if self.is_direct(owner) || !is_useful => {}
-                Liveness::Live if self.fetches.contains_key(&key) => {}
-                Liveness::Live if pending < MAX_FETCHES => {
-                    pending += 1;
-                    let since = if offer.is_divergent { 0 } else { local_version };
-                    self.start_fetch(from, scope, owner, since, offer.version);
-                }
-                Liveness::Live | Liveness::Unknown => _ = rest.insert(key, offer),
-                Liveness::Dead => {}
-            }
-        }
-        if let Some(peer) = self.peers.get_mut(from) {
-            peer.offers = rest;
-        }
     }
 
     pub(super) fn on_log_request(&mut self, from: &NodeId, scope: Text, owner: NodeId, since: u64) {
@@ -426,14 +348,27 @@ impl Replication {
 
     /// Records the progress of a log, which may complete a full sync.
     pub(super) fn on_log_advanced(&mut self, owner: &NodeId, scope: &Text) {
-        let version = self.owners.version(owner, scope);
+        let Some(replica) = self.owners.replica(owner, scope) else { return };
+        let (key, version, is_partial) = ((scope.clone(), owner.clone()), replica.log.version(), replica.is_partial);
+        let mut syncs = self.syncing.iter().filter_map(|peer| self.peers.get(peer)?.syncing.as_ref());
+        self.has_copied |= is_partial && syncs.any(|syncing| syncing.missing.contains_key(&key));
         self.remove_missing(|missing| {
-            if let Entry::Occupied(log) = missing.entry((scope.clone(), owner.clone()))
-                && *log.get() <= version
-            {
-                log.remove();
+            // A partial replica may lack an old name whose entry has been written again.
+            if !is_partial && missing.get(&key).is_some_and(|target| *target <= version) {
+                missing.remove(&key);
             }
         });
+    }
+
+    /// Extends the wait for unknown owners, because the membership list is still arriving.
+    pub(super) fn on_owner_known(&mut self, owner: &NodeId) {
+        for peer in &self.syncing {
+            if let Some(syncing) = self.peers.get_mut(peer).and_then(|peer| peer.syncing.as_mut())
+                && syncing.missing.contains_key(&(Text::default(), owner.clone()))
+            {
+                syncing.retries = 0;
+            }
+        }
     }
 
     /// Stops waiting for the log of a node that has ended.

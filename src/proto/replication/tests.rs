@@ -4,6 +4,7 @@
 mod convergence;
 mod hostile;
 mod sessions;
+mod slow;
 #[cfg(target_os = "linux")]
 mod speed;
 mod sync;

@@ -143,7 +143,8 @@ fn relayed_entries_are_ignored_while_owner_is_connected() {
     harness.handle(Input::Connected { peer: owner.clone() });
     let forged = relayed(delta(1, 2, None, vec![entry(2, "b", bound(9))]), &owner);
     let response = Frame::Ack { scope: text(""), owner: Some(owner.clone()), version: 1 };
-    assert_eq!(harness.receive(&relay, forged.clone()), [send(&relay, response)]);
+    let skip_rest = send(&relay, log_request(&owner, 2));
+    assert_eq!(harness.receive(&relay, forged.clone()), [skip_rest, send(&relay, response)]);
     assert_eq!(harness.node.counters().entries_contradicted, 0, "no local entry contradicts it");
     harness.receive(&owner, delta(1, 2, Some(digest_of(&more)), more[1..].to_vec()));
     harness.receive(&relay, forged);
@@ -286,10 +287,10 @@ fn sync_completes_after_all_logs_of_peer_arrive() {
     }
 }
 
-/// The sync waits for nodes that are not members yet, until they join or for one interval. It does not wait for dead
+/// The sync waits for nodes that are not members yet, until they join or for some intervals. It does not wait for dead
 /// nodes.
 #[test]
-fn sync_waits_one_interval_for_nodes_to_become_members() {
+fn sync_waits_some_intervals_for_nodes_to_become_members() {
     let (mut harness, peer) = (Harness::new(), id("peer"));
     let (late, dead, never) = (id("late"), id("dead"), id("never"));
     harness.connect(&peer);
@@ -306,10 +307,12 @@ fn sync_waits_one_interval_for_nodes_to_become_members() {
     assert_eq!(outputs, [send(&peer, log_request(&late, 0))]);
     let outputs = harness.receive(&peer, relayed(snapshot(1, Some(digest), first.to_vec()), &late));
     assert!(!outputs.contains(&Output::Synced { peer: peer.clone() }));
-    // After the second request, nodes that are still unknown are not awaited.
     let again = vector(vec![summary(&late, 1, digest), me], true);
-    assert!(harness.tick().contains(&send(&peer, again)));
-    assert_eq!(harness.receive(&peer, vector(logs, false)), [Output::Synced { peer: peer.clone() }]);
+    for retry in 1..=peer::MAX_RETRIES_FOR_UNKNOWN {
+        assert!(harness.tick().contains(&send(&peer, again.clone())));
+        let synced = (retry == peer::MAX_RETRIES_FOR_UNKNOWN).then(|| Output::Synced { peer: peer.clone() });
+        assert_eq!(harness.receive(&peer, vector(logs.clone(), false)), Vec::from_iter(synced));
+    }
 
     harness.handle(Input::SyncWith { peer: peer.clone() });
     assert_eq!(harness.handle(Input::SessionDown { peer: peer.clone() }), []);

@@ -1,0 +1,154 @@
+//! Requests for logs, from their owners or from other peers.
+//!
+//! No timeout repeats a request, because the frames of a session are never lost, and a repetition would only start the
+//! transfer again. A peer drops a request if it cannot relay the log any more. A comparison shows this: the peer sends
+//! its pending entries before its response. A silent peer keeps its requests until another peer offers the same logs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Replication;
+use super::replica::Liveness;
+use crate::id::NodeId;
+use crate::wire::services::Text;
+use crate::wire::services::replication::ReplicationFrame as Frame;
+
+/// Maximum number of logs that are requested from one peer at the same time.
+pub(super) const MAX_FETCHES: usize = 64;
+
+/// A log that this node awaits from a peer.
+#[derive(Clone, Debug)]
+pub(super) struct LogFetch {
+    pub(super) peer: NodeId,
+    /// Version that the peer has reported. Its log has at least this version.
+    pub(super) version: u64,
+    state: FetchState,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FetchState {
+    /// The peer has sent a part of this or another log in this round.
+    Active,
+    Quiet,
+    /// A comparison was requested after a quiet round.
+    Checked,
+}
+
+impl Replication {
+    /// Requests a log from a peer, starting after that version.
+    pub(super) fn start_fetch(&mut self, peer: &NodeId, scope: &Text, owner: &NodeId, since: u64, version: u64) {
+        self.await_log(peer, scope, owner, version);
+        self.send(peer, Frame::LogRequest { scope: scope.clone(), owner: owner.clone(), since });
+    }
+
+    fn await_log(&mut self, peer: &NodeId, scope: &Text, owner: &NodeId, version: u64) {
+        let key = (scope.clone(), owner.clone());
+        self.end_fetch(&key, Some(peer));
+        self.fetches.insert(key, LogFetch { peer: peer.clone(), version, state: FetchState::Active });
+    }
+
+    /// Stops waiting for a log. A relay other than `source` is asked to skip the rest of it.
+    pub(super) fn end_fetch(&mut self, key: &(Text, NodeId), source: Option<&NodeId>) {
+        let Some(((scope, owner), LogFetch { peer, version, .. })) = self.fetches.remove_entry(key) else { return };
+        if peer != owner && Some(&peer) != source {
+            self.send(&peer, Frame::LogRequest { scope, owner, since: version });
+        }
+    }
+
+    /// Records that a peer is working through the requests of this node.
+    pub(super) fn on_progress(&mut self, from: &NodeId) {
+        let fetches = self.fetches.values_mut().filter(|fetch| fetch.peer == *from);
+        fetches.for_each(|fetch| fetch.state = FetchState::Active);
+    }
+
+    /// Counts the silence of the peers with requests, and starts a comparison with each that was quiet for a round.
+    pub(super) fn check_fetches(&mut self) {
+        let (mut awaited, mut quiet) = (BTreeSet::new(), BTreeSet::new());
+        for ((scope, _), fetch) in &mut self.fetches {
+            awaited.insert(fetch.peer.clone());
+            if fetch.state == FetchState::Quiet {
+                quiet.insert((fetch.peer.clone(), scope.clone()));
+            }
+            fetch.state = if fetch.state == FetchState::Active { FetchState::Quiet } else { FetchState::Checked };
+        }
+        self.peers.iter_mut().for_each(|(id, peer)| peer.silence.on_round(awaited.contains(id)));
+        quiet.iter().for_each(|(peer, scope)| self.send_vector_request(peer, scope));
+    }
+
+    /// Handles the response to the last comparison: the peer has dropped the requests for which it sent nothing before.
+    pub(super) fn remove_dropped_fetches(&mut self, from: &NodeId, scope: &Text) {
+        let is_dropped = |(of, _): &(Text, NodeId), fetch: &LogFetch| {
+            of == scope && fetch.peer == *from && fetch.state == FetchState::Checked
+        };
+        let dropped = self.fetches.iter().filter(|(key, fetch)| is_dropped(key, fetch));
+        for (key, version) in dropped.map(|(key, fetch)| (key.clone(), fetch.version)).collect::<Vec<_>>() {
+            self.fetches.remove(&key);
+            if key.1 == *from {
+                self.start_fetch(from, scope, from, self.owners.version(from, scope), version);
+            } else if let Some(peer) = self.peers.get_mut(from) {
+                // The other peers get their turn.
+                peer.offers.remove(&key);
+            }
+        }
+    }
+
+    /// Awaits entries from their owners if other peers have them and this node lacks them.
+    ///
+    /// Usually the owner has sent them in the meantime. If not, its connection may be broken. Only a request can tell,
+    /// because an owner without changes sends nothing either.
+    pub(super) fn fetch_from_late_owners(&mut self) {
+        let mut late = Vec::new();
+        for (owner, peer) in &mut self.peers {
+            let is_direct = peer.is_direct();
+            for (scope, version) in std::mem::take(&mut peer.seen_by_others) {
+                let local_version = self.owners.version(owner, &scope);
+                if is_direct && local_version < version && !self.fetches.contains_key(&(scope.clone(), owner.clone())) {
+                    late.push((owner.clone(), scope, local_version, version));
+                }
+            }
+        }
+        for (owner, scope, local_version, version) in late {
+            if self.owners.replica(&owner, &scope).is_some_and(|replica| replica.is_synced && !replica.is_partial) {
+                self.start_fetch(&owner, &scope, &owner, local_version, version);
+            } else {
+                // The owner is sending its log, and would repeat the entries in flight.
+                self.await_log(&owner, &scope, &owner, version);
+            }
+        }
+    }
+
+    /// Requests the offered logs from all peers.
+    pub(super) fn fetch_offers(&mut self) {
+        self.offering.retain(|id| self.peers.get(id).is_some_and(|peer| !peer.offers.is_empty()));
+        debug_assert!(self.peers.iter().all(|(id, peer)| peer.offers.is_empty() || self.offering.contains(id)));
+        self.offering.clone().iter().for_each(|peer| self.fetch(peer));
+    }
+
+    /// Requests the logs of which a peer has newer versions and that the owner cannot provide, up to a limit.
+    pub(super) fn fetch(&mut self, from: &NodeId) {
+        let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.is_direct() && !peer.offers.is_empty()) else {
+            return;
+        };
+        let mut pending = self.fetches.values().filter(|fetch| fetch.peer == *from).count();
+        let offers = std::mem::take(&mut peer.offers);
+        let mut rest = BTreeMap::new();
+        for (key, offer) in offers {
+            let (scope, owner) = &key;
+            let local_version = self.owners.version(owner, scope);
+            let is_useful = local_version < offer.version || offer.is_divergent && local_version == offer.version;
+            match self.owners.liveness(owner) {
+                Liveness::Live if self.is_direct(owner) || !is_useful => {}
+                Liveness::Live if self.fetches.get(&key).is_some_and(|fetch| self.is_direct(&fetch.peer)) => {}
+                Liveness::Live if pending < MAX_FETCHES => {
+                    pending += 1;
+                    let since = if offer.is_divergent { 0 } else { local_version };
+                    self.start_fetch(from, scope, owner, since, offer.version);
+                }
+                Liveness::Live | Liveness::Unknown => _ = rest.insert(key, offer),
+                Liveness::Dead => {}
+            }
+        }
+        if let Some(peer) = self.peers.get_mut(from) {
+            peer.offers = rest;
+        }
+    }
+}

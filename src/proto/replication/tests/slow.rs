@@ -1,0 +1,103 @@
+//! Peers that need many intervals for a transfer, and peers that drop requests.
+
+use super::*;
+
+fn requests(outputs: Vec<Output>) -> Vec<Output> {
+    let is_request = |output: &Output| matches!(output, Output::Send { frame: Frame::LogRequest { .. }, .. });
+    outputs.into_iter().filter(is_request).collect()
+}
+
+/// A node that has requested three entries of `owner` from `relay`.
+fn fetching() -> (Harness, NodeId, NodeId) {
+    let (mut harness, owner, relay) = (Harness::new(), id("owner"), id("relay"));
+    harness.live(&owner);
+    harness.connect(&relay);
+    assert_eq!(requests(harness.receive(&relay, offer(&relay))), [send(&relay, log_request(&owner, 0))]);
+    (harness, owner, relay)
+}
+
+fn entries() -> [Entry; 3] {
+    [entry(1, "a", bound(1)), entry(2, "b", bound(2)), entry(3, "c", bound(3))]
+}
+
+fn offer(from: &NodeId) -> Frame {
+    vector(vec![summary(&id("owner"), 3, digest_of(&entries())), summary(from, 0, 0)], false)
+}
+
+#[test]
+fn late_entries_are_applied_and_not_requested_again() {
+    let (mut harness, owner, relay) = fetching();
+    let [a, b, c] = entries();
+    let last = delta(2, 3, Some(digest_of(&entries())), vec![c]);
+    for frame in [snapshot(1, None, vec![a]), delta(1, 2, None, vec![b]), last] {
+        (0..20).for_each(|_| assert_eq!(requests(harness.tick()), []));
+        assert_eq!(requests(harness.receive(&relay, relayed(frame, &owner))), []);
+        assert_eq!(requests(harness.receive(&relay, offer(&relay))), []);
+    }
+    assert_eq!(harness.names(&owner), ["a", "b", "c"]);
+}
+
+#[test]
+fn dropped_request_is_repeated_after_a_comparison() {
+    let (mut harness, owner, relay) = fetching();
+    harness.tick();
+    harness.tick();
+    assert_eq!(requests(harness.receive(&relay, offer(&relay))), [], "other peers get their turn first");
+    assert_eq!(requests(harness.receive(&relay, offer(&relay))), [send(&relay, log_request(&owner, 0))]);
+}
+
+#[test]
+fn other_peer_takes_over_from_silent_one() {
+    let ((mut harness, owner, relay), other) = (fetching(), id("other"));
+    harness.connect(&other);
+    harness.tick();
+    assert_eq!(requests(harness.receive(&other, offer(&other))), []);
+    harness.tick();
+    let (skip_rest, request) = (send(&relay, log_request(&owner, 3)), send(&other, log_request(&owner, 0)));
+    assert_eq!(requests(harness.receive(&other, offer(&other))), [skip_rest, request]);
+}
+
+#[test]
+fn owner_continues_the_snapshot_that_a_relay_has_begun() {
+    let (mut harness, owner, relay) = fetching();
+    let [a, b, _] = entries();
+    harness.receive(&relay, relayed(snapshot(1, None, vec![a.clone()]), &owner));
+    assert_eq!(harness.handle(up(&owner)), [send(&owner, status(1, digest_of(&[a])))]);
+    harness.handle(Input::Connected { peer: owner.clone() });
+    harness.receive(&owner, status(0, 0));
+    let outputs = harness.receive(&relay, relayed(delta(1, 2, None, vec![b]), &owner));
+    assert_eq!(requests(outputs), [send(&relay, log_request(&owner, 3))]);
+}
+
+/// The owner writes faster than its entries arrive.
+#[test]
+fn sync_does_not_chase_later_writes() {
+    let (mut harness, owner, peer) = (Harness::new(), id("owner"), id("peer"));
+    harness.connect(&owner);
+    harness.connect(&peer);
+    harness.handle(Input::SyncWith { peer: peer.clone() });
+    let response = |version| vector(vec![summary(&owner, version, 7), summary(&peer, 0, 0)], false);
+    harness.receive(&peer, response(1));
+    harness.tick();
+    harness.receive(&peer, response(3));
+    let [a, ..] = entries();
+    let outputs = harness.receive(&owner, snapshot(1, Some(digest_of(std::slice::from_ref(&a))), vec![a]));
+    assert!(outputs.contains(&Output::Synced { peer: peer.clone() }), "{outputs:?}");
+}
+
+/// The replica of the peer has a forged version, which it acknowledges until the snapshot is complete.
+#[test]
+fn repair_that_takes_many_intervals_is_not_started_again() {
+    let (mut harness, peer) = (Harness::new(), id("peer"));
+    (0..900).for_each(|n| _ = harness.write(&format!("name-{n}"), large(n)));
+    let mut frames: VecDeque<_> = harness.connect(&peer).into();
+    let mut received = 0;
+    while let Some(output) = frames.pop_front() {
+        let Output::Send { frame: Frame::Entries(Entries { entries, digest, .. }), .. } = output else { continue };
+        received += entries.len();
+        assert!(received <= 900);
+        harness.now += INTERVAL;
+        frames.extend(harness.receive(&peer, ack(if digest.is_some() { 900 } else { 5000 })));
+    }
+    assert_eq!(received, 900);
+}
