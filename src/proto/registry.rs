@@ -508,6 +508,12 @@ enum Timer {
         name: Text,
         version: u64,
     },
+    /// End of the time for which the loser of a conflict stays visible.
+    Winner {
+        scope: Text,
+        name: Text,
+        version: u64,
+    },
 }
 
 /// Maximum number of remembered releases per scope. A claim that follows a release carries it.
@@ -651,6 +657,7 @@ impl Registry {
                     self.check_for_older_claim(&scope, &name, now);
                 }
                 Timer::Transfer { scope, name, version } => self.on_transfer_end(&scope, &name, version),
+                Timer::Winner { scope, name, version } => self.on_winner_timeout(&scope, &name, version),
             }
         }
     }

@@ -779,6 +779,7 @@ async fn conflict_outcome_is_the_same_on_all_nodes() {
         });
         let split = split.await;
         let Split { world, nodes, mut mailboxes, registrations } = split;
+        let subscriptions: Vec<_> = nodes.iter().map(|node| node.registry().subscribe(SERVICE)).collect();
         world.network.heal_all();
         // Other names work while the conflict is undecided.
         let other = nodes[1].mailbox::<u64>();
@@ -796,6 +797,14 @@ async fn conflict_outcome_is_the_same_on_all_nodes() {
         wait_for_owner(&nodes, SERVICE, winner.map(|winner| mailboxes[winner].id()), millis(1)).await;
         if let Some(winner) = winner {
             assert!(!registrations[winner].is_lost());
+            for mut changes in subscriptions {
+                while let Ok(Some(event)) = tokio::time::timeout(millis(1), changes.next()).await {
+                    assert!(
+                        !matches!(event, NameEvent::Change(NameChange { after: None, .. })),
+                        "{policy:?}: {event:?}"
+                    );
+                }
+            }
         }
         assert_agreement(&nodes);
         let counters: Vec<_> = nodes.iter().map(|node| node.stats().registry).collect();
@@ -804,6 +813,22 @@ async fn conflict_outcome_is_the_same_on_all_nodes() {
         assert_eq!(counters.iter().map(|counters| counters.lost).sum::<u64>(), losers, "{policy:?}");
         assert_eq!(resolver_calls.load(Ordering::Relaxed), usize::from(is_custom), "{policy:?}");
     }
+}
+
+/// The second node on the loser's side receives the loss before the winner's binding.
+#[tokio::test(start_paused = true)]
+async fn subscriber_sees_the_winner_directly_after_the_loser() {
+    let Split { world, nodes, mailboxes, registrations } = Split::new(760, false, |builder| builder).await;
+    let mut changes = nodes[3].registry().subscribe(SERVICE);
+    assert!(matches!(changes.next().await, Some(NameEvent::Snapshot(_))));
+    world.network.heal(ip(1), ip(3));
+    within(HEAL_TIMEOUT, registrations[1].lost()).await;
+    let Some(NameEvent::Change(NameChange { before, after, reason, .. })) = within(HEAL_TIMEOUT, changes.next()).await
+    else {
+        panic!("no change")
+    };
+    let owners = [before, after].map(|entry| entry.map(|entry| entry.owner));
+    assert_eq!((owners, reason), ([Some(mailboxes[1].id()), Some(mailboxes[0].id())], NameChangeReason::Conflict));
 }
 
 /// The connection between two nodes is cut, in one or both directions, while a third node reaches both. Names, groups

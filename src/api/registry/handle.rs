@@ -67,7 +67,8 @@ use crate::views::subscription::Subscription;
 /// subscribers receive [`NameChangeReason::Conflict`]. To close the mailbox instead, register it with
 /// [`close_on_loss`](crate::registry::Register::close_on_loss). A claim is lost only after the node of the other claim
 /// has confirmed that it still has the name. If the two nodes cannot reach each other, a third node forwards the
-/// request and the response.
+/// request and the response. A node that learns of the loss first shows the loser until it receives the winner, for at
+/// most [`grant_timeout`](crate::config::RegistryConfig::grant_timeout), so subscribers see one change of the owner.
 ///
 /// # Scopes
 /// A registry belongs to the default scope, which contains all nodes, unless it is created by

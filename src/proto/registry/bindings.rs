@@ -7,7 +7,7 @@ use std::time::Instant;
 use super::claims::ClaimVote;
 use super::{
     AfterWrite, ChangeCause, ClaimOrder, Event, MAX_RELEASES, MAX_TRANSFERS, NameChangeReason, NameOwner, Output,
-    Registry, ScopeState,
+    Registry, ScopeState, Timer,
 };
 use crate::id::{MailboxId, NodeId};
 use crate::wire::services::Text;
@@ -48,19 +48,23 @@ struct RareFields {
     votes: Vec<ClaimVote>,
     /// Transfer of the name to another node whose binding has not arrived.
     transfer: Option<Transfer>,
+    /// Whether a rival of the remaining bindings has ended, and may be the one to which they lose.
+    has_ended_rival: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Transfer {
     from: NodeId,
     version: u64,
-    to: NodeId,
+    /// `None` if the name was lost in a conflict, because that entry does not name the winner.
+    to: Option<NodeId>,
     old: Arc<Binding>,
 }
 
 impl RareFields {
     fn is_empty(&self) -> bool {
-        self.released.is_none() && self.confirmed.is_empty() && self.votes.is_empty() && self.transfer.is_none()
+        let Self { released, confirmed, votes, transfer, has_ended_rival } = self;
+        released.is_none() && confirmed.is_empty() && votes.is_empty() && transfer.is_none() && !has_ended_rival
     }
 }
 
@@ -225,6 +229,9 @@ impl Registry {
         if let Some(EntryState::Bound(binding)) = &state {
             self.advance_clock(binding.claimed_at, now);
         }
+        let is_lost = matches!(state, Some(EntryState::Gone(EndReason::Lost)));
+        // A resolver may take the name from both mailboxes.
+        let has_winner = is_lost && *self.policy_of(name) != ClaimOrder::Resolver;
         let Some(scope_state) = self.scopes.get_mut(scope) else { return };
         let is_own = owner == self.id;
         if is_own {
@@ -233,15 +240,34 @@ impl Registry {
         let entry = scope_state.names.entry(name.clone()).or_default();
         let old = entry.bindings.iter().position(|bound| bound.owner == owner);
         let old = old.map(|index| entry.bindings.remove(index));
+        let is_bound = matches!(state, Some(EntryState::Bound(_)));
+        let mut ends_conflict = false;
         if let Some(rare) = &mut entry.rare {
-            if rare.transfer.take_if(|transfer| transfer.from == owner || transfer.to == owner).is_some() {
+            let is_party = |transfer: &mut Transfer| {
+                transfer.from == owner || transfer.to.as_ref().map_or(!has_winner, |to| *to == owner)
+            };
+            if let Some(transfer) = rare.transfer.take_if(is_party) {
                 scope_state.in_transfer.remove(name);
+                ends_conflict = transfer.to.is_none();
             }
             // A later binding in the same log is a new one, which the release does not cover.
-            let is_bound = matches!(state, Some(EntryState::Bound(_)));
             rare.confirmed.retain(|after| after.owner != owner || is_bound && after.version >= version);
         }
+        if let Some(old) = old.as_ref().filter(|_| !is_bound) {
+            let is_last = entry.bindings.is_empty();
+            let rare = entry.rare_mut();
+            // The loser stays visible until the binding of the winner arrives.
+            let awaits_winner = is_lost && is_last && !is_own && !rare.has_ended_rival && rare.transfer.is_none();
+            rare.has_ended_rival = !is_last && (rare.has_ended_rival || !has_winner);
+            if awaits_winner && scope_state.in_transfer.len() < MAX_TRANSFERS {
+                rare.transfer = Some(Transfer { from: owner.clone(), version, to: None, old: old.binding.clone() });
+                scope_state.in_transfer.insert(name.clone());
+                let timer = Timer::Winner { scope: scope.clone(), name: name.clone(), version };
+                self.timers.insert((now + self.params.grant_timeout, timer));
+            }
+        }
         let reason = match (&state, cause) {
+            _ if ends_conflict => NameChangeReason::Conflict,
             (Some(EntryState::Bound(_)), ChangeCause::Written) => NameChangeReason::Registered,
             (Some(EntryState::Bound(_)), _) => NameChangeReason::Synced,
             (Some(EntryState::Gone(EndReason::Closed)), _) => NameChangeReason::MailboxClosed,
@@ -267,7 +293,7 @@ impl Registry {
                     && (self.live.contains(by) || *by == self.id)
                     && (is_own || scope_state.in_transfer.len() < MAX_TRANSFERS)
                 {
-                    let (from, to, old) = (owner.clone(), by.clone(), old.clone());
+                    let (from, to, old) = (owner.clone(), Some(by.clone()), old.clone());
                     entry.rare_mut().transfer = Some(Transfer { from, version, to, old });
                     scope_state.in_transfer.insert(name.clone());
                 }
@@ -276,12 +302,11 @@ impl Registry {
             Some(_) | None => {}
         }
         // A vote is kept after the binding arrives, because a new arbiter may not have received the binding yet.
-        if !matches!(state, Some(EntryState::Bound(_))) || self.vote_count > self.params.max_claims / 2 {
+        if !is_bound || self.vote_count > self.params.max_claims / 2 {
             self.drop_votes(scope, name, |vote| vote.is_bound && vote.claim_id.node == owner);
         }
         if is_own {
             self.index_own(scope, name, old.as_ref());
-            let is_lost = matches!(state, Some(EntryState::Gone(EndReason::Lost)));
             if let Some(serial) = old.map(|old| old.binding.serial).filter(|_| !is_lost) {
                 self.notify_former_owner(scope, name, serial);
             }
@@ -393,13 +418,23 @@ impl Registry {
         }
     }
 
+    /// Hides the loser of a conflict, because the binding of the winner has not arrived in time.
+    pub(super) fn on_winner_timeout(&mut self, scope: &Text, name: &Text, version: u64) {
+        let Some(scope_state) = self.scopes.get_mut(scope) else { return };
+        let Some(rare) = scope_state.names.get_mut(name).and_then(|entry| entry.rare.as_mut()) else { return };
+        if rare.transfer.take_if(|transfer| transfer.to.is_none() && transfer.version == version).is_some() {
+            scope_state.in_transfer.remove(name);
+            self.update_visible_owner(scope, name, NameChangeReason::Conflict);
+        }
+    }
+
     /// Removes the transfers from or to a node that has ended. Their names have no owner until they are claimed again.
     pub(super) fn cancel_transfers(&mut self, scope: &Text, node: &NodeId) {
         let Some(scope_state) = self.scopes.get_mut(scope) else { return };
         for name in scope_state.in_transfer.clone() {
             let Some(scope_state) = self.scopes.get_mut(scope) else { return };
             let rare = scope_state.names.get_mut(&name).and_then(|entry| entry.rare.as_mut());
-            let involves_node = |transfer: &Transfer| transfer.to == *node || transfer.from == *node;
+            let involves_node = |transfer: &Transfer| transfer.to.as_ref() == Some(node) || transfer.from == *node;
             let Some(rare) = rare.filter(|rare| rare.transfer.as_ref().is_some_and(involves_node)) else {
                 continue;
             };
@@ -419,7 +454,8 @@ impl Registry {
     /// Returns the log version of a transfer to that node, and the timestamp of the transferred claim.
     pub(super) fn transfer_to(&self, scope: &Text, name: &Text, old: &MailboxId, to: &NodeId) -> Option<(u64, u64)> {
         let transfer = self.scopes.get(scope)?.names.get(name)?.rare.as_ref()?.transfer.as_ref()?;
-        let is_match = transfer.from == *old.node() && transfer.to == *to && transfer.old.serial == old.serial();
+        let is_match =
+            transfer.from == *old.node() && transfer.to.as_ref() == Some(to) && transfer.old.serial == old.serial();
         is_match.then_some((transfer.version, transfer.old.claimed_at))
     }
 

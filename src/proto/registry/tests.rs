@@ -948,6 +948,34 @@ fn release_request_is_skipped_if_log_shows_transfer() {
     }
 }
 
+#[test]
+fn loser_stays_visible_only_while_a_winner_may_arrive() {
+    let (lost, closed) = (EntryState::Gone(EndReason::Lost), EntryState::Gone(EndReason::Closed));
+    let (older, oldest) = (bound(4, 40, None), bound(5, 30, None));
+    let owner = |a: &Harness| a.registry.visible_owner(&"".into(), &"x".into());
+    // The changes before `e` loses, and whether it stays visible then.
+    for (rule, before, stays) in [
+        (ClaimOrder::Oldest, vec![], true),
+        (ClaimOrder::Resolver, vec![], true),
+        (ClaimOrder::Oldest, vec![older.clone(), lost.clone()], true),
+        (ClaimOrder::Oldest, vec![older.clone(), closed], false),
+        (ClaimOrder::Resolver, vec![older, lost.clone()], false),
+    ] {
+        for does_winner_arrive in [true, false] {
+            let mut a = Harness::with(rule.clone());
+            a.changed("x", "e", 1, bound(3, 50, None));
+            (1..).zip(&before).for_each(|(version, state)| _ = a.changed("x", "d", version, state.clone()));
+            a.changed("x", "e", 2, lost.clone());
+            assert_eq!(owner(&a), stays.then(|| mailbox_id("e", 3)), "{rule:?} after {before:?}");
+            if does_winner_arrive {
+                a.changed("x", "c", 1, oldest.clone());
+            }
+            a.advance(a.registry.params.grant_timeout);
+            assert_eq!(owner(&a), does_winner_arrive.then(|| mailbox_id("c", 5)), "{rule:?} after {before:?}");
+        }
+    }
+}
+
 /// One arbiter denies or postpones every claim of a name. The other arbiters grant it.
 #[test]
 fn claim_is_granted_although_one_arbiter_denies_it() {
