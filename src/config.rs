@@ -435,8 +435,11 @@ pub struct MembershipConfig {
     /// Other members probe the node through them. With one, the failure of that member looks like the death of the node.
     pub kept_connections: usize,
     /// Maximum number of known members, including dead ones that are still remembered. Default 16384, between 2 and
-    /// 2^18. Further members are ignored and counted. The name, addresses and metadata of a member take at most 1 KiB,
-    /// plus the overhead of the tables.
+    /// 2^18. The name, addresses and metadata of a member take at most 1 KiB, plus the overhead of the tables.
+    ///
+    /// In a full list, a node that connects replaces a dead member, or else a member without a session. If all members
+    /// have sessions, the connection fails with [`MemberListFull`](crate::error::ConnectError::MemberListFull), and the
+    /// new node does not become ready. Neither does a node whose own limit is below the size of the cluster.
     pub max_members: usize,
     /// Maximum number of own publications that wait to be sent, and of publications of all members that are being
     /// distributed. Default 256, between 1 and 65536. Each takes at most 1 KiB. At the limit, publishing fails with
@@ -621,7 +624,8 @@ pub struct RegistryConfig {
     /// complete state again. This node keeps at most 16 times as many tombstones of all other nodes together.
     pub max_tombstones: usize,
     /// Maximum number of bytes about names and memberships in flight to one peer. Default 256 KiB, between 16 KiB and
-    /// 1 GiB. With a larger window, a new node becomes ready sooner on connections with high latency.
+    /// 1 GiB. With a larger window, a new node becomes ready sooner on connections with high latency. On a slow path,
+    /// the window shrinks to the data of one or two seconds, and to at least 16 KiB.
     pub replication_window: usize,
     /// Interval at which a node syncs its names and memberships with another node. Default 1 s. A sync costs one small
     /// frame if there is no difference.

@@ -28,7 +28,6 @@ use tokio::task::{AbortHandle, JoinSet};
 use self::admission::{AdmissionControl, Admitted};
 use self::connections::accept;
 use self::elections::Elections;
-use self::membership::log_hints;
 use self::nat::NatPaths;
 use self::relay::RelayConnections;
 use self::sessions::PendingConnects;
@@ -110,7 +109,6 @@ impl NodeTask {
     ) {
         let accepting = self.tasks.spawn(accept(self.shared.clone()));
         self.tasks.spawn(trust::recheck_periodically(self.shared.clone()));
-        self.tasks.spawn(log_hints(self.shared.clone()));
         let mut deadline = None;
         self.drain_outputs();
         loop {
@@ -157,6 +155,9 @@ impl NodeTask {
             if before.registry.entries_dropped < protocol_stats.registry.entries_dropped {
                 self.shared.event_log.entries_dropped();
             }
+            if before.membership.members_dropped < protocol_stats.membership.members_dropped {
+                self.on_member_list_full();
+            }
             #[cfg(test)]
             self.count_resources();
             if deadline.is_some() && self.leaving.is_announced() && self.entries.is_empty() {
@@ -180,6 +181,7 @@ impl NodeTask {
         self.handle_election_timeouts();
         self.handle_nat_timeouts(now);
         self.shared.members.set_score(self.node.membership().score());
+        self.shared.names.set_status(self.node.registry_status());
         if self.leaving.deadline().is_some_and(|due| due <= now) {
             self.on_leave_sent();
         }
@@ -212,7 +214,10 @@ impl NodeTask {
 
     fn apply_output(&mut self, output: Output) {
         match output {
-            Output::Session(output) => self.apply_session_output(output),
+            Output::Session(output) => {
+                self.check_for_full_member_list(&output);
+                self.apply_session_output(output);
+            }
             Output::Send { to, transport, priority, packet } => {
                 // A closing connection still carries datagrams, and its membership stream until the end.
                 let session = self.shared.session(to.name()).filter(|session| session.peer == to);
@@ -234,6 +239,7 @@ impl NodeTask {
             Output::RelaysChanged => self.relays_changed(),
             Output::SendControl { to, frame } => self.send_control(&to, frame),
             Output::OpenRelays { relays, to, response } => self.open_relays(relays, &to, response),
+            Output::OpenDetour { peer, relays } => self.open_detour(&peer, relays),
             Output::Service(output) => self.apply_service_output(output),
         }
     }

@@ -380,6 +380,12 @@ impl EventLog {
 
     // Generations and members.
 
+    pub(crate) fn member_list_full(&self) {
+        let hint = "raise `membership.max_members` on all nodes, or look for a member that reports invented nodes";
+        tracing::warn!(target: target::MEMBERSHIP, hint, "membership list full");
+        self.remember(true, "membership list full", &"", &hint);
+    }
+
     pub(crate) fn duplicate_rejected(&self, live: &NodeId, rejected: &NodeId) {
         count(&self.duplicate_nodes_rejected);
         tracing::warn!(target: target::CONFLICT, %live, %rejected, "duplicate node rejected");

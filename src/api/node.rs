@@ -4,4 +4,5 @@ pub(crate) mod builder;
 pub(crate) mod handle;
 pub(crate) mod operation;
 pub(crate) mod operations;
+mod readiness;
 pub(crate) mod sessions;

@@ -1,25 +1,20 @@
 //! Membership: packets, changes of members, publications, and the check for a newer generation of this node.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::NodeTask;
 use crate::clock::now;
+use crate::error::ConnectError;
 use crate::event_log::target;
 use crate::id::NodeId;
 use crate::proto::membership::MemberChange;
 use crate::proto::node::{self, Input};
-use crate::shared::Shared;
+use crate::proto::sessions;
 use crate::shared::commands::{Command, MemberCommand};
 use crate::shared::node_queue::{Content, IncomingPacket};
 use crate::views::sessions::SessionChange;
 use crate::wire::services::is_elections;
-
-/// Interval between the hints of a node that is not ready.
-const HINT_INTERVAL: Duration = Duration::from_secs(60);
 
 impl NodeTask {
     pub(super) fn on_member_command(&mut self, command: MemberCommand) {
@@ -78,6 +73,21 @@ impl NodeTask {
         self.shared.members.apply(event);
     }
 
+    /// Counts a dial that failed because a membership list is full.
+    pub(super) fn check_for_full_member_list(&mut self, output: &sessions::Output) {
+        if let sessions::Output::DialFailed { connection, .. } = output
+            && self.entries.get(connection).is_some_and(|entry| entry.error == Some(ConnectError::MemberListFull))
+        {
+            self.node.handle(Input::NoRoom, now());
+        }
+    }
+
+    pub(super) fn on_member_list_full(&self) {
+        if self.shared.members.record_overflow() {
+            self.shared.event_log.member_list_full();
+        }
+    }
+
     /// Handles a report that a newer generation of this node's name is alive. Checks whether it is, and stops this node
     /// if so.
     pub(super) fn check_superseded(&mut self, by: NodeId) {
@@ -97,15 +107,5 @@ impl NodeTask {
             shared.drain(by).await;
             shared.command(Command::Stop { by });
         });
-    }
-}
-
-/// Logs a hint every minute while the node waits for other members.
-pub(super) async fn log_hints(shared: Arc<Shared>) {
-    while tokio::time::timeout(HINT_INTERVAL, shared.names.wait_ready()).await.is_err() && !shared.members.is_closed() {
-        let live = shared.members.live_count();
-        let hint = "check the addresses in `join` and `discover`; with Kubernetes and a readiness probe on `is_ready`, the \
-                    headless service needs `publishNotReadyAddresses: true`";
-        tracing::warn!(target: target::NODE, live, hint, "waiting for other members");
     }
 }

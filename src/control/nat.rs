@@ -1,4 +1,4 @@
-//! Connections between nodes behind NATs: hole punching, standby relays, and changes of public addresses.
+//! Connections between nodes behind NATs: hole punching, standby relays, detours, and changes of public addresses.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,8 +16,9 @@ use crate::proto::punch;
 use crate::proto::sessions::Candidates;
 use crate::session::Session;
 use crate::sync::lock;
-use crate::wire::ControlFrame;
+use crate::transport::relayed::detour::PathState;
 use crate::wire::membership::ShortId;
+use crate::wire::{CloseCode, ControlFrame};
 
 /// Interval at which a node with relayed or punched connections pings one of its relays, which reports a change of the
 /// public address. Until then, such a change interrupts these connections.
@@ -59,6 +60,7 @@ impl NodeTask {
         let path = Path { peer: session.peer.clone(), is_relayed, is_own };
         self.open_standby_relays(&path);
         if is_relayed || self.shared.flags.not_dialable && session.peer_flags.not_dialable {
+            self.check_path(&path, now());
             self.nat.paths.insert(peer.clone(), path);
             self.nat.next_check.get_or_insert_with(|| now() + CHECK_INTERVAL);
         } else {
@@ -91,10 +93,12 @@ impl NodeTask {
             return;
         }
         self.nat.has_announced = false;
+        self.nat.paths.clone().values().for_each(|path| self.check_path(path, now));
+        let has_detours = self.shared.endpoint().is_some_and(|own| own.relayed_socket().detours.remove_expired(now));
+        self.nat.next_check = (has_detours || !self.nat.paths.is_empty()).then(|| now + CHECK_INTERVAL);
         if self.nat.paths.is_empty() {
             return;
         }
-        self.nat.next_check = Some(now + CHECK_INTERVAL);
         self.nat.checks = self.nat.checks.wrapping_add(1);
         let relays = self.node.membership().own_relays();
         if let Some(turn) = self.nat.checks.checked_rem(relays.len()) {
@@ -103,6 +107,35 @@ impl NodeTask {
         if std::mem::take(&mut self.nat.has_stale_relays) {
             self.nat.paths.clone().values().for_each(|path| self.open_standby_relays(path));
         }
+    }
+
+    /// Keeps a punched connection alive through relays while its path fails, and replaces it if the failure lasts.
+    fn check_path(&mut self, path: &Path, now: Instant) {
+        let driver = self.connection_to(&path.peer).filter(|driver| !driver.connection.is_relayed());
+        let Some((driver, endpoint)) = driver.zip(self.shared.endpoint()) else { return };
+        let (peer, address) = (ShortId::of(&path.peer), driver.connection.address());
+        match endpoint.relayed_socket().detours.check(peer, address, driver.path().rtt, now) {
+            PathState::Works => return,
+            PathState::Silent => self.node.handle(Input::PathFailed { peer: path.peer.name().clone() }, now),
+            PathState::Detoured => {}
+            // The session continues, and its next connection starts through a relay.
+            PathState::Broken => driver.stop(CloseCode::IDLE),
+        }
+        // The pong shows when the direct path works again.
+        driver.send_control(ControlFrame::Ping { seq: UNTRACKED_PING });
+    }
+
+    /// Opens connections to the relays that the peer has opened too.
+    pub(super) fn open_detour(&mut self, peer: &NodeId, relays: Vec<NodeName>) {
+        let Some(driver) = self.connection_to(peer) else { return };
+        let (done, mut opened) = mpsc::unbounded_channel();
+        relays.into_iter().for_each(|relay| self.open_relay(relay, Some(ShortId::of(peer)), done.clone()));
+        self.tasks.spawn(async move {
+            // QUIC repeats its packets less and less often.
+            while opened.recv().await.is_some() {
+                driver.send_control(ControlFrame::Ping { seq: UNTRACKED_PING });
+            }
+        });
     }
 
     /// Handles a frame about relays or hole punching.

@@ -4,6 +4,7 @@
 //! ready nodes therefore go back to one founder. Two founders create two clusters, which merge when they meet.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
 use std::time::{Duration, Instant};
 
 use crate::id::{NodeId, NodeName};
@@ -35,6 +36,47 @@ pub(crate) enum Input {
     Live { node: NodeId },
     /// The node is no longer a live member.
     Gone { node: NodeId },
+    /// Whether the membership list lacks room for all members. Their names would then be missing.
+    ListTooSmall(bool),
+}
+
+/// Reason why a node is not ready.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    ListTooSmall,
+    /// The names and groups of this peer are being copied.
+    Copying(NodeName),
+    /// This seed is not up.
+    MissingSeed(NodeName),
+    TooFewNodes {
+        up: usize,
+        expected: usize,
+    },
+    /// This live member has no session, and may be ready.
+    Unreachable(NodeName),
+    /// This node has the lowest name, so it founds the cluster.
+    Founder(NodeName),
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ListTooSmall => {
+                f.write_str("the cluster has more members than `membership.max_members` of this node")
+            }
+            Self::Copying(peer) => write!(f, "the names and groups of {peer} are still being copied"),
+            Self::MissingSeed(seed) => write!(f, "no peer is ready, and a new cluster needs the seed {seed}"),
+            Self::TooFewNodes { up, expected } => {
+                write!(f, "no peer is ready, and {up} of the {expected} nodes for a new cluster are up")
+            }
+            Self::Unreachable(member) => {
+                write!(f, "no peer is ready, and there is no session with the member {member}")
+            }
+            Self::Founder(peer) => {
+                write!(f, "{peer} has the lowest name, but has not founded the cluster; see its log")
+            }
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,6 +98,7 @@ pub(crate) struct Bootstrap {
     /// other nodes may still be on their way.
     settle_delay: Duration,
     is_ready: bool,
+    is_list_too_small: bool,
     /// Peers with a session, and whether they are ready.
     peers: BTreeMap<NodeId, bool>,
     live: BTreeSet<NodeId>,
@@ -68,7 +111,18 @@ pub(crate) struct Bootstrap {
 impl Bootstrap {
     pub(crate) fn new(id: NodeId, plan: BootstrapPlan, settle_delay: Duration, now: Instant) -> Self {
         let (peers, live, outputs) = (BTreeMap::new(), BTreeSet::new(), VecDeque::new());
-        let mut this = Self { id, plan, settle_delay, is_ready: false, peers, live, source: None, due: None, outputs };
+        let mut this = Self {
+            id,
+            plan,
+            settle_delay,
+            is_ready: false,
+            is_list_too_small: false,
+            peers,
+            live,
+            source: None,
+            due: None,
+            outputs,
+        };
         if matches!(this.plan, BootstrapPlan::Found | BootstrapPlan::Expect(0 | 1)) {
             this.become_ready(true);
         }
@@ -112,6 +166,10 @@ impl Bootstrap {
             }
             Input::Live { node } => drop(self.live.insert(node)),
             Input::Gone { node } => drop(self.live.remove(&node)),
+            Input::ListTooSmall(is_too_small) => {
+                self.is_list_too_small = is_too_small;
+                self.source.take_if(|_| is_too_small);
+            }
         }
         self.advance(now);
     }
@@ -138,6 +196,7 @@ impl Bootstrap {
             return;
         }
         if self.source.is_none()
+            && !self.is_list_too_small
             && let Some((peer, _)) = self.peers.iter().find(|(_, is_ready)| **is_ready)
         {
             self.source = Some(peer.clone());
@@ -152,22 +211,38 @@ impl Bootstrap {
 
     /// Whether all expected nodes are up, none is ready, and this node has the lowest name.
     fn should_found_cluster(&self) -> bool {
-        if self.is_ready || self.peers.values().any(|is_ready| *is_ready) {
-            return false;
+        !self.is_ready && self.obstacle().is_none()
+    }
+
+    /// Returns why this node is not ready. `None` if it is, or if it is about to found the cluster.
+    pub(crate) fn obstacle(&self) -> Option<Obstacle> {
+        if self.is_ready {
+            return None;
+        }
+        if self.is_list_too_small {
+            return Some(Obstacle::ListTooSmall);
+        }
+        if let Some(source) = &self.source {
+            return Some(Obstacle::Copying(source.name().clone()));
         }
         let own = self.id.name();
-        let is_up = |name: &NodeName| name == own || self.peers.keys().any(|peer| peer.name() == name);
-        let all_up = match &self.plan {
-            BootstrapPlan::Found => true,
-            BootstrapPlan::Seeds(names) => names.iter().all(is_up),
-            BootstrapPlan::Expect(count) => {
-                let others = self.peers.keys().chain(&self.live).filter(|node| node.name() != own);
-                others.collect::<BTreeSet<_>>().len() + 1 >= *count
+        let others = || self.peers.keys().chain(&self.live).filter(|node| node.name() != own);
+        let missing = match &self.plan {
+            BootstrapPlan::Found => None,
+            BootstrapPlan::Seeds(names) => {
+                let is_up = |name: &NodeName| name == own || self.peers.keys().any(|peer| peer.name() == name);
+                names.iter().find(|name| !is_up(name)).cloned().map(Obstacle::MissingSeed)
+            }
+            BootstrapPlan::Expect(expected) => {
+                let up = others().collect::<BTreeSet<_>>().len() + 1;
+                (up < *expected).then_some(Obstacle::TooFewNodes { up, expected: *expected })
             }
         };
-        // A live member without a session may be ready, so this node waits for a session with it.
-        let has_sessions = self.live.iter().all(|node| *node == self.id || self.peers.contains_key(node));
-        all_up && has_sessions && self.peers.keys().chain(&self.live).all(|node| node.name() >= own)
+        let unreachable = || self.live.iter().find(|node| **node != self.id && !self.peers.contains_key(node));
+        let founder = || others().map(NodeId::name).filter(|name| *name < own).min();
+        missing
+            .or_else(|| unreachable().map(|node| Obstacle::Unreachable(node.name().clone())))
+            .or_else(|| founder().cloned().map(Obstacle::Founder))
     }
 }
 
@@ -264,6 +339,27 @@ mod tests {
         assert!(a.poll_timeout().is_some());
         a.handle(Input::PeerReady { peer: node("z@h") }, now);
         assert_eq!((a.poll_timeout(), outputs(&mut a)), (None, vec![Output::SyncWith { peer: node("z@h") }]));
+    }
+
+    #[test]
+    fn obstacle_names_the_next_missing_step() {
+        let now = Instant::now();
+        let name = |name| node(name).name().clone();
+        let mut b = Bootstrap::new(node("b@h"), seeds(&["a@h"]), SETTLE_DELAY, now);
+        assert_eq!(b.obstacle(), Some(Obstacle::MissingSeed(name("a@h"))));
+        up(&mut b, "a@h", now);
+        for (input, obstacle) in [
+            (Input::Live { node: node("c@h") }, Some(Obstacle::Unreachable(name("c@h")))),
+            (Input::Gone { node: node("c@h") }, Some(Obstacle::Founder(name("a@h")))),
+            (Input::PeerReady { peer: node("a@h") }, Some(Obstacle::Copying(name("a@h")))),
+            (Input::ListTooSmall(true), Some(Obstacle::ListTooSmall)),
+            (Input::Synced { peer: node("a@h") }, Some(Obstacle::ListTooSmall)),
+            (Input::ListTooSmall(false), Some(Obstacle::Copying(name("a@h")))),
+            (Input::Synced { peer: node("a@h") }, None),
+        ] {
+            b.handle(input.clone(), now);
+            assert_eq!(b.obstacle(), obstacle, "after {input:?}");
+        }
     }
 
     #[test]

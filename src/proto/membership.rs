@@ -12,9 +12,11 @@
 //! | `merge` | precedence of reports about members |
 //! | `dissemination`, `publications` | queue of updates to send; values of applications |
 //! | `sync` | comparison and repair of membership lists |
+//! | `capacity` | room in the membership list |
 //! | `relays` | connections of outbound-only nodes |
 //! | `table`, `member` | members and their digests; their public types |
 
+mod capacity;
 mod dissemination;
 pub(crate) mod member;
 pub(crate) mod merge;
@@ -33,6 +35,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use self::capacity::SessionsRequest;
 use self::dissemination::UpdateQueue;
 pub(crate) use self::member::{Member, MemberChange, MemberState, MembershipStats};
 use self::probe::{ForwardedProbe, Probe};
@@ -172,6 +175,8 @@ pub(crate) enum Input {
         peer: NodeId,
         reason: DisconnectKind,
     },
+    /// A handshake was rejected because the list of this node or of the peer is full.
+    NoRoom,
     /// A dial failed.
     DialFailed {
         peer: NodeName,
@@ -246,6 +251,8 @@ pub(crate) enum Output {
     LeaveSent,
     /// [`Membership::own_relays`] has changed.
     RelaysChanged,
+    /// Whether the cluster has more live members than `max_members` of this node.
+    ListTooSmall(bool),
 }
 
 /// Membership state machine of one node.
@@ -296,6 +303,10 @@ pub(crate) struct Membership {
     next_reconnect: Instant,
     /// Members with a session, connected or not.
     with_session: BTreeSet<Slot>,
+    /// Unknown nodes with which a peer has a session, in the current `reconnect_interval`.
+    introduced: BTreeSet<ShortId>,
+    /// See [`Output::ListTooSmall`].
+    is_too_small: bool,
     /// Unconfirmed reports that a live member has left or was superseded. They are accepted if the member does not
     /// respond.
     disputed_members: BTreeMap<Slot, DisputedReport>,
@@ -318,6 +329,7 @@ struct ConnectedMember {
     /// Time of the last response or application data.
     last_active: Instant,
     sync_budget: SyncBudget,
+    sessions_request: Option<SessionsRequest>,
 }
 
 /// A report that a live member has left or was superseded.
@@ -401,6 +413,8 @@ impl Membership {
             next_sync,
             next_reconnect,
             with_session: BTreeSet::new(),
+            introduced: BTreeSet::new(),
+            is_too_small: false,
             disputed_members: BTreeMap::new(),
             is_refutation_due: false,
             has_left: false,
@@ -415,6 +429,7 @@ impl Membership {
             Input::Packet { from, transport, path, packet } => self.on_packet(&from, transport, path, packet, now),
             Input::Connected { peer, addresses, flags, path } => self.on_connected(peer, addresses, flags, path, now),
             Input::Disconnected { peer, reason } => self.on_disconnected(&peer, reason, now),
+            Input::NoRoom => self.counters.members_dropped += 1,
             Input::DialFailed { peer } => {
                 if let Some(slot) = self.table.by_name(&peer) {
                     self.on_dial_failed(slot);
@@ -625,6 +640,8 @@ impl Membership {
             SwimFrame::PingReq { seq, target } => self.on_ping_req(from, seq, target, now),
             SwimFrame::Nack { seq } => self.on_nack(from, seq),
             SwimFrame::WhoIs(subjects) => self.on_who_is(from, &subjects, now),
+            SwimFrame::WhoHasSession => self.on_who_has_session(from, now),
+            SwimFrame::Sessions(subjects) => self.on_sessions(from, subjects),
             SwimFrame::Alive { .. } | SwimFrame::Suspect { .. } | SwimFrame::Dead { .. } | SwimFrame::Left { .. } => {
                 self.on_update(frame, from, now)
             }
@@ -660,9 +677,8 @@ impl Membership {
         let mut record_to_correct = None;
         let slot = match known.and_then(|slot| self.table.get(slot).map(|record| (slot, record))) {
             None => {
-                let Some(slot) = self.add_member(Record { identity, state: MemberState::Alive, incarnation: 0 }) else {
-                    return;
-                };
+                let record = Record { identity, state: MemberState::Alive, incarnation: 0 };
+                let Some(slot) = self.add_member(record, true) else { return };
                 slot
             }
             Some((slot, record)) => {
@@ -681,7 +697,8 @@ impl Membership {
         let is_new_member = known.is_none();
         self.with_session.insert(slot);
         if let Err(at) = self.peers.binary_search_by_key(&slot, |peer| peer.slot) {
-            self.peers.insert(at, ConnectedMember { slot, path, last_active: now, sync_budget: SyncBudget::default() });
+            let (sync_budget, sessions_request) = (SyncBudget::default(), None);
+            self.peers.insert(at, ConnectedMember { slot, path, last_active: now, sync_budget, sessions_request });
         }
         if let Some(peer) = self.peer_mut(slot) {
             (peer.path, peer.last_active) = (path, now);
@@ -737,10 +754,18 @@ impl Membership {
     /// Checks whether dead members were only partitioned. On average [`DIALLERS`] live members dial each of them per
     /// interval: an isolated node dials all, and a large cluster does not flood a crashed member. A sync with another
     /// member shows whether only this node suspects a member or declared it dead.
+    ///
+    /// An outbound-only node without a relay dials all of them, and also the members that left: after a restart, they
+    /// cannot dial it.
     fn reconnect(&mut self, now: Instant) {
         self.retry_relays();
         let connected: Vec<_> = self.peers.iter().map(|peer| peer.slot).collect();
         connected.into_iter().for_each(|slot| self.notify_subject(slot));
+        self.introduced.clear();
+        if self.table.live() >= self.params.max_members && !self.peers.is_empty() {
+            let peer = self.peers[self.rng.usize(..self.peers.len())].slot;
+            self.request_sessions(peer, now);
+        }
         // A partition may have kept the suspicion from the suspected members.
         let suspected: Vec<_> = self.suspicions.deadlines.iter().map(|(_, slot)| *slot).collect();
         let has_suspects = !suspected.is_empty();
@@ -749,16 +774,17 @@ impl Membership {
                 self.queue_frame(slot, &suspicion);
             }
         }
+        let lacks_relay = !self.is_dialable(self.own) && self.ranked_relays().is_empty();
         let Self { table, removed, forgotten_dead, rng, .. } = self;
         forgotten_dead.retain(|name| table.by_name(name).is_none());
-        let dead =
-            removed.keys().filter_map(|slot| table.get(*slot)).filter(|record| record.state == MemberState::Dead);
+        let removed = removed.keys().filter_map(|slot| table.get(*slot));
+        let dead = removed.filter(|record| record.state == MemberState::Dead || lacks_relay);
         let is_any_missing = has_suspects || !forgotten_dead.is_empty() || dead.clone().next().is_some();
         let dialable = dead.filter(|record| !record.identity.profile.flags.not_dialable);
         rng.shuffle(forgotten_dead);
         let names =
             dialable.map(|record| record.identity.id.name()).chain(forgotten_dead.iter().take(MAX_FORGOTTEN_DIALS));
-        let chance = DIALLERS / table.live() as f64;
+        let chance = if lacks_relay { 1.0 } else { DIALLERS / table.live() as f64 };
         let mut due: Vec<_> = names.filter(|_| rng.f64() < chance).cloned().collect();
         rng.shuffle(&mut due);
         due.truncate(MAX_RECONNECTS);
@@ -828,8 +854,11 @@ impl Membership {
 
 /// Returns whether a frame is a request, which causes a response.
 fn is_request(frame: &SwimFrame) -> bool {
-    use SwimFrame::{Buckets, Digest, Ping, PingReq, Summaries, WhoIs};
-    matches!(frame, Ping { .. } | PingReq { .. } | WhoIs(_) | Digest { .. } | Buckets(_) | Summaries { .. })
+    use SwimFrame::{Buckets, Digest, Ping, PingReq, Summaries, WhoHasSession, WhoIs};
+    matches!(
+        frame,
+        Ping { .. } | PingReq { .. } | WhoIs(_) | WhoHasSession | Digest { .. } | Buckets(_) | Summaries { .. }
+    )
 }
 
 /// Maximum number of requests per packet. Regular packets contain one.

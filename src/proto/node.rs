@@ -11,6 +11,7 @@
 //! | membership needs a connection | the peer is dialled at once |
 //! | a connection to an outbound-only peer is needed | its relays are asked; if none helps, the dial has failed |
 //! | a member died or was superseded | the session with that generation ends before the event is emitted |
+//! | a handshake needs room in a full membership list | it is rejected, so every session is with a member |
 //! | a handshake shows another generation than membership has | the sessions receive the reported generation |
 //!
 //! The services are notified after membership:
@@ -46,7 +47,7 @@ use crate::error::DisconnectReason;
 use crate::id::{NodeId, NodeName};
 use crate::identity::HandshakeRole;
 use crate::proto::callback::{self, CallBacks};
-use crate::proto::peer::VerifiedPeer;
+use crate::proto::peer::{Rejection, VerifiedPeer};
 use crate::proto::sessions::{
     self, Candidates, ConnectionId, Limits, LivenessCheckId, ReportedGeneration, SessionId, Sessions,
 };
@@ -98,6 +99,12 @@ pub(crate) enum Input {
         alive: bool,
     },
     Disconnect {
+        peer: NodeName,
+    },
+    /// The membership list of a dialled peer is full.
+    NoRoom,
+    /// The direct path to a connected, outbound-only peer has failed. [`Output::OpenDetour`] follows if a relay helps.
+    PathFailed {
         peer: NodeName,
     },
     Outdated {
@@ -185,6 +192,11 @@ pub(crate) enum Output {
         to: NodeId,
         response: ControlFrame,
     },
+    /// Open relay connections to these nodes, for the packets of the direct connection to the peer.
+    OpenDetour {
+        peer: NodeId,
+        relays: Vec<NodeName>,
+    },
     Service(services::Output),
 }
 
@@ -201,6 +213,8 @@ pub(crate) struct Node {
     peers: HashMap<SessionId, ConnectedPeer>,
     /// Peers of sessions for messages and calls only, because one of the two nodes is hidden.
     hidden: BTreeSet<NodeId>,
+    /// Peers of the handshakes for which room in the membership list is reserved.
+    joining: HashMap<ConnectionId, NodeName>,
     /// Sessions that have a connection.
     connected: BTreeSet<SessionId>,
     /// Members have changed since this node selected its relays.
@@ -246,6 +260,7 @@ impl Node {
             services,
             peers: HashMap::new(),
             hidden: BTreeSet::new(),
+            joining: HashMap::new(),
             connected: BTreeSet::new(),
             has_stale_relays: false,
             path,
@@ -285,6 +300,10 @@ impl Node {
 
     pub(crate) fn membership(&self) -> &Membership {
         &self.membership
+    }
+
+    pub(crate) fn registry_status(&self) -> services::RegistryStatus {
+        self.services.status()
     }
 
     pub(crate) fn registry_stats(&self) -> services::RegistryStats {
@@ -336,16 +355,33 @@ impl Node {
                 sessions.handle(sessions::Input::Connect { peer, urgent }, now);
             }
             Input::Unused { session } => sessions.handle(sessions::Input::Unused { session }, now),
+            Input::HelloReceived { connection, peer, .. }
+                if peer.purpose != Purpose::Hidden
+                    && !membership.has_room_for(peer.id.name(), self.joining.values()) =>
+            {
+                membership.handle(membership::Input::NoRoom, now);
+                let rejection = Rejection::member_list_full();
+                self.outputs.push_back(Output::Session(sessions::Output::Reject { connection, rejection }));
+            }
             Input::HelloReceived { connection, role, peer } => {
+                if peer.purpose != Purpose::Hidden {
+                    self.joining.insert(connection, peer.id.name().clone());
+                }
                 let reported = membership.member(peer.id.name()).as_ref().map(ReportedGeneration::from);
                 sessions.handle(sessions::Input::HelloReceived { connection, role, peer, reported }, now);
             }
             Input::Ready { connection, path } => {
                 self.path = path;
+                self.joining.remove(&connection);
                 sessions.handle(sessions::Input::Ready { connection }, now);
             }
             Input::Stopping { connection } => sessions.handle(sessions::Input::Stopping { connection }, now),
-            Input::Closed { connection, code } => sessions.handle(sessions::Input::Closed { connection, code }, now),
+            Input::Closed { connection, code } => {
+                self.joining.remove(&connection);
+                sessions.handle(sessions::Input::Closed { connection, code }, now);
+            }
+            Input::NoRoom => membership.handle(membership::Input::NoRoom, now),
+            Input::PathFailed { peer } => _ = self.call_back(&peer, now),
             Input::CheckFinished { check, alive } => {
                 sessions.handle(sessions::Input::CheckFinished { check, alive }, now)
             }
@@ -460,6 +496,10 @@ impl Node {
         relays
     }
 
+    fn is_connected(&self, peer: &NodeName) -> bool {
+        self.sessions.session_of(peer).is_some_and(|session| self.connected.contains(&session))
+    }
+
     fn on_callback_output(&mut self, output: callback::Output, now: Instant) {
         match output {
             callback::Output::Send { to, frame } => self.outputs.push_back(Output::SendControl { to, frame }),
@@ -468,6 +508,9 @@ impl Node {
             }
             callback::Output::DialRelayed { peer, relay } => {
                 let relays = self.forwarding_relays(peer.name(), relay);
+                if self.is_connected(peer.name()) {
+                    self.outputs.push_back(Output::OpenDetour { peer: peer.clone(), relays: relays.clone() });
+                }
                 self.sessions.handle(sessions::Input::ConnectRelayed { peer, relays }, now);
             }
             callback::Output::OpenRelays { relay, response } => {
@@ -479,6 +522,9 @@ impl Node {
     }
 
     fn on_session_output(&mut self, output: sessions::Output, now: Instant) {
+        if let sessions::Output::Reject { connection, .. } = &output {
+            self.joining.remove(connection);
+        }
         let peer_of = |session| self.peers.get(session).map(|peer: &ConnectedPeer| peer.id.clone());
         let relaying = match &output {
             sessions::Output::Activate { session, .. } => {
@@ -553,14 +599,6 @@ impl Node {
     fn on_membership_output(&mut self, output: membership::Output, now: Instant) {
         let output = match output {
             membership::Output::Dial { peer } => {
-                // Membership had no room for this peer when it connected, so report the connection again.
-                let node = self.membership.member(&peer).map(|member| member.id);
-                let session = self.sessions.session_of(&peer).filter(|session| self.connected.contains(session));
-                let connected = session.and_then(|session| self.peers.get(&session));
-                if let Some(peer_state) = connected.filter(|peer_state| Some(&peer_state.id) == node.as_ref()) {
-                    let input = peer_state.connected_input(self.path);
-                    return self.membership.handle(input, now);
-                }
                 return self.sessions.handle(sessions::Input::Connect { peer, urgent: true }, now);
             }
             membership::Output::Event(event) => {
@@ -585,6 +623,9 @@ impl Node {
             membership::Output::GenerationRaised { id } => Output::GenerationRaised { id },
             membership::Output::LeaveSent => Output::LeaveSent,
             membership::Output::RelaysChanged => Output::RelaysChanged,
+            membership::Output::ListTooSmall(is_too_small) => {
+                return self.notify_services(services::Input::ListTooSmall(is_too_small), now);
+            }
         };
         self.outputs.push_back(output);
     }

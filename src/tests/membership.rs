@@ -455,3 +455,50 @@ async fn membership_and_gossip_work_over_real_sockets() {
     wait_for_members(&one, [(&one, MemberState::Alive), (&two, MemberState::Left)]).await;
     one.shutdown().await;
 }
+
+/// The lists of all nodes are full, and the new nodes find no room for most real members in the list of their seed.
+#[tokio::test(start_paused = true)]
+async fn invented_members_do_not_keep_real_nodes_apart() {
+    const NAME: crate::Name<u64> = crate::Name::new("service");
+    let (max_members, invented) = if crate::seeds::is_long() { (16 * 1024, 17_000) } else { (300, 400) };
+    let (network, cookie) = (Network::new(8), Cookie::generate());
+    let start = async |host: u8| {
+        let builder = Node::builder(format!("real@10.0.0.{host}")).cookie(cookie.clone());
+        let builder = builder.config(Config::with(|config| config.membership.max_members = max_members));
+        let builder = if host == 1 { builder } else { builder.join("real@10.0.0.1") };
+        let node = builder.network(&network.host([10, 0, 0, host])).start().await.unwrap();
+        within(secs(60), node.ready()).await.unwrap();
+        node
+    };
+    let mut nodes = vec![start(1).await];
+    let attacker = Fake::new(&network, &cookie, nodes[0].shared().cluster.as_str(), "mallory@10.0.0.66:4370");
+    let joined = attacker.join(&nodes[0]).await;
+    let id = |n: usize| NodeId::new(format!("invented{n}@10.1.{}.{}", n / 250, 1 + n % 250).parse().unwrap(), 1);
+    let infos: Vec<_> = (0..invented).map(|n| member_info(&id(n))).collect();
+    let mut streams = Vec::new();
+    for packet in infos.chunks(1000) {
+        streams.push(send_packet(&joined, packet).await);
+    }
+    within(secs(10), nodes[0].membership().wait_for_alive(max_members).into_future()).await.unwrap();
+    for host in 2..=6 {
+        nodes.push(start(host).await);
+    }
+
+    let mailboxes: Vec<_> = nodes.iter().map(Node::mailbox::<u64>).collect();
+    let mut owners = Vec::new();
+    for (node, mailbox) in nodes.iter().zip(&mailboxes).rev() {
+        match node.registry().register(NAME, mailbox).timeout(secs(30)).await {
+            Ok(_) => owners.push(mailbox.id()),
+            Err(error) => assert!(matches!(error, crate::error::RegistryError::Taken { .. }), "{error:?}"),
+        }
+    }
+    assert_eq!(owners.len(), 1, "{owners:?}");
+    for node in &nodes {
+        let knows_all = |members: &crate::views::members::MemberView| {
+            nodes.iter().all(|other| members.member(other.name()).is_some()).then_some(())
+        };
+        within(secs(30), node.shared().members.wait_for(knows_all)).await.unwrap();
+        let owner = within(secs(10), node.registry().wait_for(NAME).into_future()).await.unwrap();
+        assert_eq!(*owner.id(), owners[0]);
+    }
+}

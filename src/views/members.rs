@@ -16,6 +16,9 @@ use crate::views::subscription::{Event, Subscribers, Subscription};
 /// node and members that are dead or have left.
 pub type MemberEvent = Event<Vec<Member>, MemberChange>;
 
+/// Time for which an overflow of a membership list counts as current.
+const OVERFLOW_GAP: Duration = Duration::from_secs(60);
+
 /// The membership as handles see it.
 #[derive(Debug)]
 pub(crate) struct MemberView {
@@ -36,6 +39,8 @@ struct State {
     dialable: BTreeSet<NodeName>,
     /// Times at which the dead members were declared dead.
     died: BTreeMap<NodeName, Instant>,
+    /// Time at which a node last found no room, in this list or in that of a peer.
+    overflowed: Option<Instant>,
     subscribers: Subscribers<MemberEvent>,
     is_closed: bool,
 }
@@ -60,6 +65,7 @@ impl MemberView {
             own: name,
             dialable: BTreeSet::new(),
             died: BTreeMap::new(),
+            overflowed: None,
             subscribers: Subscribers::default(),
             is_closed: false,
         };
@@ -154,6 +160,19 @@ impl MemberView {
         HealthCheck { live: state.live.len(), suspected: suspected.collect(), died: died.collect() }
     }
 
+    /// Records that a node found no room in a membership list. Returns whether this is new.
+    pub(crate) fn record_overflow(&self) -> bool {
+        let now = crate::clock::now();
+        lock(&self.state).overflowed.replace(now).is_none_or(|last| last + OVERFLOW_GAP <= now)
+    }
+
+    /// Returns whether a node has recently found no room in this list, or whether a full list keeps this node alone.
+    pub(crate) fn lacks_room(&self, max_members: usize) -> bool {
+        let state = lock(&self.state);
+        let is_recent = state.overflowed.is_some_and(|at| crate::clock::now() < at + OVERFLOW_GAP);
+        is_recent && (state.live.len() >= max_members || state.live.len() == 1)
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
         lock(&self.state).is_closed
     }
@@ -212,7 +231,10 @@ impl State {
         };
         let name = member.id.name();
         if member.state.is_live() {
-            self.live.insert(name.clone());
+            if self.live.insert(name.clone()) && self.live.len() == 2 {
+                // This node has found room.
+                self.overflowed = None;
+            }
         } else {
             self.live.remove(name);
         }

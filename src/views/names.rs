@@ -18,6 +18,7 @@ use crate::event_log::target;
 use crate::id::MailboxId;
 use crate::names::SEPARATOR;
 use crate::proto::node::services::RegistryStats;
+use crate::proto::node::services::RegistryStatus;
 use crate::proto::registry::{NameChangeReason, NameOwner};
 use crate::sync::lock;
 use crate::views::subscription::{Event, Queue, Subscribers, Subscription};
@@ -70,6 +71,7 @@ pub(crate) struct NameView {
     /// Tables by scope. The default scope always exists; its name is empty.
     tables: BTreeMap<Text, Arc<NameTable>>,
     readiness: watch::Sender<Readiness>,
+    status: Mutex<RegistryStatus>,
     counters: NameCounters,
 }
 
@@ -100,6 +102,7 @@ impl NameView {
         Self {
             tables: scopes.map(|scope| (scope.clone(), Arc::new(NameTable::new(scope, event_capacity)))).collect(),
             readiness: watch::Sender::new(Readiness::Starting),
+            status: Mutex::default(),
             counters: NameCounters::default(),
         }
     }
@@ -183,6 +186,14 @@ impl NameView {
             }
             is_starting
         });
+    }
+
+    pub(crate) fn set_status(&self, status: RegistryStatus) {
+        *lock(&self.status) = status;
+    }
+
+    pub(crate) fn status(&self) -> RegistryStatus {
+        lock(&self.status).clone()
     }
 
     pub(crate) fn is_ready(&self) -> bool {

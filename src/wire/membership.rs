@@ -119,6 +119,10 @@ layouts! {
             of: Vec<u32> as SomeBuckets,
             summaries: Vec<Summary> as ToEnd<MAX_SUMMARIES>,
         },
+        /// Requests `Sessions`. Nodes without this frame skip it.
+        0x70 = WhoHasSession,
+        /// Live members with which the sender has a session.
+        0x71 = Sessions(subjects: Vec<ShortId> as ToEnd<MAX_WHO_IS>),
     }
 
     /// Complete information about a member: its own description, and its state.

@@ -1,5 +1,8 @@
 //! Reports about the seeds of a joining node.
 
+mod full;
+mod slow;
+
 use std::io;
 use std::sync::{Arc, Mutex};
 
@@ -106,23 +109,35 @@ async fn join_report_contains_discovered_addresses() {
     assert_eq!(outcome(9), &JoinResult::Failed(ConnectError::Timeout(secs(5))));
 }
 
-/// A node that waits for others logs a hint every minute until it is ready.
 #[tokio::test(start_paused = true)]
-async fn waiting_for_members_is_logged_every_minute() {
+async fn waiting_for_members_is_logged_less_and_less_often() {
     let world = World::new(9);
     let (log, _guard) = Log::capture(Level::WARN);
     let hints = || log.with_message("waiting for other members");
     let a = world.builder("a", 1).bootstrap_expect(2).start().await.unwrap();
     assert!(timeout(secs(59), a.ready()).await.is_err());
     assert_eq!(hints().len(), 0);
-    assert!(timeout(secs(122), a.ready()).await.is_err());
-    assert_eq!(hints().len(), 3);
+    assert!(timeout(secs(2), a.ready()).await.is_err());
     assert_eq!(hints()[0].field("live"), "1");
-    assert!(hints()[0].field("hint").contains("publishNotReadyAddresses"), "{:?}", hints()[0]);
+    assert!(hints()[0].field("hint").contains("1 of the 2 nodes for a new cluster are up"), "{:?}", hints()[0]);
+    assert!(timeout(secs(24 * 60 * 60), a.ready()).await.is_err());
+    assert_eq!(hints().len(), 12);
 
     let b = world.builder("b", 2).bootstrap_expect(2).join(a.name()).start().await.unwrap();
     b.ready().await.unwrap();
     a.ready().await.unwrap();
     tokio::time::sleep(secs(200)).await;
-    assert_eq!(hints().len(), 3);
+    assert_eq!(hints().len(), 12);
+}
+
+#[tokio::test(start_paused = true)]
+async fn warning_of_waiting_node_names_the_error_of_its_seed() {
+    let world = World::new(10);
+    let (log, _guard) = Log::capture(Level::WARN);
+    let outsider = Node::builder("n@10.0.0.1").cookie(Cookie::generate()).network(&world.network.host(ip(1)));
+    let outsider = outsider.start().await.unwrap();
+    let node = world.builder("n", 2).join(outsider.name()).start().await.unwrap();
+    assert!(timeout(secs(61), node.ready()).await.is_err());
+    let hint = log.with_message("waiting for other members")[0].field("hint").to_owned();
+    assert!(hint.contains("n@10.0.0.1") && hint.contains("different cookies") && !hint.contains("headless"), "{hint}");
 }

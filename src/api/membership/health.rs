@@ -77,6 +77,12 @@ pub enum HealthIssue {
         /// End of its validity.
         at: SystemTime,
     },
+    /// Within the last minute, a node found no room in the membership list of this node, or this node found none at its
+    /// seed. See [`MembershipConfig::max_members`](crate::config::MembershipConfig::max_members).
+    MemberListFull,
+    /// This node has no room for some names or group memberships of other nodes. They are missing here, and such a name
+    /// may be granted again. See [`RegistryConfig::max_entries`](crate::config::RegistryConfig::max_entries).
+    RegistryFull,
 }
 
 impl fmt::Display for HealthIssue {
@@ -89,6 +95,10 @@ impl fmt::Display for HealthIssue {
             Self::Died(nodes) => write!(f, "members declared dead within the last minute: {}", names(nodes)),
             Self::ConnectedButDead(nodes) => write!(f, "connected members that are considered dead: {}", names(nodes)),
             Self::Unresponsive { score } => write!(f, "the node responds too slowly (health score {score})"),
+            Self::MemberListFull => {
+                f.write_str("a membership list is full; raise `membership.max_members` on all nodes")
+            }
+            Self::RegistryFull => f.write_str("names or group memberships are missing; raise `registry.max_entries`"),
             Self::CertificateExpires { at } => match at.duration_since(SystemTime::now()) {
                 Ok(left) if left.as_secs() < 2 * 3600 => {
                     write!(f, "the certificate expires in {} minutes", left.as_secs() / 60)
@@ -113,12 +123,18 @@ pub(crate) fn health(shared: &Shared) -> Health {
     let mut connected_but_dead: Vec<_> =
         sessions.iter().map(|session| &session.peer).filter(is_dead).cloned().collect();
     connected_but_dead.sort();
+    let config = &shared.config.membership;
+    let other_issues = [
+        expires_soon(&shared.tls).map(|at| HealthIssue::CertificateExpires { at }),
+        shared.members.lacks_room(config.max_members).then_some(HealthIssue::MemberListFull),
+        shared.names.status().lacks_entries.then_some(HealthIssue::RegistryFull),
+    ];
     assess(
         shared.members.health_check(DEATH_REPORT_TIME),
         connected_but_dead,
         shared.members.score(),
-        shared.config.membership.max_health_score,
-        expires_soon(&shared.tls),
+        config.max_health_score,
+        other_issues.into_iter().flatten(),
     )
 }
 
@@ -127,7 +143,7 @@ fn assess(
     connected_but_dead: Vec<NodeId>,
     score: u32,
     max_score: u32,
-    expires: Option<SystemTime>,
+    other_issues: impl IntoIterator<Item = HealthIssue>,
 ) -> Health {
     let HealthCheck { live, suspected, died } = members;
     let issues = [
@@ -137,9 +153,8 @@ fn assess(
         (!died.is_empty()).then_some(HealthIssue::Died(died)),
         (!connected_but_dead.is_empty()).then_some(HealthIssue::ConnectedButDead(connected_but_dead)),
         (score > 0 && score >= max_score.div_ceil(2)).then_some(HealthIssue::Unresponsive { score }),
-        expires.map(|at| HealthIssue::CertificateExpires { at }),
     ];
-    let issues: Vec<_> = issues.into_iter().flatten().collect();
+    let issues: Vec<_> = issues.into_iter().flatten().chain(other_issues).collect();
     match live {
         0 | 1 => Health::Isolated(issues),
         _ if issues.is_empty() => Health::Healthy,
@@ -168,7 +183,7 @@ mod tests {
         assert_eq!(of(0, &[], &[], 0), Health::Isolated(vec![HealthIssue::Left]));
         let (at, two) = (SystemTime::UNIX_EPOCH, HealthCheck { live: 2, ..HealthCheck::default() });
         let expires = vec![HealthIssue::CertificateExpires { at }];
-        assert_eq!(assess(two, Vec::new(), 0, 7, Some(at)), Health::Degraded(expires));
+        assert_eq!(assess(two, Vec::new(), 0, 7, expires.clone()), Health::Degraded(expires));
         assert!(
             assess(HealthCheck { live: 2, ..HealthCheck::default() }, Vec::new(), 0, 0, None).is_healthy(),
             "a score that is switched off"

@@ -55,6 +55,7 @@ impl Drop for Guard {
 
 impl Node {
     pub(crate) fn new(shared: Arc<Shared>, name: NodeName, address: SocketAddr, joins: Arc<Joins>) -> Self {
+        tokio::spawn(super::readiness::warn_until_ready(shared.clone(), joins.clone()));
         Self { guard: Arc::new(Guard { shared, name, address, joins }) }
     }
 
@@ -81,7 +82,8 @@ impl Node {
     /// at once, [`NodeBuilder::bootstrap_expect`](crate::node::NodeBuilder::bootstrap_expect) determines which of them
     /// bootstraps the cluster. A ready node stays ready.
     ///
-    /// This function has no timeout. A node that finds no other member waits forever, and logs a warning every minute.
+    /// This function has no timeout. A node that finds no other member waits forever. After a minute it logs a warning
+    /// with the cause, and repeats it at doubling intervals of up to six hours.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

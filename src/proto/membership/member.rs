@@ -51,7 +51,7 @@ pub enum MemberChange {
     },
     /// A suspected member refuted the suspicion.
     Refuted(Member),
-    /// A member was declared dead.
+    /// A member was declared dead. This also ends a member without a session that makes room in a full list.
     Died {
         /// The member.
         member: Member,
@@ -104,7 +104,7 @@ pub struct MembershipStats {
     pub implausible: u64,
     /// Packets from unknown members, and reports about members that are unknown or whose profile is outdated.
     pub unknown_members: u64,
-    /// Members dropped because the list was full: see
+    /// Members dropped and handshakes rejected because a membership list was full: see
     /// [`MembershipConfig::max_members`](crate::config::MembershipConfig::max_members).
     pub members_dropped: u64,
     /// Publications dropped because the queue was full: see

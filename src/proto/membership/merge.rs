@@ -291,7 +291,9 @@ impl Membership {
         }
     }
 
-    fn forget(&mut self, slot: Slot) {
+    pub(super) fn forget(&mut self, slot: Slot) {
+        self.suspicions.end(slot);
+        self.unreachable.remove(&slot);
         self.cancel_expiry(slot);
         let Some(record) = self.table.get(slot) else { return };
         self.outputs.push_back(Output::Event(MemberChange::Forgotten(record.identity.id.clone())));
@@ -334,11 +336,14 @@ impl Membership {
                 return;
             }
             let identity = MemberIdentity { short: ShortId::of(&id), id, version, profile };
-            let Some(slot) =
-                self.add_member(Record { identity: Arc::new(identity), state: MemberState::Alive, incarnation })
-            else {
-                return;
-            };
+            let is_introduced = self.introduced.remove(&identity.short);
+            let record = Record { identity: Arc::new(identity), state: MemberState::Alive, incarnation };
+            let slot = self.add_member(record, is_introduced);
+            self.request_sessions(from, now);
+            let Some(slot) = slot else { return };
+            if is_introduced {
+                self.dial(slot);
+            }
             if state == MemberState::Suspect {
                 let reporter = self.short_id_of(from);
                 self.suspect(slot, incarnation, reporter, now);
@@ -424,25 +429,6 @@ impl Membership {
 
     fn short_id_of(&self, slot: Slot) -> ShortId {
         self.table.get(slot).map_or_else(|| self.own_short_id(), |record| record.identity.short)
-    }
-
-    /// Adds an unknown member. Returns `None` if the list is full.
-    pub(super) fn add_member(&mut self, record: Record) -> Option<Slot> {
-        if self.table.len() >= self.params.max_members {
-            // Forget a dead or departed member to make room.
-            let mut remembered = self.forget_at.iter().map(|(_, slot)| *slot);
-            match remembered.find(|slot| self.peer(*slot).is_none()) {
-                Some(oldest) => self.forget(oldest),
-                None => {
-                    self.counters.members_dropped += 1;
-                    return None;
-                }
-            }
-        }
-        let slot = self.table.insert(record);
-        self.emit(slot, MemberChange::Joined);
-        self.queue_member_info(slot);
-        Some(slot)
     }
 
     /// Replaces the generation of a member with another one.

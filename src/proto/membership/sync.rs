@@ -167,6 +167,7 @@ impl Membership {
     }
 
     pub(super) fn on_digest(&mut self, from: Slot, members: u64, digest: u64, now: Instant) {
+        self.set_too_small(members > self.params.max_members as u64);
         let is_equal = (members, digest) == (self.table.live() as u64, self.table.digest());
         if self.exchange.is_some_and(|exchange| exchange.peer == from) {
             if is_equal {
@@ -197,6 +198,7 @@ impl Membership {
         let buckets = theirs.len();
         let Some(exchange) = self.exchange.filter(|exchange| exchange.peer == from) else { return };
         if *theirs == [exchange.digest] || buckets > BUCKETS {
+            self.set_too_small(false);
             return self.finish_sync(from, now);
         }
         let own = self.table.digests(buckets);
@@ -314,11 +316,15 @@ impl Membership {
 
     pub(super) fn on_who_is(&mut self, from: Slot, subjects: &[ShortId], now: Instant) {
         let known: BTreeSet<_> = subjects.iter().filter_map(|short| self.table.by_short(*short)).collect();
-        let (members, interval) = (self.table.len(), self.budget_interval());
-        let Some(peer) = self.peer_mut(from) else { return };
-        let count = peer.sync_budget.take_members(known.len(), members, interval, now);
+        let count = self.take_member_budget(from, known.len(), now);
         let known: Vec<_> = known.into_iter().take(count).collect();
         self.send_member_info(from, &known);
+    }
+
+    /// Returns how many of `count` requested members may be sent to a peer now.
+    pub(super) fn take_member_budget(&mut self, peer: Slot, count: usize, now: Instant) -> usize {
+        let (members, interval) = (self.table.len(), self.budget_interval());
+        self.peer_mut(peer).map_or(0, |peer| peer.sync_budget.take_members(count, members, interval, now))
     }
 
     /// Sends member info to a peer.

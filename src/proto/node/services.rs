@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::error::{DisconnectReason, RegistryError};
 use crate::id::{MailboxId, NodeId, NodeName, Source};
-use crate::proto::bootstrap::{self, Bootstrap, BootstrapPlan};
+use crate::proto::bootstrap::{self, Bootstrap, BootstrapPlan, Obstacle};
 use crate::proto::deadlines::Deadlines;
 use crate::proto::monitor::{self, DownReason, Monitors};
 use crate::proto::registry::{self, ClaimResult, Registry, RequestId};
@@ -67,6 +67,8 @@ pub(crate) enum Input {
         node: NodeId,
         how: MemberRemoval,
     },
+    /// Whether the cluster has more live members than the membership list can hold.
+    ListTooSmall(bool),
     Frame {
         from: NodeId,
         frame: ServiceFrame,
@@ -142,6 +144,15 @@ pub struct RegistryStats {
     pub repairs: u64,
     /// Syncs of all names and groups with a peer.
     pub syncs: u64,
+}
+
+/// Reasons why a node does not have all names and groups.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RegistryStatus {
+    /// Reason why the node is not ready.
+    pub(crate) obstacle: Option<Obstacle>,
+    /// Whether entries were omitted because of the limits.
+    pub(crate) lacks_entries: bool,
 }
 
 /// Reason why a member is no longer live.
@@ -337,6 +348,9 @@ impl Services {
                     MemberRemoval::Replaced => DownReason::Superseded,
                 };
                 self.monitors.handle(monitor::Input::Ended { node, reason }, now);
+            }
+            Input::ListTooSmall(is_too_small) => {
+                self.bootstrap.handle(bootstrap::Input::ListTooSmall(is_too_small), now)
             }
             Input::Frame { from, frame } => match frame {
                 ServiceFrame::Replication(frame) => self.on_replication_frame(from, frame, now),
@@ -666,6 +680,10 @@ impl Services {
             monitor::Output::Violation { peer } => Output::Violation { peer },
         };
         self.outputs.push_back(output);
+    }
+
+    pub(crate) fn status(&self) -> RegistryStatus {
+        RegistryStatus { obstacle: self.bootstrap.obstacle(), lacks_entries: self.replication.has_omitted_entries() }
     }
 
     /// Returns the counters of the protocols. The view of names adds the counters of visible changes.

@@ -30,8 +30,9 @@ fn encoding_of_every_frame_is_unchanged() {
         assert_eq!(read_all(from_hex(hex)), [Ok(frame)], "{hex}");
     }
     let mut kinds: Vec<u8> = golden().iter().map(|(hex, _)| from_hex(hex)[0]).collect();
+    kinds.sort_unstable();
     kinds.dedup();
-    assert_eq!(kinds, (PING..=SUMMARIES).collect::<Vec<_>>(), "each kind is pinned");
+    assert_eq!(kinds, (0..=255).filter(|kind| SwimFrame::is_known(*kind)).collect::<Vec<_>>(), "each kind is pinned");
 }
 
 /// All nodes must compute the same short id for a node.
@@ -98,7 +99,7 @@ fn truncated_frame_is_rejected() {
         let head_len = 2;
         let body = &from_hex(hex)[head_len..];
         let good: &[usize] = match &frame {
-            SwimFrame::WhoIs(subjects) if !subjects.is_empty() => &[0, 8],
+            SwimFrame::WhoIs(subjects) | SwimFrame::Sessions(subjects) if !subjects.is_empty() => &[0, 8],
             SwimFrame::Buckets(_) => &[8],
             SwimFrame::Summaries { summaries, .. } if !summaries.is_empty() => &[6, 17],
             _ => &[],
@@ -116,7 +117,9 @@ fn frame_with_trailing_bytes_is_rejected() {
         let body = [&from_hex(hex)[2..], &[0]].concat();
         let why = match frame {
             // The extra byte is the start of another item.
-            SwimFrame::WhoIs(_) | SwimFrame::Buckets(_) | SwimFrame::Summaries { .. } => WireError::Truncated,
+            SwimFrame::WhoIs(_) | SwimFrame::Sessions(_) | SwimFrame::Buckets(_) | SwimFrame::Summaries { .. } => {
+                WireError::Truncated
+            }
             _ => WireError::Trailing,
         };
         assert_eq!(one(packed(from_hex(hex)[0], &body)), Err(why), "{frame:?}");
@@ -126,7 +129,7 @@ fn frame_with_trailing_bytes_is_rejected() {
 #[test]
 fn unknown_frame_ends_the_packet_unless_skippable() {
     let (before, after) = (SwimFrame::Nack { seq: 1 }, SwimFrame::Nack { seq: 2 });
-    for kind in (0..=255u8).filter(|kind| !(PING..=SUMMARIES).contains(kind)) {
+    for kind in (0..=255u8).filter(|kind| !SwimFrame::is_known(*kind)) {
         let unknown = packed(kind, b"whatever");
         let packet = [&encode_all([&before])[..], &unknown, &encode_all([&after])].concat();
         let second = if kind & SKIPPABLE != 0 { Ok(after.clone()) } else { Err(WireError::UnknownFrame(kind)) };
@@ -431,6 +434,8 @@ fn golden() -> Vec<(&'static str, SwimFrame)> {
         ("3302412c", SwimFrame::Nack { seq: 300 }),
         ("34100102030405060708f1f2f3f4f5f6f7f8", SwimFrame::WhoIs(vec![A, B])),
         ("3400", SwimFrame::WhoIs(vec![])),
+        ("7000", SwimFrame::WhoHasSession),
+        ("71100102030405060708f1f2f3f4f5f6f7f8", SwimFrame::Sessions(vec![A, B])),
         ("350a01020304050607080205", SwimFrame::Alive { subject: A, incarnation: 2, profile: 5 }),
         ("3611010203040506070802f1f2f3f4f5f6f7f8", SwimFrame::Suspect { subject: A, incarnation: 2, reporter: B }),
         ("3711010203040506070802f1f2f3f4f5f6f7f8", SwimFrame::Dead { subject: A, incarnation: 2, reporter: B }),
@@ -536,6 +541,7 @@ fn any_frame() -> impl Strategy<Value = SwimFrame> {
         (number(), short_id()).prop_map(|(seq, target)| SwimFrame::PingReq { seq, target }),
         number().prop_map(|seq| SwimFrame::Nack { seq }),
         vec(short_id(), 0..40).prop_map(SwimFrame::WhoIs),
+        vec(short_id(), 0..40).prop_map(SwimFrame::Sessions),
         (short_id(), count(), count()).prop_map(|(subject, incarnation, profile)| SwimFrame::Alive {
             subject,
             incarnation,

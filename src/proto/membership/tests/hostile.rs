@@ -156,7 +156,7 @@ fn invented_members_die_and_free_their_slots() {
     }
     assert_eq!((fixture.node.table.len(), fixture.node.counters().members_dropped), (1000, 10_000 - 996));
     fixture.connect(&id("new"));
-    assert_eq!(fixture.node.member(id("new").name()), None);
+    assert_eq!((fixture.state("new").0, fixture.node.table.len()), (MemberState::Alive, 1000));
     assert_bounded(&fixture.node);
     // The invented members do not respond.
     fixture.node.next_probe = fixture.now;
@@ -170,9 +170,28 @@ fn invented_members_die_and_free_their_slots() {
     }
     fixture.run(secs(60));
     assert!(fixture.node.counters().deaths > 5);
-    fixture.connect(&id("new"));
-    assert_eq!(fixture.state("new").0, MemberState::Alive);
+    fixture.receive_member_info("a", &["later"]);
+    assert_eq!(fixture.state("later").0, MemberState::Alive);
     assert!(["a", "b"].iter().all(|name| fixture.state(name).0 == MemberState::Alive));
+}
+
+#[test]
+fn peer_introduces_few_members_to_a_full_list_and_only_on_request() {
+    let mut fixture = Fixture::with(Params { max_members: 300, ..params() }, Profile::default());
+    fixture.connect_all(&["a", "h"]);
+    let names: Vec<_> = (0..1000).map(|n| format!("x{n}")).collect();
+    let introduce = |fixture: &mut Fixture| {
+        fixture.outputs.clear();
+        fixture.receive("h", &[SwimFrame::Sessions(names.iter().map(|name| short(name)).collect())]);
+        names.iter().for_each(|name| fixture.receive_member_info("h", &[name]));
+        fixture.dials().len()
+    };
+    (0..297).for_each(|n| fixture.receive_member_info("a", &[&format!("n{n}")]));
+    assert_eq!(introduce(&mut fixture), 0, "this node has not asked the peer");
+    assert_eq!(introduce(&mut fixture), 64, "it asked after the first member without room");
+    assert_eq!(introduce(&mut fixture), 0);
+    assert_eq!(fixture.state("a").0, MemberState::Alive);
+    assert_bounded(&fixture.node);
 }
 
 /// Members that join, die, return and leave repeatedly are remembered only once.

@@ -22,7 +22,7 @@ fn pair(common: usize, only_a: &[&str], only_b: &[&str]) -> Cluster {
 
 fn add_member(node: &mut Membership, name: &str) {
     let identity = MemberIdentity { id: id(name), short: short(name), version: 0, profile: Profile::default() };
-    node.add_member(Record { identity: Arc::new(identity), state: MemberState::Alive, incarnation: 0 }).unwrap();
+    node.add_member(Record { identity: Arc::new(identity), state: MemberState::Alive, incarnation: 0 }, false).unwrap();
 }
 
 fn run_sync(cluster: &mut Cluster, at: &str, with: &str) {

@@ -1,0 +1,61 @@
+//! Warnings of a node that is not ready.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use crate::api::discovery::{JoinReport, JoinResult, Joins, Seed};
+use crate::error::ConnectError;
+use crate::event_log::target;
+use crate::proto::bootstrap::Obstacle;
+use crate::shared::Shared;
+
+/// Time until the first warning, and between two checks whether the cause has changed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Longest time between two warnings. Until it is reached, the time doubles.
+const MAX_WARNING_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
+
+/// Warns until the node is ready or has stopped: less and less often, and at once after a change of the obstacle.
+pub(super) async fn warn_until_ready(shared: Arc<Shared>, joins: Arc<Joins>) {
+    let (mut due, mut interval, mut last) = (Instant::now(), CHECK_INTERVAL, None);
+    while timeout(CHECK_INTERVAL, shared.names.wait_ready()).await.is_err() && !shared.members.is_closed() {
+        let Some(obstacle) = shared.names.status().obstacle else { continue };
+        let kind = Some(std::mem::discriminant(&obstacle));
+        if std::mem::replace(&mut last, kind) == kind && Instant::now() < due {
+            continue;
+        }
+        (due, interval) = (Instant::now() + interval, (2 * interval).min(MAX_WARNING_INTERVAL));
+        let (live, hint) = (shared.members.live_count(), hint(&obstacle, &joins.report()));
+        tracing::warn!(target: target::NODE, live, hint, "waiting for other members");
+    }
+}
+
+/// Describes an obstacle. If nodes are missing, adds the result of the search for them.
+fn hint(obstacle: &Obstacle, report: &JoinReport) -> String {
+    let missing = match obstacle {
+        Obstacle::MissingSeed(name) => Some(Seed::Node(name.clone())),
+        Obstacle::TooFewNodes { .. } => None,
+        _ => return obstacle.to_string(),
+    };
+    let failure = report.failed().find(|(seed, _)| missing.as_ref().is_none_or(|missing| missing == *seed));
+    let is_self_only = report.seeds.iter().all(|(_, result)| *result == JoinResult::Itself);
+    let is_unresolved = matches!(failure, Some((_, ConnectError::NoAddress(_) | ConnectError::LookupFailed { .. })));
+    let mut hint = obstacle.to_string();
+    if let Some((seed, error)) = failure {
+        let seed = match seed {
+            Seed::Node(name) => name.to_string(),
+            Seed::Address(address) => address.to_string(),
+            Seed::Dns { host, .. } => host.clone(),
+        };
+        hint += &format!("; cannot connect to {seed}: {error}");
+        hint.extend(std::error::Error::source(error).map(|source| format!(": {source}")));
+    } else if missing.is_none() && is_self_only {
+        hint += "; `join` and `discover` name no other node";
+    }
+    if (is_unresolved || is_self_only) && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
+        hint += "; with a readiness probe on `is_ready`, the headless service needs `publishNotReadyAddresses: true`";
+    }
+    hint
+}

@@ -1,0 +1,110 @@
+//! Recovery from the restart of a relay, and from the failure of a direct path.
+
+use super::*;
+
+/// Calls `to` until it responds.
+async fn reach(from: &Node, to: &Node) {
+    while from.call(to.name(), ECHO, 7).timeout(secs(1)).await.is_err() {
+        sleep(millis(100)).await;
+    }
+}
+
+/// The relay has no seeds, so the other nodes must find it again.
+#[tokio::test(start_paused = true)]
+async fn nodes_reach_each_other_soon_after_restart_of_only_relay() {
+    let config = Config::wan();
+    for (seed, downtime) in seeds(530..534).flat_map(|seed| [(seed, secs(1)), (seed, secs(100 + seed % 4 * 5))]) {
+        let world = World::new(seed);
+        let relays = public(&world, 1, &config).await;
+        let home = |host| world.network.nat(ip(host), Nat::hard());
+        let a = inside_with(&world, &home(HOME), private(2), "a", config.clone()).await;
+        let b = inside_with(&world, &home(OFFICE), private(2), "b", config.clone()).await;
+        within(secs(30), reach(&a, &b)).await;
+        sleep(secs(seed % 60)).await;
+        relays[0].shutdown().await;
+        sleep(downtime).await;
+        let _relays = public(&world, 1, &config).await;
+        let start = Instant::now();
+        within(secs(300), async { tokio::join!(reach(&a, &b), reach(&b, &a)) }).await;
+        let time = start.elapsed();
+        print_measurement(format!("relay down for {downtime:?}: calls work {time:.1?} after its start"));
+        assert!(time <= config.membership.reconnect_interval, "seed {seed}, down for {downtime:?}: {time:?}");
+    }
+}
+
+/// The seed of the node has left for good, and the last relay restarts.
+#[tokio::test(start_paused = true)]
+async fn node_finds_restarted_relay_that_is_no_seed() {
+    let world = World::new(534);
+    let relays = public(&world, 2, &Config::default()).await;
+    let a = inside(&world, &world.network.nat(ip(HOME), Nat::hard()), private(2), "a").await;
+    within(secs(30), reach(&a, &relays[1])).await;
+    for relay in &relays {
+        relay.shutdown().await;
+    }
+    let restarted = world.node("relay", 2).await;
+    within(secs(11), restarted.membership().wait_for_alive(2)).await.unwrap();
+}
+
+/// The relay connections of the first contact are closed by then.
+#[tokio::test(start_paused = true)]
+async fn session_continues_through_relay_when_punched_path_breaks() {
+    let (home, office) = (ip(HOME), ip(OFFICE));
+    for cuts in [&[(home, office), (office, home)][..], &[(home, office)], &[(office, home)]] {
+        let world = World::new(535);
+        let (_relays, [a, b]) = sites_without_probes(&world, Nat::easy()).await;
+        connects(&a, &b, true).await;
+        longest_pause(&a, &b, secs(90)).await;
+        cuts.iter().for_each(|(from, to)| world.network.cut_one_way(*from, *to));
+        let pause = longest_pause(&a, &b, secs(40)).await;
+        print_measurement(format!("punched path breaks in {} directions: calls wait {pause:.1?}", cuts.len()));
+        assert!(is_relayed(&a, &b) && is_relayed(&b, &a), "{:?}", route(&a, &b));
+
+        world.network.heal_all();
+        longest_pause(&a, &b, secs(120)).await;
+        assert_eq!(route(&a, &b), Some(Route::Direct));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_stay_complete_and_ordered_when_punched_path_breaks() {
+    const COUNT: u64 = 3000;
+    for seed in seeds(536..538) {
+        let world = World::new(seed);
+        let _relays = relays(&world).await;
+        let [a, b] = behind(&world, [Nat::easy(), Nat::easy()]).await;
+        connects(&a, &b, true).await;
+        let mut inbox = b.mailbox::<(u64, Bytes)>();
+        let there = inbox.address().bind(&a);
+        let messages = (0..COUNT).map(|number| (number, vec![number as u8; 2000].into()));
+        let sending = tokio::spawn(async move { crate::common::send_all(&there, messages).await });
+        for expected in 0..COUNT {
+            if expected == COUNT / 3 {
+                world.network.cut(ip(HOME), ip(OFFICE));
+            }
+            let (number, body) = within(secs(30), inbox.recv()).await.unwrap();
+            assert!(number == expected && body == vec![number as u8; 2000], "seed {seed}: message {number}");
+        }
+        sending.await.unwrap().unwrap();
+    }
+}
+
+/// Without a relay that works, the direct connection is the only one that the nodes can have.
+#[tokio::test(start_paused = true)]
+async fn punched_connection_is_kept_after_short_outage() {
+    for has_relays in [true, false] {
+        let world = World::new(539);
+        let (_relays, [a, b]) = sites_without_probes(&world, Nat::easy()).await;
+        connects(&a, &b, true).await;
+        if !has_relays {
+            (1..=3).for_each(|host| world.network.freeze(ip(host)));
+        }
+        world.network.cut(ip(HOME), ip(OFFICE));
+        let outage = async {
+            sleep(millis(2500)).await;
+            world.network.heal_all();
+        };
+        tokio::join!(outage, longest_pause(&a, &b, secs(20)));
+        assert_eq!(route(&a, &b), Some(Route::Direct), "relays work: {has_relays}");
+    }
+}
