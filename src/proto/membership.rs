@@ -849,6 +849,11 @@ impl Membership {
         self.emit(self.own, MemberChange::Updated);
         self.queue_member_info(self.own);
         self.gossip_soon(now, Duration::ZERO);
+        // Messages do not carry the raised generation, so their receivers need it before the next round of gossip.
+        let info = self.table.get(self.own).map(sync::member_info);
+        for peer in self.peers.iter().map(|peer| peer.slot).collect::<Vec<_>>() {
+            self.send(peer, Transport::Datagram, PacketPriority::Probe, info.as_slice());
+        }
     }
 }
 

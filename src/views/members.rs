@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
@@ -18,6 +18,14 @@ pub type MemberEvent = Event<Vec<Member>, MemberChange>;
 
 /// Time for which an overflow of a membership list counts as current.
 const OVERFLOW_GAP: Duration = Duration::from_secs(60);
+
+/// Whether any node of this process has had a member with a raised generation. That is rare, and saves a lock per id.
+static HAS_RAISED: AtomicBool = AtomicBool::new(false);
+
+/// Returns whether [`MemberView::raise`] may change any id.
+pub(crate) fn has_raised_members() -> bool {
+    HAS_RAISED.load(Ordering::Relaxed)
+}
 
 /// The membership as handles see it.
 #[derive(Debug)]
@@ -72,8 +80,25 @@ impl MemberView {
         Self { event_capacity, state: Mutex::new(state), changed: watch::Sender::new(()), score: AtomicU32::new(0) }
     }
 
+    /// Returns the same node with the generation that the membership list has for it, if that is higher.
+    pub(crate) fn raise(&self, id: NodeId) -> NodeId {
+        if !has_raised_members() {
+            return id;
+        }
+        let known = lock(&self.state).members.get(id.name()).map(|member| member.id.clone());
+        known.filter(|known| *known == id && known.generation() > id.generation()).unwrap_or(id)
+    }
+
     /// Applies changes from the membership. A repeated join is not an event.
     pub(crate) fn apply(&self, event: MemberChange) {
+        if let MemberChange::Joined(member)
+        | MemberChange::Superseded { member, .. }
+        | MemberChange::Returned(member)
+        | MemberChange::Updated(member) = &event
+            && member.id.generation() > member.id.born()
+        {
+            HAS_RAISED.store(true, Ordering::Relaxed);
+        }
         let now = crate::clock::now();
         let mut state = lock(&self.state);
         if state.is_closed || !state.apply(&event, now) {
