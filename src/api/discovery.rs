@@ -198,6 +198,7 @@ impl Search {
     async fn run(&mut self) {
         let mut delay = FIRST_DELAY;
         while !self.shared.is_stopping() && !self.shared.members.is_closed() {
+            let start = tokio::time::Instant::now();
             let seeds = self.unknown_seeds().await;
             self.known.retain(|address, _| seeds.contains(&Seed::Address(*address)));
             if self.is_alone() || self.is_first {
@@ -209,7 +210,8 @@ impl Search {
                 let longest = self.shared.config.membership.reconnect_interval;
                 let next = self.jittered(delay.min(longest));
                 delay = (delay * 2).min(longest);
-                tokio::time::sleep(next).await;
+                // A dial that timed out has sent nothing for seconds, so its time counts.
+                tokio::time::sleep_until(start + next).await;
             } else {
                 delay = FIRST_DELAY;
                 let next = self.jittered(self.shared.config.membership.sync_interval);
@@ -398,7 +400,8 @@ async fn dial_seed(shared: Arc<Shared>, joins: Arc<Joins>, seed: Seed) -> (Seed,
     };
     let name = identified.as_ref().ok().cloned();
     let dialled = match identified {
-        Ok(name) => shared.connect(&name, false).await.map(|_| name),
+        // The search has its own delays, so it skips the backoff.
+        Ok(name) => shared.connect(&name, true).await.map(|_| name),
         Err(error) => Err(error),
     };
     let is_connected = dialled.is_ok();
