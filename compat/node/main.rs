@@ -78,7 +78,10 @@ async fn start(name: &str, options: &[String]) -> Result<Node> {
             }
             ("detect-failures", _) => {
                 config.membership = Config::local().membership;
-                config.connection.liveness_timeout = Config::local().connection.liveness_timeout;
+                builder
+            }
+            ("detect-lost-connections", _) => {
+                config.connection.liveness_timeout = Config::default().connection.liveness_timeout;
                 builder
             }
             _ => panic!("unknown option {option}"),

@@ -180,11 +180,13 @@ fn monitors_report_reasons(one: Build, other: Build) {
     watcher.stop();
 }
 
-/// Only one node has timeouts that end within the test, so the other one learns of the death from it.
+/// Only one node has suspicions that end within the test, so the other one learns of the death from it.
 fn killed_member_is_declared_dead(one: Build, other: Build) {
     let cluster = Cluster::new();
-    let detector = cluster.start(one, "detector", "detect-failures");
-    let (listener, victim) = (cluster.join(other, "listener", &detector, ""), cluster.join(one, "c", &detector, ""));
+    let detector = cluster.start(one, "detector", "detect-failures detect-lost-connections");
+    // A node accepts no report of a death while it has a connection to the member.
+    let listener = cluster.join(other, "listener", &detector, "detect-lost-connections");
+    let victim = cluster.join(one, "victim", &detector, "");
     wait_until_members(&[&listener, &victim]);
     let name = victim.name.clone();
     drop(victim);
@@ -196,7 +198,7 @@ fn killed_member_is_declared_dead(one: Build, other: Build) {
 /// The restarted node has no seed, so the other one must notice that its connection is dead, and dial.
 fn killed_node_is_reached_after_its_restart(one: Build, other: Build) {
     let cluster = Cluster::new();
-    let survivor = cluster.start(one, "survivor", "detect-failures");
+    let survivor = cluster.start(one, "survivor", "detect-failures detect-lost-connections");
     let name = cluster.join(other, "killed", &survivor, "").name.clone();
     let restarted = cluster.start(other, &name, "");
     wait_until_members(&[&restarted, &survivor]);
