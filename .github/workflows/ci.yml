@@ -14,13 +14,41 @@ env:
 jobs:
   run:
     runs-on: ubuntu-latest
-    timeout-minutes: 45
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # contains the released commit
       - uses: dtolnay/rust-toolchain@stable
         with:
           components: clippy, rustfmt
+      - name: Install the tools of the checks
+        run: sudo apt-get update && sudo apt-get install --yes iproute2 nftables prometheus
+      # Ubuntu gives users no rights in their own namespaces, and does not let them load the modules for bridges and NATs.
+      - name: Allow network namespaces
+        run: |
+          sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
+          sudo modprobe --all bridge veth nf_tables nft_chain_nat nft_masq nft_nat
       - run: .ci/run
+        env:
+          FORBID_SKIPS: "1"
+
+  semver:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: dtolnay/rust-toolchain@stable
+      - run: cargo install --locked cargo-semver-checks
+      # `--release-type minor` forbids breaking changes, whatever the version number says. `pieces` is not public.
+      - name: Compare the API with the released commit
+        run: |
+          for features in aws-lc-rs,macros,metrics,sim,tower aws-lc-rs,macros ring; do
+            cargo semver-checks --package distribute --baseline-rev "$(cat compat/released)" --release-type minor \
+              --only-explicit-features --features "$features"
+          done
 
   ring:
     runs-on: ubuntu-latest
@@ -28,7 +56,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@stable
-      - run: cargo test --locked --no-default-features --features ring
+      - run: .ci/ring
 
   msrv:
     runs-on: ubuntu-latest
@@ -39,7 +67,7 @@ jobs:
         with:
           toolchain: "1.89"
       - run: cargo +1.89 check --locked
-      - run: cargo +1.89 check --locked --no-default-features --features ring,sim
+      - run: cargo +1.89 check --locked --package distribute --no-default-features --features ring,sim
 
   deny:
     runs-on: ubuntu-latest
@@ -47,3 +75,5 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          arguments: --workspace --all-features
