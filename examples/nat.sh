@@ -129,14 +129,13 @@ expect() {
     say "$title: $(ask a route "${name[b]}")"
 }
 
-# recovers continues|ends TITLE: checks that `a` reaches `b` again, and what has happened to their session.
+# recovers TITLE: checks that `a` reaches `b` again, in the same session.
 recovers() {
-    local start=${EPOCHREALTIME/./} pause session=continues
-    within 30 "a reaches b again: $2" reaches a b
+    local start=${EPOCHREALTIME/./} pause
+    within 30 "a reaches b again: $1" reaches a b
     pause=$(((${EPOCHREALTIME/./} - start) / 1000))
-    ! has_session_ended || session=ends
-    [ "$session" = "$1" ] || fail "the session $session: $2"
-    say "$2: the session $session, a reaches b after $pause ms"
+    ! has_session_ended || fail "the session has ended: $1"
+    say "$1: the session continues, a reaches b after $pause ms"
 }
 
 # readdress NAME IP: changes the public address of a NAT. Linux removes the mappings together with the old address.
@@ -156,14 +155,14 @@ for kinds in "easy easy direct" "easy hard relayed*NAT of the peer*" "hard hard 
         # Both nodes dial for up to 3 s. They keep the connection that b has dialled, because it has the greater name.
         sleep 3
         readdress office 203.0.113.22
-        recovers continues "new NAT address of the side that dialled"
+        recovers "new NAT address of the side that dialled"
         readdress home 203.0.113.21
-        recovers ends "new NAT address of the side that accepted"
+        recovers "new NAT address of the side that accepted"
     elif [ "$first" = hard ]; then
         relay=$(ask a route "${name[b]}")
         [[ $relay == "route relayed by ${name[c]}: "* ]] && relay=c || relay=d
         crash "$relay"
-        recovers continues "death of the relay $relay"
+        recovers "death of the relay $relay"
         [ "$relay" = c ] && other=d host=public1 address=one || other=c host=public2 address=two
         start "$relay" ip netns exec "$host" -- --name "$relay@$address.example" --bind "$any:4370" \
             --join "${name[$other]}"
