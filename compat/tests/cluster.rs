@@ -180,12 +180,11 @@ fn monitors_report_reasons(one: Build, other: Build) {
     watcher.stop();
 }
 
-/// Only one node has suspicions that end within the test, so the other one learns of the death from it.
+/// The survivors exchange suspicions and reports of the death, and `stop` checks that they understood them.
 fn killed_member_is_declared_dead(one: Build, other: Build) {
     let cluster = Cluster::new();
     let detector = cluster.start(one, "detector", "detect-failures detect-lost-connections");
-    // A node accepts no report of a death while it has a connection to the member.
-    let listener = cluster.join(other, "listener", &detector, "detect-lost-connections");
+    let listener = cluster.join(other, "listener", &detector, "detect-failures detect-lost-connections");
     let victim = cluster.join(one, "victim", &detector, "");
     wait_until_members(&[&listener, &victim]);
     let name = victim.name.clone();
