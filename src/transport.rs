@@ -196,6 +196,17 @@ impl quinn::Runtime for Runtime {
     }
 }
 
+/// Kind of a dial.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Dial {
+    Node,
+    /// For a relay connection.
+    Relay,
+    /// Through relays or NATs. Its path is not probed: relays split large packets, and the addresses for hole punching
+    /// may belong to third parties.
+    Traversal,
+}
+
 /// A bound socket that dials and accepts connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
@@ -374,7 +385,7 @@ impl Endpoint {
         address: SocketAddr,
         expected: Option<&NodeName>,
     ) -> Result<Connection, ConnectError> {
-        self.connect(tls, address, expected, self.transport_to(address), CONNECTION_ID_LEN).await
+        self.connect(tls, address, expected, self.transport_to(address), Dial::Node).await
     }
 
     /// Dials an address of a relay, for a connection that carries the packets of relayed connections.
@@ -384,7 +395,7 @@ impl Endpoint {
         address: SocketAddr,
         relay: &NodeName,
     ) -> Result<Connection, ConnectError> {
-        self.connect(tls, address, Some(relay), self.relay_transport.clone(), RELAY_CONNECTION_ID_LEN).await
+        self.connect(tls, address, Some(relay), self.relay_transport.clone(), Dial::Relay).await
     }
 
     /// Dials a node through the relays that the [`RelayedSocket`] has for it.
@@ -395,7 +406,7 @@ impl Endpoint {
         expected: &NodeName,
     ) -> Result<Connection, ConnectError> {
         let transport = self.relayed_transport.clone();
-        self.connect(tls, relayed_address(peer.0), Some(expected), transport, CONNECTION_ID_LEN).await
+        self.connect(tls, relayed_address(peer.0), Some(expected), transport, Dial::Traversal).await
     }
 
     /// Dials an address of a node behind a NAT. The first packets may be lost. `rtt` determines when they are repeated.
@@ -409,7 +420,7 @@ impl Endpoint {
     ) -> Result<Connection, ConnectError> {
         let mut transport = transport(config, config.quic.max_mtu);
         transport.initial_rtt(rtt);
-        self.connect(tls, address, Some(expected), Arc::new(transport), CONNECTION_ID_LEN).await
+        self.connect(tls, address, Some(expected), Arc::new(transport), Dial::Traversal).await
     }
 
     async fn connect(
@@ -418,7 +429,7 @@ impl Endpoint {
         address: SocketAddr,
         expected: Option<&NodeName>,
         transport: Arc<quinn::TransportConfig>,
-        id_len: usize,
+        dial: Dial,
     ) -> Result<Connection, ConnectError> {
         let (endpoint, notices) = match is_relayed(address.ip()) {
             true => (&self.relayed, &self.relayed_notices),
@@ -428,6 +439,7 @@ impl Endpoint {
             }
             false => (&self.quinn, &self.notices),
         };
+        let id_len = if dial == Dial::Relay { RELAY_CONNECTION_ID_LEN } else { CONNECTION_ID_LEN };
         let mut id = [0; CONNECTION_ID_LEN];
         fill_random(&mut id);
         let notices = notices.listen(std::array::from_fn(|at| id[at]));
@@ -449,8 +461,7 @@ impl Endpoint {
                 Err(_) => Err(ConnectError::Timeout(limit)),
             },
             () = notices.stopping() => Err(ConnectError::PeerShuttingDown),
-            // Relays split large packets.
-            true = notices.is_path_narrow(address, limit.min(self.connect_timeout)), if !is_relayed(address.ip()) => {
+            true = notices.is_path_narrow(address, limit.min(self.connect_timeout)), if dial != Dial::Traversal => {
                 Err(ConnectError::PathTooNarrow(address))
             }
         }

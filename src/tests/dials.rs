@@ -22,6 +22,16 @@ async fn dial_to_node_that_has_left_returns_peer_shutting_down() {
     }
 }
 
+/// The dialler has a DNS name, so it is bound to `[::]` if the system has IPv6.
+#[tokio::test]
+async fn notice_of_node_that_has_left_arrives_on_real_sockets() {
+    let cookie = Cookie::generate();
+    let a = Node::builder("a@a.invalid:0").cookie(cookie.clone()).start().await.unwrap();
+    let b = Node::builder("b@127.0.0.1:0").cookie(cookie).start().await.unwrap();
+    b.membership().leave().await;
+    assert_eq!(a.connect(b.name()).await, Err(ConnectError::PeerShuttingDown));
+}
+
 /// A peer that does not respond keeps the node in each step of its shutdown for a while.
 #[tokio::test(start_paused = true)]
 async fn dial_to_stopping_node_returns_peer_shutting_down() {
@@ -51,6 +61,28 @@ async fn dial_to_stopping_node_returns_peer_shutting_down() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn limit_of_the_dialler_is_not_blamed_on_the_peer() {
+    let (network, cookie) = (Network::new(1), Cookie::generate());
+    let full = node(&network, &cookie, "full@10.0.0.1", Config::with(|config| config.max_sessions = 1)).await;
+    let first = node(&network, &cookie, "n@10.0.0.2", Config::default()).await;
+    let second = node(&network, &cookie, "n@10.0.0.3", Config::default()).await;
+    full.connect(first.name()).await.unwrap();
+    assert_eq!(full.connect(second.name()).await, Err(ConnectError::Overloaded));
+    assert_eq!(second.connect(full.name()).await, Err(ConnectError::PeerOverloaded));
+}
+
+/// The peer closes the connection before it has completed the TLS handshake, so QUIC hides the close code.
+#[tokio::test(start_paused = true)]
+async fn handshake_that_the_peer_abandons_is_no_protocol_violation() {
+    let (network, cookie) = (Network::new(1), Cookie::generate());
+    network.set_conditions(Conditions::default().latency(Duration::from_millis(20)));
+    let a = node(&network, &cookie, "a@10.0.0.1", Config::default()).await;
+    let peer = Fake::new(&network, &cookie, "default", "b@10.0.0.2:4370");
+    let abandoning = async { timeout(Duration::from_millis(1), peer.endpoint.accept().await.unwrap().accept()).await };
+    assert_eq!(tokio::join!(a.connect(peer.name()), abandoning).0, Err(ConnectError::ConnectionLost));
+}
+
+#[tokio::test(start_paused = true)]
 async fn path_that_is_too_narrow_for_quic_is_named() {
     for (forth, back) in [(1199, 1199), (576, 1500), (1500, 1000)] {
         let network = Network::new(1);
@@ -60,9 +92,9 @@ async fn path_that_is_too_narrow_for_quic_is_named() {
         network.set_conditions_between(from, to, path(forth));
         network.set_conditions_between(to, from, path(back));
         let error = a.connect(b.name()).await.unwrap_err();
-        assert!(error.to_string().contains("1200 bytes"), "{forth}, {back}: {error}");
+        assert_eq!(error, ConnectError::PathTooNarrow(b.local_addr()), "{forth}, {back}");
         let error = crate::connection::establish::identify_address(a.shared(), b.local_addr()).await.unwrap_err();
-        assert!(error.to_string().contains("1200 bytes"), "{forth}, {back}: {error}");
+        assert_eq!(error, ConnectError::PathTooNarrow(b.local_addr()), "{forth}, {back}");
     }
 }
 

@@ -4,6 +4,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::identity::Identity;
+use crate::shared::commands::ConnectionCommand;
 use crate::sim::Conditions;
 use crate::transport::tls::tests::ca::Ca;
 
@@ -105,4 +106,24 @@ async fn reset_key_does_not_outlive_its_cookie() {
     a.trust().present(&new).await.unwrap();
     a.trust().forget(&old).await.unwrap();
     assert!(!uses_key(9).await);
+}
+
+/// The check uses the session counters, which differ from 0 after the first session.
+#[tokio::test(start_paused = true)]
+async fn false_reports_of_a_restart_keep_the_session_and_cause_few_handshakes() {
+    let (network, cookie) = (Network::new(1), Cookie::generate());
+    let a = node(&network, &cookie, "a@10.0.0.1", Config::default()).await;
+    let b = node(&network, &cookie, "b@10.0.0.2", Config::default()).await;
+    a.connect(b.name()).await.unwrap();
+    a.disconnect(b.name()).await;
+    a.connect(b.name()).await.unwrap();
+    sleep(secs(1)).await;
+    let before = [(&a, &b), (&b, &a)].map(|(node, peer)| node.shared().session(peer.name()).unwrap());
+    let admitted = b.stats().admission.admitted;
+    for _ in 0..250 {
+        a.shared().command(ConnectionCommand::Unrecognized { addresses: [b.local_addr()].into() });
+        sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!(b.stats().admission.admitted - admitted, 3);
+    assert!(before.iter().all(|session| session.is_connected() && !session.is_ended()));
 }

@@ -278,6 +278,7 @@ impl Host {
     }
 
     /// Looks up a DNS name.
+    #[cfg_attr(not(test), expect(clippy::unused_async, reason = "only the resolvers of tests take time"))]
     pub(crate) async fn look_up(&self, dns_name: &str) -> io::Result<Vec<IpAddr>> {
         #[cfg(test)]
         let response = self.network.lock().resolver.as_mut().map(|resolver| resolver(dns_name));

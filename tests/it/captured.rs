@@ -50,6 +50,9 @@ impl Log {
 
     /// Captures the events of all targets with this prefix.
     pub(crate) fn capture_target(target: &str, level: Level) -> (Self, DefaultGuard) {
+        // With a single subscriber, tracing asks only the thread that reaches an event first whether it is enabled.
+        static SECOND: std::sync::OnceLock<tracing::Dispatch> = std::sync::OnceLock::new();
+        SECOND.get_or_init(|| tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new()));
         let log = Self::default();
         let filter = Targets::new().with_target(target, level);
         let subscriber = tracing_subscriber::registry().with(log.clone().with_filter(filter));
