@@ -10,7 +10,7 @@ use std::fmt;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -430,17 +430,72 @@ impl fmt::Debug for ClusterName {
 ///
 /// A restarted node has the same name and a different `NodeId`. Generations of one name are ordered.
 ///
+/// # A clock that was behind
 /// If the clock of a node was behind when it started, the node raises its generation when it learns of an earlier one
-/// that is higher. Its id still equals the original id, so existing references to the node remain valid.
-#[derive(Clone, Serialize, Deserialize)]
+/// that is higher. The raised id sorts after the earlier one. It still equals the original id, so existing references
+/// to the node remain valid.
+///
+/// A copy from before the raise keeps the original generation, and sorts by it. Therefore do not mix such copies,
+/// raised ids and earlier generations of the node in one ordered collection. Hash maps are not affected.
+///
+/// Binary formats, and thus messages, contain the original generation. A node that decodes a message raises the ids in
+/// it according to its membership list. Formats such as JSON have an additional field, `raised_by`, if the generation
+/// was raised.
+#[derive(Clone)]
 pub struct NodeId {
     name: NodeName,
     /// Generation at the start of the node. It identifies the node and never changes.
-    #[serde(rename = "generation")]
     born: u64,
     /// Amount by which the generation was raised since the start.
-    #[serde(skip)]
     raised: u64,
+}
+
+/// Serialized form of a [`NodeId`]. Nodes of all versions and stored messages depend on it.
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "NodeId")]
+struct OriginalId<N> {
+    name: N,
+    generation: u64,
+}
+
+/// Form of a [`NodeId`] in formats whose readers skip unknown fields.
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "NodeId")]
+struct RaisedId<N> {
+    name: N,
+    generation: u64,
+    #[serde(default)]
+    raised_by: u64,
+}
+
+/// Raises a decoded id as far as the decoding node knows. The layer that knows that node sets this function.
+pub(crate) static RAISE_DECODED: OnceLock<fn(NodeId) -> NodeId> = OnceLock::new();
+
+impl Serialize for NodeId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (name, generation) = (&self.name, self.born);
+        if self.raised > 0 && serializer.is_human_readable() {
+            RaisedId { name, generation, raised_by: self.raised }.serialize(serializer)
+        } else {
+            OriginalId { name, generation }.serialize(serializer)
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for NodeId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let id = if deserializer.is_human_readable() {
+            let RaisedId { name, generation, raised_by } = RaisedId::deserialize(deserializer)?;
+            Self::new(name, generation).raised_by(raised_by)
+        } else {
+            let OriginalId { name, generation } = OriginalId::deserialize(deserializer)?;
+            Self::new(name, generation)
+        };
+        Ok(match RAISE_DECODED.get() {
+            Some(raise) => raise(id),
+            None => id,
+        })
+    }
 }
 
 impl NodeId {
@@ -465,6 +520,8 @@ impl NodeId {
     }
 
     /// Returns the same node, with its generation raised by `raised`.
+    ///
+    /// Keys of ordered collections must be raised by 0, because raised and original ids sort differently.
     pub(crate) fn raised_by(self, raised: u64) -> Self {
         Self { raised, ..self }
     }
@@ -504,7 +561,10 @@ impl PartialOrd for NodeId {
 
 impl Ord for NodeId {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.name.cmp(&other.name).then(self.born.cmp(&other.born))
+        self.name.cmp(&other.name).then_with(|| match self.born.cmp(&other.born) {
+            Ordering::Equal => Ordering::Equal,
+            by_start => self.generation().cmp(&other.generation()).then(by_start),
+        })
     }
 }
 
@@ -583,6 +643,11 @@ impl TryFrom<AnyMailboxId> for MailboxId {
 impl MailboxId {
     pub(crate) fn new(node: NodeId, serial: u64) -> Self {
         Self { node, serial }
+    }
+
+    /// Returns the same mailbox, with another form of the id of its node.
+    pub(crate) fn map_node(self, map: impl FnOnce(NodeId) -> NodeId) -> Self {
+        Self { node: map(self.node), ..self }
     }
 
     /// Returns the node of the mailbox.

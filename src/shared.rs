@@ -270,3 +270,11 @@ pub(crate) fn with_decoding_node<T>(shared: &Arc<Shared>, decode: impl FnOnce() 
 pub(crate) fn decoding_node() -> Option<Arc<Shared>> {
     IS_DECODING.get().then(|| LAST_NODE.with_borrow(Weak::upgrade))?
 }
+
+/// Raises an id as far as the node knows in which it is being decoded. See [`RAISE_DECODED`](crate::id::RAISE_DECODED).
+pub(crate) fn raise_decoded(id: NodeId) -> NodeId {
+    match crate::views::members::has_raised_members().then(decoding_node).flatten() {
+        Some(shared) => shared.members.raise(id),
+        None => id,
+    }
+}

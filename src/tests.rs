@@ -8,6 +8,7 @@ mod calls;
 #[allow(dead_code, reason = "each test uses a part")]
 #[path = "../tests/it/captured.rs"]
 mod captured;
+mod clocks;
 mod closing;
 mod dials;
 mod elections;

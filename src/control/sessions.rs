@@ -175,7 +175,7 @@ impl NodeTask {
         let new_session = self.shared.new_session(session, peer);
         self.sessions.insert(session, new_session.clone());
         self.shared.sessions.insert(new_session);
-        self.shared.events.publish(SessionChange::Up(peer.id.clone()));
+        self.shared.events.publish(SessionChange::Up(self.shared.members.raise(peer.id.clone())));
     }
 
     /// Makes this the connection on which the session sends.
@@ -216,7 +216,7 @@ impl NodeTask {
         self.shared.sessions.remove(&ended);
         self.shared.end_session(&ended);
         self.shared.pending_replies.session_ended(&ended.peer, session);
-        self.shared.events.publish(SessionChange::Down { node: peer.clone(), reason });
+        self.shared.events.publish(SessionChange::Down { node: self.shared.members.raise(peer.clone()), reason });
         // Callers that requested a connection while this session was closing need the next session.
         if self.connecting.contains(peer.name()) {
             self.node.handle(Input::Connect { peer: peer.name().clone(), urgent: false }, now());

@@ -22,7 +22,7 @@ use super::trust::TrustState;
 use crate::clock::{Clock, now};
 use crate::control::services;
 use crate::event_log::{EventLog, PacketCounters, RECENT_EVENTS, target};
-use crate::id::{ClusterName, NodeId};
+use crate::id::{ClusterName, NodeId, RAISE_DECODED};
 use crate::proto::membership::{Member, MemberState, Profile};
 use crate::proto::node::{self, Setup};
 use crate::proto::punch::HolePunching;
@@ -30,7 +30,6 @@ use crate::proto::relay::Relay;
 use crate::proto::sessions::Limits;
 use crate::session::traffic::CallCounters;
 use crate::settings::Config;
-use crate::shared::Shared;
 use crate::shared::addresses::KnownAddresses;
 use crate::shared::lifecycle::Lifecycle;
 use crate::shared::mailboxes::{Mailboxes, UndecodableHook};
@@ -39,6 +38,7 @@ use crate::shared::monitors::PendingMonitors;
 use crate::shared::node_queue::arrivals;
 use crate::shared::pending_replies::PendingReplies;
 use crate::shared::sessions::SessionTable;
+use crate::shared::{Shared, raise_decoded};
 use crate::transport::Endpoint;
 use crate::transport::tls::Tls;
 use crate::views::elections::ElectionView;
@@ -84,6 +84,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         clock,
         votes,
     } = start;
+    RAISE_DECODED.get_or_init(|| raise_decoded);
     let (commands, inbox) = mpsc::unbounded_channel();
     let limits = Limits {
         min_backoff: config.connection.min_backoff,

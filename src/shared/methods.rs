@@ -416,7 +416,7 @@ pub(crate) fn serve(
     let deadline = polls.now + Duration::from_millis(timeout_ms).min(LONGEST);
     let methods = &shared.methods;
     let handler = methods.find(shared, &signature.method, mode);
-    let call = CallState::new(session.peer.clone(), false, deadline, trace);
+    let call = CallState::new(shared.members.raise(session.peer.clone()), false, deadline, trace);
     let request = HandlerRequest { call: call.clone(), signature, body };
     let start = |to| start(shared, handler, request, to, Some(polls));
     if mode == ResponseMode::None {

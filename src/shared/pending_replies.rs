@@ -77,6 +77,7 @@ impl PendingReplies {
     /// replaces the registration. Returns `None` if too many requests are pending.
     pub(crate) fn register(&self, ticket: ReplyTicket, target: &MailboxId) -> Option<oneshot::Receiver<Outcome>> {
         let ReplyTicket { serial, secret } = ticket;
+        let target = target.clone().map_node(|node| node.raised_by(0));
         let mut state = lock(&self.state);
         if state.waiting.len() >= self.max && !state.waiting.contains_key(&serial) {
             return None;
@@ -86,7 +87,7 @@ impl PendingReplies {
         if let Some(earlier) = state.waiting.insert(serial, pending) {
             state.by_target.remove(&(earlier.target, serial));
         }
-        state.by_target.insert((target.clone(), serial));
+        state.by_target.insert((target, serial));
         Some(outcome)
     }
 
@@ -167,6 +168,7 @@ impl State {
         if self.waiting.is_empty() {
             return Vec::new();
         }
+        let node = node.clone().raised_by(0);
         let [first, last] = [mailboxes.start(), mailboxes.end()].map(|mailbox| MailboxId::new(node.clone(), *mailbox));
         self.by_target.range((first, 0)..=(last, u64::MAX)).map(|(_, serial)| *serial).collect()
     }

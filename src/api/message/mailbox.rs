@@ -338,7 +338,7 @@ impl<M: Message> Mailbox<M> {
             Opened::Body(body) => {
                 let message = self.decode(body)?;
                 let batch = current(&self.batch);
-                (message, batch.from.peer.clone(), batch.trace.as_deref().copied())
+                (message, self.shared.members.raise(batch.from.peer.clone()), batch.trace.as_deref().copied())
             }
         };
         Ok(Received { message, from, trace })
@@ -607,6 +607,7 @@ fn with_body<M: Message, T>(message: &M, then: impl FnOnce(Body<'_>) -> Result<T
 
 impl<M: Message> Address<M> {
     pub(crate) fn bound(id: MailboxId, shared: &Arc<Shared>) -> Self {
+        let id = id.map_node(|node| shared.members.raise(node));
         Self { id, shared: Some(shared.clone()), sent_in: OnceLock::new(), message: PhantomData }
     }
 

@@ -35,7 +35,7 @@ impl Node {
             if *own.name() == name {
                 return Ok(own);
             }
-            Ok(shared.connect_within(&name, true, timeout).await?.peer.clone())
+            Ok(shared.members.raise(shared.connect_within(&name, true, timeout).await?.peer.clone()))
         })
     }
 
@@ -75,7 +75,9 @@ impl Node {
     /// Returns the nodes with which this node has a session, sorted by name.
     #[doc(alias = "nodes")]
     pub fn sessions(&self) -> Vec<NodeId> {
-        let mut peers: Vec<_> = self.shared().sessions().iter().map(|session| session.peer.clone()).collect();
+        let shared = self.shared();
+        let mut peers: Vec<_> =
+            shared.sessions().iter().map(|session| shared.members.raise(session.peer.clone())).collect();
         peers.sort();
         peers
     }
