@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use distribute::error::ParseError;
 use distribute::trust::{AllowList, CertificateNames};
 use distribute::{Config, Cookie, Identity, Node, NodeName};
 
@@ -18,7 +19,7 @@ pub(crate) struct Access {
     ///
     /// Of several nodes, the first one that responds is used.
     #[arg(long = "node", short = 'n', global = true, env = "DISTRIBUTE_NODE", value_delimiter = ',')]
-    #[arg(value_name = "NODE")]
+    #[arg(value_name = "NODE", value_parser = node_name)]
     pub(crate) contacts: Vec<NodeName>,
     /// File with the cookie of the cluster.
     ///
@@ -53,7 +54,7 @@ struct Pki {
     /// Node name of this tool, as in its certificate or on an allow list.
     ///
     /// One process at a time can use a name.
-    #[arg(long, global = true, env = "DISTRIBUTE_NAME")]
+    #[arg(long, global = true, env = "DISTRIBUTE_NAME", value_parser = node_name)]
     name: Option<NodeName>,
     /// How certificates name their nodes: `Identity::certificate_names` of the members.
     #[arg(long, global = true, env = "DISTRIBUTE_CERT_NAMES", value_enum, default_value_t)]
@@ -66,6 +67,11 @@ enum Names {
     Uri,
     Host,
     Any,
+}
+
+/// Parses a node name. In a variable from a file, it may have a byte order mark, white space or quotes around it.
+fn node_name(text: &str) -> Result<NodeName, ParseError> {
+    text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '"' | '\'')).parse()
 }
 
 /// Parses a number of seconds above 0, up to a day.
@@ -120,7 +126,7 @@ impl Access {
             return name.to_string();
         }
         let (process, host) = (std::process::id(), std::fs::read_to_string("/etc/hostname").unwrap_or_default());
-        let name = format!("cli-{process}@{}.tool.invalid:0", host.trim());
+        let name = format!("cli-{process}@{}.tool.invalid:0", host.trim().trim_end_matches('.'));
         if NodeName::parse(&name).is_ok() { name } else { format!("cli-{process}@tool.invalid:0") }
     }
 
@@ -132,7 +138,7 @@ impl Access {
         for limit in [&mut config.connect_timeout, &mut connection.handshake_timeout, &mut connection.hello_timeout] {
             *limit = self.timeout.max(*limit);
         }
-        // A member on this host may use the port in the name of the tool.
+        // A member on this host may use the port in the name of the tool. On `[::]`, a node also reaches IPv4.
         let ipv6 = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
         let address = if UdpSocket::bind(ipv6).is_ok() { ipv6 } else { (Ipv4Addr::UNSPECIFIED, 0).into() };
         let mut builder = Node::builder(self.name()).hidden().bind(address).identity(self.identity()?);
@@ -147,5 +153,17 @@ impl Access {
     pub(crate) fn contacts(&self) -> Result<&[NodeName], Failure> {
         let missing = "no node given: use --node NAME@HOST, or set DISTRIBUTE_NODE";
         if self.contacts.is_empty() { Err(Failure::Failed(USAGE, missing.to_owned())) } else { Ok(&self.contacts) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_name_is_read_as_files_of_variables_contain_it() {
+        for text in [" a@h", "a@h\r", "\u{feff}a@h", "\"a@h", "a@h'", "a@h.:4370"] {
+            assert_eq!(node_name(text), "a@h:4370".parse(), "{text:?}");
+        }
     }
 }

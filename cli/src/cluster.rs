@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use distribute::error::{AuthError, CallError, ConnectError, IdentityError};
+use distribute::error::{AuthError, CallError, ConnectError, IdentityError, SendError};
 use distribute::inspect::{InspectionClient, Page, PageRequest};
 use distribute::membership::{Member, MemberState};
 use distribute::message::Envelope;
@@ -72,13 +72,23 @@ impl fmt::Display for Unanswered {
             Self::Draining => write!(f, "is draining or shutting down"),
             Self::NotForwarded(contact, error) => write!(f, "does not answer through {contact}: {error}"),
             Self::TooLong => write!(f, "sends a list of more than {MAX_PAGES} pages"),
-            Self::Failed(error @ (CallError::NotSent(_) | CallError::Timeout(_))) => write!(
+            Self::Failed(error) if is_timeout(error) => write!(
                 f,
                 "does not respond ({}): its process is stopped, frozen or overloaded, or the network drops its packets",
                 explain(error)
             ),
             Self::Failed(error) => write!(f, "does not answer: {}", explain(error)),
         }
+    }
+}
+
+/// Returns whether a call failed for lack of a response, and not for a known reason.
+fn is_timeout(error: &CallError) -> bool {
+    match error {
+        CallError::NotSent(SendError::NotConnected { source: Some(cause), .. }) => {
+            matches!(cause, ConnectError::Timeout(_) | ConnectError::HandshakeTimeout | ConnectError::ConnectionLost)
+        }
+        error => matches!(error, CallError::NotSent(_) | CallError::Timeout(_)),
     }
 }
 

@@ -1,13 +1,15 @@
 //! Search for faults: connections from this host to each member, reports of the members, and connections between them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
 use distribute::NodeName;
 use distribute::error::{AuthError, ConnectError};
 use distribute::inspect::{InspectionClient, LimitUsage, NodeInfo, PageRequest, SessionInfo};
 use distribute::membership::{Member, MemberState};
+use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, sleep};
@@ -246,7 +248,8 @@ async fn unreachable(access: &Access, name: &NodeName, error: &ConnectError) -> 
         ConnectError::Auth(AuthError::NameMismatch) => problem(
             "wrong-node-name",
             "another node answers at its address",
-            "Check the host and port in the name of the node, and forwarded ports. With a PKI, also check --cert-names.",
+            "Check the host and port in the name of the node, and forwarded ports. With a PKI, also check --cert-names and \
+             --cluster.",
         ),
         ConnectError::Auth(AuthError::UnsupportedProtocol) => problem(
             "protocol-version",
@@ -276,14 +279,36 @@ async fn unreachable(access: &Access, name: &NodeName, error: &ConnectError) -> 
             "the host in its name has no usable address here",
             "Name the node by an IP address or DNS name at which all other hosts reach it.",
         ),
+        ConnectError::LookupFailed { .. } => {
+            problem("name-not-dialable", &error.to_string(), "Check the DNS servers of this host.")
+        }
+        ConnectError::PathTooNarrow(_) => problem(
+            "small-mtu",
+            "it responds to small packets, but those of 1200 bytes are dropped",
+            "Raise the MTU of the tunnel or VPN between the hosts to at least 1280 bytes.",
+        ),
         ConnectError::PeerOverloaded => problem(
             "limit-reached",
             "it accepts no more connections",
             "Raise `Config::max_sessions` or `admission.max_handshakes`, or find out who connects.",
         ),
-        ConnectError::PeerShuttingDown => {
-            Finding::new(Note, "shutting-down", name, "it is shutting down", "Wait until it has restarted.")
-        }
+        ConnectError::PeerShuttingDown => Finding::new(
+            Note,
+            "shutting-down",
+            name,
+            "it is shutting down, or has left the cluster",
+            "Wait until it has restarted.",
+        ),
+        ConnectError::ProtocolViolation => problem(
+            "protocol-version",
+            "it responds, but one side violates the protocol",
+            "Use the tool in the version of the members.",
+        ),
+        ConnectError::HandshakeTimeout | ConnectError::ConnectionLost => problem(
+            "no-response",
+            &format!("it responds, but does not complete the handshake: {error}"),
+            "The process is stopping or starved of CPU time, or the network loses many packets.",
+        ),
         _ if is_port_closed(name).await => problem(
             "not-running",
             "no process listens on its UDP port",
@@ -326,19 +351,23 @@ async fn wrong_cookie(access: &Access, name: &NodeName) -> Finding {
     )
 }
 
-/// Returns whether the host reports that no process uses the port. Without a report, the port may be open.
+/// Returns whether all addresses of the host report that no process uses the port. Without a report, it may be open.
 async fn is_port_closed(name: &NodeName) -> bool {
-    let probe = async {
-        let address = tokio::net::lookup_host((name.host(), name.port())).await.ok()?.next()?;
+    let is_closed = async |address: SocketAddr| {
         let any: IpAddr = if address.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
+        // Without a route, the address says nothing about the node.
         let socket = UdpSocket::bind((any, 0)).await.ok()?;
         socket.connect(address).await.ok()?;
         // Nodes ignore this packet.
         socket.send(&[0]).await.ok()?;
-        socket.recv(&mut [0; 1]).await.err()
+        Some(socket.recv(&mut [0; 1]).await.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused))
     };
-    let refused = tokio::time::timeout(Duration::from_millis(500), probe).await.ok().flatten();
-    refused.is_some_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+    let probe = async {
+        let addresses = tokio::net::lookup_host((name.host(), name.port())).await.ok()?;
+        let reports = join_all(addresses.map(is_closed)).await;
+        reports.into_iter().flatten().reduce(|all, is_closed| all && is_closed)
+    };
+    tokio::time::timeout(Duration::from_millis(500), probe).await == Ok(Some(true))
 }
 
 /// Judges the state of a member in the view of the contact.
