@@ -76,6 +76,10 @@ async fn start(name: &str, options: &[String]) -> Result<Node> {
                 config.relay.hole_punching = true;
                 builder
             }
+            ("max-members", count) => {
+                config.membership.max_members = count.parse()?;
+                builder
+            }
             ("detect-failures", _) => {
                 config.membership = Config::local().membership;
                 builder

@@ -10,6 +10,7 @@ use crate::ports::{reserve_address, reserve_name};
 
 in_both_orders! {
     seed_introduces_members,
+    node_with_full_membership_list_joins,
     nodes_bootstrap_together,
     certificates_of_a_pki_are_accepted,
     caller_reaches_callee,
@@ -51,6 +52,18 @@ fn seed_introduces_members(one: Build, other: Build) {
     late.run("set-metadata after");
     early.run(format!("wait-metadata {late} after"));
     stop([seed, early, late]);
+}
+
+/// A node with a full list asks its seed for the members with a session.
+fn node_with_full_membership_list_joins(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let seed = cluster.start(one, "seed", "");
+    let early = cluster.join(one, "early", &seed, "");
+    let full = cluster.join(other, "full", &seed, "max-members=3");
+    wait_until_members(&[&seed, &early, &full]);
+    check_traffic(&full, &seed);
+    check_name("full", &full, &early);
+    stop([seed, early, full]);
 }
 
 /// The node with the lowest name creates the cluster.
