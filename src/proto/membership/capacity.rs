@@ -110,7 +110,7 @@ impl Membership {
             self.table.by_short(*subject).is_none_or(|slot| self.is_live(slot) && !self.is_kept(slot))
         });
         let mut unknown = Vec::new();
-        for subject in self.rng.choose_multiple(subjects.into_iter(), MAX_INTRODUCED) {
+        for subject in self.rng.choose_multiple(subjects, MAX_INTRODUCED) {
             match self.table.by_short(subject) {
                 Some(slot) => self.dial(slot),
                 None => unknown.push(subject),
