@@ -48,8 +48,8 @@ struct RareFields {
     votes: Vec<ClaimVote>,
     /// Transfer of the name to another node whose binding has not arrived.
     transfer: Option<Transfer>,
-    /// Whether a rival of the remaining bindings has ended, and may be the one to which they lose.
-    has_ended_rival: bool,
+    /// Time at which a rival of the remaining bindings ended. If they lose soon afterwards, it was the winner.
+    rival_ended: Option<Instant>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,8 +63,8 @@ struct Transfer {
 
 impl RareFields {
     fn is_empty(&self) -> bool {
-        let Self { released, confirmed, votes, transfer, has_ended_rival } = self;
-        released.is_none() && confirmed.is_empty() && votes.is_empty() && transfer.is_none() && !has_ended_rival
+        let Self { released, confirmed, votes, transfer, rival_ended } = self;
+        released.is_none() && confirmed.is_empty() && votes.is_empty() && transfer.is_none() && rival_ended.is_none()
     }
 }
 
@@ -257,8 +257,9 @@ impl Registry {
             let is_last = entry.bindings.is_empty();
             let rare = entry.rare_mut();
             // The loser stays visible until the binding of the winner arrives.
-            let awaits_winner = is_lost && is_last && !is_own && !rare.has_ended_rival && rare.transfer.is_none();
-            rare.has_ended_rival = !is_last && (rare.has_ended_rival || !has_winner);
+            let has_winner_ended = rare.rival_ended.is_some_and(|at| now < at + self.params.grant_timeout);
+            let awaits_winner = is_lost && is_last && !is_own && !has_winner_ended && rare.transfer.is_none();
+            rare.rival_ended = if has_winner { rare.rival_ended } else { Some(now) }.filter(|_| !is_last);
             if awaits_winner && scope_state.in_transfer.len() < MAX_TRANSFERS {
                 rare.transfer = Some(Transfer { from: owner.clone(), version, to: None, old: old.binding.clone() });
                 scope_state.in_transfer.insert(name.clone());

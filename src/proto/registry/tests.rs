@@ -976,6 +976,17 @@ fn loser_stays_visible_only_while_a_winner_may_arrive() {
     }
 }
 
+#[test]
+fn loser_stays_visible_long_after_a_handover() {
+    let mut a = Harness::new();
+    a.changed("x", "d", 1, bound(4, 40, None));
+    a.changed("x", "e", 1, bound(3, 50, None));
+    a.changed("x", "d", 2, EntryState::Gone(EndReason::Closed));
+    a.advance(a.registry.params.grant_timeout);
+    a.changed("x", "e", 2, EntryState::Gone(EndReason::Lost));
+    assert_eq!(a.registry.visible_owner(&"".into(), &"x".into()), Some(mailbox_id("e", 3)));
+}
+
 /// One arbiter denies or postpones every claim of a name. The other arbiters grant it.
 #[test]
 fn claim_is_granted_although_one_arbiter_denies_it() {
