@@ -60,6 +60,7 @@ pub(crate) fn setup(config: &Config, services: &RegistryOptions, flags: NodeFlag
             max_owner: config.registry.max_entries_per_peer,
             max_total: config.registry.max_entries,
             max_tombstones: config.registry.max_tombstones,
+            max_members: config.membership.max_members,
             window: config.registry.replication_window,
             sync_interval: config.registry.sync_interval,
         },

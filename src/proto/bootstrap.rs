@@ -36,13 +36,12 @@ pub(crate) enum Input {
     Live { node: NodeId },
     /// The node is no longer a live member.
     Gone { node: NodeId },
-    /// Whether the membership list lacks room for all members. Their names would then be missing.
-    ListTooSmall(bool),
 }
 
 /// Reason why a node is not ready.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Obstacle {
+    /// The copy cannot be complete, because the membership list lacks room for the owners of names.
     ListTooSmall,
     /// The names and groups of this peer are being copied.
     Copying(NodeName),
@@ -98,7 +97,6 @@ pub(crate) struct Bootstrap {
     /// other nodes may still be on their way.
     settle_delay: Duration,
     is_ready: bool,
-    is_list_too_small: bool,
     /// Peers with a session, and whether they are ready.
     peers: BTreeMap<NodeId, bool>,
     live: BTreeSet<NodeId>,
@@ -111,18 +109,7 @@ pub(crate) struct Bootstrap {
 impl Bootstrap {
     pub(crate) fn new(id: NodeId, plan: BootstrapPlan, settle_delay: Duration, now: Instant) -> Self {
         let (peers, live, outputs) = (BTreeMap::new(), BTreeSet::new(), VecDeque::new());
-        let mut this = Self {
-            id,
-            plan,
-            settle_delay,
-            is_ready: false,
-            is_list_too_small: false,
-            peers,
-            live,
-            source: None,
-            due: None,
-            outputs,
-        };
+        let mut this = Self { id, plan, settle_delay, is_ready: false, peers, live, source: None, due: None, outputs };
         if matches!(this.plan, BootstrapPlan::Found | BootstrapPlan::Expect(0 | 1)) {
             this.become_ready(true);
         }
@@ -166,10 +153,6 @@ impl Bootstrap {
             }
             Input::Live { node } => drop(self.live.insert(node)),
             Input::Gone { node } => drop(self.live.remove(&node)),
-            Input::ListTooSmall(is_too_small) => {
-                self.is_list_too_small = is_too_small;
-                self.source.take_if(|_| is_too_small);
-            }
         }
         self.advance(now);
     }
@@ -196,7 +179,6 @@ impl Bootstrap {
             return;
         }
         if self.source.is_none()
-            && !self.is_list_too_small
             && let Some((peer, _)) = self.peers.iter().find(|(_, is_ready)| **is_ready)
         {
             self.source = Some(peer.clone());
@@ -218,9 +200,6 @@ impl Bootstrap {
     pub(crate) fn obstacle(&self) -> Option<Obstacle> {
         if self.is_ready {
             return None;
-        }
-        if self.is_list_too_small {
-            return Some(Obstacle::ListTooSmall);
         }
         if let Some(source) = &self.source {
             return Some(Obstacle::Copying(source.name().clone()));
@@ -352,9 +331,6 @@ mod tests {
             (Input::Live { node: node("c@h") }, Some(Obstacle::Unreachable(name("c@h")))),
             (Input::Gone { node: node("c@h") }, Some(Obstacle::Founder(name("a@h")))),
             (Input::PeerReady { peer: node("a@h") }, Some(Obstacle::Copying(name("a@h")))),
-            (Input::ListTooSmall(true), Some(Obstacle::ListTooSmall)),
-            (Input::Synced { peer: node("a@h") }, Some(Obstacle::ListTooSmall)),
-            (Input::ListTooSmall(false), Some(Obstacle::Copying(name("a@h")))),
             (Input::Synced { peer: node("a@h") }, None),
         ] {
             b.handle(input.clone(), now);

@@ -251,8 +251,6 @@ pub(crate) enum Output {
     LeaveSent,
     /// [`Membership::own_relays`] has changed.
     RelaysChanged,
-    /// Whether the cluster has more live members than `max_members` of this node.
-    ListTooSmall(bool),
 }
 
 /// Membership state machine of one node.
@@ -305,8 +303,6 @@ pub(crate) struct Membership {
     with_session: BTreeSet<Slot>,
     /// Unknown nodes with which a peer has a session, in the current `reconnect_interval`.
     introduced: BTreeSet<ShortId>,
-    /// See [`Output::ListTooSmall`].
-    is_too_small: bool,
     /// Unconfirmed reports that a live member has left or was superseded. They are accepted if the member does not
     /// respond.
     disputed_members: BTreeMap<Slot, DisputedReport>,
@@ -414,7 +410,6 @@ impl Membership {
             next_reconnect,
             with_session: BTreeSet::new(),
             introduced: BTreeSet::new(),
-            is_too_small: false,
             disputed_members: BTreeMap::new(),
             is_refutation_due: false,
             has_left: false,

@@ -623,9 +623,6 @@ impl Node {
             membership::Output::GenerationRaised { id } => Output::GenerationRaised { id },
             membership::Output::LeaveSent => Output::LeaveSent,
             membership::Output::RelaysChanged => Output::RelaysChanged,
-            membership::Output::ListTooSmall(is_too_small) => {
-                return self.notify_services(services::Input::ListTooSmall(is_too_small), now);
-            }
         };
         self.outputs.push_back(output);
     }

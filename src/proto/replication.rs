@@ -47,6 +47,8 @@ pub(crate) struct Limits {
     /// Maximum number of tombstones per log. A peer that lacks an older one receives the complete log. With many nodes,
     /// replicas keep fewer tombstones.
     pub(crate) max_tombstones: usize,
+    /// Size of the membership list. A full sync does not end while the peer has the logs of more nodes.
+    pub(crate) max_members: usize,
     /// Maximum number of unacknowledged bytes per peer.
     pub(crate) window: usize,
     /// Interval between comparisons of the complete state with another node.
@@ -179,6 +181,7 @@ pub(crate) struct Replication {
     offering: BTreeSet<NodeId>,
     /// Requested logs.
     fetches: BTreeMap<(Text, NodeId), LogFetch>,
+    last_fetch: u64,
     /// Whether a full sync has received a part of a long log in this round.
     has_copied: bool,
     /// The same for the previous round. Comparisons pause then, because they would only take bandwidth.
@@ -206,6 +209,7 @@ impl Replication {
             syncing: BTreeSet::new(),
             offering: BTreeSet::new(),
             fetches: BTreeMap::new(),
+            last_fetch: 0,
             has_copied: false,
             is_copying: false,
             has_omitted: false,
@@ -323,6 +327,12 @@ impl Replication {
         Some(peer.shares_scope(scope))
     }
 
+    /// Returns whether a full sync cannot end, because the cluster has more members than this node can know.
+    pub(crate) fn is_cluster_too_large(&self) -> bool {
+        let mut syncs = self.syncing.iter().filter_map(|peer| self.peers.get(peer)?.syncing.as_ref());
+        syncs.any(|syncing| syncing.is_too_large(&self.limits))
+    }
+
     pub(crate) fn has_omitted_entries(&self) -> bool {
         self.has_omitted
     }
@@ -405,7 +415,7 @@ impl Replication {
                 peer.silence.on_response();
                 // A peer sends changes of its own log also if it has dropped the requests for other logs.
                 if owner.is_some() || digest.is_none() {
-                    self.on_progress(from);
+                    self.on_progress(from, &scope, owner.as_ref());
                 }
                 self.counters.entries_received += entries.len() as u64;
                 let fetch = owner.as_ref().and_then(|owner| self.fetches.get(&(scope.clone(), owner.clone())));

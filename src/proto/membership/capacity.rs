@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use super::table::{Record, Slot};
-use super::{Member, MemberChange, MemberState, Membership, Output, PacketPriority, Transport};
+use super::{Member, MemberChange, MemberState, Membership, PacketPriority, Transport};
 use crate::id::NodeName;
 use crate::wire::membership::{MAX_WHO_IS, ShortId, SwimFrame};
 
@@ -103,9 +103,6 @@ impl Membership {
         if request.is_none_or(|request| std::mem::replace(&mut request.has_response, true)) || !self.is_live(from) {
             return;
         }
-        if subjects.len() >= self.params.max_members {
-            self.set_too_small(true);
-        }
         subjects.retain(|subject| {
             self.table.by_short(*subject).is_none_or(|slot| self.is_live(slot) && !self.is_kept(slot))
         });
@@ -119,13 +116,6 @@ impl Membership {
         if !unknown.is_empty() {
             self.introduced.extend(&unknown);
             self.send(from, Transport::Stream, PacketPriority::Sync, &[SwimFrame::WhoIs(unknown)]);
-        }
-    }
-
-    /// Records whether a peer has more live members than this list can hold.
-    pub(super) fn set_too_small(&mut self, is_too_small: bool) {
-        if std::mem::replace(&mut self.is_too_small, is_too_small) != is_too_small {
-            self.outputs.push_back(Output::ListTooSmall(is_too_small));
         }
     }
 }

@@ -167,7 +167,6 @@ impl Membership {
     }
 
     pub(super) fn on_digest(&mut self, from: Slot, members: u64, digest: u64, now: Instant) {
-        self.set_too_small(members > self.params.max_members as u64);
         let is_equal = (members, digest) == (self.table.live() as u64, self.table.digest());
         if self.exchange.is_some_and(|exchange| exchange.peer == from) {
             if is_equal {
@@ -198,7 +197,6 @@ impl Membership {
         let buckets = theirs.len();
         let Some(exchange) = self.exchange.filter(|exchange| exchange.peer == from) else { return };
         if *theirs == [exchange.digest] || buckets > BUCKETS {
-            self.set_too_small(false);
             return self.finish_sync(from, now);
         }
         let own = self.table.digests(buckets);

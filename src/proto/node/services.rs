@@ -67,8 +67,6 @@ pub(crate) enum Input {
         node: NodeId,
         how: MemberRemoval,
     },
-    /// Whether the cluster has more live members than the membership list can hold.
-    ListTooSmall(bool),
     Frame {
         from: NodeId,
         frame: ServiceFrame,
@@ -349,9 +347,6 @@ impl Services {
                     MemberRemoval::Replaced => DownReason::Superseded,
                 };
                 self.monitors.handle(monitor::Input::Ended { node, reason }, now);
-            }
-            Input::ListTooSmall(is_too_small) => {
-                self.bootstrap.handle(bootstrap::Input::ListTooSmall(is_too_small), now)
             }
             Input::Frame { from, frame } => match frame {
                 ServiceFrame::Replication(frame) => self.on_replication_frame(from, frame, now),
@@ -684,7 +679,9 @@ impl Services {
     }
 
     pub(crate) fn status(&self) -> RegistryStatus {
-        RegistryStatus { obstacle: self.bootstrap.obstacle(), lacks_entries: self.replication.has_omitted_entries() }
+        let too_small = self.replication.is_cluster_too_large().then_some(Obstacle::ListTooSmall);
+        let obstacle = self.bootstrap.obstacle().map(|obstacle| too_small.unwrap_or(obstacle));
+        RegistryStatus { obstacle, lacks_entries: self.replication.has_omitted_entries() }
     }
 
     /// Returns the counters of the protocols. The view of names adds the counters of visible changes.

@@ -510,6 +510,7 @@ fn services() -> services::ServicesSetup {
             max_owner: 100,
             max_total: 1000,
             max_tombstones: 10,
+            max_members: 100,
             window: 64 * 1024,
             sync_interval: second,
         },

@@ -21,12 +21,14 @@ pub(super) struct LogFetch {
     pub(super) peer: NodeId,
     /// Version that the peer has reported. Its log has at least this version.
     pub(super) version: u64,
+    /// Order of the requests, in which a peer serves them.
+    number: u64,
     state: FetchState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FetchState {
-    /// The peer has sent a part of this or another log in this round.
+    /// The peer has sent a part of this or an earlier log in this round.
     Active,
     Quiet,
     /// A comparison was requested after a quiet round.
@@ -43,7 +45,9 @@ impl Replication {
     fn await_log(&mut self, peer: &NodeId, scope: &Text, owner: &NodeId, version: u64) {
         let key = (scope.clone(), owner.clone());
         self.end_fetch(&key, Some(peer));
-        self.fetches.insert(key, LogFetch { peer: peer.clone(), version, state: FetchState::Active });
+        self.last_fetch += 1;
+        let (number, state) = (self.last_fetch, FetchState::Active);
+        self.fetches.insert(key, LogFetch { peer: peer.clone(), version, number, state });
     }
 
     /// Stops waiting for a log. A relay other than `source` is asked to skip the rest of it.
@@ -54,9 +58,11 @@ impl Replication {
         }
     }
 
-    /// Records that a peer is working through the requests of this node.
-    pub(super) fn on_progress(&mut self, from: &NodeId) {
-        let fetches = self.fetches.values_mut().filter(|fetch| fetch.peer == *from);
+    /// Records that a peer is sending its own log, or that of `owner`. Later requests wait behind that log.
+    pub(super) fn on_progress(&mut self, from: &NodeId, scope: &Text, owner: Option<&NodeId>) {
+        let served = owner.and_then(|owner| self.fetches.get(&(scope.clone(), owner.clone())));
+        let first = served.filter(|fetch| fetch.peer == *from).map_or(0, |fetch| fetch.number);
+        let fetches = self.fetches.values_mut().filter(|fetch| fetch.peer == *from && fetch.number >= first);
         fetches.for_each(|fetch| fetch.state = FetchState::Active);
     }
 

@@ -26,8 +26,8 @@ pub(super) const MAX_LOG_REQUESTS: usize = 256;
 /// Maximum number of requests per peer, interval and scope.
 const MAX_REQUESTS: usize = 64;
 
-/// Number of comparisons for which a full sync waits until the owner of a log becomes a member.
-pub(super) const MAX_RETRIES_FOR_UNKNOWN: u32 = 5;
+/// Number of comparisons for which a full sync is patient: see [`FullSync::is_patient`].
+pub(super) const PATIENT_RETRIES: u32 = 5;
 
 #[derive(Debug, Default)]
 pub(super) struct PeerProgress {
@@ -72,15 +72,23 @@ pub(super) struct FullSync {
     pub(super) missing: BTreeMap<(Text, NodeId), u64>,
     /// Number of repeated requests since the owner of a missing log last became a member.
     pub(super) retries: u32,
+    /// Number of other nodes in the last response for the default scope, and in the response that is arriving.
+    pub(super) owners: usize,
+    pub(super) owners_so_far: usize,
     /// The missing logs at the time of a repeated request.
     pub(super) missed_before: Option<BTreeMap<(Text, NodeId), u64>>,
 }
 
 impl FullSync {
-    /// Returns whether the logs of nodes that are not members here are awaited. The membership list is on its way too,
-    /// but this node may never accept some of its members.
-    pub(super) fn awaits_unknown_owners(&self) -> bool {
-        self.retries < MAX_RETRIES_FOR_UNKNOWN
+    /// Returns whether the sync awaits the logs of nodes that are not members here, and the rest of partial logs that
+    /// have reached their target. Both are usually on their way, but may never arrive.
+    pub(super) fn is_patient(&self) -> bool {
+        self.retries < PATIENT_RETRIES
+    }
+
+    /// Returns whether the membership list lacks room for the owners and this node.
+    pub(super) fn is_too_large(&self, limits: &Limits) -> bool {
+        self.owners >= limits.max_members
     }
 
     /// Returns the version that a log must reach if the peer reports `version`. A repeated request raises no target,

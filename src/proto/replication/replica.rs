@@ -398,7 +398,9 @@ impl Replica {
         let local_version = self.log.version();
         let continues = |snapshot: &SnapshotTransfer| snapshot.from == *batch.from && snapshot.upto == batch.since;
         if batch.is_reset {
-            if !is_from_owner && batch.min_version < local_version {
+            // The earlier parts of a snapshot that starts again may have raised the version.
+            let is_restart = self.snapshot.as_ref().is_some_and(|snapshot| snapshot.from == *batch.from);
+            if !is_from_owner && !is_restart && batch.min_version < local_version {
                 return ApplyResult::Partial;
             }
             self.snapshot = Some(SnapshotTransfer { from: batch.from.clone(), upto: 0, stale: Vec::new() });

@@ -149,9 +149,11 @@ impl Replication {
         let pending = scopes
             .iter()
             .map(|scope| (scope.clone(), 1 + state.pending_vectors.get(scope).copied().unwrap_or_default()));
+        let is_retry = is_retry && !syncing.is_too_large(&self.limits);
         let missed_before = is_retry.then(|| std::mem::take(&mut syncing.missing));
-        let retries = syncing.retries.saturating_add(is_retry.into());
-        *syncing = FullSync { pending: Some(pending.collect()), missing: BTreeMap::new(), retries, missed_before };
+        let retries = if is_retry { syncing.retries.saturating_add(1) } else { 0 };
+        *syncing =
+            FullSync { pending: Some(pending.collect()), missing: BTreeMap::new(), retries, missed_before, ..*syncing };
         for scope in scopes {
             self.send_vector_request(peer, &scope);
         }
@@ -224,6 +226,13 @@ impl Replication {
         }
         let is_response = !is_request;
         let is_last = logs.iter().any(|summary| summary.owner == *from);
+        if let Some(syncing) = peer.syncing.as_mut().filter(|_| is_response && scope.is_empty()) {
+            let others = logs.iter().filter(|summary| summary.owner.name() != self.id.name()).count();
+            syncing.owners_so_far = syncing.owners_so_far.saturating_add(others);
+            if is_last {
+                syncing.owners = std::mem::take(&mut syncing.owners_so_far);
+            }
+        }
         for summary in logs {
             self.compare(from, scope, summary, is_response, now);
         }
@@ -265,11 +274,11 @@ impl Replication {
         let share = (MAX_OFFERS / self.peers.len().max(1)).max(MAX_FETCHES);
         let Some(peer) = self.peers.get_mut(from) else { return };
         let max_offers = if peer.syncing.is_some() { MAX_OFFERS } else { share };
-        let awaits_unknown = peer.syncing.as_ref().is_some_and(FullSync::awaits_unknown_owners);
+        let is_patient = peer.syncing.as_ref().is_some_and(FullSync::is_patient);
         let is_eligible = match liveness {
             Liveness::Live => true,
             // The membership update may still arrive.
-            Liveness::Unknown => owner == *from || awaits_unknown,
+            Liveness::Unknown => owner == *from || is_patient,
             Liveness::Dead => owner == *from,
         };
         if !is_eligible || version == 0 {
@@ -279,7 +288,7 @@ impl Replication {
         if is_response
             && let Some(syncing) = &mut peer.syncing
             && let Some(target) = syncing.target(&key, version)
-            && (local_version < target || is_partial)
+            && (local_version < target || is_partial && is_patient)
             && syncing.missing.len() < MAX_OFFERS
         {
             syncing.missing.insert(key.clone(), target);
@@ -351,7 +360,7 @@ impl Replication {
         let Some(replica) = self.owners.replica(owner, scope) else { return };
         let (key, version, is_partial) = ((scope.clone(), owner.clone()), replica.log.version(), replica.is_partial);
         let mut syncs = self.syncing.iter().filter_map(|peer| self.peers.get(peer)?.syncing.as_ref());
-        self.has_copied |= is_partial && syncs.any(|syncing| syncing.missing.contains_key(&key));
+        self.has_copied |= is_partial && syncs.any(|syncing| syncing.missing.get(&key) > Some(&version));
         self.remove_missing(|missing| {
             // A partial replica may lack an old name whose entry has been written again.
             if !is_partial && missing.get(&key).is_some_and(|target| *target <= version) {
@@ -390,7 +399,7 @@ impl Replication {
         let is_done =
             |syncing: &FullSync| syncing.pending.as_ref().is_some_and(BTreeMap::is_empty) && syncing.missing.is_empty();
         if let Some(state) = self.peers.get_mut(peer)
-            && state.syncing.as_ref().is_some_and(is_done)
+            && state.syncing.as_ref().is_some_and(|syncing| is_done(syncing) && !syncing.is_too_large(&self.limits))
         {
             state.syncing = None;
             self.syncing.remove(peer);

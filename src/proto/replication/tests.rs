@@ -20,8 +20,14 @@ use crate::wire::services::replication::{Binding, EndReason, GroupMembership, Lo
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
-const LIMITS: Limits =
-    Limits { max_owner: 1000, max_total: 10_000, max_tombstones: 100, window: 256 * 1024, sync_interval: INTERVAL };
+const LIMITS: Limits = Limits {
+    max_owner: 1000,
+    max_total: 10_000,
+    max_tombstones: 100,
+    max_members: 100_000,
+    window: 256 * 1024,
+    sync_interval: INTERVAL,
+};
 
 fn id(name: &str) -> NodeId {
     node_id(name, 1)

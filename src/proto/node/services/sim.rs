@@ -143,6 +143,7 @@ pub(super) fn setup(plan: BootstrapPlan) -> ServicesSetup {
             max_owner: 200_000,
             max_total: 1_000_000,
             max_tombstones: 1_000,
+            max_members: 100_000,
             window: 256 * 1024,
             sync_interval: Duration::from_secs(1),
         },

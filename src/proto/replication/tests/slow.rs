@@ -101,3 +101,56 @@ fn repair_that_takes_many_intervals_is_not_started_again() {
     }
     assert_eq!(received, 900);
 }
+
+#[test]
+fn dropped_request_is_noticed_while_the_peer_relays_another_log() {
+    let ((mut harness, owner, relay), busy) = (fetching(), id("busy"));
+    harness.live(&busy);
+    let mut written = Vec::new();
+    let mut repeated = Vec::new();
+    for version in 1..=4 {
+        harness.tick();
+        written.push(entry(version, &format!("n{version}"), bound(version)));
+        let logs = vec![summary(&busy, version, digest_of(&written)), summary(&owner, 3, 7), summary(&relay, 0, 0)];
+        repeated.extend(requests(harness.receive(&relay, vector(logs, false))));
+        let frame = delta(version - 1, version, Some(digest_of(&written)), written[written.len() - 1..].to_vec());
+        harness.receive(&relay, relayed(frame, &busy));
+    }
+    assert!(repeated.contains(&send(&relay, log_request(&owner, 0))), "{repeated:?}");
+}
+
+#[test]
+fn owner_that_never_ends_its_log_delays_a_sync_only_for_some_intervals() {
+    let (mut harness, owner, peer) = (Harness::new(), id("owner"), id("peer"));
+    harness.connect(&owner);
+    harness.connect(&peer);
+    harness.handle(Input::SyncWith { peer: peer.clone() });
+    for retry in 0..=peer::PATIENT_RETRIES {
+        harness.receive(&owner, snapshot(3, None, entries().to_vec()));
+        let is_synced = harness.receive(&peer, offer(&peer)).contains(&Output::Synced { peer: peer.clone() });
+        assert_eq!(is_synced, retry == peer::PATIENT_RETRIES);
+        harness.tick();
+    }
+}
+
+#[test]
+fn sync_does_not_end_while_the_cluster_exceeds_the_membership_list() {
+    let (mut harness, peer) = (Harness::with(Limits { max_members: 2, ..LIMITS }, &[""]), id("peer"));
+    harness.connect(&peer);
+    harness.handle(Input::SyncWith { peer: peer.clone() });
+    for _ in 0..20 {
+        assert_eq!(harness.receive(&peer, offer(&peer)), []);
+        assert!(harness.node.is_cluster_too_large());
+        harness.tick();
+    }
+    assert_eq!(harness.receive(&peer, vector(vec![summary(&peer, 0, 0)], false)), [Output::Synced { peer }]);
+}
+
+#[test]
+fn relayed_snapshot_that_starts_again_removes_its_earlier_entries() {
+    let (mut harness, owner, relay) = fetching();
+    let (d, e) = (entry(4, "d", bound(4)), entry(6, "e", bound(6)));
+    harness.receive(&relay, relayed(snapshot(4, None, vec![d]), &owner));
+    harness.receive(&relay, relayed(snapshot(6, Some(digest_of(std::slice::from_ref(&e))), vec![e]), &owner));
+    assert_eq!(harness.names(&owner), ["e"]);
+}

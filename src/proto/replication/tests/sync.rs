@@ -308,9 +308,9 @@ fn sync_waits_some_intervals_for_nodes_to_become_members() {
     let outputs = harness.receive(&peer, relayed(snapshot(1, Some(digest), first.to_vec()), &late));
     assert!(!outputs.contains(&Output::Synced { peer: peer.clone() }));
     let again = vector(vec![summary(&late, 1, digest), me], true);
-    for retry in 1..=peer::MAX_RETRIES_FOR_UNKNOWN {
+    for retry in 1..=peer::PATIENT_RETRIES {
         assert!(harness.tick().contains(&send(&peer, again.clone())));
-        let synced = (retry == peer::MAX_RETRIES_FOR_UNKNOWN).then(|| Output::Synced { peer: peer.clone() });
+        let synced = (retry == peer::PATIENT_RETRIES).then(|| Output::Synced { peer: peer.clone() });
         assert_eq!(harness.receive(&peer, vector(logs.clone(), false)), Vec::from_iter(synced));
     }
 
