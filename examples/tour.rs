@@ -41,6 +41,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::watch;
 use tokio::time::timeout;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
@@ -132,10 +133,10 @@ mod leader;
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let filter = match common::log_filter() {
-        Ok(filter) => filter,
-        Err(error) => return common::exit_code(Err(error)),
-    };
+    let filter: Targets = std::env::var("RUST_LOG").unwrap_or_default().parse().unwrap_or_else(|error| {
+        eprintln!("RUST_LOG is ignored: {error}");
+        Targets::default()
+    });
     let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     tracing_subscriber::registry().with(log.with_filter(filter)).init();
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();

@@ -39,7 +39,7 @@ impl Raised {
 
     fn assert_is_raised(&self, id: &NodeId) {
         assert_eq!(id.generation(), self.node.id().generation());
-        assert!(*id > self.old && self.old < *id, "{id} and {}", self.old);
+        assert!(id.cmp(&self.old).is_gt() && self.old.cmp(id).is_lt(), "{id} and {}", self.old);
         assert!(*id == self.original && id.cmp(&self.original).is_eq());
     }
 }
