@@ -45,8 +45,9 @@ const MAX_SOURCE_LEN: usize = 16 * 1024;
 ///
 /// When a killed node restarts, its peers notice immediately, because the node resets its earlier connections with a
 /// key derived from the cookie. With a passphrase there is no such key, because each packet would allow an eavesdropper
-/// to test guesses. Peers then notice the restart by a timeout, after 5 to 11 s with the default settings. Every holder
-/// of the cookie can derive the reset key, so a member that sees the packets of two others can reset their connection.
+/// to test guesses. Peers then detect the restart with a handshake; peers of version 0.1.0 wait for a timeout, 5 to 11 s
+/// with the default settings. Every holder of the cookie can derive the reset key, so a member that sees the packets of
+/// two others can reset their direct connection.
 /// With certificates of a PKI, the key is derived from the private key of the node, and no other node can derive it.
 ///
 /// Clones share one secret, which is wiped from memory when the last clone is dropped. Only [`Cookie::reveal`] returns
@@ -166,9 +167,7 @@ impl Cookie {
     /// Creates a cookie from a passphrase.
     ///
     /// Prefer [`Cookie::generate`]; the documentation of this type describes the risks of a passphrase. Starting a node
-    /// with a passphrase takes about 40 ms of additional CPU time, and up to a second in debug builds. When such a node
-    /// is killed and restarts, its peers take up to
-    /// [`ConnectionConfig::liveness_timeout`](crate::config::ConnectionConfig::liveness_timeout) to notice.
+    /// with a passphrase takes about 40 ms of additional CPU time, and up to a second in debug builds.
     ///
     /// # Errors
     /// Returns [`IdentityError::InvalidCookie`] if the passphrase has fewer than 16 bytes or fewer than 8 different ones, is a
