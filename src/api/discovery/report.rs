@@ -87,12 +87,12 @@ impl Joins {
         Self { started: Instant::now(), state: watch::Sender::new(State { is_tried: !has_seeds, ..State::default() }) }
     }
 
-    /// Replaces the list of seeds, and keeps known results.
+    /// Replaces the list of seeds, and keeps known results. A seed may be listed several times.
     pub(super) fn set_seeds(&self, seeds: impl IntoIterator<Item = Seed>) {
         self.state.send_modify(|state| {
-            let mut before = std::mem::take(&mut state.seeds);
+            let before = std::mem::take(&mut state.seeds);
             let known = |seed: Seed| {
-                let outcome = before.remove(&seed).unwrap_or(JoinResult::Pending);
+                let outcome = before.get(&seed).cloned().unwrap_or(JoinResult::Pending);
                 (seed, outcome)
             };
             state.seeds = seeds.into_iter().map(known).collect();
