@@ -16,7 +16,7 @@ use crate::connection::readers::kind_of;
 use crate::connection::relay;
 use crate::error::{AuthError, ConnectError};
 use crate::event_log::EventLog;
-use crate::id::{HostName, NodeId, NodeName};
+use crate::id::{HostName, NodeId, NodeName, is_dialable};
 use crate::identity::HandshakeRole;
 use crate::proto::hello::{Handshake, Input, LocalHello, Output, TlsContext};
 use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
@@ -34,9 +34,7 @@ use crate::wire::{
 /// Dials a node and runs the handshake, then reports the result to the node task.
 pub(crate) async fn dial(shared: Arc<Shared>, id: ConnectionId, name: NodeName, counters: SessionCounters) {
     let outcome = connect_by_name(&shared, id, shared.purpose, &name, counters).await;
-    let is_other_node =
-        outcome.as_ref().is_err_and(|failure| failure.error == ConnectError::Auth(AuthError::NameMismatch));
-    if is_other_node && may_be_in_other_network(&shared, &name) {
+    if outcome.as_ref().is_err_and(|failure| may_be_in_other_network(&shared, &name, &failure.error)) {
         // If the member becomes known meanwhile, its relays are asked, and this failure does not count.
         tokio::time::sleep(shared.config.connect_timeout / 2).await;
     }
@@ -44,11 +42,17 @@ pub(crate) async fn dial(shared: Arc<Shared>, id: ConnectionId, name: NodeName, 
 }
 
 /// Returns whether this member is behind a NAT, and the name may belong to a new member in another private network with
-/// the same addresses.
-fn may_be_in_other_network(shared: &Shared, name: &NodeName) -> bool {
-    let is_private = matches!(name.host_name(), HostName::Ip(ip) if is_private(ip) && !ip.is_loopback());
+/// the same addresses, or in a network with the other IP version.
+fn may_be_in_other_network(shared: &Shared, name: &NodeName, error: &ConnectError) -> bool {
+    let is_elsewhere = match error {
+        ConnectError::Auth(AuthError::NameMismatch) => {
+            matches!(name.host_name(), HostName::Ip(ip) if is_private(ip) && !ip.is_loopback())
+        }
+        ConnectError::InvalidAddress(address) => is_dialable(*address),
+        _ => false,
+    };
     let is_behind_nat = shared.flags.not_dialable && shared.purpose == Purpose::Session;
-    is_private && is_behind_nat && shared.members.member(name).is_none()
+    is_elsewhere && is_behind_nat && shared.members.member(name).is_none()
 }
 
 /// Dials all candidates of a peer at once, and runs the handshake on the first connection.
