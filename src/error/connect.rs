@@ -35,7 +35,7 @@ pub enum ConnectError {
     /// The peer is an outbound-only node, and no other member could arrange a connection to it.
     #[error("{0} accepts no connections, and no relay could arrange one")]
     OutboundOnly(NodeName),
-    /// A node responds to small packets at this address, but not to those of 1200 bytes, the minimum for QUIC. The MTU
+    /// A node responds to small packets at this address, but not to packets of 1200 bytes, the minimum for QUIC. The MTU
     /// of the path must be at least 1228 bytes with IPv4, and 1248 bytes with IPv6.
     #[error("the path to {0} drops UDP payloads of 1200 bytes, which QUIC needs; raise the MTU of its tunnel or VPN")]
     PathTooNarrow(SocketAddr),

@@ -132,7 +132,7 @@ async fn start_with(network: &Network, host: u8, cookies: &[&Cookie]) -> Node {
     node
 }
 
-/// The fingerprints are those that version 0.1.0 computes for files with these texts.
+/// Version 0.1.0 computes these fingerprints for files with these texts.
 #[test]
 fn verbatim_cookie_is_the_whole_text() {
     assert_eq!(Cookie::from_passphrase(PASSPHRASE).unwrap().fingerprint(), "4d57bb7bea1f982f");

@@ -56,7 +56,7 @@ impl Ca {
         Self { params, key, intermediates, root: self.root.clone() }
     }
 
-    /// Lets this authority sign revocation lists, whatever its certificate allows.
+    /// Lets this authority sign revocation lists, even if its certificate forbids it.
     pub(crate) fn signing_lists(mut self) -> Self {
         self.params.key_usages.push(KeyUsagePurpose::CrlSign);
         self
