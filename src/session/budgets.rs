@@ -32,6 +32,9 @@ pub(crate) struct NodeBudgets {
     pub(crate) schemas: Arc<MemoryBudget>,
     /// Service frames that peers have not read.
     pub(crate) services: Arc<MemoryBudget>,
+    /// Windows of streaming calls, beyond their initial size.
+    #[allow(dead_code)]
+    pub(crate) streams: Arc<MemoryBudget>,
     /// Receive windows of all connections.
     pub(crate) windows: Arc<MemoryBudget>,
 }
@@ -47,6 +50,7 @@ impl NodeBudgets {
             stream_window: config.quic.stream_window,
             schemas: MemoryBudget::new(total, 0),
             services: MemoryBudget::new(total, BUDGET_STEP),
+            streams: MemoryBudget::new(config.flow_control.window_budget, 0),
             windows: MemoryBudget::new(total, 0),
         })
     }

@@ -232,6 +232,29 @@ impl Connection {
         Ok(Receiver::new(stream))
     }
 
+    /// Opens a stream for the items of one streaming call. Waits while the peer allows no more of them.
+    ///
+    /// These are bidirectional streams that are used one way, so they have a limit of their own.
+    #[allow(dead_code)]
+    pub(crate) async fn open_items(&self) -> Result<Sender, StreamError> {
+        let (send, _) = self.connection.open_bi().await.map_err(|_| StreamError::ConnectionEnded)?;
+        Ok(self.sender(send))
+    }
+
+    /// Accepts a stream of [`Connection::open_items`].
+    #[allow(dead_code)]
+    pub(crate) async fn accept_items(&self) -> Result<Receiver, StreamError> {
+        // quinn ends the send half when it is dropped.
+        let (_, recv) = self.connection.accept_bi().await.map_err(|_| StreamError::ConnectionEnded)?;
+        Ok(Receiver::new(recv))
+    }
+
+    /// Sets the number of streams for items that the peer may have open at once.
+    #[allow(dead_code)]
+    pub(crate) fn allow_item_streams(&self, count: u32) {
+        self.connection.set_max_concurrent_bi_streams(VarInt::from_u32(count));
+    }
+
     /// Passes a datagram to QUIC, which buffers one datagram of full size. Waits while the buffer is full. If the
     /// future is dropped, nothing is sent.
     pub(crate) async fn send_datagram_wait(&self, bytes: Bytes) -> Result<(), DatagramError> {
@@ -351,6 +374,15 @@ impl Sender {
     pub(crate) async fn write_chunk(&mut self, bytes: Bytes) -> Result<(), StreamError> {
         let (len, began) = (bytes.len(), now());
         self.stream.write_chunk(bytes).await.map_err(write_error)?;
+        self.on_write(len, began);
+        Ok(())
+    }
+
+    /// Like [`Sender::write_chunk`], for several chunks.
+    #[allow(dead_code)]
+    pub(crate) async fn write_chunks(&mut self, chunks: &mut [Bytes]) -> Result<(), StreamError> {
+        let (len, began) = (chunks.iter().map(Bytes::len).sum(), now());
+        self.stream.write_all_chunks(chunks).await.map_err(write_error)?;
         self.on_write(len, began);
         Ok(())
     }
