@@ -169,13 +169,15 @@ impl RelayedSocket {
             route.arrival.clone()
         };
         let selecting = async {
-            let (mut previous, mut lost) = (None, 0);
+            let (mut acknowledged_before, mut lost_before) = (None, 0);
             loop {
                 let (acknowledged, now) = (lock(&connection.congestion.acks).last_due(), now());
-                if std::mem::replace(&mut previous, acknowledged) < acknowledged && is_recent(acknowledged, now) {
-                    let has_lost = std::mem::replace(&mut lost, connection.path().packets_lost) < lost;
-                    lock(&self.state).on_acknowledgement(peer, acknowledged, has_lost, now);
+                if acknowledged > acknowledged_before && is_recent(acknowledged, now) {
+                    let lost = connection.path().packets_lost;
+                    lock(&self.state).on_acknowledgement(peer, acknowledged, lost > lost_before, now);
+                    lost_before = lost;
                 }
+                acknowledged_before = acknowledged;
                 arrival.notified().await;
                 tokio::time::sleep(ACK_CHECK_DELAY).await;
             }
@@ -290,8 +292,11 @@ impl State {
         let previous = route.relay.take();
         let heard = |name: &NodeName| *self.relays.get(name)?.peers.get(&peer)?;
         let active = self.relays_by_peer.get(&peer).into_iter().flatten().filter(|name| is_recent(heard(name), now));
-        let has_had_turn = |name: &&NodeName| {
-            previous.as_ref().is_some_and(|previous| *name < previous || has_lost && *name == previous)
+        // The relays take turns in the order of their names. If all have had their turn, the first one is next.
+        let has_had_turn = |name: &&NodeName| match &previous {
+            Some(previous) if has_lost => *name <= previous,
+            Some(previous) => *name < previous,
+            None => false,
         };
         route.relay = active.min_by_key(has_had_turn).cloned();
     }
