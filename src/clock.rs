@@ -7,6 +7,14 @@ pub(crate) fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
+/// Waits until the deadline, or forever if there is none.
+pub(crate) async fn sleep_until(deadline: Option<impl Into<tokio::time::Instant>>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
+        None => std::future::pending().await,
+    }
+}
+
 /// Clock for leases, of this machine or of the in-memory network. It continues while the machine sleeps, if the
 /// operating system has such a clock.
 ///

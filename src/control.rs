@@ -29,14 +29,13 @@ use tokio::task::{AbortHandle, JoinSet};
 use self::admission::{AdmissionControl, Admitted};
 use self::connections::accept;
 use self::elections::Elections;
-use self::nat::NatPaths;
 use self::ports::PortChecks;
 use self::relay::RelayConnections;
 use self::sessions::PendingConnects;
 use self::shutdown::LeaveProgress;
 pub(crate) use self::start::{NodeParts, start};
 use self::trust::TrustState;
-use crate::clock::now;
+use crate::clock::{now, sleep_until};
 use crate::connection::ConnectionDriver;
 use crate::error::{ConnectError, RegistryError};
 use crate::event_log::target;
@@ -72,7 +71,6 @@ pub(crate) struct NodeTask {
     requests: HashMap<RequestId, oneshot::Sender<Result<ClaimResult, RegistryError>>>,
     trust: TrustState,
     relays: RelayConnections,
-    nat: NatPaths,
     ports: PortChecks,
     /// Admission control for incoming connections.
     admission: AdmissionControl,
@@ -116,7 +114,7 @@ impl NodeTask {
         self.drain_outputs();
         loop {
             let election = self.elections.poll_timeout(&self.shared.leaders);
-            let timeouts = [self.node.poll_timeout(), election, self.nat_deadline(), self.leaving.deadline(), deadline];
+            let timeouts = [self.node.poll_timeout(), election, self.leaving.deadline(), deadline];
             let timeout = timeouts.into_iter().flatten().min();
             // No branch waits, so the loop always reacts to the next event.
             tokio::select! {
@@ -175,15 +173,12 @@ impl NodeTask {
         let now = now();
         // Application data does not pass through this task, but it also proves that a peer is alive.
         for peer in self.node.probes_about_to_fail(now) {
-            let session = self.shared.session(peer.name()).filter(|session| session.peer == peer);
-            let driver = session.and_then(|session| self.connection_of(&session));
-            if let Some(at) = driver.and_then(|driver| driver.last_received()) {
+            if let Some(at) = self.connection_to(&peer).and_then(|driver| driver.last_received()) {
                 self.node.handle(Input::PeerActivity { peer, at }, now);
             }
         }
         self.node.handle_timeout(now);
         self.handle_election_timeouts();
-        self.handle_nat_timeouts(now);
         self.shared.members.set_score(self.node.membership().score());
         self.shared.names.set_status(self.node.registry_status());
         if self.leaving.deadline().is_some_and(|due| due <= now) {
@@ -224,8 +219,7 @@ impl NodeTask {
             }
             Output::Send { to, transport, priority, packet } => {
                 // A closing connection still carries datagrams, and its membership stream until the end.
-                let session = self.shared.session(to.name()).filter(|session| session.peer == to);
-                match session.and_then(|session| self.connection_of(&session)) {
+                match self.connection_to(&to) {
                     Some(driver) => driver.send_packet(transport, priority, packet),
                     None => self.shared.packets.dropped_out(1),
                 }
@@ -242,9 +236,7 @@ impl NodeTask {
             Output::LeaveSent => self.on_leave_sent(),
             Output::CheckPort(address) => self.ports.check(address),
             Output::RelaysChanged => self.relays_changed(),
-            Output::SendControl { to, frame } => self.send_control(&to, frame),
-            Output::OpenRelays { relays, to, response } => self.open_relays(relays, &to, response),
-            Output::OpenDetour { peer, relays } => self.open_detour(&peer, relays),
+            Output::Nat(output) => self.apply_nat_output(output),
             Output::Service(output) => self.apply_service_output(output),
         }
     }
@@ -306,12 +298,5 @@ impl Drop for NodeTask {
         shared.groups.close();
         tracing::info!(target: target::NODE, "node stopped");
         shared.lifecycle.enter(Phase::Stopped);
-    }
-}
-
-async fn sleep_until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
-        None => std::future::pending().await,
     }
 }

@@ -31,7 +31,7 @@ use crate::proto::balance::Balancer;
 use crate::proto::balance::budget::RetryBudget;
 use crate::proto::hello::LocalHello;
 use crate::proto::node;
-use crate::proto::punch::HolePunching;
+use crate::proto::punch::PunchStats;
 use crate::proto::relay::Relay;
 use crate::session::traffic::{CallCounters, ProtocolStats};
 use crate::shared::addresses::KnownAddresses;
@@ -89,7 +89,6 @@ pub(crate) struct Shared {
     pub(crate) addresses_of_peers: KnownAddresses,
     /// Members for which this node forwards packets. The handles notify the tasks that write to their connections.
     pub(crate) relay: Mutex<Relay<Arc<Notify>>>,
-    pub(crate) punching: Mutex<HolePunching>,
 
     // Messages and calls.
     pub(crate) mailboxes: Mailboxes,
@@ -118,6 +117,7 @@ pub(crate) struct Shared {
     pub(crate) packets: PacketCounters,
     /// Statistics of the node task, updated after each of its steps.
     pub(crate) protocol_stats: Mutex<ProtocolStats>,
+    pub(crate) punch_stats: Mutex<PunchStats>,
     #[cfg(test)]
     pub(crate) resources: Mutex<ResourceCount>,
     /// Inputs that the services received from connections and handles.

@@ -15,7 +15,7 @@ use crate::id::{NodeId, NodeName};
 use crate::proto::admission::AdmissionStats;
 use crate::proto::membership::{MemberState, MembershipStats};
 use crate::proto::node::services::RegistryStats;
-use crate::proto::punch::RelayReason;
+use crate::proto::punch::{PunchStats, RelayReason};
 use crate::proto::relay::RelayStats;
 use crate::session::Session;
 use crate::session::traffic::{ProtocolStats, QueueStats, TrafficStats};
@@ -266,7 +266,7 @@ pub(crate) fn node_stats(shared: &Arc<Shared>) -> NodeStats {
         .map(|(session, traffic)| peer_stats(shared, &session, traffic))
         .collect();
     peers.sort_unstable_by(|a, b| a.id.cmp(&b.id));
-    let (punches_succeeded, punches_failed) = lock(&shared.punching).counts();
+    let PunchStats { succeeded: punches_succeeded, failed: punches_failed, .. } = *lock(&shared.punch_stats);
     let holding = shared.mailboxes.holding();
     let ProtocolStats { membership, registry, admission } = *lock(&shared.protocol_stats);
     NodeStats {
@@ -298,7 +298,7 @@ pub(crate) fn peer_stats(shared: &Shared, session: &Session, traffic: TrafficSta
             return Route::Direct;
         }
         let relay = shared.endpoint().and_then(|endpoint| endpoint.relayed_socket().relay_of(connection.address()));
-        Route::Relayed { relay, reason: lock(&shared.punching).reason(session.peer.name()) }
+        Route::Relayed { relay, reason: lock(&shared.punch_stats).reason(session.peer.name()) }
     });
     let rejected = |reason| session.refusals.count(reason);
     PeerStats {

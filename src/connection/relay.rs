@@ -1,7 +1,6 @@
 //! Tasks of relay connections, which carry the packets of relayed connections.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use tokio::sync::{Notify, mpsc};
 
@@ -77,16 +76,12 @@ pub(crate) async fn receive(shared: Arc<Shared>, id: ConnectionId, established: 
         }
         tokio::select! {
             () = &mut reading => break,
-            () = sleep_until(idle_at) => {}
+            () = tokio::time::sleep_until(idle_at.into()) => {}
         }
     }
     socket.relay_lost(relay);
     let end = connection.closed().await;
     shared.command(ConnectionCommand::Closed { connection: id, end });
-}
-
-async fn sleep_until(deadline: Instant) {
-    tokio::time::sleep_until(deadline.into()).await;
 }
 
 /// Opens connections to these relays, unless there are any, and returns when the first one is open. If `peer` is given,

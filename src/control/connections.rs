@@ -10,20 +10,19 @@ use tokio::sync::oneshot;
 
 use super::{ConnectionEntry, NodeTask};
 use crate::clock::now;
-use crate::connection::establish::{has_restarted, is_generation_alive};
+use crate::connection::establish::{dial, dial_candidates, has_restarted, is_generation_alive};
 use crate::connection::{ConnectionDriver, membership_path};
 use crate::error::{AuthError, ConnectError};
 use crate::event_log::{connection_span, target};
 use crate::id::{NodeId, NodeName, relayed_address};
 use crate::identity::HandshakeRole;
 use crate::proto::connection::Idle;
-use crate::proto::node::Input;
+use crate::proto::node::{Input, nat};
 use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
 use crate::proto::sessions::{Candidates, ConnectionId, LivenessCheckId, SessionId};
 use crate::session::Session;
 use crate::shared::Shared;
 use crate::shared::commands::{ConnectionCommand, EstablishedConnection, PingAnswer, SetupFailure};
-use crate::sync::lock;
 use crate::transport::connection::CloseReason;
 use crate::wire::membership::ShortId;
 use crate::wire::{CloseCode, Purpose};
@@ -56,12 +55,13 @@ impl NodeTask {
     pub(super) fn dial(&mut self, connection: ConnectionId, peer: NodeName, counters: SessionCounters) {
         let span = connection_span(connection, crate::event_log::End::Dialled(&peer));
         tracing::debug!(target: target::CONNECTION, parent: &span, %peer, connection = connection.0, "dialling");
-        let task = crate::connection::establish::dial(self.shared.clone(), connection, peer, counters);
-        let task = self.tasks.spawn(tracing::Instrument::instrument(task, span));
-        self.entries.insert(
-            connection,
-            ConnectionEntry { task: Some(task), dialled: Some(now()), ..ConnectionEntry::default() },
-        );
+        let task = dial(self.shared.clone(), connection, peer, counters);
+        self.spawn_dial(connection, tracing::Instrument::instrument(task, span));
+    }
+
+    pub(super) fn spawn_dial(&mut self, connection: ConnectionId, dial: impl Future<Output = ()> + Send + 'static) {
+        let (task, dialled) = (Some(self.tasks.spawn(dial)), Some(now()));
+        self.entries.insert(connection, ConnectionEntry { task, dialled, ..ConnectionEntry::default() });
     }
 
     /// Dials the candidates of a peer behind a NAT.
@@ -73,13 +73,7 @@ impl NodeTask {
         candidates: Candidates,
     ) {
         tracing::debug!(target: target::CONNECTION, %peer, connection = connection.0, ?candidates, "hole punching");
-        let task =
-            crate::connection::establish::dial_candidates(self.shared.clone(), connection, peer, counters, candidates);
-        let task = self.tasks.spawn(task);
-        self.entries.insert(
-            connection,
-            ConnectionEntry { task: Some(task), dialled: Some(now()), ..ConnectionEntry::default() },
-        );
+        self.spawn_dial(connection, dial_candidates(self.shared.clone(), connection, peer, counters, candidates));
     }
 
     /// Asks the state machine whether an authenticated peer may connect.
@@ -248,7 +242,8 @@ impl NodeTask {
                 self.tasks.spawn(endpoint.relayed_socket().clone().select_relay(established.connection.clone()));
             }
             if let Some(address) = established.observed_address.filter(|_| self.shared.flags.not_dialable) {
-                lock(&self.shared.punching).observe(session.peer.name(), address);
+                let observer = session.peer.name().clone();
+                self.node.handle(Input::Nat(nat::Input::Observed { observer, address }), now());
             }
             let idle = idle(&self.shared, session, is_relayed, self.node.membership().own_relays());
             entry.task = None;

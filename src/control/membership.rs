@@ -9,7 +9,7 @@ use crate::error::ConnectError;
 use crate::event_log::target;
 use crate::id::NodeId;
 use crate::proto::membership::MemberChange;
-use crate::proto::node::{self, Input};
+use crate::proto::node::{self, Input, nat};
 use crate::proto::sessions;
 use crate::shared::commands::{Command, MemberCommand};
 use crate::shared::node_queue::{Content, IncomingPacket};
@@ -41,7 +41,11 @@ impl NodeTask {
             Content::Packet { transport, path, packet } => {
                 self.node.handle(Input::Packet { from, transport, path, packet }, now());
             }
-            Content::Control(frame) => self.on_nat_frame(from, frame),
+            Content::Control(frame) => {
+                if let Some(driver) = self.connection_to(&from) {
+                    self.handle_nat(nat::Input::Frame { sender: from, source: driver.connection.address(), frame });
+                }
+            }
             Content::Service { session, frame } => {
                 // The services have already removed the state of an ended session.
                 if !self.sessions.contains_key(&session) {
@@ -74,7 +78,6 @@ impl NodeTask {
         self.shared.event_log.member_changed(&event);
         self.notify_elections(&event);
         self.admission.on_member_change(&event);
-        self.nat.on_member_change(&event);
         self.shared.members.apply(event);
     }
 

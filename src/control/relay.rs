@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, mpsc};
 
+use super::NodeTask;
 use super::connections::idle;
-use super::{ConnectionEntry, NodeTask};
 use crate::clock::now;
 use crate::connection::{ConnectionDriver, establish, relay};
 use crate::error::{AuthError, ConnectError};
@@ -72,12 +72,16 @@ impl NodeTask {
         match command {
             RelayCommand::Open { relay, peer, done } => self.open_relay(relay, peer, done),
             RelayCommand::Dialled { connection, relay, outcome } => self.relay_dialled(connection, &relay, outcome),
+            #[cfg(test)]
+            RelayCommand::EnablePunching { done } => {
+                self.node.enable_punching(now());
+                let _ = done.send(());
+            }
         }
     }
 
     /// Keeps the connections to the relays of this node open, and no others.
     pub(super) fn relays_changed(&self) {
-        lock(&self.shared.punching).set_relays(self.node.membership().own_relays().to_vec());
         for entry in self.entries.values() {
             let session = entry.session.and_then(|session| self.sessions.get(&session));
             if let Some((driver, session)) = entry.driver.as_ref().zip(session) {
@@ -91,13 +95,6 @@ impl NodeTask {
     pub(super) fn connection_to(&self, peer: &NodeId) -> Option<Arc<ConnectionDriver>> {
         let session = self.shared.session(peer.name()).filter(|session| session.peer == *peer)?;
         self.connection_of(&session)
-    }
-
-    /// Sends a frame to a connected peer.
-    pub(super) fn send_control(&self, to: &NodeId, frame: ControlFrame) {
-        if let Some(driver) = self.connection_to(to) {
-            driver.send_control(frame);
-        }
     }
 
     /// Opens a connection to a relay, unless there is one.
@@ -151,11 +148,7 @@ impl NodeTask {
         let span = connection_span(connection, End::Dialled(peer.name()));
         tracing::debug!(target: target::CONNECTION, parent: &span, %peer, connection = connection.0, ?relays, "dialling through relays");
         let task = establish::dial_relayed(self.shared.clone(), connection, peer, counters, relays);
-        let task = self.tasks.spawn(tracing::Instrument::instrument(task, span));
-        self.entries.insert(
-            connection,
-            ConnectionEntry { task: Some(task), dialled: Some(now()), ..ConnectionEntry::default() },
-        );
+        self.spawn_dial(connection, tracing::Instrument::instrument(task, span));
     }
 
     /// Handles the result of dialling a relay.

@@ -12,7 +12,7 @@ use crate::error::{ConnectError, DisconnectReason};
 use crate::event_log::DisconnectCause;
 use crate::id::{NodeId, NodeName};
 use crate::proto::membership::PortEvent;
-use crate::proto::node::Input;
+use crate::proto::node::{Input, nat};
 use crate::proto::peer::VerifiedPeer;
 use crate::proto::sessions::{self, ConnectionId, SessionId};
 use crate::session::Session;
@@ -214,7 +214,7 @@ impl NodeTask {
             self.shared.event_log.forced_disconnect(peer, DisconnectCause::Evicted);
         }
         self.shared.event_log.session_ended(peer, ended.is_hidden, reason);
-        self.path_lost(peer.name());
+        self.handle_nat(nat::Input::Disconnected { peer: peer.name().clone() });
         self.shared.sessions.remove(&ended);
         self.shared.end_session(&ended);
         self.shared.pending_replies.session_ended(&ended.peer, session);
@@ -227,7 +227,7 @@ impl NodeTask {
 
     /// Handles the end of the last connection of a session.
     pub(super) fn session_idle(&mut self, session: SessionId, peer: NodeName) {
-        self.path_lost(&peer);
+        self.handle_nat(nat::Input::Disconnected { peer: peer.clone() });
         let Some(session) = self.sessions.get(&session) else { return };
         let gap = session.gap();
         if gap == Gap::Stays {

@@ -13,7 +13,6 @@ use tokio::task::JoinSet;
 use super::NodeTask;
 use super::admission::AdmissionControl;
 use super::elections::Elections;
-use super::nat::NatPaths;
 use super::ports::PortChecks;
 use super::relay::RelayConnections;
 use super::services::RegistryOptions;
@@ -27,7 +26,6 @@ use crate::event_log::{EventLog, PacketCounters, RECENT_EVENTS, target};
 use crate::id::{ClusterName, NodeId, RAISE_DECODED};
 use crate::proto::membership::{Member, MemberState, Profile};
 use crate::proto::node::{self, Setup};
-use crate::proto::punch::HolePunching;
 use crate::proto::relay::Relay;
 use crate::proto::sessions::Limits;
 use crate::session::traffic::CallCounters;
@@ -100,6 +98,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         profile: Profile { addresses: addresses.clone(), flags, metadata: Bytes::new() },
         params: (&config).into(),
         services: services::setup(&config, &services, flags),
+        hole_punching: config.relay.hole_punching,
         seed,
     };
     let (arrivals, packets) = arrivals();
@@ -136,7 +135,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         node_balancer: Mutex::default(),
         mailbox_balancer: Mutex::default(),
         retry_budget: Mutex::default(),
-        punching: Mutex::new(HolePunching::new(id.name().clone(), config.relay.hole_punching)),
+        punch_stats: Mutex::default(),
         relay: Mutex::new(Relay::new((&config.relay).into(), now())),
         config,
         cluster,
@@ -169,7 +168,6 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         requests: HashMap::new(),
         trust: TrustState::new(&shared.tls),
         relays: RelayConnections::default(),
-        nat: NatPaths::default(),
         ports,
         admission: AdmissionControl::new(&shared.config),
         tasks: JoinSet::new(),

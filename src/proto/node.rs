@@ -24,13 +24,14 @@
 //! | another member died, left or was forgotten | the member is gone; its session has ended before |
 //! | a member was superseded | the old generation is gone, then the new one is live |
 //!
-//! Membership and the services do not learn of sessions with hidden nodes.
+//! Membership and the services do not learn of sessions with hidden nodes. [`nat`] adds relays and hole punching.
 //!
 //! The outputs of the services precede the membership event. An application that handles the death of a member
 //! therefore no longer finds the names of that member.
 //!
 //! Outputs must be executed in order.
 
+pub(crate) mod nat;
 pub(crate) mod services;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -39,6 +40,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use self::nat::NatPaths;
 use self::services::{MemberRemoval, Services};
 use super::membership::{
     self, DisconnectKind, Member, MemberChange, Membership, PacketPriority, Params, PathInfo, Profile, Transport,
@@ -48,11 +50,9 @@ use crate::id::{NodeId, NodeName};
 use crate::identity::HandshakeRole;
 use crate::proto::callback::{self, CallBacks};
 use crate::proto::peer::{Rejection, VerifiedPeer};
-use crate::proto::sessions::{
-    self, Candidates, ConnectionId, Limits, LivenessCheckId, ReportedGeneration, SessionId, Sessions,
-};
-use crate::wire::membership::ShortId;
-use crate::wire::{CloseCode, ControlFrame, NodeFlags, Purpose, RelayMode};
+use crate::proto::punch::HolePunching;
+use crate::proto::sessions::{self, ConnectionId, Limits, LivenessCheckId, ReportedGeneration, SessionId, Sessions};
+use crate::wire::{CloseCode, NodeFlags, Purpose};
 
 /// Configuration of a [`Node`].
 #[derive(Debug)]
@@ -63,6 +63,7 @@ pub(crate) struct Setup {
     pub(crate) profile: Profile,
     pub(crate) params: Params,
     pub(crate) services: services::ServicesSetup,
+    pub(crate) hole_punching: bool,
     /// Seed of the random number generator.
     pub(crate) seed: u64,
 }
@@ -103,16 +104,8 @@ pub(crate) enum Input {
     },
     /// The membership list of a dialled peer is full.
     NoRoom,
-    /// The direct path to a connected, outbound-only peer has failed. [`Output::OpenDetour`] follows if a relay helps.
-    PathFailed {
-        peer: NodeName,
-    },
     Outdated {
         connection: ConnectionId,
-    },
-    Upgrade {
-        peer: NodeName,
-        candidates: Candidates,
     },
     /// The certificate or key of a disconnected peer is no longer trusted.
     PeerNoLongerTrusted {
@@ -131,16 +124,7 @@ pub(crate) enum Input {
         peer: NodeId,
         at: Instant,
     },
-    /// A request to a relay, or its response.
-    Relay {
-        from: NodeId,
-        frame: ControlFrame,
-    },
-    /// This node has a new public address, which a directly connected peer behind a NAT must dial.
-    AddressChanged {
-        peer: NodeId,
-        address: SocketAddr,
-    },
+    Nat(nat::Input),
     SetMetadata {
         metadata: Bytes,
     },
@@ -187,22 +171,7 @@ pub(crate) enum Output {
     CheckPort(SocketAddr),
     /// The connections to be kept open have changed: see [`Membership::own_relays`].
     RelaysChanged,
-    /// Send a frame on the control stream of a connected peer.
-    SendControl {
-        to: NodeId,
-        frame: ControlFrame,
-    },
-    /// Open relay connections to these nodes, then send the response.
-    OpenRelays {
-        relays: Vec<NodeName>,
-        to: NodeId,
-        response: ControlFrame,
-    },
-    /// Open relay connections to these nodes, for the packets of the direct connection to the peer.
-    OpenDetour {
-        peer: NodeId,
-        relays: Vec<NodeName>,
-    },
+    Nat(nat::Output),
     Service(services::Output),
 }
 
@@ -214,6 +183,8 @@ pub(crate) struct Node {
     sessions: Sessions,
     membership: Membership,
     call_backs: CallBacks,
+    punching: HolePunching,
+    nat: NatPaths,
     services: Services,
     /// Peer of each open session.
     peers: HashMap<SessionId, ConnectedPeer>,
@@ -250,12 +221,13 @@ impl ConnectedPeer {
 
 impl Node {
     pub(crate) fn new(setup: Setup, now: Instant) -> Self {
-        let Setup { id, fingerprint, limits, profile, params, services, seed } = setup;
+        let Setup { id, fingerprint, limits, profile, params, services, hole_punching, seed } = setup;
         let mut rng = fastrand::Rng::with_seed(seed);
         let name = id.name().clone();
         let sessions = Sessions::new(id.clone(), fingerprint, limits, rng.u64(..));
         let services = Services::new(id.clone(), services, rng.u64(..), now);
         let call_backs = CallBacks::new(&id, !profile.flags.not_dialable);
+        let punching = HolePunching::new(name.clone(), hole_punching);
         let membership = Membership::new(id, profile, params, rng.u64(..), now);
         let path = PathInfo { rtt: Duration::ZERO, max_datagram: 0 };
         let mut node = Self {
@@ -263,6 +235,8 @@ impl Node {
             sessions,
             membership,
             call_backs,
+            punching,
+            nat: NatPaths::default(),
             services,
             peers: HashMap::new(),
             hidden: BTreeSet::new(),
@@ -298,12 +272,6 @@ impl Node {
         self.sessions.fingerprint_of(node)
     }
 
-    /// Returns the relays to which both ends of a relayed connection keep relay connections. `node` has accepted it.
-    pub(crate) fn standby_relays(&self, node: &NodeName) -> Vec<NodeName> {
-        let relays = self.membership.relays_of(node, STANDBY_RELAYS).into_iter().filter(|(_, forwards)| *forwards);
-        relays.map(|(relay, _)| relay.name().clone()).collect()
-    }
-
     pub(crate) fn membership(&self) -> &Membership {
         &self.membership
     }
@@ -323,7 +291,7 @@ impl Node {
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let (sessions, membership) = (self.sessions.poll_timeout(), self.membership.poll_timeout());
         let timeouts = [sessions, membership, self.call_backs.poll_timeout(), self.services.poll_timeout()];
-        timeouts.into_iter().flatten().min()
+        timeouts.into_iter().chain([self.punching.poll_timeout(), self.nat.next_check]).flatten().min()
     }
 
     /// Returns the peers whose [`Input::PeerActivity`] is required before [`Node::handle_timeout`].
@@ -347,6 +315,11 @@ impl Node {
         if self.services.poll_timeout().is_some_and(|due| due <= now) {
             self.services.handle_timeout(now);
             self.settle(now);
+        }
+        self.punching.handle_timeout(now);
+        self.settle(now);
+        if self.nat.next_check.is_some_and(|due| due <= now) {
+            self.check_paths(now);
         }
     }
 
@@ -387,13 +360,11 @@ impl Node {
                 sessions.handle(sessions::Input::Closed { connection, code }, now);
             }
             Input::NoRoom => membership.handle(membership::Input::NoRoom, now),
-            Input::PathFailed { peer } => _ = self.call_back(&peer, now),
             Input::CheckFinished { check, alive } => {
                 sessions.handle(sessions::Input::CheckFinished { check, alive }, now)
             }
             Input::Disconnect { peer } => sessions.handle(sessions::Input::Disconnect { peer }, now),
             Input::Outdated { connection } => sessions.handle(sessions::Input::Outdated { connection }, now),
-            Input::Upgrade { peer, candidates } => sessions.handle(sessions::Input::Upgrade { peer, candidates }, now),
             Input::PeerNoLongerTrusted { node } => {
                 sessions.handle(sessions::Input::GenerationEnded { node, reason: DisconnectReason::TrustChanged }, now);
             }
@@ -405,33 +376,7 @@ impl Node {
             }
             Input::Port(event) => membership.handle(membership::Input::Port(event), now),
             Input::PeerActivity { peer, at } => membership.handle(membership::Input::PeerActive { peer, at }, now),
-            Input::Relay { from, frame } => {
-                let (ControlFrame::RelayRequest { from: origin, .. }
-                | ControlFrame::RelayResponse { from: origin, .. }
-                | ControlFrame::AddressChanged { from: origin, .. }) = frame
-                else {
-                    return;
-                };
-                // A node to which this one has a relay connection can interrupt its relayed connections. Therefore only
-                // its relays can request one, and not every member.
-                let own = ShortId::of(membership.id());
-                if matches!(frame, ControlFrame::RelayRequest { to, mode: RelayMode::Relay, .. } if to == own)
-                    && !membership.ranked_relays().iter().take(RELAYS_ASKED).any(|relay| *relay == from)
-                {
-                    return;
-                }
-                let member = membership.live_member(origin);
-                if member.is_none() {
-                    // The requester may have joined a moment ago. It repeats the request.
-                    membership.ask_about(&from, origin, now);
-                }
-                self.call_backs.handle(callback::Input::Frame { sender: from, frame, origin: member }, now);
-            }
-            Input::AddressChanged { peer, address } => {
-                let relays =
-                    membership.relays_of(peer.name(), STANDBY_RELAYS).into_iter().map(|(relay, _)| relay).collect();
-                self.call_backs.handle(callback::Input::AddressChanged { peer, address, relays }, now);
-            }
+            Input::Nat(input) => self.on_nat_input(input, now),
             Input::SetMetadata { metadata } => membership.handle(membership::Input::SetMetadata { metadata }, now),
             Input::Publish { topic, body } => membership.handle(membership::Input::Publish { topic, body }, now),
             Input::Leave => {
@@ -456,6 +401,10 @@ impl Node {
                 self.on_callback_output(output, now);
                 continue;
             }
+            if let Some(output) = self.punching.poll_output() {
+                self.on_punch_output(output, now);
+                continue;
+            }
             self.drain_services();
             match self.membership.poll_output() {
                 Some(output) => self.on_membership_output(output, now),
@@ -476,56 +425,6 @@ impl Node {
                 sessions::Output::NotDialable { peer } if self.call_back(&peer, now) => {}
                 output => self.on_session_output(output, now),
             }
-        }
-    }
-
-    /// Asks the relays of an outbound-only peer for a connection. Returns `false` if it has none.
-    fn call_back(&mut self, peer: &NodeName, now: Instant) -> bool {
-        let Some(member) = self.membership.member(peer).filter(|member| member.state.is_live()) else { return false };
-        // Each waiting call or message gets here, and selecting relays reads the whole membership list.
-        if self.call_backs.is_requesting(peer) {
-            return true;
-        }
-        let mut relays = self.membership.relays_of(peer, RELAYS_ASKED);
-        relays.retain(|(relay, _)| *relay.name() != self.name);
-        let has_relays = !relays.is_empty();
-        if has_relays {
-            self.call_backs.handle(callback::Input::Connect { peer: member.id, relays }, now);
-        }
-        has_relays
-    }
-
-    /// Returns the relays for a connection to an outbound-only node. `first` has forwarded the request. The standby relays
-    /// follow, and both ends compute the same ones.
-    fn forwarding_relays(&self, node: &NodeName, first: NodeName) -> Vec<NodeName> {
-        let mut relays = self.standby_relays(node);
-        relays.retain(|relay| *relay != first);
-        relays.insert(0, first);
-        relays
-    }
-
-    fn is_connected(&self, peer: &NodeName) -> bool {
-        self.sessions.session_of(peer).is_some_and(|session| self.connected.contains(&session))
-    }
-
-    fn on_callback_output(&mut self, output: callback::Output, now: Instant) {
-        match output {
-            callback::Output::Send { to, frame } => self.outputs.push_back(Output::SendControl { to, frame }),
-            callback::Output::Dial { peer, urgent } => {
-                self.sessions.handle(sessions::Input::Connect { peer, urgent }, now);
-            }
-            callback::Output::DialRelayed { peer, relay } => {
-                let relays = self.forwarding_relays(peer.name(), relay);
-                if self.is_connected(peer.name()) {
-                    self.outputs.push_back(Output::OpenDetour { peer: peer.clone(), relays: relays.clone() });
-                }
-                self.sessions.handle(sessions::Input::ConnectRelayed { peer, relays }, now);
-            }
-            callback::Output::OpenRelays { relay, response } => {
-                let relays = self.forwarding_relays(&self.name, relay.name().clone());
-                self.outputs.push_back(Output::OpenRelays { relays, to: relay, response });
-            }
-            callback::Output::Failed { peer } => self.on_session_output(sessions::Output::NotDialable { peer }, now),
         }
     }
 
@@ -631,7 +530,10 @@ impl Node {
             membership::Output::GenerationRaised { id } => Output::GenerationRaised { id },
             membership::Output::LeaveSent => Output::LeaveSent,
             membership::Output::CheckPort(address) => Output::CheckPort(address),
-            membership::Output::RelaysChanged => Output::RelaysChanged,
+            membership::Output::RelaysChanged => {
+                self.punching.set_relays(self.membership.own_relays().to_vec());
+                Output::RelaysChanged
+            }
         };
         self.outputs.push_back(output);
     }
@@ -661,6 +563,8 @@ impl Node {
             }
             _ => None,
         };
+        // A suspected member remains a relay. After its refutation, a failed connection to it is dialled again.
+        self.nat.has_stale_standbys |= !matches!(event, MemberChange::Suspected { .. });
         self.has_stale_relays |= gone.is_some() || live.is_some();
         if let Some(member) = live.filter(|member| self.sessions.is_dial_requested(member.id.name())) {
             self.sessions.set_outbound_only(member.id.name(), member.outbound_only, now);
@@ -675,13 +579,6 @@ impl Node {
         self.drain_services();
     }
 }
-
-/// Number of standby relays of an outbound-only node. They take over if the relay that forwarded the request fails.
-const STANDBY_RELAYS: usize = 2;
-
-/// Number of relays that are asked for a connection: twice the default of `kept_connections`, because an outbound-only
-/// node may not reach all of its relays. [`Membership::ranked_relays`] must have room for this number.
-const RELAYS_ASKED: usize = 6;
 
 impl From<&Member> for ReportedGeneration {
     fn from(member: &Member) -> Self {

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use crate::id::{NodeName, is_dialable};
 use crate::proto::deadlines::Deadlines;
-use crate::wire::MAX_CANDIDATES;
+use crate::wire::{ControlFrame, MAX_CANDIDATES};
 
 /// Time limit for the direct handshake, and for each step before it.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -76,38 +76,62 @@ impl fmt::Display for RelayReason {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Events that concern one peer.
+#[derive(Debug)]
 pub(crate) enum Input {
-    /// The session with this peer uses a relayed connection with this round-trip time.
-    Relayed { peer: NodeName, rtt: Duration },
-    /// The session with this peer uses a direct connection.
-    Direct { peer: NodeName },
-    /// This peer is no longer connected.
-    Disconnected { peer: NodeName },
-    /// A relay of this node reports the new address of a directly connected peer.
-    AddressChanged { peer: NodeName, address: SocketAddr, rtt: Duration },
+    /// The session uses a relayed connection with this round-trip time. `local` are the addresses of this machine.
+    Relayed { rtt: Duration, local: Vec<SocketAddr> },
+    /// The session uses a direct connection.
+    Direct,
+    /// The peer is no longer connected.
+    Disconnected,
+    /// A relay of this node reports the new address of the directly connected peer.
+    AddressChanged { address: SocketAddr, rtt: Duration },
     /// The peer has sent its candidates.
-    Candidates { peer: NodeName, is_hard_nat: bool, addresses: Vec<SocketAddr> },
+    Candidates { is_hard_nat: bool, addresses: Vec<SocketAddr> },
     /// The peer has sent `Sync`.
-    Sync { peer: NodeName },
+    Sync,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) enum Output {
-    SendCandidates {
-        peer: NodeName,
-        is_hard_nat: bool,
-        addresses: Vec<SocketAddr>,
-    },
-    SendSync {
-        peer: NodeName,
-    },
+    /// Send a frame on the relayed connection.
+    Send { peer: NodeName, frame: ControlFrame },
     /// Dial all addresses at once, for at most [`ATTEMPT_TIMEOUT`].
-    Dial {
-        peer: NodeName,
-        addresses: Vec<SocketAddr>,
-        rtt: Duration,
-    },
+    Dial { peer: NodeName, addresses: Vec<SocketAddr>, rtt: Duration },
+    /// Call [`PunchStats::record`].
+    Report { peer: NodeName, report: Report },
+}
+
+/// Progress of hole punching with one peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Report {
+    Succeeded,
+    Reason(RelayReason),
+}
+
+/// Numbers of successful and failed attempts, and the reasons other than [`RelayReason::Pending`].
+#[derive(Debug, Default)]
+pub(crate) struct PunchStats {
+    pub(crate) succeeded: u64,
+    pub(crate) failed: u64,
+    reasons: BTreeMap<NodeName, RelayReason>,
+}
+
+impl PunchStats {
+    pub(crate) fn record(&mut self, peer: NodeName, report: Report) {
+        self.succeeded += u64::from(report == Report::Succeeded);
+        self.failed += u64::from(report == Report::Reason(RelayReason::PunchFailed));
+        match report {
+            Report::Succeeded | Report::Reason(RelayReason::Pending) => self.reasons.remove(&peer),
+            Report::Reason(reason) => self.reasons.insert(peer, reason),
+        };
+    }
+
+    /// Returns why the connection to a peer is relayed.
+    pub(crate) fn reason(&self, peer: &NodeName) -> RelayReason {
+        self.reasons.get(peer).copied().unwrap_or(RelayReason::Pending)
+    }
 }
 
 /// Hole punching of one node.
@@ -128,37 +152,38 @@ pub(crate) struct HolePunching {
     expiries: Deadlines<NodeName>,
     /// Times of the last dials, with the peer if the dial followed a change of its address.
     dials: VecDeque<(Instant, Option<NodeName>)>,
-    succeeded: u64,
-    failed: u64,
     outputs: VecDeque<Output>,
 }
 
 #[derive(Debug)]
 struct Peer {
-    is_relayed: bool,
-    reason: RelayReason,
+    /// Role of this node in the attempts with the peer.
+    role: Role,
+    state: State,
     rtt: Duration,
-    attempt: Option<Attempt>,
     failures: usize,
     /// Earliest time of the next attempt.
     not_before: Instant,
 }
 
-#[derive(Debug)]
-struct Attempt {
-    candidates: Vec<SocketAddr>,
-    step: Step,
-    /// Time of the next step, or of the failure.
-    due: Instant,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Role {
+    Initiator,
+    Responder,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+#[derive(Debug, PartialEq, Eq)]
+enum State {
+    /// The peer has a direct connection, or none.
+    NotRelayed,
+    /// The peer has a relayed connection, and no attempt is running.
+    Idle,
     /// The nodes exchange candidates.
-    Exchange,
+    Exchange { candidates: Vec<SocketAddr>, until: Instant },
     /// The initiator has sent `Sync` and waits before it dials.
-    Wait,
-    Dial,
+    Wait { candidates: Vec<SocketAddr>, until: Instant },
+    /// The candidates are being dialled.
+    Dial { until: Instant },
 }
 
 impl HolePunching {
@@ -173,15 +198,8 @@ impl HolePunching {
             steps: Deadlines::new(),
             expiries: Deadlines::new(),
             dials: VecDeque::new(),
-            succeeded: 0,
-            failed: 0,
             outputs: VecDeque::new(),
         }
-    }
-
-    /// Sets the addresses of this machine.
-    pub(crate) fn set_local(&mut self, addresses: Vec<SocketAddr>) {
-        self.local = addresses;
     }
 
     /// Sets the relays of this node.
@@ -196,16 +214,6 @@ impl HolePunching {
         previous.is_some_and(|previous| previous != address) && self.relays.contains(observer)
     }
 
-    /// Returns the numbers of successful and failed attempts.
-    pub(crate) fn counts(&self) -> (u64, u64) {
-        (self.succeeded, self.failed)
-    }
-
-    /// Returns why the connection to a peer is relayed.
-    pub(crate) fn reason(&self, peer: &NodeName) -> RelayReason {
-        self.peers.get(peer).map_or(RelayReason::Pending, |peer| peer.reason)
-    }
-
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -216,82 +224,82 @@ impl HolePunching {
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         for name in self.steps.take_due(now) {
-            let Some(peer) = self.peers.get_mut(&name) else { continue };
-            match peer.attempt.as_ref().map(|attempt| attempt.step) {
-                None => {
-                    peer.attempt = Some(Attempt::new(Vec::new(), now));
-                    self.send_candidates(&name);
-                }
-                Some(Step::Wait) => self.dial(&name, now),
-                Some(step) => {
-                    if step == Step::Dial {
-                        self.failed += 1;
-                        peer.reason = RelayReason::PunchFailed;
-                    }
-                    peer.fail(self.own < name, now);
+            let peer = self.peers.get_mut(&name).expect("a peer with a step is not forgotten");
+            match std::mem::replace(&mut peer.state, State::Idle) {
+                State::NotRelayed => unreachable!("only relayed peers have steps"),
+                State::Idle => self.exchange(&name, Vec::new(), now),
+                State::Exchange { .. } => peer.fail(now),
+                State::Wait { candidates, .. } => self.dial(&name, candidates, now),
+                State::Dial { .. } => {
+                    peer.fail(now);
+                    self.report(&name, Report::Reason(RelayReason::PunchFailed));
                 }
             }
             self.schedule(&name);
         }
     }
 
-    pub(crate) fn handle(&mut self, input: Input, now: Instant) {
-        let (Input::Relayed { peer, .. }
-        | Input::Direct { peer }
-        | Input::Disconnected { peer }
-        | Input::AddressChanged { peer, .. }
-        | Input::Candidates { peer, .. }
-        | Input::Sync { peer }) = &input;
-        let name = peer.clone();
-        self.apply(input, now);
-        self.schedule(&name);
+    pub(crate) fn handle(&mut self, name: &NodeName, input: Input, now: Instant) {
+        match input {
+            Input::Relayed { rtt, local } => {
+                self.local = local;
+                for expired in self.expiries.take_due(now) {
+                    let peer = self.peers.remove(&expired);
+                    debug_assert!(peer.is_some_and(|peer| peer.state == State::NotRelayed));
+                    self.report(&expired, Report::Reason(RelayReason::Pending));
+                }
+                let role = if self.own < *name { Role::Initiator } else { Role::Responder };
+                let new = Peer { role, state: State::Idle, rtt, failures: 0, not_before: now };
+                let peer = self.peers.entry(name.clone()).or_insert(new);
+                peer.rtt = rtt;
+                if peer.state == State::NotRelayed {
+                    peer.state = State::Idle;
+                }
+            }
+            Input::Direct => {
+                let Some(peer) = self.peers.get_mut(name) else { return };
+                peer.failures = 0;
+                match std::mem::replace(&mut peer.state, State::NotRelayed) {
+                    State::Dial { .. } => self.report(name, Report::Succeeded),
+                    _ => self.report(name, Report::Reason(RelayReason::Pending)),
+                }
+            }
+            Input::Disconnected => {
+                self.observed.remove(name);
+                let Some(peer) = self.peers.get_mut(name) else { return };
+                peer.state = State::NotRelayed;
+            }
+            Input::AddressChanged { address, rtt } => {
+                let addresses = self.usable(&[address]);
+                if self.is_enabled && !addresses.is_empty() && self.may_dial(Some(name), now) {
+                    self.outputs.push_back(Output::Dial { peer: name.clone(), addresses, rtt: rtt.max(MIN_RTT) });
+                }
+            }
+            Input::Candidates { is_hard_nat, addresses } => self.on_candidates(name, is_hard_nat, &addresses, now),
+            Input::Sync => {
+                let Some(peer) = self.peers.get(name) else { return };
+                if let (Role::Responder, State::Exchange { candidates, .. }) = (peer.role, &peer.state) {
+                    self.dial(name, candidates.clone(), now);
+                }
+            }
+        }
+        self.schedule(name);
     }
 
     /// Updates the deadlines of a peer after a change of its state.
     fn schedule(&mut self, name: &NodeName) {
         let Some(peer) = self.peers.get(name) else { return };
-        self.steps.set(name, peer.due(self.own < *name));
-        self.expiries.set(name, (!peer.is_relayed).then_some(peer.not_before));
+        let (step, expiry) = match peer.state {
+            State::NotRelayed => (None, Some(peer.not_before)),
+            State::Idle => ((peer.role == Role::Initiator).then_some(peer.not_before), None),
+            State::Exchange { until, .. } | State::Wait { until, .. } | State::Dial { until } => (Some(until), None),
+        };
+        self.steps.set(name, step);
+        self.expiries.set(name, expiry);
     }
 
-    fn apply(&mut self, input: Input, now: Instant) {
-        match input {
-            Input::Relayed { peer, rtt } => {
-                for name in self.expiries.take_due(now) {
-                    self.peers.remove(&name);
-                }
-                let reason = RelayReason::Pending;
-                let new = Peer { is_relayed: true, reason, rtt, attempt: None, failures: 0, not_before: now };
-                let peer = self.peers.entry(peer).or_insert(new);
-                (peer.is_relayed, peer.rtt) = (true, rtt);
-            }
-            Input::Direct { peer } => {
-                let Some(peer) = self.peers.get_mut(&peer) else { return };
-                self.succeeded += u64::from(peer.attempt.take().is_some_and(|attempt| attempt.step == Step::Dial));
-                (peer.is_relayed, peer.reason, peer.failures) = (false, RelayReason::Pending, 0);
-            }
-            Input::Disconnected { peer } => {
-                self.observed.remove(&peer);
-                if let Some(peer) = self.peers.get_mut(&peer) {
-                    (peer.is_relayed, peer.attempt) = (false, None);
-                }
-            }
-            Input::AddressChanged { peer, address, rtt } => {
-                let addresses = self.usable(&[address]);
-                if self.is_enabled && !addresses.is_empty() && self.may_dial(Some(&peer), now) {
-                    self.outputs.push_back(Output::Dial { peer, addresses, rtt: rtt.max(MIN_RTT) });
-                }
-            }
-            Input::Candidates { peer, is_hard_nat, addresses } => {
-                self.on_candidates(&peer, is_hard_nat, &addresses, now);
-            }
-            Input::Sync { peer } => {
-                let attempt = self.peers.get(&peer).and_then(|known| known.attempt.as_ref());
-                if self.own > peer && attempt.is_some_and(|attempt| attempt.step == Step::Exchange) {
-                    self.dial(&peer, now);
-                }
-            }
-        }
+    fn report(&mut self, name: &NodeName, report: Report) {
+        self.outputs.push_back(Output::Report { peer: name.clone(), report });
     }
 
     fn on_candidates(&mut self, name: &NodeName, is_hard_nat: bool, addresses: &[SocketAddr], now: Instant) {
@@ -306,35 +314,35 @@ impl HolePunching {
         if obstacle.is_some() {
             candidates.clear();
         }
-        let shares_nat = self.shares_nat(&candidates);
-        let is_initiator = self.own < *name;
-        let Some(peer) = self.peers.get_mut(name).filter(|peer| peer.is_relayed) else { return };
-        peer.reason = obstacle.unwrap_or(RelayReason::Pending);
-        match &mut peer.attempt {
-            Some(attempt) if attempt.step == Step::Exchange => {
-                attempt.candidates = candidates;
-                if !is_initiator {
-                    return;
-                }
-                if obstacle.is_some() {
-                    // The networks may change later.
-                    peer.failures = RETRY_DELAYS.len();
-                    return peer.fail(true, now);
-                }
-                (attempt.step, attempt.due) = (Step::Wait, now + peer.rtt / 2);
-                if shares_nat {
-                    // The first ones did not contain the local addresses.
-                    self.send_candidates(name);
-                }
-                self.outputs.push_back(Output::SendSync { peer: name.clone() });
+        let Some(peer) = self.peers.get_mut(name).filter(|peer| peer.state != State::NotRelayed) else { return };
+        match (peer.role, &mut peer.state) {
+            // If there is an obstacle, the initiator does not continue.
+            (Role::Responder, State::Idle) if peer.not_before <= now => self.exchange(name, candidates, now),
+            (Role::Responder, State::Exchange { candidates: known, .. }) => *known = candidates,
+            (Role::Initiator, State::Exchange { .. }) if obstacle.is_some() => {
+                // The networks may change later.
+                peer.failures = RETRY_DELAYS.len();
+                peer.fail(now);
             }
-            None if !is_initiator && peer.not_before <= now => {
-                // If this is not possible, the initiator does not continue.
-                peer.attempt = Some(Attempt::new(candidates, now));
-                self.send_candidates(name);
+            (Role::Initiator, State::Exchange { .. }) => {
+                peer.state = State::Wait { candidates: candidates.clone(), until: now + peer.rtt / 2 };
+                if self.shares_nat(&candidates) {
+                    // The first ones did not contain the local addresses.
+                    self.send_candidates(name, &candidates);
+                }
+                self.outputs.push_back(Output::Send { peer: name.clone(), frame: ControlFrame::Sync });
             }
             _ => {}
         }
+        self.report(name, Report::Reason(obstacle.unwrap_or(RelayReason::Pending)));
+    }
+
+    /// Starts an attempt. The initiator does not have the `candidates` of the peer yet.
+    fn exchange(&mut self, name: &NodeName, candidates: Vec<SocketAddr>, now: Instant) {
+        self.send_candidates(name, &candidates);
+        let peer = self.peers.get_mut(name).expect("only known peers start attempts");
+        debug_assert!(peer.state == State::Idle && peer.not_before <= now, "one attempt in the quiet time");
+        peer.state = State::Exchange { candidates, until: now + ATTEMPT_TIMEOUT };
     }
 
     /// Counts a dial if the limits allow it. `moved` is the peer if the dial follows a change of its address.
@@ -348,25 +356,25 @@ impl HolePunching {
         may_dial
     }
 
-    fn dial(&mut self, name: &NodeName, now: Instant) {
-        let attempt = self.peers.get(name).and_then(|peer| peer.attempt.as_ref());
-        let may_dial = attempt.is_some_and(|attempt| !attempt.candidates.is_empty()) && self.may_dial(None, now);
-        let Some(peer) = self.peers.get_mut(name) else { return };
-        let Some(attempt) = peer.attempt.as_mut().filter(|_| may_dial) else { return peer.fail(self.own < *name, now) };
-        (attempt.step, attempt.due) = (Step::Dial, now + ATTEMPT_TIMEOUT);
-        peer.not_before = attempt.due + QUIET_TIME;
-        let (addresses, rtt) = (attempt.candidates.clone(), peer.rtt.max(MIN_RTT));
-        self.outputs.push_back(Output::Dial { peer: name.clone(), addresses, rtt });
+    fn dial(&mut self, name: &NodeName, addresses: Vec<SocketAddr>, now: Instant) {
+        let may_dial = !addresses.is_empty() && self.may_dial(None, now);
+        let peer = self.peers.get_mut(name).expect("a peer with an attempt is not forgotten");
+        if !may_dial {
+            return peer.fail(now);
+        }
+        let until = now + ATTEMPT_TIMEOUT;
+        (peer.state, peer.not_before) = (State::Dial { until }, until + QUIET_TIME);
+        self.outputs.push_back(Output::Dial { peer: name.clone(), addresses, rtt: peer.rtt.max(MIN_RTT) });
     }
 
-    fn send_candidates(&mut self, name: &NodeName) {
-        let theirs = self.peers.get(name).and_then(|peer| peer.attempt.as_ref());
-        let shares_nat = theirs.is_some_and(|attempt| self.shares_nat(&attempt.candidates));
+    /// Sends the candidates of this node to a peer whose candidates are `theirs`.
+    fn send_candidates(&mut self, name: &NodeName, theirs: &[SocketAddr]) {
+        let shares_nat = self.shares_nat(theirs);
         let local = self.local.iter().filter(|address| shares_nat || !is_private(address.ip()));
         let addresses: BTreeSet<_> = self.public_addresses().chain(local).copied().collect();
         let addresses = addresses.into_iter().filter(|_| self.is_enabled).take(MAX_CANDIDATES).collect();
-        let is_hard_nat = self.is_hard_nat();
-        self.outputs.push_back(Output::SendCandidates { peer: name.clone(), is_hard_nat, addresses });
+        let frame = ControlFrame::Candidates { is_hard_nat: self.is_hard_nat(), addresses };
+        self.outputs.push_back(Output::Send { peer: name.clone(), frame });
     }
 
     /// Returns the addresses of this node as its relays see them.
@@ -400,29 +408,13 @@ impl HolePunching {
 }
 
 impl Peer {
-    /// Returns the time of the next call to [`HolePunching::handle_timeout`].
-    fn due(&self, is_initiator: bool) -> Option<Instant> {
-        match &self.attempt {
-            Some(attempt) => Some(attempt.due),
-            None => (self.is_relayed && is_initiator).then_some(self.not_before),
-        }
-    }
-
     /// Ends an attempt. Only the initiator repeats it.
-    fn fail(&mut self, is_initiator: bool, now: Instant) {
-        self.attempt = None;
-        if !is_initiator {
-            return;
+    fn fail(&mut self, now: Instant) {
+        self.state = State::Idle;
+        if self.role == Role::Initiator {
+            self.not_before = now + RETRY_DELAYS[self.failures.min(RETRY_DELAYS.len() - 1)];
+            self.failures += 1;
         }
-        let delay = RETRY_DELAYS[self.failures.min(RETRY_DELAYS.len() - 1)];
-        self.failures += 1;
-        self.not_before = now + delay;
-    }
-}
-
-impl Attempt {
-    fn new(candidates: Vec<SocketAddr>, now: Instant) -> Self {
-        Self { candidates, step: Step::Exchange, due: now + ATTEMPT_TIMEOUT }
     }
 }
 
@@ -439,7 +431,8 @@ impl HolePunching {
     /// Turns hole punching on, and allows the next attempts now.
     pub(crate) fn enable(&mut self, now: Instant) {
         self.is_enabled = true;
-        self.peers.values_mut().for_each(|peer| (peer.attempt, peer.not_before) = (None, now));
+        let relayed = self.peers.values_mut().filter(|peer| peer.state != State::NotRelayed);
+        relayed.for_each(|peer| (peer.state, peer.not_before) = (State::Idle, now));
         let names: Vec<_> = self.peers.keys().cloned().collect();
         names.iter().for_each(|name| self.schedule(name));
     }
@@ -463,6 +456,7 @@ mod tests {
     struct Pair {
         now: Instant,
         nodes: [HolePunching; 2],
+        stats: [PunchStats; 2],
         in_flight: VecDeque<(Instant, usize, Input)>,
         /// Time, node, and addresses of each dial.
         dials: Vec<(Duration, usize, Vec<SocketAddr>)>,
@@ -473,14 +467,14 @@ mod tests {
             let now = Instant::now();
             let mut nodes = [1, 2].map(|host| HolePunching::new(name(host), true));
             for (node, (observed, peer)) in nodes.iter_mut().zip(observed.into_iter().zip([2, 1])) {
-                node.set_local(vec![address("192.168.1.5:4370"), address("[2001:db8::5]:4370")]);
+                let local = vec![address("192.168.1.5:4370"), address("[2001:db8::5]:4370")];
                 for (observer, observed) in (10..).zip(observed) {
                     node.relays.push(name(observer));
                     node.observe(&name(observer), address(observed));
                 }
-                node.handle(Input::Relayed { peer: name(peer), rtt: RTT }, now);
+                node.handle(&name(peer), Input::Relayed { rtt: RTT, local }, now);
             }
-            Self { now, nodes, in_flight: VecDeque::new(), dials: Vec::new() }
+            Self { now, nodes, stats: Default::default(), in_flight: VecDeque::new(), dials: Vec::new() }
         }
 
         fn run(&mut self, time: Duration) {
@@ -488,12 +482,18 @@ mod tests {
             loop {
                 for (at, node) in self.nodes.iter_mut().enumerate() {
                     while let Some(output) = node.poll_output() {
-                        let peer = name(at as u8 + 1);
                         let input = match output {
-                            Output::SendCandidates { is_hard_nat, addresses, .. } => {
-                                Input::Candidates { peer, is_hard_nat, addresses }
+                            Output::Send { frame: ControlFrame::Candidates { is_hard_nat, addresses }, .. } => {
+                                Input::Candidates { is_hard_nat, addresses }
                             }
-                            Output::SendSync { .. } => Input::Sync { peer },
+                            Output::Send { frame, .. } => {
+                                assert_eq!(frame, ControlFrame::Sync);
+                                Input::Sync
+                            }
+                            Output::Report { peer, report } => {
+                                self.stats[at].record(peer, report);
+                                continue;
+                            }
                             Output::Dial { addresses, rtt, .. } => {
                                 assert_eq!(rtt, RTT);
                                 self.dials.push((self.now - start, at, addresses));
@@ -509,7 +509,7 @@ mod tests {
                 self.now = self.now.max(next);
                 if arrival == Some(next) {
                     let (_, to, input) = self.in_flight.pop_front().expect("it has arrived");
-                    self.nodes[to].handle(input, self.now);
+                    self.nodes[to].handle(&name(2 - to as u8), input, self.now);
                 } else {
                     self.nodes.iter_mut().for_each(|node| node.handle_timeout(self.now));
                 }
@@ -529,9 +529,23 @@ mod tests {
         assert_eq!(pair.dials, [first, second]);
 
         for (node, peer) in pair.nodes.iter_mut().zip([2, 1]) {
-            node.handle(Input::Direct { peer: name(peer) }, pair.now);
-            assert_eq!((node.counts(), node.poll_timeout()), ((1, 0), None));
+            node.handle(&name(peer), Input::Direct, pair.now);
+            assert_eq!(node.poll_timeout(), None);
         }
+        pair.run(RTT);
+        assert_eq!(pair.stats.map(|stats| (stats.succeeded, stats.failed)), [(1, 0); 2]);
+    }
+
+    #[test]
+    fn reason_is_forgotten_with_the_peer() {
+        let mut pair = Pair::new([&["203.0.113.1:5000"], &["198.51.100.1:6000"]]);
+        pair.run(Duration::from_secs(10));
+        pair.nodes[0].handle(&name(2), Input::Disconnected, pair.now);
+        pair.run(RETRY_DELAYS[0]);
+        assert_eq!(pair.stats[0].reason(&name(2)), RelayReason::PunchFailed);
+        pair.nodes[0].handle(&name(0), Input::Relayed { rtt: RTT, local: Vec::new() }, pair.now);
+        pair.run(RTT);
+        assert_eq!((pair.stats[0].reasons.len(), pair.nodes[0].peers.len()), (0, 1));
     }
 
     #[test]
@@ -549,7 +563,7 @@ mod tests {
         let starts: Vec<_> = pair.dials.iter().filter(|(_, node, _)| *node == 0).map(|(at, ..)| at.as_secs()).collect();
         assert_eq!(starts[..5], [0, 63, 366, 2169, 3972]);
         assert_eq!(pair.dials.len(), 2 * starts.len(), "both dial each time");
-        assert_eq!(pair.nodes[0].counts(), (0, starts.len() as u64));
+        assert_eq!((pair.stats[0].succeeded, pair.stats[0].failed), (0, starts.len() as u64));
     }
 
     #[test]
@@ -569,9 +583,9 @@ mod tests {
         let reasons = |second: &[&str], change: fn(&mut [HolePunching; 2])| {
             let mut pair = Pair::new([&["203.0.113.1:5000"], second]);
             change(&mut pair.nodes);
-            assert_eq!(pair.nodes[0].reason(&name(2)), Pending);
+            assert_eq!(pair.stats[0].reason(&name(2)), Pending);
             pair.run(Duration::from_secs(10));
-            ([pair.nodes[0].reason(&name(2)), pair.nodes[1].reason(&name(1))], pair.dials.len())
+            ([pair.stats[0].reason(&name(2)), pair.stats[1].reason(&name(1))], pair.dials.len())
         };
         let easy = "198.51.100.1:6000";
         assert_eq!(reasons(&[easy], |_| {}), ([PunchFailed; 2], 2));
@@ -586,7 +600,7 @@ mod tests {
     fn new_address_of_a_peer_is_dialled_once_in_the_quiet_time() {
         let Pair { now, nodes: [mut node, _], .. } = Pair::new([&["203.0.113.1:5000"], &[]]);
         let mut is_dialled = |text, now| {
-            node.handle(Input::AddressChanged { peer: name(3), address: address(text), rtt: RTT }, now);
+            node.handle(&name(3), Input::AddressChanged { address: address(text), rtt: RTT }, now);
             node.poll_output().is_some()
         };
         assert!(!is_dialled("192.168.1.1:80", now));
@@ -612,11 +626,11 @@ mod tests {
                 let addresses =
                     [address("192.168.1.1:80"), address("127.0.0.1:80")].into_iter().chain(addresses).collect();
                 if step % 100 == 0 {
-                    node.handle(Input::Disconnected { peer: peer.clone() }, now);
+                    node.handle(&peer, Input::Disconnected, now);
                 }
-                node.handle(Input::Relayed { peer: peer.clone(), rtt: RTT }, now);
-                node.handle(Input::Candidates { peer: peer.clone(), is_hard_nat: false, addresses }, now);
-                node.handle(Input::Sync { peer }, now);
+                node.handle(&peer, Input::Relayed { rtt: RTT, local: Vec::new() }, now);
+                node.handle(&peer, Input::Candidates { is_hard_nat: false, addresses }, now);
+                node.handle(&peer, Input::Sync, now);
             }
             while let Some(output) = node.poll_output() {
                 let Output::Dial { peer, addresses, .. } = output else { continue };

@@ -142,6 +142,11 @@ pub(crate) enum RelayCommand {
         relay: NodeName,
         outcome: Result<Box<EstablishedConnection>, SetupFailure>,
     },
+    /// Turns hole punching on.
+    #[cfg(test)]
+    EnablePunching {
+        done: oneshot::Sender<()>,
+    },
 }
 
 /// Command after a change of the credentials of this node, or of its trust in others.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use super::*;
 use crate::api::stats::Route;
 use crate::connection::relay;
+use crate::shared::commands::RelayCommand;
 use crate::sim::{Conditions, Nat};
 use crate::wire::membership::ShortId;
 use crate::wire::relay::{Part, encode};
@@ -251,10 +252,8 @@ async fn messages_stay_complete_and_ordered_during_upgrade_over_real_sockets() {
     receive(1000).await;
     assert!(relay.stats().relay.bytes_forwarded > 2_000_000);
     for node in [&b, &a] {
-        lock(&node.shared().punching).enable(crate::clock::now());
+        node.shared().query(|done| RelayCommand::EnablePunching { done }).await.unwrap();
     }
-    // Wakes the node task.
-    a.ping(relay.name()).await.unwrap();
     let upgrade = async {
         while [route(&a, &b), route(&b, &a)] != [Some(Route::Direct), Some(Route::Direct)] {
             receive(100).await;

@@ -21,6 +21,7 @@ use super::{Actor, ActorContext, Exit};
 use crate::api::collect::within_actor_call;
 use crate::api::message::mailbox::{Mailbox, Received};
 use crate::api::message::types::Message;
+use crate::clock::sleep_until;
 use crate::event_log::target;
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::shared::Shared;
@@ -270,13 +271,6 @@ async fn catch_panic<F: Future>(future: F, mailboxes: &Mailboxes, serial: u64) -
 async fn stop_requested(stop: &mut watch::Receiver<bool>) {
     // The task itself holds the sender, so `wait_for` cannot fail.
     let _ = stop.wait_for(|stop| *stop).await;
-}
-
-async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
-        None => std::future::pending().await,
-    }
 }
 
 /// Returns the text of a panic.

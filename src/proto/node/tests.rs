@@ -1,5 +1,7 @@
 //! Event flow between the state machines of a node. Each state machine has tests of its own.
 
+mod behind_nat;
+
 use super::*;
 use crate::proto::bootstrap::BootstrapPlan;
 use crate::proto::membership::{Lifeguard, MemberState};
@@ -13,6 +15,8 @@ const PATH: PathInfo = PathInfo { rtt: Duration::from_millis(1), max_datagram: 1
 struct Side {
     node: Node,
     now: Instant,
+    /// Flags in the HELLO of the next peers.
+    peer_flags: NodeFlags,
 }
 
 #[test]
@@ -386,7 +390,7 @@ impl Side {
             source: std::net::IpAddr::from([10, 0, 0, 1]).into(),
             counters: crate::proto::peer::SessionCounters { known_generation: 1, ended: 0, seen_ended: 0 },
             addresses: vec![],
-            flags: NodeFlags::default(),
+            flags: self.peer_flags,
             max_message: 1,
             initial_window: 1,
             max_flows: 1,
@@ -450,6 +454,10 @@ fn dials(outputs: &[Output]) -> Vec<ConnectionId> {
 }
 
 fn side() -> Side {
+    side_with(|_| {})
+}
+
+fn side_with(change: impl FnOnce(&mut Setup)) -> Side {
     let second = Duration::from_secs(1);
     let params = Params {
         probe_interval: second,
@@ -475,11 +483,12 @@ fn side() -> Side {
     };
     let limits = Limits { min_backoff: second / 10, max_backoff: 5 * second, max_peers: 10, max_remembered: 100 };
     let id = id("a@h:1", 1);
-    let setup =
-        Setup { id, fingerprint: [1; 32], limits, profile: Profile::default(), params, services: services(), seed: 1 };
+    let (profile, services) = (Profile::default(), services());
+    let mut setup = Setup { id, fingerprint: [1; 32], limits, profile, params, services, hole_punching: true, seed: 1 };
+    change(&mut setup);
     // An arbitrary start time; only differences matter.
     let now = Instant::now();
-    Side { node: Node::new(setup, now), now }
+    Side { node: Node::new(setup, now), now, peer_flags: NodeFlags::default() }
 }
 
 fn name(text: &str) -> NodeName {

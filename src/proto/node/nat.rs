@@ -1,0 +1,310 @@
+//! Connections to nodes behind NATs: requests to relays, standby relays, hole punching, and changes of public addresses.
+//!
+//! This module connects [`callback`] and [`punch`] to the sessions and to membership. Only the node task can measure a
+//! path, so each check is an output, and a result that needs an action comes back as an input.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use super::Node;
+use crate::id::{NodeId, NodeName};
+use crate::identity::HandshakeRole;
+use crate::proto::sessions::{self, Candidates};
+use crate::proto::{callback, punch};
+use crate::wire::membership::ShortId;
+use crate::wire::{ControlFrame, RelayMode};
+
+/// Interval at which a node with relayed or punched connections pings one of its relays, which reports a change of the
+/// public address. Until then, such a change interrupts these connections.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(1500);
+
+/// Number of standby relays of an outbound-only node. They take over if the relay that forwarded the request fails.
+const STANDBY_RELAYS: usize = 2;
+
+/// Number of relays that are asked for a connection: twice the default of `kept_connections`, because an outbound-only
+/// node may not reach all of its relays. `Membership::ranked_relays` must have room for this number.
+const RELAYS_ASKED: usize = 6;
+
+#[derive(Debug)]
+pub(crate) enum Input {
+    /// A session uses a new relayed connection. `local` are the addresses of this machine.
+    Relayed { peer: NodeId, role: HandshakeRole, rtt: Duration, local: Vec<SocketAddr> },
+    /// A session between two outbound-only nodes uses a new direct connection.
+    Punched { peer: NodeId, role: HandshakeRole },
+    /// Any other session uses a new connection.
+    Direct { peer: NodeName },
+    /// The last connection to a peer has ended.
+    Disconnected { peer: NodeName },
+    /// The HELLO of a peer contains the address of this node as the peer sees it.
+    Observed { observer: NodeName, address: SocketAddr },
+    /// A frame about relays or hole punching has arrived from the address `source`.
+    Frame { sender: NodeId, source: SocketAddr, frame: ControlFrame },
+    /// Response to [`Output::CheckPath`]: nothing arrives. [`Output::OpenDetour`] follows if a relay helps.
+    PathFailed { peer: NodeName },
+    /// Response to [`Output::CheckAddress`]: the connection has another address.
+    PeerMoved { peer: NodeName, address: SocketAddr, rtt: Duration },
+    /// Response to [`Output::ExpireDetours`]: some expire later.
+    DetoursRemain,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Output {
+    /// Send a frame on the control stream of a connected peer.
+    Send { to: NodeId, frame: ControlFrame },
+    /// Send a ping to a connected peer, and ignore the pong.
+    Ping { peer: NodeName },
+    /// Open relay connections to these nodes, then send the response.
+    OpenRelays { relays: Vec<NodeName>, to: NodeId, response: ControlFrame },
+    /// Open relay connections to these nodes, for the packets of the direct connection to the peer.
+    OpenDetour { peer: NodeId, relays: Vec<NodeName> },
+    /// Open a relay connection to this node, for the packets of the relayed connection to the peer.
+    OpenStandby { peer: NodeId, relay: NodeName },
+    /// Check whether the packets of the peer arrive, if its connection is direct.
+    CheckPath { peer: NodeId },
+    /// Compare the address of the connection to the peer with the one that a relay has reported.
+    CheckAddress { peer: NodeId, address: SocketAddr },
+    /// Remove the detours of the paths that are not checked any more.
+    ExpireDetours,
+    /// Send a packet on each connection to a relay, because this node has a new public address.
+    RefreshRelays,
+    /// Update the statistics of hole punching.
+    Report { peer: NodeName, report: punch::Report },
+}
+
+/// The relayed and punched connections of a node.
+#[derive(Debug, Default)]
+pub(super) struct NatPaths {
+    paths: BTreeMap<NodeName, Path>,
+    pub(super) next_check: Option<Instant>,
+    /// Number of checks. The relays take turns.
+    checks: usize,
+    /// Members have changed since the standby relays were selected.
+    pub(super) has_stale_standbys: bool,
+    /// A new address was announced since the last check. Each relay reports the same change.
+    has_announced: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Path {
+    peer: NodeId,
+    kind: PathKind,
+    /// Role of this node in the connection.
+    role: HandshakeRole,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PathKind {
+    Relayed,
+    Punched,
+}
+
+impl Node {
+    fn emit(&mut self, output: Output) {
+        self.outputs.push_back(super::Output::Nat(output));
+    }
+
+    pub(super) fn on_nat_input(&mut self, input: Input, now: Instant) {
+        match input {
+            Input::Relayed { peer, role, rtt, local } => {
+                self.punching.handle(peer.name(), punch::Input::Relayed { rtt, local }, now);
+                self.add_path(Path { peer, kind: PathKind::Relayed, role }, now);
+            }
+            Input::Punched { peer, role } => {
+                self.punching.handle(peer.name(), punch::Input::Direct, now);
+                self.add_path(Path { peer, kind: PathKind::Punched, role }, now);
+            }
+            Input::Direct { peer } => {
+                self.punching.handle(&peer, punch::Input::Direct, now);
+                self.nat.paths.remove(&peer);
+            }
+            Input::Disconnected { peer } => {
+                self.punching.handle(&peer, punch::Input::Disconnected, now);
+                self.nat.paths.remove(&peer);
+            }
+            Input::Observed { observer, address } => _ = self.punching.observe(&observer, address),
+            Input::Frame { sender, source, frame } => self.on_nat_frame(sender, source, frame, now),
+            Input::PathFailed { peer } => _ = self.call_back(&peer, now),
+            Input::PeerMoved { peer, address, rtt } => {
+                self.punching.handle(&peer, punch::Input::AddressChanged { address, rtt }, now);
+            }
+            Input::DetoursRemain => _ = self.nat.next_check.get_or_insert(now + CHECK_INTERVAL),
+        }
+    }
+
+    fn add_path(&mut self, path: Path, now: Instant) {
+        self.open_standby_relays(&path);
+        self.emit(Output::CheckPath { peer: path.peer.clone() });
+        self.nat.paths.insert(path.peer.name().clone(), path);
+        self.nat.next_check.get_or_insert(now + CHECK_INTERVAL);
+    }
+
+    /// Checks all paths, and asks the next relay for the public address of this node.
+    pub(super) fn check_paths(&mut self, now: Instant) {
+        let paths: Vec<_> = self.nat.paths.values().cloned().collect();
+        paths.iter().for_each(|path| self.emit(Output::CheckPath { peer: path.peer.clone() }));
+        self.emit(Output::ExpireDetours);
+        (self.nat.next_check, self.nat.has_announced) = (None, false);
+        if paths.is_empty() {
+            return;
+        }
+        self.nat.next_check = Some(now + CHECK_INTERVAL);
+        self.nat.checks = self.nat.checks.wrapping_add(1);
+        let relays = self.membership.own_relays();
+        if let Some(turn) = self.nat.checks.checked_rem(relays.len()) {
+            self.emit(Output::Ping { peer: relays[turn].clone() });
+        }
+        if std::mem::take(&mut self.nat.has_stale_standbys) {
+            paths.iter().for_each(|path| self.open_standby_relays(path));
+        }
+    }
+
+    fn on_nat_frame(&mut self, sender: NodeId, source: SocketAddr, frame: ControlFrame, now: Instant) {
+        let own = || ShortId::of(self.membership.id());
+        match frame {
+            ControlFrame::Candidates { is_hard_nat, addresses } => {
+                self.punching.handle(sender.name(), punch::Input::Candidates { is_hard_nat, addresses }, now);
+            }
+            ControlFrame::Sync => self.punching.handle(sender.name(), punch::Input::Sync, now),
+            ControlFrame::ObservedAddress { address } => self.on_observed_address(sender.name(), address, now),
+            ControlFrame::AddressChanged { from, to, address } if to == own() => {
+                // Only a relay of this node can report a new address, and only for a punched connection.
+                if self.membership.own_relays().contains(sender.name())
+                    && let Some((peer, _)) = self.membership.live_member(from)
+                    && self.nat.paths.get(peer.name()).is_some_and(|path| path.kind == PathKind::Punched)
+                {
+                    self.emit(Output::CheckAddress { peer, address });
+                }
+            }
+            // The sender must not choose the address that its peer dials.
+            ControlFrame::AddressChanged { from, to, .. } => {
+                self.on_relay_frame(sender, from, ControlFrame::AddressChanged { from, to, address: source }, now);
+            }
+            // A node to which this one has a relay connection can interrupt its relayed connections. Therefore only its
+            // relays can request one, and not every member.
+            ControlFrame::RelayRequest { from, to, mode: RelayMode::Relay } if to == own() => {
+                if self.membership.ranked_relays().iter().take(RELAYS_ASKED).any(|relay| *relay == sender) {
+                    self.on_relay_frame(sender, from, frame, now);
+                }
+            }
+            ControlFrame::RelayRequest { from, .. } | ControlFrame::RelayResponse { from, .. } => {
+                self.on_relay_frame(sender, from, frame, now);
+            }
+            _ => {}
+        }
+    }
+
+    fn on_relay_frame(&mut self, sender: NodeId, origin: ShortId, frame: ControlFrame, now: Instant) {
+        let member = self.membership.live_member(origin);
+        if member.is_none() {
+            // The requester may have joined a moment ago. It repeats the request.
+            self.membership.ask_about(&sender, origin, now);
+        }
+        self.call_backs.handle(callback::Input::Frame { sender, frame, origin: member }, now);
+    }
+
+    /// Moves the relayed and punched connections to a new public address. QUIC follows only the side that dialled, and
+    /// only after a packet from it.
+    fn on_observed_address(&mut self, observer: &NodeName, address: SocketAddr, now: Instant) {
+        let has_changed = self.punching.observe(observer, address);
+        if !has_changed || self.nat.has_announced {
+            return;
+        }
+        (self.nat.next_check, self.nat.has_announced) = (Some(now + CHECK_INTERVAL), true);
+        self.emit(Output::RefreshRelays);
+        let is_movable = |path: &&Path| path.kind == PathKind::Punched && path.role == HandshakeRole::Dialler;
+        for Path { peer, .. } in self.nat.paths.values().filter(is_movable).cloned().collect::<Vec<_>>() {
+            self.emit(Output::Ping { peer: peer.name().clone() });
+            let relays = self.membership.relays_of(peer.name(), STANDBY_RELAYS);
+            let relays = relays.into_iter().map(|(relay, _)| relay).collect();
+            self.call_backs.handle(callback::Input::AddressChanged { peer, address, relays }, now);
+        }
+    }
+
+    /// Asks the relays of an outbound-only peer for a connection. Returns `false` if it has none.
+    pub(super) fn call_back(&mut self, peer: &NodeName, now: Instant) -> bool {
+        let Some(member) = self.membership.member(peer).filter(|member| member.state.is_live()) else { return false };
+        // Each waiting call or message gets here, and selecting relays reads the whole membership list.
+        if self.call_backs.is_requesting(peer) {
+            return true;
+        }
+        let mut relays = self.membership.relays_of(peer, RELAYS_ASKED);
+        relays.retain(|(relay, _)| *relay.name() != self.name);
+        let has_relays = !relays.is_empty();
+        if has_relays {
+            self.call_backs.handle(callback::Input::Connect { peer: member.id, relays }, now);
+        }
+        has_relays
+    }
+
+    /// Returns the relays to which both ends of a relayed connection keep relay connections. `node` has accepted it.
+    pub(super) fn standby_relays(&self, node: &NodeName) -> Vec<NodeName> {
+        let relays = self.membership.relays_of(node, STANDBY_RELAYS).into_iter().filter(|(_, forwards)| *forwards);
+        relays.map(|(relay, _)| relay.name().clone()).collect()
+    }
+
+    /// Opens the missing relay connections of a relayed connection. The peer selects the same relays.
+    fn open_standby_relays(&mut self, Path { peer, kind, role }: &Path) {
+        let responder = match (kind, role) {
+            (PathKind::Punched, _) => return,
+            (PathKind::Relayed, HandshakeRole::Dialler) => peer.name(),
+            (PathKind::Relayed, HandshakeRole::Responder) => &self.name,
+        };
+        for relay in self.standby_relays(responder) {
+            if relay != self.name && relay != *peer.name() {
+                self.emit(Output::OpenStandby { peer: peer.clone(), relay });
+            }
+        }
+    }
+
+    /// Returns the relays for a connection to an outbound-only node. `first` has forwarded the request. The standby relays
+    /// follow, and both ends compute the same ones.
+    fn forwarding_relays(&self, node: &NodeName, first: NodeName) -> Vec<NodeName> {
+        let mut relays = self.standby_relays(node);
+        relays.retain(|relay| *relay != first);
+        relays.insert(0, first);
+        relays
+    }
+
+    pub(super) fn on_callback_output(&mut self, output: callback::Output, now: Instant) {
+        match output {
+            callback::Output::Send { to, frame } => self.emit(Output::Send { to, frame }),
+            callback::Output::Dial { peer, urgent } => {
+                self.sessions.handle(sessions::Input::Connect { peer, urgent }, now);
+            }
+            callback::Output::DialRelayed { peer, relay } => {
+                let relays = self.forwarding_relays(peer.name(), relay);
+                if self.sessions.session_of(peer.name()).is_some_and(|session| self.connected.contains(&session)) {
+                    self.emit(Output::OpenDetour { peer: peer.clone(), relays: relays.clone() });
+                }
+                self.sessions.handle(sessions::Input::ConnectRelayed { peer, relays }, now);
+            }
+            callback::Output::OpenRelays { relay, response } => {
+                let relays = self.forwarding_relays(&self.name, relay.name().clone());
+                self.emit(Output::OpenRelays { relays, to: relay, response });
+            }
+            callback::Output::Failed { peer } => self.on_session_output(sessions::Output::NotDialable { peer }, now),
+        }
+    }
+
+    pub(super) fn on_punch_output(&mut self, output: punch::Output, now: Instant) {
+        match output {
+            punch::Output::Send { peer, frame } => {
+                let path = self.nat.paths.get(&peer).expect("hole punching sends only to relayed peers");
+                self.emit(Output::Send { to: path.peer.clone(), frame });
+            }
+            punch::Output::Dial { peer, addresses, rtt } => {
+                self.sessions.handle(sessions::Input::Upgrade { peer, candidates: Candidates { addresses, rtt } }, now);
+            }
+            punch::Output::Report { peer, report } => self.emit(Output::Report { peer, report }),
+        }
+    }
+}
+
+#[cfg(test)]
+impl Node {
+    /// Turns hole punching on, and allows the next attempts now.
+    pub(crate) fn enable_punching(&mut self, now: Instant) {
+        self.punching.enable(now);
+    }
+}
