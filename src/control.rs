@@ -174,7 +174,7 @@ impl NodeTask {
         // Application data does not pass through this task, but it also proves that a peer is alive.
         for peer in self.node.probes_about_to_fail(now) {
             if let Some(at) = self.connection_to(&peer).and_then(|driver| driver.last_received()) {
-                self.node.handle(Input::PeerActivity { peer, at }, now);
+                self.node.handle(Input::Member(crate::proto::membership::Input::PeerActive { peer, at }), now);
             }
         }
         self.node.handle_timeout(now);

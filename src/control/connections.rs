@@ -19,7 +19,7 @@ use crate::identity::HandshakeRole;
 use crate::proto::connection::Idle;
 use crate::proto::node::{Input, nat};
 use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
-use crate::proto::sessions::{Candidates, ConnectionId, LivenessCheckId, SessionId};
+use crate::proto::sessions::{self, Candidates, ConnectionId, LivenessCheckId, SessionId};
 use crate::session::Session;
 use crate::shared::Shared;
 use crate::shared::commands::{ConnectionCommand, EstablishedConnection, PingAnswer, SetupFailure};
@@ -41,13 +41,13 @@ impl NodeTask {
                 self.connection_established(connection, established);
             }
             ConnectionCommand::SetupFailed { connection, failure } => self.setup_failed(connection, failure),
-            ConnectionCommand::Stopping { connection } => self.node.handle(Input::Stopping { connection }, now()),
+            ConnectionCommand::Stopping { connection } => self.handle_session(sessions::Input::Stopping { connection }),
             ConnectionCommand::Closed { connection, end } => self.connection_closed(connection, &end),
             ConnectionCommand::Unrecognized { addresses } => self.check_restarts(&addresses),
             ConnectionCommand::Checked { check, alive } => {
                 // Another peer may have replaced the session that was reported before the check.
                 self.report_unused_session();
-                self.node.handle(Input::CheckFinished { check, alive }, now());
+                self.handle_session(sessions::Input::CheckFinished { check, alive });
             }
         }
     }
@@ -109,7 +109,7 @@ impl NodeTask {
         let is_unused = |id| self.sessions.get(&id).is_none_or(|session| !session.is_in_use());
         let session = self.node.replaceable_sessions().find(|(_, id)| is_unused(*id));
         let session = session.map(|(peer, id)| (peer.clone(), id));
-        self.node.handle(Input::Unused { session }, now());
+        self.handle_session(sessions::Input::Unused { session });
     }
 
     pub(super) fn accept_hello(&mut self, connection: ConnectionId, session: SessionId, counters: SessionCounters) {
@@ -143,7 +143,7 @@ impl NodeTask {
         }
         self.node.handle(Input::Ready { connection, path }, now());
         if is_outdated {
-            self.node.handle(Input::Outdated { connection }, now());
+            self.handle_session(sessions::Input::Outdated { connection });
         }
     }
 

@@ -8,7 +8,7 @@ use crate::clock::now;
 use crate::error::ConnectError;
 use crate::event_log::target;
 use crate::id::NodeId;
-use crate::proto::membership::MemberChange;
+use crate::proto::membership::{self, MemberChange};
 use crate::proto::node::{self, Input, nat};
 use crate::proto::sessions;
 use crate::shared::commands::{Command, MemberCommand};
@@ -17,17 +17,21 @@ use crate::views::sessions::SessionChange;
 use crate::wire::services::is_elections;
 
 impl NodeTask {
+    pub(super) fn handle_member(&mut self, input: membership::Input) {
+        self.node.handle(Input::Member(input), now());
+    }
+
     pub(super) fn on_member_command(&mut self, command: MemberCommand) {
         match command {
             MemberCommand::NotSuperseded => {
                 self.is_checking_superseded = false;
-                self.node.handle(Input::NotSuperseded, now());
+                self.handle_member(membership::Input::NotSuperseded);
             }
-            MemberCommand::SetMetadata { metadata } => self.node.handle(Input::SetMetadata { metadata }, now()),
+            MemberCommand::SetMetadata { metadata } => self.handle_member(membership::Input::SetMetadata { metadata }),
             MemberCommand::Publish { topic, body, done } => self.publish(topic, body, done),
             MemberCommand::Leave { done } => self.leave(done),
             MemberCommand::ForceLeave { member, done } => {
-                self.node.handle(Input::ForceLeave { member: member.clone() }, now());
+                self.handle_member(membership::Input::ForceLeave { member: member.clone() });
                 self.drain_outputs();
                 let _ = done.send(self.node.membership().member(member.name()));
             }
@@ -60,7 +64,7 @@ impl NodeTask {
     pub(super) fn publish(&mut self, topic: String, body: Bytes, done: oneshot::Sender<bool>) {
         let has_room = self.node.membership().has_room();
         if has_room {
-            self.node.handle(Input::Publish { topic, body }, now());
+            self.handle_member(membership::Input::Publish { topic, body });
         }
         let _ = done.send(has_room);
     }
@@ -86,7 +90,7 @@ impl NodeTask {
         if let sessions::Output::DialFailed { connection, .. } = output
             && self.entries.get(connection).is_some_and(|entry| entry.error == Some(ConnectError::MemberListFull))
         {
-            self.node.handle(Input::NoRoom, now());
+            self.handle_member(membership::Input::NoRoom);
         }
     }
 

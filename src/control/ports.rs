@@ -6,9 +6,7 @@ use std::time::Duration;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::NodeTask;
-use crate::clock::now;
-use crate::proto::membership::PortEvent;
-use crate::proto::node::Input;
+use crate::proto::membership::{self, PortEvent};
 use crate::transport::ports::PortChecker;
 
 /// Number of checks of a watched port per `probe_interval`.
@@ -46,7 +44,7 @@ impl PortChecks {
 impl NodeTask {
     pub(super) fn on_port_event(&mut self, event: PortEvent) {
         if self.ports.checker.is_some() {
-            self.node.handle(Input::Port(event), now());
+            self.handle_member(membership::Input::Port(event));
         }
     }
 }

@@ -13,11 +13,11 @@ use crate::event_log::{DisconnectCause, target};
 use crate::id::NodeId;
 use crate::names::ByName;
 use crate::proto::bootstrap::BootstrapPlan;
-use crate::proto::monitor;
 use crate::proto::node::Input;
 use crate::proto::node::services::{self, Output, ServicesSetup};
 use crate::proto::registry::{self, ClaimOrder, ClaimResult, Params, RequestId};
 use crate::proto::replication::Limits;
+use crate::proto::{monitor, sessions};
 use crate::session::Session;
 use crate::shared::Shared;
 use crate::shared::commands::ServiceCommand;
@@ -157,7 +157,7 @@ impl NodeTask {
             Output::Ready => self.shared.names.set_ready(),
             Output::Violation { peer } => {
                 self.shared.event_log.service_violation(&peer);
-                self.node.handle(Input::Disconnect { peer: peer.name().clone() }, now());
+                self.handle_session(sessions::Input::Disconnect { peer: peer.name().clone() });
             }
         }
     }
@@ -199,7 +199,7 @@ impl NodeTask {
             Some(driver) => driver.close(CloseCode::TOO_SLOW),
             None => {
                 self.shared.event_log.forced_disconnect(to, DisconnectCause::Slow);
-                self.node.handle(Input::Disconnect { peer: to.name().clone() }, now());
+                self.handle_session(sessions::Input::Disconnect { peer: to.name().clone() });
             }
         }
     }

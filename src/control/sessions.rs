@@ -68,6 +68,10 @@ impl PendingConnects {
 }
 
 impl NodeTask {
+    pub(super) fn handle_session(&mut self, input: sessions::Input) {
+        self.node.handle(Input::Session(input), now());
+    }
+
     pub(super) fn on_session_command(&mut self, command: SessionCommand) {
         match command {
             SessionCommand::Connect { peer, urgent, done } => self.connect(peer, urgent, done),
@@ -112,7 +116,7 @@ impl NodeTask {
         if self.shared.session(&peer).is_some_and(|session| !session.is_closing()) {
             self.shared.event_log.forced_disconnect(&peer, DisconnectCause::User);
         }
-        self.node.handle(Input::Disconnect { peer: peer.clone() }, now());
+        self.handle_session(sessions::Input::Disconnect { peer: peer.clone() });
         self.drain_outputs();
         self.complete_connects(&peer, &Err(ConnectError::ConnectionLost));
     }
@@ -232,7 +236,7 @@ impl NodeTask {
         let gap = session.gap();
         if gap == Gap::Stays {
             self.shared.event_log.forced_disconnect(&peer, DisconnectCause::Gap);
-            return self.node.handle(Input::Disconnect { peer }, now());
+            return self.handle_session(sessions::Input::Disconnect { peer });
         }
         if gap == Gap::New || session.is_pending() || self.connecting.contains(&peer) {
             self.node.handle(Input::Connect { peer, urgent: false }, now());

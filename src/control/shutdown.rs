@@ -27,8 +27,8 @@ use tokio::time::timeout_at;
 use super::NodeTask;
 use crate::clock::now;
 use crate::event_log::target;
-use crate::proto::node;
 use crate::proto::node::services::Input;
+use crate::proto::{node, sessions};
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::shared::Shared;
 use crate::shared::commands::{Command, ServiceCommand};
@@ -187,7 +187,7 @@ impl NodeTask {
         if !self.leaving.is_announced() {
             self.leaving.state = LeaveState::Notified;
             self.sessions.values().for_each(|session| session.close_mailbox_calls());
-            self.node.handle(node::Input::Shutdown, now());
+            self.handle_session(sessions::Input::Shutdown);
         }
         for done in self.leaving.waiting.drain(..) {
             let _ = done.send(());

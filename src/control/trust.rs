@@ -14,13 +14,11 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::{ConnectionEntry, NodeTask};
-use crate::clock::now;
-use crate::error::{AuthError, IdentityError};
+use crate::error::{AuthError, DisconnectReason, IdentityError};
 use crate::event_log::target;
 use crate::id::{ClusterName, NodeName};
 use crate::identity::{ClusterKeys, Cookie, Pem};
-use crate::proto::node::Input;
-use crate::proto::sessions::{ConnectionId, SessionId};
+use crate::proto::sessions::{self, ConnectionId, SessionId};
 use crate::shared::Shared;
 use crate::shared::commands::{EstablishedConnection, TrustCommand};
 use crate::transport::Connection;
@@ -196,11 +194,11 @@ impl NodeTask {
         for node in unconnected {
             self.shared.event_log.untrusted_disconnect(&node, &AuthError::NotAllowed);
             closed.insert(node.name().clone());
-            self.node.handle(Input::PeerNoLongerTrusted { node }, now());
+            self.handle_session(sessions::Input::GenerationEnded { node, reason: DisconnectReason::TrustChanged });
         }
         if !self.leaving.has_started() {
             for connection in outdated {
-                self.node.handle(Input::Outdated { connection }, now());
+                self.handle_session(sessions::Input::Outdated { connection });
             }
         }
         let task = check_connections(self.shared.clone(), checks, closed, disconnected);

@@ -51,7 +51,7 @@ use crate::identity::HandshakeRole;
 use crate::proto::callback::{self, CallBacks};
 use crate::proto::peer::{Rejection, VerifiedPeer};
 use crate::proto::punch::HolePunching;
-use crate::proto::sessions::{self, ConnectionId, Limits, LivenessCheckId, ReportedGeneration, SessionId, Sessions};
+use crate::proto::sessions::{self, ConnectionId, Limits, ReportedGeneration, SessionId, Sessions};
 use crate::wire::{CloseCode, NodeFlags, Purpose};
 
 /// Configuration of a [`Node`].
@@ -75,9 +75,6 @@ pub(crate) enum Input {
         peer: NodeName,
         urgent: bool,
     },
-    Unused {
-        session: Option<(NodeName, SessionId)>,
-    },
     HelloReceived {
         connection: ConnectionId,
         role: HandshakeRole,
@@ -88,56 +85,23 @@ pub(crate) enum Input {
         connection: ConnectionId,
         path: PathInfo,
     },
-    Stopping {
-        connection: ConnectionId,
-    },
     Closed {
         connection: ConnectionId,
         code: Option<CloseCode>,
     },
-    CheckFinished {
-        check: LivenessCheckId,
-        alive: bool,
-    },
-    Disconnect {
-        peer: NodeName,
-    },
-    /// The membership list of a dialled peer is full.
-    NoRoom,
-    Outdated {
-        connection: ConnectionId,
-    },
-    /// The certificate or key of a disconnected peer is no longer trusted.
-    PeerNoLongerTrusted {
-        node: NodeId,
-    },
-    /// Response to [`Output::Superseded`]: no other generation of this node is running.
-    NotSuperseded,
     Packet {
         from: NodeId,
         transport: Transport,
         path: PathInfo,
         packet: Bytes,
     },
-    Port(membership::PortEvent),
-    PeerActivity {
-        peer: NodeId,
-        at: Instant,
-    },
-    Nat(nat::Input),
-    SetMetadata {
-        metadata: Bytes,
-    },
-    Publish {
-        topic: String,
-        body: Bytes,
-    },
-    /// Announce that this node leaves. [`Output::LeaveSent`] follows; then send [`Input::Shutdown`].
+    /// Announce that this node leaves. [`Output::LeaveSent`] follows; then send [`sessions::Input::Shutdown`].
     Leave,
-    ForceLeave {
-        member: NodeId,
-    },
-    Shutdown,
+    /// Input for the sessions that has no variant above.
+    Session(sessions::Input),
+    /// Input for membership that has no variant above, and does not come from the sessions.
+    Member(membership::Input),
+    Nat(nat::Input),
     /// Input for the services, from handles and connections.
     Service(services::Input),
 }
@@ -257,7 +221,7 @@ impl Node {
         self.sessions.next_connection_id()
     }
 
-    /// Returns whether [`Input::Unused`] is required before the handshake with this peer completes.
+    /// Returns whether [`sessions::Input::Unused`] is required before the handshake with this peer completes.
     pub(crate) fn is_full_for(&self, peer: &NodeName) -> bool {
         self.sessions.is_full_for(peer)
     }
@@ -294,7 +258,7 @@ impl Node {
         timeouts.into_iter().chain([self.punching.poll_timeout(), self.nat.next_check]).flatten().min()
     }
 
-    /// Returns the peers whose [`Input::PeerActivity`] is required before [`Node::handle_timeout`].
+    /// Returns the peers whose [`membership::Input::PeerActive`] is required before [`Node::handle_timeout`].
     pub(crate) fn probes_about_to_fail(&self, now: Instant) -> Vec<NodeId> {
         self.membership.probes_about_to_fail(now)
     }
@@ -333,7 +297,6 @@ impl Node {
                 }
                 sessions.handle(sessions::Input::Connect { peer, urgent }, now);
             }
-            Input::Unused { session } => sessions.handle(sessions::Input::Unused { session }, now),
             Input::HelloReceived { connection, peer, .. }
                 if peer.purpose != Purpose::Hidden
                     && !membership.has_room_for(peer.id.name(), self.joining.values()) =>
@@ -354,39 +317,24 @@ impl Node {
                 self.joining.remove(&connection);
                 sessions.handle(sessions::Input::Ready { connection }, now);
             }
-            Input::Stopping { connection } => sessions.handle(sessions::Input::Stopping { connection }, now),
             Input::Closed { connection, code } => {
                 self.joining.remove(&connection);
                 sessions.handle(sessions::Input::Closed { connection, code }, now);
             }
-            Input::NoRoom => membership.handle(membership::Input::NoRoom, now),
-            Input::CheckFinished { check, alive } => {
-                sessions.handle(sessions::Input::CheckFinished { check, alive }, now)
-            }
-            Input::Disconnect { peer } => sessions.handle(sessions::Input::Disconnect { peer }, now),
-            Input::Outdated { connection } => sessions.handle(sessions::Input::Outdated { connection }, now),
-            Input::PeerNoLongerTrusted { node } => {
-                sessions.handle(sessions::Input::GenerationEnded { node, reason: DisconnectReason::TrustChanged }, now);
-            }
-            Input::NotSuperseded => membership.handle(membership::Input::NotSuperseded, now),
             Input::Packet { from, .. } | Input::Service(services::Input::Frame { from, .. })
                 if self.hidden.contains(&from) => {}
             Input::Packet { from, transport, path, packet } => {
                 membership.handle(membership::Input::Packet { from, transport, path, packet }, now);
             }
-            Input::Port(event) => membership.handle(membership::Input::Port(event), now),
-            Input::PeerActivity { peer, at } => membership.handle(membership::Input::PeerActive { peer, at }, now),
-            Input::Nat(input) => self.on_nat_input(input, now),
-            Input::SetMetadata { metadata } => membership.handle(membership::Input::SetMetadata { metadata }, now),
-            Input::Publish { topic, body } => membership.handle(membership::Input::Publish { topic, body }, now),
             Input::Leave => {
                 // Withdraw first, so that no node waits for the vote of this one.
                 self.services.handle(services::Input::Withdraw, now);
                 self.settle(now);
                 self.membership.handle(membership::Input::Leave, now);
             }
-            Input::ForceLeave { member } => membership.handle(membership::Input::ForceLeave { member }, now),
-            Input::Shutdown => sessions.handle(sessions::Input::Shutdown, now),
+            Input::Session(input) => sessions.handle(input, now),
+            Input::Member(input) => membership.handle(input, now),
+            Input::Nat(input) => self.on_nat_input(input, now),
             Input::Service(input) => self.services.handle(input, now),
         }
         self.settle(now);

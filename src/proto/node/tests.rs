@@ -50,7 +50,7 @@ fn peer_joins_after_its_session_and_connection_are_up() {
 fn idle_close_disconnects_member_but_keeps_it_alive() {
     let mut side = side();
     let connection = side.up("b@h:1", 7);
-    side.handle(Input::Stopping { connection });
+    side.handle(Input::Session(sessions::Input::Stopping { connection }));
     assert!(side.node.membership().last_active(&name("b@h:1")).is_some(), "a closing connection still counts");
     side.handle(Input::Closed { connection, code: Some(CloseCode::IDLE) });
     assert_eq!(side.node.membership().last_active(&name("b@h:1")), None);
@@ -149,7 +149,7 @@ fn own_generation_is_raised_without_ending_sessions() {
     side.up("b@h:1", 7);
     side.receive_report("b@h:1", &id("a@h:1", 4), MemberState::Dead);
     side.service_inputs();
-    let outputs = side.handle(Input::NotSuperseded);
+    let outputs = side.handle(Input::Member(membership::Input::NotSuperseded));
     let new_id = outputs.iter().find_map(|output| match output {
         Output::GenerationRaised { id } => Some(id),
         _ => None,
@@ -203,7 +203,7 @@ fn member_that_sends_messages_is_not_suspected() {
             side.now = side.node.poll_timeout().expect("membership always has a timer").max(side.now);
             if is_active {
                 for peer in side.node.probes_about_to_fail(side.now) {
-                    side.handle(Input::PeerActivity { peer, at: side.now });
+                    side.handle(Input::Member(membership::Input::PeerActive { peer, at: side.now }));
                 }
             }
             let outputs = side.timeout();
@@ -228,11 +228,12 @@ fn leave_is_sent_before_it_is_reported() {
 fn user_requests_reach_membership() {
     let mut side = side();
     side.up("b@h:1", 7);
-    let outputs = side.handle(Input::SetMetadata { metadata: Bytes::from_static(b"m") });
+    let outputs = side.handle(Input::Member(membership::Input::SetMetadata { metadata: Bytes::from_static(b"m") }));
     let is_update =
         |output: &Output| matches!(output, Output::Event(MemberChange::Updated(own)) if own.metadata[..] == *b"m");
     assert!(outputs.iter().any(is_update), "{outputs:?}");
-    let outputs = side.handle(Input::Publish { topic: "t".to_owned(), body: Bytes::from_static(b"f") });
+    let outputs = side
+        .handle(Input::Member(membership::Input::Publish { topic: "t".to_owned(), body: Bytes::from_static(b"f") }));
     assert!(matches!(&outputs[..], [Output::Publication { from, .. }] if *from == id("a@h:1", 1)), "{outputs:?}");
 }
 
@@ -245,7 +246,7 @@ fn services_are_notified_of_session_start_and_end() {
     assert!(side.service_inputs().is_empty(), "the session is not up yet");
     side.handle(Input::Ready { connection, path: PATH });
     assert_eq!(side.service_inputs(), ["session up b@h:1/7", "connected b@h:1/7", "live b@h:1/7"]);
-    side.handle(Input::Stopping { connection });
+    side.handle(Input::Session(sessions::Input::Stopping { connection }));
     side.handle(Input::Closed { connection, code: Some(CloseCode::IDLE) });
     assert_eq!(side.service_inputs(), ["idle b@h:1/7"]);
     let connection = side.accept("b@h:1", 7);
