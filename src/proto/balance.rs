@@ -4,6 +4,9 @@
 //! (M. Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", IEEE TPDS 2001). It needs no messages between
 //! nodes, and callers do not all choose the same least loaded member.
 //!
+//! Under load, the first of the two is the member that responded last (M. Mitzenmacher, B. Prabhakar, D. Shah, "Load
+//! Balancing with Memory", FOCS 2002). Callers whose responses shared a packet then also share the next one.
+//!
 //! The load is the number of calls of this node that the member has not finished. If one member responds much more
 //! slowly than the other, the loads are multiplied by the latencies. A member that fails is ejected for some time.
 //! Latencies and most failures belong to one method, so that a broken method does not affect the others.
@@ -45,6 +48,13 @@ const MAX_UNUSED: Duration = Duration::from_secs(60);
 
 /// Number of methods per member from which the least recently used one is replaced.
 const MAX_METHODS: usize = 64;
+
+/// Number of pending calls from which a member is remembered after a response. Fewer calls rarely share a packet, and a
+/// single caller would never leave its member.
+const MIN_PENDING_TO_REMEMBER: usize = 4;
+
+/// Size of the largest group that is searched for the remembered member. The calls to a larger one rarely share packets.
+const MAX_SEARCHED: usize = 16;
 
 /// Hash of the name of a method. Two methods with one hash would only share their latencies and failures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,6 +133,8 @@ pub(crate) struct Ticket {
 #[derive(Debug)]
 pub(crate) struct Balancer<K> {
     members: HashMap<K, Member>,
+    /// Member that responded last, if it is busy.
+    remembered: Option<K>,
     /// Time at which unused members were last removed.
     pruned: Option<Instant>,
 }
@@ -165,7 +177,7 @@ struct Candidate {
 
 impl<K> Default for Balancer<K> {
     fn default() -> Self {
-        Self { members: HashMap::new(), pruned: None }
+        Self { members: HashMap::new(), remembered: None, pruned: None }
     }
 }
 
@@ -190,14 +202,21 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
             };
             pick_map(members, candidate, random)
         };
-        let (first, one) = [Rank::Good, Rank::FailedOnce, Rank::Bad].into_iter().find_map(|rank| pick(rank, None))?;
+        let remembered = self.remembered.as_ref().and_then(|remembered| {
+            let searched = if members.len() <= MAX_SEARCHED { members } else { &[] };
+            let key = searched.iter().filter_map(&key).find(|key| *key == remembered)?;
+            Some((key, self.candidate(key, || standing(key), method, now))).filter(|(_, it)| it.rank == Rank::Good)
+        });
+        let mut ranks = [Rank::Good, Rank::FailedOnce, Rank::Bad].into_iter();
+        let (first, one) = remembered.or_else(|| ranks.find_map(|rank| pick(rank, None)))?;
         let Some((second, other)) = pick(one.rank, Some(first)) else { return Some(first) };
         // A member that returns errors at once has no load, so it would win each comparison. It gets half of its share
         // instead. It is not ejected, because the errors may be the right responses.
         let is_second = match one.errors - other.errors {
             _ if one.is_silent(&other) || other.is_silent(&one) => other.is_less_loaded(&one),
             more if more > EQUAL_ERRORS => random(2) == 0,
-            more if more < -EQUAL_ERRORS => false,
+            // Only the first member could get its share otherwise, and one with errors is not remembered.
+            more if more < -EQUAL_ERRORS => remembered.is_some() && random(4) == 0,
             _ => other.is_less_loaded(&one),
         };
         Some(if is_second { second } else { first })
@@ -262,10 +281,15 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
     }
 
     /// Counts the end of a call.
-    pub(crate) fn end(&mut self, member: &K, ticket: Ticket, outcome: Outcome, now: Instant) {
-        let Some(member) = self.members.get_mut(member) else { return };
+    pub(crate) fn end(&mut self, key: &K, ticket: Ticket, outcome: Outcome, now: Instant) {
+        let Some(member) = self.members.get_mut(key) else { return };
         let Ticket { start, probes_member, probes_method, .. } = ticket;
         member.pending -= 1;
+        let is_busy = outcome == Outcome::Succeeded && member.pending >= MIN_PENDING_TO_REMEMBER;
+        let remembered = is_busy.then_some(key);
+        if self.remembered.as_ref() != remembered {
+            self.remembered = remembered.cloned();
+        }
         let was_ejected = match outcome {
             Outcome::Succeeded | Outcome::Erred => member.ejection.on_success(start) && !probes_member,
             Outcome::Unavailable => {

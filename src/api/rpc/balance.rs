@@ -282,6 +282,29 @@ impl<C: Callees> Attempts<C> {
         mut call: impl FnMut(C::Key, Instant) -> F,
         is_failure: impl Fn(&T) -> bool,
     ) -> Result<T, CallError> {
+        if self.plan.is_idempotent {
+            // Boxed to keep the future of other calls small.
+            return Box::pin(self.run_overlapping(first, call, is_failure)).await;
+        }
+        let mut attempt = first;
+        loop {
+            attempt.outcome = Outcome::Cancelled;
+            match call(attempt.callee.clone(), attempt.connect_by).await {
+                Ok(response) => {
+                    attempt.outcome = if is_failure(&response) { Outcome::Erred } else { Outcome::Succeeded };
+                    return Ok(response);
+                }
+                Err(error) => attempt = self.after_failure(attempt, error).ok_or_else(|| self.error())?,
+            }
+        }
+    }
+
+    async fn run_overlapping<T, F: Future<Output = Result<T, CallError>>>(
+        mut self,
+        first: Attempt<C>,
+        mut call: impl FnMut(C::Key, Instant) -> F,
+        is_failure: impl Fn(&T) -> bool,
+    ) -> Result<T, CallError> {
         let (mut next, mut running) = (Some(first), Vec::with_capacity(1));
         loop {
             if let Some(mut attempt) = next.take() {
@@ -290,7 +313,7 @@ impl<C: Callees> Attempts<C> {
                 running.push((attempt, work));
             }
             let Some((last, _)) = running.last() else { return Err(self.error()) };
-            let mut stalled = (self.plan.is_idempotent && self.has_others).then(|| {
+            let mut stalled = self.has_others.then(|| {
                 let limit = if self.plan.kind == Kind::Unary { last.half_time } else { self.plan.deadline };
                 Box::pin(self.shared.stalled(C::node(&last.callee).clone(), limit))
             });

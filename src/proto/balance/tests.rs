@@ -49,6 +49,37 @@ fn similar_members_get_similar_load() {
     assert!(('a'..='d').all(|member| (20.0..=30.0).contains(&share(&calls, member, 0..60_000))));
 }
 
+/// The responses of a member arrive together, and each caller then makes its next call.
+#[test]
+fn busy_callers_stay_together_and_load_stays_even() {
+    let (mut balancer, mut random, now) = (Balancer::default(), fastrand::Rng::with_seed(7), Instant::now());
+    let members = ['a', 'b', 'c'];
+    let mut start = |balancer: &mut Balancer<char>| {
+        let member = select(balancer, &members, "m", now, &mut random);
+        (member, balancer.start(&member, MethodKey::of("m"), Kind::Unary, now))
+    };
+    let mut running: Vec<_> = (0..63).map(|_| start(&mut balancer)).collect();
+    let mut moves = 0;
+    for member in members.into_iter().cycle().take(30) {
+        let responses: Vec<_> = running.extract_if(.., |(to, _)| *to == member).collect();
+        assert!((19..=23).contains(&responses.len()), "{}", responses.len());
+        for (_, ticket) in responses {
+            balancer.end(&member, ticket, Outcome::Succeeded, now);
+            running.push(start(&mut balancer));
+            moves += usize::from(running[62].0 != member);
+        }
+    }
+    assert!(moves < 10, "{moves}");
+}
+
+#[test]
+fn member_with_errors_recovers_beside_busy_members() {
+    let serve = |member, ms| if member == 'c' && ms < 30_000 { (0, Outcome::Erred) } else { (20, Outcome::Succeeded) };
+    let calls = run(3, 1, serve);
+    assert!((5.0..25.0).contains(&share(&calls, 'c', 0..30_000)));
+    assert!(share(&calls, 'c', 35_000..60_000) > 28.0);
+}
+
 #[test]
 fn random_latencies_and_errors_leave_the_load_even() {
     for interval in [1, 10, 100] {
