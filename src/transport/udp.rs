@@ -1,13 +1,10 @@
-//! UDP socket for Linux, with fewer system calls and wake-ups than the socket of quinn. It also receives the reports of
-//! closed ports.
-//!
-//! tokio registers its sockets for reading and writing. Linux reports a UDP socket as writable after each sent packet,
-//! which wakes an idle thread of the runtime. This socket is registered for writing only while its buffer is full.
+//! UDP socket for Linux. Unlike the socket of quinn, it also receives the reports of closed ports.
 
 mod errors;
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -16,25 +13,22 @@ use std::task::{Context, Poll, ready};
 use nix::errno::Errno;
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 
 use super::ports::Reports;
 use crate::sync::lock;
-
-/// Maximum number of buffers that one system call fills. Each one costs time even if it stays empty.
-const MAX_BATCH: usize = 8;
 
 /// Maximum number of attempts to send a datagram. An ICMP message about any earlier datagram fails one attempt.
 const SEND_ATTEMPTS: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct Socket {
-    reader: AsyncFd<UdpSocket>,
+    reader: tokio::net::UdpSocket,
     state: UdpSocketState,
     reports: Arc<Reports>,
     /// Whether a send has failed because the buffer was full.
     is_full: AtomicBool,
-    /// Duplicate of the socket that is registered for writing. The waiting connections share it.
+    /// Duplicate of the socket, which the waiting connections share. `reader` cannot wait for space: after an ICMP
+    /// message, tokio reports it as writable forever.
     writer: Mutex<Weak<tokio::net::UdpSocket>>,
 }
 
@@ -43,20 +37,15 @@ impl Socket {
     pub(super) fn new(socket: UdpSocket, reports: Arc<Reports>) -> io::Result<Self> {
         errors::enable(&socket);
         let state = UdpSocketState::new((&socket).into())?;
-        #[allow(
-            deprecated,
-            reason = "unsound only if the descriptor is closed or replaced; `reader` owns and keeps it"
-        )]
-        let reader = AsyncFd::with_interest(socket, Interest::READABLE | Interest::ERROR)?;
+        let reader = tokio::net::UdpSocket::from_std(socket)?;
         Ok(Self { reader, state, reports, is_full: AtomicBool::new(false), writer: Mutex::default() })
     }
 
     /// Keeps the error queue empty. Its entries do not wake the reader of the socket.
     pub(super) async fn watch_errors(&self) {
-        while let Ok(mut ready) = self.reader.ready(Interest::ERROR).await {
-            if errors::read(self.reader.get_ref(), &self.reports) {
-                ready.clear_ready();
-            }
+        let read =
+            || if errors::read(&self.reader, &self.reports) { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) };
+        while self.reader.async_io(Interest::ERROR, read).await.is_ok() {
             tokio::task::yield_now().await;
         }
     }
@@ -68,7 +57,7 @@ impl Socket {
                 // The queue of the interface has dropped the datagram, which congestion control must notice.
                 Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => return Ok(()),
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
-                    errors::read(self.reader.get_ref(), &self.reports);
+                    errors::read(&self.reader, &self.reports);
                 }
                 result => return result,
             }
@@ -93,7 +82,7 @@ impl Socket {
         if let Some(writer) = shared.upgrade() {
             return Ok(writer);
         }
-        let writer = Arc::new(tokio::net::UdpSocket::from_std(self.reader.get_ref().try_clone()?)?);
+        let writer = Arc::new(tokio::net::UdpSocket::from_std(self.reader.as_fd().try_clone_to_owned()?.into())?);
         *shared = Arc::downgrade(&writer);
         Ok(writer)
     }
@@ -115,24 +104,18 @@ impl quinn::AsyncUdpSocket for Socket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let batch = buffers.len().min(MAX_BATCH);
-        let buffers = &mut buffers[..batch];
         loop {
-            let mut readable = ready!(self.reader.poll_read_ready(context))?;
+            ready!(self.reader.poll_recv_ready(context))?;
+            let receive = || self.state.recv((&self.reader).into(), buffers, meta);
             // Errors concern earlier packets, and QUIC ignores them.
-            if let Ok(Ok(received)) = readable.try_io(|socket| self.state.recv(socket.into(), buffers, meta)) {
-                // After an incomplete batch the socket is empty. The next packet makes it ready again, and so does an
-                // error that has cut the batch short.
-                if received < batch {
-                    readable.clear_ready();
-                }
+            if let Ok(received) = self.reader.try_io(Interest::READABLE, receive) {
                 return Poll::Ready(Ok(received));
             }
         }
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.reader.get_ref().local_addr()
+        self.reader.local_addr()
     }
 
     fn may_fragment(&self) -> bool {

@@ -27,11 +27,11 @@ pub(super) fn enable(socket: &UdpSocket) {
 }
 
 /// Removes entries, and passes on the reports of closed ports. Returns whether the queue is empty.
-pub(super) fn read(socket: &UdpSocket, reports: &Reports) -> bool {
+pub(super) fn read(socket: &impl AsRawFd, reports: &Reports) -> bool {
     (0..MAX_BATCH).any(|_| read_one(socket, reports).is_err())
 }
 
-fn read_one(socket: &UdpSocket, reports: &Reports) -> nix::Result<()> {
+fn read_one(socket: &impl AsRawFd, reports: &Reports) -> nix::Result<()> {
     let (mut quote, mut control) = ([0; QUOTE_LEN], Control([0; 512]));
     let buffers = &mut [IoSliceMut::new(&mut quote)];
     let entry = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), buffers, Some(&mut control.0), MsgFlags::MSG_ERRQUEUE)?;

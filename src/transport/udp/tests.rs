@@ -21,7 +21,7 @@ async fn bursts_of_any_length_are_received_completely() {
     let (socket, sender) = (bind(), UdpSocket::bind("127.0.0.1:0").unwrap());
     let (mut bytes, mut meta) = ([[0; 16]; 32], [RecvMeta::default(); 32]);
     let mut buffers = bytes.each_mut().map(|bytes| IoSliceMut::new(bytes));
-    for mut missing in 1..=2 * MAX_BATCH + 1 {
+    for mut missing in [1, 31, 32, 33, 65] {
         for _ in 0..missing {
             sender.send_to(b"packet", socket.local_addr().unwrap()).unwrap();
         }
@@ -34,7 +34,7 @@ async fn bursts_of_any_length_are_received_completely() {
 
 /// Packets on loopback leave the send buffer at once, so the test sets the flag itself.
 #[tokio::test]
-async fn socket_is_registered_for_writing_only_while_connections_wait() {
+async fn duplicate_of_the_socket_exists_only_while_connections_wait() {
     let socket = bind();
     let mut pollers = [(); 2].map(|()| socket.clone().create_io_poller());
     socket.is_full.store(true, Ordering::Relaxed);
@@ -62,7 +62,7 @@ fn send(socket: &Socket, destination: SocketAddr) {
 
 /// Sends a datagram without reading the error queue. Returns whether the send succeeded.
 fn send_raw(socket: &Socket, to: &UdpSocket) -> bool {
-    socket.reader.get_ref().send_to(PACKET, to.local_addr().unwrap()).is_ok()
+    socket2::SockRef::from(&socket.reader).send_to(PACKET, &to.local_addr().unwrap().into()).is_ok()
 }
 
 async fn receive(socket: &Socket) {
@@ -119,7 +119,7 @@ async fn report_does_not_fail_a_receive() {
 #[tokio::test]
 async fn reports_do_not_stay_in_the_receive_buffer() {
     let (socket, closed, healthy) = (bind(), closed_port("127.0.0.1").unwrap(), bind());
-    socket2::SockRef::from(socket.reader.get_ref()).set_recv_buffer_size(200_000).unwrap();
+    socket2::SockRef::from(&socket.reader).set_recv_buffer_size(200_000).unwrap();
     // More than the buffer holds, and more than one batch. These reports are not valid.
     for _ in 0..4000 {
         send_raw(&socket, &closed);
