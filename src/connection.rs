@@ -1,27 +1,31 @@
 //! Driver of one connection of a session: its clock, writers and readers.
 //!
 //! ```text
-//!  Session ──take──▶ writers: control · messages · calls · services · large ──▶ streams   one task each
+//!  Session ──take──▶ writers: one per lane ──▶ streams
 //!  Session ◀─receive── readers: one per stream of the peer ◀───── streams      never wait for a mailbox
 //!  node task ──▶ packets ──▶ datagrams, one at a time · a stream for oversized packets
 //!  node task ◀── packets ◀── datagrams · streams                               wait only for their own inbox
 //!  clock: pings, idle timeout, graceful close (proto::connection)
 //! ```
 
+mod calls;
 pub(crate) mod delivery;
 pub(crate) mod establish;
 pub(crate) mod frame_memory;
+mod lanes;
+mod large;
 pub(crate) mod packets;
 pub(crate) mod race;
 pub(crate) mod readers;
 mod receive;
 pub(crate) mod relay;
+mod stream;
 mod writers;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -30,15 +34,18 @@ use tokio::task::JoinSet;
 use tracing::{Instrument, Span};
 
 use crate::budget::MemoryShare;
-use crate::clock::now;
+use crate::clock::{now, sleep_until};
+use crate::connection::lanes::{Lanes, Phase, Writers};
 use crate::connection::packets::PacketQueues;
 use crate::connection::readers::{accept_streams, read_datagrams};
-use crate::connection::writers::{ChannelStream, start_writers, write_control, write_datagrams};
+use crate::connection::stream::LaneStream;
+use crate::connection::writers::{start_writers, write_control, write_datagrams};
 use crate::event_log::target;
 use crate::proto::connection::{ConnectionTimers, Idle, Output, Timeouts};
 use crate::proto::membership::{PacketPriority, PathInfo, Transport};
 use crate::proto::peer::SessionCounters;
 use crate::proto::sessions::ConnectionId;
+use crate::session::lane::Lane;
 use crate::session::{Session, SessionConnection};
 use crate::shared::Shared;
 use crate::shared::commands::{ConnectionCommand, EstablishedConnection, PingAnswer};
@@ -61,7 +68,9 @@ const LIVENESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// its clock.
 const STOP_PROGRESS: u64 = 16 * 1024;
 
+/// Priorities of QUIC streams. Messages and large frames have 0, and are sent last.
 pub(crate) const CONTROL_PRIORITY: i32 = 2;
+const CALL_PRIORITY: i32 = 1;
 
 /// Running connection of a session.
 pub(crate) struct ConnectionDriver {
@@ -76,26 +85,16 @@ pub(crate) struct ConnectionDriver {
     timers_changed: Notify,
     /// Control frames that belong to this connection and not to the session.
     control: Mutex<Vec<u8>>,
-    control_ready: Notify,
     /// Outgoing membership packets.
     packets: PacketQueues,
     node_inbox: NodeInbox,
     /// Call streams, which are written by their writer tasks and by readers.
-    call_streams: Vec<tokio::sync::Mutex<ChannelStream>>,
-    /// Whether a reader has woken several callers since the last write. Callers often make their next calls at once.
-    has_woken_callers: AtomicBool,
-    /// One per channel: message streams, call streams, services, writers of large messages, writers of large calls, and
-    /// packets.
-    channels: Vec<Notify>,
-    /// Bit set of the channels that have been signalled at least once, so their writers must run.
-    started: AtomicU64,
-    start: Notify,
-    next_large_message: AtomicUsize,
-    large_messages: std::ops::Range<usize>,
-    next_large_call: AtomicUsize,
-    large_calls: std::ops::Range<usize>,
-    membership: usize,
-    finishing: Mutex<GoAwayProgress>,
+    call_streams: Vec<tokio::sync::Mutex<LaneStream>>,
+    lanes: Lanes,
+    /// Maximum number of large frames of one kind in flight.
+    large_streams: usize,
+    /// Largest body that this node accepts, in bytes.
+    max_message: usize,
     pings: Mutex<Pings>,
     closed_with: Mutex<Option<CloseCode>>,
     /// Last address of the peer that it was notified of.
@@ -103,19 +102,6 @@ pub(crate) struct ConnectionDriver {
     /// Whether the peer has reported that all calls it accepted are finished.
     is_drained: AtomicBool,
     _window: Option<MemoryShare>,
-}
-
-#[derive(Debug, Default)]
-struct GoAwayProgress {
-    /// Whether the graceful close was requested. After the writers for accepted data have started, no other writer
-    /// starts.
-    is_requested: bool,
-    has_started: bool,
-    /// Bit set of the channels that ever had a writer, and the number of running writers.
-    writers: u64,
-    running: usize,
-    /// Number of streams that this node opened, without the control stream.
-    opened: u64,
 }
 
 #[derive(Debug, Default)]
@@ -147,10 +133,6 @@ impl ConnectionDriver {
             liveness_timeout: config.connection.liveness_timeout,
             idle,
         };
-        let writers = session.channels();
-        let large_messages = writers..writers + config.quic.large_message_streams;
-        let large_calls = large_messages.end..large_messages.end + config.quic.large_message_streams;
-        let membership = large_calls.end;
         let driver = Arc::new(Self {
             id,
             connection: established.connection.clone(),
@@ -161,20 +143,12 @@ impl ConnectionDriver {
             clock: Mutex::new(ConnectionTimers::new(times, now())),
             timers_changed: Notify::new(),
             control: Mutex::default(),
-            control_ready: Notify::new(),
             packets: PacketQueues::default(),
             node_inbox: shared.arrivals.node_inbox(session.peer.clone(), session.id),
-            call_streams: session.call_channels().map(|_| tokio::sync::Mutex::default()).collect(),
-            has_woken_callers: AtomicBool::new(false),
-            channels: (0..=membership).map(|_| Notify::new()).collect(),
-            started: AtomicU64::new(0),
-            start: Notify::new(),
-            next_large_message: AtomicUsize::new(0),
-            large_messages,
-            next_large_call: AtomicUsize::new(0),
-            large_calls,
-            membership,
-            finishing: Mutex::default(),
+            call_streams: (0..config.quic.call_streams).map(|lane| LaneStream::new(Lane::Calls(lane)).into()).collect(),
+            lanes: Lanes::new(&config.quic),
+            max_message: config.max_message_size,
+            large_streams: config.quic.large_message_streams,
             pings: Mutex::default(),
             closed_with: Mutex::default(),
             peer_address: Mutex::new(established.connection.address()),
@@ -194,7 +168,7 @@ impl ConnectionDriver {
             Transport::Datagram => self.packets.push_datagram(priority, packet),
             Transport::Stream => {
                 let dropped = self.packets.push_stream(priority, packet);
-                self.signal(self.membership);
+                self.signal(Lane::Packets);
                 dropped
             }
         };
@@ -270,7 +244,7 @@ impl ConnectionDriver {
     /// Returns whether all calls from the peer have been answered. New ones are rejected, because the node is stopping.
     fn has_answered_all_calls(&self) -> bool {
         let is_stopping = self.shared.upgrade().is_some_and(|shared| shared.is_stopping());
-        is_stopping && self.session.handlers().handlers() == 0
+        is_stopping && self.session.calls().handlers().handlers() == 0
     }
 
     /// Returns whether calls without a response are known not to have been executed by the peer.
@@ -281,26 +255,6 @@ impl ConnectionDriver {
     /// Returns the code with which this node closed the connection, if it did.
     pub(crate) fn closed_with(&self) -> Option<CloseCode> {
         *lock(&self.closed_with)
-    }
-
-    /// Writes the queued frames of a call stream as far as possible without waiting. The writer task of the stream
-    /// opens it, and writes the rest.
-    fn try_write_calls(&self, channel: usize) {
-        // The first frames of a peer may arrive before the session sends on this connection. A writer that runs too
-        // early would end, so the session notifies it later.
-        let Some(connection) = self.session.connection() else { return };
-        let stream = &self.call_streams[channel - self.session.call_channels().start];
-        let is_replaced = connection.id() != self.id;
-        if is_replaced || !stream.try_lock().is_ok_and(|mut stream| stream.try_write(self, channel)) {
-            connection.signal(channel);
-        }
-    }
-
-    fn signal_one_of(&self, writers: std::ops::Range<usize>, next: &AtomicUsize) {
-        let turn = next.fetch_add(1, Ordering::Relaxed);
-        self.signal(writers.start + turn % writers.len());
-        // The selected writer may be blocked, so an idle one may take the frame.
-        writers.for_each(|writer| self.channels[writer].notify_one());
     }
 
     /// Starts the graceful close.
@@ -336,7 +290,7 @@ impl ConnectionDriver {
 
     pub(crate) fn push_control(&self, frame: ControlFrame) {
         frame.encode(&mut lock(&self.control));
-        self.control_ready.notify_one();
+        self.signal(Lane::Control);
     }
 
     /// Applies the outputs of the clock.
@@ -352,9 +306,9 @@ impl ConnectionDriver {
                     }
                     self.command(ConnectionCommand::Stopping { connection: self.id });
                     self.session.detach(self.id, code);
-                    lock(&self.finishing).is_requested = true;
+                    lock(&self.lanes.writers).phase = Phase::Requested;
                     self.signal_all();
-                    self.start.notify_one();
+                    self.lanes.changed.notify_one();
                 }
                 Output::SendGoAway { code, streams } => self.push_control(ControlFrame::GoAway { code, streams }),
                 Output::SendGoAwayAck => self.push_control(ControlFrame::GoAwayAck),
@@ -364,7 +318,10 @@ impl ConnectionDriver {
         self.timers_changed.notify_one();
     }
 
-    fn finished(&self, opened: u64) {
+    /// Continues the graceful close if all writers have ended.
+    fn finish_if_written(&self, writers: MutexGuard<'_, Writers>) {
+        let Writers { phase: Phase::Finishing, running: 0, opened, .. } = *writers else { return };
+        drop(writers);
         let outputs = lock(&self.clock).streams_finished(opened);
         self.apply(outputs);
     }
@@ -377,12 +334,22 @@ impl ConnectionDriver {
 
     async fn open(&self, kind: StreamKind, priority: i32) -> Result<Sender, StreamError> {
         let stream = self.connection.open(kind, priority).await?;
-        lock(&self.finishing).opened += 1;
+        lock(&self.lanes.writers).opened += 1;
         Ok(stream)
     }
 
-    fn is_finishing(&self) -> bool {
-        lock(&self.finishing).is_requested
+    /// Opens a stream before its requests are taken. A request then counts as sent, so a closed connection must take
+    /// none.
+    async fn open_for_calls(
+        &self,
+        stream: &mut Option<Sender>,
+        kind: StreamKind,
+        priority: i32,
+    ) -> Result<(), StreamError> {
+        if stream.is_none() {
+            *stream = Some(self.open(kind, priority).await?);
+        }
+        if self.connection.is_closed() { Err(StreamError::ConnectionEnded) } else { Ok(()) }
     }
 
     fn mark_used(&self) {
@@ -417,29 +384,16 @@ impl SessionConnection for ConnectionDriver {
         self.packets.len() as u64
     }
 
-    fn signal(&self, channel: usize) {
-        let bit = 1u64 << channel;
-        if self.started.load(Ordering::Relaxed) & bit == 0 && self.started.fetch_or(bit, Ordering::Relaxed) & bit == 0 {
-            self.start.notify_one();
-        }
-        self.channels[channel].notify_one();
+    fn signal(&self, lane: Lane) {
+        self.lanes.signal(lane);
     }
 
-    fn signal_large_message(&self) {
-        self.signal_one_of(self.large_messages.clone(), &self.next_large_message);
-    }
-
-    fn signal_large_call(&self) {
-        self.signal_one_of(self.large_calls.clone(), &self.next_large_call);
-    }
-
-    fn signal_control(&self) {
-        self.control_ready.notify_one();
+    fn defer(&self, lane: usize) -> bool {
+        calls::defer(self, lane)
     }
 
     fn signal_all(&self) {
-        self.channels.iter().for_each(Notify::notify_one);
-        self.control_ready.notify_one();
+        self.lanes.signal_all();
     }
 
     fn on_operation_started(&self) {
@@ -490,7 +444,7 @@ async fn run(driver: Arc<ConnectionDriver>, established: EstablishedConnection) 
             tokio::select! {
                 end = &mut closed => break end,
                 () = driver.timers_changed.notified() => {}
-                () = driver.start.notified() => start_writers(&driver, &mut tasks),
+                () = driver.lanes.changed.notified() => start_writers(&driver, &mut tasks),
                 () = sleep_until(timeout) => {
                     let received = connection.packets_received();
                     let outputs = {
@@ -508,13 +462,6 @@ async fn run(driver: Arc<ConnectionDriver>, established: EstablishedConnection) 
     // After a graceful close, all data from the peer has been read: the peer sends GOAWAY_ACK only after that.
     tasks.shutdown().await;
     driver.command(ConnectionCommand::Closed { connection: driver.id, end });
-}
-
-async fn sleep_until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
-        None => std::future::pending().await,
-    }
 }
 
 /// Returns the path properties that membership uses.

@@ -1,8 +1,8 @@
 //! Tasks that run each other without the scheduler.
 //!
 //! A response passes several tasks: quinn's endpoint and connection, a reader, and the caller. The next request passes
-//! a writer and quinn's connection again. tokio runs four such tasks in a row on one thread, and then wakes another
-//! thread, which takes longer than all their work.
+//! a writer and quinn's connection again. A scheduler that moves one of them to another thread must wake
+//! that thread, which takes longer than all their work.
 //!
 //! If one [`Handoff`] wakes another, it therefore polls the other itself, after its own poll. All other wake-ups go to
 //! the scheduler. Each `Handoff` still has its own task, which can be aborted and joined.
@@ -20,10 +20,12 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use crate::sync::lock;
 
-/// Maximum number of woken futures that a task polls before it returns to the scheduler.
+/// Maximum number of woken futures that a task polls before it returns to the scheduler. A response and the next
+/// request need four polls, and the limit lets other tasks run if futures keep waking each other.
 const MAX_POLLS: usize = 8;
 
-/// Number of items from which [`wake_all`] spawns its helper.
+/// Number of items from which [`wake_all`] spawns its helper. The helper is one more task, so it adds at most an
+/// eighth to the wake-ups.
 const MIN_ITEMS_FOR_HELPER: usize = 8;
 
 thread_local! {

@@ -1,8 +1,9 @@
 //! Data plane of one session: the buffers between the public handles and the connections.
 //!
-//! Handles and connections meet here without the node task. The parts are values without locks, tasks or sockets: the
-//! [`Outbox`], the [`Inbox`] and the [calls]. [`Session`] has a lock for each, and applies the consequences of
-//! their changes: it wakes the writers of the connection, requests a connection, or passes freed credit on.
+//! Handles and connections meet here without the node task. The [`Outbox`], the [`Inbox`] and the parts of the [calls]
+//! are values without locks or sockets. [`Session`] locks them, and applies the consequences of their changes: it wakes
+//! the writers of the connection, requests a connection, or passes freed credit on. Its operations on [`Messages`] and
+//! on [`Calls`] are in these two types.
 //!
 //! Lock order: the inbox, then the order of service frames, then the credit of the node. While the outbox is locked, no
 //! other lock of the session is taken.
@@ -13,7 +14,9 @@ pub(crate) mod budgets;
 pub(crate) mod calls;
 pub(crate) mod handlers;
 pub(crate) mod inbox;
+pub(crate) mod lane;
 pub(crate) mod mailbox_calls;
+pub(crate) mod messages;
 pub(crate) mod outbox;
 pub(crate) mod reorder;
 pub(crate) mod response_stream;
@@ -25,41 +28,32 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use tokio::sync::Semaphore;
 
 use crate::budget::MemoryShare;
 use crate::config::Config;
-use crate::event_log::target;
 use crate::id::{NodeId, NodeName, Source};
-use crate::proto::flow::{BlockedSendId, CreditLimit, CreditPool, CreditScarcity, FlowReceiver, Violation, is_large};
 use crate::proto::monitor::{DownReason, MonitorId};
 use crate::proto::peer::VerifiedPeer;
 use crate::proto::sessions::{ConnectionId, SessionId};
-use crate::session::batch::MessageBatch;
-use crate::session::blocked::{BlockedSend, SendOutcome, SendRejection};
 use crate::session::budgets::{BUDGET_STEP, NodeBudgets, PoolChange};
-use crate::session::calls::{LargeCall, ResponseBatch, SessionCalls};
-use crate::session::handlers::HandlerLimits;
+use crate::session::calls::buffer::Size;
+use crate::session::calls::outgoing::RequestError;
+use crate::session::calls::queue::CallQueue;
+use crate::session::calls::{Calls, SessionCalls};
 use crate::session::inbox::{Gap, Inbox};
-use crate::session::mailbox_calls::{MailboxCalls, OutgoingCall};
-use crate::session::outbox::{
-    Body, BroadcastResult, ControlFrames, Counted, LargeStream, Outbox, OutgoingMessage, Sent, StartedWait,
-    StreamLayout, WriteStep,
-};
+use crate::session::lane::{Direction, Lane, Large, LargeFrame, Take};
+use crate::session::mailbox_calls::MailboxCalls;
+use crate::session::messages::Messages;
+use crate::session::outbox::Outbox;
 use crate::session::reorder::ReorderBuffer;
+use crate::session::response_stream::CallEnd;
 use crate::session::schemas::SentSchemas;
 use crate::session::traffic::{BlockedMeter, QueueStats, TrafficStats};
 use crate::sync::lock;
 use crate::transport::Connection;
 use crate::wire::services::ServiceFrame;
-use crate::wire::{CloseCode, DecodeFailure, MAX_OVERHEAD, NodeFlags, Purpose, Schema, StreamKind, TraceContext};
-
-/// Maximum number of queued `MailboxClosed` frames that the peer has not read.
-const MAX_CLOSES: usize = 64 * 1024;
-
-/// Maximum size of queued broadcast acks that the peer has not read, in bytes.
-const MAX_UNREAD_ACKS: usize = 1 << 20;
+use crate::wire::{CallStatus, CloseCode, DecodeFailure, MAX_OVERHEAD, NodeFlags, Purpose, Schema};
 
 /// Upper bound for the memory of a schema or method that a peer declares, without its names and shapes, in bytes.
 const DECLARATION_COST: usize = 256;
@@ -85,17 +79,11 @@ pub(crate) trait SessionConnection: Any + Send + Sync {
     /// Returns the number of queued membership packets.
     fn packets_waiting(&self) -> u64;
 
-    /// Notifies the writer of a channel that it has data.
-    fn signal(&self, channel: usize);
+    /// Notifies the writer of a lane that it has frames.
+    fn signal(&self, lane: Lane);
 
-    /// Notifies a writer that a large message is queued.
-    fn signal_large_message(&self);
-
-    /// Notifies a writer that a large call frame is queued.
-    fn signal_large_call(&self);
-
-    /// Notifies the writer of control frames.
-    fn signal_control(&self);
+    /// Returns true if the current task will write a [`Lane::Calls`] itself, so that its writer needs no signal.
+    fn defer(&self, lane: usize) -> bool;
 
     /// Wakes all writers, because the session may now send on another connection.
     fn signal_all(&self);
@@ -136,14 +124,11 @@ pub(crate) struct Session {
     pub(crate) blocked_meter: Arc<BlockedMeter>,
     node: Weak<dyn SessionNode>,
     pub(crate) budgets: Arc<NodeBudgets>,
-    /// Size from which a message or call frame has its own stream, in bytes.
-    large_from: usize,
-    layout: StreamLayout,
     sending: Mutex<Sending>,
     /// Number of blocked sends.
     sends_waiting: Arc<AtomicUsize>,
     pub(crate) inbox: Mutex<Inbox>,
-    pub(crate) calls: SessionCalls,
+    calls: SessionCalls,
     /// Whether the peer reports the failures of calls to its mailboxes.
     pub(crate) accepts_mailbox_calls: bool,
     /// Whether the peer accepts failures with an explanation.
@@ -164,9 +149,10 @@ pub(crate) struct Session {
     pub(crate) assembly: Arc<Semaphore>,
 }
 
-/// The outbox and its connection.
+/// The queued frames and their connection. One lock covers them, so each request is either unsent or taken.
 struct Sending {
     outbox: Outbox,
+    calls: CallQueue,
     /// Connection on which this node sends.
     connection: Option<Arc<dyn SessionConnection>>,
     /// Whether a connection was requested since the last one.
@@ -178,20 +164,8 @@ impl Sending {
         self.connection.as_ref().is_some_and(|current| current.id() == connection)
     }
 
-    /// Wakes the writers of new frames. A later connection writes them if there is none.
-    fn wake_writers(&mut self) {
-        let wakeups = self.outbox.take_wakeups();
-        let Some(connection) = self.connection.as_ref().filter(|_| !wakeups.is_empty()) else { return };
-        let mut streams = wakeups.streams;
-        while streams != 0 {
-            connection.signal(streams.trailing_zeros() as usize);
-            streams &= streams - 1;
-        }
-        (0..wakeups.large_messages).for_each(|_| connection.signal_large_message());
-        (0..wakeups.large_calls).for_each(|_| connection.signal_large_call());
-        if wakeups.control {
-            connection.signal_control();
-        }
+    fn is_pending(&self) -> bool {
+        self.outbox.is_pending() || self.calls.filled().next().is_some()
     }
 }
 
@@ -209,8 +183,8 @@ impl Session {
         budgets: &Arc<NodeBudgets>,
         node: Weak<dyn SessionNode>,
     ) -> Arc<Self> {
-        let layout = StreamLayout { messages: config.quic.message_streams, calls: config.quic.call_streams };
-        let outbox = Outbox::new(config, peer, layout);
+        let outbox = Outbox::new(config, peer);
+        let calls = CallQueue::new(config.quic.call_streams, SentSchemas::new(peer.accepts_shapes));
         let blocked_meter = BlockedMeter::new(peer.id.clone());
         Arc::new(Self {
             id,
@@ -222,10 +196,8 @@ impl Session {
             unreadable: AtomicU64::new(0),
             node,
             budgets: budgets.clone(),
-            large_from: config.flow_control.large_message_size,
-            layout,
             sends_waiting: outbox.blocked_count(),
-            sending: Mutex::new(Sending { outbox, connection: None, is_requested: false }),
+            sending: Mutex::new(Sending { outbox, calls, connection: None, is_requested: false }),
             inbox: Mutex::new(Inbox::new(id, config)),
             calls: SessionCalls::new(config, &blocked_meter),
             accepts_mailbox_calls: peer.accepts_mailbox_calls,
@@ -245,79 +217,62 @@ impl Session {
         })
     }
 
-    // Access to the outbox and the inbox.
+    pub(crate) fn messages<'a>(self: &'a Arc<Self>) -> Messages<'a> {
+        Messages(self)
+    }
+
+    pub(crate) fn calls<'a>(self: &'a Arc<Self>) -> Calls<'a> {
+        Calls { session: self, state: &self.calls }
+    }
+
+    // Access to the queues.
 
     /// Changes the outbox, wakes the writers, and requests a connection if there is none.
-    fn with_outbox<R>(&self, change: impl FnOnce(&mut Outbox) -> R) -> R {
+    pub(crate) fn with_outbox<R>(&self, change: impl FnOnce(&mut Outbox) -> R) -> R {
         let mut sending = lock(&self.sending);
         let result = change(&mut sending.outbox);
-        if sending.outbox.has_wakeups() || sending.connection.is_none() {
+        if !sending.outbox.woken.is_empty() || sending.connection.is_none() {
             self.unlock(sending);
         }
         result
     }
 
+    /// Queues a call frame, and requests a connection if there is none. `value` is the direction and the size of its
+    /// body, if it has one. Fails if the session has ended, or if it is closing and the frame is a request.
+    fn with_call_queue(
+        &self,
+        value: Option<(Direction, usize)>,
+        push: impl FnOnce(&mut CallQueue, Option<&dyn SessionConnection>),
+    ) -> Result<(), RequestError> {
+        let mut sending = lock(&self.sending);
+        let Sending { outbox, calls, connection, .. } = &mut *sending;
+        if outbox.has_ended() || outbox.is_closing() && matches!(value, Some((Direction::Request, _))) {
+            return Err(RequestError::SessionEnded);
+        }
+        if let Some((direction, bytes)) = value {
+            outbox.sent.calls(direction, 1, bytes as u64);
+        }
+        push(calls, connection.as_deref());
+        if connection.is_none() {
+            self.unlock(sending);
+        }
+        Ok(())
+    }
+
     /// Wakes the writers of new frames, releases the lock, and requests a connection if the session needs one and has
-    /// none.
+    /// none. That connection wakes all of its writers.
     fn unlock(&self, mut sending: MutexGuard<'_, Sending>) {
-        sending.wake_writers();
-        let Sending { outbox, connection, is_requested } = &mut *sending;
-        let needs_connection = connection.is_none() && !*is_requested && !outbox.is_closing() && outbox.is_pending();
-        *is_requested |= needs_connection;
+        let Sending { outbox, connection, .. } = &mut *sending;
+        for lane in outbox.woken.drain(..) {
+            connection.iter().for_each(|connection| connection.signal(lane));
+        }
+        let may_request = sending.connection.is_none() && !sending.is_requested && !sending.outbox.is_closing();
+        let needs_connection = may_request && sending.is_pending();
+        sending.is_requested |= needs_connection;
         drop(sending);
         if needs_connection && let Some(node) = self.node.upgrade() {
             node.request_connection(self.peer.name());
         }
-    }
-
-    /// Takes frames for a connection. Returns `None` if another one sends the next frames.
-    fn take_for<R>(&self, connection: ConnectionId, take: impl FnOnce(&mut Outbox) -> R) -> Option<R> {
-        let mut sending = lock(&self.sending);
-        sending.is_on(connection).then(|| take(&mut sending.outbox))
-    }
-
-    /// Queues control frames, unless the session has ended.
-    fn push_control<R: Default>(&self, push: impl FnOnce(&mut ControlFrames) -> R) -> R {
-        self.with_outbox(|outbox| if outbox.has_ended() { R::default() } else { push(outbox.control()) })
-    }
-
-    /// Changes the incoming flows, and notifies the peer and other sessions of the consequences. Returns `None` if the
-    /// session has ended.
-    fn with_flows<R>(
-        &self,
-        change: impl FnOnce(&mut FlowReceiver<MessageBatch>, &mut CreditPool, &mut Vec<CreditLimit>) -> R,
-    ) -> Option<R> {
-        let (result, pool) = self.change_flows(change)?;
-        self.notify_other_sessions(pool);
-        Some(result)
-    }
-
-    fn change_flows<R>(
-        &self,
-        change: impl FnOnce(&mut FlowReceiver<MessageBatch>, &mut CreditPool, &mut Vec<CreditLimit>) -> R,
-    ) -> Option<(R, PoolChange)> {
-        let mut inbox = lock(&self.inbox);
-        if inbox.has_ended() {
-            return None;
-        }
-        let mut limits = Vec::new();
-        let mut pool = lock(&self.budgets.credit);
-        let result = change(&mut inbox.flows, &mut pool, &mut limits);
-        let scarcity = inbox.flows.take_scarcity_report(&mut pool);
-        let reclaims = inbox.flows.take_reclaim_request();
-        let change = PoolChange::of(&mut pool);
-        drop(pool);
-        drop(inbox);
-        if !limits.is_empty() || scarcity.is_some() || reclaims {
-            self.push_control(|control| {
-                control.add_credit(&limits);
-                control.add_scarcity(scarcity);
-                if reclaims {
-                    control.reclaim_idle_credit();
-                }
-            });
-        }
-        Some((result, change))
     }
 
     fn notify_other_sessions(&self, change: PoolChange) {
@@ -325,80 +280,6 @@ impl Session {
             && let Some(node) = self.node.upgrade()
         {
             node.pool_changed(change);
-        }
-    }
-
-    // Used by handles.
-
-    /// Returns the number of a schema in this session, or `None` if the session has reached its limit.
-    pub(crate) fn declare(&self, schema: &Schema) -> Option<u64> {
-        lock(&self.sending).outbox.declare(schema)
-    }
-
-    /// Sends a message to a mailbox of the peer. Messages are written in the order in which they were accepted.
-    pub(crate) fn offer(
-        self: &Arc<Self>,
-        mailbox: u64,
-        schema: u64,
-        trace: Option<&TraceContext>,
-        body: Body<'_>,
-        wait: bool,
-        call: Option<&OutgoingCall>,
-    ) -> Result<SendOutcome, SendRejection> {
-        let call = call.filter(|_| self.accepts_mailbox_calls);
-        let message = OutgoingMessage { mailbox, schema, trace, body, wait, call };
-        match self.with_outbox(|outbox| outbox.send(&message))? {
-            Sent::Accepted => Ok(SendOutcome::Accepted),
-            Sent::Blocked(blocked) => {
-                let StartedWait { ticket, outcome, is_first } = *blocked;
-                if let Some(connection) = self.connection().filter(|_| is_first) {
-                    connection.on_operation_started();
-                }
-                let _blocked = Some(self.blocked_meter.enter());
-                let session = self.clone();
-                Ok(SendOutcome::Blocked(Box::new(BlockedSend { session, mailbox, ticket, outcome, _blocked })))
-            }
-        }
-    }
-
-    /// Handles the common case of [`offer`](Self::offer): see [`Outbox::try_send_small`].
-    pub(crate) fn try_send_small(&self, mailbox: u64, schema: u64, trace: Option<&TraceContext>, body: &[u8]) -> bool {
-        body.len() <= self.max_message && self.with_outbox(|outbox| outbox.try_send_small(mailbox, schema, trace, body))
-    }
-
-    /// Sends one message to several mailboxes of the peer: see [`Outbox::broadcast`].
-    pub(crate) fn offer_broadcast(
-        &self,
-        mailboxes: &[u64],
-        schema: u64,
-        trace: Option<TraceContext>,
-        body: &Bytes,
-        stream: u64,
-    ) -> BroadcastResult {
-        self.with_outbox(|outbox| outbox.broadcast(mailboxes, schema, trace, body, stream, self.max_message))
-    }
-
-    /// Cancels a blocked send. Returns false if the message has already been accepted or rejected.
-    pub(crate) fn cancel_send(&self, mailbox: u64, ticket: BlockedSendId) -> bool {
-        self.with_outbox(|outbox| outbox.cancel_blocked(mailbox, ticket))
-    }
-
-    /// Releases the credit of messages that their mailbox has read or discarded.
-    pub(crate) fn consumed(&self, mailbox: u64, cost: u64) {
-        self.with_flows(|flows, pool, limits| flows.consumed(mailbox, cost, pool, limits));
-    }
-
-    /// Reports to the peer that a mailbox could not decode a message.
-    pub(crate) fn refused(&self, reason: DecodeFailure) {
-        self.unreadable.fetch_add(1, Ordering::Relaxed);
-        self.push_control(|control| control.count_undecodable(reason));
-    }
-
-    /// Reports to the peer that a mailbox of this node has closed.
-    pub(crate) fn close_mailbox(&self, mailbox: u64) {
-        let is_known = self.with_flows(|flows, pool, limits| flows.close(mailbox, pool, limits));
-        if is_known == Some(true) {
-            self.push_control(|control| control.close_mailboxes(&[mailbox]));
         }
     }
 
@@ -432,8 +313,12 @@ impl Session {
         }
         let old = sending.connection.replace(connection.clone());
         sending.is_requested = false;
-        sending.outbox.wake_all();
-        sending.wake_writers();
+        sending
+            .outbox
+            .filled()
+            .chain(sending.calls.filled())
+            .chain([Lane::Control])
+            .for_each(|lane| connection.signal(lane));
         drop(sending);
         if let Some(old) = old {
             old.signal_all();
@@ -466,7 +351,7 @@ impl Session {
 
     /// Returns whether the session needs a connection.
     pub(crate) fn is_pending(&self) -> bool {
-        lock(&self.sending).outbox.is_pending() || self.outstanding() > 0
+        lock(&self.sending).is_pending() || self.outstanding() > 0
     }
 
     /// Returns whether calls, monitors, unsent messages or unread messages depend on the session.
@@ -491,6 +376,7 @@ impl Session {
         lock(&self.inbox).shrink();
         let mut sending = lock(&self.sending);
         sending.outbox.shrink();
+        sending.calls.shrink();
         // A connection requested while the last one was closing may have failed, so allow a new request.
         sending.is_requested = false;
         self.unlock(sending);
@@ -499,7 +385,9 @@ impl Session {
     /// Allocated bytes of the buffers.
     #[cfg(test)]
     pub(crate) fn buffer_capacity(&self) -> usize {
-        lock(&self.inbox).ready.capacity() * size_of::<MessageBatch>() + lock(&self.sending).outbox.capacity()
+        let ready = lock(&self.inbox).ready.capacity() * size_of::<batch::MessageBatch>();
+        let sending = lock(&self.sending);
+        ready + sending.outbox.capacity() + sending.calls.capacity()
     }
 
     /// Ends the receiving side, which delivers no more messages. Returns the down notifications that waited for earlier
@@ -523,9 +411,13 @@ impl Session {
     pub(crate) fn end(&self) {
         let mut sending = lock(&self.sending);
         sending.connection = None;
-        let unsent = sending.outbox.end();
+        sending.outbox.end();
+        let (unsent, _large_frames) = sending.calls.end();
         drop(sending);
-        self.calls.end(unsent.ids(), self.is_drained.load(Ordering::Acquire));
+        let is_drained = self.is_drained.load(Ordering::Acquire);
+        self.calls.end(&unsent, || {
+            if is_drained { CallEnd::Status(CallStatus::ShuttingDown) } else { CallEnd::SessionEnded }
+        });
     }
 
     /// Queues a service frame. Returns false if the peer has left too many frames unread.
@@ -537,129 +429,84 @@ impl Session {
     /// Sets the number of monitors that depend on the session. While it is not zero, the connection sends pings.
     pub(crate) fn set_monitor_count(&self, monitors: usize) {
         let had_any = self.monitors.swap(monitors, Ordering::AcqRel) > 0;
-        if let Some(connection) = self.connection().filter(|_| monitors > 0 && !had_any) {
+        if monitors > 0
+            && !had_any
+            && let Some(connection) = self.connection()
+        {
             connection.on_operation_started();
         }
     }
 
-    /// Defers a down notification: see [`Inbox::defer_down`].
-    pub(crate) fn defer_down(
-        &self,
-        mailbox: u64,
-        number: u64,
-        monitor: MonitorId,
-        reason: DownReason,
-        is_waiting: impl FnOnce() -> bool,
-    ) -> Option<DownReason> {
-        lock(&self.inbox).defer_down(mailbox, number, monitor, reason, is_waiting)
-    }
-
-    /// Removes the deferred notification of a cancelled monitor.
-    pub(crate) fn cancel_down(&self, mailbox: u64, number: u64, monitor: MonitorId) {
-        lock(&self.inbox).cancel_down(mailbox, number, monitor);
-    }
-
-    /// Returns the number of deferred down notifications.
-    #[cfg(test)]
-    pub(crate) fn deferred_downs(&self) -> usize {
-        lock(&self.inbox).deferred_downs()
-    }
-
-    /// Gives credit to blocked flows after a change of the node's pool.
-    pub(crate) fn pool_changed(&self) -> PoolChange {
-        let change = self.change_flows(|flows, pool, limits| flows.grant_blocked(pool, limits));
-        change.map(|(_, change)| change).unwrap_or_default()
-    }
-
     // Used by connections to send.
 
-    /// Returns the number of channels: the message streams, then the call streams, then the service stream.
-    pub(crate) fn channels(&self) -> usize {
-        self.layout.len()
-    }
-
-    /// Returns the channels of the call streams.
-    pub(crate) fn call_channels(&self) -> std::ops::Range<usize> {
-        self.layout.call_streams()
-    }
-
-    /// Returns the kind of stream to which a channel is written.
-    pub(crate) fn kind_of(&self, channel: usize) -> StreamKind {
-        self.layout.kind(channel)
-    }
-
-    /// Returns whether frames wait for a stream. If not, [`Session::take`] returns the reason.
-    pub(crate) fn has_frames(&self, connection: ConnectionId, channel: usize) -> bool {
-        self.take_for(connection, |outbox| outbox.has_frames(channel)).unwrap_or_default()
-    }
-
-    /// Returns whether large call frames wait for streams.
-    pub(crate) fn has_large_calls(&self, connection: ConnectionId) -> bool {
-        self.take_for(connection, |outbox| outbox.has_large_calls()).unwrap_or_default()
-    }
-
-    /// Moves the frames that wait for a stream into `bytes`: see [`Outbox::take`].
-    pub(crate) fn take(
-        &self,
-        connection: ConnectionId,
-        channel: usize,
-        declared: &mut usize,
-        bytes: &mut Vec<u8>,
-    ) -> WriteStep {
-        self.take_for(connection, |outbox| outbox.take(channel, declared, bytes)).unwrap_or(WriteStep::Detached)
-    }
-
-    /// Records that frames from [`Session::take`] have been passed to QUIC.
-    pub(crate) fn written(&self, channel: usize, cost: u64) {
-        match self.kind_of(channel) {
-            StreamKind::Messages => self.with_outbox(|outbox| outbox.messages_written(cost, false)),
-            StreamKind::Services => lock(&self.sending).outbox.services_written(),
-            _ => self.calls.written(cost),
+    fn take_with<T>(&self, connection: ConnectionId, take: impl FnOnce(&mut Sending) -> Option<T>) -> Take<T> {
+        let mut sending = lock(&self.sending);
+        match sending.is_on(connection).then(|| take(&mut sending)) {
+            Some(Some(frames)) => Take::Frames(frames),
+            Some(None) if !sending.outbox.is_closing() => Take::Empty,
+            _ => Take::Detached,
         }
     }
 
-    /// Returns the next large message. Fails if this connection has no more to send.
-    pub(crate) fn take_large_message(&self, connection: ConnectionId) -> Result<Option<LargeStream>, ()> {
-        self.take_for(connection, Outbox::take_large_message).unwrap_or(Err(()))
+    /// Returns whether a lane of calls has frames for a connection.
+    pub(crate) fn has_calls(&self, connection: ConnectionId, lane: Lane) -> bool {
+        let sending = lock(&self.sending);
+        sending.is_on(connection) && sending.calls.filled().any(|filled| filled == lane)
     }
 
-    pub(crate) fn large_message_written(&self, cost: u64) {
-        self.with_outbox(|outbox| outbox.messages_written(cost, true));
+    /// Moves the small frames of a lane into `bytes`, and returns their cost. `declared` is the number of schemas that
+    /// are declared on the stream.
+    pub(crate) fn take(
+        &self,
+        connection: ConnectionId,
+        lane: Lane,
+        declared: &mut usize,
+        bytes: &mut Vec<u8>,
+    ) -> Take<u64> {
+        self.take_with(connection, |sending| match lane {
+            Lane::Messages(lane) => sending.outbox.take_messages(lane, declared, bytes),
+            Lane::Calls(lane) => sending.calls.take(lane, declared, bytes),
+            Lane::Services => sending.outbox.take_services(bytes),
+            _ => unreachable!("{lane:?} has no small frames with a cost"),
+        })
     }
 
-    /// Returns the next large call frame that has not been cancelled. Fails if this connection has no more to send.
-    pub(crate) fn take_large_call(&self, connection: ConnectionId) -> Result<Option<LargeCall>, ()> {
+    /// Returns the next large frame that has not been cancelled.
+    pub(crate) fn take_large(&self, connection: ConnectionId, kind: Large) -> Take<LargeFrame> {
         loop {
-            match self.take_for(connection, Outbox::take_large_call).unwrap_or(Err(()))? {
-                Some(large) if !large.is_wanted() => self.calls.large_written(large.cost),
-                large => return Ok(large),
+            match self.take_with(connection, |sending| match kind {
+                Large::Message => sending.outbox.take_large(),
+                Large::Call => sending.calls.take_large(),
+            }) {
+                Take::Frames(LargeFrame { on_written: Some(wanted), cost, .. }) if wanted.is_closed() => {
+                    self.written(Lane::Large(kind), cost);
+                }
+                taken => return taken,
             }
         }
     }
 
     /// Appends the session's control frames.
     pub(crate) fn take_control(&self, connection: ConnectionId, bytes: &mut Vec<u8>) {
-        self.take_for(connection, |outbox| outbox.take_control(bytes));
+        let mut sending = lock(&self.sending);
+        if sending.is_on(connection) {
+            sending.outbox.take_control(bytes);
+        }
+    }
+
+    /// Records that frames of a lane have been passed to QUIC, which frees their buffer space.
+    pub(crate) fn written(&self, lane: Lane, cost: u64) {
+        match lane {
+            Lane::Messages(_) => self.with_outbox(|outbox| outbox.messages_written(cost, false)),
+            Lane::Large(Large::Message) => self.with_outbox(|outbox| outbox.messages_written(cost, true)),
+            Lane::Calls(_) => self.calls.written(cost),
+            Lane::Large(Large::Call) => self.calls.buffers.release(Size::Large, cost),
+            Lane::Services => lock(&self.sending).outbox.services_written(),
+            _ => unreachable!("{lane:?} takes no buffer space"),
+        }
     }
 
     // Used by connections to receive.
-
-    /// Handles the peer's ack for a broadcast frame. `closed` lists the mailboxes that do not exist.
-    pub(crate) fn on_broadcast_ack(&self, id: u64, closed: Vec<u64>) -> Result<(), CloseCode> {
-        lock(&self.sending).outbox.on_broadcast_ack(id, closed)
-    }
-
-    /// Acknowledges broadcast frames, each with its mailboxes that do not exist.
-    pub(crate) fn ack_broadcasts(&self, delivered: Vec<(u64, Vec<u64>)>) -> Result<(), CloseCode> {
-        let unread = self.push_control(|control| control.ack_broadcasts(delivered));
-        if unread > MAX_UNREAD_ACKS { Err(CloseCode::LIMIT_REACHED) } else { Ok(()) }
-    }
-
-    /// Reports to the peer that these mailboxes do not exist.
-    pub(crate) fn refuse_mailboxes(&self, mailboxes: &[u64]) -> Result<(), CloseCode> {
-        let unread = self.push_control(|control| control.close_mailboxes(mailboxes));
-        if unread > MAX_CLOSES { Err(CloseCode::LIMIT_REACHED) } else { Ok(()) }
-    }
 
     /// Reserves memory for a schema that the peer declares, and `more` bytes, until the session is dropped. The plans for
     /// its shape use the same budget.
@@ -670,120 +517,6 @@ impl Session {
         Ok(())
     }
 
-    /// Reserves memory for messages that wait for an earlier one.
-    pub(crate) fn reserve_for_reordered(&self, inbox: &mut Inbox) -> Result<(), CloseCode> {
-        let bytes = inbox.flows.reordered() as usize;
-        let has_room = self.budgets.small_frames.cover(&mut inbox.early_memory, self.source, bytes, BUDGET_STEP);
-        if has_room { Ok(()) } else { Err(CloseCode::LIMIT_REACHED) }
-    }
-
-    /// Records that the peer could not decode `messages` messages. More reports than sent messages violate the
-    /// protocol.
-    pub(crate) fn on_undecodable_report(&self, reason: DecodeFailure, messages: u64) -> Result<(), CloseCode> {
-        // The lock also serializes the check and the update between two connections of the session.
-        let sending = lock(&self.sending);
-        let sent = sending.outbox.sent.messages + sending.outbox.sent.broadcasts;
-        if messages > sent.saturating_sub(self.refusals.total()) {
-            return Err(CloseCode::PROTOCOL_VIOLATION);
-        }
-        self.refusals.0[reason as usize - 1].fetch_add(messages, Ordering::Relaxed);
-        Ok(())
-    }
-
-    pub(crate) fn granted(&self, limit: CreditLimit) {
-        self.with_outbox(|outbox| outbox.on_max_data(limit));
-    }
-
-    pub(crate) fn mailbox_closed(&self, mailbox: u64) {
-        self.with_outbox(|outbox| outbox.on_mailbox_closed(mailbox));
-    }
-
-    pub(crate) fn on_credit_scarce(&self, scarcity: CreditScarcity) {
-        self.with_outbox(|outbox| outbox.on_credit_scarce(scarcity));
-    }
-
-    pub(crate) fn on_reclaim_idle_credit(&self) {
-        self.with_outbox(Outbox::on_reclaim_idle_credit);
-    }
-
-    /// Handles the request of a sender without credit. `is_open` returns whether the mailbox exists.
-    pub(crate) fn on_blocked(
-        &self,
-        mailbox: u64,
-        seq: u64,
-        sent: u64,
-        limit: u64,
-        is_open: impl FnOnce(&FlowReceiver<MessageBatch>) -> bool,
-    ) -> Result<(), CloseCode> {
-        let is_unknown = self.with_flows(|flows, pool, limits| {
-            // Looked up under the lock of the flows, because a closing mailbox is removed from the open ones before its
-            // flow is closed.
-            if !is_open(flows) {
-                return Ok(flows.reject(mailbox));
-            }
-            flows.on_blocked(mailbox, seq, sent, limit, pool, limits).map(|()| false)
-        });
-        match is_unknown {
-            None | Some(Ok(false)) => Ok(()),
-            Some(Ok(true)) => self.refuse_mailboxes(&[mailbox]),
-            Some(Err(violation)) => Err(self.on_flow_violation(violation)),
-        }
-    }
-
-    pub(crate) fn on_credit_returned(&self, mailbox: u64, seq: u64, limit: u64) -> Result<(), CloseCode> {
-        let returned =
-            self.with_flows(|flows, pool, limits| flows.on_credit_returned(mailbox, seq, limit, pool, limits));
-        returned.unwrap_or(Ok(())).map_err(|violation| self.on_flow_violation(violation))
-    }
-
-    pub(crate) fn on_flow_violation(&self, violation: Violation) -> CloseCode {
-        tracing::debug!(target: target::PROTOCOL, peer = %self.peer, %violation, "flow control violation");
-        CloseCode::PROTOCOL_VIOLATION
-    }
-
-    // Used by calls. See also `calls`.
-
-    pub(crate) fn handlers(&self) -> &Arc<HandlerLimits> {
-        &self.calls.load
-    }
-
-    /// Returns whether a call frame with a body of this size gets its own stream.
-    pub(crate) fn is_large_call(&self, body: usize) -> bool {
-        is_large(body, self.large_from)
-    }
-
-    /// Queues a small call frame: see [`Outbox::push_call`].
-    pub(crate) fn push_call(
-        &self,
-        key: u64,
-        room: usize,
-        counted: Counted,
-        put: impl FnOnce(&mut SentSchemas, &mut Vec<u8>),
-    ) -> bool {
-        let batch = |channel| ResponseBatch::add(self, channel);
-        self.with_outbox(|outbox| outbox.push_call(key, room, counted, batch, put))
-    }
-
-    /// Queues a large call frame. Returns false in the same cases as [`Session::push_call`].
-    pub(crate) fn push_large_call(&self, is_request: bool, make: impl FnOnce(&mut SentSchemas) -> LargeCall) -> bool {
-        self.with_outbox(|outbox| outbox.push_large_call(is_request, make))
-    }
-
-    /// Withdraws a request. Returns false if a connection has already taken it.
-    pub(crate) fn withdraw_request(&self, id: u64) -> bool {
-        let mut sending = lock(&self.sending);
-        let small = sending.outbox.withdraw_request(id);
-        let large = if small.is_none() { sending.outbox.withdraw_large_request(id) } else { None };
-        drop(sending);
-        if let Some(cost) = small {
-            self.calls.withdrawn(cost);
-        }
-        if let Some(large) = &large {
-            self.calls.large_written(large.cost);
-        }
-        small.is_some() || large.is_some()
-    }
-
     // Statistics.
 
     /// Returns the traffic statistics. Each direction is read under one lock.
@@ -792,7 +525,7 @@ impl Session {
         let inbox = lock(&self.inbox);
         let (mut received, undeliverable) = (inbox.received, inbox.undeliverable);
         drop(inbox);
-        self.calls.count(&mut received);
+        self.calls.received.add_to(&mut received);
         let sending = lock(&self.sending);
         let (sent, full) = (sending.outbox.sent, sending.outbox.full);
         drop(sending);
@@ -810,7 +543,7 @@ impl Session {
             blocked: self.blocked_meter.snapshot().0,
             send_buffer: buffered,
             large_send_buffer: large,
-            call_buffer: self.calls.buffered(),
+            call_buffer: self.calls.buffers.used(),
             unread,
             packets: connection.map_or(0, |connection| connection.packets_waiting()),
         }

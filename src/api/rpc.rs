@@ -129,7 +129,7 @@ pub(crate) fn stats(shared: &Shared) -> CallStats {
         rejected: count(&counters.rejected),
         casts: count(&counters.casts),
         failed_casts: count(&counters.casts_failed),
-        pending: shared.sessions().iter().map(|session| session.calls_waiting()).sum(),
+        pending: shared.sessions().iter().map(|session| session.calls().waiting()).sum(),
         pending_mailbox_calls: shared.pending_replies.waiting(),
         handlers,
         handler_bytes,

@@ -288,7 +288,7 @@ pub(crate) fn node_stats(shared: &Arc<Shared>) -> NodeStats {
 }
 
 /// Collects the statistics of a session.
-pub(crate) fn peer_stats(shared: &Shared, session: &Session, traffic: TrafficStats) -> PeerStats {
+pub(crate) fn peer_stats(shared: &Shared, session: &Arc<Session>, traffic: TrafficStats) -> PeerStats {
     let member = shared.members.member(session.peer.name()).filter(|member| member.id == session.peer);
     let connection = session.connection();
     let last_received = connection.as_ref().and_then(|connection| connection.last_received());
@@ -313,9 +313,9 @@ pub(crate) fn peer_stats(shared: &Shared, session: &Session, traffic: TrafficSta
             malformed: rejected(DecodeFailure::Malformed),
         },
         queues: session.queues(),
-        pending_calls: session.calls_waiting(),
-        pending_streams: session.streams_waiting(),
-        handlers: session.running_handlers(),
+        pending_calls: session.calls().waiting(),
+        pending_streams: session.calls().streams(),
+        handlers: session.calls().handlers().handlers(),
         connection: connection.map(|connection| {
             let path = connection.transport().path();
             ConnectionStats {

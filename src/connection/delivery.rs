@@ -160,8 +160,8 @@ impl<'a> DeliveryPass<'a> {
         let batch = MessageBatch::new(schema, trace, from, call, bodies, batch_len);
         let arrived = flow::ReceivedMessages { mailbox, number, messages: batch.unread(), cost, item: batch };
         let received = inbox.flows.receive(arrived, &mut inbox.ready);
-        received.map_err(|violation| self.session.on_flow_violation(violation))?;
-        self.session.reserve_for_reordered(inbox)?;
+        received.map_err(|violation| self.session.messages().on_flow_violation(violation))?;
+        self.session.messages().reserve_for_reordered(inbox)?;
         Ok(true)
     }
 
@@ -176,8 +176,8 @@ impl<'a> DeliveryPass<'a> {
         wake_all(readers, Waker::wake);
         due.into_iter().for_each(|(monitor, reason)| shared.monitors.deliver(monitor, reason));
         if !closes.is_empty() {
-            session.refuse_mailboxes(&closes)?;
+            session.messages().refuse_mailboxes(&closes)?;
         }
-        if delivered.is_empty() { Ok(()) } else { session.ack_broadcasts(delivered) }
+        if delivered.is_empty() { Ok(()) } else { session.messages().ack_broadcasts(delivered) }
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,24 +9,19 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::Instrument;
 
-use super::receive::receive_call;
-use super::writers::run_ready_tasks;
+use super::calls::CallReader;
 use super::{ConnectionDriver, frame_memory};
 use crate::clock::now;
 use crate::connection::delivery::DeliveryPass;
 use crate::connection::frame_memory::FrameMemory;
 use crate::event_log::target;
-use crate::handoff::{Handoff, in_own_task, wake_all};
-use crate::session::calls::{CompletedCall, ResponseBatch};
-use crate::session::schemas::PeerSchemas;
-use crate::shared::Shared;
-use crate::shared::methods::HandlerPolls;
+use crate::handoff::Handoff;
 use crate::sync::lock;
 use crate::transport::connection::{Receiver, StreamError};
 use crate::wire::services::{MAX_NUMBERED, is_background, numbered};
 use crate::wire::{
-    CallFrame, CallHeader, CloseCode, ControlFrame, Frame, FrameReader, MAX_CONTROL, MAX_DECLARATION, MAX_OVERHEAD,
-    MessageStreamFrame, SKIPPABLE, StreamKind, packet,
+    CloseCode, ControlFrame, Frame, FrameReader, MAX_CONTROL, MAX_DECLARATION, MAX_OVERHEAD, MessageStreamFrame,
+    SKIPPABLE, StreamKind, packet,
 };
 
 /// An incomplete frame above this size takes a part of the budgets. Smaller ones are bounded by the number of streams.
@@ -38,10 +32,6 @@ const MIN_FRAME_PROGRESS: usize = 1024;
 
 /// Maximum number of received pieces of one frame. Above it, they are joined.
 const MAX_PIECES: usize = 64;
-
-/// Maximum number of call frames that a reader handles before it writes their responses. The peer handles these
-/// responses while this node runs the next handlers.
-const CALL_FRAMES_PER_WRITE: usize = 32;
 
 pub(super) async fn read_datagrams(driver: Arc<ConnectionDriver>) {
     while let Ok(packet) = driver.connection.read_datagram().await {
@@ -55,15 +45,8 @@ pub(super) async fn read_datagrams(driver: Arc<ConnectionDriver>) {
 }
 
 pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, mut control: Option<(Receiver, FrameReader)>) {
-    let Some((stream_timeout, frame_timeout, max_message)) = driver.shared.upgrade().map(|shared| {
-        (
-            shared.config.connection.stream_timeout,
-            shared.config.connection.frame_timeout,
-            shared.config.max_message_size,
-        )
-    }) else {
-        return;
-    };
+    let Some(config) = driver.shared.upgrade().map(|shared| shared.config.connection.clone()) else { return };
+    let (stream_timeout, frame_timeout) = (config.stream_timeout, config.frame_timeout);
     let mut readers = JoinSet::new();
     let mut has_control = false;
     loop {
@@ -106,7 +89,7 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, mut control: O
                     let max = match kind {
                         StreamKind::Membership => MAX_CONTROL,
                         StreamKind::Services => MAX_NUMBERED,
-                        _ => (max_message + MAX_OVERHEAD).max(MAX_DECLARATION),
+                        _ => (driver.max_message + MAX_OVERHEAD).max(MAX_DECLARATION),
                     };
                     let mut frames = FrameReader::new(max);
                     frames.push(first.slice_ref(rest));
@@ -160,11 +143,6 @@ struct Reader {
     driver: Arc<ConnectionDriver>,
     /// Memory for the partially received frame.
     memory: Option<FrameMemory>,
-    /// Schemas and methods that the peer has declared on this stream.
-    schemas: PeerSchemas,
-    polls: HandlerPolls,
-    /// Whether the only frame of a large call stream has arrived.
-    is_served: bool,
 }
 
 /// Reads a stream to its end. Any error on it ends the session.
@@ -206,18 +184,17 @@ impl StreamFailure {
 
 impl Reader {
     fn new(stream: Receiver, frames: FrameReader, frame_timeout: Duration, driver: Arc<ConnectionDriver>) -> Self {
-        let (pieces, schemas) = (VecDeque::new(), PeerSchemas::default());
-        let polls = HandlerPolls::new();
-        Self { stream, pieces, frames, frame_timeout, driver, memory: None, schemas, polls, is_served: false }
+        Self { stream, pieces: VecDeque::new(), frames, frame_timeout, driver, memory: None }
     }
 
     /// Reads and handles all frames. Returns `Err(None)` if the connection has ended.
     async fn read_frames(&mut self, kind: StreamKind) -> Result<(), Option<CloseCode>> {
+        let mut calls = CallReader::new(self.driver.clone(), kind);
         loop {
             match kind {
                 StreamKind::Membership => self.forward_packets().await?,
                 StreamKind::Services => self.forward_services().await?,
-                StreamKind::Calls | StreamKind::LargeCall => self.handle_calls(kind).await?,
+                StreamKind::Calls | StreamKind::LargeCall => calls.handle(&mut || self.next_frame()).await?,
                 StreamKind::Messages | StreamKind::LargeMessage => self.handle_messages()?,
                 StreamKind::Control => self.handle_control()?,
             }
@@ -372,89 +349,5 @@ impl Reader {
             }
         }
         Ok(())
-    }
-
-    async fn handle_calls(&mut self, kind: StreamKind) -> Result<(), CloseCode> {
-        let shared = self.driver.shared.upgrade().ok_or(CloseCode::SHUTDOWN)?;
-        let Some(mut request) = self.receive_until_request(&shared, kind)? else { return Ok(()) };
-        let driver = self.driver.clone();
-        self.polls.start_read();
-        loop {
-            let serve = || ResponseBatch::collect(&driver.session, || self.serve_batch(&shared, request, kind));
-            let (served, channels) = in_own_task(serve).await;
-            let channels = driver.session.call_channels().filter(|channel| channels & 1 << channel != 0);
-            channels.for_each(|channel| driver.try_write_calls(channel));
-            served?;
-            let Some(next) = self.receive_until_request(&shared, kind)? else { break };
-            request = next;
-            self.polls.start_batch();
-            tokio::task::consume_budget().await;
-        }
-        if self.polls.has_slow_handlers() {
-            // tokio runs a new task next on this thread. The yield wakes another thread for the network.
-            run_ready_tasks().await;
-        }
-        Ok(())
-    }
-
-    /// Handles the frames before the next request, and returns that request.
-    fn receive_until_request(
-        &mut self,
-        shared: &Arc<Shared>,
-        kind: StreamKind,
-    ) -> Result<Option<CallFrame>, CloseCode> {
-        let mut completed = Vec::new();
-        let mut receive = || {
-            while let Some(frame) = self.next_call_frame(kind)? {
-                if matches!(frame.head, CallHeader::Request { .. }) {
-                    return Ok(Some(frame));
-                }
-                completed.extend(self.receive_call(shared, frame)?);
-            }
-            Ok(None)
-        };
-        let request = receive();
-        if completed.len() > 1 {
-            self.driver.has_woken_callers.store(true, Ordering::Relaxed);
-        }
-        wake_all(completed, CompletedCall::wake_caller);
-        request
-    }
-
-    /// Handles a request and the frames after it, up to [`CALL_FRAMES_PER_WRITE`] in total. This runs handlers.
-    fn serve_batch(&mut self, shared: &Arc<Shared>, request: CallFrame, kind: StreamKind) -> Result<(), CloseCode> {
-        self.receive_call(shared, request)?;
-        for _ in 1..CALL_FRAMES_PER_WRITE {
-            let Some(frame) = self.next_call_frame(kind)? else { break };
-            // The next handler may block, so the caller is woken at once.
-            self.receive_call(shared, frame)?.into_iter().for_each(CompletedCall::wake_caller);
-        }
-        Ok(())
-    }
-
-    #[inline]
-    fn receive_call(&mut self, shared: &Arc<Shared>, frame: CallFrame) -> Result<Option<CompletedCall>, CloseCode> {
-        receive_call(shared, &self.driver.session, &mut self.schemas, frame, &mut self.polls)
-    }
-
-    #[inline]
-    fn next_call_frame(&mut self, kind: StreamKind) -> Result<Option<CallFrame>, CloseCode> {
-        while let Some(frame) = self.next_frame()? {
-            let skipped = frame.kind;
-            let Some(frame) = CallFrame::decode(frame)? else {
-                self.driver.skipped(skipped);
-                continue;
-            };
-            if kind == StreamKind::LargeCall {
-                // The stream carries schema declarations, followed by one frame with a body.
-                let is_schema = matches!(frame.head, CallHeader::Schema { .. });
-                if self.is_served || !(is_schema || frame.head.has_body()) {
-                    return Err(CloseCode::PROTOCOL_VIOLATION);
-                }
-                self.is_served = !is_schema;
-            }
-            return Ok(Some(frame));
-        }
-        Ok(None)
     }
 }

@@ -1,4 +1,4 @@
-//! Passes received frames to the session, to handlers and to the node task.
+//! Passes received frames to the session and to the node task.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,19 +8,18 @@ use super::{ConnectionDriver, USER_PINGS};
 use crate::clock::now;
 use crate::proto::flow::{CreditLimit, CreditScarcity};
 use crate::session::Session;
-use crate::session::batch::detach;
-use crate::session::calls::{CallOutcome, CompletedCall};
+use crate::session::calls::outgoing::{CallOutcome, CompletedCall};
+use crate::session::lane::Direction;
 use crate::session::response_stream::CallEnd;
 use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
 use crate::shared::commands::PingAnswer;
-use crate::shared::methods::{self, HandlerPolls, IncomingCall};
 use crate::shared::pending_replies::{Outcome, PendingReplies, ReplyTicket};
 use crate::sync::lock;
 use crate::wire::services::ServiceFrame;
-use crate::wire::{CallFrame, CallHeader, CloseCode, ControlFrame, Frame, MAX_CONTROL, ReplyFailure, RequestOptions};
+use crate::wire::{CallFrame, CallHeader, CloseCode, ControlFrame, Frame, MAX_CONTROL, ReplyFailure};
 
-/// Handles a call frame. Never waits. For a response, returns the call whose caller must be woken.
+/// Handles a call frame that is no request. Never waits. For a response, returns the call whose caller must be woken.
 ///
 /// # Errors
 /// The code to close the connection with, if the peer violated the protocol or reached a limit.
@@ -29,49 +28,37 @@ pub(super) fn receive_call(
     session: &Arc<Session>,
     schemas: &mut PeerSchemas,
     CallFrame { head, body }: CallFrame,
-    polls: &mut HandlerPolls,
 ) -> Result<Option<CompletedCall>, CloseCode> {
-    let body = detach(body);
-    if body.len() > shared.config.max_message_size {
-        return Err(CloseCode::FRAME_TOO_LARGE);
-    }
-    match &head {
-        CallHeader::Request { .. } => session.calls.arrived(true, body.len()),
-        head if head.has_body() => session.calls.arrived(false, body.len()),
-        _ => {}
+    let calls = session.calls();
+    if head.has_body() {
+        calls.count_received(Direction::Response, body.len());
     }
     let is_expected = match head {
+        CallHeader::Request { .. } => unreachable!("readers pass requests to their handlers"),
         CallHeader::Schema { number, signature } => {
-            session.on_call_schema(schemas, number, signature)?;
-            true
-        }
-        CallHeader::Request { id, signature, timeout_ms, options: RequestOptions { mode, trace } } => {
-            let call = IncomingCall { id, timeout_ms, mode, trace, signature: schemas.read(signature)?, body };
-            methods::serve(shared, session, call, polls)?;
+            calls.on_schema(schemas, number, signature)?;
             true
         }
         CallHeader::Response { id, signature } => {
-            match session.on_response(id, CallOutcome::Answered { signature: schemas.read(signature)?, body })? {
+            match calls.on_response(id, CallOutcome::Answered { signature: schemas.read(signature)?, body })? {
                 None => false,
                 completed => return Ok(completed),
             }
         }
         CallHeader::StreamItem { id, number, signature } => {
-            session.on_stream_item(id, number, schemas.read(signature)?, body)?
+            calls.on_item(id, number, schemas.read(signature)?, body)?
         }
-        CallHeader::End { id, status, items } => session.on_call_ended(id, items, CallEnd::Status(status))?,
+        CallHeader::End { id, status, items } => calls.on_end(id, items, CallEnd::Status(status))?,
         CallHeader::TypeMismatch { id, signature } => {
-            session.on_call_ended(id, 0, CallEnd::TypeMismatch(schemas.read(signature)?))?
+            calls.on_end(id, 0, CallEnd::TypeMismatch(schemas.read(signature)?))?
         }
-        CallHeader::Explained { id, items, explanation } => {
-            session.on_call_ended(id, items, CallEnd::Explained(explanation))?
-        }
+        CallHeader::Explained { id, items, explanation } => calls.on_end(id, items, CallEnd::Explained(explanation))?,
         CallHeader::Cancel { id } => {
-            session.on_cancel(id);
+            calls.on_cancel(id);
             true
         }
         CallHeader::MaxStreamData { id, limit } => {
-            session.on_stream_credit(id, limit);
+            calls.on_credit(id, limit);
             true
         }
         CallHeader::Reply { serial, secret, signature } => shared.pending_replies.replied(
@@ -139,22 +126,30 @@ impl ConnectionDriver {
         match frame {
             // HELLO_ACK is part of the handshake, and only the dialler sends it.
             ControlFrame::HelloAck => return Err(CloseCode::PROTOCOL_VIOLATION),
-            ControlFrame::MaxData { mailbox, seq, limit } => session.granted(CreditLimit { mailbox, seq, limit }),
+            ControlFrame::MaxData { mailbox, seq, limit } => {
+                session.with_outbox(|outbox| outbox.on_max_data(CreditLimit { mailbox, seq, limit }))
+            }
             ControlFrame::Blocked { mailbox, seq, sent, limit } => {
                 let Some(shared) = self.shared.upgrade() else { return Ok(()) };
-                session.on_blocked(mailbox, seq, sent, limit, |flows| {
+                session.messages().on_blocked(mailbox, seq, sent, limit, |flows| {
                     shared.mailboxes.inbox_for(mailbox, session, flows).is_some()
                 })?;
             }
-            ControlFrame::CreditReturned { mailbox, seq, limit } => session.on_credit_returned(mailbox, seq, limit)?,
+            ControlFrame::CreditReturned { mailbox, seq, limit } => {
+                session.messages().on_credit_returned(mailbox, seq, limit)?
+            }
             ControlFrame::MailboxClosed { mailbox } => {
                 self.end_calls_to(mailbox);
-                session.mailbox_closed(mailbox);
+                session.with_outbox(|outbox| outbox.on_mailbox_closed(mailbox));
             }
-            ControlFrame::CreditScarce { seq, on } => session.on_credit_scarce(CreditScarcity { seq, on }),
-            ControlFrame::ReclaimIdleCredit => session.on_reclaim_idle_credit(),
-            ControlFrame::Undecodable { reason, messages } => session.on_undecodable_report(reason, messages)?,
-            ControlFrame::BroadcastAck { id, closed } => session.on_broadcast_ack(id, closed)?,
+            ControlFrame::CreditScarce { seq, on } => {
+                session.with_outbox(|outbox| outbox.on_credit_scarce(CreditScarcity { seq, on }))
+            }
+            ControlFrame::ReclaimIdleCredit => session.with_outbox(|outbox| outbox.on_reclaim_idle_credit()),
+            ControlFrame::Undecodable { reason, messages } => {
+                session.messages().on_undecodable_report(reason, messages)?
+            }
+            ControlFrame::BroadcastAck { id, closed } => session.messages().on_broadcast_ack(id, closed)?,
             ControlFrame::Ping { seq } => {
                 // Limits the pongs that a peer leaves unread.
                 if lock(&self.control).len() > MAX_CONTROL {

@@ -106,7 +106,9 @@ impl NodeTask {
 
     /// Tells the state machine which session a new peer should replace at the limit.
     fn report_unused_session(&mut self) {
-        let is_unused = |id| self.sessions.get(&id).is_none_or(|session| !session.is_in_use());
+        let has_calls = |peer| self.shared.pending_replies.has_calls_to(peer);
+        let is_unused =
+            |id| self.sessions.get(&id).is_none_or(|session| !session.is_in_use() && !has_calls(&session.peer));
         let session = self.node.replaceable_sessions().find(|(_, id)| is_unused(*id));
         let session = session.map(|(peer, id)| (peer.clone(), id));
         self.handle_session(sessions::Input::Unused { session });

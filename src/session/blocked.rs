@@ -50,13 +50,13 @@ impl BlockedSend {
     /// Cancels the send. Returns false if the message has already been accepted or rejected. The result is then
     /// available.
     pub(crate) fn cancel_send(&self) -> bool {
-        self.session.cancel_send(self.mailbox, self.ticket)
+        self.session.messages().cancel_send(self.mailbox, self.ticket)
     }
 }
 
 impl Drop for BlockedSend {
     fn drop(&mut self) {
-        self.session.cancel_send(self.mailbox, self.ticket);
+        self.session.messages().cancel_send(self.mailbox, self.ticket);
     }
 }
 

@@ -1,73 +1,52 @@
 //! Open calls of one session, in both directions.
 //!
 //! ```text
-//!  handles ── requests, cancels ──▶ OutgoingCalls ──▶ Outbox ──▶ connection
-//!  handles ◀── responses ────────── OutgoingCalls ◀── on_response … ◀── connection
-//!  handlers ── responses ─────────▶ Outbox        IncomingCalls ◀── requests, cancels, credit
+//!  handles ── requests, cancels ──▶ outgoing ──▶ queue ──▶ connection
+//!  handles ◀── responses ────────── outgoing ◀──────────── connection
+//!  handlers ── responses ─────────▶ incoming ──▶ queue ──▶ connection
+//!  handlers ◀── requests, cancels ─ incoming ◀──────────── connection
 //! ```
 //!
-//! The locks of `OutgoingCalls` and `IncomingCalls` are released before another lock of the session is taken.
+//! The three parts are plain values. [`Calls`] locks one at a time. The queue shares its lock with the outbox.
 
-use std::cell::Cell;
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, HashMap};
+pub(crate) mod buffer;
+pub(crate) mod incoming;
+pub(crate) mod outgoing;
+pub(super) mod queue;
+
+use std::collections::HashMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Waker, ready};
-use std::time::Duration;
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use tokio::sync::{Semaphore, oneshot};
-use tokio::task::AbortHandle;
+use tokio::sync::oneshot;
 
+use self::buffer::{CallBuffers, Reservation, Size};
+use self::incoming::{IncomingCalls, ServedId};
+use self::outgoing::{CallOutcome, CompletedCall, OutgoingCalls, PendingCall, RequestError};
 use crate::config::Config;
 use crate::event_log::target;
-use crate::id::BySerial;
-use crate::proto::calls::{EarlyCancels, Violation};
+use crate::proto::calls::Violation;
 use crate::session::Session;
 use crate::session::handlers::{CallState, HandlerLimits};
+use crate::session::lane::{Direction, Lane, Large, LargeFrame};
 use crate::session::response_stream::{CallEnd, ResponseStreamCredit, ResponseStreamState};
-use crate::session::schemas::{MAX_CALL_SCHEMAS, PeerSchemas, TypeInfo};
+use crate::session::schemas::{MAX_CALL_SCHEMAS, PeerSchemas, SentSchemas, TypeInfo, Usage};
 use crate::session::traffic::{BlockedMeter, MessageStats};
 use crate::sync::lock;
 use crate::wire::{
-    AttemptId, CallHeader, CallSchema, CallSchemaRef, CallStatus, CloseCode, ExpectedResponse, Explanation,
-    RequestOptions, ResponseMode, TraceContext,
+    CallHeader, CallSchema, CallSchemaRef, CallStatus, CloseCode, ExpectedResponse, Explanation, RequestOptions,
+    ResponseMode, TraceContext,
 };
-
-/// Number of cancels of unknown calls that are remembered, because a cancel may overtake a large request.
-const CANCELS_REMEMBERED: usize = 1024;
 
 /// Maximum number of rejections that a peer may leave unread.
 const MAX_UNREAD_REJECTIONS: usize = 64 * 1024;
 
 /// Maximum size of the rejections and reports that a peer may leave unread on one stream, in bytes.
 const MAX_UNREAD_REPORTS: usize = 1 << 20;
-
-/// Maximum time until the shared timer of a session wakes a caller.
-pub(crate) const SHARED_TIMER_DELAY: Duration = Duration::from_millis(100);
-
-/// Result of a call.
-#[derive(Debug)]
-pub(crate) enum CallOutcome {
-    Answered { signature: Arc<CallSchema>, body: Bytes },
-    Ended(CallEnd),
-}
-
-/// Call whose outcome has not been passed to its caller yet.
-#[derive(Debug)]
-pub(crate) struct CompletedCall {
-    done: oneshot::Sender<CallOutcome>,
-    outcome: CallOutcome,
-}
-
-impl CompletedCall {
-    pub(crate) fn wake_caller(self) {
-        let _ = self.done.send(self.outcome);
-    }
-}
 
 /// Encoded value with its type.
 #[derive(Clone, Debug)]
@@ -87,9 +66,9 @@ pub(crate) struct OutgoingRequest<'a> {
     pub(crate) trace: Option<TraceContext>,
 }
 
-/// State of a session's calls.
+/// State of a session's calls, apart from their queue.
 #[derive(Debug)]
-pub(crate) struct SessionCalls {
+pub(super) struct SessionCalls {
     outgoing: Mutex<OutgoingCalls>,
     incoming: Mutex<IncomingCalls>,
     /// Schemas and methods that the peer has declared.
@@ -98,371 +77,71 @@ pub(crate) struct SessionCalls {
     open: AtomicUsize,
     /// Number of rejections since the last write.
     rejections: AtomicUsize,
-    small: CallBuffer,
-    large: CallBuffer,
-    received: ReceivedTotals,
-    /// Handlers that run for the peer, and the memory of their requests.
-    pub(crate) load: Arc<HandlerLimits>,
+    pub(super) buffers: CallBuffers,
+    pub(super) received: Totals,
+    handlers: HandlerLimits,
     max_calls: usize,
 }
 
-/// Statistics of received calls.
+/// Number and bytes of values, by [`Direction`].
 #[derive(Debug, Default)]
-struct ReceivedTotals {
-    requests: AtomicU64,
-    request_bytes: AtomicU64,
-    responses: AtomicU64,
-    response_bytes: AtomicU64,
-}
+pub(super) struct Totals([[AtomicU64; 2]; 2]);
 
-/// Calls of this node that wait for responses of the peer.
-#[derive(Debug, Default)]
-struct OutgoingCalls {
-    last: u64,
-    waiting: BySerial<PendingCall>,
-    /// Task that will wake the callers without a timer of their own.
-    shared_timer: Option<AbortHandle>,
-    /// Whether that task has started. Until then, it may wait behind a task that blocks its thread.
-    is_shared_timer_running: bool,
-    has_ended: bool,
-}
-
-impl OutgoingCalls {
-    /// Returns the id of a new call.
-    fn next_id(&mut self) -> u64 {
-        self.last += 1;
-        self.last
+impl Totals {
+    fn count(&self, direction: Direction, bytes: usize) {
+        let [count, sum] = &self.0[direction as usize];
+        count.fetch_add(1, Ordering::Relaxed);
+        sum.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Adds a call, and returns its id.
-    fn start(&mut self, call: PendingCall, max: usize) -> Result<u64, RequestError> {
-        if self.has_ended {
-            return Err(RequestError::SessionEnded);
-        }
-        if self.waiting.len() >= max {
-            return Err(RequestError::Overloaded);
-        }
-        let id = self.next_id();
-        self.waiting.insert(id, call);
-        Ok(id)
-    }
-
-    /// Removes a call. Returns false if it has already ended.
-    fn remove(&mut self, id: u64) -> bool {
-        self.waiting.remove(&id).is_some()
-    }
-
-    /// Removes a call with a single response. Returns `None` if it was cancelled.
-    fn complete(&mut self, id: u64) -> Result<Option<oneshot::Sender<CallOutcome>>, CloseCode> {
-        match self.waiting.remove(&id) {
-            None => Ok(None),
-            Some(PendingCall::Unary(done, _)) => Ok(Some(done)),
-            Some(stream) => {
-                // The end of the session also ends this call.
-                self.waiting.insert(id, stream);
-                Err(CloseCode::PROTOCOL_VIOLATION)
-            }
+    pub(super) fn add_to(&self, stats: &mut MessageStats) {
+        for direction in [Direction::Request, Direction::Response] {
+            let [count, sum] = self.0[direction as usize].each_ref().map(|total| total.load(Ordering::Relaxed));
+            stats.calls(direction, count, sum);
         }
     }
-
-    /// Returns the wakers of the callers that rely on the shared timer, which has expired.
-    fn on_shared_timer(&mut self) -> Vec<Waker> {
-        (self.shared_timer, self.is_shared_timer_running) = (None, false);
-        let wakers = self.waiting.values_mut().filter_map(|call| match call {
-            PendingCall::Unary(_, waker) => waker.take(),
-            PendingCall::Items(_) => None,
-        });
-        wakers.collect()
-    }
-
-    /// Ends all calls, and returns them.
-    fn end(&mut self) -> BySerial<PendingCall> {
-        self.has_ended = true;
-        if let Some(timer) = self.shared_timer.take() {
-            timer.abort();
-        }
-        std::mem::take(&mut self.waiting)
-    }
-}
-
-#[derive(Debug)]
-enum PendingCall {
-    /// The waker is for the shared timer.
-    Unary(oneshot::Sender<CallOutcome>, Option<Waker>),
-    Items(Arc<ResponseStreamState>),
-}
-
-/// Calls of the peer whose handlers run on this node.
-#[derive(Debug)]
-struct IncomingCalls {
-    last: u64,
-    running: BTreeMap<u64, Running>,
-    cancelled: EarlyCancels,
-    has_ended: bool,
-}
-
-impl IncomingCalls {
-    fn new() -> Self {
-        Self { last: 0, running: BTreeMap::new(), cancelled: EarlyCancels::new(CANCELS_REMEMBERED), has_ended: false }
-    }
-
-    /// Adds a call, unless the session has ended, the id is in use, or the call was cancelled before it arrived.
-    fn start(&mut self, id: u64, call: Arc<CallState>, items: Option<Arc<ResponseStreamCredit>>) -> Option<ServedId> {
-        if self.has_ended || self.running.contains_key(&id) || self.cancelled.take(id) {
-            return None;
-        }
-        self.last += 1;
-        self.running.insert(id, Running { serial: self.last, call, items });
-        Some(ServedId { id, serial: self.last })
-    }
-
-    /// Removes a call. Returns whether it was still open.
-    fn finish(&mut self, served: ServedId) -> bool {
-        match self.running.entry(served.id) {
-            Entry::Occupied(running) if running.get().serial == served.serial => {
-                running.remove();
-                true
-            }
-            _ => false,
-        }
-    }
-
-    /// Removes a call that the peer has cancelled. Remembers the cancel if the call has not arrived.
-    fn cancel(&mut self, id: u64) -> Option<Running> {
-        let running = self.running.remove(&id);
-        if running.is_none() {
-            self.cancelled.remember(id);
-        }
-        running
-    }
-
-    /// Ends all calls, and returns them.
-    fn end(&mut self) -> BTreeMap<u64, Running> {
-        self.has_ended = true;
-        std::mem::take(&mut self.running)
-    }
-}
-
-/// Incoming call for which a handler was started.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ServedId {
-    id: u64,
-    serial: u64,
-}
-
-#[derive(Debug)]
-struct Running {
-    /// Distinguishes handlers if the peer reuses the id of a finished call.
-    serial: u64,
-    call: Arc<CallState>,
-    items: Option<Arc<ResponseStreamCredit>>,
 }
 
 impl SessionCalls {
-    pub(crate) fn new(config: &Config, blocked_meter: &Arc<BlockedMeter>) -> Self {
+    pub(super) fn new(config: &Config, blocked_meter: &Arc<BlockedMeter>) -> Self {
         Self {
             outgoing: Mutex::default(),
             incoming: Mutex::new(IncomingCalls::new()),
             schemas: Mutex::default(),
             open: AtomicUsize::new(0),
             rejections: AtomicUsize::new(0),
-            small: CallBuffer::new(config.flow_control.send_buffer_size, blocked_meter),
-            large: CallBuffer::new(config.flow_control.large_send_buffer_size, blocked_meter),
-            received: ReceivedTotals::default(),
-            load: Arc::new(HandlerLimits::new(config.rpc.max_handlers_per_peer, config.rpc.max_request_bytes_per_peer)),
+            buffers: CallBuffers::new(config, blocked_meter),
+            received: Totals::default(),
+            handlers: HandlerLimits::new(config.rpc.max_handlers_per_peer, config.rpc.max_request_bytes_per_peer),
             max_calls: config.rpc.max_pending_calls,
         }
     }
 
-    /// Records that frames of the call streams have been passed to QUIC.
-    pub(crate) fn written(&self, cost: u64) {
+    /// Records that frames of a [`Lane::Calls`] have been passed to QUIC.
+    pub(super) fn written(&self, cost: u64) {
         self.rejections.store(0, Ordering::Relaxed);
-        self.small.give(cost as usize);
+        self.buffers.release(Size::Small, cost);
     }
 
-    pub(crate) fn large_written(&self, cost: usize) {
-        self.large.give(cost);
-    }
-
-    /// Releases the buffer space of a request that will not be written.
-    pub(crate) fn withdrawn(&self, cost: u64) {
-        self.small.give(cost as usize);
-    }
-
-    /// Returns the number of open calls in both directions.
-    pub(crate) fn open(&self) -> usize {
+    pub(super) fn open(&self) -> usize {
         self.open.load(Ordering::Acquire)
     }
 
-    /// Returns the number of outgoing calls that wait for a response.
-    pub(crate) fn waiting(&self) -> usize {
-        lock(&self.outgoing).waiting.len()
-    }
-
-    /// Returns the number of outgoing streaming calls, in linear time.
-    pub(crate) fn streams(&self) -> usize {
-        lock(&self.outgoing).waiting.values().filter(|waiter| matches!(waiter, PendingCall::Items(_))).count()
-    }
-
-    /// Returns the size of the queued frames in bytes.
-    pub(crate) fn buffered(&self) -> u64 {
-        (self.small.taken() + self.large.taken()) as u64
-    }
-
-    /// Adds the statistics of received calls.
-    pub(crate) fn count(&self, received: &mut MessageStats) {
-        let ReceivedTotals { requests, request_bytes, responses, response_bytes } = &self.received;
-        let [requests, request_bytes, responses, response_bytes] =
-            [requests, request_bytes, responses, response_bytes].map(|counter| counter.load(Ordering::Relaxed));
-        received.requests += requests;
-        received.request_bytes += request_bytes;
-        received.responses += responses;
-        received.response_bytes += response_bytes;
-    }
-
-    /// Counts a received request or response.
-    pub(crate) fn arrived(&self, is_request: bool, bytes: usize) {
-        let ReceivedTotals { requests, request_bytes, responses, response_bytes } = &self.received;
-        let (count, sum) = if is_request { (requests, request_bytes) } else { (responses, response_bytes) };
-        count.fetch_add(1, Ordering::Relaxed);
-        sum.fetch_add(bytes as u64, Ordering::Relaxed);
-    }
-
     fn closed(&self, calls: usize) {
-        self.open.fetch_sub(calls, Ordering::AcqRel);
+        let before = self.open.fetch_sub(calls, Ordering::AcqRel);
+        debug_assert!(before >= calls, "calls are counted before they can end");
     }
 
     /// Ends all calls: pending calls fail, and handlers for the peer are stopped. Requests in `unsent` were never taken
-    /// by a connection, so they were not executed. If `is_drained`, neither were the other pending ones.
-    pub(crate) fn end(&self, unsent: impl Iterator<Item = u64>, is_drained: bool) {
-        self.small.semaphore.close();
-        self.large.semaphore.close();
+    /// by a connection. `end` returns the reason for the others.
+    pub(super) fn end(&self, unsent: &[u64], end: impl Fn() -> CallEnd) {
+        self.buffers.close();
         let mut waiting = lock(&self.outgoing).end();
-        let unsent: Vec<_> = unsent.filter_map(|id| waiting.remove(&id)).collect();
-        self.closed(unsent.len());
-        for waiter in unsent {
-            match waiter {
-                PendingCall::Unary(done, _) => drop(done.send(CallOutcome::Ended(CallEnd::Unsent))),
-                PendingCall::Items(items) => items.cut(CallEnd::Unsent),
-            }
-        }
         let running = lock(&self.incoming).end();
         self.closed(waiting.len() + running.len());
-        for waiter in waiting.into_values() {
-            match waiter {
-                PendingCall::Unary(done, _) if is_drained => {
-                    drop(done.send(CallOutcome::Ended(CallEnd::Status(CallStatus::ShuttingDown))))
-                }
-                PendingCall::Unary(done, _) => drop(done.send(CallOutcome::Ended(CallEnd::SessionEnded))),
-                PendingCall::Items(items) if is_drained => items.cut(CallEnd::Status(CallStatus::ShuttingDown)),
-                PendingCall::Items(items) => items.cut(CallEnd::SessionEnded),
-            }
-        }
+        unsent.iter().filter_map(|id| waiting.remove(id)).for_each(|call| call.cut(CallEnd::Unsent));
+        waiting.into_values().for_each(|call| call.cut(end()));
         running.into_values().for_each(|running| running.call.end());
-    }
-
-    fn room(&self, is_large: bool) -> &CallBuffer {
-        if is_large { &self.large } else { &self.small }
-    }
-}
-
-/// Limits the memory of queued frames. A frame larger than the whole buffer takes all of it.
-#[derive(Debug)]
-struct CallBuffer {
-    semaphore: Semaphore,
-    size: usize,
-    /// Measures how long callers wait for space.
-    blocked_meter: Arc<BlockedMeter>,
-}
-
-impl CallBuffer {
-    fn new(size: usize, blocked_meter: &Arc<BlockedMeter>) -> Self {
-        Self { semaphore: Semaphore::new(size), size, blocked_meter: blocked_meter.clone() }
-    }
-
-    /// Returns the number of bytes in use.
-    fn taken(&self) -> usize {
-        self.size.saturating_sub(self.semaphore.available_permits())
-    }
-
-    fn try_take(&self, bytes: usize) -> Option<usize> {
-        let bytes = bytes.min(self.size);
-        self.semaphore.try_acquire_many(bytes as u32).ok()?.forget();
-        Some(bytes)
-    }
-
-    async fn take(&self, bytes: usize) -> Option<usize> {
-        if let Some(taken) = self.try_take(bytes) {
-            return Some(taken);
-        }
-        let bytes = bytes.min(self.size);
-        let _blocked = self.blocked_meter.enter();
-        self.semaphore.acquire_many(bytes as u32).await.ok()?.forget();
-        Some(bytes)
-    }
-
-    fn give(&self, bytes: usize) {
-        if bytes > 0 {
-            self.semaphore.add_permits(bytes);
-        }
-    }
-}
-
-/// Approximate size of a frame without its body, in bytes.
-const HEAD_COST: usize = 16;
-
-/// Buffer space reserved for one frame.
-#[derive(Debug)]
-pub(crate) struct BufferReservation(usize);
-
-thread_local! {
-    static RESPONSE_BATCH: Cell<Option<ResponseBatch>> = const { Cell::new(None) };
-}
-
-/// Responses that handlers queue while a reader runs them. The reader writes them together after the last one, instead
-/// of waking the writer task for the first one.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ResponseBatch {
-    /// Address of the session. Ids of sessions are unique only within a node.
-    session: usize,
-    /// Bit set of the channels with responses.
-    channels: u64,
-}
-
-impl ResponseBatch {
-    /// Runs `read`, and returns the bit set of the channels to which the caller must now write responses.
-    pub(crate) fn collect<T>(session: &Session, read: impl FnOnce() -> T) -> (T, u64) {
-        RESPONSE_BATCH.set(Some(Self { session: std::ptr::from_ref(session).addr(), channels: 0 }));
-        let result = read();
-        (result, RESPONSE_BATCH.take().map_or(0, |batch| batch.channels))
-    }
-
-    /// Adds a response to the batch of this thread. Returns false if there is none for the session.
-    pub(super) fn add(session: &Session, channel: usize) -> bool {
-        let batch = RESPONSE_BATCH.get().filter(|batch| batch.session == std::ptr::from_ref(session).addr());
-        if let Some(batch) = batch {
-            RESPONSE_BATCH.set(Some(Self { channels: batch.channels | 1 << channel, ..batch }));
-        }
-        batch.is_some()
-    }
-}
-
-/// Large call frame, which gets its own stream.
-#[derive(Debug)]
-pub(crate) struct LargeCall {
-    pub(crate) head: Vec<u8>,
-    pub(crate) body: Bytes,
-    pub(crate) cost: usize,
-    /// The id of the call, for a request.
-    pub(crate) request: Option<u64>,
-    /// Closed when the frame is no longer needed, and notified when it is written. `None` for a frame that is always
-    /// sent.
-    pub(crate) on_written: Option<oneshot::Sender<()>>,
-}
-
-impl LargeCall {
-    pub(crate) fn is_wanted(&self) -> bool {
-        self.on_written.as_ref().is_none_or(|on_written| !on_written.is_closed())
     }
 }
 
@@ -488,9 +167,9 @@ impl Future for PendingResponse {
 }
 
 impl PendingResponse {
-    /// Cancels the call. Returns whether the request was never sent, see [`Session::cancel_call`].
+    /// Cancels the call. Returns whether the request was never sent, see [`Calls::cancel`].
     pub(crate) fn cancel_call(&mut self) -> bool {
-        let is_unsent = !std::mem::replace(&mut self.is_over, true) && self.session.cancel_call(self.id);
+        let is_unsent = !std::mem::replace(&mut self.is_over, true) && self.session.calls().cancel(self.id);
         // Dropped only after the request was withdrawn, because a writer also discards requests without a receiver.
         self._wanted = None;
         is_unsent
@@ -503,310 +182,337 @@ impl Drop for PendingResponse {
     }
 }
 
-impl Session {
-    // Used by handles.
+/// Whether a large frame can be cancelled after it was queued.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    Revocable,
+    Always,
+}
 
-    /// Waits for buffer space for a frame with a body of this size. Returns `None` if the session ends.
-    pub(crate) async fn reserve_call_buffer(&self, body: usize) -> Option<BufferReservation> {
-        self.calls.room(self.is_large_call(body)).take(body + HEAD_COST).await.map(BufferReservation)
+/// Notified when a revocable large frame is written. Dropping it cancels the frame.
+type Written = Option<oneshot::Receiver<()>>;
+
+/// The calls of a session.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Calls<'a> {
+    pub(super) session: &'a Arc<Session>,
+    pub(super) state: &'a SessionCalls,
+}
+
+impl<'a> Calls<'a> {
+    pub(crate) fn buffers(self) -> &'a CallBuffers {
+        &self.state.buffers
     }
 
-    pub(crate) fn try_reserve_call_buffer(&self, body: usize) -> Option<BufferReservation> {
-        self.calls.room(self.is_large_call(body)).try_take(body + HEAD_COST).map(BufferReservation)
+    /// Returns the handlers that run for the peer.
+    pub(crate) fn handlers(self) -> &'a HandlerLimits {
+        &self.state.handlers
     }
 
-    /// Starts a call with reserved buffer space. Unless the call ends first, `waker` is woken within
-    /// [`SHARED_TIMER_DELAY`], by a task of the current runtime.
-    pub(crate) fn request(
-        self: Arc<Self>,
-        room: BufferReservation,
-        outgoing: OutgoingRequest<'_>,
-        waker: Option<Waker>,
-    ) -> Result<PendingResponse, RequestError> {
-        let (done, response) = oneshot::channel();
-        let (id, _wanted) = self.push_request(room, PendingCall::Unary(done, waker), outgoing, ResponseMode::Unary)?;
-        Ok(PendingResponse { session: self, id, response, is_over: false, _wanted })
+    /// Returns the number of open calls in both directions.
+    pub(crate) fn open(self) -> usize {
+        self.state.open()
     }
 
-    /// Starts a streaming call with reserved buffer space. [`Session::cancel_call`] cancels it.
-    pub(crate) fn request_items(
-        self: &Arc<Self>,
-        room: BufferReservation,
-        outgoing: OutgoingRequest<'_>,
-        items: Arc<ResponseStreamState>,
-        limit: u64,
-    ) -> Result<(u64, Option<oneshot::Receiver<()>>), RequestError> {
-        self.push_request(room, PendingCall::Items(items), outgoing, ResponseMode::Stream { limit })
+    /// Returns the number of outgoing calls that wait for a response.
+    pub(crate) fn waiting(self) -> usize {
+        lock(&self.state.outgoing).waiting.len()
     }
 
-    /// Sends a cast with reserved buffer space.
-    pub(crate) fn cast(&self, room: BufferReservation, outgoing: OutgoingRequest<'_>) -> Result<(), RequestError> {
-        let id = lock(&self.calls.outgoing).next_id();
-        let OutgoingRequest { method, request, timeout_ms, trace } = outgoing;
-        let options = RequestOptions { mode: ResponseMode::None, trace };
-        self.push(room, id, method, request, false, |signature| CallHeader::Request {
-            id,
-            signature,
-            timeout_ms,
-            options,
-        })?;
-        Ok(())
+    /// Returns the number of outgoing streaming calls, in linear time.
+    pub(crate) fn streams(self) -> usize {
+        lock(&self.state.outgoing).waiting.values().filter(|call| matches!(call, PendingCall::Items(_))).count()
     }
 
-    fn register(
-        self: &Arc<Self>,
-        mut waiter: PendingCall,
-        room: &BufferReservation,
-        is_large: bool,
-    ) -> Result<u64, RequestError> {
-        let mut outgoing = lock(&self.calls.outgoing);
-        let without_timer = match &mut waiter {
-            PendingCall::Unary(_, waker) if !outgoing.is_shared_timer_running => waker.take(),
-            _ => None,
-        };
-        let started = outgoing.start(waiter, self.calls.max_calls);
-        if started.is_ok() {
-            // Under the lock, so that the call is counted before it can end.
-            self.calls.open.fetch_add(1, Ordering::AcqRel);
-            if without_timer.is_some() && outgoing.shared_timer.is_none() {
-                outgoing.shared_timer = Some(self.start_shared_timer());
-            }
-        }
-        drop(outgoing);
-        without_timer.into_iter().for_each(Waker::wake);
-        if started == Err(RequestError::Overloaded) {
-            self.calls.room(is_large).give(room.0);
-            if self.is_closing() {
-                return Err(RequestError::SessionEnded);
-            }
-        }
-        started
+    #[cfg(all(test, feature = "sim"))]
+    pub(crate) fn with_next_large(self, change: impl FnOnce(&mut LargeFrame)) {
+        change(&mut lock(&self.session.sending).calls.large.first_entry().unwrap().get_mut().0);
     }
 
-    #[cold]
-    fn start_shared_timer(self: &Arc<Self>) -> AbortHandle {
-        let session = Arc::downgrade(self);
-        let timer = tokio::spawn(async move {
-            let expired = tokio::time::sleep(SHARED_TIMER_DELAY);
-            session.upgrade().inspect(|session| lock(&session.calls.outgoing).is_shared_timer_running = true);
-            expired.await;
-            let Some(session) = session.upgrade() else { return };
-            let wakers = lock(&session.calls.outgoing).on_shared_timer();
-            wakers.into_iter().for_each(Waker::wake);
-        });
-        timer.abort_handle()
-    }
+    // Queueing of frames.
 
-    fn push_request(
-        self: &Arc<Self>,
-        room: BufferReservation,
-        waiter: PendingCall,
-        outgoing: OutgoingRequest<'_>,
-        mode: ResponseMode,
-    ) -> Result<(u64, Option<oneshot::Receiver<()>>), RequestError> {
-        let OutgoingRequest { method, request, timeout_ms, trace } = outgoing;
-        let id = self.register(waiter, &room, self.is_large_call(request.body.len()))?;
-        let options = RequestOptions { mode, trace };
-        let head = |signature| CallHeader::Request { id, signature, timeout_ms, options };
-        match self.push(room, id, method, request, true, head) {
-            Ok(on_written) => Ok((id, on_written)),
-            Err(error) => {
-                let was_open = lock(&self.calls.outgoing).remove(id);
-                self.calls.closed(usize::from(was_open));
-                Err(error)
-            }
-        }
-    }
-
-    /// Queues a frame with a body. For a large revocable frame, returns a receiver that is notified when the frame is
-    /// written. Dropping the receiver cancels the frame.
-    fn push(
-        &self,
-        room: BufferReservation,
+    /// Queues a small frame, and wakes its writer. `value` is the direction and the size of its body, if it has one.
+    fn push_small(
+        self,
         key: u64,
-        method: &str,
-        content: &EncodedValue,
-        is_revocable: bool,
-        head: impl FnOnce(CallSchemaRef) -> CallHeader,
-    ) -> Result<Option<oneshot::Receiver<()>>, RequestError> {
-        let EncodedValue { kind, body, response } = content;
-        let is_request = !method.is_empty();
-        let is_large = self.is_large_call(body.len());
-        let (on_written, written) = (is_large && is_revocable).then(oneshot::channel).unzip();
-        let is_queued = if is_large {
-            self.push_large_call(is_request, |schemas| {
-                let mut out = Vec::new();
-                let signature = schemas.refer(method, kind, *response);
-                schemas.declare_one(&signature, &mut out);
-                head(signature).put(&mut out, body.len());
-                LargeCall {
-                    head: out,
-                    body: body.clone(),
-                    cost: room.0,
-                    request: is_request.then_some(key),
-                    on_written,
-                }
-            })
-        } else {
-            self.push_call(key, room.0, Some((is_request, body.len())), |schemas, out| {
-                head(schemas.refer(method, kind, *response)).put(out, body.len());
-                out.extend_from_slice(body);
-            })
-        };
-        if !is_queued {
-            self.calls.room(is_large).give(room.0);
-            return Err(RequestError::SessionEnded);
-        }
-        Ok(written)
-    }
-
-    fn push_header(&self, key: u64, head: &CallHeader) {
-        self.push_call(key, 0, None, |_, out| head.put(out, 0));
-    }
-
-    /// Cancels a call: withdraws its request, or notifies the callee. Returns true if the request was never sent, so
-    /// the handler will not run.
-    pub(crate) fn cancel_call(&self, id: u64) -> bool {
-        if !lock(&self.calls.outgoing).remove(id) {
-            return false;
-        }
-        self.calls.closed(1);
-        if self.withdraw_request(id) {
-            return true;
-        }
-        // A cancel reserves no buffer space: it is small, and there is at most one for each request, which had space.
-        self.push_header(id, &CallHeader::Cancel { id });
-        false
-    }
-
-    /// Raises the credit limit of a streaming call after its responses were read.
-    pub(crate) fn credit(&self, id: u64, limit: u64) {
-        // Reserves no buffer space, because it is sent only once per half window.
-        self.push_header(id, &CallHeader::MaxStreamData { id, limit });
-    }
-
-    /// Sends a reply to the sender of a message with a `ReplyTo`.
-    pub(crate) fn reply(
-        &self,
-        room: BufferReservation,
-        serial: u64,
-        secret: [u8; 8],
-        content: &EncodedValue,
+        cost: u64,
+        value: Option<(Direction, usize)>,
+        put: impl FnOnce(&mut SentSchemas, &mut Vec<u8>),
     ) -> Result<(), RequestError> {
-        self.push(room, serial, "", content, false, |signature| CallHeader::Reply { serial, secret, signature })
-            .map(drop)
+        let request = matches!(value, Some((Direction::Request, _))).then_some(key);
+        self.session.with_call_queue(value, |queue, connection| {
+            let lane = queue.lane_of(key);
+            let announce = || match connection {
+                Some(connection) if request.is_some() || !connection.defer(lane) => {
+                    connection.signal(Lane::Calls(lane));
+                    true
+                }
+                _ => false,
+            };
+            queue.push(lane, cost, request, put, announce);
+        })
+    }
+
+    /// Queues a frame without a body. It takes no buffer space, so the caller must limit the number of such frames.
+    fn push_header(self, key: u64, head: &CallHeader) {
+        let _ = self.push_small(key, 0, None, |_, out| head.put(out, 0));
+    }
+
+    /// Queues a frame with a body.
+    fn push(
+        self,
+        Reservation { size, cost }: Reservation,
+        key: u64,
+        usage: Usage<'_>,
+        EncodedValue { kind, body, .. }: &EncodedValue,
+        delivery: Delivery,
+        head: impl FnOnce(CallSchemaRef) -> CallHeader,
+    ) -> Result<Written, RequestError> {
+        let (direction, len) = (usage.direction(), body.len());
+        let (on_written, written) =
+            (size == Size::Large && delivery == Delivery::Revocable).then(oneshot::channel).unzip();
+        let pushed = match size {
+            Size::Small => self.push_small(key, cost, Some((direction, len)), |schemas, out| {
+                head(schemas.refer(usage, kind)).put(out, len);
+                out.extend_from_slice(body);
+            }),
+            Size::Large => self.session.with_call_queue(Some((direction, len)), |queue, connection| {
+                let signature = queue.schemas.refer(usage, kind);
+                let mut bytes = queue.schemas.declaration(&signature);
+                head(signature).put(&mut bytes, len);
+                let frame = LargeFrame { head: bytes, body: body.clone(), cost, on_written };
+                queue.push_large(frame, (direction == Direction::Request).then_some(key));
+                connection.inspect(|connection| connection.signal(Lane::Large(Large::Call)));
+            }),
+        };
+        pushed.inspect_err(|_| self.state.buffers.release(size, cost)).map(|()| written)
     }
 
     /// Queues a rejection, or a report on calls to mailboxes. Returns false if the peer has left too many unread.
-    pub(super) fn push_report(&self, key: u64, head: &CallHeader) -> bool {
-        let has_room = lock(&self.sending).outbox.queued_for_call(key) < self.calls.small.size + MAX_UNREAD_REPORTS;
+    pub(super) fn push_report(self, key: u64, head: &CallHeader) -> bool {
+        let sending = lock(&self.session.sending);
+        let queued = sending.calls.queued(sending.calls.lane_of(key));
+        drop(sending);
+        let has_room = queued < self.state.buffers.capacity(Size::Small) + MAX_UNREAD_REPORTS;
         if has_room {
             self.push_header(key, head);
         }
         has_room
     }
 
-    /// Sends the type that a mailbox takes to a caller that sent another one. Returns false if there is no buffer space.
-    pub(super) fn report_message_type(&self, id: AttemptId, expected: TypeInfo) -> bool {
-        let Some(room) = self.try_reserve_call_buffer(0) else { return false };
-        let is_queued = self.push_call(id.serial, room.0, None, |schemas, out| {
-            CallHeader::MessageTypeMismatch { id, signature: schemas.refer("", expected, None) }.put(out, 0);
-        });
-        if !is_queued {
-            self.calls.room(false).give(room.0);
+    /// Queues a frame that names the type which this node expects, if `is_wanted` returns true. Returns false if there
+    /// is no buffer space.
+    pub(super) fn push_type(
+        self,
+        key: u64,
+        expected: TypeInfo,
+        is_wanted: impl FnOnce() -> bool,
+        head: impl FnOnce(CallSchemaRef) -> CallHeader,
+    ) -> bool {
+        let Some(Reservation { size, cost }) = self.state.buffers.try_reserve(0) else { return false };
+        debug_assert_eq!(size, Size::Small);
+        let put = |schemas: &mut SentSchemas, out: &mut _| head(schemas.refer(Usage::Response, expected)).put(out, 0);
+        if !is_wanted() || self.push_small(key, cost, None, put).is_err() {
+            self.state.buffers.release(Size::Small, cost);
         }
         true
     }
 
+    // Used by callers.
+
+    /// Starts a call with one response.
+    pub(crate) fn request(
+        self,
+        room: Reservation,
+        request: OutgoingRequest<'_>,
+    ) -> Result<PendingResponse, RequestError> {
+        let (done, response) = oneshot::channel();
+        let (id, _wanted) = self.start(room, PendingCall::Unary(done), request, ResponseMode::Unary)?;
+        Ok(PendingResponse { session: self.session.clone(), id, response, is_over: false, _wanted })
+    }
+
+    /// Starts a streaming call. [`cancel`](Self::cancel) ends it.
+    pub(crate) fn request_items(
+        self,
+        room: Reservation,
+        request: OutgoingRequest<'_>,
+        items: Arc<ResponseStreamState>,
+        limit: u64,
+    ) -> Result<(u64, Written), RequestError> {
+        self.start(room, PendingCall::Items(items), request, ResponseMode::Stream { limit })
+    }
+
+    pub(crate) fn cast(self, room: Reservation, request: OutgoingRequest<'_>) -> Result<(), RequestError> {
+        let id = lock(&self.state.outgoing).next_id();
+        self.push_request(room, id, request, ResponseMode::None).map(drop)
+    }
+
+    fn start(
+        self,
+        room: Reservation,
+        call: PendingCall,
+        request: OutgoingRequest<'_>,
+        mode: ResponseMode,
+    ) -> Result<(u64, Written), RequestError> {
+        let mut outgoing = lock(&self.state.outgoing);
+        // Counted under the lock, so that the call cannot end first.
+        let id =
+            outgoing.start(call, self.state.max_calls).inspect(|_| _ = self.state.open.fetch_add(1, Ordering::AcqRel));
+        drop(outgoing);
+        let id = id.map_err(|error| {
+            self.state.buffers.release(room.size, room.cost);
+            if self.session.is_closing() { RequestError::SessionEnded } else { error }
+        })?;
+        let written = self.push_request(room, id, request, mode).inspect_err(|_| _ = self.forget(id))?;
+        Ok((id, written))
+    }
+
+    fn push_request(
+        self,
+        room: Reservation,
+        id: u64,
+        OutgoingRequest { method, request, timeout_ms, trace }: OutgoingRequest<'_>,
+        mode: ResponseMode,
+    ) -> Result<Written, RequestError> {
+        let delivery = if mode == ResponseMode::None { Delivery::Always } else { Delivery::Revocable };
+        let (usage, options) = (Usage::Request { method, response: request.response }, RequestOptions { mode, trace });
+        self.push(room, id, usage, request, delivery, |signature| CallHeader::Request {
+            id,
+            signature,
+            timeout_ms,
+            options,
+        })
+    }
+
+    /// Removes an outgoing call. Returns whether it was still open.
+    pub(crate) fn forget(self, id: u64) -> bool {
+        let was_open = lock(&self.state.outgoing).waiting.remove(&id).is_some();
+        self.state.closed(was_open.into());
+        was_open
+    }
+
+    /// Cancels a call: withdraws its request, or notifies the callee. Returns true if the request was never sent, so
+    /// the handler will not run.
+    pub(crate) fn cancel(self, id: u64) -> bool {
+        if !self.forget(id) {
+            return false;
+        }
+        let mut sending = lock(&self.session.sending);
+        let (small, large) = (sending.calls.withdraw(id), sending.calls.withdraw_large(id));
+        drop(sending);
+        match (small, &large) {
+            (Some(cost), _) => self.state.buffers.release(Size::Small, cost),
+            (None, Some(frame)) => self.state.buffers.release(Size::Large, frame.cost),
+            // There is at most one cancel for each request, which had buffer space.
+            (None, None) => self.push_header(id, &CallHeader::Cancel { id }),
+        }
+        small.is_some() || large.is_some()
+    }
+
+    /// Raises the credit limit of a streaming call, at most once per half window.
+    pub(crate) fn credit(self, id: u64, limit: u64) {
+        self.push_header(id, &CallHeader::MaxStreamData { id, limit });
+    }
+
     // Used by handlers.
 
+    /// Sends a reply to the sender of a message with a `ReplyTo`.
+    pub(crate) fn reply(
+        self,
+        room: Reservation,
+        serial: u64,
+        secret: [u8; 8],
+        value: &EncodedValue,
+    ) -> Result<(), RequestError> {
+        let head = |signature| CallHeader::Reply { serial, secret, signature };
+        self.push(room, serial, Usage::Response, value, Delivery::Always, head).map(drop)
+    }
+
+    /// Queues a response. If the session has ended, the caller is notified of that.
+    fn push_response(self, room: Reservation, ServedId { id, .. }: ServedId, value: &EncodedValue) -> Written {
+        let head = |signature| CallHeader::Response { id, signature };
+        self.push(room, id, Usage::Response, value, Delivery::Revocable, head).ok().flatten()
+    }
+
     /// Sends a response if this is possible without waiting. Otherwise returns it.
-    pub(crate) fn try_respond(&self, served: ServedId, content: EncodedValue) -> Option<EncodedValue> {
-        if self.is_large_call(content.body.len()) {
-            return Some(content);
+    pub(crate) fn try_respond(self, served: ServedId, value: EncodedValue) -> Option<EncodedValue> {
+        if self.state.buffers.size_of(value.body.len()) == Size::Large {
+            return Some(value);
         }
-        let Some(room) = self.try_reserve_call_buffer(content.body.len()) else { return Some(content) };
-        let id = served.id;
-        // If the session has ended, the caller is notified of that.
-        let _ = self.push(room, id, "", &content, true, |signature| CallHeader::Response { id, signature });
-        self.finished(served);
+        let Some(room) = self.state.buffers.try_reserve(value.body.len()) else { return Some(value) };
+        self.push_response(room, served, &value);
+        self.finish(served);
         None
     }
 
     /// Sends a response. Waits for buffer space, and until a large response has been passed to QUIC.
-    pub(crate) async fn respond(&self, served: ServedId, content: EncodedValue) {
-        let id = served.id;
-        if let Some(room) = self.reserve_call_buffer(content.body.len()).await
-            && let Ok(Some(written)) =
-                self.push(room, id, "", &content, true, |signature| CallHeader::Response { id, signature })
+    pub(crate) async fn respond(self, served: ServedId, value: EncodedValue) {
+        if let Some(room) = self.state.buffers.reserve(value.body.len()).await
+            && let Some(written) = self.push_response(room, served, &value)
         {
-            drop(content);
+            drop(value);
             let _ = written.await;
         }
-        self.finished(served);
+        self.finish(served);
     }
 
     /// Sends a streamed response. Waits for credit and buffer space. Returns whether it was sent.
     ///
     /// # Cancel safety
     /// If the future is dropped while it waits, nothing is sent.
-    pub(crate) async fn item(&self, served: ServedId, items: &ResponseStreamCredit, content: EncodedValue) -> bool {
-        let id = served.id;
+    pub(crate) async fn item(
+        self,
+        ServedId { id, .. }: ServedId,
+        items: &ResponseStreamCredit,
+        value: EncodedValue,
+    ) -> bool {
         items.credit().await;
-        let Some(room) = self.reserve_call_buffer(content.body.len()).await else { return false };
-        let Some(number) = items.number(content.body.len()) else {
-            self.calls.room(self.is_large_call(content.body.len())).give(room.0);
+        let Some(room) = self.state.buffers.reserve(value.body.len()).await else { return false };
+        let Some(number) = items.number(value.body.len()) else {
+            self.state.buffers.release(room.size, room.cost);
             return false;
         };
-        self.push(room, id, "", &content, false, |signature| CallHeader::StreamItem { id, number, signature }).is_ok()
+        let head = |signature| CallHeader::StreamItem { id, number, signature };
+        self.push(room, id, Usage::Response, &value, Delivery::Always, head).is_ok()
     }
 
-    /// Ends a call without a response, or after its streamed responses, unless it was cancelled.
-    pub(crate) fn end_call(&self, served: ServedId, status: CallStatus, items: u64) {
+    /// Ends a call without a response, or after `items` streamed responses, unless it was cancelled. The status is
+    /// sent if there is no explanation, or if the peer does not accept it.
+    pub(crate) fn end(self, served: ServedId, status: CallStatus, items: u64, explanation: Option<Explanation>) {
         let id = served.id;
-        if self.finished(served) {
-            // Reserves no buffer space, because the number of handlers is limited.
-            self.push_header(id, &CallHeader::End { id, status, items });
-        }
-    }
-
-    /// Like [`end_call`](Self::end_call). The status is sent if the peer does not accept the explanation.
-    pub(crate) fn explain(&self, served: ServedId, status: CallStatus, items: u64, explanation: Explanation) {
-        let id = served.id;
-        let explained =
-            || self.accepts_shapes && self.push_report(id, &CallHeader::Explained { id, items, explanation });
-        if self.finished(served) && !explained() {
+        let explain = |explanation| {
+            self.session.accepts_shapes && self.push_report(id, &CallHeader::Explained { id, items, explanation })
+        };
+        if self.finish(served) && !explanation.is_some_and(explain) {
+            // The number of handlers is limited.
             self.push_header(id, &CallHeader::End { id, status, items });
         }
     }
 
     /// Ends a call whose request has another type than the method takes, and sends the type that it takes. Returns false
     /// if there is no buffer space.
-    pub(crate) fn reject_type(&self, served: ServedId, expected: TypeInfo) -> bool {
-        let Some(room) = self.try_reserve_call_buffer(0) else { return false };
+    pub(crate) fn reject_type(self, served: ServedId, expected: TypeInfo) -> bool {
         let id = served.id;
-        let is_queued = self.finished(served)
-            && self.push_call(id, room.0, None, |schemas, out| {
-                CallHeader::TypeMismatch { id, signature: schemas.refer("", expected, None) }.put(out, 0);
-            });
-        if !is_queued {
-            self.calls.room(false).give(room.0);
-        }
-        true
+        self.push_type(id, expected, || self.finish(served), |signature| CallHeader::TypeMismatch { id, signature })
     }
 
-    /// Removes the call. Returns whether it was still open.
-    fn finished(&self, served: ServedId) -> bool {
-        let was_open = lock(&self.calls.incoming).finish(served);
-        self.calls.closed(usize::from(was_open));
+    /// Removes an incoming call. Returns whether it was still open.
+    fn finish(self, served: ServedId) -> bool {
+        let was_open = lock(&self.state.incoming).finish(served);
+        self.state.closed(was_open.into());
         was_open
     }
 
     // Used by connections.
 
+    /// Counts a received request or response.
+    pub(crate) fn count_received(self, direction: Direction, bytes: usize) {
+        self.state.received.count(direction, bytes);
+    }
+
     /// Handles the declaration of a schema.
-    pub(crate) fn on_call_schema(
-        &self,
+    pub(crate) fn on_schema(
+        self,
         schemas: &mut PeerSchemas,
         number: u64,
         signature: CallSchema,
@@ -814,9 +520,11 @@ impl Session {
         if number > MAX_CALL_SCHEMAS {
             return Err(CloseCode::LIMIT_REACHED);
         }
-        let mut declared = lock(&self.calls.schemas);
+        let mut declared = lock(&self.state.schemas);
         if !declared.contains_key(&number) {
-            signature.schemas().try_for_each(|schema| self.reserve_for_schema(schema, signature.method.len()))?;
+            signature
+                .schemas()
+                .try_for_each(|schema| self.session.reserve_for_schema(schema, signature.method.len()))?;
         }
         let known = declared.entry(number).or_insert_with(|| Arc::new(signature.clone()));
         if **known != signature {
@@ -827,70 +535,58 @@ impl Session {
     }
 
     /// Ends the call of a response. Returns `None` if the call was cancelled, so the response is discarded.
-    pub(crate) fn on_response(&self, id: u64, outcome: CallOutcome) -> Result<Option<CompletedCall>, CloseCode> {
-        let Some(done) = lock(&self.calls.outgoing).complete(id)? else { return Ok(None) };
-        self.calls.closed(1);
-        Ok(Some(CompletedCall { done, outcome }))
+    pub(crate) fn on_response(self, id: u64, outcome: CallOutcome) -> Result<Option<CompletedCall>, CloseCode> {
+        let completed = lock(&self.state.outgoing).complete(id, outcome)?;
+        Ok(completed.inspect(|_| self.state.closed(1)))
     }
 
     /// Handles a streamed response. Returns false if the call was cancelled, so the response is discarded.
-    pub(crate) fn on_stream_item(
-        &self,
+    pub(crate) fn on_item(
+        self,
         id: u64,
         number: u64,
         signature: Arc<CallSchema>,
         body: Bytes,
     ) -> Result<bool, CloseCode> {
-        let items = match lock(&self.calls.outgoing).waiting.get(&id) {
+        let items = match lock(&self.state.outgoing).waiting.get(&id) {
             Some(PendingCall::Items(items)) => items.clone(),
             Some(PendingCall::Unary(..)) => return Err(CloseCode::PROTOCOL_VIOLATION),
             None => return Ok(false),
         };
-        items.arrived(number, signature, body).map_err(|violation| self.on_call_violation(violation))?;
+        items.arrived(number, signature, body).map_err(|violation| self.on_violation(violation))?;
         Ok(true)
     }
 
     /// Handles the end of a call without a response, or after its streamed responses. Returns false if the call was
     /// cancelled.
-    pub(crate) fn on_call_ended(&self, id: u64, items: u64, end: CallEnd) -> Result<bool, CloseCode> {
-        let Some(stream) = self.stream(id) else {
-            return Ok(self.on_response(id, CallOutcome::Ended(end))?.map(CompletedCall::wake_caller).is_some());
-        };
-        stream.finish(items, end).map_err(|violation| self.on_call_violation(violation))?;
-        Ok(true)
-    }
-
-    /// Returns the responses of an outgoing streaming call.
-    fn stream(&self, id: u64) -> Option<Arc<ResponseStreamState>> {
-        match lock(&self.calls.outgoing).waiting.get(&id) {
+    pub(crate) fn on_end(self, id: u64, items: u64, end: CallEnd) -> Result<bool, CloseCode> {
+        let stream = match lock(&self.state.outgoing).waiting.get(&id) {
             Some(PendingCall::Items(stream)) => Some(stream.clone()),
             _ => None,
+        };
+        match stream {
+            Some(stream) => stream.finish(items, end).map(|()| true).map_err(|violation| self.on_violation(violation)),
+            None => Ok(self.on_response(id, CallOutcome::Ended(end))?.map(CompletedCall::wake_caller).is_some()),
         }
     }
 
-    /// Removes a streaming call whose responses have all been read.
-    pub(crate) fn on_stream_ended(&self, id: u64) {
-        let was_open = lock(&self.calls.outgoing).remove(id);
-        self.calls.closed(usize::from(was_open));
-    }
-
-    fn on_call_violation(&self, violation: Violation) -> CloseCode {
-        tracing::debug!(target: target::PROTOCOL, peer = %self.peer, %violation, "call protocol violation");
+    fn on_violation(self, violation: Violation) -> CloseCode {
+        tracing::debug!(target: target::PROTOCOL, peer = %self.session.peer, %violation, "call protocol violation");
         CloseCode::PROTOCOL_VIOLATION
     }
 
     /// Stops the handler of a call that the peer has cancelled.
-    pub(crate) fn on_cancel(&self, id: u64) {
-        let running = lock(&self.calls.incoming).cancel(id);
+    pub(crate) fn on_cancel(self, id: u64) {
+        let running = lock(&self.state.incoming).cancel(id);
         if let Some(running) = running {
-            self.calls.closed(1);
+            self.state.closed(1);
             running.call.end();
         }
     }
 
     /// Handles more credit for streamed responses to the peer.
-    pub(crate) fn on_stream_credit(&self, id: u64, limit: u64) {
-        let items = lock(&self.calls.incoming).running.get(&id).and_then(|running| running.items.clone());
+    pub(crate) fn on_credit(self, id: u64, limit: u64) {
+        let items = lock(&self.state.incoming).running.get(&id).and_then(|running| running.items.clone());
         if let Some(items) = items {
             items.grant(limit);
         }
@@ -899,25 +595,25 @@ impl Session {
     /// Registers the handler of an incoming call, unless the session has ended, the id is in use, or the call was
     /// cancelled before it arrived.
     pub(crate) fn serve(
-        &self,
+        self,
         id: u64,
         call: Arc<CallState>,
         items: Option<Arc<ResponseStreamCredit>>,
         start: impl FnOnce(ServedId) -> Result<(), CallStatus>,
     ) -> Result<(), CloseCode> {
         // The call is added first, because its handler may end immediately.
-        let mut incoming = lock(&self.calls.incoming);
+        let mut incoming = lock(&self.state.incoming);
         let Some(served) = incoming.start(id, call, items) else { return Ok(()) };
-        let before = self.calls.open.fetch_add(1, Ordering::AcqRel);
+        let before = self.state.open.fetch_add(1, Ordering::AcqRel);
         drop(incoming);
         if let Err(status) = start(served) {
-            self.finished(served);
+            self.finish(served);
             return self.reject(id, status);
         }
         // Most handlers have already returned.
         if before == 0
-            && self.calls.open() > 0
-            && let Some(connection) = self.connection()
+            && self.state.open() > 0
+            && let Some(connection) = self.session.connection()
         {
             connection.on_operation_started();
         }
@@ -925,36 +621,10 @@ impl Session {
     }
 
     /// Rejects a call. Fails if the peer leaves too many rejections unread.
-    fn reject(&self, id: u64, status: CallStatus) -> Result<(), CloseCode> {
+    fn reject(self, id: u64, status: CallStatus) -> Result<(), CloseCode> {
         // Each write resets the count, so only the limit of the size stops a peer that reads slowly.
         let is_queued = self.push_report(id, &CallHeader::End { id, status, items: 0 });
-        let unread = self.calls.rejections.fetch_add(1, Ordering::Relaxed);
+        let unread = self.state.rejections.fetch_add(1, Ordering::Relaxed);
         if !is_queued || unread > MAX_UNREAD_REJECTIONS { Err(CloseCode::LIMIT_REACHED) } else { Ok(()) }
     }
-
-    pub(crate) fn large_call_written(&self, cost: usize) {
-        self.calls.large_written(cost);
-    }
-
-    /// Returns the number of outgoing calls that wait for a response.
-    pub(crate) fn calls_waiting(&self) -> usize {
-        self.calls.waiting()
-    }
-
-    /// Returns the number of outgoing streaming calls.
-    pub(crate) fn streams_waiting(&self) -> usize {
-        self.calls.streams()
-    }
-
-    /// Returns the number of handlers that run for the peer.
-    pub(crate) fn running_handlers(&self) -> usize {
-        self.calls.load.handlers()
-    }
-}
-
-/// Reason why a request was not sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RequestError {
-    Overloaded,
-    SessionEnded,
 }

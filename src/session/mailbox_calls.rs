@@ -158,7 +158,10 @@ impl ReceivedCall {
     /// Like [`fail`](Self::fail), for a message of another type than the mailbox takes.
     pub(crate) fn reject_type(&self, expected: TypeInfo) {
         self.finish(lock(&self.state), |session, _| {
-            if let Some(session) = session.filter(|session| !session.report_message_type(self.id, expected)) {
+            let head = |signature| CallHeader::MessageTypeMismatch { id: self.id, signature };
+            if let Some(session) = session
+                && !session.calls().push_type(self.id.serial, expected, || true, head)
+            {
                 session.report(self.id, ReplyFailure::Undecodable);
             }
         });
@@ -169,7 +172,7 @@ impl ReceivedCall {
         self.finish(lock(&self.state), |session, local| match (session, local) {
             (Some(session), _) => {
                 let explained = CallHeader::MessageExplained { id: self.id, explanation };
-                if !(session.accepts_shapes && session.push_report(self.id.serial, &explained)) {
+                if !(session.accepts_shapes && session.calls().push_report(self.id.serial, &explained)) {
                     session.report(self.id, failure);
                 }
             }
@@ -216,13 +219,13 @@ impl ReceivedCall {
     fn finish<T>(
         &self,
         mut state: MutexGuard<'_, State>,
-        report: impl FnOnce(Option<&Session>, Option<oneshot::Sender<LocalFailure>>) -> T,
+        report: impl FnOnce(Option<&Arc<Session>>, Option<oneshot::Sender<LocalFailure>>) -> T,
     ) -> Option<T> {
         let reported = match state.caller.take()? {
             Caller::Local(failed) => report(None, Some(failed)),
             Caller::Peer(session, key) => {
                 let session = session.upgrade();
-                let reported = report(session.as_deref(), None);
+                let reported = report(session.as_ref(), None);
                 session.inspect(|session| drop(lock(&session.mailbox_calls.table).open.remove(&key)));
                 reported
             }
@@ -293,7 +296,7 @@ impl Session {
 
     /// Rejects the unread calls of the peer and all later ones, before the connection closes. Reports of calls that are
     /// still in flight could not be written, so the peer receives the calls that were read instead.
-    pub(crate) fn close_mailbox_calls(&self) {
+    pub(crate) fn close_mailbox_calls(self: &Arc<Self>) {
         lock(&self.mailbox_calls.table).is_closed = true;
         for call in self.open_mailbox_calls() {
             if !call.withdraw() {
@@ -302,7 +305,7 @@ impl Session {
         }
         let is_complete = !self.mailbox_calls.has_lost_reports.load(Ordering::Acquire);
         if self.accepts_mailbox_calls && is_complete && self.is_connected() {
-            self.push_report(0, &CallHeader::MailboxCallsDrained);
+            self.calls().push_report(0, &CallHeader::MailboxCallsDrained);
         }
     }
 
@@ -315,8 +318,8 @@ impl Session {
         self.is_drained.load(Ordering::Acquire) && self.mailbox_calls.is_peer_drained.load(Ordering::Acquire)
     }
 
-    fn report(&self, id: AttemptId, failure: ReplyFailure) {
-        if !self.push_report(id.serial, &CallHeader::NoReply { id, failure }) {
+    fn report(self: &Arc<Self>, id: AttemptId, failure: ReplyFailure) {
+        if !self.calls().push_report(id.serial, &CallHeader::NoReply { id, failure }) {
             self.mailbox_calls.has_lost_reports.store(true, Ordering::Release);
         }
     }

@@ -1,7 +1,6 @@
-//! Frames that are not written yet, with the flow control of the messages among them.
+//! Messages, service frames and control frames that are not written yet, with the flow control of the messages.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
@@ -17,17 +16,15 @@ use crate::proto::flow::{
 };
 use crate::proto::peer::VerifiedPeer;
 use crate::session::blocked::{BlockedSends, SendRejection, refuse_all};
-use crate::session::calls::LargeCall;
+use crate::session::lane::{BUFFER_KEPT, Lane, Large, LargeFrame, move_frames};
 use crate::session::mailbox_calls::OutgoingCall;
-use crate::session::schemas::SentSchemas;
 use crate::session::traffic::MessageStats;
 use crate::wire::batch::{MAX_BATCH_SIZE, MessageWriter};
 use crate::wire::services::monitor::{DeliveryPoint, MAX_DELIVERY_POINTS};
 use crate::wire::services::{MonitorFrame, ServiceFrame, put_numbered};
 use crate::wire::{
     BroadcastHeader, CloseCode, ControlFrame, DecodeFailure, MAX_BROADCAST_RECIPIENTS, MAX_OVERHEAD,
-    MAX_RECIPIENT_SIZE, MessageHeader, Schema, StreamKind, TraceContext, put_call_message_head, put_message_head,
-    put_schema,
+    MAX_RECIPIENT_SIZE, MessageHeader, Schema, TraceContext, put_call_message_head, put_message_head, put_schema,
 };
 
 /// Maximum number of schemas that each side may declare in one session.
@@ -43,76 +40,9 @@ const MAX_BROADCAST_HEADER: usize = 128;
 /// reads ends its session.
 const MAX_SERVICES: usize = 16 * 1024 * 1024;
 
-/// Capacity that the list of requests keeps after a burst.
-const REQUESTS_KEPT: usize = 1024;
-
-/// Capacity that each of the two buffers of a stream keeps while no frames are queued, in bytes.
-pub(crate) const BUFFER_KEPT: usize = 64 * 1024;
-
 /// Size from which the buffer of a message stream is full, in bytes. Later messages start a new buffer. A single buffer
 /// would be copied as it grows, and the allocator would map and unmap it for each burst.
 pub(crate) const FULL_BUFFER: usize = BUFFER_KEPT - 4 * 1024;
-
-/// The streams of a connection that carry small frames: the message streams, then the call streams, then the service
-/// stream.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct StreamLayout {
-    pub(crate) messages: usize,
-    pub(crate) calls: usize,
-}
-
-impl StreamLayout {
-    #[inline]
-    pub(crate) fn len(self) -> usize {
-        self.services() + 1
-    }
-
-    /// Returns the stream of a mailbox. Its messages keep their order on one connection.
-    fn of_mailbox(self, mailbox: u64) -> usize {
-        (mailbox % self.messages as u64) as usize
-    }
-
-    /// Returns the stream of a call.
-    pub(crate) fn of_call(self, id: u64) -> usize {
-        self.messages + (id % self.calls as u64) as usize
-    }
-
-    pub(crate) fn call_streams(self) -> Range<usize> {
-        self.messages..self.services()
-    }
-
-    pub(crate) fn services(self) -> usize {
-        self.messages + self.calls
-    }
-
-    pub(crate) fn kind(self, stream: usize) -> StreamKind {
-        if stream < self.messages {
-            StreamKind::Messages
-        } else if stream < self.services() {
-            StreamKind::Calls
-        } else {
-            StreamKind::Services
-        }
-    }
-}
-
-/// Streams whose writers must be woken, because they have frames now.
-#[derive(Debug, Default)]
-pub(crate) struct Wakeups {
-    /// Bit set of the streams that were empty.
-    pub(crate) streams: u64,
-    /// Number of new large messages.
-    pub(crate) large_messages: usize,
-    /// Number of new large call frames.
-    pub(crate) large_calls: usize,
-    pub(crate) control: bool,
-}
-
-impl Wakeups {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.streams == 0 && self.large_messages == 0 && self.large_calls == 0 && !self.control
-    }
-}
 
 /// Body of an outgoing message.
 #[derive(Clone, Copy, Debug)]
@@ -215,51 +145,37 @@ pub(crate) struct BroadcastResult {
     pub(crate) frames: Vec<(usize, oneshot::Receiver<Vec<u64>>)>,
 }
 
-/// Statistics of a call frame: whether it is a request, and the size of its body.
-pub(crate) type Counted = Option<(bool, usize)>;
-
-/// Frames that wait for one stream.
+/// Frames of one [`Lane::Messages`].
 #[derive(Debug, Default)]
-struct StreamBuffer {
-    /// Full buffers of messages, with their costs. They precede `bytes`, which is not empty while there are any.
+struct MessageBuffer {
+    /// Full buffers, with their costs. They precede `bytes`, which is not empty while there are any.
     full: VecDeque<(Vec<u8>, u64)>,
     bytes: Vec<u8>,
     cost: u64,
     messages: MessageWriter,
-    /// Requests in `bytes`, in order.
-    requests: Vec<Request>,
-    /// Whether the writer has been notified of the call frames in `bytes`.
-    is_announced: bool,
 }
 
-/// Request that no connection has taken yet, so it can still be withdrawn.
-#[derive(Debug)]
-struct Request {
-    id: u64,
-    at: Range<usize>,
-    cost: u64,
-}
-
-impl StreamBuffer {
+impl MessageBuffer {
     #[cold]
     fn start_next_buffer(&mut self) {
         let full = std::mem::replace(&mut self.bytes, buffers::take(BUFFER_KEPT));
         self.full.push_back((full, std::mem::take(&mut self.cost)));
         self.messages = MessageWriter::default();
     }
+}
 
-    /// Removes a request. Returns its cost, or `None` if a connection has already taken it.
-    fn withdraw(&mut self, id: u64) -> Option<u64> {
-        let at = self.requests.iter().position(|request| request.id == id)?;
-        let Request { at: range, cost, .. } = self.requests.remove(at);
-        for later in &mut self.requests[at..] {
-            later.at.start -= range.len();
-            later.at.end -= range.len();
-        }
-        self.bytes.drain(range);
-        self.cost -= cost;
-        Some(cost)
-    }
+/// Frames of [`Lane::Services`].
+#[derive(Debug, Default)]
+struct ServiceBuffer {
+    bytes: Vec<u8>,
+    /// Number of frames in `bytes` that are not background frames.
+    cost: u64,
+    /// Number of frames queued in this session.
+    count: u64,
+    /// Budget for `bytes`.
+    memory: Vec<MemoryShare>,
+    /// Budget for the frames that a connection is writing.
+    memory_of_write: Vec<MemoryShare>,
 }
 
 /// Queued control frames of the session. Newer values replace older ones.
@@ -360,43 +276,8 @@ impl ControlFrames {
     }
 }
 
-/// Result of [`Outbox::take`].
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum WriteStep {
-    Bytes {
-        cost: u64,
-    },
-    Empty,
-    /// Another connection sends the next frames, or the session is closing and has none.
-    Detached,
-}
-
-/// Large message with everything that its stream carries.
-#[derive(Debug)]
-pub(crate) struct LargeStream {
-    /// All frames of the stream, without the body of the last one.
-    pub(crate) head: Vec<u8>,
-    pub(crate) body: Bytes,
-    /// Size in the send buffer.
-    pub(crate) cost: u64,
-}
-
-/// Requests that no connection had taken when the session ended.
-#[derive(Debug)]
-pub(crate) struct UnsentRequests(Vec<StreamBuffer>, VecDeque<LargeCall>);
-
-impl UnsentRequests {
-    pub(crate) fn ids(&self) -> impl Iterator<Item = u64> {
-        let small = self.0.iter().flat_map(|buffer| &buffer.requests).map(|request| request.id);
-        small.chain(self.1.iter().filter_map(|large| large.request))
-    }
-}
-
-/// Frames that are not written yet, with the flow control of the messages among them.
-///
-/// Changes collect [`Wakeups`], which the caller passes to the connection.
+/// Changes collect the lanes whose writers must be woken, which the caller passes to the connection.
 pub(crate) struct Outbox {
-    layout: StreamLayout,
     /// Size from which a message has its own stream, in bytes.
     large_from: usize,
     /// Size of the largest batch frame that the peer accepts, in bytes.
@@ -410,33 +291,24 @@ pub(crate) struct Outbox {
     /// Schemas as the peer accepts them.
     schemas: Vec<Schema>,
     schema_ids: HashMap<Schema, u64>,
-    /// One buffer for each stream of the layout.
-    streams: Vec<StreamBuffer>,
+    lanes: Vec<MessageBuffer>,
     large_messages: VecDeque<LargeMessage>,
-    large_calls: VecDeque<LargeCall>,
-    /// Schemas and methods declared for calls.
-    call_schemas: SentSchemas,
     /// Broadcast frames without an ack, by id.
     broadcasts: HashMap<u64, oneshot::Sender<Vec<u64>>>,
     last_broadcast: u64,
     control: ControlFrames,
-    /// Number of service frames queued so far.
-    services: u64,
-    /// Budget for queued service frames.
-    services_memory: Vec<MemoryShare>,
-    /// Budget for service frames that a connection is writing.
-    services_written: Vec<MemoryShare>,
+    services: ServiceBuffer,
     blocked: BlockedSends,
     /// No more messages are accepted. Messages accepted earlier are still written.
     is_closing: bool,
     has_ended: bool,
-    wakeups: Wakeups,
+    /// Lanes that were empty before the last change.
+    pub(super) woken: Vec<Lane>,
 }
 
 impl Outbox {
-    pub(crate) fn new(config: &Config, peer: &VerifiedPeer, layout: StreamLayout) -> Self {
+    pub(crate) fn new(config: &Config, peer: &VerifiedPeer) -> Self {
         Self {
-            layout,
             large_from: config.flow_control.large_message_size,
             max_batch: if peer.accepts_batches { MAX_BATCH_SIZE.min(peer.max_message as usize) } else { 0 },
             flows: FlowSender::new(
@@ -451,20 +323,16 @@ impl Outbox {
             accepts_shapes: peer.accepts_shapes,
             schemas: Vec::new(),
             schema_ids: HashMap::new(),
-            streams: (0..layout.len()).map(|_| StreamBuffer::default()).collect(),
+            lanes: (0..config.quic.message_streams).map(|_| MessageBuffer::default()).collect(),
             large_messages: VecDeque::new(),
-            large_calls: VecDeque::new(),
-            call_schemas: SentSchemas::new(peer.accepts_shapes),
             broadcasts: HashMap::new(),
             last_broadcast: 0,
             control: ControlFrames::default(),
-            services: 0,
-            services_memory: Vec::new(),
-            services_written: Vec::new(),
+            services: ServiceBuffer::default(),
             blocked: BlockedSends::default(),
             is_closing: false,
             has_ended: false,
-            wakeups: Wakeups::default(),
+            woken: Vec::new(),
         }
     }
 
@@ -482,36 +350,18 @@ impl Outbox {
         self.has_ended
     }
 
-    pub(crate) fn has_wakeups(&self) -> bool {
-        !self.wakeups.is_empty()
-    }
-
-    /// Returns the streams whose writers must be woken.
-    pub(crate) fn take_wakeups(&mut self) -> Wakeups {
-        std::mem::take(&mut self.wakeups)
-    }
-
-    /// Wakes all writers of a new connection that have queued frames, and the writer of control frames.
-    pub(crate) fn wake_all(&mut self) {
-        let has_frames = self.streams.iter().enumerate().filter(|(_, buffer)| !buffer.bytes.is_empty());
-        self.wakeups = Wakeups {
-            streams: has_frames.fold(0, |streams, (stream, _)| streams | 1 << stream),
-            large_messages: self.large_messages.len(),
-            large_calls: self.large_calls.len(),
-            control: true,
-        };
+    /// Returns the lanes that have frames, apart from [`Lane::Control`].
+    pub(crate) fn filled(&self) -> impl Iterator<Item = Lane> {
+        let messages = (0..self.lanes.len()).filter(|lane| !self.lanes[*lane].bytes.is_empty()).map(Lane::Messages);
+        let large = (!self.large_messages.is_empty()).then_some(Lane::Large(Large::Message));
+        messages.chain(large).chain((!self.services.bytes.is_empty()).then_some(Lane::Services))
     }
 
     /// Returns whether frames need a connection.
     pub(crate) fn is_pending(&self) -> bool {
-        let (services, streams) = self.streams.split_last().expect("the services have the last stream");
         // Digests have no cost. They wait for the next connection, because otherwise each idle close would cause
         // another dial.
-        services.cost > 0
-            || streams.iter().any(|buffer| !buffer.bytes.is_empty())
-            || !self.large_messages.is_empty()
-            || !self.large_calls.is_empty()
-            || self.control.is_pending()
+        self.filled().any(|lane| lane != Lane::Services) || self.services.cost > 0 || self.control.is_pending()
     }
 
     /// Returns the sizes of the queued small and large messages, in bytes.
@@ -521,25 +371,23 @@ impl Outbox {
 
     /// Releases the memory of empty buffers.
     pub(crate) fn shrink(&mut self) {
-        for buffer in &mut self.streams {
+        for buffer in &mut self.lanes {
             buffer.full.shrink_to_fit();
             buffer.bytes.shrink_to_fit();
         }
         self.large_messages.shrink_to_fit();
         self.broadcasts.shrink_to_fit();
         self.control.broadcast_acks.shrink_to_fit();
-        self.large_calls.shrink_to_fit();
+        self.services.bytes.shrink_to_fit();
         self.flow_outputs.shrink_to_fit();
     }
 
     /// Allocated bytes of the buffers, without digests that wait for the next connection.
     #[cfg(test)]
     pub(crate) fn capacity(&self) -> usize {
-        let services = &self.streams[self.layout.services()];
-        let digests = if services.cost == 0 { services.bytes.len() } else { 0 };
-        self.control.broadcast_acks.capacity()
-            + self.streams.iter().map(|buffer| buffer.bytes.capacity()).sum::<usize>()
-            - digests
+        let digests = if self.services.cost == 0 { self.services.bytes.len() } else { 0 };
+        let messages: usize = self.lanes.iter().map(|buffer| buffer.bytes.capacity()).sum();
+        self.control.broadcast_acks.capacity() + messages + self.services.bytes.capacity() - digests
     }
 
     // Messages.
@@ -680,7 +528,7 @@ impl Outbox {
                 head.put(&mut bytes, body.len());
                 self.push_large(LargeMessage { schema, head: bytes, body: body.clone(), cost });
             } else {
-                let buffer = self.buffer_for(self.layout.of_mailbox(stream), cost);
+                let buffer = self.buffer_for(stream, cost);
                 buffer.messages = MessageWriter::default();
                 head.put(&mut buffer.bytes, body.len());
                 buffer.bytes.extend_from_slice(body);
@@ -705,30 +553,34 @@ impl Outbox {
             return self.push_large(LargeMessage::message(head, call, body.into_owned()));
         }
         let Some(call) = call else { return self.push_message(head, body.bytes()) };
-        let buffer = self.buffer_for(self.layout.of_mailbox(head.mailbox), body.len() as u64 + MESSAGE_OVERHEAD);
+        let buffer = self.buffer_for(head.mailbox, body.len() as u64 + MESSAGE_OVERHEAD);
         buffer.messages = MessageWriter::default();
         put_call_message_head(&mut buffer.bytes, &call.header(), head, body.len());
         buffer.bytes.extend_from_slice(body.bytes());
     }
 
     fn push_large(&mut self, message: LargeMessage) {
+        if self.large_messages.is_empty() {
+            self.woken.push(Lane::Large(Large::Message));
+        }
         self.large_messages.push_back(message);
-        self.wakeups.large_messages += 1;
     }
 
     #[inline(always)]
     fn push_message(&mut self, head: &MessageHeader, body: &[u8]) {
         let max_batch = self.max_batch;
-        let buffer = self.buffer_for(self.layout.of_mailbox(head.mailbox), body.len() as u64 + MESSAGE_OVERHEAD);
+        let buffer = self.buffer_for(head.mailbox, body.len() as u64 + MESSAGE_OVERHEAD);
         buffer.messages.put(&mut buffer.bytes, head, body, max_batch);
     }
 
-    /// Returns the buffer of a message stream, to which the caller must append a frame of this cost.
+    /// Returns the buffer for a mailbox, to which the caller must append a frame of this cost. The messages of one
+    /// mailbox keep their order on one connection.
     #[inline(always)]
-    fn buffer_for(&mut self, stream: usize, cost: u64) -> &mut StreamBuffer {
-        let buffer = &mut self.streams[stream];
+    fn buffer_for(&mut self, mailbox: u64, cost: u64) -> &mut MessageBuffer {
+        let lane = (mailbox % self.lanes.len() as u64) as usize;
+        let buffer = &mut self.lanes[lane];
         if buffer.bytes.is_empty() {
-            self.wakeups.streams |= 1 << stream;
+            self.woken.push(Lane::Messages(lane));
         } else if buffer.bytes.len() >= FULL_BUFFER {
             buffer.start_next_buffer();
         }
@@ -771,7 +623,9 @@ impl Outbox {
 
     /// Returns the queued control frames, to add one.
     pub(crate) fn control(&mut self) -> &mut ControlFrames {
-        self.wakeups.control = true;
+        if self.woken.last() != Some(&Lane::Control) {
+            self.woken.push(Lane::Control);
+        }
         &mut self.control
     }
 
@@ -816,16 +670,15 @@ impl Outbox {
         if self.has_ended {
             return true;
         }
-        let stream = self.layout.services();
-        let buffer = &mut self.streams[stream];
+        let buffer = &mut self.services;
         let bytes = buffer.bytes.len();
-        if bytes >= MAX_SERVICES || !reserve(&mut self.services_memory, bytes) {
+        if bytes >= MAX_SERVICES || !reserve(&mut buffer.memory, bytes) {
             return false;
         }
         let mut put = |frame: &ServiceFrame| {
             buffer.cost += u64::from(!frame.is_background());
-            put_numbered(&mut buffer.bytes, self.services, frame);
-            self.services += 1;
+            put_numbered(&mut buffer.bytes, buffer.count, frame);
+            buffer.count += 1;
         };
         match frame {
             ServiceFrame::Monitor(MonitorFrame::Down { serial, gone, delivery_points })
@@ -841,123 +694,47 @@ impl Outbox {
             }
             frame => put(&frame),
         }
-        self.wakeups.streams |= u64::from(bytes == 0) << stream;
+        if bytes == 0 {
+            self.woken.push(Lane::Services);
+        }
         true
-    }
-
-    // Calls.
-
-    /// Queues a small call frame. Frames with the same key keep their order on one connection. The writer is not woken
-    /// for a response that `batch` collects, which then returns true for its stream.
-    ///
-    /// Returns false if the frame will not be sent: the session has ended, or the frame is a request and the session is
-    /// closing.
-    pub(crate) fn push_call(
-        &mut self,
-        key: u64,
-        cost: usize,
-        counted: Counted,
-        batch: impl FnOnce(usize) -> bool,
-        put: impl FnOnce(&mut SentSchemas, &mut Vec<u8>),
-    ) -> bool {
-        let is_request = counted.is_some_and(|(is_request, _)| is_request);
-        if self.has_ended || is_request && self.is_closing {
-            return false;
-        }
-        let stream = self.layout.of_call(key);
-        let buffer = &mut self.streams[stream];
-        let start = buffer.bytes.len();
-        if let Some((is_request, body)) = counted {
-            self.sent.call(is_request, body);
-        }
-        put(&mut self.call_schemas, &mut buffer.bytes);
-        buffer.cost += cost as u64;
-        if is_request {
-            buffer.requests.push(Request { id: key, at: start..buffer.bytes.len(), cost: cost as u64 });
-        }
-        let was_announced = start > 0 && buffer.is_announced;
-        buffer.is_announced = was_announced || is_request || !batch(stream);
-        self.wakeups.streams |= u64::from(buffer.is_announced && !was_announced) << stream;
-        true
-    }
-
-    /// Queues a large call frame. Returns false in the same cases as [`push_call`](Self::push_call).
-    pub(crate) fn push_large_call(
-        &mut self,
-        is_request: bool,
-        make: impl FnOnce(&mut SentSchemas) -> LargeCall,
-    ) -> bool {
-        if self.has_ended || is_request && self.is_closing {
-            return false;
-        }
-        let large = make(&mut self.call_schemas);
-        self.sent.call(is_request, large.body.len());
-        self.large_calls.push_back(large);
-        self.wakeups.large_calls += 1;
-        true
-    }
-
-    /// Returns the size of the queued frames on the stream of a call, in bytes.
-    pub(crate) fn queued_for_call(&self, key: u64) -> usize {
-        self.streams[self.layout.of_call(key)].bytes.len()
-    }
-
-    /// Withdraws a small request. Returns its size in the buffer, or `None` if a connection has already taken it.
-    pub(crate) fn withdraw_request(&mut self, id: u64) -> Option<u64> {
-        self.streams[self.layout.of_call(id)].withdraw(id)
-    }
-
-    /// Withdraws a large request.
-    pub(crate) fn withdraw_large_request(&mut self, id: u64) -> Option<LargeCall> {
-        let at = self.large_calls.iter().position(|large| large.request == Some(id))?;
-        self.large_calls.remove(at)
     }
 
     // Writing.
 
-    /// Returns whether frames wait for a stream.
-    pub(crate) fn has_frames(&self, stream: usize) -> bool {
-        !self.streams[stream].bytes.is_empty()
-    }
-
-    pub(crate) fn has_large_calls(&self) -> bool {
-        !self.large_calls.is_empty()
-    }
-
-    /// Moves the next frames of a stream into `bytes`, which must be empty. `declared` is the number of schemas
-    /// already declared on this stream.
-    pub(crate) fn take(&mut self, stream: usize, declared: &mut usize, bytes: &mut Vec<u8>) -> WriteStep {
-        if !self.has_frames(stream) {
+    /// Moves the next frames of a [`Lane::Messages`] into `bytes`, and returns their cost. `declared` is the number of
+    /// schemas that are declared on the stream.
+    pub(crate) fn take_messages(&mut self, lane: usize, declared: &mut usize, bytes: &mut Vec<u8>) -> Option<u64> {
+        let buffer = &mut self.lanes[lane];
+        if buffer.bytes.is_empty() {
             // The writer is about to wait, so the memory of a burst is released.
-            self.streams[stream].bytes.shrink_to(BUFFER_KEPT);
-            return if self.is_closing { WriteStep::Detached } else { WriteStep::Empty };
+            buffer.bytes.shrink_to(BUFFER_KEPT);
+            return None;
         }
-        match self.layout.kind(stream) {
-            StreamKind::Services => self.services_written = std::mem::take(&mut self.services_memory),
-            StreamKind::Messages if *declared < self.schemas.len() => {
-                for (id, schema) in self.schemas.iter().enumerate().skip(*declared) {
-                    put_schema(bytes, id as u64, schema);
-                }
-                *declared = self.schemas.len();
-            }
-            StreamKind::Messages => {}
-            _ => self.call_schemas.declare(declared, bytes),
+        for (id, schema) in self.schemas.iter().enumerate().skip(*declared) {
+            put_schema(bytes, id as u64, schema);
         }
-        let buffer = &mut self.streams[stream];
+        *declared = self.schemas.len();
         buffer.messages = MessageWriter::default();
-        buffer.requests.clear();
-        buffer.requests.shrink_to(REQUESTS_KEPT);
-        let mut move_from = |frames: &mut Vec<u8>| match bytes.is_empty() {
-            true => std::mem::swap(bytes, frames),
-            false => bytes.append(frames),
-        };
         if let Some((mut frames, cost)) = buffer.full.pop_front() {
-            move_from(&mut frames);
+            move_frames(&mut frames, bytes);
             buffers::recycle(frames);
-            return WriteStep::Bytes { cost };
+            return Some(cost);
         }
-        move_from(&mut buffer.bytes);
-        WriteStep::Bytes { cost: std::mem::take(&mut buffer.cost) }
+        move_frames(&mut buffer.bytes, bytes);
+        Some(std::mem::take(&mut buffer.cost))
+    }
+
+    /// Moves the service frames into `bytes`. Returns the number of them that are not background frames.
+    pub(crate) fn take_services(&mut self, bytes: &mut Vec<u8>) -> Option<u64> {
+        let buffer = &mut self.services;
+        if buffer.bytes.is_empty() {
+            buffer.bytes.shrink_to(BUFFER_KEPT);
+            return None;
+        }
+        buffer.memory_of_write = std::mem::take(&mut buffer.memory);
+        move_frames(&mut buffer.bytes, bytes);
+        Some(std::mem::take(&mut buffer.cost))
     }
 
     /// Records that messages have been passed to QUIC, which frees their buffer space.
@@ -968,29 +745,15 @@ impl Outbox {
 
     /// Records that service frames have been passed to QUIC.
     pub(crate) fn services_written(&mut self) {
-        self.services_written.clear();
+        self.services.memory_of_write.clear();
     }
 
-    /// Returns the next large message. Fails if the session is closing and has none.
-    pub(crate) fn take_large_message(&mut self) -> Result<Option<LargeStream>, ()> {
-        match self.large_messages.pop_front() {
-            Some(LargeMessage { schema, head: rest, body, cost }) => {
-                let mut head = Vec::new();
-                put_schema(&mut head, schema, &self.schemas[schema as usize]);
-                head.extend_from_slice(&rest);
-                Ok(Some(LargeStream { head, body, cost }))
-            }
-            None if self.is_closing => Err(()),
-            None => Ok(None),
-        }
-    }
-
-    /// Returns the next large call frame. Fails if the session is closing and has none.
-    pub(crate) fn take_large_call(&mut self) -> Result<Option<LargeCall>, ()> {
-        match self.large_calls.pop_front() {
-            None if self.is_closing => Err(()),
-            large => Ok(large),
-        }
+    pub(crate) fn take_large(&mut self) -> Option<LargeFrame> {
+        let LargeMessage { schema, head: rest, body, cost } = self.large_messages.pop_front()?;
+        let mut head = Vec::new();
+        put_schema(&mut head, schema, &self.schemas[schema as usize]);
+        head.extend_from_slice(&rest);
+        Some(LargeFrame { head, body, cost, on_written: None })
     }
 
     // End.
@@ -1002,17 +765,14 @@ impl Outbox {
         self.flows.drain_waiting();
     }
 
-    /// Drops all frames. Returns the requests among them, which were not executed.
-    pub(crate) fn end(&mut self) -> UnsentRequests {
+    /// Drops all frames.
+    pub(crate) fn end(&mut self) {
         self.has_ended = true;
         self.close();
-        let buffers = std::mem::take(&mut self.streams);
-        self.streams.extend(buffers.iter().map(|_| StreamBuffer::default()));
+        self.lanes.fill_with(MessageBuffer::default);
+        self.services = ServiceBuffer::default();
         self.large_messages.clear();
         self.broadcasts.clear();
         self.control.broadcast_acks.clear();
-        self.services_memory.clear();
-        self.services_written.clear();
-        UnsentRequests(buffers, std::mem::take(&mut self.large_calls))
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::codec::shape::OwnShape;
+use crate::session::lane::Direction;
 use crate::wire::{CallHeader, CallSchema, CallSchemaRef, CloseCode, ExpectedResponse, Schema};
 
 /// Maximum number of call schemas that each side may declare in one session. Further calls carry their schema in full,
@@ -24,11 +25,28 @@ impl OwnType {
         std::ptr::from_ref(self).addr()
     }
 
-    /// Returns the schema of a method's requests, or of responses, for which `method` is empty.
-    pub(crate) fn signature(&self, method: &str, response: Option<ExpectedResponse<TypeInfo>>) -> CallSchema {
+    pub(crate) fn signature(&self, usage: Usage<'_>) -> CallSchema {
+        let Usage::Request { method, response } = usage else { return CallSchema::new("", self.schema.clone()) };
         let response =
             response.map(|it| ExpectedResponse { kind: it.kind.schema.clone(), is_balanced: it.is_balanced });
         CallSchema { response: response.map(Box::new), ..CallSchema::new(method, self.schema.clone()) }
+    }
+}
+
+/// Use of a type in a call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Usage<'a> {
+    /// `response` is present if the caller waits for one.
+    Request {
+        method: &'a str,
+        response: Option<ExpectedResponse<TypeInfo>>,
+    },
+    Response,
+}
+
+impl Usage<'_> {
+    pub(super) fn direction(self) -> Direction {
+        if matches!(self, Self::Request { .. }) { Direction::Request } else { Direction::Response }
     }
 }
 
@@ -50,34 +68,34 @@ impl SentSchemas {
         Self { accepts_shapes, list: Vec::new(), requests: BTreeMap::new(), responses: BTreeMap::new() }
     }
 
-    /// Returns the reference to the schema of a method's requests, or of responses, for which `method` is empty.
-    pub(super) fn refer(
-        &mut self,
-        method: &str,
-        kind: TypeInfo,
-        response: Option<ExpectedResponse<TypeInfo>>,
-    ) -> CallSchemaRef {
-        let key = (kind.address(), response.map(|response| (response.kind.address(), response.is_balanced)));
-        let known = match method.is_empty() {
-            true => self.responses.get(&key.0),
-            false => self.requests.get(method).and_then(|known| Some(&known.iter().find(|(it, _)| *it == key)?.1)),
+    /// Returns the reference to the schema of a type.
+    pub(super) fn refer(&mut self, usage: Usage<'_>, kind: TypeInfo) -> CallSchemaRef {
+        let key = |response: Option<ExpectedResponse<TypeInfo>>| {
+            (kind.address(), response.map(|response| (response.kind.address(), response.is_balanced)))
+        };
+        let known = match usage {
+            Usage::Response => self.responses.get(&kind.address()),
+            Usage::Request { method, response } => {
+                self.requests.get(method).and_then(|known| Some(&known.iter().find(|(it, _)| *it == key(response))?.1))
+            }
         };
         if let Some(number) = known {
             return CallSchemaRef::Indexed(*number);
         }
-        let signature = match self.accepts_shapes {
-            true => kind.signature(method, response),
-            false => CallSchema::new(method, kind.schema.without_shape()),
-        };
+        let mut signature = kind.signature(usage);
+        if !self.accepts_shapes {
+            signature = CallSchema::new(&signature.method, kind.schema.without_shape());
+        }
         let number = self.list.len() as u64 + 1;
         if number > MAX_CALL_SCHEMAS {
             return CallSchemaRef::Literal(Box::new(signature));
         }
         self.list.push(signature);
-        if method.is_empty() {
-            self.responses.insert(key.0, number);
-        } else {
-            self.requests.entry(method.to_owned()).or_default().push((key, number));
+        match usage {
+            Usage::Response => _ = self.responses.insert(kind.address(), number),
+            Usage::Request { method, response } => {
+                self.requests.entry(method.to_owned()).or_default().push((key(response), number));
+            }
         }
         CallSchemaRef::Indexed(number)
     }
@@ -90,11 +108,14 @@ impl SentSchemas {
         *declared = self.list.len();
     }
 
-    pub(super) fn declare_one(&self, signature: &CallSchemaRef, out: &mut Vec<u8>) {
+    /// Returns the frames that a new stream needs before it refers to a schema.
+    pub(super) fn declaration(&self, signature: &CallSchemaRef) -> Vec<u8> {
+        let mut out = Vec::new();
         if let CallSchemaRef::Indexed(number) = signature {
             let signature = self.list[*number as usize - 1].clone();
-            CallHeader::Schema { number: *number, signature }.put(out, 0);
+            CallHeader::Schema { number: *number, signature }.put(&mut out, 0);
         }
+        out
     }
 }
 

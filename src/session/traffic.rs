@@ -16,6 +16,7 @@ use crate::proto::membership::MembershipStats;
 use crate::proto::node::services::RegistryStats;
 use crate::proto::sessions::SessionId;
 use crate::session::Session;
+use crate::session::lane::Direction;
 use crate::sync::lock;
 use crate::wire::CallStatus;
 
@@ -100,13 +101,13 @@ impl MessageStats {
         self.broadcast_bytes += bytes as u64;
     }
 
-    pub(crate) fn call(&mut self, is_request: bool, bytes: usize) {
-        let (count, sum) = match is_request {
-            true => (&mut self.requests, &mut self.request_bytes),
-            false => (&mut self.responses, &mut self.response_bytes),
+    pub(crate) fn calls(&mut self, direction: Direction, values: u64, bytes: u64) {
+        let (count, sum) = match direction {
+            Direction::Request => (&mut self.requests, &mut self.request_bytes),
+            Direction::Response => (&mut self.responses, &mut self.response_bytes),
         };
-        *count += 1;
-        *sum += bytes as u64;
+        *count += values;
+        *sum += bytes;
     }
 
     fn add(&mut self, other: &Self) {

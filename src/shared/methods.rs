@@ -7,7 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::task::{Context, Poll, Waker};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,15 +16,19 @@ use tokio::time::Instant;
 
 use crate::config::LONGEST;
 use crate::session::Session;
-use crate::session::calls::{CallOutcome, EncodedValue, ServedId};
+use crate::session::calls::EncodedValue;
+use crate::session::calls::incoming::ServedId;
+use crate::session::calls::outgoing::CallOutcome;
 use crate::session::handlers::{CallState, HandlerLimits};
+use crate::session::lane::Direction;
 use crate::session::response_stream::{CallEnd, ResponseStreamCredit, ResponseStreamState};
-use crate::session::schemas::TypeInfo;
+use crate::session::schemas::{PeerSchemas, TypeInfo, Usage};
 use crate::shared::Shared;
 use crate::shared::method_stats::{MethodCounters, MethodStats, StoppedMethods, Verdict};
 use crate::sync::lock;
-use crate::trace::TraceContext;
-use crate::wire::{CallSchema, CallStatus, CloseCode, Explanation, ResponseMode};
+use crate::wire::{
+    CallFrame, CallHeader, CallSchema, CallStatus, CloseCode, Explanation, RequestOptions, ResponseMode,
+};
 
 /// Request as its handler receives it.
 #[derive(Debug)]
@@ -46,96 +50,26 @@ pub(crate) trait MethodHandler: Send + Sync {
     fn is_stream(&self) -> bool;
 }
 
-/// Time that the handlers of one batch of requests may take in the task of their reader.
-const MAX_POLL_TIME: Duration = Duration::from_micros(100);
-
-/// Number of calls for which a slow method gets a task at once.
-const SLOW_METHOD_CALLS: u32 = 64;
-
-/// Runs handlers in the task that reads their requests, until they have to wait. Most handlers never do, so they need
-/// no task of their own.
-///
-/// A handler that blocks delays the other calls on its stream. Therefore the time per batch is limited. After a
-/// slow handler, the other requests of the read and the next calls of its method get their own tasks.
-#[derive(Debug)]
-pub(crate) struct HandlerPolls {
-    /// Time of the read.
-    now: Instant,
-    /// Time that the handlers of the batch have taken.
-    used: Duration,
-    /// Whether a slow handler has delayed the read.
-    is_delayed: bool,
-    has_slow_handlers: bool,
-    /// Slow methods, with the number of calls that get their own tasks.
-    slow: Vec<(String, u32)>,
+/// Handler that is ready to start, with its request.
+pub(crate) struct Handler {
+    method: Arc<dyn MethodHandler>,
+    request: HandlerRequest,
+    reply: Responder,
 }
 
-impl HandlerPolls {
-    pub(crate) fn new() -> Self {
-        Self {
-            now: Instant::now(),
-            used: Duration::ZERO,
-            is_delayed: false,
-            has_slow_handlers: false,
-            slow: Vec::new(),
-        }
+impl Handler {
+    pub(crate) fn signature(&self) -> Arc<CallSchema> {
+        self.request.signature.clone()
     }
 
-    /// Starts the time of a read.
-    pub(crate) fn start_read(&mut self) {
-        (self.now, self.used) = (Instant::now(), Duration::ZERO);
-        (self.is_delayed, self.has_slow_handlers) = (false, false);
+    /// Returns the work that remains after the synchronous part of the handler.
+    pub(crate) fn start(self) -> Option<HandlerFuture> {
+        self.method.handle(self.request, self.reply)
     }
 
-    /// Starts the time of another batch of the same read.
-    pub(crate) fn start_batch(&mut self) {
-        if !self.is_delayed {
-            self.used = Duration::ZERO;
-        }
-    }
-
-    /// Returns whether this read has spawned a handler of a slow method.
-    pub(crate) fn has_slow_handlers(&self) -> bool {
-        self.has_slow_handlers
-    }
-
-    /// Returns whether the next handler of a method needs its own task.
-    fn needs_task(&mut self, method: &str) -> bool {
-        let Some(at) = self.slow.iter().position(|(slow, _)| slow == method) else { return self.used >= MAX_POLL_TIME };
-        self.has_slow_handlers = true;
-        let calls = &mut self.slow[at].1;
-        *calls -= 1;
-        if *calls == 0 {
-            self.slow.swap_remove(at);
-        }
-        true
-    }
-
-    fn run(&mut self, handler: Arc<dyn MethodHandler>, request: HandlerRequest, reply: Responder) {
-        let signature = request.signature.clone();
-        if self.needs_task(&signature.method) {
-            return spawn(handler, request, reply);
-        }
-        let start = Instant::now();
-        if let Some(mut work) = handler.handle(request, reply) {
-            // The new task polls the handler again, and registers its own waker.
-            if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-                tokio::spawn(work);
-            }
-        }
-        let used = start.elapsed();
-        self.used += used;
-        if used >= MAX_POLL_TIME {
-            self.is_delayed = true;
-            self.slow.push((signature.method.clone(), SLOW_METHOD_CALLS));
-        }
-    }
-}
-
-/// Runs a handler in its own task.
-fn spawn(handler: Arc<dyn MethodHandler>, request: HandlerRequest, reply: Responder) {
-    if let Some(work) = handler.handle(request, reply) {
-        tokio::spawn(work);
+    /// Runs the handler in its own task.
+    pub(crate) fn spawn(self) {
+        self.start().map(tokio::spawn);
     }
 }
 
@@ -299,7 +233,7 @@ impl Responder {
         counters: Arc<MethodCounters>,
         arrived: Instant,
     ) -> Result<Self, CallStatus> {
-        let peer = to.peer().map(|session| session.handlers());
+        let peer = to.peer().map(|session| session.calls().handlers());
         if peer.is_some_and(|peer| !peer.take(bytes)) {
             counters.count_rejected();
             return Err(CallStatus::Overloaded);
@@ -352,7 +286,7 @@ impl Responder {
         }
         self.count(verdict);
         if let ResponseTarget::Peer { session, call, .. } = &self.to {
-            let content = session.try_respond(*call, content);
+            let content = session.calls().try_respond(*call, content);
             self.is_over.store(content.is_none(), Ordering::Relaxed);
             return content;
         }
@@ -366,11 +300,11 @@ impl Responder {
         }
         match &self.to {
             ResponseTarget::Peer { session, call, .. } => {
-                session.respond(*call, content).await;
+                session.calls().respond(*call, content).await;
                 self.is_over.store(true, Ordering::Relaxed);
             }
             ResponseTarget::Local(done) => {
-                let signature = content.kind.signature("", None);
+                let signature = content.kind.signature(Usage::Response);
                 if let Some(done) = lock(done).take() {
                     let _ = done.send(CallOutcome::Answered { signature: Arc::new(signature), body: content.body });
                 }
@@ -383,11 +317,13 @@ impl Responder {
     /// Sends a streamed response. Waits for credit and buffer space. Returns false if the call has ended.
     pub(crate) async fn item(&self, content: EncodedValue) -> bool {
         match &self.to {
-            ResponseTarget::Peer { session, call, items: Some(items) } => session.item(*call, items, content).await,
+            ResponseTarget::Peer { session, call, items: Some(items) } => {
+                session.calls().item(*call, items, content).await
+            }
             ResponseTarget::LocalItems { credit, stream } => {
                 credit.credit().await;
                 let Some(number) = credit.number(content.body.len()) else { return false };
-                let signature = content.kind.signature("", None);
+                let signature = content.kind.signature(Usage::Response);
                 stream.arrived(number, Arc::new(signature), content.body).is_ok()
             }
             // The response is discarded, but the handler of a cast continues.
@@ -399,26 +335,12 @@ impl Responder {
     pub(crate) fn reject_type(&self, expected: TypeInfo) {
         self.count(Verdict::Failure);
         let is_over = match &self.to {
-            ResponseTarget::Peer { session, call, .. } => session.reject_type(*call, expected),
+            ResponseTarget::Peer { session, call, .. } => session.calls().reject_type(*call, expected),
             // The caller does not wait. The failure is logged when the handler ends.
             ResponseTarget::Cast { .. } => false,
-            _ => self.end_locally(CallEnd::TypeMismatch(Arc::new(expected.signature("", None)))),
+            _ => self.end_locally(CallEnd::TypeMismatch(Arc::new(expected.signature(Usage::Response)))),
         };
         self.is_over.store(is_over, Ordering::Relaxed);
-    }
-
-    /// Like [`end`](Self::end). The caller receives the status only if it does not accept the explanation.
-    pub(crate) fn explain(&self, status: CallStatus, explanation: Explanation) {
-        if matches!(self.to, ResponseTarget::Cast { .. }) || self.is_over.swap(true, Ordering::AcqRel) {
-            return self.end(status);
-        }
-        self.count(Verdict::Failure);
-        match &self.to {
-            ResponseTarget::Peer { session, call, items } => {
-                session.explain(*call, status, items.as_ref().map_or(0, |items| items.end()), explanation);
-            }
-            _ => _ = self.end_locally(CallEnd::Explained(explanation)),
-        }
     }
 
     /// Ends a call of this node. Returns false if it had ended.
@@ -434,17 +356,23 @@ impl Responder {
 
     /// Ends the call without a response, or after the last streamed response.
     pub(crate) fn end(&self, status: CallStatus) {
+        self.explain(status, None);
+    }
+
+    /// Like [`end`](Self::end). The caller receives the status only if it does not accept the explanation.
+    pub(crate) fn explain(&self, status: CallStatus, explanation: impl Into<Option<Explanation>>) {
         if self.is_over.swap(true, Ordering::AcqRel) {
             return;
         }
-        let is_dropped_stream = status == CallStatus::Cancelled && self.to.is_stream();
-        self.count(if status == CallStatus::Ok || is_dropped_stream { Verdict::Success } else { Verdict::Failure });
+        let explanation = explanation.into();
+        let is_success = status == CallStatus::Ok || status == CallStatus::Cancelled && self.to.is_stream();
+        self.count(if is_success && explanation.is_none() { Verdict::Success } else { Verdict::Failure });
         match &self.to {
             ResponseTarget::Peer { session, call, items } => {
-                session.end_call(*call, status, items.as_ref().map_or(0, |items| items.end()));
+                session.calls().end(*call, status, items.as_ref().map_or(0, |items| items.end()), explanation);
             }
             ResponseTarget::Local(_) | ResponseTarget::LocalItems { .. } => {
-                _ = self.end_locally(CallEnd::Status(status))
+                _ = self.end_locally(explanation.map_or(CallEnd::Status(status), CallEnd::Explained))
             }
             ResponseTarget::Cast { id, .. } => {
                 let call = lock(&self.shared.methods.casts).remove(id);
@@ -463,7 +391,7 @@ impl Drop for Responder {
     fn drop(&mut self) {
         self.end(if std::thread::panicking() { CallStatus::Panicked } else { CallStatus::Cancelled });
         if let Some(session) = self.to.peer() {
-            session.handlers().give(self.bytes);
+            session.calls().handlers().give(self.bytes);
         } else {
             self.shared.methods.local_calls.fetch_sub(1, Ordering::Relaxed);
         }
@@ -471,34 +399,29 @@ impl Drop for Responder {
     }
 }
 
-/// Incoming call of a peer.
-#[derive(Debug)]
-pub(crate) struct IncomingCall {
-    pub(crate) id: u64,
-    pub(crate) timeout_ms: u64,
-    pub(crate) mode: ResponseMode,
-    pub(crate) trace: Option<TraceContext>,
-    pub(crate) signature: Arc<CallSchema>,
-    pub(crate) body: Bytes,
-}
-
-/// Handles a request of a peer: starts the method's handler, or rejects the call. Never waits.
+/// Handles a request of a peer: passes the method's handler to `run`, or rejects the call. Never waits.
 ///
 /// # Errors
 /// The code to close the connection with, if the peer leaves too many rejections unread.
 pub(crate) fn serve(
     shared: &Arc<Shared>,
     session: &Arc<Session>,
-    call: IncomingCall,
-    polls: &mut HandlerPolls,
+    schemas: &PeerSchemas,
+    CallFrame { head, body }: CallFrame,
+    arrived: Instant,
+    run: impl FnOnce(Handler),
 ) -> Result<(), CloseCode> {
-    let IncomingCall { id, timeout_ms, mode, trace, signature, body } = call;
-    let deadline = polls.now + Duration::from_millis(timeout_ms).min(LONGEST);
+    let CallHeader::Request { id, signature, timeout_ms, options: RequestOptions { mode, trace } } = head else {
+        unreachable!("{head:?} is no request");
+    };
+    session.calls().count_received(Direction::Request, body.len());
+    let signature = schemas.read(signature)?;
+    let deadline = arrived + Duration::from_millis(timeout_ms).min(LONGEST);
     let methods = &shared.methods;
     let handler = methods.find(shared, &signature.method, mode);
     let call = CallState::new(shared.members.raise(session.peer.clone()), false, deadline, trace);
     let request = HandlerRequest { call: call.clone(), signature, body };
-    let start = |to| start(shared, handler, request, to, Some(polls));
+    let start = |to| prepare(shared, handler, request, to, arrived).map(run);
     if mode == ResponseMode::None {
         methods.cast(shared, call, Some(session.clone()), start);
         return Ok(());
@@ -507,23 +430,24 @@ pub(crate) fn serve(
         ResponseMode::Stream { limit } => Some(ResponseStreamCredit::new(limit)),
         _ => None,
     };
-    session.serve(id, call, items.clone(), |call| start(ResponseTarget::Peer { session: session.clone(), call, items }))
+    session
+        .calls()
+        .serve(id, call, items.clone(), |call| start(ResponseTarget::Peer { session: session.clone(), call, items }))
 }
 
-/// Starts a handler, if the method exists and the limits allow it.
-fn start(
+/// Reserves a handler, if the method exists and the limits allow it.
+fn prepare(
     shared: &Arc<Shared>,
     handler: Result<Found, CallStatus>,
     request: HandlerRequest,
     to: ResponseTarget,
-    polls: Option<&mut HandlerPolls>,
-) -> Result<(), CallStatus> {
+    arrived: Instant,
+) -> Result<Handler, CallStatus> {
     let is_cast = matches!(to, ResponseTarget::Cast { .. });
-    let arrived = polls.as_ref().map_or_else(Instant::now, |polls| polls.now);
     let placed = handler.and_then(|(handler, counters)| {
         Ok((handler, Responder::new(shared, to, request.body.len(), counters, arrived)?))
     });
-    let (handler, reply) = placed.inspect_err(|status| {
+    let (method, reply) = placed.inspect_err(|status| {
         let (caller, method) = (&request.call.caller, request.signature.method.as_str());
         shared.counters.rejected(*status);
         if is_cast {
@@ -533,11 +457,7 @@ fn start(
         }
     })?;
     shared.counters.served();
-    match polls {
-        Some(polls) => polls.run(handler, request, reply),
-        None => spawn(handler, request, reply),
-    }
-    Ok(())
+    Ok(Handler { method, request, reply })
 }
 
 impl Methods {
@@ -566,7 +486,7 @@ impl Methods {
         to: ResponseTarget,
     ) -> Result<(), CallStatus> {
         let handler = self.find(shared, &request.signature.method, mode);
-        shared.in_runtime(|| start(shared, handler, request, to, None))
+        shared.in_runtime(|| prepare(shared, handler, request, to, Instant::now()).map(Handler::spawn))
     }
 }
 

@@ -169,7 +169,7 @@ impl Shared {
             // The monitor has ended, and its notification waits for earlier messages.
             Some(Waiter::Mailbox { mailbox, parked: Some((session, number)), .. }) => {
                 if let Some(session) = session.upgrade() {
-                    session.cancel_down(mailbox, number, monitor);
+                    lock(&session.inbox).cancel_down(mailbox, number, monitor);
                 }
             }
             Some(_) => self.command(ServiceCommand::Input(Input::Monitor(monitor::Input::Cancel { monitor }))),
@@ -197,7 +197,8 @@ impl Shared {
         let mailbox = *mailbox;
         drop(state);
         let is_waiting = || self.monitors.is_waiting(monitor);
-        if let Some(reason) = session.defer_down(mailbox, number, monitor, reason, is_waiting) {
+        let due = lock(&session.inbox).defer_down(mailbox, number, monitor, reason, is_waiting);
+        if let Some(reason) = due {
             self.monitors.deliver(monitor, reason);
         }
     }

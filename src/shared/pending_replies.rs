@@ -193,6 +193,11 @@ impl PendingReplies {
         has_any
     }
 
+    /// Returns whether an attempt to a mailbox of a node is pending.
+    pub(crate) fn has_calls_to(&self, node: &NodeId) -> bool {
+        !lock(&self.state).attempts_to(node, 0..=u64::MAX).is_empty()
+    }
+
     /// Returns the number of pending attempts.
     pub(crate) fn waiting(&self) -> usize {
         lock(&self.state).waiting.len()

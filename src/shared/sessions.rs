@@ -177,7 +177,7 @@ impl Shared {
         while !change.is_empty() {
             let mut next = PoolChange::default();
             let affected = change.affected().filter_map(|id| self.sessions.totals.session(id));
-            affected.for_each(|session| next.add(session.pool_changed()));
+            affected.for_each(|session| next.add(session.messages().pool_changed()));
             change = next;
         }
     }

@@ -18,7 +18,7 @@ impl Shared {
             return Standing { is_doubtful: is_suspected, load };
         };
         let is_stalled = || session.connection().is_some_and(|it| it.transport().delivery(now) == Delivery::Stalled);
-        Standing { is_doubtful: is_suspected || is_stalled(), load: session.calls_waiting() }
+        Standing { is_doubtful: is_suspected || is_stalled(), load: session.calls().waiting() }
     }
 
     /// Waits until the path to a node is stalled, and returns `true`. Returns `false` at the limit, and if a dial takes

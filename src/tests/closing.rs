@@ -13,6 +13,7 @@ use crate::error::SendError;
 use crate::proto::sessions::ConnectionId;
 use crate::session::Session;
 use crate::session::calls::OutgoingRequest;
+use crate::session::lane::{Large, Take};
 use crate::sim::Conditions;
 
 const STREAM: Method<Bytes, u64> = Method::new("stream");
@@ -124,18 +125,18 @@ struct Writer {
 
 impl Wake for Writer {
     fn wake(self: Arc<Self>) {
-        assert!(self.session.take_large_call(self.connection).unwrap().is_none());
+        assert!(matches!(self.session.take_large(self.connection, Large::Call), Take::Empty));
     }
 }
 
 /// Runs the writer at the moment when the caller cancels the queued request.
 fn run_writer_on_cancel(session: &Arc<Session>) {
     let connection = session.connection().unwrap().id();
-    let mut request = session.take_large_call(connection).unwrap().expect("a large request");
     let writer = Waker::from(Arc::new(Writer { session: session.clone(), connection }));
-    let on_written = request.on_written.as_mut().unwrap();
-    assert!(on_written.poll_closed(&mut Context::from_waker(&writer)).is_pending());
-    assert!(session.push_large_call(true, |_| request));
+    session.calls().with_next_large(|request| {
+        let on_written = request.on_written.as_mut().unwrap();
+        assert!(on_written.poll_closed(&mut Context::from_waker(&writer)).is_pending());
+    });
 }
 
 #[tokio::test(start_paused = true)]
@@ -144,9 +145,9 @@ async fn request_dropped_by_writer_counts_as_unsent() {
     let session = a.shared().session(b.name()).unwrap();
     let large = Bytes::from(vec![7; 1 << 20]);
     let request = Coder::of().encode(large.clone()).unwrap();
-    let room = session.try_reserve_call_buffer(request.body.len()).unwrap();
+    let room = session.calls().buffers().try_reserve(request.body.len()).unwrap();
     let request = OutgoingRequest { method: "large", request: &request, timeout_ms: 1000, trace: None };
-    let mut response = session.clone().request(room, request, None).unwrap();
+    let mut response = session.calls().request(room, request).unwrap();
     run_writer_on_cancel(&session);
     assert!(response.cancel_call(), "a call");
     let mut stream = a.call_stream(b.name(), STREAM, large).await.unwrap();

@@ -307,8 +307,8 @@ async fn unacknowledged_broadcasts_are_bounded() {
         while frames.next().await.is_some() {}
     });
     let session = world.a.shared().session(fake.name()).unwrap();
-    let schema = session.declare(&number_schema()).unwrap();
-    let offer = |mailbox| session.offer_broadcast(&[mailbox], schema, None, &Bytes::new(), 0).offered[0];
+    let schema = session.messages().declare(&number_schema()).unwrap();
+    let offer = |mailbox| session.messages().broadcast(&[mailbox], schema, None, &Bytes::new(), 0).offered[0];
     for mailbox in 1..=MAX_PENDING_BROADCASTS as u64 {
         while offer(mailbox % 1000).is_err() {
             // The send buffer to the peer must be emptied.

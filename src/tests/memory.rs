@@ -430,6 +430,29 @@ async fn session_with_unread_messages_is_kept_at_the_limit() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn session_with_a_call_to_a_mailbox_is_kept_at_the_limit() {
+    for callee in 0..2 {
+        let (network, cookie) = (Network::new(7), Cookie::generate());
+        let a = node(&network, &cookie, "a@10.0.0.1:4370", Config::with(|config| config.max_sessions = 2)).await;
+        let mut peers = Vec::new();
+        for n in 2..4 {
+            let peer = node(&network, &cookie, &format!("n{n}@10.0.0.{n}:4370"), Config::default()).await;
+            peer.connect(a.name()).await.unwrap();
+            peers.push(peer);
+        }
+        let mut inbox = peers[callee].mailbox::<crate::ReplyTo<u64>>();
+        let address = inbox.address().bind(&a);
+        let call = tokio::spawn(async move { address.call(|reply_to| reply_to).timeout(secs(600)).await });
+        let reply_to = inbox.recv().await.unwrap();
+        sleep(secs(120)).await;
+        let newcomer = node(&network, &cookie, "n4@10.0.0.4:4370", Config::default()).await;
+        assert_eq!(newcomer.connect(a.name()).await, Ok(a.id()));
+        reply_to.reply(7).await.unwrap();
+        assert_eq!(call.await.unwrap(), Ok(7));
+    }
+}
+
 /// The smaller frame fits the buffer, and the larger one waits.
 #[tokio::test(start_paused = true)]
 async fn large_calls_complete_with_small_budget() {

@@ -40,7 +40,7 @@ impl MonitoredPair {
     }
 
     fn deferred(&self) -> usize {
-        self.world.a.shared().session(self.world.b.name()).unwrap().deferred_downs()
+        lock(&self.world.a.shared().session(self.world.b.name()).unwrap().inbox).deferred_downs()
     }
 
     fn entries(&self) -> usize {

@@ -599,9 +599,9 @@ async fn close_reason_of_peer_is_reported() {
         assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
         // The fake peer reads nothing, so the node is blocked in the middle of a stream.
         let session = world.a.shared().session(fake.name()).unwrap();
-        let number = session.declare(&number_schema());
+        let number = session.messages().declare(&number_schema());
         for mailbox in 0..400 {
-            let _ = session.offer(mailbox, number.unwrap(), None, Body::Borrowed(&[0; 60_000]), false, None);
+            let _ = session.messages().offer(mailbox, number.unwrap(), None, Body::Borrowed(&[0; 60_000]), false, None);
             sleep(Duration::from_millis(20)).await;
         }
         joined.connection.close_as(code.0.into(), b"");

@@ -733,7 +733,7 @@ async fn responses_are_sent_after_each_batch_of_requests() {
     assert_eq!(batches, [32, 32]);
 }
 
-/// Concurrent calls share a timer at first. The network is down, so that the callee does not report the deadlines.
+/// The network is down, so that the callee does not report the deadlines.
 #[tokio::test(start_paused = true)]
 async fn concurrent_calls_time_out_at_their_own_deadlines() {
     let world = World::new(1);

@@ -220,7 +220,6 @@ fn operations_fail_when_the_runtime_of_their_node_has_ended() {
     });
 }
 
-/// The calls on the runtime of the node share a timer, which stops with that runtime.
 #[test]
 fn call_on_another_runtime_times_out_while_the_runtime_of_its_node_is_not_running() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -231,7 +230,6 @@ fn call_on_another_runtime_times_out_while_the_runtime_of_its_node_is_not_runnin
         for call in &mut calls {
             assert!(call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         }
-        // Starts the task of the timer.
         tokio::task::yield_now().await;
         calls
     });

@@ -336,8 +336,8 @@ fn offer(
     if body.len() > session.max_message {
         return Err((targets.at, Delivery::Rejected));
     }
-    let Some(schema) = session.declare(schema) else { return Err((targets.at, Delivery::Rejected)) };
-    let result = session.offer_broadcast(&targets.mailboxes, schema, *trace, body, *stream);
+    let Some(schema) = session.messages().declare(schema) else { return Err((targets.at, Delivery::Rejected)) };
+    let result = session.messages().broadcast(&targets.mailboxes, schema, *trace, body, *stream);
     Ok(Sent { targets, result })
 }
 

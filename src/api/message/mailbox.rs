@@ -341,7 +341,7 @@ impl<M: Message> Mailbox<M> {
             self.queue.make_room(room);
         }
         if let Some(session) = to {
-            session.consumed(self.serial, cost);
+            session.messages().consumed(self.serial, cost);
         }
     }
 
@@ -437,7 +437,7 @@ impl<M: Message> Mailbox<M> {
             CodecError::Version { .. } => DecodeFailure::Version,
             _ => DecodeFailure::Malformed,
         };
-        from.refused(reason);
+        from.messages().refused(reason);
         // Other errors may quote the message.
         let reason = if let CodecError::Mismatch { .. } = error { error.to_string() } else { format!("{reason:?}") };
         self.shared.event_log.undecodable_message(self.serial, &from.peer, &schema.tag, schema.version, &reason);
@@ -607,7 +607,7 @@ impl SentIn {
             *lock(session) = Some(self.session.clone());
             call
         });
-        Ok(self.session.offer(mailbox, self.schema, TraceContext::current().as_ref(), body, wait, call))
+        Ok(self.session.messages().offer(mailbox, self.schema, TraceContext::current().as_ref(), body, wait, call))
     }
 }
 
@@ -812,7 +812,7 @@ impl<M: Message> Address<M> {
         with_body(message, |body| {
             let trace = TraceContext::current();
             let is_sent = sent_in.try_send(|SentIn { session, schema, .. }| {
-                session.try_send_small(self.id.serial(), *schema, trace.as_ref(), body.bytes())
+                session.messages().try_send_small(self.id.serial(), *schema, trace.as_ref(), body.bytes())
             });
             Ok((!is_sent).then(|| body.into_owned()))
         })
@@ -1038,7 +1038,7 @@ impl<M: Message> Address<M> {
         if session.peer != *self.node() {
             return Err(SendError::other_generation(self.node(), &session.peer));
         }
-        let schema = session.declare(&type_info::<M>().schema).ok_or(SendError::TooManyTypes)?;
+        let schema = session.messages().declare(&type_info::<M>().schema).ok_or(SendError::TooManyTypes)?;
         // Locked until the session is stored, before another task can send with this address.
         let mut cached = lock(&self.sent_in().last);
         let mut sent_in = SentIn { schema, session, has_sent: false };
@@ -1076,7 +1076,7 @@ impl<M: Message> Address<M> {
             Some(before) if before.has_sent && before.session.is_closing() => {}
             _ => {
                 // The schema was already declared when the message was offered.
-                let schema = session.declare(&type_info::<M>().schema).unwrap_or_default();
+                let schema = session.messages().declare(&type_info::<M>().schema).unwrap_or_default();
                 *cached = Some(SentIn { session: session.clone(), schema, has_sent: true });
             }
         }

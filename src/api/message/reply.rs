@@ -14,6 +14,7 @@ use crate::error::{ConnectError, SendError};
 use crate::id::NodeId;
 use crate::session::Session;
 use crate::session::calls::EncodedValue;
+use crate::session::schemas::Usage;
 use crate::shared::pending_replies::ReplyTicket;
 use crate::shared::{Shared, decoding_node};
 use crate::wire::{Cause, Explanation, ReplyFailure};
@@ -143,8 +144,8 @@ impl<R> ReplyTo<R> {
             };
             self.check(&session, &content)?;
             // A session that has ended rejects the reply, and the loop waits for the next one.
-            if let Some(room) = session.reserve_call_buffer(content.body.len()).await
-                && session.reply(room, self.ticket.serial, self.ticket.secret, &content).is_ok()
+            if let Some(room) = session.calls().buffers().reserve(content.body.len()).await
+                && session.calls().reply(room, self.ticket.serial, self.ticket.secret, &content).is_ok()
             {
                 return Ok(());
             }
@@ -161,8 +162,8 @@ impl<R> ReplyTo<R> {
             return Err(SendError::NotConnected { node: self.node.name().clone(), source: None });
         };
         self.check(&session, &content)?;
-        let room = session.try_reserve_call_buffer(content.body.len()).ok_or(SendError::Full)?;
-        let sent = session.reply(room, self.ticket.serial, self.ticket.secret, &content);
+        let room = session.calls().buffers().try_reserve(content.body.len()).ok_or(SendError::Full)?;
+        let sent = session.calls().reply(room, self.ticket.serial, self.ticket.secret, &content);
         sent.map_err(|_| SendError::NotConnected { node: self.node.name().clone(), source: None })
     }
 
@@ -176,7 +177,7 @@ impl<R> ReplyTo<R> {
         let content = coder.encode(value)?;
         SendError::check_size(content.body.len(), shared.config.max_message_size)?;
         if shared.is_own(&self.node) {
-            let signature = content.kind.signature("", None);
+            let signature = content.kind.signature(Usage::Response);
             if !shared.pending_replies.replied(&self.node, self.ticket, Arc::new(signature), content.body) {
                 shared.counters.late();
             }

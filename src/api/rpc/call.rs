@@ -1,16 +1,14 @@
 //! Calls with one response, and calls without a response.
 
 use std::fmt;
-use std::future::{Future, IntoFuture, poll_fn};
+use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::runtime::Handle;
 use tokio::task::coop::cooperative;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::balance::{Attempts, Cause, Plan, combine};
 use super::destination::{Route, Target};
@@ -22,21 +20,18 @@ use crate::error::{CallError, CodecError, ConnectError, Effect, SendError};
 use crate::id::{NodeId, NodeName};
 use crate::proto::balance::{Kind, MethodKey};
 use crate::session::Session;
-use crate::session::calls::{
-    BufferReservation, CallOutcome, EncodedValue, OutgoingRequest, PendingResponse, RequestError, SHARED_TIMER_DELAY,
-};
+use crate::session::calls::buffer::Reservation;
+use crate::session::calls::outgoing::{CallOutcome, RequestError};
+use crate::session::calls::{EncodedValue, OutgoingRequest};
 use crate::session::handlers::CallState;
 use crate::session::response_stream::CallEnd;
-use crate::session::schemas::TypeInfo;
+use crate::session::schemas::{TypeInfo, Usage};
 use crate::session::traffic::CallCounters;
 use crate::shared::methods::{HandlerRequest, call_local, cast_local};
 use crate::shared::{Shared, with_decoding_node};
 use crate::sync::lock;
 use crate::trace::TraceContext;
 use crate::wire::{self, CallSchema, CallStatus, ExpectedResponse, Explanation, MAX_TAG, Schema};
-
-/// Number of open calls of a session from which further calls use its shared timer, which needs a task.
-const MIN_CALLS_FOR_SHARED_TIMER: usize = 4;
 
 /// A call to a method, created by [`Node::call`](crate::Node::call). It is made when it is awaited.
 ///
@@ -367,53 +362,23 @@ async fn call<R>(
             }
         };
         let remaining = started.deadline.saturating_duration_since(Instant::now());
-        let has_shared_timer = can_share_timer(shared, &session, remaining);
-        let waker = poll_fn(|context| Poll::Ready(has_shared_timer.then(|| context.waker().clone()))).await;
         let (timeout_ms, trace) = (remaining.as_millis() as u64, started.trace);
         let mut response =
-            match session.request(room, OutgoingRequest { method, request: &request, timeout_ms, trace }, waker) {
+            match session.calls().request(room, OutgoingRequest { method, request: &request, timeout_ms, trace }) {
                 Ok(response) => response,
                 Err(RequestError::Overloaded) => break Err(CallError::Overloaded),
                 // The session is closing, and `resolve` waits for the next one.
                 Err(RequestError::SessionEnded) => continue,
             };
         drop(request);
-        break match response_by(shared, &mut response, started.deadline, has_shared_timer).await {
-            Some(received) => outcome(received, &response.session.peer, (method, kind), timeout),
-            None if response.cancel_call() => Err(unsent(shared, target.name(), timeout).into()),
-            None => Err(CallError::Timeout(timeout)),
+        break match shared.in_runtime(|| timeout_at(started.deadline, &mut response)).await {
+            Ok(received) => outcome(received, &response.session.peer, (method, kind), timeout),
+            Err(_) if response.cancel_call() => Err(unsent(shared, target.name(), timeout).into()),
+            Err(_) => Err(CallError::Timeout(timeout)),
         };
     };
     let (signature, body) = counted.end(result)?;
     decode_response(shared, method, coder, &signature, body)
-}
-
-/// Returns whether a call can start without a timer of its own. The timers of a runtime share one lock, for which
-/// concurrent callers would compete.
-///
-/// Only callers on the node's runtime share the timer. The others must time out even if that runtime is blocked.
-fn can_share_timer(shared: &Shared, session: &Session, remaining: Duration) -> bool {
-    session.calls.open() >= MIN_CALLS_FOR_SHARED_TIMER
-        && remaining > 2 * SHARED_TIMER_DELAY
-        && Handle::try_current().is_ok_and(|runtime| runtime.id() == shared.runtime.id())
-}
-
-/// Waits for a response until the deadline. With a shared timer, the timer of the call starts at the first wake-up.
-fn response_by(
-    shared: &Shared,
-    response: &mut PendingResponse,
-    deadline: Instant,
-    mut has_shared_timer: bool,
-) -> impl Future<Output = Option<CallOutcome>> {
-    let mut timer = None;
-    poll_fn(move |context| {
-        let polled = Pin::new(&mut *response).poll(context).map(Some);
-        if polled.is_ready() || std::mem::take(&mut has_shared_timer) {
-            return polled;
-        }
-        let timer = timer.get_or_insert_with(|| Box::pin(shared.in_runtime(|| sleep_until(deadline))));
-        timer.as_mut().poll(context).map(|()| None)
-    })
 }
 
 async fn call_own_node(
@@ -471,7 +436,7 @@ async fn cast(
                 Callee::Peer(session, room) => {
                     let timeout_ms = time.as_millis() as u64;
                     // A closing session rejects the cast, and `resolve` waits for the next one.
-                    if session.cast(room, OutgoingRequest { method, request, timeout_ms, trace }).is_ok() {
+                    if session.calls().cast(room, OutgoingRequest { method, request, timeout_ms, trace }).is_ok() {
                         return Ok(());
                     }
                 }
@@ -493,7 +458,7 @@ pub(super) fn cast_error(error: CallError) -> SendError {
 
 /// Returns a request to a handler of this node.
 pub(super) fn local_request(call: Arc<CallState>, method: &str, request: EncodedValue) -> HandlerRequest {
-    let signature = request.kind.signature(method, request.response);
+    let signature = request.kind.signature(Usage::Request { method, response: request.response });
     HandlerRequest { call, signature: Arc::new(signature), body: request.body }
 }
 
@@ -554,16 +519,11 @@ pub(crate) fn unsent(shared: &Shared, node: &NodeName, timeout: Duration) -> Sen
 }
 
 /// Returns the session for the call with reserved buffer space, if both are available without waiting.
-fn ready_session(
-    shared: &Shared,
-    target: &Target,
-    method: &str,
-    size: usize,
-) -> Option<(Arc<Session>, BufferReservation)> {
+fn ready_session(shared: &Shared, target: &Target, method: &str, size: usize) -> Option<(Arc<Session>, Reservation)> {
     // If the session is closing, it rejects the request later. That saves a lock here.
     let is_usable = |session: &Arc<Session>| check(shared, session, target, method, size).is_ok();
     let session = shared.session(target.name()).filter(is_usable)?;
-    session.try_reserve_call_buffer(size).map(|room| (session, room))
+    session.calls().buffers().try_reserve(size).map(|room| (session, room))
 }
 
 /// Resolved destination of a call.
@@ -571,7 +531,7 @@ pub(super) enum Callee {
     /// This node, with its current id.
     Local(NodeId),
     /// A peer, with its session and reserved buffer space.
-    Peer(Arc<Session>, BufferReservation),
+    Peer(Arc<Session>, Reservation),
 }
 
 /// Resolves the destination of a call. Connects if there is no session, and waits for buffer space.
@@ -598,7 +558,7 @@ pub(super) async fn resolve(
         };
         check(shared, &session, target, method, size)?;
         // `None` means that the session has ended since.
-        if let Some(room) = session.reserve_call_buffer(size).await {
+        if let Some(room) = session.calls().buffers().reserve(size).await {
             return Ok(Callee::Peer(session, room));
         }
     }

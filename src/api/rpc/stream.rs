@@ -21,7 +21,8 @@ use crate::error::CallError;
 use crate::id::NodeId;
 use crate::proto::balance::{Kind, MethodKey};
 use crate::session::Session;
-use crate::session::calls::{EncodedValue, OutgoingRequest, RequestError};
+use crate::session::calls::outgoing::RequestError;
+use crate::session::calls::{EncodedValue, OutgoingRequest};
 use crate::session::handlers::CallState;
 use crate::session::response_stream::{CallEnd, ResponseStreamCredit, ResponseStreamState};
 use crate::session::schemas::TypeInfo;
@@ -193,7 +194,7 @@ impl<R: Send> Opening<R> {
                     Callee::Peer(session, room) => {
                         let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
                         let outgoing = OutgoingRequest { method, request, timeout_ms, trace };
-                        match session.request_items(room, outgoing, items.clone(), window) {
+                        match session.calls().request_items(room, outgoing, items.clone(), window) {
                             Ok((id, _wanted)) => {
                                 let callee = session.peer.clone();
                                 return Ok((Source::Peer { session, id, _wanted }, callee, items));
@@ -275,16 +276,16 @@ impl Source {
     fn credit(&self, limit: u64) {
         match self {
             Self::Local { out, .. } => out.grant(limit),
-            Self::Peer { session, id, .. } => session.credit(*id, limit),
+            Self::Peer { session, id, .. } => session.calls().credit(*id, limit),
         }
     }
 
-    /// Cancels the call. Returns whether the request was never sent, see [`Session::cancel_call`].
+    /// Cancels the call. Returns whether the request was never sent.
     fn cancel(&mut self) -> bool {
         match self {
             Self::Local { .. } => false,
             Self::Peer { session, id, _wanted } => {
-                let is_unsent = session.cancel_call(*id);
+                let is_unsent = session.calls().cancel(*id);
                 *_wanted = None;
                 is_unsent
             }
@@ -381,7 +382,7 @@ impl<R> Responses<R> {
     /// Handles the end of the stream.
     fn ended(&mut self, end: CallEnd) -> Option<CallError> {
         if let Some(Source::Peer { session, id, .. }) = &self.source {
-            session.on_stream_ended(*id);
+            session.calls().forget(*id);
         }
         match end {
             CallEnd::Status(CallStatus::Ok) => {

@@ -66,7 +66,7 @@ fn busy_callers_stay_together_and_load_stays_even() {
         for (_, ticket) in responses {
             balancer.end(&member, ticket, Outcome::Succeeded, now);
             running.push(start(&mut balancer));
-            moves += usize::from(running[62].0 != member);
+            moves += usize::from(running[running.len() - 1].0 != member);
         }
     }
     assert!(moves < 10, "{moves}");

@@ -1,0 +1,273 @@
+//! Reading and writing of call streams. This file and [`handoff`](crate::handoff) decide which task does the work.
+//!
+//! | frame | task that writes it |
+//! |---|---|
+//! | response of a handler that returned without waiting | the reader that ran the handler, after its batch |
+//! | the same, if the stream is new, locked or full | [`write_calls`] |
+//! | other small frames | [`write_calls`] |
+//! | large frames | the writer of [`Lane::Large`] |
+//!
+//! A reader runs handlers only in its own task. `docs/benchmarks.md` lists the gain of each mechanism.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::ConnectionDriver;
+use super::receive::receive_call;
+use crate::handoff::{in_own_task, wake_all};
+use crate::session::batch::detach;
+use crate::session::calls::outgoing::CompletedCall;
+use crate::session::lane::Lane;
+use crate::session::schemas::PeerSchemas;
+use crate::shared::Shared;
+use crate::shared::methods::{self, Handler};
+use crate::transport::connection::StreamError;
+use crate::wire::{CallFrame, CallHeader, CloseCode, Frame, StreamKind};
+
+/// Maximum number of call frames that a reader handles before it writes their responses. The peer handles these
+/// responses while this node runs the next handlers. With more frames, the nodes take turns; with fewer, they send
+/// more packets.
+const CALL_FRAMES_PER_WRITE: usize = 32;
+
+/// Time that the handlers of one batch may take in the task of their reader. It is about one round trip on loopback, so
+/// it at most doubles the latency of the other calls.
+const MAX_POLL_TIME: Duration = Duration::from_micros(100);
+
+/// Number of calls for which a slow method gets a task at once. A method that always blocks thus delays its reader in
+/// less than 2 % of its calls, and one that was preempted once is soon tried again.
+const SLOW_METHOD_CALLS: u32 = 64;
+
+thread_local! {
+    /// Batch of the reader that runs handlers on this thread.
+    static BATCH: Cell<Option<Batch>> = const { Cell::new(None) };
+}
+
+/// Responses that a reader writes together after its last handler, instead of waking the writer for the first one.
+#[derive(Clone, Copy)]
+struct Batch {
+    /// Only compared. Ids of connections are not unique among the nodes of a process.
+    driver: *const ConnectionDriver,
+    /// Bit set of the lanes with responses.
+    lanes: u32,
+}
+
+/// Adds a lane to the batch of this thread. Returns false if there is none for the connection.
+pub(super) fn defer(driver: &ConnectionDriver, lane: usize) -> bool {
+    let batch = BATCH.get().filter(|batch| std::ptr::eq(batch.driver, driver));
+    batch.inspect(|batch| BATCH.set(Some(Batch { lanes: batch.lanes | 1 << lane, ..*batch }))).is_some()
+}
+
+/// Runs handlers, and returns the lanes of their responses.
+fn in_batch<T>(driver: &ConnectionDriver, serve: impl FnOnce() -> T) -> (T, u32) {
+    BATCH.set(Some(Batch { driver, lanes: 0 }));
+    (serve(), BATCH.take().map_or(0, |batch| batch.lanes))
+}
+
+/// Writes the lanes of a batch as far as this is possible without waiting. Their writers do the rest.
+fn write_batch(driver: &ConnectionDriver, lanes: u32) {
+    for (lane, stream) in driver.call_streams.iter().enumerate().filter(|(lane, _)| lanes & 1 << lane != 0) {
+        if !stream.try_lock().is_ok_and(|mut stream| stream.try_write(driver)) {
+            driver.lanes.signal(Lane::Calls(lane));
+        }
+    }
+}
+
+/// Writes a call stream, together with the readers that have responses for it.
+pub(super) async fn write_calls(driver: &ConnectionDriver, lane: usize) -> Result<(), StreamError> {
+    while driver.call_streams[lane].lock().await.write(driver).await?.is_continue() {
+        driver.lanes.notified(Lane::Calls(lane)).await;
+        if driver.session.calls().open() > 1 {
+            // Other calls can now share the packet and the system call. A single caller does not wait.
+            run_ready_tasks().await;
+        }
+    }
+    Ok(())
+}
+
+/// Lets the tasks run that are ready now.
+///
+/// `tokio::task::yield_now` would also wait for the I/O driver, and thereby for other workers that block.
+async fn run_ready_tasks() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Returns the next complete frame of a stream.
+pub(super) trait Frames: FnMut() -> Result<Option<Frame>, CloseCode> {}
+
+impl<F: FnMut() -> Result<Option<Frame>, CloseCode>> Frames for F {}
+
+/// Handles the frames of one stream of calls.
+pub(super) struct CallReader {
+    driver: Arc<ConnectionDriver>,
+    kind: StreamKind,
+    /// Schemas and methods that the peer has declared on this stream.
+    schemas: PeerSchemas,
+    polls: HandlerPolls,
+    /// Whether the only frame of a large call stream has arrived.
+    is_served: bool,
+}
+
+impl CallReader {
+    pub(super) fn new(driver: Arc<ConnectionDriver>, kind: StreamKind) -> Self {
+        Self { driver, kind, schemas: PeerSchemas::default(), polls: HandlerPolls::default(), is_served: false }
+    }
+
+    /// Handles the frames of one read.
+    pub(super) async fn handle(&mut self, frames: &mut impl Frames) -> Result<(), CloseCode> {
+        let shared = self.driver.shared.upgrade().ok_or(CloseCode::SHUTDOWN)?;
+        let Some(mut request) = self.receive_until_request(&shared, frames)? else { return Ok(()) };
+        let (driver, now) = (self.driver.clone(), Instant::now());
+        (self.polls.is_delayed, self.polls.has_slow_handlers) = (false, false);
+        loop {
+            if !self.polls.is_delayed {
+                self.polls.used = Duration::ZERO;
+            }
+            let (served, lanes) =
+                in_own_task(|| in_batch(&driver, || self.serve_batch(&shared, request, frames, now))).await;
+            write_batch(&driver, lanes);
+            served?;
+            let Some(next) = self.receive_until_request(&shared, frames)? else { break };
+            request = next;
+            tokio::task::consume_budget().await;
+        }
+        if self.polls.has_slow_handlers {
+            // tokio runs a new task next on this thread. The yield wakes another thread for the network.
+            run_ready_tasks().await;
+        }
+        Ok(())
+    }
+
+    /// Handles the frames before the next request, and returns that request.
+    fn receive_until_request(
+        &mut self,
+        shared: &Arc<Shared>,
+        frames: &mut impl Frames,
+    ) -> Result<Option<CallFrame>, CloseCode> {
+        let mut completed = Vec::new();
+        let mut receive = || {
+            while let Some(frame) = self.next(frames)? {
+                if matches!(frame.head, CallHeader::Request { .. }) {
+                    return Ok(Some(frame));
+                }
+                completed.extend(receive_call(shared, &self.driver.session, &mut self.schemas, frame)?);
+            }
+            Ok(None)
+        };
+        let request = receive();
+        wake_all(completed, CompletedCall::wake_caller);
+        request
+    }
+
+    /// Handles a request and the frames after it, up to [`CALL_FRAMES_PER_WRITE`] in total. This runs handlers.
+    fn serve_batch(
+        &mut self,
+        shared: &Arc<Shared>,
+        request: CallFrame,
+        frames: &mut impl Frames,
+        now: Instant,
+    ) -> Result<(), CloseCode> {
+        let mut first = Some(request);
+        for _ in 0..CALL_FRAMES_PER_WRITE {
+            let Some(frame) = first.take().map_or_else(|| self.next(frames), |first| Ok(Some(first)))? else { break };
+            let session = &self.driver.session;
+            if matches!(frame.head, CallHeader::Request { .. }) {
+                methods::serve(shared, session, &self.schemas, frame, now, |handler| self.polls.run(handler))?;
+            } else {
+                // The next handler may block, so the caller is woken at once.
+                receive_call(shared, session, &mut self.schemas, frame)?
+                    .into_iter()
+                    .for_each(CompletedCall::wake_caller);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the next frame, if it is valid on this stream.
+    #[inline]
+    fn next(&mut self, frames: &mut impl Frames) -> Result<Option<CallFrame>, CloseCode> {
+        while let Some(frame) = frames()? {
+            let kind = frame.kind;
+            let Some(CallFrame { head, body }) = CallFrame::decode(frame)? else {
+                self.driver.skipped(kind);
+                continue;
+            };
+            if self.kind == StreamKind::LargeCall {
+                // The stream carries schema declarations, followed by one frame with a body.
+                let is_schema = matches!(head, CallHeader::Schema { .. });
+                if self.is_served || !(is_schema || head.has_body()) {
+                    return Err(CloseCode::PROTOCOL_VIOLATION);
+                }
+                self.is_served = !is_schema;
+            }
+            if body.len() > self.driver.max_message {
+                return Err(CloseCode::FRAME_TOO_LARGE);
+            }
+            return Ok(Some(CallFrame { head, body: detach(body) }));
+        }
+        Ok(None)
+    }
+}
+
+/// Runs handlers in the task that reads their requests, until they have to wait. Most handlers never do, so they need
+/// no task of their own.
+///
+/// A handler that blocks delays the other calls on its stream. Therefore the time per batch is limited. After a
+/// slow handler, the other requests of the read and the next calls of its method get their own tasks.
+#[derive(Debug, Default)]
+struct HandlerPolls {
+    /// Time that the handlers of the batch have taken.
+    used: Duration,
+    /// Whether a slow handler has delayed the read.
+    is_delayed: bool,
+    /// Whether this read has spawned a handler of a slow method.
+    has_slow_handlers: bool,
+    /// Slow methods, with the number of calls that get their own tasks.
+    slow: Vec<(String, u32)>,
+}
+
+impl HandlerPolls {
+    /// Returns whether the next handler of a method needs its own task.
+    fn needs_task(&mut self, method: &str) -> bool {
+        let Some(at) = self.slow.iter().position(|(slow, _)| slow == method) else { return self.used >= MAX_POLL_TIME };
+        self.has_slow_handlers = true;
+        let calls = &mut self.slow[at].1;
+        *calls -= 1;
+        if *calls == 0 {
+            self.slow.swap_remove(at);
+        }
+        true
+    }
+
+    fn run(&mut self, handler: Handler) {
+        let signature = handler.signature();
+        if self.needs_task(&signature.method) {
+            return handler.spawn();
+        }
+        let start = Instant::now();
+        if let Some(mut work) = handler.start() {
+            // The new task polls the handler again, and registers its own waker.
+            if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+                tokio::spawn(work);
+            }
+        }
+        let used = start.elapsed();
+        self.used += used;
+        if used >= MAX_POLL_TIME {
+            self.is_delayed = true;
+            self.slow.push((signature.method.clone(), SLOW_METHOD_CALLS));
+        }
+    }
+}

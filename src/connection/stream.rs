@@ -1,0 +1,131 @@
+//! Stream of a lane with small frames. A write takes many queued frames at once.
+
+use std::ops::ControlFlow;
+
+use super::{CALL_PRIORITY, ConnectionDriver};
+use crate::buffers;
+use crate::event_log::target;
+use crate::session::Session;
+use crate::session::lane::{BUFFER_KEPT, Lane, Take};
+use crate::session::outbox::FULL_BUFFER;
+use crate::transport::connection::{Sender, StreamError};
+use crate::wire::StreamKind;
+
+/// Maximum number of bytes of small frames that are passed to QUIC at once. QUIC copies them, and large copies would be
+/// mapped and unmapped by the allocator each time.
+const MAX_PIECE: usize = 64 * 1024;
+
+/// Stream of a lane, with the frames that QUIC has not accepted yet.
+#[derive(Debug)]
+pub(super) struct LaneStream {
+    lane: Lane,
+    sender: Option<Sender>,
+    /// Number of schemas that have been declared on the stream.
+    declared: usize,
+    /// Frames taken from the session. QUIC has accepted the first `written` bytes.
+    bytes: Vec<u8>,
+    written: usize,
+    /// Size of the frames that are not written yet in the send buffer, until all of them are written.
+    cost: Option<u64>,
+}
+
+impl LaneStream {
+    pub(super) fn new(lane: Lane) -> Self {
+        Self { lane, sender: None, declared: 0, bytes: Vec::new(), written: 0, cost: None }
+    }
+
+    /// Writes all queued frames. Finishes the stream if the connection has no more to send on it.
+    pub(super) async fn write(&mut self, connection: &ConnectionDriver) -> Result<ControlFlow<()>, StreamError> {
+        let session = &connection.session;
+        let (kind, priority) = match self.lane {
+            Lane::Messages(_) => (StreamKind::Messages, 0),
+            Lane::Calls(_) => (StreamKind::Calls, CALL_PRIORITY),
+            _ => (StreamKind::Services, CALL_PRIORITY),
+        };
+        loop {
+            if kind == StreamKind::Calls && self.cost.is_none() && session.has_calls(connection.id, self.lane) {
+                connection.open_for_calls(&mut self.sender, kind, priority).await?;
+            }
+            match self.take(connection) {
+                Take::Detached => {
+                    self.sender.take().into_iter().for_each(Sender::finish);
+                    return Ok(ControlFlow::Break(()));
+                }
+                Take::Empty => return Ok(ControlFlow::Continue(())),
+                Take::Frames(cost) => {
+                    let sender = match &mut self.sender {
+                        Some(sender) => sender,
+                        none => none.insert(connection.open(kind, priority).await?),
+                    };
+                    let rest = self.bytes.len() - self.written;
+                    if kind == StreamKind::Messages && self.written == 0 && rest >= FULL_BUFFER {
+                        // QUIC keeps the buffer instead of a copy. It is shrunk, because QUIC limits only its length.
+                        self.bytes.shrink_to(BUFFER_KEPT);
+                        sender.write_chunk(buffers::share(std::mem::take(&mut self.bytes))).await?;
+                        self.bytes = buffers::take(BUFFER_KEPT);
+                        self.finish_write(session, cost);
+                        continue;
+                    }
+                    let piece = rest.min(MAX_PIECE);
+                    sender.write(&self.bytes[self.written..][..piece]).await?;
+                    self.written += piece;
+                    if piece == rest {
+                        self.finish_write(session, cost);
+                    } else if kind != StreamKind::Services {
+                        // Frees buffer space, so that senders can continue while the rest is written.
+                        let share = cost * piece as u64 / rest as u64;
+                        self.cost = Some(cost - share);
+                        session.written(self.lane, share);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Writes the queued frames without waiting. Returns false if a part of them remains.
+    pub(super) fn try_write(&mut self, connection: &ConnectionDriver) -> bool {
+        if self.sender.is_none() || self.cost.is_some() || connection.connection.is_closed() {
+            return false;
+        }
+        let cost = match self.take(connection) {
+            Take::Frames(cost) => cost,
+            // Another task has written the frames.
+            Take::Empty => return true,
+            Take::Detached => return false,
+        };
+        // The writer task finds the same error.
+        self.written = self.sender.as_mut().map_or(0, |sender| sender.try_write(&self.bytes).unwrap_or(0));
+        let is_written = self.written == self.bytes.len();
+        if is_written {
+            self.finish_write(&connection.session, cost);
+        }
+        is_written
+    }
+
+    /// Takes the next frames from the session, unless earlier ones are not completely written.
+    fn take(&mut self, connection: &ConnectionDriver) -> Take<u64> {
+        if let Some(cost) = self.cost {
+            return Take::Frames(cost);
+        }
+        self.bytes.clear();
+        self.written = 0;
+        let step = connection.session.take(connection.id, self.lane, &mut self.declared, &mut self.bytes);
+        if matches!(step, Take::Empty) {
+            self.bytes.shrink_to(BUFFER_KEPT);
+        }
+        if let Take::Frames(cost) = step {
+            self.cost = Some(cost);
+            // Background frames do not keep a connection open.
+            if self.lane != Lane::Services || cost > 0 {
+                connection.on_write();
+            }
+            tracing::trace!(target: target::CONNECTION, stream = ?self.lane, bytes = self.bytes.len(), "stream written");
+        }
+        step
+    }
+
+    fn finish_write(&mut self, session: &Session, cost: u64) {
+        self.cost = None;
+        session.written(self.lane, cost);
+    }
+}

@@ -1,0 +1,82 @@
+//! Calls of the peer whose handlers run on this node.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+
+use crate::proto::calls::EarlyCancels;
+use crate::session::handlers::CallState;
+use crate::session::response_stream::ResponseStreamCredit;
+
+/// Number of cancels of unknown calls that are remembered, because a cancel may overtake a large request.
+const CANCELS_REMEMBERED: usize = 1024;
+
+#[derive(Debug)]
+pub(super) struct IncomingCalls {
+    last: u64,
+    pub(super) running: BTreeMap<u64, Running>,
+    cancelled: EarlyCancels,
+    has_ended: bool,
+}
+
+impl IncomingCalls {
+    pub(super) fn new() -> Self {
+        Self { last: 0, running: BTreeMap::new(), cancelled: EarlyCancels::new(CANCELS_REMEMBERED), has_ended: false }
+    }
+
+    /// Adds a call, unless the session has ended, the id is in use, or the call was cancelled before it arrived.
+    pub(super) fn start(
+        &mut self,
+        id: u64,
+        call: Arc<CallState>,
+        items: Option<Arc<ResponseStreamCredit>>,
+    ) -> Option<ServedId> {
+        if self.has_ended || self.running.contains_key(&id) || self.cancelled.take(id) {
+            return None;
+        }
+        self.last += 1;
+        self.running.insert(id, Running { serial: self.last, call, items });
+        Some(ServedId { id, serial: self.last })
+    }
+
+    /// Removes a call. Returns whether it was still open.
+    pub(super) fn finish(&mut self, served: ServedId) -> bool {
+        match self.running.entry(served.id) {
+            Entry::Occupied(running) if running.get().serial == served.serial => {
+                running.remove();
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Removes a call that the peer has cancelled. Remembers the cancel if the call has not arrived.
+    pub(super) fn cancel(&mut self, id: u64) -> Option<Running> {
+        let running = self.running.remove(&id);
+        if running.is_none() {
+            self.cancelled.remember(id);
+        }
+        running
+    }
+
+    /// Ends all calls, and returns them.
+    pub(super) fn end(&mut self) -> BTreeMap<u64, Running> {
+        self.has_ended = true;
+        std::mem::take(&mut self.running)
+    }
+}
+
+/// Incoming call for which a handler was started.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ServedId {
+    pub(super) id: u64,
+    serial: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Running {
+    /// Distinguishes handlers if the peer reuses the id of a finished call.
+    serial: u64,
+    pub(super) call: Arc<CallState>,
+    pub(super) items: Option<Arc<ResponseStreamCredit>>,
+}

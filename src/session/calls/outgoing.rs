@@ -1,0 +1,100 @@
+//! Calls of this node that wait for responses of the peer.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use crate::id::BySerial;
+use crate::session::response_stream::{CallEnd, ResponseStreamState};
+use crate::wire::{CallSchema, CloseCode};
+
+/// Result of a call.
+#[derive(Debug)]
+pub(crate) enum CallOutcome {
+    Answered { signature: Arc<CallSchema>, body: Bytes },
+    Ended(CallEnd),
+}
+
+/// Call whose outcome has not been passed to its caller yet.
+#[derive(Debug)]
+pub(crate) struct CompletedCall {
+    done: oneshot::Sender<CallOutcome>,
+    outcome: CallOutcome,
+}
+
+impl CompletedCall {
+    pub(crate) fn wake_caller(self) {
+        let _ = self.done.send(self.outcome);
+    }
+}
+
+/// Reason why a request was not sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestError {
+    Overloaded,
+    SessionEnded,
+}
+
+#[derive(Debug)]
+pub(super) enum PendingCall {
+    Unary(oneshot::Sender<CallOutcome>),
+    Items(Arc<ResponseStreamState>),
+}
+
+impl PendingCall {
+    /// Ends the call, because its session has ended.
+    pub(super) fn cut(self, end: CallEnd) {
+        match self {
+            Self::Unary(done) => drop(done.send(CallOutcome::Ended(end))),
+            Self::Items(items) => items.cut(end),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct OutgoingCalls {
+    last: u64,
+    pub(super) waiting: BySerial<PendingCall>,
+    has_ended: bool,
+}
+
+impl OutgoingCalls {
+    /// Returns the id of a new call.
+    pub(super) fn next_id(&mut self) -> u64 {
+        self.last += 1;
+        self.last
+    }
+
+    /// Adds a call, and returns its id.
+    pub(super) fn start(&mut self, call: PendingCall, max: usize) -> Result<u64, RequestError> {
+        if self.has_ended {
+            return Err(RequestError::SessionEnded);
+        }
+        if self.waiting.len() >= max {
+            return Err(RequestError::Overloaded);
+        }
+        let id = self.next_id();
+        self.waiting.insert(id, call);
+        Ok(id)
+    }
+
+    /// Removes a call with a single response. Returns `None` if it was cancelled.
+    pub(super) fn complete(&mut self, id: u64, outcome: CallOutcome) -> Result<Option<CompletedCall>, CloseCode> {
+        match self.waiting.remove(&id) {
+            None => Ok(None),
+            Some(PendingCall::Unary(done)) => Ok(Some(CompletedCall { done, outcome })),
+            Some(stream) => {
+                // The end of the session also ends this call.
+                self.waiting.insert(id, stream);
+                Err(CloseCode::PROTOCOL_VIOLATION)
+            }
+        }
+    }
+
+    /// Ends all calls, and returns them.
+    pub(super) fn end(&mut self) -> BySerial<PendingCall> {
+        self.has_ended = true;
+        std::mem::take(&mut self.waiting)
+    }
+}

@@ -1,0 +1,240 @@
+//! Call frames that no connection has taken yet. A request among them can be withdrawn, and was certainly not executed.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use crate::id::BySerial;
+use crate::session::lane::{BUFFER_KEPT, Lane, Large, LargeFrame, move_frames};
+use crate::session::schemas::SentSchemas;
+
+/// Capacity that the list of requests keeps after a burst.
+const REQUESTS_KEPT: usize = 1024;
+
+#[derive(Debug)]
+pub(crate) struct CallQueue {
+    pub(super) schemas: SentSchemas,
+    lanes: Vec<SmallFrames>,
+    /// Large frames in the order in which they were queued, each with the id of its call if it is a request.
+    pub(super) large: BTreeMap<u64, (LargeFrame, Option<u64>)>,
+    /// Keys of the requests in `large`, by the id of their call.
+    large_requests: BySerial<u64>,
+}
+
+/// Frames of one [`Lane::Calls`].
+#[derive(Debug, Default)]
+struct SmallFrames {
+    bytes: Vec<u8>,
+    /// Size in the send buffer.
+    cost: u64,
+    /// Requests in `bytes`, sorted by id.
+    requests: Vec<Request>,
+    /// Number of bytes that belong to withdrawn requests. It is less than half of all bytes, or zero.
+    withdrawn: usize,
+    /// Whether the writer has been notified of the frames.
+    is_announced: bool,
+}
+
+#[derive(Debug)]
+struct Request {
+    id: u64,
+    at: Range<usize>,
+    /// `None` once the request is withdrawn.
+    cost: Option<u64>,
+}
+
+impl SmallFrames {
+    /// Removes a request in amortized logarithmic time. Returns its cost.
+    fn withdraw(&mut self, id: u64) -> Option<u64> {
+        let at = self.requests.binary_search_by_key(&id, |request| request.id).ok()?;
+        let cost = self.requests[at].cost.take()?;
+        self.cost -= cost;
+        self.withdrawn += self.requests[at].at.len();
+        if 2 * self.withdrawn >= self.bytes.len() {
+            self.compact();
+        }
+        Some(cost)
+    }
+
+    /// Removes the bytes of the withdrawn requests.
+    fn compact(&mut self) {
+        let (mut kept_from, mut removed) = (0, 0);
+        self.requests.sort_by_key(|request| request.at.start);
+        self.requests.retain_mut(|Request { at, cost, .. }| {
+            if cost.is_some() {
+                *at = at.start - removed..at.end - removed;
+            } else {
+                self.bytes.copy_within(kept_from..at.start, kept_from - removed);
+                (kept_from, removed) = (at.end, removed + at.len());
+            }
+            cost.is_some()
+        });
+        self.requests.sort_by_key(|request| request.id);
+        self.bytes.drain(kept_from - removed..kept_from);
+        debug_assert_eq!(removed, self.withdrawn);
+        self.withdrawn = 0;
+    }
+}
+
+impl CallQueue {
+    pub(crate) fn new(lanes: usize, schemas: SentSchemas) -> Self {
+        let lanes = (0..lanes).map(|_| SmallFrames::default()).collect();
+        Self { schemas, lanes, large: BTreeMap::new(), large_requests: BySerial::default() }
+    }
+
+    /// Returns the number of the lane for a call. Frames with the same key keep their order on one connection.
+    pub(super) fn lane_of(&self, key: u64) -> usize {
+        (key % self.lanes.len() as u64) as usize
+    }
+
+    /// Queues the small frame that `put` writes. `request` is the id of its call if it is a request.
+    ///
+    /// `announce` is called until the writer of the lane knows about its frames, and returns whether it does.
+    pub(super) fn push(
+        &mut self,
+        lane: usize,
+        cost: u64,
+        request: Option<u64>,
+        put: impl FnOnce(&mut SentSchemas, &mut Vec<u8>),
+        announce: impl FnOnce() -> bool,
+    ) {
+        let frames = &mut self.lanes[lane];
+        let start = frames.bytes.len();
+        put(&mut self.schemas, &mut frames.bytes);
+        frames.cost += cost;
+        if let Some(id) = request {
+            // Ids are assigned under another lock, so a request may follow a few later ones.
+            let at = frames.requests.iter().rposition(|earlier| earlier.id < id).map_or(0, |at| at + 1);
+            frames.requests.insert(at, Request { id, at: start..frames.bytes.len(), cost: Some(cost) });
+        }
+        frames.is_announced = start > 0 && frames.is_announced || announce();
+    }
+
+    /// Queues a large frame. `request` is the id of its call if it is a request.
+    pub(super) fn push_large(&mut self, frame: LargeFrame, request: Option<u64>) {
+        let key = self.large.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.large.insert(key, (frame, request));
+        self.large_requests.extend(request.map(|id| (id, key)));
+    }
+
+    /// Returns the size of the frames of a lane, in bytes.
+    pub(crate) fn queued(&self, lane: usize) -> usize {
+        self.lanes[lane].bytes.len() - self.lanes[lane].withdrawn
+    }
+
+    pub(crate) fn has_large(&self) -> bool {
+        !self.large.is_empty()
+    }
+
+    /// Returns the lanes that have frames.
+    pub(crate) fn filled(&self) -> impl Iterator<Item = Lane> {
+        let small = (0..self.lanes.len()).filter(|lane| self.queued(*lane) > 0).map(Lane::Calls);
+        small.chain(self.has_large().then_some(Lane::Large(Large::Call)))
+    }
+
+    /// Withdraws a small request. Returns its cost, or `None` if a connection has already taken it.
+    pub(super) fn withdraw(&mut self, id: u64) -> Option<u64> {
+        let lane = self.lane_of(id);
+        self.lanes[lane].withdraw(id)
+    }
+
+    pub(super) fn withdraw_large(&mut self, id: u64) -> Option<LargeFrame> {
+        self.large.remove(&self.large_requests.remove(&id)?).map(|(frame, _)| frame)
+    }
+
+    /// Moves the frames of a lane into `bytes`, and returns their cost. `declared` is the number of schemas that are
+    /// declared on the stream.
+    pub(crate) fn take(&mut self, lane: usize, declared: &mut usize, bytes: &mut Vec<u8>) -> Option<u64> {
+        let frames = &mut self.lanes[lane];
+        if frames.bytes.is_empty() {
+            // The writer is about to wait, so the memory of a burst is released.
+            frames.bytes.shrink_to(BUFFER_KEPT);
+            frames.requests.shrink_to(REQUESTS_KEPT);
+            return None;
+        }
+        if frames.withdrawn > 0 {
+            frames.compact();
+        }
+        frames.requests.clear();
+        self.schemas.declare(declared, bytes);
+        move_frames(&mut frames.bytes, bytes);
+        Some(std::mem::take(&mut frames.cost))
+    }
+
+    pub(crate) fn take_large(&mut self) -> Option<LargeFrame> {
+        let (_, (frame, request)) = self.large.pop_first()?;
+        request.and_then(|id| self.large_requests.remove(&id));
+        Some(frame)
+    }
+
+    /// Releases the memory of empty buffers.
+    pub(crate) fn shrink(&mut self) {
+        self.lanes.iter_mut().for_each(|frames| frames.bytes.shrink_to_fit());
+        self.large_requests.shrink_to_fit();
+    }
+
+    /// Allocated bytes of the buffers.
+    #[cfg(test)]
+    pub(crate) fn capacity(&self) -> usize {
+        self.lanes.iter().map(|frames| frames.bytes.capacity()).sum()
+    }
+
+    /// Removes all frames. Returns the ids of the requests among them, and the large frames. Dropping these wakes tasks.
+    pub(crate) fn end(&mut self) -> (Vec<u64>, Vec<LargeFrame>) {
+        let small = self.lanes.iter_mut().flat_map(|frames| std::mem::take(frames).requests);
+        let small = small.filter(|request| request.cost.is_some()).map(|request| request.id);
+        let ids = small.chain(std::mem::take(&mut self.large_requests).into_keys()).collect();
+        (ids, std::mem::take(&mut self.large).into_values().map(|(frame, _)| frame).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn push(queue: &mut CallQueue, id: u64, is_request: bool) {
+        queue.push(0, 1, is_request.then_some(id), |_, bytes| bytes.extend(id.to_be_bytes()), || true);
+    }
+
+    /// A queue that removed each request at once would move 16,384 times half of its bytes.
+    #[test]
+    fn withdrawing_all_requests_moves_each_byte_about_once() {
+        const CALLS: u64 = 16_384;
+        for order in [|n| n, |n| CALLS - 1 - n, |n| n * 7919 % CALLS] {
+            let mut queue = CallQueue::new(1, SentSchemas::new(true));
+            (0..CALLS).for_each(|id| push(&mut queue, id, true));
+            let mut visited = 0;
+            for id in (0..CALLS).map(order) {
+                let before = queue.lanes[0].bytes.len();
+                assert_eq!(queue.withdraw(id), Some(1));
+                visited += if queue.lanes[0].bytes.len() == before { 0 } else { before };
+            }
+            assert!(visited <= 2 * 8 * CALLS as usize, "{visited}");
+            assert_eq!(queue.filled().next(), None);
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn other_frames_keep_their_order(steps in prop::collection::vec((0..20u64, any::<bool>()), 0..100)) {
+            let (mut queue, mut expected) = (CallQueue::new(1, SentSchemas::new(true)), Vec::new());
+            let mut unused: Vec<u64> = (0..20).collect();
+            for (id, is_request) in steps {
+                if unused.extract_if(.., |unused| *unused == id).count() > 0 {
+                    push(&mut queue, id, is_request);
+                    expected.push((id, is_request));
+                } else {
+                    let removed = expected.extract_if(.., |frame| *frame == (id, true)).count();
+                    prop_assert_eq!(queue.withdraw(id).unwrap_or(0), removed as u64);
+                }
+            }
+            let mut bytes = Vec::new();
+            prop_assert_eq!(queue.take(0, &mut 0, &mut bytes).unwrap_or(0), expected.len() as u64);
+            prop_assert_eq!(bytes, expected.iter().flat_map(|(id, _)| id.to_be_bytes()).collect::<Vec<_>>());
+            prop_assert!((0..20).all(|id| queue.withdraw(id).is_none()));
+        }
+    }
+}
