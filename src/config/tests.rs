@@ -29,6 +29,11 @@ fn grouped_limits_follow_raised_plain_fields() {
 }
 
 #[test]
+fn window_budget_of_the_node_may_be_below_that_of_a_peer() {
+    assert_eq!(Config::with(|config| config.flow_control.window_budget = 32 << 20).validate(), Ok(()));
+}
+
+#[test]
 fn config_error_names_path_and_rule() {
     let error = Config::with(|config| config.membership.probe_timeout = LONGEST).validate().unwrap_err();
     assert_eq!(error.field(), "membership.probe_timeout");

@@ -16,9 +16,9 @@ pub struct FlowControlConfig {
     /// Each message counts as its body plus 128 bytes. The window grows automatically while the mailbox keeps up with
     /// its senders. A message that is larger than the window waits for credit first.
     pub initial_window: usize,
-    /// Maximum window of a flow, in bytes. Default 4 MiB, which allows 320 Mbit/s at a round trip of 100 ms. The total
-    /// of all windows is limited by [`window_budget_per_peer`](Self::window_budget_per_peer) and
-    /// [`window_budget`](Self::window_budget).
+    /// Maximum window of a flow, in bytes. Default 32 MiB, which allows 1 Gbit/s at a round trip of 200 ms. The window
+    /// of a mailbox that falls behind its sender shrinks to an eighth of this. The total of all windows is limited by
+    /// [`window_budget_per_peer`](Self::window_budget_per_peer) and [`window_budget`](Self::window_budget).
     pub max_window: usize,
     /// Maximum number of mailboxes of this node to which one session may send. Default 8192.
     ///
@@ -26,10 +26,12 @@ pub struct FlowControlConfig {
     /// peer's send to another mailbox fails with [`TooManyMailboxes`](crate::error::SendError::TooManyMailboxes) until
     /// one of the mailboxes closes.
     pub max_mailboxes_per_peer: usize,
-    /// Number of bytes by which all windows of one peer may grow in total. Default 32 MiB. One mailbox gets at most an
-    /// eighth of the free budget, so mailboxes that are no longer read leave a part for others.
+    /// Number of bytes by which all windows of one peer may grow in total. Default 64 MiB. Once half of it is in use,
+    /// one mailbox gets at most an eighth of the rest, so mailboxes that are no longer read leave a part for others.
     pub window_budget_per_peer: usize,
-    /// Number of bytes by which the windows of all peers may grow in total. Default 256 MiB.
+    /// Number of bytes by which the windows of all peers may grow in total. Default 256 MiB. It is divided like
+    /// the budget of a peer, and idle senders return their part when others need it. The windows of streaming calls
+    /// have another budget of this size.
     pub window_budget: usize,
     /// Memory for messages of one peer that are larger than their window, in bytes. Default 32 MiB. Further messages
     /// wait until memory is free. One message may exceed the budget. Incomplete frames of the peer may take the same
@@ -38,10 +40,10 @@ pub struct FlowControlConfig {
     /// Memory for messages of all peers that are larger than their window, received or granted, in bytes. Default
     /// 256 MiB.
     ///
-    /// Six more budgets have this size: incomplete frames above 64 KiB; data that QUIC buffers while such a frame waits
+    /// Seven more budgets have this size: incomplete frames above 64 KiB; data that QUIC buffers while such a frame waits
     /// for memory; smaller incomplete frames together with messages that wait for an earlier one; declared types and
-    /// methods; unread frames about names and groups; and the receive windows of all QUIC connections. Peers at one
-    /// address get at most half of each.
+    /// methods; unread frames about names and groups; the receive windows of all QUIC connections; and the data
+    /// that they have sent beyond 8 MiB each. Peers at one address get at most half of each.
     ///
     /// In addition, each connection may hold about 200 KiB: a window of 64 KiB, 1 KiB on each stream, and
     /// [`quic.datagram_buffer_size`](crate::config::QuicConfig::datagram_buffer_size). A host with 1000 connections may
@@ -52,7 +54,7 @@ pub struct FlowControlConfig {
     /// size. Default 1 MiB.
     pub send_buffer_size: usize,
     /// Send buffer per peer for large messages, in bytes. Large requests and responses have another one of the same
-    /// size. Default 4 MiB. Data counts until the peer's QUIC implementation has received it. One message always fits.
+    /// size. Default 4 MiB. Data counts until QUIC has accepted it. One message always fits.
     pub large_send_buffer_size: usize,
     /// Capacity of a mailbox for messages from its own node, in bytes as counted by
     /// [`Message::heap_size`](crate::Message::heap_size). Default 16 MiB. One message always fits.
@@ -64,9 +66,9 @@ impl Default for FlowControlConfig {
         Self {
             large_message_size: 64 * KIB,
             initial_window: 32 * KIB,
-            max_window: 4 * MIB,
+            max_window: 32 * MIB,
             max_mailboxes_per_peer: 8 * 1024,
-            window_budget_per_peer: 32 * MIB,
+            window_budget_per_peer: 64 * MIB,
             window_budget: 256 * MIB,
             large_message_budget_per_peer: 32 * MIB,
             large_message_budget: 256 * MIB,
@@ -94,11 +96,6 @@ impl FlowControlConfig {
             (1..=u32::MAX as usize).contains(&self.max_mailboxes_per_peer),
             "flow_control.max_mailboxes_per_peer",
             "must be between 1 and 2^32 - 1",
-        )?;
-        check(
-            self.window_budget >= self.window_budget_per_peer,
-            "flow_control.window_budget",
-            "must not be below flow_control.window_budget_per_peer",
         )?;
         check(
             self.large_message_budget_per_peer as u64 <= 1 << 40,

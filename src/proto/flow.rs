@@ -11,11 +11,12 @@
 //!
 //! A flow starts with a small window, which is always available, so a mailbox that is not read costs little memory. A
 //! sender that needs more credit sends `BLOCKED`. If the mailbox is read promptly in the meantime, the window was too
-//! small for the path, and it is doubled.
+//! small for the path, and it is doubled. A large window is halved while its mailbox stays behind the sender.
 //!
-//! Windows grow out of two budgets, one of the session and one of the node ([`CreditPool`]). No flow gets more than an
-//! eighth of the free part, as in the dynamic thresholds of [Choudhury and Hahne 1998]. A message that is larger than
-//! the window of its flow uses a separate budget, and waits until that has room.
+//! Windows grow out of two budgets, one of the session and one of the node ([`CreditPool`]). Once half of a budget is in
+//! use, no flow gets more than an eighth of the free part, as in the dynamic thresholds of [Choudhury and Hahne 1998],
+//! and senders are asked to return idle credit. A message that is larger than the window of its flow uses a separate
+//! budget, and waits until that has room.
 //!
 //! [RFC 9000, section 4]: https://www.rfc-editor.org/rfc/rfc9000#section-4
 //! [Choudhury and Hahne 1998]: https://doi.org/10.1109/90.664262

@@ -10,8 +10,18 @@ use crate::id::BySerial;
 /// that the peer remembers. Otherwise the peer could forget a closed mailbox, send to it again and receive no response.
 const MAX_REJECTED_MAILBOXES: usize = 1024;
 
-/// One flow gets at most the free credit of a budget divided by this number.
+/// Of the second half of a budget, one flow gets at most the free credit divided by this number.
 const SHARE_DIVISOR: u64 = 8;
+
+/// The limit of a flow rises by half of its window at a time, so that many small messages need few `MAX_DATA` frames.
+/// Above this step in bytes, it rises by an eighth, so that most of the window can be in flight.
+const LARGE_STEP: u64 = 256 * 1024;
+
+/// Cost from which a message usually has a QUIC stream of its own, in bytes.
+const LARGE_COST: u64 = 64 * 1024;
+
+/// A window shrinks to the maximum window divided by this number. Below it, a busy reader would lose throughput.
+const SHRINK_DIVISOR: u64 = 8;
 
 /// Limits of the receiving side of a session.
 #[derive(Clone, Copy, Debug)]
@@ -42,9 +52,9 @@ impl CreditBudget {
         Self { used: 0, max }
     }
 
-    /// Returns the largest part of the free credit that one flow may get.
-    fn share(&self) -> u64 {
-        self.max.saturating_sub(self.used) / SHARE_DIVISOR
+    /// Returns the most credit that a flow may have, which has `own` bytes of it.
+    fn share(&self, own: u64) -> u64 {
+        (self.max / 2).saturating_sub(self.used - own).max(self.max.saturating_sub(self.used) / SHARE_DIVISOR)
     }
 
     fn replace(&mut self, before: u64, after: u64) {
@@ -65,6 +75,15 @@ pub(crate) struct CreditPool {
     is_scarce: bool,
     /// Whether large-message credit was released since the last search for unblocked sessions.
     has_released: bool,
+    /// Session that was last selected to ask its peer for idle credit, and the progress of that request.
+    reclaim: (u64, Reclaim),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reclaim {
+    Selected,
+    Notified,
+    Done,
 }
 
 impl CreditPool {
@@ -78,6 +97,7 @@ impl CreditPool {
             reporting: BTreeSet::new(),
             is_scarce: false,
             has_released: false,
+            reclaim: (0, Reclaim::Done),
         }
     }
 
@@ -92,11 +112,24 @@ impl CreditPool {
     }
 
     /// Returns the sessions that may have to notify their peers, because credit has become scarce or is no longer
-    /// scarce since the last call.
+    /// scarce since the last call, or because another session needs their idle credit.
     pub(crate) fn take_sessions_to_report(&mut self) -> BTreeSet<u64> {
         let is_scarce = !self.waiting.is_empty();
         let has_changed = std::mem::replace(&mut self.is_scarce, is_scarce) != is_scarce;
-        if has_changed { self.reporting.clone() } else { BTreeSet::new() }
+        let mut sessions = if has_changed { self.reporting.clone() } else { BTreeSet::new() };
+        if let (session, progress @ Reclaim::Selected) = &mut self.reclaim {
+            *progress = Reclaim::Notified;
+            sessions.insert(*session);
+        }
+        sessions
+    }
+
+    /// Selects the next session that holds credit, to ask its peer for the idle part.
+    fn reclaim_from_next(&mut self) {
+        let last = self.reclaim.0;
+        if let Some(next) = self.reporting.range(last.saturating_add(1)..).chain(&self.reporting).next() {
+            self.reclaim = (*next, Reclaim::Selected);
+        }
     }
 
     /// Returns the credit granted beyond the initial windows, in bytes.
@@ -147,8 +180,17 @@ struct ReceiveFlow<T> {
     seq: u64,
     /// Bytes that the sender had sent when it was last blocked.
     sent: u64,
-    /// The sender has requested credit, and it is not known yet whether its window was too small.
-    is_sender_blocked: bool,
+    /// Value of `sent` in a request for credit, until it is known whether the window was too small.
+    blocked_at: Option<u64>,
+    /// Cost of the message of the last request, but at most that of all earlier messages: a single large message needs
+    /// no window.
+    blocked_cost: u64,
+    /// Limit before the window last grew. A sender that was blocked up to here did not know the current window.
+    grown_at: u64,
+    /// Value of `consumed` when the mailbox last kept up with the sender, or when the window last shrank.
+    kept_up_at: u64,
+    /// Value of `consumed` from which a lack of credit in the pool causes the next request for idle credit.
+    next_reclaim: u64,
     /// Current size of the window, which is granted while the budgets suffice.
     window: u64,
     /// Credit from the budgets beyond the initial window: for the window, and for a message that is larger than it.
@@ -168,22 +210,45 @@ impl<T> ReceiveFlow<T> {
             requested_limit: 0,
             seq: 0,
             sent: 0,
-            is_sender_blocked: false,
+            blocked_at: None,
+            blocked_cost: 0,
+            grown_at: 0,
+            kept_up_at: 0,
+            next_reclaim: 0,
             window,
             window_credit: 0,
             large_message_credit: 0,
         }
     }
 
-    /// Doubles the window if the sender had used it up, all of that has been read, and little has arrived since. The
+    /// Doubles the window if the sender had used it up, all of that has been read, and the mailbox catches up soon. The
     /// window is then too small for the path. A request may overtake messages, so this is decided only when they have
     /// been read.
     fn grow(&mut self, max: u64) {
-        if self.is_sender_blocked && self.consumed >= self.sent && self.consumed >= self.window {
-            self.is_sender_blocked = false;
-            if self.received - self.consumed <= self.window / 4 {
-                self.window = (2 * self.window).min(max.max(self.window));
-            }
+        let Some(read_at) = self.blocked_at.map(|sent| sent.max(self.window)) else { return };
+        if self.consumed >= read_at && self.keeps_up() {
+            // Large messages share the path and arrive together, so each step takes two round trips.
+            let is_large = self.blocked_cost >= LARGE_COST;
+            let window = if is_large { (4 * self.window).max(2 * self.blocked_cost) } else { 2 * self.window };
+            self.window = window.min(max.max(self.window));
+            (self.blocked_at, self.grown_at) = (None, self.limit);
+        } else if self.consumed >= read_at + self.window {
+            self.blocked_at = None;
+        }
+    }
+
+    fn keeps_up(&self) -> bool {
+        self.received - self.consumed <= self.window / 4
+    }
+
+    /// Halves the window if more than a quarter of it has stayed unread while two windows were read. The mailbox then limits
+    /// the rate, and not the path.
+    fn shrink(&mut self, min: u64) {
+        if self.keeps_up() {
+            self.kept_up_at = self.consumed;
+        } else if self.consumed - self.kept_up_at >= 2 * self.window {
+            self.window = (self.window / 2).max(min.min(self.window));
+            self.kept_up_at = self.consumed;
         }
     }
 }
@@ -317,14 +382,19 @@ impl<T> FlowReceiver<T> {
         }
         flow.seq = seq;
         flow.requested_limit = flow.requested_limit.max(limit);
+        flow.blocked_cost = (limit - sent).min(sent).min(self.limits.max_message + MESSAGE_OVERHEAD);
         if limit <= flow.limit {
+            // On a long path, the next limit is already under way when the request arrives.
+            if sent > flow.grown_at {
+                flow.blocked_at.get_or_insert(sent);
+            }
             // The sender has not received this limit yet, or it has returned the credit in a frame that this one
             // overtook.
             grants.push(CreditLimit { mailbox, seq, limit: flow.limit });
             return Ok(());
         }
         flow.sent = sent;
-        flow.is_sender_blocked = true;
+        flow.blocked_at.get_or_insert(sent);
         flow.grow(self.limits.max_window);
         let large_credit = flow.large_message_credit;
         grants.extend(self.grant_credit(mailbox, pool));
@@ -354,6 +424,7 @@ impl<T> FlowReceiver<T> {
         }
         flow.limit = limit;
         flow.requested_limit = limit;
+        flow.window = (flow.window / 2).max(self.limits.window);
         // The rest of a large-message grant counts as window credit from now on.
         self.release_unused_credit(mailbox, self.limits.window, pool, grants);
         Ok(())
@@ -367,11 +438,12 @@ impl<T> FlowReceiver<T> {
         self.release_unused_credit(mailbox, 0, pool, grants);
         let Some(flow) = self.flows.get_mut(&mailbox) else { return };
         flow.grow(self.limits.max_window);
+        flow.shrink(self.limits.window.max(self.limits.max_window / SHRINK_DIVISOR));
         let large_credit = flow.large_message_credit;
-        // The limit rises by half a window at a time, so that many small messages need few `MAX_DATA` frames.
+        let step = (flow.window / 8).max(LARGE_STEP).min(flow.window / 2);
         if flow.requested_limit > flow.limit {
             grants.extend(self.grant_credit(mailbox, pool));
-        } else if flow.limit < flow.consumed + flow.window / 2 {
+        } else if flow.limit + step < flow.consumed + flow.window {
             grants.extend(self.grant_window(mailbox, pool));
         }
         self.grant_released_credit(mailbox, large_credit, pool, grants);
@@ -480,6 +552,10 @@ impl<T> FlowReceiver<T> {
     pub(crate) fn take_scarcity_report(&mut self, pool: &mut CreditPool) -> Option<CreditScarcity> {
         let is_scarce = !self.blocked_flows.is_empty() || !pool.waiting.is_empty();
         let has_credit = self.windows.used + self.large_message_credit.used > 0;
+        if pool.reclaim == (self.session, Reclaim::Notified) {
+            pool.reclaim.1 = Reclaim::Done;
+            self.has_scarce_windows |= self.windows.used > 0;
+        }
         let on = is_scarce && (self.last_reported.on || has_credit);
         if on || has_credit {
             pool.reporting.insert(self.session);
@@ -513,8 +589,9 @@ impl<T> FlowReceiver<T> {
 
     /// Raises the limit of a flow to its window, as far as the budgets allow.
     fn grant_window(&mut self, mailbox: u64, pool: &mut CreditPool) -> Option<CreditLimit> {
-        let share = self.windows.share().min(pool.windows.share());
         let flow = self.flows.get_mut(&mailbox)?;
+        let pool_share = pool.windows.share(flow.window_credit);
+        let share = self.windows.share(flow.window_credit).min(pool_share);
         let wanted = flow.window - self.limits.window;
         self.has_scarce_windows |= share < wanted && flow.window_credit < wanted;
         let window_credit = wanted.min(share).max(flow.window_credit);
@@ -523,6 +600,10 @@ impl<T> FlowReceiver<T> {
             return None;
         }
         flow.limit = limit;
+        if pool_share.max(window_credit) < wanted && flow.consumed >= flow.next_reclaim {
+            flow.next_reclaim = flow.consumed + (limit - flow.consumed) / 8;
+            pool.reclaim_from_next();
+        }
         let grant = CreditLimit { mailbox, seq: flow.seq, limit };
         self.reserve_credit(mailbox, window_credit, 0, pool);
         Some(grant)

@@ -1,7 +1,7 @@
 //! Sending side of flows: accepts and numbers messages while there is credit and buffer space.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{CreditLimit, CreditScarcity, MESSAGE_OVERHEAD, RecentSet, broadcast_cost};
 use crate::id::BySerial;
@@ -115,8 +115,8 @@ struct SendFlow<T> {
     seq: u64,
     /// Sequence number of the last return of credit.
     last_return_seq: u64,
-    /// Blocked messages: id, cost in bytes, whether the message is large, and payload.
-    waiting: VecDeque<(BlockedSendId, u64, bool, T)>,
+    /// Blocked messages by their ascending ids: cost in bytes, whether the message is large, and payload.
+    waiting: BTreeMap<BlockedSendId, (u64, bool, T)>,
 }
 
 /// Space in the buffers between acceptance and the socket, in bytes.
@@ -198,7 +198,7 @@ impl<T> FlowSender<T> {
         }
         let ticket = BlockedSendId(self.next_ticket);
         self.next_ticket += 1;
-        flow.waiting.push_back((ticket, cost, is_large, item()));
+        flow.waiting.insert(ticket, (cost, is_large, item()));
         if is_first && has_credit {
             self.waiting_for_buffer.insert(mailbox);
         }
@@ -245,8 +245,7 @@ impl<T> FlowSender<T> {
     /// Cancels a blocked message. Returns `None` if it was accepted before.
     pub(crate) fn cancel(&mut self, mailbox: u64, ticket: BlockedSendId, outputs: &mut Vec<Output<T>>) -> Option<T> {
         let flow = self.flows.get_mut(&mailbox)?;
-        let at = flow.waiting.iter().position(|(waiting, ..)| *waiting == ticket)?;
-        let (_, _, _, item) = flow.waiting.remove(at)?;
+        let (_, _, item) = flow.waiting.remove(&ticket)?;
         self.send_waiting(mailbox, outputs);
         self.remove_if_unused(mailbox);
         Some(item)
@@ -331,7 +330,7 @@ impl<T> FlowSender<T> {
         self.waiting_for_buffer.remove(&mailbox);
         self.with_idle_credit.remove(&mailbox);
         if let Some(flow) = self.flows.remove(&mailbox) {
-            outputs.extend(flow.waiting.into_iter().map(|(ticket, _, _, item)| Output::Rejected { ticket, item }));
+            outputs.extend(flow.waiting.into_iter().map(|(ticket, (_, _, item))| Output::Rejected { ticket, item }));
         }
     }
 
@@ -349,24 +348,24 @@ impl<T> FlowSender<T> {
 
     /// Removes all blocked messages and returns their ids, because the session has ended.
     pub(crate) fn drain_waiting(&mut self) -> Vec<BlockedSendId> {
-        self.flows.values_mut().flat_map(|flow| flow.waiting.drain(..)).map(|(ticket, ..)| ticket).collect()
+        self.flows.values_mut().flat_map(|flow| std::mem::take(&mut flow.waiting).into_keys()).collect()
     }
 
     fn send_waiting(&mut self, mailbox: u64, outputs: &mut Vec<Output<T>>) {
         let Some(flow) = self.flows.get_mut(&mailbox) else { return };
         self.waiting_for_buffer.remove(&mailbox);
-        while let Some((ticket, cost, is_large, item)) = flow.waiting.pop_front() {
+        while let Some(first) = flow.waiting.first_entry() {
+            let (cost, is_large, _) = *first.get();
             let buffer = if is_large { &mut self.large } else { &mut self.small };
             if flow.sent + cost > flow.limit {
                 flow.request_credit(mailbox, cost, outputs);
-                flow.waiting.push_front((ticket, cost, is_large, item));
                 break;
             }
             if !buffer.has_space() {
                 self.waiting_for_buffer.insert(mailbox);
-                flow.waiting.push_front((ticket, cost, is_large, item));
                 break;
             }
+            let (ticket, (_, _, item)) = first.remove_entry();
             let number = flow.accept(buffer, cost);
             outputs.push(Output::Write(AcceptedSend { ticket, mailbox, number, is_large, item }));
         }
@@ -381,7 +380,7 @@ impl<T> FlowSender<T> {
 
 impl<T> SendFlow<T> {
     fn new(limit: u64) -> Self {
-        let waiting = VecDeque::new();
+        let waiting = BTreeMap::new();
         Self {
             next_number: 0,
             sent: 0,

@@ -405,22 +405,95 @@ fn unread_flows_take_nothing_from_the_window_budget() {
 fn grown_windows_never_use_up_the_whole_budget() {
     let limits = InboundLimits { max_window: 1 << 20, max_flows: 100, max_windows: 400_000, ..LIMITS };
     let mut receiver = Receiver::new(limits);
-    let mut windows = Vec::new();
-    for mailbox in 0..20 {
-        let (mut sent, mut limit) = (0, limits.window);
-        for seq in 1..=10 {
-            let body = (limit - sent - MESSAGE_OVERHEAD) as usize;
-            receiver.receive(mailbox, seq - 1, body).unwrap();
-            sent = limit;
-            limit = receiver.consumed(mailbox, body).last().map_or(limit, |grant| grant.limit);
-            limit = receiver.request_credit(mailbox, seq, limit + 1).unwrap().map_or(limit, |grant| grant.limit);
-        }
-        windows.push(limit - sent);
-    }
+    let windows: Vec<_> = (0..20).map(|mailbox| receiver.transfer(mailbox, 10)).collect();
     assert!(windows.is_sorted_by(|a, b| a >= b), "{windows:?}");
     assert!(windows[0] > 40_000 && windows[19] > 3 * limits.window, "{windows:?}");
     assert!(receiver.pool.windows.used < limits.max_windows);
     assert!(receiver.flows.take_reclaim_request(), "the peer is asked to return idle credit");
+}
+
+impl Receiver {
+    /// Uses up the credit of a flow in each round, and reads it at once. Returns the unused credit.
+    fn transfer(&mut self, mailbox: u64, rounds: u64) -> u64 {
+        let (mut sent, mut limit) = (0, LIMITS.window);
+        for seq in 1..=rounds {
+            let body = (limit - sent - MESSAGE_OVERHEAD) as usize;
+            self.receive(mailbox, seq - 1, body).unwrap();
+            sent = limit;
+            limit = self.consumed(mailbox, body).last().map_or(limit, |grant| grant.limit);
+            limit = self.request_credit(mailbox, seq, limit + 1).unwrap().map_or(limit, |grant| grant.limit);
+        }
+        limit - sent
+    }
+}
+
+const WIDE: InboundLimits = InboundLimits { max_window: 256_000, max_windows: 512_000, ..LIMITS };
+
+#[test]
+fn single_flow_may_use_half_of_the_budget() {
+    assert!(Receiver::new(WIDE).transfer(1, 10) >= WIDE.max_window);
+}
+
+#[test]
+fn window_grows_although_the_next_limit_is_already_under_way() {
+    let mut receiver = Receiver::new(WIDE);
+    receiver.receive_batch(1, 0, 4, 122).unwrap();
+    (0..3).for_each(|_| drop(receiver.consumed(1, 122)));
+    assert_eq!(receiver.request_credit(1, 1, 1250).unwrap().map(|grant| grant.limit), Some(1750));
+    assert_eq!(receiver.consumed(1, 122).pop().map(|grant| grant.limit), Some(3000));
+}
+
+#[test]
+fn window_grows_at_once_to_hold_two_large_messages() {
+    let (mut receiver, cost) =
+        (Receiver::new(InboundLimits { max_message: 1 << 20, ..WIDE }), 100_000 + MESSAGE_OVERHEAD);
+    assert!(receiver.request_credit(1, 1, cost).unwrap().is_some());
+    receiver.receive(1, 0, 100_000).unwrap();
+    assert_eq!(receiver.request_credit(1, 2, 2 * cost), Ok(None));
+    assert_eq!(receiver.consumed(1, 100_000).pop().map(|grant| grant.limit), Some(3 * cost));
+}
+
+#[test]
+fn window_shrinks_while_its_mailbox_stays_behind() {
+    let mut receiver = Receiver::new(WIDE);
+    let (mut credit, mut number) = (receiver.transfer(1, 10), 10);
+    for _ in 0..2000 {
+        while credit >= 1000 {
+            receiver.receive(1, number, 872).unwrap();
+            (credit, number) = (credit - 1000, number + 1);
+        }
+        if let Some(grant) = receiver.consumed(1, 872).pop() {
+            credit = grant.limit - receiver.flows.received(1);
+        }
+    }
+    assert_eq!(receiver.flows.window(1), WIDE.max_window / 8);
+    assert!(receiver.pool.used() <= WIDE.max_window / 8);
+}
+
+#[test]
+fn session_that_lacks_credit_reclaims_it_from_other_sessions() {
+    let mut idle = Receiver { pool: CreditPool::new(WIDE.max_windows, 1 << 40), ..Receiver::new(WIDE) };
+    idle.transfer(1, 10);
+    assert_eq!(idle.flows.take_scarcity_report(&mut idle.pool), None);
+    assert!(idle.pool.take_sessions_to_report().is_empty() && !idle.flows.take_reclaim_request());
+    let mut busy = Receiver { flows: FlowReceiver::new(2, WIDE), pool: idle.pool, ..Receiver::new(WIDE) };
+    assert!(busy.transfer(1, 10) < WIDE.max_window / 4);
+    assert_eq!(busy.pool.take_sessions_to_report(), [1].into());
+    assert_eq!(idle.flows.take_scarcity_report(&mut busy.pool), None);
+    assert!(idle.flows.take_reclaim_request() && busy.pool.take_sessions_to_report().is_empty());
+}
+
+/// With a search for each send, this would take many minutes.
+#[test]
+fn many_blocked_sends_are_cancelled_quickly() {
+    let (mut flows, mut out) = (sender(), Vec::new());
+    let offer = |_| match flows.offer(request(1, 2000, true), &mut out) {
+        SendResult::Blocked(ticket) => ticket,
+        other => panic!("{other:?}"),
+    };
+    let tickets: Vec<_> = (0..200_000).map(offer).collect();
+    assert!(tickets.into_iter().rev().all(|ticket| flows.cancel(1, ticket, &mut out).is_some()));
+    assert_eq!(flows.drain_waiting(), []);
 }
 
 #[test]
