@@ -18,6 +18,7 @@ pub(crate) struct MemoryBudget {
     total: usize,
     taken: Mutex<Taken>,
     freed: Notify,
+    shortage: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -37,24 +38,50 @@ pub(crate) struct MemoryShare {
 impl MemoryBudget {
     /// Creates a budget of `total` bytes, or of two frames of the maximum size, so that one frame always fits.
     pub(crate) fn new(total: usize, max_frame: usize) -> Arc<Self> {
-        Arc::new(Self { total: total.max(2 * max_frame), taken: Mutex::default(), freed: Notify::new() })
+        let (taken, freed, shortage) = Default::default();
+        Arc::new(Self { total: total.max(2 * max_frame), taken, freed, shortage })
     }
 
+    #[cfg(test)]
     pub(crate) fn free(&self) -> usize {
         self.total - lock(&self.taken).all
     }
 
+    /// Returns whether less than an eighth is taken.
+    pub(crate) fn is_mostly_free(&self) -> bool {
+        lock(&self.taken).all < self.total / 8
+    }
+
     /// Takes a part of the budget. Returns `None` if the address would have more than remains free.
     pub(crate) fn try_take(self: &Arc<Self>, source: Source, bytes: usize) -> Option<MemoryShare> {
+        self.try_add(source, bytes).then(|| MemoryShare { budget: self.clone(), source, bytes })
+    }
+
+    /// Returns a part without bytes, which can grow.
+    pub(crate) fn empty_share(self: &Arc<Self>, source: Source) -> MemoryShare {
+        MemoryShare { budget: self.clone(), source, bytes: 0 }
+    }
+
+    fn try_add(&self, source: Source, bytes: usize) -> bool {
         let mut taken = lock(&self.taken);
         let all = taken.all + bytes;
         let own = taken.by_source.get(&source).copied().unwrap_or_default() + bytes;
-        if own > self.total.saturating_sub(all) {
-            return None;
+        let fits = own <= self.total.saturating_sub(all);
+        if fits && bytes > 0 {
+            taken.all = all;
+            taken.by_source.insert(source, own);
         }
-        taken.all = all;
-        taken.by_source.insert(source, own);
-        Some(MemoryShare { budget: self.clone(), source, bytes })
+        fits
+    }
+
+    /// Asks the holders of parts to return those that they do not need.
+    pub(crate) fn report_shortage(&self) {
+        self.shortage.notify_waiters();
+    }
+
+    /// Waits for the next [`MemoryBudget::report_shortage`].
+    pub(crate) async fn shortage(&self) {
+        self.shortage.notified().await;
     }
 
     /// Adjusts `shares` to `bytes` bytes: one share of `step` bytes for each whole step. Returns false if the budget
@@ -88,18 +115,47 @@ impl MemoryBudget {
     }
 }
 
-impl Drop for MemoryShare {
-    fn drop(&mut self) {
+impl MemoryShare {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn budget(&self) -> &MemoryBudget {
+        &self.budget
+    }
+
+    /// Adds bytes, under the rule of [`MemoryBudget::try_take`]. Returns whether they were free.
+    pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
+        let fits = self.budget.try_add(self.source, bytes);
+        if fits {
+            self.bytes += bytes;
+        }
+        fits
+    }
+
+    /// Returns all but `bytes` bytes to the budget.
+    pub(crate) fn shrink_to(&mut self, bytes: usize) {
+        let freed = self.bytes.saturating_sub(bytes);
+        if freed == 0 {
+            return;
+        }
+        self.bytes = bytes;
         let mut taken = lock(&self.budget.taken);
-        taken.all -= self.bytes;
+        taken.all -= freed;
         if let Some(own) = taken.by_source.get_mut(&self.source) {
-            *own -= self.bytes;
+            *own -= freed;
             if *own == 0 {
                 taken.by_source.remove(&self.source);
             }
         }
         drop(taken);
         self.budget.freed.notify_waiters();
+    }
+}
+
+impl Drop for MemoryShare {
+    fn drop(&mut self) {
+        self.shrink_to(0);
     }
 }
 

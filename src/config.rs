@@ -21,7 +21,7 @@ use std::time::Duration;
 pub(crate) use self::check::LONGEST;
 use self::check::{check, check_count, check_time};
 pub use self::cluster::{ElectionConfig, MembershipConfig, RegistryConfig};
-pub use self::connections::{AdmissionConfig, ConnectionConfig, QuicConfig, RelayConfig};
+pub use self::connections::{AdmissionConfig, CongestionControl, ConnectionConfig, QuicConfig, RelayConfig};
 pub use self::traffic::{FlowControlConfig, RpcConfig};
 use crate::error::ConfigError;
 

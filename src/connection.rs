@@ -33,8 +33,8 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 use tracing::{Instrument, Span};
 
-use crate::budget::MemoryShare;
 use crate::clock::{now, sleep_until};
+use crate::connection::frame_memory::replace_if_hoarding;
 use crate::connection::lanes::{Lanes, Phase, Writers};
 use crate::connection::packets::PacketQueues;
 use crate::connection::readers::{accept_streams, read_datagrams};
@@ -101,7 +101,6 @@ pub(crate) struct ConnectionDriver {
     peer_address: Mutex<SocketAddr>,
     /// Whether the peer has reported that all calls it accepted are finished.
     is_drained: AtomicBool,
-    _window: Option<MemoryShare>,
 }
 
 #[derive(Debug, Default)]
@@ -120,7 +119,7 @@ impl ConnectionDriver {
     /// Starts the driver of a connection. It reports the end of the connection to the node task.
     pub(crate) fn start(
         id: ConnectionId,
-        mut established: EstablishedConnection,
+        established: EstablishedConnection,
         session: &Arc<Session>,
         shared: &Arc<Shared>,
         idle: Idle,
@@ -153,7 +152,6 @@ impl ConnectionDriver {
             closed_with: Mutex::default(),
             peer_address: Mutex::new(established.connection.address()),
             is_drained: AtomicBool::new(false),
-            _window: established.window.take(),
         });
         let task = run(driver.clone(), established);
         tasks.spawn(task.instrument(span));
@@ -422,7 +420,8 @@ async fn run(driver: Arc<ConnectionDriver>, established: EstablishedConnection) 
     tasks.spawn(accept_streams(driver.clone(), peer_control).in_current_span());
     let end = {
         let closed = connection.closed();
-        tokio::pin!(closed);
+        let replacing = replace_if_hoarding(&driver.session, &connection, || driver.stop(CloseCode::IDLE));
+        tokio::pin!(closed, replacing);
         let mut packets = connection.packets_received();
         // During the graceful close: the deadline by which the connection must have transferred this number of bytes.
         let mut stopping: Option<(Instant, u64)> = None;
@@ -443,6 +442,7 @@ async fn run(driver: Arc<ConnectionDriver>, established: EstablishedConnection) 
             // No branch waits for the network, so the loop always reacts to the other events.
             tokio::select! {
                 end = &mut closed => break end,
+                never = &mut replacing => match never {},
                 () = driver.timers_changed.notified() => {}
                 () = driver.lanes.changed.notified() => start_writers(&driver, &mut tasks),
                 () = sleep_until(timeout) => {

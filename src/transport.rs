@@ -4,19 +4,28 @@
 //! ends.
 
 pub(crate) mod acks;
+mod batches;
 mod congestion;
 pub(crate) mod connection;
 mod dns;
 mod first_packet;
+mod mtu;
 pub(crate) mod notices;
 mod paths;
 pub(crate) mod ports;
+mod reassembly;
+mod receive_window;
 pub(crate) mod relayed;
 mod resets;
 #[cfg(test)]
 pub(crate) mod rogue;
+mod route;
+mod send_window;
 #[cfg(feature = "sim")]
 pub(crate) mod sim;
+mod streams;
+#[cfg(all(test, feature = "sim"))]
+mod tests;
 pub(crate) mod tls;
 #[cfg(target_os = "linux")]
 mod udp;
@@ -34,15 +43,19 @@ use quinn_proto::ConnectionId;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use self::batches::Batching;
+use self::congestion::Congestion;
 pub(crate) use self::connection::Connection;
 use self::dns::Resolver;
 use self::first_packet::FirstPackets;
+use self::mtu::{KnownMtus, MAX_MTU, MtuSearch};
 use self::notices::Notices;
 use self::paths::PathKind;
 use self::ports::{PortChecker, Reports};
 use self::relayed::RelayedSocket;
 use self::relayed::detour::DetourSocket;
 use self::resets::ResetKeys;
+use self::route::Route;
 use self::tls::Tls;
 use crate::config::Config;
 use crate::error::{AuthError, ConnectError};
@@ -55,10 +68,6 @@ use crate::wire::relay::MAX_RELAYED_PACKET;
 
 /// A socket for quinn, and its reports of closed ports if it has any.
 type OpenSocket = (Arc<dyn AsyncUdpSocket>, Option<Arc<Reports>>);
-
-/// Largest UDP payload between nodes on one machine, in bytes, and upper limit of `QuicConfig::max_mtu`. The interface
-/// allows more, but ten segments must fit in 64 KiB, the limit of segmentation offload.
-const LOOPBACK_MTU: u16 = 6500;
 
 /// Requested size of the receive buffer of the socket, in bytes. It holds the packets that arrive while the node does
 /// other work. Otherwise they are lost and sent again.
@@ -113,13 +122,11 @@ impl Network {
         }
     }
 
-    /// Returns whether an address belongs to this machine.
-    fn is_this_machine(&self, ip: IpAddr) -> bool {
-        match self.0 {
-            // The system binds sockets only to its own addresses.
-            Kind::System => std::net::UdpSocket::bind((ip.to_canonical(), 0)).is_ok(),
+    fn route_to(&self, peer: SocketAddr) -> Route {
+        match &self.0 {
+            Kind::System => Route::to(peer),
             #[cfg(feature = "sim")]
-            Kind::Sim(_) => false,
+            Kind::Sim(host) => Route { is_local: false, mtu: Some(host.interface_mtu(peer.ip())) },
         }
     }
 }
@@ -167,7 +174,7 @@ impl From<&sim::Host> for Network {
 /// Runtime for the tasks of quinn, which own the socket.
 ///
 /// quinn keeps a reference to the runtime wherever it keeps one to the socket, and drops the socket first. Therefore
-/// the port is free when `released` is closed.
+/// the port is free when `released` is closed. Tests check this order, and the order in which quinn spawns tasks.
 #[derive(Debug)]
 struct Runtime {
     tasks: Mutex<JoinSet<()>>,
@@ -212,7 +219,7 @@ impl quinn::Runtime for Runtime {
         while tasks.try_join_next().is_some() {}
         // An endpoint that polled its connections would keep all of them on one thread.
         if self.has_endpoints.load(Ordering::Relaxed) {
-            tasks.spawn(Handoff::new(task));
+            tasks.spawn(Handoff::new(Batching::new(task)));
         } else {
             tasks.spawn(task);
         }
@@ -252,6 +259,7 @@ pub(crate) struct Endpoint {
     released: watch::Receiver<()>,
     network: Network,
     resolver: Resolver,
+    mtus: KnownMtus,
     config: Arc<Config>,
     identity: Arc<OnceLock<Tls>>,
     /// Server configuration that replaces the identity in tests.
@@ -269,7 +277,7 @@ impl Endpoint {
     ) -> io::Result<Self> {
         let identity = Arc::<OnceLock<Tls>>::default();
         let mut endpoint = ResetKeys::derived(reset_key, identity.clone()).into_config();
-        endpoint.supported_versions(vec![1]).max_udp_payload_size(LOOPBACK_MTU).map_err(io::Error::other)?;
+        endpoint.supported_versions(vec![1]).max_udp_payload_size(MAX_MTU).map_err(io::Error::other)?;
         // A virtual address belongs to one generation.
         let mut relayed_endpoint = ResetKeys::random().into_config();
         relayed_endpoint.supported_versions(vec![1]);
@@ -304,6 +312,7 @@ impl Endpoint {
             runtime,
             released,
             resolver: Resolver::new(network.clone()),
+            mtus: KnownMtus::default(),
             network,
             config: Arc::new(config.clone()),
             identity,
@@ -321,7 +330,7 @@ impl Endpoint {
         let mut tokens = quinn::ValidationTokenConfig::default();
         tokens.sent(0);
         server
-            .transport_config(PathKind::Direct.settings(config).0)
+            .transport_config(self.default_settings())
             .validation_token_config(tokens)
             .max_incoming(config.admission.max_incoming)
             .incoming_buffer_size(config.admission.incoming_buffer_size as u64)
@@ -340,15 +349,10 @@ impl Endpoint {
         if !bound.ip().is_unspecified() {
             return vec![bound];
         }
-        // Connecting a UDP socket sends nothing, but selects a route. These addresses are reserved for documentation.
+        // These addresses are reserved for documentation. Nothing is sent to them.
         let targets = [IpAddr::from([192, 0, 2, 1]), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into()];
-        let route_to = |target: IpAddr| {
-            let any = if target.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
-            let socket = std::net::UdpSocket::bind((any, 0)).ok()?;
-            socket.connect((target, 9)).ok()?;
-            Some((socket.local_addr().ok()?.ip(), bound.port()).into())
-        };
-        targets.into_iter().filter_map(route_to).collect()
+        let sources = targets.into_iter().filter_map(|target| route::source_for((target, 9).into()));
+        sources.map(|source| (source, bound.port()).into()).collect()
     }
 
     pub(crate) fn resolver(&self) -> &Resolver {
@@ -398,7 +402,7 @@ impl Endpoint {
         address: SocketAddr,
         expected: Option<&NodeName>,
     ) -> Result<Connection, ConnectError> {
-        self.connect(tls, address, expected, self.path_to(address), Dial::Node).await
+        self.connect(tls, address, expected, PathKind::Direct, Dial::Node).await
     }
 
     /// Dials an address of a relay, for a connection that carries the packets of relayed connections.
@@ -454,7 +458,7 @@ impl Endpoint {
         let notices = notices.listen(std::array::from_fn(|at| id[at]));
         let (client, own) = tls.dial(expected);
         let mut client = quinn::ClientConfig::new(Arc::new(client));
-        let (transport, congestion) = path.settings(&self.config);
+        let (transport, congestion) = self.settings(path, address);
         client.version(1).transport_config(transport);
         client.initial_dst_cid_provider(Arc::new(move || ConnectionId::new(&id[..id_len])));
         let connecting = endpoint.connect_with(client, address, tls::SERVER_NAME).map_err(|error| match error {
@@ -487,8 +491,23 @@ impl Endpoint {
         }
     }
 
-    fn path_to(&self, peer: SocketAddr) -> PathKind {
-        if self.network.is_this_machine(peer.ip()) { PathKind::Local } else { PathKind::Direct }
+    /// Returns the settings for a connection. A direct path becomes a local one if the peer is on this machine.
+    fn settings(&self, path: PathKind, peer: SocketAddr) -> (Arc<quinn::TransportConfig>, Arc<Congestion>) {
+        let limit = self.config.quic.max_mtu;
+        let (path, search) = match path {
+            // Relayed packets fit in those of Ethernet.
+            PathKind::Relay | PathKind::Relayed => (path, MtuSearch::ethernet(limit)),
+            _ => match self.network.route_to(peer) {
+                Route { is_local: true, mtu } if path == PathKind::Direct => (PathKind::Local, MtuSearch::local(mtu)),
+                Route { mtu, .. } => (path, self.mtus.search(peer.ip(), limit, mtu)),
+            },
+        };
+        path.settings(&self.config, search)
+    }
+
+    /// Returns the settings for a connection on an unknown path.
+    fn default_settings(&self) -> Arc<quinn::TransportConfig> {
+        PathKind::Direct.settings(&self.config, MtuSearch::ethernet(self.config.quic.max_mtu)).0
     }
 
     /// Returns the next incoming handshake, or `None` once the endpoint is closed.
@@ -579,9 +598,9 @@ impl Incoming {
         } else if incoming.orig_dst_cid().len() == RELAY_CONNECTION_ID_LEN {
             PathKind::Relay
         } else {
-            endpoint.path_to(incoming.remote_address())
+            PathKind::Direct
         };
-        let (transport, congestion) = path.settings(&endpoint.config);
+        let (transport, congestion) = endpoint.settings(path, incoming.remote_address());
         server.transport_config(transport);
         let server = Arc::new(server);
         #[cfg(test)]
@@ -602,36 +621,4 @@ impl Incoming {
 fn refused(error: &quinn::ConnectionError) -> Option<AuthError> {
     let is_broken = matches!(error, quinn::ConnectionError::TransportError(_));
     tls::classify(error).or_else(|| is_broken.then_some(AuthError::UnsupportedProtocol))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_bindable_addresses_belong_to_this_machine() {
-        let is_this_machine = |ip: &str| Network::system().is_this_machine(ip.parse().unwrap());
-        assert!(is_this_machine("127.0.0.1") && is_this_machine("::ffff:127.0.0.1"));
-        // Reserved for documentation (RFC 5737).
-        assert!(!is_this_machine("192.0.2.1"));
-    }
-
-    /// Linux sets `IPV6_V6ONLY` itself when it binds such a socket, so only other systems show the fault in a node.
-    #[test]
-    fn socket_for_one_ipv6_address_carries_no_ipv4() {
-        let carries = ["::1", "fd00::1", "::", "::ffff:127.0.0.1"].map(|ip| carries_ipv4(ip.parse().unwrap()));
-        assert_eq!(carries, [false, false, true, true]);
-    }
-
-    /// The socket has the default of Windows. Without IPv6, there is nothing to test.
-    #[test]
-    fn socket_for_all_ipv6_addresses_also_receives_ipv4() {
-        let Ok(socket) = socket2::Socket::new(socket2::Domain::IPV6, socket2::Type::DGRAM, None) else { return };
-        socket.set_only_v6(true).unwrap();
-        let socket = std::net::UdpSocket::from(bind_socket(socket, (Ipv6Addr::UNSPECIFIED, 0).into()).unwrap());
-        let sender = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        sender.send_to(b"v4", ("127.0.0.1", socket.local_addr().unwrap().port())).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        assert_eq!(socket.recv(&mut [0; 8]).unwrap(), 2);
-    }
 }

@@ -194,6 +194,21 @@ impl RelayConfig {
     }
 }
 
+/// Algorithm that adapts the rate of a connection to its path. It applies to the data that this node sends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CongestionControl {
+    /// CUBIC that keeps its rate while a path loses up to 2 % of the packets and has no standing queue. This is the
+    /// default.
+    ///
+    /// It shares a congested path with TCP about equally. Behind a rate limit that drops packets without queueing
+    /// them, it takes more than TCP.
+    #[default]
+    LossTolerant,
+    /// Plain CUBIC (RFC 9438), the default of TCP on most systems. It treats each lost packet as congestion.
+    Cubic,
+}
+
 /// Parameters of the QUIC transport.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
@@ -205,24 +220,32 @@ pub struct QuicConfig {
     ///
     /// With more streams, a lost packet delays fewer calls, but fewer calls share a packet.
     pub call_streams: usize,
-    /// Number of large messages that are written to one connection concurrently. The same number applies to large
-    /// requests and responses. Default 4, at most 8.
+    /// Number of large messages that are passed to QUIC concurrently on one connection. The same number applies to
+    /// large requests and responses. Default 4, at most 8. The number in flight follows the path.
     pub large_message_streams: usize,
     /// Idle timeout of QUIC, a fallback for the liveness checks of this library. Default 90 s.
     pub idle_timeout: Duration,
-    /// Maximum number of concurrent streams that a peer may open after its HELLO. Default 64. Each takes about 66 bytes
-    /// per connection from the start.
+    /// Number of concurrent streams that a peer may open after its HELLO. Default 64. Each takes about 66 bytes per
+    /// connection from the start. A connection whose receive window has grown allows one stream for each 64 KiB of
+    /// it, if that is more.
     pub max_streams: u32,
-    /// Receive window of a stream, in bytes. Default 1.25 MB, which allows 100 Mbit/s at a round trip of 100 ms.
+    /// Maximum receive window of a stream, in bytes. Default 32 MiB, which allows 1 Gbit/s at a round trip of 200 ms.
+    /// All streams share the window of their connection: see [`send_window`](Self::send_window).
     pub stream_window: u32,
-    /// Maximum number of unacknowledged bytes that this node sends on one connection. Default 8 MiB.
+    /// Maximum number of unacknowledged bytes that this node sends on one connection, and maximum receive window of a
+    /// connection. Default 64 MiB.
+    ///
+    /// Both start at 256 KiB or less, and follow the amount of data that the path carries in a round trip. They take their
+    /// memory from [budgets](crate::config::FlowControlConfig::large_message_budget) of the node.
     pub send_window: u32,
     /// Buffer for received datagrams, in bytes per connection. Default 64 KiB.
     pub datagram_buffer_size: usize,
-    /// Maximum UDP payload that path MTU discovery tries, in bytes. Default 1452, which fits Ethernet; at most 6500.
-    /// With segmentation offload, ten segments must fit in 64 KiB, and larger packets would be lost. Between nodes on
-    /// one machine it is always 6500.
+    /// Maximum UDP payload that path MTU discovery tries, in bytes. Default 6500, which is also the maximum: with
+    /// segmentation offload, ten segments must fit in 64 KiB. On Linux, the search ends at the MTU of the interface.
+    /// The setting does not apply between nodes on one machine.
     pub max_mtu: u16,
+    /// Congestion control between hosts. Default [`CongestionControl::LossTolerant`].
+    pub congestion_control: CongestionControl,
 }
 
 impl Default for QuicConfig {
@@ -233,10 +256,11 @@ impl Default for QuicConfig {
             large_message_streams: 4,
             idle_timeout: Duration::from_secs(90),
             max_streams: 64,
-            stream_window: 1_250_000,
-            send_window: 8 * MIB as u32,
+            stream_window: 32 * MIB as u32,
+            send_window: 64 * MIB as u32,
             datagram_buffer_size: 64 * KIB,
-            max_mtu: 1452,
+            max_mtu: 6500,
+            congestion_control: CongestionControl::default(),
         }
     }
 }

@@ -410,18 +410,10 @@ impl HelloExchange<'_> {
                         tracing::debug!(peer = %id.name(), %error, "peer no longer trusted");
                         decision = Err(CloseCode::TRUST_CHANGED.into());
                     }
-                    let (streams, (bytes, window)) = match purpose {
-                        Purpose::Session | Purpose::Hidden => {
-                            let window = self.shared.connection_window(self.connection.address().ip().into());
-                            (self.shared.config.quic.max_streams, window)
-                        }
-                        // Only the control stream, because packets are sent as datagrams.
-                        Purpose::Relay => (1, (HANDSHAKE_WINDOW.into(), None)),
-                    };
                     let counters = decision.as_ref().copied().unwrap_or_default();
-                    established = Some((id, purpose, fingerprint, observed_address, trust, window, counters));
+                    established = Some((id, purpose, fingerprint, observed_address, trust, counters));
                     if decision.is_ok() {
-                        self.connection.raise_limits(streams, bytes);
+                        self.raise_limits(purpose);
                     }
                     outputs.extend(machine.handle(Input::Decision(decision)));
                 }
@@ -438,8 +430,7 @@ impl HelloExchange<'_> {
                         Some(control) => control,
                         None => self.open_control().await?,
                     };
-                    let Some((peer, purpose, fingerprint, observed_address, trust, window, counters)) = established
-                    else {
+                    let Some((peer, purpose, fingerprint, observed_address, trust, counters)) = established else {
                         return Err(None);
                     };
                     return Ok(Box::new(EstablishedConnection {
@@ -451,12 +442,22 @@ impl HelloExchange<'_> {
                         fingerprint,
                         observed_address,
                         trust,
-                        window,
                         counters,
                     }));
                 }
                 Output::Reject(rejection) => return Err(Some(self.refuse(rejection))),
             }
+        }
+    }
+
+    fn raise_limits(&self, purpose: Purpose) {
+        match purpose {
+            Purpose::Session | Purpose::Hidden => {
+                let memory = self.shared.sessions.budgets.window_memory(self.connection.address().ip().into());
+                self.connection.follow_path(&self.shared.config.quic, memory);
+            }
+            // Only the control stream, because packets are sent as datagrams.
+            Purpose::Relay => self.connection.raise_limits(1, HANDSHAKE_WINDOW.into()),
         }
     }
 

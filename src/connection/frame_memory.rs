@@ -1,6 +1,10 @@
-//! Memory for partially received frames.
+//! Memory for partially received frames, and for the data that QUIC buffers.
+
+use std::convert::Infallible;
+use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::sleep;
 
 use crate::budget::MemoryShare;
 use crate::session::Session;
@@ -10,6 +14,12 @@ use crate::wire::CloseCode;
 /// Largest frame that does not wait for memory, in bytes. If the host of the peer has used up its budget, the
 /// connection is closed.
 pub(crate) const MAX_SMALL_FRAME: usize = 64 * 1024;
+
+/// Interval at which a waiting stream checks whether it blocks the other streams.
+const WIDEN_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Minimum time between two checks whether a connection needs its receive window.
+const HOARDING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Memory reserved for an incoming frame. Dropping it releases the memory.
 #[derive(Debug)]
@@ -43,10 +53,42 @@ pub(super) async fn reserve(
         return Ok(Some(FrameMemory { bytes, _permit: Some(permit), _share: share }));
     }
     let _received = small(received)?;
-    // While the stream waits, QUIC buffers its data. This takes memory too, and must not block other streams of the
-    // connection.
-    let unread = budgets.unread.try_take(source, budgets.stream_window as usize);
-    let _widened = unread.as_ref().map(|_| connection.widen(budgets.stream_window.into()));
-    let permit = session.assembly.clone().acquire_many_owned(permits).await.ok();
-    Ok(Some(FrameMemory { bytes, _permit: permit, _share: budgets.large_frames.take(source, bytes).await }))
+    let waiting = async {
+        let permit = session.assembly.clone().acquire_many_owned(permits).await.ok();
+        FrameMemory { bytes, _permit: permit, _share: budgets.large_frames.take(source, bytes).await }
+    };
+    tokio::select! {
+        biased;
+        memory = waiting => Ok(Some(memory)),
+        never = make_room(connection, bytes as u64, budgets.stream_window.into()) => match never {},
+    }
+}
+
+/// Widens the window of the connection for a stream that is not read, so that its data does not block other streams.
+/// It starts with the size of the frame, and doubles while the peer lacks credit, because more frames may follow.
+async fn make_room(connection: &Connection, frame: u64, stream_window: u64) -> Infallible {
+    let (mut widened, mut total, mut seen) = (Vec::new(), 0, None);
+    while total < stream_window {
+        let (reports, step) = (connection.blocked_reports(), frame.max(total).min(stream_window - total));
+        if seen != Some(reports)
+            && let Some(more) = connection.widen(step)
+        {
+            widened.push(more);
+            (total, seen) = (total + step, Some(reports));
+        }
+        sleep(WIDEN_INTERVAL).await;
+    }
+    std::future::pending().await
+}
+
+/// Calls `replace` if the receive window holds memory that it does not use, and another connection lacks it. QUIC
+/// cannot take credit back, so only the end of the connection frees that memory.
+pub(super) async fn replace_if_hoarding(session: &Session, connection: &Connection, replace: impl Fn()) -> Infallible {
+    loop {
+        session.budgets.windows.shortage().await;
+        if connection.is_hoarding() {
+            replace();
+        }
+        sleep(HOARDING_INTERVAL).await;
+    }
 }

@@ -2,31 +2,42 @@
 
 use std::sync::Arc;
 
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
 use super::ConnectionDriver;
+use crate::session::Session;
 use crate::session::lane::{Lane, Large, LargeFrame, Take};
 use crate::transport::connection::{Sender, StreamError};
 use crate::wire::StreamKind;
 
-/// Writes the large frames of one kind, on up to `quic.large_message_streams` streams at a time.
+/// Writes the large frames of one kind, on up to `quic.large_message_streams` streams at a time. The next frame
+/// starts when QUIC has accepted an earlier one, so its send buffer limits the frames in flight.
 pub(super) async fn write_large(driver: &Arc<ConnectionDriver>, kind: Large) -> Result<(), StreamError> {
     let (session, lane) = (&driver.session, Lane::Large(kind));
     let stream_kind = if kind == Large::Call { StreamKind::LargeCall } else { StreamKind::LargeMessage };
     let (mut writing, mut opened) = (JoinSet::new(), None);
+    let turns = Arc::new(Semaphore::new(driver.large_streams));
     loop {
-        let has_room = writing.len() < driver.large_streams;
+        let turn = tokio::select! {
+            biased;
+            Some(written) = writing.join_next() => {
+                written.unwrap_or(Err(StreamError::ConnectionEnded))?;
+                continue;
+            }
+            Ok(turn) = turns.clone().acquire_owned() => turn,
+        };
         // The peer counts streams, so an unused one is kept for the next frame.
-        if has_room && session.has_calls(driver.id, lane) {
+        if session.has_calls(driver.id, lane) {
             driver.open_for_calls(&mut opened, stream_kind, 0).await?;
         }
-        match if has_room { session.take_large(driver.id, kind) } else { Take::Empty } {
+        match session.take_large(driver.id, kind) {
             Take::Detached => break,
             Take::Empty => tokio::select! {
                 biased;
                 Some(written) = writing.join_next() => written.unwrap_or(Err(StreamError::ConnectionEnded))?,
-                () = driver.lanes.notified(lane), if has_room => {}
+                () = driver.lanes.notified(lane) => {}
             },
             Take::Frames(frame) => {
                 driver.on_write();
@@ -34,7 +45,8 @@ pub(super) async fn write_large(driver: &Arc<ConnectionDriver>, kind: Large) -> 
                     Some(stream) => stream,
                     None => driver.open(stream_kind, 0).await?,
                 };
-                writing.spawn(write_frame(driver.clone(), lane, stream, frame).in_current_span());
+                let buffered = Buffered { session: session.clone(), lane, cost: frame.cost, _turn: turn };
+                writing.spawn(write_frame(stream, frame, buffered).in_current_span());
             }
         }
     }
@@ -44,23 +56,31 @@ pub(super) async fn write_large(driver: &Arc<ConnectionDriver>, kind: Large) -> 
     Ok(())
 }
 
-/// Writes one frame. The stream is reset if the frame is cancelled.
-async fn write_frame(
-    driver: Arc<ConnectionDriver>,
+/// A frame that QUIC has not accepted yet. Dropping it frees its space in the send buffer.
+struct Buffered {
+    session: Arc<Session>,
     lane: Lane,
-    mut stream: Sender,
-    LargeFrame { head, body, cost, mut on_written }: LargeFrame,
-) -> Result<(), StreamError> {
+    cost: u64,
+    _turn: OwnedSemaphorePermit,
+}
+
+impl Drop for Buffered {
+    fn drop(&mut self) {
+        self.session.written(self.lane, self.cost);
+    }
+}
+
+/// Writes one frame. The stream is reset if the frame is cancelled before QUIC has accepted it.
+async fn write_frame(mut stream: Sender, frame: LargeFrame, buffered: Buffered) -> Result<(), StreamError> {
+    let LargeFrame { head, body, mut on_written, .. } = frame;
     let writing = async {
-        stream.write(&head).await?;
-        stream.write_chunk(body).await?;
-        // Without waiting, QUIC would buffer all large frames at once, and divide the bandwidth among them.
+        stream.write_chunks(&mut [head.into(), body]).await?;
+        drop(buffered);
         stream.finish_and_wait().await
     };
     let written = tokio::select! {
         written = writing => written,
         Some(()) = async { on_written.as_mut()?.closed().await; Some(()) } => Ok(()),
     };
-    driver.session.written(lane, cost);
     written.map(|()| _ = on_written.map(|on_written| on_written.send(())))
 }

@@ -5,8 +5,10 @@ use std::sync::{Arc, Mutex};
 
 use crate::budget::MemoryBudget;
 use crate::config::Config;
+use crate::id::Source;
 use crate::proto::flow::CreditPool;
 use crate::proto::sessions::SessionId;
+use crate::transport::connection::WindowMemory;
 use crate::wire::MAX_OVERHEAD;
 
 /// Memory that each session may use for queued service frames, and for messages that wait for an earlier one, in bytes.
@@ -25,7 +27,7 @@ pub(crate) struct NodeBudgets {
     pub(crate) small_frames: Arc<MemoryBudget>,
     /// Data that QUIC buffers for streams whose frame waits for memory. It is separate, because otherwise a frame could
     /// wait for memory that it holds itself.
-    pub(crate) unread: Arc<MemoryBudget>,
+    unread: Arc<MemoryBudget>,
     /// Receive window of a stream, in bytes.
     pub(crate) stream_window: u32,
     /// Schemas and methods that peers have declared.
@@ -37,22 +39,32 @@ pub(crate) struct NodeBudgets {
     pub(crate) streams: Arc<MemoryBudget>,
     /// Receive windows of all connections.
     pub(crate) windows: Arc<MemoryBudget>,
+    /// Unacknowledged data of all connections.
+    sent: Arc<MemoryBudget>,
 }
 
 impl NodeBudgets {
     pub(crate) fn new(config: &Config) -> Arc<Self> {
-        let total = config.flow_control.large_message_budget;
+        let (total, max_frame) = (config.flow_control.large_message_budget, config.max_message_size + MAX_OVERHEAD);
         Arc::new(Self {
             credit: Mutex::new(CreditPool::new(config.flow_control.window_budget as u64, total as u64)),
-            large_frames: MemoryBudget::new(total, config.max_message_size + MAX_OVERHEAD),
+            large_frames: MemoryBudget::new(total, max_frame),
             small_frames: MemoryBudget::new(total, BUDGET_STEP),
-            unread: MemoryBudget::new(total, config.quic.stream_window as usize),
+            unread: MemoryBudget::new(total, max_frame.min(config.quic.stream_window as usize)),
             stream_window: config.quic.stream_window,
             schemas: MemoryBudget::new(total, 0),
             services: MemoryBudget::new(total, BUDGET_STEP),
             streams: MemoryBudget::new(config.flow_control.window_budget, 0),
             windows: MemoryBudget::new(total, 0),
+            sent: MemoryBudget::new(total, 0),
         })
+    }
+
+    /// Returns the memory for a new connection to this address.
+    pub(crate) fn window_memory(&self, source: Source) -> WindowMemory {
+        let [receive, unread, send] =
+            [&self.windows, &self.unread, &self.sent].map(|budget| budget.empty_share(source));
+        WindowMemory { receive, unread, send }
     }
 }
 

@@ -6,7 +6,6 @@ use std::time::Instant;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::budget::MemoryShare;
 use crate::error::{AuthError, ConnectError, RegistryError};
 use crate::id::{NodeId, NodeName};
 use crate::identity::HandshakeRole;
@@ -250,8 +249,6 @@ pub(crate) struct EstablishedConnection {
     pub(crate) observed_address: Option<std::net::SocketAddr>,
     /// Version of the trust settings under which the peer was accepted.
     pub(crate) trust: u64,
-    /// Part of the budget for receive windows.
-    pub(crate) window: Option<MemoryShare>,
     /// Session counters of this node. They stay the same until the session ends.
     pub(crate) counters: SessionCounters,
 }

@@ -9,10 +9,9 @@ use tokio::time::{Instant, timeout};
 
 use super::Shared;
 use super::commands::{PingAnswer, SessionCommand};
-use crate::budget::MemoryShare;
 use crate::config::Config;
 use crate::error::ConnectError;
-use crate::id::{NodeName, Source};
+use crate::id::NodeName;
 use crate::proto::peer::VerifiedPeer;
 use crate::proto::sessions::SessionId;
 use crate::session::budgets::{NodeBudgets, PoolChange};
@@ -20,15 +19,12 @@ use crate::session::traffic::SessionTotals;
 use crate::session::{Session, SessionNode};
 use crate::sync::lock;
 
-/// Minimum receive window of a connection, in bytes.
-const MIN_CONNECTION_WINDOW: usize = 64 * 1024;
-
 /// Sessions by peer, their counters, and the memory budgets that they share.
 #[derive(Debug)]
 pub(crate) struct SessionTable {
     by_peer: RwLock<HashMap<NodeName, Arc<Session>>>,
     pub(crate) totals: SessionTotals,
-    budgets: Arc<NodeBudgets>,
+    pub(crate) budgets: Arc<NodeBudgets>,
     /// Peers for which [`Shared::request_connection`] has queued a command, so that repeated sends queue only one.
     requested: Mutex<HashSet<NodeName>>,
 }
@@ -99,16 +95,6 @@ impl Shared {
         self.mailboxes.session_ended(session.id, &flows);
         session.end();
         self.sessions.totals.close(session.id);
-    }
-
-    /// Returns the receive window of a new connection in bytes, and its part of the budget, which the connection must
-    /// hold until it closes. The window is at most `send_window`, and at most 1/32 of the free budget, but never below
-    /// [`MIN_CONNECTION_WINDOW`].
-    pub(crate) fn connection_window(&self, source: Source) -> (u64, Option<MemoryShare>) {
-        let bytes = (self.config.quic.send_window as usize).min(self.sessions.budgets.windows.free() / 32);
-        let share = self.sessions.budgets.windows.try_take(source, bytes).filter(|_| bytes > MIN_CONNECTION_WINDOW);
-        let bytes = if share.is_some() { bytes } else { MIN_CONNECTION_WINDOW };
-        (bytes as u64, share)
     }
 
     /// Requests a connection to the peer, because data is queued for it.

@@ -44,7 +44,8 @@ impl Fake {
     pub(crate) fn at(network: &Network, at: SocketAddr, cookie: &Cookie, cluster: &str, name: NodeName) -> Self {
         let host = network.host(at.ip());
         let cluster = ClusterName::parse(cluster).unwrap();
-        let config = Config::default();
+        // Tests fill the streams that this peer does not read.
+        let config = Config::with(|config| config.quic.stream_window = 1_250_000);
         let endpoint = Endpoint::bind((&host).into(), at, ResetKey::random(), &config).unwrap();
         let keys = ClusterKeys::derive(cookie, &cluster);
         let tls = Tls::new(&cluster, &name, Some(keys), None, None).unwrap();

@@ -523,16 +523,3 @@ async fn unread_service_frames_of_one_host_are_bounded() {
     let sum: usize = queued.iter().map(|(_, bytes)| bytes).sum();
     assert!((16 * MIB..(17 + 2 * SESSIONS) * MIB).contains(&sum), "{sum}");
 }
-
-#[tokio::test(start_paused = true)]
-async fn receive_windows_of_one_host_are_bounded() {
-    let (network, cookie) = (Network::new(7), Cookie::generate());
-    let a = node(&network, &cookie, "a@10.0.0.1:4370", Config::default()).await;
-    let window = |host: u8| a.shared().connection_window(IpAddr::from([10, 0, 0, host]).into());
-    let windows: Vec<_> = (0..1000).map(|_| window(9)).collect();
-    let sum: usize = windows.iter().map(|(bytes, _)| *bytes as usize).sum();
-    assert!(sum <= a.shared().config.flow_control.large_message_budget / 2 + 1000 * 64 * KIB, "{sum}");
-    assert!(window(8).0 > MIB as u64, "other hosts are not limited");
-    drop(windows);
-    assert_eq!(window(9).0, u64::from(Config::default().quic.send_window));
-}

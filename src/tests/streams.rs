@@ -362,7 +362,8 @@ async fn flood_of_pings_ends_the_session() {
 /// The same for messages to unknown mailboxes and calls of unknown methods whose rejections are not read.
 #[tokio::test(start_paused = true)]
 async fn flood_of_unread_rejections_ends_the_session() {
-    let mut world = World::new().await;
+    // The count of sent frames includes those in the window.
+    let mut world = World::with(Config::with(|config| config.quic.stream_window = 1_250_000)).await;
     let fake = world.member("x@10.0.0.9:4370");
     for name in ["messages to unknown mailboxes", "BLOCKED for unknown mailboxes", "calls of an unknown method"] {
         let mut joined = fake.join(&world.a).await;

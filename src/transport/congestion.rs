@@ -1,116 +1,224 @@
-//! Congestion control: CUBIC (RFC 9438), which also reports acknowledgements, and has a limit on this machine.
+//! Congestion control: quinn's CUBIC (RFC 9438), with a [floor] and limits for its window.
 //!
-//! A path within one machine loses no packets, so CUBIC raises its window until megabytes wait in the queues of the
-//! receiver. A small call then waits behind them. The limit is higher while the connection carries only large frames.
+//! quinn reports acknowledgements and the MTU only to the controller, so it also passes them on.
+//!
+//! A short path loses few packets, so CUBIC raises its window until megabytes wait in the queues of the receiver. A
+//! small call then waits behind them. The window therefore has a limit that depends on the delay of the path.
+
+mod floor;
+#[cfg(test)]
+mod tests;
 
 use std::any::Any;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
+use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::RttEstimator;
 
-use super::LOOPBACK_MTU;
+use self::floor::{Floor, RoundEnd};
 use super::acks::{Ack, Acks};
+use super::mtu::{ETHERNET_MTU, MAX_MTU, MtuRecorder};
+use crate::budget::MemoryShare;
+use crate::config::CongestionControl;
 use crate::sync::lock;
 
-/// Limit of the window on a path without delay, in bytes. It trades the rate of a transfer for the latency of calls.
-const LOW_LIMIT: u64 = 320 * 1024;
+/// Limit of the window within one machine, in bytes. It trades the rate of a transfer for the latency of calls.
+const LOCAL_LIMIT: u64 = 320 * 1024;
 
-/// Replaces [`LOW_LIMIT`] if no small frame was written for [`LOW_LIMIT_TIME`].
-const HIGH_LIMIT: u64 = 1024 * 1024;
+/// Limit of the window between hosts on a path without delay, in bytes.
+const REMOTE_LIMIT: u64 = 1024 * 1024;
 
-const LOW_LIMIT_TIME: Duration = Duration::from_secs(1);
-
-/// Rate that the limit allows on a path with delay, in bytes per microsecond. A local address may lead to a tunnel.
+/// Rate that the limits allow on a path with delay, in bytes per microsecond. A local address may lead to a tunnel.
 const MIN_RATE: u64 = 1000;
+
+/// The window grows in one round by at most the larger of these: packets, and a share of the window. The packets by
+/// which it exceeds the path are lost.
+const GROWTH_PACKETS: u64 = 512;
+const GROWTH_DIVISOR: u64 = 4;
+
+/// Limit of the growth in a round with a standing queue, as a share of the window. See HyStart++ (RFC 9406).
+const QUEUE_GROWTH_DIVISOR: u64 = 8;
+
+/// A large window grows to at most this multiple of the data of the last round. Slow start needs that much.
+const MAX_UNUSED: u64 = 4;
+
+/// Minimum window with packets larger than those of Ethernet, in packets. quinn-proto 0.11.19 never sends the close of
+/// a connection whose window is full, and the peer then waits for its liveness timeout
+/// (<https://github.com/quinn-rs/quinn/issues/2785>).
+const MIN_LARGE_PACKETS: u64 = 4;
+
+/// Size of QUIC's send buffer, in windows. Data stays there until all earlier data of its stream is acknowledged,
+/// which takes several round trips if packets and their repetitions are lost.
+const BUFFER_WINDOWS: u64 = 3;
+const LOSSY_BUFFER_WINDOWS: u64 = 8;
+
+/// Size of QUIC's send buffer that each connection may use without a budget, in bytes.
+pub(super) const UNMETERED_BUFFER: u64 = 8 * 1024 * 1024;
+
+/// Rules for the window of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Algorithm {
+    /// For a peer on this machine.
+    Local,
+    Remote(CongestionControl),
+}
 
 /// State that one connection shares with its controllers. quinn builds a new controller if the IP address of the peer
 /// changes.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Congestion {
-    is_local: bool,
-    has_small_frames: AtomicBool,
+    algorithm: Algorithm,
+    mtus: Option<MtuRecorder>,
     pub(super) acks: Mutex<Acks>,
+    buffer_size: AtomicU64,
+    /// Budget for the send buffer beyond [`UNMETERED_BUFFER`]. The controller returns it when the buffer is empty.
+    pub(super) buffer_memory: Mutex<Option<MemoryShare>>,
 }
 
 impl Congestion {
-    /// Returns the state for a peer on this machine.
-    pub(super) fn local() -> Self {
-        Self { is_local: true, ..Self::default() }
+    pub(super) fn new(algorithm: Algorithm, mtus: Option<MtuRecorder>) -> Arc<Self> {
+        let (acks, buffer_size, buffer_memory) = Default::default();
+        Arc::new(Self { algorithm, mtus, acks, buffer_size, buffer_memory })
     }
 
-    pub(super) fn on_small_frames(&self) {
-        self.has_small_frames.store(true, Ordering::Relaxed);
+    /// Returns the size of the send buffer that keeps the path full, in bytes.
+    pub(super) fn buffer_size(&self) -> u64 {
+        self.buffer_size.load(Ordering::Relaxed)
     }
 }
 
 impl ControllerFactory for Congestion {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         let mut cubic = CubicConfig::default();
-        if self.is_local {
-            // The default window holds one packet of `LOOPBACK_MTU`. quinn-proto 0.11.19 never sends the close of a
-            // connection whose window is full, and the peer then waits for its liveness timeout
-            // (https://github.com/quinn-rs/quinn/issues/2785).
-            cubic.initial_window(10 * u64::from(LOOPBACK_MTU));
+        if self.algorithm == Algorithm::Local {
+            cubic.initial_window(10 * u64::from(MAX_MTU));
         }
-        let (cubic, limit) = (Arc::new(cubic).build(now, mtu), if self.is_local { LOW_LIMIT } else { u64::MAX });
-        Box::new(Cubic { cubic, limit, low_until: now, batch: None, shared: self })
+        Box::new(Cubic::new(Arc::new(cubic).build(now, mtu), self, now, mtu))
     }
 }
 
+/// All sizes are in bytes.
 struct Cubic {
     cubic: Box<dyn Controller>,
+    floor: Floor,
+    mtu: u16,
+    /// Limit for the delay of the path.
     limit: u64,
-    low_until: Instant,
-    /// Last packet of the ACK frame that quinn is handling.
-    batch: Option<Ack>,
+    /// Limit for the growth in the current round.
+    ceiling: u64,
+    /// Acknowledged in the last round.
+    delivered: u64,
+    /// Last packet of the ACK frame that quinn is handling, and the minimum RTT.
+    batch: Option<(Ack, Duration)>,
     shared: Arc<Congestion>,
 }
 
 impl Cubic {
-    fn update_limit(&mut self, now: Instant, min_rtt: Duration) {
-        if self.shared.has_small_frames.swap(false, Ordering::Relaxed) {
-            self.low_until = now + LOW_LIMIT_TIME;
-        }
-        let limit = if now < self.low_until { LOW_LIMIT } else { HIGH_LIMIT };
+    fn new(cubic: Box<dyn Controller>, shared: Arc<Congestion>, now: Instant, mtu: u16) -> Self {
+        let floor = Floor::new(cubic.initial_window(), mtu, now);
+        let (limit, ceiling) = (LOCAL_LIMIT, u64::MAX);
+        Self { cubic, floor, mtu, limit, ceiling, delivered: 0, batch: None, shared }
+    }
+
+    fn has_floor(&self) -> bool {
+        self.shared.algorithm == Algorithm::Remote(CongestionControl::LossTolerant)
+    }
+
+    fn floor(&self) -> u64 {
+        if self.has_floor() { self.floor.window() } else { 0 }
+    }
+
+    fn update_limit(&mut self, min_rtt: Duration) {
+        let limit = if self.shared.algorithm == Algorithm::Local { LOCAL_LIMIT } else { REMOTE_LIMIT };
         self.limit = limit.max(MIN_RATE.saturating_mul(min_rtt.as_micros() as u64));
+    }
+
+    fn end_round(&mut self, now: Instant) {
+        let (window, cubic) = (self.window(), self.cubic.window());
+        let RoundEnd { delivered, has_queue } = self.floor.end_round(now, cubic);
+        self.delivered = delivered;
+        if self.has_floor() {
+            let mtu = u64::from(self.mtu);
+            let growth = (GROWTH_PACKETS * mtu).max(window / GROWTH_DIVISOR);
+            self.floor.limit_to(self.limit.min(window + growth));
+            // quinn also raises a window that flow control keeps the sender from using.
+            self.ceiling = match has_queue {
+                true => (cubic + (cubic / QUEUE_GROWTH_DIVISOR).max(2 * mtu)).min(2 * delivered),
+                false => (cubic + growth).min(MAX_UNUSED * delivered).max(GROWTH_PACKETS * mtu),
+            };
+        }
+    }
+
+    fn buffer_size(&self) -> u64 {
+        let windows = if self.floor() > 2 * self.cubic.window() { LOSSY_BUFFER_WINDOWS } else { BUFFER_WINDOWS };
+        // A window stays large when it is not used. The buffer shrinks, but leaves space for the rate to rise.
+        (windows * self.window()).min(UNMETERED_BUFFER.max(windows * 4 * self.delivered))
     }
 }
 
+// A method that a later quinn adds must reach CUBIC too.
+#[deny(clippy::missing_trait_methods)]
 impl Controller for Cubic {
+    fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
+        self.cubic.on_sent(now, bytes, last_packet_number);
+    }
+
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
-        let newest = self.batch.map_or(sent, |ack| ack.sent.max(sent));
-        self.batch = Some(Ack { sent: newest, received: now, rtt: rtt.get() });
-        if self.shared.is_local {
-            self.update_limit(now, rtt.min());
-        }
+        let newest = self.batch.map_or(sent, |(ack, _)| ack.sent.max(sent));
+        self.batch = Some((Ack { sent: newest, received: now, rtt: rtt.get() }, rtt.min()));
+        // The window of CUBIC is in use if a sender has passed it, with the help of the floor.
+        let is_unused = app_limited && !(self.has_floor() && self.delivered >= self.cubic.window());
         // A window that grew beyond the limit would not react to losses.
-        let is_limited = app_limited || self.cubic.window() >= self.limit;
+        let is_limited = is_unused || self.cubic.window() >= self.limit.min(self.ceiling);
         self.cubic.on_ack(now, sent, bytes, is_limited, rtt);
+        if self.floor.on_ack(now, sent, bytes) {
+            self.end_round(now);
+        }
     }
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest: Option<u64>) {
-        let mut acks = lock(&self.shared.acks);
+        self.cubic.on_end_acks(now, in_flight, app_limited, largest);
         match self.batch.take() {
-            Some(ack) => acks.on_ack(ack),
-            None if in_flight == 0 => acks.on_nothing_in_flight(),
+            Some((ack, min_rtt)) => {
+                lock(&self.shared.acks).on_ack(ack);
+                self.update_limit(min_rtt);
+            }
+            None if in_flight == 0 => lock(&self.shared.acks).on_nothing_in_flight(),
             None => {}
         }
-        self.cubic.on_end_acks(now, in_flight, app_limited, largest);
+        if in_flight == 0 && app_limited {
+            self.delivered = 0;
+            lock(&self.shared.buffer_memory).iter_mut().for_each(|memory| memory.shrink_to(0));
+        }
+        self.shared.buffer_size.store(self.buffer_size(), Ordering::Relaxed);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
         self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
+        self.floor.on_congestion(now, sent, lost_bytes);
+        if is_persistent {
+            self.floor.limit_to(2 * u64::from(self.mtu));
+        }
     }
 
     fn on_mtu_update(&mut self, mtu: u16) {
         self.cubic.on_mtu_update(mtu);
+        self.floor.set_mtu(mtu);
+        self.mtu = mtu;
+        self.shared.mtus.iter().for_each(|mtus| mtus.record(mtu));
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window().min(self.limit)
+        let minimum = if self.mtu > ETHERNET_MTU { MIN_LARGE_PACKETS * u64::from(self.mtu) } else { 0 };
+        self.cubic.window().max(self.floor()).max(minimum).min(self.limit)
+    }
+
+    fn metrics(&self) -> ControllerMetrics {
+        let mut metrics = self.cubic.metrics();
+        metrics.congestion_window = self.window();
+        metrics
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
@@ -123,25 +231,5 @@ impl Controller for Cubic {
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
         self
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn limit_is_low_after_small_frames_unless_the_path_has_delay() {
-        let (start, shared) = (Instant::now(), Arc::new(Congestion::local()));
-        let mut controller = shared.clone().build(start, LOOPBACK_MTU).into_any().downcast::<Cubic>().unwrap();
-        let mut limit = |time, min_rtt| {
-            controller.update_limit(start + time, Duration::from_micros(min_rtt));
-            controller.limit
-        };
-        assert_eq!(limit(Duration::ZERO, 50), HIGH_LIMIT);
-        shared.on_small_frames();
-        assert_eq!([limit(Duration::ZERO, 50), limit(LOW_LIMIT_TIME / 2, 50)], [LOW_LIMIT; 2]);
-        assert_eq!(limit(LOW_LIMIT_TIME / 2, 10_000), 10_000_000);
-        assert_eq!(limit(LOW_LIMIT_TIME, 50), HIGH_LIMIT);
     }
 }

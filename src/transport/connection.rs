@@ -1,12 +1,8 @@
-//! A QUIC connection to a peer, and its streams.
-//!
-//! Dropping an unfinished send half resets its stream. quinn would finish the stream instead, and the peer would treat
-//! truncated data as complete.
+//! A QUIC connection to a peer.
 
-use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -15,8 +11,13 @@ use quinn::{ConnectionError, TransportErrorCode as Code, VarInt};
 
 use super::acks::Delivery;
 use super::congestion::Congestion;
+use super::receive_window::{Growth, Limits, MIN_WINDOW, ReceiveWindow};
+use super::streams::Windows;
+pub(crate) use super::streams::{Receiver, Sender, StreamError};
 use super::tls::{self, Credentials, PeerCertificate, Tls};
+use crate::budget::MemoryShare;
 use crate::clock::now;
+use crate::config::QuicConfig;
 use crate::error::{AuthError, ConnectError};
 use crate::id::{ClusterName, NodeName, is_relayed};
 use crate::identity::HelloKey;
@@ -27,11 +28,14 @@ use crate::wire::{CloseCode, StreamKind};
 /// Receive window of a connection until the HELLO exchange is complete, in bytes.
 pub(crate) const HANDSHAKE_WINDOW: u32 = 16 * 1024;
 
-/// Maximum size of a chunk that a read returns.
-const MAX_CHUNK: usize = 64 * 1024;
-
-/// Maximum number of chunks per read. A chunk is the content of one packet: 1.4 KB with the MTU of Ethernet.
-const PIECES: usize = 45;
+/// Memory for the windows of one connection. Each part starts empty.
+#[derive(Debug)]
+pub(crate) struct WindowMemory {
+    pub(crate) receive: MemoryShare,
+    /// For [`Connection::widen`].
+    pub(crate) unread: MemoryShare,
+    pub(crate) send: MemoryShare,
+}
 
 /// Reason why a connection ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,15 +59,6 @@ impl CloseReason {
             Self::Auth(_) | Self::Forgotten | Self::Lost => None,
         }
     }
-}
-
-/// Error returned when a stream or connection is closed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum StreamError {
-    #[error("connection is closed")]
-    ConnectionEnded,
-    #[error("peer reset the stream")]
-    Reset,
 }
 
 /// Error returned when a datagram was not sent.
@@ -99,19 +94,15 @@ pub(crate) struct Connection {
     own: Arc<Credentials>,
     /// Key with which the peer proved its membership.
     proved: Arc<OnceLock<HelloKey>>,
-    /// Receive window of the connection, in bytes.
-    window: Arc<Mutex<u64>>,
+    windows: Arc<Windows>,
     pub(super) congestion: Arc<Congestion>,
 }
 
 impl Connection {
     pub(super) fn new(connection: quinn::Connection, own: Arc<Credentials>, congestion: Arc<Congestion>) -> Self {
-        Self { connection, own, proved: Arc::default(), window: Arc::default(), congestion }
-    }
-
-    /// Records a write of small frames, whose latency then has priority over the throughput of large ones.
-    pub(crate) fn on_small_frames(&self) {
-        self.congestion.on_small_frames();
+        let limits = Limits { window: HANDSHAKE_WINDOW.into(), streams: 0 };
+        let windows = Arc::new(Windows::new(connection.clone(), congestion.clone(), limits));
+        Self { connection, own, proved: Arc::default(), windows, congestion }
     }
 
     /// Returns whether the peer acknowledges the writes to streams.
@@ -125,7 +116,11 @@ impl Connection {
     }
 
     pub(super) fn sender(&self, stream: quinn::SendStream) -> Sender {
-        Sender { stream, is_finished: false, congestion: self.congestion.clone() }
+        Sender::new(stream, self.windows.clone())
+    }
+
+    fn receiver(&self, stream: quinn::RecvStream) -> Receiver {
+        Receiver::new(stream, self.windows.clone())
     }
 
     /// Returns the current address of the peer.
@@ -187,49 +182,63 @@ impl Connection {
         stats.udp_tx.bytes + stats.udp_rx.bytes
     }
 
-    /// Raises the limits for an authenticated peer: the number of streams, and the receive window in bytes.
+    /// Sets fixed limits for an authenticated peer: the number of streams, and the receive window in bytes.
     pub(crate) fn raise_limits(&self, streams: u32, window: u64) {
-        self.connection.set_max_concurrent_uni_streams(VarInt::from_u32(streams));
+        self.set_limits(Limits { window, streams }, None);
+    }
+
+    /// Like [`Connection::raise_limits`], with limits that follow the rate of the path.
+    pub(crate) fn follow_path(&self, config: &QuicConfig, memory: WindowMemory) {
+        let max = config.send_window.into();
+        let growth = Growth { grown: memory.receive, lent: memory.unread, max };
+        self.set_limits(Limits { window: MIN_WINDOW, streams: config.max_streams }, Some(growth));
+        self.windows.send.follow_path(max, memory.send);
+    }
+
+    fn set_limits(&self, limits: Limits, growth: Option<Growth>) {
         // No further bidirectional streams are read, so their data would stay in memory.
         self.connection.set_max_concurrent_bi_streams(VarInt::from_u32(0));
-        self.change_window(|_| window);
+        self.windows.change_receive(|window| *window = ReceiveWindow::new(limits, growth, now()));
     }
 
-    /// Raises the receive window until the result is dropped. Use this for a stream that is not read for a while,
-    /// because its data would otherwise block the other streams.
-    pub(crate) fn widen(&self, bytes: u64) -> Widened<'_> {
-        self.change_window(|window| window.saturating_add(bytes));
-        Widened { connection: self, bytes }
+    /// Raises the receive window until the result is dropped, or returns `None` if the budget is exhausted. Use this
+    /// for a stream that is not read for a while, because its data would otherwise block the other streams.
+    pub(crate) fn widen(&self, bytes: u64) -> Option<Widened<'_>> {
+        self.windows.change_receive(|window| window.widen(bytes)).then(|| Widened { connection: self, bytes })
     }
 
-    fn change_window(&self, change: impl FnOnce(u64) -> u64) {
-        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
-        *window = change(*window);
-        self.connection.set_receive_window(VarInt::from_u64(*window).unwrap_or(VarInt::MAX));
+    /// Returns how often the peer has reported that the window of the connection blocks it.
+    pub(crate) fn blocked_reports(&self) -> u64 {
+        self.connection.stats().frame_rx.data_blocked
+    }
+
+    /// Returns whether the receive window holds much of the budget without using it. Only closing frees that part.
+    pub(crate) fn is_hoarding(&self) -> bool {
+        self.windows.change_receive(|window| window.is_hoarding(now()))
     }
 
     pub(crate) async fn open_control(&self) -> Result<(Sender, Receiver), StreamError> {
         let (send, recv) = self.connection.open_bi().await.map_err(|_| StreamError::ConnectionEnded)?;
-        Ok((self.sender(send), Receiver::new(recv)))
+        Ok((self.sender(send), self.receiver(recv)))
     }
 
     pub(crate) async fn accept_control(&self) -> Result<(Sender, Receiver), StreamError> {
         let (send, recv) = self.connection.accept_bi().await.map_err(|_| StreamError::ConnectionEnded)?;
-        Ok((self.sender(send), Receiver::new(recv)))
+        Ok((self.sender(send), self.receiver(recv)))
     }
 
     /// Opens a stream and sends its kind. Waits while the peer allows no more streams.
     pub(crate) async fn open(&self, kind: StreamKind, priority: i32) -> Result<Sender, StreamError> {
         let stream = self.connection.open_uni().await.map_err(|_| StreamError::ConnectionEnded)?;
-        let _ = stream.set_priority(priority);
         let mut sender = self.sender(stream);
+        sender.set_priority(priority);
         sender.write(&[kind.to_byte()]).await?;
         Ok(sender)
     }
 
     pub(crate) async fn accept(&self) -> Result<Receiver, StreamError> {
         let stream = self.connection.accept_uni().await.map_err(|_| StreamError::ConnectionEnded)?;
-        Ok(Receiver::new(stream))
+        Ok(self.receiver(stream))
     }
 
     /// Opens a stream for the items of one streaming call. Waits while the peer allows no more of them.
@@ -246,7 +255,7 @@ impl Connection {
     pub(crate) async fn accept_items(&self) -> Result<Receiver, StreamError> {
         // quinn ends the send half when it is dropped.
         let (_, recv) = self.connection.accept_bi().await.map_err(|_| StreamError::ConnectionEnded)?;
-        Ok(Receiver::new(recv))
+        Ok(self.receiver(recv))
     }
 
     /// Sets the number of streams for items that the peer may have open at once.
@@ -326,139 +335,7 @@ pub(crate) struct Widened<'a> {
 
 impl Drop for Widened<'_> {
     fn drop(&mut self) {
-        self.connection.change_window(|window| window.saturating_sub(self.bytes));
-    }
-}
-
-/// Send half of a stream.
-#[derive(Debug)]
-pub(crate) struct Sender {
-    pub(super) stream: quinn::SendStream,
-    is_finished: bool,
-    congestion: Arc<Congestion>,
-}
-
-impl Sender {
-    /// Passes all bytes to QUIC. Waits while the flow-control windows are full.
-    pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<(), StreamError> {
-        let began = now();
-        self.stream.write_all(bytes).await.map_err(write_error)?;
-        self.on_write(bytes.len(), began);
-        Ok(())
-    }
-
-    fn on_write(&self, bytes: usize, began: Instant) {
-        if bytes > 0 {
-            lock(&self.congestion.acks).on_write(began);
-        }
-    }
-
-    /// Passes as many bytes to QUIC as its buffers accept at the moment, and returns their number.
-    ///
-    /// Nothing wakes the caller when there is space again, so another task must write the rest with [`Sender::write`].
-    pub(crate) fn try_write(&mut self, bytes: &[u8]) -> Result<usize, StreamError> {
-        let (mut written, began) = (0, now());
-        while written < bytes.len() {
-            let write = pin!(self.stream.write(&bytes[written..]));
-            match write.poll(&mut Context::from_waker(Waker::noop())) {
-                Poll::Ready(Ok(more)) => written += more,
-                Poll::Ready(Err(error)) => return Err(write_error(error)),
-                Poll::Pending => break,
-            }
-        }
-        self.on_write(written, began);
-        Ok(written)
-    }
-
-    /// Like [`Sender::write`], without copying.
-    pub(crate) async fn write_chunk(&mut self, bytes: Bytes) -> Result<(), StreamError> {
-        let (len, began) = (bytes.len(), now());
-        self.stream.write_chunk(bytes).await.map_err(write_error)?;
-        self.on_write(len, began);
-        Ok(())
-    }
-
-    /// Like [`Sender::write_chunk`], for several chunks.
-    #[allow(dead_code)]
-    pub(crate) async fn write_chunks(&mut self, chunks: &mut [Bytes]) -> Result<(), StreamError> {
-        let (len, began) = (chunks.iter().map(Bytes::len).sum(), now());
-        self.stream.write_all_chunks(chunks).await.map_err(write_error)?;
-        self.on_write(len, began);
-        Ok(())
-    }
-
-    /// Finishes the stream.
-    pub(crate) fn finish(mut self) {
-        self.is_finished = true;
-        let _ = self.stream.finish();
-    }
-
-    /// Finishes the stream and waits until the peer's QUIC has received all data.
-    pub(crate) async fn finish_and_wait(mut self) -> Result<(), StreamError> {
-        self.is_finished = true;
-        let _ = self.stream.finish();
-        match self.stream.stopped().await {
-            Ok(None) => Ok(()),
-            Ok(Some(_)) => Err(StreamError::Reset),
-            Err(_) => Err(StreamError::ConnectionEnded),
-        }
-    }
-}
-
-impl Drop for Sender {
-    fn drop(&mut self) {
-        if !self.is_finished {
-            let _ = self.stream.reset(VarInt::from_u32(0));
-        }
-    }
-}
-
-fn write_error(error: quinn::WriteError) -> StreamError {
-    match error {
-        quinn::WriteError::Stopped(_) => StreamError::Reset,
-        _ => StreamError::ConnectionEnded,
-    }
-}
-
-/// Receive half of a stream.
-#[derive(Debug)]
-pub(crate) struct Receiver {
-    stream: quinn::RecvStream,
-    /// Empty chunks for [`Receiver::read_many`] to fill.
-    chunks: Vec<Bytes>,
-}
-
-impl Receiver {
-    fn new(stream: quinn::RecvStream) -> Self {
-        Self { stream, chunks: Vec::new() }
-    }
-
-    /// Returns the next chunk, or `None` at the end of the stream.
-    pub(crate) async fn read(&mut self) -> Result<Option<Bytes>, StreamError> {
-        match self.stream.read_chunk(MAX_CHUNK, true).await {
-            Ok(chunk) => Ok(chunk.map(|chunk| chunk.bytes)),
-            Err(quinn::ReadError::Reset(_)) => Err(StreamError::Reset),
-            Err(_) => Err(StreamError::ConnectionEnded),
-        }
-    }
-
-    /// Waits for data and appends up to [`PIECES`] chunks. Returns `false` at the end of the stream.
-    pub(crate) async fn read_many(&mut self, pieces: &mut VecDeque<Bytes>) -> Result<bool, StreamError> {
-        self.chunks.resize(PIECES, Bytes::new());
-        match self.stream.read_chunks(&mut self.chunks).await {
-            Ok(Some(read)) => {
-                pieces.extend(self.chunks[..read].iter_mut().map(std::mem::take));
-                Ok(true)
-            }
-            Ok(None) => Ok(false),
-            Err(quinn::ReadError::Reset(_)) => Err(StreamError::Reset),
-            Err(_) => Err(StreamError::ConnectionEnded),
-        }
-    }
-
-    /// Stops reading and notifies the peer.
-    pub(crate) fn stop(mut self) {
-        let _ = self.stream.stop(VarInt::from_u32(0));
+        self.connection.windows.change_receive(|window| window.narrow(self.bytes));
     }
 }
 

@@ -24,6 +24,7 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
+use super::batches;
 use crate::sync::lock;
 
 const MAGIC: [u8; 7] = [0xd1, 0x57, 0x9e, 0x0b, 0x6c, 0xa3, 0x25];
@@ -243,7 +244,7 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        self.inner.try_send(transmit)
+        batches::send(&self.inner, transmit)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {

@@ -3,12 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::{MtuDiscoveryConfig, TransportConfig, VarInt};
+use quinn::{TransportConfig, VarInt};
 
-use super::congestion::Congestion;
+use super::congestion::{Algorithm, Congestion};
 use super::connection::HANDSHAKE_WINDOW;
-use super::{LOOPBACK_MTU, MAX_RELAYED_PACKET, RELAY_BUFFER};
+use super::mtu::MtuSearch;
+use super::{MAX_RELAYED_PACKET, RELAY_BUFFER};
 use crate::config::Config;
+
+/// Number of later packets after whose acknowledgement a packet counts as lost. quinn drops a packet that more than 128
+/// others have overtaken, so waiting longer would gain nothing.
+const REORDERED_PACKETS: u32 = 129;
+
+/// Number of round trips after which an overtaken packet counts as lost. It tolerates a jitter of a quarter of the round
+/// trip. A higher value delays the repetition of lost packets.
+const REORDERED_ROUND_TRIPS: f32 = 1.375;
 
 /// Kind of the path of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,16 +38,13 @@ impl PathKind {
     ///
     /// They differ from quinn's defaults to limit the resources that unauthenticated peers and large numbers of
     /// connections can use.
-    pub(super) fn settings(self, config: &Config) -> (Arc<TransportConfig>, Arc<Congestion>) {
-        let (max_mtu, congestion) = match self {
-            Self::Local => (LOOPBACK_MTU, Congestion::local()),
-            Self::Relayed => (MAX_RELAYED_PACKET, Congestion::default()),
-            Self::Direct | Self::Punched(_) | Self::Relay => (config.quic.max_mtu, Congestion::default()),
+    pub(super) fn settings(self, config: &Config, search: MtuSearch) -> (Arc<TransportConfig>, Arc<Congestion>) {
+        let algorithm = match self {
+            Self::Local => Algorithm::Local,
+            _ => Algorithm::Remote(config.quic.congestion_control),
         };
-        let congestion = Arc::new(congestion);
+        let congestion = Congestion::new(algorithm, search.recorder);
         let idle = VarInt::try_from(config.quic_idle_timeout().as_millis() as u64).unwrap_or(VarInt::MAX);
-        let mut discovery = MtuDiscoveryConfig::default();
-        discovery.upper_bound(max_mtu);
         let mut transport = TransportConfig::default();
         transport
             .max_idle_timeout(Some(idle.into()))
@@ -51,17 +57,21 @@ impl PathKind {
             .send_window(config.quic.send_window.into())
             .datagram_receive_buffer_size(Some(config.quic.datagram_buffer_size))
             // Space for one datagram of full size. Others wait in this crate, which knows their priorities.
-            .datagram_send_buffer_size(max_mtu.into())
+            .datagram_send_buffer_size(search.max_mtu.into())
             .allow_spin(false)
             .congestion_controller_factory(congestion.clone())
-            .mtu_discovery_config(Some(discovery.clone()));
+            .mtu_discovery_config(Some(search.discovery));
+        if self != Self::Local {
+            transport.packet_threshold(REORDERED_PACKETS).time_threshold(REORDERED_ROUND_TRIPS);
+        }
         match self {
-            Self::Direct => &mut transport,
-            // Large probes take much CPU time. With these steps, the search needs three of them.
-            Self::Local => transport.mtu_discovery_config(Some(discovery.minimum_change(1000).clone())),
+            Self::Direct | Self::Local => &mut transport,
             Self::Punched(rtt) => transport.initial_rtt(rtt),
             // Larger packets are split, so every path supports this size.
-            Self::Relayed => transport.initial_mtu(MAX_RELAYED_PACKET).mtu_discovery_config(None),
+            Self::Relayed => transport
+                .initial_mtu(MAX_RELAYED_PACKET)
+                .mtu_discovery_config(None)
+                .datagram_send_buffer_size(MAX_RELAYED_PACKET.into()),
             Self::Relay => transport
                 .datagram_send_buffer_size(RELAY_BUFFER)
                 .keep_alive_interval(Some(config.connection.keep_alive_interval)),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{AsyncUdpSocket, VarInt};
 
-use super::paths::PathKind;
+use super::congestion::{Algorithm, Congestion};
 use super::tls::{self, Tls};
 use super::{Connection, Endpoint};
 use crate::error::ConnectError;
@@ -20,25 +20,27 @@ impl Endpoint {
     /// Dials with any TLS configuration.
     pub(crate) async fn dial_as(&self, tls: QuicClientConfig, address: SocketAddr) -> Result<Connection, ConnectError> {
         let mut client = quinn::ClientConfig::new(Arc::new(tls));
-        client.transport_config(PathKind::Direct.settings(&self.config).0);
+        client.transport_config(self.default_settings());
         let connecting = self.quinn.connect_with(client, address, tls::SERVER_NAME).expect("a good address");
         let connected = connecting.await.map_err(|error| {
             crate::transport::connection::connect_error(&error, self.config.connection.handshake_timeout)
         });
-        connected.map(|connection| Connection::new(connection, tls::tests::unrelated_credentials(), Arc::default()))
+        connected.map(|connection| {
+            Connection::new(connection, tls::tests::unrelated_credentials(), Congestion::new(Algorithm::Local, None))
+        })
     }
 
     /// Accepts with any TLS configuration.
     pub(crate) fn serve_as(&self, tls: QuicServerConfig) {
         let mut server = quinn::ServerConfig::with_crypto(Arc::new(tls));
-        server.transport_config(PathKind::Direct.settings(&self.config).0);
+        server.transport_config(self.default_settings());
         *self.posing.lock().unwrap() = Some(Arc::new(server));
     }
 
     /// Sends a first packet. It is retransmitted until the result is dropped.
     pub(crate) fn knock(&self, tls: &Tls, address: SocketAddr, expected: &NodeName) -> PendingHandshake {
         let mut client = quinn::ClientConfig::new(Arc::new(tls.dial(Some(expected)).0));
-        client.transport_config(PathKind::Direct.settings(&self.config).0);
+        client.transport_config(self.default_settings());
         PendingHandshake {
             _connecting: self.quinn.connect_with(client, address, tls::SERVER_NAME).expect("a good address"),
         }

@@ -299,6 +299,13 @@ impl Host {
         &self.network
     }
 
+    /// Returns the largest datagram that the host can send towards an address: that of its network, or that of their
+    /// link if it is larger.
+    pub(super) fn interface_mtu(&self, to: IpAddr) -> u16 {
+        let mtu = self.network.lock().interface_mtu(self.network.index, self.ip, to.to_canonical());
+        mtu.try_into().unwrap_or(u16::MAX)
+    }
+
     /// Binds a UDP socket that receives no reports of closed ports.
     #[cfg(test)]
     pub(crate) fn bind(&self, port: u16) -> io::Result<Arc<dyn AsyncUdpSocket>> {

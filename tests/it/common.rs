@@ -83,6 +83,11 @@ impl World {
             .network(host)
     }
 
+    /// Returns a builder for a node with another port than the default.
+    pub(crate) fn builder_at(&self, name: &str, address: SocketAddr) -> NodeBuilder {
+        Node::builder(format!("{name}@{address}")).cookie(self.cookie.clone()).network(&self.network.host(address.ip()))
+    }
+
     pub(crate) async fn node(&self, name: &str, host: u8) -> Node {
         self.builder(name, host).start().await.unwrap()
     }

@@ -31,6 +31,7 @@ mod nat;
 mod observe;
 mod partial_results;
 mod partitions;
+mod paths;
 mod ports;
 mod registry;
 mod retries;

@@ -36,7 +36,8 @@ pub struct Conditions {
     pub reorder: f64,
     /// Additional delay of a reordered datagram. The default is 10 ms.
     pub reorder_by: Duration,
-    /// Maximum UDP payload, in bytes. Larger datagrams are dropped. The default is 1472.
+    /// Maximum UDP payload, in bytes. Larger datagrams are dropped. The default is 1472. A new
+    /// connection searches for packets up to the MTU of its network, or of its two hosts if that is larger.
     pub mtu: usize,
     /// Bytes of UDP payload per second, or `None` for no limit. Zero counts as one.
     pub bandwidth: Option<u64>,

@@ -207,6 +207,11 @@ impl State {
         self.links.entry((network, from, to)).or_insert_with(|| Direction::new(self.seed, network, from, to))
     }
 
+    pub(super) fn interface_mtu(&self, network: usize, from: IpAddr, to: IpAddr) -> usize {
+        let link = self.links.get(&(network, from, to)).and_then(|link| link.conditions.as_ref());
+        self.networks[network].conditions.mtu.max(link.map_or(0, |link| link.mtu))
+    }
+
     pub(super) fn heal_all(&mut self, network: usize) {
         for (_, link) in self.links.iter_mut().filter(|((inside, ..), _)| *inside == network) {
             link.cut = false;

@@ -1,0 +1,129 @@
+//! Search for the largest packets that a path carries (RFC 8899). An MTU is the size of a UDP payload here.
+//!
+//! quinn searches on each new connection, and large probes are expensive: a search up to [`MAX_MTU`] sends 30 to 40 kB.
+//! Large clusters open connections all the time. The search therefore ends at the MTU of the interface, and a node
+//! remembers its result for each host.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use quinn::MtuDiscoveryConfig;
+
+use crate::clock::now;
+use crate::sync::lock;
+
+/// MTU that each path of QUIC must carry, and with which a connection starts.
+const MIN_MTU: u16 = 1200;
+
+/// MTU of Ethernet with IPv4.
+pub(super) const ETHERNET_MTU: u16 = 1472;
+
+/// MTU of Ethernet with IPv6. The search always tries it, because the system may have an outdated or forged lower
+/// limit for a route.
+const ETHERNET_V6_MTU: u16 = 1452;
+
+/// Largest MTU. Interfaces allow more, but ten segments must fit in 64 KiB, the limit of segmentation offload.
+pub(super) const MAX_MTU: u16 = 6500;
+
+/// Time after which a path that carried no large packets is searched again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
+
+/// Precision of the search for large packets, in bytes. On Ethernet it finds 1446.
+const PRECISION: u16 = 64;
+
+/// Maximum number of remembered hosts.
+const MAX_HOSTS: usize = 16 * 1024;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Found {
+    /// The path carries the largest packets of the interface.
+    Largest,
+    /// At this time, the path carried at most the packets of Ethernet.
+    Ethernet(Instant),
+}
+
+/// Results of earlier searches, by host.
+#[derive(Clone, Debug, Default)]
+pub(super) struct KnownMtus(Arc<Mutex<HashMap<IpAddr, Found>>>);
+
+/// The search of one connection.
+#[derive(Debug)]
+pub(super) struct MtuSearch {
+    pub(super) max_mtu: u16,
+    pub(super) discovery: MtuDiscoveryConfig,
+    pub(super) recorder: Option<MtuRecorder>,
+}
+
+impl MtuSearch {
+    fn up_to(max_mtu: u16) -> Self {
+        let mut discovery = MtuDiscoveryConfig::default();
+        discovery.upper_bound(max_mtu);
+        Self { max_mtu, discovery, recorder: None }
+    }
+
+    /// Returns a search that tries no packets above `limit` or those of Ethernet.
+    pub(super) fn ethernet(limit: u16) -> Self {
+        Self::up_to(limit.min(ETHERNET_MTU))
+    }
+
+    /// Returns the search for a peer on this machine. `interface` is the MTU of its route.
+    pub(super) fn local(interface: Option<u16>) -> Self {
+        let mut search = Self::up_to(bound(MAX_MTU, interface));
+        if search.max_mtu == MAX_MTU {
+            // Large probes take much CPU time. With these steps, the search needs three of them.
+            search.discovery.minimum_change(1000);
+        }
+        search
+    }
+}
+
+fn bound(limit: u16, interface: Option<u16>) -> u16 {
+    interface.map_or(limit, |interface| limit.min(interface.max(ETHERNET_V6_MTU)))
+}
+
+impl KnownMtus {
+    /// Returns the search for another host. `interface` is the MTU of its route.
+    pub(super) fn search(&self, host: IpAddr, limit: u16, interface: Option<u16>) -> MtuSearch {
+        let (host, max_mtu) = (host.to_canonical(), bound(limit, interface));
+        if max_mtu <= ETHERNET_MTU {
+            return MtuSearch::ethernet(max_mtu);
+        }
+        let mut hosts = lock(&self.0);
+        let step = match hosts.get(&host) {
+            Some(Found::Ethernet(at)) if now() < *at + RETRY_INTERVAL => return MtuSearch::ethernet(max_mtu),
+            // A single probe.
+            Some(Found::Largest) => max_mtu - MIN_MTU,
+            Some(Found::Ethernet(_)) | None => PRECISION,
+        };
+        // If the probe fails, the next connection searches again.
+        hosts.remove(&host);
+        let mut search = MtuSearch::up_to(max_mtu);
+        search.discovery.minimum_change(step).interval(RETRY_INTERVAL);
+        MtuSearch { recorder: Some(MtuRecorder { known: self.clone(), host, max_mtu }), ..search }
+    }
+}
+
+/// Remembers the result of a search.
+#[derive(Debug)]
+pub(super) struct MtuRecorder {
+    known: KnownMtus,
+    host: IpAddr,
+    max_mtu: u16,
+}
+
+impl MtuRecorder {
+    /// Records a new MTU of the connection. The search is binary, so it reaches a small MTU after larger ones have failed.
+    pub(super) fn record(&self, mtu: u16) {
+        let mut hosts = lock(&self.known.0);
+        if hosts.len() >= MAX_HOSTS {
+            hosts.clear();
+        }
+        match mtu {
+            _ if mtu == self.max_mtu => hosts.insert(self.host, Found::Largest),
+            1201..=ETHERNET_MTU => hosts.insert(self.host, Found::Ethernet(now())),
+            _ => hosts.remove(&self.host),
+        };
+    }
+}

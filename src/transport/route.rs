@@ -1,0 +1,95 @@
+//! Routes of the operating system.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+
+/// Properties of the route to a peer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Route {
+    /// Whether the peer is on this machine.
+    pub(super) is_local: bool,
+    /// Largest UDP payload that the interface sends, in bytes, if the system reports it.
+    pub(super) mtu: Option<u16>,
+}
+
+impl Route {
+    pub(super) fn to(peer: SocketAddr) -> Self {
+        let (ip, socket) = (peer.ip().to_canonical(), connect(peer));
+        // The system sends to its own address from that address. A successful `bind` proves nothing, because Linux
+        // allows all addresses with `ip_nonlocal_bind`.
+        let is_own = socket.as_ref().and_then(|socket| socket.local_addr().ok()).is_some_and(|own| own.ip() == ip);
+        Self { is_local: is_own || ip.is_loopback(), mtu: socket.and_then(|socket| max_payload(&socket, ip)) }
+    }
+}
+
+/// Returns the address from which this machine sends to `peer`.
+pub(super) fn source_for(peer: SocketAddr) -> Option<IpAddr> {
+    Some(connect(peer)?.local_addr().ok()?.ip())
+}
+
+/// Connecting a UDP socket sends nothing, but selects a route.
+fn connect(mut peer: SocketAddr) -> Option<UdpSocket> {
+    peer.set_ip(peer.ip().to_canonical());
+    let any: IpAddr = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(peer).ok()?;
+    Some(socket)
+}
+
+#[cfg(any(target_os = "linux", target_os = "android"))]
+fn max_payload(socket: &UdpSocket, peer: IpAddr) -> Option<u16> {
+    use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
+    let (mtu, headers) = if peer.is_ipv4() { (ip_mtu(socket), 28) } else { (ipv6_mtu(socket), 48) };
+    Some(mtu.ok()?.saturating_sub(headers).try_into().unwrap_or(u16::MAX))
+}
+
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+fn max_payload(_: &UdpSocket, _: IpAddr) -> Option<u16> {
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    /// Set in the process that runs in a network namespace.
+    const INSIDE: &str = "DISTRIBUTE_TEST_IN_NAMESPACE";
+
+    fn route(ip: &str) -> Route {
+        Route::to((ip.parse::<IpAddr>().unwrap(), 9).into())
+    }
+
+    #[test]
+    fn loopback_addresses_are_local() {
+        for ip in ["127.0.0.1", "127.0.0.2", "::ffff:127.0.0.1"] {
+            assert!(route(ip).is_local, "{ip}");
+        }
+        // Reserved for documentation (RFC 5737).
+        assert!(!route("192.0.2.1").is_local);
+    }
+
+    /// Runs itself in a network namespace. Without one, there is nothing to test.
+    #[test]
+    fn other_host_is_not_local_although_its_address_can_be_bound() {
+        if std::env::var_os(INSIDE).is_some() {
+            UdpSocket::bind("192.0.2.2:0").unwrap();
+            assert_eq!(route("192.0.2.2"), Route { is_local: false, mtu: Some(8972) });
+            return assert!(route("192.0.2.1").is_local);
+        }
+        let setup = "ip link set lo up && ip link add name near mtu 9000 type veth peer name far mtu 9000 && \
+            ip address add 192.0.2.1/24 dev near && ip link set near up && ip link set far up && \
+            echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind && exec \"$@\"";
+        let unshare = || {
+            let mut command = Command::new("unshare");
+            command.args(["--user", "--map-root-user", "--net", "sh", "-c", setup, "sh"]).env(INSIDE, "1");
+            command
+        };
+        if unshare().arg("true").output().is_ok_and(|output| output.status.success()) {
+            let test = "transport::route::tests::other_host_is_not_local_although_its_address_can_be_bound";
+            let output = unshare().arg(std::env::current_exe().unwrap()).args(["--exact", test]).output().unwrap();
+            let text = String::from_utf8_lossy(&output.stdout);
+            assert!(text.contains("test result: ok. 1 passed"), "{text}");
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! Send buffer of a connection, which follows its congestion window and which all streams share.
+//!
+//! quinn has one limit for the unacknowledged data of all streams, and gives free space to the writer that comes first.
+//! A transfer would thus delay calls, and starve other transfers. Here each write has a limit of its own, and blocked
+//! writers take turns.
+//!
+//! Between writes, quinn's limit is three quarters of the buffer. A write that needs more raises the limit for
+//! its own attempt. Once the buffer is full, transfers wait until quinn wakes them below that mark, so that each of
+//! them writes a large piece.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::task::{Context, Poll, Wake, Waker};
+
+use super::congestion::{Congestion, UNMETERED_BUFFER};
+use crate::budget::MemoryShare;
+use crate::sync::lock;
+
+/// Minimum size of the buffer, in bytes.
+const MIN_BUFFER: u64 = 64 * 1024;
+
+/// Size of the smallest piece of a blocked writer, in bytes. Shorter writes may exceed the buffer by [`SMALL_RESERVE`].
+const MIN_PIECE: usize = 4096;
+
+/// Space beyond the buffer for small messages, in bytes.
+const SMALL_RESERVE: u64 = 64 * 1024;
+
+/// Number of bytes that QUIC has accepted.
+type Written = Result<usize, quinn::WriteError>;
+
+/// Rank of the writes to a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Urgency {
+    /// Control frames and calls, which do not wait for the buffer of a transfer.
+    High,
+    Normal,
+}
+
+/// All sizes are in bytes.
+#[derive(Debug)]
+pub(super) struct SendWindow {
+    connection: quinn::Connection,
+    congestion: Arc<Congestion>,
+    /// Maximum size of the buffer. Without it, the buffer does not follow the path.
+    max: OnceLock<u64>,
+    /// [`Congestion::buffer_size`] at the last change of quinn's limit.
+    applied: AtomicU64,
+    /// quinn's limit between writes. Locked while the limit is raised.
+    low_mark: Mutex<u64>,
+    queue: Arc<Queue>,
+}
+
+impl SendWindow {
+    pub(super) fn new(connection: quinn::Connection, congestion: Arc<Congestion>) -> Self {
+        let (max, low_mark, queue) = Default::default();
+        Self { connection, congestion, max, applied: AtomicU64::new(0), low_mark, queue }
+    }
+
+    /// Lets the buffer follow the path, up to `max` bytes.
+    pub(super) fn follow_path(&self, max: u64, memory: MemoryShare) {
+        *lock(&self.congestion.buffer_memory) = Some(memory);
+        let _ = self.max.set(max);
+    }
+
+    /// Waits until `write` succeeds. Its second argument is the maximum size of the piece, of `len` bytes in total.
+    pub(super) async fn write(
+        &self,
+        urgency: Urgency,
+        len: usize,
+        mut write: impl FnMut(&mut Context<'_>, usize) -> Poll<Written>,
+    ) -> Written {
+        let Some(&max) = self.max.get() else { return poll_fn(|context| write(context, len)).await };
+        let mut is_behind = urgency == Urgency::Normal && self.queue.len.load(Ordering::Relaxed) > 0;
+        let applied = self.applied.load(Ordering::Relaxed);
+        if !is_behind
+            && self.congestion.buffer_size().abs_diff(applied) <= applied / 4
+            && let Poll::Ready(written) = write(&mut Context::from_waker(Waker::noop()), len)
+        {
+            return written;
+        }
+        let (place, waker) = (Place::new(&self.queue, urgency), Waker::from(self.queue.clone()));
+        poll_fn(|context| {
+            lock(&self.queue.asleep).insert(place.key, context.waker().clone());
+            if std::mem::take(&mut is_behind) {
+                // Writers that are awake go first.
+                context.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            self.write_raised(urgency, len, max, |piece| write(&mut Context::from_waker(&waker), piece))
+        })
+        .await
+    }
+
+    fn write_raised(
+        &self,
+        urgency: Urgency,
+        len: usize,
+        max: u64,
+        write: impl FnOnce(usize) -> Poll<Written>,
+    ) -> Poll<Written> {
+        let mut low_mark = lock(&self.low_mark);
+        let wanted = self.congestion.buffer_size();
+        self.applied.store(wanted, Ordering::Relaxed);
+        // An eighth of the memory is reserved for urgent writes.
+        let needed = (wanted + wanted / 7).min(max).saturating_sub(UNMETERED_BUFFER) as usize;
+        let memory = self.change_memory(|memory| {
+            if needed > memory.bytes() {
+                memory.try_grow(needed - memory.bytes());
+            }
+        });
+        let available = max.min(UNMETERED_BUFFER + memory);
+        let buffer = wanted.max(MIN_BUFFER).min(available - available / 8);
+        let (mark, writers) = (buffer - buffer / 4, self.queue.len.load(Ordering::Relaxed));
+        let is_transfer = urgency == Urgency::Normal && len >= MIN_PIECE;
+        let limit = match urgency {
+            Urgency::High => available,
+            Urgency::Normal if !is_transfer => (buffer + SMALL_RESERVE).min(available - available / 16),
+            Urgency::Normal if self.queue.is_full.load(Ordering::Relaxed) => mark,
+            Urgency::Normal => buffer,
+        };
+        let piece =
+            if is_transfer && writers > 1 { len.min(MIN_PIECE.max(buffer as usize / 4 / writers)) } else { len };
+        // Each change wakes the task of the connection.
+        if limit != std::mem::replace(&mut *low_mark, mark) {
+            self.connection.set_send_window(limit);
+        }
+        let written = write(piece);
+        if limit != mark {
+            self.connection.set_send_window(mark);
+        }
+        if is_transfer && !matches!(written, Poll::Ready(Ok(written)) if written == piece) {
+            self.queue.is_full.store(true, Ordering::Relaxed);
+        }
+        // Only a successful write shows that the data in the buffer has fallen below the limit.
+        if written.is_ready() && urgency == Urgency::Normal && memory > needed as u64 {
+            self.change_memory(|memory| memory.shrink_to(needed));
+        }
+        written
+    }
+
+    /// Returns the size of the share afterwards.
+    fn change_memory(&self, change: impl FnOnce(&mut MemoryShare)) -> u64 {
+        lock(&self.congestion.buffer_memory).as_mut().map_or(0, |memory| {
+            change(memory);
+            memory.bytes() as u64
+        })
+    }
+}
+
+/// Blocked writers. As a waker, it wakes them by their urgency and then in the order of their arrival.
+#[derive(Debug, Default)]
+struct Queue {
+    len: AtomicUsize,
+    /// Whether a transfer has been blocked since the last wake-up.
+    is_full: AtomicBool,
+    next_ticket: AtomicU64,
+    asleep: Mutex<BTreeMap<(Urgency, u64), Waker>>,
+}
+
+impl Wake for Queue {
+    fn wake(self: Arc<Self>) {
+        self.is_full.store(false, Ordering::Relaxed);
+        let asleep = std::mem::take(&mut *lock(&self.asleep));
+        asleep.into_values().for_each(Waker::wake);
+    }
+}
+
+/// Place of a writer in the [`Queue`].
+struct Place<'a> {
+    queue: &'a Queue,
+    key: (Urgency, u64),
+}
+
+impl<'a> Place<'a> {
+    fn new(queue: &'a Queue, urgency: Urgency) -> Self {
+        queue.len.fetch_add(1, Ordering::Relaxed);
+        Self { queue, key: (urgency, queue.next_ticket.fetch_add(1, Ordering::Relaxed)) }
+    }
+}
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        self.queue.len.fetch_sub(1, Ordering::Relaxed);
+        lock(&self.queue.asleep).remove(&self.key);
+    }
+}

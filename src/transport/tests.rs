@@ -1,0 +1,193 @@
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::task::{Context, Wake, Waker};
+
+use bytes::Bytes;
+use tokio::time::sleep;
+
+use super::connection::WindowMemory;
+use super::*;
+use crate::budget::MemoryBudget;
+use crate::identity::Cookie;
+use crate::sim::Conditions;
+use crate::wire::{CloseCode, StreamKind};
+
+const MIB: usize = 1024 * 1024;
+
+/// Linux sets `IPV6_V6ONLY` itself when it binds such a socket, so only other systems show the fault in a node.
+#[test]
+fn socket_for_one_ipv6_address_carries_no_ipv4() {
+    let carries = ["::1", "fd00::1", "::", "::ffff:127.0.0.1"].map(|ip| carries_ipv4(ip.parse().unwrap()));
+    assert_eq!(carries, [false, false, true, true]);
+}
+
+/// The socket has the default of Windows. Without IPv6, there is nothing to test.
+#[test]
+fn socket_for_all_ipv6_addresses_also_receives_ipv4() {
+    let Ok(socket) = socket2::Socket::new(socket2::Domain::IPV6, socket2::Type::DGRAM, None) else { return };
+    socket.set_only_v6(true).unwrap();
+    let socket = std::net::UdpSocket::from(bind_socket(socket, (Ipv6Addr::UNSPECIFIED, 0).into()).unwrap());
+    let sender = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    sender.send_to(b"v4", ("127.0.0.1", socket.local_addr().unwrap().port())).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    assert_eq!(socket.recv(&mut [0; 8]).unwrap(), 2);
+}
+
+struct Pair {
+    network: sim::Network,
+    endpoints: [Endpoint; 2],
+    identities: [Tls; 2],
+}
+
+fn address(host: usize) -> SocketAddr {
+    ([10, 0, 0, 1 + host as u8], 4370).into()
+}
+
+impl Pair {
+    fn new() -> Self {
+        let (network, cookie, config) = (sim::Network::new(1), Cookie::generate(), Config::default());
+        let identities = [0, 1].map(|host| tls::tests::tls(&cookie, &format!("n@{}", address(host))));
+        let endpoints = [0, 1].map(|host| {
+            let on = Network::from(&network.host(address(host).ip()));
+            let endpoint = Endpoint::bind(on, address(host), ResetKey::random(), &config).unwrap();
+            endpoint.identify(&identities[host], &config);
+            endpoint
+        });
+        Self { network, endpoints, identities }
+    }
+
+    /// Returns both ends of a new connection, whose windows take their memory from `budget`.
+    async fn connect(&self, budget: &Arc<MemoryBudget>) -> [Connection; 2] {
+        let accepting = async { self.endpoints[1].accept().await.unwrap().accept().await.unwrap() };
+        let (dialled, accepted) =
+            tokio::join!(self.endpoints[0].dial_anyone(&self.identities[0], address(1)), accepting);
+        [dialled.unwrap(), accepted].map(|connection| {
+            let [receive, unread, send] = [(); 3].map(|()| budget.empty_share(connection.address().ip().into()));
+            connection.follow_path(&Config::default().quic, WindowMemory { receive, unread, send });
+            connection
+        })
+    }
+}
+
+fn budget() -> Arc<MemoryBudget> {
+    MemoryBudget::new(256 * MIB, 0)
+}
+
+/// [`Runtime`] tells the tasks of endpoints from those of connections by this order.
+#[tokio::test(start_paused = true)]
+async fn quinn_spawns_one_task_with_each_endpoint_and_one_with_each_connection() {
+    let pair = Pair::new();
+    let tasks = || pair.endpoints.each_ref().map(|endpoint| endpoint.runtime.tasks().len());
+    assert_eq!(tasks(), [2, 2]);
+    let _connections = pair.connect(&budget()).await;
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(tasks(), [3, 3]);
+}
+
+/// A waker that tries to bind the port at the moment of the wake-up.
+struct Binder(sim::Host, OnceLock<bool>);
+
+impl Wake for Binder {
+    fn wake(self: Arc<Self>) {
+        let _ = self.1.set(self.0.bind(address(0).port()).is_ok());
+    }
+}
+
+/// quinn drops its socket before its runtime, whether an endpoint or a connection is their last owner.
+#[tokio::test(start_paused = true)]
+async fn port_is_free_when_the_runtime_is_released() {
+    for is_connection_last in [false, true] {
+        let pair = Pair::new();
+        let [connection, _peer] = pair.connect(&budget()).await;
+        let Pair { network, endpoints: [endpoint, _other], .. } = pair;
+        let binder = Arc::new(Binder(network.host(address(0).ip()), OnceLock::new()));
+        let (mut released, waker) = (endpoint.released.clone(), Waker::from(binder.clone()));
+        released.mark_unchanged();
+        let mut changed = pin!(released.changed());
+        assert!(changed.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+        let last = (is_connection_last.then_some(connection), (!is_connection_last).then(|| endpoint.quinn.clone()));
+        endpoint.abort();
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(binder.1.get(), None);
+        drop(last);
+        assert_eq!(binder.1.get(), Some(&true), "connection last: {is_connection_last}");
+    }
+}
+
+/// Nodes recognize a relay connection by the length of its first id, so no dial may leave the length to quinn.
+#[tokio::test(start_paused = true)]
+async fn length_of_the_first_connection_id_marks_relay_connections() {
+    for (dial, len) in [(Dial::Node, 20), (Dial::Traversal, 20), (Dial::Relay, 16)] {
+        let Pair { endpoints: [from, to], identities: [tls, _], .. } = Pair::new();
+        tokio::select! {
+            _ = from.connect(&tls, address(1), None, PathKind::Direct, dial) => unreachable!("nothing accepts it"),
+            incoming = to.accept() => assert_eq!(incoming.unwrap().incoming.orig_dst_cid().len(), len),
+        }
+    }
+}
+
+/// The burst leaves thousands of gaps. Afterwards, the idle sender holds nothing of the budget.
+#[tokio::test(start_paused = true)]
+async fn stream_survives_a_burst_of_losses_in_a_large_window() {
+    const LEN: usize = 48 * MIB;
+    let (pair, budget) = (Pair::new(), budget());
+    let path = Conditions::default().latency(Duration::from_millis(50));
+    pair.network.set_conditions(path.clone());
+    let [from, to] = pair.connect(&budget).await;
+    let data = Bytes::from((0..251).collect::<Vec<u8>>().repeat(LEN / 251));
+    let sending = async {
+        let mut stream = from.open(StreamKind::Messages, 0).await.unwrap();
+        stream.write_chunk(data.clone()).await.unwrap();
+        stream.finish_and_wait().await.unwrap();
+    };
+    let receiving = async {
+        let (mut stream, mut pieces, mut received) = (to.accept().await.unwrap(), VecDeque::new(), Vec::new());
+        while stream.read_many(&mut pieces).await.unwrap() {
+            pieces.drain(..).for_each(|piece| received.extend_from_slice(&piece));
+        }
+        assert!(received[1..] == data);
+    };
+    let losing = async {
+        while from.path().bytes_sent < 32 * MIB as u64 {
+            sleep(Duration::from_millis(1)).await;
+        }
+        pair.network.set_conditions_between(address(0).ip(), address(1).ip(), path.clone().loss(0.4));
+        sleep(Duration::from_millis(150)).await;
+        pair.network.set_conditions_between(address(0).ip(), address(1).ip(), path.clone());
+    };
+    tokio::join!(sending, receiving, losing);
+    assert!(pair.network.stats().lost > 2000, "{:?}", pair.network.stats());
+    assert_eq!(buffer_memory(&from), 0);
+}
+
+fn buffer_memory(connection: &Connection) -> usize {
+    connection.congestion.buffer_memory.lock().unwrap().as_ref().unwrap().bytes()
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocked_writers_share_the_path_and_delay_no_urgent_write() {
+    let pair = Pair::new();
+    let rtt = Duration::from_millis(40);
+    pair.network.set_conditions(Conditions::default().latency(rtt / 2).bandwidth(1_000_000).queue(20_000));
+    let [from, to] = pair.connect(&budget()).await;
+    let (mut tasks, counts) = (JoinSet::new(), Arc::new(Mutex::new([0; 20])));
+    for index in 0..20 {
+        let (mut sender, counts) = (from.open(StreamKind::Messages, 0).await.unwrap(), counts.clone());
+        let mut receiver = to.accept().await.unwrap();
+        tasks.spawn(async move { while sender.write_chunk(vec![0; MIB].into()).await.is_ok() {} });
+        tasks.spawn(async move {
+            while let Ok(Some(chunk)) = receiver.read().await {
+                counts.lock().unwrap()[index] += chunk.len();
+            }
+        });
+    }
+    sleep(Duration::from_secs(1)).await;
+    let (mut urgent, before) = (from.open(StreamKind::Calls, 1).await.unwrap(), *counts.lock().unwrap());
+    for _ in 0..300 {
+        assert!(pin!(urgent.write(&[0; 10])).poll(&mut Context::from_waker(Waker::noop())).is_ready());
+        sleep(Duration::from_millis(10)).await;
+    }
+    from.close(CloseCode::NORMAL, b"");
+    let after = *counts.lock().unwrap();
+    assert!(after.iter().zip(before).all(|(after, before)| after - before > 90_000), "{before:?} {after:?}");
+}

@@ -1,0 +1,197 @@
+//! Transfers on long, lossy and reordering paths. The rates are low, because the time of a test follows the number of
+//! its packets. `cargo bench --bench paths` measures faster paths.
+
+mod transfer;
+
+use std::time::Duration;
+
+use distribute::config::CongestionControl;
+use distribute::sim::Conditions;
+use distribute::stats::ConnectionStats;
+use distribute::{Config, Node};
+use tokio::time::sleep;
+
+use self::transfer::{Load, Transfer, call_for, path};
+use crate::common::{World, config_without_probes, ip, millis, secs};
+
+const MIB: usize = 1024 * 1024;
+const SMALL: Load = Load::Messages(8 * 1024);
+const LARGE: Load = Load::Messages(MIB);
+
+fn connection(from: &Node, to: &Node) -> Option<ConnectionStats> {
+    from.stats().peers.into_iter().find(|peer| peer.id == to.id())?.connection
+}
+
+fn world(conditions: &Conditions) -> World {
+    let world = World::new(1);
+    world.network.set_conditions(conditions.clone());
+    world
+}
+
+async fn start(world: &World, host: u8, change: impl FnOnce(&mut Config)) -> Node {
+    let mut config = config_without_probes();
+    change(&mut config);
+    world.builder("n", host).config(config).start().await.unwrap()
+}
+
+/// Returns the share of the path that a transfer has after `warm_up`, and the median of calls beside it in round trips.
+async fn measure(from: &Node, to: &Node, path: &Conditions, load: Load, [warm_up, time]: [Duration; 2]) -> (f64, f64) {
+    let mut transfer = Transfer::start(from, to, load);
+    sleep(warm_up).await;
+    let before = transfer.received();
+    let calls = call_for(from, to, time).await;
+    assert!(connection(from, to).unwrap().bytes_sent > transfer.received(), "the connection was replaced");
+    let rate = (transfer.received() - before) as f64 / time.as_secs_f64();
+    (rate / path.bandwidth.unwrap() as f64, calls[calls.len() / 2].div_duration_f64(2 * path.latency))
+}
+
+async fn assert_fills(path: &Conditions, load: Load, times: [Duration; 2], max_call: f64) {
+    let world = world(path);
+    let (from, to) = world.pair().await;
+    let (share, call) = measure(&from, &to, path, load, times).await;
+    assert!(share > 0.8 && call <= max_call, "{load:?}: {share} of the path, calls take {call} round trips");
+    let stats = world.network.stats();
+    assert!(stats.queue_full * 50 < stats.delivered, "{load:?}: {stats:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_fills_a_path_with_random_loss() {
+    for load in [SMALL, Load::Messages(MIB / 4)] {
+        assert_fills(&path(20, millis(40)).loss(0.01), load, [secs(2), secs(4)], 1.5).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_fills_a_path_that_reorders_packets() {
+    assert_fills(&path(20, millis(40)).jitter(millis(5)), SMALL, [secs(1), secs(2)], 2.5).await;
+}
+
+/// The path holds 7.5 MB. The measurement covers few round trips and the losses at the end of slow start.
+#[tokio::test(start_paused = true)]
+async fn windows_grow_on_a_long_path() {
+    let path = path(100, millis(600));
+    for load in [SMALL, Load::Messages(MIB / 16), LARGE] {
+        let world = world(&path);
+        let (from, to) = world.pair().await;
+        let (share, call) = measure(&from, &to, &path, load, [secs(15), secs(4)]).await;
+        assert!(share > 0.5 && call <= 2.5, "{load:?}: {share} of the path, calls take {call} round trips");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn plain_cubic_slows_down_at_random_loss() {
+    let path = path(20, millis(40)).loss(0.01);
+    let world = world(&path);
+    let from = start(&world, 1, |config| config.quic.congestion_control = CongestionControl::Cubic).await;
+    let (share, _) = measure(&from, &world.node("b", 2).await, &path, SMALL, [secs(2), secs(4)]).await;
+    assert!((0.05..0.3).contains(&share), "{share}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn congested_path_is_shared_with_plain_cubic() {
+    let world = world(&path(10, millis(40)));
+    let mut transfers = Vec::new();
+    for (port, control) in [(1, CongestionControl::LossTolerant), (2, CongestionControl::Cubic)] {
+        let mut config = Config::default();
+        config.quic.congestion_control = control;
+        let node = |host| world.builder_at("n", (ip(host), port).into()).config(config.clone()).start();
+        let (from, to) = (node(1).await.unwrap(), node(2).await.unwrap());
+        transfers.push((Transfer::start(&from, &to, SMALL), from, to));
+    }
+    sleep(secs(15)).await;
+    let ratio = transfers[0].0.received() as f64 / transfers[1].0.received() as f64;
+    assert!((0.5..2.0).contains(&ratio), "{ratio}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_window_setting_limits_a_transfer() {
+    let changes: [fn(&mut Config); 4] = [
+        |config| config.quic.stream_window = 100_000,
+        |config| config.quic.send_window = 100_000,
+        |config| config.flow_control.max_window = 100_000,
+        |config| config.flow_control.window_budget_per_peer = 100_000,
+    ];
+    // The path holds 500 kB.
+    let path = path(20, millis(200));
+    for (index, change) in changes.into_iter().enumerate() {
+        let world = world(&path);
+        let (from, to) = (start(&world, 1, change).await, start(&world, 2, change).await);
+        let (share, _) = measure(&from, &to, &path, SMALL, [secs(3), secs(2)]).await;
+        assert!((0.05..0.22).contains(&share), "{index}: {share}");
+    }
+}
+
+/// The budgets are small, so that a few peers can exhaust them.
+#[tokio::test(start_paused = true)]
+async fn peers_whose_transfers_have_ended_do_not_slow_down_the_next_one() {
+    let path = path(10, millis(100));
+    let world = world(&path);
+    let to = start(&world, 1, |config| {
+        config.max_message_size = MIB / 4;
+        let flow = &mut config.flow_control;
+        (flow.large_message_budget, flow.large_message_budget_per_peer, flow.window_budget) = (MIB, MIB, MIB);
+    })
+    .await;
+    let mut idle = Vec::new();
+    for host in 2..8 {
+        let (from, mut inbox) = (start(&world, host, |_| {}).await, to.mailbox::<distribute::Bytes>());
+        let address = inbox.address().bind(&from);
+        let sending = crate::common::send_all(&address, vec![vec![0; 8192].into(); 150]);
+        let reading = async {
+            for _ in 0..150 {
+                inbox.recv().await.unwrap();
+            }
+        };
+        assert_eq!(tokio::join!(sending, reading).0, Ok(()));
+        idle.push((from, inbox));
+    }
+    sleep(secs(6)).await;
+    let (share, _) = measure(&start(&world, 9, |_| {}).await, &to, &path, SMALL, [secs(4), secs(2)]).await;
+    assert!(share > 0.85, "{share}");
+    assert_eq!(to.stats().events.sessions_ended, 0);
+}
+
+/// Connects two nodes twice. Returns the MTU of each connection, and the bytes that the dialler has sent on it.
+async fn search_mtu(interface: usize, path: usize, change: fn(&mut Config)) -> [(u16, u64); 2] {
+    let world = world(&Conditions::default().mtu(interface));
+    world.network.set_conditions_between(ip(1), ip(2), Conditions::default().mtu(path));
+    let (from, to) = (start(&world, 1, change).await, start(&world, 2, change).await);
+    let connect = async || {
+        from.connect(to.name()).await.unwrap();
+        sleep(secs(5)).await;
+        let stats = connection(&from, &to).unwrap();
+        from.disconnect(to.name()).await;
+        (stats.mtu, stats.bytes_sent)
+    };
+    [connect().await, connect().await]
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_packets_are_found_and_only_the_first_search_is_expensive() {
+    let [(mtu, ethernet), _] = search_mtu(1472, 1472, |_| {}).await;
+    let [(_, limited), _] = search_mtu(8972, 8972, |config| config.quic.max_mtu = 1452).await;
+    assert!(mtu == 1472 && ethernet < limited + 500, "{mtu}: {ethernet} and {limited} bytes");
+    for (path, mtus) in [(8972, [6500, 6500]), (1472, [1446, 1472])] {
+        let [first, second] = search_mtu(8972, path, |_| {}).await;
+        assert_eq!([first.0, second.0], mtus);
+        assert!(second.1 < ethernet + 1500 && first.1 < ethernet + 40_000, "{first:?} {second:?} {ethernet}");
+    }
+    assert!((3900..=4000).contains(&search_mtu(8972, 4000, |_| {}).await[1].0));
+    assert_eq!(search_mtu(8972, 8972, |config| config.quic.max_mtu = 3000).await[0].0, 3000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_continues_when_the_path_stops_carrying_large_packets() {
+    let path = path(20, millis(10));
+    let world = world(&path.clone().mtu(8972));
+    let (from, to) = world.pair().await;
+    from.connect(to.name()).await.unwrap();
+    sleep(secs(1)).await;
+    let mut transfer = Transfer::start(&from, &to, SMALL);
+    sleep(secs(1)).await;
+    assert_eq!(connection(&from, &to).unwrap().mtu, 6500);
+    world.network.set_conditions(path);
+    let before = transfer.received();
+    sleep(secs(2)).await;
+    assert!(transfer.received() - before > 2_500_000, "{}", transfer.received() - before);
+}
