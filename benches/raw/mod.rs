@@ -1,6 +1,6 @@
 //! Baselines of the benchmarks: quinn, and TLS configurations for others. Both ends present certificates.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -27,23 +27,32 @@ impl Identity {
 /// Creates endpoints that share an identity.
 pub(crate) struct Raw {
     identity: Identity,
+    address: IpAddr,
+    /// Largest UDP payload that the path MTU discovery tries.
+    mtu: u16,
     roots: Arc<rustls::RootCertStore>,
     provider: Arc<rustls::crypto::CryptoProvider>,
 }
 
 impl Raw {
+    #[allow(dead_code, reason = "not all benchmarks use loopback")]
     pub(crate) fn new(identity: Identity) -> Self {
+        Self::on(identity, Ipv4Addr::LOCALHOST.into(), None)
+    }
+
+    /// `mtu` is the largest UDP payload of the interface with this address.
+    pub(crate) fn on(identity: Identity, address: IpAddr, mtu: Option<u16>) -> Self {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from(identity.certificate.clone())).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        Self { identity, roots: Arc::new(roots), provider }
+        Self { identity, address, mtu: mtu.map_or(MTU, |mtu| mtu.min(MTU)), roots: Arc::new(roots), provider }
     }
 
-    /// Returns an endpoint on a free loopback port, which can dial and accept.
+    /// Returns an endpoint on a free port, which can dial and accept.
     pub(crate) fn endpoint(&self) -> quinn::Endpoint {
         let mut config = quinn::EndpointConfig::default();
         config.max_udp_payload_size(MTU).unwrap();
-        let socket = std::net::UdpSocket::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).unwrap();
+        let socket = std::net::UdpSocket::bind((self.address, 0)).unwrap();
         let runtime = Arc::new(quinn::TokioRuntime);
         quinn::Endpoint::new(config, Some(self.server()), socket, runtime).unwrap()
     }
@@ -51,7 +60,7 @@ impl Raw {
     pub(crate) fn client(&self) -> quinn::ClientConfig {
         let tls = quinn::crypto::rustls::QuicClientConfig::try_from(self.client_tls()).unwrap();
         let mut client = quinn::ClientConfig::new(Arc::new(tls));
-        client.transport_config(transport());
+        client.transport_config(transport(self.mtu));
         client
     }
 
@@ -69,7 +78,7 @@ impl Raw {
     fn server(&self) -> quinn::ServerConfig {
         let tls = quinn::crypto::rustls::QuicServerConfig::try_from(self.server_tls()).unwrap();
         let mut server = quinn::ServerConfig::with_crypto(Arc::new(tls));
-        server.transport_config(transport());
+        server.transport_config(transport(self.mtu));
         server
     }
 
@@ -96,9 +105,9 @@ impl Raw {
 }
 
 /// Returns quinn's default transport configuration with a larger MTU.
-fn transport() -> Arc<quinn::TransportConfig> {
+fn transport(mtu: u16) -> Arc<quinn::TransportConfig> {
     let mut discovery = quinn::MtuDiscoveryConfig::default();
-    discovery.upper_bound(MTU);
+    discovery.upper_bound(mtu);
     let mut transport = quinn::TransportConfig::default();
     transport.mtu_discovery_config(Some(discovery));
     Arc::new(transport)

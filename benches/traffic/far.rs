@@ -6,7 +6,7 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use tokio::net::TcpListener;
 use crate::measure::resident_kib;
 use crate::options::RuntimeKind;
 use crate::raw::{Identity, Raw};
-use crate::{baseline, machine, ours, tarpc};
+use crate::{baseline, hosts, machine, ours, tarpc};
 
 /// Argument that starts this program as a far end.
 pub(crate) const ARGUMENT: &str = "--far-end";
@@ -28,6 +28,8 @@ pub(crate) const ARGUMENT: &str = "--far-end";
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Secrets {
     pub(crate) runtime: RuntimeKind,
+    /// MTU of the link between the ends.
+    mtu: Option<u16>,
     pub(crate) cookie: String,
     pub(crate) identity: Identity,
 }
@@ -60,14 +62,20 @@ pub(crate) struct Far {
 }
 
 impl Secrets {
-    pub(crate) fn generate(runtime: RuntimeKind) -> Self {
-        Self { runtime, cookie: Cookie::generate().reveal(), identity: Identity::generate() }
+    pub(crate) fn generate(runtime: RuntimeKind, mtu: Option<u16>) -> Self {
+        Self { runtime, mtu, cookie: Cookie::generate().reveal(), identity: Identity::generate() }
+    }
+
+    /// Returns raw quinn for the address of this end.
+    pub(crate) fn raw(&self) -> Raw {
+        // Without the headers of IPv4 and UDP.
+        Raw::on(self.identity.clone(), hosts::own_address(), self.mtu.map(|mtu| mtu - 28))
     }
 }
 
 impl Far {
     pub(crate) fn start(secrets: &Secrets) -> Self {
-        let mut command = Command::new(std::env::current_exe().unwrap());
+        let mut command = hosts::far_command();
         let mut child = command.arg(ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (mut input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
         let mut output = BufReader::new(output);
@@ -123,14 +131,14 @@ struct Server {
 impl Server {
     async fn start(secrets: &Secrets) -> Self {
         let arrived = Arc::new(AtomicU64::new(0));
-        let endpoint = Raw::new(secrets.identity.clone()).endpoint();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = secrets.raw().endpoint();
+        let listener = TcpListener::bind((hosts::own_address(), 0)).await.unwrap();
         let node = ours::start("far", &secrets.cookie).await;
         ours::serve(&node, &secrets.cookie, &arrived);
         let (raw, tarpc) = (endpoint.local_addr().unwrap(), listener.local_addr().unwrap());
         let places = Addresses { raw, tarpc, node: node.name().clone() };
         tokio::spawn(baseline::serve(endpoint, arrived.clone()));
-        tokio::spawn(tarpc::serve(listener, Raw::new(secrets.identity.clone()), arrived.clone()));
+        tokio::spawn(tarpc::serve(listener, secrets.raw(), arrived.clone()));
         Self { started: Instant::now(), arrived, places, _node: node }
     }
 

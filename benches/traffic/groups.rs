@@ -9,7 +9,6 @@ use crate::far::{Addresses, Far, Secrets};
 use crate::load::{Contender, Sample, start_callers};
 use crate::measure::resident_kib;
 use crate::ours::{self, BLOCK_HANDLER, BLOCK_TASK, Pair, Reading, send_to_all};
-use crate::raw::Raw;
 use crate::{LARGE, SMALL, tarpc};
 
 /// Number of senders of large messages.
@@ -25,8 +24,10 @@ pub(crate) struct Group {
     _pairs: Vec<Pair>,
 }
 
+pub(crate) const LONG_PATH: &str = "long-path";
+
 /// Names of all groups.
-pub(crate) const GROUPS: [&str; 12] = [
+pub(crate) const GROUPS: [&str; 13] = [
     "call",
     "calls-16",
     "calls-64",
@@ -35,6 +36,7 @@ pub(crate) const GROUPS: [&str; 12] = [
     "one-way-1k",
     "one-way-1m",
     "call-beside-bulk",
+    LONG_PATH,
     "blocking",
     "local",
     "unread",
@@ -95,12 +97,12 @@ struct Ends<'a> {
 
 impl Ends<'_> {
     async fn raw(&self) -> Connection {
-        let raw = Raw::new(self.secrets.identity.clone());
+        let raw = self.secrets.raw();
         raw.endpoint().connect_with(raw.client(), self.places.raw, "localhost").unwrap().await.unwrap()
     }
 
     async fn tarpc(&self) -> tarpc::Calls {
-        tarpc::Calls::connect(&Raw::new(self.secrets.identity.clone()), self.places.tarpc, SMALL).await
+        tarpc::Calls::connect(&self.secrets.raw(), self.places.tarpc, SMALL).await
     }
 
     async fn pair(&self) -> Pair {
@@ -121,6 +123,7 @@ pub(crate) async fn build(name: &str, secrets: &Secrets, far: &mut Far) -> Group
         "one-way-1k" => messages_of_1k(ends).await,
         "one-way-1m" => large_messages(ends).await,
         "call-beside-bulk" => call_beside_bulk(ends).await,
+        LONG_PATH => long_path(ends).await,
         "blocking" => beside_blocking_handler(ends).await,
         "local" => local(ends).await,
         "unread" => unread(ends, far).await,
@@ -235,6 +238,14 @@ async fn calls(ends: &Ends<'_>, callers: usize, rows: Vec<Row>) -> Group {
         Contender::near("ours", move |tasks, counters| start_callers(tasks, counters, callers, &ours)),
     ];
     Group { contenders, rows, notes: Vec::new(), _pairs: vec![pair] }
+}
+
+/// On a slow path, a load would not end before the next one starts. Raw quinn takes no part, to keep the run short.
+async fn long_path(ends: &Ends<'_>) -> Group {
+    let mut group = call_beside_bulk(ends).await;
+    group.contenders.retain(|contender| !contender.name.starts_with("raw"));
+    group.rows.retain(|row| row.baseline == ["tarpc"]);
+    group
 }
 
 async fn call_beside_bulk(ends: &Ends<'_>) -> Group {

@@ -43,5 +43,5 @@ pub(crate) fn describe() -> String {
     let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = info.lines().find(|line| line.starts_with("model name")).and_then(|line| line.split(": ").nth(1));
     let kernel = kernel.split('-').next().unwrap_or_default().trim().to_owned();
-    format!("{cpus} CPUs ({}), Linux {kernel}, loopback", model.unwrap_or("unknown"))
+    format!("{cpus} CPUs ({}), Linux {kernel}", model.unwrap_or("unknown"))
 }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! cargo bench --bench traffic                                full table, takes some minutes
+//! cargo bench --bench traffic -- --mtu 1500                  as between hosts; needs `unshare`, `nsenter` and `ip`
 //! cargo bench --bench traffic -- --quick                     rough table, under a minute
 //! cargo bench --bench traffic -- --only calls-64 --rounds 9
 //! cargo bench --bench traffic -- --svg ratios.svg            also draws the ratios
@@ -25,6 +26,7 @@
 //! | `one-way-64`, `one-way-1k` | one sender to one mailbox, and to a thousand mailboxes in turn |
 //! | `one-way-1m` | four senders of 1 MiB messages |
 //! | `call-beside-bulk` | one caller, while four senders send 1 MiB messages on the same connection |
+//! | `long-path` | the same beside tarpc only, for `benches/lossy_path.py`; not part of the full table |
 //! | `blocking` | calls beside a handler that blocks its thread |
 //! | `local` | messages between two tasks on one node |
 //! | `unread` | traffic on a connection that also has full, unread mailboxes |
@@ -34,7 +36,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use crate::far::{Far, Secrets};
-use crate::groups::{GROUPS, Group};
+use crate::groups::{GROUPS, Group, LONG_PATH};
 use crate::load::Sample;
 use crate::options::{Options, RuntimeKind, USAGE};
 use crate::report::Outcome;
@@ -43,6 +45,7 @@ use crate::watchdog::Watchdog;
 mod baseline;
 mod far;
 mod groups;
+mod hosts;
 mod load;
 mod machine;
 mod options;
@@ -74,6 +77,10 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    if let Some(Err(error)) = options.mtu.map(hosts::enter) {
+        eprintln!("cannot run unshare: {error}");
+        return ExitCode::FAILURE;
+    }
     Bench::new(options).run()
 }
 
@@ -95,8 +102,9 @@ impl Bench {
 
     fn run(mut self) -> ExitCode {
         let only = &self.options.only;
-        let groups: Vec<_> =
-            GROUPS.into_iter().filter(|name| only.is_empty() || only.iter().any(|only| only == name)).collect();
+        let is_selected =
+            |name: &&str| if only.is_empty() { *name != LONG_PATH } else { only.iter().any(|only| only == name) };
+        let groups: Vec<_> = GROUPS.into_iter().filter(is_selected).collect();
         if groups.is_empty() {
             eprintln!("no such group; there are {}", GROUPS.join(", "));
             return ExitCode::FAILURE;
@@ -121,7 +129,7 @@ impl Bench {
     /// Each group starts a new far end, so that no group inherits the memory of another.
     async fn run_group(&mut self, name: &'static str) {
         self.watchdog.step(name);
-        let secrets = Secrets::generate(self.options.runtime);
+        let secrets = Secrets::generate(self.options.runtime, self.options.mtu);
         let mut far = Far::start(&secrets);
         if self.options.runtime == RuntimeKind::Current {
             // The scheduler sometimes puts both ends on one CPU, and the figures would vary by half.
@@ -152,7 +160,12 @@ impl Bench {
     fn conditions(&self) -> String {
         let (rounds, span, runtime) =
             (self.options.rounds, self.options.times().span.as_millis(), self.options.runtime.name());
-        format!("{}; {runtime} runtimes; medians of {rounds} rounds of {span} ms", machine::describe())
+        let network = match self.options.mtu {
+            Some(mtu) => format!("MTU {mtu}"),
+            None if hosts::own_address().is_loopback() => "loopback".to_owned(),
+            None => "two namespaces".to_owned(),
+        };
+        format!("{}, {network}; {runtime} runtimes; medians of {rounds} rounds of {span} ms", machine::describe())
     }
 }
 

@@ -8,6 +8,7 @@ use distribute::{Address, Bytes, Config, Cookie, Mailbox, Message, Method, Node,
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
+use crate::hosts;
 use crate::load::{Client, Counters};
 
 const ECHO: Method<Bytes, Bytes> = Method::new("bench.echo");
@@ -54,7 +55,7 @@ pub(crate) async fn start(name: &str, cookie: &str) -> Node {
     config.membership.probe_interval = Duration::from_secs(60);
     config.membership.dead_retention = Duration::from_secs(3 * 60 * 60);
     let cookie = Cookie::from_text(cookie).unwrap();
-    Node::builder(format!("{name}@127.0.0.1:0").as_str()).cookie(cookie).config(config).start().await.unwrap()
+    Node::builder(format!("{name}@{}:0", hosts::own_address())).cookie(cookie).config(config).start().await.unwrap()
 }
 
 // Far end.

@@ -1,0 +1,47 @@
+//! Placement of the two ends: on loopback, or in two network namespaces that act as hosts.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+/// Set in the processes that run in a namespace: the address of this end.
+const OWN_ADDRESS: &str = "TRAFFIC_ADDRESS";
+
+/// Set if another program has prepared the namespaces: the command that enters the far one.
+const FAR_COMMAND: &str = "TRAFFIC_FAR";
+
+/// Reserved for documentation (RFC 5737).
+const NEAR: &str = "192.0.2.1";
+const FAR: &str = "192.0.2.2";
+
+/// Returns the address of this end.
+pub(crate) fn own_address() -> IpAddr {
+    std::env::var(OWN_ADDRESS).map_or_else(|_| Ipv4Addr::LOCALHOST.into(), |address| address.parse().unwrap())
+}
+
+/// Runs this program again in a namespace that has a virtual Ethernet link to a second one, unless it is in one.
+/// Both disappear with the program.
+pub(crate) fn enter(mtu: u16) -> std::io::Result<()> {
+    if !own_address().is_loopback() {
+        return Ok(());
+    }
+    let setup = format!(
+        "mount -t tmpfs none /run && ip netns add far &&
+        ip link add name eth0 mtu {mtu} type veth peer name eth0 mtu {mtu} netns far &&
+        ip address add {NEAR}/24 dev eth0 && ip link set eth0 up &&
+        ip -n far address add {FAR}/24 dev eth0 && ip -n far link set eth0 up && exec \"$@\""
+    );
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--user", "--map-root-user", "--net", "--mount", "sh", "-c", &setup, "sh"]);
+    unshare.arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
+    Err(unshare.env(OWN_ADDRESS, NEAR).env(FAR_COMMAND, "nsenter --net=/run/netns/far").exec())
+}
+
+/// Returns the command that runs this program at the far end.
+pub(crate) fn far_command() -> Command {
+    let program = std::env::current_exe().unwrap();
+    let Ok(enter) = std::env::var(FAR_COMMAND) else { return Command::new(program) };
+    let mut command = Command::new("env");
+    command.args(enter.split(' ')).arg(program).env(OWN_ADDRESS, FAR);
+    command
+}
