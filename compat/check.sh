@@ -81,6 +81,7 @@ processes() {
     extract "$work/processes"
     rm -rf "$work/processes/compat"
     cp -pR compat "$work/processes"
+    edit "$work/processes/compat/Cargo.toml" -e '/^default = /d'
     use_library "$work/processes" "$work/library" cli compat
     build released "$work/processes"
     build current "$root" --locked

@@ -12,6 +12,7 @@ mod calls;
 pub(crate) mod delivery;
 pub(crate) mod establish;
 pub(crate) mod frame_memory;
+mod items;
 mod lanes;
 mod large;
 pub(crate) mod packets;
@@ -388,6 +389,10 @@ impl SessionConnection for ConnectionDriver {
 
     fn defer(&self, lane: usize) -> bool {
         calls::defer(self, lane)
+    }
+
+    fn close(&self, code: CloseCode) {
+        self.close(code);
     }
 
     fn signal_all(&self) {

@@ -20,7 +20,7 @@ mod send;
 mod shapes;
 mod start;
 
-pub use self::call::CallError;
+pub use self::call::{CallError, RequestStreamError};
 pub use self::codec::CodecError;
 pub(crate) use self::codec::UNREADABLE;
 pub use self::config::ConfigError;

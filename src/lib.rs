@@ -216,8 +216,9 @@ pub mod message {
 /// reply. The receiver can forward the [`ReplyTo`] in another message, so that another task or node replies.
 pub mod rpc {
     pub use crate::api::rpc::{
-        ActorDestination, Call, Destination, MailboxCall, Multicall, ResponseStream, Serve, Service, ServiceHandle,
-        StreamSender, StreamingCall,
+        ActorDestination, BidiStreamingCall, ByteReader, ByteWriter, Call, ClientStreamingCall, Destination,
+        MailboxCall, Multicall, RequestSender, RequestStream, ResponseFuture, ResponseStream, Serve, Service,
+        ServiceHandle, StreamSender, StreamingCall,
     };
 }
 
@@ -527,6 +528,8 @@ pub mod tower {
 /// - Methods are `async`, take `&self`, and have up to 16 arguments. Arguments and results are [`Message`]s, or any
 ///   other types with serde's traits, such as `Uuid`. These have no tag, so only their shapes are compared.
 /// - A method whose last argument is a [`StreamSender`](rpc::StreamSender) returns a stream of responses.
+/// - A [`RequestStream`](rpc::RequestStream) as the last argument, or before the `StreamSender`, receives a stream of
+///   requests.
 /// - [`CallContext::current`] returns the caller, the deadline and the trace context.
 /// - The client's methods return the same builders as [`Node::call`] and [`Node::call_stream`], with timeouts and
 ///   retries.
@@ -607,7 +610,10 @@ pub mod __private {
     pub use crate::api::message::types::marker_tag;
     pub use crate::api::rpc::actor_client::ActorClient;
     pub use crate::api::rpc::service::{Client, Methods};
-    pub use crate::api::rpc::{ActorDestination, Call, Destination, MailboxCall, Service, StreamingCall};
+    pub use crate::api::rpc::{
+        ActorDestination, BidiStreamingCall, Call, ClientStreamingCall, Destination, MailboxCall, RequestStream,
+        Service, StreamingCall,
+    };
     pub use crate::codec::shape::{Layout, MessageLayout, Trace};
     pub use crate::error::CodecError;
 }
@@ -628,6 +634,7 @@ mod documentation {
         Types: "docs/guide/types.md",
         Messages: "docs/guide/messages.md",
         Services: "docs/guide/services.md",
+        Streams: "docs/guide/streams.md",
         Names: "docs/guide/names.md",
         Groups: "docs/guide/groups.md",
         Actors: "docs/guide/actors.md",

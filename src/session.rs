@@ -19,7 +19,6 @@ pub(crate) mod mailbox_calls;
 pub(crate) mod messages;
 pub(crate) mod outbox;
 pub(crate) mod reorder;
-pub(crate) mod response_stream;
 pub(crate) mod schemas;
 pub(crate) mod traffic;
 
@@ -38,6 +37,7 @@ use crate::proto::peer::VerifiedPeer;
 use crate::proto::sessions::{ConnectionId, SessionId};
 use crate::session::budgets::{BUDGET_STEP, NodeBudgets, PoolChange};
 use crate::session::calls::buffer::Size;
+use crate::session::calls::items::{CallEnd, NewStream};
 use crate::session::calls::outgoing::RequestError;
 use crate::session::calls::queue::CallQueue;
 use crate::session::calls::{Calls, SessionCalls};
@@ -47,7 +47,6 @@ use crate::session::mailbox_calls::MailboxCalls;
 use crate::session::messages::Messages;
 use crate::session::outbox::Outbox;
 use crate::session::reorder::ReorderBuffer;
-use crate::session::response_stream::CallEnd;
 use crate::session::schemas::SentSchemas;
 use crate::session::traffic::{BlockedMeter, QueueStats, TrafficStats};
 use crate::sync::lock;
@@ -84,6 +83,9 @@ pub(crate) trait SessionConnection: Any + Send + Sync {
 
     /// Returns true if the current task will write a [`Lane::Calls`] itself, so that its writer needs no signal.
     fn defer(&self, lane: usize) -> bool;
+
+    /// Closes the connection immediately.
+    fn close(&self, code: CloseCode);
 
     /// Wakes all writers, because the session may now send on another connection.
     fn signal_all(&self);
@@ -133,6 +135,8 @@ pub(crate) struct Session {
     pub(crate) accepts_mailbox_calls: bool,
     /// Whether the peer accepts failures with an explanation.
     accepts_shapes: bool,
+    /// Whether the peer accepts streamed requests, and a QUIC stream for each streaming call.
+    pub(crate) accepts_streams: bool,
     mailbox_calls: MailboxCalls,
     /// See [`Session::drained`].
     is_drained: AtomicBool,
@@ -202,6 +206,7 @@ impl Session {
             calls: SessionCalls::new(config, &blocked_meter),
             accepts_mailbox_calls: peer.accepts_mailbox_calls,
             accepts_shapes: peer.accepts_shapes,
+            accepts_streams: peer.accepts_streams,
             mailbox_calls: MailboxCalls::default(),
             blocked_meter,
             is_drained: AtomicBool::new(false),
@@ -486,6 +491,11 @@ impl Session {
         }
     }
 
+    /// Returns the next streaming call whose items need a stream.
+    pub(crate) fn take_stream(&self, connection: ConnectionId) -> Take<NewStream> {
+        self.take_with(connection, |sending| sending.calls.streams.pop_front())
+    }
+
     /// Appends the session's control frames.
     pub(crate) fn take_control(&self, connection: ConnectionId, bytes: &mut Vec<u8>) {
         let mut sending = lock(&self.sending);
@@ -527,8 +537,9 @@ impl Session {
         drop(inbox);
         self.calls.received.add_to(&mut received);
         let sending = lock(&self.sending);
-        let (sent, full) = (sending.outbox.sent, sending.outbox.full);
+        let (mut sent, full) = (sending.outbox.sent, sending.outbox.full);
         drop(sending);
+        self.calls.sent_items.add_to(&mut sent);
         let rejected = self.refusals.total();
         TrafficStats { sent, received, full, undeliverable, rejected, blocked, blocked_time }
     }

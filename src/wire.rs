@@ -109,7 +109,7 @@ impl From<WireError> for CloseCode {
     }
 }
 
-/// Kind of a unidirectional stream, from its first byte.
+/// Kind of a stream, from its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamKind {
     /// Frames about the connection and the session. This is the first stream of each side.
@@ -127,6 +127,9 @@ pub(crate) enum StreamKind {
     Membership,
     /// Frames about names, groups and monitors, numbered across all connections of the session.
     Services,
+    /// The streamed requests or responses of one call, between nodes with [`ACCEPTS_STREAMS`]. This is a bidirectional
+    /// stream that is used one way. It is reset when the receiver does not need it any more.
+    Items,
 }
 
 impl StreamKind {
@@ -139,6 +142,7 @@ impl StreamKind {
             Self::LargeCall => 5,
             Self::Membership => 6,
             Self::Services => 7,
+            Self::Items => 8,
         }
     }
 
@@ -151,6 +155,7 @@ impl StreamKind {
             Self::LargeCall,
             Self::Membership,
             Self::Services,
+            Self::Items,
         ];
         kinds.into_iter().find(|kind| kind.to_byte() == byte)
     }
@@ -530,6 +535,21 @@ layouts! {
         0x2c = Explained { id: u64, items: u64, explanation: Explanation },
         /// Like `NoReply`, with a text.
         0x2d = MessageExplained { id: AttemptId, explanation: Explanation },
+        /// Request of a call whose caller then streams requests with the schema `items`. This frame and the following
+        /// ones are only sent to peers with [`ACCEPTS_STREAMS`].
+        0x2e = StreamingRequest { id: u64, signature: CallSchemaRef, items: CallSchemaRef, timeout_ms: u64, options: RequestOptions },
+        /// A streamed request, counted from 0.
+        0x2f = RequestItem { id: u64, number: u64, signature: CallSchemaRef },
+        /// The streamed requests are complete after the given number.
+        0x30 = RequestEnd { id: u64, items: u64 },
+        /// Total credit for the streamed requests of a call. There is none until the handler starts.
+        0x31 = MaxRequestData { id: u64, limit: u64 },
+        /// A streamed request is too large for the credit.
+        0x32 = RequestBlocked { id: u64, number: u64 },
+        /// The handler waits for this streamed request, which may therefore exceed the credit.
+        0x33 = RequestAwaited { id: u64, number: u64 },
+        /// The handler reads no more streamed requests. The call continues.
+        0x34 = StopRequests { id: u64 },
     }
 }
 
@@ -707,7 +727,15 @@ impl Wire for RequestOptions {
 impl CallHeader {
     /// Returns whether a body follows. Such frames may have their own stream.
     pub(crate) fn has_body(&self) -> bool {
-        matches!(self, Self::Request { .. } | Self::Response { .. } | Self::StreamItem { .. } | Self::Reply { .. })
+        self.starts_call()
+            || matches!(
+                self,
+                Self::Response { .. } | Self::StreamItem { .. } | Self::RequestItem { .. } | Self::Reply { .. }
+            )
+    }
+
+    pub(crate) fn starts_call(&self) -> bool {
+        matches!(self, Self::Request { .. } | Self::StreamingRequest { .. })
     }
 
     /// Writes the header of a frame. The body must follow.
@@ -749,6 +777,9 @@ pub(crate) const ACCEPTS_MAILBOX_CALLS: u64 = 2;
 
 /// Bit in [`Hello::capabilities`]: the node accepts shapes after schemas, and failures with an [`Explanation`].
 pub(crate) const ACCEPTS_SHAPES: u64 = 4;
+
+/// Bit in [`Hello::capabilities`]: the node accepts streamed requests, and [`StreamKind::Items`].
+pub(crate) const ACCEPTS_STREAMS: u64 = 8;
 
 codes! {
     /// Authentication of a node in the HELLO exchange.

@@ -1,5 +1,5 @@
 //! A node that the tests control. It is built against the released library and against the current one, so it may use
-//! only the released API.
+//! newer API only with the feature `current`.
 //!
 //! Each line of standard input is a command, and each line of standard output is its result as JSON. A command panics
 //! if it sees a wrong result. Commands wait without a time limit, because the tests have one.
@@ -8,6 +8,7 @@ mod actors;
 mod load;
 mod names;
 mod stored;
+mod streams;
 mod traffic;
 mod types;
 
@@ -125,6 +126,7 @@ impl Program {
             ["traffic", ref words @ ..] => return self.traffic.run(words).await,
             ["actors", ref words @ ..] => return actors::run(node, words).await,
             ["types", ref words @ ..] => return types::run(node, words).await,
+            ["streams", ref words @ ..] => return streams::run(node, words).await,
             ["name", ref words @ ..] => return self.names.run(words).await,
             ["load", ref words @ ..] => return self.load.run(words).await,
             ["stored", ref words @ ..] => return stored::run(words),

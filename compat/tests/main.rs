@@ -34,5 +34,6 @@ mod harness;
 mod ports;
 mod rolling;
 mod stored;
+mod streams;
 mod tool;
 mod types;

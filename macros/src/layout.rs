@@ -76,7 +76,7 @@ fn layout(krate: &Path, ty: &Type) -> TokenStream {
     quote!(|| <#krate::__private::Probe<#ty>>::#function(#nested))
 }
 
-fn coder(krate: &Path, ty: &Type) -> TokenStream {
+pub(crate) fn coder(krate: &Path, ty: &Type) -> TokenStream {
     let (layout, function) = (layout(krate, ty), quote_spanned!(ty.span()=> coder));
     quote!(<#krate::__private::Probe<#ty>>::#function(#layout))
 }

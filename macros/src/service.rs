@@ -19,6 +19,8 @@ struct Method<'a> {
     arguments: Vec<Argument>,
     /// The type of the response, or of each response of a streaming method.
     response: Type,
+    /// The type of each streamed request.
+    request_item: Option<Type>,
     is_streaming: bool,
     is_idempotent: bool,
 }
@@ -112,6 +114,18 @@ fn method((function, is_idempotent): &(TraitItemFn, bool)) -> Result<Method<'_>>
             item.clone()
         }
     };
+    let request_item = arguments.last().and_then(|last| signature::parameter_of(&last.ty, "RequestStream")).cloned();
+    if let Some(item) = &request_item {
+        signature::check_sent(item)?;
+        arguments.pop();
+    }
+    let is_stream =
+        |ty| ["RequestStream", "StreamSender"].iter().any(|name| signature::parameter_of(ty, name).is_some());
+    if let Some(misplaced) = arguments.iter().find(|argument| is_stream(&argument.ty)) {
+        let message =
+            "streams are the last arguments: at most one `RequestStream`, and then at most one `StreamSender`";
+        return Err(Error::new_spanned(&misplaced.ty, message));
+    }
     if let Some(more) = arguments.get(signature::MAX_ARGUMENTS) {
         let message = format!("a method has at most {} arguments; combine them in a struct", signature::MAX_ARGUMENTS);
         return Err(Error::new_spanned(&more.ty, message));
@@ -124,6 +138,7 @@ fn method((function, is_idempotent): &(TraitItemFn, bool)) -> Result<Method<'_>>
         constant: Ident::new(&signature.ident.unraw().to_string().to_uppercase(), signature.ident.span()),
         arguments,
         response,
+        request_item,
         is_streaming: item.is_some(),
         is_idempotent: *is_idempotent,
     })
@@ -147,6 +162,22 @@ impl Method<'_> {
             [one] => one.ty.clone(),
             _ => syn::parse_quote!((#(#types),*)),
         }
+    }
+
+    /// Returns the suffix of the functions that serve and call the method, and the builder of its calls.
+    fn kind(&self) -> (&'static str, TokenStream) {
+        match (&self.request_item, self.is_streaming) {
+            (None, false) => ("", quote!(Call)),
+            (None, true) => ("_stream", quote!(StreamingCall)),
+            (Some(_), false) => ("_client_stream", quote!(ClientStreamingCall)),
+            (Some(_), true) => ("_bidi_stream", quote!(BidiStreamingCall)),
+        }
+    }
+
+    /// Returns the coder of the streamed requests, as an argument that others follow.
+    fn item_coder(&self, krate: &Path) -> Option<TokenStream> {
+        let (import, coder) = (layout::import(krate), layout::coder(krate, self.request_item.as_ref()?));
+        Some(quote!({ #import #coder },))
     }
 
     fn names(&self) -> TokenStream {
@@ -173,11 +204,12 @@ fn client(service: &ItemTrait, methods: &[Method<'_>], prefix: &str, krate: &Pat
         let arguments = method.arguments.iter().map(|argument| (&argument.name, &argument.ty));
         let coders = [layout::request(krate, &request, arguments), layout::response(krate, response)];
         let import = layout::import(krate);
+        let stream = method.request_item.as_ref().map(|item| quote!(, #krate::__private::RequestStream<#item>));
         quote! {
             #[doc = #doc]
             #(#cfgs)*
             #[allow(deprecated)]
-            pub const #constant: #krate::Method<#request, #response> = #krate::Method::new(#text) #idempotent
+            pub const #constant: #krate::Method<#request, #response #stream> = #krate::Method::new(#text) #idempotent
                 .with_coders(|| {
                     #import
                     type __Coders = (#krate::__private::Coder<#request>, #krate::__private::Coder<#response>);
@@ -190,20 +222,21 @@ fn client(service: &ItemTrait, methods: &[Method<'_>], prefix: &str, krate: &Pat
         let Method { client_attributes, name, constant, arguments, response, .. } = method;
         let (request, names) = (method.request(), method.names());
         let arguments = arguments.iter().map(|Argument { name, ty }| quote!(#name: #ty));
-        let (builder, function) = match method.is_streaming {
-            false => (quote!(Call), quote!(call)),
-            true => (quote!(StreamingCall), quote!(call_stream)),
-        };
+        let (suffix, builder) = method.kind();
+        let (function, coder) = (format_ident!("call{suffix}"), method.item_coder(krate));
+        let item = method.request_item.as_ref().map(|item| quote!(#item,));
         quote! {
             #(#client_attributes)*
-            pub fn #name(&self, #(#arguments),*) -> #krate::__private::#builder<#request, #response> {
-                self.0.#function(Self::#constant, #names)
+            pub fn #name(&self, #(#arguments),*) -> #krate::__private::#builder<#request, #item #response> {
+                self.0.#function(Self::#constant, #coder #names)
             }
         }
     });
     let shapes = signature::variable("shapes");
-    let add_shapes = methods.iter().map(|Method { cfgs, constant, is_streaming, .. }| {
-        quote!(#(#cfgs)* let #shapes = #shapes.generated(Self::#constant, #is_streaming);)
+    let add_shapes = methods.iter().map(|method| {
+        let Method { cfgs, constant, is_streaming, .. } = method;
+        let items = method.item_coder(krate).map(|coder| quote!(.request_items(Self::#constant.name(), #coder)));
+        quote!(#(#cfgs)* let #shapes = #shapes.generated(Self::#constant, #is_streaming) #items;)
     });
     let doc = format!(
         "Calls the service [`{name}`] on a node, on the node that owns a name, or on the nodes of a group. Cheap to clone."
@@ -236,21 +269,20 @@ fn client(service: &ItemTrait, methods: &[Method<'_>], prefix: &str, krate: &Pat
 fn server(service: &ItemTrait, methods: &[Method<'_>], krate: &Path) -> TokenStream {
     let (visibility, name): (&Visibility, _) = (&service.vis, &service.ident);
     let (client, server) = (format_ident!("{name}Client"), format_ident!("{name}Server"));
-    let [service, items] = ["service", "items"].map(signature::variable);
+    let [service, requests, responses] = ["service", "requests", "responses"].map(signature::variable);
     let handlers = methods.iter().map(|method| {
         let Method { name: function, cfgs, constant, arguments, .. } = method;
         let names = method.names();
         let arguments = arguments.iter().map(|argument| &argument.name);
-        let (add, items, sender) = match method.is_streaming {
-            false => (quote!(add), None, None),
-            true => (quote!(add_stream), Some(quote!(, #items)), Some(quote!(#items))),
-        };
-        let arguments = arguments.map(|name| quote!(#name)).chain(sender);
+        let (add, coder) = (format_ident!("add{}", method.kind().0), method.item_coder(krate));
+        let streams = [method.request_item.as_ref().map(|_| &requests), method.is_streaming.then_some(&responses)];
+        let streams: Vec<_> = streams.into_iter().flatten().collect();
+        let arguments = arguments.chain(streams.iter().copied());
         quote! {
             #(#cfgs)*
-            methods.#add(#client::#constant, {
+            methods.#add(#client::#constant, #coder {
                 let #service = ::std::sync::Arc::clone(&self.0);
-                move |#names #items| {
+                move |#names #(, #streams)*| {
                     let #service = ::std::sync::Arc::clone(&#service);
                     async move { <T as #name>::#function(&*#service, #(#arguments),*).await }
                 }

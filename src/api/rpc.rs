@@ -2,6 +2,7 @@
 
 pub(crate) mod actor_client;
 mod balance;
+mod bytes;
 mod call;
 mod context;
 mod destination;
@@ -10,8 +11,10 @@ mod mailbox_call;
 mod method;
 mod multicall;
 mod pending_call;
+mod request_stream;
 pub(crate) mod service;
 mod stream;
+mod stream_handler;
 #[cfg(feature = "tower")]
 pub(crate) mod tower;
 
@@ -21,21 +24,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 pub use self::actor_client::ActorDestination;
+pub use self::bytes::{ByteReader, ByteWriter};
 pub use self::call::Call;
 pub(crate) use self::call::StartedCall;
 pub use self::context::CallContext;
 pub(crate) use self::context::within_call;
 pub use self::destination::Destination;
 use self::destination::IntoRoute;
-pub use self::handler::{ServiceHandle, StreamSender};
+pub use self::handler::ServiceHandle;
 pub use self::mailbox_call::MailboxCall;
 pub(crate) use self::mailbox_call::MailboxTarget;
 use self::method::Coders;
 pub use self::method::Method;
 pub use self::multicall::Multicall;
 pub(crate) use self::pending_call::PendingCall;
+pub use self::request_stream::{BidiStreamingCall, ClientStreamingCall, RequestSender, ResponseFuture};
 pub use self::service::{Serve, Service};
 pub use self::stream::{ResponseStream, StreamingCall};
+pub use self::stream_handler::{RequestStream, StreamSender};
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
 use crate::config::LONGEST;

@@ -5,6 +5,7 @@
 //! | response of a handler that returned without waiting | the reader that ran the handler, after its batch |
 //! | the same, if the stream is new, locked or full | [`write_calls`] |
 //! | other small frames | [`write_calls`] |
+//! | streamed requests and responses | one writer for each call, which that of [`Lane::Items`] starts |
 //! | large frames | the writer of [`Lane::Large`] |
 //!
 //! A reader runs handlers only in its own task. `docs/benchmarks.md` lists the gain of each mechanism.
@@ -159,10 +160,10 @@ impl CallReader {
         let mut completed = Vec::new();
         let mut receive = || {
             while let Some(frame) = self.next(frames)? {
-                if matches!(frame.head, CallHeader::Request { .. }) {
+                if frame.head.starts_call() {
                     return Ok(Some(frame));
                 }
-                completed.extend(receive_call(shared, &self.driver.session, &mut self.schemas, frame)?);
+                receive_call(shared, &self.driver.session, &mut self.schemas, frame, &mut completed)?;
             }
             Ok(None)
         };
@@ -179,17 +180,16 @@ impl CallReader {
         frames: &mut impl Frames,
         now: Instant,
     ) -> Result<(), CloseCode> {
-        let mut first = Some(request);
+        let (mut first, mut completed) = (Some(request), Vec::new());
         for _ in 0..CALL_FRAMES_PER_WRITE {
             let Some(frame) = first.take().map_or_else(|| self.next(frames), |first| Ok(Some(first)))? else { break };
             let session = &self.driver.session;
-            if matches!(frame.head, CallHeader::Request { .. }) {
+            if frame.head.starts_call() {
                 methods::serve(shared, session, &self.schemas, frame, now, |handler| self.polls.run(handler))?;
             } else {
+                receive_call(shared, session, &mut self.schemas, frame, &mut completed)?;
                 // The next handler may block, so the caller is woken at once.
-                receive_call(shared, session, &mut self.schemas, frame)?
-                    .into_iter()
-                    .for_each(CompletedCall::wake_caller);
+                completed.drain(..).for_each(CompletedCall::wake_caller);
             }
         }
         Ok(())
@@ -204,14 +204,19 @@ impl CallReader {
                 self.driver.skipped(kind);
                 continue;
             };
-            if self.kind == StreamKind::LargeCall {
+            let is_schema = matches!(head, CallHeader::Schema { .. });
+            let is_valid = match self.kind {
                 // The stream carries schema declarations, followed by one frame with a body.
-                let is_schema = matches!(head, CallHeader::Schema { .. });
-                if self.is_served || !(is_schema || head.has_body()) {
-                    return Err(CloseCode::PROTOCOL_VIOLATION);
+                StreamKind::LargeCall => !self.is_served && (is_schema || head.has_body()),
+                StreamKind::Items => {
+                    is_schema || matches!(head, CallHeader::StreamItem { .. } | CallHeader::RequestItem { .. })
                 }
-                self.is_served = !is_schema;
+                _ => true,
+            };
+            if !is_valid {
+                return Err(CloseCode::PROTOCOL_VIOLATION);
             }
+            self.is_served = !is_schema;
             if body.len() > self.driver.max_message {
                 return Err(CloseCode::FRAME_TOO_LARGE);
             }

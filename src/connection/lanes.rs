@@ -17,6 +17,7 @@ pub(super) struct Lanes {
     services: Signal,
     large_messages: Signal,
     large_calls: Signal,
+    items: Signal,
     packets: Signal,
     pub(super) writers: Mutex<Writers>,
     /// Notified when `writers` has new lanes, or must finish.
@@ -71,6 +72,7 @@ impl Lanes {
             Lane::Services => &self.services,
             Lane::Large(Large::Message) => &self.large_messages,
             Lane::Large(Large::Call) => &self.large_calls,
+            Lane::Items => &self.items,
             Lane::Packets => &self.packets,
         }
     }
@@ -90,7 +92,8 @@ impl Lanes {
 
     /// Wakes the writers that have started.
     pub(super) fn signal_all(&self) {
-        let single = [&self.control, &self.services, &self.large_messages, &self.large_calls, &self.packets];
+        let single =
+            [&self.control, &self.services, &self.large_messages, &self.large_calls, &self.items, &self.packets];
         self.messages.iter().chain(&self.calls).chain(single).for_each(|signal| signal.has_frames.notify_one());
     }
 

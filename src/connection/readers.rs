@@ -44,75 +44,101 @@ pub(super) async fn read_datagrams(driver: Arc<ConnectionDriver>) {
     }
 }
 
-pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, mut control: Option<(Receiver, FrameReader)>) {
+/// Number of streams for items that a peer may open without any streaming call.
+const SPARE_ITEM_STREAMS: usize = 8;
+
+/// Returns the number of streams for items that a peer may have open, if `reading` of them are read.
+///
+/// Each allowed stream takes memory, so the number follows the calls, and grows by up to 16 times per round trip. Half
+/// of it stays free, because quinn tells the peer only about changes of more than an eighth.
+fn allowed_item_streams(reading: usize, open_calls: usize) -> u32 {
+    (SPARE_ITEM_STREAMS + 2 * open_calls.min(8 * reading)).try_into().unwrap_or(u32::MAX)
+}
+
+pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, control: Option<(Receiver, FrameReader)>) {
     let Some(config) = driver.shared.upgrade().map(|shared| shared.config.connection.clone()) else { return };
-    let (stream_timeout, frame_timeout) = (config.stream_timeout, config.frame_timeout);
-    let mut readers = JoinSet::new();
-    let mut has_control = false;
-    loop {
-        if let Some((stream, frames)) = control.take() {
-            has_control = true;
-            let reader = Reader::new(stream, frames, frame_timeout, driver.clone());
-            readers.spawn(read(reader, StreamKind::Control).in_current_span());
-        }
-        let mut stream = tokio::select! {
-            stream = driver.connection.accept() => match stream {
-                Ok(stream) => stream,
-                Err(_) => break,
-            },
-            Some(_) = readers.join_next() => continue,
-        };
-        // The control stream is always the first one that the peer opens.
-        if !has_control {
-            let Ok(Some(frames)) = kind_of(&mut stream, stream_timeout, MAX_CONTROL, StreamKind::Control).await else {
-                driver.close(CloseCode::PROTOCOL_VIOLATION);
-                break;
-            };
-            control = Some((stream, frames));
-            continue;
-        }
-        let driver = driver.clone();
-        let reading = async move {
-            let first = match timeout(stream_timeout, stream.read()).await {
-                Err(_) => return driver.close(CloseCode::TOO_SLOW),
-                Ok(Err(StreamError::ConnectionEnded)) => return,
-                Ok(Ok(Some(chunk))) => chunk,
-                // QUIC discards data received before a reset, so the stream may have been of an unknown kind, which is
-                // skipped. A lost message is detected by its number.
-                Ok(Err(StreamError::Reset)) => return driver.stream_read(),
-                // An empty stream has no kind, so it violates the protocol.
-                Ok(Ok(None)) => return driver.close(CloseCode::PROTOCOL_VIOLATION),
-            };
-            let Some((kind, rest)) = first.split_first() else { return };
-            match StreamKind::from_byte(*kind) {
-                Some(kind) if kind != StreamKind::Control => {
-                    let max = match kind {
-                        StreamKind::Membership => MAX_CONTROL,
-                        StreamKind::Services => MAX_NUMBERED,
-                        _ => (driver.max_message + MAX_OVERHEAD).max(MAX_DECLARATION),
-                    };
-                    let mut frames = FrameReader::new(max);
-                    frames.push(first.slice_ref(rest));
-                    let reader = Reader::new(stream, frames, frame_timeout, driver);
-                    match kind {
-                        StreamKind::Calls | StreamKind::LargeCall | StreamKind::LargeMessage => {
-                            Handoff::new(read(reader, kind).in_current_span()).await
-                        }
-                        _ => read(reader, kind).await,
-                    }
-                }
-                None if kind & SKIPPABLE != 0 => {
-                    driver.skipped(*kind);
-                    stream.stop();
-                    driver.stream_read();
-                }
-                _ => driver.close(CloseCode::PROTOCOL_VIOLATION),
+    let timeouts = (config.stream_timeout, config.frame_timeout);
+    // The control stream is always the first one that the peer opens.
+    let (stream, frames) = match control {
+        Some(control) => control,
+        None => {
+            let Ok(mut stream) = driver.connection.accept().await else { return };
+            match kind_of(&mut stream, config.stream_timeout, MAX_CONTROL, StreamKind::Control).await {
+                Ok(Some(frames)) => (stream, frames),
+                _ => return driver.close(CloseCode::PROTOCOL_VIOLATION),
             }
-        };
-        readers.spawn(reading.in_current_span());
+        }
+    };
+    let (mut readers, mut item_readers, mut allowed) = (JoinSet::new(), JoinSet::new(), 0);
+    let reader = Reader::new(stream, frames, config.frame_timeout, driver.clone());
+    readers.spawn(read(reader, StreamKind::Control).in_current_span());
+    let accepts_items = driver.session.accepts_streams;
+    loop {
+        let needed = allowed_item_streams(item_readers.len(), driver.session.calls().open());
+        if accepts_items && allowed != needed {
+            allowed = needed;
+            driver.connection.allow_item_streams(allowed);
+        }
+        tokio::select! {
+            stream = driver.connection.accept() => {
+                let Ok(stream) = stream else { break };
+                let is_valid = |kind| !matches!(kind, StreamKind::Control | StreamKind::Items);
+                readers.spawn(read_new(driver.clone(), stream, timeouts, is_valid).in_current_span());
+            }
+            Ok(stream) = driver.connection.accept_items(), if accepts_items => {
+                let is_valid = |kind| kind == StreamKind::Items;
+                item_readers.spawn(read_new(driver.clone(), stream, timeouts, is_valid).in_current_span());
+            }
+            Some(_) = readers.join_next() => {}
+            Some(_) = item_readers.join_next() => {}
+        }
     }
     // Streams that have already arrived are read to their end. The others stop with the connection.
-    while readers.join_next().await.is_some() {}
+    while readers.join_next().await.is_some() || item_readers.join_next().await.is_some() {}
+}
+
+/// Reads a stream whose kind is not known yet.
+async fn read_new(
+    driver: Arc<ConnectionDriver>,
+    mut stream: Receiver,
+    (stream_timeout, frame_timeout): (Duration, Duration),
+    is_valid: fn(StreamKind) -> bool,
+) {
+    let first = match timeout(stream_timeout, stream.read()).await {
+        Err(_) => return driver.close(CloseCode::TOO_SLOW),
+        Ok(Err(StreamError::ConnectionEnded)) => return,
+        Ok(Ok(Some(chunk))) => chunk,
+        // QUIC discards data received before a reset, so the stream may have been of an unknown kind, which is
+        // skipped. A lost message is detected by its number.
+        Ok(Err(StreamError::Reset)) => return driver.stream_read(),
+        // An empty stream has no kind, so it violates the protocol.
+        Ok(Ok(None)) => return driver.close(CloseCode::PROTOCOL_VIOLATION),
+    };
+    let Some((kind, rest)) = first.split_first() else { return };
+    match StreamKind::from_byte(*kind) {
+        Some(kind) if is_valid(kind) => {
+            let max = match kind {
+                StreamKind::Membership => MAX_CONTROL,
+                StreamKind::Services => MAX_NUMBERED,
+                _ => (driver.max_message + MAX_OVERHEAD).max(MAX_DECLARATION),
+            };
+            let mut frames = FrameReader::new(max);
+            frames.push(first.slice_ref(rest));
+            let reader = Reader::new(stream, frames, frame_timeout, driver);
+            match kind {
+                StreamKind::Calls | StreamKind::Items | StreamKind::LargeCall | StreamKind::LargeMessage => {
+                    Handoff::new(read(reader, kind).in_current_span()).await
+                }
+                _ => read(reader, kind).await,
+            }
+        }
+        None if kind & SKIPPABLE != 0 => {
+            driver.skipped(*kind);
+            stream.stop();
+            driver.stream_read();
+        }
+        _ => driver.close(CloseCode::PROTOCOL_VIOLATION),
+    }
 }
 
 /// Reads the first byte of a stream, which must be `kind`. The returned reader holds the data that arrived with it.
@@ -194,13 +220,15 @@ impl Reader {
             match kind {
                 StreamKind::Membership => self.forward_packets().await?,
                 StreamKind::Services => self.forward_services().await?,
-                StreamKind::Calls | StreamKind::LargeCall => calls.handle(&mut || self.next_frame()).await?,
+                StreamKind::Calls | StreamKind::Items | StreamKind::LargeCall => {
+                    calls.handle(&mut || self.next_frame()).await?
+                }
                 StreamKind::Messages | StreamKind::LargeMessage => self.handle_messages()?,
                 StreamKind::Control => self.handle_control()?,
             }
             let is_open = match self.read_more().await {
-                // The peer cancelled the only frame of this stream.
-                Err(StreamFailure::Reset) if kind == StreamKind::LargeCall => return Ok(()),
+                // The peer has cancelled the only frame of this stream, or its call has ended.
+                Err(StreamFailure::Reset) if matches!(kind, StreamKind::LargeCall | StreamKind::Items) => return Ok(()),
                 read => read.map_err(StreamFailure::code)?,
             };
             if !is_open && self.pieces.is_empty() {

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use super::{ConnectionDriver, USER_PINGS};
 use crate::clock::now;
+use crate::proto::calls::Notice;
 use crate::proto::flow::{CreditLimit, CreditScarcity};
 use crate::session::Session;
+use crate::session::calls::items::CallEnd;
 use crate::session::calls::outgoing::{CallOutcome, CompletedCall};
 use crate::session::lane::Direction;
-use crate::session::response_stream::CallEnd;
 use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
 use crate::shared::commands::PingAnswer;
@@ -19,7 +20,7 @@ use crate::sync::lock;
 use crate::wire::services::ServiceFrame;
 use crate::wire::{CallFrame, CallHeader, CloseCode, ControlFrame, Frame, MAX_CONTROL, ReplyFailure};
 
-/// Handles a call frame that is no request. Never waits. For a response, returns the call whose caller must be woken.
+/// Handles a call frame that starts no call. Never waits. Calls whose callers must be woken are added to `completed`.
 ///
 /// # Errors
 /// The code to close the connection with, if the peer violated the protocol or reached a limit.
@@ -28,39 +29,44 @@ pub(super) fn receive_call(
     session: &Arc<Session>,
     schemas: &mut PeerSchemas,
     CallFrame { head, body }: CallFrame,
-) -> Result<Option<CompletedCall>, CloseCode> {
+    completed: &mut Vec<CompletedCall>,
+) -> Result<(), CloseCode> {
     let calls = session.calls();
+    let direction =
+        if matches!(head, CallHeader::RequestItem { .. }) { Direction::Request } else { Direction::Response };
     if head.has_body() {
-        calls.count_received(Direction::Response, body.len());
+        calls.count_received(direction, body.len());
     }
+    let mut end = |id, items, end| calls.on_outcome(id, items, CallOutcome::Ended(end), completed);
+    let notify = |direction, id, notice| calls.on_notice(direction, id, notice).map(|()| true);
     let is_expected = match head {
-        CallHeader::Request { .. } => unreachable!("readers pass requests to their handlers"),
-        CallHeader::Schema { number, signature } => {
-            calls.on_schema(schemas, number, signature)?;
-            true
+        CallHeader::Request { .. } | CallHeader::StreamingRequest { .. } => {
+            unreachable!("readers pass requests to their handlers")
         }
+        CallHeader::Schema { number, signature } => calls.on_schema(schemas, number, signature).map(|()| true)?,
         CallHeader::Response { id, signature } => {
-            match calls.on_response(id, CallOutcome::Answered { signature: schemas.read(signature)?, body })? {
-                None => false,
-                completed => return Ok(completed),
-            }
+            calls.on_outcome(id, 0, CallOutcome::Answered { signature: schemas.read(signature)?, body }, completed)?
         }
-        CallHeader::StreamItem { id, number, signature } => {
-            calls.on_item(id, number, schemas.read(signature)?, body)?
+        CallHeader::StreamItem { id, number, signature } | CallHeader::RequestItem { id, number, signature } => {
+            // Streamed requests after the end of their handler are usual, and are not counted.
+            calls.on_item(direction, id, number, (schemas.read(signature)?, body))? || direction == Direction::Request
         }
-        CallHeader::End { id, status, items } => calls.on_end(id, items, CallEnd::Status(status))?,
-        CallHeader::TypeMismatch { id, signature } => {
-            calls.on_end(id, 0, CallEnd::TypeMismatch(schemas.read(signature)?))?
-        }
-        CallHeader::Explained { id, items, explanation } => calls.on_end(id, items, CallEnd::Explained(explanation))?,
+        CallHeader::End { id, status, items } => end(id, items, CallEnd::Status(status))?,
+        CallHeader::TypeMismatch { id, signature } => end(id, 0, CallEnd::TypeMismatch(schemas.read(signature)?))?,
+        CallHeader::Explained { id, items, explanation } => end(id, items, CallEnd::Explained(explanation))?,
         CallHeader::Cancel { id } => {
             calls.on_cancel(id);
             true
         }
-        CallHeader::MaxStreamData { id, limit } => {
-            calls.on_credit(id, limit);
+        CallHeader::MaxStreamData { id, limit } => notify(Direction::Response, id, Notice::Limit(limit))?,
+        CallHeader::MaxRequestData { id, limit } => notify(Direction::Request, id, Notice::Limit(limit))?,
+        CallHeader::RequestAwaited { id, number } => notify(Direction::Request, id, Notice::Awaited(number))?,
+        CallHeader::RequestBlocked { id, number } => {
+            calls.on_request_blocked(id, number);
             true
         }
+        CallHeader::RequestEnd { id, items } => calls.on_request_end(id, items).map(|()| true)?,
+        CallHeader::StopRequests { id } => calls.on_stop_requests(id).map(|()| true)?,
         CallHeader::Reply { serial, secret, signature } => shared.pending_replies.replied(
             &session.peer,
             ReplyTicket { serial, secret },
@@ -96,7 +102,7 @@ pub(super) fn receive_call(
     if !is_expected {
         shared.counters.late();
     }
-    Ok(None)
+    Ok(())
 }
 
 /// Fails calls to a closed mailbox after a delay. The last replies may still be on their way, on another stream or from

@@ -6,6 +6,7 @@ use tokio::task::JoinSet;
 use tracing::Instrument;
 
 use super::calls::write_calls;
+use super::items::write_items;
 use super::lanes::Phase;
 use super::large::write_large;
 use super::stream::LaneStream;
@@ -45,6 +46,7 @@ async fn write_lane(driver: Arc<ConnectionDriver>, lane: Lane) {
         Lane::Messages(_) | Lane::Services => write_frames(&driver, lane).await,
         Lane::Calls(lane) => write_calls(&driver, lane).await,
         Lane::Large(kind) => write_large(&driver, kind).await,
+        Lane::Items => write_items(&driver).await,
         Lane::Packets => write_packets(&driver).await,
         Lane::Control => unreachable!("its writer starts with the connection"),
     };

@@ -2,7 +2,7 @@
 
 use crate::error::{
     CallError, CodecError, ConfigError, ConnectError, Effect, ElectionError, IdentityError, ParseError, RegistryError,
-    Retryable, SendError, StaleToken, StartError, TryRecvError, TrySendError,
+    RequestStreamError, Retryable, SendError, StaleToken, StartError, TryRecvError, TrySendError,
 };
 
 /// Any error of this crate, for use with `?`.
@@ -34,6 +34,8 @@ pub enum Error {
     Election(#[from] ElectionError),
     #[error(transparent)]
     StaleToken(#[from] StaleToken),
+    #[error(transparent)]
+    RequestStream(#[from] RequestStreamError),
 }
 
 /// Passes a method call to the error that the value holds.
@@ -52,6 +54,7 @@ macro_rules! of_source {
             Error::Registry(error) => error.$method(),
             Error::Election(error) => error.$method(),
             Error::StaleToken(error) => error.$method(),
+            Error::RequestStream(error) => error.$method(),
         }
     };
 }

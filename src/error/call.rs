@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::error::{CodecError, SendError};
-use crate::id::{MailboxId, NodeId};
+use crate::id::{MailboxId, NodeId, NodeName};
 
 /// A call to a method or a mailbox has no response.
 ///
@@ -43,8 +43,8 @@ pub enum CallError {
         /// Tag that the callee accepts, with its version if only that differs.
         found: String,
     },
-    /// The method returns a stream of responses on one side, and a single response on the other. Effect: `NotDone`.
-    #[error("caller and callee disagree on whether method {0:?} returns a stream")]
+    /// The requests or the responses of the method are a stream on one side, but not on the other. Effect: `NotDone`.
+    #[error("caller and callee disagree on whether method {0:?} takes or returns a stream")]
     StreamMismatch(String),
     /// The callee could not decode the request. Effect: `NotDone`.
     ///
@@ -88,7 +88,7 @@ pub enum CallError {
         /// Reason.
         source: CodecError,
     },
-    /// The response is too large. Effect: `Done`.
+    /// The response is too large, or the handler of a stream returned after such a response. Effect: `Done`.
     #[error("response is too large")]
     ResponseTooLarge,
     /// The receiver of a call to a mailbox dropped the [`ReplyTo`](crate::ReplyTo) without a reply. Effect: `Unknown`.
@@ -113,7 +113,34 @@ pub enum CallError {
         /// The type of the response and the cause.
         reason: String,
     },
+    /// The call streams requests, and the callee has version 0.1.0, which does not accept them. Effect: `NotDone`.
+    #[error("{0} does not accept streamed requests; upgrade it")]
+    RequestStreamUnsupported(NodeName),
+    /// A stream of the call broke off: its sender aborted it or did not finish it, or the handler could not decode a
+    /// streamed request. Effect: `Unknown`.
+    #[error("stream of {method:?} broke off: {reason}")]
+    #[non_exhaustive]
+    StreamInterrupted {
+        /// Name of the method.
+        method: String,
+        /// The cause.
+        reason: String,
+    },
 }
+
+/// The streamed requests of a call are incomplete. Effect: `Unknown`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RequestStreamError {
+    /// The call has ended: the caller cancelled it, its deadline passed, its session ended, or its handler returned.
+    #[error("call ended before its streamed requests were complete")]
+    Interrupted,
+    /// A request cannot be decoded. The caller gets [`CallError::StreamInterrupted`] instead of the response.
+    #[error("cannot decode a streamed request")]
+    Undecodable(#[source] CodecError),
+}
+
+retryable!(RequestStreamError { unknown: _, permanent: Self::Undecodable(_) });
 
 retryable!(CallError {
     unknown: Self::Timeout(_)
@@ -121,11 +148,13 @@ retryable!(CallError {
         | Self::MailboxClosed(_)
         | Self::Panicked
         | Self::Cancelled
-        | Self::NoReply,
+        | Self::NoReply
+        | Self::StreamInterrupted { .. },
     done: Self::BadResponse { .. } | Self::ResponseTooLarge | Self::UnencodableResponse { .. },
     permanent: Self::TypeMismatch { .. }
         | Self::Incompatible { .. }
         | Self::StreamMismatch(_)
+        | Self::RequestStreamUnsupported(_)
         | Self::BadRequest
         | Self::PermissionDenied(_),
     Self::NotSent(error) if error.is_permanent()

@@ -64,7 +64,7 @@ pub enum SendError {
     /// The session has sent to the maximum number of mailboxes that the peer allows. One of them must close first.
     #[error("{0} accepts no more mailboxes in this session")]
     TooManyMailboxes(NodeName),
-    /// The stream of responses has ended: its handler returned, or the caller dropped it or disconnected.
+    /// The stream has ended: its handler returned, its reader dropped it, or its call ended in another way.
     #[error("stream is closed")]
     StreamClosed,
     /// The address was decoded outside of a node, so it is not bound to one.

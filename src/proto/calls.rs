@@ -1,77 +1,129 @@
-//! Streaming calls: order and flow control of their responses, and cancels that arrive before their call.
+//! Streaming calls: order and flow control of their items, and cancels that arrive before their call.
 //!
-//! The responses of one call are numbered from 0, because a large one has a QUIC stream of its own, and because the
-//! connection may be replaced during the call. [`ResponseSender`] numbers the responses, and [`ResponseReceiver`]
-//! delivers them in this order.
+//! The streamed requests or responses of one call are its *items*. They are numbered from 0, because the connection may
+//! be replaced during the call. [`ItemSender`] numbers the items, and [`ItemReceiver`] delivers them in this order.
 //!
-//! The caller grants credit in bytes by raising a limit. A response may be sent while the total size of the earlier
-//! ones is below the limit. So a response that is larger than the window can still be sent, and a caller that does not
-//! read holds at most one window and one response.
+//! The reader grants credit in bytes by raising a limit. An item may be sent while the total size of the earlier ones
+//! is below the limit. So an item that is larger than the window can still be sent, and a reader that stops holds at
+//! most one window and one item.
+//!
+//! A peer can start many calls, so streams of requests are *strict*: an item may exceed the limit by [`MAX_EXCESS`]. A
+//! larger one is sent only when the handler waits for it.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::time::{Duration, Instant};
 
-/// Cost of a response in addition to its body, in bytes: about the size of its queue entry. It bounds the number of
-/// small responses.
-pub(crate) const RESPONSE_OVERHEAD: u64 = 64;
+/// Cost of an item in addition to its body, in bytes: about the size of its queue entry. It bounds the number of small
+/// items.
+pub(crate) const ITEM_OVERHEAD: u64 = 64;
 
-/// A violation of the protocol by the handler's node.
+/// Largest body that needs no permission in a strict stream, in bytes. It is part of the protocol.
+pub(crate) const MAX_UNASKED: usize = 16 * 1024;
+
+/// Number of bytes by which the items of a strict stream may exceed its limit.
+const MAX_EXCESS: u64 = MAX_UNASKED as u64 + ITEM_OVERHEAD;
+
+/// Size up to which a window grows, in bytes. It fills 1 Gbit/s at a round trip of 150 ms.
+const MAX_WINDOW: u64 = 32 * 1024 * 1024;
+
+/// A window grows if it is read within this number of round trips. Credit is granted per half window, and a lost
+/// packet delays the items behind it for another round trip or two.
+const GROW_WITHIN: f64 = 4.0;
+
+/// A window shrinks if reading it takes this number of round trips. Half of it is then still four times too large.
+const SHRINK_AFTER: f64 = 8.0 * GROW_WITHIN;
+
+/// Shorter round trips count as this one, because credit also waits for the schedulers of both hosts.
+const MIN_RTT: Duration = Duration::from_millis(1);
+
+/// A violation of the protocol by the sender of items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Violation {
-    #[error("duplicate response")]
+    #[error("duplicate item")]
     Duplicate,
-    #[error("response exceeds its credit")]
+    #[error("item exceeds its credit")]
     CreditExceeded,
-    #[error("response after the end of the stream")]
+    #[error("item after the end of the stream")]
     AfterEnd,
 }
 
-/// The handler's side of one stream of responses.
+/// Message of a reader to its sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Notice {
+    Limit(u64),
+    /// The reader waits for the item with this number, which may exceed the limit.
+    Awaited(u64),
+}
+
+/// The sending side of one stream.
 #[derive(Debug)]
-pub(crate) struct ResponseSender {
+pub(crate) struct ItemSender {
     limit: u64,
+    max_excess: u64,
     sent: u64,
     items: u64,
+    /// Number of the last item that was reported as blocked, and of the last one that the reader has awaited.
+    blocked: Option<u64>,
+    awaited: Option<u64>,
     has_ended: bool,
 }
 
-impl ResponseSender {
+impl ItemSender {
     pub(crate) fn new(limit: u64) -> Self {
-        Self { limit, sent: 0, items: 0, has_ended: false }
+        Self { limit, max_excess: u64::MAX, sent: 0, items: 0, blocked: None, awaited: None, has_ended: false }
     }
 
-    /// Returns whether a sender need not wait: there is credit, or the stream has ended.
-    pub(crate) fn may_send(&self) -> bool {
-        self.sent < self.limit || self.has_ended
+    pub(crate) fn strict(self) -> Self {
+        Self { max_excess: MAX_EXCESS, ..self }
     }
 
-    /// Returns the number for the next response, or `None` after the end of the stream.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.has_ended
+    }
+
+    fn fits(&self, body: usize) -> bool {
+        self.sent + body as u64 + ITEM_OVERHEAD <= self.limit.saturating_add(self.max_excess)
+    }
+
+    /// Returns whether there is credit for an item with a body of this size.
+    pub(crate) fn may_send(&self, body: usize) -> bool {
+        self.sent < self.limit && (self.fits(body) || self.awaited == Some(self.items))
+    }
+
+    /// Returns the number of the next item once, if it is too large to wait only for credit.
+    pub(crate) fn take_blocked(&mut self, body: usize) -> Option<u64> {
+        let is_new = body > MAX_UNASKED && !self.fits(body) && self.blocked != Some(self.items);
+        is_new.then(|| *self.blocked.insert(self.items))
+    }
+
+    /// Returns the number for the next item, or `None` after the end of the stream.
     pub(crate) fn send(&mut self, body: usize) -> Option<u64> {
         if self.has_ended {
             return None;
         }
-        debug_assert!(self.may_send(), "the sender waits for credit");
+        debug_assert!(self.may_send(body), "the sender waits for credit");
         let number = self.items;
         self.items += 1;
-        self.sent += body as u64 + RESPONSE_OVERHEAD;
+        self.sent += body as u64 + ITEM_OVERHEAD;
         Some(number)
     }
 
-    /// Ends the stream and returns the number of its responses.
+    /// Ends the stream and returns the number of its items.
     pub(crate) fn end(&mut self) -> u64 {
         self.has_ended = true;
         self.items
     }
 
-    /// Handles a new limit. Returns whether a blocked sender may continue.
-    pub(crate) fn on_max_data(&mut self, limit: u64) -> bool {
-        let was_blocked = !self.may_send();
-        // Limits may overtake each other, so the highest one applies.
-        self.limit = self.limit.max(limit);
-        was_blocked && self.may_send()
+    /// Notices may overtake each other, so the highest one applies.
+    pub(crate) fn on_notice(&mut self, notice: Notice) {
+        match notice {
+            Notice::Limit(limit) => self.limit = self.limit.max(limit),
+            Notice::Awaited(number) => self.awaited = self.awaited.max(Some(number)),
+        }
     }
 }
 
-/// Result of reading from a stream of responses.
+/// Result of reading from a stream of items.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NextItem<T, E> {
     Item(T),
@@ -79,29 +131,38 @@ pub(crate) enum NextItem<T, E> {
     Pending,
 }
 
-/// The caller's side of one stream of responses, which ends with an `E`.
+/// The reading side of one stream, which ends with an `E`.
 #[derive(Debug)]
-pub(crate) struct ResponseReceiver<T, E> {
+pub(crate) struct ItemReceiver<T, E> {
     window: u64,
     limit: u64,
-    /// Cost of all responses that have arrived, in bytes.
+    max_excess: u64,
+    /// Number of the item that the sender has reported as blocked, and of the last one that may exceed the limit.
+    blocked: Option<u64>,
+    awaited: Option<u64>,
+    /// Cost of all items that have arrived, in bytes.
     received: u64,
-    /// Number and cost of the response with the highest number.
+    /// Number and cost of the item with the highest number.
     last: Option<(u64, u64)>,
     consumed: u64,
-    /// Number of the response that follows the ones in `ready`.
+    /// Number of the item that follows the ones in `ready`.
     next: u64,
     ready: VecDeque<(u64, T)>,
     reordered: BTreeMap<u64, (u64, T)>,
     end: Option<(u64, E)>,
+    /// Whether this side has ended the stream, which the sender does not know yet.
+    is_aborted: bool,
 }
 
-impl<T, E> ResponseReceiver<T, E> {
-    /// Creates the caller's side of a stream with an initial credit of one window.
+impl<T, E> ItemReceiver<T, E> {
+    /// Creates the reading side of a stream with an initial credit of one window.
     pub(crate) fn new(window: u64) -> Self {
         Self {
             window,
             limit: window,
+            max_excess: u64::MAX,
+            blocked: None,
+            awaited: None,
             received: 0,
             last: None,
             consumed: 0,
@@ -109,36 +170,62 @@ impl<T, E> ResponseReceiver<T, E> {
             ready: VecDeque::new(),
             reordered: BTreeMap::new(),
             end: None,
+            is_aborted: false,
         }
     }
 
-    /// Accepts a response. Returns whether there is something new to read.
+    pub(crate) fn strict(self) -> Self {
+        Self { max_excess: MAX_EXCESS, ..self }
+    }
+
+    pub(crate) fn limit(&self) -> u64 {
+        self.limit
+    }
+
+    /// Records that the sender needs permission for an item. Returns whether the reader must be polled for it.
+    pub(crate) fn on_blocked(&mut self, number: u64) -> bool {
+        self.blocked = self.blocked.max(Some(number));
+        number == self.next
+    }
+
+    /// Accepts an item. Returns whether there is something new to read.
     pub(crate) fn receive(&mut self, number: u64, body: usize, item: T) -> Result<bool, Violation> {
+        if self.is_aborted {
+            return Ok(false);
+        }
         if number < self.next || self.reordered.contains_key(&number) {
             return Err(Violation::Duplicate);
         }
         if self.end.as_ref().is_some_and(|(items, _)| number >= *items) {
             return Err(Violation::AfterEnd);
         }
-        let cost = body as u64 + RESPONSE_OVERHEAD;
+        let cost = body as u64 + ITEM_OVERHEAD;
         let last = self.last.filter(|(last, _)| *last > number).unwrap_or((number, cost));
-        // All other responses that have arrived were sent before the one with the highest number.
-        if self.received + cost - last.1 >= self.limit {
+        // All other items that have arrived were sent before the one with the highest number.
+        let fits = self.received + cost <= self.limit.saturating_add(self.max_excess) || self.awaited == Some(number);
+        if self.received + cost - last.1 >= self.limit || !fits {
             return Err(Violation::CreditExceeded);
         }
         self.received += cost;
         self.last = Some(last);
-        self.reordered.insert(number, (cost, item));
-        let before = self.next;
+        if number > self.next {
+            self.reordered.insert(number, (cost, item));
+            return Ok(false);
+        }
+        self.ready.push_back((cost, item));
+        self.next += 1;
         while let Some(item) = self.reordered.remove(&self.next) {
             self.ready.push_back(item);
             self.next += 1;
         }
-        Ok(self.next > before)
+        Ok(true)
     }
 
-    /// Ends the stream after `items` responses. Returns whether there is something new to read.
+    /// Ends the stream after `items` items. Returns whether there is something new to read.
     pub(crate) fn finish(&mut self, items: u64, end: E) -> Result<bool, Violation> {
+        if self.is_aborted {
+            return Ok(false);
+        }
         if self.end.is_some() || items < self.next || self.last.is_some_and(|(last, _)| last >= items) {
             return Err(Violation::AfterEnd);
         }
@@ -146,36 +233,91 @@ impl<T, E> ResponseReceiver<T, E> {
         Ok(items == self.next)
     }
 
-    /// Aborts the stream. The responses that arrived in order can still be read, followed by `end`.
+    /// Aborts the stream. The items that arrived in order can still be read, followed by `end`.
     pub(crate) fn abort(&mut self, end: E) {
+        self.is_aborted = true;
         if self.end.as_ref().is_none_or(|(items, _)| *items > self.next) {
             self.reordered.clear();
             self.end = Some((self.next, end));
         }
     }
 
-    /// Returns the next response, and the new limit if it should be sent to the handler's node.
-    pub(crate) fn take(&mut self) -> (NextItem<T, E>, Option<u64>) {
-        if let Some((cost, item)) = self.ready.pop_front() {
-            self.consumed += cost;
-            let limit = self.consumed + self.window;
-            // The limit rises in steps of half a window, so that small responses do not cost a frame each.
-            let is_due = self.end.is_none() && limit - self.limit >= self.window.div_ceil(2);
-            if is_due {
-                self.limit = limit;
-            }
-            return (NextItem::Item(item), is_due.then_some(limit));
-        }
-        match self.end.take_if(|(items, _)| *items == self.next) {
-            Some((_, end)) => (NextItem::End(end), None),
-            None => (NextItem::Pending, None),
-        }
+    /// Takes the end of a stream without items, if `is_wanted` returns true for it.
+    pub(crate) fn take_early_end(&mut self, is_wanted: impl FnOnce(&E) -> bool) -> Option<E> {
+        self.end.take_if(|(items, end)| *items == 0 && is_wanted(end)).map(|(_, end)| end)
     }
 
-    /// Returns the cost of the responses that are buffered for the reader.
+    /// Returns the next item, and a notice for the sender. When more credit is due, `tune` gets the consumed bytes and
+    /// the window. It returns the next window.
+    pub(crate) fn take(&mut self, tune: impl FnOnce(u64, u64) -> u64) -> (NextItem<T, E>, Option<Notice>) {
+        if let Some((cost, item)) = self.ready.pop_front() {
+            self.consumed += cost;
+            // The limit rises in steps of half a window, so that small items do not cost a frame each.
+            let is_due = self.end.is_none() && self.consumed + self.window / 2 >= self.limit;
+            if is_due {
+                self.window = tune(self.consumed, self.window);
+                self.limit = self.limit.max(self.consumed + self.window);
+            }
+            return (NextItem::Item(item), is_due.then_some(Notice::Limit(self.limit)));
+        }
+        if let Some((_, end)) = self.end.take_if(|(items, _)| *items == self.next) {
+            return (NextItem::End(end), None);
+        }
+        let is_awaited = self.blocked == Some(self.next) && self.awaited != self.blocked;
+        (NextItem::Pending, is_awaited.then(|| Notice::Awaited(*self.awaited.insert(self.next))))
+    }
+
+    /// Returns the cost of the items that are buffered for the reader.
     #[cfg(test)]
     fn unread_bytes(&self) -> u64 {
         self.received - self.consumed
+    }
+}
+
+/// Adapts the window of a stream to its path and its reader.
+#[derive(Debug)]
+pub(crate) struct WindowTuner {
+    initial: u64,
+    /// Size that a smaller window gets when it first grows.
+    usual: u64,
+    /// Start of the measurement, and the bytes that were consumed until then.
+    since: (Instant, u64),
+    /// Whether the reader has waited for an item since then.
+    was_empty: bool,
+}
+
+impl WindowTuner {
+    pub(crate) fn new(initial: u64, usual: u64, now: Instant) -> Self {
+        Self { initial, usual, since: (now, 0), was_empty: false }
+    }
+
+    pub(crate) fn initial(&self) -> u64 {
+        self.initial
+    }
+
+    pub(crate) fn on_empty(&mut self) {
+        self.was_empty = true;
+    }
+
+    /// Returns another size for the window, at most once per window that is read.
+    pub(crate) fn on_credit_due(
+        &mut self,
+        consumed: u64,
+        window: u64,
+        now: Instant,
+        rtt: impl FnOnce() -> Duration,
+    ) -> Option<u64> {
+        let windows = (consumed - self.since.1) as f64 / window as f64;
+        if windows < 1.0 {
+            return None;
+        }
+        let round_trips = now.saturating_duration_since(self.since.0).div_duration_f64(rtt().max(MIN_RTT)) / windows;
+        self.since = (now, consumed);
+        if std::mem::take(&mut self.was_empty) && round_trips < GROW_WITHIN {
+            Some((2 * window).min(MAX_WINDOW).max(self.usual).max(window))
+        } else {
+            (round_trips > SHRINK_AFTER).then_some((window / 2).max(self.initial))
+        }
     }
 }
 
@@ -221,26 +363,26 @@ mod tests {
 
     use super::*;
 
-    fn receiver(window: u64) -> ResponseReceiver<u64, &'static str> {
-        ResponseReceiver::new(window)
+    fn receiver(window: u64) -> ItemReceiver<u64, &'static str> {
+        ItemReceiver::new(window)
     }
 
     #[test]
     fn streamed_responses_are_delivered_in_order() {
         let mut stream = receiver(1000);
-        assert_eq!(stream.take().0, NextItem::Pending);
+        assert_eq!(stream.take(|_, window| window).0, NextItem::Pending);
         assert_eq!(stream.receive(1, 1, 11), Ok(false));
         assert_eq!(stream.receive(2, 1, 12), Ok(false));
-        assert_eq!(stream.take().0, NextItem::Pending);
+        assert_eq!(stream.take(|_, window| window).0, NextItem::Pending);
         assert_eq!(stream.receive(0, 1, 10), Ok(true));
         assert_eq!(stream.finish(4, "done"), Ok(false));
         for item in 10..13 {
-            assert_eq!(stream.take().0, NextItem::Item(item));
+            assert_eq!(stream.take(|_, window| window).0, NextItem::Item(item));
         }
-        assert_eq!(stream.take().0, NextItem::Pending, "one response is in flight");
+        assert_eq!(stream.take(|_, window| window).0, NextItem::Pending, "one response is in flight");
         assert_eq!(stream.receive(3, 1, 13), Ok(true));
-        assert_eq!(stream.take().0, NextItem::Item(13));
-        assert_eq!(stream.take().0, NextItem::End("done"));
+        assert_eq!(stream.take(|_, window| window).0, NextItem::Item(13));
+        assert_eq!(stream.take(|_, window| window).0, NextItem::End("done"));
     }
 
     #[test]
@@ -258,21 +400,59 @@ mod tests {
 
     #[test]
     fn response_sender_stops_when_credit_is_used_up() {
-        let window = 2 * RESPONSE_OVERHEAD;
-        let (mut callee, mut caller) = (ResponseSender::new(window), receiver(window));
-        assert_eq!((callee.send(0), callee.may_send()), (Some(0), true));
-        assert_eq!((callee.send(1 << 20), callee.may_send()), (Some(1), false));
+        let window = 2 * ITEM_OVERHEAD;
+        let (mut callee, mut caller) = (ItemSender::new(window), receiver(window));
+        assert_eq!((callee.send(0), callee.may_send(0)), (Some(0), true));
+        assert_eq!((callee.send(1 << 20), callee.may_send(0)), (Some(1), false));
         assert_eq!(caller.receive(1, 1 << 20, 1), Ok(false), "the large one may overtake");
         assert_eq!(caller.receive(0, 0, 0), Ok(true));
         assert_eq!(caller.receive(2, 0, 2), Err(Violation::CreditExceeded));
-        assert_eq!(caller.take(), (NextItem::Item(0), Some(window + RESPONSE_OVERHEAD)));
-        assert!(!callee.on_max_data(window + RESPONSE_OVERHEAD), "the large one is not read yet");
-        let (item, limit) = caller.take();
+        let first = Notice::Limit(window + ITEM_OVERHEAD);
+        assert_eq!(caller.take(|_, window| window), (NextItem::Item(0), Some(first)));
+        callee.on_notice(first);
+        assert!(!callee.may_send(0), "the large one is not read yet");
+        let (item, limit) = caller.take(|_, window| window);
         assert_eq!(item, NextItem::Item(1));
-        assert!(callee.on_max_data(limit.unwrap()));
-        assert!(!callee.on_max_data(0), "an older grant changes nothing");
-        assert!(callee.may_send());
+        callee.on_notice(limit.unwrap());
+        callee.on_notice(first);
+        assert!(callee.may_send(0), "an older grant changes nothing");
         assert_eq!((callee.end(), callee.send(1)), (2, None), "nothing follows the end");
+    }
+
+    #[test]
+    fn large_item_of_a_strict_stream_is_sent_only_to_a_waiting_reader() {
+        const LARGE: usize = 1 << 20;
+        let (mut sender, mut reader) = (ItemSender::new(1000).strict(), receiver(1000).strict());
+        assert_eq!(reader.receive(sender.send(1).unwrap(), 1, 10), Ok(true));
+        assert!(sender.may_send(MAX_UNASKED) && !sender.may_send(LARGE));
+        assert_eq!([sender.take_blocked(LARGE), sender.take_blocked(LARGE)], [Some(1), None]);
+        assert_eq!(reader.receive(1, LARGE, 11), Err(Violation::CreditExceeded));
+        reader.on_blocked(1);
+        assert_eq!(reader.take(|_, window| window), (NextItem::Item(10), None));
+        assert_eq!(reader.take(|_, window| window), (NextItem::Pending, Some(Notice::Awaited(1))));
+        assert_eq!(reader.take(|_, window| window), (NextItem::Pending, None));
+        sender.on_notice(Notice::Awaited(1));
+        assert_eq!(reader.receive(sender.send(LARGE).unwrap(), LARGE, 11), Ok(true));
+        sender.on_notice(reader.take(|_, window| window).1.unwrap());
+        assert!(sender.may_send(1) && !sender.may_send(LARGE), "the permission is for one item");
+        assert_eq!(reader.receive(2, LARGE, 12), Err(Violation::CreditExceeded));
+    }
+
+    #[test]
+    fn window_grows_for_a_waiting_reader_and_shrinks_for_a_slow_one() {
+        let (mut now, mut consumed, rtt) = (Instant::now(), 0, Duration::from_millis(100));
+        let mut tuner = WindowTuner::new(1000, 16_000, now);
+        let mut read = |window, round_trips, was_empty| {
+            (now, consumed) = (now + rtt * round_trips, consumed + window);
+            if was_empty {
+                tuner.on_empty();
+            }
+            tuner.on_credit_due(consumed, window, now, || rtt)
+        };
+        assert_eq!([read(1000, 1, true), read(16_000, 3, true)], [Some(16_000), Some(32_000)]);
+        assert_eq!([read(32_000, 1, false), read(32_000, 5, true)], [None, None]);
+        assert_eq!([read(32_000, 33, true), read(1500, 33, false)], [Some(16_000), Some(1000)]);
+        assert_eq!(read(MAX_WINDOW, 1, true), Some(MAX_WINDOW));
     }
 
     #[test]
@@ -281,12 +461,13 @@ mod tests {
         stream.receive(0, 1, 10).unwrap();
         stream.receive(2, 1, 12).unwrap();
         stream.abort("lost");
-        assert_eq!(stream.take().0, NextItem::Item(10));
-        assert_eq!(stream.take().0, NextItem::End("lost"));
+        assert_eq!([stream.receive(1, 1, 11), stream.finish(3, "done")], [Ok(false); 2], "these were in flight");
+        assert_eq!(stream.take(|_, window| window).0, NextItem::Item(10));
+        assert_eq!(stream.take(|_, window| window).0, NextItem::End("lost"));
         let mut complete = receiver(1000);
         complete.finish(0, "done").unwrap();
         complete.abort("lost");
-        assert_eq!(complete.take().0, NextItem::End("done"), "it had ended before");
+        assert_eq!(complete.take(|_, window| window).0, NextItem::End("done"), "it had ended before");
     }
 
     #[test]
@@ -310,14 +491,14 @@ mod tests {
             window in 64..2000u64,
             choices in vec(any::<prop::sample::Index>(), 1..400),
         ) {
-            let largest = bodies.iter().max().map_or(0, |largest| *largest as u64) + RESPONSE_OVERHEAD;
-            let (mut callee, mut caller) = (ResponseSender::new(window), ResponseReceiver::<usize, ()>::new(window));
+            let largest = bodies.iter().max().map_or(0, |largest| *largest as u64) + ITEM_OVERHEAD;
+            let (mut callee, mut caller) = (ItemSender::new(window), ItemReceiver::<usize, ()>::new(window));
             let (mut sent, mut read) = (0, 0);
             let (mut in_flight, mut grants) = (Vec::new(), Vec::new());
             let mut has_ended = false;
             for choice in choices.iter().cycle().take(20_000) {
                 match choice.index(4) {
-                    0 if sent < bodies.len() && callee.may_send() => {
+                    0 if sent < bodies.len() && callee.may_send(0) => {
                         in_flight.push((callee.send(bodies[sent]).unwrap(), sent));
                         sent += 1;
                     }
@@ -330,10 +511,10 @@ mod tests {
                         prop_assert!(caller.receive(number, bodies[at], at).is_ok());
                     }
                     2 if !grants.is_empty() => {
-                        callee.on_max_data(grants.swap_remove(choice.index(grants.len())));
+                        callee.on_notice(grants.swap_remove(choice.index(grants.len())));
                     }
                     _ => {
-                        let (next, grant) = caller.take();
+                        let (next, grant) = caller.take(|_, window| window);
                         grants.extend(grant);
                         match next {
                             NextItem::Item(at) => {
@@ -352,20 +533,52 @@ mod tests {
             }
             // The random schedule may omit one of the four steps. A fair one must then reach the end.
             for _ in 0..=bodies.len() {
-                while sent < bodies.len() && callee.may_send() {
+                while sent < bodies.len() && callee.may_send(0) {
                     in_flight.push((callee.send(bodies[sent]).unwrap(), sent));
                     sent += 1;
                 }
                 for (number, at) in in_flight.drain(..) {
                     prop_assert!(caller.receive(number, bodies[at], at).is_ok());
                 }
-                while let (NextItem::Item(at), grant) = caller.take() {
+                while let (NextItem::Item(at), grant) = caller.take(|_, window| window) {
                     prop_assert_eq!(at, read);
                     read += 1;
                     grants.extend(grant);
                 }
                 for grant in grants.drain(..) {
-                    callee.on_max_data(grant);
+                    callee.on_notice(grant);
+                }
+            }
+            prop_assert_eq!(read, bodies.len());
+        }
+
+        /// Items and notices overtake each other, and the window changes at random.
+        #[test]
+        fn strict_streams_deliver_all_items(
+            bodies in vec(prop_oneof![0..40usize, 16_000..17_000usize, 0..100_000usize], 0..40),
+            seed: u64,
+        ) {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let (mut sender, mut reader) = (ItemSender::new(1000).strict(), ItemReceiver::<usize, ()>::new(1000).strict());
+            let (mut sent, mut read, mut items, mut blocked, mut notices) = (0, 0, vec![], vec![], vec![]);
+            for _ in 0..20_000 {
+                match random.u8(..5) {
+                    0 if sent < bodies.len() && sender.may_send(bodies[sent]) => {
+                        items.push((sender.send(bodies[sent]).unwrap(), sent));
+                        sent += 1;
+                    }
+                    0 if sent < bodies.len() => blocked.extend(sender.take_blocked(bodies[sent])),
+                    1 if !items.is_empty() => {
+                        let (number, at) = items.swap_remove(random.usize(..items.len()));
+                        prop_assert!(reader.receive(number, bodies[at], at).is_ok());
+                    }
+                    2 if !blocked.is_empty() => _ = reader.on_blocked(blocked.swap_remove(random.usize(..blocked.len()))),
+                    3 if !notices.is_empty() => sender.on_notice(notices.swap_remove(random.usize(..notices.len()))),
+                    _ => {
+                        let (next, notice) = reader.take(|_, _| random.u64(1000..200_000));
+                        notices.extend(notice);
+                        read += usize::from(next == NextItem::Item(read));
+                    }
                 }
             }
             prop_assert_eq!(read, bodies.len());
@@ -377,12 +590,12 @@ mod tests {
             items in vec((0..50u64, 0..3000usize), 0..200),
             window in 64..2000u64,
         ) {
-            let mut caller = ResponseReceiver::<(), ()>::new(window);
+            let mut caller = ItemReceiver::<(), ()>::new(window);
             for (number, body) in items {
                 if caller.receive(number, body, ()).is_err() {
                     break;
                 }
-                prop_assert!(caller.unread_bytes() < window + 3000 + RESPONSE_OVERHEAD);
+                prop_assert!(caller.unread_bytes() < window + 3000 + ITEM_OVERHEAD);
             }
         }
     }

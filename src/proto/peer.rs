@@ -26,6 +26,8 @@ pub(crate) struct VerifiedPeer {
     pub(crate) accepts_mailbox_calls: bool,
     /// Whether the peer accepts the shapes of types.
     pub(crate) accepts_shapes: bool,
+    /// Whether the peer accepts streamed requests, and a QUIC stream for each streaming call.
+    pub(crate) accepts_streams: bool,
     /// Address of this node as seen by the peer.
     pub(crate) observed_address: Option<SocketAddr>,
     pub(crate) purpose: Purpose,

@@ -7,12 +7,15 @@
 //!  handlers ◀── requests, cancels ─ incoming ◀──────────── connection
 //! ```
 //!
-//! The three parts are plain values. [`Calls`] locks one at a time. The queue shares its lock with the outbox.
+//! The three parts are plain values. [`Calls`] locks one at a time. The queue shares its lock with the outbox. The
+//! [items] of a streaming call bypass it: they have a lock, credit and a QUIC stream of their own.
 
 pub(crate) mod buffer;
 pub(crate) mod incoming;
+pub(crate) mod items;
 pub(crate) mod outgoing;
 pub(super) mod queue;
+pub(crate) mod streams;
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -22,23 +25,23 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use self::buffer::{CallBuffers, Reservation, Size};
 use self::incoming::{IncomingCalls, ServedId};
+use self::items::{CallEnd, CallKind, CalleeItems, CallerItems, Item, NewStream, ReceivedItems, SentItems};
 use self::outgoing::{CallOutcome, CompletedCall, OutgoingCalls, PendingCall, RequestError};
 use crate::config::Config;
 use crate::event_log::target;
-use crate::proto::calls::Violation;
+use crate::proto::calls::{Notice, Violation};
 use crate::session::Session;
 use crate::session::handlers::{CallState, HandlerLimits};
 use crate::session::lane::{Direction, Lane, Large, LargeFrame};
-use crate::session::response_stream::{CallEnd, ResponseStreamCredit, ResponseStreamState};
 use crate::session::schemas::{MAX_CALL_SCHEMAS, PeerSchemas, SentSchemas, TypeInfo, Usage};
 use crate::session::traffic::{BlockedMeter, MessageStats};
 use crate::sync::lock;
 use crate::wire::{
-    CallHeader, CallSchema, CallSchemaRef, CallStatus, CloseCode, ExpectedResponse, Explanation, RequestOptions,
+    CallHeader, CallSchema, CallSchemaRef, CallStatus, Cause, CloseCode, ExpectedResponse, Explanation, RequestOptions,
     ResponseMode, TraceContext,
 };
 
@@ -47,6 +50,13 @@ const MAX_UNREAD_REJECTIONS: usize = 64 * 1024;
 
 /// Maximum size of the rejections and reports that a peer may leave unread on one stream, in bytes.
 const MAX_UNREAD_REPORTS: usize = 1 << 20;
+
+/// The same limit for all frames without a body. It leaves 200 bytes for each of the default `rpc.max_pending_calls`.
+const MAX_UNREAD_HEADERS: usize = 4 * MAX_UNREAD_REPORTS;
+
+/// Maximum number of batches of items that wait for QUIC in one session. A stream has at most two, so 64 streams can be
+/// blocked before others wait. Full batches then take as much memory as the default `quic.send_window`.
+const MAX_BATCHES: usize = 128;
 
 /// Encoded value with its type.
 #[derive(Clone, Debug)]
@@ -64,6 +74,8 @@ pub(crate) struct OutgoingRequest<'a> {
     pub(crate) request: &'a EncodedValue,
     pub(crate) timeout_ms: u64,
     pub(crate) trace: Option<TraceContext>,
+    /// Type of the streamed requests that follow.
+    pub(crate) items: Option<TypeInfo>,
 }
 
 /// State of a session's calls, apart from their queue.
@@ -78,7 +90,10 @@ pub(super) struct SessionCalls {
     /// Number of rejections since the last write.
     rejections: AtomicUsize,
     pub(super) buffers: CallBuffers,
+    batches: Arc<Semaphore>,
     pub(super) received: Totals,
+    /// Items on streams of their own. The outbox counts other frames.
+    pub(super) sent_items: Totals,
     handlers: HandlerLimits,
     max_calls: usize,
 }
@@ -111,7 +126,9 @@ impl SessionCalls {
             open: AtomicUsize::new(0),
             rejections: AtomicUsize::new(0),
             buffers: CallBuffers::new(config, blocked_meter),
+            batches: Arc::new(Semaphore::new(MAX_BATCHES)),
             received: Totals::default(),
+            sent_items: Totals::default(),
             handlers: HandlerLimits::new(config.rpc.max_handlers_per_peer, config.rpc.max_request_bytes_per_peer),
             max_calls: config.rpc.max_pending_calls,
         }
@@ -136,12 +153,13 @@ impl SessionCalls {
     /// by a connection. `end` returns the reason for the others.
     pub(super) fn end(&self, unsent: &[u64], end: impl Fn() -> CallEnd) {
         self.buffers.close();
+        self.batches.close();
         let mut waiting = lock(&self.outgoing).end();
         let running = lock(&self.incoming).end();
         self.closed(waiting.len() + running.len());
         unsent.iter().filter_map(|id| waiting.remove(id)).for_each(|call| call.cut(CallEnd::Unsent));
         waiting.into_values().for_each(|call| call.cut(end()));
-        running.into_values().for_each(|running| running.call.end());
+        running.into_values().for_each(|running| running.stop(CallEnd::SessionEnded));
     }
 }
 
@@ -253,9 +271,20 @@ impl<'a> Calls<'a> {
         })
     }
 
-    /// Queues a frame without a body. It takes no buffer space, so the caller must limit the number of such frames.
+    /// Queues a frame without a body, which takes no buffer space and cannot be dropped. Closes the connection if the
+    /// peer leaves far more of them unread than its open calls explain.
     fn push_header(self, key: u64, head: &CallHeader) {
+        if self.unread_headers(key) > self.state.buffers.capacity(Size::Small) + MAX_UNREAD_HEADERS
+            && let Some(connection) = self.session.connection()
+        {
+            return connection.close(CloseCode::LIMIT_REACHED);
+        }
         let _ = self.push_small(key, 0, None, |_, out| head.put(out, 0));
+    }
+
+    fn unread_headers(self, key: u64) -> usize {
+        let queue = &lock(&self.session.sending).calls;
+        queue.unmetered(queue.lane_of(key))
     }
 
     /// Queues a frame with a body.
@@ -279,7 +308,11 @@ impl<'a> Calls<'a> {
             Size::Large => self.session.with_call_queue(Some((direction, len)), |queue, connection| {
                 let signature = queue.schemas.refer(usage, kind);
                 let mut bytes = queue.schemas.declaration(&signature);
-                head(signature).put(&mut bytes, len);
+                let head = head(signature);
+                if let CallHeader::StreamingRequest { items, .. } = &head {
+                    bytes.extend(queue.schemas.declaration(items));
+                }
+                head.put(&mut bytes, len);
                 let frame = LargeFrame { head: bytes, body: body.clone(), cost, on_written };
                 queue.push_large(frame, (direction == Direction::Request).then_some(key));
                 connection.inspect(|connection| connection.signal(Lane::Large(Large::Call)));
@@ -290,10 +323,7 @@ impl<'a> Calls<'a> {
 
     /// Queues a rejection, or a report on calls to mailboxes. Returns false if the peer has left too many unread.
     pub(super) fn push_report(self, key: u64, head: &CallHeader) -> bool {
-        let sending = lock(&self.session.sending);
-        let queued = sending.calls.queued(sending.calls.lane_of(key));
-        drop(sending);
-        let has_room = queued < self.state.buffers.capacity(Size::Small) + MAX_UNREAD_REPORTS;
+        let has_room = self.unread_headers(key) < self.state.buffers.capacity(Size::Small) + MAX_UNREAD_REPORTS;
         if has_room {
             self.push_header(key, head);
         }
@@ -336,10 +366,17 @@ impl<'a> Calls<'a> {
         self,
         room: Reservation,
         request: OutgoingRequest<'_>,
-        items: Arc<ResponseStreamState>,
-        limit: u64,
+        items: &CallerItems,
     ) -> Result<(u64, Written), RequestError> {
-        self.start(room, PendingCall::Items(items), request, ResponseMode::Stream { limit })
+        if items.kind.streams_requests() && !self.session.accepts_streams {
+            self.state.buffers.release(room.size, room.cost);
+            return Err(RequestError::Unsupported);
+        }
+        let mode = match items.kind.streams_responses() {
+            true => ResponseMode::Stream { limit: items.responses.limit() },
+            false => ResponseMode::Unary,
+        };
+        self.start(room, PendingCall::Items(items.clone()), request, mode)
     }
 
     pub(crate) fn cast(self, room: Reservation, request: OutgoingRequest<'_>) -> Result<(), RequestError> {
@@ -371,24 +408,26 @@ impl<'a> Calls<'a> {
         self,
         room: Reservation,
         id: u64,
-        OutgoingRequest { method, request, timeout_ms, trace }: OutgoingRequest<'_>,
+        OutgoingRequest { method, request, timeout_ms, trace, items }: OutgoingRequest<'_>,
         mode: ResponseMode,
     ) -> Result<Written, RequestError> {
         let delivery = if mode == ResponseMode::None { Delivery::Always } else { Delivery::Revocable };
         let (usage, options) = (Usage::Request { method, response: request.response }, RequestOptions { mode, trace });
-        self.push(room, id, usage, request, delivery, |signature| CallHeader::Request {
-            id,
-            signature,
-            timeout_ms,
-            options,
+        let items = items.map(|kind| lock(&self.session.sending).calls.schemas.refer(Usage::Response, kind));
+        self.push(room, id, usage, request, delivery, |signature| match items {
+            None => CallHeader::Request { id, signature, timeout_ms, options },
+            Some(items) => CallHeader::StreamingRequest { id, signature, items, timeout_ms, options },
         })
     }
 
     /// Removes an outgoing call. Returns whether it was still open.
     pub(crate) fn forget(self, id: u64) -> bool {
-        let was_open = lock(&self.state.outgoing).waiting.remove(&id).is_some();
-        self.state.closed(was_open.into());
-        was_open
+        let call = lock(&self.state.outgoing).waiting.remove(&id);
+        if let Some(PendingCall::Items(items)) = &call {
+            items.stop_requests();
+        }
+        self.state.closed(call.is_some().into());
+        call.is_some()
     }
 
     /// Cancels a call: withdraws its request, or notifies the callee. Returns true if the request was never sent, so
@@ -403,15 +442,48 @@ impl<'a> Calls<'a> {
         match (small, &large) {
             (Some(cost), _) => self.state.buffers.release(Size::Small, cost),
             (None, Some(frame)) => self.state.buffers.release(Size::Large, frame.cost),
-            // There is at most one cancel for each request, which had buffer space.
             (None, None) => self.push_header(id, &CallHeader::Cancel { id }),
         }
         small.is_some() || large.is_some()
     }
 
-    /// Raises the credit limit of a streaming call, at most once per half window.
-    pub(crate) fn credit(self, id: u64, limit: u64) {
-        self.push_header(id, &CallHeader::MaxStreamData { id, limit });
+    // Used by the senders of items.
+
+    /// Returns the schema of a type, and the frames that declare it on a new stream.
+    fn declare(self, kind: TypeInfo) -> (CallSchemaRef, Bytes) {
+        let schemas = &mut lock(&self.session.sending).calls.schemas;
+        let signature = schemas.refer(Usage::Response, kind);
+        let declaration = schemas.declaration(&signature).into();
+        (signature, declaration)
+    }
+
+    /// Waits for space for a batch. Returns `None` if the session ends.
+    async fn reserve_batch(self) -> Option<OwnedSemaphorePermit> {
+        self.state.batches.clone().acquire_owned().await.ok()
+    }
+
+    /// Passes items to the connection, which opens a stream for them.
+    fn push_stream(self, stream: NewStream) {
+        let _ = self.session.with_call_queue(None, |queue, connection| {
+            queue.streams.push_back(stream);
+            connection.inspect(|connection| connection.signal(Lane::Items));
+        });
+    }
+
+    fn count_sent_item(self, direction: Direction, bytes: usize) {
+        self.state.sent_items.count(direction, bytes);
+    }
+
+    /// Sends a streamed response among the frames of other calls, to a peer that accepts no stream for it. Waits for
+    /// buffer space. Returns whether it was sent.
+    async fn push_shared_item(self, id: u64, items: &SentItems, value: EncodedValue) -> bool {
+        let Some(room) = self.state.buffers.reserve(value.body.len()).await else { return false };
+        let Some(number) = items.number(value.body.len()) else {
+            self.state.buffers.release(room.size, room.cost);
+            return false;
+        };
+        let head = |signature| CallHeader::StreamItem { id, number, signature };
+        self.push(room, id, Usage::Response, &value, Delivery::Always, head).is_ok()
     }
 
     // Used by handlers.
@@ -456,35 +528,18 @@ impl<'a> Calls<'a> {
         self.finish(served);
     }
 
-    /// Sends a streamed response. Waits for credit and buffer space. Returns whether it was sent.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped while it waits, nothing is sent.
-    pub(crate) async fn item(
-        self,
-        ServedId { id, .. }: ServedId,
-        items: &ResponseStreamCredit,
-        value: EncodedValue,
-    ) -> bool {
-        items.credit().await;
-        let Some(room) = self.state.buffers.reserve(value.body.len()).await else { return false };
-        let Some(number) = items.number(value.body.len()) else {
-            self.state.buffers.release(room.size, room.cost);
-            return false;
-        };
-        let head = |signature| CallHeader::StreamItem { id, number, signature };
-        self.push(room, id, Usage::Response, &value, Delivery::Always, head).is_ok()
-    }
-
     /// Ends a call without a response, or after `items` streamed responses, unless it was cancelled. The status is
     /// sent if there is no explanation, or if the peer does not accept it.
     pub(crate) fn end(self, served: ServedId, status: CallStatus, items: u64, explanation: Option<Explanation>) {
         let id = served.id;
-        let explain = |explanation| {
-            self.session.accepts_shapes && self.push_report(id, &CallHeader::Explained { id, items, explanation })
+        let explain = |explanation: Explanation| {
+            let is_accepted = match explanation.cause {
+                Cause::Incompatible | Cause::Unencodable => self.session.accepts_shapes,
+                Cause::Interrupted => self.session.accepts_streams,
+            };
+            is_accepted && self.push_report(id, &CallHeader::Explained { id, items, explanation })
         };
         if self.finish(served) && !explanation.is_some_and(explain) {
-            // The number of handlers is limited.
             self.push_header(id, &CallHeader::End { id, status, items });
         }
     }
@@ -534,40 +589,74 @@ impl<'a> Calls<'a> {
         Ok(())
     }
 
-    /// Ends the call of a response. Returns `None` if the call was cancelled, so the response is discarded.
-    pub(crate) fn on_response(self, id: u64, outcome: CallOutcome) -> Result<Option<CompletedCall>, CloseCode> {
-        let completed = lock(&self.state.outgoing).complete(id, outcome)?;
-        Ok(completed.inspect(|_| self.state.closed(1)))
-    }
-
-    /// Handles a streamed response. Returns false if the call was cancelled, so the response is discarded.
-    pub(crate) fn on_item(
+    /// Handles the response of a call, or its end after `items` streamed responses. A unary call is added to
+    /// `completed`. Returns false if the call was cancelled.
+    pub(crate) fn on_outcome(
         self,
         id: u64,
-        number: u64,
-        signature: Arc<CallSchema>,
-        body: Bytes,
+        items: u64,
+        outcome: CallOutcome,
+        completed: &mut Vec<CompletedCall>,
     ) -> Result<bool, CloseCode> {
-        let items = match lock(&self.state.outgoing).waiting.get(&id) {
-            Some(PendingCall::Items(items)) => items.clone(),
-            Some(PendingCall::Unary(..)) => return Err(CloseCode::PROTOCOL_VIOLATION),
-            None => return Ok(false),
+        let call = lock(&self.state.outgoing).complete(id);
+        let handled = match (call, outcome) {
+            (None, _) => return Ok(false),
+            (Some(PendingCall::Unary(done)), outcome) => {
+                self.state.closed(1);
+                completed.push(CompletedCall { done, outcome });
+                Ok(())
+            }
+            (Some(PendingCall::Items(call)), CallOutcome::Ended(end)) => call.finish(items, end),
+            (Some(PendingCall::Items(call)), CallOutcome::Answered { signature, body }) => match call.kind {
+                CallKind::ClientStream => call.respond((signature, body)),
+                _ => return Err(CloseCode::PROTOCOL_VIOLATION),
+            },
         };
-        items.arrived(number, signature, body).map_err(|violation| self.on_violation(violation))?;
-        Ok(true)
+        handled.map(|()| true).map_err(|violation| self.on_violation(violation))
     }
 
-    /// Handles the end of a call without a response, or after its streamed responses. Returns false if the call was
-    /// cancelled.
-    pub(crate) fn on_end(self, id: u64, items: u64, end: CallEnd) -> Result<bool, CloseCode> {
-        let stream = match lock(&self.state.outgoing).waiting.get(&id) {
-            Some(PendingCall::Items(stream)) => Some(stream.clone()),
-            _ => None,
+    /// Handles a streamed request or response. Returns false if its call has ended.
+    pub(crate) fn on_item(self, direction: Direction, id: u64, number: u64, item: Item) -> Result<bool, CloseCode> {
+        let items = match direction {
+            Direction::Request => self.requests_of(id),
+            Direction::Response => match lock(&self.state.outgoing).items(id)? {
+                Some(call) if !call.kind.streams_responses() => return Err(CloseCode::PROTOCOL_VIOLATION),
+                call => call.map(|call| call.responses),
+            },
         };
-        match stream {
-            Some(stream) => stream.finish(items, end).map(|()| true).map_err(|violation| self.on_violation(violation)),
-            None => Ok(self.on_response(id, CallOutcome::Ended(end))?.map(CompletedCall::wake_caller).is_some()),
-        }
+        let Some(items) = items else { return Ok(false) };
+        items.arrived(number, item).map(|()| true).map_err(|violation| self.on_violation(violation))
+    }
+
+    fn requests_of(self, id: u64) -> Option<Arc<ReceivedItems>> {
+        lock(&self.state.incoming).running.get(&id)?.items.requests.clone()
+    }
+
+    pub(crate) fn on_request_end(self, id: u64, items: u64) -> Result<(), CloseCode> {
+        let Some(requests) = self.requests_of(id) else { return Ok(()) };
+        requests.finish(items, CallEnd::Status(CallStatus::Ok)).map_err(|violation| self.on_violation(violation))
+    }
+
+    pub(crate) fn on_request_blocked(self, id: u64, number: u64) {
+        self.requests_of(id).inspect(|requests| requests.on_blocked(number));
+    }
+
+    /// Handles a notice about the items that this node sends in a direction.
+    pub(crate) fn on_notice(self, direction: Direction, id: u64, notice: Notice) -> Result<(), CloseCode> {
+        let items = match direction {
+            Direction::Request => lock(&self.state.outgoing).items(id)?.and_then(|call| call.requests),
+            Direction::Response => {
+                lock(&self.state.incoming).running.get(&id).and_then(|call| call.items.responses.clone())
+            }
+        };
+        items.inspect(|items| items.on_notice(notice));
+        Ok(())
+    }
+
+    pub(crate) fn on_stop_requests(self, id: u64) -> Result<(), CloseCode> {
+        let call = lock(&self.state.outgoing).items(id)?;
+        call.inspect(CallerItems::stop_requests);
+        Ok(())
     }
 
     fn on_violation(self, violation: Violation) -> CloseCode {
@@ -580,15 +669,7 @@ impl<'a> Calls<'a> {
         let running = lock(&self.state.incoming).cancel(id);
         if let Some(running) = running {
             self.state.closed(1);
-            running.call.end();
-        }
-    }
-
-    /// Handles more credit for streamed responses to the peer.
-    pub(crate) fn on_credit(self, id: u64, limit: u64) {
-        let items = lock(&self.state.incoming).running.get(&id).and_then(|running| running.items.clone());
-        if let Some(items) = items {
-            items.grant(limit);
+            running.stop(CallEnd::Status(CallStatus::Cancelled));
         }
     }
 
@@ -598,7 +679,7 @@ impl<'a> Calls<'a> {
         self,
         id: u64,
         call: Arc<CallState>,
-        items: Option<Arc<ResponseStreamCredit>>,
+        items: CalleeItems,
         start: impl FnOnce(ServedId) -> Result<(), CallStatus>,
     ) -> Result<(), CloseCode> {
         // The call is added first, because its handler may end immediately.

@@ -14,6 +14,8 @@ pub(crate) enum Lane {
     Services,
     /// Frames that have a stream each.
     Large(Large),
+    /// Streaming calls whose items need a stream.
+    Items,
     /// Membership packets, which the connection queues itself.
     Packets,
 }

@@ -75,7 +75,7 @@ pub struct MessageStats {
     pub broadcasts: u64,
     /// Bytes of broadcast messages, counted for each mailbox, although the payload is sent only once to each node.
     pub broadcast_bytes: u64,
-    /// Requests of calls, casts and streaming calls.
+    /// Requests of calls, casts and streaming calls, and streamed requests.
     pub requests: u64,
     /// Bytes of these requests.
     pub request_bytes: u64,

@@ -18,10 +18,11 @@ use crate::config::LONGEST;
 use crate::session::Session;
 use crate::session::calls::EncodedValue;
 use crate::session::calls::incoming::ServedId;
+use crate::session::calls::items::{CallEnd, CallKind, CalleeItems, CallerItems};
 use crate::session::calls::outgoing::CallOutcome;
+use crate::session::calls::streams::{ItemReader, REQUEST_WINDOW, Streams};
 use crate::session::handlers::{CallState, HandlerLimits};
 use crate::session::lane::Direction;
-use crate::session::response_stream::{CallEnd, ResponseStreamCredit, ResponseStreamState};
 use crate::session::schemas::{PeerSchemas, TypeInfo, Usage};
 use crate::shared::Shared;
 use crate::shared::method_stats::{MethodCounters, MethodStats, StoppedMethods, Verdict};
@@ -36,6 +37,8 @@ pub(crate) struct HandlerRequest {
     pub(crate) call: Arc<CallState>,
     pub(crate) signature: Arc<CallSchema>,
     pub(crate) body: Bytes,
+    /// Schema of the streamed requests that follow.
+    pub(crate) items: Option<Arc<CallSchema>>,
 }
 
 /// Running handler of one request.
@@ -46,8 +49,9 @@ pub(crate) trait MethodHandler: Send + Sync {
     /// Handles a request. Returns the rest of the work as a future, if there is any.
     fn handle(self: Arc<Self>, request: HandlerRequest, reply: Responder) -> Option<HandlerFuture>;
 
-    /// Returns whether the method returns a stream of responses.
-    fn is_stream(&self) -> bool;
+    fn kind(&self) -> CallKind {
+        CallKind::Unary
+    }
 }
 
 /// Handler that is ready to start, with its request.
@@ -137,20 +141,15 @@ impl Methods {
         }
     }
 
-    /// Returns the handler for a request, or the reason why there is none.
-    fn find(&self, shared: &Shared, name: &str, mode: ResponseMode) -> Result<Found, CallStatus> {
+    /// Returns the handler for a request, or the reason why there is none. A cast has no kind.
+    fn find(&self, shared: &Shared, name: &str, kind: Option<CallKind>) -> Result<Found, CallStatus> {
         if shared.is_stopping() {
             return Err(CallStatus::ShuttingDown);
         }
         let served = self.served.read().unwrap_or_else(PoisonError::into_inner);
         let Served { handler, counters, .. } = served.get(name).ok_or(CallStatus::NoSuchMethod)?;
-        // A cast may use both kinds of methods. Streamed responses to it are discarded.
-        let is_matching = match mode {
-            ResponseMode::Unary => !handler.is_stream(),
-            ResponseMode::Stream { .. } => handler.is_stream(),
-            ResponseMode::None => true,
-        };
-        if !is_matching {
+        // Streamed responses to a cast are discarded.
+        if kind.map_or_else(|| handler.kind().streams_requests(), |kind| kind != handler.kind()) {
             counters.count_rejected();
             return Err(CallStatus::StreamMismatch);
         }
@@ -161,7 +160,11 @@ impl Methods {
     pub(crate) fn stats(&self) -> Vec<MethodStats> {
         let served = self.served.read().unwrap_or_else(PoisonError::into_inner);
         let stats = |(name, method): (&String, &Served)| {
-            method.counters.stats(name, method.types.map(|info| info.schema.tag.clone()), method.handler.is_stream())
+            method.counters.stats(
+                name,
+                method.types.map(|info| info.schema.tag.clone()),
+                method.handler.kind().streams_responses(),
+            )
         };
         served.iter().map(stats).collect()
     }
@@ -204,22 +207,31 @@ pub(crate) struct Responder {
 
 #[derive(Debug)]
 enum ResponseTarget {
-    Peer { session: Arc<Session>, call: ServedId, items: Option<Arc<ResponseStreamCredit>> },
+    Peer { session: Arc<Session>, call: ServedId, streams: Option<Box<Streams>> },
     Local(Mutex<Option<oneshot::Sender<CallOutcome>>>),
-    LocalItems { credit: Arc<ResponseStreamCredit>, stream: Arc<ResponseStreamState> },
+    LocalItems(Box<(CallerItems, Streams)>),
     Cast { id: u64, from: Option<Arc<Session>> },
 }
 
 impl ResponseTarget {
-    fn is_stream(&self) -> bool {
-        matches!(self, Self::Peer { items: Some(_), .. } | Self::LocalItems { .. })
+    fn streams(&self) -> Option<&Streams> {
+        match self {
+            Self::Peer { streams, .. } => streams.as_deref(),
+            Self::LocalItems(local) => Some(&local.1),
+            Self::Local(_) | Self::Cast { .. } => None,
+        }
+    }
+
+    /// Ends the streamed responses, and returns their number.
+    fn end_responses(&self) -> u64 {
+        self.streams().and_then(|streams| streams.writer.as_ref()).map_or(0, |writer| writer.end())
     }
 
     fn peer(&self) -> Option<&Arc<Session>> {
         match self {
             Self::Peer { session, .. } => Some(session),
             Self::Cast { from, .. } => from.as_ref(),
-            Self::Local(_) | Self::LocalItems { .. } => None,
+            Self::Local(_) | Self::LocalItems(_) => None,
         }
     }
 }
@@ -310,25 +322,30 @@ impl Responder {
                 }
                 self.is_over.store(true, Ordering::Relaxed);
             }
-            ResponseTarget::LocalItems { .. } | ResponseTarget::Cast { .. } => self.end(CallStatus::Ok),
+            ResponseTarget::LocalItems(local) => {
+                let _ = local.0.respond((Arc::new(content.kind.signature(Usage::Response)), content.body));
+                self.is_over.store(true, Ordering::Relaxed);
+            }
+            ResponseTarget::Cast { .. } => self.end(CallStatus::Ok),
         }
     }
 
     /// Sends a streamed response. Waits for credit and buffer space. Returns false if the call has ended.
     pub(crate) async fn item(&self, content: EncodedValue) -> bool {
-        match &self.to {
-            ResponseTarget::Peer { session, call, items: Some(items) } => {
-                session.calls().item(*call, items, content).await
-            }
-            ResponseTarget::LocalItems { credit, stream } => {
-                credit.credit().await;
-                let Some(number) = credit.number(content.body.len()) else { return false };
-                let signature = content.kind.signature(Usage::Response);
-                stream.arrived(number, Arc::new(signature), content.body).is_ok()
-            }
+        match self.to.streams().and_then(|streams| streams.writer.as_ref()) {
+            Some(writer) => writer.send(content).await,
             // The response is discarded, but the handler of a cast continues.
-            _ => !self.is_over.load(Ordering::Relaxed),
+            None => !self.is_over.load(Ordering::Relaxed),
         }
+    }
+
+    /// Returns the streamed requests of the call.
+    pub(crate) fn requests(&self) -> Option<&ItemReader> {
+        self.to.streams()?.reader.as_ref()
+    }
+
+    pub(crate) fn is_over(&self) -> bool {
+        self.is_over.load(Ordering::Relaxed)
     }
 
     /// Ends the call because its request has another type than the method takes.
@@ -349,7 +366,7 @@ impl Responder {
             ResponseTarget::Local(done) => {
                 lock(done).take().is_some_and(|done| done.send(CallOutcome::Ended(end)).is_ok())
             }
-            ResponseTarget::LocalItems { credit, stream } => stream.finish(credit.end(), end).is_ok(),
+            ResponseTarget::LocalItems(local) => local.0.finish(self.to.end_responses(), end).is_ok(),
             ResponseTarget::Peer { .. } | ResponseTarget::Cast { .. } => false,
         }
     }
@@ -365,13 +382,14 @@ impl Responder {
             return;
         }
         let explanation = explanation.into();
-        let is_success = status == CallStatus::Ok || status == CallStatus::Cancelled && self.to.is_stream();
+        let is_success = status == CallStatus::Ok
+            || status == CallStatus::Cancelled && self.to.streams().is_some_and(|streams| streams.writer.is_some());
         self.count(if is_success && explanation.is_none() { Verdict::Success } else { Verdict::Failure });
         match &self.to {
-            ResponseTarget::Peer { session, call, items } => {
-                session.calls().end(*call, status, items.as_ref().map_or(0, |items| items.end()), explanation);
+            ResponseTarget::Peer { session, call, .. } => {
+                session.calls().end(*call, status, self.to.end_responses(), explanation);
             }
-            ResponseTarget::Local(_) | ResponseTarget::LocalItems { .. } => {
+            ResponseTarget::Local(_) | ResponseTarget::LocalItems(_) => {
                 _ = self.end_locally(explanation.map_or(CallEnd::Status(status), CallEnd::Explained))
             }
             ResponseTarget::Cast { id, .. } => {
@@ -411,28 +429,38 @@ pub(crate) fn serve(
     arrived: Instant,
     run: impl FnOnce(Handler),
 ) -> Result<(), CloseCode> {
-    let CallHeader::Request { id, signature, timeout_ms, options: RequestOptions { mode, trace } } = head else {
-        unreachable!("{head:?} is no request");
+    let (id, signature, items, timeout_ms, RequestOptions { mode, trace }) = match head {
+        CallHeader::Request { id, signature, timeout_ms, options } => (id, signature, None, timeout_ms, options),
+        CallHeader::StreamingRequest { id, signature, items, timeout_ms, options } => {
+            (id, signature, Some(schemas.read(items)?), timeout_ms, options)
+        }
+        _ => unreachable!("{head:?} starts no call"),
+    };
+    let (kind, limit) = match (mode, &items) {
+        (ResponseMode::Unary, None) => (Some(CallKind::Unary), 0),
+        (ResponseMode::Unary, Some(_)) => (Some(CallKind::ClientStream), 0),
+        (ResponseMode::Stream { limit }, None) => (Some(CallKind::ServerStream), limit),
+        (ResponseMode::Stream { limit }, Some(_)) => (Some(CallKind::BidiStream), limit),
+        (ResponseMode::None, None) => (None, 0),
+        (ResponseMode::None, Some(_)) => return Err(CloseCode::PROTOCOL_VIOLATION),
     };
     session.calls().count_received(Direction::Request, body.len());
     let signature = schemas.read(signature)?;
     let deadline = arrived + Duration::from_millis(timeout_ms).min(LONGEST);
     let methods = &shared.methods;
-    let handler = methods.find(shared, &signature.method, mode);
+    let handler = methods.find(shared, &signature.method, kind);
     let call = CallState::new(shared.members.raise(session.peer.clone()), false, deadline, trace);
-    let request = HandlerRequest { call: call.clone(), signature, body };
+    let request = HandlerRequest { call: call.clone(), signature, body, items };
     let start = |to| prepare(shared, handler, request, to, arrived).map(run);
-    if mode == ResponseMode::None {
+    let Some(kind) = kind else {
         methods.cast(shared, call, Some(session.clone()), start);
         return Ok(());
-    }
-    let items = match mode {
-        ResponseMode::Stream { limit } => Some(ResponseStreamCredit::new(limit)),
-        _ => None,
     };
+    let items = CalleeItems::new(kind, limit, shared.config.rpc.stream_window as u64);
+    let streams = (kind != CallKind::Unary).then(|| Box::new(items.streams(session, id)));
     session
         .calls()
-        .serve(id, call, items.clone(), |call| start(ResponseTarget::Peer { session: session.clone(), call, items }))
+        .serve(id, call, items, |call| start(ResponseTarget::Peer { session: session.clone(), call, streams }))
 }
 
 /// Reserves a handler, if the method exists and the limits allow it.
@@ -444,9 +472,9 @@ fn prepare(
     arrived: Instant,
 ) -> Result<Handler, CallStatus> {
     let is_cast = matches!(to, ResponseTarget::Cast { .. });
-    let placed = handler.and_then(|(handler, counters)| {
-        Ok((handler, Responder::new(shared, to, request.body.len(), counters, arrived)?))
-    });
+    let bytes = request.body.len() + request.items.as_ref().map_or(0, |_| REQUEST_WINDOW as usize);
+    let placed =
+        handler.and_then(|(handler, counters)| Ok((handler, Responder::new(shared, to, bytes, counters, arrived)?)));
     let (method, reply) = placed.inspect_err(|status| {
         let (caller, method) = (&request.call.caller, request.signature.method.as_str());
         shared.counters.rejected(*status);
@@ -481,18 +509,18 @@ impl Methods {
     fn start_local(
         &self,
         shared: &Arc<Shared>,
-        mode: ResponseMode,
+        kind: Option<CallKind>,
         request: HandlerRequest,
         to: ResponseTarget,
     ) -> Result<(), CallStatus> {
-        let handler = self.find(shared, &request.signature.method, mode);
+        let handler = self.find(shared, &request.signature.method, kind);
         shared.in_runtime(|| prepare(shared, handler, request, to, Instant::now()).map(Handler::spawn))
     }
 }
 
 /// Stops a handler on this node when its caller no longer waits.
 #[derive(Debug)]
-pub(crate) struct EndOnDrop(Arc<CallState>);
+struct EndOnDrop(Arc<CallState>);
 
 impl Drop for EndOnDrop {
     fn drop(&mut self) {
@@ -505,32 +533,30 @@ pub(crate) async fn call_local(shared: &Arc<Shared>, request: HandlerRequest) ->
     let (done, response) = oneshot::channel();
     let _running = EndOnDrop(request.call.clone());
     let to = ResponseTarget::Local(Mutex::new(Some(done)));
-    if let Err(status) = shared.methods.start_local(shared, ResponseMode::Unary, request, to) {
+    if let Err(status) = shared.methods.start_local(shared, Some(CallKind::Unary), request, to) {
         return CallOutcome::Ended(CallEnd::Status(status));
     }
     response.await.unwrap_or(CallOutcome::Ended(CallEnd::Status(CallStatus::Cancelled)))
 }
 
-/// Makes a streaming call to a method of this node.
+/// Starts the handler of a streaming call to a method of this node.
 pub(crate) fn stream_local(
     shared: &Arc<Shared>,
     request: HandlerRequest,
-    stream: &Arc<ResponseStreamState>,
-    limit: u64,
-) -> (EndOnDrop, Arc<ResponseStreamCredit>) {
-    let credit = ResponseStreamCredit::new(limit);
-    let running = EndOnDrop(request.call.clone());
-    let to = ResponseTarget::LocalItems { credit: credit.clone(), stream: stream.clone() };
-    if let Err(status) = shared.methods.start_local(shared, ResponseMode::Stream { limit }, request, to) {
-        let _ = stream.finish(0, CallEnd::Status(status));
+    kind: CallKind,
+    items: &CallerItems,
+    streams: Streams,
+) {
+    let to = ResponseTarget::LocalItems(Box::new((items.clone(), streams)));
+    if let Err(status) = shared.methods.start_local(shared, Some(kind), request, to) {
+        let _ = items.finish(0, CallEnd::Status(status));
     }
-    (running, credit)
 }
 
 /// Sends a cast to a method of this node.
 pub(crate) fn cast_local(shared: &Arc<Shared>, request: HandlerRequest) {
     let methods = &shared.methods;
-    methods.cast(shared, request.call.clone(), None, |to| methods.start_local(shared, ResponseMode::None, request, to));
+    methods.cast(shared, request.call.clone(), None, |to| methods.start_local(shared, None, request, to));
 }
 
 /// Runs a handler until it returns, is cancelled or reaches its deadline. Panics are caught. Each poll of the handler

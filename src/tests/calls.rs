@@ -4,10 +4,12 @@ use bytes::Bytes;
 
 use super::fake::{Fake, Frames, Joined, call, call_as, call_frame, closed, literal_schema, next_stream};
 use super::*;
-use crate::api::rpc::ResponseStream;
+use crate::api::rpc::{RequestStream, ResponseStream};
 use crate::error::{CallError, CodecError};
 use crate::transport::connection::Sender;
-use crate::wire::{CallFrame, CallHeader, CallStatus, CloseCode, RequestOptions, ResponseMode, StreamKind};
+use crate::wire::{
+    ACCEPTS_STREAMS, CallFrame, CallHeader, CallStatus, CloseCode, RequestOptions, ResponseMode, StreamKind,
+};
 
 const CALLS: &[u8] = &[3];
 const LARGE: &[u8] = &[5];
@@ -118,6 +120,75 @@ async fn invalid_response_sequence_ends_session() {
     )
     .await;
     assert_eq!(calling.await.unwrap(), Err(CallError::Disconnected(fake.id.clone())));
+    world.assert_unharmed().await;
+}
+
+/// The handler does not read, so the peer has no permission for a large request.
+#[tokio::test(start_paused = true)]
+async fn invalid_streamed_requests_end_session() {
+    const HOLD: Method<u64, (), RequestStream<u64>> = Method::new("hold");
+    let mut world = World::new().await;
+    let hold = |_, requests| async move {
+        let _requests = requests;
+        std::future::pending().await
+    };
+    world.a.handle_client_stream(HOLD, hold).unwrap();
+    let fake = world.member("x@10.0.0.9:4370");
+    let start = |mode| {
+        let (signature, items) = (literal_schema("hold"), literal_schema(""));
+        let options = RequestOptions { mode, trace: None };
+        call_frame(&CallHeader::StreamingRequest { id: 1, signature, items, timeout_ms: 600_000, options }, &[1])
+    };
+    let item = |number, size| {
+        call_frame(&CallHeader::RequestItem { id: 1, number, signature: literal_schema("") }, &vec![0; size])
+    };
+    let end = |items| call_frame(&CallHeader::RequestEnd { id: 1, items }, &[]);
+    let blocked = call_frame(&CallHeader::RequestBlocked { id: 1, number: 0 }, &[]);
+    let attacks = [
+        ("items beyond the credit", (0..300).flat_map(|number| item(number, 0)).collect()),
+        ("a large item", [blocked, item(0, 40_000)].concat()),
+        ("an item twice", [item(0, 1), item(0, 1)].concat()),
+        ("an item after the end", [end(0), item(0, 1)].concat()),
+        ("an end before its items", [item(MAX_VARINT, 1), end(MAX_VARINT)].concat()),
+        ("a cast with items", start(ResponseMode::None)),
+    ];
+    for (case, attack) in attacks {
+        let joined = fake.join(&world.a).await;
+        let _calls = joined.open(&[CALLS, &start(ResponseMode::Unary), &attack].concat()).await;
+        expect_close(
+            &mut world,
+            &fake,
+            joined,
+            case,
+            CloseCode::PROTOCOL_VIOLATION,
+            DisconnectReason::ProtocolViolation,
+        )
+        .await;
+    }
+    world.assert_unharmed().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_for_items_are_limited_by_the_calls_and_carry_only_items() {
+    let mut world = World::new().await;
+    let fake = world.member("x@10.0.0.9:4370");
+    let joined = fake.join_as(&world.a, |hello| hello.capabilities = ACCEPTS_STREAMS).await.unwrap();
+    let mut streams = Vec::new();
+    while let Ok(stream) = timeout(secs(1), joined.connection.open_items()).await {
+        streams.push(stream.unwrap());
+        streams.last_mut().unwrap().write(&[StreamKind::Items.to_byte()]).await.unwrap();
+        assert!(streams.len() <= 8);
+    }
+    streams[0].write(&call(1, "double", 1000)).await.unwrap();
+    expect_close(
+        &mut world,
+        &fake,
+        joined,
+        "a request",
+        CloseCode::PROTOCOL_VIOLATION,
+        DisconnectReason::ProtocolViolation,
+    )
+    .await;
     world.assert_unharmed().await;
 }
 

@@ -146,7 +146,7 @@ async fn request_dropped_by_writer_counts_as_unsent() {
     let large = Bytes::from(vec![7; 1 << 20]);
     let request = Coder::of().encode(large.clone()).unwrap();
     let room = session.calls().buffers().try_reserve(request.body.len()).unwrap();
-    let request = OutgoingRequest { method: "large", request: &request, timeout_ms: 1000, trace: None };
+    let request = OutgoingRequest { method: "large", request: &request, timeout_ms: 1000, trace: None, items: None };
     let mut response = session.calls().request(room, request).unwrap();
     run_writer_on_cancel(&session);
     assert!(response.cancel_call(), "a call");

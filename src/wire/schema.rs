@@ -46,6 +46,9 @@ codes! {
         Incompatible = 1,
         /// The handler ran, and its response cannot be encoded.
         Unencodable = 2,
+        /// The handler ran, and one of its streams is incomplete. Only sent to peers with
+        /// [`ACCEPTS_STREAMS`](super::ACCEPTS_STREAMS).
+        Interrupted = 3,
     }
 }
 

@@ -677,6 +677,26 @@ fn golden() -> Vec<(&'static str, Any)> {
                 explanation: Explanation::new(Cause::Incompatible, "no"),
             }),
         ),
+        (
+            "2c06090203026e6f",
+            bare(CallHeader::Explained { id: 9, items: 2, explanation: Explanation::new(Cause::Interrupted, "no") }),
+        ),
+        (
+            "2e050901020500",
+            bare(CallHeader::StreamingRequest {
+                id: 9,
+                signature: CallSchemaRef::Indexed(1),
+                items: CallSchemaRef::Indexed(2),
+                timeout_ms: 5,
+                options: RequestOptions { mode: ResponseMode::Unary, trace: None },
+            }),
+        ),
+        ("2f03090302", bare(CallHeader::RequestItem { id: 9, number: 3, signature: CallSchemaRef::Indexed(2) })),
+        ("30020904", bare(CallHeader::RequestEnd { id: 9, items: 4 })),
+        ("31020920", bare(CallHeader::MaxRequestData { id: 9, limit: 32 })),
+        ("32020903", bare(CallHeader::RequestBlocked { id: 9, number: 3 })),
+        ("33020903", bare(CallHeader::RequestAwaited { id: 9, number: 3 })),
+        ("340109", bare(CallHeader::StopRequests { id: 9 })),
     ]
 }
 

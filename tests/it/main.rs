@@ -44,6 +44,7 @@ mod sessions;
 mod shapes;
 mod shutdown;
 mod stats;
+mod streams;
 mod tidy;
 mod trust;
 mod yields;

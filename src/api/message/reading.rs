@@ -76,6 +76,11 @@ fn explained(error: CodecError, untranslated: Option<(&Plan, Bytes)>) -> CodecEr
     }
 }
 
+/// Returns an error if an own type can read none of the bodies with a schema.
+pub(crate) fn check_items(sent: &Schema, own: TypeInfo) -> Result<(), CodecError> {
+    Reading::of(sent, own)?.plan.and_then(|plan| plan.faults(Scope::Certain).pop()).map_or(Ok(()), Err)
+}
+
 /// Returns an error if a caller can read none of the responses of an own type, apart from `Err`.
 #[inline]
 pub(crate) fn check_response(expected: &ExpectedResponse<Schema>, own: TypeInfo) -> Result<(), CodecError> {

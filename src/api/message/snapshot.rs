@@ -61,15 +61,18 @@ enum Kind {
     Item,
     /// The result of a method of an actor.
     Reply,
+    /// Each streamed request of a method.
+    RequestItem,
 }
 
 impl Kind {
-    const ALL: [(Self, &str); 5] = [
+    const ALL: [(Self, &str); 6] = [
         (Self::Message, "message"),
         (Self::Request, "request"),
         (Self::Response, "response"),
         (Self::Item, "item"),
         (Self::Reply, "reply"),
+        (Self::RequestItem, "request_item"),
     ];
 
     fn word(self) -> &'static str {
@@ -97,8 +100,9 @@ impl Shapes {
         self.with(Kind::Message, &kind.schema.tag, kind)
     }
 
-    /// Adds the request and the response of a method.
-    pub fn method<Q: Message, R: Message>(self, method: Method<Q, R>) -> Self {
+    /// Adds the request and the response of a method. Add the type of its streamed requests with
+    /// [`message`](Self::message).
+    pub fn method<Q: Message, R: Message>(self, method: Method<Q, R, impl Sized>) -> Self {
         let (request, response) = method.coders();
         self.with(Kind::Request, method.name(), request.kind).with(Kind::Response, method.name(), response.kind)
     }
@@ -109,10 +113,15 @@ impl Shapes {
     }
 
     #[doc(hidden)]
-    pub fn generated<Q, R>(self, method: Method<Q, R>, is_stream: bool) -> Self {
+    pub fn generated<Q, R, S>(self, method: Method<Q, R, S>, is_stream: bool) -> Self {
         let ((request, response), kind) =
             (method.generated_coders(), if is_stream { Kind::Item } else { Kind::Response });
         self.with(Kind::Request, method.name(), request.kind).with(kind, method.name(), response.kind)
+    }
+
+    #[doc(hidden)]
+    pub fn request_items<I>(self, method: &str, items: Coder<I>) -> Self {
+        self.with(Kind::RequestItem, method, items.kind)
     }
 
     #[doc(hidden)]

@@ -21,10 +21,10 @@ use crate::id::{NodeId, NodeName};
 use crate::proto::balance::{Kind, MethodKey};
 use crate::session::Session;
 use crate::session::calls::buffer::Reservation;
+use crate::session::calls::items::CallEnd;
 use crate::session::calls::outgoing::{CallOutcome, RequestError};
 use crate::session::calls::{EncodedValue, OutgoingRequest};
 use crate::session::handlers::CallState;
-use crate::session::response_stream::CallEnd;
 use crate::session::schemas::{TypeInfo, Usage};
 use crate::session::traffic::CallCounters;
 use crate::shared::methods::{HandlerRequest, call_local, cast_local};
@@ -363,13 +363,16 @@ async fn call<R>(
         };
         let remaining = started.deadline.saturating_duration_since(Instant::now());
         let (timeout_ms, trace) = (remaining.as_millis() as u64, started.trace);
-        let mut response =
-            match session.calls().request(room, OutgoingRequest { method, request: &request, timeout_ms, trace }) {
-                Ok(response) => response,
-                Err(RequestError::Overloaded) => break Err(CallError::Overloaded),
-                // The session is closing, and `resolve` waits for the next one.
-                Err(RequestError::SessionEnded) => continue,
-            };
+        let mut response = match session
+            .calls()
+            .request(room, OutgoingRequest { method, request: &request, timeout_ms, trace, items: None })
+        {
+            Ok(response) => response,
+            Err(RequestError::Overloaded) => break Err(CallError::Overloaded),
+            Err(RequestError::Unsupported) => unreachable!("the call streams no requests"),
+            // The session is closing, and `resolve` waits for the next one.
+            Err(RequestError::SessionEnded) => continue,
+        };
         drop(request);
         break match shared.in_runtime(|| timeout_at(started.deadline, &mut response)).await {
             Ok(received) => outcome(received, &response.session.peer, (method, kind), timeout),
@@ -436,7 +439,11 @@ async fn cast(
                 Callee::Peer(session, room) => {
                     let timeout_ms = time.as_millis() as u64;
                     // A closing session rejects the cast, and `resolve` waits for the next one.
-                    if session.calls().cast(room, OutgoingRequest { method, request, timeout_ms, trace }).is_ok() {
+                    if session
+                        .calls()
+                        .cast(room, OutgoingRequest { method, request, timeout_ms, trace, items: None })
+                        .is_ok()
+                    {
                         return Ok(());
                     }
                 }
@@ -459,7 +466,7 @@ pub(super) fn cast_error(error: CallError) -> SendError {
 /// Returns a request to a handler of this node.
 pub(super) fn local_request(call: Arc<CallState>, method: &str, request: EncodedValue) -> HandlerRequest {
     let signature = request.kind.signature(Usage::Request { method, response: request.response });
-    HandlerRequest { call, signature: Arc::new(signature), body: request.body }
+    HandlerRequest { call, signature: Arc::new(signature), body: request.body, items: None }
 }
 
 /// Converts the outcome of a call to the result for the caller.
@@ -496,6 +503,7 @@ pub(super) fn explained(method: &str, Explanation { cause, reason }: Explanation
     match cause {
         wire::Cause::Incompatible => CallError::Incompatible { method: method.to_owned(), reason },
         wire::Cause::Unencodable => CallError::UnencodableResponse { method: method.to_owned(), reason },
+        wire::Cause::Interrupted => CallError::StreamInterrupted { method: method.to_owned(), reason },
     }
 }
 

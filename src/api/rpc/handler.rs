@@ -1,8 +1,7 @@
 //! Handlers of methods.
 
-use std::fmt;
 use std::future::Future;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tracing::Span;
@@ -15,7 +14,7 @@ use crate::api::message::coder::Coder;
 use crate::api::message::reading::{Refusal, check_response};
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
-use crate::error::{CodecError, RegistryError, SendError};
+use crate::error::{CodecError, RegistryError};
 use crate::event_log::target;
 use crate::id::NodeId;
 use crate::session::calls::EncodedValue;
@@ -24,7 +23,6 @@ use crate::session::schemas::TypeInfo;
 use crate::shared::method_stats::Verdict;
 use crate::shared::methods::{HandlerFuture, HandlerRequest, MethodHandler, Responder, catch_panic, supervise};
 use crate::shared::{Shared, with_decoding_node};
-use crate::sync::lock;
 use crate::wire::{CallSchema, CallStatus, Cause, Explanation};
 
 /// Handle to a served method or service. Dropping it does not stop the service; use [`ServiceHandle::stop`].
@@ -132,46 +130,6 @@ impl Node {
     {
         register(self.shared(), method.name(), method.coders(), Arc::new(Inline { handler, coders: method.coders() }))
     }
-
-    /// Serves a method that returns a stream of responses. Otherwise like [`handle`](Self::handle).
-    ///
-    /// The handler sends the responses to the [`StreamSender`], which waits if the caller reads too slowly. The stream
-    /// ends when the handler returns.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), distribute::Error> {
-    /// use distribute::{Cookie, Method, Node};
-    ///
-    /// const COUNT: Method<u64, u64> = Method::new("count");
-    ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
-    /// node.handle_stream(COUNT, |to, mut numbers| async move {
-    ///     for n in 0..to {
-    ///         if numbers.send(n).await.is_err() {
-    ///             return;
-    ///         }
-    ///     }
-    /// })?;
-    /// let mut numbers = node.call_stream(node.name(), COUNT, 3).await?;
-    /// while let Some(number) = numbers.next().await {
-    ///     println!("{}", number?);
-    /// }
-    /// # node.shutdown().await;
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// [`RegistryError::MethodTaken`] if the node already serves a method with this name.
-    pub fn handle_stream<Q, R, F, Fut>(&self, method: Method<Q, R>, handler: F) -> Result<ServiceHandle, RegistryError>
-    where
-        Q: Message,
-        R: Message,
-        F: Fn(Q, StreamSender<R>) -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = ()> + Send + 'static,
-    {
-        register(self.shared(), method.name(), method.coders(), streaming(method.coders(), handler))
-    }
 }
 
 /// Serves a method.
@@ -199,17 +157,6 @@ where
     Arc::new(Unary { handler, coders })
 }
 
-/// Returns the handler of a method with a stream of responses.
-pub(super) fn streaming<Q, R, F, Fut>(coders: Coders<Q, R>, handler: F) -> Arc<dyn MethodHandler>
-where
-    Q: Send + 'static,
-    R: Send + 'static,
-    F: Fn(Q, StreamSender<R>) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = ()> + Send + 'static,
-{
-    Arc::new(Streaming { handler, coders })
-}
-
 /// Handler of a method with one response.
 struct Unary<F, Q, R> {
     handler: F,
@@ -227,7 +174,7 @@ where
         Some(Box::pin(async move {
             let (over, span) = (EndGuard(request.call.clone()), span(&request));
             let outcome = {
-                let HandlerRequest { call, signature, body } = request;
+                let HandlerRequest { call, signature, body, .. } = request;
                 let work = std::pin::pin!(CallScope::of(call).run(async {
                     let request = decode_request(&reply, &over.0, &self.coders, &signature, body)?;
                     let response = (self.handler)(request).await;
@@ -241,10 +188,6 @@ where
             };
             end(&reply, &span, outcome);
         }))
-    }
-
-    fn is_stream(&self) -> bool {
-        false
     }
 }
 
@@ -262,7 +205,7 @@ where
 {
     fn handle(self: Arc<Self>, request: HandlerRequest, reply: Responder) -> Option<HandlerFuture> {
         let (over, span) = (EndGuard(request.call.clone()), span(&request));
-        let HandlerRequest { call, signature, body } = request;
+        let HandlerRequest { call, signature, body, .. } = request;
         let handle = || {
             let request = decode_request(&reply, &over.0, &self.coders, &signature, body)?;
             encoded(&reply, &over.0, &self.coders.1, (self.handler)(request))
@@ -283,14 +226,10 @@ where
         end(&reply, &span, outcome);
         None
     }
-
-    fn is_stream(&self) -> bool {
-        false
-    }
 }
 
 /// Encodes a response, and returns whether it is a failure.
-fn encoded<R>(
+pub(super) fn encoded<R>(
     reply: &Responder,
     call: &CallState,
     coder: &Coder<R>,
@@ -306,71 +245,13 @@ fn encoded<R>(
 
 /// Logs why a response cannot be encoded.
 #[cold]
-fn unencodable(reply: &Responder, caller: &NodeId, error: &CodecError) -> Explanation {
+pub(super) fn unencodable(reply: &Responder, caller: &NodeId, error: &CodecError) -> Explanation {
     reply.shared().event_log.unencodable_response(caller, &error.without_values());
     Explanation::new(Cause::Unencodable, &error.to_string())
 }
 
-/// Handler of a method with a stream of responses.
-struct Streaming<F, Q, R> {
-    handler: F,
-    coders: Coders<Q, R>,
-}
-
-impl<Q, R, F, Fut> MethodHandler for Streaming<F, Q, R>
-where
-    Q: Send + 'static,
-    R: Send + 'static,
-    F: Fn(Q, StreamSender<R>) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = ()> + Send + 'static,
-{
-    fn handle(self: Arc<Self>, request: HandlerRequest, reply: Responder) -> Option<HandlerFuture> {
-        Some(Box::pin(async move {
-            let (over, span) = (EndGuard(request.call.clone()), span(&request));
-            // The handler may pass the sender to another task, but the stream ends with the handler.
-            let ending =
-                Ending(Arc::new(Stream { reply, caller: over.0.caller.clone(), unencodable: Mutex::default() }));
-            let outcome = {
-                let HandlerRequest { call, signature, body } = request;
-                let work = std::pin::pin!(CallScope::of(call).run(async {
-                    let request = decode_request(&ending.0.reply, &over.0, &self.coders, &signature, body)?;
-                    let sender = StreamSender { stream: ending.0.clone(), coder: self.coders.1 };
-                    (self.handler)(request, sender).await;
-                    Ok(())
-                }));
-                supervise(work, &over.0, |poll| span.in_scope(poll)).await
-            };
-            if let Some(explanation) = lock(&ending.0.unencodable).take().filter(|_| outcome.is_ok()) {
-                ending.0.reply.explain(CallStatus::Ok, explanation);
-            }
-            end(&ending.0.reply, &span, outcome);
-        }))
-    }
-
-    fn is_stream(&self) -> bool {
-        true
-    }
-}
-
-/// State that a streaming handler shares with its `StreamSender`.
-struct Stream {
-    reply: Responder,
-    caller: NodeId,
-    /// Present if the last response cannot be encoded.
-    unencodable: Mutex<Option<Explanation>>,
-}
-
-/// Ends the stream if its handler is dropped, even if the `StreamSender` still exists.
-struct Ending(Arc<Stream>);
-
-impl Drop for Ending {
-    fn drop(&mut self) {
-        self.0.reply.end(CallStatus::Cancelled);
-    }
-}
-
 /// Returns the span of a handler. It has no parent span, because it belongs to the trace of the caller.
-fn span(request: &HandlerRequest) -> Span {
+pub(super) fn span(request: &HandlerRequest) -> Span {
     let HandlerRequest { call, signature, .. } = request;
     let (method, caller) = (signature.method.as_str(), &call.caller);
     let trace_id = call.trace.map(|trace| tracing::field::display(trace.trace_id()));
@@ -378,7 +259,7 @@ fn span(request: &HandlerRequest) -> Span {
 }
 
 /// Ends a call after its handler has completed, and records the outcome.
-fn end(reply: &Responder, span: &Span, outcome: Result<(), CallStatus>) {
+pub(super) fn end(reply: &Responder, span: &Span, outcome: Result<(), CallStatus>) {
     let status = outcome.err().unwrap_or(CallStatus::Ok);
     if !span.is_disabled() {
         span.record("outcome", tracing::field::debug(status));
@@ -390,7 +271,7 @@ fn end(reply: &Responder, span: &Span, outcome: Result<(), CallStatus>) {
 }
 
 /// Decodes the request of a call, and drops the encoded one, which may keep the buffer of a packet.
-fn decode_request<Q, R>(
+pub(super) fn decode_request<Q, R>(
     reply: &Responder,
     call: &CallState,
     (request, response): &Coders<Q, R>,
@@ -445,43 +326,4 @@ fn reject_response(reply: &Responder, call: &CallState, signature: &CallSchema, 
     reply.shared().event_log.undecodable_request(&call.caller, &signature.method, &explanation.reason);
     reply.explain(CallStatus::BadRequest, explanation);
     CallStatus::BadRequest
-}
-
-/// Sends the responses of a streaming call, see [`Node::handle_stream`].
-///
-/// The stream ends when its handler returns. If the sender is moved to another task and outlives the handler, it still
-/// counts as a running handler.
-pub struct StreamSender<R> {
-    stream: Arc<Stream>,
-    coder: Coder<R>,
-}
-
-impl<R> StreamSender<R> {
-    /// Sends a response. Waits while the caller has a full window of unread responses, and for buffer space.
-    ///
-    /// Responses arrive in order and without gaps, as long as the session with the caller lasts. This function returns
-    /// when the response is accepted, which does not mean that the caller has read it.
-    ///
-    /// # Errors
-    /// [`SendError`] if the response was not sent. The stream continues, except after [`SendError::StreamClosed`].
-    /// If the handler returns after a response that cannot be encoded, the stream ends with
-    /// [`CallError::UnencodableResponse`](crate::error::CallError::UnencodableResponse).
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the response is not sent.
-    pub async fn send(&mut self, item: R) -> Result<(), SendError> {
-        tokio::task::consume_budget().await;
-        let Stream { reply, caller, unencodable: last } = &*self.stream;
-        let content = self.coder.encode(item);
-        *lock(last) = content.as_ref().err().map(|error| unencodable(reply, caller, error));
-        let content = content?;
-        SendError::check_size(content.body.len(), reply.max_size())?;
-        if reply.item(content).await { Ok(()) } else { Err(SendError::StreamClosed) }
-    }
-}
-
-impl<R> fmt::Debug for StreamSender<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("StreamSender")
-    }
 }

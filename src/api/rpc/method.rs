@@ -11,7 +11,8 @@ use crate::names::{Label, MAX_NAME_LEN, typed_name};
 /// Name of a method, with the types of its request `Q` and response `R`.
 ///
 /// Use a response type such as `Result<Quote, NoStock>` for errors of the application. For methods with a stream of
-/// responses, `R` is the type of one of them.
+/// responses, `R` is the type of one of them. A method whose request is followed by a stream of further requests has a
+/// [`RequestStream`](crate::rpc::RequestStream) as its third parameter.
 ///
 /// ```
 /// use distribute::Method;
@@ -29,20 +30,20 @@ use crate::names::{Label, MAX_NAME_LEN, typed_name};
 /// # use distribute::Method;
 /// const LENGTH: Method<String, u64> = Method::new("");
 /// ```
-pub struct Method<Q, R> {
+pub struct Method<Q, R, S = ()> {
     name: Label,
     is_idempotent: bool,
     /// Present for the methods of a service, whose requests have the names of their arguments.
     coders: Option<fn() -> Coders<Q, R>>,
-    types: PhantomData<fn(Q) -> R>,
+    types: PhantomData<fn(Q, S) -> R>,
 }
 
 /// Coders of the request and of the response.
 pub(crate) type Coders<Q, R> = (Coder<Q>, Coder<R>);
 
-typed_name!(Method<Q, R>, MAX_NAME_LEN, is_idempotent: false, coders: None);
+typed_name!(Method<Q, R, S>, MAX_NAME_LEN, is_idempotent: false, coders: None);
 
-impl<Q, R> Method<Q, R> {
+impl<Q, R, S> Method<Q, R, S> {
     /// Declares that a call of the method may run more than once: see [`Call::idempotent`](crate::rpc::Call::idempotent).
     ///
     /// Only the caller uses this property. Methods with the same name are equal with and without it.
@@ -69,6 +70,11 @@ impl<Q, R> Method<Q, R> {
     pub const fn with_coders(mut self, coders: fn() -> Coders<Q, R>) -> Self {
         self.coders = Some(coders);
         self
+    }
+
+    /// Removes the type of the streamed requests.
+    pub(crate) fn retyped(&self) -> Method<Q, R> {
+        Method { name: self.name.clone(), is_idempotent: self.is_idempotent, coders: self.coders, types: PhantomData }
     }
 
     pub(crate) fn coders(&self) -> Coders<Q, R>

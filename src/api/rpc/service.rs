@@ -6,9 +6,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use super::destination::Route;
-use super::handler::{register, streaming, unary};
+use super::handler::{register, unary};
 use super::method::Coders;
-use super::{Call, CallParts, Destination, Method, ServiceHandle, StreamSender, StreamingCall};
+use super::stream_handler::{bidi_streaming, client_streaming, streaming};
+use super::{
+    BidiStreamingCall, Call, CallParts, ClientStreamingCall, Destination, Method, RequestStream, ServiceHandle,
+    StreamSender, StreamingCall,
+};
+use crate::api::message::coder::Coder;
 use crate::api::node::handle::Node;
 use crate::error::RegistryError;
 use crate::names::{Group, Name};
@@ -60,7 +65,37 @@ impl Methods<'_> {
         self.serve(&method, streaming(method.generated_coders(), handler));
     }
 
-    fn serve<Q, R>(&mut self, method: &Method<Q, R>, mut handler: Arc<dyn MethodHandler>) {
+    pub fn add_client_stream<Q, I, R, F, Fut>(
+        &mut self,
+        method: Method<Q, R, RequestStream<I>>,
+        items: Coder<I>,
+        handler: F,
+    ) where
+        Q: Send + 'static,
+        I: 'static,
+        R: Send + 'static,
+        F: Fn(Q, RequestStream<I>) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = R> + Send + 'static,
+    {
+        self.serve(&method, client_streaming(method.generated_coders(), items, handler));
+    }
+
+    pub fn add_bidi_stream<Q, I, R, F, Fut>(
+        &mut self,
+        method: Method<Q, R, RequestStream<I>>,
+        items: Coder<I>,
+        handler: F,
+    ) where
+        Q: Send + 'static,
+        I: 'static,
+        R: Send + 'static,
+        F: Fn(Q, RequestStream<I>, StreamSender<R>) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = ()> + Send + 'static,
+    {
+        self.serve(&method, bidi_streaming(method.generated_coders(), items, handler));
+    }
+
+    fn serve<Q, R, S>(&mut self, method: &Method<Q, R, S>, mut handler: Arc<dyn MethodHandler>) {
         if self.error.is_some() {
             return;
         }
@@ -222,6 +257,26 @@ impl Client {
 
     pub fn call_stream<Q, R>(&self, method: Method<Q, R>, request: Q) -> StreamingCall<Q, R> {
         StreamingCall::new(CallParts::new(&self.shared, method.generated_coders(), method, request), self.to.clone())
+    }
+
+    pub fn call_client_stream<Q, I, R>(
+        &self,
+        method: Method<Q, R, RequestStream<I>>,
+        items: Coder<I>,
+        request: Q,
+    ) -> ClientStreamingCall<Q, I, R> {
+        let parts = CallParts::new(&self.shared, method.generated_coders(), method.retyped(), request);
+        ClientStreamingCall::new(parts, self.to.clone(), items)
+    }
+
+    pub fn call_bidi_stream<Q, I, R>(
+        &self,
+        method: Method<Q, R, RequestStream<I>>,
+        items: Coder<I>,
+        request: Q,
+    ) -> BidiStreamingCall<Q, I, R> {
+        let parts = CallParts::new(&self.shared, method.generated_coders(), method.retyped(), request);
+        BidiStreamingCall::new(parts, self.to.clone(), items)
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::task::coop::{cooperative, poll_proceed};
 use tokio::time::{Instant, Sleep};
 
 use super::balance::{Attempt, Attempts, Plan};
-use super::call::{Callee, decode_response, encode_request, ended, local_request, resolve, unsent};
+use super::call::{self, decode_response, encode_request, ended, local_request, resolve, unsent};
 use super::destination::{Route, Target};
 use super::{CallParts, within_call};
 use crate::api::message::coder::Coder;
@@ -21,14 +21,15 @@ use crate::error::CallError;
 use crate::id::NodeId;
 use crate::proto::balance::{Kind, MethodKey};
 use crate::session::Session;
+use crate::session::calls::items::{CallEnd, CallKind, CallerItems};
 use crate::session::calls::outgoing::RequestError;
+use crate::session::calls::streams::{ItemReader, ItemWriter};
 use crate::session::calls::{EncodedValue, OutgoingRequest};
 use crate::session::handlers::CallState;
-use crate::session::response_stream::{CallEnd, ResponseStreamCredit, ResponseStreamState};
-use crate::session::schemas::TypeInfo;
+use crate::session::schemas::{TypeInfo, Usage};
 use crate::session::traffic::CallCounters;
 use crate::shared::Shared;
-use crate::shared::methods::{EndOnDrop, stream_local};
+use crate::shared::methods::{HandlerRequest, stream_local};
 use crate::sync::lock;
 use crate::trace::TraceContext;
 use crate::wire::CallStatus;
@@ -49,19 +50,29 @@ pub struct StreamingCall<Q, R> {
     parts: CallParts<Q, R>,
     to: Route,
     total_timeout: Duration,
+    /// `None` for the timeout of `parts`.
+    idle_timeout: Option<Duration>,
 }
 
 impl<Q, R> StreamingCall<Q, R> {
     pub(super) fn new(parts: CallParts<Q, R>, to: Route) -> Self {
-        Self { parts, to, total_timeout: LONGEST }
+        Self { parts, to, total_timeout: LONGEST, idle_timeout: None }
     }
 
     /// Sets the timeout for connecting, and then for each response. The default is
     /// [`Config::call_timeout`](crate::Config::call_timeout), which is 5 seconds by default. The maximum is one year.
     ///
-    /// The time between two reads of the stream does not count.
+    /// The time between two reads of the stream does not count. For a stream that may be quiet, also set
+    /// [`idle_timeout`](Self::idle_timeout).
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.parts.options.set_timeout(timeout);
+        self
+    }
+
+    /// Sets the timeout for each response, but not for connecting. With `None`, the stream may be quiet for any time,
+    /// and still fails when the session with the callee ends. The default is the [`timeout`](Self::timeout).
+    pub fn idle_timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
+        self.idle_timeout = Some(timeout.into().map_or(LONGEST, |timeout| timeout.min(LONGEST)));
         self
     }
 
@@ -88,7 +99,7 @@ impl<Q, R> StreamingCall<Q, R> {
 
 impl<Q, R> fmt::Debug for StreamingCall<Q, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { parts, to, total_timeout } = self;
+        let Self { parts, to, total_timeout, .. } = self;
         let mut output = parts.debug(f, "StreamingCall");
         output.field("to", to).field("total_timeout", total_timeout).finish_non_exhaustive()
     }
@@ -104,37 +115,75 @@ impl<Q: Send + 'static, R: Send + 'static> IntoFuture for StreamingCall<Q, R> {
 }
 
 impl<Q: Send + 'static, R: Send + 'static> StreamingCall<Q, R> {
-    async fn run(self) -> Result<ResponseStream<R>, CallError> {
-        let Self { parts: CallParts { shared, method, coders, request, options }, to, total_timeout } = self;
+    /// Returns the request, and the plan for its attempts.
+    fn prepare(self, kind: CallKind, items: Option<TypeInfo>) -> Result<(Opening<R>, Plan), CallError> {
+        let Self { parts: CallParts { shared, method, coders, request, options }, to, total_timeout, idle_timeout } =
+            self;
         let now = Instant::now();
         let deadline = within_call(now + total_timeout);
         let total = deadline.saturating_duration_since(now);
         let opening = Opening {
             request: encode_request(&coders, request, to.is_group())?,
+            kind,
+            items,
             coder: coders.1,
             shared,
             to,
             method: method.name().to_owned(),
             trace: options.trace.or_else(TraceContext::current),
-            timeout: options.timeout,
+            timeout: idle_timeout.unwrap_or(options.timeout),
             total,
             deadline,
         };
-        let open_by = now + options.timeout.min(total);
-        if let Route::Node(target) = &opening.to {
-            return Ok(ResponseStream(State::Open(opening.open(target, open_by).await?)));
-        }
         let (method, is_idempotent) = (MethodKey::of(method.name()), options.is_idempotent);
-        let plan = Plan { method, kind: Kind::Stream, is_idempotent, deadline: open_by };
+        Ok((opening, Plan { method, kind: Kind::Stream, is_idempotent, deadline: now + options.timeout.min(total) }))
+    }
+
+    /// Makes a call with streamed requests of the type `items`, and waits until its handler starts.
+    pub(super) async fn start_with_requests(
+        self,
+        kind: CallKind,
+        items: TypeInfo,
+    ) -> Result<(Requests, ResponseStream<R>), CallError> {
+        let (opening, plan) = self.prepare(kind, Some(items))?;
+        let (opening, timeout) = (&opening, plan.deadline.saturating_duration_since(Instant::now()));
+        let start = |target: Target, connect_by| async move {
+            let (mut responses, requests) = opening.open(&target, connect_by).await?;
+            let requests = requests.expect("the call streams requests");
+            match opening.shared.in_runtime(|| tokio::time::timeout_at(plan.deadline, requests.writer.started())).await
+            {
+                Err(_) => return Err(responses.timed_out(timeout)),
+                Ok(true) => {}
+                // A response may also have overtaken the credit.
+                Ok(false) => responses.items.take_failure().and_then(|end| responses.ended(end)).map_or(Ok(()), Err)?,
+            }
+            Ok((requests, ResponseStream(State::Open(responses))))
+        };
+        if let Route::Node(target) = &opening.to {
+            return start(target.clone(), plan.deadline).await;
+        }
+        let mut attempts = Attempts::new(&opening.shared, opening.to.clone(), plan);
+        let first = attempts.first()?;
+        attempts.run(first, |node, connect_by| start(Target::Id(node), connect_by), |_| false).await
+    }
+
+    async fn run(self) -> Result<ResponseStream<R>, CallError> {
+        let (opening, plan) = self.prepare(CallKind::ServerStream, None)?;
+        if let Route::Node(target) = &opening.to {
+            return Ok(ResponseStream(State::Open(opening.open(target, plan.deadline).await?.0)));
+        }
+        let timeout = plan.deadline.saturating_duration_since(Instant::now());
         let mut attempts = Attempts::new(&opening.shared, opening.to.clone(), plan);
         let mut attempt = attempts.first()?;
         let responses = loop {
             match opening.open(&Target::Id(attempt.callee.clone()), attempt.connect_by).await {
-                Ok(responses) => break responses,
+                Ok((responses, _)) => break responses,
                 Err(error) => attempt = attempts.after_failure(attempt, error).ok_or_else(|| attempts.error())?,
             }
         };
-        Ok(ResponseStream(State::First(Mutex::new(Box::pin(opening.first_response(responses, attempt, attempts))))))
+        Ok(ResponseStream(State::First(Mutex::new(Box::pin(
+            opening.first_response(responses, attempt, attempts, timeout),
+        )))))
     }
 }
 
@@ -144,6 +193,9 @@ struct Opening<R> {
     to: Route,
     method: String,
     request: EncodedValue,
+    kind: CallKind,
+    /// Type of the streamed requests.
+    items: Option<TypeInfo>,
     coder: Coder<R>,
     trace: Option<TraceContext>,
     /// Timeout for each response. `total` is the timeout for the whole stream, which ends at `deadline`.
@@ -159,15 +211,16 @@ impl<R: Send> Opening<R> {
         responses: Responses<R>,
         attempt: Attempt<Route>,
         mut attempts: Attempts<Route>,
+        timeout: Duration,
     ) -> Result<(Responses<R>, Option<R>), CallError> {
-        attempts.plan.deadline = self.deadline.min(Instant::now() + self.timeout);
+        attempts.plan.deadline = self.deadline.min(Instant::now() + timeout);
         let (mut opened, opening) = (Some(responses), &self);
         let read = |node, connect_by| {
             let opened = opened.take();
             async move {
                 let mut responses = match opened {
                     Some(responses) => responses,
-                    None => opening.open(&Target::Id(node), connect_by).await?,
+                    None => opening.open(&Target::Id(node), connect_by).await?.0,
                 };
                 let first = poll_fn(|context| responses.poll_item(context)).await.transpose()?;
                 Ok((responses, first))
@@ -177,29 +230,36 @@ impl<R: Send> Opening<R> {
     }
 
     /// Sends the request to a node.
-    async fn open(&self, target: &Target, by: Instant) -> Result<Responses<R>, CallError> {
-        let Self { ref shared, ref method, ref request, trace, total, deadline, .. } = *self;
+    async fn open(&self, target: &Target, by: Instant) -> Result<(Responses<R>, Option<Requests>), CallError> {
+        let Self { ref shared, ref method, ref request, kind, items: item_type, trace, total, deadline, .. } = *self;
         let timeout = by.saturating_duration_since(Instant::now());
         let window = shared.config.rpc.stream_window as u64;
         let opening = async {
             loop {
-                let items = ResponseStreamState::new(window);
                 match resolve(shared, target, method, request.body.len()).await? {
-                    Callee::Local(callee) => {
-                        let call = CallState::new(callee.clone(), true, deadline, trace);
-                        let request = local_request(call, method, request.clone());
-                        let (_running, out) = stream_local(shared, request, &items, window);
-                        return Ok((Source::Local { _running, out }, callee, items));
+                    call::Callee::Local(node) => {
+                        let call = CallState::new(node.clone(), true, deadline, trace);
+                        let schema = item_type.map(|kind| Arc::new(kind.signature(Usage::Response)));
+                        let request =
+                            HandlerRequest { items: schema, ..local_request(call.clone(), method, request.clone()) };
+                        let items = CallerItems::new(kind, window, None);
+                        let (streams, of_handler) = items.to_own_node(window);
+                        stream_local(shared, request, kind, &items, of_handler);
+                        return Ok((Source { callee: Callee::Local(call), _wanted: None }, node, streams));
                     }
-                    Callee::Peer(session, room) => {
+                    call::Callee::Peer(session, room) => {
                         let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
-                        let outgoing = OutgoingRequest { method, request, timeout_ms, trace };
-                        match session.calls().request_items(room, outgoing, items.clone(), window) {
+                        let outgoing = OutgoingRequest { method, request, timeout_ms, trace, items: item_type };
+                        let (items, node) = (CallerItems::new(kind, window, Some(&session)), session.peer.clone());
+                        match session.calls().request_items(room, outgoing, &items) {
                             Ok((id, _wanted)) => {
-                                let callee = session.peer.clone();
-                                return Ok((Source::Peer { session, id, _wanted }, callee, items));
+                                let streams = items.to_peer(&session, id);
+                                return Ok((Source { callee: Callee::Peer { session, id }, _wanted }, node, streams));
                             }
                             Err(RequestError::Overloaded) => return Err(CallError::Overloaded),
+                            Err(RequestError::Unsupported) => {
+                                return Err(CallError::RequestStreamUnsupported(node.name().clone()));
+                            }
                             // The session is closing, and `resolve` waits for the next one.
                             Err(RequestError::SessionEnded) => {}
                         }
@@ -208,14 +268,23 @@ impl<R: Send> Opening<R> {
             }
         };
         let opened = shared.in_runtime(|| tokio::time::timeout_at(by, opening)).await;
-        let (source, callee, items) = opened.map_err(|_| unsent(shared, target.name(), timeout))??;
+        let (source, callee, (writer, items)) = opened.map_err(|_| unsent(shared, target.name(), timeout))??;
         CallCounters::count(&shared.counters.made);
-        Ok(Responses {
+        let requests = writer.map(|writer| Requests {
+            shared: shared.clone(),
+            writer,
+            responses: items.clone(),
+            callee: source.callee.clone(),
+            deadline,
+            total_timeout: total,
+        });
+        let responses = Responses {
             shared: shared.clone(),
             source: Some(source),
             callee,
             method: method.clone(),
             request: request.kind,
+            is_single: !kind.streams_responses(),
             items,
             timeout: self.timeout,
             total,
@@ -223,15 +292,26 @@ impl<R: Send> Opening<R> {
             timer: Box::pin(shared.in_runtime(|| tokio::time::sleep_until(deadline))),
             is_waiting: false,
             coder: self.coder,
-        })
+        };
+        Ok((responses, requests))
     }
+}
+
+/// Parts of a call that the sender of its streamed requests needs.
+pub(super) struct Requests {
+    pub(super) shared: Arc<Shared>,
+    pub(super) writer: ItemWriter,
+    pub(super) responses: ItemReader,
+    pub(super) callee: Callee,
+    pub(super) deadline: Instant,
+    pub(super) total_timeout: Duration,
 }
 
 /// Responses of a streaming call, in the order in which they were sent. Also a [`Stream`](futures_core::Stream).
 ///
-/// The callee can send up to one window of unread responses
-/// ([`RpcConfig::stream_window`](crate::config::RpcConfig::stream_window), 256 KiB by default) and then waits. The
-/// stream ends with `None`, or after the first error. Dropping it cancels the call.
+/// The callee can send up to one window of unread responses, and then waits: see
+/// [`RpcConfig::stream_window`](crate::config::RpcConfig::stream_window). A complete stream ends with `None`. One that
+/// broke off ends with an error, which is followed by `None`. Dropping the stream cancels the call.
 ///
 /// See [`Node::handle_stream`](crate::Node::handle_stream) for an example.
 pub struct ResponseStream<R>(State<R>);
@@ -255,7 +335,9 @@ struct Responses<R> {
     callee: NodeId,
     method: String,
     request: TypeInfo,
-    items: Arc<ResponseStreamState>,
+    /// Whether the call ends with its first response.
+    is_single: bool,
+    items: ItemReader,
     /// Timeout for each response. `total` is the timeout for the whole stream.
     timeout: Duration,
     total: Duration,
@@ -267,35 +349,33 @@ struct Responses<R> {
 
 /// Origin of the responses. Dropping it cancels the call.
 #[derive(Debug)]
-enum Source {
-    Local { _running: EndOnDrop, out: Arc<ResponseStreamCredit> },
-    Peer { session: Arc<Session>, id: u64, _wanted: Option<oneshot::Receiver<()>> },
-}
-
-impl Source {
-    fn credit(&self, limit: u64) {
-        match self {
-            Self::Local { out, .. } => out.grant(limit),
-            Self::Peer { session, id, .. } => session.calls().credit(*id, limit),
-        }
-    }
-
-    /// Cancels the call. Returns whether the request was never sent.
-    fn cancel(&mut self) -> bool {
-        match self {
-            Self::Local { .. } => false,
-            Self::Peer { session, id, _wanted } => {
-                let is_unsent = session.calls().cancel(*id);
-                *_wanted = None;
-                is_unsent
-            }
-        }
-    }
+struct Source {
+    callee: Callee,
+    /// Cancels the transfer of a large request. It is dropped after the request was withdrawn.
+    _wanted: Option<oneshot::Receiver<()>>,
 }
 
 impl Drop for Source {
     fn drop(&mut self) {
-        self.cancel();
+        self.callee.cancel();
+    }
+}
+
+/// Handler of a running call.
+#[derive(Clone, Debug)]
+pub(super) enum Callee {
+    Local(Arc<CallState>),
+    Peer { session: Arc<Session>, id: u64 },
+}
+
+impl Callee {
+    /// Cancels the call. Returns whether the request was never sent.
+    pub(super) fn cancel(&self) -> bool {
+        match self {
+            Self::Local(call) => call.end(),
+            Self::Peer { session, id } => return session.calls().cancel(*id),
+        }
+        false
     }
 }
 
@@ -306,6 +386,8 @@ impl<R> ResponseStream<R> {
     /// - [`CallError::Timeout`] if no response arrived in time.
     /// - [`CallError::Disconnected`] if the session ended.
     /// - [`CallError::BadResponse`] if the response cannot be decoded.
+    /// - [`CallError::StreamInterrupted`], [`CallError::ResponseTooLarge`] or [`CallError::UnencodableResponse`] if the
+    ///   handler could not send all responses.
     /// - Other errors as reported by the callee.
     ///
     /// All responses before the error are returned first.
@@ -341,25 +423,31 @@ impl<R> ResponseStream<R> {
 impl<R> Responses<R> {
     /// Cancels the call. Returns whether the request was never sent.
     fn cancel(&mut self) -> bool {
-        self.source.as_mut().is_some_and(Source::cancel)
+        self.source.as_mut().is_some_and(|source| {
+            let is_unsent = source.callee.cancel();
+            source._wanted = None;
+            is_unsent
+        })
     }
 
     fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<R, CallError>>> {
         let coop = ready!(poll_proceed(context));
-        let Some(source) = &self.source else {
+        if self.source.is_none() {
             coop.made_progress();
             return Poll::Ready(None);
-        };
-        if let Poll::Ready((item, limit)) = self.items.poll_take(context) {
+        }
+        if let Poll::Ready(item) = self.items.poll_next(context.waker()) {
             coop.made_progress();
             self.is_waiting = false;
-            if let Some(limit) = limit {
-                source.credit(limit);
-            }
             return Poll::Ready(match item {
                 Ok((signature, body)) => {
                     match decode_response(&self.shared, &self.method, &self.coder, &signature, body) {
-                        Ok(item) => Some(Ok(item)),
+                        Ok(item) => {
+                            if self.is_single {
+                                self.ended(CallEnd::Status(CallStatus::Ok));
+                            }
+                            Some(Ok(item))
+                        }
                         Err(error) => Some(Err(self.fail(error))),
                     }
                 }
@@ -372,16 +460,20 @@ impl<R> Responses<R> {
         }
         ready!(self.timer.as_mut().poll(context));
         let timeout = if Instant::now() >= self.deadline { self.total } else { self.timeout };
+        Poll::Ready(Some(Err(self.timed_out(timeout))))
+    }
+
+    fn timed_out(&mut self, timeout: Duration) -> CallError {
         let error = match self.cancel() {
             true => unsent(&self.shared, self.callee.name(), timeout).into(),
             false => CallError::Timeout(timeout),
         };
-        Poll::Ready(Some(Err(self.fail(error))))
+        self.fail(error)
     }
 
     /// Handles the end of the stream.
     fn ended(&mut self, end: CallEnd) -> Option<CallError> {
-        if let Some(Source::Peer { session, id, .. }) = &self.source {
+        if let Some(Source { callee: Callee::Peer { session, id }, .. }) = &self.source {
             session.calls().forget(*id);
         }
         match end {

@@ -16,6 +16,7 @@ use super::{Call, CallContext, Destination, Method};
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
 use crate::error::CallError;
+use crate::session::calls::items::CallKind;
 use crate::shared::methods::{HandlerFuture, HandlerRequest, MethodHandler, Responder, supervise};
 use crate::sync::lock;
 use crate::wire::CallStatus;
@@ -236,8 +237,8 @@ where
         }))
     }
 
-    fn is_stream(&self) -> bool {
-        self.handler.is_stream()
+    fn kind(&self) -> CallKind {
+        self.handler.kind()
     }
 }
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
+use super::items::{CallEnd, CalleeItems};
 use crate::proto::calls::EarlyCancels;
 use crate::session::handlers::CallState;
-use crate::session::response_stream::ResponseStreamCredit;
 
 /// Number of cancels of unknown calls that are remembered, because a cancel may overtake a large request.
 const CANCELS_REMEMBERED: usize = 1024;
@@ -25,12 +25,7 @@ impl IncomingCalls {
     }
 
     /// Adds a call, unless the session has ended, the id is in use, or the call was cancelled before it arrived.
-    pub(super) fn start(
-        &mut self,
-        id: u64,
-        call: Arc<CallState>,
-        items: Option<Arc<ResponseStreamCredit>>,
-    ) -> Option<ServedId> {
+    pub(super) fn start(&mut self, id: u64, call: Arc<CallState>, items: CalleeItems) -> Option<ServedId> {
         if self.has_ended || self.running.contains_key(&id) || self.cancelled.take(id) {
             return None;
         }
@@ -78,5 +73,14 @@ pub(super) struct Running {
     /// Distinguishes handlers if the peer reuses the id of a finished call.
     serial: u64,
     pub(super) call: Arc<CallState>,
-    pub(super) items: Option<Arc<ResponseStreamCredit>>,
+    pub(super) items: CalleeItems,
+}
+
+impl Running {
+    /// Stops the handler, because its caller has gone.
+    pub(super) fn stop(self, end: CallEnd) {
+        // A handler that the end of its requests wakes must not run again.
+        self.call.end();
+        self.items.cut(end);
+    }
 }

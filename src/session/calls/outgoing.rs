@@ -1,12 +1,13 @@
 //! Calls of this node that wait for responses of the peer.
 
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::items::{CallEnd, CallerItems};
 use crate::id::BySerial;
-use crate::session::response_stream::{CallEnd, ResponseStreamState};
 use crate::wire::{CallSchema, CloseCode};
 
 /// Result of a call.
@@ -19,8 +20,8 @@ pub(crate) enum CallOutcome {
 /// Call whose outcome has not been passed to its caller yet.
 #[derive(Debug)]
 pub(crate) struct CompletedCall {
-    done: oneshot::Sender<CallOutcome>,
-    outcome: CallOutcome,
+    pub(super) done: oneshot::Sender<CallOutcome>,
+    pub(super) outcome: CallOutcome,
 }
 
 impl CompletedCall {
@@ -34,12 +35,14 @@ impl CompletedCall {
 pub(crate) enum RequestError {
     Overloaded,
     SessionEnded,
+    /// The peer accepts no streamed requests.
+    Unsupported,
 }
 
 #[derive(Debug)]
 pub(super) enum PendingCall {
     Unary(oneshot::Sender<CallOutcome>),
-    Items(Arc<ResponseStreamState>),
+    Items(CallerItems),
 }
 
 impl PendingCall {
@@ -47,7 +50,10 @@ impl PendingCall {
     pub(super) fn cut(self, end: CallEnd) {
         match self {
             Self::Unary(done) => drop(done.send(CallOutcome::Ended(end))),
-            Self::Items(items) => items.cut(end),
+            Self::Items(items) => {
+                items.responses.cut(end);
+                items.stop_requests();
+            }
         }
     }
 }
@@ -79,16 +85,18 @@ impl OutgoingCalls {
         Ok(id)
     }
 
-    /// Removes a call with a single response. Returns `None` if it was cancelled.
-    pub(super) fn complete(&mut self, id: u64, outcome: CallOutcome) -> Result<Option<CompletedCall>, CloseCode> {
-        match self.waiting.remove(&id) {
+    /// Removes a unary call, or returns the items of a streaming one. Returns `None` if the call was cancelled.
+    pub(super) fn complete(&mut self, id: u64) -> Option<PendingCall> {
+        let Entry::Occupied(call) = self.waiting.entry(id) else { return None };
+        Some(if let PendingCall::Items(items) = call.get() { PendingCall::Items(items.clone()) } else { call.remove() })
+    }
+
+    /// Returns the items of a streaming call, or `None` if it was cancelled.
+    pub(super) fn items(&self, id: u64) -> Result<Option<CallerItems>, CloseCode> {
+        match self.waiting.get(&id) {
+            Some(PendingCall::Items(items)) => Ok(Some(items.clone())),
+            Some(PendingCall::Unary(_)) => Err(CloseCode::PROTOCOL_VIOLATION),
             None => Ok(None),
-            Some(PendingCall::Unary(done)) => Ok(Some(CompletedCall { done, outcome })),
-            Some(stream) => {
-                // The end of the session also ends this call.
-                self.waiting.insert(id, stream);
-                Err(CloseCode::PROTOCOL_VIOLATION)
-            }
         }
     }
 

@@ -1,8 +1,9 @@
 //! Call frames that no connection has taken yet. A request among them can be withdrawn, and was certainly not executed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
+use super::items::NewStream;
 use crate::id::BySerial;
 use crate::session::lane::{BUFFER_KEPT, Lane, Large, LargeFrame, move_frames};
 use crate::session::schemas::SentSchemas;
@@ -18,6 +19,8 @@ pub(crate) struct CallQueue {
     pub(super) large: BTreeMap<u64, (LargeFrame, Option<u64>)>,
     /// Keys of the requests in `large`, by the id of their call.
     large_requests: BySerial<u64>,
+    /// Frames of [`Lane::Items`].
+    pub(crate) streams: VecDeque<NewStream>,
 }
 
 /// Frames of one [`Lane::Calls`].
@@ -26,6 +29,8 @@ struct SmallFrames {
     bytes: Vec<u8>,
     /// Size in the send buffer.
     cost: u64,
+    /// Number of bytes of the frames without a cost.
+    unmetered: usize,
     /// Requests in `bytes`, sorted by id.
     requests: Vec<Request>,
     /// Number of bytes that belong to withdrawn requests. It is less than half of all bytes, or zero.
@@ -78,7 +83,7 @@ impl SmallFrames {
 impl CallQueue {
     pub(crate) fn new(lanes: usize, schemas: SentSchemas) -> Self {
         let lanes = (0..lanes).map(|_| SmallFrames::default()).collect();
-        Self { schemas, lanes, large: BTreeMap::new(), large_requests: BySerial::default() }
+        Self { schemas, lanes, large: BTreeMap::new(), large_requests: BySerial::default(), streams: VecDeque::new() }
     }
 
     /// Returns the number of the lane for a call. Frames with the same key keep their order on one connection.
@@ -101,6 +106,7 @@ impl CallQueue {
         let start = frames.bytes.len();
         put(&mut self.schemas, &mut frames.bytes);
         frames.cost += cost;
+        frames.unmetered += if cost == 0 { frames.bytes.len() - start } else { 0 };
         if let Some(id) = request {
             // Ids are assigned under another lock, so a request may follow a few later ones.
             let at = frames.requests.iter().rposition(|earlier| earlier.id < id).map_or(0, |at| at + 1);
@@ -116,19 +122,21 @@ impl CallQueue {
         self.large_requests.extend(request.map(|id| (id, key)));
     }
 
-    /// Returns the size of the frames of a lane, in bytes.
-    pub(crate) fn queued(&self, lane: usize) -> usize {
-        self.lanes[lane].bytes.len() - self.lanes[lane].withdrawn
+    /// Returns the size of the frames of a lane that take no buffer space, in bytes.
+    pub(super) fn unmetered(&self, lane: usize) -> usize {
+        self.lanes[lane].unmetered
     }
 
-    pub(crate) fn has_large(&self) -> bool {
+    fn has_large(&self) -> bool {
         !self.large.is_empty()
     }
 
     /// Returns the lanes that have frames.
     pub(crate) fn filled(&self) -> impl Iterator<Item = Lane> {
-        let small = (0..self.lanes.len()).filter(|lane| self.queued(*lane) > 0).map(Lane::Calls);
-        small.chain(self.has_large().then_some(Lane::Large(Large::Call)))
+        let small = (0..self.lanes.len()).filter(|lane| !self.lanes[*lane].bytes.is_empty()).map(Lane::Calls);
+        small
+            .chain(self.has_large().then_some(Lane::Large(Large::Call)))
+            .chain((!self.streams.is_empty()).then_some(Lane::Items))
     }
 
     /// Withdraws a small request. Returns its cost, or `None` if a connection has already taken it.
@@ -155,6 +163,7 @@ impl CallQueue {
             frames.compact();
         }
         frames.requests.clear();
+        frames.unmetered = 0;
         self.schemas.declare(declared, bytes);
         move_frames(&mut frames.bytes, bytes);
         Some(std::mem::take(&mut frames.cost))
@@ -170,6 +179,7 @@ impl CallQueue {
     pub(crate) fn shrink(&mut self) {
         self.lanes.iter_mut().for_each(|frames| frames.bytes.shrink_to_fit());
         self.large_requests.shrink_to_fit();
+        self.streams.shrink_to_fit();
     }
 
     /// Allocated bytes of the buffers.
@@ -180,6 +190,7 @@ impl CallQueue {
 
     /// Removes all frames. Returns the ids of the requests among them, and the large frames. Dropping these wakes tasks.
     pub(crate) fn end(&mut self) -> (Vec<u64>, Vec<LargeFrame>) {
+        self.streams.clear();
         let small = self.lanes.iter_mut().flat_map(|frames| std::mem::take(frames).requests);
         let small = small.filter(|request| request.cost.is_some()).map(|request| request.id);
         let ids = small.chain(std::mem::take(&mut self.large_requests).into_keys()).collect();

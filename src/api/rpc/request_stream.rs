@@ -1,0 +1,254 @@
+//! Calls whose caller streams requests.
+
+use std::fmt;
+use std::future::{Future, IntoFuture};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_core::Stream;
+use tokio::task::coop::cooperative;
+use tokio::time::{Instant, timeout_at};
+
+use super::destination::Route;
+use super::stream::{Callee, Requests};
+use super::{CallParts, Destination, Method, RequestStream, ResponseStream, StreamingCall};
+use crate::api::message::coder::Coder;
+use crate::api::message::types::Message;
+use crate::api::node::handle::Node;
+use crate::error::{CallError, SendError};
+use crate::session::calls::items::{CallEnd, CallKind};
+use crate::session::calls::streams::{ItemReader, ItemWriter};
+use crate::shared::Shared;
+use crate::trace::TraceContext;
+use crate::wire::{Cause, Explanation};
+
+impl Node {
+    /// Calls a method that takes a stream of requests and returns one response. Await the returned
+    /// [`ClientStreamingCall`]. See [`Node::handle_client_stream`] for an example.
+    pub fn call_client_stream<Q: Message, I: Message, R: Message>(
+        &self,
+        to: impl Destination,
+        method: Method<Q, R, RequestStream<I>>,
+        request: Q,
+    ) -> ClientStreamingCall<Q, I, R> {
+        let parts = CallParts::new(self.shared(), method.coders(), method.retyped(), request);
+        ClientStreamingCall::new(parts, to.into_route(), Coder::of())
+    }
+
+    /// Calls a method that streams in both directions. Await the returned [`BidiStreamingCall`]. See
+    /// [`Node::handle_bidi_stream`] for an example.
+    pub fn call_bidi_stream<Q: Message, I: Message, R: Message>(
+        &self,
+        to: impl Destination,
+        method: Method<Q, R, RequestStream<I>>,
+        request: Q,
+    ) -> BidiStreamingCall<Q, I, R> {
+        let parts = CallParts::new(self.shared(), method.coders(), method.retyped(), request);
+        BidiStreamingCall::new(parts, to.into_route(), Coder::of())
+    }
+}
+
+/// Declares the builder of a call with streamed requests.
+macro_rules! builder {
+    ($(#[$doc:meta])* $name:ident: $kind:ident -> $responses:ident, $wrap:expr) => {
+        $(#[$doc])*
+        ///
+        /// Returns when the handler starts, which takes one round trip. No streamed request is sent before that, so a
+        /// call to a group goes on to another member if one rejects it. It stays with the member that has accepted it.
+        ///
+        /// The call then has no timeout by default, except within a handler, whose deadline also ends it. It fails
+        /// when the session with the callee ends.
+        ///
+        /// # Errors
+        /// [`CallError`] if the handler did not start. It is [`CallError::RequestStreamUnsupported`] for a node of
+        /// version 0.1.0.
+        ///
+        /// # Cancel safety
+        /// If the future is dropped, the call is cancelled, and the callee drops the handler if it has started.
+        #[must_use = "a call is made when it is awaited"]
+        pub struct $name<Q, I, R> {
+            call: StreamingCall<Q, R>,
+            items: Coder<I>,
+        }
+
+        impl<Q, I, R> $name<Q, I, R> {
+            pub(super) fn new(parts: CallParts<Q, R>, to: Route, items: Coder<I>) -> Self {
+                Self { call: StreamingCall::new(parts, to).idle_timeout(None), items }
+            }
+
+            /// Sets the time within which the handler must start, including the time to connect. The default is
+            /// [`Config::call_timeout`](crate::Config::call_timeout), which is 5 seconds by default.
+            pub fn start_timeout(self, timeout: Duration) -> Self {
+                Self { call: self.call.timeout(timeout), ..self }
+            }
+
+            /// Sets the timeout for the whole call, after which the handler is dropped. The maximum is one year.
+            pub fn total_timeout(self, timeout: Duration) -> Self {
+                Self { call: self.call.total_timeout(timeout), ..self }
+            }
+
+            /// Sets the timeout for each wait for a response. It starts when the caller begins to wait.
+            pub fn idle_timeout(self, timeout: impl Into<Option<Duration>>) -> Self {
+                Self { call: self.call.idle_timeout(timeout), ..self }
+            }
+
+            /// Sets the trace context of the call. See [`Call::trace`](crate::rpc::Call::trace).
+            pub fn trace(self, trace: TraceContext) -> Self {
+                Self { call: self.call.trace(trace), ..self }
+            }
+
+            /// Declares that the handler may start more than once: see
+            /// [`Call::idempotent`](crate::rpc::Call::idempotent). Only one handler receives the streamed requests.
+            pub fn idempotent(self) -> Self {
+                Self { call: self.call.idempotent(), ..self }
+            }
+        }
+
+        impl<Q, I, R> fmt::Debug for $name<Q, I, R> {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.debug_tuple(stringify!($name)).field(&self.call).finish()
+            }
+        }
+
+        impl<Q: Send + 'static, I: 'static, R: Send + 'static> IntoFuture for $name<Q, I, R> {
+            type Output = Result<(RequestSender<I>, $responses<R>), CallError>;
+            type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+            fn into_future(self) -> Self::IntoFuture {
+                let Self { call, items } = self;
+                Box::pin(cooperative(async move {
+                    let (requests, responses) = call.start_with_requests(CallKind::$kind, items.kind).await?;
+                    Ok((RequestSender::new(requests, items), $wrap(responses)))
+                }))
+            }
+        }
+    };
+}
+
+builder! {
+    /// A call with a stream of requests and one response, created by [`Node::call_client_stream`]. It is made when it is
+    /// awaited, and returns a [`RequestSender`] and a [`ResponseFuture`].
+    ClientStreamingCall: ClientStream -> ResponseFuture, ResponseFuture
+}
+
+builder! {
+    /// A call with streams in both directions, created by [`Node::call_bidi_stream`]. It is made when it is awaited, and
+    /// returns a [`RequestSender`] and a [`ResponseStream`].
+    BidiStreamingCall: BidiStream -> ResponseStream, std::convert::identity
+}
+
+/// Sends the streamed requests of a call.
+///
+/// **End them with [`finish`](Self::finish).** If the sender is dropped without it, the call is cancelled, and its
+/// response is [`CallError::StreamInterrupted`]. So the handler never takes a part of the requests for all of them.
+#[must_use = "dropping the sender cancels the call"]
+pub struct RequestSender<I> {
+    shared: Arc<Shared>,
+    writer: ItemWriter,
+    responses: ItemReader,
+    callee: Callee,
+    coder: Coder<I>,
+    deadline: Instant,
+    total_timeout: Duration,
+    /// Error of the last request, if it was not sent.
+    failure: Option<SendError>,
+    is_finished: bool,
+}
+
+impl<I> RequestSender<I> {
+    fn new(Requests { shared, writer, responses, callee, deadline, total_timeout }: Requests, coder: Coder<I>) -> Self {
+        Self { shared, writer, responses, callee, coder, deadline, total_timeout, failure: None, is_finished: false }
+    }
+
+    pub(super) fn max_size(&self) -> usize {
+        match &self.callee {
+            Callee::Local(_) => self.shared.config.max_message_size,
+            Callee::Peer { session, .. } => session.max_message,
+        }
+    }
+
+    /// Sends a request. Waits while the handler has a full window of unread requests. A request above 16 KiB that does
+    /// not fit the window waits until the handler asks for it.
+    ///
+    /// Requests arrive in order and without gaps. This function returns when the request is accepted, which does not
+    /// mean that the handler has read it. If the handler also streams, read its responses at the same time, because it
+    /// may wait for that.
+    ///
+    /// # Errors
+    /// - [`SendError::StreamClosed`] if the handler reads no more requests, or the call has ended. The response of the
+    ///   call has the reason.
+    /// - [`SendError::Timeout`] at the deadline of the call.
+    /// - [`SendError::TooLarge`] or [`SendError::Codec`] for this request. The stream continues.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the request is not sent.
+    pub async fn send(&mut self, item: I) -> Result<(), SendError> {
+        tokio::task::consume_budget().await;
+        let value = self.coder.encode(item).map_err(SendError::from);
+        let value = value.and_then(|value| SendError::check_size(value.body.len(), self.max_size()).map(|()| value));
+        let value = value.inspect_err(|error| self.failure = Some(error.clone()))?;
+        let sent = self.shared.in_runtime(|| timeout_at(self.deadline, self.writer.send(value))).await;
+        self.failure = sent.is_err().then_some(SendError::Timeout(self.total_timeout));
+        self.failure.clone().map_or(if sent == Ok(true) { Ok(()) } else { Err(SendError::StreamClosed) }, Err)
+    }
+
+    /// Ends the requests. The handler reads those that were sent, and can still respond. Never waits.
+    ///
+    /// # Errors
+    /// The error of the last [`send`](Self::send), unless that was [`SendError::StreamClosed`]. The requests are then
+    /// incomplete, so the call is cancelled.
+    pub fn finish(mut self) -> Result<(), SendError> {
+        if let Some(error) = self.failure.take() {
+            return Err(error);
+        }
+        self.writer.finish();
+        self.is_finished = true;
+        Ok(())
+    }
+}
+
+impl<I> Drop for RequestSender<I> {
+    fn drop(&mut self) {
+        if !self.is_finished && !self.writer.is_aborted() {
+            let end = match Instant::now() < self.deadline {
+                true => CallEnd::Explained(Explanation::new(Cause::Interrupted, "caller did not finish its requests")),
+                false => CallEnd::Status(crate::wire::CallStatus::DeadlineExceeded),
+            };
+            self.responses.cut(end);
+            self.callee.cancel();
+        }
+    }
+}
+
+impl<I> fmt::Debug for RequestSender<I> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RequestSender").finish_non_exhaustive()
+    }
+}
+
+/// Future of the response to a [`ClientStreamingCall`]. The handler may respond before it has read all requests.
+///
+/// # Errors
+/// [`CallError`] if the call fails or its deadline passes.
+///
+/// # Cancel safety
+/// Dropping the future cancels the call. To wait for it more than once, for example in `select!`, await a mutable
+/// reference to it.
+#[must_use = "dropping the response cancels the call"]
+pub struct ResponseFuture<R>(ResponseStream<R>);
+
+impl<R> Future for ResponseFuture<R> {
+    type Output = Result<R, CallError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll_next(context).map(|response| response.unwrap_or(Err(CallError::Cancelled)))
+    }
+}
+
+impl<R> fmt::Debug for ResponseFuture<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ResponseFuture").field(&self.0).finish()
+    }
+}

@@ -1,0 +1,256 @@
+//! The two ends of a stream of items. The other end is on this node or on the peer of a session.
+
+use std::sync::{Arc, OnceLock};
+use std::task::{Poll, Waker};
+
+use bytes::Bytes;
+
+use crate::clock::now;
+use crate::proto::calls::{ItemReceiver, ItemSender, Notice, WindowTuner};
+use crate::session::Session;
+use crate::session::calls::EncodedValue;
+use crate::session::calls::items::{
+    CallEnd, CallKind, CalleeItems, CallerItems, Growth, Item, NewStream, Pushed, ReceivedItems, SentItems,
+};
+use crate::session::lane::Direction;
+use crate::session::schemas::Usage;
+use crate::wire::{CallHeader, CallSchemaRef, CallStatus};
+
+/// Initial window of the streamed requests of a peer, in bytes. It is small, because the peer decides how many streams
+/// there are: with the default limits, each handler for one peer can have one.
+pub(crate) const REQUEST_WINDOW: u64 = 16 * 1024;
+
+/// Unit in which windows grow and take memory from the budget, in bytes.
+const WINDOW_STEP: u64 = 64 * 1024;
+
+/// Location of the other end of a stream.
+#[derive(Clone, Debug)]
+enum Far<T> {
+    Local(T),
+    Peer { session: Arc<Session>, id: u64, direction: Direction },
+}
+
+/// Sending end of a stream.
+#[derive(Debug)]
+pub(crate) struct ItemWriter {
+    items: Arc<SentItems>,
+    reader: Far<Arc<ReceivedItems>>,
+    /// Schema of the items, and its declaration for their QUIC stream.
+    schema: OnceLock<(CallSchemaRef, Bytes)>,
+}
+
+/// Reading end of a stream.
+#[derive(Clone, Debug)]
+pub(crate) struct ItemReader {
+    items: Arc<ReceivedItems>,
+    writer: Far<Arc<SentItems>>,
+}
+
+/// Streams of one side of a call.
+#[derive(Debug, Default)]
+pub(crate) struct Streams {
+    pub(crate) writer: Option<ItemWriter>,
+    pub(crate) reader: Option<ItemReader>,
+}
+
+impl CallerItems {
+    /// Creates the items of a call whose responses have this initial window. `session` is absent for a call to this
+    /// node.
+    pub(crate) fn new(kind: CallKind, window: u64, session: Option<&Session>) -> Self {
+        let growth = session.filter(|session| session.accepts_streams).map(|_| growth(window, window));
+        let requests = kind.streams_requests().then(|| match session {
+            Some(_) => ItemSender::new(0).strict(),
+            None => ItemSender::new(0),
+        });
+        Self {
+            kind,
+            responses: ReceivedItems::new(ItemReceiver::new(window), growth),
+            requests: requests.map(SentItems::new),
+        }
+    }
+
+    /// Returns the caller's streams of a call to a peer.
+    pub(crate) fn to_peer(&self, session: &Arc<Session>, id: u64) -> (Option<ItemWriter>, ItemReader) {
+        let writer =
+            self.requests.clone().map(|items| ItemWriter::new(items, Far::peer(session, id, Direction::Request)));
+        (writer, ItemReader { items: self.responses.clone(), writer: Far::peer(session, id, Direction::Response) })
+    }
+
+    /// Returns the streams of the caller and of the handler of a call to this node.
+    pub(crate) fn to_own_node(&self, window: u64) -> ((Option<ItemWriter>, ItemReader), Streams) {
+        let connect = |sent: Arc<SentItems>, received: Arc<ReceivedItems>| {
+            let reader = ItemReader { items: received.clone(), writer: Far::Local(sent.clone()) };
+            (ItemWriter::new(sent, Far::Local(received)), reader)
+        };
+        let (writer, responses) = connect(SentItems::new(ItemSender::new(window)), self.responses.clone());
+        let requests =
+            self.requests.clone().map(|sent| connect(sent, ReceivedItems::new(ItemReceiver::new(window), None)));
+        let (requests, reader) = requests.unzip();
+        ((requests, responses), Streams { writer: self.kind.streams_responses().then_some(writer), reader })
+    }
+}
+
+impl CalleeItems {
+    /// Creates the items of a peer's call. `limit` is the credit for streamed responses, and `window` the usual window.
+    pub(crate) fn new(kind: CallKind, limit: u64, window: u64) -> Self {
+        let initial = window.min(REQUEST_WINDOW);
+        let requests = || ReceivedItems::new(ItemReceiver::new(initial).strict(), Some(growth(initial, window)));
+        Self {
+            requests: kind.streams_requests().then(requests),
+            responses: kind.streams_responses().then(|| SentItems::new(ItemSender::new(limit))),
+        }
+    }
+
+    /// Returns the streams of the handler.
+    pub(crate) fn streams(&self, session: &Arc<Session>, id: u64) -> Streams {
+        let (responses, requests) = (self.responses.clone(), self.requests.clone());
+        Streams {
+            writer: responses.map(|items| ItemWriter::new(items, Far::peer(session, id, Direction::Response))),
+            reader: requests.map(|items| ItemReader { items, writer: Far::peer(session, id, Direction::Request) }),
+        }
+    }
+}
+
+fn growth(initial: u64, usual: u64) -> Growth {
+    Growth { tuner: WindowTuner::new(initial, usual, now()), memory: Vec::new() }
+}
+
+impl<T> Far<T> {
+    fn peer(session: &Arc<Session>, id: u64, direction: Direction) -> Self {
+        Self::Peer { session: session.clone(), id, direction }
+    }
+}
+
+impl ItemWriter {
+    fn new(items: Arc<SentItems>, reader: Far<Arc<ReceivedItems>>) -> Self {
+        Self { items, reader, schema: OnceLock::new() }
+    }
+
+    /// Sends an item. Waits for credit and buffer space. Returns false if the stream has ended.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, nothing is sent.
+    pub(crate) async fn send(&self, value: EncodedValue) -> bool {
+        let len = value.body.len();
+        let (session, id, direction) = match &self.reader {
+            Far::Peer { session, id, direction } => (session, *id, *direction),
+            Far::Local(reader) => {
+                self.items.sendable(len, |_| {}).await;
+                let item = (Arc::new(value.kind.signature(Usage::Response)), value.body);
+                return self.items.number(len).is_some_and(|number| reader.arrived(number, item).is_ok());
+            }
+        };
+        let calls = session.calls();
+        self.items.sendable(len, |number| calls.push_header(id, &CallHeader::RequestBlocked { id, number })).await;
+        if !session.accepts_streams {
+            return calls.push_shared_item(id, &self.items, value).await;
+        }
+        let (signature, declaration) = self.schema.get_or_init(|| calls.declare(value.kind));
+        let put_head = |number, out: &mut Vec<u8>| match (direction, signature.clone()) {
+            (Direction::Request, signature) => CallHeader::RequestItem { id, number, signature }.put(out, len),
+            (Direction::Response, signature) => CallHeader::StreamItem { id, number, signature }.put(out, len),
+        };
+        let mut permit = None;
+        loop {
+            match self.items.push(permit.take(), &value.body, put_head) {
+                Pushed::Ended => return false,
+                Pushed::NeedsPermit => match calls.reserve_batch().await {
+                    None => return false,
+                    reserved => permit = reserved,
+                },
+                Pushed::NeedsWriter => {
+                    calls.push_stream(NewStream { declaration: declaration.clone(), items: self.items.clone() });
+                    break;
+                }
+                Pushed::Queued => break,
+            }
+        }
+        calls.count_sent_item(direction, len);
+        true
+    }
+
+    /// Waits for the first credit, or until the end. Returns whether there was credit.
+    pub(crate) async fn started(&self) -> bool {
+        self.items.sendable(0, |_| {}).await;
+        self.items.has_credit()
+    }
+
+    /// Ends a stream of responses, and returns their number. The end of the call tells the reader.
+    pub(crate) fn end(&self) -> u64 {
+        self.items.end()
+    }
+
+    /// Ends a stream of requests, and tells the reader.
+    pub(crate) fn finish(&self) {
+        let items = self.items.end();
+        match &self.reader {
+            // The reader has gone, and some of the items were dropped.
+            _ if self.is_aborted() => {}
+            Far::Local(reader) => _ = reader.finish(items, CallEnd::Status(CallStatus::Ok)),
+            Far::Peer { session, id, .. } => {
+                session.calls().push_header(*id, &CallHeader::RequestEnd { id: *id, items })
+            }
+        }
+    }
+
+    /// Returns whether the reader has gone.
+    pub(crate) fn is_aborted(&self) -> bool {
+        self.items.is_aborted()
+    }
+}
+
+impl ItemReader {
+    /// Returns the next item, or the end of the stream.
+    pub(crate) fn poll_next(&self, waker: &Waker) -> Poll<Result<Item, CallEnd>> {
+        let (polled, notice) =
+            self.items.poll_take(waker, |growth, consumed, window| self.tune(growth, consumed, window));
+        notice.into_iter().for_each(|notice| self.notify(notice));
+        polled
+    }
+
+    /// Returns the next window, as far as the budget of the node allows it.
+    fn tune(&self, Growth { tuner, memory }: &mut Growth, consumed: u64, window: u64) -> u64 {
+        let Far::Peer { session, .. } = &self.writer else { return window };
+        let Some(wanted) = tuner.on_credit_due(consumed, window, now(), || session.rtt()) else { return window };
+        let more = wanted - tuner.initial();
+        let more = if wanted > window { more.next_multiple_of(WINDOW_STEP) } else { more };
+        session.budgets.streams.cover(memory, session.source, more as usize, WINDOW_STEP as usize);
+        tuner.initial() + memory.len() as u64 * WINDOW_STEP
+    }
+
+    fn notify(&self, notice: Notice) {
+        let (session, id, direction) = match &self.writer {
+            Far::Local(writer) => return writer.on_notice(notice),
+            Far::Peer { session, id, direction } => (session, *id, *direction),
+        };
+        let head = match (notice, direction) {
+            (Notice::Limit(limit), Direction::Response) => CallHeader::MaxStreamData { id, limit },
+            (Notice::Limit(limit), Direction::Request) => CallHeader::MaxRequestData { id, limit },
+            (Notice::Awaited(number), _) => CallHeader::RequestAwaited { id, number },
+        };
+        session.calls().push_header(id, &head);
+    }
+
+    /// Grants the first credit for streamed requests, which tells the caller that its handler starts.
+    pub(crate) fn start(&self) {
+        self.notify(Notice::Limit(self.items.limit()));
+    }
+
+    /// Tells the sender of streamed requests that the others will not be read.
+    pub(crate) fn stop(&self) {
+        match &self.writer {
+            Far::Local(writer) => writer.abort(),
+            Far::Peer { session, id, .. } => session.calls().push_header(*id, &CallHeader::StopRequests { id: *id }),
+        }
+    }
+
+    /// Takes the end of a stream that failed before its first item.
+    pub(crate) fn take_failure(&self) -> Option<CallEnd> {
+        self.items.take_failure()
+    }
+
+    /// Ends the stream after the items that have arrived, unless it is complete.
+    pub(crate) fn cut(&self, end: CallEnd) {
+        self.items.cut(end);
+    }
+}
