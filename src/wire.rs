@@ -544,10 +544,10 @@ layouts! {
         0x30 = RequestEnd { id: u64, items: u64 },
         /// Total credit for the streamed requests of a call. There is none until the handler starts.
         0x31 = MaxRequestData { id: u64, limit: u64 },
-        /// A streamed request is too large for the credit.
-        0x32 = RequestBlocked { id: u64, number: u64 },
+        /// A streamed request with a body of this size is too large for the credit.
+        0x32 = RequestBlocked { id: u64, number: u64, size: u64 },
         /// The handler waits for this streamed request, which may therefore exceed the credit.
-        0x33 = RequestAwaited { id: u64, number: u64 },
+        0x33 = RequestAwaited { id: u64, number: u64, size: u64 },
         /// The handler reads no more streamed requests. The call continues.
         0x34 = StopRequests { id: u64 },
     }

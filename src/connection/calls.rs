@@ -209,7 +209,8 @@ impl CallReader {
                 // The stream carries schema declarations, followed by one frame with a body.
                 StreamKind::LargeCall => !self.is_served && (is_schema || head.has_body()),
                 StreamKind::Items => {
-                    is_schema || matches!(head, CallHeader::StreamItem { .. } | CallHeader::RequestItem { .. })
+                    is_schema && self.schemas.is_empty()
+                        || matches!(head, CallHeader::StreamItem { .. } | CallHeader::RequestItem { .. })
                 }
                 _ => true,
             };

@@ -2,21 +2,28 @@
 //! delays no other call. If the connection is replaced, the items continue on a stream of the next one.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
-use super::ConnectionDriver;
+use super::{CALL_PRIORITY, ConnectionDriver};
+use crate::clock::now;
 use crate::session::calls::items::NewStream;
 use crate::session::lane::{Lane, Take};
 use crate::sync::lock;
 use crate::transport::connection::{Sender, StreamError};
 use crate::wire::StreamKind;
 
+/// A stream has the priority of calls while it sends at most this many bytes in this time, which is 5 Mbit/s. So calls
+/// that fill a path do not stop a log or a chat, and a transfer does not stop messages.
+const INTERACTIVE: (usize, Duration) = (64 * 1024, Duration::from_millis(100));
+
 /// Opens a stream for each call that has items, and starts its writer.
 pub(super) async fn write_items(driver: &Arc<ConnectionDriver>) -> Result<(), StreamError> {
     let (mut writing, is_leaving) = (JoinSet::new(), watch::Sender::new(false));
+    let large_turns = Arc::new(Semaphore::new(driver.large_streams));
     let ended = |written: Result<_, _>| written.unwrap_or(Err(StreamError::ConnectionEnded));
     loop {
         std::iter::from_fn(|| writing.try_join_next()).try_for_each(ended)?;
@@ -27,12 +34,12 @@ pub(super) async fn write_items(driver: &Arc<ConnectionDriver>) -> Result<(), St
                 () = driver.lanes.notified(Lane::Items) => {}
                 Some(written) = writing.join_next() => ended(written)?,
             },
+            Take::Frames(new) if new.items.is_aborted() => {}
             Take::Frames(new) => {
-                let mut stream = driver.connection.open_items().await?;
+                let stream = driver.connection.open_items().await?;
                 lock(&driver.lanes.writers).opened += 1;
-                // The peer limits the time until the first byte of a stream, which starts when it sees a later stream.
-                stream.write(&[StreamKind::Items.to_byte()]).await?;
-                writing.spawn(write_call(driver.clone(), stream, new, is_leaving.subscribe()).in_current_span());
+                let call = write_call(driver.clone(), stream, new, large_turns.clone(), is_leaving.subscribe());
+                writing.spawn(call.in_current_span());
             }
         }
     }
@@ -48,18 +55,26 @@ async fn write_call(
     driver: Arc<ConnectionDriver>,
     mut stream: Sender,
     NewStream { declaration, items }: NewStream,
+    large_turns: Arc<Semaphore>,
     mut is_leaving: watch::Receiver<bool>,
 ) -> Result<(), StreamError> {
     let writing = async {
-        stream.write_chunk(declaration).await?;
+        stream.set_priority(CALL_PRIORITY);
+        stream.write_chunks(&mut [vec![StreamKind::Items.to_byte()].into(), declaration]).await?;
+        let (mut bytes, mut since) = (0, now());
         loop {
             let (batch, is_last) = items.take(*is_leaving.borrow_and_update());
             if let Some(mut batch) = batch {
                 driver.on_write();
-                // QUIC keeps the buffer, and limits only its length.
-                batch.frames.shrink_to(2 * batch.frames.len());
-                let chunks = [std::mem::take(&mut batch.frames).into(), std::mem::take(&mut batch.body)];
-                stream.write_chunks(&mut { chunks }).await?;
+                let mut chunks = [batch.take_frames(), std::mem::take(&mut batch.body)];
+                if now() >= since + INTERACTIVE.1 {
+                    (bytes, since) = (0, now());
+                }
+                bytes += chunks[0].len() + chunks[1].len();
+                stream.set_priority(if bytes > INTERACTIVE.0 { 0 } else { CALL_PRIORITY });
+                // The peer has memory for few large frames. Many that wait for it would fill the window of the connection.
+                let _turn = if chunks[1].is_empty() { None } else { large_turns.acquire().await.ok() };
+                stream.write_chunks(&mut chunks).await?;
             }
             if is_last {
                 stream.finish();

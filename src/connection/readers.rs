@@ -12,10 +12,12 @@ use tracing::Instrument;
 use super::calls::CallReader;
 use super::{ConnectionDriver, frame_memory};
 use crate::clock::now;
+use crate::config::LONGEST;
 use crate::connection::delivery::DeliveryPass;
 use crate::connection::frame_memory::FrameMemory;
 use crate::event_log::target;
 use crate::handoff::Handoff;
+use crate::session::calls::budgets::READER_COST;
 use crate::sync::lock;
 use crate::transport::connection::{Receiver, StreamError};
 use crate::wire::services::{MAX_NUMBERED, is_background, numbered};
@@ -86,8 +88,13 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, control: Optio
                 readers.spawn(read_new(driver.clone(), stream, timeouts, is_valid).in_current_span());
             }
             Ok(stream) = driver.connection.accept_items(), if accepts_items => {
-                let is_valid = |kind| kind == StreamKind::Items;
-                item_readers.spawn(read_new(driver.clone(), stream, timeouts, is_valid).in_current_span());
+                // The stream of a call that has ended can stay open, so the number of calls is no bound.
+                let Some(memory) = driver.session.budgets.streams.readers.try_take(driver.session.source, READER_COST) else {
+                    return driver.close(CloseCode::LIMIT_REACHED);
+                };
+                // The first byte may wait behind all calls, and the stream may be quiet after it anyway.
+                let reading = read_new(driver.clone(), stream, (LONGEST, config.frame_timeout), |kind| kind == StreamKind::Items);
+                item_readers.spawn(async move { let _memory = memory; reading.await }.in_current_span());
             }
             Some(_) = readers.join_next() => {}
             Some(_) = item_readers.join_next() => {}

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{ConnectionDriver, USER_PINGS};
 use crate::clock::now;
-use crate::proto::calls::Notice;
+use crate::proto::calls::{LargeItem, Notice};
 use crate::proto::flow::{CreditLimit, CreditScarcity};
 use crate::session::Session;
 use crate::session::calls::items::CallEnd;
@@ -60,9 +60,11 @@ pub(super) fn receive_call(
         }
         CallHeader::MaxStreamData { id, limit } => notify(Direction::Response, id, Notice::Limit(limit))?,
         CallHeader::MaxRequestData { id, limit } => notify(Direction::Request, id, Notice::Limit(limit))?,
-        CallHeader::RequestAwaited { id, number } => notify(Direction::Request, id, Notice::Awaited(number))?,
-        CallHeader::RequestBlocked { id, number } => {
-            calls.on_request_blocked(id, number);
+        CallHeader::RequestAwaited { id, number, size } => {
+            notify(Direction::Request, id, Notice::Awaited(LargeItem { number, size }))?
+        }
+        CallHeader::RequestBlocked { id, number, size } => {
+            calls.on_request_blocked(id, LargeItem { number, size: size.min(session.max_message as u64) });
             true
         }
         CallHeader::RequestEnd { id, items } => calls.on_request_end(id, items).map(|()| true)?,

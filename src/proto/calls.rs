@@ -8,7 +8,7 @@
 //! most one window and one item.
 //!
 //! A peer can start many calls, so streams of requests are *strict*: an item may exceed the limit by [`MAX_EXCESS`]. A
-//! larger one is sent only when the handler waits for it.
+//! larger one is sent only when the handler waits for it, and its node has memory for it.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -51,8 +51,21 @@ pub(crate) enum Violation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Notice {
     Limit(u64),
-    /// The reader waits for the item with this number, which may exceed the limit.
-    Awaited(u64),
+    /// The reader waits for this item, which may exceed the limit.
+    Awaited(LargeItem),
+}
+
+/// Item that needs the permission of its reader. After a cancelled send, a larger one can have the same number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LargeItem {
+    pub(crate) number: u64,
+    /// Size of its body in bytes.
+    pub(crate) size: u64,
+}
+
+/// Returns whether a permission is sufficient for an item.
+fn covers(permitted: Option<LargeItem>, number: u64, body: usize) -> bool {
+    permitted.is_some_and(|item| item.number == number && item.size >= body as u64)
 }
 
 /// The sending side of one stream.
@@ -62,9 +75,9 @@ pub(crate) struct ItemSender {
     max_excess: u64,
     sent: u64,
     items: u64,
-    /// Number of the last item that was reported as blocked, and of the last one that the reader has awaited.
-    blocked: Option<u64>,
-    awaited: Option<u64>,
+    /// Last item that was reported as blocked, and last one that the reader has awaited.
+    blocked: Option<LargeItem>,
+    awaited: Option<LargeItem>,
     has_ended: bool,
 }
 
@@ -87,13 +100,13 @@ impl ItemSender {
 
     /// Returns whether there is credit for an item with a body of this size.
     pub(crate) fn may_send(&self, body: usize) -> bool {
-        self.sent < self.limit && (self.fits(body) || self.awaited == Some(self.items))
+        self.sent < self.limit && (self.fits(body) || covers(self.awaited, self.items, body))
     }
 
-    /// Returns the number of the next item once, if it is too large to wait only for credit.
-    pub(crate) fn take_blocked(&mut self, body: usize) -> Option<u64> {
-        let is_new = body > MAX_UNASKED && !self.fits(body) && self.blocked != Some(self.items);
-        is_new.then(|| *self.blocked.insert(self.items))
+    /// Returns the next item once, if it is too large to wait only for credit.
+    pub(crate) fn take_blocked(&mut self, body: usize) -> Option<LargeItem> {
+        let is_new = body > MAX_UNASKED && !self.fits(body) && !covers(self.blocked, self.items, body);
+        is_new.then(|| *self.blocked.insert(LargeItem { number: self.items, size: body as u64 }))
     }
 
     /// Returns the number for the next item, or `None` after the end of the stream.
@@ -118,7 +131,7 @@ impl ItemSender {
     pub(crate) fn on_notice(&mut self, notice: Notice) {
         match notice {
             Notice::Limit(limit) => self.limit = self.limit.max(limit),
-            Notice::Awaited(number) => self.awaited = self.awaited.max(Some(number)),
+            Notice::Awaited(item) => self.awaited = self.awaited.max(Some(item)),
         }
     }
 }
@@ -137,9 +150,9 @@ pub(crate) struct ItemReceiver<T, E> {
     window: u64,
     limit: u64,
     max_excess: u64,
-    /// Number of the item that the sender has reported as blocked, and of the last one that may exceed the limit.
-    blocked: Option<u64>,
-    awaited: Option<u64>,
+    /// Item that the sender has reported as blocked, and last one that may exceed the limit.
+    blocked: Option<LargeItem>,
+    awaited: Option<LargeItem>,
     /// Cost of all items that have arrived, in bytes.
     received: u64,
     /// Number and cost of the item with the highest number.
@@ -183,9 +196,19 @@ impl<T, E> ItemReceiver<T, E> {
     }
 
     /// Records that the sender needs permission for an item. Returns whether the reader must be polled for it.
-    pub(crate) fn on_blocked(&mut self, number: u64) -> bool {
-        self.blocked = self.blocked.max(Some(number));
-        number == self.next
+    pub(crate) fn on_blocked(&mut self, item: LargeItem) -> bool {
+        self.blocked = self.blocked.max(Some(item));
+        item.number == self.next
+    }
+
+    /// Returns the item that the reader would read next, if it needs a permission.
+    pub(crate) fn blocked(&self) -> Option<LargeItem> {
+        self.blocked.filter(|item| item.number == self.next && self.ready.is_empty() && self.awaited < self.blocked)
+    }
+
+    pub(crate) fn permit(&mut self, item: LargeItem) -> Notice {
+        self.awaited = self.awaited.max(Some(item));
+        Notice::Awaited(item)
     }
 
     /// Accepts an item. Returns whether there is something new to read.
@@ -202,7 +225,8 @@ impl<T, E> ItemReceiver<T, E> {
         let cost = body as u64 + ITEM_OVERHEAD;
         let last = self.last.filter(|(last, _)| *last > number).unwrap_or((number, cost));
         // All other items that have arrived were sent before the one with the highest number.
-        let fits = self.received + cost <= self.limit.saturating_add(self.max_excess) || self.awaited == Some(number);
+        let fits =
+            self.received + cost <= self.limit.saturating_add(self.max_excess) || covers(self.awaited, number, body);
         if self.received + cost - last.1 >= self.limit || !fits {
             return Err(Violation::CreditExceeded);
         }
@@ -263,8 +287,7 @@ impl<T, E> ItemReceiver<T, E> {
         if let Some((_, end)) = self.end.take_if(|(items, _)| *items == self.next) {
             return (NextItem::End(end), None);
         }
-        let is_awaited = self.blocked == Some(self.next) && self.awaited != self.blocked;
-        (NextItem::Pending, is_awaited.then(|| Notice::Awaited(*self.awaited.insert(self.next))))
+        (NextItem::Pending, None)
     }
 
     /// Returns the cost of the items that are buffered for the reader.
@@ -291,8 +314,9 @@ impl WindowTuner {
         Self { initial, usual, since: (now, 0), was_empty: false }
     }
 
-    pub(crate) fn initial(&self) -> u64 {
-        self.initial
+    /// Returns the initial and the usual window.
+    pub(crate) fn windows(&self) -> (u64, u64) {
+        (self.initial, self.usual)
     }
 
     pub(crate) fn on_empty(&mut self) {
@@ -425,13 +449,17 @@ mod tests {
         let (mut sender, mut reader) = (ItemSender::new(1000).strict(), receiver(1000).strict());
         assert_eq!(reader.receive(sender.send(1).unwrap(), 1, 10), Ok(true));
         assert!(sender.may_send(MAX_UNASKED) && !sender.may_send(LARGE));
-        assert_eq!([sender.take_blocked(LARGE), sender.take_blocked(LARGE)], [Some(1), None]);
+        let large = LargeItem { number: 1, size: LARGE as u64 };
+        assert_eq!([sender.take_blocked(LARGE), sender.take_blocked(LARGE)], [Some(large), None]);
         assert_eq!(reader.receive(1, LARGE, 11), Err(Violation::CreditExceeded));
-        reader.on_blocked(1);
+        reader.on_blocked(large);
+        assert_eq!(reader.blocked(), None);
         assert_eq!(reader.take(|_, window| window), (NextItem::Item(10), None));
-        assert_eq!(reader.take(|_, window| window), (NextItem::Pending, Some(Notice::Awaited(1))));
-        assert_eq!(reader.take(|_, window| window), (NextItem::Pending, None));
-        sender.on_notice(Notice::Awaited(1));
+        assert_eq!(reader.blocked(), Some(large));
+        sender.on_notice(reader.permit(large));
+        assert_eq!(reader.blocked(), None);
+        assert!(!sender.may_send(LARGE + 1) && sender.take_blocked(LARGE + 1).is_some());
+        assert_eq!(reader.receive(1, LARGE + 1, 11), Err(Violation::CreditExceeded));
         assert_eq!(reader.receive(sender.send(LARGE).unwrap(), LARGE, 11), Ok(true));
         sender.on_notice(reader.take(|_, window| window).1.unwrap());
         assert!(sender.may_send(1) && !sender.may_send(LARGE), "the permission is for one item");
@@ -577,6 +605,7 @@ mod tests {
                     _ => {
                         let (next, notice) = reader.take(|_, _| random.u64(1000..200_000));
                         notices.extend(notice);
+                        notices.extend(reader.blocked().map(|item| reader.permit(item)));
                         read += usize::from(next == NextItem::Item(read));
                     }
                 }

@@ -8,6 +8,7 @@ use crate::config::Config;
 use crate::id::Source;
 use crate::proto::flow::CreditPool;
 use crate::proto::sessions::SessionId;
+use crate::session::calls::budgets::StreamBudgets;
 use crate::transport::connection::WindowMemory;
 use crate::wire::MAX_OVERHEAD;
 
@@ -34,9 +35,7 @@ pub(crate) struct NodeBudgets {
     pub(crate) schemas: Arc<MemoryBudget>,
     /// Service frames that peers have not read.
     pub(crate) services: Arc<MemoryBudget>,
-    /// Windows of streaming calls, beyond their initial size.
-    #[allow(dead_code)]
-    pub(crate) streams: Arc<MemoryBudget>,
+    pub(crate) streams: StreamBudgets,
     /// Receive windows of all connections.
     pub(crate) windows: Arc<MemoryBudget>,
     /// Unacknowledged data of all connections.
@@ -54,7 +53,7 @@ impl NodeBudgets {
             stream_window: config.quic.stream_window,
             schemas: MemoryBudget::new(total, 0),
             services: MemoryBudget::new(total, BUDGET_STEP),
-            streams: MemoryBudget::new(config.flow_control.window_budget, 0),
+            streams: StreamBudgets::new(config),
             windows: MemoryBudget::new(total, 0),
             sent: MemoryBudget::new(total, 0),
         })

@@ -10,6 +10,7 @@
 //! The three parts are plain values. [`Calls`] locks one at a time. The queue shares its lock with the outbox. The
 //! [items] of a streaming call bypass it: they have a lock, credit and a QUIC stream of their own.
 
+pub(crate) mod budgets;
 pub(crate) mod buffer;
 pub(crate) mod incoming;
 pub(crate) mod items;
@@ -25,7 +26,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Semaphore, oneshot};
 
 use self::buffer::{CallBuffers, Reservation, Size};
 use self::incoming::{IncomingCalls, ServedId};
@@ -33,7 +34,7 @@ use self::items::{CallEnd, CallKind, CalleeItems, CallerItems, Item, NewStream, 
 use self::outgoing::{CallOutcome, CompletedCall, OutgoingCalls, PendingCall, RequestError};
 use crate::config::Config;
 use crate::event_log::target;
-use crate::proto::calls::{Notice, Violation};
+use crate::proto::calls::{LargeItem, Notice, Violation};
 use crate::session::Session;
 use crate::session::handlers::{CallState, HandlerLimits};
 use crate::session::lane::{Direction, Lane, Large, LargeFrame};
@@ -90,7 +91,7 @@ pub(super) struct SessionCalls {
     /// Number of rejections since the last write.
     rejections: AtomicUsize,
     pub(super) buffers: CallBuffers,
-    batches: Arc<Semaphore>,
+    pub(super) batches: Arc<Semaphore>,
     pub(super) received: Totals,
     /// Items on streams of their own. The outbox counts other frames.
     pub(super) sent_items: Totals,
@@ -457,14 +458,13 @@ impl<'a> Calls<'a> {
         (signature, declaration)
     }
 
-    /// Waits for space for a batch. Returns `None` if the session ends.
-    async fn reserve_batch(self) -> Option<OwnedSemaphorePermit> {
-        self.state.batches.clone().acquire_owned().await.ok()
-    }
-
     /// Passes items to the connection, which opens a stream for them.
     fn push_stream(self, stream: NewStream) {
         let _ = self.session.with_call_queue(None, |queue, connection| {
+            // Each entry has a batch until its call is cancelled, so this bounds the queue if the peer allows no stream.
+            if queue.streams.len() >= 2 * MAX_BATCHES {
+                queue.streams.retain(|stream| !stream.items.is_aborted());
+            }
             queue.streams.push_back(stream);
             connection.inspect(|connection| connection.signal(Lane::Items));
         });
@@ -637,8 +637,8 @@ impl<'a> Calls<'a> {
         requests.finish(items, CallEnd::Status(CallStatus::Ok)).map_err(|violation| self.on_violation(violation))
     }
 
-    pub(crate) fn on_request_blocked(self, id: u64, number: u64) {
-        self.requests_of(id).inspect(|requests| requests.on_blocked(number));
+    pub(crate) fn on_request_blocked(self, id: u64, item: LargeItem) {
+        self.requests_of(id).inspect(|requests| requests.on_blocked(item));
     }
 
     /// Handles a notice about the items that this node sends in a direction.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::codec::shape::OwnShape;
+use crate::id::BySerial;
 use crate::session::lane::Direction;
 use crate::wire::{CallHeader, CallSchema, CallSchemaRef, CloseCode, ExpectedResponse, Schema};
 
@@ -119,28 +120,26 @@ impl SentSchemas {
     }
 }
 
-/// Schemas and methods that the peer has declared on one stream.
+/// Schemas and methods that the peer has declared on one stream. Their numbers are at most [`MAX_CALL_SCHEMAS`], so
+/// the peer cannot choose many with one hash.
 #[derive(Debug, Default)]
-pub(crate) struct PeerSchemas(Vec<Option<Arc<CallSchema>>>);
+pub(crate) struct PeerSchemas(BySerial<Arc<CallSchema>>);
 
 impl PeerSchemas {
     /// Returns the schema that a call frame refers to.
     pub(crate) fn read(&self, signature: CallSchemaRef) -> Result<Arc<CallSchema>, CloseCode> {
         match signature {
             CallSchemaRef::Literal(signature) => Ok(Arc::new(*signature)),
-            CallSchemaRef::Indexed(number) => {
-                let signature = usize::try_from(number).ok().and_then(|number| self.0.get(number));
-                signature.cloned().flatten().ok_or(CloseCode::PROTOCOL_VIOLATION)
-            }
+            CallSchemaRef::Indexed(number) => self.0.get(&number).cloned().ok_or(CloseCode::PROTOCOL_VIOLATION),
         }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Adds a schema that the peer has declared on this stream.
     pub(super) fn add(&mut self, number: u64, schema: Arc<CallSchema>) {
-        let at = number as usize;
-        if self.0.len() <= at {
-            self.0.resize(at + 1, None);
-        }
-        self.0[at] = Some(schema);
+        self.0.insert(number, schema);
     }
 }

@@ -20,7 +20,7 @@ use crate::session::calls::EncodedValue;
 use crate::session::calls::incoming::ServedId;
 use crate::session::calls::items::{CallEnd, CallKind, CalleeItems, CallerItems};
 use crate::session::calls::outgoing::CallOutcome;
-use crate::session::calls::streams::{ItemReader, REQUEST_WINDOW, Streams};
+use crate::session::calls::streams::{ItemReader, ItemWriter, REQUEST_WINDOW, Streams};
 use crate::session::handlers::{CallState, HandlerLimits};
 use crate::session::lane::Direction;
 use crate::session::schemas::{PeerSchemas, TypeInfo, Usage};
@@ -332,11 +332,16 @@ impl Responder {
 
     /// Sends a streamed response. Waits for credit and buffer space. Returns false if the call has ended.
     pub(crate) async fn item(&self, content: EncodedValue) -> bool {
-        match self.to.streams().and_then(|streams| streams.writer.as_ref()) {
+        match self.responses() {
             Some(writer) => writer.send(content).await,
             // The response is discarded, but the handler of a cast continues.
             None => !self.is_over.load(Ordering::Relaxed),
         }
+    }
+
+    /// Returns the streamed responses of the call.
+    pub(crate) fn responses(&self) -> Option<&ItemWriter> {
+        self.to.streams()?.writer.as_ref()
     }
 
     /// Returns the streamed requests of the call.

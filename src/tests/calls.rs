@@ -143,7 +143,7 @@ async fn invalid_streamed_requests_end_session() {
         call_frame(&CallHeader::RequestItem { id: 1, number, signature: literal_schema("") }, &vec![0; size])
     };
     let end = |items| call_frame(&CallHeader::RequestEnd { id: 1, items }, &[]);
-    let blocked = call_frame(&CallHeader::RequestBlocked { id: 1, number: 0 }, &[]);
+    let blocked = call_frame(&CallHeader::RequestBlocked { id: 1, number: 0, size: MAX_VARINT }, &[]);
     let attacks = [
         ("items beyond the credit", (0..300).flat_map(|number| item(number, 0)).collect()),
         ("a large item", [blocked, item(0, 40_000)].concat()),

@@ -694,8 +694,8 @@ fn golden() -> Vec<(&'static str, Any)> {
         ("2f03090302", bare(CallHeader::RequestItem { id: 9, number: 3, signature: CallSchemaRef::Indexed(2) })),
         ("30020904", bare(CallHeader::RequestEnd { id: 9, items: 4 })),
         ("31020920", bare(CallHeader::MaxRequestData { id: 9, limit: 32 })),
-        ("32020903", bare(CallHeader::RequestBlocked { id: 9, number: 3 })),
-        ("33020903", bare(CallHeader::RequestAwaited { id: 9, number: 3 })),
+        ("3203090307", bare(CallHeader::RequestBlocked { id: 9, number: 3, size: 7 })),
+        ("3303090307", bare(CallHeader::RequestAwaited { id: 9, number: 3, size: 7 })),
         ("340109", bare(CallHeader::StopRequests { id: 9 })),
     ]
 }

@@ -201,6 +201,84 @@ async fn sender_waits_for_a_handler_that_does_not_read() {
     }
 }
 
+/// Each handler keeps its first request, and the budget of the host has space for two.
+#[tokio::test(start_paused = true)]
+async fn large_requests_of_all_streams_share_a_budget() {
+    let world = World::new(15);
+    let mut config = Config::default();
+    config.max_message_size = 100_000;
+    (config.flow_control.large_message_budget, config.flow_control.large_message_budget_per_peer) = (400_000, 400_000);
+    let (a, b) = (world.node("a", 1).await, world.builder("b", 2).config(config).start().await.unwrap());
+    let (hold, mut held) = mpsc::unbounded_channel();
+    b.handle_client_stream(UPLOAD, move |_, mut requests| {
+        let hold = hold.clone();
+        async move {
+            requests.next().await.unwrap().unwrap();
+            hold.send(requests).unwrap();
+            pending().await
+        }
+    })
+    .unwrap();
+    for _ in 0..5 {
+        let (mut requests, response) = a.call_client_stream(b.name(), UPLOAD, 0).await.unwrap();
+        tokio::spawn(async move { (requests.send(payload(100_000)).await, response.await) });
+    }
+    let mut streams = Vec::new();
+    for expected in [2, 2, 1] {
+        streams.clear();
+        while let Ok(requests) = timeout(secs(10), held.recv()).await {
+            streams.push(requests);
+        }
+        assert_eq!(streams.len(), expected);
+    }
+}
+
+/// There are more writers than batches, and none of them is polled after its write.
+#[tokio::test(start_paused = true)]
+async fn written_bytes_arrive_without_a_flush() {
+    let world = World::new(16);
+    let (a, b) = world.pair_without_probes().await;
+    serve_echo(&b);
+    let mut calls = Vec::new();
+    for _ in 0..300 {
+        let (requests, responses) = a.call_bidi_stream(b.name(), ECHO, ()).await.unwrap();
+        calls.push((requests.into_writer(), responses));
+    }
+    for (writer, _) in &mut calls {
+        tokio::task::unconstrained(writer.write_all(b"line")).await.unwrap();
+    }
+    for (_, responses) in &mut calls {
+        assert_eq!(within(secs(5), responses.next()).await, Some(Ok("line".into())));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_stream_continues_while_casts_fill_the_path() {
+    const FLOOD: Method<Bytes, ()> = Method::new("flood");
+    let world = World::new(17);
+    let (a, b) = world.pair().await;
+    serve_echo(&b);
+    b.handle_inline(FLOOD, drop).unwrap();
+    let (mut requests, mut responses) = a.call_bidi_stream(b.name(), ECHO, ()).await.unwrap();
+    world.network.set_conditions(Conditions::default().latency(millis(5)).bandwidth(200_000).queue(16_000));
+    let flood = async {
+        loop {
+            let _ = a.call(b.name(), FLOOD, payload(30_000)).cast().await;
+        }
+    };
+    let chat = async {
+        for _ in 0..5 {
+            sleep(secs(1)).await;
+            requests.send(payload(10)).await.unwrap();
+            assert_eq!(within(secs(2), responses.next()).await, Some(Ok(payload(10))));
+        }
+    };
+    tokio::select! {
+        () = flood => {}
+        () = chat => {}
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn unfinished_requests_never_look_complete() {
     let world = World::new(4);

@@ -3,18 +3,25 @@
 //! The adapters of `tokio-util` do not fit: its reader reports a regular end after an error, and its writer needs a
 //! `Sink`.
 
-use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::{fmt, io};
 
 use bytes::{Buf, Bytes};
 use futures_core::Stream;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::JoinHandle;
+use tokio::task::coop::poll_proceed;
+use tokio::time::{Sleep, sleep_until};
 
 use super::{RequestSender, RequestStream, ResponseStream, StreamSender};
+use crate::api::message::types::type_info;
 use crate::error::SendError;
 use crate::proto::calls::MAX_UNASKED;
+use crate::session::outbox::Body;
+use crate::session::schemas::TypeInfo;
+use crate::shared::Shared;
 
 impl ResponseStream<Bytes> {
     /// Returns a reader of the concatenated responses.
@@ -34,14 +41,16 @@ impl StreamSender<Bytes> {
     /// Returns a writer of responses. Shut it down before the handler returns, or the caller gets an error at the end.
     pub fn into_writer(self) -> ByteWriter {
         self.set_incomplete(true);
-        ByteWriter::new(self.max_size(), Sender::Responses(self))
+        ByteWriter::new(self.shared().clone(), self.max_size(), None, Sender::Responses(self))
     }
 }
 
 impl RequestSender<Bytes> {
     /// Returns a writer of requests. Its shutdown [finishes](Self::finish) them.
     pub fn into_writer(self) -> ByteWriter {
-        ByteWriter::new(self.max_size(), Sender::Requests(self))
+        let timer = Box::pin(self.shared.in_runtime(|| sleep_until(self.deadline)));
+        let deadline = Some((timer, SendError::Timeout(self.total_timeout)));
+        ByteWriter::new(self.shared.clone(), self.max_size(), deadline, Sender::Requests(self))
     }
 }
 
@@ -114,8 +123,9 @@ impl fmt::Debug for ByteReader {
 
 /// Writes a stream of [`Bytes`], see [`StreamSender::into_writer`] and [`RequestSender::into_writer`].
 ///
-/// Each write sends one item of up to 16 KiB. If the reader is too slow, the writer keeps that item until the next write
-/// or flush. **The stream is complete only after `shutdown`.** Without it, the other side gets an error, so a copy that
+/// Each write sends one item of up to 16 KiB, and waits while the reader is too slow. It needs no flush.
+///
+/// **The stream is complete only after `shutdown`.** Without it, the other side gets an error, so a copy that
 /// fails halfway never looks complete.
 ///
 /// The caller of a method sees the end of the responses when the handler returns.
@@ -127,8 +137,12 @@ impl fmt::Debug for ByteReader {
 /// # Cancel safety
 /// A write that is dropped before it returns has sent none of its bytes. A dropped flush or shutdown can be repeated.
 pub struct ByteWriter {
+    shared: Arc<Shared>,
     state: State,
+    kind: TypeInfo,
     max_item: usize,
+    /// Deadline of a caller, with its error. A handler is dropped at its deadline.
+    deadline: Option<(Pin<Box<Sleep>>, SendError)>,
 }
 
 enum Sender {
@@ -138,63 +152,94 @@ enum Sender {
 
 enum State {
     Idle(Box<Sender>),
-    /// The mutex only makes the type `Sync`.
-    Sending(std::sync::Mutex<Sending>),
+    /// An item waits for buffer space. It has a task, because a wait that nobody polls would block other streams.
+    Sending(JoinHandle<Self>),
     Failed(SendError),
     Complete,
 }
 
-type Sending = Pin<Box<dyn Future<Output = State> + Send>>;
-
 impl ByteWriter {
-    fn new(max_size: usize, sender: Sender) -> Self {
-        Self { state: State::Idle(Box::new(sender)), max_item: max_size.clamp(1, MAX_UNASKED) }
+    fn new(
+        shared: Arc<Shared>,
+        max_size: usize,
+        deadline: Option<(Pin<Box<Sleep>>, SendError)>,
+        sender: Sender,
+    ) -> Self {
+        Self {
+            shared,
+            state: State::Idle(Box::new(sender)),
+            kind: type_info::<Bytes>(),
+            max_item: max_size.clamp(1, MAX_UNASKED),
+            deadline,
+        }
     }
 
-    /// Waits until the last item is sent, and takes the sender. Returns `None` after the shutdown.
-    fn poll_sender(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Option<Box<Sender>>>> {
-        ready!(Pin::new(&mut *self).poll_flush(context))?;
-        let State::Idle(sender) = std::mem::replace(&mut self.state, State::Complete) else {
-            return Poll::Ready(Ok(None));
+    fn poll_item(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<(), SendError>> {
+        let State::Idle(sender) = &self.state else { return Poll::Ready(Err(SendError::StreamClosed)) };
+        let writer = match &**sender {
+            Sender::Requests(sender) => Some(&sender.writer),
+            Sender::Responses(sender) => sender.writer(),
         };
-        Poll::Ready(Ok(Some(sender)))
-    }
-}
-
-impl AsyncWrite for ByteWriter {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut sender = ready!(self.poll_sender(context))?.ok_or_else(|| io_error(SendError::StreamClosed))?;
-        let len = bytes.len().min(self.max_item);
-        let item = Bytes::copy_from_slice(&bytes[..len]);
-        let sending: Sending = Box::pin(async move {
+        if let Some(writer) = writer {
+            if writer.poll_sendable(context.waker(), bytes.len()).is_pending() {
+                let Some((timer, error)) = &mut self.deadline else { return Poll::Pending };
+                return timer.as_mut().poll(context).map(|()| Err(error.clone()));
+            }
+            if let Some(is_sent) = writer.try_send(self.kind, Body::Borrowed(bytes), None) {
+                return Poll::Ready(if is_sent { Ok(()) } else { Err(SendError::StreamClosed) });
+            }
+        }
+        let State::Idle(mut sender) = std::mem::replace(&mut self.state, State::Complete) else { unreachable!() };
+        let item = Bytes::copy_from_slice(bytes);
+        let sending = async move {
             let sent = match &mut *sender {
                 Sender::Requests(sender) => sender.send(item).await,
                 Sender::Responses(sender) => sender.send(item).await,
             };
             sent.map_or_else(State::Failed, |()| State::Idle(sender))
-        });
-        self.state = State::Sending(sending.into());
-        match self.poll_flush(context) {
-            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
-            _ => Poll::Ready(Ok(len)),
-        }
+        };
+        self.state = State::Sending(self.shared.in_runtime(|| tokio::spawn(sending)));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for ByteWriter {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.as_mut().poll_flush(context))?;
+        let (coop, len) = (ready!(poll_proceed(context)), bytes.len().min(self.max_item));
+        let written = ready!(self.poll_item(context, &bytes[..len]));
+        coop.made_progress();
+        Poll::Ready(written.map(|()| len).map_err(|error| {
+            // The stream has a gap, so no shutdown may complete it.
+            self.state = State::Failed(error.clone());
+            io_error(error)
+        }))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let State::Sending(sending) = &self.state {
-            let state = ready!(crate::sync::lock(sending).as_mut().poll(context));
-            self.state = state;
+        if let State::Sending(sending) = &mut self.state {
+            self.state = ready!(Pin::new(sending).poll(context)).unwrap_or(State::Failed(SendError::Shutdown));
         }
         Poll::Ready(if let State::Failed(error) = &self.state { Err(io_error(error.clone())) } else { Ok(()) })
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match ready!(self.poll_sender(context))?.map(|sender| *sender) {
-            Some(Sender::Requests(sender)) => sender.finish().map_err(io_error)?,
-            Some(Sender::Responses(sender)) => sender.set_incomplete(false),
-            None => {}
+        ready!(self.as_mut().poll_flush(context))?;
+        if let State::Idle(sender) = std::mem::replace(&mut self.state, State::Complete) {
+            match *sender {
+                Sender::Requests(sender) => sender.finish().map_err(io_error)?,
+                Sender::Responses(sender) => sender.set_incomplete(false),
+            }
         }
         Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for ByteWriter {
+    fn drop(&mut self) {
+        if let State::Sending(sending) = &self.state {
+            sending.abort();
+        }
     }
 }
 

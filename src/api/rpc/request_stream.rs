@@ -145,13 +145,13 @@ builder! {
 /// response is [`CallError::StreamInterrupted`]. So the handler never takes a part of the requests for all of them.
 #[must_use = "dropping the sender cancels the call"]
 pub struct RequestSender<I> {
-    shared: Arc<Shared>,
-    writer: ItemWriter,
+    pub(super) shared: Arc<Shared>,
+    pub(super) writer: ItemWriter,
     responses: ItemReader,
     callee: Callee,
     coder: Coder<I>,
-    deadline: Instant,
-    total_timeout: Duration,
+    pub(super) deadline: Instant,
+    pub(super) total_timeout: Duration,
     /// Error of the last request, if it was not sent.
     failure: Option<SendError>,
     is_finished: bool,

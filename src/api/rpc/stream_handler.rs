@@ -16,13 +16,14 @@ use crate::api::message::coder::Coder;
 use crate::api::message::reading::check_items;
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
+use crate::budget::MemoryShare;
 use crate::error::{RegistryError, RequestStreamError, SendError};
 use crate::session::calls::items::{CallEnd, CallKind};
-use crate::session::calls::streams::ItemReader;
+use crate::session::calls::streams::{ItemReader, ItemWriter};
 use crate::session::handlers::CallState;
 use crate::session::schemas::TypeInfo;
 use crate::shared::methods::{HandlerFuture, HandlerRequest, MethodHandler, Responder, supervise};
-use crate::shared::with_decoding_node;
+use crate::shared::{Shared, with_decoding_node};
 use crate::sync::lock;
 use crate::wire::{CallSchema, CallStatus, Cause, Explanation};
 
@@ -385,6 +386,15 @@ impl<R> StreamSender<R> {
         self.call.0.interrupt(&reason.to_string());
     }
 
+    /// Returns `None` for a cast, whose responses are discarded.
+    pub(super) fn writer(&self) -> Option<&ItemWriter> {
+        self.call.0.reply.responses()
+    }
+
+    pub(super) fn shared(&self) -> &Arc<Shared> {
+        self.call.0.reply.shared()
+    }
+
     pub(super) fn max_size(&self) -> usize {
         self.call.0.reply.max_size()
     }
@@ -413,11 +423,37 @@ pub struct RequestStream<I> {
     /// `None` after the end.
     reader: Option<ItemReader>,
     coder: Coder<I>,
+    large: LargeRequest,
+}
+
+/// Memory for a request that exceeds the window.
+enum LargeRequest {
+    None,
+    Reserving(Pin<Box<dyn Future<Output = Option<MemoryShare>> + Send + Sync>>),
+    Awaited(Option<MemoryShare>),
+    /// The handler has the request, and has not asked for the next one.
+    Read {
+        _memory: Option<MemoryShare>,
+    },
+}
+
+impl LargeRequest {
+    /// Permits the next request if it needs that.
+    fn poll_permit(&mut self, reader: &ItemReader, context: &mut Context<'_>) {
+        loop {
+            if let Self::Reserving(memory) = self {
+                let Poll::Ready(memory) = memory.as_mut().poll(context) else { return };
+                *self = Self::Awaited(memory);
+            }
+            let Some(item) = reader.blocked() else { return };
+            *self = Self::Reserving(Box::pin(reader.clone().permit(item)));
+        }
+    }
 }
 
 impl<I> RequestStream<I> {
     fn new(call: Arc<StreamedCall>, coder: Coder<I>) -> Self {
-        Self { reader: call.reply.requests().cloned(), call, coder }
+        Self { reader: call.reply.requests().cloned(), call, coder, large: LargeRequest::None }
     }
 
     /// Waits for the next request. Returns `None` after the caller has [finished](crate::rpc::RequestSender::finish)
@@ -436,7 +472,16 @@ impl<I> RequestStream<I> {
     fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<I, RequestStreamError>>> {
         let coop = ready!(poll_proceed(context));
         let Some(reader) = &self.reader else { return Poll::Ready(None) };
-        let item = ready!(reader.poll_next(context.waker()));
+        if matches!(self.large, LargeRequest::Read { .. }) {
+            self.large = LargeRequest::None;
+        }
+        let Poll::Ready(item) = reader.poll_next(context.waker()) else {
+            self.large.poll_permit(reader, context);
+            return Poll::Pending;
+        };
+        if let LargeRequest::Awaited(_memory) = std::mem::replace(&mut self.large, LargeRequest::None) {
+            self.large = LargeRequest::Read { _memory };
+        }
         coop.made_progress();
         let error = match item {
             Ok((signature, body)) => {

@@ -7,14 +7,19 @@ use bytes::Bytes;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
 use crate::budget::MemoryShare;
-use crate::proto::calls::{ItemReceiver, ItemSender, NextItem, Notice, Violation, WindowTuner};
+use crate::buffers;
+use crate::proto::calls::{ItemReceiver, ItemSender, LargeItem, NextItem, Notice, Violation, WindowTuner};
 use crate::session::handlers::LazyNotify;
+use crate::session::outbox::Body;
 use crate::sync::lock;
 use crate::wire::{CallSchema, CallStatus, Explanation};
 
 /// Size from which a [`Batch`] is full, and from which a body is not copied into it, in bytes. It is the most that one
 /// system call sends.
 const FULL_BATCH: usize = 60 * 1024;
+
+/// Capacity of the batches of a transfer, in bytes. They are reused, and a small item fits beyond [`FULL_BATCH`].
+const BATCH_CAPACITY: usize = 80 * 1024;
 
 /// Reason for the end of a call without a response, or after its items.
 #[derive(Clone, Debug)]
@@ -66,7 +71,7 @@ struct Receiving {
 #[derive(Debug)]
 pub(super) struct Growth {
     pub(super) tuner: WindowTuner,
-    pub(super) memory: Vec<MemoryShare>,
+    pub(super) memory: [Vec<MemoryShare>; 2],
 }
 
 impl ReceivedItems {
@@ -94,8 +99,16 @@ impl ReceivedItems {
         self.change(|flow| flow.finish(items, end))
     }
 
-    pub(super) fn on_blocked(&self, number: u64) {
-        let _ = self.change(|flow| Ok(flow.on_blocked(number)));
+    pub(super) fn on_blocked(&self, item: LargeItem) {
+        let _ = self.change(|flow| Ok(flow.on_blocked(item)));
+    }
+
+    pub(super) fn blocked(&self) -> Option<LargeItem> {
+        lock(&self.0).flow.blocked()
+    }
+
+    pub(super) fn permit(&self, item: LargeItem) -> Notice {
+        lock(&self.0).flow.permit(item)
     }
 
     /// Ends the stream after the items that have arrived in order, unless it is complete.
@@ -143,8 +156,6 @@ impl ReceivedItems {
 #[derive(Debug)]
 pub(crate) struct SentItems {
     state: Mutex<Sending>,
-    /// Notified when the sender may be able to continue.
-    sendable: Notify,
     /// Notified when the writer has frames, or must finish.
     writable: Notify,
     aborted: LazyNotify,
@@ -154,6 +165,8 @@ pub(crate) struct SentItems {
 struct Sending {
     flow: ItemSender,
     batch: Option<Batch>,
+    /// Sender that waits for credit, or for the writer.
+    sender: Option<Waker>,
     /// Size of the last batch, which the next one probably has too.
     last_size: usize,
     /// Whether a connection writes the frames, or the call queue has them for the next one.
@@ -164,11 +177,25 @@ struct Sending {
 /// Frames that are passed to QUIC together.
 #[derive(Debug)]
 pub(crate) struct Batch {
-    pub(crate) frames: Vec<u8>,
+    frames: Vec<u8>,
     /// Body of the last frame, if it is large.
     pub(crate) body: Bytes,
     /// Limits the number of batches in a session.
     _permit: OwnedSemaphorePermit,
+}
+
+impl Batch {
+    /// Takes the frames before the large body.
+    pub(crate) fn take_frames(&mut self) -> Bytes {
+        let frames = std::mem::take(&mut self.frames);
+        // QUIC keeps the buffer, and limits only its length.
+        if 2 * frames.len() >= frames.capacity() {
+            return buffers::share(frames);
+        }
+        let copy = Bytes::copy_from_slice(&frames);
+        buffers::recycle(frames);
+        copy
+    }
 }
 
 /// Result of [`SentItems::push`].
@@ -183,25 +210,33 @@ pub(super) enum Pushed {
 
 impl SentItems {
     pub(super) fn new(flow: ItemSender) -> Arc<Self> {
-        let state = Mutex::new(Sending { flow, batch: None, last_size: 0, has_writer: false, is_aborted: false });
-        Arc::new(Self { state, sendable: Notify::new(), writable: Notify::new(), aborted: LazyNotify::default() })
+        let state =
+            Mutex::new(Sending { flow, batch: None, sender: None, last_size: 0, has_writer: false, is_aborted: false });
+        Arc::new(Self { state, writable: Notify::new(), aborted: LazyNotify::default() })
     }
 
-    /// Waits until an item with a body of this size can be sent, or until the end. `on_blocked` gets the number of an
-    /// item that needs the permission of the reader.
-    pub(super) async fn sendable(&self, body: usize, on_blocked: impl Fn(u64)) {
-        loop {
-            let blocked = {
-                let Sending { flow, batch, .. } = &mut *lock(&self.state);
-                let is_full = batch.as_ref().is_some_and(|batch| batch.frames.len() + batch.body.len() >= FULL_BATCH);
-                if flow.has_ended() || flow.may_send(body) && !is_full {
-                    return;
-                }
-                flow.take_blocked(body)
-            };
-            blocked.map(&on_blocked);
-            self.sendable.notified().await;
+    /// Changes the state, and wakes the sender.
+    fn change<T>(&self, change: impl FnOnce(&mut Sending) -> T) -> T {
+        let mut state = lock(&self.state);
+        let (result, sender) = (change(&mut state), state.sender.take());
+        drop(state);
+        sender.into_iter().for_each(Waker::wake);
+        result
+    }
+
+    /// Returns `Ready` if an item with a body of this size can be sent, and after the end. `on_blocked` gets an item
+    /// that needs the permission of the reader.
+    pub(super) fn poll_sendable(&self, waker: &Waker, body: usize, on_blocked: impl FnOnce(LargeItem)) -> Poll<()> {
+        let mut state = lock(&self.state);
+        let is_full = state.batch.as_ref().is_some_and(|batch| batch.frames.len() + batch.body.len() >= FULL_BATCH);
+        if state.flow.has_ended() || state.flow.may_send(body) && !is_full {
+            return Poll::Ready(());
         }
+        state.sender = Some(waker.clone());
+        let blocked = state.flow.take_blocked(body);
+        drop(state);
+        blocked.map(on_blocked);
+        Poll::Pending
     }
 
     pub(super) fn has_credit(&self) -> bool {
@@ -209,8 +244,7 @@ impl SentItems {
     }
 
     pub(super) fn on_notice(&self, notice: Notice) {
-        lock(&self.state).flow.on_notice(notice);
-        self.sendable.notify_one();
+        self.change(|state| state.flow.on_notice(notice));
     }
 
     /// Returns the number of an item that is sent in another way than in a batch, or `None` after the end.
@@ -221,47 +255,46 @@ impl SentItems {
     /// Queues an item. `put_head` gets its number.
     pub(super) fn push(
         &self,
-        permit: Option<OwnedSemaphorePermit>,
-        body: &Bytes,
+        permit: impl FnOnce() -> Option<OwnedSemaphorePermit>,
+        body: Body<'_>,
         put_head: impl FnOnce(u64, &mut Vec<u8>),
     ) -> Pushed {
         let Sending { flow, batch, last_size, has_writer, .. } = &mut *lock(&self.state);
         if flow.has_ended() {
             return Pushed::Ended;
         }
-        let batch = match (batch, permit) {
-            (Some(batch), _) => batch,
-            (batch, Some(_permit)) => {
+        let batch = match batch {
+            Some(batch) => batch,
+            None => {
+                let Some(_permit) = permit() else { return Pushed::NeedsPermit };
                 self.writable.notify_one();
-                batch.insert(Batch { frames: Vec::with_capacity(*last_size), body: Bytes::new(), _permit })
+                let frames = buffers::take(if *last_size < FULL_BATCH / 8 { *last_size } else { BATCH_CAPACITY });
+                batch.insert(Batch { frames, body: Bytes::new(), _permit })
             }
-            (None, None) => return Pushed::NeedsPermit,
         };
         debug_assert!(batch.body.is_empty(), "the sender waits while the batch is full");
         put_head(flow.send(body.len()).expect("the stream has not ended"), &mut batch.frames);
         if body.len() < FULL_BATCH {
-            batch.frames.extend_from_slice(body)
+            batch.frames.extend_from_slice(body.bytes())
         } else {
-            batch.body = body.clone()
+            batch.body = body.into_owned()
         }
         if std::mem::replace(has_writer, true) { Pushed::Queued } else { Pushed::NeedsWriter }
     }
 
     /// Ends the stream. Its queued items are still written. Returns the number of all items.
     pub(super) fn end(&self) -> u64 {
-        let items = lock(&self.state).flow.end();
-        self.sendable.notify_one();
+        let items = self.change(|state| state.flow.end());
         self.writable.notify_one();
         items
     }
 
     /// Ends the stream and drops its queued items, because the reader has gone.
     pub(super) fn abort(&self) {
-        let mut state = lock(&self.state);
-        state.flow.end();
-        (state.batch, state.is_aborted) = (None, true);
-        drop(state);
-        self.sendable.notify_one();
+        self.change(|state| {
+            state.flow.end();
+            (state.batch, state.is_aborted) = (None, true);
+        });
         self.aborted.notify();
     }
 
@@ -282,13 +315,11 @@ impl SentItems {
     /// Takes the queued frames. Also returns whether they are the last ones for this writer: the stream has ended, or
     /// `is_leaving`, so that later frames get another writer.
     pub(crate) fn take(&self, is_leaving: bool) -> (Option<Batch>, bool) {
-        let mut state = lock(&self.state);
-        state.has_writer = !is_leaving;
-        let batch = state.batch.take().inspect(|batch| state.last_size = batch.frames.len());
-        let is_last = is_leaving || state.flow.has_ended();
-        drop(state);
-        self.sendable.notify_one();
-        (batch, is_last)
+        self.change(|state| {
+            state.has_writer = !is_leaving;
+            let batch = state.batch.take().inspect(|batch| state.last_size = batch.frames.len());
+            (batch, is_leaving || state.flow.has_ended())
+        })
     }
 }
 

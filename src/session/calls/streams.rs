@@ -1,19 +1,23 @@
 //! The two ends of a stream of items. The other end is on this node or on the peer of a session.
 
+use std::future::poll_fn;
 use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
 
+use crate::budget::MemoryShare;
 use crate::clock::now;
-use crate::proto::calls::{ItemReceiver, ItemSender, Notice, WindowTuner};
+use crate::proto::calls::{ItemReceiver, ItemSender, LargeItem, Notice, WindowTuner};
 use crate::session::Session;
 use crate::session::calls::EncodedValue;
 use crate::session::calls::items::{
     CallEnd, CallKind, CalleeItems, CallerItems, Growth, Item, NewStream, Pushed, ReceivedItems, SentItems,
 };
 use crate::session::lane::Direction;
-use crate::session::schemas::Usage;
+use crate::session::outbox::Body;
+use crate::session::schemas::{TypeInfo, Usage};
 use crate::wire::{CallHeader, CallSchemaRef, CallStatus};
 
 /// Initial window of the streamed requests of a peer, in bytes. It is small, because the peer decides how many streams
@@ -112,7 +116,7 @@ impl CalleeItems {
 }
 
 fn growth(initial: u64, usual: u64) -> Growth {
-    Growth { tuner: WindowTuner::new(initial, usual, now()), memory: Vec::new() }
+    Growth { tuner: WindowTuner::new(initial, usual, now()), memory: Default::default() }
 }
 
 impl<T> Far<T> {
@@ -131,47 +135,70 @@ impl ItemWriter {
     /// # Cancel safety
     /// If the future is dropped, nothing is sent.
     pub(crate) async fn send(&self, value: EncodedValue) -> bool {
-        let len = value.body.len();
+        poll_fn(|context| self.poll_sendable(context.waker(), value.body.len())).await;
+        let mut permit = None;
+        loop {
+            match (self.try_send(value.kind, Body::Shared(&value.body), permit), &self.reader) {
+                (Some(is_sent), _) => return is_sent,
+                (None, Far::Peer { session, id, .. }) if !session.accepts_streams => {
+                    return session.calls().push_shared_item(*id, &self.items, value).await;
+                }
+                (None, Far::Peer { session, .. }) => match session.calls.batches.clone().acquire_owned().await {
+                    Ok(acquired) => permit = Some(acquired),
+                    Err(_) => return false,
+                },
+                (None, Far::Local(_)) => unreachable!("local items need no buffer space"),
+            }
+        }
+    }
+
+    /// Returns `Ready` if there is credit for an item with a body of this size, and after the end.
+    pub(crate) fn poll_sendable(&self, waker: &Waker, body: usize) -> Poll<()> {
+        self.items.poll_sendable(waker, body, |LargeItem { number, size }| {
+            if let Far::Peer { session, id, .. } = &self.reader {
+                session.calls().push_header(*id, &CallHeader::RequestBlocked { id: *id, number, size });
+            }
+        })
+    }
+
+    /// Sends an item after [`poll_sendable`](Self::poll_sendable). Returns false if the stream has ended, and `None` if
+    /// the item may have to wait for buffer space.
+    pub(crate) fn try_send(
+        &self,
+        kind: TypeInfo,
+        body: Body<'_>,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Option<bool> {
+        let len = body.len();
         let (session, id, direction) = match &self.reader {
-            Far::Peer { session, id, direction } => (session, *id, *direction),
+            Far::Peer { session, id, direction } if session.accepts_streams => (session, *id, *direction),
+            Far::Peer { .. } => return None,
             Far::Local(reader) => {
-                self.items.sendable(len, |_| {}).await;
-                let item = (Arc::new(value.kind.signature(Usage::Response)), value.body);
-                return self.items.number(len).is_some_and(|number| reader.arrived(number, item).is_ok());
+                let item = (Arc::new(kind.signature(Usage::Response)), body.into_owned());
+                return Some(self.items.number(len).is_some_and(|number| reader.arrived(number, item).is_ok()));
             }
         };
         let calls = session.calls();
-        self.items.sendable(len, |number| calls.push_header(id, &CallHeader::RequestBlocked { id, number })).await;
-        if !session.accepts_streams {
-            return calls.push_shared_item(id, &self.items, value).await;
-        }
-        let (signature, declaration) = self.schema.get_or_init(|| calls.declare(value.kind));
-        let put_head = |number, out: &mut Vec<u8>| match (direction, signature.clone()) {
+        let (signature, declaration) = self.schema.get_or_init(|| calls.declare(kind));
+        let permit = || permit.or_else(|| session.calls.batches.clone().try_acquire_owned().ok());
+        match self.items.push(permit, body, |number, out| match (direction, signature.clone()) {
             (Direction::Request, signature) => CallHeader::RequestItem { id, number, signature }.put(out, len),
             (Direction::Response, signature) => CallHeader::StreamItem { id, number, signature }.put(out, len),
-        };
-        let mut permit = None;
-        loop {
-            match self.items.push(permit.take(), &value.body, put_head) {
-                Pushed::Ended => return false,
-                Pushed::NeedsPermit => match calls.reserve_batch().await {
-                    None => return false,
-                    reserved => permit = reserved,
-                },
-                Pushed::NeedsWriter => {
-                    calls.push_stream(NewStream { declaration: declaration.clone(), items: self.items.clone() });
-                    break;
-                }
-                Pushed::Queued => break,
+        }) {
+            Pushed::Ended => return Some(false),
+            Pushed::NeedsPermit => return None,
+            Pushed::NeedsWriter => {
+                calls.push_stream(NewStream { declaration: declaration.clone(), items: self.items.clone() })
             }
+            Pushed::Queued => {}
         }
         calls.count_sent_item(direction, len);
-        true
+        Some(true)
     }
 
     /// Waits for the first credit, or until the end. Returns whether there was credit.
     pub(crate) async fn started(&self) -> bool {
-        self.items.sendable(0, |_| {}).await;
+        poll_fn(|context| self.poll_sendable(context.waker(), 0)).await;
         self.items.has_credit()
     }
 
@@ -212,10 +239,28 @@ impl ItemReader {
     fn tune(&self, Growth { tuner, memory }: &mut Growth, consumed: u64, window: u64) -> u64 {
         let Far::Peer { session, .. } = &self.writer else { return window };
         let Some(wanted) = tuner.on_credit_due(consumed, window, now(), || session.rtt()) else { return window };
-        let more = wanted - tuner.initial();
-        let more = if wanted > window { more.next_multiple_of(WINDOW_STEP) } else { more };
-        session.budgets.streams.cover(memory, session.source, more as usize, WINDOW_STEP as usize);
-        tuner.initial() + memory.len() as u64 * WINDOW_STEP
+        let (initial, usual) = tuner.windows();
+        let more = if wanted > window { (wanted - initial).next_multiple_of(WINDOW_STEP) } else { wanted - initial };
+        let first = more.min((usual - initial).next_multiple_of(WINDOW_STEP));
+        for ((budget, memory), bytes) in
+            session.budgets.streams.windows.iter().zip(&mut *memory).zip([first, more - first])
+        {
+            budget.cover(memory, session.source, bytes as usize, WINDOW_STEP as usize);
+        }
+        initial + (memory[0].len() + memory[1].len()) as u64 * WINDOW_STEP
+    }
+
+    /// Returns the next item if its sender waits for a permission.
+    pub(crate) fn blocked(&self) -> Option<LargeItem> {
+        self.items.blocked()
+    }
+
+    /// Waits for memory for a [`blocked`](Self::blocked) item, and then lets the peer send it.
+    pub(crate) async fn permit(self, item: LargeItem) -> Option<MemoryShare> {
+        let Far::Peer { session, .. } = &self.writer else { return None };
+        let memory = session.budgets.streams.large_items.take(session.source, item.size as usize).await;
+        self.notify(self.items.permit(item));
+        Some(memory)
     }
 
     fn notify(&self, notice: Notice) {
@@ -226,7 +271,7 @@ impl ItemReader {
         let head = match (notice, direction) {
             (Notice::Limit(limit), Direction::Response) => CallHeader::MaxStreamData { id, limit },
             (Notice::Limit(limit), Direction::Request) => CallHeader::MaxRequestData { id, limit },
-            (Notice::Awaited(number), _) => CallHeader::RequestAwaited { id, number },
+            (Notice::Awaited(LargeItem { number, size }), _) => CallHeader::RequestAwaited { id, number, size },
         };
         session.calls().push_header(id, &head);
     }
