@@ -19,7 +19,7 @@ mod tests;
 
 use std::cell::Cell;
 use std::collections::HashMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher, Hash};
 use std::time::{Duration, Instant};
 
 use self::ejection::Ejection;
@@ -62,9 +62,7 @@ pub(crate) struct MethodKey(u64);
 
 impl MethodKey {
     pub(crate) fn of(method: &(impl Hash + ?Sized)) -> Self {
-        let mut hasher = DefaultHasher::new();
-        method.hash(&mut hasher);
-        Self(hasher.finish())
+        Self(foldhash::fast::FixedState::default().hash_one(method))
     }
 }
 
@@ -132,7 +130,7 @@ pub(crate) struct Ticket {
 /// Pending calls, latencies and failures of the members that were called recently.
 #[derive(Debug)]
 pub(crate) struct Balancer<K> {
-    members: HashMap<K, Member>,
+    members: HashMap<K, Member, foldhash::fast::RandomState>,
     /// Member that responded last, if it is busy.
     remembered: Option<K>,
     /// Time at which unused members were last removed.
@@ -177,7 +175,7 @@ struct Candidate {
 
 impl<K> Default for Balancer<K> {
     fn default() -> Self {
-        Self { members: HashMap::new(), remembered: None, pruned: None }
+        Self { members: HashMap::default(), remembered: None, pruned: None }
     }
 }
 

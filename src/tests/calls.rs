@@ -470,3 +470,12 @@ async fn nested_decoder_restores_the_decoding_node() {
     });
     assert_eq!(current(), None);
 }
+
+/// glibc serves allocations up to 1,032 bytes from a cache of the thread, and larger ones much more slowly.
+#[tokio::test(start_paused = true)]
+async fn futures_of_calls_are_small() {
+    let world = World::new().await;
+    let sizes = [world.a.call(world.b.name(), DOUBLE, 1), world.a.call(crate::Group::new("group"), DOUBLE, 1)]
+        .map(|call| size_of_val(&*call.into_future()));
+    assert!(sizes.iter().all(|size| *size <= 1032), "{sizes:?}");
+}

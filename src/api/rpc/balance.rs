@@ -39,6 +39,7 @@ pub(super) trait Callees {
         balancer: &Balancer<Self::Key>,
         method: MethodKey,
         tried: &[Self::Key],
+        now: Instant,
     ) -> Option<(Self::Key, usize)>;
 }
 
@@ -63,6 +64,7 @@ impl Callees for Route {
         balancer: &Balancer<NodeId>,
         method: MethodKey,
         tried: &[NodeId],
+        now: Instant,
     ) -> Option<(NodeId, usize)> {
         match self {
             Self::Node(_) => None,
@@ -71,7 +73,7 @@ impl Callees for Route {
                 (!tried.contains(&owner)).then_some((owner, 1))
             }
             Self::Group(group) => {
-                let (group, now) = (shared.groups.view("", group)?, crate::clock::now());
+                let (group, now) = (shared.groups.view("", group)?, now.into_std());
                 let selected = balancer.select(
                     &group.nodes,
                     |(node, _)| (!tried.contains(node)).then_some(node),
@@ -107,6 +109,7 @@ impl<M: Message> Callees for (Groups, Group<M>) {
         balancer: &Balancer<MailboxId>,
         method: MethodKey,
         tried: &[MailboxId],
+        _now: Instant,
     ) -> Option<(MailboxId, usize)> {
         let (groups, group) = self;
         Some((groups.least_loaded(group, balancer, Some(method), tried)?, groups.count(group.clone())))
@@ -198,7 +201,8 @@ pub(super) struct Attempts<C: Callees> {
     /// Number of earlier attempts that may have been executed.
     executions: usize,
     has_others: bool,
-    error: Option<CallError>,
+    /// Boxed, because the future of a call contains this value.
+    error: Option<Box<CallError>>,
 }
 
 impl<C: Callees> Attempts<C> {
@@ -226,7 +230,7 @@ impl<C: Callees> Attempts<C> {
     fn start(&mut self, cause: Cause) -> Option<Attempt<C>> {
         let (Self { shared, plan, .. }, now) = (&*self, Instant::now());
         let mut balancer = lock(C::balancer(shared));
-        let (callee, count) = self.callees.select(shared, &balancer, plan.method, &self.tried)?;
+        let (callee, count) = self.callees.select(shared, &balancer, plan.method, &self.tried, now)?;
         let is_poor = cause != Cause::Unsent && balancer.is_ejected(&callee, plan.method, now.into_std());
         let prospect = if is_poor { Some(Prospect::Poor) } else { cause.prospect() };
         if prospect.is_some_and(|prospect| !lock(&shared.retry_budget).try_start(prospect, now.into_std())) {
@@ -257,7 +261,7 @@ impl<C: Callees> Attempts<C> {
         if cause != Some(Cause::Unsent) || attempt.connect_by == attempt.half_time {
             self.exclude(&attempt.callee);
         }
-        self.error = Some(combine(self.error.take(), error));
+        self.error = Some(Box::new(combine(self.error.take().map(|earlier| *earlier), error)));
         cause
     }
 
@@ -269,27 +273,28 @@ impl<C: Callees> Attempts<C> {
 
     /// Returns the error of a call without further attempts.
     pub(super) fn error(&mut self) -> CallError {
-        self.error.take().unwrap_or_else(|| SendError::NotFound(self.callees.name().to_owned()).into())
+        self.error.take().map_or_else(|| SendError::NotFound(self.callees.name().to_owned()).into(), |error| *error)
     }
 
     /// Runs the first attempt and its repetitions. `call` gets the callee and the [`Attempt::connect_by`].
     ///
     /// Attempts overlap only if the call is idempotent: the next one starts when the path of the last one stalls, or
     /// when a unary call has used half of its time. The first response wins.
+    ///
+    /// The parts are boxed, because one allocation above 1 KiB is slower than several small ones.
     pub(super) async fn run<T, F: Future<Output = Result<T, CallError>>>(
-        mut self,
+        &mut self,
         first: Attempt<C>,
         mut call: impl FnMut(C::Key, Instant) -> F,
         is_failure: impl Fn(&T) -> bool,
     ) -> Result<T, CallError> {
         if self.plan.is_idempotent {
-            // Boxed to keep the future of other calls small.
             return Box::pin(self.run_overlapping(first, call, is_failure)).await;
         }
         let mut attempt = first;
         loop {
             attempt.outcome = Outcome::Cancelled;
-            match call(attempt.callee.clone(), attempt.connect_by).await {
+            match Box::pin(call(attempt.callee.clone(), attempt.connect_by)).await {
                 Ok(response) => {
                     attempt.outcome = if is_failure(&response) { Outcome::Erred } else { Outcome::Succeeded };
                     return Ok(response);
@@ -300,7 +305,7 @@ impl<C: Callees> Attempts<C> {
     }
 
     async fn run_overlapping<T, F: Future<Output = Result<T, CallError>>>(
-        mut self,
+        &mut self,
         first: Attempt<C>,
         mut call: impl FnMut(C::Key, Instant) -> F,
         is_failure: impl Fn(&T) -> bool,

@@ -141,29 +141,32 @@ impl<Q: Send + 'static, R: Send + 'static> IntoFuture for Call<Q, R> {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { parts, to: Route::Node(target), retry: None } = self else {
-            return Box::pin(cooperative(self.run()));
-        };
-        // The common case has a smaller future, because allocations above 1 KiB are slow.
-        Box::pin(cooperative(async move {
-            let encoded = encode_request(&parts.coders, parts.request, false)?;
-            call(&parts.shared, &target, parts.method.name(), encoded, &parts.coders.1, &parts.options.start()).await
-        }))
+        // The common cases have smaller futures, because allocations above 1 KiB are slow.
+        match self {
+            Self { parts, to: Route::Node(target), retry: None } => Box::pin(cooperative(async move {
+                let encoded = encode_request(&parts.coders, parts.request, false)?;
+                call(&parts.shared, &target, parts.method.name(), encoded, &parts.coders.1, &parts.options.start())
+                    .await
+            })),
+            Self { parts, to, retry: None } => Box::pin(cooperative(async move {
+                let encoded = encode_request(&parts.coders, parts.request, to.is_group())?;
+                call_balanced(&parts.shared, to, parts.method.name(), &encoded, &parts.coders.1, &parts.options.start())
+                    .await
+            })),
+            Self { parts: CallParts { shared, method, coders, request, options }, to, retry: Some(retry) } => {
+                Box::pin(cooperative(async move {
+                    let encoded = encode_request(&coders, request, to.is_group())?;
+                    let attempt = async || {
+                        call_route(&shared, &to, method.name(), encoded.clone(), &coders.1, &options.start()).await
+                    };
+                    with_retries(&shared, retry, options.is_idempotent, attempt).await
+                }))
+            }
+        }
     }
 }
 
 impl<Q: Send + 'static, R: Send + 'static> Call<Q, R> {
-    async fn run(self) -> Result<R, CallError> {
-        let Self { parts: CallParts { shared, method, coders, request, options }, to, retry } = self;
-        let encoded = encode_request(&coders, request, to.is_group())?;
-        let attempt =
-            async || call_route(&shared, &to, method.name(), encoded.clone(), &coders.1, &options.start()).await;
-        match retry {
-            None => attempt().await,
-            Some(retry) => Box::pin(with_retries(&shared, retry, options.is_idempotent, attempt)).await,
-        }
-    }
-
     /// Sends the request without waiting for a response. Returns when the request is accepted.
     ///
     /// The request is delivered at most once, and may be lost if the session ends. The caller is not notified of
@@ -315,22 +318,35 @@ pub(super) async fn call_route<R: Send>(
     coder: &Coder<R>,
     started: &StartedCall,
 ) -> Result<R, CallError> {
-    if let Route::Node(target) = to {
-        return call(shared, target, method, request, coder, started).await;
+    match to {
+        Route::Node(target) => call(shared, target, method, request, coder, started).await,
+        to => call_balanced(shared, to.clone(), method, &request, coder, started).await,
     }
-    // Boxed to keep the future of other calls small.
-    Box::pin(async {
-        let StartedCall { is_idempotent, deadline, .. } = *started;
-        let plan = Plan { method: MethodKey::of(method), kind: Kind::Unary, is_idempotent, deadline };
-        let attempt = |node, connect_by| {
-            let (request, started) = (request.clone(), StartedCall { connect_by, ..*started });
-            async move { call(shared, &Target::Id(node), method, request, coder, &started).await }
-        };
-        let mut attempts = Attempts::new(shared, to.clone(), plan);
-        let first = attempts.first()?;
-        attempts.run(first, attempt, coder.is_failure).await
-    })
-    .await
+}
+
+/// Makes a call to a name or a group.
+async fn call_balanced<R: Send>(
+    shared: &Arc<Shared>,
+    to: Route,
+    method: &str,
+    request: &EncodedValue,
+    coder: &Coder<R>,
+    started: &StartedCall,
+) -> Result<R, CallError> {
+    let plan = Plan {
+        method: MethodKey::of(method),
+        kind: Kind::Unary,
+        is_idempotent: started.is_idempotent,
+        deadline: started.deadline,
+    };
+    let arguments = &(shared, method, request, coder, started);
+    let attempt = move |node, connect_by| async move {
+        let (shared, method, request, coder, started) = *arguments;
+        call(shared, &Target::Id(node), method, request.clone(), coder, &StartedCall { connect_by, ..*started }).await
+    };
+    let mut attempts = Attempts::new(shared, to, plan);
+    let first = attempts.first()?;
+    attempts.run(first, attempt, coder.is_failure).await
 }
 
 /// Makes a call with an encoded request, and decodes the response.
