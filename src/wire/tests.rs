@@ -31,8 +31,9 @@ fn encoding_of_every_frame_is_unchanged() {
         StreamKind::LargeCall,
         StreamKind::Membership,
         StreamKind::Services,
+        StreamKind::Items,
     ];
-    assert_eq!(kinds.map(StreamKind::to_byte), [1, 2, 3, 4, 5, 6, 7]);
+    assert_eq!(kinds.map(StreamKind::to_byte), [1, 2, 3, 4, 5, 6, 7, 8]);
     for byte in 0..=255 {
         let kind = kinds.into_iter().find(|kind| kind.to_byte() == byte);
         assert_eq!(StreamKind::from_byte(byte), kind);

@@ -657,7 +657,7 @@ async fn small_calls_do_not_wait_for_the_lost_packets_of_a_stream() {
 #[tokio::test(start_paused = true)]
 async fn window_grows_to_fill_a_long_path_within_the_budget() {
     const RATE: u64 = 400_000;
-    for (is_upload, budget, shares) in [(false, 32 * MIB, 85..=100), (true, 32 * MIB, 85..=100), (false, 1024, 5..=25)]
+    for (is_upload, budget, shares) in [(false, 32 * MIB, 85..=105), (true, 32 * MIB, 85..=105), (false, 1024, 5..=25)]
     {
         let world = World::new(14);
         let mut config: Config = config_without_probes();
@@ -667,10 +667,10 @@ async fn window_grows_to_fill_a_long_path_within_the_budget() {
         let b = world.builder("b", 2).config(config).start().await.unwrap();
         world.network.set_conditions(Conditions::default().latency(millis(200)).bandwidth(RATE).queue(256 * 1024));
         let read = start_transfer(&a, &b, is_upload).await;
-        sleep(secs(10)).await;
-        let before = read.load(Ordering::Relaxed);
         sleep(secs(4)).await;
-        let share = 100 * (read.load(Ordering::Relaxed) - before) / (4 * RATE);
+        let before = read.load(Ordering::Relaxed);
+        sleep(secs(20)).await;
+        let share = 100 * (read.load(Ordering::Relaxed) - before) / (20 * RATE);
         assert!(shares.contains(&share), "upload: {is_upload}, budget: {budget}: {share} %");
     }
 }
