@@ -63,9 +63,11 @@ impl RequestSender<Bytes> {
 /// # Cancel safety
 /// No bytes are lost if a read is dropped.
 pub struct ByteReader {
-    next: Box<dyn FnMut(&mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> + Send + Sync>,
+    next: PollNext,
     unread: Bytes,
 }
+
+type PollNext = Box<dyn FnMut(&mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> + Send + Sync>;
 
 impl ByteReader {
     fn new<E>(mut items: impl Stream<Item = Result<Bytes, E>> + Unpin + Send + Sync + 'static) -> Self
@@ -152,9 +154,9 @@ enum Sender {
 
 enum State {
     Idle(Box<Sender>),
-    /// An item waits for buffer space. It has a task, because a wait that nobody polls would block other streams.
+    /// An item waits for buffer space. It has a task, because an unpolled wait would block other streams.
     Sending(JoinHandle<Self>),
-    Failed(SendError),
+    Failed(Box<SendError>),
     Complete,
 }
 
@@ -196,7 +198,7 @@ impl ByteWriter {
                 Sender::Requests(sender) => sender.send(item).await,
                 Sender::Responses(sender) => sender.send(item).await,
             };
-            sent.map_or_else(State::Failed, |()| State::Idle(sender))
+            sent.map_or_else(|error| State::Failed(error.into()), |()| State::Idle(sender))
         };
         self.state = State::Sending(self.shared.in_runtime(|| tokio::spawn(sending)));
         Poll::Ready(Ok(()))
@@ -211,16 +213,21 @@ impl AsyncWrite for ByteWriter {
         coop.made_progress();
         Poll::Ready(written.map(|()| len).map_err(|error| {
             // The stream has a gap, so no shutdown may complete it.
-            self.state = State::Failed(error.clone());
+            self.state = State::Failed(error.clone().into());
             io_error(error)
         }))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let State::Sending(sending) = &mut self.state {
-            self.state = ready!(Pin::new(sending).poll(context)).unwrap_or(State::Failed(SendError::Shutdown));
+            self.state =
+                ready!(Pin::new(sending).poll(context)).unwrap_or_else(|_| State::Failed(SendError::Shutdown.into()));
         }
-        Poll::Ready(if let State::Failed(error) = &self.state { Err(io_error(error.clone())) } else { Ok(()) })
+        Poll::Ready(if let State::Failed(error) = &self.state {
+            Err(io_error(SendError::clone(error)))
+        } else {
+            Ok(())
+        })
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -22,7 +22,7 @@ use crate::session::calls::items::{CallEnd, CallKind};
 use crate::session::calls::streams::{ItemReader, ItemWriter};
 use crate::shared::Shared;
 use crate::trace::TraceContext;
-use crate::wire::{Cause, Explanation};
+use crate::wire::{CallStatus, Cause, Explanation};
 
 impl Node {
     /// Calls a method that takes a stream of requests and returns one response. Await the returned
@@ -190,11 +190,15 @@ impl<I> RequestSender<I> {
         let value = value.and_then(|value| SendError::check_size(value.body.len(), self.max_size()).map(|()| value));
         let value = value.inspect_err(|error| self.failure = Some(error.clone()))?;
         let sent = self.shared.in_runtime(|| timeout_at(self.deadline, self.writer.send(value))).await;
-        self.failure = sent.is_err().then_some(SendError::Timeout(self.total_timeout));
-        self.failure.clone().map_or(if sent == Ok(true) { Ok(()) } else { Err(SendError::StreamClosed) }, Err)
+        self.failure = None;
+        match sent {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(SendError::StreamClosed),
+            Err(_) => Err(self.failure.insert(SendError::Timeout(self.total_timeout)).clone()),
+        }
     }
 
-    /// Ends the requests. The handler reads those that were sent, and can still respond. Never waits.
+    /// Ends the requests. The handler reads the remaining ones, and can still respond. Never waits.
     ///
     /// # Errors
     /// The error of the last [`send`](Self::send), unless that was [`SendError::StreamClosed`]. The requests are then
@@ -214,7 +218,7 @@ impl<I> Drop for RequestSender<I> {
         if !self.is_finished && !self.writer.is_aborted() {
             let end = match Instant::now() < self.deadline {
                 true => CallEnd::Explained(Explanation::new(Cause::Interrupted, "caller did not finish its requests")),
-                false => CallEnd::Status(crate::wire::CallStatus::DeadlineExceeded),
+                false => CallEnd::Status(CallStatus::DeadlineExceeded),
             };
             self.responses.cut(end);
             self.callee.cancel();

@@ -157,7 +157,7 @@ impl<Q: Send + 'static, R: Send + 'static> StreamingCall<Q, R> {
                 // A response may also have overtaken the credit.
                 Ok(false) => responses.items.take_failure().and_then(|end| responses.ended(end)).map_or(Ok(()), Err)?,
             }
-            Ok((requests, ResponseStream(State::Open(responses))))
+            Ok((requests, ResponseStream(State::Open(responses.into()))))
         };
         if let Route::Node(target) = &opening.to {
             return start(target.clone(), plan.deadline).await;
@@ -170,7 +170,7 @@ impl<Q: Send + 'static, R: Send + 'static> StreamingCall<Q, R> {
     async fn run(self) -> Result<ResponseStream<R>, CallError> {
         let (opening, plan) = self.prepare(CallKind::ServerStream, None)?;
         if let Route::Node(target) = &opening.to {
-            return Ok(ResponseStream(State::Open(opening.open(target, plan.deadline).await?.0)));
+            return Ok(ResponseStream(State::Open(opening.open(target, plan.deadline).await?.0.into())));
         }
         let timeout = plan.deadline.saturating_duration_since(Instant::now());
         let mut attempts = Attempts::new(&opening.shared, opening.to.clone(), plan);
@@ -319,7 +319,7 @@ pub struct ResponseStream<R>(State<R>);
 enum State<R> {
     /// A call to a name or a group, before its first response. The mutex only makes the type `Sync`.
     First(Mutex<FirstResponse<R>>),
-    Open(Responses<R>),
+    Open(Box<Responses<R>>),
     /// No callee has responded.
     Failed,
 }
@@ -412,7 +412,7 @@ impl<R> ResponseStream<R> {
             State::Failed => return Poll::Ready(None),
         };
         let (state, item) = match first {
-            Ok((responses, first)) => (State::Open(responses), first.map(Ok)),
+            Ok((responses, first)) => (State::Open(responses.into()), first.map(Ok)),
             Err(error) => (State::Failed, Some(Err(error))),
         };
         self.0 = state;
@@ -517,8 +517,8 @@ impl<R> Drop for Responses<R> {
 impl<R> fmt::Debug for ResponseStream<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut output = f.debug_struct("ResponseStream");
-        if let State::Open(Responses { callee, method, .. }) = &self.0 {
-            output.field("callee", callee).field("method", method);
+        if let State::Open(responses) = &self.0 {
+            output.field("callee", &responses.callee).field("method", &responses.method);
         }
         output.finish_non_exhaustive()
     }

@@ -62,7 +62,7 @@ pub(crate) enum Output {
     OpenStandby { peer: NodeId, relay: NodeName },
     /// Check whether the packets of the peer arrive, if its connection is direct.
     CheckPath { peer: NodeId },
-    /// Compare the address of the connection to the peer with the one that a relay has reported.
+    /// Compare the address of the connection to the peer with the address that a relay has reported.
     CheckAddress { peer: NodeId, address: SocketAddr },
     /// Remove the detours of the paths that are not checked any more.
     ExpireDetours,
@@ -182,11 +182,9 @@ impl Node {
             }
             // A node to which this one has a relay connection can interrupt its relayed connections. Therefore only its
             // relays can request one, and not every member.
-            ControlFrame::RelayRequest { from, to, mode: RelayMode::Relay } if to == own() => {
-                if self.membership.ranked_relays().iter().take(RELAYS_ASKED).any(|relay| *relay == sender) {
-                    self.on_relay_frame(sender, from, frame, now);
-                }
-            }
+            ControlFrame::RelayRequest { to, mode: RelayMode::Relay, .. }
+                if to == own()
+                    && !self.membership.ranked_relays().iter().take(RELAYS_ASKED).any(|relay| *relay == sender) => {}
             ControlFrame::RelayRequest { from, .. } | ControlFrame::RelayResponse { from, .. } => {
                 self.on_relay_frame(sender, from, frame, now);
             }
