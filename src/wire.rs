@@ -8,6 +8,8 @@
 //! [RFC 9000, section 16]: https://www.rfc-editor.org/rfc/rfc9000#section-16
 
 pub(crate) mod batch;
+mod calls;
+mod hello;
 mod layout;
 pub(crate) mod membership;
 pub(crate) mod relay;
@@ -20,6 +22,12 @@ use std::str;
 use bytes::{Buf, Bytes};
 
 use self::batch::BatchFrame;
+pub(crate) use self::calls::{
+    CallFrame, CallHeader, CallSchemaRef, CallStatus, ReplyFailure, RequestOptions, ResponseMode,
+};
+pub(crate) use self::hello::{
+    ACCEPTS_BATCHES, ACCEPTS_MAILBOX_CALLS, ACCEPTS_SHAPES, ACCEPTS_STREAMS, Hello, MINOR, Mode, NodeFlags, Purpose,
+};
 use self::layout::{FirstOf, Form, Variants, Wire, codes, layouts};
 use self::membership::ShortId;
 use self::schema::WithShapes;
@@ -30,6 +38,12 @@ pub(crate) use crate::trace::TraceContext;
 
 /// Bit in the type of a frame or the kind of a stream that lets a peer skip it if unknown.
 pub(crate) const SKIPPABLE: u8 = 0x40;
+
+/// Type of the single frame in a HELLO exchange.
+pub(crate) const HELLO: u8 = 0x01;
+
+/// Maximum number of additional addresses of a node.
+const MAX_ADDRESSES: usize = 4;
 
 /// Maximum size of a HELLO, in bytes.
 pub(crate) const MAX_HELLO: usize = 4096;
@@ -496,156 +510,6 @@ pub(crate) fn packet(frame: Frame) -> Result<Option<Bytes>, WireError> {
     if frame.kind == PACKET { Ok(Some(frame.body)) } else { skip(frame.kind) }
 }
 
-/// A frame of a call stream, or the single frame of a large call's stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct CallFrame {
-    pub(crate) head: CallHeader,
-    /// Empty except for calls, responses, streamed responses and replies.
-    pub(crate) body: Bytes,
-}
-
-layouts! {
-    /// Header of a [`CallFrame`].
-    pub(crate) enum CallHeader {
-        0x20 = Request { id: u64, signature: CallSchemaRef, timeout_ms: u64, options: RequestOptions },
-        0x21 = Response { id: u64, signature: CallSchemaRef },
-        /// The caller no longer waits for the response.
-        0x22 = Cancel { id: u64 },
-        /// End of a call without a response, or after the given number of streamed responses.
-        0x23 = End { id: u64, status: CallStatus, items: u64 },
-        /// Assigns a number to a schema in this session. Sent on each stream before the first use there.
-        0x24 = Schema { number: u64 as SchemaNumber, signature: CallSchema as WithShapes },
-        /// A streamed response, counted from 0.
-        0x25 = StreamItem { id: u64, number: u64, signature: CallSchemaRef },
-        /// Total credit for the streamed responses of a call.
-        0x26 = MaxStreamData { id: u64, limit: u64 },
-        /// Reply to a message that carries a `ReplyTo`.
-        0x27 = Reply { serial: u64, secret: [u8; 8], signature: CallSchemaRef },
-        /// End of a call whose request has another type than the method takes. The schema is that of the method.
-        0x28 = TypeMismatch { id: u64, signature: CallSchemaRef },
-        /// Report on a call to a mailbox of the sender. This frame and the next two are only sent to peers with
-        /// [`ACCEPTS_MAILBOX_CALLS`].
-        0x29 = NoReply { id: AttemptId, failure: ReplyFailure },
-        /// End of a call whose message has another type than the mailbox takes. The schema is that of the mailbox.
-        0x2a = MessageTypeMismatch { id: AttemptId, signature: CallSchemaRef },
-        /// The sender leaves. Its mailboxes read no more calls of the receiver, and each call that they have read has a
-        /// reply or a report before the GOAWAY.
-        0x2b = MailboxCallsDrained,
-        /// Like `End`, with a text. This frame and the next one are only sent to peers with [`ACCEPTS_SHAPES`].
-        0x2c = Explained { id: u64, items: u64, explanation: Explanation },
-        /// Like `NoReply`, with a text.
-        0x2d = MessageExplained { id: AttemptId, explanation: Explanation },
-        /// Request of a call whose caller then streams requests with the schema `items`. This frame and the following
-        /// ones are only sent to peers with [`ACCEPTS_STREAMS`].
-        0x2e = StreamingRequest { id: u64, signature: CallSchemaRef, items: CallSchemaRef, timeout_ms: u64, options: RequestOptions },
-        /// A streamed request, counted from 0.
-        0x2f = RequestItem { id: u64, number: u64, signature: CallSchemaRef },
-        /// The streamed requests are complete after the given number.
-        0x30 = RequestEnd { id: u64, items: u64 },
-        /// Total credit for the streamed requests of a call. There is none until the handler starts.
-        0x31 = MaxRequestData { id: u64, limit: u64 },
-        /// A streamed request with a body of this size is too large for the credit.
-        0x32 = RequestBlocked { id: u64, number: u64, size: u64 },
-        /// The handler waits for this streamed request, which may therefore exceed the credit.
-        0x33 = RequestAwaited { id: u64, number: u64, size: u64 },
-        /// The handler reads no more streamed requests. The call continues.
-        0x34 = StopRequests { id: u64 },
-    }
-}
-
-/// Shared data by its assigned number, or in full after the number 0.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum CallSchemaRef {
-    Indexed(u64),
-    Literal(Box<CallSchema>),
-}
-
-/// Optional parts of a request, announced by flags.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct RequestOptions {
-    pub(crate) mode: ResponseMode,
-    pub(crate) trace: Option<TraceContext>,
-}
-
-/// Kind of response that the caller expects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ResponseMode {
-    Unary,
-    None,
-    /// Streamed responses, with this initial credit.
-    Stream {
-        limit: u64,
-    },
-}
-
-codes! {
-    /// Reason why the callee ended a call.
-    pub(crate) enum CallStatus: "status" {
-        Ok = 0,
-        NoSuchMethod = 1,
-        /// The method does not accept the type or version of the request. Only sent if there is no buffer space for the
-        /// frame `TypeMismatch`.
-        TypeMismatch = 2,
-        /// The request's body cannot be decoded.
-        BadRequest = 3,
-        Panicked = 4,
-        Cancelled = 5,
-        ShuttingDown = 6,
-        Overloaded = 7,
-        /// The deadline passed at the callee.
-        DeadlineExceeded = 8,
-        /// The response is larger than the caller's or the callee's limit.
-        ResponseTooLarge = 9,
-        /// Only one side treats the responses as a stream.
-        StreamMismatch = 10,
-        /// Middleware of the callee denied the call.
-        PermissionDenied = 11,
-    }
-}
-
-codes! {
-    /// Reason why a call to a mailbox receives no reply. With the first four, the message was not handled.
-    pub(crate) enum ReplyFailure: "reply failure" {
-        /// The mailbox does not exist, or was closed before it read the message.
-        NotRead = 1,
-        Undecodable = 2,
-        ShuttingDown = 3,
-        /// The actor skipped the call, because its reply would be late.
-        Overloaded = 4,
-        /// The last copy of the `ReplyTo` was dropped.
-        Dropped = 5,
-        /// The owner of the `ReplyTo` panicked, or the reply cannot be encoded.
-        Panicked = 6,
-        /// The mailbox was dropped after it read the message. A reply may still be in flight.
-        MailboxClosed = 7,
-        /// The reply is larger than the caller's or the callee's limit.
-        TooLarge = 8,
-        /// The mailbox has read the message, and a failure may not be reported. The call continues.
-        Untracked = 9,
-    }
-}
-
-/// Flags of [`RequestOptions`].
-const TRACED: u8 = 1;
-const ONE_WAY: u8 = 2;
-const ITEMS: u8 = 4;
-
-/// Number of a schema, from 1.
-struct SchemaNumber;
-
-impl Form<u64> for SchemaNumber {
-    fn put(number: &u64, out: &mut impl Fields) {
-        number.put(out);
-    }
-
-    fn take(body: &mut Bytes) -> Result<u64, WireError> {
-        match take_varint(body)? {
-            0 => Err(WireError::Value("term number")),
-            number => Ok(number),
-        }
-    }
-}
-
 /// Destination of header fields: a frame, or a counter that measures their length.
 pub(crate) trait Fields {
     fn bytes(&mut self, bytes: &[u8]);
@@ -671,268 +535,6 @@ impl Fields for Count {
 
     fn number(&mut self, value: u64) {
         self.0 += varint_len(value);
-    }
-}
-
-impl Wire for CallSchemaRef {
-    #[inline]
-    fn put(&self, out: &mut impl Fields) {
-        match self {
-            Self::Indexed(number) => out.number(*number),
-            Self::Literal(signature) => {
-                out.number(0);
-                signature.as_ref().put(out);
-            }
-        }
-    }
-
-    #[inline]
-    fn take(body: &mut Bytes) -> Result<Self, WireError> {
-        Ok(match take_varint(body)? {
-            0 => Self::Literal(Box::new(CallSchema::take(body)?)),
-            number => Self::Indexed(number),
-        })
-    }
-}
-
-impl Wire for RequestOptions {
-    fn put(&self, out: &mut impl Fields) {
-        let traced = if self.trace.is_some() { TRACED } else { 0 };
-        match self.mode {
-            ResponseMode::Unary => out.bytes(&[traced]),
-            ResponseMode::None => out.bytes(&[traced | ONE_WAY]),
-            ResponseMode::Stream { limit } => {
-                out.bytes(&[traced | ITEMS]);
-                out.number(limit);
-            }
-        }
-        if let Some(trace) = &self.trace {
-            out.bytes(&trace.0);
-        }
-    }
-
-    fn take(body: &mut Bytes) -> Result<Self, WireError> {
-        let flags = take_u8(body)?;
-        let mode = match flags & !TRACED {
-            0 => ResponseMode::Unary,
-            ONE_WAY => ResponseMode::None,
-            ITEMS => ResponseMode::Stream { limit: take_varint(body)? },
-            _ => return Err(WireError::Value("call flags")),
-        };
-        let trace = if flags & TRACED != 0 { Some(TraceContext(take_array(body)?)) } else { None };
-        Ok(Self { mode, trace })
-    }
-}
-
-impl CallHeader {
-    /// Returns whether a body follows. Such frames may have their own stream.
-    pub(crate) fn has_body(&self) -> bool {
-        self.starts_call()
-            || matches!(
-                self,
-                Self::Response { .. } | Self::StreamItem { .. } | Self::RequestItem { .. } | Self::Reply { .. }
-            )
-    }
-
-    pub(crate) fn starts_call(&self) -> bool {
-        matches!(self, Self::Request { .. } | Self::StreamingRequest { .. })
-    }
-
-    /// Writes the header of a frame. The body must follow.
-    pub(crate) fn put(&self, out: &mut Vec<u8>, body: usize) {
-        out.push(self.code());
-        put_varint(out, (self.fields_len() + body) as u64);
-        self.put_fields(out);
-    }
-}
-
-impl CallFrame {
-    #[inline]
-    pub(crate) fn decode(frame: Frame) -> Result<Option<Self>, WireError> {
-        let Frame { kind, mut body } = frame;
-        if !CallHeader::is_known(kind) {
-            return skip(kind);
-        }
-        let head = CallHeader::take_fields(kind, &mut body)?;
-        if !head.has_body() {
-            finished(&body)?;
-        }
-        Ok(Some(Self { head, body }))
-    }
-}
-
-/// Type of the single frame in a HELLO exchange.
-pub(crate) const HELLO: u8 = 0x01;
-
-const HELLO_MAGIC: &[u8; 4] = b"DSTB";
-
-/// Minor version of this wire format. Peers with a higher one also support this one.
-pub(crate) const MINOR: u16 = 1;
-
-/// Bit in [`Hello::capabilities`]: the node accepts [batches](batch) of messages.
-pub(crate) const ACCEPTS_BATCHES: u64 = 1;
-
-/// Bit in [`Hello::capabilities`]: the node accepts [`MessageStreamFrame::Call`], and reports the failures of such calls.
-pub(crate) const ACCEPTS_MAILBOX_CALLS: u64 = 2;
-
-/// Bit in [`Hello::capabilities`]: the node accepts shapes after schemas, and failures with an [`Explanation`].
-pub(crate) const ACCEPTS_SHAPES: u64 = 4;
-
-/// Bit in [`Hello::capabilities`]: the node accepts streamed requests, and [`StreamKind::Items`].
-pub(crate) const ACCEPTS_STREAMS: u64 = 8;
-
-codes! {
-    /// Authentication of a node in the HELLO exchange.
-    pub(crate) enum Mode: "mode" { Cookie = 1, Pki = 2, Both = 3 }
-}
-
-codes! {
-    /// Use of a connection, as stated by the dialler.
-    pub(crate) enum Purpose: "purpose" {
-        /// The connection serves the session of both nodes.
-        Session = 1,
-        /// The connection carries packets that the responder forwards to other nodes.
-        Relay = 2,
-        /// The connection serves the session of a hidden node, which is no member.
-        Hidden = 3,
-    }
-}
-
-/// First frame of each side.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Hello {
-    pub(crate) minor: u16,
-    /// 1 for the dialler, 2 for the responder.
-    pub(crate) role: u8,
-    pub(crate) generation: u64,
-    pub(crate) capabilities: u64,
-    /// Maximum size of a body that the sender accepts, in bytes.
-    pub(crate) max_message: u32,
-    pub(crate) codecs: Vec<u8>,
-    pub(crate) cluster: String,
-    pub(crate) name: NodeName,
-    /// Additional addresses at which the sender can be dialled, at most four.
-    pub(crate) addresses: Vec<SocketAddr>,
-    pub(crate) flags: NodeFlags,
-    /// Generation of the receiver to which the two counters refer, or 0 if the sender knows none.
-    pub(crate) known_generation: u64,
-    /// Number of sessions with the receiver that the sender has ended.
-    pub(crate) sessions_ended: u64,
-    /// The receiver's own counter, as last seen by the sender.
-    pub(crate) peer_sessions_ended: u64,
-    /// Initial window of each mailbox of the sender, in bytes.
-    pub(crate) initial_window: u32,
-    /// Maximum number of the sender's mailboxes to which one session may send.
-    pub(crate) max_mailboxes: u32,
-    pub(crate) mode: Mode,
-    pub(crate) proof: [u8; 32],
-    /// Address of the receiver as seen by the sender. `None` on relayed connections.
-    pub(crate) observed_address: Option<SocketAddr>,
-    pub(crate) purpose: Purpose,
-}
-
-/// Role of a node in the cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NodeFlags {
-    /// Other nodes cannot dial this node, so its connections stay open.
-    pub(crate) not_dialable: bool,
-    /// The node never acts as an arbiter or voter.
-    pub(crate) client: bool,
-    /// The node connects other nodes to outbound-only nodes.
-    pub(crate) relay: bool,
-}
-
-impl Wire for NodeFlags {
-    fn put(&self, out: &mut impl Fields) {
-        out.bytes(&[u8::from(self.not_dialable) | u8::from(self.client) << 1 | u8::from(self.relay) << 2]);
-    }
-
-    /// Unknown bits are ignored.
-    fn take(body: &mut Bytes) -> Result<Self, WireError> {
-        let byte = take_u8(body)?;
-        Ok(Self { not_dialable: byte & 1 != 0, client: byte & 2 != 0, relay: byte & 4 != 0 })
-    }
-}
-
-const MAX_ADDRESSES: usize = 4;
-const MAX_CODECS: usize = 16;
-
-impl Hello {
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        let mut body = Vec::with_capacity(256);
-        body.extend_from_slice(HELLO_MAGIC);
-        body.extend_from_slice(&self.minor.to_be_bytes());
-        body.push(self.role);
-        body.extend_from_slice(&self.generation.to_be_bytes());
-        body.extend_from_slice(&self.capabilities.to_be_bytes());
-        body.extend_from_slice(&self.max_message.to_be_bytes());
-        put_list(&mut body, &self.codecs, MAX_CODECS);
-        put_text(&mut body, &self.cluster);
-        put_text(&mut body, self.name.as_str());
-        put_list(&mut body, &self.addresses, MAX_ADDRESSES);
-        self.flags.put(&mut body);
-        for value in [self.known_generation, self.sessions_ended, self.peer_sessions_ended] {
-            body.extend_from_slice(&value.to_be_bytes());
-        }
-        body.extend_from_slice(&self.initial_window.to_be_bytes());
-        body.extend_from_slice(&self.max_mailboxes.to_be_bytes());
-        self.mode.put(&mut body);
-        body.extend_from_slice(&self.proof);
-        if self.minor >= 1 {
-            self.observed_address.put(&mut body);
-            self.purpose.put(&mut body);
-        }
-        put_frame(out, HELLO, body.len(), |out| out.extend_from_slice(&body));
-    }
-
-    /// Decodes a HELLO. Additional fields of later minor versions are ignored.
-    pub(crate) fn decode(frame: Frame) -> Result<Self, WireError> {
-        if frame.kind != HELLO {
-            return Err(WireError::UnknownFrame(frame.kind));
-        }
-        let mut body = frame.body;
-        if &take_array::<4>(&mut body)? != HELLO_MAGIC {
-            return Err(WireError::Value("magic"));
-        }
-        let minor = u16::from_be_bytes(take_array(&mut body)?);
-        let role = take_u8(&mut body)?;
-        let generation = take_be64(&mut body)?;
-        let capabilities = take_be64(&mut body)?;
-        let max_message = take_be32(&mut body)?;
-        let codecs = take_list(&mut body, MAX_CODECS)?;
-        let cluster = take_text(&mut body, crate::id::MAX_CLUSTER_NAME_LEN)?;
-        let name = take_node_name(&mut body)?;
-        let addresses = take_list(&mut body, MAX_ADDRESSES)?;
-        let flags = NodeFlags::take(&mut body)?;
-        let mut hello = Self {
-            minor,
-            role,
-            generation,
-            capabilities,
-            max_message,
-            codecs,
-            cluster,
-            name,
-            addresses,
-            flags,
-            known_generation: take_be64(&mut body)?,
-            sessions_ended: take_be64(&mut body)?,
-            peer_sessions_ended: take_be64(&mut body)?,
-            initial_window: take_be32(&mut body)?,
-            max_mailboxes: take_be32(&mut body)?,
-            mode: Mode::take(&mut body)?,
-            proof: take_array(&mut body)?,
-            observed_address: None,
-            purpose: Purpose::Session,
-        };
-        if minor >= 1 {
-            hello.observed_address = Wire::take(&mut body)?;
-            hello.purpose = Purpose::take(&mut body)?;
-        }
-        if minor <= MINOR {
-            finished(&body)?;
-        }
-        Ok(hello)
     }
 }
 

@@ -3,6 +3,7 @@ use std::collections::BTreeSet;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use super::hello::MAX_CODECS;
 use super::membership::ShortId;
 use super::services::ServiceFrame;
 use super::*;

@@ -1,0 +1,183 @@
+//! HELLO, the first frame of each side of a connection.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+
+use super::layout::{Wire, codes};
+use super::{
+    Fields, Frame, HELLO, MAX_ADDRESSES, WireError, finished, put_frame, put_list, put_text, take_array, take_be32,
+    take_be64, take_list, take_node_name, take_text, take_u8,
+};
+use crate::id::NodeName;
+
+const HELLO_MAGIC: &[u8; 4] = b"DSTB";
+
+/// Minor version of this wire format. Peers with a higher one also support this one.
+pub(crate) const MINOR: u16 = 1;
+
+/// Bit in [`Hello::capabilities`]: the node accepts [batches](super::batch) of messages.
+pub(crate) const ACCEPTS_BATCHES: u64 = 1;
+
+/// Bit in [`Hello::capabilities`]: the node accepts [`MessageStreamFrame::Call`](super::MessageStreamFrame::Call), and reports the failures of such calls.
+pub(crate) const ACCEPTS_MAILBOX_CALLS: u64 = 2;
+
+/// Bit in [`Hello::capabilities`]: the node accepts shapes after schemas, and failures with an [`Explanation`].
+pub(crate) const ACCEPTS_SHAPES: u64 = 4;
+
+/// Bit in [`Hello::capabilities`]: the node accepts streamed requests, and [`StreamKind::Items`](super::StreamKind::Items).
+pub(crate) const ACCEPTS_STREAMS: u64 = 8;
+
+codes! {
+    /// Authentication of a node in the HELLO exchange.
+    pub(crate) enum Mode: "mode" { Cookie = 1, Pki = 2, Both = 3 }
+}
+
+codes! {
+    /// Use of a connection, as stated by the dialler.
+    pub(crate) enum Purpose: "purpose" {
+        /// The connection serves the session of both nodes.
+        Session = 1,
+        /// The connection carries packets that the responder forwards to other nodes.
+        Relay = 2,
+        /// The connection serves the session of a hidden node, which is no member.
+        Hidden = 3,
+    }
+}
+
+/// First frame of each side.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Hello {
+    pub(crate) minor: u16,
+    /// 1 for the dialler, 2 for the responder.
+    pub(crate) role: u8,
+    pub(crate) generation: u64,
+    pub(crate) capabilities: u64,
+    /// Maximum size of a body that the sender accepts, in bytes.
+    pub(crate) max_message: u32,
+    pub(crate) codecs: Vec<u8>,
+    pub(crate) cluster: String,
+    pub(crate) name: NodeName,
+    /// Additional addresses at which the sender can be dialled, at most four.
+    pub(crate) addresses: Vec<SocketAddr>,
+    pub(crate) flags: NodeFlags,
+    /// Generation of the receiver to which the two counters refer, or 0 if the sender knows none.
+    pub(crate) known_generation: u64,
+    /// Number of sessions with the receiver that the sender has ended.
+    pub(crate) sessions_ended: u64,
+    /// The receiver's own counter, as last seen by the sender.
+    pub(crate) peer_sessions_ended: u64,
+    /// Initial window of each mailbox of the sender, in bytes.
+    pub(crate) initial_window: u32,
+    /// Maximum number of the sender's mailboxes to which one session may send.
+    pub(crate) max_mailboxes: u32,
+    pub(crate) mode: Mode,
+    pub(crate) proof: [u8; 32],
+    /// Address of the receiver as seen by the sender. `None` on relayed connections.
+    pub(crate) observed_address: Option<SocketAddr>,
+    pub(crate) purpose: Purpose,
+}
+
+/// Role of a node in the cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct NodeFlags {
+    /// Other nodes cannot dial this node, so its connections stay open.
+    pub(crate) not_dialable: bool,
+    /// The node never acts as an arbiter or voter.
+    pub(crate) client: bool,
+    /// The node connects other nodes to outbound-only nodes.
+    pub(crate) relay: bool,
+}
+
+impl Wire for NodeFlags {
+    fn put(&self, out: &mut impl Fields) {
+        out.bytes(&[u8::from(self.not_dialable) | u8::from(self.client) << 1 | u8::from(self.relay) << 2]);
+    }
+
+    /// Unknown bits are ignored.
+    fn take(body: &mut Bytes) -> Result<Self, WireError> {
+        let byte = take_u8(body)?;
+        Ok(Self { not_dialable: byte & 1 != 0, client: byte & 2 != 0, relay: byte & 4 != 0 })
+    }
+}
+
+pub(super) const MAX_CODECS: usize = 16;
+
+impl Hello {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        let mut body = Vec::with_capacity(256);
+        body.extend_from_slice(HELLO_MAGIC);
+        body.extend_from_slice(&self.minor.to_be_bytes());
+        body.push(self.role);
+        body.extend_from_slice(&self.generation.to_be_bytes());
+        body.extend_from_slice(&self.capabilities.to_be_bytes());
+        body.extend_from_slice(&self.max_message.to_be_bytes());
+        put_list(&mut body, &self.codecs, MAX_CODECS);
+        put_text(&mut body, &self.cluster);
+        put_text(&mut body, self.name.as_str());
+        put_list(&mut body, &self.addresses, MAX_ADDRESSES);
+        self.flags.put(&mut body);
+        for value in [self.known_generation, self.sessions_ended, self.peer_sessions_ended] {
+            body.extend_from_slice(&value.to_be_bytes());
+        }
+        body.extend_from_slice(&self.initial_window.to_be_bytes());
+        body.extend_from_slice(&self.max_mailboxes.to_be_bytes());
+        self.mode.put(&mut body);
+        body.extend_from_slice(&self.proof);
+        if self.minor >= 1 {
+            self.observed_address.put(&mut body);
+            self.purpose.put(&mut body);
+        }
+        put_frame(out, HELLO, body.len(), |out| out.extend_from_slice(&body));
+    }
+
+    /// Decodes a HELLO. Additional fields of later minor versions are ignored.
+    pub(crate) fn decode(frame: Frame) -> Result<Self, WireError> {
+        if frame.kind != HELLO {
+            return Err(WireError::UnknownFrame(frame.kind));
+        }
+        let mut body = frame.body;
+        if &take_array::<4>(&mut body)? != HELLO_MAGIC {
+            return Err(WireError::Value("magic"));
+        }
+        let minor = u16::from_be_bytes(take_array(&mut body)?);
+        let role = take_u8(&mut body)?;
+        let generation = take_be64(&mut body)?;
+        let capabilities = take_be64(&mut body)?;
+        let max_message = take_be32(&mut body)?;
+        let codecs = take_list(&mut body, MAX_CODECS)?;
+        let cluster = take_text(&mut body, crate::id::MAX_CLUSTER_NAME_LEN)?;
+        let name = take_node_name(&mut body)?;
+        let addresses = take_list(&mut body, MAX_ADDRESSES)?;
+        let flags = NodeFlags::take(&mut body)?;
+        let mut hello = Self {
+            minor,
+            role,
+            generation,
+            capabilities,
+            max_message,
+            codecs,
+            cluster,
+            name,
+            addresses,
+            flags,
+            known_generation: take_be64(&mut body)?,
+            sessions_ended: take_be64(&mut body)?,
+            peer_sessions_ended: take_be64(&mut body)?,
+            initial_window: take_be32(&mut body)?,
+            max_mailboxes: take_be32(&mut body)?,
+            mode: Mode::take(&mut body)?,
+            proof: take_array(&mut body)?,
+            observed_address: None,
+            purpose: Purpose::Session,
+        };
+        if minor >= 1 {
+            hello.observed_address = Wire::take(&mut body)?;
+            hello.purpose = Purpose::take(&mut body)?;
+        }
+        if minor <= MINOR {
+            finished(&body)?;
+        }
+        Ok(hello)
+    }
+}
