@@ -31,7 +31,7 @@ pub struct FlowControlConfig {
     pub window_budget_per_peer: usize,
     /// Number of bytes by which the windows of all peers may grow in total. Default 256 MiB. It is divided like
     /// the budget of a peer, and idle senders return their part when others need it. The windows of streaming calls
-    /// have another budget of this size.
+    /// have two more budgets of this size: for their growth up to [`RpcConfig::stream_window`], and beyond it.
     pub window_budget: usize,
     /// Memory for messages of one peer that are larger than their window, in bytes. Default 32 MiB. Further messages
     /// wait until memory is free. One message may exceed the budget. Incomplete frames of the peer may take the same
@@ -135,11 +135,16 @@ pub struct RpcConfig {
     /// Maximum number of pending calls to one peer, and of pending requests to mailboxes of all nodes. Default 16384.
     /// Further calls fail with `Overloaded` before they are sent.
     pub max_pending_calls: usize,
-    /// Number of bytes that the handler of a streaming call may send before the caller reads. Default 256 KiB.
+    /// Initial window of a stream of responses: the number of bytes that a handler may send before the caller reads.
+    /// Default 256 KiB. Each value counts as its body plus 64 bytes, and one value may exceed the window.
     ///
-    /// Each streamed response counts as its body plus 64 bytes, and one response may exceed the window. A larger window
-    /// increases throughput on connections with high latency. The caller may have to buffer this amount for each stream
-    /// that it does not read.
+    /// While the reader keeps up, the window grows with the path up to 32 MiB, within
+    /// [`FlowControlConfig::window_budget`]. It shrinks again for a slow reader. A node may have to buffer a window for
+    /// each stream that it does not read. With a peer of version 0.1.0, the window is fixed.
+    ///
+    /// A stream of requests starts with 16 KiB, which count towards [`max_request_bytes`](Self::max_request_bytes), and
+    /// first grows to this size. A request above 16 KiB that does not fit is sent when the handler waits for it, within
+    /// another budget of the size of [`FlowControlConfig::large_message_budget`].
     pub stream_window: usize,
 }
 

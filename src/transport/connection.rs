@@ -244,14 +244,12 @@ impl Connection {
     /// Opens a stream for the items of one streaming call. Waits while the peer allows no more of them.
     ///
     /// These are bidirectional streams that are used one way, so they have a limit of their own.
-    #[allow(dead_code)]
     pub(crate) async fn open_items(&self) -> Result<Sender, StreamError> {
         let (send, _) = self.connection.open_bi().await.map_err(|_| StreamError::ConnectionEnded)?;
         Ok(self.sender(send))
     }
 
     /// Accepts a stream of [`Connection::open_items`].
-    #[allow(dead_code)]
     pub(crate) async fn accept_items(&self) -> Result<Receiver, StreamError> {
         // quinn ends the send half when it is dropped.
         let (_, recv) = self.connection.accept_bi().await.map_err(|_| StreamError::ConnectionEnded)?;
@@ -259,7 +257,6 @@ impl Connection {
     }
 
     /// Sets the number of streams for items that the peer may have open at once.
-    #[allow(dead_code)]
     pub(crate) fn allow_item_streams(&self, count: u32) {
         self.connection.set_max_concurrent_bi_streams(VarInt::from_u32(count));
     }

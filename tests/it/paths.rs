@@ -56,7 +56,7 @@ async fn assert_fills(path: &Conditions, load: Load, times: [Duration; 2], max_c
 
 #[tokio::test(start_paused = true)]
 async fn transfer_fills_a_path_with_random_loss() {
-    for load in [SMALL, Load::Messages(MIB / 4)] {
+    for load in [SMALL, Load::Messages(MIB / 4), Load::Stream] {
         assert_fills(&path(20, millis(40)).loss(0.01), load, [secs(2), secs(4)], 1.5).await;
     }
 }
