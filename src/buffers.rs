@@ -15,7 +15,7 @@ use crate::sync::lock;
 const MAX_UNUSED: usize = 8 * 1024 * 1024;
 
 /// Capacities of the buffers that are reused, in bytes.
-const CAPACITIES: RangeInclusive<usize> = 64 * 1024..=MAX_UNUSED / 2;
+const CAPACITIES: RangeInclusive<usize> = 48 * 1024..=MAX_UNUSED / 2;
 
 static POOL: Mutex<Pool> = Mutex::new(Pool::new());
 

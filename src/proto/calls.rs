@@ -121,6 +121,13 @@ impl ItemSender {
         Some(number)
     }
 
+    /// Adds bytes to the last item, if they are within the limit.
+    pub(crate) fn extend(&mut self, bytes: usize) -> bool {
+        let fits = !self.has_ended && self.sent + bytes as u64 <= self.limit;
+        self.sent += if fits { bytes as u64 } else { 0 };
+        fits
+    }
+
     /// Ends the stream and returns the number of its items.
     pub(crate) fn end(&mut self) -> u64 {
         self.has_ended = true;

@@ -104,9 +104,9 @@ pub(super) struct SessionCalls {
 pub(super) struct Totals([[AtomicU64; 2]; 2]);
 
 impl Totals {
-    fn count(&self, direction: Direction, bytes: usize) {
+    fn count(&self, direction: Direction, values: u64, bytes: usize) {
         let [count, sum] = &self.0[direction as usize];
-        count.fetch_add(1, Ordering::Relaxed);
+        count.fetch_add(values, Ordering::Relaxed);
         sum.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
@@ -470,8 +470,8 @@ impl<'a> Calls<'a> {
         });
     }
 
-    fn count_sent_item(self, direction: Direction, bytes: usize) {
-        self.state.sent_items.count(direction, bytes);
+    fn count_sent(self, direction: Direction, items: u64, bytes: usize) {
+        self.state.sent_items.count(direction, items, bytes);
     }
 
     /// Sends a streamed response among the frames of other calls, to a peer that accepts no stream for it. Waits for
@@ -562,7 +562,7 @@ impl<'a> Calls<'a> {
 
     /// Counts a received request or response.
     pub(crate) fn count_received(self, direction: Direction, bytes: usize) {
-        self.state.received.count(direction, bytes);
+        self.state.received.count(direction, 1, bytes);
     }
 
     /// Handles the declaration of a schema.

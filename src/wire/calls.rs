@@ -229,6 +229,19 @@ impl CallHeader {
         put_varint(out, (self.fields_len() + body) as u64);
         self.put_fields(out);
     }
+
+    /// Writes the header of a frame whose body can grow. [`set_len`](Self::set_len) must follow each change.
+    pub(crate) fn put_open(&self, out: &mut Vec<u8>) {
+        out.extend([self.code(), 0, 0, 0, 0]);
+        self.put_fields(out);
+    }
+
+    /// Stores the length of a frame from [`put_open`](Self::put_open), as a varint of four bytes.
+    pub(crate) fn set_len(frame: &mut [u8]) {
+        let len = frame.len() - 5;
+        debug_assert!(len < 1 << 30);
+        frame[1..5].copy_from_slice(&(len as u32 | 2 << 30).to_be_bytes());
+    }
 }
 
 impl CallFrame {

@@ -411,6 +411,26 @@ async fn bytes_are_copied_in_both_directions() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn writes_are_joined_within_the_size_limit_of_the_peer() {
+    let world = World::new(18);
+    let mut config = Config::default();
+    config.max_message_size = 5000;
+    let (a, b) = (world.node("a", 1).await, world.builder("b", 2).config(config).start().await.unwrap());
+    serve_echo(&b);
+    let (requests, mut responses) = a.call_bidi_stream(b.name(), ECHO, ()).await.unwrap();
+    let (mut writer, sent, mut received) = (requests.into_writer(), payload(100_000), Vec::new());
+    for chunk in sent.chunks(100) {
+        writer.write_all(chunk).await.unwrap();
+    }
+    writer.shutdown().await.unwrap();
+    while let Some(bytes) = responses.next().await {
+        received.push(bytes.unwrap());
+    }
+    assert!(received.concat() == sent && received.len() < 100, "{}", received.len());
+    assert_eq!(a.stats().traffic.sent.requests, b.stats().traffic.received.requests);
+}
+
+#[tokio::test(start_paused = true)]
 async fn handler_may_respond_or_stop_reading_before_the_end() {
     let world = World::new(7);
     let (a, b) = world.pair().await;

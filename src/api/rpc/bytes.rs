@@ -125,7 +125,8 @@ impl fmt::Debug for ByteReader {
 
 /// Writes a stream of [`Bytes`], see [`StreamSender::into_writer`] and [`RequestSender::into_writer`].
 ///
-/// Each write sends one request or response of up to 16 KiB, and waits while the reader is too slow. It needs no flush.
+/// A write accepts up to 16 KiB, waits while the reader is too slow, and needs no flush. Several writes may arrive as
+/// one request or response.
 ///
 /// **The stream is complete only after `shutdown`.** Without it, the other side gets an error, so a copy that
 /// fails halfway never looks complete.

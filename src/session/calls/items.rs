@@ -12,11 +12,11 @@ use crate::proto::calls::{ItemReceiver, ItemSender, LargeItem, NextItem, Notice,
 use crate::session::handlers::LazyNotify;
 use crate::session::outbox::Body;
 use crate::sync::lock;
-use crate::wire::{CallSchema, CallStatus, Explanation};
+use crate::wire::{CallHeader, CallSchema, CallStatus, Explanation};
 
-/// Size from which a [`Batch`] is full, and from which a body is not copied into it, in bytes. It is the most that one
-/// system call sends.
-const FULL_BATCH: usize = 60 * 1024;
+/// Size from which a [`Batch`] is full, and from which a body is not copied into it, in bytes. Seven writes of
+/// `tokio::io::copy` reach it, and their frame is small enough not to wait for memory at the receiver.
+const FULL_BATCH: usize = 56 * 1024;
 
 /// Capacity of the batches of a transfer, in bytes. They are reused, and a small item fits beyond [`FULL_BATCH`].
 const BATCH_CAPACITY: usize = 80 * 1024;
@@ -180,6 +180,8 @@ pub(crate) struct Batch {
     frames: Vec<u8>,
     /// Body of the last frame, if it is large.
     pub(crate) body: Bytes,
+    /// Start of the last frame, if more bytes may join its body.
+    open: Option<usize>,
     /// Limits the number of batches in a session.
     _permit: OwnedSemaphorePermit,
 }
@@ -252,12 +254,24 @@ impl SentItems {
         lock(&self.state).flow.send(body)
     }
 
-    /// Queues an item. `put_head` gets its number.
+    /// Adds bytes to the last item, if it is borrowed and still queued, and its frame stays within `max` bytes.
+    pub(super) fn extend(&self, bytes: &[u8], max: usize) -> bool {
+        let Sending { flow, batch, .. } = &mut *lock(&self.state);
+        let Some(Batch { frames, open: Some(start), .. }) = batch else { return false };
+        let fits = frames.len() - *start + bytes.len() <= max.min(FULL_BATCH + 1024) && flow.extend(bytes.len());
+        if fits {
+            frames.extend_from_slice(bytes);
+            CallHeader::set_len(&mut frames[*start..]);
+        }
+        fits
+    }
+
+    /// Queues an item. `head` gets its number.
     pub(super) fn push(
         &self,
         permit: impl FnOnce() -> Option<OwnedSemaphorePermit>,
         body: Body<'_>,
-        put_head: impl FnOnce(u64, &mut Vec<u8>),
+        head: impl FnOnce(u64) -> CallHeader,
     ) -> Pushed {
         let Sending { flow, batch, last_size, has_writer, .. } = &mut *lock(&self.state);
         if flow.has_ended() {
@@ -269,15 +283,22 @@ impl SentItems {
                 let Some(_permit) = permit() else { return Pushed::NeedsPermit };
                 self.writable.notify_one();
                 let frames = buffers::take(if *last_size < FULL_BATCH / 8 { *last_size } else { BATCH_CAPACITY });
-                batch.insert(Batch { frames, body: Bytes::new(), _permit })
+                batch.insert(Batch { frames, body: Bytes::new(), open: None, _permit })
             }
         };
         debug_assert!(batch.body.is_empty(), "the sender waits while the batch is full");
-        put_head(flow.send(body.len()).expect("the stream has not ended"), &mut batch.frames);
-        if body.len() < FULL_BATCH {
-            batch.frames.extend_from_slice(body.bytes())
-        } else {
-            batch.body = body.into_owned()
+        let (head, start) = (head(flow.send(body.len()).expect("the stream has not ended")), batch.frames.len());
+        batch.open = matches!(body, Body::Borrowed(_)).then_some(start);
+        match body {
+            Body::Borrowed(bytes) => {
+                head.put_open(&mut batch.frames);
+                batch.frames.extend_from_slice(bytes);
+                CallHeader::set_len(&mut batch.frames[start..]);
+            }
+            Body::Shared(body) => {
+                head.put(&mut batch.frames, body.len());
+                if body.len() < FULL_BATCH { batch.frames.extend_from_slice(body) } else { batch.body = body.clone() }
+            }
         }
         if std::mem::replace(has_writer, true) { Pushed::Queued } else { Pushed::NeedsWriter }
     }

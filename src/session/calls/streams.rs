@@ -162,7 +162,7 @@ impl ItemWriter {
     }
 
     /// Sends an item after [`poll_sendable`](Self::poll_sendable). Returns false if the stream has ended, and `None` if
-    /// the item may have to wait for buffer space.
+    /// the item may have to wait for buffer space. Borrowed bodies are parts of a stream of bytes, and may be joined.
     pub(crate) fn try_send(
         &self,
         kind: TypeInfo,
@@ -179,11 +179,17 @@ impl ItemWriter {
             }
         };
         let calls = session.calls();
+        if let Body::Borrowed(bytes) = body
+            && self.items.extend(bytes, session.max_message)
+        {
+            calls.count_sent(direction, 0, len);
+            return Some(true);
+        }
         let (signature, declaration) = self.schema.get_or_init(|| calls.declare(kind));
         let permit = || permit.or_else(|| session.calls.batches.clone().try_acquire_owned().ok());
-        match self.items.push(permit, body, |number, out| match (direction, signature.clone()) {
-            (Direction::Request, signature) => CallHeader::RequestItem { id, number, signature }.put(out, len),
-            (Direction::Response, signature) => CallHeader::StreamItem { id, number, signature }.put(out, len),
+        match self.items.push(permit, body, |number| match (direction, signature.clone()) {
+            (Direction::Request, signature) => CallHeader::RequestItem { id, number, signature },
+            (Direction::Response, signature) => CallHeader::StreamItem { id, number, signature },
         }) {
             Pushed::Ended => return Some(false),
             Pushed::NeedsPermit => return None,
@@ -192,7 +198,7 @@ impl ItemWriter {
             }
             Pushed::Queued => {}
         }
-        calls.count_sent_item(direction, len);
+        calls.count_sent(direction, 1, len);
         Some(true)
     }
 
