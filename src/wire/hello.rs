@@ -22,7 +22,7 @@ pub(crate) const ACCEPTS_BATCHES: u64 = 1;
 /// Bit in [`Hello::capabilities`]: the node accepts [`MessageStreamFrame::Call`](super::MessageStreamFrame::Call), and reports the failures of such calls.
 pub(crate) const ACCEPTS_MAILBOX_CALLS: u64 = 2;
 
-/// Bit in [`Hello::capabilities`]: the node accepts shapes after schemas, and failures with an [`Explanation`].
+/// Bit in [`Hello::capabilities`]: the node accepts shapes after schemas, and failures with an [`Explanation`](super::Explanation).
 pub(crate) const ACCEPTS_SHAPES: u64 = 4;
 
 /// Bit in [`Hello::capabilities`]: the node accepts streamed requests, and [`StreamKind::Items`](super::StreamKind::Items).
