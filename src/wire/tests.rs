@@ -274,7 +274,7 @@ fn values_out_of_range_are_rejected() {
     assert_eq!(control(0x08, &[0xc0, 0, 0, 1, 0, 0, 0, 0, 1]), Err(WireError::Value("a 32-bit number")));
     let call = |kind, body: &[u8]| CallFrame::decode(Frame { kind, body: Bytes::copy_from_slice(body) });
     assert_eq!(call(0x23, &[1, CallStatus::ALL.len() as u8, 0]), Err(WireError::Value("status")));
-    assert_eq!(call(0x20, &[1, 1, 1, ONE_WAY | ITEMS]), Err(WireError::Value("call flags")));
+    assert_eq!(call(0x20, &[1, 1, 1, 2 | 4]), Err(WireError::Value("call flags")), "a cast with items");
     assert_eq!(call(0x20, &[1, 1, 1, 8]), Err(WireError::Value("call flags")));
     assert_eq!(call(0x20, &[1, 0, 0x41, 0]), Err(WireError::TooLong(256)), "the longest method has 255 bytes");
     assert_eq!(call(0x24, &[0, 0, 1, b'x', 1, 1, 1]), Err(WireError::Value("term number")));
