@@ -25,6 +25,8 @@ pub(crate) struct MemoryBudget {
 struct Taken {
     all: usize,
     by_source: HashMap<Source, usize>,
+    /// The last address that was denied growth, and the bytes that it lacks.
+    lacking: Option<(Source, usize)>,
 }
 
 /// Part of the budget. Dropping it returns the bytes.
@@ -74,12 +76,7 @@ impl MemoryBudget {
         fits
     }
 
-    /// Asks the holders of parts to return those that they do not need.
-    pub(crate) fn report_shortage(&self) {
-        self.shortage.notify_waiters();
-    }
-
-    /// Waits for the next [`MemoryBudget::report_shortage`].
+    /// Waits for the next [`MemoryShare::grow_or_ask`] that other parts could help.
     pub(crate) async fn shortage(&self) {
         self.shortage.notified().await;
     }
@@ -122,6 +119,28 @@ impl MemoryShare {
 
     pub(crate) fn budget(&self) -> &MemoryBudget {
         &self.budget
+    }
+
+    /// Like [`MemoryShare::try_grow`]. After a failure, the holders of other parts are asked to return unused ones.
+    pub(crate) fn grow_or_ask(&mut self, bytes: usize) -> bool {
+        let fits = self.try_grow(bytes);
+        if !fits && 2 * (self.bytes + bytes) <= self.budget.total {
+            let mut taken = lock(&self.budget.taken);
+            let own = taken.by_source.get(&self.source).copied().unwrap_or_default();
+            taken.lacking = Some((self.source, (own + taken.all + 2 * bytes).saturating_sub(self.budget.total)));
+            drop(taken);
+            self.budget.shortage.notify_waiters();
+        }
+        fits
+    }
+
+    /// Returns whether this part is needed for the last shortage. If so, the caller must drop it soon.
+    pub(crate) fn give_to_shortage(&self) -> bool {
+        let mut taken = lock(&self.budget.taken);
+        let Some((source, lacking @ 1..)) = &mut taken.lacking else { return false };
+        // A part of the same address also counts against the limit of that address.
+        *lacking = lacking.saturating_sub(if *source == self.source { 2 * self.bytes } else { self.bytes });
+        true
     }
 
     /// Adds bytes, under the rule of [`MemoryBudget::try_take`]. Returns whether they were free.
@@ -179,6 +198,16 @@ mod tests {
         drop((first, second, third));
         let taken = lock(&budget.taken);
         assert!(taken.all == 0 && taken.by_source.is_empty());
+    }
+
+    #[test]
+    fn shortage_takes_only_as_many_parts_as_it_lacks() {
+        let budget = MemoryBudget::new(100, 0);
+        let held: Vec<_> = (1..=8).map(|host| budget.try_take(source(host), 10).unwrap()).collect();
+        let given = || held.iter().filter(|share| share.give_to_shortage()).count();
+        let mut share = budget.empty_share(source(9));
+        assert_eq!((share.grow_or_ask(51), given()), (false, 0), "no address gets more than half");
+        assert_eq!((share.grow_or_ask(20), given()), (false, 2));
     }
 
     #[test]

@@ -24,6 +24,7 @@ mod stream;
 mod writers;
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -35,7 +36,6 @@ use tokio::task::JoinSet;
 use tracing::{Instrument, Span};
 
 use crate::clock::{now, sleep_until};
-use crate::connection::frame_memory::replace_if_hoarding;
 use crate::connection::lanes::{Lanes, Phase, Writers};
 use crate::connection::packets::PacketQueues;
 use crate::connection::readers::{accept_streams, read_datagrams};
@@ -64,6 +64,9 @@ pub(crate) const UNTRACKED_PING: u64 = USER_PINGS;
 
 /// Interval of liveness checks while an operation is pending.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Minimum time between two checks whether a connection needs its receive window.
+const HOARDING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of bytes that a closing connection must transfer per `frame_timeout`. It is more than the pings and pongs of
 /// its clock.
@@ -412,6 +415,23 @@ impl SessionConnection for ConnectionDriver {
     }
 }
 
+/// Closes the connection gracefully if its receive window holds unused memory that another connection lacks. QUIC
+/// cannot take credit back. The session continues, so this node must be able to dial the peer again.
+async fn replace_if_hoarding(driver: &ConnectionDriver) -> Infallible {
+    let (session, budgets) = (&driver.session, &driver.session.budgets);
+    loop {
+        tokio::select! {
+            () = budgets.windows.shortage() => {}
+            () = budgets.unread.shortage() => {}
+        }
+        let is_replaceable = !session.peer_flags.not_dialable && !lock(&driver.clock).is_kept_alive();
+        if is_replaceable && !driver.is_stopping() && driver.connection.give_to_shortage() {
+            driver.stop(CloseCode::IDLE);
+        }
+        tokio::time::sleep(HOARDING_INTERVAL).await;
+    }
+}
+
 /// Runs a connection until it ends, then reports the end to the node task.
 async fn run(driver: Arc<ConnectionDriver>, established: EstablishedConnection) {
     let EstablishedConnection { connection, control, peer_control, .. } = established;
@@ -425,7 +445,7 @@ async fn run(driver: Arc<ConnectionDriver>, established: EstablishedConnection) 
     tasks.spawn(accept_streams(driver.clone(), peer_control).in_current_span());
     let end = {
         let closed = connection.closed();
-        let replacing = replace_if_hoarding(&driver.session, &connection, || driver.stop(CloseCode::IDLE));
+        let replacing = replace_if_hoarding(&driver);
         tokio::pin!(closed, replacing);
         let mut packets = connection.packets_received();
         // During the graceful close: the deadline by which the connection must have transferred this number of bytes.

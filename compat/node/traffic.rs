@@ -200,10 +200,11 @@ async fn streams(peer: &PeerClient) -> Result<()> {
 
 async fn messages(peer: &PeerClient) -> Result<()> {
     let sink = peer.sink().await?;
-    // Single messages, bursts that need more credit, and large messages between small ones.
+    // Single messages, bursts that need more credit, large messages between small ones, and more large
+    // messages than a released node allows streams.
     let singles = SIZES.map(|size| vec![size]);
     let mut sent = 0;
-    for sizes in singles.into_iter().chain([vec![16; 20_000], [SIZES, SIZES].concat()]) {
+    for sizes in singles.into_iter().chain([vec![16; 20_000], [SIZES, SIZES].concat(), vec![70_000; 100]]) {
         for size in sizes {
             sink.send(Note::Payload(sent, payload(size))).await?;
             sent += 1;

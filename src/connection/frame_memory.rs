@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use crate::budget::MemoryShare;
 use crate::session::Session;
 use crate::transport::Connection;
+use crate::transport::connection::Receiver;
 use crate::wire::CloseCode;
 
 /// Largest frame that does not wait for memory, in bytes. If the host of the peer has used up its budget, the
@@ -18,8 +19,17 @@ pub(crate) const MAX_SMALL_FRAME: usize = 64 * 1024;
 /// Interval at which a waiting stream checks whether it blocks the other streams.
 const WIDEN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Minimum time between two checks whether a connection needs its receive window.
-const HOARDING_INTERVAL: Duration = Duration::from_secs(1);
+/// Bytes by which the window first widens for a stream whose further frames have an unknown size.
+const FIRST_STEP: u64 = 64 * 1024;
+
+/// Data that the peer may send on a stream while it is not read.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Unread {
+    /// The rest of the only frame of the stream, in bytes.
+    Frame(u64),
+    /// At least this number of bytes, and further frames.
+    AtLeast(u64),
+}
 
 /// Memory reserved for an incoming frame. Dropping it releases the memory.
 #[derive(Debug)]
@@ -38,6 +48,7 @@ pub(super) struct FrameMemory {
 pub(super) async fn reserve(
     session: &Session,
     connection: &Connection,
+    (stream, unread): (&mut Receiver, Unread),
     bytes: usize,
     received: usize,
 ) -> Result<Option<FrameMemory>, CloseCode> {
@@ -57,19 +68,41 @@ pub(super) async fn reserve(
         let permit = session.assembly.clone().acquire_many_owned(permits).await.ok();
         FrameMemory { bytes, _permit: permit, _share: budgets.large_frames.take(source, bytes).await }
     };
+    Ok(Some(without_reading(session, connection, (stream, unread), waiting).await))
+}
+
+/// Waits for `waiting`, while the data of a stream that is not read does not block the other streams.
+pub(super) async fn without_reading<T>(
+    session: &Session,
+    connection: &Connection,
+    (stream, unread): (&mut Receiver, Unread),
+    waiting: impl Future<Output = T>,
+) -> T {
+    let window = u64::from(session.budgets.stream_window);
+    let (first, max) = match unread {
+        Unread::Frame(bytes) => (bytes, bytes.min(window)),
+        Unread::AtLeast(bytes) => (bytes, window),
+    };
+    let meanwhile = move || async move {
+        // Most waits for the node task are short.
+        if first == 0 {
+            sleep(WIDEN_INTERVAL).await;
+        }
+        tokio::join!(make_room(connection, first.max(FIRST_STEP), max), stream.hold(max)).0
+    };
     tokio::select! {
         biased;
-        memory = waiting => Ok(Some(memory)),
-        never = make_room(connection, bytes as u64, budgets.stream_window.into()) => match never {},
+        result = waiting => result,
+        // Boxed, because few readers ever wait.
+        never = async { Box::pin(meanwhile()).await } => match never {},
     }
 }
 
-/// Widens the window of the connection for a stream that is not read, so that its data does not block other streams.
-/// It starts with the size of the frame, and doubles while the peer lacks credit, because more frames may follow.
-async fn make_room(connection: &Connection, frame: u64, stream_window: u64) -> Infallible {
+/// Widens the window of the connection by `first` bytes, and doubles that up to `max` while the peer lacks credit.
+async fn make_room(connection: &Connection, first: u64, max: u64) -> Infallible {
     let (mut widened, mut total, mut seen) = (Vec::new(), 0, None);
-    while total < stream_window {
-        let (reports, step) = (connection.blocked_reports(), frame.max(total).min(stream_window - total));
+    while total < max {
+        let (reports, step) = (connection.blocked_reports(), first.max(total).min(max - total));
         if seen != Some(reports)
             && let Some(more) = connection.widen(step)
         {
@@ -79,16 +112,4 @@ async fn make_room(connection: &Connection, frame: u64, stream_window: u64) -> I
         sleep(WIDEN_INTERVAL).await;
     }
     std::future::pending().await
-}
-
-/// Calls `replace` if the receive window holds memory that it does not use, and another connection lacks it. QUIC
-/// cannot take credit back, so only the end of the connection frees that memory.
-pub(super) async fn replace_if_hoarding(session: &Session, connection: &Connection, replace: impl Fn()) -> Infallible {
-    loop {
-        session.budgets.windows.shortage().await;
-        if connection.is_hoarding() {
-            replace();
-        }
-        sleep(HOARDING_INTERVAL).await;
-    }
 }

@@ -14,7 +14,7 @@ use super::{ConnectionDriver, frame_memory};
 use crate::clock::now;
 use crate::config::LONGEST;
 use crate::connection::delivery::DeliveryPass;
-use crate::connection::frame_memory::FrameMemory;
+use crate::connection::frame_memory::{FrameMemory, Unread};
 use crate::event_log::target;
 use crate::handoff::Handoff;
 use crate::session::calls::budgets::READER_COST;
@@ -194,6 +194,11 @@ async fn read(mut reader: Reader, kind: StreamKind) {
     }
 }
 
+/// Waits until the node task has taken a frame of a stream.
+async fn wait_for_node<T>(driver: &ConnectionDriver, stream: &mut Receiver, taken: impl Future<Output = T>) -> T {
+    frame_memory::without_reading(&driver.session, &driver.connection, (stream, Unread::AtLeast(0)), taken).await
+}
+
 /// Reason why reading a stream failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StreamFailure {
@@ -233,7 +238,7 @@ impl Reader {
                 StreamKind::Messages | StreamKind::LargeMessage => self.handle_messages()?,
                 StreamKind::Control => self.handle_control()?,
             }
-            let is_open = match self.read_more().await {
+            let is_open = match self.read_more(kind).await {
                 // The peer has cancelled the only frame of this stream, or its call has ended.
                 Err(StreamFailure::Reset) if matches!(kind, StreamKind::LargeCall | StreamKind::Items) => return Ok(()),
                 read => read.map_err(StreamFailure::code)?,
@@ -267,9 +272,9 @@ impl Reader {
     }
 
     /// Waits for more data. Returns false at the end of the stream.
-    async fn read_more(&mut self) -> Result<bool, StreamFailure> {
+    async fn read_more(&mut self, kind: StreamKind) -> Result<bool, StreamFailure> {
         let read = if self.frames.has_partial_frame() {
-            self.reserve_memory().await?;
+            self.reserve_memory(kind).await?;
             match timeout(self.frame_timeout, self.progress()).await {
                 Ok(read) => read,
                 Err(_) => return Err(StreamFailure::Slow),
@@ -285,7 +290,7 @@ impl Reader {
     }
 
     /// Reserves memory for the rest of a partially received frame. Meanwhile, the window of the stream limits the peer.
-    async fn reserve_memory(&mut self) -> Result<(), StreamFailure> {
+    async fn reserve_memory(&mut self, kind: StreamKind) -> Result<(), StreamFailure> {
         // The whole frame, because received bytes take memory too.
         let bytes = self.frames.partial_len();
         let reserved = self.memory.as_ref().map_or(UNMETERED_FRAME_SIZE, |memory| memory.bytes);
@@ -293,7 +298,12 @@ impl Reader {
             // Release the memory of the previous frame first, so that no reader waits while it holds memory.
             self.memory = None;
             let received = bytes.saturating_sub(self.frames.missing());
-            let memory = frame_memory::reserve(&self.driver.session, &self.driver.connection, bytes, received).await;
+            let unread = match kind {
+                StreamKind::LargeMessage | StreamKind::LargeCall => Unread::Frame(self.frames.missing() as u64),
+                _ => Unread::AtLeast(self.frames.missing() as u64),
+            };
+            let ConnectionDriver { session, connection, .. } = &*self.driver;
+            let memory = frame_memory::reserve(session, connection, (&mut self.stream, unread), bytes, received).await;
             self.memory = memory.map_err(StreamFailure::Undecodable)?;
             self.frames.reserve_missing();
         }
@@ -351,7 +361,10 @@ impl Reader {
         while let Some(frame) = self.next_frame()? {
             let kind = frame.kind;
             match packet(frame)? {
-                Some(packet) => self.driver.node_inbox.enqueue(packet, || self.driver.path()).await,
+                Some(packet) => {
+                    let driver = &self.driver;
+                    wait_for_node(driver, &mut self.stream, driver.node_inbox.enqueue(packet, || driver.path())).await;
+                }
                 None => self.driver.skipped(kind),
             }
         }
@@ -370,7 +383,7 @@ impl Reader {
             if !is_background(&frame) {
                 lock(&self.driver.clock).received(now());
             }
-            self.driver.receive_service(number, frame).await?;
+            wait_for_node(&self.driver, &mut self.stream, self.driver.receive_service(number, frame)).await?;
         }
         Ok(())
     }

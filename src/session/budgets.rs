@@ -26,9 +26,9 @@ pub(crate) struct NodeBudgets {
     pub(crate) large_frames: Arc<MemoryBudget>,
     /// Incomplete small frames, and the received bytes of large frames that wait for memory.
     pub(crate) small_frames: Arc<MemoryBudget>,
-    /// Data that QUIC buffers for streams whose frame waits for memory. It is separate, because otherwise a frame could
+    /// Data that QUIC buffers for streams that wait for memory or for the node task. It is separate, because otherwise a frame could
     /// wait for memory that it holds itself.
-    unread: Arc<MemoryBudget>,
+    pub(crate) unread: Arc<MemoryBudget>,
     /// Receive window of a stream, in bytes.
     pub(crate) stream_window: u32,
     /// Schemas and methods that peers have declared.

@@ -273,6 +273,26 @@ async fn connection_with_monitors_is_kept_alive() {
     lost.await.expect("the pings fail");
 }
 
+/// The frames exceed the receive window of the connection several times.
+#[tokio::test(start_paused = true)]
+async fn frames_that_wait_for_the_node_task_block_no_call() {
+    const ECHO: Method<u64, u64> = Method::new("echo");
+    let (_network, a, b) = pair().await;
+    a.handle(ECHO, |n| async move { n }).unwrap();
+    let (to_a, to_b) = (session(&b, &a), session(&a, &b));
+    let busy = to_b.services_turn.lock().await;
+    let large = ServiceFrame::Replication(ReplicationFrame::Status {
+        scopes: vec![OwnLogSummary { scope: "s".repeat(60).into(), version: 1, digest: 1 }; 900],
+    });
+    assert!(to_a.push_service(mark(0)));
+    sleep(Duration::from_millis(10)).await;
+    assert!((0..30).all(|_| to_a.push_service(large.clone())) && to_a.push_service(mark(1)));
+    sleep(secs(2)).await;
+    assert_eq!(b.call(a.name(), ECHO, 7).timeout(Duration::from_millis(100)).await, Ok(7));
+    drop(busy);
+    assert_eq!(wait_for_marks(&a, 2).await, [0, 1]);
+}
+
 /// Frames to a peer that reads nothing are limited.
 #[tokio::test(start_paused = true)]
 async fn queue_of_a_peer_is_bounded() {

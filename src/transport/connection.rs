@@ -212,9 +212,10 @@ impl Connection {
         self.connection.stats().frame_rx.data_blocked
     }
 
-    /// Returns whether the receive window holds much of the budget without using it. Only closing frees that part.
-    pub(crate) fn is_hoarding(&self) -> bool {
-        self.windows.change_receive(|window| window.is_hoarding(now()))
+    /// Returns whether the receive window holds unused memory that another connection lacks. The caller must then close
+    /// the connection, because nothing else frees that memory.
+    pub(crate) fn give_to_shortage(&self) -> bool {
+        self.windows.change_receive(|window| window.give_to_shortage(now()))
     }
 
     pub(crate) async fn open_control(&self) -> Result<(Sender, Receiver), StreamError> {
@@ -229,7 +230,9 @@ impl Connection {
 
     /// Opens a stream and sends its kind. Waits while the peer allows no more streams.
     pub(crate) async fn open(&self, kind: StreamKind, priority: i32) -> Result<Sender, StreamError> {
+        let turn = self.windows.opening.lock().await;
         let stream = self.connection.open_uni().await.map_err(|_| StreamError::ConnectionEnded)?;
+        drop(turn);
         let mut sender = self.sender(stream);
         sender.set_priority(priority);
         sender.write(&[kind.to_byte()]).await?;

@@ -91,16 +91,15 @@ impl KnownMtus {
             return MtuSearch::ethernet(max_mtu);
         }
         let mut hosts = lock(&self.0);
-        let step = match hosts.get(&host) {
+        let mut search = MtuSearch::up_to(max_mtu);
+        match hosts.get(&host) {
             Some(Found::Ethernet(at)) if now() < *at + RETRY_INTERVAL => return MtuSearch::ethernet(max_mtu),
-            // A single probe.
-            Some(Found::Largest) => max_mtu - MIN_MTU,
-            Some(Found::Ethernet(_)) | None => PRECISION,
+            // A single size. If it fails, the connection stays at the minimum and tries again every ten minutes.
+            Some(Found::Largest) => search.discovery.minimum_change(max_mtu - MIN_MTU),
+            Some(Found::Ethernet(_)) | None => search.discovery.minimum_change(PRECISION).interval(RETRY_INTERVAL),
         };
         // If the probe fails, the next connection searches again.
         hosts.remove(&host);
-        let mut search = MtuSearch::up_to(max_mtu);
-        search.discovery.minimum_change(step).interval(RETRY_INTERVAL);
         MtuSearch { recorder: Some(MtuRecorder { known: self.clone(), host, max_mtu }), ..search }
     }
 }

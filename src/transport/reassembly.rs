@@ -12,6 +12,9 @@ use super::receive_window::Early;
 /// Size from which a run does not grow further, in bytes.
 const MAX_RUN: usize = 64 * 1024;
 
+/// Size up to which a run is copied to join the data before it, in bytes. Most runs therefore end at a gap.
+const MAX_JOINED: usize = 8 * 1024;
+
 /// Early data of one stream.
 #[derive(Debug, Default)]
 pub(super) struct Reassembly {
@@ -28,6 +31,10 @@ impl Reassembly {
     /// Adds data. quinn has removed duplicates.
     pub(super) fn insert(&mut self, offset: u64, data: &[u8]) {
         self.bytes += data.len() as u64;
+        let end = offset + data.len() as u64;
+        let next = self.runs.get(&end).is_some_and(|next| next.len() <= MAX_JOINED).then(|| self.runs.remove(&end));
+        let joined = next.flatten().map(|next| [data, &next].concat());
+        let data = joined.as_deref().unwrap_or(data);
         match self.runs.range_mut(..offset).next_back() {
             Some((start, run)) if start + run.len() as u64 == offset && run.len() + data.len() <= MAX_RUN => {
                 run.extend_from_slice(data);
@@ -49,6 +56,13 @@ impl Reassembly {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reordered_small_packets_behind_one_gap_leave_few_runs() {
+        let mut reassembly = Reassembly::default();
+        (0..10_000).for_each(|packet: u64| reassembly.insert(100 + 100 * (packet ^ 3), &[0; 100]));
+        assert!(reassembly.early().bytes == 1_000_000 && reassembly.early().runs < 20, "{:?}", reassembly.early());
+    }
 
     #[test]
     fn data_is_taken_in_order_and_neighbours_share_a_run() {

@@ -4,7 +4,7 @@
 //! fraction of it is read in one round trip, and takes that memory from a budget of the node.
 //!
 //! QUIC cannot take credit back. An unused window therefore shrinks only as further data is read. If the peer sends
-//! nothing, only the end of the connection frees the budget: see [`ReceiveWindow::is_hoarding`].
+//! nothing, only the end of the connection frees the budget: see [`ReceiveWindow::give_to_shortage`].
 
 use std::time::{Duration, Instant};
 
@@ -138,10 +138,7 @@ impl ReceiveWindow {
             if size >= needed || self.is_denied {
                 break;
             }
-            self.is_denied = !grown.try_grow(size.min(*max - size) as usize);
-            if self.is_denied {
-                grown.budget().report_shortage();
-            }
+            self.is_denied = !grown.grow_or_ask(size.min(*max - size) as usize);
         }
         if 4 * needed >= grown.bytes() as u64 {
             self.used_at = now;
@@ -160,7 +157,7 @@ impl ReceiveWindow {
     pub(super) fn widen(&mut self, bytes: u64) -> bool {
         let Some(Growth { lent, .. }) = &mut self.growth else { return false };
         let missing = (self.waiting + bytes).saturating_sub(lent.bytes() as u64);
-        let has_space = missing == 0 || lent.try_grow(missing as usize);
+        let has_space = missing == 0 || lent.grow_or_ask(missing as usize);
         if has_space {
             self.waiting += bytes;
         }
@@ -171,9 +168,13 @@ impl ReceiveWindow {
         self.waiting -= bytes;
     }
 
-    /// Returns whether the peer has much credit from the budget that it does not use.
-    pub(super) fn is_hoarding(&self, now: Instant) -> bool {
-        self.grown() >= MIN_HOARD && self.used_at + UNUSED_TIME <= now
+    /// Returns whether the peer has much unused credit from a budget that another connection lacks. The caller must
+    /// then close the connection.
+    pub(super) fn give_to_shortage(&self, now: Instant) -> bool {
+        let Some(Growth { grown, lent, .. }) = &self.growth else { return false };
+        let is_unused = self.used_at + UNUSED_TIME <= now && self.waiting == 0;
+        is_unused
+            && [grown, lent].into_iter().any(|share| share.bytes() as u64 >= MIN_HOARD && share.give_to_shortage())
     }
 }
 
@@ -247,13 +248,18 @@ mod tests {
     }
 
     #[test]
-    fn only_a_large_unused_window_is_hoarded() {
+    fn only_a_large_unused_window_is_given_to_a_shortage() {
         let budget = budget();
-        let (mut small, mut large) = (Path::new(&budget, 1), Path::new(&budget, 2));
+        let [mut small, mut large, mut widened] = [1, 2, 3].map(|host| Path::new(&budget, host));
         small.read(32 * 1024, 1);
         large.read(MIB, 1);
-        let is_hoarding = |path: &Path, time| path.window.is_hoarding(path.now + time);
-        assert!(!is_hoarding(&small, UNUSED_TIME) && !is_hoarding(&large, RTT) && is_hoarding(&large, UNUSED_TIME));
+        assert!(widened.window.widen(100 * MIB));
+        let gives = |path: &Path, time| path.window.give_to_shortage(path.now + time);
+        assert!(!gives(&large, UNUSED_TIME), "nothing is lacking");
+        assert!(!Path::new(&budget, 4).window.widen(120 * MIB));
+        assert!(!gives(&small, UNUSED_TIME) && !gives(&large, RTT) && !gives(&widened, UNUSED_TIME));
+        widened.window.narrow(100 * MIB);
+        assert!(gives(&large, UNUSED_TIME) && gives(&widened, UNUSED_TIME));
     }
 
     #[test]

@@ -9,10 +9,12 @@
 //! them writes a large piece.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use super::congestion::{Congestion, UNMETERED_BUFFER};
 use crate::budget::MemoryShare;
@@ -27,13 +29,18 @@ const MIN_PIECE: usize = 4096;
 /// Space beyond the buffer for small messages, in bytes.
 const SMALL_RESERVE: u64 = 64 * 1024;
 
+/// Range of the interval at which an urgent write is repeated. Within it, the interval is an eighth of the round trip.
+const RETRY_INTERVAL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
+
 /// Number of bytes that QUIC has accepted.
 type Written = Result<usize, quinn::WriteError>;
 
 /// Rank of the writes to a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Urgency {
-    /// Control frames and calls, which do not wait for the buffer of a transfer.
+    /// Control frames, which do not wait for the buffer of calls either.
+    Control,
+    /// Calls, which do not wait for the buffer of a transfer.
     High,
     Normal,
 }
@@ -81,7 +88,7 @@ impl SendWindow {
             return written;
         }
         let (place, waker) = (Place::new(&self.queue, urgency), Waker::from(self.queue.clone()));
-        poll_fn(|context| {
+        let writing = poll_fn(|context| {
             lock(&self.queue.asleep).insert(place.key, context.waker().clone());
             if std::mem::take(&mut is_behind) {
                 // Writers that are awake go first.
@@ -89,8 +96,23 @@ impl SendWindow {
                 return Poll::Pending;
             }
             self.write_raised(urgency, len, max, |piece| write(&mut Context::from_waker(&waker), piece))
-        })
-        .await
+        });
+        if urgency == Urgency::Normal {
+            return writing.await;
+        }
+        tokio::select! {
+            biased;
+            written = writing => written,
+            never = async { Box::pin(self.retry(&waker)).await } => match never {},
+        }
+    }
+
+    /// Wakes the blocked writers regularly. quinn does so only below the low mark, which calls can exceed by far.
+    async fn retry(&self, queue: &Waker) -> Infallible {
+        loop {
+            tokio::time::sleep((self.connection.rtt() / 8).clamp(RETRY_INTERVAL.0, RETRY_INTERVAL.1)).await;
+            queue.wake_by_ref();
+        }
     }
 
     fn write_raised(
@@ -115,7 +137,8 @@ impl SendWindow {
         let (mark, writers) = (buffer - buffer / 4, self.queue.len.load(Ordering::Relaxed));
         let is_transfer = urgency == Urgency::Normal && len >= MIN_PIECE;
         let limit = match urgency {
-            Urgency::High => available,
+            Urgency::Control => available,
+            Urgency::High => available - available / 32,
             Urgency::Normal if !is_transfer => (buffer + SMALL_RESERVE).min(available - available / 16),
             Urgency::Normal if self.queue.is_full.load(Ordering::Relaxed) => mark,
             Urgency::Normal => buffer,

@@ -4,6 +4,7 @@
 //! truncated data as complete.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
@@ -48,12 +49,15 @@ pub(super) struct Windows {
     congestion: Arc<Congestion>,
     pub(super) send: SendWindow,
     receive: Mutex<ReceiveWindow>,
+    /// Orders the tasks that wait for a stream. Large frames could otherwise take each one that the peer allows.
+    pub(super) opening: tokio::sync::Mutex<()>,
 }
 
 impl Windows {
     pub(super) fn new(connection: quinn::Connection, congestion: Arc<Congestion>, limits: Limits) -> Self {
         let send = SendWindow::new(connection.clone(), congestion.clone());
-        Self { connection, congestion, send, receive: Mutex::new(ReceiveWindow::new(limits, None, now())) }
+        let receive = Mutex::new(ReceiveWindow::new(limits, None, now()));
+        Self { connection, congestion, send, receive, opening: tokio::sync::Mutex::default() }
     }
 
     /// Changes the receive window, and passes its new limits to QUIC.
@@ -107,7 +111,11 @@ impl Sender {
     }
 
     fn urgency(&self) -> Urgency {
-        if self.priority > 0 { Urgency::High } else { Urgency::Normal }
+        match self.priority {
+            ..=0 => Urgency::Normal,
+            1 => Urgency::High,
+            2.. => Urgency::Control,
+        }
     }
 
     /// Passes all bytes to QUIC. Waits while the flow-control windows are full.
@@ -230,12 +238,14 @@ pub(crate) struct Receiver {
     empty_polls: u8,
     /// Present once the stream is read out of order, which quinn does not allow to end.
     reassembly: Option<Reassembly>,
+    /// Whether [`Receiver::hold`] has found the stream reset.
+    is_reset: bool,
     windows: Arc<Windows>,
 }
 
 impl Receiver {
     pub(super) fn new(stream: quinn::RecvStream, windows: Arc<Windows>) -> Self {
-        Self { stream, chunks: Vec::new(), offset: 0, empty_polls: 0, reassembly: None, windows }
+        Self { stream, chunks: Vec::new(), offset: 0, empty_polls: 0, reassembly: None, is_reset: false, windows }
     }
 
     /// Returns the next chunk, or `None` at the end of the stream. Cancel safe.
@@ -250,6 +260,28 @@ impl Receiver {
         std::future::poll_fn(|context| self.poll_read(context, PIECES, |chunk| pieces.push_back(chunk))).await
     }
 
+    /// Keeps up to `max` bytes for later reads, so that their gaps do not accumulate in QUIC. Use this while a stream
+    /// is not read. Cancel safe.
+    pub(crate) async fn hold(&mut self, max: u64) -> Infallible {
+        // Each gap needs a lost and a received packet.
+        while max > 2 * MAX_ORDERED_WINDOW && self.reassembly.get_or_insert_default().early().bytes < max {
+            match self.stream.read_chunk(MAX_UNORDERED, false).await {
+                Ok(Some(chunk)) => {
+                    let reassembly = self.reassembly.get_or_insert_default();
+                    let before = reassembly.early();
+                    reassembly.insert(chunk.offset, &chunk.bytes);
+                    self.windows.on_read(0, [before, reassembly.early()]);
+                }
+                end => {
+                    self.is_reset |= matches!(end, Err(quinn::ReadError::Reset(_)));
+                    break;
+                }
+            }
+            tokio::task::consume_budget().await;
+        }
+        std::future::pending().await
+    }
+
     /// Passes up to `max` chunks to `deliver`. Returns `false` at the end of the stream.
     fn poll_read(
         &mut self,
@@ -257,6 +289,9 @@ impl Receiver {
         max: usize,
         mut deliver: impl FnMut(Bytes),
     ) -> Poll<Result<bool, StreamError>> {
+        if self.is_reset {
+            return Poll::Ready(Err(StreamError::Reset));
+        }
         if self.reassembly.is_none() {
             self.chunks.resize(max, Bytes::new());
             let read = pin!(self.stream.read_chunks(&mut self.chunks)).poll(context).map_err(read_error)?;

@@ -126,9 +126,18 @@ async fn length_of_the_first_connection_id_marks_relay_connections() {
     }
 }
 
-/// The burst leaves thousands of gaps. Afterwards, the idle sender holds nothing of the budget.
 #[tokio::test(start_paused = true)]
 async fn stream_survives_a_burst_of_losses_in_a_large_window() {
+    send_through_a_burst_of_losses(Duration::ZERO).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_that_is_not_read_survives_a_burst_of_losses() {
+    send_through_a_burst_of_losses(Duration::from_secs(10)).await;
+}
+
+/// The burst leaves thousands of gaps. Afterwards, the idle sender holds nothing of the budget.
+async fn send_through_a_burst_of_losses(unread_for: Duration) {
     const LEN: usize = 48 * MIB;
     let (pair, budget) = (Pair::new(), budget());
     let path = Conditions::default().latency(Duration::from_millis(50));
@@ -142,6 +151,10 @@ async fn stream_survives_a_burst_of_losses_in_a_large_window() {
     };
     let receiving = async {
         let (mut stream, mut pieces, mut received) = (to.accept().await.unwrap(), VecDeque::new(), Vec::new());
+        if !unread_for.is_zero() {
+            let _widened = to.widen(LEN as u64).unwrap();
+            let _ = tokio::time::timeout(unread_for, stream.hold(LEN as u64)).await;
+        }
         while stream.read_many(&mut pieces).await.unwrap() {
             pieces.drain(..).for_each(|piece| received.extend_from_slice(&piece));
         }
@@ -190,4 +203,45 @@ async fn blocked_writers_share_the_path_and_delay_no_urgent_write() {
     from.close(CloseCode::NORMAL, b"");
     let after = *counts.lock().unwrap();
     assert!(after.iter().zip(before).all(|(after, before)| after - before > 90_000), "{before:?} {after:?}");
+}
+
+/// The calls fill megabytes of the buffer, which take minutes on this path.
+#[tokio::test(start_paused = true)]
+async fn control_frame_does_not_wait_until_the_buffer_of_calls_is_empty() {
+    let pair = Pair::new();
+    pair.network
+        .set_conditions(Conditions::default().latency(Duration::from_millis(20)).bandwidth(100_000).queue(5000));
+    let [from, to] = pair.connect(&budget()).await;
+    to.raise_limits(10, MIB as u64);
+    let mut control = from.open(StreamKind::Control, 2).await.unwrap();
+    let mut calls = from.open(StreamKind::Calls, 1).await.unwrap();
+    let (_control, mut reader) = (to.accept().await.unwrap(), to.accept().await.unwrap());
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move { while calls.write(&[0; 60_000]).await.is_ok() {} });
+    tasks.spawn(async move { while reader.read().await.is_ok() {} });
+    sleep(Duration::from_secs(2)).await;
+    for _ in 0..5 {
+        // The peer grants credit for an eighth of its window at a time.
+        tokio::time::timeout(Duration::from_secs(3), control.write(&[0; 10])).await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn writer_that_opens_streams_without_pause_leaves_one_for_others() {
+    let pair = Pair::new();
+    let [from, to] = pair.connect(&budget()).await;
+    let (mut tasks, greedy) = (JoinSet::new(), from.clone());
+    tasks.spawn(async move {
+        while let Ok(stream) = greedy.open(StreamKind::LargeMessage, 0).await {
+            stream.finish();
+        }
+    });
+    tasks.spawn(async move {
+        while let Ok(mut stream) = to.accept().await {
+            while let Ok(Some(_)) = stream.read().await {}
+            sleep(Duration::from_millis(1)).await;
+        }
+    });
+    sleep(Duration::from_millis(100)).await;
+    tokio::time::timeout(Duration::from_millis(100), from.open(StreamKind::Calls, 1)).await.unwrap().unwrap();
 }
