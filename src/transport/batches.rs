@@ -98,10 +98,12 @@ pub(super) fn send(socket: &Arc<dyn AsyncUdpSocket>, transmit: &Transmit<'_>) ->
     if is_collected { Ok(()) } else { socket.try_send(transmit) }
 }
 
+type Waiting = Option<Box<(Batch, Pin<Box<dyn UdpPoller>>)>>;
+
 /// Task of a connection, whose batches are joined.
 pub(super) struct Batching {
     /// Batch that waits for space in the socket. It is dropped before the task, which reports that the port is free.
-    unsent: Option<Box<(Batch, Pin<Box<dyn UdpPoller>>)>>,
+    unsent: Waiting,
     task: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 

@@ -148,6 +148,7 @@ pub struct ByteWriter {
     deadline: Option<(Pin<Box<Sleep>>, SendError)>,
 }
 
+#[allow(clippy::large_enum_variant, reason = "it is only stored in a box")]
 enum Sender {
     Requests(RequestSender<Bytes>),
     Responses(StreamSender<Bytes>),
