@@ -44,6 +44,7 @@
 //! | find a mailbox by its name | [`Name`], [`registry`] |
 //! | reach several mailboxes | [`Group`], [`groups`] |
 //! | keep state that handles one message at a time | [`Actor`], [`Node::spawn`], [`actor`](mod@actor) |
+//! | keep state by key that survives restarts and crashes | the crate `distribute-entities` |
 //! | notice the end of a mailbox or node | [`Node::monitor`] |
 //! | run a task on one node only | [`Node::election`], [`election`] |
 //! | publish small values to all nodes | [`Topic`], [`gossip`] |
@@ -170,6 +171,7 @@ pub use distribute_macros::Message;
 /// Methods that wait return an [`Operation`](node::Operation), whose timeout can be changed before it is awaited.
 pub mod node {
     pub use crate::api::node::builder::NodeBuilder;
+    pub use crate::api::node::extension::LeaseClock;
     pub use crate::api::node::handle::WeakNode;
     pub use crate::api::node::operation::Operation;
     pub use crate::error::disconnect::DisconnectReason;

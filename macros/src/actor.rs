@@ -123,7 +123,7 @@ fn is_context(ty: &Type) -> bool {
 fn generated(name: &Ident, methods: &[Method<'_>], hooks: &[ImplItem], options: &Options) -> Result<TokenStream> {
     let krate = options.krate();
     let (message, client) = (format_ident!("{name}Message"), format_ident!("{name}Client"));
-    let visibility = most_visible(methods);
+    let visibility = signature::most_visible(methods.iter().map(|method| method.visibility));
     let types = methods.iter().flat_map(|Method { cfgs, arguments, .. }| {
         arguments.iter().map(move |argument| (quote!(#(#cfgs)*), &argument.ty))
     });
@@ -228,16 +228,4 @@ fn generated(name: &Ident, methods: &[Method<'_>], hooks: &[ImplItem], options: 
             }
         }
     })
-}
-
-/// The generated types are as visible as the most visible method.
-fn most_visible(methods: &[Method<'_>]) -> Visibility {
-    let rank = |visibility: &Visibility| match visibility {
-        Visibility::Public(_) => 3,
-        Visibility::Restricted(restricted) if restricted.path.is_ident("crate") => 2,
-        Visibility::Restricted(_) => 1,
-        Visibility::Inherited => 0,
-    };
-    let most = methods.iter().map(|method| method.visibility).max_by_key(|visibility| rank(visibility));
-    most.cloned().unwrap_or(Visibility::Inherited)
 }

@@ -1,7 +1,8 @@
-//! Macros of the crate `distribute`, which re-exports and documents them.
+//! Macros of the crates `distribute` and `distribute-entities`, which re-export and document them.
 #![forbid(unsafe_code)]
 
 mod actor;
+mod entity;
 mod layout;
 mod message;
 mod service;
@@ -26,6 +27,12 @@ pub fn service(options: TokenStream, item: TokenStream) -> TokenStream {
 #[proc_macro_attribute]
 pub fn actor(options: TokenStream, item: TokenStream) -> TokenStream {
     actor::expand(options.into(), item.clone().into()).map_or_else(|error| with_error(item, error), Into::into)
+}
+
+/// Makes an entity and its client of an `impl` block. See the documentation of `distribute_entities::entity`.
+#[proc_macro_attribute]
+pub fn entity(options: TokenStream, item: TokenStream) -> TokenStream {
+    entity::expand(options.into(), item.clone().into()).map_or_else(|error| with_error(item, error), Into::into)
 }
 
 /// Keeps a rejected item, so that its uses cause no further errors.

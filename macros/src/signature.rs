@@ -1,8 +1,11 @@
-//! Arguments of methods in services and actors.
+//! Arguments of methods in services, actors and entities.
 
 use proc_macro2::{Span, TokenStream, TokenTree};
 use quote::ToTokens;
-use syn::{Attribute, Error, FnArg, GenericArgument, Ident, Pat, PathArguments, Result, ReturnType, Signature, Type};
+use syn::{
+    Attribute, Error, FnArg, GenericArgument, Ident, Pat, PathArguments, Result, ReturnType, Signature, Type,
+    Visibility,
+};
 
 /// Maximum number of arguments: that of the tuples that serde supports.
 pub(crate) const MAX_ARGUMENTS: usize = 16;
@@ -62,7 +65,7 @@ fn contains_self(tokens: TokenStream) -> bool {
 }
 
 /// Removes the invisible delimiters that `macro_rules!` puts around a type.
-fn ungrouped(ty: &Type) -> &Type {
+pub(crate) fn ungrouped(ty: &Type) -> &Type {
     match ty {
         Type::Group(group) => ungrouped(&group.elem),
         _ => ty,
@@ -111,6 +114,17 @@ pub(crate) fn output(signature: &Signature) -> Type {
         ReturnType::Default => syn::parse_quote!(()),
         ReturnType::Type(_, ty) => ungrouped(ty).clone(),
     }
+}
+
+/// Returns the visibility of the generated types: that of the most visible method.
+pub(crate) fn most_visible<'a>(methods: impl Iterator<Item = &'a Visibility>) -> Visibility {
+    let rank = |visibility: &&Visibility| match visibility {
+        Visibility::Public(_) => 3,
+        Visibility::Restricted(restricted) if restricted.path.is_ident("crate") => 2,
+        Visibility::Restricted(_) => 1,
+        Visibility::Inherited => 0,
+    };
+    methods.max_by_key(rank).cloned().unwrap_or(Visibility::Inherited)
 }
 
 /// `hello_all` becomes `HelloAll`.

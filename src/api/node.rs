@@ -1,6 +1,7 @@
 //! Nodes: start, shutdown, sessions.
 
 pub(crate) mod builder;
+pub(crate) mod extension;
 pub(crate) mod handle;
 pub(super) mod hooks;
 pub(crate) mod operation;

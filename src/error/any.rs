@@ -1,8 +1,8 @@
 //! The error that all others convert to.
 
 use crate::error::{
-    CallError, CodecError, ConfigError, ConnectError, Effect, ElectionError, IdentityError, ParseError, RegistryError,
-    RequestStreamError, Retryable, SendError, StaleToken, StartError, TryRecvError, TrySendError,
+    CallError, CodecError, ConfigError, ConnectError, Effect, ElectionError, IdentityError, OtherError, ParseError,
+    RegistryError, RequestStreamError, Retryable, SendError, StaleToken, StartError, TryRecvError, TrySendError,
 };
 
 /// Any error of this crate, for use with `?`.
@@ -36,6 +36,8 @@ pub enum Error {
     StaleToken(#[from] StaleToken),
     #[error(transparent)]
     RequestStream(#[from] RequestStreamError),
+    #[error(transparent)]
+    Other(#[from] OtherError),
 }
 
 /// Passes a method call to the error that the value holds.
@@ -55,6 +57,7 @@ macro_rules! of_source {
             Error::Election(error) => error.$method(),
             Error::StaleToken(error) => error.$method(),
             Error::RequestStream(error) => error.$method(),
+            Error::Other(error) => error.$method(),
         }
     };
 }

@@ -126,6 +126,25 @@ pub enum CallError {
         /// The cause.
         reason: String,
     },
+    /// A layer above the node, such as the host of an entity, did not run the method. Effect: `NotDone`.
+    #[error("call to {method:?} was refused: {reason}")]
+    Refused {
+        /// Name of the method.
+        method: String,
+        /// The cause.
+        reason: String,
+        /// Whether a retry would fail for the same reason.
+        is_permanent: bool,
+    },
+    /// A layer above the node, such as the host of an entity, started the method, but could not complete the call.
+    /// Effect: `Unknown`.
+    #[error("call to {method:?} was aborted: {reason}")]
+    Aborted {
+        /// Name of the method.
+        method: String,
+        /// The cause.
+        reason: String,
+    },
 }
 
 /// The streamed requests of a call are incomplete. Effect: `Unknown`.
@@ -149,6 +168,7 @@ retryable!(CallError {
         | Self::Panicked
         | Self::Cancelled
         | Self::NoReply
+        | Self::Aborted { .. }
         | Self::StreamInterrupted { .. },
     done: Self::BadResponse { .. } | Self::ResponseTooLarge | Self::UnencodableResponse { .. },
     permanent: Self::TypeMismatch { .. }
@@ -156,6 +176,7 @@ retryable!(CallError {
         | Self::StreamMismatch(_)
         | Self::RequestStreamUnsupported(_)
         | Self::BadRequest
+        | Self::Refused { is_permanent: true, .. }
         | Self::PermissionDenied(_),
     Self::NotSent(error) if error.is_permanent()
 });

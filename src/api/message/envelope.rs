@@ -1,22 +1,27 @@
 //! Encoded messages that can be stored or forwarded without their type.
 
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::api::message::types::{self, Message};
+use crate::api::node::handle::Node;
 use crate::codec::RAW;
+use crate::codec::shape::{Declaration, MAX_SHAPE_SIZE};
 use crate::error::CodecError;
+use crate::shared::with_decoding_node;
 use crate::wire::Schema;
 
 /// An encoded message with its tag and version.
 ///
 /// Use envelopes to store or forward messages without knowing their type. An envelope is itself a [`Message`], and
 /// [`to_bytes`](Self::to_bytes) returns a stable binary format. [`decode`](Self::decode) checks the tag and the
-/// version like a mailbox. But an envelope has no [shape](Message#changes-between-builds), so its fields are read by
-/// position: increase the version with each change of the layout.
+/// version like a mailbox. An envelope of [`new`](Self::new) has no [shape](Message#changes-between-builds), so its fields
+/// are read by position: increase the version with each change of the layout. One of [`with_shape`](Self::with_shape) is
+/// read by name.
 ///
 /// Clones share the body, and copy only the tag.
 ///
@@ -47,14 +52,34 @@ impl Envelope {
         Ok(Self { schema: types::schema::<M>(), body: types::body(message)? })
     }
 
+    /// Encodes a message with the [shape](Message#changes-between-builds) of its type, so that another build reads it by
+    /// name. The shape takes about 15 bytes for each field and variant. For a type without a shape, this is
+    /// [`new`](Self::new).
+    ///
+    /// Version 0.1.0 of this library rejects such an envelope with [`CodecError::UnknownCodec`].
+    ///
+    /// # Errors
+    /// [`CodecError`] if the message cannot be encoded.
+    pub fn with_shape<M: Message>(message: &M) -> Result<Self, CodecError> {
+        Ok(Self { schema: types::type_info::<M>().schema.clone(), body: types::body(message)? })
+    }
+
     /// Decodes the message. As in a mailbox, the type must have the same tag and be able to read the version.
     ///
-    /// An [`Address`](crate::Address) in the message is unbound: see [`Address::bind`](crate::Address::bind).
+    /// An [`Address`](crate::Address) in the message is unbound: see [`decode_on`](Self::decode_on).
     ///
     /// # Errors
     /// [`CodecError`] if the message cannot be decoded as this type.
     pub fn decode<M: Message>(&self) -> Result<M, CodecError> {
         types::decode(&self.schema, self.body.clone())
+    }
+
+    /// Like [`decode`](Self::decode), but binds each [`Address`](crate::Address) in the message to a node.
+    ///
+    /// # Errors
+    /// [`CodecError`] if the message cannot be decoded as this type.
+    pub fn decode_on<M: Message>(&self, node: &Node) -> Result<M, CodecError> {
+        with_decoding_node(node.shared(), || self.decode())
     }
 
     /// Returns whether the message has the tag of this type. Its version may still be unreadable.
@@ -86,12 +111,14 @@ impl Envelope {
     ///
     /// | bytes | content |
     /// |---|---|
-    /// | 1 | `0xe1`, the number of this format |
+    /// | 1 | number of the format: `0xe1` without a shape, `0xe3` with one |
     /// | 1 | length of the tag |
     /// | 0 to 255 | tag, in UTF-8 |
     /// | 4 | version, big-endian |
     /// | 4 | `readable_since`, big-endian |
     /// | 1 | encoding of the body: 1 for bincode 2 with its standard configuration, 2 for a custom encoding |
+    /// | 2 | only with a shape: its length, big-endian |
+    /// | 1 to 30,000 | only with a shape: the shape, as nodes declare it |
     /// | remaining | body |
     pub fn to_bytes(&self) -> Bytes {
         let mut out = Vec::with_capacity(self.len());
@@ -106,7 +133,7 @@ impl Envelope {
     /// [`CodecError`] if the bytes are not a valid envelope.
     pub fn from_bytes(mut bytes: Bytes) -> Result<Self, CodecError> {
         let layout = bytes.try_get_u8().map_err(|_| truncated())?;
-        if layout != LAYOUT {
+        if layout != LAYOUT && layout != LAYOUT_WITH_SHAPE {
             return Err(CodecError::UnknownCodec(layout));
         }
         let len = usize::from(bytes.try_get_u8().map_err(|_| truncated())?);
@@ -121,23 +148,37 @@ impl Envelope {
             version: bytes.get_u32(),
             readable_since: bytes.get_u32(),
             codec: bytes.get_u8(),
-            shape: None,
+            shape: if layout == LAYOUT { None } else { Some(take_shape(&mut bytes)?) },
         };
         Ok(Self { schema, body: bytes })
     }
 
     fn len(&self) -> usize {
-        2 + self.schema.tag.len() + FIXED_AFTER_TAG + self.body.len()
+        let shape = self.schema.shape.as_ref().map_or(0, |shape| 2 + shape.bytes().len());
+        2 + self.schema.tag.len() + FIXED_AFTER_TAG + shape + self.body.len()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
-        let Schema { tag, version, readable_since, codec, .. } = &self.schema;
-        out.extend_from_slice(&[LAYOUT, u8::try_from(tag.len()).expect("no schema has a longer tag")]);
+        let Schema { tag, version, readable_since, codec, shape } = &self.schema;
+        let layout = if shape.is_some() { LAYOUT_WITH_SHAPE } else { LAYOUT };
+        out.extend_from_slice(&[layout, u8::try_from(tag.len()).expect("no schema has a longer tag")]);
         out.extend_from_slice(tag.as_bytes());
         out.extend_from_slice(&version.to_be_bytes());
         out.extend_from_slice(&readable_since.to_be_bytes());
         out.push(*codec);
+        if let Some(shape) = shape {
+            out.extend_from_slice(&u16::try_from(shape.bytes().len()).expect("no shape is larger").to_be_bytes());
+            out.extend_from_slice(shape.bytes());
+        }
         out.extend_from_slice(&self.body);
+    }
+}
+
+fn take_shape(bytes: &mut Bytes) -> Result<Arc<Declaration>, CodecError> {
+    match usize::from(bytes.try_get_u16().map_err(|_| truncated())?) {
+        len if len == 0 || len > MAX_SHAPE_SIZE => Err(CodecError::malformed("invalid shape")),
+        len if len > bytes.len() => Err(truncated()),
+        len => Ok(Arc::new(Declaration::new(&bytes.split_to(len)))),
     }
 }
 
@@ -147,8 +188,9 @@ fn truncated() -> CodecError {
 
 /// First byte, which identifies the format.
 const LAYOUT: u8 = 0xe1;
+const LAYOUT_WITH_SHAPE: u8 = 0xe3;
 
-/// Number of bytes between the tag and the body.
+/// Number of bytes between the tag and the shape or the body.
 const FIXED_AFTER_TAG: usize = 4 + 4 + 1;
 
 impl fmt::Debug for Envelope {

@@ -1,8 +1,9 @@
 //! Handles of a node, and its shutdown.
 
+use std::any::Any;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use tokio::task::coop::cooperative;
 
@@ -46,7 +47,11 @@ struct Guard {
     address: SocketAddr,
     joins: Arc<Joins>,
     hooks: DrainHooks,
+    /// Values of [`Node::extension`], each of another type.
+    extensions: Mutex<Vec<Extension>>,
 }
+
+type Extension = Arc<dyn Any + Send + Sync>;
 
 impl Drop for Guard {
     fn drop(&mut self) {
@@ -58,7 +63,8 @@ impl Drop for Guard {
 impl Node {
     pub(crate) fn new(shared: Arc<Shared>, name: NodeName, address: SocketAddr, joins: Arc<Joins>) -> Self {
         tokio::spawn(super::readiness::warn_until_ready(shared.clone(), joins.clone()));
-        Self { guard: Arc::new(Guard { shared, name, address, joins, hooks: DrainHooks::new() }) }
+        let (hooks, extensions) = (DrainHooks::new(), Mutex::default());
+        Self { guard: Arc::new(Guard { shared, name, address, joins, hooks, extensions }) }
     }
 
     /// Returns the name of the node. If it was started with port 0, the name contains the actual port.
@@ -271,6 +277,10 @@ impl Node {
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {
         &self.guard.shared
+    }
+
+    pub(super) fn extensions(&self) -> &Mutex<Vec<Extension>> {
+        &self.guard.extensions
     }
 
     pub(crate) fn joins(&self) -> &Arc<Joins> {

@@ -1,0 +1,257 @@
+//! `#[distribute_entities::entity]`
+//!
+//! Each method gets two private messages, for its arguments and for its result. The first one implements `Operation`.
+
+use proc_macro2::{Ident, TokenStream};
+use quote::{format_ident, quote, quote_spanned};
+use syn::ext::IdentExt;
+use syn::spanned::Spanned;
+use syn::{Attribute, Error, ImplItem, ImplItemFn, ItemImpl, Path, ReceiverKind, Result, Type, Visibility};
+
+use crate::signature::{self, Argument};
+
+/// Name of the method that runs after the state is loaded.
+const HOOK: &str = "activated";
+
+struct Method<'a> {
+    client_attributes: Vec<&'a Attribute>,
+    cfgs: Vec<&'a Attribute>,
+    visibility: &'a Visibility,
+    name: &'a Ident,
+    is_async: bool,
+    is_idempotent: bool,
+    is_mutable: bool,
+    takes_context: bool,
+    arguments: Vec<Argument>,
+    output: Type,
+}
+
+pub(crate) fn expand(options: TokenStream, item: TokenStream) -> Result<TokenStream> {
+    let mut krate: Path = syn::parse_quote!(::distribute_entities);
+    let parser = syn::meta::parser(|meta| {
+        if !meta.path.is_ident("crate") {
+            return Err(meta.error("unknown option; expected `crate`. The tag belongs into `#[message]` of the type"));
+        }
+        krate = meta.value()?.parse()?;
+        Ok(())
+    });
+    syn::parse::Parser::parse2(parser, options)?;
+
+    let mut block: ItemImpl = syn::parse2(item)?;
+    let name = entity_name(&block)?;
+    let mut functions = Vec::new();
+    for item in &mut block.items {
+        let ImplItem::Fn(function) = item else {
+            let message = "an entity block contains only methods; move this to another `impl` block";
+            return Err(Error::new_spanned(item, message));
+        };
+        let is_idempotent = signature::take_idempotent(&mut function.attrs)?;
+        functions.push((&*function, is_idempotent));
+    }
+    let methods = functions.into_iter().map(method).collect::<Result<Vec<_>>>()?;
+    let (hooks, methods): (Vec<_>, Vec<_>) = methods.into_iter().partition(|method| method.name == HOOK);
+    if let Some(hook) = hooks.iter().find(|hook| hook.is_idempotent || !hook.arguments.is_empty()) {
+        let message = "`activated` is not called by clients, so it is not `idempotent`, and takes only the context";
+        return Err(Error::new_spanned(hook.name, message));
+    }
+    if methods.is_empty() {
+        return Err(Error::new_spanned(&block.self_ty, "an entity has at least one method for its clients"));
+    }
+    let generated = generated(&name, &methods, &hooks, &krate);
+    Ok(quote!(#block #generated))
+}
+
+fn entity_name(block: &ItemImpl) -> Result<Ident> {
+    if let Some((path, _)) = &block.trait_ {
+        return Err(Error::new_spanned(path, "`entity` belongs to an `impl` block without a trait"));
+    }
+    if let Some(parameter) = block.generics.params.first() {
+        return Err(Error::new_spanned(parameter, "an entity is not generic, because its tag names its stored state"));
+    }
+    match signature::ungrouped(&block.self_ty) {
+        Type::Path(path) if path.path.get_ident().is_some() => Ok(path.path.segments[0].ident.clone()),
+        other => Err(Error::new_spanned(other, "write the block in the module of the type, as `impl Type`")),
+    }
+}
+
+fn method((function, is_idempotent): (&ImplItemFn, bool)) -> Result<Method<'_>> {
+    let signature = &function.sig;
+    let Some(ReceiverKind::Reference(_, _, mutability)) = signature.receiver().map(|receiver| &receiver.kind) else {
+        let message = "a method of an entity takes `&self`, or `&mut self` if it changes the state; \
+                       move other functions to another `impl` block";
+        return Err(Error::new_spanned(signature, message));
+    };
+    let mut arguments = signature::arguments(signature)?;
+    let takes_context = arguments.first().is_some_and(|first| is_context(&first.ty));
+    if takes_context {
+        arguments.remove(0);
+    }
+    if let Some(misplaced) = arguments.iter().find(|argument| is_context(&argument.ty)) {
+        return Err(Error::new_spanned(&misplaced.ty, "the context is the first argument after `self`"));
+    }
+    arguments.iter().try_for_each(|argument| signature::check_sent(&argument.ty))?;
+    Ok(Method {
+        client_attributes: signature::client_attributes(&function.attrs),
+        cfgs: signature::named(&function.attrs, &["cfg"]),
+        visibility: &function.vis,
+        name: &signature.ident,
+        is_async: signature.asyncness.is_some(),
+        is_idempotent,
+        is_mutable: mutability.is_some(),
+        takes_context,
+        arguments,
+        output: signature::output(signature),
+    })
+}
+
+fn is_context(ty: &Type) -> bool {
+    let Type::Reference(reference) = ty else { return false };
+    let Type::Path(path) = signature::ungrouped(&reference.elem) else { return false };
+    path.path.segments.last().is_some_and(|last| last.ident == "EntityContext")
+}
+
+impl Method<'_> {
+    /// Returns the name of the type with the arguments.
+    fn operation(&self) -> Ident {
+        format_ident!("__Call_{}", self.name.unraw())
+    }
+
+    /// Returns the expression that runs the method. The arguments are the fields of the variable `call`.
+    fn invocation(&self, entity: &Ident) -> TokenStream {
+        let [call, state, context] = ["call", "state", "context"].map(signature::variable);
+        let (name, arguments) = (self.name, self.arguments.iter().map(|argument| &argument.name));
+        let (context, wait) = (self.takes_context.then(|| quote!(#context,)), self.is_async.then(|| quote!(.await)));
+        quote!(#entity::#name(#state, #context #(#call.#arguments),*) #wait)
+    }
+
+    /// Returns the two messages, and the implementation of `Operation`.
+    fn items(&self, entity: &Ident, krate: &Path) -> TokenStream {
+        let Self { cfgs, name, is_mutable, is_idempotent, output, .. } = self;
+        let (private, text) = (quote!(#krate::__private), name.unraw().to_string());
+        let (operation, response) = (self.operation(), format_ident!("__Result_{}", name.unraw()));
+        let serde_path = quote!(#private::serde).to_string().replace(' ', "");
+        let attributes = |tag: &str| {
+            quote! {
+                #(#cfgs)*
+                #[derive(#private::serde::Serialize, #private::serde::Deserialize, #private::distribute::Message)]
+                #[serde(crate = #serde_path, rename = #text)]
+                #[message(crate = #private::distribute, tag = #tag)]
+            }
+        };
+        let (of_operation, of_response) = (attributes("arguments"), attributes("output"));
+        let fields = self.arguments.iter().map(|Argument { name, ty }| quote!(#name: #ty));
+        let [call, state, context] = ["call", "state", "context"].map(signature::variable);
+        let invocation = self.invocation(entity);
+        let read = if self.is_mutable || self.is_async || self.takes_context {
+            quote!(::core::option::Option::None)
+        } else {
+            quote!(::core::option::Option::Some(|#call, #state| #response(#invocation)))
+        };
+        quote! {
+            #of_operation
+            struct #operation { #(#fields),* }
+
+            #of_response
+            struct #response(#output);
+
+            #(#cfgs)*
+            impl #private::Operation for #operation {
+                type Entity = #entity;
+                type Response = #response;
+                type Output = #output;
+
+                const IS_MUTABLE: bool = #is_mutable;
+                const IS_IDEMPOTENT: bool = #is_idempotent;
+                const READ: ::core::option::Option<fn(Self, &#entity) -> #response> = #read;
+
+                fn method() -> &'static #private::EntityMethod<Self> {
+                    static METHOD: ::std::sync::OnceLock<#private::EntityMethod<#operation>> =
+                        ::std::sync::OnceLock::new();
+                    METHOD.get_or_init(|| #private::method::<Self>(#text))
+                }
+
+                async fn run(#call: Self, #state: &mut #entity, #context: &#krate::EntityContext) -> #response {
+                    #response(#invocation)
+                }
+
+                fn output(#call: #response) -> #output {
+                    #call.0
+                }
+            }
+        }
+    }
+}
+
+fn generated(name: &Ident, methods: &[Method<'_>], hooks: &[Method<'_>], krate: &Path) -> TokenStream {
+    let (private, client) = (quote!(#krate::__private), format_ident!("{name}Client"));
+    let visibility = signature::most_visible(methods.iter().map(|method| method.visibility));
+    let [state, context, visitor, inner] = ["state", "context", "visitor", "inner"].map(signature::variable);
+    let items = methods.iter().map(|method| method.items(name, krate));
+    let calls = methods.iter().map(|method| {
+        let Method { client_attributes, visibility, name, arguments, output, .. } = method;
+        let (operation, names) = (method.operation(), arguments.iter().map(|argument| &argument.name));
+        let arguments = arguments.iter().map(|Argument { name, ty }| quote!(#name: #ty));
+        quote! {
+            #(#client_attributes)*
+            #visibility fn #name(&self, #(#arguments),*) -> #krate::EntityCall<#output> {
+                self.0.call(#operation { #(#names),* })
+            }
+        }
+    });
+    let visits = methods.iter().map(|method| {
+        let (cfgs, operation) = (&method.cfgs, method.operation());
+        quote!(#(#cfgs)* #private::Visitor::visit::<#operation>(#visitor);)
+    });
+    let hooks = hooks.iter().map(|hook| {
+        let (cfgs, invocation) = (&hook.cfgs, hook.invocation(name));
+        let convert = quote_spanned!(hook.output.span()=> #private::HookResult::into_result);
+        quote!(#(#cfgs)* #convert(#invocation)?;)
+    });
+    let default_tag = format!(".{}", name.unraw());
+    let check_tag = quote_spanned! {name.span()=>
+        const _: () = #private::check_kind(
+            <#name as #private::distribute::Message>::TAG,
+            ::core::concat!(::core::env!("CARGO_PKG_NAME"), #default_tag),
+        );
+    };
+    let doc = format!("Calls one entity of the kind `{name}`. Created by `Entities::get`, and cheap to clone.");
+    quote! {
+        #[doc = #doc]
+        #[derive(Clone, Debug)]
+        #visibility struct #client(#private::Client);
+
+        #[allow(dead_code, deprecated, non_camel_case_types, unused_variables)]
+        const _: () = {
+            #check_tag
+            #(#items)*
+
+            impl #client { #(#calls)* }
+
+            impl #krate::Entity for #name {
+                type Client = #client;
+
+                fn __client(#inner: #private::Client) -> #client {
+                    #client(#inner)
+                }
+
+                fn __visit(#visitor: &mut impl #private::Visitor) {
+                    #(#visits)*
+                }
+
+                async fn __activate(
+                    #state: &mut Self,
+                    #context: &#krate::EntityContext,
+                ) -> ::core::result::Result<(), ::std::string::String> {
+                    #(#hooks)*
+                    ::core::result::Result::Ok(())
+                }
+            }
+
+            impl #private::distribute::message::HasShapes for #client {
+                fn add_shapes(#inner: #private::distribute::message::Shapes) -> #private::distribute::message::Shapes {
+                    #private::add_shapes::<#name>(#inner)
+                }
+            }
+        };
+    }
+}

@@ -1,0 +1,71 @@
+//! Parts of a node for libraries that build on it.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::api::node::handle::Node;
+use crate::clock::Clock;
+use crate::config::Config;
+use crate::sync::lock;
+
+impl Node {
+    /// Returns the settings with which the node was started.
+    pub fn config(&self) -> &Config {
+        &self.shared().config
+    }
+
+    /// Returns the clock with which the node measures leases.
+    pub fn lease_clock(&self) -> LeaseClock {
+        LeaseClock(self.shared().leaders.clock)
+    }
+
+    /// Returns the value of the type `T` that belongs to this node, and creates it at the first use. A library keeps its
+    /// state for each node here, in a private type.
+    ///
+    /// If threads create the value at the same time, all get the first one. It is released with the last `Node`, so it
+    /// must not contain a `Node`: use [`downgrade`](Self::downgrade).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), distribute::Error> {
+    /// use distribute::{Cookie, Node};
+    ///
+    /// struct Zone(&'static str);
+    ///
+    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// assert_eq!(node.extension(|| Zone("north")).0, "north");
+    /// assert_eq!(node.clone().extension(|| Zone("south")).0, "north");
+    /// # node.shutdown().await;
+    /// # Ok(()) }
+    /// ```
+    pub fn extension<T: Any + Send + Sync>(&self, create: impl FnOnce() -> T) -> Arc<T> {
+        let find = |all: &[Arc<dyn Any + Send + Sync>]| -> Option<Arc<T>> {
+            all.iter().find(|value| value.is::<T>())?.clone().downcast().ok()
+        };
+        if let Some(known) = find(&lock(self.extensions())) {
+            return known;
+        }
+        // Without the lock, because the function may use other extensions.
+        let created = Arc::new(create());
+        let mut all = lock(self.extensions());
+        find(&all).unwrap_or_else(|| {
+            all.push(created.clone());
+            created.clone()
+        })
+    }
+}
+
+/// The clock for leases, see [`Node::lease_clock`].
+///
+/// It cannot be set. On Linux and Android it continues while the machine sleeps, unlike `Instant`. On an in-memory
+/// network it follows tokio's clock.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaseClock(Clock);
+
+impl LeaseClock {
+    /// Returns the time since an arbitrary start. Only differences between the values of one node have a meaning.
+    pub fn now(&self) -> Duration {
+        self.0.now()
+    }
+}
