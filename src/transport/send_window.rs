@@ -89,13 +89,15 @@ impl SendWindow {
         }
         let (place, waker) = (Place::new(&self.queue, urgency), Waker::from(self.queue.clone()));
         let writing = poll_fn(|context| {
-            lock(&self.queue.asleep).insert(place.key, context.waker().clone());
+            lock(&self.queue.writers).asleep.insert(place.key, context.waker().clone());
             if std::mem::take(&mut is_behind) {
                 // Writers that are awake go first.
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            self.write_raised(urgency, len, max, |piece| write(&mut Context::from_waker(&waker), piece))
+            let written = self.write_raised(urgency, len, max, |piece| write(&mut Context::from_waker(&waker), piece));
+            place.end_turn();
+            written
         });
         if urgency == Urgency::Normal {
             return writing.await;
@@ -173,27 +175,59 @@ impl SendWindow {
 }
 
 /// Blocked writers. As a waker, it wakes them by their urgency and then in the order of their arrival.
+///
+/// tokio runs woken tasks in any order, and the first one can take all credit of the peer. An urgent writer is therefore
+/// woken alone, and wakes the next ones after its attempt.
 #[derive(Debug, Default)]
 struct Queue {
     len: AtomicUsize,
     /// Whether a transfer has been blocked since the last wake-up.
     is_full: AtomicBool,
     next_ticket: AtomicU64,
-    asleep: Mutex<BTreeMap<(Urgency, u64), Waker>>,
+    writers: Mutex<Writers>,
+}
+
+#[derive(Debug, Default)]
+struct Writers {
+    asleep: BTreeMap<Key, Waker>,
+    /// Urgent writer that was woken, and has not made its attempt yet.
+    turn: Option<Key>,
+    /// Writers that wait for this attempt.
+    due: BTreeMap<Key, Waker>,
+}
+
+/// Urgency and ticket of a writer.
+type Key = (Urgency, u64);
+
+impl Queue {
+    /// Changes the writers. If no writer has its turn afterwards, wakes the first urgent one that is due, or else all.
+    fn change(&self, change: impl FnOnce(&mut Writers)) {
+        let mut writers = lock(&self.writers);
+        change(&mut writers);
+        if writers.turn.is_some() {
+            return;
+        }
+        writers.turn = writers.due.keys().next().copied().filter(|(urgency, _)| *urgency != Urgency::Normal);
+        let woken = match writers.turn {
+            Some(_) => writers.due.pop_first().into_iter().collect(),
+            None => std::mem::take(&mut writers.due),
+        };
+        drop(writers);
+        woken.into_values().for_each(Waker::wake);
+    }
 }
 
 impl Wake for Queue {
     fn wake(self: Arc<Self>) {
         self.is_full.store(false, Ordering::Relaxed);
-        let asleep = std::mem::take(&mut *lock(&self.asleep));
-        asleep.into_values().for_each(Waker::wake);
+        self.change(|Writers { asleep, due, .. }| due.append(asleep));
     }
 }
 
 /// Place of a writer in the [`Queue`].
 struct Place<'a> {
     queue: &'a Queue,
-    key: (Urgency, u64),
+    key: Key,
 }
 
 impl<'a> Place<'a> {
@@ -201,11 +235,19 @@ impl<'a> Place<'a> {
         queue.len.fetch_add(1, Ordering::Relaxed);
         Self { queue, key: (urgency, queue.next_ticket.fetch_add(1, Ordering::Relaxed)) }
     }
+
+    fn end_turn(&self) {
+        self.queue.change(|writers| _ = writers.turn.take_if(|turn| *turn == self.key));
+    }
 }
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
         self.queue.len.fetch_sub(1, Ordering::Relaxed);
-        lock(&self.queue.asleep).remove(&self.key);
+        self.queue.change(|Writers { asleep, turn, due }| {
+            asleep.remove(&self.key);
+            due.remove(&self.key);
+            turn.take_if(|turn| *turn == self.key);
+        });
     }
 }

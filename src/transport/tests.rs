@@ -73,7 +73,7 @@ fn budget() -> Arc<MemoryBudget> {
     MemoryBudget::new(256 * MIB, 0)
 }
 
-/// [`Runtime`] tells the tasks of endpoints from those of connections by this order.
+/// [`Runtime`] tells an endpoint's task from a connection's by this order.
 #[tokio::test(start_paused = true)]
 async fn quinn_spawns_one_task_with_each_endpoint_and_one_with_each_connection() {
     let pair = Pair::new();
@@ -207,7 +207,6 @@ async fn blocked_writers_share_the_path_and_delay_no_urgent_write() {
 
 /// The calls fill megabytes of the buffer, which take minutes on this path.
 #[tokio::test(start_paused = true)]
-#[ignore = "fails: a control frame can wait for seconds behind calls that use up the credit of the peer"]
 async fn control_frame_does_not_wait_until_the_buffer_of_calls_is_empty() {
     let pair = Pair::new();
     pair.network
