@@ -495,7 +495,7 @@ impl Endpoint {
     fn settings(&self, path: PathKind, peer: SocketAddr) -> (Arc<quinn::TransportConfig>, Arc<Congestion>) {
         let limit = self.config.quic.max_mtu;
         let (path, search) = match path {
-            // Relayed packets fit in those of Ethernet.
+            // Relayed packets fit in the MTU of Ethernet.
             PathKind::Relay | PathKind::Relayed => (path, MtuSearch::ethernet(limit)),
             _ => match self.network.route_to(peer) {
                 Route { is_local: true, mtu } if path == PathKind::Direct => (PathKind::Local, MtuSearch::local(mtu)),

@@ -44,7 +44,7 @@ const QUEUE_GROWTH_DIVISOR: u64 = 8;
 /// A large window grows to at most this multiple of the data of the last round. Slow start needs that much.
 const MAX_UNUSED: u64 = 4;
 
-/// Minimum window with packets larger than those of Ethernet, in packets. quinn-proto 0.11.19 never sends the close of
+/// Minimum window with an MTU above Ethernet's, in packets. quinn-proto 0.11.19 never sends the close of
 /// a connection whose window is full, and the peer then waits for its liveness timeout
 /// (<https://github.com/quinn-rs/quinn/issues/2785>).
 const MIN_LARGE_PACKETS: u64 = 4;

@@ -63,7 +63,7 @@ impl MtuSearch {
         Self { max_mtu, discovery, recorder: None }
     }
 
-    /// Returns a search that tries no packets above `limit` or those of Ethernet.
+    /// Returns a search that tries no size above `limit` or the MTU of Ethernet.
     pub(super) fn ethernet(limit: u16) -> Self {
         Self::up_to(limit.min(ETHERNET_MTU))
     }
