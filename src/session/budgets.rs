@@ -10,7 +10,7 @@ use crate::proto::flow::CreditPool;
 use crate::proto::sessions::SessionId;
 use crate::session::calls::budgets::StreamBudgets;
 use crate::transport::connection::WindowMemory;
-use crate::wire::MAX_OVERHEAD;
+use crate::wire::{MAX_DECLARATION, MAX_OVERHEAD};
 
 /// Memory that each session may use for queued service frames, and for messages that wait for an earlier one, in bytes.
 /// A session that needs more takes parts of this size from the budgets of the node. These are limited per host, because
@@ -51,7 +51,7 @@ impl NodeBudgets {
             small_frames: MemoryBudget::new(total, BUDGET_STEP),
             unread: MemoryBudget::new(total, max_frame.min(config.quic.stream_window as usize)),
             stream_window: config.quic.stream_window,
-            schemas: MemoryBudget::new(total, 0),
+            schemas: MemoryBudget::new(total, MAX_DECLARATION),
             services: MemoryBudget::new(total, BUDGET_STEP),
             streams: StreamBudgets::new(config),
             windows: MemoryBudget::new(total, 0),

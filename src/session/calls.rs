@@ -248,6 +248,11 @@ impl<'a> Calls<'a> {
         change(&mut lock(&self.session.sending).calls.large.first_entry().unwrap().get_mut().0);
     }
 
+    #[cfg(all(test, feature = "sim"))]
+    pub(crate) fn queued_streams(self) -> usize {
+        lock(&self.session.sending).calls.streams.len()
+    }
+
     // Queueing of frames.
 
     /// Queues a small frame, and wakes its writer. `value` is the direction and the size of its body, if it has one.
@@ -274,7 +279,7 @@ impl<'a> Calls<'a> {
 
     /// Queues a frame without a body, which takes no buffer space and cannot be dropped. Closes the connection if the
     /// peer leaves far more of them unread than its open calls explain.
-    fn push_header(self, key: u64, head: &CallHeader) {
+    pub(crate) fn push_header(self, key: u64, head: &CallHeader) {
         if self.unread_headers(key) > self.state.buffers.capacity(Size::Small) + MAX_UNREAD_HEADERS
             && let Some(connection) = self.session.connection()
         {

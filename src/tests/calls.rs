@@ -192,6 +192,71 @@ async fn streams_for_items_are_limited_by_the_calls_and_carry_only_items() {
     world.assert_unharmed().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn readers_of_item_streams_share_a_budget() {
+    const CALLS_OPEN: u64 = 6;
+    let config = Config::with(|config| {
+        (config.rpc.max_pending_calls, config.rpc.max_handlers_per_peer) = (4, CALLS_OPEN as usize);
+        (config.flow_control.large_message_budget, config.flow_control.large_message_budget_per_peer) = (0, 0);
+    });
+    let mut world = World::with(config).await;
+    let fake = world.member("x@10.0.0.9:4370");
+    let joined = fake.join_as(&world.a, |hello| hello.capabilities = ACCEPTS_STREAMS).await.unwrap();
+    let requests: Vec<u8> = (0..CALLS_OPEN).flat_map(|id| call(id, "never", 600_000)).collect();
+    let (_calls, mut streams) = (joined.open(&[CALLS, &requests].concat()).await, Vec::new());
+    // The calls allow 20 streams, and the budget has space for 10 readers.
+    while let Ok(Ok(mut stream)) = timeout(secs(1), joined.connection.open_items()).await {
+        stream.write(&[StreamKind::Items.to_byte()]).await.unwrap();
+        streams.push(stream);
+        sleep(secs(1)).await;
+    }
+    assert_eq!((streams.len(), closed(&joined.connection).await.code), (11, CloseCode::LIMIT_REACHED));
+    assert!(matches!(world.next_event().await, SessionChange::Up(_)));
+    assert!(matches!(world.next_event().await, SessionChange::Down { .. }));
+    world.assert_unharmed().await;
+}
+
+/// The peer allows no streams for items, and cancels each call after its first item.
+#[tokio::test(start_paused = true)]
+async fn cancelled_calls_do_not_accumulate_while_they_wait_for_a_stream() {
+    const ONE: Method<u64, u64> = Method::new("one");
+    let world = World::new().await;
+    let one = |_, mut items: crate::api::rpc::StreamSender<u64>| async move {
+        items.send(1).await.unwrap();
+        std::future::pending().await
+    };
+    world.a.handle_stream(ONE, one).unwrap();
+    let fake = world.member("x@10.0.0.9:4370");
+    let joined = fake.join_as(&world.a, |hello| hello.capabilities = ACCEPTS_STREAMS).await.unwrap();
+    let (mut calls, mut most) = (joined.open(CALLS).await, 0);
+    for id in 0..600 {
+        calls.write(&call_as(id, "one", 600_000, ResponseMode::Stream { limit: 10_000 }, &[1])).await.unwrap();
+        sleep(Duration::from_millis(5)).await;
+        calls.write(&cancel(id)).await.unwrap();
+        most = most.max(world.a.shared().session(fake.name()).unwrap().calls().queued_streams());
+    }
+    assert_eq!(most, 256);
+}
+
+/// The loop never waits, so no frame is written, as if the peer did not read.
+#[tokio::test(start_paused = true)]
+async fn unread_frames_without_a_body_are_bounded() {
+    let world = World::new().await;
+    let fake = world.member("x@10.0.0.9:4370");
+    let joined = fake.join(&world.a).await;
+    sleep(secs(1)).await;
+    let session = world.a.shared().session(fake.name()).unwrap();
+    let (connection, head) = (driver(&session), CallHeader::MaxStreamData { id: MAX_VARINT, limit: MAX_VARINT });
+    let (size, mut queued) = (call_frame(&head, &[]).len(), 0);
+    while !connection.connection.is_closed() {
+        session.calls().push_header(0, &head);
+        queued += size;
+        assert!(queued < 6 << 20);
+    }
+    assert!(queued > 4 << 20, "{queued}");
+    assert_eq!(closed(&joined.connection).await.code, CloseCode::LIMIT_REACHED);
+}
+
 /// The connection has ended, and the session has not detected it yet.
 #[tokio::test(start_paused = true)]
 async fn call_on_closed_connection_reports_not_done() {

@@ -87,4 +87,9 @@ trait MethodNamedNew {
     async fn new(&self);
 }
 
+#[distribute::service]
+trait StreamBeforeArgument {
+    async fn f(&self, a: RequestStream<u8>, b: u8);
+}
+
 fn main() {}
