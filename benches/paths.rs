@@ -20,6 +20,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use distribute::config::CongestionControl;
+use distribute::node::NodeBuilder;
 use distribute::sim::Network;
 use distribute::{Config, Cookie, Node};
 
@@ -112,24 +113,27 @@ impl World {
         Self { network, cookie: Cookie::generate(), path, time: options.time }
     }
 
-    async fn node(&self, host: u16, port: u16, control: CongestionControl) -> Node {
+    fn builder(&self, host: u16, port: u16, control: CongestionControl) -> NodeBuilder {
         let ip = Ipv4Addr::from_bits(Ipv4Addr::new(10, 0, 0, 0).to_bits() + u32::from(host));
         let mut config = Config::default();
         config.quic.congestion_control = control;
         let builder = Node::builder(format!("n@{ip}:{port}")).cookie(self.cookie.clone()).config(config);
-        builder.network(&self.network.host(ip)).start().await.unwrap()
+        builder.network(&self.network.host(ip))
     }
 
     /// Returns a sender, a receiver, and the peers of its idle connections.
     async fn pair(&self, port: u16, control: CongestionControl) -> (Node, Node, Vec<Node>) {
-        let (from, to) = (self.node(1, port, control).await, self.node(2, port, control).await);
+        let from = self.builder(1, port, control).start().await.unwrap();
+        let to = self.builder(2, port, control).start().await.unwrap();
         let mut idle = Vec::new();
         for host in 0..self.path.idle_connections {
-            let peer = self.node(3 + host, port, control).await;
+            // Members would also connect to each other, which takes minutes of CPU time.
+            let peer = self.builder(3 + host, port, control).hidden().start().await.unwrap();
             peer.connect(to.name()).await.unwrap();
             idle.push(peer);
         }
         from.connect(to.name()).await.unwrap();
+        assert!(to.stats().peers.iter().filter(|peer| peer.connection.is_some()).count() >= idle.len());
         (from, to, idle)
     }
 

@@ -5,7 +5,9 @@
 //! cargo bench --bench streams -- 1     one round
 //! ```
 //!
-//! Each transfer has two new processes, which report their peak memory. Streams use `tokio::io::copy` on both sides.
+//! Each transfer has two new processes, which report their peak memory. Streams use `tokio::io::copy` on both sides,
+//! which reads the source and the stream into a buffer. `messages` sends one prepared body again and again, and drops it
+//! unread. `chunks` also reads each body from the source, and copies it to the sink.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -21,14 +23,14 @@ mod measure;
 
 const MIB: u64 = 1 << 20;
 const SIZE: u64 = 2000 * MIB;
-const CASES: [&str; 3] = ["messages", "upload", "download"];
+const CASES: [&str; 4] = ["messages", "chunks", "upload", "download"];
 
 #[distribute::service]
 trait Far {
     async fn upload(&self, bytes: RequestStream<Bytes>) -> u64;
     async fn download(&self, bytes: StreamSender<Bytes>);
     /// Sends the address of a mailbox, and ends when that has received all bytes.
-    async fn mailbox(&self, address: StreamSender<Address<Bytes>>);
+    async fn mailbox(&self, copies: bool, address: StreamSender<Address<Bytes>>);
     async fn peak_mib(&self) -> f64;
 }
 
@@ -43,11 +45,14 @@ impl Far for Server {
         write_all(bytes.into_writer()).await;
     }
 
-    async fn mailbox(&self, mut address: StreamSender<Address<Bytes>>) {
+    async fn mailbox(&self, copies: bool, mut address: StreamSender<Address<Bytes>>) {
         let mut mailbox = self.0.mailbox();
         address.send(mailbox.address()).await.unwrap();
         for _ in 0..SIZE / MIB {
-            mailbox.recv().await.unwrap();
+            let body: Bytes = mailbox.recv().await.unwrap();
+            if copies {
+                copy(&mut &body[..], &mut sink()).await.unwrap();
+            }
         }
     }
 
@@ -82,9 +87,15 @@ async fn transfer(far: FarClient, case: String) -> [f64; 3] {
             assert_eq!(copy(&mut bytes, &mut sink()).await.unwrap(), SIZE);
         }
         _ => {
-            let mut addresses = far.mailbox().idle_timeout(None).await.unwrap();
-            let (address, message) = (addresses.next().await.unwrap().unwrap(), Bytes::from(vec![7; MIB as usize]));
+            let mut addresses = far.mailbox(case == "chunks").idle_timeout(None).await.unwrap();
+            let (address, mut message) = (addresses.next().await.unwrap().unwrap(), Bytes::from(vec![7; MIB as usize]));
             for _ in 0..SIZE / MIB {
+                if case == "chunks" {
+                    let mut chunk = Vec::with_capacity(MIB as usize);
+                    tokio::io::repeat(7).take(MIB).read_buf(&mut chunk).await.unwrap();
+                    assert_eq!(chunk.len() as u64, MIB);
+                    message = chunk.into();
+                }
                 address.send(message.clone()).await.unwrap();
             }
             assert!(addresses.next().await.is_none());
@@ -127,11 +138,13 @@ async fn main() {
     };
     let count = arguments.first().map_or(5, |count| count.parse().expect("a number of rounds"));
     let rounds: Vec<_> = (0..count).map(|_| CASES.map(run)).collect();
-    println!("| 2,000 MiB | MiB/s | ratio to messages | peak memory of caller, callee |\n|---|---:|---:|---:|");
+    println!(
+        "| 2,000 MiB | MiB/s | ratio to messages | to chunks | peak memory of caller, callee |\n|---|---:|---:|---:|---:|"
+    );
     for (at, case) in CASES.iter().enumerate() {
         let rate = measure::median(rounds.iter().map(|round| round[at][0]).collect());
-        let ratio = measure::median(rounds.iter().map(|round| round[at][0] / round[0][0]).collect());
+        let ratio = |to: usize| measure::median(rounds.iter().map(|round| round[at][0] / round[to][0]).collect());
         let [caller, callee] = [1, 2].map(|side| rounds.iter().map(|round| round[at][side]).fold(0.0, f64::max));
-        println!("| {case} | {rate:.0} | {ratio:.2} | {caller:.0} MiB, {callee:.0} MiB |");
+        println!("| {case} | {rate:.0} | {:.2} | {:.2} | {caller:.0} MiB, {callee:.0} MiB |", ratio(0), ratio(1));
     }
 }

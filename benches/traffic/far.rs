@@ -29,7 +29,7 @@ pub(crate) const ARGUMENT: &str = "--far-end";
 pub(crate) struct Secrets {
     pub(crate) runtime: RuntimeKind,
     /// MTU of the link between the ends.
-    mtu: Option<u16>,
+    pub(crate) mtu: Option<u16>,
     pub(crate) cookie: String,
     pub(crate) identity: Identity,
 }

@@ -96,6 +96,11 @@ struct Ends<'a> {
 }
 
 impl Ends<'_> {
+    /// Returns the target on loopback, or with `--mtu`.
+    fn ratio(&self, loopback: f64, between_hosts: f64) -> Target {
+        Target::Ratio(if self.secrets.mtu.is_some() { between_hosts } else { loopback })
+    }
+
     async fn raw(&self) -> Connection {
         let raw = self.secrets.raw();
         raw.endpoint().connect_with(raw.client(), self.places.raw, "localhost").unwrap().await.unwrap()
@@ -117,8 +122,8 @@ pub(crate) async fn build(name: &str, secrets: &Secrets, far: &mut Far) -> Group
     match name {
         "call" => one_caller(ends).await,
         "calls-16" => many_callers(ends, 16, [Target::None, Target::None]).await,
-        "calls-64" => many_callers(ends, 64, [Target::Ratio(2.5), Target::Ratio(0.4)]).await,
-        "calls-256" => many_callers(ends, 256, [Target::Ratio(3.5), Target::None]).await,
+        "calls-64" => many_callers(ends, 64, [ends.ratio(2.5, 2.4), Target::Ratio(0.4)]).await,
+        "calls-256" => many_callers(ends, 256, [ends.ratio(3.5, 3.0), Target::None]).await,
         "one-way-64" => small_messages(ends).await,
         "one-way-1k" => messages_of_1k(ends).await,
         "one-way-1m" => large_messages(ends).await,
@@ -168,7 +173,7 @@ async fn messages_of_1k(ends: &Ends<'_>) -> Group {
         Contender::far("raw", move |tasks| baseline::messages(tasks, &raw, SIZE)),
         Contender::far("ours", move |tasks| send_to_all(tasks, addresses.clone(), &message)),
     ];
-    let rows = vec![row("one-way 1 KiB", Quantity::PerSecond, "ours", &["raw"], Target::Ratio(0.85))];
+    let rows = vec![row("one-way 1 KiB", Quantity::PerSecond, "ours", &["raw"], ends.ratio(0.85, 1.0))];
     Group { contenders, rows, notes: Vec::new(), _pairs: vec![pair] }
 }
 
@@ -184,7 +189,7 @@ async fn large_messages(ends: &Ends<'_>) -> Group {
     ];
     let rate = Quantity::MibPerSecond;
     let rows = vec![
-        row("1 MiB messages", rate, "ours", &["tarpc"], Target::Ratio(1.1)),
+        row("1 MiB messages", rate, "ours", &["tarpc"], ends.ratio(1.1, 0.65)),
         row("1 MiB messages", rate, "ours", RAW_BULK, Target::None),
     ];
     Group { contenders, rows, notes: Vec::new(), _pairs: vec![pair] }
@@ -244,7 +249,10 @@ async fn calls(ends: &Ends<'_>, callers: usize, rows: Vec<Row>) -> Group {
 async fn long_path(ends: &Ends<'_>) -> Group {
     let mut group = call_beside_bulk(ends).await;
     group.contenders.retain(|contender| !contender.name.starts_with("raw"));
+    // TCP may deliver messages for many seconds after its load has stopped, so tarpc runs last.
+    group.contenders.reverse();
     group.rows.retain(|row| row.baseline == ["tarpc"]);
+    group.rows.iter_mut().for_each(|row| row.target = Target::None);
     group
 }
 

@@ -116,7 +116,9 @@ fn line(outcome: &Outcome) -> String {
 fn show(quantity: Quantity, value: f64) -> String {
     match quantity {
         Quantity::PerSecond => rate(value),
-        Quantity::MibPerSecond | Quantity::BesideMibPerSecond => format!("{value:.0} MiB/s"),
+        Quantity::MibPerSecond | Quantity::BesideMibPerSecond => {
+            format!("{value:.*} MiB/s", usize::from(value < 100.0))
+        }
         Quantity::P50 | Quantity::P99 | Quantity::Cpu => micros(value),
     }
 }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -49,6 +50,13 @@ where
     tarpc::serde_transport::new(Framed::new(stream, LengthDelimitedCodec::new()), Bincode::default())
 }
 
+/// Returns a context whose deadline suffices for large messages on a lossy path.
+fn patient() -> Context {
+    let mut context = context::current();
+    context.deadline += Duration::from_secs(60);
+    context
+}
+
 /// Accepts connections and serves their calls.
 pub(crate) async fn serve(listener: TcpListener, raw: Raw, arrived: Arc<AtomicU64>) {
     let tls = TlsAcceptor::from(Arc::new(raw.server_tls()));
@@ -88,7 +96,7 @@ impl Calls {
             let (client, body) = (self.client.clone(), body.clone());
             tasks.spawn(async move {
                 loop {
-                    client.deliver(context::current(), body.clone()).await.unwrap();
+                    client.deliver(patient(), body.clone()).await.unwrap();
                 }
             });
         }
@@ -97,7 +105,7 @@ impl Calls {
 
 impl Client for Calls {
     async fn call(&self) {
-        let answer = self.client.echo(context::current(), self.body.clone()).await.unwrap();
+        let answer = self.client.echo(patient(), self.body.clone()).await.unwrap();
         assert_eq!(answer.len(), self.body.len());
     }
 }
