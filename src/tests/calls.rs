@@ -213,6 +213,7 @@ async fn readers_of_item_streams_share_a_budget() {
     assert_eq!((streams.len(), closed(&joined.connection).await.code), (11, CloseCode::LIMIT_REACHED));
     assert!(matches!(world.next_event().await, SessionChange::Up(_)));
     assert!(matches!(world.next_event().await, SessionChange::Down { .. }));
+    assert_eq!(world.attacker_calls.swap(0, Ordering::Relaxed), CALLS_OPEN as usize);
     world.assert_unharmed().await;
 }
 

@@ -89,7 +89,9 @@ impl SendWindow {
         }
         let (place, waker) = (Place::new(&self.queue, urgency), Waker::from(self.queue.clone()));
         let writing = poll_fn(|context| {
-            lock(&self.queue.writers).asleep.insert(place.key, context.waker().clone());
+            if !place.may_attempt(context.waker()) {
+                return Poll::Pending;
+            }
             if std::mem::take(&mut is_behind) {
                 // Writers that are awake go first.
                 context.waker().wake_by_ref();
@@ -104,8 +106,9 @@ impl SendWindow {
         }
         tokio::select! {
             biased;
-            written = writing => written,
+            // First, so that the timer of this writer gives more urgent ones their turn before its own attempt.
             never = async { Box::pin(self.retry(&waker)).await } => match never {},
+            written = writing => written,
         }
     }
 
@@ -234,6 +237,21 @@ impl<'a> Place<'a> {
     fn new(queue: &'a Queue, urgency: Urgency) -> Self {
         queue.len.fetch_add(1, Ordering::Relaxed);
         Self { queue, key: (urgency, queue.next_ticket.fetch_add(1, Ordering::Relaxed)) }
+    }
+
+    /// Registers the waker. Returns false if a more urgent writer has been woken, whose attempt comes first.
+    fn may_attempt(&self, waker: &Waker) -> bool {
+        let mut is_first = true;
+        self.queue.change(|Writers { asleep, turn, due }| {
+            is_first = turn.iter().chain(due.keys().next()).all(|(urgency, _)| *urgency >= self.key.0);
+            if is_first {
+                asleep.insert(self.key, waker.clone());
+            } else {
+                turn.take_if(|turn| *turn == self.key);
+                due.insert(self.key, waker.clone());
+            }
+        });
+        is_first
     }
 
     fn end_turn(&self) {
