@@ -74,7 +74,8 @@ jobs:
           components: clippy
       - run: .ci/ring
 
-  # `.ci/run` checks the library and the tool with the oldest supported Rust. This job adds `ring` and the examples.
+  # `.ci/run` checks the library and the tool with the oldest supported Rust. This job adds `ring`, the examples
+  # and the databases of entities.
   msrv:
     runs-on: ubuntu-latest
     timeout-minutes: 30
@@ -82,6 +83,7 @@ jobs:
       - uses: actions/checkout@v4
       - run: .ci/platforms --package distribute --no-default-features --features ring,sim
       - run: .ci/platforms --package distribute-examples
+      - run: .ci/platforms --package distribute-entities --features metrics,postgres
 
   deny:
     runs-on: ubuntu-latest

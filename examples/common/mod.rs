@@ -220,9 +220,19 @@ impl LocalCluster {
         Ok(Self { directory: tempfile::tempdir()?, join: None })
     }
 
+    /// Returns the path of a temporary file. The file `cookie` has the cookie.
+    pub(crate) fn file(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// Lets the children join a node of this process.
+    pub(crate) fn join(&mut self, node: &Node) {
+        self.join = Some(node.name().to_string());
+    }
+
     /// Returns the command-line options of another node, which joins the first one.
     fn options(&self, name: &str) -> Vec<OsString> {
-        let cookie_file = self.directory.path().join("cookie").into_os_string();
+        let cookie_file = self.file("cookie").into_os_string();
         let mut options: Vec<OsString> = ["--name", name, "--preset", "local", "--cookie-file"].map(Into::into).into();
         options.push(cookie_file);
         options.extend(self.join.iter().flat_map(|join| ["--join".into(), join.into()]));

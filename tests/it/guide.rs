@@ -29,16 +29,16 @@ fn guide_names_public_modules_and_node_methods() {
     assert!(faults.is_empty(), "\n{}\n", faults.join("\n"));
 }
 
-/// A chapter that `lib.rs` does not include has untested examples.
+/// A chapter that no `lib.rs` includes has untested examples.
 #[test]
 fn every_chapter_is_listed_and_compiled() {
     let read = |path| fs::read_to_string(root().join(path)).unwrap();
-    let (summary, lib) = (read("docs/guide/SUMMARY.md"), read("src/lib.rs"));
+    let (summary, lib) = (read("docs/guide/SUMMARY.md"), read("src/lib.rs") + &read("entities/src/lib.rs"));
     let files = fs::read_dir(root().join("docs/guide")).unwrap();
     let files = files.map(|file| file.unwrap().file_name().into_string().unwrap());
     for chapter in files.filter(|file| file.ends_with(".md") && file != "SUMMARY.md") {
         assert!(summary.contains(&format!("]({chapter})")), "SUMMARY.md does not list {chapter}");
-        assert!(lib.contains(&format!("\"docs/guide/{chapter}\"")), "`documents!` in lib.rs does not list {chapter}");
+        assert!(lib.contains(&format!("docs/guide/{chapter}\"")), "`documents!` in lib.rs does not list {chapter}");
     }
 }
 

@@ -1,0 +1,265 @@
+//! Calls to entities.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribute::error::{CallError, SendError};
+use distribute::{CallContext, Effect, Retry};
+use tokio::time::Instant;
+
+use crate::context::RUNNING;
+use crate::entity::Operation;
+use crate::error::explain;
+use crate::key::Key;
+use crate::protocol::{Kept, Rejection, Request};
+use crate::router::{Obstacle, Route, Router};
+use crate::{BoxFuture, LONGEST};
+
+/// Bounds of the time between two attempts, unless a new shard table arrives.
+const MIN_DELAY: Duration = Duration::from_millis(6);
+const MAX_DELAY: Duration = Duration::from_millis(100);
+
+type Arguments = Arc<dyn Any + Send + Sync>;
+type CallFuture<R> = BoxFuture<'static, Result<R, CallError>>;
+
+/// Common part of the generated clients.
+#[derive(Clone)]
+pub struct Client {
+    pub(crate) router: Arc<Router>,
+    pub(crate) key: Key,
+}
+
+impl Client {
+    /// Prepares a call with these arguments.
+    pub fn call<O: Operation>(&self, arguments: O) -> EntityCall<O::Output> {
+        let options = Options { timeout: self.router.call_timeout, retry: None, is_idempotent: O::IS_IDEMPOTENT };
+        EntityCall { client: self.clone(), arguments: Arc::new(arguments), start: Self::start::<O>, options }
+    }
+
+    fn start<O: Operation>(self, arguments: Arguments, options: Options) -> CallFuture<O::Output> {
+        let arguments: Arc<O> = arguments.downcast().expect("they belong to this function");
+        match options.retry {
+            None => Box::pin(self.run(arguments, options)),
+            Some(retry) => Box::pin(retry.run(move || self.clone().run(arguments.clone(), options))),
+        }
+    }
+
+    async fn run<O: Operation>(self, arguments: Arc<O>, options: Options) -> Result<O::Output, CallError> {
+        let mut attempts = Attempts::new(&self, O::method().name(), options)?;
+        loop {
+            let route = attempts.route().await?;
+            let request = Request { key: self.key.clone(), arguments: Kept(arguments.clone()) };
+            let node = self.router.node.upgrade().ok_or(SendError::Shutdown)?;
+            let call = node.call(route.node(), O::method().clone(), request);
+            drop(node);
+            let failure = tokio::select! {
+                biased;
+                outcome = call.timeout(attempts.deadline.saturating_duration_since(attempts.now)) => match outcome {
+                    Ok(Ok(response)) => return Ok(O::output(response)),
+                    Ok(Err(rejection)) => Ok(rejection),
+                    Err(error) => Err(error),
+                },
+                () = self.router.evicted(route.node(), attempts.now) => {
+                    Ok(Rejection::Interrupted(format!("host {} has lost its shards", route.node().name())))
+                }
+            };
+            // Boxed, like all rare cases, to keep this future small.
+            Box::pin(attempts.on_failure(route, failure)).await?;
+        }
+    }
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{:?}", self.router.kind, self.key)
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Options {
+    timeout: Duration,
+    retry: Option<Retry>,
+    is_idempotent: bool,
+}
+
+/// The attempts of one call, until its deadline.
+struct Attempts<'a> {
+    client: &'a Client,
+    method: &'static str,
+    is_idempotent: bool,
+    started: Instant,
+    deadline: Instant,
+    /// End of the last wait. Most calls read the clock only once.
+    now: Instant,
+    /// Error of an earlier attempt that may have had an effect. Only idempotent calls continue after one.
+    unknown: Option<Box<CallError>>,
+}
+
+impl<'a> Attempts<'a> {
+    fn new(client: &'a Client, method: &'static str, options: Options) -> Result<Self, CallError> {
+        let refused = |reason| CallError::Refused { method: method.to_owned(), reason, is_permanent: true };
+        client.key.check().map_err(refused)?;
+        if RUNNING.try_with(|(kind, key)| *kind == client.router.kind && *key == client.key) == Ok(true) {
+            return Err(refused("an entity cannot call itself, because it runs one method at a time".to_owned()));
+        }
+        let started = Instant::now();
+        let deadline = started + options.timeout.min(LONGEST);
+        let deadline = CallContext::current().map_or(deadline, |call| deadline.min(call.deadline()));
+        Ok(Self {
+            client,
+            method,
+            is_idempotent: options.is_idempotent,
+            started,
+            deadline,
+            now: started,
+            unknown: None,
+        })
+    }
+
+    /// Returns the time after which no attempt starts. A later one might time out, which has an unknown effect.
+    fn last_start(&self) -> Instant {
+        self.deadline - (self.deadline.saturating_duration_since(self.started) / 10).min(Duration::from_millis(500))
+    }
+
+    /// Waits until the shard has a host that can be reached.
+    async fn route(&mut self) -> Result<Route, CallError> {
+        let router = &self.client.router;
+        loop {
+            let now = self.now;
+            let obstacle = match router.route(self.client.key.shard(), now) {
+                Ok(route) if route.is_connected() => return Ok(route),
+                Ok(route) => match Box::pin(router.connect(&route, self.last_start())).await {
+                    Ok(()) => {
+                        self.now = Instant::now();
+                        return Ok(route);
+                    }
+                    Err(obstacle) => obstacle,
+                },
+                Err(obstacle) => obstacle,
+            };
+            let Obstacle::Wait(reason) = obstacle else { return Err(self.end(SendError::Shutdown.into())) };
+            router.refresh(None, true);
+            Box::pin(self.wait(router.digest_before(now), self.refused(reason))).await?;
+        }
+    }
+
+    /// Returns the error of the call, or waits for the next attempt.
+    async fn on_failure(&mut self, route: Route, failure: Result<Rejection, CallError>) -> Result<(), CallError> {
+        let (host, method) = (route.node().name(), self.method.to_owned());
+        let has_moved = matches!(failure, Ok(Rejection::Moved));
+        let (error, is_routing) = match failure {
+            Ok(Rejection::Moved) => (self.refused(format!("host {host} does not serve the shard of the key")), true),
+            Ok(Rejection::Unavailable(reason)) => (self.refused(reason), true),
+            Ok(Rejection::NoRoom) => return self.wait(Some(route.digest()), CallError::Overloaded).await,
+            Ok(Rejection::Overloaded) => (CallError::Overloaded, false),
+            Ok(Rejection::Refused { reason, is_permanent }) => {
+                (CallError::Refused { method, reason, is_permanent }, false)
+            }
+            Ok(Rejection::Interrupted(reason)) => (CallError::Aborted { method, reason }, true),
+            Ok(Rejection::Aborted(reason)) => (CallError::Aborted { method, reason }, false),
+            Ok(Rejection::Panicked) => (CallError::Panicked, false),
+            Err(CallError::Timeout(_)) => (CallError::Timeout(self.deadline - self.started), true),
+            Err(error @ (CallError::NotSent(_) | CallError::ShuttingDown | CallError::Disconnected(_)))
+                if !error.is_permanent() =>
+            {
+                route.set_disconnected();
+                let is_unsent = error.effect() == Effect::NotDone;
+                (if is_unsent { self.refused(format!("host {host}: {}", explain(&error))) } else { error }, true)
+            }
+            Err(error) => (error, false),
+        };
+        if !is_routing {
+            return Err(self.end(error));
+        }
+        // The former owner is the first to know the new one.
+        self.client.router.refresh(has_moved.then(|| route.node()), true);
+        if error.effect() != Effect::NotDone {
+            if !self.is_idempotent {
+                return Err(error);
+            }
+            self.unknown = Some(Box::new(error.clone()));
+        }
+        self.wait(Some(route.digest()), error).await
+    }
+
+    /// Waits for a new table or for a delay. Returns the error if no time is left for another attempt.
+    async fn wait(&mut self, digest: Option<u64>, error: CallError) -> Result<(), CallError> {
+        let delay = (self.started.elapsed() / 4).clamp(MIN_DELAY, MAX_DELAY);
+        self.client.router.changed(digest, self.last_start().min(Instant::now() + delay)).await;
+        self.now = Instant::now();
+        if self.now < self.last_start() { Ok(()) } else { Err(self.end(error)) }
+    }
+
+    fn refused(&self, reason: String) -> CallError {
+        CallError::Refused { method: self.method.to_owned(), reason, is_permanent: false }
+    }
+
+    /// Returns the error for the caller, who must learn of an attempt with an unknown effect.
+    fn end(&mut self, error: CallError) -> CallError {
+        self.unknown.take().filter(|_| error.effect() == Effect::NotDone).map_or(error, |unknown| *unknown)
+    }
+}
+
+/// A call to a method of an entity. It is made when it is awaited, which needs a tokio runtime.
+///
+/// The call waits while its shard moves or has no reachable host, for at most nine tenths of its timeout.
+///
+/// # Errors
+/// | [`CallError`] | effect | cause |
+/// |---|---|---|
+/// | `Refused` | `NotDone` | no host served the shard in time; the state cannot be read; `activated` has failed; the key is too long; an entity calls itself |
+/// | `Overloaded` | `NotDone` | too many calls wait for the entity or for its host |
+/// | `NoSuchMethod`, `Incompatible` | `NotDone` | the host has another build |
+/// | `Aborted` | `Unknown` | the method has started, but was stopped, or its change was not saved |
+/// | `Panicked` | `Unknown` | the method has panicked; the entity continues with the state before it |
+/// | `Timeout`, `Disconnected` | `Unknown` | the host or the store is slow or has failed |
+///
+/// # Cancel safety
+/// If the future is dropped, a method that has not started does not run. A running method continues, and its change is
+/// saved.
+#[must_use = "a call is made when it is awaited"]
+pub struct EntityCall<R> {
+    client: Client,
+    arguments: Arguments,
+    start: fn(Client, Arguments, Options) -> CallFuture<R>,
+    options: Options,
+}
+
+impl<R> EntityCall<R> {
+    /// Sets the timeout. The default is [`Config::call_timeout`](distribute::Config::call_timeout), and the maximum one
+    /// year. Within a handler or a method of an entity, the remaining time of its call is also a limit.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.options.timeout = timeout;
+        self
+    }
+
+    /// Repeats the call if it was not done: see [`Retry`]. The [`timeout`](Self::timeout) applies to each attempt.
+    pub fn retry(mut self, retry: Retry) -> Self {
+        self.options.retry = Some(retry);
+        self
+    }
+
+    /// Declares that this call may run more than once. If its host fails, it is repeated on the next one within the
+    /// timeout. `#[idempotent]` on the method declares this for all calls.
+    pub fn idempotent(mut self) -> Self {
+        self.options.is_idempotent = true;
+        self
+    }
+}
+
+impl<R> IntoFuture for EntityCall<R> {
+    type Output = Result<R, CallError>;
+    type IntoFuture = std::pin::Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        (self.start)(self.client, self.arguments, self.options)
+    }
+}
+
+impl<R> fmt::Debug for EntityCall<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EntityCall").field("to", &self.client).field("options", &self.options).finish_non_exhaustive()
+    }
+}

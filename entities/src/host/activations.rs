@@ -1,0 +1,320 @@
+//! The entities that a host has in memory, by shard and key. An idle one has no task, queue or timer.
+//!
+//! States are returned to the caller to be dropped, because their drop may take long or panic.
+
+use std::collections::{HashMap, VecDeque};
+use std::task::Waker;
+use std::time::Duration;
+
+use distribute::CallContext;
+use slab::Slab;
+use tokio::sync::{oneshot, watch};
+
+use super::kind::{State, Value};
+use crate::BoxFuture;
+use crate::context::EntityContext;
+use crate::key::{Key, SHARDS};
+use crate::protocol::Rejection;
+
+pub(super) type Run = Box<dyn for<'a> FnOnce(&'a mut State, &'a EntityContext) -> BoxFuture<'a, Value> + Send>;
+
+pub(super) type Reply = oneshot::Sender<Result<Value, Rejection>>;
+
+/// A call that waits for its entity.
+pub(super) struct Job {
+    pub(super) run: Run,
+    pub(super) is_mutable: bool,
+    pub(super) call: Option<CallContext>,
+    /// Is closed when the call is cancelled or expires.
+    pub(super) reply: Reply,
+}
+
+/// Steps in which a host gives up one epoch of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Phase {
+    Open,
+    /// No method starts.
+    Closing,
+    /// Running methods are dropped.
+    Stopped,
+    /// Saves are given up, and nothing is answered.
+    Ended,
+}
+
+/// The right to work on a busy entity. A shard is idle once it has none of these.
+pub(super) struct Activation {
+    pub(super) key: Key,
+    pub(super) epoch: u64,
+    /// Position of the entry. It is valid while the shard is open, which changes only under the lock of the entries.
+    entry: u32,
+    phase: watch::Receiver<Phase>,
+}
+
+impl Activation {
+    pub(super) fn phase(&self) -> Phase {
+        *self.phase.borrow()
+    }
+
+    /// Waits for a phase or a later one.
+    pub(super) async fn reached(&self, phase: Phase) {
+        let _ = self.phase.clone().wait_for(|present| *present >= phase).await;
+    }
+}
+
+/// An entity that has become busy, and needs a runner.
+pub(super) struct Start {
+    pub(super) activation: Activation,
+    /// `None` if it must be loaded.
+    pub(super) state: Option<State>,
+    /// Delay after the last failed activation, or zero.
+    pub(super) backoff: Duration,
+    /// The entity that has made room for this one.
+    pub(super) passivated: Option<Slot>,
+}
+
+/// A failed activation, with which calls are rejected for a time.
+pub(super) struct Failure {
+    pub(super) rejection: Rejection,
+    pub(super) backoff: Duration,
+    pub(super) retry_at: Duration,
+}
+
+/// Condition of an entity after the work on it.
+pub(super) enum Rest {
+    Idle(State),
+    /// The next call loads the state again.
+    Unloaded,
+    Failed(Box<Failure>),
+}
+
+impl Rest {
+    pub(super) fn into_state(self) -> Option<State> {
+        if let Self::Idle(state) = self { Some(state) } else { None }
+    }
+}
+
+pub(super) enum Slot {
+    Idle(State),
+    Failed(Box<Failure>),
+    /// The waker is that of a runner which waits for calls until its deferred save.
+    Busy(VecDeque<Job>, Option<Waker>),
+}
+
+const BUSY: Slot = Slot::Busy(VecDeque::new(), None);
+
+/// Position of no entry.
+const NONE: u32 = u32::MAX;
+
+struct Entry {
+    key: Key,
+    shard: u16,
+    slot: Slot,
+    /// Unless it is busy: its neighbours in the list by idle time, and the start of that time in milliseconds.
+    older: u32,
+    newer: u32,
+    idle_since: u64,
+}
+
+struct Shard {
+    epoch: u64,
+    phase: watch::Sender<Phase>,
+    /// Is `None` unless the shard is open.
+    entries: Option<HashMap<Key, u32>>,
+}
+
+pub(super) struct Activations {
+    shards: Vec<Option<Shard>>,
+    entries: Slab<Entry>,
+    oldest: u32,
+    newest: u32,
+    max_active: usize,
+    max_queue_len: usize,
+}
+
+impl Activations {
+    pub(super) fn new(max_active: usize, max_queue_len: usize) -> Self {
+        let shards = (0..SHARDS).map(|_| None).collect();
+        Self { shards, entries: Slab::new(), oldest: NONE, newest: NONE, max_active, max_queue_len }
+    }
+
+    /// Returns the numbers of open shards and of entities.
+    pub(super) fn counts(&self) -> (usize, usize) {
+        ((0..SHARDS).filter(|shard| self.is_open(*shard)).count(), self.entries.len())
+    }
+
+    pub(super) fn is_open(&self, shard: u16) -> bool {
+        self.keys(shard).is_some()
+    }
+
+    pub(super) fn open(&mut self, shard: u16, epoch: u64) {
+        let opened = Shard { epoch, phase: watch::Sender::new(Phase::Open), entries: Some(HashMap::new()) };
+        self.shards[usize::from(shard)] = Some(opened);
+    }
+
+    /// Lets a shard reach a phase. Returns its entities, and the sender with which the phases continue.
+    /// Does nothing if the shard has another epoch than the given one.
+    pub(super) fn close(
+        &mut self,
+        shard: u16,
+        epoch: Option<u64>,
+        phase: Phase,
+    ) -> Option<(Vec<Slot>, watch::Sender<Phase>)> {
+        let closed =
+            self.shards[usize::from(shard)].as_mut().filter(|it| epoch.is_none_or(|epoch| epoch == it.epoch))?;
+        closed.phase.send_modify(|present| *present = phase.max(*present));
+        let (entries, sender) = (closed.entries.take(), closed.phase.clone());
+        Some((entries.into_iter().flatten().map(|(_, entry)| self.remove(entry)).collect(), sender))
+    }
+
+    /// Makes an idle entity busy, and returns its state.
+    pub(super) fn take_idle(&mut self, shard: u16, key: &Key) -> Option<(Activation, State)> {
+        let entry = *self.keys(shard)?.get(key)?;
+        if !matches!(self.entry(entry).slot, Slot::Idle(_)) {
+            return None;
+        }
+        let (activation, Slot::Idle(state)) = self.occupy(entry) else { unreachable!("it is idle") };
+        Some((activation, state))
+    }
+
+    /// Adds a call to the queue of an entity. Returns the entity if it was not busy.
+    pub(super) fn enqueue(
+        &mut self,
+        shard: u16,
+        key: Key,
+        job: Job,
+        now: Duration,
+    ) -> Result<Option<Start>, (Rejection, Job)> {
+        let Some(keys) = self.keys(shard) else { return Err((Rejection::Moved, job)) };
+        let known = keys.get(&key).copied();
+        let (entry, passivated) = match known {
+            Some(entry) => (entry, None),
+            None if self.entries.len() < self.max_active => (self.insert(shard, key), None),
+            None if self.oldest == NONE => return Err((Rejection::NoRoom, job)),
+            None => {
+                let passivated = self.passivate(self.oldest);
+                (self.insert(shard, key), Some(passivated))
+            }
+        };
+        let max_queue_len = self.max_queue_len;
+        match &mut self.entry(entry).slot {
+            Slot::Busy(queue, waker) if known.is_some() => {
+                if queue.len() >= max_queue_len || queue.front().is_some_and(|first| first.reply.is_closed()) {
+                    queue.retain(|job| !job.reply.is_closed());
+                }
+                if queue.len() >= max_queue_len {
+                    return Err((Rejection::Overloaded, job));
+                }
+                queue.push_back(job);
+                waker.take().into_iter().for_each(Waker::wake);
+                return Ok(None);
+            }
+            Slot::Failed(failure) if now < failure.retry_at => return Err((failure.rejection.clone(), job)),
+            _ => {}
+        }
+        let (activation, slot) = self.occupy(entry);
+        self.entry(entry).slot = Slot::Busy(VecDeque::from([job]), None);
+        let (state, backoff) = match slot {
+            Slot::Idle(state) => (Some(state), Duration::ZERO),
+            Slot::Failed(failure) => (None, failure.backoff),
+            Slot::Busy(..) => (None, Duration::ZERO),
+        };
+        Ok(Some(Start { activation, state, backoff, passivated }))
+    }
+
+    /// Returns the queue of a busy entity and the waker of its runner, unless its shard is closed.
+    pub(super) fn queue(&mut self, activation: &Activation) -> Option<(&mut VecDeque<Job>, &mut Option<Waker>)> {
+        match &mut (activation.phase() == Phase::Open).then(|| self.entry(activation.entry))?.slot {
+            Slot::Busy(queue, waker) => Some((queue, waker)),
+            _ => unreachable!("an entity with an activation is busy"),
+        }
+    }
+
+    /// Ends the work on an entity, and takes the content of `rest`. Returns true instead if calls are waiting.
+    pub(super) fn park(&mut self, activation: &Activation, rest: &mut Rest, now: Duration) -> bool {
+        let Some((queue, _)) = self.queue(activation) else { return false };
+        if let Rest::Failed(failure) = rest {
+            reject(queue.drain(..), &failure.rejection);
+        }
+        if queue.iter().any(|job| !job.reply.is_closed()) {
+            return true;
+        }
+        let entry = activation.entry;
+        self.entry(entry).slot = match std::mem::replace(rest, Rest::Unloaded) {
+            Rest::Idle(state) => Slot::Idle(state),
+            Rest::Failed(failure) => Slot::Failed(failure),
+            Rest::Unloaded => {
+                self.passivate(entry);
+                return false;
+            }
+        };
+        let (older, parked) = (self.newest, self.entry(entry));
+        (parked.older, parked.newer, parked.idle_since) = (older, NONE, now.as_millis() as u64);
+        *(if older == NONE { &mut self.oldest } else { &mut self.entry(older).newer }) = entry;
+        self.newest = entry;
+        false
+    }
+
+    /// Removes the entity that has been idle longest, if it has been so since a time.
+    pub(super) fn passivate_idle(&mut self, since: Duration) -> Option<Slot> {
+        let oldest = self.entries.get(self.oldest as usize)?;
+        (u128::from(oldest.idle_since) <= since.as_millis()).then(|| self.passivate(self.oldest))
+    }
+
+    fn keys(&self, shard: u16) -> Option<&HashMap<Key, u32>> {
+        self.shards[usize::from(shard)].as_ref()?.entries.as_ref()
+    }
+
+    fn keys_mut(&mut self, shard: u16) -> &mut HashMap<Key, u32> {
+        let shard = self.shards[usize::from(shard)].as_mut();
+        shard.and_then(|shard| shard.entries.as_mut()).expect("the shard of an entry is open")
+    }
+
+    fn entry(&mut self, entry: u32) -> &mut Entry {
+        &mut self.entries[entry as usize]
+    }
+
+    /// Adds a busy entry.
+    fn insert(&mut self, shard: u16, key: Key) -> u32 {
+        let entry = Entry { key: key.clone(), shard, slot: BUSY, older: NONE, newer: NONE, idle_since: 0 };
+        let entry = self.entries.insert(entry) as u32;
+        self.keys_mut(shard).insert(key, entry);
+        entry
+    }
+
+    /// Makes an entry busy, and returns its former content.
+    fn occupy(&mut self, entry: u32) -> (Activation, Slot) {
+        let slot = self.unlink(entry);
+        let Entry { key, shard, .. } = &self.entries[entry as usize];
+        let shard = self.shards[usize::from(*shard)].as_ref().expect("the shard of an entry is open");
+        (Activation { key: key.clone(), epoch: shard.epoch, entry, phase: shard.phase.subscribe() }, slot)
+    }
+
+    /// Takes the content of an entry, and removes it from the list by idle time.
+    fn unlink(&mut self, entry: u32) -> Slot {
+        let &mut Entry { ref mut slot, older, newer, .. } = self.entry(entry);
+        let slot = std::mem::replace(slot, BUSY);
+        if !matches!(slot, Slot::Busy(..)) {
+            *(if older == NONE { &mut self.oldest } else { &mut self.entry(older).newer }) = newer;
+            *(if newer == NONE { &mut self.newest } else { &mut self.entry(newer).older }) = older;
+        }
+        slot
+    }
+
+    fn remove(&mut self, entry: u32) -> Slot {
+        let slot = self.unlink(entry);
+        self.entries.remove(entry as usize);
+        slot
+    }
+
+    fn passivate(&mut self, entry: u32) -> Slot {
+        let Entry { key, shard, .. } = self.entry(entry);
+        let (key, shard) = (key.clone(), *shard);
+        self.keys_mut(shard).remove(&key);
+        self.remove(entry)
+    }
+}
+
+/// Rejects calls that have not started.
+pub(super) fn reject(jobs: impl IntoIterator<Item = Job>, rejection: &Rejection) {
+    jobs.into_iter().for_each(|job| drop(job.reply.send(Err(rejection.clone()))));
+}

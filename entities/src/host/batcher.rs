@@ -1,0 +1,157 @@
+//! Combination of the loads, and of the saves, of many entities into few operations of the store.
+//!
+//! A batch starts as soon as fewer than [`CONCURRENT_BATCHES`] are running, so batches grow only with the load.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+
+use distribute::Bytes;
+use tokio::sync::oneshot;
+
+use super::Host;
+use crate::error::StoreError;
+use crate::key::Key;
+use crate::lock;
+use crate::store::{BATCH_SIZE, StoreFuture, Write};
+
+const CONCURRENT_BATCHES: usize = 4;
+const MAX_BATCH_LEN: usize = 256;
+
+/// Length up to which waiting items are not divided among batches.
+const MIN_SPLIT_LEN: usize = 128;
+
+/// The key of a load, or a write.
+pub(super) trait Item: Send + Sync + Sized + 'static {
+    type Output: Send + 'static;
+
+    fn batcher(host: &Host) -> &Batcher<Self, Self::Output>;
+
+    fn size(&self) -> usize;
+
+    /// Returns the results of the first items.
+    fn run<'a>(host: &'a Host, items: &'a [Self]) -> StoreFuture<'a, Self::Output>;
+}
+
+impl Item for Key {
+    type Output = Option<Bytes>;
+
+    fn batcher(host: &Host) -> &Batcher<Self, Self::Output> {
+        &host.loads
+    }
+
+    fn size(&self) -> usize {
+        self.len()
+    }
+
+    fn run<'a>(host: &'a Host, keys: &'a [Self]) -> StoreFuture<'a, Self::Output> {
+        host.store.dyn_load(host.kind.name, keys)
+    }
+}
+
+impl Item for Write {
+    type Output = bool;
+
+    fn batcher(host: &Host) -> &Batcher<Self, Self::Output> {
+        &host.saves
+    }
+
+    fn size(&self) -> usize {
+        self.state.as_ref().map_or(0, Bytes::len)
+    }
+
+    fn run<'a>(host: &'a Host, writes: &'a [Self]) -> StoreFuture<'a, Self::Output> {
+        Box::pin(async move {
+            let results = host.store.dyn_save(host.kind.name, writes).await?;
+            let saved = results.iter().filter(|is_saved| **is_saved).count();
+            host.count(|counters| {
+                counters.saves += saved as u64;
+                counters.fenced_saves += (results.len() - saved) as u64;
+                counters.save_batches += 1;
+            });
+            Ok(results)
+        })
+    }
+}
+
+type Done<O> = oneshot::Sender<Result<O, StoreError>>;
+
+pub(super) struct Batcher<I, O>(Mutex<Queue<I, O>>);
+
+struct Queue<I, O> {
+    items: VecDeque<(I, Done<O>)>,
+    workers: usize,
+    /// Whether a worker has been spawned that has not taken its first batch.
+    is_starting: bool,
+}
+
+impl<I, O> Default for Batcher<I, O> {
+    fn default() -> Self {
+        Self(Mutex::new(Queue { items: VecDeque::new(), workers: 0, is_starting: false }))
+    }
+}
+
+/// Makes one attempt to load or save. If the future is dropped before its batch starts, the item is skipped.
+pub(super) async fn submit<I: Item>(host: &Arc<Host>, item: I) -> Result<I::Output, StoreError> {
+    let (done, result) = oneshot::channel();
+    lock(&I::batcher(host).0).items.push_back((item, done));
+    add_worker::<I>(host);
+    result.await.unwrap_or_else(|_| Err(StoreError::Unavailable("the operation has panicked".to_owned())))
+}
+
+fn add_worker<I: Item>(host: &Arc<Host>) {
+    let mut queue = lock(&I::batcher(host).0);
+    if !queue.is_starting && queue.workers < CONCURRENT_BATCHES && !queue.items.is_empty() {
+        (queue.workers, queue.is_starting) = (queue.workers + 1, true);
+        drop(queue);
+        tokio::spawn(work::<I>(host.clone()));
+    }
+}
+
+async fn work<I: Item>(host: Arc<Host>) {
+    // Lets the other tasks that are ready add their items.
+    tokio::task::yield_now().await;
+    lock(&I::batcher(&host).0).is_starting = false;
+    while let Some((items, waiting)) = next_batch::<I>(&host) {
+        add_worker::<I>(&host);
+        // In a task of its own, so that this worker survives a panic of the store.
+        let _ = tokio::spawn(run_batch(host.clone(), items, waiting)).await;
+    }
+}
+
+type Batch<I> = (Vec<I>, Vec<Done<<I as Item>::Output>>);
+
+/// Returns the next batch, or ends a worker.
+fn next_batch<I: Item>(host: &Host) -> Option<Batch<I>> {
+    let (mut queue, mut batch, mut size) = (lock(&I::batcher(host).0), Batch::<I>::default(), 0);
+    // A share is left to the workers that can still start, so that the store and the entities work at the same time.
+    let max_len = (queue.items.len() / (CONCURRENT_BATCHES + 1 - queue.workers)).clamp(MIN_SPLIT_LEN, MAX_BATCH_LEN);
+    while batch.0.len() < max_len
+        && queue.items.front().is_some_and(|(item, _)| size == 0 || size + item.size() <= BATCH_SIZE)
+        && let Some((item, done)) = queue.items.pop_front()
+    {
+        if !done.is_closed() {
+            size += item.size();
+            batch.extend([(item, done)]);
+        }
+    }
+    queue.workers -= usize::from(batch.0.is_empty());
+    Some(batch).filter(|batch| !batch.0.is_empty())
+}
+
+async fn run_batch<I: Item>(host: Arc<Host>, items: Vec<I>, waiting: Vec<Done<I::Output>>) {
+    let operation = async {
+        match I::run(&host, &items).await? {
+            results if (1..=items.len()).contains(&results.len()) => Ok(results),
+            results => Err(StoreError::Unavailable(format!("{} results for {} keys", results.len(), items.len()))),
+        }
+    };
+    match host.ask_store(2 * host.settings.lease_duration, operation).await {
+        Err(error) => waiting.into_iter().for_each(|done| drop(done.send(Err(error.clone())))),
+        Ok(results) => {
+            let mut batch = items.into_iter().zip(waiting);
+            results.into_iter().zip(&mut batch).for_each(|(result, (_, done))| drop(done.send(Ok(result))));
+            let mut queue = lock(&I::batcher(&host).0);
+            batch.rev().for_each(|remaining| queue.items.push_front(remaining));
+        }
+    }
+}

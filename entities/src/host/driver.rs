@@ -1,0 +1,314 @@
+//! The task that connects the state machine of ownership with the store and with the activations.
+
+use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, SystemTime};
+
+use distribute::membership::Membership;
+use distribute::{Mailbox, Node, NodeId};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+
+use super::activations::{Phase, Slot, reject};
+use super::kind::drop_all;
+use super::rows::{Nodes, Rows};
+use super::{Host, TARGET};
+use crate::error::{HostError, StoreError};
+use crate::key::SHARDS;
+use crate::ownership::{HostId, Input, Observed, Output, Ownership, Params, Response, Status};
+use crate::protocol::{self, NO_OWNER, Rejection, Table, TableHost};
+use crate::stats::ListedHost;
+use crate::{BoxFuture, lock};
+
+/// Number of entities that are passivated without letting other tasks run.
+const PASSIVATIONS_AT_ONCE: usize = 256;
+
+#[cfg(feature = "metrics")]
+const METRICS_INTERVAL: Duration = Duration::from_secs(5);
+
+type Outcome = Result<(Response, Option<Nodes>), StoreError>;
+
+pub(super) struct Driver {
+    host: Arc<Host>,
+    machine: Ownership,
+    nodes: Nodes,
+    /// Represents the host in its group, and ends with the node.
+    mailbox: Mailbox<()>,
+    /// Present until the host has joined, or has failed to.
+    started: Option<oneshot::Sender<Result<(), HostError>>>,
+    /// Time at which a host that has not joined gives up.
+    start_deadline: Option<Duration>,
+    had_lease: bool,
+    /// Receives the shards that have become idle.
+    idle: (mpsc::UnboundedSender<Input>, mpsc::UnboundedReceiver<Input>),
+}
+
+impl Driver {
+    /// Starts the tasks of a host. The result arrives when it has joined.
+    pub(super) fn spawn(host: &Arc<Host>, node: &Node) -> oneshot::Receiver<Result<(), HostError>> {
+        let (settings, now) = (&host.settings, host.clock.now());
+        let lease = settings.lease_duration;
+        let params = Params {
+            shards: SHARDS,
+            state_version: host.kind.version,
+            lease_duration: lease,
+            max_clock_drift_ppm: node.config().election.max_clock_drift_ppm,
+            renew_interval: lease / 5,
+            retry_delay: lease / 25,
+            hint_interval: Duration::from_millis(20),
+            shards_interval: 2 * lease,
+            balance_delay: settings.balance_delay,
+            max_moves: settings.max_moves,
+        };
+        // The keys of this hasher are from the operating system.
+        let id = RandomState::new().hash_one((node.id(), SystemTime::now()));
+        let (started, result) = oneshot::channel();
+        let driver = Self {
+            host: host.clone(),
+            machine: Ownership::new(params, id, now),
+            nodes: Nodes::new(),
+            mailbox: node.mailbox(),
+            started: Some(started),
+            start_deadline: Some(now + 2 * lease),
+            had_lease: false,
+            idle: mpsc::unbounded_channel(),
+        };
+        let (host, id, membership) = (host.clone(), node.id(), node.membership());
+        tokio::spawn(async move {
+            tokio::select! {
+                () = driver.run(&id, &membership) => {}
+                () = passivate(&host) => {}
+                () = publish_metrics(&host) => {}
+            }
+        });
+        result
+    }
+
+    async fn run(mut self, node: &NodeId, membership: &Membership) {
+        let host = self.host.clone();
+        let rows = Rows { store: &*host.store, kind: host.kind.name, node, membership };
+        let mut pending: Option<BoxFuture<'_, Outcome>> = None;
+        loop {
+            let now = host.clock.now();
+            if let Some(request) = self.machine.poll_request(now) {
+                pending = Some(Box::pin(host.ask_store(host.settings.lease_duration / 2, rows.execute(request))));
+            }
+            if self.machine.has_left() || !self.check_start(now) {
+                return;
+            }
+            let (delay, is_pending) = (self.machine.poll_timeout().saturating_sub(now), pending.is_some());
+            let input = tokio::select! {
+                biased;
+                None = self.mailbox.recv() => return,
+                () = host.drain.notified() => Input::Drain,
+                outcome = async { pending.as_mut().expect("the branch is enabled").await }, if is_pending => {
+                    pending = None;
+                    self.on_outcome(outcome)
+                }
+                Some(idle) = self.idle.1.recv() => idle,
+                () = host.hint.notified() => Input::Hint,
+                () = sleep(delay), if !is_pending => continue,
+            };
+            let (now, is_read) = (host.clock.now(), matches!(input, Input::Response(Response::Rows { .. })));
+            self.machine.handle(input, now);
+            while let Ok(idle) = self.idle.1.try_recv() {
+                self.machine.handle(idle, now);
+            }
+            self.apply_outputs();
+            self.publish_lease();
+            if is_read {
+                self.publish_rows();
+            }
+        }
+    }
+
+    fn on_outcome(&mut self, outcome: Outcome) -> Input {
+        Input::Response(match outcome {
+            Ok((response, nodes)) => {
+                self.nodes = nodes.unwrap_or_else(|| std::mem::take(&mut self.nodes));
+                response
+            }
+            Err(error) => {
+                if !matches!(error, StoreError::Unavailable(_)) {
+                    self.fail_start(error.into());
+                }
+                Response::Failed
+            }
+        })
+    }
+
+    /// Reports the end of the start. Returns false if a host that has not joined has had enough time to leave.
+    fn check_start(&mut self, now: Duration) -> bool {
+        let Some(deadline) = self.start_deadline else { return true };
+        if self.started.is_some() && self.machine.has_joined() {
+            let (node, kind) = (self.host.node.upgrade(), self.host.kind.name);
+            match node.map(|node| node.groups().join(protocol::group(kind), &self.mailbox)) {
+                Some(Err(error)) => self.fail_start(HostError::Node(error)),
+                _ => {
+                    tracing::info!(target: TARGET, kind, "hosting");
+                    self.start_deadline = None;
+                    let _ = self.started.take().map(|started| started.send(Ok(())));
+                    return true;
+                }
+            }
+        } else if self.started.is_some() && now + self.host.settings.lease_duration >= deadline {
+            let error = lock(&self.host.report).store_error.clone().map(|(_, error)| error);
+            let slow = || StoreError::Unavailable("it is too slow for the lease".to_owned());
+            if error.is_some() || now >= deadline {
+                self.fail_start(error.unwrap_or_else(slow).into());
+            }
+        }
+        now < deadline
+    }
+
+    /// The receiver lets the host drain.
+    fn fail_start(&mut self, error: HostError) {
+        let _ = self.started.take().map(|started| started.send(Err(error)));
+    }
+
+    fn apply_outputs(&mut self) {
+        let (host, kind) = (&self.host, self.host.kind.name);
+        while let Some(output) = self.machine.poll_output() {
+            match output {
+                Output::Open { shard, epoch } => {
+                    lock(&host.activations).open(shard, epoch);
+                    host.count(|counters| counters.shards_gained += 1);
+                }
+                Output::Close { shard, epoch } => {
+                    let (host, idle) = (host.clone(), self.idle.0.clone());
+                    tokio::spawn(async move {
+                        close(&host, shard, epoch).await;
+                        let _ = idle.send(Input::Idle { shard, epoch });
+                    });
+                }
+                Output::Discard { shard } => discard(host, shard),
+                Output::Evicted(id) => {
+                    host.count(|counters| counters.evictions += 1);
+                    let evicted = self.nodes.get(&id).map(tracing::field::display);
+                    tracing::warn!(target: TARGET, kind, host = evicted, "host evicted");
+                }
+                Output::WasEvicted => tracing::warn!(target: TARGET, kind, "evicted by another host; joining again"),
+            }
+        }
+    }
+
+    fn publish_lease(&mut self) {
+        let host = &self.host;
+        let has_expired = self.had_lease && !host.has_lease();
+        host.lease_end.store(self.machine.lease_end().as_nanos() as u64, Ordering::Release);
+        self.had_lease = host.has_lease();
+        if has_expired {
+            host.count(|counters| counters.expired_leases += 1);
+            tracing::warn!(target: TARGET, kind = host.kind.name, "lease expired");
+        }
+        let status = self.machine.status();
+        let earlier = std::mem::replace(&mut lock(&host.report).stats.status, status.into());
+        if status == Status::Isolated && earlier != status.into() {
+            tracing::warn!(target: TARGET, kind = host.kind.name, "isolated from the other hosts");
+        }
+    }
+
+    /// Updates the table for callers, and the list of hosts in the statistics.
+    fn publish_rows(&self) {
+        let (ids, observed): (Vec<HostId>, Vec<Observed>) =
+            self.machine.hosts().iter().map(|(id, it)| (*id, *it)).unzip();
+        let position = |owner| ids.binary_search(&owner).ok().and_then(|at| u16::try_from(at).ok());
+        let mut hasher = DefaultHasher::new();
+        self.machine.epochs().hash(&mut hasher);
+        observed.iter().for_each(|host| (host.listed.id, host.is_renewing).hash(&mut hasher));
+        let (digest, mut table) = (hasher.finish(), lock(&self.host.report).table.clone());
+        let node = |id: HostId| self.nodes[&id].clone();
+        if table.digest != digest {
+            let hosts = observed.iter().map(|it| TableHost { node: node(it.listed.id), is_renewing: it.is_renewing });
+            let owners = self.machine.owners().map(|owner| owner.and_then(position).unwrap_or(NO_OWNER)).collect();
+            table = Arc::new(Table { digest, epochs: self.machine.epochs(), hosts: hosts.collect(), owners });
+        }
+        let mut shards = vec![0; ids.len() + 1];
+        table.owners.iter().for_each(|owner| shards[ids.len().min((*owner).into())] += 1);
+        let listed = observed.iter().zip(&shards).map(|(host, shards)| ListedHost {
+            node: node(host.listed.id),
+            status: host.listed.row.status.into(),
+            state_version: host.listed.row.state_version,
+            shards: *shards,
+            is_renewing: host.is_renewing,
+            is_member: host.listed.is_member,
+        });
+        let mut report = lock(&self.host.report);
+        (report.stats.hosts, report.stats.unowned_shards, report.table) = (listed.collect(), shards[ids.len()], table);
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        (0..SHARDS).for_each(|shard| discard(&self.host, shard));
+        self.host.lease_end.store(0, Ordering::Release);
+        self.host.has_stopped.send_replace(true);
+        #[cfg(feature = "metrics")]
+        self.host.stats().record();
+    }
+}
+
+/// Rejects the queued calls of a shard, and drops its idle entities.
+fn clear(slots: Vec<Slot>) {
+    drop_all(slots.into_iter().map(|slot| match slot {
+        Slot::Busy(queue, _) => {
+            reject(queue, &Rejection::Moved);
+            None
+        }
+        slot => Some(slot),
+    }));
+}
+
+fn discard(host: &Host, shard: u16) {
+    let closed = lock(&host.activations).close(shard, None, Phase::Ended);
+    closed.into_iter().for_each(|(slots, _)| clear(slots));
+}
+
+/// Closes a shard, and waits for its methods and saves. Each shard has a task, so a slow one delays no other.
+async fn close(host: &Host, shard: u16, epoch: u64) {
+    let Some((slots, phase)) = lock(&host.activations).close(shard, Some(epoch), Phase::Closing) else { return };
+    clear(slots);
+    let limits = [(host.settings.move_timeout, Phase::Stopped), (host.settings.lease_duration, Phase::Ended)];
+    for (limit, next) in limits {
+        if phase.receiver_count() > 0 {
+            let _ = timeout(limit, phase.closed()).await;
+        }
+        phase.send_modify(|present| *present = next.max(*present));
+    }
+    host.count(|counters| counters.shards_released += 1);
+}
+
+/// Removes the entities that have been idle for the timeout.
+async fn passivate(host: &Host) {
+    let idle_timeout = host.settings.idle_timeout;
+    loop {
+        sleep((idle_timeout / 8).clamp(Duration::from_millis(10), Duration::from_secs(1))).await;
+        let Some(since) = host.clock.now().checked_sub(idle_timeout) else { continue };
+        loop {
+            let idle: Vec<_> = {
+                let mut activations = lock(&host.activations);
+                std::iter::from_fn(|| activations.passivate_idle(since)).take(PASSIVATIONS_AT_ONCE).collect()
+            };
+            if idle.is_empty() {
+                break;
+            }
+            host.count(|counters| counters.passivations += idle.len() as u64);
+            drop_all(idle);
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+#[cfg(feature = "metrics")]
+async fn publish_metrics(host: &Host) {
+    loop {
+        sleep(METRICS_INTERVAL).await;
+        host.stats().record();
+    }
+}
+
+#[cfg(not(feature = "metrics"))]
+fn publish_metrics(_: &Host) -> std::future::Pending<()> {
+    std::future::pending()
+}

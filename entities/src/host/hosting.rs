@@ -1,0 +1,375 @@
+//! The settings and the start of a host.
+
+use std::any::Any;
+use std::fmt;
+use std::pin::Pin;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use distribute::Node;
+use distribute::error::RegistryError;
+use distribute::node::WeakNode;
+use distribute::rpc::ServiceHandle;
+use tokio::sync::{Notify, Semaphore, watch};
+
+use super::activations::Activations;
+use super::batcher::Batcher;
+use super::driver::Driver;
+use super::kind::Kind;
+use super::rows::Rows;
+use super::{Host, Report};
+use crate::entity::{Entity, Operation, Visitor};
+use crate::error::HostError;
+use crate::ownership::Request;
+use crate::protocol::TableRequest;
+use crate::stats::{HostCounters, HostStats, HostStatus};
+use crate::store::DynStore;
+use crate::{LONGEST, lock, protocol};
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Settings {
+    pub(super) max_active: usize,
+    pub(super) idle_timeout: Duration,
+    pub(super) method_timeout: Duration,
+    pub(super) move_timeout: Duration,
+    pub(super) max_state_size: usize,
+    pub(super) max_waiting: usize,
+    pub(super) max_waiting_per_entity: usize,
+    pub(super) save_interval: Option<Duration>,
+    pub(super) accepts_newer_state: bool,
+    pub(super) lease_duration: Duration,
+    pub(super) balance_delay: Duration,
+    pub(super) max_moves: usize,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            max_active: 100_000,
+            idle_timeout: Duration::from_secs(120),
+            method_timeout: Duration::from_secs(30),
+            move_timeout: Duration::from_secs(2),
+            max_state_size: 1 << 20,
+            max_waiting: 2048,
+            max_waiting_per_entity: 256,
+            save_interval: None,
+            accepts_newer_state: false,
+            lease_duration: Duration::from_secs(5),
+            balance_delay: Duration::from_secs(10),
+            max_moves: 16,
+        }
+    }
+}
+
+impl Settings {
+    fn validate(&self) -> Result<(), HostError> {
+        let counts = 1..=1 << 28;
+        let leases = Duration::from_millis(100)..=Duration::from_secs(3600);
+        let rules = [
+            (counts.contains(&self.max_active), "`max_active` must be between 1 and 2^28"),
+            (counts.contains(&self.max_waiting), "`max_waiting` must be between 1 and 2^28"),
+            (self.max_waiting_per_entity > 0, "`max_waiting_per_entity` must not be 0"),
+            (self.max_state_size <= 8 << 20, "`max_state_size` must be at most 8 MiB"),
+            (!self.method_timeout.is_zero(), "`method_timeout` must not be 0"),
+            (leases.contains(&self.lease_duration), "`lease_duration` must be between 100 ms and 1 hour"),
+        ];
+        rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err(HostError::InvalidSetting(rule)))
+    }
+}
+
+/// Future returned by [`Entities::host`](crate::Entities::host). It ends when the node is a host.
+///
+/// The host takes the shards that have no owner at once. It gets its share of the others when a host leaves, or after the
+/// [`balance_delay`](Self::balance_delay). Durations above one year count as one year.
+///
+/// # Errors
+/// [`HostError`] if a setting is invalid, if the node already hosts the kind or is draining, if a running host has
+/// another store, or if the store fails. An unavailable store is tried for the duration of a lease.
+///
+/// # Cancel safety
+/// If the future is dropped, the node gives back the shards that it has taken, and is no host.
+#[must_use = "the node becomes a host when this is awaited"]
+pub struct Hosting {
+    node: WeakNode,
+    store: Arc<dyn DynStore>,
+    kind: Kind,
+    serve_methods: fn(&mut Served<'_>),
+    settings: Settings,
+    shared: Vec<Box<dyn Any + Send + Sync>>,
+    /// Receives the host.
+    slot: Arc<Mutex<Option<Arc<Host>>>>,
+}
+
+impl Hosting {
+    pub(crate) fn new<E: Entity>(
+        node: WeakNode,
+        store: Arc<dyn DynStore>,
+        slot: Arc<Mutex<Option<Arc<Host>>>>,
+    ) -> Self {
+        let (kind, settings) = (Kind::of::<E>(), Settings::default());
+        Self { node, store, kind, serve_methods: |served| E::__visit(served), settings, shared: Vec::new(), slot }
+    }
+
+    /// Adds a value that methods get from [`EntityContext::shared`](crate::EntityContext::shared), such as the client of
+    /// another service. It replaces an earlier value of the same type. A `Node` in it keeps the node running.
+    pub fn shared(mut self, value: impl Any + Send + Sync) -> Self {
+        self.shared.push(Box::new(value));
+        self
+    }
+
+    /// Sets the maximum number of entities in memory. The default is 100,000.
+    ///
+    /// At the limit, the entity that has been idle longest is passivated. While all are busy, calls to others wait.
+    pub fn max_active(mut self, entities: usize) -> Self {
+        self.settings.max_active = entities;
+        self
+    }
+
+    /// Sets the time without a call after which an entity leaves memory. The default is 2 minutes.
+    pub fn idle_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.idle_timeout = timeout.min(LONGEST);
+        self
+    }
+
+    /// Sets the time after which a method or `activated` is dropped, with its change. The default is 30 s.
+    pub fn method_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.method_timeout = timeout.min(LONGEST);
+        self
+    }
+
+    /// Sets the time that running methods get when their shard moves. The default is 2 s. Keep it below
+    /// [`Config::shutdown_timeout`](distribute::Config::shutdown_timeout), and below the timeouts of calls.
+    pub fn move_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.move_timeout = timeout.min(LONGEST);
+        self
+    }
+
+    /// Sets the maximum size of an encoded state without its shape, in bytes. The default is 1 MiB, the maximum 8 MiB. A
+    /// call that leaves a larger state fails, and changes nothing.
+    pub fn max_state_size(mut self, bytes: usize) -> Self {
+        self.settings.max_state_size = bytes;
+        self
+    }
+
+    /// Sets the maximum number of calls that wait for all entities of the kind on this host. The default is 2,048.
+    /// Further calls fail with `Overloaded`.
+    pub fn max_waiting(mut self, calls: usize) -> Self {
+        self.settings.max_waiting = calls;
+        self
+    }
+
+    /// Sets the maximum number of calls in the queue of one entity. The default is 256. Further calls fail with
+    /// `Overloaded`.
+    pub fn max_waiting_per_entity(mut self, calls: usize) -> Self {
+        self.settings.max_waiting_per_entity = calls;
+        self
+    }
+
+    /// Responds before saving, and saves a change at most this much later. By default, each response waits for its save.
+    ///
+    /// An entity also saves before it moves or leaves memory. **A crash or an eviction of its host loses the changes of
+    /// the interval, although their calls have succeeded.**
+    pub fn save_every(mut self, interval: Duration) -> Self {
+        self.settings.save_interval = Some(interval.min(LONGEST));
+        self
+    }
+
+    /// Reads state of a newer version, if its `readable_since` allows it. Use it for a rollback. The next save erases the
+    /// fields that this build lacks. By default, such state is refused.
+    pub fn accept_newer_state(mut self) -> Self {
+        self.settings.accepts_newer_state = true;
+        self
+    }
+
+    /// Sets the duration of the lease. The default is 5 s, and it must be between 100 ms and 1 hour.
+    ///
+    /// The host renews the lease five times in this time. The shards of a failed host return a little later than it. A
+    /// store or a process that stalls for longer interrupts the host. Use the same value on all hosts.
+    pub fn lease_duration(mut self, duration: Duration) -> Self {
+        self.settings.lease_duration = duration;
+        self
+    }
+
+    /// Sets the time for which the hosts must be the same before shards move to even out their numbers. The default is
+    /// 10 s, so that a rolling restart needs few moves.
+    pub fn balance_delay(mut self, delay: Duration) -> Self {
+        self.settings.balance_delay = delay.min(LONGEST);
+        self
+    }
+
+    /// Sets the number of shards that this host gives away for balance with each renewal. The default is 16, which is
+    /// that many per second. 0 turns balancing off. A drain moves all shards at once.
+    pub fn max_moves(mut self, shards: usize) -> Self {
+        self.settings.max_moves = shards;
+        self
+    }
+
+    async fn start(self) -> Result<(), HostError> {
+        let Self { node, store, kind, serve_methods, settings, shared, slot } = self;
+        settings.validate()?;
+        let stopped = || HostError::Node(RegistryError::Shutdown);
+        let node = node.upgrade().ok_or_else(stopped)?;
+        let host = Arc::new(Host::new(&node, store, kind, settings, shared));
+
+        // Callers may arrive as soon as the host has a row.
+        let mut served = Served { node: &node, host: &host, handles: Vec::new(), error: None, has_started: false };
+        served.add_own_methods();
+        serve_methods(&mut served);
+        if let Some(error) = served.error.take() {
+            return Err(match error {
+                RegistryError::MethodTaken(method) => HostError::MethodTaken(method),
+                error => HostError::Node(error),
+            });
+        }
+        check_store(&host, &node).await?;
+        let draining = Arc::downgrade(&host);
+        let hook = node.before_drain(async move |_| {
+            if let Some(host) = draining.upgrade() {
+                host.drain.notify_one();
+                let _ = host.has_stopped.subscribe().wait_for(|has_stopped| *has_stopped).await;
+            }
+        });
+        hook.map_err(HostError::Node)?;
+        Driver::spawn(&host, &node).await.map_err(|_| stopped())??;
+        served.has_started = true;
+        *lock(&slot) = Some(host.clone());
+        Ok(())
+    }
+}
+
+/// Fails if a host that has a lease before and after a read of the store has no row in it. A host that starts at the
+/// same time, or that does not respond, is not noticed.
+async fn check_store(host: &Host, node: &Node) -> Result<(), HostError> {
+    let (kind, timeout) = (host.kind.name, host.settings.lease_duration / 5);
+    let running = async || {
+        let request = TableRequest { known: None, has_failed: false };
+        let table = node.call(protocol::group(kind), protocol::table_method(kind), request).timeout(timeout).await;
+        Some(table.ok()?.ok()??.hosts)
+    };
+    let Some(before) = running().await else { return Ok(()) };
+    let rows = Rows { store: &*host.store, kind, node: &node.id(), membership: &node.membership() };
+    let read = host.ask_store(2 * timeout, rows.execute(Request::Read { with_shards: false })).await;
+    let Ok((_, Some(listed))) = read else { return Ok(()) };
+    if before.iter().any(|running| listed.values().any(|node| *node == running.node)) {
+        return Ok(());
+    }
+    let mut after = running().await.into_iter().flatten();
+    let other = after.find(|after| before.iter().any(|before| before.node == after.node));
+    other.map_or(Ok(()), |other| Err(HostError::OtherStore(other.node.name().clone())))
+}
+
+impl Host {
+    fn new(
+        node: &Node,
+        store: Arc<dyn DynStore>,
+        kind: Kind,
+        settings: Settings,
+        shared: Vec<Box<dyn Any + Send + Sync>>,
+    ) -> Self {
+        let stats = HostStats {
+            kind: kind.name.to_owned(),
+            node: node.id(),
+            state_version: kind.version,
+            status: HostStatus::Joining,
+            lease: Duration::ZERO,
+            shards: 0,
+            active: 0,
+            max_active: settings.max_active as u64,
+            waiting: 0,
+            counters: HostCounters::default(),
+            store_error: None,
+            activation_error: None,
+            hosts: Vec::new(),
+            unowned_shards: 0,
+        };
+        // Any start would do within an epoch. This one also works if the shard rows were deleted, and epochs repeat.
+        let sequence = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64 % (1 << 62);
+        Self {
+            kind,
+            settings,
+            shared: shared.into(),
+            node: node.downgrade(),
+            store,
+            clock: node.lease_clock(),
+            lease_end: AtomicU64::new(0),
+            activations: Mutex::new(Activations::new(settings.max_active, settings.max_waiting_per_entity)),
+            waiting: Semaphore::new(settings.max_waiting),
+            sequence: AtomicU64::new(sequence),
+            loads: Batcher::default(),
+            saves: Batcher::default(),
+            needs_room: Notify::new(),
+            hint: Notify::new(),
+            drain: Notify::new(),
+            has_stopped: watch::Sender::new(false),
+            report: Mutex::new(Report {
+                table: Arc::default(),
+                stats,
+                store_error: None,
+                next_warnings: Default::default(),
+            }),
+        }
+    }
+}
+
+/// The methods of a host. Unless it has started, the drop stops serving them and lets it drain.
+struct Served<'a> {
+    node: &'a Node,
+    host: &'a Arc<Host>,
+    handles: Vec<ServiceHandle>,
+    error: Option<RegistryError>,
+    has_started: bool,
+}
+
+impl Served<'_> {
+    fn add(&mut self, served: Result<ServiceHandle, RegistryError>) {
+        match served {
+            Ok(handle) => self.handles.push(handle),
+            Err(error) => _ = self.error.get_or_insert(error),
+        }
+    }
+
+    fn add_own_methods(&mut self) {
+        let (host, kind) = (self.host.clone(), self.host.kind.name);
+        self.add(self.node.handle_inline(protocol::table_method(kind), move |request| host.table(request)));
+        if self.node.config().inspection {
+            let (host, method) =
+                (self.host.clone(), HostStats::method(kind).expect("kinds are checked at compile time"));
+            self.add(self.node.handle_inline(method, move |()| host.stats()));
+        }
+    }
+}
+
+impl Visitor for Served<'_> {
+    fn visit<O: Operation>(&mut self) {
+        let host = self.host.clone();
+        self.add(self.node.handle(O::method().clone(), move |request| host.clone().handle::<O>(request)));
+    }
+}
+
+impl Drop for Served<'_> {
+    fn drop(&mut self) {
+        if !self.has_started {
+            self.handles.drain(..).for_each(ServiceHandle::stop);
+            self.host.drain.notify_one();
+        }
+    }
+}
+
+impl IntoFuture for Hosting {
+    type Output = Result<(), HostError>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.start())
+    }
+}
+
+impl fmt::Debug for Hosting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Hosting")
+            .field("kind", &self.kind.name)
+            .field("settings", &self.settings)
+            .finish_non_exhaustive()
+    }
+}

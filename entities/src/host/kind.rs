@@ -1,0 +1,61 @@
+//! An entity type behind pointers, so that the host is compiled once for all kinds.
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use distribute::Node;
+use distribute::error::CodecError;
+use distribute::message::Envelope;
+
+use crate::BoxFuture;
+use crate::context::EntityContext;
+use crate::entity::Entity;
+
+/// A value of the entity type.
+pub(super) type State = Box<dyn Any + Send>;
+
+/// The response of a method.
+pub(super) type Value = Box<dyn Any + Send>;
+
+pub(super) struct Kind {
+    pub(super) name: &'static str,
+    pub(super) version: u32,
+    pub(super) create: fn() -> State,
+    pub(super) encode: fn(&State) -> Result<Envelope, CodecError>,
+    pub(super) decode: fn(&Envelope, &Node) -> Result<State, CodecError>,
+    pub(super) activate: for<'a> fn(&'a mut State, &'a EntityContext) -> BoxFuture<'a, Result<(), String>>,
+}
+
+impl Kind {
+    pub(super) fn of<E: Entity>() -> Self {
+        Self {
+            name: E::TAG,
+            version: E::VERSION,
+            create: || Box::new(E::default()),
+            encode: |state| Envelope::with_shape(of::<E>(state)),
+            decode: |envelope, node| Ok(Box::new(envelope.decode_on::<E>(node)?)),
+            activate: |state, context| Box::pin(E::__activate(of_mut(state), context)),
+        }
+    }
+}
+
+pub(super) fn of<E: Entity>(state: &State) -> &E {
+    state.downcast_ref().expect("a host has states of one type")
+}
+
+pub(super) fn of_mut<E: Entity>(state: &mut State) -> &mut E {
+    state.downcast_mut().expect("a host has states of one type")
+}
+
+/// Runs code of the user, and returns the message of its panic.
+pub(super) fn catch_panic<T>(code: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(code)).map_err(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
+        format!("panicked: {}", text.unwrap_or("without a message"))
+    })
+}
+
+/// Drops values of the user in a task that must survive their panics.
+pub(super) fn drop_all<T>(values: impl IntoIterator<Item = T>) {
+    values.into_iter().for_each(|value| drop(catch_panic(|| drop(value))));
+}

@@ -1,0 +1,385 @@
+//! The task of a busy entity. It runs the queued methods, saves the state after the last one, and then responds.
+//!
+//! The state is encoded after each change. If a method fails, the runner saves the encoding before it, and the entity is
+//! loaded again.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use distribute::message::Envelope;
+use distribute::{Bytes, Effect};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::activations::{Activation, Failure, Job, Phase, Reply, Rest, reject};
+use super::kind::{State, Value, catch_panic};
+use super::{Host, TARGET, Warning, batcher};
+use crate::context::{EntityContext, RUNNING};
+use crate::error::explain;
+use crate::protocol::Rejection;
+use crate::store::Write;
+use crate::{BoxFuture, lock};
+
+/// Maximum number of calls whose responses wait for one save.
+const MAX_REPLIES: usize = 256;
+
+/// Bounds of the time between two activations that fail.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
+
+/// Bounds of the time between two attempts to save.
+const MIN_SAVE_DELAY: Duration = Duration::from_millis(20);
+const MAX_SAVE_DELAY: Duration = Duration::from_millis(500);
+
+/// Time between the checks of the queue while the store does not respond.
+const QUEUE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Starts the runner of an entity. `backoff` is the delay after its last failed activation.
+pub(super) fn spawn(host: Arc<Host>, activation: Activation, state: Option<State>, backoff: Duration) {
+    /// Releases the entity even if a drop of the user panics.
+    struct Release(Arc<Host>, Option<Activation>, Rest);
+    impl Drop for Release {
+        fn drop(&mut self) {
+            let Some(activation) = self.1.take() else { return };
+            self.0.release(activation, std::mem::replace(&mut self.2, Rest::Unloaded), self.0.clock.now());
+        }
+    }
+    tokio::spawn(async move {
+        let mut release = Release(host, Some(activation), Rest::Unloaded);
+        let Release(host, Some(activation), rest) = &mut release else { return };
+        *rest = Runner { host, activation }.run(state, backoff).await;
+    });
+}
+
+#[derive(Clone, Copy)]
+struct Runner<'a> {
+    host: &'a Arc<Host>,
+    activation: &'a Activation,
+}
+
+/// A change that is not saved yet.
+#[derive(Default)]
+struct Unsaved {
+    /// The last encoding, or `Some(None)` after a deletion.
+    state: Option<Option<Envelope>>,
+    /// Responses that depend on it.
+    replies: Vec<(Reply, Value)>,
+    /// Time of its deferred save, if calls have already been answered.
+    due: Option<Instant>,
+}
+
+/// The state in memory differs from the state that callers may see, and must be loaded again.
+struct Invalid;
+
+impl Runner<'_> {
+    async fn run(self, state: Option<State>, backoff: Duration) -> Rest {
+        let mut state = match state {
+            Some(state) => state,
+            None => match Box::pin(self.activate(backoff)).await {
+                Ok(state) => state,
+                Err(rest) => return rest,
+            },
+        };
+        let (mut unsaved, mut outcome) = (Unsaved::default(), Ok(()));
+        while outcome.is_ok()
+            && unsaved.replies.len() < MAX_REPLIES
+            && let Some(job) = self.next_job(unsaved.due).await
+        {
+            outcome = self.execute(job, &mut state, &mut unsaved).await;
+        }
+        match self.save(unsaved).await.and(outcome) {
+            Ok(()) => Rest::Idle(state),
+            Err(Invalid) => Rest::Unloaded,
+        }
+    }
+
+    /// Returns the next call, or `None` if it is time to save or to rest. `due` is the time of a deferred save.
+    async fn next_job(self, due: Option<Instant>) -> Option<Job> {
+        tokio::task::consume_budget().await;
+        if due.is_some_and(|due| due <= Instant::now()) {
+            return None;
+        }
+        let next = poll_fn(|context| {
+            if !self.check_lease() {
+                return Poll::Ready(None);
+            }
+            let mut activations = lock(&self.host.activations);
+            let Some((queue, waker)) = activations.queue(self.activation) else { return Poll::Ready(None) };
+            let job = std::iter::from_fn(|| queue.pop_front()).find(|job| !job.reply.is_closed());
+            if job.is_none() && due.is_some() {
+                *waker = Some(context.waker().clone());
+                return Poll::Pending;
+            }
+            Poll::Ready(job)
+        });
+        let Some(due) = due else { return next.await };
+        tokio::select! {
+            biased;
+            job = next => job,
+            () = sleep_until(due) => None,
+            () = self.activation.reached(Phase::Closing) => None,
+            () = self.host.needs_room.notified() => None,
+        }
+    }
+
+    /// Returns whether the host has a lease. Otherwise rejects the queued calls.
+    fn check_lease(self) -> bool {
+        let has_lease = self.host.has_lease();
+        if !has_lease {
+            self.reject_queue(&self.host.no_lease());
+        }
+        has_lease
+    }
+
+    fn reject_queue(self, rejection: &Rejection) {
+        let jobs = lock(&self.host.activations).queue(self.activation).map(|(queue, _)| std::mem::take(queue));
+        reject(jobs.into_iter().flatten(), rejection);
+    }
+
+    /// Waits for some time, while the store is busy. Returns whether callers still wait in the queue.
+    async fn watch_queue(self) -> bool {
+        sleep(QUEUE_INTERVAL).await;
+        let is_awaited = |job: &Job| !job.reply.is_closed();
+        self.check_lease()
+            && lock(&self.host.activations).queue(self.activation).is_some_and(|(jobs, _)| jobs.iter().any(is_awaited))
+    }
+
+    fn context(self) -> Option<EntityContext> {
+        let (Activation { key, epoch, .. }, node) = (self.activation, self.host.node.upgrade()?);
+        Some(EntityContext::new(key.clone(), node, *epoch, self.host.shared.clone()))
+    }
+
+    /// Loads the state, and runs the hook.
+    async fn activate(self, backoff: Duration) -> Result<State, Rest> {
+        let unavailable = |rejection| {
+            self.reject_queue(&rejection);
+            Rest::Unloaded
+        };
+        let failed = |reason, is_permanent| self.failed(reason, is_permanent, backoff);
+        let stored = tokio::select! {
+            biased;
+            () = self.activation.reached(Phase::Closing) => return Err(Rest::Unloaded),
+            stored = batcher::submit(self.host, self.activation.key.clone()) => stored,
+            () = async { while self.watch_queue().await {} } => return Err(Rest::Unloaded),
+        };
+        let stored = stored.map_err(|error| match format!("cannot load the state: {error}") {
+            reason if error.is_permanent() => failed(reason, false),
+            reason => unavailable(Rejection::Unavailable(reason)),
+        })?;
+        let context = self.context().ok_or_else(|| unavailable(Rejection::Moved))?;
+        let read = || stored.map_or_else(|| Ok((self.host.kind.create)()), |stored| self.decode(stored, &context));
+        let mut state = (catch_panic(read).and_then(|state| state))
+            .map_err(|reason| failed(format!("cannot read the stored state: {reason}"), true))?;
+        match self.supervise((self.host.kind.activate)(&mut state, &context)).await {
+            Ok(Ok(())) => {
+                self.host.count(|counters| counters.activations += 1);
+                Ok(state)
+            }
+            Ok(Err(reason)) => Err(failed(format!("`activated` has failed: {reason}"), false)),
+            Err(Stop::Panic(reason) | Stop::Timeout(reason)) => Err(failed(format!("`activated` {reason}"), false)),
+            Err(Stop::Lost(_)) => Err(unavailable(self.host.no_lease())),
+        }
+    }
+
+    fn decode(self, stored: Bytes, context: &EntityContext) -> Result<State, String> {
+        let envelope = Envelope::from_bytes(stored).map_err(|error| explain(&error))?;
+        let (found, own) = (envelope.version(), self.host.kind.version);
+        if found > own && !self.host.settings.accepts_newer_state {
+            return Err(format!("it has version {found}, and this host has {own}; see `accept_newer_state`"));
+        }
+        (self.host.kind.decode)(&envelope, context.node()).map_err(|error| explain(&error))
+    }
+
+    fn failed(self, reason: String, is_permanent: bool, backoff: Duration) -> Rest {
+        let (host, key) = (self.host, &self.activation.key);
+        host.count(|counters| counters.failed_activations += 1);
+        lock(&host.report).stats.activation_error = Some(format!("{key:?}: {reason}"));
+        if host.may_warn(Warning::Activation) {
+            tracing::warn!(target: TARGET, kind = host.kind.name, ?key, reason, "activation failed");
+        }
+        let (rejection, backoff) =
+            (Rejection::Refused { reason, is_permanent }, (2 * backoff).clamp(MIN_BACKOFF, MAX_BACKOFF));
+        Rest::Failed(Box::new(Failure { rejection, backoff, retry_at: host.clock.now() + backoff }))
+    }
+
+    /// Runs a method, and responds to it or adds it to the unsaved change.
+    async fn execute(self, job: Job, state: &mut State, unsaved: &mut Unsaved) -> Result<(), Invalid> {
+        let Job { run, is_mutable, call, reply } = job;
+        let Some(context) = self.context() else {
+            let _ = reply.send(Err(Rejection::Moved));
+            return Ok(());
+        };
+        let (outcome, earlier) = {
+            let method = self.supervise(run(state, &context));
+            let mut method = pin!(async {
+                match &call {
+                    Some(call) => call.scope(method).await,
+                    None => method.await,
+                }
+            });
+            match poll_fn(|task| Poll::Ready(method.as_mut().poll(task))).await {
+                Poll::Ready(outcome) => (outcome, Ok(())),
+                Poll::Pending if unsaved.replies.is_empty() => (method.await, Ok(())),
+                // Earlier calls do not wait for this method.
+                Poll::Pending => tokio::join!(method, Box::pin(self.save(std::mem::take(unsaved)))),
+            }
+        };
+        let outcome = match (outcome, earlier) {
+            (Err(Stop::Panic(_)), _) => Err(Rejection::Panicked),
+            (Err(Stop::Timeout(reason)), _) => Err(Rejection::Aborted(format!("the method {reason}"))),
+            (Err(Stop::Lost(rejection)), _) => Err(rejection),
+            (Ok(_), Err(Invalid)) => Err(Rejection::Aborted("the change of an earlier call was not saved".to_owned())),
+            (Ok(value), Ok(())) if context.is_deleted() => Ok((value, Some(None))),
+            (Ok(value), Ok(())) if is_mutable => self.encode(state).map(|encoded| (value, Some(Some(encoded)))),
+            (Ok(value), Ok(())) => Ok((value, None)),
+        };
+        let (value, change) = match outcome {
+            Ok(done) => done,
+            Err(rejection) => return self.abort([reply], &rejection),
+        };
+        let is_changed = change.is_some();
+        let deferral = self.host.settings.save_interval.filter(|_| !context.is_deleted());
+        if deferral.is_none() && (is_changed || unsaved.state.is_some()) {
+            unsaved.replies.push((reply, value));
+        } else if let Err(rejection) = self.host.check_ownership(self.activation, self.host.clock.now()) {
+            return self.abort([reply], &rejection);
+        } else {
+            let _ = reply.send(Ok(value));
+            unsaved.due = unsaved.due.or_else(|| Some(Instant::now() + deferral.filter(|_| is_changed)?));
+        }
+        if is_changed {
+            unsaved.state = change;
+        }
+        if context.is_deleted() { Err(Invalid) } else { Ok(()) }
+    }
+
+    /// Runs a method or the hook until it ends, or until it must stop.
+    async fn supervise<T>(self, mut future: BoxFuture<'_, T>) -> Result<T, Stop> {
+        let (host, timeout) = (self.host, self.host.settings.method_timeout);
+        // Only a method that waits needs timers.
+        let mut limits: Option<BoxFuture<'_, Stop>> = None;
+        let watch_limits = async move || {
+            let expiry = async {
+                while host.has_lease() {
+                    sleep(host.lease()).await;
+                }
+            };
+            tokio::select! {
+                () = sleep(timeout) => Stop::Timeout(format!("has not ended within {timeout:?}")),
+                () = self.activation.reached(Phase::Stopped) => Stop::Lost(host.moved_away()),
+                () = expiry => Stop::Lost(Rejection::Interrupted(host.no_lease_reason())),
+            }
+        };
+        let mut watch_limits = Some(watch_limits());
+        let supervised = poll_fn(move |task| {
+            // After a pause of the process, the method may be woken before the timer of the lease.
+            host.check_ownership(self.activation, host.clock.now()).map_err(Stop::Lost)?;
+            if let Poll::Ready(output) = catch_panic(|| future.as_mut().poll(task)).map_err(Stop::Panic)? {
+                return Poll::Ready(Ok(output));
+            }
+            let limits = limits.get_or_insert_with(|| Box::pin(watch_limits.take().expect("it is taken once")));
+            limits.as_mut().poll(task).map(Err)
+        });
+        RUNNING.scope((host.kind.name, self.activation.key.clone()), supervised).await
+    }
+
+    fn encode(self, state: &State) -> Result<Envelope, Rejection> {
+        let encoded = catch_panic(|| (self.host.kind.encode)(state).map_err(|error| explain(&error)));
+        let max = self.host.settings.max_state_size;
+        let reason = match encoded.and_then(|encoded| encoded) {
+            Ok(envelope) if envelope.body_len() <= max => return Ok(envelope),
+            Ok(envelope) => format!("state has {} bytes, at most {max} are allowed", envelope.body_len()),
+            Err(reason) => format!("cannot encode the state: {reason}"),
+        };
+        Err(not_saved(&reason))
+    }
+
+    /// Saves a change, and responds to the calls that depend on it.
+    async fn save(self, unsaved: Unsaved) -> Result<(), Invalid> {
+        let Unsaved { state: Some(state), replies, due } = unsaved else { return Ok(()) };
+        let watch_queue = async {
+            loop {
+                self.watch_queue().await;
+            }
+        };
+        let saved = tokio::select! {
+            biased;
+            saved = self.write(state, due.is_some()) => saved,
+            () = self.activation.reached(Phase::Ended) => Err(self.host.moved_away()),
+            never = watch_queue => never,
+        };
+        match saved {
+            Ok(()) => replies.into_iter().for_each(|(reply, value)| drop(reply.send(Ok(value)))),
+            Err(rejection) => {
+                if due.is_some() {
+                    let (kind, key) = (self.host.kind.name, &self.activation.key);
+                    tracing::error!(target: TARGET, kind, ?key, reason = ?rejection, "deferred changes lost");
+                }
+                self.abort(replies.into_iter().map(|(reply, _)| reply), &rejection)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats one write until the store has decided on it. A write of answered calls is also repeated after a refusal.
+    async fn write(self, state: Option<Envelope>, is_answered: bool) -> Result<(), Rejection> {
+        // The decoder has limits that the encoder does not check. Such a state would be lost at its next load.
+        if let (Some(state), Some(node)) = (&state, self.host.node.upgrade()) {
+            let decode = || (self.host.kind.decode)(state, &node).map(drop).map_err(|error| explain(&error));
+            (catch_panic(decode).and_then(|decoded| decoded))
+                .map_err(|reason| not_saved(&format!("the state could not be read again: {reason}")))?;
+        }
+        let write = Write {
+            key: self.activation.key.clone(),
+            epoch: self.activation.epoch,
+            sequence: self.host.sequence.fetch_add(1, Ordering::Relaxed),
+            state: state.map(|state| state.to_bytes()),
+        };
+        let mut delay = MIN_SAVE_DELAY;
+        loop {
+            match batcher::submit(self.host, write.clone()).await {
+                Ok(true) => return Ok(()),
+                Ok(false) => {
+                    self.host.hint.notify_one();
+                    return Err(self.host.moved_away());
+                }
+                Err(error) if error.effect() != Effect::NotDone || is_answered => {}
+                Err(error) if delay == MIN_SAVE_DELAY => return Err(not_saved(&error.to_string())),
+                Err(error) => return Err(Rejection::Aborted(format!("the change may not be saved: {error}"))),
+            }
+            sleep(delay).await;
+            delay = MAX_SAVE_DELAY.min(2 * delay);
+        }
+    }
+
+    /// Fails calls whose methods have started.
+    fn abort(self, replies: impl IntoIterator<Item = Reply>, rejection: &Rejection) -> Result<(), Invalid> {
+        let (host, key) = (self.host, &self.activation.key);
+        for reply in replies {
+            host.count(|counters| match rejection {
+                Rejection::Panicked => counters.panics += 1,
+                _ => counters.aborted_calls += 1,
+            });
+            let _ = reply.send(Err(rejection.clone()));
+        }
+        if host.may_warn(Warning::Abort) {
+            tracing::warn!(target: TARGET, kind = host.kind.name, ?key, reason = ?rejection, "call aborted");
+        }
+        Err(Invalid)
+    }
+}
+
+/// Reason why a method or the hook has not returned.
+enum Stop {
+    Panic(String),
+    Timeout(String),
+    /// The host has lost its lease or the shard.
+    Lost(Rejection),
+}
+
+fn not_saved(reason: &str) -> Rejection {
+    Rejection::Aborted(format!("the change was not saved: {reason}"))
+}

@@ -1,0 +1,245 @@
+//! The shard table of a caller. Hosts check their ownership themselves, so an outdated table costs only time.
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use distribute::error::{CallError, ConnectError, SendError};
+use distribute::membership::Membership;
+use distribute::node::WeakNode;
+use distribute::{Group, Node, NodeId};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use crate::error::explain;
+use crate::protocol::{self, Table, TableMethod, TableRequest};
+
+/// Age at which a call starts a fetch of the table, without waiting for it.
+const REFRESH_AGE: Duration = Duration::from_secs(1);
+
+/// Age at which calls wait for a fetch of the table. A call to a host that has failed would have an unknown effect.
+const MAX_AGE: Duration = Duration::from_secs(3);
+
+/// Minimum time between two fetches.
+const FETCH_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Time between the checks whether the host of a pending call was evicted.
+const EVICTION_INTERVAL: Duration = Duration::from_millis(300);
+
+struct Routes {
+    table: Table,
+    /// Whether each host has been connected since this table arrived.
+    is_connected: Box<[AtomicBool]>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// The table, and the time at which a host has last confirmed it.
+    routes: Option<(Arc<Routes>, Instant)>,
+    /// Reason why the last fetch has failed.
+    failure: Option<Obstacle>,
+}
+
+/// Reason why a call cannot be sent at the moment.
+#[derive(Clone, Debug)]
+pub(crate) enum Obstacle {
+    Wait(String),
+    Shutdown,
+}
+
+/// The host of a shard.
+pub(crate) struct Route {
+    routes: Arc<Routes>,
+    host: usize,
+}
+
+impl Route {
+    pub(crate) fn node(&self) -> &NodeId {
+        &self.routes.table.hosts[self.host].node
+    }
+
+    pub(crate) fn digest(&self) -> u64 {
+        self.routes.table.digest
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        self.routes.is_connected[self.host].load(Ordering::Relaxed)
+    }
+
+    /// Lets the next call check the connection first.
+    pub(crate) fn set_disconnected(&self) {
+        self.routes.is_connected[self.host].store(false, Ordering::Relaxed);
+    }
+}
+
+/// Finds the hosts of one kind of entity for the callers on one node.
+pub(crate) struct Router {
+    pub(crate) kind: &'static str,
+    pub(crate) node: WeakNode,
+    pub(crate) call_timeout: Duration,
+    /// Time limit for a fetch, and for connecting to a host. A dial continues after it.
+    step_timeout: Duration,
+    membership: Membership,
+    group: Group<()>,
+    method: TableMethod,
+    known: watch::Sender<Known>,
+    is_fetching: AtomicBool,
+}
+
+impl Router {
+    pub(crate) fn new(node: &Node, kind: &'static str) -> Self {
+        Self {
+            kind,
+            node: node.downgrade(),
+            call_timeout: node.config().call_timeout,
+            step_timeout: node.config().connect_timeout / 5,
+            membership: node.membership(),
+            group: protocol::group(kind),
+            method: protocol::table_method(kind),
+            known: watch::Sender::default(),
+            is_fetching: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns the digest of the table, unless it is too old for calls or was fetched after a time.
+    pub(crate) fn digest_before(&self, time: Instant) -> Option<u64> {
+        let known = self.known.borrow();
+        known.digest().filter(|_| known.routes.as_ref().is_some_and(|(_, at)| *at <= time))
+    }
+
+    /// Returns the host of a shard, if a call to it is likely to arrive.
+    pub(crate) fn route(self: &Arc<Self>, shard: u16, now: Instant) -> Result<Route, Obstacle> {
+        let (routes, at) = match &*self.known.borrow() {
+            Known { routes: Some((routes, at)), .. } if now < *at + MAX_AGE => (routes.clone(), *at),
+            Known { failure: Some(obstacle), .. } => return Err(obstacle.clone()),
+            _ => return Err(Obstacle::Wait("no host has sent the shard table".to_owned())),
+        };
+        if now >= at + REFRESH_AGE {
+            self.refresh(None, false);
+        }
+        let host = routes.table.owners.get(usize::from(shard)).map_or(usize::MAX, |host| (*host).into());
+        let Some(owner) = routes.table.hosts.get(host) else {
+            return Err(Obstacle::Wait("the shard of the key has no owner".to_owned()));
+        };
+        if !owner.is_renewing {
+            return Err(Obstacle::Wait(format!("host {} does not renew its lease", owner.node.name())));
+        }
+        // A host may be in the table before the membership has it.
+        let has_ended = self.membership.member(owner.node.name()).is_some_and(|member| {
+            if member.id == owner.node { !member.state.is_live() } else { member.id > owner.node }
+        });
+        if has_ended {
+            return Err(Obstacle::Wait(format!("host {} is not a live member", owner.node.name())));
+        }
+        Ok(Route { routes, host })
+    }
+
+    /// Connects to a host for a part of the time. The call itself would wait for a dead one until its deadline.
+    pub(crate) async fn connect(&self, route: &Route, deadline: Instant) -> Result<(), Obstacle> {
+        let timeout = self.step_timeout.min(deadline.saturating_duration_since(Instant::now()));
+        let connecting = self.node.upgrade().ok_or(Obstacle::Shutdown)?.connect(route.node().name());
+        connecting.timeout(timeout).await.map_err(|error| match error {
+            ConnectError::Shutdown => Obstacle::Shutdown,
+            error => Obstacle::Wait(format!("cannot connect to host {}: {}", route.node().name(), explain(&error))),
+        })?;
+        route.routes.is_connected[route.host].store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Waits until there is another table than the one with this digest, at most until the deadline.
+    pub(crate) async fn changed(&self, digest: Option<u64>, deadline: Instant) {
+        let mut known = self.known.subscribe();
+        let is_new = |known: &Known| known.digest().is_some_and(|known| Some(known) != digest);
+        let _ = timeout_at(deadline, async { known.wait_for(is_new).await.is_ok() }).await;
+    }
+
+    /// Waits until a host is no longer in the table. If it has left gracefully, its last responses arrive before that.
+    pub(crate) async fn evicted(self: &Arc<Self>, host: &NodeId, mut now: Instant) {
+        let mut was_missing = false;
+        loop {
+            sleep_until(now + EVICTION_INTERVAL).await;
+            now = Instant::now();
+            let Some((routes, at)) = self.known.borrow().routes.clone() else { continue };
+            let is_missing = routes.table.hosts.iter().all(|listed| listed.node != *host);
+            if is_missing && was_missing {
+                return;
+            }
+            was_missing = is_missing;
+            if now >= at + EVICTION_INTERVAL / 2 {
+                self.refresh(None, false);
+            }
+        }
+    }
+
+    /// Starts a fetch of the table, unless one is running. Without `from`, any host is asked.
+    pub(crate) fn refresh(self: &Arc<Self>, from: Option<&NodeId>, has_failed: bool) {
+        /// Also ends the fetch if its runtime stops.
+        struct Fetching(Arc<Router>);
+        impl Drop for Fetching {
+            fn drop(&mut self) {
+                self.0.is_fetching.store(false, Ordering::Release);
+            }
+        }
+        if self.is_fetching.swap(true, Ordering::Acquire) {
+            return;
+        }
+        let (fetching, from) = (Fetching(self.clone()), from.cloned());
+        tokio::spawn(async move {
+            let router = &fetching.0;
+            let known = router.known.borrow().routes.as_ref().map(|(routes, _)| routes.table.digest);
+            let request = TableRequest { known, has_failed: has_failed && known.is_some() };
+            let mut fetched = router.fetch(from, request).await;
+            if fetched.is_err()
+                && let Some(other) = router.random_host()
+            {
+                // The balancer may prefer a host without a lease, because it responds fast.
+                fetched = router.fetch(Some(other), request).await;
+            }
+            router.known.send_modify(|known| known.update(fetched));
+            sleep(FETCH_INTERVAL).await;
+        });
+    }
+
+    fn random_host(&self) -> Option<NodeId> {
+        let hosts = self.node.upgrade()?.groups().entries(self.group.clone());
+        let at = (RandomState::new().hash_one(()) as usize).checked_rem(hosts.len())?;
+        Some(hosts[at].mailbox.node().clone())
+    }
+
+    async fn fetch(&self, from: Option<NodeId>, request: TableRequest) -> Result<Option<Table>, Obstacle> {
+        let call = match (self.node.upgrade().ok_or(Obstacle::Shutdown)?, from) {
+            (node, Some(host)) => node.call(host, self.method.clone(), request),
+            (node, None) => node.call(&self.group, self.method.clone(), request),
+        };
+        match call.timeout(self.step_timeout).await {
+            Ok(response) => response.map_err(Obstacle::Wait),
+            Err(_) if self.membership.alive().is_empty() => Err(Obstacle::Shutdown),
+            Err(CallError::NotSent(SendError::NotFound(_))) => {
+                Err(Obstacle::Wait(format!("no live member hosts the kind {:?}", self.kind)))
+            }
+            Err(error) => Err(Obstacle::Wait(format!("cannot get the shard table: {}", explain(&error)))),
+        }
+    }
+}
+
+impl Known {
+    fn digest(&self) -> Option<u64> {
+        self.routes.as_ref().filter(|(_, at)| at.elapsed() < MAX_AGE).map(|(routes, _)| routes.table.digest)
+    }
+
+    fn update(&mut self, fetched: Result<Option<Table>, Obstacle>) {
+        let now = Instant::now();
+        self.failure = fetched.as_ref().err().cloned();
+        match (fetched, &mut self.routes) {
+            (Ok(None), Some((_, at))) => *at = now,
+            // Epochs fall only if the store is replaced.
+            (Ok(Some(table)), Some((known, at))) if table.epochs < known.table.epochs && now < *at + MAX_AGE => {}
+            (Ok(Some(table)), routes) => {
+                let is_connected = table.hosts.iter().map(|_| AtomicBool::new(false)).collect();
+                *routes = Some((Arc::new(Routes { table, is_connected }), now));
+            }
+            (Ok(None) | Err(_), _) => {}
+        }
+    }
+}

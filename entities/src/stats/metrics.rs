@@ -1,0 +1,52 @@
+//! Export of the statistics of a host to the `metrics` facade.
+
+use metrics::{Label, Unit};
+
+use super::{HostCounters, HostStats};
+
+impl HostStats {
+    /// Publishes the metrics `distribute_entities_*` to the recorder of the `metrics` facade, with the labels `node` and
+    /// `kind`. A host does this every 5 seconds, and once more when it stops.
+    pub fn record(&self) {
+        let labels = vec![Label::new("node", self.node.name().to_string()), Label::new("kind", self.kind.clone())];
+        let gauges = [
+            ("lease_seconds", Unit::Seconds, "Remaining time of the lease", self.lease.as_secs_f64()),
+            ("shards", Unit::Count, "Shards that the host serves", self.shards as f64),
+            ("unowned_shards", Unit::Count, "Shards without an owner", self.unowned_shards as f64),
+            ("hosts", Unit::Count, "Hosts that the store lists", self.hosts.len() as f64),
+            ("active", Unit::Count, "Entities in memory", self.active as f64),
+            ("waiting_calls", Unit::Count, "Calls that wait for their entity", self.waiting as f64),
+        ];
+        for (name, unit, help, value) in gauges {
+            let name = format!("distribute_entities_{name}");
+            metrics::describe_gauge!(name.clone(), unit, help);
+            metrics::gauge!(name, labels.clone()).set(value);
+        }
+        macro_rules! counters {
+            ($($field:ident: $help:literal,)*) => {
+                let HostCounters { $($field),* } = self.counters;
+                $(
+                    let name = concat!("distribute_entities_", stringify!($field), "_total");
+                    metrics::describe_counter!(name, Unit::Count, $help);
+                    metrics::counter!(name, labels.clone()).absolute($field);
+                )*
+            };
+        }
+        counters! {
+            activations: "Entities that were loaded or created",
+            failed_activations: "Activations with unreadable state or a failed hook",
+            passivations: "Idle entities that were removed from memory",
+            saves: "Changes and deletions that the store has confirmed",
+            save_batches: "Operations of the store that contained saves",
+            fenced_saves: "Saves for shards that had another owner",
+            store_errors: "Operations of the store that have failed",
+            overloaded_calls: "Calls that were rejected because of a limit",
+            aborted_calls: "Methods that were stopped, or whose change was not saved",
+            panics: "Methods that have panicked",
+            shards_gained: "Shards that the host has received",
+            shards_released: "Shards that the host has given away",
+            expired_leases: "Times that the lease has expired",
+            evictions: "Other hosts that the host has evicted",
+        }
+    }
+}

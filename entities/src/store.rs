@@ -1,0 +1,186 @@
+//! Stores, which keep the state of entities and decide which host owns them.
+//!
+//! | store | use |
+//! |---|---|
+//! | `SqliteStore` | processes on one machine, or the node that serves a [`RemoteStore`] |
+//! | `PostgresStore` | clusters that must survive the loss of any machine |
+//! | [`RemoteStore`] | one node serves its store to the others |
+//! | [`MemoryStore`] | tests, with injected faults |
+//!
+//! Implement [`Store`] for another database.
+
+mod memory;
+#[cfg(feature = "postgres")]
+mod postgres;
+mod remote;
+#[cfg(feature = "sqlite")]
+mod sqlite;
+
+use std::sync::Arc;
+
+use distribute::{Bytes, Message};
+use serde::{Deserialize, Serialize};
+
+pub use self::memory::{Fault, MemoryStore, StoreOperation};
+#[cfg(feature = "postgres")]
+pub use self::postgres::PostgresStore;
+pub use self::remote::RemoteStore;
+#[cfg(feature = "sqlite")]
+pub use self::sqlite::SqliteStore;
+use crate::BoxFuture;
+use crate::error::StoreError;
+use crate::key::Key;
+
+/// Size of the states in one load or save, in bytes, from which no more are added.
+pub const BATCH_SIZE: usize = 4 << 20;
+
+/// Storage for the entities of any number of kinds.
+///
+/// A kind has *rows*, which describe its hosts and shards, and *states* by key. Each operation must be linearizable, and
+/// its changes durable when it returns. An operation that is dropped, or that fails with
+/// [`Unavailable`](StoreError::Unavailable), may still take effect later, but only once. After other errors it has no
+/// effect.
+///
+/// A process can be paused at any time, so an operation should not hold a lock between two steps of the client.
+pub trait Store: Send + Sync + 'static {
+    /// Returns the rows whose names start with `prefix`, in any order. They are from one snapshot.
+    fn rows(&self, kind: &str, prefix: &str) -> impl Future<Output = Result<Vec<Row>, StoreError>> + Send;
+
+    /// Makes each change whose row has the expected version, and returns for each whether it was made. The names of the
+    /// changes differ from each other.
+    fn swap(&self, kind: &str, changes: &[Change]) -> impl Future<Output = Result<Vec<bool>, StoreError>> + Send;
+
+    /// Returns the states of the first keys, with `None` for a missing or deleted one. It returns at least one, and
+    /// should stop once they have [`BATCH_SIZE`] bytes.
+    fn load(&self, kind: &str, keys: &[Key]) -> impl Future<Output = Result<Vec<Option<Bytes>>, StoreError>> + Send;
+
+    /// Makes each write whose epoch is the version of its [shard row](Write::shard_row), atomically with that check.
+    /// Returns for each write whether the check has passed; otherwise the write is *fenced*.
+    ///
+    /// A write that passes is skipped if its key has a write of the same epoch with the same or a higher sequence. This
+    /// also holds after a deletion.
+    fn save(&self, kind: &str, writes: &[Write]) -> impl Future<Output = Result<Vec<bool>, StoreError>> + Send;
+}
+
+/// A row that describes a host or a shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.entities.row")]
+pub struct Row {
+    /// Name of the row, of ASCII letters, digits and `/`.
+    pub name: String,
+    /// Is 1 for a new row, and increases by 1 with each change.
+    pub version: u64,
+    /// Content of the row.
+    pub value: Bytes,
+}
+
+/// Conditional creation, replacement or deletion of a [`Row`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.entities.change")]
+pub struct Change {
+    /// Name of the row.
+    pub name: String,
+    /// Version that the row must have, or 0 if it must not exist. A missing row cannot be deleted.
+    pub version: u64,
+    /// New content, or `None` to delete the row.
+    pub value: Option<Bytes>,
+}
+
+/// A new state of an entity.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.entities.write")]
+pub struct Write {
+    /// Key of the entity.
+    pub key: Key,
+    /// Epoch in which the writer owns the shard of the key. It is below 2<sup>63</sup>.
+    pub epoch: u64,
+    /// Orders the writes of one epoch. It is below 2<sup>63</sup>.
+    pub sequence: u64,
+    /// The state, or `None` to delete it.
+    pub state: Option<Bytes>,
+}
+
+impl Write {
+    /// Returns the name of the row whose version must be the epoch.
+    pub fn shard_row(&self) -> String {
+        shard_row(self.key.shard())
+    }
+}
+
+pub(crate) const SHARD_PREFIX: &str = "shard/";
+
+pub(crate) fn shard_row(shard: u16) -> String {
+    format!("{SHARD_PREFIX}{shard:04}")
+}
+
+impl<S: Store> Store for Arc<S> {
+    fn rows(&self, kind: &str, prefix: &str) -> impl Future<Output = Result<Vec<Row>, StoreError>> + Send {
+        <S as Store>::rows(self, kind, prefix)
+    }
+
+    fn swap(&self, kind: &str, changes: &[Change]) -> impl Future<Output = Result<Vec<bool>, StoreError>> + Send {
+        <S as Store>::swap(self, kind, changes)
+    }
+
+    fn load(&self, kind: &str, keys: &[Key]) -> impl Future<Output = Result<Vec<Option<Bytes>>, StoreError>> + Send {
+        <S as Store>::load(self, kind, keys)
+    }
+
+    fn save(&self, kind: &str, writes: &[Write]) -> impl Future<Output = Result<Vec<bool>, StoreError>> + Send {
+        <S as Store>::save(self, kind, writes)
+    }
+}
+
+pub(crate) type StoreFuture<'a, T> = BoxFuture<'a, Result<Vec<T>, StoreError>>;
+
+/// A [`Store`] behind a pointer.
+pub(crate) trait DynStore: Send + Sync {
+    fn dyn_rows<'a>(&'a self, kind: &'a str, prefix: &'a str) -> StoreFuture<'a, Row>;
+    fn dyn_swap<'a>(&'a self, kind: &'a str, changes: &'a [Change]) -> StoreFuture<'a, bool>;
+    fn dyn_load<'a>(&'a self, kind: &'a str, keys: &'a [Key]) -> StoreFuture<'a, Option<Bytes>>;
+    fn dyn_save<'a>(&'a self, kind: &'a str, writes: &'a [Write]) -> StoreFuture<'a, bool>;
+}
+
+impl<S: Store> DynStore for S {
+    fn dyn_rows<'a>(&'a self, kind: &'a str, prefix: &'a str) -> StoreFuture<'a, Row> {
+        Box::pin(self.rows(kind, prefix))
+    }
+
+    fn dyn_swap<'a>(&'a self, kind: &'a str, changes: &'a [Change]) -> StoreFuture<'a, bool> {
+        Box::pin(self.swap(kind, changes))
+    }
+
+    fn dyn_load<'a>(&'a self, kind: &'a str, keys: &'a [Key]) -> StoreFuture<'a, Option<Bytes>> {
+        Box::pin(self.load(kind, keys))
+    }
+
+    fn dyn_save<'a>(&'a self, kind: &'a str, writes: &'a [Write]) -> StoreFuture<'a, bool> {
+        Box::pin(self.save(kind, writes))
+    }
+}
+
+/// Loads the states of keys one by one, until they fill a batch.
+fn load_batch<E>(
+    keys: &[Key],
+    mut load: impl FnMut(&Key) -> Result<Option<Bytes>, E>,
+) -> Result<Vec<Option<Bytes>>, E> {
+    let (mut states, mut size) = (Vec::with_capacity(keys.len()), 0);
+    while size < BATCH_SIZE
+        && let Some(key) = keys.get(states.len())
+    {
+        let state = load(key)?;
+        size += state.as_ref().map_or(0, Bytes::len);
+        states.push(state);
+    }
+    Ok(states)
+}
+
+/// Checks the content of the table `distribute_entities_format`.
+#[cfg(any(feature = "sqlite", feature = "postgres"))]
+fn check_format(versions: &[i64]) -> Result<(), StoreError> {
+    match *versions {
+        [1] => Ok(()),
+        [found] if found > 1 => Err(StoreError::NewerFormat { found: found.unsigned_abs(), supported: 1 }),
+        _ => Err(StoreError::InvalidContent(format!("distribute_entities_format contains {versions:?}"))),
+    }
+}

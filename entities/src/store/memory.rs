@@ -1,0 +1,196 @@
+//! A store in memory, with injected faults.
+
+use std::collections::{BTreeMap, HashMap};
+use std::convert::Infallible;
+use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use distribute::Bytes;
+use tokio::time::sleep;
+
+use super::{Change, Row, Store, Write, load_batch};
+use crate::error::StoreError;
+use crate::key::Key;
+use crate::lock;
+
+/// A store for tests, whose content ends with the process. Clones share the content and the faults.
+///
+/// ```
+/// use std::time::Duration;
+/// use distribute_entities::store::{Fault, MemoryStore, StoreOperation};
+///
+/// let store = MemoryStore::new();
+/// let slow = store.connect(); // for one of the hosts
+/// slow.set_faults(|operation| match operation {
+///     StoreOperation::Save(_) => Some(Fault::Delay(Duration::from_millis(300))),
+///     _ => None,
+/// });
+/// ```
+#[derive(Clone, Default)]
+pub struct MemoryStore {
+    kinds: Arc<Mutex<HashMap<String, Content>>>,
+    faults: Arc<Mutex<Option<Faults>>>,
+}
+
+type Faults = Box<dyn FnMut(StoreOperation<'_>) -> Option<Fault> + Send>;
+
+/// An operation of a [`MemoryStore`], for [`set_faults`](MemoryStore::set_faults).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum StoreOperation<'a> {
+    /// [`Store::rows`] with its prefix.
+    Rows(&'a str),
+    /// [`Store::swap`].
+    Swap(&'a [Change]),
+    /// [`Store::load`].
+    Load(&'a [Key]),
+    /// [`Store::save`].
+    Save(&'a [Write]),
+}
+
+/// A fault of one operation of a [`MemoryStore`]. Times follow tokio's clock.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Fault {
+    /// The operation starts after this time. It takes effect even if its caller has stopped waiting.
+    Delay(Duration),
+    /// The operation takes effect at once, and its response arrives after this time.
+    DelayResponse(Duration),
+    /// The operation fails with this error, and has no effect.
+    Fail(StoreError),
+    /// The operation takes effect at once, but fails with [`StoreError::Unavailable`].
+    LoseResponse,
+    /// The operation fails at once with [`StoreError::Unavailable`], but takes effect after this time.
+    Late(Duration),
+    /// The operation never ends, and has no effect.
+    Hang,
+}
+
+#[derive(Default)]
+struct Content {
+    rows: BTreeMap<String, (u64, Bytes)>,
+    states: HashMap<Key, Write>,
+}
+
+impl MemoryStore {
+    /// Creates an empty store.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Returns a handle with the same content, but with faults of its own. It has none at first.
+    #[must_use]
+    pub fn connect(&self) -> Self {
+        Self { kinds: self.kinds.clone(), faults: Arc::default() }
+    }
+
+    /// Sets the function that chooses the fault of each later operation. It must not use this handle.
+    pub fn set_faults(&self, faults: impl FnMut(StoreOperation<'_>) -> Option<Fault> + Send + 'static) {
+        *lock(&self.faults) = Some(Box::new(faults));
+    }
+
+    /// Lets later operations succeed.
+    pub fn clear_faults(&self) {
+        *lock(&self.faults) = None;
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        kind: &str,
+        operation: StoreOperation<'_>,
+        apply: impl FnOnce(&mut Content) -> T + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let fault = lock(&self.faults).as_mut().and_then(|faults| faults(operation));
+        let (kinds, kind) = (self.kinds.clone(), kind.to_owned());
+        let apply = move || apply(lock(&kinds).entry(kind).or_default());
+        let injected = || StoreError::Unavailable("injected fault".to_owned());
+        match fault {
+            None => Ok(apply()),
+            Some(Fault::Delay(delay) | Fault::Late(delay)) => {
+                let applied = tokio::spawn(async move {
+                    sleep(delay).await;
+                    apply()
+                });
+                if fault == Some(Fault::Late(delay)) { Err(injected()) } else { applied.await.map_err(|_| injected()) }
+            }
+            Some(Fault::DelayResponse(delay)) => {
+                let response = apply();
+                sleep(delay).await;
+                Ok(response)
+            }
+            Some(Fault::Fail(error)) => Err(error),
+            Some(Fault::LoseResponse) => {
+                apply();
+                Err(injected())
+            }
+            Some(Fault::Hang) => std::future::pending().await,
+        }
+    }
+}
+
+impl Content {
+    fn version(&self, row: &str) -> Option<u64> {
+        self.rows.get(row).map(|(version, _)| *version)
+    }
+
+    fn swap(&mut self, Change { name, version, value }: Change) -> bool {
+        match value {
+            _ if self.version(&name).unwrap_or(0) != version => false,
+            Some(value) => {
+                self.rows.insert(name, (version + 1, value));
+                true
+            }
+            None => self.rows.remove(&name).is_some(),
+        }
+    }
+
+    fn save(&mut self, write: Write) -> bool {
+        let is_owner = self.version(&write.shard_row()) == Some(write.epoch);
+        let is_outdated = |stored: &Write| stored.epoch == write.epoch && stored.sequence >= write.sequence;
+        if is_owner && !self.states.get(&write.key).is_some_and(is_outdated) {
+            self.states.insert(write.key.clone(), write);
+        }
+        is_owner
+    }
+}
+
+impl Store for MemoryStore {
+    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
+        let start = prefix.to_owned();
+        let read = move |content: &mut Content| {
+            let rows = content.rows.range(start.clone()..).take_while(|(name, _)| name.starts_with(&start));
+            rows.map(|(name, (version, value))| Row { name: name.clone(), version: *version, value: value.clone() })
+                .collect()
+        };
+        self.run(kind, StoreOperation::Rows(prefix), read).await
+    }
+
+    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
+        let owned = changes.to_vec();
+        let swap = |content: &mut Content| owned.into_iter().map(|change| content.swap(change)).collect();
+        self.run(kind, StoreOperation::Swap(changes), swap).await
+    }
+
+    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        let owned = keys.to_vec();
+        let load = move |content: &mut Content| {
+            let state = |key: &Key| Ok::<_, Infallible>(content.states.get(key).and_then(|write| write.state.clone()));
+            let Ok(states) = load_batch(&owned, state);
+            states
+        };
+        self.run(kind, StoreOperation::Load(keys), load).await
+    }
+
+    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
+        let owned = writes.to_vec();
+        let save = |content: &mut Content| owned.into_iter().map(|write| content.save(write)).collect();
+        self.run(kind, StoreOperation::Save(writes), save).await
+    }
+}
+
+impl fmt::Debug for MemoryStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemoryStore").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,102 @@
+//! A store that one node serves to the others.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribute::error::{CallError, RegistryError};
+use distribute::rpc::{Call, ServiceHandle};
+use distribute::{Bytes, Node, NodeName};
+
+use super::{Change, DynStore, Row, Store, Write};
+use crate::error::{StoreError, explain};
+use crate::key::Key;
+
+/// Time limit for one operation. Hosts have shorter ones.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[distribute::service(name = "distribute.entities.store")]
+trait Served {
+    async fn rows(&self, kind: String, prefix: String) -> Result<Vec<Row>, StoreError>;
+    async fn swap(&self, kind: String, changes: Vec<Change>) -> Result<Vec<bool>, StoreError>;
+    async fn load(&self, kind: String, keys: Vec<Key>) -> Result<Vec<Option<Bytes>>, StoreError>;
+    async fn save(&self, kind: String, writes: Vec<Write>) -> Result<Vec<bool>, StoreError>;
+}
+
+struct Server(Arc<dyn DynStore>);
+
+impl Served for Server {
+    async fn rows(&self, kind: String, prefix: String) -> Result<Vec<Row>, StoreError> {
+        self.0.dyn_rows(&kind, &prefix).await
+    }
+
+    async fn swap(&self, kind: String, changes: Vec<Change>) -> Result<Vec<bool>, StoreError> {
+        self.0.dyn_swap(&kind, &changes).await
+    }
+
+    async fn load(&self, kind: String, keys: Vec<Key>) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.0.dyn_load(&kind, &keys).await
+    }
+
+    async fn save(&self, kind: String, writes: Vec<Write>) -> Result<Vec<bool>, StoreError> {
+        self.0.dyn_save(&kind, &writes).await
+    }
+}
+
+/// The store of another node. Cheap to clone.
+///
+/// It needs no database server, but all entities depend on that node and its disk. While the node restarts, changes
+/// wait. Every member of the cluster can read and change the store.
+#[derive(Clone, Debug)]
+pub struct RemoteStore {
+    client: ServedClient,
+    server: NodeName,
+}
+
+impl RemoteStore {
+    /// Serves a store to the other nodes, until the node drains. The node may also be a host with that store.
+    ///
+    /// # Errors
+    /// [`RegistryError::MethodTaken`] if the node already serves a store.
+    pub async fn serve(node: &Node, store: impl Store) -> Result<ServiceHandle, RegistryError> {
+        node.serve(ServedServer::new(Server(Arc::new(store)))).await
+    }
+
+    /// Returns the store that the node `server` serves, in any of its generations. It connects when it is used.
+    ///
+    /// The server is a fixed node and not the owner of a name, because a name can have two owners during a partition.
+    pub fn new(node: &Node, server: &NodeName) -> Self {
+        Self { client: ServedClient::new(node, server), server: server.clone() }
+    }
+
+    async fn call<Q, T>(&self, call: Call<Q, Result<T, StoreError>>) -> Result<T, StoreError>
+    where
+        Q: Send + 'static,
+        T: Send + 'static,
+    {
+        call.timeout(TIMEOUT).await.unwrap_or_else(|error| {
+            Err(match error {
+                CallError::NoSuchMethod(_) => StoreError::Unavailable(format!("{} serves no store", self.server)),
+                CallError::NotSent(error) if error.is_permanent() => StoreError::Denied(explain(&error)),
+                error => StoreError::Unavailable(format!("{}: {}", self.server, explain(&error))),
+            })
+        })
+    }
+}
+
+impl Store for RemoteStore {
+    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
+        self.call(self.client.rows(kind.to_owned(), prefix.to_owned())).await
+    }
+
+    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
+        self.call(self.client.swap(kind.to_owned(), changes.to_vec())).await
+    }
+
+    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.call(self.client.load(kind.to_owned(), keys.to_vec())).await
+    }
+
+    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
+        self.call(self.client.save(kind.to_owned(), writes.to_vec())).await
+    }
+}

@@ -1,0 +1,218 @@
+//! A store in a file of SQLite.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribute::Bytes;
+use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionBehavior, params};
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+
+use super::{Change, Row, Store, Write, check_format, load_batch};
+use crate::error::StoreError;
+use crate::key::Key;
+
+const TABLES: &str = "
+    CREATE TABLE distribute_entities_format (version INTEGER NOT NULL) STRICT;
+    INSERT INTO distribute_entities_format VALUES (1);
+    CREATE TABLE distribute_entities_rows (
+        kind TEXT NOT NULL, name TEXT NOT NULL, version INTEGER NOT NULL, value BLOB NOT NULL,
+        PRIMARY KEY (kind, name)
+    ) STRICT, WITHOUT ROWID;
+    CREATE TABLE distribute_entities_states (
+        kind TEXT NOT NULL, key BLOB NOT NULL, shard INTEGER NOT NULL, epoch INTEGER NOT NULL,
+        sequence INTEGER NOT NULL, state BLOB,
+        PRIMARY KEY (kind, key)
+    ) STRICT;";
+
+const ROWS: &str =
+    "SELECT name, version, value FROM distribute_entities_rows WHERE kind = ?1 AND name >= ?2 AND name < ?2 || '~'";
+const CREATE: &str = "INSERT INTO distribute_entities_rows VALUES (?1, ?2, ?3 + 1, ?4) ON CONFLICT DO NOTHING";
+const REPLACE: &str =
+    "UPDATE distribute_entities_rows SET version = ?3 + 1, value = ?4 WHERE kind = ?1 AND name = ?2 AND version = ?3";
+const DELETE: &str = "DELETE FROM distribute_entities_rows WHERE kind = ?1 AND name = ?2 AND version = ?3";
+const LOAD: &str = "SELECT state FROM distribute_entities_states WHERE kind = ?1 AND key = ?2";
+const IS_OWNER: &str = "SELECT 1 FROM distribute_entities_rows WHERE kind = ?1 AND name = ?2 AND version = ?3";
+const SAVE: &str = "
+    INSERT INTO distribute_entities_states VALUES (?1, ?2, ?3, ?4, ?5, ?6)
+    ON CONFLICT DO UPDATE SET epoch = ?4, sequence = ?5, state = ?6 WHERE epoch <> ?4 OR sequence < ?5";
+
+/// Time between two attempts to get the lock of the file. SQLite's own delays grow, so a busy process would keep it.
+const LOCK_INTERVAL: Duration = Duration::from_micros(500);
+const LOCK_ATTEMPTS: i32 = 3000;
+
+/// Size of the smallest database, in bytes.
+const MIN_FILE_SIZE: u64 = 512;
+
+/// A store in one file, which the processes of one machine can share. Cheap to clone.
+///
+/// Each change is on the disk before it is confirmed. The file must not be on a network file system. SQLite keeps two
+/// more files beside it, whose names end in `-wal` and `-shm`.
+///
+/// One process writes at a time. If it is suspended during a write, for example by SIGSTOP or a debugger, the others
+/// cannot write until it continues or ends. Hosts that use the file through a [`RemoteStore`](super::RemoteStore) do not
+/// block each other.
+#[derive(Clone, Debug)]
+pub struct SqliteStore {
+    path: Arc<Path>,
+    reader: Arc<Mutex<Connection>>,
+    writer: Arc<Mutex<Connection>>,
+}
+
+impl SqliteStore {
+    /// Opens a store. Creates the file if it does not exist, but not its directory.
+    ///
+    /// # Errors
+    /// [`StoreError`] if the file cannot be opened, has other content, or has a newer format. It is unchanged then.
+    pub async fn open(path: impl AsRef<Path>) -> Result<Self, StoreError> {
+        // SQLite gives some relative names a special meaning, such as `:memory:`.
+        let path = std::path::absolute(path).map_err(|error| StoreError::InvalidLocation(error.to_string()))?;
+        spawn_blocking(|| Self::open_blocking(path)).await.map_err(stopped)?
+    }
+
+    fn open_blocking(path: PathBuf) -> Result<Self, StoreError> {
+        // SQLite would overwrite a file of one byte.
+        if path.metadata().is_ok_and(|file| file.is_file() && (1..MIN_FILE_SIZE).contains(&file.len())) {
+            return Err(StoreError::InvalidContent(format!("{}: file is not a database", path.display())));
+        }
+        let failed = |error| store_error(&path, &error);
+        let mut writer = connect(&path).map_err(failed)?;
+        // A reader first, because the write lock may be taken for long.
+        for behavior in [TransactionBehavior::Deferred, TransactionBehavior::Immediate] {
+            let transaction = writer.transaction_with_behavior(behavior).map_err(failed)?;
+            let tables: Vec<String> = column(&transaction, "SELECT name FROM sqlite_schema").map_err(failed)?;
+            if tables.iter().any(|table| table == "distribute_entities_format") {
+                check_format(&column(&transaction, "SELECT version FROM distribute_entities_format").map_err(failed)?)?;
+                break;
+            } else if let Some(table) = tables.first() {
+                let reason = format!("{}: database of another program, with the table {table:?}", path.display());
+                return Err(StoreError::InvalidContent(reason));
+            } else if matches!(behavior, TransactionBehavior::Immediate) {
+                transaction.execute_batch(TABLES).and_then(|()| transaction.commit()).map_err(failed)?;
+            }
+        }
+        // This statement does not call the busy handler if that could deadlock with another process.
+        let mut attempts = 0;
+        while let Err(error) = column::<String>(&writer, "PRAGMA journal_mode = WAL") {
+            if error.sqlite_error_code() != Some(ErrorCode::DatabaseBusy) || attempts == 10 {
+                return Err(failed(error));
+            }
+            attempts += 1;
+            std::thread::sleep(Duration::from_millis(10 * attempts));
+        }
+        let [reader, writer] = [connect(&path).map_err(failed)?, writer].map(|it| Arc::new(Mutex::new(it)));
+        Ok(Self { path: path.into(), reader, writer })
+    }
+
+    /// Runs a transaction on a blocking thread.
+    async fn run<T: Send + 'static>(
+        &self,
+        behavior: TransactionBehavior,
+        work: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let connection = if matches!(behavior, TransactionBehavior::Deferred) { &self.reader } else { &self.writer };
+        let mut connection = connection.clone().lock_owned().await;
+        let done = spawn_blocking(move || {
+            let transaction = connection.transaction_with_behavior(behavior)?;
+            let result = work(&transaction)?;
+            transaction.commit().map(|()| result)
+        });
+        done.await.map_err(stopped)?.map_err(|error| store_error(&self.path, &error))
+    }
+}
+
+fn connect(path: &Path) -> rusqlite::Result<Connection> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let mut connection = Connection::open_with_flags(path, flags)?;
+    connection.busy_handler(Some(|attempts| {
+        std::thread::sleep(LOCK_INTERVAL);
+        attempts < LOCK_ATTEMPTS
+    }))?;
+    connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON")?;
+    Ok(connection)
+}
+
+fn column<T: rusqlite::types::FromSql>(connection: &Connection, query: &str) -> rusqlite::Result<Vec<T>> {
+    connection.prepare(query)?.query_map([], |row| row.get(0))?.collect()
+}
+
+fn stopped(error: tokio::task::JoinError) -> StoreError {
+    StoreError::Unavailable(error.to_string())
+}
+
+fn store_error(path: &Path, error: &rusqlite::Error) -> StoreError {
+    let reason = format!("{}: {error}", path.display());
+    match error.sqlite_error_code() {
+        Some(ErrorCode::DiskFull) => StoreError::Full(reason),
+        Some(ErrorCode::ReadOnly | ErrorCode::PermissionDenied) => StoreError::Denied(reason),
+        Some(ErrorCode::CannotOpen) => StoreError::InvalidLocation(reason),
+        // `Unknown` is the code of a missing table or column, and other errors are values of a wrong type.
+        Some(ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt | ErrorCode::Unknown) | None => {
+            StoreError::InvalidContent(reason)
+        }
+        Some(ErrorCode::DatabaseBusy) => StoreError::Unavailable(format!("{reason} by another process")),
+        Some(_) => StoreError::Unavailable(reason),
+    }
+}
+
+impl Store for SqliteStore {
+    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
+        let arguments = [kind.to_owned(), prefix.to_owned()];
+        let row = |row: &rusqlite::Row<'_>| {
+            let (version, value): (i64, Vec<u8>) = (row.get(1)?, row.get(2)?);
+            Ok(Row { name: row.get(0)?, version: version.cast_unsigned(), value: value.into() })
+        };
+        let read = move |connection: &Connection| connection.prepare_cached(ROWS)?.query_map(arguments, row)?.collect();
+        self.run(TransactionBehavior::Deferred, read).await
+    }
+
+    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
+        let (kind, changes) = (kind.to_owned(), changes.to_vec());
+        let swap = move |connection: &Connection| {
+            let swap = |Change { name, version, value }: &Change| {
+                let version = version.cast_signed();
+                let changed = match value {
+                    None => connection.prepare_cached(DELETE)?.execute(params![kind, name, version]),
+                    Some(value) => {
+                        let mut statement = connection.prepare_cached(if version == 0 { CREATE } else { REPLACE })?;
+                        statement.execute(params![kind, name, version, &value[..]])
+                    }
+                };
+                Ok(changed? == 1)
+            };
+            changes.iter().map(swap).collect()
+        };
+        self.run(TransactionBehavior::Immediate, swap).await
+    }
+
+    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        let (kind, keys) = (kind.to_owned(), keys.to_vec());
+        let load = move |connection: &Connection| {
+            let mut statement = connection.prepare_cached(LOAD)?;
+            load_batch(&keys, |key| {
+                let state = statement.query_row(params![kind, key.as_bytes()], |row| row.get::<_, Option<Vec<u8>>>(0));
+                Ok(state.optional()?.flatten().map(Bytes::from))
+            })
+        };
+        self.run(TransactionBehavior::Deferred, load).await
+    }
+
+    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
+        let (kind, writes) = (kind.to_owned(), writes.to_vec());
+        let save = move |connection: &Connection| {
+            let (mut check, mut save) = (connection.prepare_cached(IS_OWNER)?, connection.prepare_cached(SAVE)?);
+            let save = |write: &Write| {
+                let Write { key, state, .. } = write;
+                let (epoch, sequence) = (write.epoch.cast_signed(), write.sequence.cast_signed());
+                let is_owner = check.exists(params![kind, write.shard_row(), epoch])?;
+                if is_owner {
+                    save.execute(params![kind, key.as_bytes(), key.shard(), epoch, sequence, state.as_deref()])?;
+                }
+                Ok(is_owner)
+            };
+            writes.iter().map(save).collect()
+        };
+        self.run(TransactionBehavior::Immediate, save).await
+    }
+}

@@ -1,0 +1,161 @@
+//! The store in PostgreSQL. `.ci/entities` starts a server, and runs these tests one after the other.
+//!
+//! `POSTGRES_URL` names a database in which the tests may create schemas, and `POSTGRES_RESTART` is a shell command that
+//! restarts its server without a clean shutdown.
+
+use distribute::{Cookie, Node};
+use distribute_entities::store::Store;
+use distribute_entities::{Entities, PostgresStore, StoreError};
+use tokio::task::JoinSet;
+use tokio_postgres::{Client, NoTls};
+
+use crate::cluster::millis;
+use crate::format;
+use crate::log::Log;
+use crate::stores::{claim, conforms, state, write};
+
+fn server() -> String {
+    std::env::var("POSTGRES_URL").expect("POSTGRES_URL is set")
+}
+
+async fn connect(url: &str) -> Client {
+    let (client, connection) = tokio_postgres::connect(url, NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client
+}
+
+/// Creates an empty schema, and returns its URL and a client for it.
+async fn schema(name: &str) -> (String, Client) {
+    let url = format!("{}?options=-csearch_path%3Dtest_{name}", server());
+    let client = connect(&url).await;
+    client
+        .batch_execute(&format!("DROP SCHEMA IF EXISTS test_{name} CASCADE; CREATE SCHEMA test_{name}"))
+        .await
+        .unwrap();
+    (url, client)
+}
+
+async fn text(client: &Client, query: &str) -> Option<String> {
+    client.query_one(query, &[]).await.unwrap().get(0)
+}
+
+const COLUMNS: &str = "
+    SELECT string_agg(concat_ws(' ', table_name, column_name, data_type, is_nullable, collation_name), ', '
+                      ORDER BY table_name, ordinal_position)
+    FROM information_schema.columns WHERE table_schema = current_schema()";
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn store_conforms() {
+    let (url, _) = schema("conforms").await;
+    // The store does not depend on the defaults of the server, and all find an empty schema at the same time.
+    let url = format!("{url}%20-cdefault_transaction_isolation%3Dserializable");
+    let connected = std::iter::repeat_n(url, 4).map(|url| async move { PostgresStore::connect(&url).await.unwrap() });
+    let mut stores = connected.collect::<JoinSet<_>>().join_all().await;
+    conforms(stores.remove(0), stores.remove(0)).await;
+}
+
+/// Another transaction delays the save after its check of the epoch.
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn claim_waits_for_a_save_that_has_passed_its_check() {
+    let (url, blocker) = schema("race").await;
+    let (store, observer) = (PostgresStore::connect(&url).await.unwrap(), connect(&url).await);
+    let epoch = claim(&store, "kind", "a").await;
+    assert_eq!(store.save("kind", &[write("a", epoch, 1, Some("old"))]).await, Ok(vec![true]));
+    blocker.batch_execute("BEGIN; SELECT FROM distribute_entities_states FOR UPDATE").await.unwrap();
+    let blocked = async |count: &str| {
+        while text(&observer, "SELECT count(*)::text FROM pg_locks WHERE NOT granted").await.unwrap() != count {
+            tokio::time::sleep(millis(5)).await;
+        }
+    };
+    let (owner, successor) = (store.clone(), store.clone());
+    let save = tokio::spawn(async move { owner.save("kind", &[write("a", epoch, 2, Some("new"))]).await });
+    blocked("1").await;
+    let mut load = tokio::spawn(async move {
+        claim(&successor, "kind", "a").await;
+        state(&successor, "kind", "a").await
+    });
+    tokio::select! {
+        () = blocked("2") => blocker.batch_execute("COMMIT").await.unwrap(),
+        loaded = &mut load => panic!("the claim has overtaken the save, and has loaded {loaded:?}"),
+    }
+    assert_eq!((save.await.unwrap(), load.await.unwrap()), (Ok(vec![true]), Some("new".into())));
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn reads_format_1_and_creates_its_tables() {
+    let ((old_url, old), (new_url, new)) = (schema("old").await, schema("new").await);
+    old.batch_execute(include_str!("format-1/postgres.sql")).await.unwrap();
+    format::opens_format_1(PostgresStore::connect(&old_url).await.unwrap()).await;
+    PostgresStore::connect(&new_url).await.unwrap();
+    assert_eq!(text(&new, COLUMNS).await.unwrap(), text(&old, COLUMNS).await.unwrap());
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn wrong_database_user_or_format_is_named_and_changes_nothing() {
+    let (url, client) = schema("newer").await;
+    client.batch_execute("CREATE TABLE distribute_entities_format AS SELECT 2::bigint AS version").await.unwrap();
+    let before = text(&client, COLUMNS).await;
+    assert_eq!(PostgresStore::connect(&url).await.unwrap_err(), StoreError::NewerFormat { found: 2, supported: 1 });
+    assert_eq!(text(&client, COLUMNS).await, before);
+
+    for (option, cause) in [
+        ("dbname=missing", "invalid location of the store: database \"missing\" does not exist"),
+        ("options=-csearch_path%3Dmissing", "invalid location of the store: no schema"),
+        ("password=wrong", "store denies access: password authentication failed"),
+    ] {
+        let error = PostgresStore::connect(&format!("{}?{option}", server())).await.unwrap_err();
+        assert!(error.is_permanent() && error.to_string().starts_with(cause), "{error}");
+    }
+}
+
+/// A trigger raises the error of a full disk.
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn full_disk_is_named_and_changes_nothing() {
+    let (url, client) = schema("full").await;
+    let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+    let logs = Entities::<Log>::new(&node);
+    logs.host(PostgresStore::connect(&url).await.unwrap()).await.unwrap();
+    assert_eq!(logs.get("a").append(1).await, Ok(1));
+    let fill = "
+        CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE disk_full; END $$;
+        CREATE TRIGGER fail AFTER UPDATE ON distribute_entities_states FOR EACH ROW EXECUTE FUNCTION fail()";
+    client.batch_execute(fill).await.unwrap();
+    let error = logs.get("a").append(2).await.unwrap_err();
+    assert!(error.to_string().contains("was not saved: store is full"), "{error}");
+    assert_eq!(logs.get("a").numbers().await, Ok(vec![1]));
+    node.shutdown().await;
+}
+
+#[cfg(unix)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn processes_lose_nothing() {
+    let mut processes = crate::processes::Processes::start(schema("processes").await.0).await;
+    processes.restart_each().await;
+    processes.kill_one().await;
+    processes.stop_one(|| ()).await;
+    let restart = std::env::var("POSTGRES_RESTART").expect("POSTGRES_RESTART is set");
+    assert!(tokio::process::Command::new("sh").args(["-c", &restart]).status().await.unwrap().success());
+    processes.check().await;
+}
+
+#[tokio::test]
+async fn wrong_url_is_named_without_its_password() {
+    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    for (url, cause) in [
+        ("", "URL has no host"),
+        ("mysql://ann:secret@127.0.0.1/shop?ssl=1", "URL starts with `mysql://`"),
+        ("postgres://ann:secret@127.0.0.1:port/shop", "invalid value for option `port`"),
+        ("postgres://ann:secret@127.0.0.1/shop?colour=red", "unknown option `colour`"),
+        ("store.db", "invalid connection string"),
+        (&format!("postgres://ann:secret@{closed}/shop"), "error connecting to server"),
+    ] {
+        let error = PostgresStore::connect(url).await.unwrap_err().to_string();
+        assert!(error.contains(cause) && !error.contains("secret"), "{url}: {error}");
+    }
+}

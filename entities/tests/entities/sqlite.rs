@@ -1,0 +1,113 @@
+//! The store in a file of SQLite.
+
+use std::fs;
+use std::path::Path;
+
+use distribute::{Cookie, Node};
+use distribute_entities::store::Store;
+use distribute_entities::{Entities, SqliteStore, StoreError};
+use rusqlite::Connection;
+use tokio::task::JoinSet;
+
+use crate::format;
+use crate::log::Log;
+use crate::stores::{claim, conforms, state, write};
+
+#[tokio::test]
+async fn sqlite_store_conforms() {
+    let directory = tempfile::tempdir().unwrap();
+    // All find a new file at the same time.
+    let opened: JoinSet<_> = (0..4).map(|_| SqliteStore::open(directory.path().join("a b?.db"))).collect();
+    let mut stores: Vec<_> = opened.join_all().await.into_iter().map(Result::unwrap).collect();
+    conforms(stores.remove(0), stores.remove(0)).await;
+}
+
+#[tokio::test]
+async fn sqlite_reads_format_1_and_creates_its_tables() {
+    let directory = tempfile::tempdir().unwrap();
+    let [old, new] = ["old.db", "new.db"].map(|name| directory.path().join(name));
+    Connection::open(&old).unwrap().execute_batch(include_str!("format-1/sqlite.sql")).unwrap();
+    format::opens_format_1(SqliteStore::open(&old).await.unwrap()).await;
+
+    SqliteStore::open(&new).await.unwrap();
+    let tables = |path: &Path| {
+        let query = "SELECT group_concat(sql, ' ' ORDER BY name) FROM sqlite_schema";
+        let text: String = Connection::open(path).unwrap().query_row(query, [], |row| row.get(0)).unwrap();
+        text.split_whitespace().collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(tables(&new), tables(&old));
+}
+
+#[tokio::test]
+async fn sqlite_refuses_other_files_and_leaves_them_unchanged() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    let execute =
+        |name: &str, statements: &str| Connection::open(path(name)).unwrap().execute_batch(statements).unwrap();
+    fs::write(path("byte"), "\n").unwrap();
+    fs::write(path("text"), "a line of text\n".repeat(1000)).unwrap();
+    execute("foreign", "CREATE TABLE customers (name)");
+    for (name, version) in [("newer", "UPDATE distribute_entities_format SET version = 2"), ("cut", "")] {
+        execute(name, include_str!("format-1/sqlite.sql"));
+        execute(name, version);
+    }
+    execute("empty", "CREATE TABLE distribute_entities_format (version)");
+    fs::write(path("cut"), &fs::read(path("cut")).unwrap()[..5000]).unwrap();
+
+    for (name, cause) in [
+        ("byte", "is not a database"),
+        ("text", "is not a database"),
+        ("foreign", "another program, with the table \"customers\""),
+        ("newer", "store has format 2"),
+        ("empty", "distribute_entities_format contains []"),
+        ("cut", "malformed"),
+    ] {
+        let before = fs::read(path(name)).unwrap();
+        let error = SqliteStore::open(path(name)).await.unwrap_err();
+        assert!(error.is_permanent() && error.to_string().contains(cause), "{name}: {error}");
+        assert!(fs::read(path(name)).unwrap() == before, "{name} has changed");
+    }
+    for place in [path("missing/store.db"), path(""), "".into()] {
+        let error = SqliteStore::open(&place).await.unwrap_err();
+        assert!(matches!(error, StoreError::InvalidLocation(_)), "{place:?}: {error}");
+    }
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 6);
+}
+
+#[tokio::test]
+async fn sqlite_names_a_lock_that_another_process_keeps() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("store.db");
+    let store = SqliteStore::open(&path).await.unwrap();
+    let writes = [write("a", claim(&store, "kind", "a").await, 1, Some("state"))];
+    let holder = Connection::open(&path).unwrap();
+    holder.execute_batch("BEGIN IMMEDIATE").unwrap();
+    let error = store.save("kind", &writes).await.unwrap_err();
+    assert!(error.to_string().contains("locked by another process"), "{error}");
+    assert_eq!(state(&store, "kind", "a").await, None);
+    drop(holder);
+    assert_eq!(store.save("kind", &writes).await, Ok(vec![true]));
+}
+
+#[tokio::test]
+#[ignore = "needs a file system of a few megabytes in SMALL_DISK, which .ci/entities mounts"]
+async fn sqlite_names_a_full_disk_and_changes_nothing() {
+    let directory = tempfile::tempdir_in(std::env::var("SMALL_DISK").unwrap()).unwrap();
+    let store = SqliteStore::open(directory.path().join("store.db")).await.unwrap();
+    let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+    let logs = Entities::<Log>::new(&node);
+    logs.host(store).await.unwrap();
+    let (log, ballast) = (logs.get("a"), directory.path().join("ballast"));
+    assert_eq!(log.append(1).await, Ok(1));
+
+    assert!(fs::write(&ballast, vec![1; 16 << 20]).is_err(), "the disk is too large");
+    let error = log.append(2).await.unwrap_err();
+    assert!(error.to_string().contains("was not saved: store is full"), "{error}");
+    assert_eq!(log.numbers().await, Ok(vec![1]));
+    let error = SqliteStore::open(directory.path().join("new.db")).await.unwrap_err();
+    assert!(matches!(error, StoreError::Full(_)), "{error}");
+
+    fs::remove_file(ballast).unwrap();
+    assert_eq!((log.append(3).await, log.numbers().await), (Ok(2), Ok(vec![1, 3])));
+    node.shutdown().await;
+}

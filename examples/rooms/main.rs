@@ -1,0 +1,126 @@
+//! Chat rooms as entities: they survive deployments and crashes of their hosts.
+//!
+//! Without `--name`, the example starts three hosts as processes, and posts messages to their rooms. It restarts the
+//! hosts one by one, kills one, and compares the acknowledged messages with the stored ones. `--help` lists the options.
+
+#[path = "../common/mod.rs"]
+mod common;
+mod demo;
+mod posters;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use distribute::{Message, Node, NodeName};
+use distribute_entities::{Entities, PostgresStore, RemoteStore, SqliteStore, entity};
+use pico_args::Arguments;
+use serde::{Deserialize, Serialize};
+use tracing_subscriber::prelude::*;
+
+use crate::common::{NodeOptions, Result, say};
+use crate::posters::Posters;
+
+#[derive(Default, Serialize, Deserialize, Message)]
+#[message(tag = "chat.room")]
+struct Room {
+    lines: Vec<String>,
+}
+
+#[entity]
+impl Room {
+    /// Returns after the line is stored.
+    fn post(&mut self, line: String) {
+        self.lines.push(line);
+    }
+
+    #[idempotent]
+    fn lines(&self) -> Vec<String> {
+        self.lines.clone()
+    }
+}
+
+const HELP: &str = "\
+  --postgres URL       database of the rooms, such as postgres://user:password@10.0.0.9/chat. Also for the demo
+  --sqlite FILE        file of the rooms, for hosts on one machine
+  --remote NAME        node that serves the file of the rooms, for hosts on any machine
+  --serve FILE         hosts nothing: serves this file to the hosts
+  --post SECONDS       hosts nothing: posts messages for this time, and compares them with the stored ones";
+
+#[tokio::main]
+async fn main() -> ExitCode {
+    common::exit_code(run().await)
+}
+
+async fn run() -> Result<()> {
+    let mut arguments = Arguments::from_env();
+    if arguments.contains("--help") {
+        say!("Without --name, the example runs a demo on this host. Options of one node:");
+        say!("  {}\n  {HELP}", NodeOptions::HELP);
+        return Ok(());
+    }
+    let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    tracing_subscriber::registry().with(log).with(common::log_filter()?).init();
+    let postgres: Option<String> = arguments.opt_value_from_str("--postgres")?;
+    let Some(options) = NodeOptions::take(&mut arguments)? else {
+        common::finish(arguments)?;
+        return demo::run(postgres).await;
+    };
+    let mut roles = Vec::from_iter(postgres.map(Role::Postgres));
+    roles.extend(arguments.opt_value_from_str("--sqlite")?.map(Role::Sqlite));
+    roles.extend(arguments.opt_value_from_str("--remote")?.map(Role::Remote));
+    roles.extend(arguments.opt_value_from_str("--serve")?.map(Role::Serve));
+    roles.extend(arguments.opt_value_from_str("--post")?.map(Role::Post));
+    common::finish(arguments)?;
+    let [role] = &roles[..] else {
+        return Err("a node needs one of --postgres, --sqlite, --remote, --serve and --post; see --help".into());
+    };
+
+    let node = options.builder()?.start().await?;
+    say!("node {}", node.name());
+    let done = tokio::select! {
+        done = play(&node, role) => done,
+        signalled = stop_signal() => signalled,
+    };
+    node.shutdown().await; // moves the rooms to the other hosts
+    done
+}
+
+enum Role {
+    Postgres(String),
+    Sqlite(PathBuf),
+    Remote(NodeName),
+    Serve(PathBuf),
+    Post(u32),
+}
+
+async fn play(node: &Node, role: &Role) -> Result<()> {
+    node.ready().await?;
+    let rooms = Entities::<Room>::new(node);
+    match role {
+        Role::Postgres(url) => rooms.host(PostgresStore::connect(url).await?).await?,
+        Role::Sqlite(file) => rooms.host(SqliteStore::open(file).await?).await?,
+        Role::Remote(server) => rooms.host(RemoteStore::new(node, server)).await?,
+        Role::Serve(file) => drop(RemoteStore::serve(node, SqliteStore::open(file).await?).await?),
+        Role::Post(seconds) => {
+            let posters = Posters::start(node);
+            tokio::time::sleep(Duration::from_secs((*seconds).into())).await;
+            return posters.compare().await;
+        }
+    }
+    say!("ready; end the input or press Ctrl-C to stop");
+    let mut input = common::input();
+    while input.recv().await.is_some() {}
+    Ok(())
+}
+
+async fn stop_signal() -> Result<()> {
+    #[cfg(unix)]
+    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    #[cfg(not(unix))]
+    let mut terminate = tokio::signal::windows::ctrl_close()?;
+    tokio::select! {
+        _ = terminate.recv() => Ok(()),
+        interrupted = tokio::signal::ctrl_c() => Ok(interrupted?),
+    }
+}
