@@ -7,6 +7,7 @@ mod change;
 mod cluster;
 mod contact;
 mod doctor;
+mod entities;
 mod output;
 mod remove;
 mod services;
@@ -30,6 +31,7 @@ Examples:
   distribute sessions shop desk         connections of two nodes
   distribute names user/                names that begin with `user/`
   distribute services                   methods, their calls and latencies
+  distribute entities                   hosts of entities, their shards and leases
   distribute events --follow            events of all members as they happen
   distribute top                        live view of the cluster
   distribute doctor                     looks for faults and explains them
@@ -79,6 +81,12 @@ enum Command {
     Services(services::Options),
     /// Lists the elections of all members and their leaders.
     Elections,
+    /// Lists the hosts of entities, with their leases, shards, active entities and moves.
+    Entities {
+        /// Lists only the kinds that begin with this text.
+        #[arg(default_value = "", hide_default_value = true)]
+        prefix: String,
+    },
     /// Prints the counters and gauges of nodes.
     Stats {
         /// The nodes. The default is the node to which the tool connects.
@@ -185,6 +193,7 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
             Command::Mailboxes { nodes } => show::mailboxes(&cluster, &nodes, output).await,
             Command::Services(options) => services::run(&cluster, &options, output).await,
             Command::Elections => show::elections(&cluster, output).await,
+            Command::Entities { prefix } => entities::run(&cluster, &prefix, output).await,
             Command::Stats { nodes, filter } => show::stats(&cluster, &nodes, &filter, output).await,
             Command::Events { nodes, follow, warnings } => {
                 show::events(&cluster, &nodes, follow, warnings, output).await

@@ -22,6 +22,7 @@ use crate::terminal::Terminal;
 mod addresses;
 #[path = "../../../tests/processes/children.rs"]
 mod children;
+mod entities;
 mod firewall;
 mod maintenance;
 #[path = "../../../tests/it/ports.rs"]

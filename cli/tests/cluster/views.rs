@@ -9,7 +9,7 @@ use crate::{Cluster, texts};
 
 impl Cluster {
     /// Starts a node in this process that joins the first one.
-    async fn join(&self, builder: NodeBuilder) -> Node {
+    pub(crate) async fn join(&self, builder: NodeBuilder) -> Node {
         let cookie = Cookie::load(self.file("cookie")).unwrap();
         let node = builder.cookie(cookie).join(&self.nodes[0].name).start().await.unwrap();
         node.ready().await.unwrap();

@@ -1,0 +1,93 @@
+//! Faults of the hosts of entities.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use distribute::NodeName;
+use distribute_entities::stats::{HostStats, HostStatus};
+
+use super::finding::Finding;
+use super::finding::Severity::{Note, Problem, Warning};
+use crate::cluster::Cluster;
+use crate::entities::collect;
+
+/// Time within which all hosts read the store again, with the default lease.
+const READ_INTERVAL: Duration = Duration::from_millis(1500);
+
+/// Examines the selected hosts, or all. The rest of `doctor` reports the nodes that do not answer.
+pub(super) async fn findings(cluster: &Cluster, selected: &[NodeName]) -> BTreeSet<Finding> {
+    let examine = async || {
+        let mut findings = BTreeSet::<Finding>::new();
+        for answers in collect(cluster, "").await.unwrap_or_default().into_values() {
+            let hosts: Vec<_> = answers.into_iter().filter_map(|(_, stats)| stats.ok()).collect();
+            let examined = hosts.iter().filter(|host| selected.is_empty() || selected.contains(host.node.name()));
+            findings.extend(examined.flat_map(|host| of_host(host, &hosts)));
+        }
+        findings
+    };
+    let first = examine().await;
+    if first.iter().all(|finding| finding.severity != Problem) {
+        return first;
+    }
+    // Hosts disagree briefly while one joins or leaves.
+    tokio::time::sleep(READ_INTERVAL).await;
+    let is_repeated =
+        |finding: &Finding| first.iter().any(|it| (it.cause, &it.subject) == (finding.cause, &finding.subject));
+    examine().await.into_iter().filter(|finding| finding.severity != Problem || is_repeated(finding)).collect()
+}
+
+fn of_host(host: &HostStats, all: &[HostStats]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut add = |severity, cause, node: &NodeName, text: String, advice: &str| {
+        findings.push(Finding::new(severity, cause, format!("{} on {node}", host.kind), text, advice));
+    };
+    let (own, counters) = (host.node.name(), &host.counters);
+    let check_store = "Check that the store runs, has space, and can be reached from this host.";
+    if host.lease.is_zero() {
+        if host.status != HostStatus::Draining {
+            let cause = host.store_error.as_deref().unwrap_or("its process or the store has stalled");
+            add(Problem, "entities-no-lease", own, format!("it has no lease, and rejects calls: {cause}"), check_store);
+        }
+        // Its view of the other hosts is outdated.
+        return findings;
+    }
+    if let Some(error) = &host.store_error {
+        add(Warning, "entities-store-errors", own, error.clone(), check_store);
+    }
+    let is_unlisted = |other: &&HostStats| !other.lease.is_zero() && host.hosts.iter().all(|it| it.node != other.node);
+    if let Some(other) = all.iter().find(is_unlisted) {
+        let text = format!("its store does not list the host {}, so both serve the same keys", other.node.name());
+        add(Problem, "entities-different-stores", own, text, "Give all hosts of a kind the same database or file.");
+    }
+    for listed in &host.hosts {
+        if !listed.is_renewing {
+            let advice = "The other hosts take its shards when its lease ends. Check its process and its store.";
+            add(Warning, "entities-host-failed", listed.node.name(), "it does not renew its lease".to_owned(), advice);
+        } else if !listed.is_member {
+            let text = "it uses the store, but other hosts do not see it as a live member".to_owned();
+            let advice = "Look for a partition, or for another cluster that uses the same store.";
+            add(Problem, "entities-foreign-host", listed.node.name(), text, advice);
+        }
+    }
+    if host.unowned_shards > 0 {
+        let text = format!("{} shards have no owner", host.unowned_shards);
+        add(Warning, "entities-unowned-shards", own, text, "If this lasts, no active host can write to the store.");
+    }
+    if let Some(error) = &host.activation_error {
+        let text =
+            format!("{} activations have failed since its start, the last of {error}", counters.failed_activations);
+        let advice = "The stored state is unchanged. Deploy a build that can read it, or repair the hook `activated`.";
+        add(Warning, "entities-activation-failed", own, text, advice);
+    }
+    if counters.overloaded_calls > 0 {
+        let text =
+            format!("it has rejected calls because of a limit ({} times since its start)", counters.overloaded_calls);
+        let advice = "Look for a hot key or a slow store. Add hosts, or raise the limits of `Hosting`.";
+        add(Warning, "entities-overloaded", own, text, advice);
+    }
+    if let Some(newest) = host.hosts.iter().map(|it| it.state_version).max().filter(|it| *it > host.state_version) {
+        let text = format!("its state has version {}, and that of another host {newest}", host.state_version);
+        add(Note, "entities-older-version", own, text, "This is normal during an update. It refuses newer state.");
+    }
+    findings
+}
