@@ -26,7 +26,8 @@ pub(crate) use self::calls::{
     CallFrame, CallHeader, CallSchemaRef, CallStatus, ReplyFailure, RequestOptions, ResponseMode,
 };
 pub(crate) use self::hello::{
-    ACCEPTS_BATCHES, ACCEPTS_MAILBOX_CALLS, ACCEPTS_SHAPES, ACCEPTS_STREAMS, Hello, MINOR, Mode, NodeFlags, Purpose,
+    ACCEPTS_ANNOUNCEMENTS, ACCEPTS_BATCHES, ACCEPTS_MAILBOX_CALLS, ACCEPTS_SHAPES, ACCEPTS_STREAMS, Hello, MINOR, Mode,
+    NodeFlags, Purpose,
 };
 use self::layout::{FirstOf, Form, Variants, Wire, codes, layouts};
 use self::membership::ShortId;

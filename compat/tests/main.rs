@@ -30,6 +30,7 @@ macro_rules! in_both_orders {
 mod actors;
 mod cluster;
 mod harness;
+mod large;
 #[path = "../../tests/it/ports.rs"]
 mod ports;
 mod rolling;

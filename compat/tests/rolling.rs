@@ -62,12 +62,12 @@ fn rolling_update_and_rollback_lose_no_call_and_give_no_name_twice(from: Build, 
     println!("{} calls, {} names", answered.len(), tickets.len());
 }
 
-fn texts(list: &Value) -> Vec<String> {
+pub(crate) fn texts(list: &Value) -> Vec<String> {
     serde_json::from_value(list.clone()).unwrap()
 }
 
 #[track_caller]
-fn unique(items: impl IntoIterator<Item = String>) -> BTreeSet<String> {
+pub(crate) fn unique(items: impl IntoIterator<Item = String>) -> BTreeSet<String> {
     let mut set = BTreeSet::new();
     for item in items {
         assert!(set.insert(item.clone()), "{item} occurs twice");

@@ -10,8 +10,8 @@ use crate::error::ConfigError;
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct MembershipConfig {
-    /// Interval between probes. Each probe checks one member, and all members are probed in turn. Default 1 s, as in
-    /// memberlist.
+    /// Interval between probes. Each probe checks one member, and all members are probed in turn. With more than 32
+    /// members, a node probes only its 16 neighbours. Default 1 s, as in memberlist.
     ///
     /// A crash is detected after 1.6 intervals on average, independent of the size of the cluster (SWIM, section 3.1).
     /// The member is declared dead when the suspicion times out. A shorter interval detects crashes sooner and costs
@@ -90,7 +90,7 @@ pub struct MembershipConfig {
     pub dead_retention: Duration,
     /// Number of members to which a node that cannot be dialled keeps connections open, its relays. Default 3, between 1
     /// and 64. All members can tell which ones these are, and reach the node through them.
-    /// Other members probe the node through them. With one, the failure of that member looks like the death of the node.
+    /// They probe the node, or other members do so through them. With one, the failure of that member looks like the death of the node.
     pub kept_connections: usize,
     /// Maximum number of known members, including dead ones that are still remembered. Default 16384, between 2 and
     /// 2^18. The name, addresses and metadata of a member take at most 1 KiB, plus the overhead of the tables.
@@ -242,7 +242,8 @@ pub struct RegistryConfig {
     /// the window shrinks to the data of one or two seconds, and to at least 16 KiB.
     pub replication_window: usize,
     /// Interval at which a node syncs its names and memberships with another node. Default 1 s. A sync costs one small
-    /// frame if there is no difference.
+    /// frame if there is no difference. With more than 32 members, each pause without a change is twice as long as the
+    /// previous one.
     pub sync_interval: Duration,
     /// Maximum number of mailboxes of this node that one peer may monitor. Default 131,072. More monitors are a
     /// protocol violation, which ends the session. All peers together may have eight times as many. Beyond that, the

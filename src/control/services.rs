@@ -15,7 +15,7 @@ use crate::names::ByName;
 use crate::proto::bootstrap::BootstrapPlan;
 use crate::proto::node::Input;
 use crate::proto::node::services::{self, Output, ServicesSetup};
-use crate::proto::registry::{self, ClaimOrder, ClaimResult, Params, RequestId};
+use crate::proto::registry::{self, ArbiterCounts, ClaimOrder, ClaimResult, Params, RequestId};
 use crate::proto::replication::Limits;
 use crate::proto::{monitor, sessions};
 use crate::session::Session;
@@ -55,6 +55,7 @@ pub(crate) fn setup(config: &Config, services: &RegistryOptions, flags: NodeFlag
             max_names: config.registry.max_names,
             max_claims: config.registry.max_claims,
             is_client: flags.client,
+            counts: ArbiterCounts::default(),
         },
         replication: Limits {
             max_owner: config.registry.max_entries_per_peer,

@@ -8,6 +8,10 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use crate::id::{NodeId, NodeName};
+use crate::proto::rendezvous::MAX_SMALL_CLUSTER;
+
+/// Maximum number of members that the founder of a large cluster dials per `settle_delay`.
+const MAX_DIALS: usize = 256;
 
 /// Rule that selects the founder of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,6 +86,8 @@ impl fmt::Display for Obstacle {
 pub(crate) enum Output {
     /// Fetch all names and groups of this peer. [`Input::Synced`] follows.
     SyncWith { peer: NodeId },
+    /// Open a session with this member.
+    Dial { peer: NodeName },
     /// This node is ready.
     Ready { is_founder: bool },
     /// Notify the peer that this node is ready.
@@ -103,13 +109,26 @@ pub(crate) struct Bootstrap {
     /// Peer from which names and groups are being fetched.
     source: Option<NodeId>,
     due: Option<Instant>,
+    /// Time of the next dials. A founder needs a session with each member, and probes reach only its neighbours.
+    next_dials: Option<Instant>,
     outputs: VecDeque<Output>,
 }
 
 impl Bootstrap {
     pub(crate) fn new(id: NodeId, plan: BootstrapPlan, settle_delay: Duration, now: Instant) -> Self {
         let (peers, live, outputs) = (BTreeMap::new(), BTreeSet::new(), VecDeque::new());
-        let mut this = Self { id, plan, settle_delay, is_ready: false, peers, live, source: None, due: None, outputs };
+        let mut this = Self {
+            id,
+            plan,
+            settle_delay,
+            is_ready: false,
+            peers,
+            live,
+            source: None,
+            due: None,
+            next_dials: None,
+            outputs,
+        };
         if matches!(this.plan, BootstrapPlan::Found | BootstrapPlan::Expect(0 | 1)) {
             this.become_ready(true);
         }
@@ -126,7 +145,7 @@ impl Bootstrap {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.due
+        self.due.into_iter().chain(self.next_dials).min()
     }
 
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
@@ -158,6 +177,11 @@ impl Bootstrap {
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
+        if self.next_dials.take_if(|due| *due <= now).is_some() {
+            let members = self.live.iter().filter(|node| **node != self.id && !self.peers.contains_key(node));
+            self.outputs.extend(members.take(MAX_DIALS).map(|node| Output::Dial { peer: node.name().clone() }));
+            self.advance(now);
+        }
         if self.due.is_some_and(|due| due <= now) {
             self.due = None;
             if self.should_found_cluster() {
@@ -168,7 +192,7 @@ impl Bootstrap {
 
     fn become_ready(&mut self, is_founder: bool) {
         self.is_ready = true;
-        (self.due, self.source) = (None, None);
+        (self.due, self.next_dials, self.source) = (None, None, None);
         self.outputs.push_back(Output::Ready { is_founder });
         self.outputs.extend(self.peers.keys().map(|peer| Output::SendReady { peer: peer.clone() }));
     }
@@ -184,6 +208,8 @@ impl Bootstrap {
             self.source = Some(peer.clone());
             self.outputs.push_back(Output::SyncWith { peer: peer.clone() });
         }
+        let must_dial = self.source.is_none() && self.live.len() >= MAX_SMALL_CLUSTER && self.has_lowest_name();
+        self.next_dials = must_dial.then(|| self.next_dials.unwrap_or(now + self.settle_delay));
         if !self.should_found_cluster() {
             self.due = None;
         } else if self.due.is_none() {
@@ -193,7 +219,11 @@ impl Bootstrap {
 
     /// Whether all expected nodes are up, none is ready, and this node has the lowest name.
     fn should_found_cluster(&self) -> bool {
-        !self.is_ready && self.obstacle().is_none()
+        !self.is_ready && self.has_lowest_name() && self.obstacle().is_none()
+    }
+
+    fn has_lowest_name(&self) -> bool {
+        self.live.first().into_iter().chain(self.peers.keys().next()).all(|node| node.name() >= self.id.name())
     }
 
     /// Returns why this node is not ready. `None` if it is, or if it is about to found the cluster.

@@ -24,8 +24,8 @@ use crate::id::{ClusterName, NodeId, NodeName, is_relayed, max_generation};
 use crate::identity::{HandshakeRole, HelloKey, ProofInput};
 use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
 use crate::wire::{
-    ACCEPTS_BATCHES, ACCEPTS_MAILBOX_CALLS, ACCEPTS_SHAPES, ACCEPTS_STREAMS, CloseCode, Frame, Hello, MINOR, Mode,
-    NodeFlags, Purpose, WireError,
+    ACCEPTS_ANNOUNCEMENTS, ACCEPTS_BATCHES, ACCEPTS_MAILBOX_CALLS, ACCEPTS_SHAPES, ACCEPTS_STREAMS, CloseCode, Frame,
+    Hello, MINOR, Mode, NodeFlags, Purpose, WireError,
 };
 
 /// Properties of the TLS connection.
@@ -199,7 +199,11 @@ impl Handshake {
             minor: MINOR,
             role: self.role as u8,
             generation: id.born(),
-            capabilities: ACCEPTS_BATCHES | ACCEPTS_MAILBOX_CALLS | ACCEPTS_SHAPES | ACCEPTS_STREAMS,
+            capabilities: ACCEPTS_BATCHES
+                | ACCEPTS_MAILBOX_CALLS
+                | ACCEPTS_SHAPES
+                | ACCEPTS_STREAMS
+                | ACCEPTS_ANNOUNCEMENTS,
             max_message: *max_message,
             codecs: vec![crate::codec::BINCODE],
             cluster: cluster.as_str().to_owned(),
@@ -298,6 +302,7 @@ impl Handshake {
             accepts_mailbox_calls: hello.capabilities & ACCEPTS_MAILBOX_CALLS != 0,
             accepts_shapes: hello.capabilities & ACCEPTS_SHAPES != 0,
             accepts_streams: hello.capabilities & ACCEPTS_STREAMS != 0,
+            accepts_announcements: hello.capabilities & ACCEPTS_ANNOUNCEMENTS != 0,
             observed_address: hello.observed_address,
             purpose: hello.purpose,
         })

@@ -8,6 +8,7 @@
 //! | Module | Content |
 //! |---|---|
 //! | `probe`, `probe_order` | failure detection; order of probes |
+//! | `neighbours` | the members that a node of a large cluster probes and gossips to |
 //! | `suspicion` | time to refute a suspicion |
 //! | `ports` | members whose host reports a closed port |
 //! | `merge` | precedence of reports about members |
@@ -21,6 +22,7 @@ mod capacity;
 mod dissemination;
 pub(crate) mod member;
 pub(crate) mod merge;
+mod neighbours;
 mod ports;
 mod probe;
 pub(crate) mod probe_order;
@@ -40,6 +42,7 @@ use bytes::Bytes;
 use self::capacity::SessionsRequest;
 use self::dissemination::UpdateQueue;
 pub(crate) use self::member::{Member, MemberChange, MemberState, MembershipStats};
+use self::neighbours::Neighbours;
 pub(crate) use self::ports::PortEvent;
 use self::ports::Ports;
 use self::probe::{ForwardedProbe, Probe};
@@ -274,6 +277,7 @@ pub(crate) struct Membership {
     table: Table,
     peers: Peers,
     order: ProbeOrder,
+    neighbours: Neighbours,
     probes: Vec<Probe>,
     /// Members that are probed out of turn as soon as another probe ends.
     urgent_probes: VecDeque<Slot>,
@@ -336,6 +340,10 @@ struct ConnectedMember {
     path: PathInfo,
     /// Time of the last response or application data.
     last_active: Instant,
+    /// Time of the last ping from the member.
+    last_ping: Option<Instant>,
+    /// Time at which this node last started a sync with the member.
+    last_sync: Option<Instant>,
     sync_budget: SyncBudget,
     sessions_request: Option<SessionsRequest>,
 }
@@ -391,6 +399,7 @@ impl Membership {
             own,
             params,
             order: ProbeOrder::new(&mut rng),
+            neighbours: Neighbours::default(),
             rng,
             table,
             peers: Peers::new(),
@@ -638,7 +647,7 @@ impl Membership {
         match frame {
             SwimFrame::Ping { seq, incarnation } => {
                 self.apply_alive(from, incarnation, None, from, now);
-                self.on_ping(from, transport, seq);
+                self.on_ping(from, transport, seq, now);
             }
             SwimFrame::Ack { seq, incarnation } => {
                 // An ack from a helper carries the incarnation of the probed member.
@@ -709,8 +718,16 @@ impl Membership {
         let is_new_member = known.is_none();
         self.with_session.insert(slot);
         if let Err(at) = self.peers.binary_search_by_key(&slot, |peer| peer.slot) {
-            let (sync_budget, sessions_request) = (SyncBudget::default(), None);
-            self.peers.insert(at, ConnectedMember { slot, path, last_active: now, sync_budget, sessions_request });
+            let peer = ConnectedMember {
+                slot,
+                path,
+                last_active: now,
+                last_ping: None,
+                last_sync: None,
+                sync_budget: SyncBudget::default(),
+                sessions_request: None,
+            };
+            self.peers.insert(at, peer);
         }
         if let Some(peer) = self.peer_mut(slot) {
             (peer.path, peer.last_active) = (path, now);
@@ -724,7 +741,7 @@ impl Membership {
         }
         self.notify_subject(slot);
         // A sync also gives the peer the missing data about this node.
-        if is_new_member || !self.is_synced || !self.is_live(slot) {
+        if is_new_member || !self.is_synced || !self.is_live(slot) || self.is_neighbour(slot) {
             self.sync_with(slot, now);
         }
         if !self.updates.is_empty() {

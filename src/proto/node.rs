@@ -22,6 +22,7 @@
 //! | a dial failed | the same event |
 //! | another member joined or returned | the member is live |
 //! | another member died, left or was forgotten | the member is gone; its session has ended before |
+//! | the neighbours have changed | the same event |
 //! | a member was superseded | the old generation is gone, then the new one is live |
 //!
 //! Membership and the services do not learn of sessions with hidden nodes. [`nat`] adds relays and hole punching.
@@ -270,6 +271,9 @@ impl Node {
         }
         if self.membership.poll_timeout().is_some_and(|due| due <= now) {
             self.membership.handle_timeout(now);
+            if let Some(neighbours) = self.membership.take_changed_neighbours() {
+                self.notify_services(services::Input::Neighbours(neighbours), now);
+            }
             self.settle(now);
         }
         if self.call_backs.poll_timeout().is_some_and(|due| due <= now) {
@@ -401,11 +405,12 @@ impl Node {
                 (None, None)
             }
             sessions::Output::SessionUp { session, peer } => {
-                let VerifiedPeer { id, addresses, flags, source, .. } = &**peer;
+                let VerifiedPeer { id, addresses, flags, source, accepts_announcements, .. } = &**peer;
                 let peer = ConnectedPeer { id: id.clone(), addresses: addresses.clone(), flags: *flags };
                 self.peers.insert(*session, peer);
                 let (peer, source, is_client) = (id.clone(), *source, flags.client);
-                (None, Some(services::Input::SessionUp { peer, source, is_client }))
+                let accepts_announcements = *accepts_announcements;
+                (None, Some(services::Input::SessionUp { peer, source, is_client, accepts_announcements }))
             }
             sessions::Output::Activate { session, .. } => {
                 self.connected.insert(*session);

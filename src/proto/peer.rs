@@ -28,6 +28,8 @@ pub(crate) struct VerifiedPeer {
     pub(crate) accepts_shapes: bool,
     /// Whether the peer accepts streamed requests, and a QUIC stream for each streaming call.
     pub(crate) accepts_streams: bool,
+    /// Whether the peer accepts the service frames of large clusters.
+    pub(crate) accepts_announcements: bool,
     /// Address of this node as seen by the peer.
     pub(crate) observed_address: Option<SocketAddr>,
     pub(crate) purpose: Purpose,

@@ -2,7 +2,8 @@
 //!
 //! Each node writes the bindings of its own mailboxes to its own log. Every node derives the owner of a name from all
 //! bindings of that name, with the same deterministic rule. To prevent two owners at the same time, a claim needs the
-//! votes of a majority of three arbiters. Rendezvous hashing selects the arbiters from the nodes that are ready.
+//! votes of a majority of three arbiters. Rendezvous hashing selects the arbiters from the nodes that are ready,
+//! or in a large cluster from a few of them.
 
 mod arbiters;
 pub(crate) mod bindings;
@@ -11,25 +12,33 @@ mod claims;
 mod conflicts;
 pub(crate) mod coordinator;
 pub(crate) mod owner;
+mod selection;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-pub(crate) use self::arbiters::ARBITERS;
 use self::arbiters::Arbiters;
 use self::bindings::NameRecord;
 pub(crate) use self::claimant::ClaimRequest;
 use self::claimant::PendingClaim;
 use self::claims::{Claimant, ReceivedClaim, RoundId};
 use self::coordinator::ClaimRound;
+pub(crate) use self::selection::ArbiterCounts;
+use self::selection::Selection;
 use crate::error::RegistryError;
 use crate::id::{MailboxId, NodeId, NodeName, max_generation};
 use crate::names::ByName;
 use crate::wire::services::Text;
 use crate::wire::services::registry::{ClaimId, RegistryFrame as Frame, RegistryRequest, RegistryResponse};
 use crate::wire::services::replication::EntryState;
+
+/// Number of arbiters per name, if enough nodes are ready.
+pub(crate) const ARBITERS: usize = 3;
+
+/// Maximum number of members that are dialled at the same time to find out whether they are arbiters.
+const MAX_DIALS: usize = 32;
 
 /// Rule that selects the winner of two bindings of one name. It must be the same on every node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,6 +72,7 @@ pub(crate) struct Params {
     pub(crate) max_claims: usize,
     /// Whether this node is a client, which is never an arbiter.
     pub(crate) is_client: bool,
+    pub(crate) counts: ArbiterCounts,
 }
 
 /// Owner of a name, as this node sees it.
@@ -163,6 +173,12 @@ pub(crate) enum Input {
         node: NodeId,
         is_arbiter: bool,
     },
+    /// The log of another node says whether it is an arbiter in the scope.
+    Listing {
+        scope: Text,
+        node: NodeId,
+        listing: Listing,
+    },
     /// A session with the peer started.
     SessionUp {
         peer: NodeId,
@@ -238,6 +254,16 @@ pub(crate) enum Input {
     Withdraw,
 }
 
+/// What the log of a node says about its role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Listing {
+    Listed,
+    Unlisted,
+    StandingBy,
+    /// The node leaves, and does not wait until its votes are handed over.
+    Leaving,
+}
+
 /// Reason why a state became visible or hidden.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChangeCause {
@@ -257,6 +283,11 @@ pub(crate) enum Output {
     /// Open a session with this node.
     Dial {
         peer: NodeName,
+    },
+    /// Send the role of this node to a peer with a session.
+    SendRole {
+        scope: Text,
+        peer: NodeId,
     },
     /// Write a state to this node's log. [`Input::Written`] must follow for each write, in the same order.
     Write {
@@ -345,6 +376,10 @@ pub(crate) struct Registry {
     is_leaving: bool,
     peers: BTreeSet<NodeId>,
     live: BTreeSet<NodeId>,
+    /// Other live members that can be dialled and are not clients.
+    candidates: BTreeSet<NodeId>,
+    is_large: bool,
+    has_standbys: bool,
     /// Live members that were dialled because they are or may be arbiters, and whether the dial is still pending.
     dialled: BTreeMap<NodeId, bool>,
     /// Other nodes that are in `live`, but neither in `peers` nor in `dialled`.
@@ -392,6 +427,7 @@ pub(crate) struct Registry {
 struct ScopeState {
     names: HashMap<Text, NameRecord>,
     arbiters: Arbiters,
+    selection: Selection,
     /// Log version of the last name that this node wrote.
     own_version: u64,
     /// Names whose release is remembered, oldest first.
@@ -497,6 +533,10 @@ enum Timer {
         epoch: u64,
         node: NodeId,
     },
+    /// Search for listed nodes that have not declared themselves.
+    Introduction {
+        scope: Text,
+    },
     Round(RoundId),
     Challenge {
         scope: Text,
@@ -538,6 +578,9 @@ impl Registry {
             is_leaving: false,
             peers: BTreeSet::new(),
             live: BTreeSet::new(),
+            candidates: BTreeSet::new(),
+            is_large: false,
+            has_standbys: false,
             dialled: BTreeMap::new(),
             uncontacted: BTreeSet::new(),
             own_names: BTreeMap::new(),
@@ -602,6 +645,13 @@ impl Registry {
                 self.on_written(then, version, now);
             }
             Input::Arbiter { scope, node, is_arbiter } => self.on_declaration(&scope, &node, is_arbiter, now),
+            Input::Listing { scope, node, listing } => {
+                self.has_standbys |= listing == Listing::StandingBy;
+                if listing == Listing::Leaving {
+                    self.on_arbiter_lost(&scope, &node, now);
+                }
+                self.on_listing(&scope, &node, listing == Listing::Listed, now);
+            }
             Input::SessionUp { peer } => self.on_session_start(peer, now),
             Input::SessionDown { peer } => self.on_session_end(&peer, now),
             Input::DialFailed { peer } => self.on_dial_failed(&peer, now),
@@ -609,6 +659,9 @@ impl Registry {
                 self.live.insert(node.clone());
                 if !may_be_arbiter {
                     self.dialled.insert(node.clone(), false);
+                } else if node != self.id {
+                    self.candidates.insert(node.clone());
+                    self.update_size();
                 }
                 self.update_uncontacted(&node);
                 self.on_arbiter_alive(&node, now);
@@ -651,6 +704,7 @@ impl Registry {
                 }
                 Timer::Handover { scope, epoch } => self.on_handover_timeout(&scope, epoch, now),
                 Timer::PendingGrants { scope, epoch, node } => self.on_pending_grants_timer(&scope, epoch, &node, now),
+                Timer::Introduction { scope } => self.introduce(&scope, now),
                 Timer::Round(round) => self.on_round_timeout(round, now),
                 Timer::Challenge { scope, name } => {
                     self.challenges.remove(&(scope.clone(), name.clone()));
@@ -699,16 +753,21 @@ impl Registry {
         let generations = self.dialled.range_mut(NodeId::new(peer.clone(), 0)..);
         generations.take_while(|(node, _)| node.name() == peer).for_each(|(_, is_pending)| *is_pending = false);
         self.dial_for_handover(1);
+        self.on_witness_unreachable(peer, now);
     }
 
     fn on_member_gone(&mut self, node: &NodeId, is_final: bool, now: Instant) {
         self.live.remove(node);
+        self.candidates.remove(node);
+        self.update_size();
         self.dialled.remove(node);
         self.uncontacted.remove(node);
         self.rivals_dialled.retain(|(rival, _, _)| rival != node);
         self.on_owner_gone(node);
         let scopes: Vec<Text> = self.scopes.keys().cloned().collect();
         for scope in scopes {
+            self.on_arbiter_lost(&scope, node, now);
+            self.forget_listed(&scope, node);
             self.set_arbiter(&scope, node, false, now);
             self.forget_votes_for(&scope, node);
             self.cancel_transfers(&scope, node);
@@ -740,6 +799,7 @@ impl Registry {
                 self.advance_clock(clock, now);
                 self.on_withdrawal(&from, &scope, &name, &claim_id, now);
             }
+            Frame::Role { scope, is_arbiter, others } => self.on_role(&from, &scope, is_arbiter, &others, now),
             Frame::Forward { from: origin, to, frame } => self.on_forwarded(from, origin, to, *frame, now),
         }
     }
@@ -762,7 +822,7 @@ impl Registry {
             RegistryRequest::Release { .. } | RegistryRequest::Update { .. } => {
                 return self.handle_owner_request(requester, request);
             }
-            RegistryRequest::PendingGrants { scope } => self.pending_grants(&from, &scope),
+            RegistryRequest::PendingGrants { scope } => return self.on_pending_grants_request(from, number, &scope),
         };
         self.respond(from, number, response);
     }

@@ -3,6 +3,9 @@
 
 use crate::id::NodeId;
 
+/// Number of nodes up to which each one works with all others. In a larger cluster, hashes select a few of them.
+pub(crate) const MAX_SMALL_CLUSTER: usize = 32;
+
 /// Returns the `count` nodes with the lowest weights for this key, in ascending order.
 pub(crate) fn first<'a>(nodes: impl IntoIterator<Item = &'a NodeId>, key: &str, count: usize) -> Vec<&'a NodeId> {
     let mut best: Vec<(u64, &NodeId)> = Vec::with_capacity(count + 1);

@@ -13,13 +13,14 @@
 //! ```
 //!
 //! While an owner is connected and responds, only its own log counts. Otherwise the replicas of other nodes count:
-//! `sync` finds the newest, and `fetch` requests it.
+//! `sync` finds the newest, and `fetch` requests it. In a large cluster, `spread` announces it.
 
 mod fetch;
 mod log;
 mod pace;
 mod peer;
 mod replica;
+mod spread;
 mod sync;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,6 +31,7 @@ use self::log::Log;
 use self::pace::Silence;
 use self::peer::{PeerProgress, SendProgress, Sources};
 use self::replica::{ApplyResult, Batch, Liveness, Owners};
+use self::spread::Spread;
 use crate::id::{NodeId, NodeName, Source};
 use crate::wire::services::Text;
 use crate::wire::services::replication::{
@@ -61,6 +63,7 @@ pub(crate) enum Input {
     SessionUp {
         peer: NodeId,
         source: Source,
+        accepts_announcements: bool,
     },
     /// The peer connected or disconnected; its session continues. `Up` does not imply a connection.
     Connected {
@@ -179,6 +182,9 @@ pub(crate) struct Replication {
     syncing: BTreeSet<NodeId>,
     /// Peers that may have offers. `fetch_offers` removes the peers that have none.
     offering: BTreeSet<NodeId>,
+    /// Peers to which this node has not sent its `Status` yet: see `fetch`.
+    postponed: BTreeSet<NodeId>,
+    spread: Spread,
     /// Requested logs.
     fetches: BTreeMap<(Text, NodeId), LogFetch>,
     last_fetch: u64,
@@ -208,6 +214,8 @@ impl Replication {
             peers: BTreeMap::new(),
             syncing: BTreeSet::new(),
             offering: BTreeSet::new(),
+            postponed: BTreeSet::new(),
+            spread: Spread::default(),
             fetches: BTreeMap::new(),
             last_fetch: 0,
             has_copied: false,
@@ -236,8 +244,11 @@ impl Replication {
 
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
         match input {
-            Input::SessionUp { peer, source } => self.on_session_up(peer, source),
+            Input::SessionUp { peer, source, accepts_announcements } => {
+                self.on_session_up(peer, PeerProgress::new(source, accepts_announcements))
+            }
             Input::Connected { peer } => {
+                self.spread.on_change();
                 if let Some(state) = self.peers.get_mut(&peer) {
                     (state.is_connected, state.silence) = (true, Silence::default());
                     self.push(&peer);
@@ -251,17 +262,22 @@ impl Replication {
             }
             Input::SessionDown { peer } => self.on_session_down(&peer),
             Input::Frame { from, frame } => self.on_frame(&from, frame, now),
-            Input::Live { node } => self.on_live(node),
+            Input::Live { node } => self.on_live(node, now),
             Input::Dead { node } => self.on_dead(&node),
             Input::GenerationEnded { node } => self.on_generation_ended(&node),
             Input::SyncWith { peer } => self.sync_with(&peer),
         }
+        self.send_postponed_statuses();
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         if self.next_round <= now {
             self.next_round = now + self.limits.sync_interval;
             self.start_comparisons(now);
+            self.send_postponed_statuses();
+        }
+        if self.spread.deadline().is_some_and(|due| due <= now) {
+            self.announce(now);
         }
     }
 
@@ -270,7 +286,7 @@ impl Replication {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        Some(self.next_round)
+        Some(self.spread.deadline().map_or(self.next_round, |due| due.min(self.next_round)))
     }
 
     /// Returns the keys of this node's group memberships in one scope.
@@ -352,23 +368,33 @@ impl Replication {
         }
     }
 
-    /// Starts a session: reports to the peer which versions of its logs this node has, so that the peer sends the rest.
-    fn on_session_up(&mut self, peer: NodeId, source: Source) {
+    fn on_session_up(&mut self, peer: NodeId, mut progress: PeerProgress) {
         self.on_session_down(&peer);
+        if self.is_being_relayed(&peer) {
+            progress.is_postponed = true;
+            self.postponed.insert(peer.clone());
+        } else {
+            self.send_status(&peer);
+        }
+        self.peers.insert(peer, progress);
+    }
+
+    /// Reports to a peer which versions of its logs this node has, so that the peer sends the rest.
+    fn send_status(&mut self, peer: &NodeId) {
         let summaries = self.scopes.iter().map(|scope| {
-            let log = self.owners.replica(&peer, scope).map(|replica| &replica.log);
+            let log = self.owners.replica(peer, scope).map(|replica| &replica.log);
             let (version, digest) = log.map_or((0, 0), |log| (log.version(), log.digest()));
             OwnLogSummary { scope: scope.clone(), version, digest }
         });
         let frame = Frame::Status { scopes: summaries.collect() };
-        self.send(&peer, frame);
-        self.peers.insert(peer, PeerProgress::new(source));
+        self.send(peer, frame);
     }
 
     fn on_session_down(&mut self, peer: &NodeId) {
         self.peers.remove(peer);
         self.syncing.remove(peer);
         self.offering.remove(peer);
+        self.postponed.remove(peer);
         self.fetches.retain(|_, fetch| fetch.peer != *peer);
         self.owners.cancel_snapshots(peer);
         if let Some(owner) = self.owners.nodes.get_mut(peer) {
@@ -380,14 +406,20 @@ impl Replication {
         }
     }
 
-    fn on_live(&mut self, node: NodeId) {
+    fn on_live(&mut self, node: NodeId, now: Instant) {
         if node == self.id || self.owners.is_live(&node) {
             return;
         }
         self.owners.show(&node);
         self.on_owner_known(&node);
         self.owners.report(&node, ChangeCause::Synced, &mut self.outputs);
-        self.fetch_offers();
+        self.spread.on_change();
+        for scope in self.scopes.clone() {
+            if self.owners.version(&node, &scope) > 0 {
+                self.announce_soon(&scope, &node, &node, now);
+            }
+        }
+        self.fetch_early_offers(&node);
     }
 
     fn on_dead(&mut self, node: &NodeId) {
@@ -439,6 +471,8 @@ impl Replication {
             Frame::Digest { scope, digest } => self.on_digest(from, &scope, digest),
             Frame::LogVector { scope, logs, is_request } => self.on_vector(from, &scope, logs, is_request, now),
             Frame::LogRequest { scope, owner, since } => self.on_log_request(from, scope, owner, since),
+            Frame::Announcement { scope, logs } => self.on_announcement(from, &scope, logs, now),
+            Frame::Buckets { scope, is_request, digests } => self.on_buckets(from, &scope, &digests, is_request),
         }
     }
 
@@ -474,6 +508,7 @@ impl Replication {
         let key = (scope.clone(), owner.clone());
         let is_requested = self.fetches.get(&key).is_some_and(|fetch| fetch.peer == *from);
         let is_accepted = is_from_owner || is_requested && self.owners.is_live(owner) && !self.is_direct(owner);
+        let before = self.owners.version(owner, scope);
         let outcome = if is_accepted {
             let own = self.own_size();
             let Self { owners, limits, counters, outputs, .. } = self;
@@ -482,6 +517,7 @@ impl Replication {
             self.count_contradictions(owner, scope, &batch.entries);
             None
         };
+        let later_offer = self.fetches.get(&key).filter(|_| is_last).and_then(|fetch| fetch.later_offer.clone());
         match outcome {
             Some(ApplyResult::Violation(violation)) => return self.report_violation(from, violation),
             Some(ApplyResult::Complete) => self.end_fetch(&key, Some(from)),
@@ -506,6 +542,12 @@ impl Replication {
         if outcome.is_some() {
             self.on_log_advanced(owner, scope);
             self.fetch(from);
+            if let Some((peer, version)) = later_offer {
+                self.fetch_from(&peer, key, version);
+            }
+            if is_last && version > before {
+                self.announce_soon(scope, owner, from, now);
+            }
         }
     }
 

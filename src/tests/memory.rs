@@ -49,6 +49,7 @@ fn peer(n: u64) -> VerifiedPeer {
         accepts_mailbox_calls: true,
         accepts_shapes: true,
         accepts_streams: true,
+        accepts_announcements: true,
         observed_address: None,
         purpose: Purpose::Session,
     }

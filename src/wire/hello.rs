@@ -28,6 +28,10 @@ pub(crate) const ACCEPTS_SHAPES: u64 = 4;
 /// Bit in [`Hello::capabilities`]: the node accepts streamed requests, and [`StreamKind::Items`](super::StreamKind::Items).
 pub(crate) const ACCEPTS_STREAMS: u64 = 8;
 
+/// Bit in [`Hello::capabilities`]: the node accepts announcements of logs, digests of their buckets, and the roles of
+/// arbiters.
+pub(crate) const ACCEPTS_ANNOUNCEMENTS: u64 = 16;
+
 codes! {
     /// Authentication of a node in the HELLO exchange.
     pub(crate) enum Mode: "mode" { Cookie = 1, Pki = 2, Both = 3 }

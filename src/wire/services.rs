@@ -59,18 +59,19 @@ const READY: u8 = 0x80;
 
 const ELECTION: u8 = 0xb0;
 
-/// Type of [`ReplicationFrame::Digest`].
-const DIGEST: u8 = 0x84;
+/// Types of the [`ServiceFrame::is_background`] frames.
+const BACKGROUND: [u8; 3] = [0x84, 0x87, 0x88];
 
 /// Returns whether the frame is an encoded [`ServiceFrame::is_background`] frame.
 pub(crate) fn is_background(frame: &Frame) -> bool {
-    frame.kind == DIGEST
+    BACKGROUND.contains(&frame.kind)
 }
 
 impl ServiceFrame {
-    /// Returns whether the frame is sent periodically, so that no operation waits for it.
+    /// Returns whether the frame only compares state, so that no operation waits for it.
     pub(crate) fn is_background(&self) -> bool {
-        matches!(self, Self::Replication(ReplicationFrame::Digest { .. }))
+        use ReplicationFrame::{Announcement, Buckets, Digest};
+        matches!(self, Self::Replication(Digest { .. } | Announcement { .. } | Buckets { .. }))
     }
 
     /// Appends the frame. Its body must have at most [`MAX_CONTROL`] bytes.

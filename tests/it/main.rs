@@ -19,6 +19,7 @@ mod groups;
 mod guide;
 mod inspect;
 mod joining;
+mod large;
 mod lifecycle;
 mod loopback;
 mod macros;

@@ -43,7 +43,8 @@ use crate::views::subscription::Subscription;
 /// Three nodes, the arbiters, decide which mailbox gets a name. They are selected by the name and the current members.
 /// A majority of them is sufficient, and [`register`](Self::register) waits for their grant. A node acts as an arbiter
 /// once it is *ready*, which means that it has received the existing names. See [`Node::ready`](crate::Node::ready).
-/// Claims of a node that is not ready fail with [`RegistryError::NotReady`].
+/// Claims of a node that is not ready fail with [`RegistryError::NotReady`]. In a cluster of more than 32 members, five
+/// members share the work of the arbiters for each scope.
 ///
 /// # Conflicts
 /// Two mailboxes can get the same name only if their arbiters cannot reach each other: on the two sides of a partition,

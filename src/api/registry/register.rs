@@ -150,7 +150,7 @@ impl<M> Register<M> {
         self
     }
 
-    /// Waits until all live members in the scope know the name.
+    /// Waits until all live members in the scope know the name. This node connects to each of them.
     ///
     /// If a member does not confirm it in time, the result is [`RegistryError::NotEverywhere`]. The name remains
     /// registered.

@@ -64,7 +64,9 @@ impl Membership {
         }
         let slot = self.table.insert(record);
         self.emit(slot, MemberChange::Joined);
-        self.queue_member_info(slot);
+        if has_session || !self.leaves_joins_to_syncs() {
+            self.queue_member_info(slot);
+        }
         Some(slot)
     }
 

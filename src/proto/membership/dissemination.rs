@@ -29,6 +29,8 @@ pub(super) struct UpdateQueue {
     publications: usize,
     own_publications: usize,
     last_seq: u64,
+    /// Value of `last_seq` at the last call of `take_new`.
+    taken_seq: u64,
 }
 
 /// Order of sending: updates before publications, then the least sent, then the newest.
@@ -58,6 +60,10 @@ pub(super) fn max_transmissions(multiplier: u32, live: usize) -> u32 {
 impl UpdateQueue {
     pub(super) fn is_empty(&self) -> bool {
         self.queue.is_empty()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.queue.len()
     }
 
     pub(super) fn publications(&self) -> usize {
@@ -93,6 +99,20 @@ impl UpdateQueue {
         self.queue.remove(&old.order);
         self.publications -= usize::from(old.order.is_publication);
         self.own_publications -= usize::from(old.is_own_publication);
+    }
+
+    /// Returns the updates that were queued since the last call, up to `max` bytes. They stay in the queue.
+    fn take_new(&mut self, max: usize) -> Vec<u8> {
+        let taken = std::mem::replace(&mut self.taken_seq, self.last_seq);
+        let mut packet = Vec::new();
+        for order in self.queue.iter().take_while(|_| max > 0).filter(|order| order.newest_first.0 > taken) {
+            let frame = &self.updates[&order.subject].frame;
+            if packet.len() + frame.len() > max {
+                break;
+            }
+            packet.extend_from_slice(frame);
+        }
+        packet
     }
 
     /// Appends as many updates as fit into a packet of `max` bytes. Each update is dropped after it has been sent
@@ -131,16 +151,30 @@ impl UpdateQueue {
 /// Packet size while the path is unknown: the datagram size at the smallest MTU of QUIC, in bytes.
 const DEFAULT_DATAGRAM_SIZE: usize = 1162;
 
+/// Maximum size of the updates that an outbound-only neighbour receives per gossip interval, in bytes.
+const MAX_WARD_UPDATES: usize = 16 * 1024;
+
 impl Membership {
     /// Sends frames to a peer. Queued updates fill the rest of a datagram.
     pub(super) fn send(&mut self, to: Slot, transport: Transport, priority: PacketPriority, frames: &[SwimFrame]) {
+        let mut packet = Vec::new();
+        frames.iter().for_each(|frame| frame.put(&mut packet));
+        self.send_packet(to, transport, priority, packet, true);
+    }
+
+    fn send_packet(
+        &mut self,
+        to: Slot,
+        transport: Transport,
+        priority: PacketPriority,
+        mut packet: Vec<u8>,
+        is_filled: bool,
+    ) {
         let Some(peer) = self.peer(to) else { return };
         let max = if peer.path.max_datagram == 0 { DEFAULT_DATAGRAM_SIZE } else { peer.path.max_datagram };
         let Some(id) = self.table.get(to).map(|record| record.identity.id.clone()) else { return };
-        let mut packet = Vec::new();
-        frames.iter().for_each(|frame| frame.put(&mut packet));
         let transport = if packet.len() > max { Transport::Stream } else { transport };
-        if transport == Transport::Datagram {
+        if transport == Transport::Datagram && is_filled {
             let limit = max_transmissions(self.params.retransmit_multiplier, self.table.live());
             self.updates.fill(&mut packet, max, limit);
         }
@@ -185,19 +219,30 @@ impl Membership {
     }
 
     /// Sends queued updates to a few random peers. These include recently dead ones, so that they can refute a wrong
-    /// death.
+    /// death. Outbound-only neighbours receive each update once, because they have too few peers to rely on chance.
     pub(super) fn gossip(&mut self, now: Instant) {
-        let mut peers: Vec<_> = self.peers.iter().map(|peer| peer.slot).collect();
-        peers.retain(|slot| {
-            let is_recently_removed =
-                self.removed.get(slot).is_some_and(|since| *since + self.params.gossip_to_dead_time > now);
-            self.is_live(*slot) || is_recently_removed
-        });
+        let wards: Vec<_> = self.connected_neighbours().filter(|slot| !self.is_dialable(*slot)).collect();
+        let new = self.updates.take_new(if wards.is_empty() { 0 } else { MAX_WARD_UPDATES });
+        for ward in &wards {
+            self.send_packet(*ward, Transport::Datagram, PacketPriority::Gossip, new.clone(), false);
+        }
+        let mut peers = self.gossip_peers();
+        peers.extend(
+            self.peers.iter().map(|peer| peer.slot).filter(|slot| {
+                self.removed.get(slot).is_some_and(|since| *since + self.params.gossip_to_dead_time > now)
+            }),
+        );
+        peers.retain(|slot| !wards.contains(slot));
+        peers.sort_unstable();
+        // Neighbours take turns, so that an update reaches as many of them as it has transmissions.
+        let turn =
+            self.neighbours.gossip_turn(self.params.gossip_fanout).and_then(|turn| turn.checked_rem(peers.len()));
+        peers.rotate_left(turn.unwrap_or(0));
         for _ in 0..self.params.gossip_fanout {
             if peers.is_empty() || self.updates.is_empty() {
                 return;
             }
-            let peer = peers.swap_remove(self.rng.usize(..peers.len()));
+            let peer = if turn.is_some() { peers.remove(0) } else { peers.swap_remove(self.rng.usize(..peers.len())) };
             self.send(peer, Transport::Datagram, PacketPriority::Gossip, &[]);
         }
     }

@@ -170,6 +170,9 @@ impl Membership {
         let by = self.reporter_id(reporter, self.own);
         self.emit(slot, |member| MemberChange::Suspected { member, by });
         self.queue_frame(slot, &SwimFrame::Suspect { subject, incarnation, reporter });
+        if reporter != self.own_short_id() {
+            self.check_suspected_ward(slot, now);
+        }
     }
 
     /// Applies a report that a member is dead.
@@ -218,6 +221,10 @@ impl Membership {
             self.counters.deaths += 1;
             self.emit(slot, |member| MemberChange::Died { member, by });
             self.on_member_removed(slot, now);
+            if self.has_neighbours() {
+                // The report needs several hops, and the suspicion has already taken long.
+                self.gossip_soon(now, Duration::ZERO);
+            }
         } else {
             self.emit(slot, MemberChange::Updated);
         }
@@ -440,8 +447,13 @@ impl Membership {
     /// number in the name of a member. The limit rises with time, so the member can always exceed a number that was
     /// stored before.
     fn max_number(&self, now: Instant) -> u64 {
+        max_generation(self.time_of_day(now))
+    }
+
+    /// Returns the time in microseconds since 1970.
+    pub(super) fn time_of_day(&self, now: Instant) -> u64 {
         let (own, since) = self.started;
-        max_generation(own.saturating_add(now.saturating_duration_since(since).as_micros() as u64))
+        own.saturating_add(now.saturating_duration_since(since).as_micros() as u64)
     }
 
     pub(super) fn short_id_of(&self, slot: Slot) -> ShortId {

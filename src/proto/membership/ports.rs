@@ -195,13 +195,15 @@ impl Membership {
         max_transmissions(self.params.retransmit_multiplier, self.table.live()) as usize
     }
 
-    /// Sends a report to `count` random peers other than its subject. Gossip would need several intervals. The
-    /// priority keeps reports from displacing probes.
+    /// Sends a report to `count` random peers other than its subject. They include all neighbours, unless `count` is 0.
+    /// Gossip would need several intervals. The priority keeps reports from displacing probes.
     fn flood(&mut self, subject: Slot, report: SwimFrame, count: usize) {
         let peers = self.peers.iter().map(|peer| peer.slot);
         let mut peers: Vec<_> = peers.filter(|slot| *slot != subject && self.is_live(*slot)).collect();
         self.rng.shuffle(&mut peers);
-        for peer in peers.into_iter().take(count) {
+        peers.sort_by_key(|slot| !self.is_neighbour(*slot));
+        let neighbours = peers.iter().filter(|slot| count > 0 && self.is_neighbour(**slot)).count();
+        for peer in peers.into_iter().take(count.max(neighbours)) {
             self.send(peer, Transport::Datagram, PacketPriority::Gossip, std::slice::from_ref(&report));
         }
     }

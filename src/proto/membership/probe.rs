@@ -20,6 +20,9 @@ pub(super) struct Probe {
     short: ShortId,
     incarnation: u64,
     started: Instant,
+    /// Time at which the ping is repeated before helpers are asked. In a large cluster, each helper needs a handshake,
+    /// which is too much for one lost packet.
+    repeat_at: Option<Instant>,
     /// Time of the indirect probes, or `None` once they have been sent.
     indirect_at: Option<Instant>,
     deadline: Instant,
@@ -74,10 +77,13 @@ impl Membership {
         self.score = if self.params.lifeguard.probe { score as u32 } else { 0 };
     }
 
-    /// Probes the next member in the probe order.
+    /// Probes the next neighbour, or in a small cluster the next member in the probe order.
     pub(super) fn probe_next(&mut self, now: Instant) {
         if let Some(successor) = self.take_unwatched_successor() {
             self.probe_soon(successor, now);
+        }
+        if self.probe_neighbours(now) {
+            return;
         }
         let relay_candidates = OnceCell::new();
         // Two rounds, because the first member of this round may be the last of the next.
@@ -105,7 +111,7 @@ impl Membership {
         }
     }
 
-    fn is_probed(&self, slot: Slot) -> bool {
+    pub(super) fn is_probed(&self, slot: Slot) -> bool {
         self.probes.iter().any(|probe| probe.target == slot)
     }
 
@@ -118,7 +124,7 @@ impl Membership {
         self.table.get(slot).is_some_and(|record| !record.identity.profile.flags.not_dialable)
     }
 
-    fn start_probe(&mut self, target: Slot, now: Instant) {
+    pub(super) fn start_probe(&mut self, target: Slot, now: Instant) {
         let Some(record) = self.table.get(target).filter(|record| record.is_live()) else { return };
         let (short, incarnation) = (record.identity.short, record.incarnation);
         let rtt = self.peer(target).map_or(Duration::ZERO, |peer| peer.path.rtt);
@@ -131,6 +137,7 @@ impl Membership {
             short,
             incarnation,
             started: now,
+            repeat_at: None,
             indirect_at: Some(now + timeout),
             deadline: now + interval.max(2 * timeout),
             is_dialling: false,
@@ -141,6 +148,7 @@ impl Membership {
         };
         if self.peer(target).is_some() {
             probe.was_sent = true;
+            probe.repeat_at = self.has_neighbours().then(|| now + timeout / 2);
             self.ping(target, probe.seq, Transport::Datagram);
         } else if self.is_dialable(target) {
             self.dial_for(&mut probe);
@@ -165,7 +173,7 @@ impl Membership {
             self.start_probe(target, now);
         }
         if let Some(probe) = self.probes.get_mut(index) {
-            probe.final_timeout = Some(timeout);
+            (probe.final_timeout, probe.repeat_at) = (Some(timeout), None);
             probe.indirect_at = Some(now + timeout / 10);
             probe.deadline = now + timeout + if probe.is_dialling { dial_allowance } else { Duration::ZERO };
         }
@@ -213,7 +221,10 @@ impl Membership {
     }
 
     /// Responds to a ping on the same transport.
-    pub(super) fn on_ping(&mut self, from: Slot, transport: Transport, seq: u32) {
+    pub(super) fn on_ping(&mut self, from: Slot, transport: Transport, seq: u32, now: Instant) {
+        if let Some(peer) = self.peer_mut(from) {
+            peer.last_ping = Some(now);
+        }
         let mut frames = Vec::new();
         // Notify a member that was wrongly declared dead.
         let is_live = self.table.get(from).is_some_and(|record| record.is_live());
@@ -414,6 +425,9 @@ impl Membership {
 
     pub(super) fn probe_timeouts(&mut self, now: Instant) {
         for index in 0..self.probes.len() {
+            if self.probes[index].repeat_at.take_if(|due| *due <= now).is_some() {
+                self.ping(self.probes[index].target, self.probes[index].seq, Transport::Datagram);
+            }
             if self.probes[index].indirect_at.is_some_and(|due| due <= now) {
                 self.send_indirect_probes(index);
             }
@@ -486,7 +500,10 @@ impl Membership {
     }
 
     pub(super) fn probe_deadline(&self) -> Option<Instant> {
-        let probes = self.probes.iter().map(|probe| probe.indirect_at.unwrap_or(probe.deadline).min(probe.deadline));
+        let probes = self
+            .probes
+            .iter()
+            .map(|probe| probe.repeat_at.or(probe.indirect_at).unwrap_or(probe.deadline).min(probe.deadline));
         let forwarded = self.forwarded_probes.iter().map(|forwarded| forwarded.nack_at.unwrap_or(forwarded.expires));
         probes.chain(forwarded).min()
     }

@@ -5,6 +5,7 @@
 //! that do not relay packets come last, because they can only forward requests.
 
 use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use super::table::Slot;
@@ -77,6 +78,34 @@ impl Membership {
         let relays = self.select_relays(candidates, record.identity.id.name(), self.params.kept_connections);
         let slots = relays.iter().filter_map(|(relay, _)| self.table.by_id(relay));
         2 * slots.filter(|slot| *slot == self.own || self.peer(*slot).is_some()).count() > relays.len()
+    }
+
+    /// Returns those of the members that have this node among their relays. For most of them, a few hashes show that they
+    /// do not.
+    pub(super) fn relayed_by_this_node(&self, members: Vec<Slot>) -> BTreeSet<Slot> {
+        let Some(own) = self.table.get(self.own).filter(|_| !members.is_empty()) else { return BTreeSet::new() };
+        let records = self.relay_candidates().into_iter().filter_map(|slot| self.table.get(slot));
+        let (equal, others): (Vec<_>, Vec<_>) =
+            records.partition(|record| record.identity.profile.flags.relay == own.identity.profile.flags.relay);
+        let preferred = if own.identity.profile.flags.relay { 0 } else { others.len() };
+        let count = self.params.kept_connections.saturating_sub(preferred);
+        let is_relayed = |member: &Slot| {
+            let (name, ids) =
+                (self.table.get(*member)?.identity.id.name(), equal.iter().map(|record| &record.identity.id));
+            Some(rendezvous::is_among_first(&self.id, ids, name.as_str(), count))
+        };
+        members.into_iter().filter(|member| is_relayed(member) == Some(true)).collect()
+    }
+
+    /// Dials the relays of a member, so that they can probe it for this node.
+    pub(super) fn dial_relays_of(&mut self, member: Slot) {
+        let Some(record) = self.table.get(member) else { return };
+        for (relay, _) in self.relays_of(record.identity.id.name(), self.params.kept_connections) {
+            if let Some(slot) = self.table.by_id(&relay).filter(|slot| *slot != self.own && self.peer(*slot).is_none())
+            {
+                self.dial(slot);
+            }
+        }
     }
 
     /// Returns the live members that accept connections.

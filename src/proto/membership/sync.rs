@@ -114,14 +114,21 @@ impl Membership {
             return;
         }
         self.exchange = Some(SyncExchange { peer, deadline: now + SYNC_TIMEOUT, digest: self.table.digest() });
+        if let Some(peer) = self.peer_mut(peer) {
+            peer.last_sync = Some(now);
+        }
         self.counters.syncs += 1;
         self.send(peer, Transport::Stream, PacketPriority::Sync, &[self.digest()]);
     }
 
     /// Starts a sync with a random peer.
     pub(super) fn sync_with_random_peer(&mut self, now: Instant) {
-        let live = self.peers.iter().map(|peer| peer.slot).filter(|slot| self.is_live(*slot));
-        let live: Vec<_> = live.collect();
+        let mut live = self.gossip_peers();
+        if self.has_frequent_syncs() {
+            // Syncs are frequent while the cluster grows. One beyond the budget of the peer would get no response.
+            let is_recent = |last| now < last + 2 * self.budget_interval();
+            live.retain(|slot| !self.peer(*slot).and_then(|peer| peer.last_sync).is_some_and(is_recent));
+        }
         if !live.is_empty() {
             let peer = live[self.rng.usize(..live.len())];
             self.sync_with(peer, now);

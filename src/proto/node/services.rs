@@ -1,8 +1,11 @@
 //! Names, groups and monitors of one node.
 
+mod roles;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
+use self::roles::Roles;
 use crate::error::{DisconnectReason, RegistryError};
 use crate::id::{MailboxId, NodeId, NodeName, Source};
 use crate::proto::bootstrap::{self, Bootstrap, BootstrapPlan, Obstacle};
@@ -41,6 +44,7 @@ pub(crate) enum Input {
         source: Source,
         /// Whether the peer is a client, which decides on no names.
         is_client: bool,
+        accepts_announcements: bool,
     },
     /// The session is connected.
     Connected {
@@ -67,6 +71,8 @@ pub(crate) enum Input {
         node: NodeId,
         how: MemberRemoval,
     },
+    /// The members to which changes are announced. There are none in a small cluster.
+    Neighbours(Vec<NodeId>),
     Frame {
         from: NodeId,
         frame: ServiceFrame,
@@ -206,6 +212,7 @@ pub(crate) struct Services {
     /// Live members that cannot be dialled, and clients.
     outbound_only: BTreeSet<NodeId>,
     fallback_arbiters: BTreeMap<Text, FallbackArbiters>,
+    roles: Roles,
     scopes: Vec<Text>,
     replication: Replication,
     registry: Registry,
@@ -253,6 +260,7 @@ impl Services {
             is_withdrawn: false,
             outbound_only: is_outbound_only.then(|| id.clone()).into_iter().collect(),
             fallback_arbiters: BTreeMap::new(),
+            roles: Roles::default(),
             replication: Replication::new(id.clone(), &scopes, replication, rng.u64(..), now),
             registry: Registry::new(id.clone(), &scopes, registry, rng.u64(..)),
             monitors: Monitors::new(id.clone(), max_monitors),
@@ -281,6 +289,7 @@ impl Services {
             self.registry.poll_timeout(),
             self.bootstrap.poll_timeout(),
             self.monitors.poll_timeout(),
+            self.roles.deadline(),
         ];
         machines.into_iter().flatten().chain(self.replication_deadlines.earliest()).min()
     }
@@ -300,11 +309,15 @@ impl Services {
 
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
         match input {
-            Input::SessionUp { peer, source, is_client } => {
+            Input::SessionUp { peer, source, is_client, accepts_announcements } => {
+                if !accepts_announcements {
+                    self.roles.on_legacy_session(peer.clone());
+                }
                 if is_client {
                     self.clients.insert(peer.clone());
                 }
-                self.replication.handle(replication::Input::SessionUp { peer: peer.clone(), source }, now);
+                self.replication
+                    .handle(replication::Input::SessionUp { peer: peer.clone(), source, accepts_announcements }, now);
                 self.registry.handle(registry::Input::SessionUp { peer: peer.clone() }, now);
                 self.bootstrap.handle(bootstrap::Input::Up { peer: peer.clone() }, now);
                 self.monitors.handle(monitor::Input::SessionUp { peer }, now);
@@ -321,6 +334,7 @@ impl Services {
                 // The previous generation has ended, even if membership does not report it again.
                 let old = self.dead.remove(node.name()).filter(|old| *old != node);
                 if let Some(old) = old {
+                    self.roles.on_generation_ended(&old);
                     self.replication.handle(replication::Input::GenerationEnded { node: old }, now);
                 }
                 self.live.insert(node.clone());
@@ -348,6 +362,7 @@ impl Services {
                 };
                 self.monitors.handle(monitor::Input::Ended { node, reason }, now);
             }
+            Input::Neighbours(neighbours) => self.replication.set_neighbours(neighbours),
             Input::Frame { from, frame } => match frame {
                 ServiceFrame::Replication(frame) => self.on_replication_frame(from, frame, now),
                 ServiceFrame::Registry(frame) => self.on_registry_frame(from, frame, now),
@@ -382,15 +397,6 @@ impl Services {
         self.settle(now);
     }
 
-    /// Counts a ready peer as an arbiter. Reports of other nodes about it do not count.
-    fn on_peer_ready(&mut self, peer: &NodeId, now: Instant) {
-        for scope in self.scopes.clone() {
-            if self.replication.shares_scope(peer, &scope) == Some(true) {
-                self.set_arbiter(scope, peer.clone(), true, now);
-            }
-        }
-    }
-
     /// Records whether a node has declared itself an arbiter. Every declaration passes through this function.
     fn set_arbiter(&mut self, scope: Text, node: NodeId, mut is_arbiter: bool, now: Instant) {
         if self.clients.contains(&node) || !self.scopes.contains(&scope) {
@@ -410,11 +416,13 @@ impl Services {
     }
 
     /// Outbound-only nodes are arbiters only if a scope has fewer than three others: not all nodes have a session with
-    /// them, and all nodes must agree on the arbiters.
+    /// them, and all nodes must agree on the arbiters. In a large cluster, the default scope always gets enough others.
     fn update_fallback_arbiters(&mut self, now: Instant) {
         for (scope, fallback) in &mut self.fallback_arbiters {
             let others = self.registry.arbiters(scope).filter(|other| !self.outbound_only.contains(other));
-            let is_needed = others.take(registry::ARBITERS).count() < registry::ARBITERS;
+            let listed = self.registry.listed(scope).filter(|_| self.registry.has_standbys());
+            let count = others.take(registry::ARBITERS).count().max(listed.take(registry::ARBITERS).count());
+            let is_needed = count < registry::ARBITERS && !(scope.is_empty() && self.registry.is_large());
             if std::mem::replace(&mut fallback.is_needed, is_needed) == is_needed {
                 continue;
             }
@@ -426,6 +434,9 @@ impl Services {
     }
 
     fn on_replication_frame(&mut self, from: NodeId, frame: ReplicationFrame, now: Instant) {
+        if matches!(frame, ReplicationFrame::Entries(_)) {
+            self.roles.on_entries(&from);
+        }
         let may_start_log = self.is_withdrawn && self.replication.shares_scope(&from, "").is_none();
         self.replication.handle(replication::Input::Frame { from: from.clone(), frame }, now);
         if may_start_log && self.replication.shares_scope(&from, "") == Some(true) {
@@ -437,6 +448,9 @@ impl Services {
 
     /// Handles a registry frame. Only nodes in a scope decide on its names. A peer sends its scopes first.
     fn on_registry_frame(&mut self, from: NodeId, frame: wire::RegistryFrame, now: Instant) {
+        if let wire::RegistryFrame::Role { scope, is_arbiter, others } = frame {
+            return self.on_role(from, scope, is_arbiter, others, now);
+        }
         if let wire::RegistryFrame::Request { number, request, .. } = &frame {
             if self.replication.shares_scope(&from, request.scope()) != Some(true) {
                 return self.registry.handle(registry::Input::RequestOutOfScope { from, number: *number }, now);
@@ -444,6 +458,14 @@ impl Services {
             if let RegistryRequest::PendingGrants { scope } = request {
                 // Only arbiters send this request, and it may precede their `Ready` frame.
                 self.set_arbiter(scope.clone(), from.clone(), true, now);
+            }
+            let is_role_relevant = match request {
+                RegistryRequest::PendingGrants { .. } => true,
+                RegistryRequest::Claim(_) | RegistryRequest::Vote { .. } => !self.declares(request.scope()),
+                _ => false,
+            };
+            if is_role_relevant && self.registry.has_standbys() {
+                self.send_role(&from, request.scope());
             }
         }
         self.registry.handle(registry::Input::Frame { from, frame }, now);
@@ -457,6 +479,7 @@ impl Services {
             _ => DownReason::Disconnected,
         };
         self.clients.remove(&peer);
+        self.roles.on_session_down(&peer);
         self.replication.handle(replication::Input::SessionDown { peer: peer.clone() }, now);
         self.registry.handle(registry::Input::SessionDown { peer: peer.clone() }, now);
         self.bootstrap.handle(bootstrap::Input::Down { peer: peer.clone() }, now);
@@ -485,6 +508,7 @@ impl Services {
         self.replication.handle(input, now);
         self.registry.handle(registry::Input::Gone { node: node.clone(), is_final }, now);
         if is_final {
+            self.roles.on_generation_ended(&node);
             self.outbound_only.remove(&node);
             self.fallback_arbiters.values_mut().for_each(|fallback| _ = fallback.nodes.remove(&node));
         }
@@ -572,7 +596,7 @@ impl Services {
                 self.on_bootstrap_output(output, now);
             } else if let Some(output) = self.monitors.poll_output() {
                 self.on_monitor_output(output);
-            } else {
+            } else if !self.update_roles(now) {
                 return;
             }
         }
@@ -595,15 +619,7 @@ impl Services {
     fn on_change(&mut self, change: Change, now: Instant) {
         let Change { scope, owner, key, version, state, cause } = change;
         match key {
-            EntryKey::Arbiter { scope } => {
-                let is_arbiter = matches!(state, Some(EntryState::Arbiter));
-                // Other nodes announce this in a session. Without a connection, their entries may have been forwarded
-                // by any node.
-                let resigns = matches!(state, Some(EntryState::Gone(_))) && self.replication.is_connected(&owner);
-                if owner == self.id || resigns {
-                    self.set_arbiter(scope, owner, is_arbiter, now);
-                }
-            }
+            EntryKey::Arbiter { scope } => self.on_role_entry(scope, owner, state, cause, now),
             EntryKey::Name(name) => {
                 if owner == self.id && self.written.get(&scope).is_some_and(|written| version <= *written) {
                     return;
@@ -631,6 +647,7 @@ impl Services {
     fn on_registry_output(&mut self, output: registry::Output, now: Instant) {
         let output = match output {
             registry::Output::Send { to, frame } => return self.send(to, ServiceFrame::Registry(frame)),
+            registry::Output::SendRole { scope, peer } => return self.send_role(&peer, &scope),
             registry::Output::Write { scope, name, state } => {
                 let version = self.replication.write(&scope, EntryKey::Name(name.clone()), state.clone());
                 self.written.insert(scope.clone(), version);
@@ -657,13 +674,12 @@ impl Services {
                     self.settle(now);
                     self.resign_as_arbiter();
                 } else if !self.is_client {
-                    for scope in self.scopes.clone() {
-                        self.replication.write("", EntryKey::Arbiter { scope }, EntryState::Arbiter);
-                    }
+                    self.take_roles();
                 }
                 self.outputs.push_back(Output::Ready);
             }
-            bootstrap::Output::SendReady { peer } => self.send(peer, ServiceFrame::Ready),
+            bootstrap::Output::SendReady { peer } => self.send_ready(peer),
+            bootstrap::Output::Dial { peer } => self.outputs.push_back(Output::Dial { peer }),
         }
     }
 
@@ -730,6 +746,8 @@ impl Services {
 
 #[cfg(test)]
 mod model;
+#[cfg(test)]
+mod role_tests;
 #[cfg(test)]
 mod sim;
 #[cfg(test)]

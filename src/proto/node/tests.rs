@@ -399,6 +399,7 @@ impl Side {
             accepts_mailbox_calls: true,
             accepts_shapes: true,
             accepts_streams: true,
+            accepts_announcements: true,
             observed_address: None,
             purpose: Purpose::Session,
         });
@@ -518,6 +519,7 @@ fn services() -> services::ServicesSetup {
             max_names: 100,
             max_claims: 100,
             is_client: false,
+            counts: Default::default(),
         },
         replication: replication::Limits {
             max_owner: 100,

@@ -17,6 +17,8 @@
 //! A node counts as an arbiter only while it is a live member, and only if it has declared itself an arbiter in a
 //! session with this node. No node can add or remove another.
 //!
+//! In a large cluster, few nodes declare themselves, and a handover also waits for the witnesses of `selection`.
+//!
 //! Outbound-only nodes are arbiters only while a scope has fewer than three others: see `proto::node::services`, which
 //! applies this rule to all declarations. A request for votes is a declaration too. If the rule excludes its sender,
 //! the response contains the votes, but a set without the sender, so the handover of the sender continues.
@@ -24,7 +26,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use super::{Output, Registry, RequestPurpose, Timer};
+use super::selection::Witnesses;
+use super::{ARBITERS, MAX_DIALS, Output, Registry, RequestPurpose, Timer};
 use crate::id::{MailboxId, NodeId};
 use crate::proto::registry::bindings::NodeBinding;
 use crate::proto::registry::claimant::RETRY_DELAY;
@@ -35,12 +38,6 @@ use crate::wire::services::registry::{
 };
 use crate::wire::services::replication::ReleaseProof;
 use crate::wire::services::{MAX_ITEMS, Text};
-
-/// Number of arbiters per name, if enough nodes are ready.
-pub(crate) const ARBITERS: usize = 3;
-
-/// Maximum number of members that are dialled at the same time to find out whether they are arbiters.
-const MAX_DIALS: usize = 32;
 
 /// When more than half of `max_claims` is in use, each node is limited to `max_claims / QUOTA_DIVISOR`.
 const QUOTA_DIVISOR: usize = 16;
@@ -78,6 +75,7 @@ struct Handover {
     requested: BTreeSet<NodeId>,
     /// Whether an arbiter has reported the same set.
     has_agreement: bool,
+    witnesses: Witnesses,
 }
 
 #[derive(Debug)]
@@ -100,6 +98,28 @@ impl Arbiters {
     /// Returns the arbiters of a name by rendezvous hashing. The first one is the preferred coordinator.
     pub(super) fn for_name(&self, name: &Text) -> Vec<NodeId> {
         select_arbiters(&self.current, name)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.current.len()
+    }
+
+    pub(super) fn contains(&self, node: &NodeId) -> bool {
+        self.current.contains(node)
+    }
+
+    /// Returns whether this node is an arbiter that has not completed its first handover.
+    pub(super) fn is_new(&self, id: &NodeId) -> bool {
+        self.current.contains(id) && !self.settled.contains(id)
+    }
+
+    /// Returns the witnesses of the handover in progress.
+    pub(super) fn witnesses(&self) -> Option<&Witnesses> {
+        self.handover.as_ref().map(|handover| &handover.witnesses)
+    }
+
+    pub(super) fn witnesses_mut(&mut self) -> Option<&mut Witnesses> {
+        self.handover.as_mut().map(|handover| &mut handover.witnesses)
     }
 
     /// Returns whether this node has completed the handover for a name. It must be an arbiter of the name.
@@ -211,12 +231,21 @@ impl Registry {
 
     /// Adds a node to the arbiters or removes it.
     pub(super) fn set_arbiter(&mut self, scope: &Text, node: &NodeId, is_arbiter: bool, now: Instant) {
+        self.change_arbiters(scope, node, is_arbiter, now);
+        self.continue_handover(scope, now);
+    }
+
+    /// Like [`Self::set_arbiter`], but the handover cannot end before `continue_handover`.
+    pub(super) fn change_arbiters(&mut self, scope: &Text, node: &NodeId, is_arbiter: bool, now: Instant) {
         let Some(scope_state) = self.scopes.get_mut(scope) else { return };
         let arbiters = &mut scope_state.arbiters;
         let has_changed =
             if is_arbiter { arbiters.current.insert(node.clone()) } else { arbiters.current.remove(node) };
         if !has_changed {
             return;
+        }
+        if is_arbiter {
+            scope_state.selection.on_arbiter_found();
         }
         let hash = rendezvous::weight(node, "");
         arbiters.digest =
@@ -226,6 +255,7 @@ impl Registry {
             arbiters.settled.insert(node.clone());
             if let Some(handover) = &mut arbiters.handover {
                 handover.waiting.insert(node.clone());
+                handover.witnesses.remove(node);
                 self.request_pending_grants(scope, node, now);
             }
             return;
@@ -239,6 +269,9 @@ impl Registry {
             return;
         }
         self.start_handover(scope, now);
+        if is_arbiter {
+            self.select_first_witnesses(scope, now);
+        }
     }
 
     /// Requests the votes of all other arbiters, at most once per `arbiter_timeout`, because an arbiter may come and go
@@ -251,7 +284,7 @@ impl Registry {
         if let Some(handover) = arbiters.handover.as_mut().filter(|_| is_scheduled) {
             // The requests are already scheduled.
             (handover.waiting, handover.has_agreement) = (waiting, false);
-            return self.finish_handover_if_complete(scope, now);
+            return;
         }
         arbiters.epoch += 1;
         let epoch = arbiters.epoch;
@@ -260,12 +293,14 @@ impl Registry {
             arbiters.requested_all_at = Some(request_at);
         }
         let first_started = arbiters.handover.as_ref().map_or(now, |handover| handover.first_started);
+        let witnesses = arbiters.handover.take().map(|handover| handover.witnesses).unwrap_or_default();
         arbiters.handover = Some(Handover {
             started: now,
             first_started,
             waiting: waiting.clone(),
             requested: BTreeSet::new(),
             has_agreement: false,
+            witnesses,
         });
         let due = (first_started + 2 * self.params.handover_timeout).min(request_at + self.params.handover_timeout);
         self.timers.insert((due, Timer::Handover { scope: scope.clone(), epoch }));
@@ -277,11 +312,10 @@ impl Registry {
             }
         }
         self.dial_for_handover(MAX_DIALS);
-        self.finish_handover_if_complete(scope, now);
     }
 
     /// Requests the votes of a peer, unless a request is pending.
-    fn request_pending_grants(&mut self, scope: &Text, node: &NodeId, now: Instant) {
+    pub(super) fn request_pending_grants(&mut self, scope: &Text, node: &NodeId, now: Instant) {
         let Some(arbiters) = self.scopes.get_mut(scope).map(|scope_state| &mut scope_state.arbiters) else { return };
         if !self.peers.contains(node) {
             return self.dial_members(vec![node.clone()]);
@@ -301,7 +335,9 @@ impl Registry {
     pub(super) fn on_pending_grants_timer(&mut self, scope: &Text, epoch: u64, peer: &NodeId, now: Instant) {
         let Some(arbiters) = self.scopes.get(scope).map(|scope_state| &scope_state.arbiters) else { return };
         let is_waiting = arbiters.handover.as_ref().is_some_and(|handover| handover.waiting.contains(peer));
-        if is_waiting && epoch == arbiters.epoch {
+        if is_waiting && epoch == arbiters.epoch
+            || arbiters.witnesses().is_some_and(|witnesses| witnesses.is_asked(peer))
+        {
             self.request_pending_grants(scope, peer, now);
         }
     }
@@ -315,18 +351,20 @@ impl Registry {
         self.dial_for_handover(1);
     }
 
-    /// Dials members during a handover. A new arbiter needs a session with every other arbiter, and only a session
-    /// shows which members are arbiters.
+    /// Dials members during a handover. A new arbiter needs a session with every other arbiter, and in a small
+    /// cluster only a session shows which members are arbiters.
     pub(super) fn dial_for_handover(&mut self, count: usize) {
-        if self.scopes.values().any(|scope_state| scope_state.arbiters.handover.is_some()) {
+        if !self.is_large && self.scopes.values().any(|scope_state| scope_state.arbiters.handover.is_some()) {
             let members: Vec<NodeId> = self.uncontacted_members().iter().take(count).cloned().collect();
             self.dial_members(members);
         }
     }
 
-    /// Dials the members that are most likely the arbiters of a name.
+    /// Dials the members that are most likely the arbiters of a name. In a large cluster, the list shows them.
     pub(super) fn dial_likely_arbiters(&mut self, name: &Text) {
-        self.dial_members(select_arbiters(self.uncontacted_members(), name));
+        if !self.is_large {
+            self.dial_members(select_arbiters(self.uncontacted_members(), name));
+        }
     }
 
     /// Returns the live members that have no session with this node and have not been dialled to find arbiters.
@@ -361,11 +399,34 @@ impl Registry {
         let Some(arbiters) = self.scopes.get(scope).map(|scope_state| &scope_state.arbiters) else { return false };
         let is_new = !arbiters.settled.contains(&self.id);
         let mut dialled = self.dialled.iter().filter(|(node, is_pending)| **is_pending && self.live.contains(node));
-        arbiters.handover.as_ref().is_some_and(|handover| !handover.requested.is_empty())
+        arbiters
+            .handover
+            .as_ref()
+            .is_some_and(|handover| !handover.requested.is_empty() || handover.witnesses.are_pending())
             || dialled.any(|(node, _)| is_new || arbiters.current.contains(node))
     }
 
     pub(super) fn on_pending_grants(
+        &mut self,
+        scope: &Text,
+        epoch: u64,
+        from: &NodeId,
+        response: Option<RegistryResponse>,
+        now: Instant,
+    ) {
+        if let Some(witnesses) = self.scopes.get_mut(scope).and_then(|scope_state| scope_state.arbiters.witnesses_mut())
+        {
+            match response {
+                Some(RegistryResponse::Busy) => {}
+                Some(_) => witnesses.remove(from),
+                None => witnesses.on_unreachable(from),
+            }
+        }
+        self.apply_pending_grants(scope, epoch, from, response, now);
+        self.continue_handover(scope, now);
+    }
+
+    fn apply_pending_grants(
         &mut self,
         scope: &Text,
         epoch: u64,
@@ -395,18 +456,19 @@ impl Registry {
         }
         let Some(arbiters) = self.scopes.get_mut(scope).map(|scope_state| &mut scope_state.arbiters) else { return };
         let digest = arbiters.digest;
-        let Some(handover) = arbiters.handover.as_mut().filter(|_| arbiters.epoch == epoch) else { return };
+        let Some(handover) = arbiters.handover.as_mut() else { return };
         if peer_digest == Some(digest) {
-            handover.has_agreement |= handover.waiting.remove(from);
-            return self.finish_handover_if_complete(scope, now);
+            handover.has_agreement |= is_current && handover.waiting.remove(from);
+            return;
         }
-        // One of the two nodes does not know all arbiters yet.
+        // One of the two nodes does not know all arbiters yet, or the peer is busy.
         let delay = RETRY_DELAY.max(now.saturating_duration_since(handover.started) / 2);
         self.timers.insert((now + delay, Timer::PendingGrants { scope: scope.clone(), epoch, node: from.clone() }));
     }
 
-    fn finish_handover_if_complete(&mut self, scope: &Text, now: Instant) {
+    pub(super) fn finish_handover_if_complete(&mut self, scope: &Text, now: Instant) {
         let handover = self.scopes.get(scope).and_then(|scope_state| scope_state.arbiters.handover.as_ref());
+        let handover = handover.filter(|handover| handover.witnesses.have_responded());
         // A node that joined a cluster and knows no other arbiter has not found them yet.
         let is_alone = self.is_founder || self.live.iter().all(|node| *node == self.id);
         if handover.is_some_and(|handover| handover.waiting.is_empty() && (handover.has_agreement || is_alone)) {
@@ -415,13 +477,15 @@ impl Registry {
     }
 
     pub(super) fn on_handover_timeout(&mut self, scope: &Text, epoch: u64, now: Instant) {
-        let arbiters =
-            self.scopes.get(scope).map(|scope_state| &scope_state.arbiters).filter(|arbiters| arbiters.epoch == epoch);
-        let Some(handover) = arbiters.and_then(|arbiters| arbiters.handover.as_ref()) else { return };
+        let arbiters = self.scopes.get_mut(scope).map(|scope_state| &mut scope_state.arbiters);
+        let arbiters = arbiters.filter(|arbiters| arbiters.epoch == epoch);
+        let Some(handover) = arbiters.and_then(|arbiters| arbiters.handover.as_mut()) else { return };
+        handover.witnesses.on_time_limit();
         let deadline = handover.first_started + self.params.grant_timeout;
         if now < deadline && self.awaits_response(scope) {
             let timer = Timer::Handover { scope: scope.clone(), epoch };
             self.timers.insert((deadline.min(now + RETRY_DELAY), timer));
+            self.continue_handover(scope, now);
         } else {
             self.finish_handover(scope, now);
         }
@@ -430,9 +494,11 @@ impl Registry {
     /// Completes the handover: this node now decides on all names that it gained.
     fn finish_handover(&mut self, scope: &Text, now: Instant) {
         let Some(scope_state) = self.scopes.get_mut(scope) else { return };
-        scope_state.arbiters.handover = None;
+        let delayed = scope_state.arbiters.handover.take().map(|mut handover| handover.witnesses.take_delayed());
         scope_state.arbiters.settled = scope_state.arbiters.current.clone();
-        for deferred in std::mem::take(&mut scope_state.arbiters.deferred) {
+        let deferred = std::mem::take(&mut scope_state.arbiters.deferred);
+        self.respond_with_votes(scope, delayed.unwrap_or_default());
+        for deferred in deferred {
             self.quotas.remove_request(deferred.node());
             match deferred {
                 DeferredRequest::Claim(claim) => self.coordinate(claim, now),
@@ -471,13 +537,16 @@ impl Registry {
     }
 
     /// Returns this node's votes for names of which the requesting member is an arbiter, or would be one if it counted.
+    /// A witness returns all its votes, because it does not follow the changes of the arbiters.
     pub(super) fn pending_grants(&mut self, from: &NodeId, scope: &Text) -> RegistryResponse {
         let Some(scope_state) = self.scopes.get_mut(scope) else { return RegistryResponse::NotInScope };
         let mut room = MAX_ITEMS;
         let mut pending = Vec::new();
         let is_live = self.live.contains(from);
         let arbiters = &scope_state.arbiters.current;
-        let is_arbiter = |name: &&Text| is_live && rendezvous::is_among_first(from, arbiters, name, ARBITERS);
+        let is_witness = self.has_standbys && !arbiters.contains(&self.id);
+        let is_arbiter =
+            |name: &&Text| is_live && (is_witness || rendezvous::is_among_first(from, arbiters, name, ARBITERS));
         let names: Vec<&Text> = scope_state.voted.iter().filter(is_arbiter).collect();
         // Votes without a binding come first, because nothing else protects their claims.
         for (name, is_bound) in names.iter().map(|name| (*name, false)).chain(names.iter().map(|name| (*name, true))) {

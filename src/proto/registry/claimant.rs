@@ -110,6 +110,7 @@ impl Registry {
             return self.complete(id, Err(RegistryError::LimitReached { max: self.params.max_names }));
         }
         self.counters.claims += 1;
+        self.on_search(scope, now);
         self.timers.insert((claim.deadline, Timer::Deadline(id)));
         self.claims.insert(id, claim);
         self.attempt(id, now);
@@ -120,7 +121,7 @@ impl Registry {
         let Some(claim) = self.claims.get(&id) else { return };
         let ClaimRequest { scope, name, serial, replacing, .. } = &claim.request;
         let Some(scope_state) = self.scopes.get(scope) else { return };
-        let arbiters = scope_state.arbiters.for_name(name);
+        let arbiters = self.coordinators(scope, name, !claim.unresponsive_arbiters.is_empty());
         let others = || arbiters.iter().filter(|node| !claim.unresponsive_arbiters.contains(node));
         let can_decide = arbiters.contains(&self.id) && scope_state.arbiters.is_settled(&self.id, name);
         // Prefer other arbiters while this node waits for a handover.
@@ -358,10 +359,7 @@ impl Registry {
 
     /// Notifies all arbiters that the claim has ended.
     pub(super) fn withdraw_votes(&mut self, scope: &Text, name: &Text, claim_id: &ClaimId) {
-        let Some(scope_state) = self.scopes.get(scope) else { return };
-        for peer in
-            scope_state.arbiters.for_name(name).into_iter().filter(|peer| self.peers.contains(peer)).collect::<Vec<_>>()
-        {
+        for peer in self.coordinators(scope, name, false).into_iter().filter(|peer| self.peers.contains(peer)) {
             let (scope, name, claim_id) = (scope.clone(), name.clone(), claim_id.clone());
             let frame = Frame::Withdraw { scope, name, claim_id, clock: self.clock };
             self.outputs.push_back(Output::Send { to: peer, frame });
@@ -382,6 +380,10 @@ impl Registry {
         let (scope, name) = (claim.request.scope.clone(), claim.request.name.clone());
         let claim_id = ClaimId { node: self.id.clone(), number: claim.number };
         self.forget_votes(&scope, &name, |vote| vote.claim_id == claim_id);
+    }
+
+    pub(crate) fn has_claims(&self) -> bool {
+        !self.claims.is_empty()
     }
 
     pub(super) fn claims_name(&self, scope: &Text, name: &Text, serial: u64) -> bool {

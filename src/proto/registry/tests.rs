@@ -63,6 +63,7 @@ impl Harness {
             max_names: 1_000,
             max_claims: 100_000,
             is_client: false,
+            counts: Default::default(),
         };
         let registry = Registry::new(node("a"), &["".into()], params, 1);
         let mut harness = Self {

@@ -3,11 +3,14 @@
 //! No timeout repeats a request, because the frames of a session are never lost, and a repetition would only start the
 //! transfer again. A peer drops a request if it cannot relay the log any more. A comparison shows this: the peer sends
 //! its pending entries before its response. A silent peer keeps its requests until another peer offers the same logs.
+//!
+//! A long log that a full sync is receiving keeps its source when the owner connects: the entries in flight would be
+//! wasted, and the new connection starts with small windows. The owner sends nothing until it gets the `Status` frame.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::Replication;
-use super::replica::Liveness;
+use super::peer::NewerLog;
 use crate::id::NodeId;
 use crate::wire::services::Text;
 use crate::wire::services::replication::ReplicationFrame as Frame;
@@ -21,6 +24,8 @@ pub(super) struct LogFetch {
     pub(super) peer: NodeId,
     /// Version that the peer has reported. Its log has at least this version.
     pub(super) version: u64,
+    /// Peer that has offered a later version meanwhile, and that version.
+    pub(super) later_offer: Option<(NodeId, u64)>,
     /// Order of the requests, in which a peer serves them.
     number: u64,
     state: FetchState,
@@ -47,7 +52,7 @@ impl Replication {
         self.end_fetch(&key, Some(peer));
         self.last_fetch += 1;
         let (number, state) = (self.last_fetch, FetchState::Active);
-        self.fetches.insert(key, LogFetch { peer: peer.clone(), version, number, state });
+        self.fetches.insert(key, LogFetch { peer: peer.clone(), version, later_offer: None, number, state });
     }
 
     /// Stops waiting for a log. A relay other than `source` is asked to skip the rest of it.
@@ -124,37 +129,80 @@ impl Replication {
 
     /// Requests the offered logs from all peers.
     pub(super) fn fetch_offers(&mut self) {
-        self.offering.retain(|id| self.peers.get(id).is_some_and(|peer| !peer.offers.is_empty()));
-        debug_assert!(self.peers.iter().all(|(id, peer)| peer.offers.is_empty() || self.offering.contains(id)));
+        self.offering.retain(|id| self.peers.get(id).is_some_and(|peer| peer.offer_count() > 0));
+        debug_assert!(self.peers.iter().all(|(id, peer)| peer.offer_count() == 0 || self.offering.contains(id)));
         self.offering.clone().iter().for_each(|peer| self.fetch(peer));
+    }
+
+    /// Requests the logs of a new member that peers have offered before.
+    pub(super) fn fetch_early_offers(&mut self, owner: &NodeId) {
+        for id in self.offering.clone() {
+            let Some(peer) = self.peers.get_mut(&id) else { continue };
+            let keys = self.scopes.iter().map(|scope| (scope.clone(), owner.clone()));
+            let early: Vec<_> = keys.filter_map(|key| peer.early_offers.remove_entry(&key)).collect();
+            if !early.is_empty() {
+                peer.offers.extend(early.into_iter().map(|(key, (offer, _))| (key, offer)));
+                self.fetch(&id);
+            }
+        }
+    }
+
+    /// Requests a version that a peer has offered during an earlier request, unless that has delivered it.
+    pub(super) fn fetch_from(&mut self, from: &NodeId, key: (Text, NodeId), version: u64) {
+        if let Some(peer) = self.peers.get_mut(from) {
+            peer.offers.entry(key).or_insert(NewerLog { version, is_divergent: false });
+            self.offering.insert(from.clone());
+            self.fetch(from);
+        }
     }
 
     /// Requests the logs of which a peer has newer versions and that the owner cannot provide, up to a limit.
     pub(super) fn fetch(&mut self, from: &NodeId) {
-        let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.is_direct() && !peer.offers.is_empty()) else {
+        if !self.peers.get(from).is_some_and(|peer| peer.is_direct() && !peer.offers.is_empty()) {
             return;
-        };
+        }
         let mut pending = self.fetches.values().filter(|fetch| fetch.peer == *from).count();
-        let offers = std::mem::take(&mut peer.offers);
-        let mut rest = BTreeMap::new();
-        for (key, offer) in offers {
+        while pending < MAX_FETCHES
+            && let Some((key, offer)) = self.peers.get_mut(from).and_then(|peer| peer.offers.pop_first())
+        {
             let (scope, owner) = &key;
             let local_version = self.owners.version(owner, scope);
             let is_useful = local_version < offer.version || offer.is_divergent && local_version == offer.version;
-            match self.owners.liveness(owner) {
-                Liveness::Live if self.is_direct(owner) || !is_useful => {}
-                Liveness::Live if self.fetches.get(&key).is_some_and(|fetch| self.is_direct(&fetch.peer)) => {}
-                Liveness::Live if pending < MAX_FETCHES => {
-                    pending += 1;
-                    let since = if offer.is_divergent { 0 } else { local_version };
-                    self.start_fetch(from, scope, owner, since, offer.version);
-                }
-                Liveness::Live | Liveness::Unknown => _ = rest.insert(key, offer),
-                Liveness::Dead => {}
+            if !is_useful || !self.owners.is_live(owner) || self.is_direct(owner) {
+                continue;
+            }
+            if self.fetches.get(&key).is_none_or(|fetch| !self.is_direct(&fetch.peer)) {
+                pending += 1;
+                let since = if offer.is_divergent { 0 } else { local_version };
+                self.start_fetch(from, scope, owner, since, offer.version);
+            } else if let Some(fetch) = self.fetches.get_mut(&key)
+                && fetch.later_offer.as_ref().map_or(fetch.version, |(_, version)| *version) < offer.version
+            {
+                fetch.later_offer = Some((from.clone(), offer.version));
             }
         }
-        if let Some(peer) = self.peers.get_mut(from) {
-            peer.offers = rest;
+    }
+
+    /// Returns whether a full sync is receiving a long log of this owner from another peer.
+    pub(super) fn is_being_relayed(&self, owner: &NodeId) -> bool {
+        let is_relayed = |scope: &Text| {
+            let fetch = self.fetches.get(&(scope.clone(), owner.clone()));
+            fetch.is_some_and(|fetch| fetch.peer != *owner && self.is_direct(&fetch.peer))
+                && self.owners.replica(owner, scope).is_some_and(|replica| replica.is_partial)
+        };
+        !self.syncing.is_empty() && !self.syncing.contains(owner) && self.scopes.iter().any(is_relayed)
+    }
+
+    /// Makes the owners whose logs are not relayed any more the sources of these logs.
+    pub(super) fn send_postponed_statuses(&mut self) {
+        let due: Vec<_> = self.postponed.iter().filter(|owner| !self.is_being_relayed(owner)).cloned().collect();
+        for owner in due {
+            self.postponed.remove(&owner);
+            self.send_status(&owner);
+            if let Some(peer) = self.peers.get_mut(&owner) {
+                peer.is_postponed = false;
+            }
+            self.push(&owner);
         }
     }
 }

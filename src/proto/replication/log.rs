@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::NodeId;
-use crate::wire::services::replication::{Entry, EntryKey, EntryState};
+use crate::wire::services::replication::{Entry, EntryKey, EntryState, LogSummary};
 
 /// The log of one node in one scope, or a replica of it.
 #[derive(Debug, Default)]
@@ -79,6 +79,10 @@ impl Log {
 
     pub(super) fn digest(&self) -> u64 {
         self.digest
+    }
+
+    pub(super) fn summary(&self, owner: &NodeId) -> LogSummary {
+        LogSummary { owner: owner.clone(), version: self.version, digest: self.digest }
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -32,7 +32,10 @@ pub(super) const PATIENT_RETRIES: u32 = 5;
 #[derive(Debug, Default)]
 pub(super) struct PeerProgress {
     pub(super) source: Option<Source>,
+    pub(super) accepts_announcements: bool,
     pub(super) is_connected: bool,
+    /// Whether this node has yet to send its `Status`, which must precede its entries.
+    pub(super) is_postponed: bool,
     /// Whether the peer violated the protocol. Nothing more is read from it or sent to it.
     pub(super) has_violated: bool,
     /// While the peer is overdue, the replicas of other peers count, and other peers may take over its requests.
@@ -52,6 +55,8 @@ pub(super) struct PeerProgress {
     pub(super) pending_vectors: BTreeMap<Text, usize>,
     /// Logs of other nodes of which the peer has newer versions.
     pub(super) offers: BTreeMap<(Text, NodeId), NewerLog>,
+    /// The same for owners that are not members yet, with the number of rounds since the offer.
+    pub(super) early_offers: BTreeMap<(Text, NodeId), (NewerLog, u32)>,
     pub(super) syncing: Option<FullSync>,
 }
 
@@ -131,8 +136,12 @@ pub(super) struct Sources<'a> {
 }
 
 impl PeerProgress {
-    pub(super) fn new(source: Source) -> Self {
-        Self { source: Some(source), ..Self::default() }
+    pub(super) fn new(source: Source, accepts_announcements: bool) -> Self {
+        Self { source: Some(source), accepts_announcements, ..Self::default() }
+    }
+
+    pub(super) fn offer_count(&self) -> usize {
+        self.offers.len() + self.early_offers.len()
     }
 
     /// Returns whether both nodes belong to that scope.
@@ -141,8 +150,8 @@ impl PeerProgress {
     }
 
     /// Returns whether the peer is connected and has reported its versions.
-    fn is_open(&self) -> bool {
-        self.is_connected && !self.has_violated && self.own.is_some()
+    pub(super) fn is_open(&self) -> bool {
+        self.is_connected && !self.is_postponed && !self.has_violated && self.own.is_some()
     }
 
     /// Returns whether the peer is the source of its own log.

@@ -33,7 +33,8 @@ pub(super) struct Owner {
     pub(super) liveness: Liveness,
     /// Host of the owner, once it has sent entries itself. A peer can invent other owners.
     pub(super) source: Option<Source>,
-    pub(super) replicas: BTreeMap<Text, Replica>,
+    /// Boxed, because a map has room for eleven values even if it holds one.
+    pub(super) replicas: BTreeMap<Text, Box<Replica>>,
 }
 
 /// Status of a node in the membership list.
@@ -50,7 +51,7 @@ pub(super) enum Liveness {
 pub(super) struct Replica {
     pub(super) log: Log,
     /// Contribution of the log to the digest of its scope.
-    hash: u64,
+    pub(super) hash: u64,
     /// Snapshot that is being received.
     pub(super) snapshot: Option<SnapshotTransfer>,
     /// Highest version that was received with an incomplete snapshot.
@@ -140,11 +141,11 @@ impl Owners {
     }
 
     pub(super) fn replica(&self, node: &NodeId, scope: &str) -> Option<&Replica> {
-        self.nodes.get(node)?.replicas.get(scope)
+        self.nodes.get(node)?.replicas.get(scope).map(Box::as_ref)
     }
 
     pub(super) fn replica_mut(&mut self, node: &NodeId, scope: &str) -> Option<&mut Replica> {
-        self.nodes.get_mut(node)?.replicas.get_mut(scope)
+        self.nodes.get_mut(node)?.replicas.get_mut(scope).map(Box::as_mut)
     }
 
     /// Returns the version up to which the log of that node is complete here.
@@ -155,7 +156,7 @@ impl Owners {
     /// Returns the non-empty logs of live nodes in a scope.
     pub(super) fn live<'a>(&'a self, scope: &'a str) -> impl Iterator<Item = (&'a NodeId, &'a Replica)> {
         let live = self.nodes.iter().filter(|(_, owner)| owner.liveness == Liveness::Live);
-        live.filter_map(move |(node, owner)| Some((node, owner.replicas.get(scope)?)))
+        live.filter_map(move |(node, owner)| Some((node, owner.replicas.get(scope)?.as_ref())))
             .filter(|(_, replica)| !replica.log.is_empty())
     }
 

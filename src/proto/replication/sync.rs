@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use super::fetch::MAX_FETCHES;
-use super::log::{Cursor, Log, hash_log, is_tombstone};
+use super::log::{Cursor, hash_log, is_tombstone};
 use super::peer::{FullSync, NewerLog, PeerProgress, Sources};
 use super::replica::Liveness;
 use super::{Output, ProtocolViolation, Replication};
@@ -23,6 +23,9 @@ use crate::wire::services::replication::{EntryKey, LogSummary, ReplicationFrame 
 /// Maximum number of remembered logs of which peers have newer versions. All peers share the limit, except for a peer
 /// from which this node fetches everything. The next comparison finds the remaining logs.
 pub(super) const MAX_OFFERS: usize = 16 * 1024;
+
+/// Number of rounds for which an offer waits for its owner to become a member.
+const EARLY_OFFER_ROUNDS: u32 = 4;
 
 /// Maximum size of the log summaries in one frame, in bytes.
 const MAX_VECTOR_SIZE: usize = 48 * 1024;
@@ -43,7 +46,11 @@ impl Replication {
         for peer in self.peers.values_mut() {
             peer.request_count = 0;
             let is_syncing = peer.syncing.is_some();
-            peer.offers.retain(|(_, owner), _| is_syncing || owners.is_live(owner));
+            peer.offers.retain(|(_, owner), _| owners.is_live(owner));
+            peer.early_offers.retain(|_, (_, rounds)| {
+                *rounds = rounds.saturating_add(1);
+                is_syncing || *rounds < EARLY_OFFER_ROUNDS
+            });
         }
         self.fetch_omitted(now);
         self.is_copying = std::mem::take(&mut self.has_copied);
@@ -53,15 +60,21 @@ impl Replication {
         for peer in self.syncing.clone() {
             self.request_all_vectors(&peer, true);
         }
+        let is_due = self.is_comparison_due();
         for scope in self.scopes.clone() {
             let direct = self.peers.iter().filter(|(_, peer)| peer.is_direct() && peer.shares_scope(&scope));
             let direct: Vec<_> = direct.map(|(id, _)| id.clone()).collect();
-            if let Some(at) = (!direct.is_empty()).then(|| self.rng.usize(..direct.len())) {
+            // A peer that accepts no announcements sends none either.
+            if let Some(at) = (!direct.is_empty()).then(|| self.rng.usize(..direct.len()))
+                && (is_due || !self.peers[&direct[at]].accepts_announcements)
+            {
                 self.counters.syncs += 1;
                 let frame = Frame::Digest { digest: self.digest(&scope), scope: scope.clone() };
                 self.send(&direct[at], frame);
             }
-            self.dial_scope_member(&scope, direct.is_empty());
+            if !self.connect_hub(&scope, &direct) {
+                self.dial_scope_member(&scope, direct.is_empty());
+            }
         }
         self.fetch_offers();
     }
@@ -117,7 +130,13 @@ impl Replication {
         if !peer.count_request() {
             return self.report_violation(from, ProtocolViolation::TooManyRequests);
         }
-        if !self.is_copying && self.digest(scope) != digest {
+        let has_buckets = peer.accepts_announcements && self.spread.is_active();
+        if self.is_copying || self.digest(scope) == digest {
+            return;
+        }
+        if has_buckets {
+            self.send_buckets(from, scope, true);
+        } else {
             self.request_vector(from, scope);
         }
     }
@@ -133,6 +152,7 @@ impl Replication {
         if let Some(state) = self.peers.get_mut(peer).filter(|peer| !peer.has_violated) {
             state.syncing = Some(FullSync::default());
             self.syncing.insert(peer.clone());
+            self.send_postponed_statuses();
             self.request_all_vectors(peer, false);
         }
     }
@@ -188,15 +208,10 @@ impl Replication {
 
     /// Sends the version of each log in a scope. This node's own log comes last and ends the response.
     fn send_vector(&mut self, to: &NodeId, scope: &Text, is_request: bool) {
-        let summarize = |owner: &NodeId, log: &Log| LogSummary {
-            owner: owner.clone(),
-            version: log.version(),
-            digest: log.digest(),
-        };
         let mut frames = Vec::new();
         let (mut logs, mut bytes) = (Vec::new(), 0);
         for (owner, replica) in self.owners.live(scope).filter(|(_, replica)| replica.can_relay()) {
-            let summary = summarize(owner, &replica.log);
+            let summary = replica.log.summary(owner);
             let cost = summary.size_bound();
             if bytes + cost > MAX_VECTOR_SIZE {
                 frames.push(std::mem::take(&mut logs));
@@ -205,7 +220,7 @@ impl Replication {
             logs.push(summary);
             bytes += cost;
         }
-        logs.push(summarize(&self.id, &self.own[scope]));
+        logs.push(self.own[scope].summary(&self.id));
         frames.push(logs);
         for logs in frames {
             self.send(to, Frame::LogVector { scope: scope.clone(), logs, is_request });
@@ -247,7 +262,14 @@ impl Replication {
     }
 
     /// Handles a peer's version of one log.
-    fn compare(&mut self, from: &NodeId, scope: &Text, summary: LogSummary, is_response: bool, now: Instant) {
+    pub(super) fn compare(
+        &mut self,
+        from: &NodeId,
+        scope: &Text,
+        summary: LogSummary,
+        is_response: bool,
+        now: Instant,
+    ) {
         let LogSummary { owner, version, digest } = summary;
         if owner == self.id {
             return self.compare_own(from, scope, version, digest, now);
@@ -275,17 +297,15 @@ impl Replication {
         let Some(peer) = self.peers.get_mut(from) else { return };
         let max_offers = if peer.syncing.is_some() { MAX_OFFERS } else { share };
         let is_patient = peer.syncing.as_ref().is_some_and(FullSync::is_patient);
-        let is_eligible = match liveness {
-            Liveness::Live => true,
-            // The membership update may still arrive.
-            Liveness::Unknown => owner == *from || is_patient,
-            Liveness::Dead => owner == *from,
-        };
-        if !is_eligible || version == 0 {
+        // The membership update about an unknown owner may still arrive.
+        let is_awaited = owner == *from || liveness == Liveness::Live || liveness == Liveness::Unknown && is_patient;
+        let is_early = liveness != Liveness::Live && (is_awaited || self.spread.is_active());
+        if !(is_awaited || is_early) || version == 0 {
             return;
         }
         let key = (scope.clone(), owner);
         if is_response
+            && is_awaited
             && let Some(syncing) = &mut peer.syncing
             && let Some(target) = syncing.target(&key, version)
             && (local_version < target || is_partial && is_patient)
@@ -296,8 +316,14 @@ impl Replication {
         // Two replicas of a third node's log differ, and neither peer is connected to the owner. A random choice makes
         // them converge.
         let is_divergent = differs && !is_direct && self.rng.bool();
-        if (local_version < version || is_divergent) && !is_direct && key.1 != *from && peer.offers.len() < max_offers {
-            peer.offers.insert(key, NewerLog { version, is_divergent });
+        if (local_version < version || is_divergent) && !is_direct && key.1 != *from && peer.offer_count() < max_offers
+        {
+            let offer = NewerLog { version, is_divergent };
+            if is_early {
+                peer.early_offers.insert(key, (offer, 0));
+            } else {
+                peer.offers.insert(key, offer);
+            }
             self.offering.insert(from.clone());
         }
     }

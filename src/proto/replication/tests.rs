@@ -40,7 +40,7 @@ fn node_id(name: &str, generation: u64) -> NodeId {
 /// Starts a session with the peer. Nodes share a host if their names begin with the same letter.
 fn up(peer: &NodeId) -> Input {
     let host = peer.name().as_str().as_bytes()[0];
-    Input::SessionUp { peer: peer.clone(), source: IpAddr::from([10, 0, 0, host]).into() }
+    Input::SessionUp { peer: peer.clone(), source: IpAddr::from([10, 0, 0, host]).into(), accepts_announcements: true }
 }
 
 fn text(text: &str) -> Text {
@@ -210,7 +210,8 @@ fn size(frame: &Frame) -> usize {
         }
         Frame::Ack { scope, owner, .. } => 12 + scope.len() + owner.as_ref().map_or(0, node),
         Frame::Digest { scope, .. } => 11 + scope.len(),
-        Frame::LogVector { scope, logs, .. } => {
+        Frame::Buckets { scope, digests, .. } => 5 + scope.len() + 8 * digests.len(),
+        Frame::LogVector { scope, logs, .. } | Frame::Announcement { scope, logs } => {
             4 + scope.len() + logs.iter().map(|summary| node(&summary.owner) + 16).sum::<usize>()
         }
         Frame::LogRequest { scope, owner, .. } => 11 + scope.len() + node(owner),

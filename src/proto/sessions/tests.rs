@@ -1051,6 +1051,7 @@ fn peer(id: &NodeId, key: u8, counters: SessionCounters) -> Box<VerifiedPeer> {
         accepts_mailbox_calls: true,
         accepts_shapes: true,
         accepts_streams: true,
+        accepts_announcements: true,
         observed_address: None,
         purpose: Purpose::Session,
     })

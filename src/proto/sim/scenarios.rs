@@ -62,6 +62,36 @@ fn cluster_without_faults_has_no_suspicions() {
     assert!((1.8..2.3).contains(&per_second), "{per_second}");
 }
 
+#[test]
+fn idle_members_of_a_large_cluster_open_no_connections() {
+    let mut sim = cluster(1, 200);
+    sim.clear_report();
+    sim.run_for(secs(130));
+    let report = sim.report();
+    assert_eq!((report.handshakes, report.suspicions), (0, 0));
+    let per_second = report.total_messages() as f64 / 130.0 / 200.0;
+    assert!((1.8..2.3).contains(&per_second), "{per_second}");
+}
+
+/// Each helper of an indirect probe would need a handshake.
+#[test]
+fn lost_packets_cause_few_handshakes_in_a_large_cluster() {
+    let mut sim = cluster(1, 100);
+    (0..100).for_each(|node| sim.loss_in(node, 0.01));
+    sim.clear_report();
+    sim.run_for(secs(30));
+    assert!(sim.report().handshakes < 30, "{}", sim.report().handshakes);
+}
+
+/// Most of the crashed nodes have no surviving neighbour at first.
+#[test]
+fn few_survivors_of_a_large_cluster_declare_the_others_dead() {
+    let mut sim = cluster(2, 100);
+    (10..100).for_each(|node| sim.crash(node));
+    assert!(sim.converge_within(secs(180)).is_some());
+    assert_eq!(sim.report().false_positives, 0);
+}
+
 /// All nodes declare a crashed node dead within the time that follows from the parameters, and no other node.
 #[test]
 fn all_members_declare_a_crashed_node_dead_in_time() {
@@ -323,7 +353,7 @@ fn packet_loss_on_all_nodes_causes_no_deaths() {
 fn lifeguard_reduces_false_positives_of_blocked_nodes() {
     let run = |tuning: Tuning| {
         let mut sim = cluster_with(8, 64, tuning);
-        for _ in 0..3 {
+        for _ in 0..6 {
             (0..8).for_each(|node| sim.block(node, secs(12)));
             sim.run_for(secs(30));
         }

@@ -114,9 +114,10 @@ fn cut(sim: &mut Sim<MembershipMachine>, rng: &mut fastrand::Rng, nodes: u32) {
 
 /// Some members crash, then the network fails and heals several times. Returns how long after the
 /// last time the members disagreed.
-fn partitions(seed: u64, config: &Config, limit: Duration) -> Duration {
+fn partitions(seed: u64, config: &Config, limit: Duration, is_large: bool) -> Duration {
     let mut rng = fastrand::Rng::with_seed(seed ^ 0x9a27_1710);
     let nodes = if rng.u8(..8) == 0 { rng.u32(10..=40) } else { rng.u32(2..=9) };
+    let nodes = if is_large { rng.u32(66..=90) } else { nodes };
     let mut tuning = Tuning { params: config.into() };
     // The shortest retention that is allowed for this cluster size, so that many partitions outlast it.
     tuning.params.dead_retention = tuning.max_suspicion(nodes) + 2 * config.membership.sync_interval;
@@ -147,8 +148,8 @@ fn partitions(seed: u64, config: &Config, limit: Duration) -> Duration {
 }
 
 /// Runs [`partitions`] with each seed.
-fn search_partitions(config: &Config, limit: Duration, default: Range<u64>) {
-    let mut took = search(seeds(default), |seed| partitions(seed, config, limit));
+fn search_partitions(config: &Config, limit: Duration, default: Range<u64>, is_large: bool) {
+    let mut took = search(seeds(default), |seed| partitions(seed, config, limit, is_large));
     took.sort();
     println!(
         "{} seeds: the longest times to agree were {:?}",
@@ -159,11 +160,16 @@ fn search_partitions(config: &Config, limit: Duration, default: Range<u64>) {
 
 #[test]
 fn members_agree_within_15_s_after_repeated_partitions() {
-    search_partitions(&Config::default(), HEAL_TIMEOUT, SEEDS);
+    search_partitions(&Config::default(), HEAL_TIMEOUT, SEEDS, false);
+}
+
+#[test]
+fn members_of_a_large_cluster_agree_within_15_s_after_repeated_partitions() {
+    search_partitions(&Config::default(), HEAL_TIMEOUT, 0..2, true);
 }
 
 #[test]
 fn members_agree_after_repeated_partitions_with_presets() {
-    search_partitions(&Config::local(), HEAL_TIMEOUT, 0..4);
-    search_partitions(&Config::wan(), secs(30), 0..4);
+    search_partitions(&Config::local(), HEAL_TIMEOUT, 0..4, false);
+    search_partitions(&Config::wan(), secs(30), 0..4, false);
 }

@@ -8,14 +8,20 @@ use crate::id::{MailboxId, NodeId};
 use crate::wire::layout::{Fixed, Form, ToEnd, UpTo, Variants, layouts};
 use crate::wire::{Fields, WireError, size, take_u8};
 
+/// Maximum number of other arbiters in [`RegistryFrame::Role`].
+pub(crate) const MAX_NAMED_ARBITERS: usize = 64;
+
 layouts! {
-    /// Message between two nodes about claims. Each one carries the Lamport time of the sender.
+    /// Message between two nodes about claims. `clock` is the Lamport time of the sender.
     pub(crate) enum RegistryFrame {
         /// The sender chooses the number, and the response repeats it.
         0x90 = Request { number: u64, clock: u64, request: RegistryRequest },
         0x91 = Response { number: u64, clock: u64, response: RegistryResponse },
         /// The claim was cancelled or not granted.
         0x92 = Withdraw { scope: Text as Scope, name: Text, claim_id: ClaimId, clock: u64 },
+        /// Whether the sender is an arbiter, and if so, which others it counts. Only sent to peers with
+        /// [`ACCEPTS_ANNOUNCEMENTS`](crate::wire::ACCEPTS_ANNOUNCEMENTS).
+        0x93 = Role { scope: Text as Scope, is_arbiter: bool, others: Vec<NodeId> as ToEnd<MAX_NAMED_ARBITERS> },
         /// A [`RegistryRequest::Challenge`] or its response, between two nodes that cannot reach each other. The
         /// receiver is the target, or forwards the frame to it. The frame can be skipped.
         0xd3 = Forward { from: NodeId, to: NodeId, frame: Box<RegistryFrame> as ChallengeFrame },
@@ -162,7 +168,7 @@ impl RegistryFrame {
                     | RegistryResponse::Busy
                     | RegistryResponse::NotInScope
             ),
-            Self::Withdraw { .. } | Self::Forward { .. } => false,
+            Self::Withdraw { .. } | Self::Role { .. } | Self::Forward { .. } => false,
         }
     }
 }

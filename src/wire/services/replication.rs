@@ -12,6 +12,9 @@ use crate::wire::{Fields, WireError, size, take_u8, take_u32};
 /// Maximum number of entries per frame. [`MAX_ITEMS`](super::MAX_ITEMS) is always reached first.
 pub(crate) const MAX_ENTRIES: usize = 4096;
 
+/// Number of buckets into which the logs of a scope are divided, by the hash of their owner.
+pub(crate) const LOG_BUCKETS: usize = 64;
+
 layouts! {
     /// Message between two nodes about replicated entries.
     pub(crate) enum ReplicationFrame {
@@ -22,7 +25,7 @@ layouts! {
         /// the receiver.
         0x83 = Ack { scope: Text as Scope, owner: Option<NodeId>, version: u64 },
         /// Digest of the sender's logs of all live nodes in the scope. A receiver with another digest responds with a
-        /// `LogVector`.
+        /// `LogVector`, or with `Buckets`.
         0x84 = Digest { scope: Text as Scope, digest: u64 as Fixed },
         /// Summaries of the sender's logs of all live nodes. The response to a request is the same frame.
         0x85 = LogVector {
@@ -32,6 +35,12 @@ layouts! {
         },
         /// Requests a log from this version on. With version 0, the whole log is sent again.
         0x86 = LogRequest { scope: Text as Scope, owner: NodeId, since: u64 },
+        /// Summaries of some logs. This frame and the next one are only sent to peers with
+        /// [`ACCEPTS_ANNOUNCEMENTS`](crate::wire::ACCEPTS_ANNOUNCEMENTS).
+        0x87 = Announcement { scope: Text as Scope, logs: Vec<LogSummary> as ToEnd<{ usize::MAX }> },
+        /// Like `Digest`, for each bucket. The receiver announces its logs in the buckets that differ, and responds to a
+        /// request with the same frame.
+        0x88 = Buckets { scope: Text as Scope, is_request: bool, digests: Vec<u64> as ToEnd<LOG_BUCKETS, Fixed> },
     }
 
     /// Summary of a node's copy of another node's log.

@@ -390,10 +390,12 @@ fn is_known(kind: u8) -> bool {
 }
 
 fn has_list(service: &ServiceFrame) -> bool {
-    use ReplicationFrame::{LogVector, Status};
+    use ReplicationFrame::{Announcement, Buckets, LogVector, Status};
     matches!(
         service,
         ServiceFrame::Replication(Status { .. } | ReplicationFrame::Entries(_) | LogVector { .. })
+            | ServiceFrame::Replication(Announcement { .. } | Buckets { .. })
+            | ServiceFrame::Registry(RegistryFrame::Role { .. })
             | ServiceFrame::Registry(RegistryFrame::Response { response: RegistryResponse::PendingGrants { .. }, .. })
             | ServiceFrame::Monitor(MonitorFrame::Down { .. })
             | ServiceFrame::Election(ElectionFrame {
@@ -430,6 +432,15 @@ fn items(service: &ServiceFrame) -> Vec<usize> {
         }),
         ServiceFrame::Replication(ReplicationFrame::LogVector { scope, mut logs, is_request }) => {
             logs.pop().map(|_| ServiceFrame::Replication(ReplicationFrame::LogVector { scope, logs, is_request }))
+        }
+        ServiceFrame::Replication(ReplicationFrame::Announcement { scope, mut logs }) => {
+            logs.pop().map(|_| ServiceFrame::Replication(ReplicationFrame::Announcement { scope, logs }))
+        }
+        ServiceFrame::Replication(ReplicationFrame::Buckets { scope, is_request, mut digests }) => {
+            digests.pop().map(|_| ServiceFrame::Replication(ReplicationFrame::Buckets { scope, is_request, digests }))
+        }
+        ServiceFrame::Registry(RegistryFrame::Role { scope, is_arbiter, mut others }) => {
+            others.pop().map(|_| ServiceFrame::Registry(RegistryFrame::Role { scope, is_arbiter, others }))
         }
         ServiceFrame::Registry(RegistryFrame::Response {
             number,
@@ -620,6 +631,18 @@ fn golden() -> Vec<(&'static str, ServiceFrame)> {
         (
             "86190265750b6140686f73743a343337300000000000000007412c",
             replication(ReplicationFrame::LogRequest { scope: scope(), owner: a.clone(), since: 300 }),
+        ),
+        (
+            "87210265750b6140686f73743a343337300000000000000007412c00000000000000f1",
+            replication(ReplicationFrame::Announcement { scope: scope(), logs: vec![summary(&a, 300, 0xf1)] }),
+        ),
+        (
+            "88140265750100000000000000f10000000000000000",
+            replication(ReplicationFrame::Buckets { scope: scope(), is_request: true, digests: vec![0xf1, 0] }),
+        ),
+        (
+            "9318026575010b6140686f73743a343337300000000000000007",
+            ServiceFrame::Registry(RegistryFrame::Role { scope: scope(), is_arbiter: true, others: vec![a.clone()] }),
         ),
         (
             "902b412c800111700102657507636172742f34320905010b6240686f73743a3433373001020304050607080601",
@@ -848,8 +871,9 @@ fn any_service() -> BoxedStrategy<ServiceFrame> {
 fn replication() -> BoxedStrategy<ReplicationFrame> {
     let own_log =
         (scope(), number(), any::<u64>()).prop_map(|(scope, version, digest)| OwnLogSummary { scope, version, digest });
-    let summary =
-        (any_node(), number(), any::<u64>()).prop_map(|(owner, version, digest)| LogSummary { owner, version, digest });
+    let summary = (any_node(), number(), any::<u64>())
+        .prop_map(|(owner, version, digest)| LogSummary { owner, version, digest })
+        .boxed();
     let log = btree_map(1..=MAX_VARINT, any_entry(), 0..20)
         .prop_map(|log| log.into_iter().map(|(version, entry)| Entry { version, ..entry }).collect::<Vec<_>>());
     let entries = (scope(), of(any_node()), log, of(any::<u64>()), any::<bool>(), any::<bool>()).prop_map(
@@ -870,6 +894,12 @@ fn replication() -> BoxedStrategy<ReplicationFrame> {
             version
         }),
         1 => (scope(), any::<u64>()).prop_map(|(scope, digest)| ReplicationFrame::Digest { scope, digest }),
+        1 => (scope(), vec(summary.clone(), 0..9)).prop_map(|(scope, logs)| ReplicationFrame::Announcement { scope, logs }),
+        1 => (scope(), any::<bool>(), vec(any::<u64>(), 0..=64)).prop_map(|(scope, is_request, digests)| ReplicationFrame::Buckets {
+            scope,
+            is_request,
+            digests
+        }),
         1 => (scope(), vec(summary, 0..9), any::<bool>()).prop_map(|(scope, logs, is_request)| ReplicationFrame::LogVector {
             scope,
             logs,
@@ -896,6 +926,11 @@ fn registry() -> BoxedStrategy<RegistryFrame> {
             name,
             claim_id,
             clock
+        }),
+        1 => (scope(), any::<bool>(), vec(any_node(), 0..9)).prop_map(|(scope, is_arbiter, others)| RegistryFrame::Role {
+            scope,
+            is_arbiter,
+            others
         }),
         1 => (any_node(), any_node(), number(), number()).prop_map(|(from, to, number, clock)| RegistryFrame::Forward {
             from,

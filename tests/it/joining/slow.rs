@@ -95,10 +95,9 @@ async fn node_on_narrow_path_joins_as_fast_as_one_copy() {
     assert_joins_as_fast_as_one_copy(&narrow(), 1000).await;
 }
 
-/// With fewer names, the handshakes with two more nodes take a large part of the time.
 #[tokio::test(start_paused = true)]
 async fn node_on_lossy_path_joins_as_fast_as_one_copy() {
-    assert_joins_as_fast_as_one_copy(&lossy(), 5000).await;
+    assert_joins_as_fast_as_one_copy(&lossy(), 2000).await;
 }
 
 /// A frame takes as long as `registry.sync_interval`, and two other nodes offer the same log.

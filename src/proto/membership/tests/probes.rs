@@ -197,13 +197,13 @@ fn helper_sends_nack_without_a_response() {
 
 /// This also holds while other members join.
 #[test]
-fn each_member_is_probed_within_two_rounds() {
+fn each_member_of_a_small_cluster_is_probed_within_two_rounds() {
     let mut fixture = Fixture::connected_to(&["a", "b", "c", "d", "e"]);
     fixture.node.next_probe = fixture.now;
     let mut last_probed: BTreeMap<String, usize> = BTreeMap::new();
     for turn in 0..600 {
-        // One member joins every ten probes, at any position of a round.
-        if turn % 10 == 7 {
+        // One member joins every 23 probes, at any position of a round, up to 32 members.
+        if turn % 23 == 7 {
             fixture.connect(&id(&format!("n{turn}")));
         }
         let known: Vec<_> = fixture.node.members().map(|member| member.id.name().local().to_owned()).collect();
@@ -224,6 +224,24 @@ fn each_member_is_probed_within_two_rounds() {
         }
     }
     assert_eq!(fixture.node.counters().failures, 0);
+}
+
+#[test]
+fn each_member_of_a_large_cluster_is_probed_once_per_interval() {
+    let names: Vec<_> = (0..40).map(|number| format!("n{number}")).chain(["m".into()]).collect();
+    let names: Vec<_> = names.iter().map(String::as_str).collect();
+    let template = Fixture::connected_to(&names[..40]);
+    let mut probed = vec![BTreeSet::new(); 20];
+    for name in &names {
+        let mut node = template.node.fork(&id(name), 1, template.now);
+        for (interval, probed) in probed.iter_mut().enumerate() {
+            node.probe_next(template.now + secs(interval as u64));
+            let targets: Vec<_> = node.expired_probe_targets(template.now + secs(60)).collect();
+            assert!(targets.len() == 1 && node.is_neighbour(targets[0]) && probed.insert(targets[0]));
+            node.probes.clear();
+        }
+        assert!(node.take_changed_neighbours().is_some_and(|neighbours| neighbours.len() <= 16));
+    }
 }
 
 /// In a cluster of two, each member probes the other in every interval, also between two rounds.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::sim::{Notification, World, text};
+use super::sim::{Notification, World, large_above_eight, legacy, text};
 use super::*;
 use crate::proto::monitor::{MonitorId, Target};
 use crate::seeds::seeds;
@@ -49,13 +49,24 @@ struct Run {
     mailboxes: Vec<(usize, NodeId, u64)>,
     is_cut: bool,
     frozen: BTreeSet<usize>,
+    /// Whether a third of the restarted nodes are legacy nodes.
+    is_mixed: bool,
 }
 
 impl Run {
     fn new(seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let world = World::cluster(seed, rng.usize(3..=7));
-        Self { world, model: Model::default(), mailboxes: Vec::new(), is_cut: false, frozen: BTreeSet::new() }
+        Self::of(World::cluster(seed, rng.usize(3..=7)), false)
+    }
+
+    /// Starts a cluster that is large or small, depending on the faults.
+    fn with_changing_arbiters(seed: u64) -> Self {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        Self::of(World::sparse_cluster(seed, rng.usize(9..=13), large_above_eight), seed.is_multiple_of(3))
+    }
+
+    fn of(world: World, is_mixed: bool) -> Self {
+        Self { world, model: Model::default(), mailboxes: Vec::new(), is_cut: false, frozen: BTreeSet::new(), is_mixed }
     }
 
     fn pick<T: Clone>(&mut self, from: &[T]) -> Option<T> {
@@ -183,6 +194,9 @@ impl Run {
                 let Some(node) = self.pick(&gone) else { return };
                 let Some(contact) = self.pick(&self.running()) else { return };
                 let contact = self.world.name(contact);
+                if self.is_mixed {
+                    self.world.tune = if self.world.rng.u8(..3) == 0 { legacy } else { large_above_eight };
+                }
                 self.world.start_process(node, BootstrapPlan::Seeds(vec![contact]));
                 "restart"
             }
@@ -345,8 +359,7 @@ impl Run {
     }
 }
 
-fn run_history(seed: u64, commands: u32) -> BTreeMap<&'static str, u32> {
-    let mut run = Run::new(seed);
+fn run_history(mut run: Run, commands: u32) -> BTreeMap<&'static str, u32> {
     for round in 0..3 {
         for _ in 0..commands {
             run.command();
@@ -360,8 +373,7 @@ fn run_history(seed: u64, commands: u32) -> BTreeMap<&'static str, u32> {
 }
 
 /// Commands on all sides of several partitions, which last from 100 ms to 30 s.
-fn run_partitions(seed: u64) {
-    let mut run = Run::new(seed);
+fn run_partitions(mut run: Run) {
     for _ in 0..run.world.rng.u8(2..=5) {
         for is_cut in [true, false] {
             if is_cut {
@@ -385,7 +397,17 @@ fn run_partitions(seed: u64) {
 /// After the last of several partitions each name has one owner, and only the handle of that owner has it.
 #[test]
 fn names_have_one_owner_after_repeated_partitions() {
-    seeds(0..8).for_each(run_partitions);
+    seeds(0..8).map(Run::new).for_each(run_partitions);
+}
+
+#[test]
+fn names_have_one_owner_after_repeated_partitions_with_changing_arbiters() {
+    seeds(0..3).map(Run::with_changing_arbiters).for_each(run_partitions);
+}
+
+#[test]
+fn random_histories_with_changing_arbiters_match_the_model() {
+    seeds(0..3).for_each(|seed| drop(run_history(Run::with_changing_arbiters(seed), 60)));
 }
 
 #[test]
@@ -395,7 +417,7 @@ fn random_histories_match_the_model() {
     let count = seeds.end - seeds.start;
     let mut commands: BTreeMap<&str, u32> = BTreeMap::new();
     for seed in seeds {
-        for (command, count) in run_history(seed, 60) {
+        for (command, count) in run_history(Run::new(seed), 60) {
             *commands.entry(command).or_default() += count;
         }
         if seed % 100 == 99 {

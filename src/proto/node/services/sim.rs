@@ -2,7 +2,8 @@
 //!
 //! Sessions deliver frames in order and without loss until they end. Each end notices the end of a session on its own.
 //! Membership is simulated with a delay: each observer declares a crashed, frozen or partitioned node dead after some
-//! seconds, at its own time.
+//! seconds, at its own time. In a *sparse* world, a node has sessions only with its contacts, with its neighbours and with
+//! the nodes that it has dialled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,6 +15,7 @@ use super::tests::start_time;
 use super::*;
 use crate::proto::monitor::{MonitorId, Target};
 use crate::proto::registry::{ClaimRequest, ConflictId, ConflictRequest, NameChangeReason, NameOwner, Resolution};
+use crate::proto::rendezvous;
 
 /// A process: one generation of a node with its mailboxes and the notifications of its handles.
 pub(super) struct Process {
@@ -25,6 +27,8 @@ pub(super) struct Process {
     tracked: BTreeSet<u64>,
     last: u64,
     pub(super) is_ready: bool,
+    /// Whether the node behaves like a build without roles and announcements.
+    pub(super) is_legacy: bool,
     pub(super) done: BTreeMap<RequestId, Result<ClaimResult, RegistryError>>,
     pub(super) names: BTreeMap<Text, NameOwner>,
     pub(super) events: Vec<(Text, Option<MailboxId>, NameChangeReason)>,
@@ -35,6 +39,7 @@ pub(super) struct Process {
     pub(super) downs: Vec<(MonitorId, DownReason)>,
     pub(super) conflicts: Vec<(ConflictId, ConflictRequest)>,
     pub(super) broken: Vec<NodeId>,
+    neighbours: BTreeSet<NodeId>,
     frozen: Option<Vec<Event>>,
     /// Next timeout of the services. It changes only when they process an input or a timeout.
     timer: Option<Instant>,
@@ -82,6 +87,8 @@ enum Event {
         observer: usize,
         subject: usize,
     },
+    /// In a sparse world, the node updates its members and its neighbours once per second.
+    Probe(usize, NodeId),
     Freeze(usize),
     Thaw(usize),
 }
@@ -107,6 +114,9 @@ pub(super) struct World {
     /// Time within which a new node has a session with nodes other than its contacts, unless one of the two dials. If
     /// it is longer than `SEED_CONNECT_TIME`, members first learn of each other by gossip.
     pub(super) connect_within: Duration,
+    pub(super) is_sparse: bool,
+    /// Dials that succeed when the frozen node continues: the dialler and that node.
+    frozen_dials: BTreeSet<(usize, usize)>,
     /// Maximum latency of a frame.
     pub(super) latency: Duration,
     /// `TRACE=1` prints what nodes do.
@@ -138,6 +148,7 @@ pub(super) fn setup(plan: BootstrapPlan) -> ServicesSetup {
             max_names: 100_000,
             max_claims: 10_000,
             is_client: false,
+            counts: Default::default(),
         },
         replication: replication::Limits {
             max_owner: 200_000,
@@ -149,6 +160,16 @@ pub(super) fn setup(plan: BootstrapPlan) -> ServicesSetup {
         },
         max_monitors: 100_000,
     }
+}
+
+/// Makes a node of a sparse world treat more than eight nodes as a large cluster.
+pub(super) fn large_above_eight(setup: &mut ServicesSetup) {
+    setup.registry.counts.small_cluster = 8;
+}
+
+/// Makes a node behave like a build without roles and announcements.
+pub(super) fn legacy(setup: &mut ServicesSetup) {
+    setup.registry.counts.small_cluster = usize::MAX;
 }
 
 impl World {
@@ -170,6 +191,8 @@ impl World {
             blocked: BTreeMap::new(),
             tune: |_| {},
             connect_within: SEED_CONNECT_TIME,
+            is_sparse: false,
+            frozen_dials: BTreeSet::new(),
             latency: Duration::from_millis(2),
             is_tracing: std::env::var("TRACE").is_ok(),
         }
@@ -181,15 +204,21 @@ impl World {
     }
 
     pub(super) fn cluster_with(seed: u64, count: usize, tune: fn(&mut ServicesSetup)) -> Self {
-        let mut world = Self::new(seed);
-        world.tune = tune;
+        Self { tune, ..Self::new(seed) }.with_nodes(count)
+    }
+
+    pub(super) fn sparse_cluster(seed: u64, count: usize, tune: fn(&mut ServicesSetup)) -> Self {
+        Self { tune, is_sparse: true, ..Self::new(seed) }.with_nodes(count)
+    }
+
+    fn with_nodes(mut self, count: usize) -> Self {
         for _ in 0..count {
-            world.add();
+            self.add();
         }
-        world.run_until("all are ready", 30, |world| world.all().all(|process| process.is_ready));
+        self.run_until("all are ready", 30, |world| world.all().all(|process| process.is_ready));
         // Time for the handovers of the arbiters to complete.
-        world.run_for(Duration::from_secs(3));
-        world
+        self.run_for(Duration::from_secs(3));
+        self
     }
 
     /// Starts another node, which joins the first.
@@ -222,6 +251,7 @@ impl World {
         let contacts = if let BootstrapPlan::Seeds(names) = &plan { names.clone() } else { Vec::new() };
         let mut setup = setup(plan);
         (self.tune)(&mut setup);
+        let is_legacy = setup.registry.counts.small_cluster == usize::MAX;
         let services = Services::new(id.clone(), setup, self.rng.u64(..), self.now);
         self.nodes[node] = Some(Process {
             id: id.clone(),
@@ -231,6 +261,7 @@ impl World {
             tracked: BTreeSet::new(),
             last: 0,
             is_ready: false,
+            is_legacy,
             done: BTreeMap::new(),
             names: BTreeMap::new(),
             events: Vec::new(),
@@ -240,10 +271,15 @@ impl World {
             downs: Vec::new(),
             conflicts: Vec::new(),
             broken: Vec::new(),
+            neighbours: BTreeSet::new(),
             frozen: None,
             timer: None,
             sent_bytes: 0,
         });
+        if self.is_sparse {
+            let phase = Duration::from_millis(self.rng.u64(0..1_000));
+            self.schedule(phase, Event::Probe(node, id.clone()));
+        }
         self.handle(node, Input::Live { node: id, may_be_arbiter: true });
         self.drain(node);
         for other in 0..self.nodes.len() {
@@ -254,8 +290,10 @@ impl World {
             let is_slow = self.connect_within > SEED_CONNECT_TIME;
             let contact = SEED_CONNECT_TIME.max(self.connect_within / 4);
             let within = if is_contact { contact } else { self.connect_within };
-            self.schedule_connect(node, other, within.as_millis() as u64);
-            if is_slow {
+            if is_contact || !self.is_sparse {
+                self.schedule_connect(node, other, within.as_millis() as u64);
+            }
+            if is_slow || self.is_sparse {
                 for (observer, subject) in [(node, other), (other, node)] {
                     let after = Duration::from_millis(self.rng.u64(0..500));
                     self.schedule(after, Event::Gossip { observer, subject });
@@ -275,6 +313,15 @@ impl World {
         let Some(process) = self.nodes[node].take() else { return };
         for observer in 0..self.nodes.len() {
             self.schedule_detect(observer, node, process.id.clone());
+        }
+    }
+
+    /// Ends the node, whose host reports the closed port. Observers declare it dead within a second.
+    pub(super) fn kill(&mut self, node: usize) {
+        let Some(process) = self.nodes[node].take() else { return };
+        for observer in 0..self.nodes.len() {
+            let after = Duration::from_millis(self.rng.u64(500..750));
+            self.schedule(after, Event::Detect { observer, subject: node, node_id: process.id.clone() });
         }
     }
 
@@ -310,7 +357,11 @@ impl World {
             self.apply_event(event);
         }
         for other in 0..self.nodes.len() {
-            self.schedule_connect(node, other, 2_000);
+            if !self.is_sparse {
+                self.schedule_connect(node, other, 2_000);
+            } else if self.frozen_dials.remove(&(other, node)) {
+                self.schedule_connect(node, other, 500);
+            }
         }
     }
 
@@ -351,7 +402,13 @@ impl World {
         }
         for one in 0..self.nodes.len() {
             for other in 0..one {
-                self.schedule_connect(one, other, 2_000);
+                // If only one end has noticed the end of a session, the other one does with its next frame.
+                let has_session = |node: usize, peer| {
+                    self.nodes[node].as_ref().is_some_and(|process| process.sessions.contains_key(&peer))
+                };
+                if !self.is_sparse || has_session(one, other) != has_session(other, one) {
+                    self.schedule_connect(one, other, 2_000);
+                }
             }
         }
     }
@@ -552,6 +609,8 @@ impl World {
                 if let Some((_, from)) = process.sessions.get(&from).filter(|(number, _)| *number == session) {
                     let from = from.clone();
                     self.handle(to, Input::Frame { from, frame: *frame });
+                } else if self.is_sparse {
+                    self.schedule_connect(from, to, 5);
                 }
             }
             Event::Connect { one, other } => self.connect(one, other),
@@ -583,6 +642,8 @@ impl World {
                     self.handle(node, Input::DialFailed { peer });
                 }
             }
+            Event::Probe(node, id) => self.probe(node, id),
+            Event::Gossip { observer, subject } if self.is_sparse => self.learn(observer, subject),
             Event::Gossip { observer, subject } => {
                 let node_id = self.nodes[subject].as_ref().map(|process| process.id.clone());
                 let is_unknown = |node_id: &NodeId| {
@@ -594,6 +655,58 @@ impl World {
             }
             Event::Freeze(node) => self.freeze(node),
             Event::Thaw(node) => self.thaw(node),
+        }
+    }
+
+    /// Reports a running node to an observer that can reach it. A frozen node does not refute its death.
+    fn learn(&mut self, observer: usize, subject: usize) {
+        let (Some(process), Some(other)) = (&self.nodes[observer], &self.nodes[subject]) else { return };
+        let (node, services) = (other.id.clone(), &process.services);
+        let stays_dead = other.frozen.is_some() && services.dead.get(node.name()) == Some(&node);
+        if process.frozen.is_some() || stays_dead || !self.can_reach(subject, observer) || services.live.contains(&node)
+        {
+            return;
+        }
+        if let Some(stale) = services.live.iter().find(|id| id.name() == node.name()).cloned() {
+            self.end_session(observer, subject, DisconnectReason::Superseded);
+            self.handle(observer, Input::Gone { node: stale, how: MemberRemoval::Replaced });
+        }
+        self.handle(observer, Input::Live { node, may_be_arbiter: self.is_dialable(subject) });
+    }
+
+    /// Connects a node to its neighbours on two rings, or a legacy node to a random member.
+    fn probe(&mut self, node: usize, id: NodeId) {
+        if self.nodes[node].as_ref().is_none_or(|process| process.id != id) {
+            return;
+        }
+        self.schedule(Duration::from_secs(1), Event::Probe(node, id.clone()));
+        if self.process(node).frozen.is_some() {
+            return;
+        }
+        if !self.process(node).services.live.iter().eq(self.all().map(|process| &process.id)) {
+            (0..self.nodes.len()).for_each(|subject| self.learn(node, subject));
+        }
+        if self.process(node).is_legacy {
+            let other = self.rng.usize(..self.nodes.len());
+            return self.schedule_connect(node, other, 5);
+        }
+        let (own, mut neighbours) = (rendezvous::weight(&id, "ring"), BTreeSet::new());
+        let others = self.process(node).services.live.iter();
+        let others = others.map(|other| (rendezvous::weight(other, "ring").wrapping_sub(own), other));
+        let others: Vec<_> = others.filter(|(ahead, _)| *ahead != 0).collect();
+        for factor in [1, 0x9e37_79b9_7f4a_7c15] {
+            let ahead = |(ahead, _): &&(u64, _)| ahead.wrapping_mul(factor);
+            let nearest = others.iter().min_by_key(ahead).into_iter().chain(others.iter().max_by_key(ahead));
+            neighbours.extend(nearest.map(|(_, other)| (*other).clone()));
+        }
+        for neighbour in &neighbours {
+            if !self.process(node).services.replication.is_connected(neighbour) {
+                self.apply_output(node, Output::Dial { peer: neighbour.name().clone() });
+            }
+        }
+        if self.process(node).neighbours != neighbours {
+            self.handle(node, Input::Neighbours(neighbours.iter().cloned().collect()));
+            self.nodes[node].as_mut().expect("the node is running").neighbours = neighbours;
         }
     }
 
@@ -622,7 +735,7 @@ impl World {
         if number(a, other).is_some() && number(a, other) == number(b, one) {
             return;
         }
-        let ids = [a.id.clone(), b.id.clone()];
+        let (ids, accepts_announcements) = ([a.id.clone(), b.id.clone()], !a.is_legacy && !b.is_legacy);
         // Report the unnoticed end of the previous session first.
         for (node, peer) in [(one, other), (other, one)] {
             self.end_session(node, peer, DisconnectReason::EndedByPeer);
@@ -639,7 +752,10 @@ impl World {
             process.sessions.insert(peer, (session, node_id.clone()));
             let is_known = process.services.live.contains(&node_id);
             let source = IpAddr::from((peer as u32).to_be_bytes()).into();
-            self.handle(node, Input::SessionUp { peer: node_id.clone(), source, is_client: false });
+            self.handle(
+                node,
+                Input::SessionUp { peer: node_id.clone(), source, is_client: false, accepts_announcements },
+            );
             if !is_known {
                 self.handle(node, Input::Live { node: node_id.clone(), may_be_arbiter: self.is_dialable(peer) });
             }
@@ -684,6 +800,9 @@ impl World {
                 } else {
                     // A frozen process responds when it continues.
                     let is_frozen = is_reachable && self.nodes[other].is_some();
+                    if is_frozen {
+                        self.frozen_dials.insert((node, other));
+                    }
                     let after = Duration::from_secs(if is_frozen { 5 } else { 1 });
                     self.schedule(after, Event::DialFailed { node, peer });
                 }

@@ -285,7 +285,7 @@ fn total_number_of_log_offers_is_limited() {
     for peer in &peers {
         harness.receive(peer, vector(owners.iter().map(|owner| summary(owner, 1, 7)).collect(), false));
     }
-    let offers = harness.node.peers.values().map(|peer| peer.offers.len()).sum::<usize>();
+    let offers = harness.node.peers.values().map(|peer| peer.offer_count()).sum::<usize>();
     assert!((1..=MAX_OFFERS).contains(&offers), "{offers}");
 }
 

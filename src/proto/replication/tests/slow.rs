@@ -69,6 +69,43 @@ fn owner_continues_the_snapshot_that_a_relay_has_begun() {
     assert_eq!(requests(outputs), [send(&relay, log_request(&owner, 3))]);
 }
 
+#[test]
+fn sync_keeps_the_relay_of_a_long_log_when_its_owner_connects() {
+    for relay_fails in [false, true] {
+        let (mut harness, relay, owner) = (Harness::new(), id("relay"), id("owner"));
+        harness.connect(&relay);
+        harness.live(&owner);
+        harness.handle(Input::SyncWith { peer: relay.clone() });
+        harness.receive(&relay, offer(&relay));
+        let [first, rest @ ..] = entries();
+        harness.receive(&relay, relayed(snapshot(1, None, vec![first.clone()]), &owner));
+        let mut outputs = harness.handle(up(&owner));
+        outputs.extend(harness.handle(Input::Connected { peer: owner.clone() }));
+        outputs.extend(harness.receive(&owner, status(0, 0)));
+        assert_eq!(outputs, []);
+        let digest = digest_of(&entries());
+        let (outputs, expected) = if relay_fails {
+            (harness.handle(Input::SessionDown { peer: relay }), status(1, digest_of(&[first])))
+        } else {
+            (harness.receive(&relay, relayed(delta(1, 3, Some(digest), rest.into()), &owner)), status(3, digest))
+        };
+        let to_owner = outputs.into_iter().find(|output| matches!(output, Output::Send { to, .. } if *to == owner));
+        assert_eq!(to_owner, Some(send(&owner, expected)));
+    }
+}
+
+/// An announcement is not repeated, and comparisons are rare.
+#[test]
+fn version_that_is_announced_during_a_request_is_fetched_afterwards() {
+    let (mut harness, owner, relay) = fetching();
+    let other = id("other");
+    harness.connect(&other);
+    let announcement = Frame::Announcement { scope: text(""), logs: vec![summary(&owner, 4, 7)] };
+    assert_eq!(requests(harness.receive(&other, announcement)), []);
+    let outputs = harness.receive(&relay, relayed(snapshot(3, Some(digest_of(&entries())), entries().into()), &owner));
+    assert_eq!(requests(outputs), [send(&other, log_request(&owner, 3))]);
+}
+
 /// The owner writes faster than its entries arrive.
 #[test]
 fn sync_does_not_chase_later_writes() {

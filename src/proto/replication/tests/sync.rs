@@ -2,6 +2,36 @@
 
 use super::*;
 
+/// In a large cluster, a single difference does not cause an exchange of all summaries.
+#[test]
+fn neighbours_exchange_only_the_buckets_that_differ() {
+    let names: Vec<_> = (0..200).map(|number| format!("n{number}")).collect();
+    let mut net = Net::new(&names.iter().map(String::as_str).collect::<Vec<_>>(), LIMITS, 1);
+    let (one, other) = (id("n0"), id("n1"));
+    let write = |net: &mut Net, owner: &str, key, readers: &[&NodeId]| {
+        net.write(owner, "", name(key), bound(1));
+        for reader in readers {
+            net.connect(&id(owner), reader);
+            net.settle();
+            net.cut(&id(owner), reader);
+        }
+    };
+    names[2..].iter().for_each(|owner| write(&mut net, owner, "common", &[&one, &other]));
+    write(&mut net, "n2", "a", &[&one]);
+    write(&mut net, "n3", "b", &[&other]);
+    for (node, neighbour) in [(&one, &other), (&other, &one)] {
+        net.nodes.get_mut(node).unwrap().0.set_neighbours(vec![neighbour.clone()]);
+    }
+    net.bytes = 0;
+    net.connect(&one, &other);
+    net.run(INTERVAL);
+    assert_eq!(
+        [net.visible_entries(&other, "", &id("n2")).len(), net.visible_entries(&one, "", &id("n3")).len()],
+        [2, 2]
+    );
+    assert!(net.bytes < 3_000, "{} bytes", net.bytes);
+}
+
 /// Nodes with equal state exchange only a digest.
 #[test]
 fn nodes_with_equal_state_exchange_only_a_digest() {

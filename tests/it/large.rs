@@ -1,0 +1,154 @@
+//! Clusters that are too large for a connection between each pair of members.
+
+use std::time::Duration;
+
+use distribute::sim::{Conditions, Nat};
+use distribute::{Group, Mailbox, Name, Node};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::common::{World, ip, millis, secs};
+use crate::seeds::seeds;
+
+const SIZE: u8 = 48;
+const ALL: Group<u64> = Group::new("all");
+
+struct Cluster {
+    world: World,
+    /// Each node with its host and a mailbox that has a name and is in the group.
+    members: Vec<(u8, Node, Mailbox<u64>)>,
+}
+
+fn name(text: impl std::fmt::Display) -> Name<u64> {
+    Name::parse(format!("name/{text}")).unwrap()
+}
+
+impl Cluster {
+    /// Starts all nodes together. With `has_nats`, each fourth one is behind a NAT.
+    async fn start(seed: u64, has_nats: bool) -> Self {
+        let world = World::new(seed);
+        world.network.set_conditions(Conditions::default().latency(millis(1)));
+        world.network.report_closed_ports();
+        let (mut starts, mut first) = (JoinSet::new(), None);
+        for host in 1..=SIZE {
+            let builder = if has_nats && host % 4 == 0 {
+                let private = world.network.nat(ip(host), Nat::easy()).host([192, 168, 1, host]);
+                world.builder_on(&private, "n").outbound_only()
+            } else {
+                world.builder("n", host)
+            };
+            let node = first.iter().fold(builder, |builder, first| builder.join(first)).start().await.unwrap();
+            first.get_or_insert_with(|| node.name().clone());
+            starts.spawn(async move {
+                node.ready().await.unwrap();
+                let mailbox = node.mailbox();
+                node.groups().join(ALL, &mailbox).unwrap();
+                node.registry().register(name(host), &mailbox).await.unwrap();
+                (host, node, mailbox)
+            });
+        }
+        let mut cluster = Self { world, members: starts.join_all().await };
+        cluster.members.sort_by_key(|(host, ..)| *host);
+        cluster.within(secs(5), |node| cluster.is_complete(node)).await;
+        cluster
+    }
+
+    fn nodes(&self) -> impl Iterator<Item = &Node> {
+        self.members.iter().map(|(_, node, _)| node)
+    }
+
+    /// Returns whether a node has exactly the running members, with their names and group memberships.
+    fn is_complete(&self, node: &Node) -> bool {
+        [node.membership().alive().len(), node.registry().count(), node.groups().count(ALL)] == [self.members.len(); 3]
+    }
+
+    async fn within(&self, limit: Duration, condition: impl Fn(&Node) -> bool) {
+        let start = Instant::now();
+        while let Some(node) = self.nodes().find(|node| !condition(node)) {
+            assert!(start.elapsed() < limit, "not within {limit:?} on {}", node.name());
+            sleep(limit / 50).await;
+        }
+    }
+
+    /// Returns the bytes per node so far, with the headers of IP and UDP.
+    fn traffic(&self) -> u64 {
+        let stats = self.world.network.stats();
+        (stats.bytes_delivered + 28 * stats.delivered) / u64::from(SIZE)
+    }
+
+    /// Removes a member, of which no more packets arrive.
+    fn crash(&mut self, index: usize, closes_port: bool) {
+        let (host, node, _) = self.members.remove(index);
+        if closes_port {
+            self.world.network.kill(ip(host));
+        } else {
+            self.world.network.partition(&[ip(host)], &(1..=SIZE).map(ip).collect::<Vec<_>>());
+        }
+        tokio::spawn(async move { node.shutdown().await });
+    }
+
+    async fn assert_changes_spread_at_once(&self) {
+        for (number, (_, node, mailbox)) in self.members.iter().enumerate().step_by(11) {
+            let name = name(format!("more/{number}"));
+            let registration = node.registry().register(name.clone(), mailbox).await.unwrap();
+            self.within(millis(250), |node| node.registry().entry(name.clone()).is_some()).await;
+            registration.unregister().await.unwrap();
+            self.within(millis(250), |node| self.is_complete(node)).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cost_of_a_node_does_not_grow_with_the_cluster() {
+    let mut cluster = Cluster::start(1, false).await;
+    // Steady changes of members and names keep no other connections open than those to the neighbours.
+    for round in 0..8 {
+        let (_, node, mailbox) = &cluster.members[40];
+        node.membership().set_metadata(format!("round {round}")).unwrap();
+        node.registry().register(name("steady"), mailbox).await.unwrap().unregister().await.unwrap();
+        sleep(secs(10)).await;
+    }
+    let connections = |node: &Node| node.stats().peers.iter().filter(|peer| peer.connection.is_some()).count();
+    let total: usize = cluster.nodes().map(connections).sum();
+    assert!(total <= 16 * usize::from(SIZE), "{total} ends of connections");
+    let before = cluster.traffic();
+    sleep(secs(20)).await;
+    let idle = cluster.traffic() - before;
+    assert!(idle < 20 * 400, "{idle} bytes in 20 s");
+
+    cluster.assert_changes_spread_at_once().await;
+    sleep(secs(5)).await;
+    let (start, before) = (Instant::now(), cluster.traffic());
+    cluster.crash(45, false);
+    cluster.within(secs(11), |node| cluster.is_complete(node)).await;
+    tokio::time::sleep_until(start + secs(20)).await;
+    let crash = cluster.traffic() - before - idle;
+    assert!(crash < 20_000, "{crash} bytes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn killed_members_are_dead_everywhere_within_a_second() {
+    for seed in seeds(2..3) {
+        let mut cluster = Cluster::start(seed, false).await;
+        for _ in 0..8 {
+            sleep(secs(3)).await;
+            cluster.crash(cluster.members.len() - 1, true);
+            cluster.within(secs(1), |node| cluster.is_complete(node)).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_behind_nats_receive_all_changes_and_are_probed() {
+    let mut cluster = Cluster::start(3, true).await;
+    sleep(secs(30)).await;
+    cluster.assert_changes_spread_at_once().await;
+    for (_, changed, _) in &cluster.members[..8] {
+        changed.membership().set_metadata("changed").unwrap();
+        let has_change = |node: &Node| node.membership().member(changed.name()).unwrap().metadata == "changed";
+        cluster.within(secs(2), has_change).await;
+    }
+    assert!(cluster.nodes().all(|node| node.stats().membership.suspicions == 0));
+    cluster.crash(39, false);
+    cluster.within(secs(14), |node| cluster.is_complete(node)).await;
+}
