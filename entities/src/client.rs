@@ -51,7 +51,7 @@ impl Client {
         loop {
             let route = attempts.route().await?;
             let request = Request { key: self.key.clone(), arguments: Kept(arguments.clone()) };
-            let node = self.router.node.upgrade().ok_or(SendError::Shutdown)?;
+            let node = self.router.node.upgrade().ok_or_else(|| attempts.end(SendError::Shutdown.into()))?;
             let call = node.call(route.node(), O::method().clone(), request);
             drop(node);
             let failure = tokio::select! {

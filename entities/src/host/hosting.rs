@@ -166,7 +166,8 @@ impl Hosting {
         self
     }
 
-    /// Responds before saving, and saves a change at most this much later. By default, each response waits for its save.
+    /// Responds before saving, and saves a change this much later, or after the method that runs then. By default, each
+    /// response waits for its save.
     ///
     /// An entity also saves before it moves or leaves memory. **A crash or an eviction of its host loses the changes of
     /// the interval, although their calls have succeeded.**

@@ -290,11 +290,23 @@ impl Runner<'_> {
         let encoded = catch_panic(|| (self.host.kind.encode)(state).map_err(|error| explain(&error)));
         let max = self.host.settings.max_state_size;
         let reason = match encoded.and_then(|encoded| encoded) {
-            Ok(envelope) if envelope.body_len() <= max => return Ok(envelope),
+            Ok(envelope) if envelope.body_len() <= max => {
+                // A deferred change is answered before its write.
+                let deferred = self.host.settings.save_interval.map(|_| &envelope);
+                return deferred.map_or(Ok(()), |state| self.check_readable(state)).map(|()| envelope);
+            }
             Ok(envelope) => format!("state has {} bytes, at most {max} are allowed", envelope.body_len()),
             Err(reason) => format!("cannot encode the state: {reason}"),
         };
         Err(not_saved(&reason))
+    }
+
+    /// The decoder has limits that the encoder does not check. A state beyond them would be lost at its next load.
+    fn check_readable(self, state: &Envelope) -> Result<(), Rejection> {
+        let Some(node) = self.host.node.upgrade() else { return Ok(()) };
+        let decode = || (self.host.kind.decode)(state, &node).map(drop).map_err(|error| explain(&error));
+        (catch_panic(decode).and_then(|decoded| decoded))
+            .map_err(|reason| not_saved(&format!("the state could not be read again: {reason}")))
     }
 
     /// Saves a change, and responds to the calls that depend on it.
@@ -326,12 +338,7 @@ impl Runner<'_> {
 
     /// Repeats one write until the store has decided on it. A write of answered calls is also repeated after a refusal.
     async fn write(self, state: Option<Envelope>, is_answered: bool) -> Result<(), Rejection> {
-        // The decoder has limits that the encoder does not check. Such a state would be lost at its next load.
-        if let (Some(state), Some(node)) = (&state, self.host.node.upgrade()) {
-            let decode = || (self.host.kind.decode)(state, &node).map(drop).map_err(|error| explain(&error));
-            (catch_panic(decode).and_then(|decoded| decoded))
-                .map_err(|reason| not_saved(&format!("the state could not be read again: {reason}")))?;
-        }
+        state.iter().try_for_each(|state| self.check_readable(state))?;
         let write = Write {
             key: self.activation.key.clone(),
             epoch: self.activation.epoch,
@@ -346,9 +353,11 @@ impl Runner<'_> {
                     self.host.hint.notify_one();
                     return Err(self.host.moved_away());
                 }
-                Err(error) if error.effect() != Effect::NotDone || is_answered => {}
-                Err(error) if delay == MIN_SAVE_DELAY => return Err(not_saved(&error.to_string())),
-                Err(error) => return Err(Rejection::Aborted(format!("the change may not be saved: {error}"))),
+                Err(error) if error.effect() == Effect::NotDone && !is_answered && delay == MIN_SAVE_DELAY => {
+                    return Err(not_saved(&error.to_string()));
+                }
+                // Even after a refusal, an earlier attempt may still take effect.
+                Err(_) => {}
             }
             sleep(delay).await;
             delay = MAX_SAVE_DELAY.min(2 * delay);

@@ -133,7 +133,8 @@ type Arguments<'a> = [(&'a (dyn ToSql + Sync), Type)];
 
 impl PostgresStore {
     /// Connects without TLS, and creates the tables unless they exist. The URL has a form such as
-    /// `postgres://user:password@host/database`, or `host=… user=…`.
+    /// `postgres://user:password@host/database`, or `host=… user=…`. Of several hosts, the first one that accepts writes is
+    /// used.
     ///
     /// # Errors
     /// [`StoreError`] if the URL is invalid, if the database cannot be reached within 5 s or denies access, or if the
@@ -144,7 +145,12 @@ impl PostgresStore {
         if let Some(scheme) = scheme.filter(|scheme| !["postgres", "postgresql"].contains(scheme)) {
             return Err(StoreError::InvalidLocation(format!("URL starts with `{scheme}://`, not `postgres://`")));
         }
-        let config = url.parse().map_err(|error| StoreError::InvalidLocation(explain(&error)))?;
+        let config = url.parse().map_err(|error| match explain(&error) {
+            reason if reason.contains('@') => {
+                StoreError::InvalidLocation("URL does not start with `postgres://`".to_owned())
+            }
+            reason => StoreError::InvalidLocation(reason),
+        })?;
         Self::connect_with(config, NoTls).await
     }
 
@@ -153,11 +159,13 @@ impl PostgresStore {
     ///
     /// # Errors
     /// Those of [`connect`](Self::connect).
-    pub async fn connect_with<T>(config: Config, tls: T) -> Result<Self, StoreError>
+    pub async fn connect_with<T>(mut config: Config, tls: T) -> Result<Self, StoreError>
     where
         T: MakeTlsConnect<Socket, Stream: Send + 'static, TlsConnect: Send> + Clone + Send + Sync + 'static,
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
     {
+        // A replica would return outdated states, which the next save would keep.
+        config.target_session_attrs(tokio_postgres::config::TargetSessionAttrs::ReadWrite);
         let hosts = config.get_hosts().len().max(config.get_hostaddrs().len());
         if hosts == 0 {
             return Err(StoreError::InvalidLocation("URL has no host".to_owned()));

@@ -1,6 +1,7 @@
 //! Calls, limits and settings.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -174,6 +175,18 @@ async fn state_that_is_too_large_or_unreadable_is_not_saved() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unreadable_state_fails_its_call_and_keeps_the_deferred_changes() {
+    let cluster = Cluster::new().await;
+    let odds = Entities::<Odd>::new(&cluster.seed);
+    odds.host(cluster.store.clone()).save_every(secs(10)).await.unwrap();
+    let odd = odds.get("a");
+    assert_eq!(odd.fill(7).await, Ok(0));
+    assert_fails(odd.nest(100).await, Effect::Unknown, "the state could not be read again");
+    sleep(secs(20)).await;
+    assert_eq!(odd.fill(1).await, Ok(7));
+}
+
+#[tokio::test(start_paused = true)]
 async fn large_states_are_loaded_and_saved_through_a_remote_store() {
     let cluster = Cluster::new().await.with_served_store().await;
     let node = cluster.node(1).await;
@@ -219,6 +232,20 @@ async fn full_store_names_the_cause_and_changes_nothing() {
     assert_fails(log.append(3).await, Effect::NotDone, "has no lease: store is full: no space");
     hosts[0].store.clear_faults();
     assert_eq!((log.append(4).await, cluster.stored("a").await), (Ok(2), Some(vec![1, 4])));
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_that_may_still_arrive_is_repeated_while_the_store_is_full() {
+    let cluster = Cluster::new().await;
+    let (hosts, log) = (cluster.hosts(1).await, cluster.logs.get("a"));
+    assert_eq!(log.append(1).await, Ok(1));
+    let (is_first, has_room_at) = (AtomicBool::new(true), Instant::now() + secs(2));
+    hosts[0].store.set_faults(move |operation| match operation {
+        StoreOperation::Save(_) if is_first.swap(false, Ordering::Relaxed) => Some(Fault::Late(secs(20))),
+        StoreOperation::Save(_) if Instant::now() < has_room_at => Some(Fault::Fail(StoreError::Full(String::new()))),
+        _ => None,
+    });
+    assert_eq!((log.append(2).await, cluster.stored("a").await), (Ok(2), Some(vec![1, 2])));
 }
 
 #[tokio::test(start_paused = true)]

@@ -152,6 +152,8 @@ async fn wrong_url_is_named_without_its_password() {
         ("mysql://ann:secret@127.0.0.1/shop?ssl=1", "URL starts with `mysql://`"),
         ("postgres://ann:secret@127.0.0.1:port/shop", "invalid value for option `port`"),
         ("postgres://ann:secret@127.0.0.1/shop?colour=red", "unknown option `colour`"),
+        (" postgres://ann:secret@127.0.0.1/shop?sslmode=disable", "URL does not start with `postgres://`"),
+        ("postgres:/ann:secret@127.0.0.1/shop?sslmode=disable", "URL does not start with `postgres://`"),
         ("store.db", "invalid connection string"),
         (&format!("postgres://ann:secret@{closed}/shop"), "error connecting to server"),
     ] {

@@ -57,8 +57,8 @@ use crate::wire::{MAX_TAG, Schema};
 /// refused with [`CodecError::Mismatch`], which names the place. The guide's chapter *Changing a type* lists all edits,
 /// including the few that are still misread, and [`Shapes`](crate::message::Shapes) checks them in a test.
 ///
-/// Values in an [`Envelope`](crate::message::Envelope) or on a topic, and messages of nodes of version 0.1.0, have no shape
-/// and are read by position.
+/// Values of [`Envelope::new`](crate::message::Envelope::new) or on a topic, and messages of nodes of version 0.1.0, have no
+/// shape and are read by position.
 ///
 /// # Schema evolution
 /// Increase the version for a change that cannot be read by name, for a change of the meaning, and for each change of a
