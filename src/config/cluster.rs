@@ -90,7 +90,8 @@ pub struct MembershipConfig {
     pub dead_retention: Duration,
     /// Number of members to which a node that cannot be dialled keeps connections open, its relays. Default 3, between 1
     /// and 64. All members can tell which ones these are, and reach the node through them.
-    /// They probe the node, or other members do so through them. With one, the failure of that member looks like the death of the node.
+    /// They probe the node, or other members do so through them. With one, the failure of that member looks like the
+    /// death of the node.
     pub kept_connections: usize,
     /// Maximum number of known members, including dead ones that are still remembered. Default 16384, between 2 and
     /// 2^18. The name, addresses and metadata of a member take at most 1 KiB, plus the overhead of the tables.

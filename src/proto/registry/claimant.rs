@@ -221,6 +221,9 @@ impl Registry {
             RegistryResponse::Granted { claimed_at, after } => {
                 let Some(claim) = self.claims.remove(&id) else { return };
                 self.advance_clock(claimed_at, now);
+                if let Some(scope_state) = self.scopes.get_mut(&claim.request.scope) {
+                    scope_state.selection.on_arbiter_found();
+                }
                 match self.own_binding(&claim.request.scope, &claim.request.name) {
                     // Another request of this node was faster. It may even have bound the name to another mailbox.
                     Some(own) => {

@@ -178,7 +178,9 @@ impl Replication {
     /// to rely on.
     pub(super) fn connect_hub(&mut self, scope: &Text, peers: &[NodeId]) -> bool {
         let Some(hub) = self.spread.hubs.get(scope).filter(|_| self.spread.is_active()).cloned() else { return false };
-        if peers.iter().filter(|peer| **peer != hub).count() >= MIN_SCOPE_PEERS {
+        // Among nodes that are connected only to each other, the one with the lowest hash keeps the connection.
+        let (others, own) = (|| peers.iter().filter(|peer| **peer != hub), rendezvous::weight(&self.id, scope));
+        if others().count() >= MIN_SCOPE_PEERS && others().any(|peer| rendezvous::weight(peer, scope) < own) {
             return true;
         }
         if !self.is_connected(&hub) {

@@ -361,7 +361,5 @@ fn claim_while_arbiters_change(seed: u64) {
 
 #[test]
 fn no_name_is_granted_twice_with_changing_arbiters() {
-    let failed: Vec<u64> =
-        seeds(0..18).filter(|seed| std::panic::catch_unwind(|| claim_while_arbiters_change(*seed)).is_err()).collect();
-    assert!(failed.is_empty(), "{} seeds fail: {failed:?}", failed.len());
+    seeds(0..18).for_each(claim_while_arbiters_change);
 }

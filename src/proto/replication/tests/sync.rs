@@ -410,3 +410,16 @@ fn digest_counts_only_nonempty_logs_of_live_owners() {
     harness.handle(Input::GenerationEnded { node: owner });
     assert_eq!(digest(&harness), 0);
 }
+
+#[test]
+fn one_of_the_members_of_a_scope_that_know_only_each_other_dials_the_hub() {
+    let (members, hub, scope) = (["a", "b", "c", "d", "e"].map(id), id("hub"), text("eu"));
+    let dials_hub = |member: &&NodeId| {
+        let mut node = Replication::new((*member).clone(), &[text(""), scope.clone()], LIMITS, 1, Instant::now());
+        node.set_neighbours(vec![id("outside")]);
+        node.set_hub(&scope, Some(hub.clone()));
+        node.connect_hub(&scope, &members.iter().filter(|peer| peer != member).cloned().collect::<Vec<_>>());
+        std::iter::from_fn(|| node.poll_output()).any(|output| output == Output::Dial { peer: hub.name().clone() })
+    };
+    assert_eq!(members.iter().filter(dials_hub).count(), 1);
+}
