@@ -165,7 +165,7 @@ impl Services {
                     self.send_role(&peer, &scope);
                 }
             }
-        } else if !self.roles.standby.is_empty() && !(self.is_withdrawn && self.roles.is_waiting(&peer)) {
+        } else if !(self.roles.standby.is_empty() || self.is_withdrawn && self.roles.is_waiting(&peer)) {
             self.roles.uninformed.insert(peer);
             return;
         } else if self.has_choice() {
