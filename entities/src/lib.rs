@@ -84,7 +84,7 @@ use std::time::Duration;
 /// - `#[idempotent]` lets a call run again after its host has failed: see [`EntityCall::idempotent`].
 /// - `activated` is a hook, which runs after the state is loaded or created. It may take the context, and may return
 ///   `Result<(), E>` with an `E` that implements `Display`. Use it for fields with `#[serde(skip)]`. Its changes are saved
-///   with those of the next method.
+///   together with the next method's changes.
 /// - The client is as visible as the most visible method, so a `pub` entity needs a `pub` method.
 ///
 /// `#[entity(crate = path)]` sets the path of this crate.

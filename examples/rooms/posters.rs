@@ -27,7 +27,7 @@ struct Posted {
 
 pub(crate) struct Posters {
     rooms: Entities<Room>,
-    /// Start of all lines, because the rooms may have those of an earlier run.
+    /// Start of all lines, because the rooms may contain lines from an earlier run.
     prefix: String,
     posted: watch::Sender<Posted>,
     tasks: JoinSet<()>,

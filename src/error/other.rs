@@ -7,7 +7,7 @@ use std::panic::AssertUnwindSafe;
 use crate::error::{Effect, Retryable};
 
 /// The error of a crate that builds on this one. It lets that crate convert its errors to [`Error`](crate::Error), for
-/// use with `?`. The text, the source and the effect are those of the original.
+/// use with `?`. It keeps the text, the source and the effect of the original.
 ///
 /// ```
 /// use distribute::error::{CallError, OtherError};

@@ -254,7 +254,7 @@ pub(crate) enum Input {
     Withdraw,
 }
 
-/// What the log of a node says about its role.
+/// Role of a node according to its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Listing {
     Listed,

@@ -98,7 +98,7 @@ const STATE_CONNECTIONS: usize = 8;
 
 /// A store in a database of PostgreSQL. It needs version 12 or later, and is tested with 15. Cheap to clone.
 ///
-/// It has up to 10 connections, which its clones share, and replaces those that fail. Its three tables start with
+/// It has up to 10 connections, which its clones share, and replaces failed ones. Its three tables start with
 /// `distribute_entities_`, and are created in the first schema of the search path. A pooler in front of the database must
 /// keep sessions.
 ///
@@ -158,7 +158,7 @@ impl PostgresStore {
     /// crate `tokio-postgres-rustls` has such a connector.
     ///
     /// # Errors
-    /// Those of [`connect`](Self::connect).
+    /// The same as for [`connect`](Self::connect).
     pub async fn connect_with<T>(mut config: Config, tls: T) -> Result<Self, StoreError>
     where
         T: MakeTlsConnect<Socket, Stream: Send + 'static, TlsConnect: Send> + Clone + Send + Sync + 'static,

@@ -427,7 +427,7 @@ async fn statistics_reach_other_nodes_and_the_recorder() {
     let values = recorder.0.lock().unwrap();
     let value = |name| {
         let key = format!("distribute_entities_{name} n1@10.0.0.1:4370 test.log");
-        values[&key].load(std::sync::atomic::Ordering::Relaxed)
+        values[&key].load(Ordering::Relaxed)
     };
     assert_eq!(
         (value("saves_total"), value("shards_released_total"), f64::from_bits(value("shards"))),

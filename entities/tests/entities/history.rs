@@ -20,7 +20,7 @@ enum Outcome {
     Read(Result<Vec<u64>, CallError>),
 }
 
-/// A call, with the positions of its start and its end among those of all calls.
+/// A call, with the positions of its start and its end in the history.
 #[derive(Clone, Debug)]
 struct Record {
     key: usize,

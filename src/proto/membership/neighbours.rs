@@ -239,7 +239,7 @@ impl Membership {
 
     fn select_neighbours(&mut self, now: Instant) {
         let own = self.own_short_id().0;
-        // Distance and slot for each turn: among the live members, and among those that are not suspected.
+        // Distance and slot for each turn: among the live members, and among the unsuspected ones.
         let mut nearest = [[(u64::MAX, self.own); 2]; 2 * RINGS];
         let (mut dialable, mut outbound_only) = (0, Vec::new());
         for (slot, record) in self.table.iter().filter(|(_, record)| record.is_live()) {

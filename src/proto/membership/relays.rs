@@ -80,8 +80,7 @@ impl Membership {
         2 * slots.filter(|slot| *slot == self.own || self.peer(*slot).is_some()).count() > relays.len()
     }
 
-    /// Returns those of the members that have this node among their relays. For most of them, a few hashes show that they
-    /// do not.
+    /// Returns the members that have this node among their relays. A few hashes rule out most members.
     pub(super) fn relayed_by_this_node(&self, members: Vec<Slot>) -> BTreeSet<Slot> {
         let Some(own) = self.table.get(self.own).filter(|_| !members.is_empty()) else { return BTreeSet::new() };
         let records = self.relay_candidates().into_iter().filter_map(|slot| self.table.get(slot));

@@ -67,7 +67,7 @@ pub(super) struct Witnesses {
     asked: BTreeSet<NodeId>,
     /// The handover waits for these only until its time limit.
     unreachable: BTreeSet<NodeId>,
-    /// Those among all of them that were arbiters.
+    /// Witnesses that were arbiters.
     retired: BTreeSet<NodeId>,
     /// Whether this node knew no other arbiter. The entry of one may still be on its way.
     awaits_listing: bool,
@@ -202,7 +202,7 @@ impl Registry {
         }
     }
 
-    /// Contacts the listed nodes that have not declared themselves, for example those of the other side of a partition.
+    /// Contacts the listed nodes that have not declared themselves, for example after a partition.
     pub(super) fn introduce(&mut self, scope: &Text, now: Instant) {
         let Some(scope_state) = self.scopes.get_mut(scope) else { return };
         scope_state.selection.is_introduction_scheduled = false;

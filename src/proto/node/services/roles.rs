@@ -31,7 +31,7 @@ pub(super) struct Roles {
     peers_standing_by: BTreeMap<NodeId, BTreeSet<Text>>,
     /// Legacy peers with a session.
     legacy: BTreeMap<NodeId, Readiness>,
-    /// Those to which this ready node has sent no `Ready` frame.
+    /// Legacy peers to which this ready node has sent no `Ready` frame.
     uninformed: BTreeSet<NodeId>,
     /// Legacy nodes that count this node as an arbiter.
     bound_to: BTreeSet<NodeId>,
