@@ -8,6 +8,7 @@ use super::sim::{TIMEOUT, World, large_above_eight, legacy, text};
 use super::*;
 use crate::proto::registry::ClaimRequest;
 use crate::seeds::seeds;
+use crate::wire::services::RegistryFrame;
 
 const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -269,6 +270,30 @@ fn node_becomes_arbiter_if_no_listed_node_responds() {
         world.result(node, id).is_ok()
     };
     assert!((0..5).any(succeeds));
+}
+
+/// An arbiter states random roles, and names real and invented nodes as arbiters.
+#[test]
+fn arbiters_recover_from_random_role_frames() {
+    for seed in seeds(0..2) {
+        let mut world = large_cluster(seed, 16);
+        let (liar, claimant) = (arbiters(&world)[0], standbys(&world)[0]);
+        let from = world.process(liar).id.clone();
+        let invented = (0..16).map(|number| NodeId::new(NodeName::parse(&format!("x{number}@h:1")).unwrap(), 1));
+        let nodes: Vec<_> = world.all().map(|process| process.id.clone()).chain(invented).collect();
+        for _ in 0..200 {
+            let to = world.rng.clone().choice(world.process(liar).sessions.keys().copied()).unwrap();
+            let others = nodes.iter().filter(|_| world.rng.bool()).cloned().collect();
+            let scope = text(["", "", "unknown"][world.rng.usize(..3)]);
+            let frame = ServiceFrame::Registry(RegistryFrame::Role { scope, is_arbiter: world.rng.bool(), others });
+            world.handle(to, Input::Frame { from: from.clone(), frame });
+            world.run_for(Duration::from_millis(20));
+        }
+        world.kill(liar);
+        world.run_for(secs(20));
+        assert_eq!(agreed_arbiters(&world, ""), 5, "seed {seed}");
+        assert_registers(&mut world, claimant, "orders");
+    }
 }
 
 /// A claim, with the id of the process that made it.

@@ -289,6 +289,33 @@ fn total_number_of_log_offers_is_limited() {
     assert!((1..=MAX_OFFERS).contains(&offers), "{offers}");
 }
 
+/// In a large cluster, an announcement may arrive before the membership update about its owner.
+#[test]
+fn announcements_of_unknown_owners_are_limited_and_expire() {
+    let mut harness = Harness::new();
+    let peers: Vec<_> = (0..40).map(|n| id(&format!("peer{n}"))).collect();
+    peers.iter().for_each(|peer| drop(harness.connect(peer)));
+    harness.node.set_neighbours(peers.clone());
+    let logs: Vec<_> = (0..2500).map(|n| summary(&id(&format!("n{n}")), 1, 7)).collect();
+    for peer in &peers {
+        assert_eq!(harness.receive(peer, Frame::Announcement { scope: text(""), logs: logs.clone() }), []);
+    }
+    let offers = |harness: &Harness| harness.node.peers.values().map(|peer| peer.offer_count()).sum::<usize>();
+    assert!((1..=MAX_OFFERS).contains(&offers(&harness)), "{}", offers(&harness));
+    (0..30).for_each(|_| drop(harness.tick()));
+    assert_eq!(offers(&harness), 0);
+}
+
+/// Each comparison hashes all logs.
+#[test]
+fn excessive_comparisons_of_buckets_are_violations() {
+    let (mut harness, peer) = (Harness::new(), id("peer"));
+    harness.connect(&peer);
+    let buckets = || Frame::Buckets { scope: text(""), is_request: false, digests: vec![7] };
+    (0..64).for_each(|_| assert_eq!(harness.receive(&peer, buckets()), []));
+    assert_eq!(harness.receive(&peer, buckets()), [violation(&peer, ProtocolViolation::TooManyRequests)]);
+}
+
 /// Random frames never cause a panic or exceed a limit.
 #[test]
 fn random_frames_cause_no_panic_and_exceed_no_limit() {
@@ -297,13 +324,16 @@ fn random_frames_cause_no_panic_and_exceed_no_limit() {
         let limits = Limits { max_owner: 8, max_total: 16, max_tombstones: 4, window: 500, ..LIMITS };
         let mut harness = Harness::with(limits, &["", "x"]);
         let ids = [id("me"), id("a"), id("b"), node_id("b", 2), id("c")];
+        if seed % 2 == 1 {
+            harness.node.set_neighbours(ids[1..].to_vec());
+        }
         for _ in 0..400 {
             let peer = ids[rng.usize(1..ids.len())].clone();
             let (other, scope) = (ids[rng.usize(..ids.len())].clone(), text(["", "x", "y"][rng.usize(..3)]));
             let number = |rng: &mut fastrand::Rng| [rng.u64(..12), u64::MAX][usize::from(rng.u8(..40) == 0)];
             let (first, second) = (number(&mut rng), number(&mut rng));
             let owner = rng.bool().then(|| other.clone());
-            let input = match rng.u8(..20) {
+            let input = match rng.u8(..22) {
                 0 => up(&peer),
                 1 => Input::Connected { peer },
                 2 => Input::Disconnected { peer },
@@ -324,6 +354,8 @@ fn random_frames_cause_no_panic_and_exceed_no_limit() {
                             let logs = vec![summary(&other, first, second), summary(&peer, second, first)];
                             Frame::LogVector { scope, logs, is_request: rng.bool() }
                         }
+                        16 => Frame::Announcement { scope, logs: vec![summary(&other, first, second)] },
+                        17 => Frame::Buckets { scope, is_request: rng.bool(), digests: vec![second; rng.usize(..=64)] },
                         _ => {
                             let (since, upto) = (first.min(second), first.max(second));
                             let versions: BTreeSet<_> = (0..3).map(|_| rng.u64(..12)).collect();
