@@ -92,6 +92,9 @@ const SAVE: &str = "
 /// Time limit for a new connection, unless the configuration has one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Time limit for reaching one of several hosts. The renewal of a lease must get past a silent one.
+const HOST_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Connections for rows, and for states. Renewals of leases do not wait behind saves.
 const ROW_CONNECTIONS: usize = 2;
 const STATE_CONNECTIONS: usize = 8;
@@ -134,7 +137,8 @@ type Arguments<'a> = [(&'a (dyn ToSql + Sync), Type)];
 impl PostgresStore {
     /// Connects without TLS, and creates the tables unless they exist. The URL has a form such as
     /// `postgres://user:password@host/database`, or `host=… user=…`. Of several hosts, the first one that accepts writes is
-    /// used.
+    /// used. Each silent host before it delays a new connection by `connect_timeout`, by default 1 s. Leases are renewed only
+    /// if these delays together are less than half a lease.
     ///
     /// # Errors
     /// [`StoreError`] if the URL is invalid, if the database cannot be reached within 5 s or denies access, or if the
@@ -171,6 +175,9 @@ impl PostgresStore {
             return Err(StoreError::InvalidLocation("URL has no host".to_owned()));
         }
         let timeout = config.get_connect_timeout().map_or(CONNECT_TIMEOUT, |each| each.saturating_mul(hosts as u32));
+        if hosts > 1 && config.get_connect_timeout().is_none() {
+            config.connect_timeout(HOST_TIMEOUT);
+        }
         let connect = move || -> BoxFuture<'static, _> {
             let (config, tls) = (config.clone(), tls.clone());
             let connecting = async move {

@@ -6,6 +6,7 @@
 use distribute::{Cookie, Node};
 use distribute_entities::store::Store;
 use distribute_entities::{Entities, PostgresStore, StoreError};
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio_postgres::{Client, NoTls};
 
@@ -110,6 +111,33 @@ async fn wrong_database_user_or_format_is_named_and_changes_nothing() {
         let error = PostgresStore::connect(&format!("{}?{option}", server())).await.unwrap_err();
         assert!(error.is_permanent() && error.to_string().starts_with(cause), "{error}");
     }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn replica_is_refused() {
+    let url = format!("{}%20-cdefault_transaction_read_only%3Don", schema("replica").await.0);
+    let error = PostgresStore::connect(&url).await.unwrap_err();
+    assert!(error.to_string().contains("does not allow writes"), "{error}");
+}
+
+/// A listener with a full queue drops requests for connections, like a machine without power.
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn silent_first_host_is_skipped() {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let listener = socket.listen(1).unwrap();
+    let (silent, mut queued) = (listener.local_addr().unwrap(), Vec::new());
+    while let Ok(stream) = tokio::time::timeout(millis(200), TcpStream::connect(silent)).await {
+        queued.push(stream.unwrap());
+    }
+    let url = schema("silent").await.0.replacen('@', &format!("@{silent},"), 1);
+    let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+    let logs = Entities::<Log>::new(&node);
+    logs.host(PostgresStore::connect(&url).await.unwrap()).await.unwrap();
+    assert_eq!(logs.get("a").append(1).timeout(millis(20_000)).await, Ok(1));
+    node.shutdown().await;
 }
 
 /// A trigger raises the error of a full disk.
