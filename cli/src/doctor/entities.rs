@@ -91,3 +91,48 @@ fn of_host(host: &HostStats, all: &[HostStats]) -> Vec<Finding> {
     }
     findings
 }
+
+#[cfg(test)]
+mod tests {
+    use distribute_entities::stats::HostCounters;
+    use serde_json::json;
+
+    use super::*;
+
+    fn healthy() -> HostStats {
+        let node = |name| json!({ "name": name, "generation": 1 });
+        let listed = ["a@127.0.0.1:1", "b@127.0.0.1:2"].map(|name| {
+            json!({
+                "node": node(name), "status": "active", "state_version": 1, "shards": 512, "is_renewing": true,
+                "is_member": true,
+            })
+        });
+        let stats = json!({
+            "kind": "room", "node": node("a@127.0.0.1:1"), "state_version": 1, "status": "active",
+            "lease": Duration::from_secs(4), "shards": 512, "active": 0, "max_active": 10, "waiting": 0,
+            "counters": HostCounters::default(), "hosts": listed, "unowned_shards": 0,
+        });
+        serde_json::from_value(stats).unwrap()
+    }
+
+    #[test]
+    fn each_fault_has_one_finding_about_its_host() {
+        let found = |fault: fn(&mut HostStats)| {
+            let mut host = healthy();
+            fault(&mut host);
+            let findings = of_host(&host, std::slice::from_ref(&host)).into_iter();
+            findings.map(|finding| format!("{}: {}", finding.cause, finding.subject)).collect::<Vec<_>>().join("; ")
+        };
+        let on_a = |cause| format!("entities-{cause}: room on a@127.0.0.1:1");
+        let on_b = |cause| format!("entities-{cause}: room on b@127.0.0.1:2");
+        assert_eq!(found(|_| ()), "");
+        assert_eq!(found(|host| (host.lease, host.status) = (Duration::ZERO, HostStatus::Draining)), "");
+        assert_eq!(found(|host| (host.lease, host.unowned_shards) = (Duration::ZERO, 1)), on_a("no-lease"));
+        assert_eq!(found(|host| host.store_error = Some("store is full".into())), on_a("store-errors"));
+        assert_eq!(found(|host| host.hosts[1].is_renewing = false), on_b("host-failed"));
+        assert_eq!(found(|host| host.hosts[1].is_member = false), on_b("foreign-host"));
+        assert_eq!(found(|host| host.unowned_shards = 1), on_a("unowned-shards"));
+        assert_eq!(found(|host| host.counters.overloaded_calls = 1), on_a("overloaded"));
+        assert_eq!(found(|host| host.hosts[1].state_version = 2), on_a("older-version"));
+    }
+}
