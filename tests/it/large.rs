@@ -23,6 +23,10 @@ fn name(text: impl std::fmt::Display) -> Name<u64> {
     Name::parse(format!("name/{text}")).unwrap()
 }
 
+fn connections(node: &Node) -> usize {
+    node.stats().peers.iter().filter(|peer| peer.connection.is_some()).count()
+}
+
 impl Cluster {
     /// Starts all nodes together. With `has_nats`, each fourth one is behind a NAT.
     async fn start(seed: u64, has_nats: bool) -> Self {
@@ -108,7 +112,6 @@ async fn cost_of_a_node_does_not_grow_with_the_cluster() {
         node.registry().register(name("steady"), mailbox).await.unwrap().unregister().await.unwrap();
         sleep(secs(10)).await;
     }
-    let connections = |node: &Node| node.stats().peers.iter().filter(|peer| peer.connection.is_some()).count();
     let total: usize = cluster.nodes().map(connections).sum();
     assert!(total <= 16 * usize::from(SIZE), "{total} ends of connections");
     let before = cluster.traffic();
@@ -124,6 +127,33 @@ async fn cost_of_a_node_does_not_grow_with_the_cluster() {
     tokio::time::sleep_until(start + secs(20)).await;
     let crash = cluster.traffic() - before - idle;
     assert!(crash < 20_000, "{crash} bytes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn steady_changes_in_a_scope_keep_few_connections_open() {
+    let world = World::new(4);
+    world.network.set_conditions(Conditions::default().latency(millis(1)));
+    let mut nodes = vec![world.builder("n", 1).scope("eu").start().await.unwrap()];
+    for host in 2..=SIZE {
+        nodes.push(world.builder("n", host).scope("eu").join(nodes[0].name()).start().await.unwrap());
+    }
+    for (number, node) in nodes.iter().enumerate() {
+        node.ready().await.unwrap();
+        for other in &nodes[..number] {
+            node.connect(other.name()).await.unwrap();
+        }
+    }
+    for round in 0..16 {
+        let (owner, name) = (&nodes[40 + round % 2], name(round));
+        let mailbox = owner.mailbox();
+        owner.registry().in_scope("eu").unwrap().register(name.clone(), &mailbox).await.unwrap();
+        for node in &nodes {
+            node.registry().in_scope("eu").unwrap().wait_for(name.clone()).timeout(millis(250)).await.unwrap();
+        }
+        sleep(secs(10)).await;
+    }
+    let total: usize = nodes.iter().map(connections).sum();
+    assert!(total <= 18 * usize::from(SIZE), "{total} ends of connections");
 }
 
 #[tokio::test(start_paused = true)]
