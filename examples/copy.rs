@@ -88,7 +88,7 @@ async fn send(files: FilesClient, path: &Path) -> Result<u64> {
         Err(error) => return Err(format!("{}: {error}", path.display()).into()),
     }
     let size = stored.await??;
-    progress.finish();
+    progress.finish_and_clear();
     Ok(size)
 }
 

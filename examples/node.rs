@@ -65,7 +65,7 @@ async fn main() -> ExitCode {
 }
 
 async fn run(mut arguments: Arguments) -> Result<()> {
-    let filter = common::log_filter()?;
+    let filter = common::log_filter("error")?;
     let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     tracing_subscriber::registry().with(log.with_filter(filter)).init();
     if arguments.contains("--help") {

@@ -2,7 +2,7 @@
 //! register one name each.
 //!
 //! `cargo bench --bench cluster -- [OPTION].. [SIZE]..` runs whole nodes on the in-memory network, in virtual time. The
-//! default sizes are 10, 100, 200 and 1,000. The last one needs about 6 GB of memory. Progress goes to standard error.
+//! default sizes are 10, 100, 200 and 1,000. The last one needs about 8 GB of memory. Progress goes to standard error.
 //!
 //! | option | effect |
 //! |---|---|

@@ -61,7 +61,7 @@ pub(crate) async fn run(cluster: &Cluster, prefix: &str, output: &Output) -> Res
         for (node, stats) in &answered {
             add(node, stats.status, stats.state_version, stats.shards, Some(stats.clone()));
             if let Some(error) = &stats.store_error {
-                warn(format_args!("warning: {kind} on {node}: {error}"));
+                warn(format_args!("warning: {kind} on {node}, within the last seconds: {error}"));
             }
         }
         for listed in answered.iter().flat_map(|(_, stats)| &stats.hosts) {

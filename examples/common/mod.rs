@@ -176,9 +176,9 @@ fn path(arguments: &mut Arguments, option: &'static str) -> Result<Option<PathBu
     Ok(arguments.opt_value_from_os_str(option, |path| Ok::<_, String>(path.into()))?)
 }
 
-/// Returns the log filter in `RUST_LOG`.
-pub(crate) fn log_filter() -> Result<Targets> {
-    let text = std::env::var_os("RUST_LOG").unwrap_or_default();
+/// Returns the log filter in `RUST_LOG`, or the default.
+pub(crate) fn log_filter(default: &str) -> Result<Targets> {
+    let text = std::env::var_os("RUST_LOG").unwrap_or_else(|| default.into());
     let filter = text.to_string_lossy().trim().trim_matches(['\u{feff}', '"', '\'']).parse();
     Ok(filter.map_err(|error| format!("RUST_LOG: {error}"))?)
 }

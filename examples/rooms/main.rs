@@ -2,6 +2,17 @@
 //!
 //! Without `--name`, the example starts three hosts as processes, and posts messages to their rooms. It restarts the
 //! hosts one by one, kills one, and compares the acknowledged messages with the stored ones. `--help` lists the options.
+//!
+//! On three machines, with a database that exists:
+//!
+//! ```text
+//! cargo run --bin rooms -- --name a@10.0.0.1 --cookie-file cluster.cookie --postgres URL
+//! cargo run --bin rooms -- --name b@10.0.0.2 --cookie-file cluster.cookie --join a@10.0.0.1 --postgres URL
+//! cargo run --bin rooms -- --name c@10.0.0.3 --cookie-file cluster.cookie --join a@10.0.0.1 --post 60
+//! ```
+//!
+//! Restart or kill a host while the third node posts. A host stops when its input ends. Without a database server, start
+//! one more node with `--serve FILE`, and give the hosts `--remote` with its name.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -60,7 +71,7 @@ async fn run() -> Result<()> {
         return Ok(());
     }
     let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
-    tracing_subscriber::registry().with(log).with(common::log_filter()?).init();
+    tracing_subscriber::registry().with(log).with(common::log_filter("error,distribute::entities=warn")?).init();
     let postgres: Option<String> = arguments.opt_value_from_str("--postgres")?;
     let Some(options) = NodeOptions::take(&mut arguments)? else {
         common::finish(arguments)?;

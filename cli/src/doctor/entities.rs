@@ -52,7 +52,7 @@ fn of_host(host: &HostStats, all: &[HostStats]) -> Vec<Finding> {
         return findings;
     }
     if let Some(error) = &host.store_error {
-        add(Warning, "entities-store-errors", own, error.clone(), check_store);
+        add(Warning, "entities-store-errors", own, format!("within the last seconds: {error}"), check_store);
     }
     let is_unlisted = |other: &&HostStats| !other.lease.is_zero() && host.hosts.iter().all(|it| it.node != other.node);
     if let Some(other) = all.iter().find(is_unlisted) {
@@ -74,8 +74,7 @@ fn of_host(host: &HostStats, all: &[HostStats]) -> Vec<Finding> {
         add(Warning, "entities-unowned-shards", own, text, "If this lasts, no active host can write to the store.");
     }
     if let Some(error) = &host.activation_error {
-        let text =
-            format!("{} activations have failed since its start, the last of {error}", counters.failed_activations);
+        let text = format!("cannot activate {error} (failures since its start: {})", counters.failed_activations);
         let advice = "The stored state is unchanged. Deploy a build that can read it, or repair the hook `activated`.";
         add(Warning, "entities-activation-failed", own, text, advice);
     }

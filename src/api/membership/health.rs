@@ -52,7 +52,7 @@ impl Health {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HealthIssue {
-    /// No other member is alive.
+    /// No other member is alive. This is normal for the first node of a cluster. Otherwise check its seeds and its cookie.
     Alone,
     /// The node has left or is shut down.
     Left,
