@@ -17,6 +17,12 @@ const WORKERS: Group<()> = Group::new("workers");
 
 const CALL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The processes share one machine. If 200 start together on two cores, their registrations time out.
+const STARTS_AT_ONCE: usize = 10;
+
+/// Time after which a member ends if it cannot join, for example because the benchmark has failed.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+
 #[distribute::service]
 trait Worker {
     async fn double(&self, number: u64) -> u64;
@@ -37,7 +43,7 @@ pub(crate) fn child(arguments: &[String]) {
         let builder = Node::builder(arguments[1].as_str()).cookie(Cookie::load(&arguments[0]).unwrap());
         let node = arguments[2..].iter().fold(builder, |builder, seed| builder.join(seed.as_str()));
         let node = node.start().await.unwrap();
-        node.ready().await.unwrap();
+        tokio::time::timeout(JOIN_TIMEOUT, node.ready()).await.unwrap().unwrap();
         let _serving = node.serve(WorkerServer::new(Doubler)).in_group(WORKERS).await.unwrap();
         let mailbox = node.mailbox::<()>();
         node.registry().register(Name::parse(node.id().to_string()).unwrap(), &mailbox).await.unwrap();
@@ -80,8 +86,11 @@ pub(crate) fn run(size: usize) {
     let start = Instant::now();
     let mut processes = vec![Process::spawn(file, "n0@127.0.0.1:0", None)];
     let mut names = vec![processes[0].name()];
-    processes.extend((1..size).map(|number| Process::spawn(file, &format!("n{number}@127.0.0.1:0"), names.first())));
-    names.extend(processes[1..].iter_mut().map(Process::name));
+    for first in (1..size).step_by(STARTS_AT_ONCE) {
+        let numbers = first..size.min(first + STARTS_AT_ONCE);
+        processes.extend(numbers.map(|number| Process::spawn(file, &format!("n{number}@127.0.0.1:0"), names.first())));
+        names.extend(processes[first..].iter_mut().map(Process::name));
+    }
     println!("{size} processes serve calls and have a name after {:.1?}", start.elapsed());
 
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
