@@ -7,6 +7,7 @@ use std::time::Duration;
 use distribute::error::CallError;
 use distribute::sim::{Conditions, Network};
 use distribute::{Bytes, Effect, Retry};
+use distribute_entities::stats::HostStatus;
 use distribute_entities::store::{Fault, StoreOperation};
 use distribute_entities::{Entities, MemoryStore, StoreError};
 use tokio::sync::Notify;
@@ -99,7 +100,12 @@ async fn split(sizes: &[usize], with_store: usize) {
         load.read_all(&sides[0][0].logs).await;
         assert_eq!(sides[1][0].logs.get(0).append(0).await.unwrap_err().effect(), Effect::NotDone);
     } else {
-        assert!(sides.iter().all(|side| shards(side) >= 200), "hosts keep their shards without a majority");
+        // Hosts that notice the partition late count as a majority until then, and may get the shards of the others.
+        until("all shards have an owner", || shards(&hosts) == 1024).await;
+        for stats in hosts.iter().map(Host::stats) {
+            assert_eq!((stats.status, stats.counters.evictions), (HostStatus::Isolated, 0));
+            assert!(!stats.lease.is_zero());
+        }
     }
 
     cluster.network.heal_all();
