@@ -67,6 +67,11 @@ enum Event {
         one: usize,
         other: usize,
     },
+    /// Like `Connect`, but the node is notified if a fault has begun since its dial.
+    Dial {
+        node: usize,
+        other: usize,
+    },
     /// The observer may declare this generation dead, if it has been unreachable for too long.
     Detect {
         observer: usize,
@@ -614,6 +619,12 @@ impl World {
                 }
             }
             Event::Connect { one, other } => self.connect(one, other),
+            Event::Dial { node, other } => {
+                self.connect(node, other);
+                if self.nodes[node].as_ref().is_some_and(|process| !process.sessions.contains_key(&other)) {
+                    self.schedule(Duration::from_secs(1), Event::DialFailed { node, peer: self.name(other) });
+                }
+            }
             Event::Detect { observer, subject, node_id } => {
                 let same = self.nodes[subject].as_ref().is_some_and(|process| process.id == node_id);
                 if same && !self.is_unresponsive(subject, observer) {
@@ -796,7 +807,8 @@ impl World {
                 let is_reachable = self.can_reach(node, other) && self.can_reach(other, node);
                 let is_running = self.nodes[other].as_ref().is_some_and(|process| process.frozen.is_none());
                 if is_reachable && is_running {
-                    self.schedule_connect(node, other, 5);
+                    let after = Duration::from_millis(self.rng.u64(0..5) + 1);
+                    self.schedule(after, Event::Dial { node, other });
                 } else {
                     // A frozen process responds when it continues.
                     let is_frozen = is_reachable && self.nodes[other].is_some();
