@@ -533,13 +533,13 @@ impl Ownership {
     /// Closes the shards that other hosts should have.
     fn give_away(&mut self, now: Time) {
         let Params { lease_duration, balance_delay, renew_interval, max_moves, .. } = self.params;
-        if let Some(since) = self.isolated_since {
-            // The wait lets the other hosts notice the partition. Without a majority, they are isolated too.
-            let count =
-                |status| self.hosts.values().filter(|it| it.is_renewing && it.listed.row.status == status).count();
-            if count(Status::Active) > count(Status::Isolated) && now >= since + lease_duration {
-                self.close(usize::MAX);
-            }
+        let count = |status| self.hosts.values().filter(|it| it.is_renewing && it.listed.row.status == status).count();
+        // The wait lets the other hosts notice the partition. Without a majority, they are isolated too. If they notice
+        // it later, they get these shards, and balancing among the isolated hosts returns them.
+        if self.isolated_since.is_some_and(|since| now >= since + lease_duration)
+            && count(Status::Active) > count(Status::Isolated)
+        {
+            self.close(usize::MAX);
         } else if now >= self.balance_at.max(self.stable_since + balance_delay)
             && self.held.values().all(|(_, tenure)| *tenure == Tenure::Open)
         {

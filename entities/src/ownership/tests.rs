@@ -480,3 +480,32 @@ fn balancing_ends_with_equal_shares_and_moves_little_more_than_necessary() {
         );
     }
 }
+
+#[test]
+fn isolated_hosts_return_to_equal_shares() {
+    let mut world = World::default();
+    let params = Params { balance_delay: LEASE, ..PARAMS };
+    let mut hosts = vec![Ownership::new(params, 100, NOW)];
+    for now in (0..20).map(|ticks| NOW + ticks * TICK) {
+        if now == NOW + TICK {
+            hosts.push(Ownership::new(params, 200, now));
+        }
+        for host in &mut hosts {
+            while let Some(request) = host.poll_request(now) {
+                let mut response = world.execute(&request, None);
+                if let Response::Rows { hosts, .. } = &mut response {
+                    hosts.iter_mut().for_each(|listed| listed.is_member = listed.id == host.id);
+                }
+                host.handle(Input::Response(response), now);
+                while let Some(output) = host.poll_output() {
+                    if let Output::Close { shard, epoch } = output {
+                        host.handle(Input::Idle { shard, epoch }, now);
+                    }
+                }
+            }
+        }
+    }
+    for host in hosts {
+        assert_eq!((host.status(), host.held.len()), (Status::Isolated, 1));
+    }
+}

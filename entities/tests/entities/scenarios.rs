@@ -100,8 +100,7 @@ async fn split(sizes: &[usize], with_store: usize) {
         load.read_all(&sides[0][0].logs).await;
         assert_eq!(sides[1][0].logs.get(0).append(0).await.unwrap_err().effect(), Effect::NotDone);
     } else {
-        // Hosts that notice the partition late count as a majority until then, and may get the shards of the others.
-        until("all shards have an owner", || shards(&hosts) == 1024).await;
+        balanced(&hosts).await;
         for stats in hosts.iter().map(Host::stats) {
             assert_eq!((stats.status, stats.counters.evictions), (HostStatus::Isolated, 0));
             assert!(!stats.lease.is_zero());
