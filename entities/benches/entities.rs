@@ -245,7 +245,8 @@ fn idle() {
     );
 }
 
-const KEY_LEN: usize = 12;
+/// The length of a UUID. Keys of up to 23 bytes take less memory, because they need no allocation.
+const KEY_LEN: usize = 36;
 
 /// Prints the seconds and the bytes of resident memory for this many entities.
 async fn activate(count: u64) {

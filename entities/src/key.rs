@@ -1,12 +1,11 @@
 //! Keys of entities, and their shards.
 
-use std::cell::Cell;
-use std::fmt::{self, Write};
+use std::fmt;
 use std::ops::Deref;
-use std::sync::Arc;
 
 use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use smol_str::{SmolStr, format_smolstr};
 
 /// Number of shards of each kind of entity. A shard is the unit of ownership and of moves.
 pub const SHARDS: u16 = 1024;
@@ -16,7 +15,7 @@ pub const MAX_KEY_LEN: usize = 255;
 
 /// Key of an entity: any text of up to [`MAX_KEY_LEN`] bytes. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Key(Arc<str>);
+pub struct Key(SmolStr);
 
 impl Key {
     /// Returns the shard of the key, which is below [`SHARDS`]. It is the same in all versions of this crate.
@@ -28,16 +27,8 @@ impl Key {
         (mix(hash) % u64::from(SHARDS)) as u16
     }
 
-    /// Formats a key with one allocation.
     pub(crate) fn format(key: &dyn fmt::Display) -> Self {
-        thread_local!(static BUFFER: Cell<String> = const { Cell::new(String::new()) });
-        let mut text = BUFFER.try_with(Cell::take).unwrap_or_default();
-        write!(text, "{key}").expect("`Display` of the key has failed");
-        let key = Self::from(text.as_str());
-        text.clear();
-        text.shrink_to(MAX_KEY_LEN);
-        let _ = BUFFER.try_with(|buffer| buffer.set(text));
-        key
+        Self(format_smolstr!("{key}"))
     }
 
     /// Returns the reason why the key is invalid.

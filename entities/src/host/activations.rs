@@ -2,11 +2,13 @@
 //!
 //! States are returned to the caller to be dropped, because their drop may take long or panic.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
+use std::hash::{BuildHasher, RandomState};
 use std::task::Waker;
 use std::time::Duration;
 
 use distribute::CallContext;
+use hashbrown::HashTable;
 use slab::Slab;
 use tokio::sync::{oneshot, watch};
 
@@ -118,13 +120,14 @@ struct Entry {
 struct Shard {
     epoch: u64,
     phase: watch::Sender<Phase>,
-    /// Is `None` unless the shard is open.
-    entries: Option<HashMap<Key, u32>>,
+    /// Positions of its entries, by the hashes of their keys. Is `None` unless the shard is open.
+    entries: Option<HashTable<u32>>,
 }
 
 pub(super) struct Activations {
     shards: Vec<Option<Shard>>,
     entries: Slab<Entry>,
+    hasher: RandomState,
     oldest: u32,
     newest: u32,
     max_active: usize,
@@ -134,7 +137,8 @@ pub(super) struct Activations {
 impl Activations {
     pub(super) fn new(max_active: usize, max_queue_len: usize) -> Self {
         let shards = (0..SHARDS).map(|_| None).collect();
-        Self { shards, entries: Slab::new(), oldest: NONE, newest: NONE, max_active, max_queue_len }
+        let (entries, hasher) = (Slab::new(), RandomState::new());
+        Self { shards, entries, hasher, oldest: NONE, newest: NONE, max_active, max_queue_len }
     }
 
     /// Returns the numbers of open shards and of entities.
@@ -143,11 +147,11 @@ impl Activations {
     }
 
     pub(super) fn is_open(&self, shard: u16) -> bool {
-        self.keys(shard).is_some()
+        self.table(shard).is_some()
     }
 
     pub(super) fn open(&mut self, shard: u16, epoch: u64) {
-        let opened = Shard { epoch, phase: watch::Sender::new(Phase::Open), entries: Some(HashMap::new()) };
+        let opened = Shard { epoch, phase: watch::Sender::new(Phase::Open), entries: Some(HashTable::new()) };
         self.shards[usize::from(shard)] = Some(opened);
     }
 
@@ -163,12 +167,12 @@ impl Activations {
             self.shards[usize::from(shard)].as_mut().filter(|it| epoch.is_none_or(|epoch| epoch == it.epoch))?;
         closed.phase.send_modify(|present| *present = phase.max(*present));
         let (entries, sender) = (closed.entries.take(), closed.phase.clone());
-        Some((entries.into_iter().flatten().map(|(_, entry)| self.remove(entry)).collect(), sender))
+        Some((entries.into_iter().flatten().map(|entry| self.remove(entry)).collect(), sender))
     }
 
     /// Makes an idle entity busy, and returns its state.
     pub(super) fn take_idle(&mut self, shard: u16, key: &Key) -> Option<(Activation, State)> {
-        let entry = *self.keys(shard)?.get(key)?;
+        let entry = self.find(shard, key)?;
         if !matches!(self.entry(entry).slot, Slot::Idle(_)) {
             return None;
         }
@@ -184,8 +188,10 @@ impl Activations {
         job: Job,
         now: Duration,
     ) -> Result<Option<Start>, (Rejection, Job)> {
-        let Some(keys) = self.keys(shard) else { return Err((Rejection::Moved, job)) };
-        let known = keys.get(&key).copied();
+        if !self.is_open(shard) {
+            return Err((Rejection::Moved, job));
+        }
+        let known = self.find(shard, &key);
         let (entry, passivated) = match known {
             Some(entry) => (entry, None),
             None if self.entries.len() < self.max_active => (self.insert(shard, key), None),
@@ -260,13 +266,12 @@ impl Activations {
         (u128::from(oldest.idle_since) <= since.as_millis()).then(|| self.passivate(self.oldest))
     }
 
-    fn keys(&self, shard: u16) -> Option<&HashMap<Key, u32>> {
+    fn table(&self, shard: u16) -> Option<&HashTable<u32>> {
         self.shards[usize::from(shard)].as_ref()?.entries.as_ref()
     }
 
-    fn keys_mut(&mut self, shard: u16) -> &mut HashMap<Key, u32> {
-        let shard = self.shards[usize::from(shard)].as_mut();
-        shard.and_then(|shard| shard.entries.as_mut()).expect("the shard of an entry is open")
+    fn find(&self, shard: u16, key: &Key) -> Option<u32> {
+        self.table(shard)?.find(self.hasher.hash_one(key), |entry| self.entries[*entry as usize].key == *key).copied()
     }
 
     fn entry(&mut self, entry: u32) -> &mut Entry {
@@ -275,9 +280,10 @@ impl Activations {
 
     /// Adds a busy entry.
     fn insert(&mut self, shard: u16, key: Key) -> u32 {
-        let entry = Entry { key: key.clone(), shard, slot: BUSY, older: NONE, newer: NONE, idle_since: 0 };
+        let entry = Entry { key, shard, slot: BUSY, older: NONE, newer: NONE, idle_since: 0 };
         let entry = self.entries.insert(entry) as u32;
-        self.keys_mut(shard).insert(key, entry);
+        let hash = |entry: &u32| self.hasher.hash_one(&self.entries[*entry as usize].key);
+        open_table(&mut self.shards, shard).insert_unique(hash(&entry), entry, hash);
         entry
     }
 
@@ -307,11 +313,16 @@ impl Activations {
     }
 
     fn passivate(&mut self, entry: u32) -> Slot {
-        let Entry { key, shard, .. } = self.entry(entry);
-        let (key, shard) = (key.clone(), *shard);
-        self.keys_mut(shard).remove(&key);
+        let Entry { key, shard, .. } = &self.entries[entry as usize];
+        let listed = open_table(&mut self.shards, *shard).find_entry(self.hasher.hash_one(key), |it| *it == entry);
+        listed.expect("each entry is in the table of its shard").remove();
         self.remove(entry)
     }
+}
+
+fn open_table(shards: &mut [Option<Shard>], shard: u16) -> &mut HashTable<u32> {
+    let table = shards[usize::from(shard)].as_mut().and_then(|shard| shard.entries.as_mut());
+    table.expect("the shard of an entry is open")
 }
 
 /// Rejects calls that have not started.
