@@ -13,7 +13,8 @@
 //!
 //! Goodput is the share of the path that arrives as payload, from the first message on. Calls are small ones beside
 //! the transfer, in round trips. Dropped is the share of packets that overflow the queue. The load `cubic` runs two
-//! transfers of 1 MiB messages, the second with plain CUBIC, and then that one alone. A closed connection ends the run.
+//! transfers of 1 MiB messages, one with plain CUBIC, and then that one alone. The order in which the two start affects
+//! their shares, so these are the means of both orders. A closed connection ends the run.
 
 use std::net::Ipv4Addr;
 use std::process::ExitCode;
@@ -189,10 +190,14 @@ fn main() -> ExitCode {
             println!("{name:<18}{load_name:<8}{}", run(async { world().measure(options.control, load).await }));
         }
         if options.has("cubic") {
-            let both = run(async { world().compete(&[options.control, CongestionControl::Cubic]).await });
-            let alone = run(async { world().compete(&[CongestionControl::Cubic]).await })[0];
-            let (ours, cubic) = (both[0], both[1]);
-            println!("{name:<18}cubic   goodput {ours:4.1} %, CUBIC {cubic:.1} % beside it and {alone:.1} % alone");
+            let compete = |controls: &[_]| run(async { world().compete(controls).await });
+            let (ours, cubic) = (options.control, CongestionControl::Cubic);
+            let (first, second, alone) = (compete(&[ours, cubic]), compete(&[cubic, ours]), compete(&[cubic])[0]);
+            let (ours, cubic) = (first[0].midpoint(second[1]), first[1].midpoint(second[0]));
+            println!(
+                "{name:<18}cubic   goodput {ours:4.1} %, CUBIC {cubic:.1} % beside it and {alone:.1} % alone, ratio {:.2}",
+                ours / cubic
+            );
         }
     }
     ExitCode::SUCCESS
