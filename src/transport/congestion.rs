@@ -33,16 +33,13 @@ const REMOTE_LIMIT: u64 = 1024 * 1024;
 /// Rate that the limits allow on a path with delay, in bytes per microsecond. A local address may lead to a tunnel.
 const MIN_RATE: u64 = 1000;
 
-/// The window grows in one round by at most the larger of these: packets, and a share of the window. The packets by
-/// which it exceeds the path are lost.
-const GROWTH_PACKETS: u64 = 512;
-const GROWTH_DIVISOR: u64 = 4;
-
 /// Limit of the growth in a round with a standing queue, as a share of the window. See HyStart++ (RFC 9406).
 const QUEUE_GROWTH_DIVISOR: u64 = 8;
 
-/// A large window grows to at most this multiple of the data of the last round. Slow start needs that much.
+/// A window of more than [`SMALL_WINDOW_PACKETS`] grows to at most this multiple of the data of the last round. Slow start
+/// needs that much. A slower start would leave most of a long path to a CUBIC flow for minutes.
 const MAX_UNUSED: u64 = 4;
+const SMALL_WINDOW_PACKETS: u64 = 512;
 
 /// Minimum window with an MTU above Ethernet's, in packets. quinn-proto 0.11.19 never sends the close of
 /// a connection whose window is full, and the peer then waits for its liveness timeout
@@ -136,17 +133,16 @@ impl Cubic {
     }
 
     fn end_round(&mut self, now: Instant) {
-        let (window, cubic) = (self.window(), self.cubic.window());
+        let cubic = self.cubic.window();
         let RoundEnd { delivered, has_queue } = self.floor.end_round(now, cubic);
         self.delivered = delivered;
         if self.has_floor() {
             let mtu = u64::from(self.mtu);
-            let growth = (GROWTH_PACKETS * mtu).max(window / GROWTH_DIVISOR);
-            self.floor.limit_to(self.limit.min(window + growth));
+            self.floor.limit_to(self.limit);
             // quinn also raises a window that flow control keeps the sender from using.
             self.ceiling = match has_queue {
                 true => (cubic + (cubic / QUEUE_GROWTH_DIVISOR).max(2 * mtu)).min(2 * delivered),
-                false => (cubic + growth).min(MAX_UNUSED * delivered).max(GROWTH_PACKETS * mtu),
+                false => (MAX_UNUSED * delivered).max(SMALL_WINDOW_PACKETS * mtu),
             };
         }
     }

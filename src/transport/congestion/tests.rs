@@ -103,7 +103,7 @@ fn window_is_limited_unless_the_path_has_delay() {
 }
 
 #[test]
-fn large_window_grows_slowly_and_only_if_it_is_used() {
+fn large_window_grows_only_if_it_is_used_and_slowly_behind_a_queue() {
     let (mut controller, mut now) = wrap(Fixed(8_000_000, Arc::default()), TOLERANT);
     let mut ceiling = |bytes, rtt| {
         round(&mut controller, &mut now, bytes, rtt);
@@ -111,7 +111,7 @@ fn large_window_grows_slowly_and_only_if_it_is_used() {
     };
     assert_eq!(
         [ceiling(8_000_000, RTT), ceiling(8_000_000, 2 * RTT), ceiling(1_000_000, RTT)],
-        [10_000_000, 9_000_000, 4_000_000]
+        [32_000_000, 9_000_000, 4_000_000]
     );
 }
 
