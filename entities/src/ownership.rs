@@ -144,6 +144,8 @@ pub(crate) struct Observed {
     pub(crate) is_renewing: bool,
     /// Renewals since the host was a live member, up to [`RENEWALS_UNTIL_CUT`].
     unseen_renewals: u8,
+    /// Whether the host has ever been a live member. Otherwise it may have a wrong cookie or seed.
+    was_member: bool,
 }
 
 impl Observed {
@@ -495,12 +497,14 @@ impl Ownership {
         self.isolated_since = is_isolated.then(|| self.isolated_since.unwrap_or(now));
     }
 
-    /// Finds the active hosts, or else the isolated ones. A host that is neither a member nor cut off may be dead.
+    /// Finds the active hosts, or else the isolated ones of this cluster. A host that is neither a member nor cut off may
+    /// be dead.
     fn update_candidates(&mut self, now: Time) {
         let with_status = |status| {
             let is_candidate = |host: &&Observed| {
                 let ListedHost { id, row, is_member, .. } = host.listed;
-                let is_reachable = is_member || id == self.id || host.is_cut_off();
+                let is_reachable =
+                    is_member || id == self.id || host.is_cut_off() && (host.was_member || status == Status::Active);
                 row.status == status && host.is_renewing && is_reachable
             };
             self.hosts.values().filter(is_candidate).map(|host| host.listed.id).collect::<Vec<_>>()
@@ -561,5 +565,6 @@ fn observe(earlier: Option<&Observed>, listed: ListedHost, now: Time) -> Observe
         changed_at,
         is_renewing: now <= changed_at + listed.row.lease_duration / 2,
         unseen_renewals: if listed.is_member { 0 } else { unseen_renewals },
+        was_member: listed.is_member || earlier.is_some_and(|earlier| earlier.was_member),
     }
 }

@@ -481,10 +481,10 @@ fn balancing_ends_with_equal_shares_and_moves_little_more_than_necessary() {
     }
 }
 
-#[test]
-fn isolated_hosts_return_to_equal_shares() {
+/// Returns the shards of two isolated hosts. The first one had all of them when the second one started.
+fn shards_after_a_cut(at: Time) -> Vec<usize> {
     let mut world = World::default();
-    let params = Params { balance_delay: LEASE, ..PARAMS };
+    let params = Params { balance_delay: 2 * LEASE, ..PARAMS };
     let mut hosts = vec![Ownership::new(params, 100, NOW)];
     for now in (0..20).map(|ticks| NOW + ticks * TICK) {
         if now == NOW + TICK {
@@ -494,7 +494,7 @@ fn isolated_hosts_return_to_equal_shares() {
             while let Some(request) = host.poll_request(now) {
                 let mut response = world.execute(&request, None);
                 if let Response::Rows { hosts, .. } = &mut response {
-                    hosts.iter_mut().for_each(|listed| listed.is_member = listed.id == host.id);
+                    hosts.iter_mut().for_each(|listed| listed.is_member = listed.id == host.id || now < at);
                 }
                 host.handle(Input::Response(response), now);
                 while let Some(output) = host.poll_output() {
@@ -505,7 +505,16 @@ fn isolated_hosts_return_to_equal_shares() {
             }
         }
     }
-    for host in hosts {
-        assert_eq!((host.status(), host.held.len()), (Status::Isolated, 1));
-    }
+    assert!(hosts.iter().all(|host| host.status() == Status::Isolated));
+    hosts.iter().map(|host| host.held.len()).collect()
+}
+
+#[test]
+fn isolated_hosts_reach_equal_shares() {
+    assert_eq!(shards_after_a_cut(NOW + 3 * TICK), [1, 1]);
+}
+
+#[test]
+fn isolated_host_that_never_was_a_member_gets_no_shards() {
+    assert_eq!(shards_after_a_cut(NOW), [2, 0]);
 }
