@@ -71,6 +71,13 @@ impl SendWindow {
         let _ = self.max.set(max);
     }
 
+    /// Returns whether quinn's limit is current. Otherwise its memory may have returned to the budget, and only
+    /// [`SendWindow::write`] may write.
+    pub(super) fn is_applied(&self) -> bool {
+        let applied = self.applied.load(Ordering::Relaxed);
+        self.max.get().is_none() || self.congestion.buffer_size().abs_diff(applied) <= applied / 4
+    }
+
     /// Waits until `write` succeeds. Its second argument is the maximum size of the piece, of `len` bytes in total.
     pub(super) async fn write(
         &self,
@@ -80,9 +87,8 @@ impl SendWindow {
     ) -> Written {
         let Some(&max) = self.max.get() else { return poll_fn(|context| write(context, len)).await };
         let mut is_behind = urgency == Urgency::Normal && self.queue.len.load(Ordering::Relaxed) > 0;
-        let applied = self.applied.load(Ordering::Relaxed);
         if !is_behind
-            && self.congestion.buffer_size().abs_diff(applied) <= applied / 4
+            && self.is_applied()
             && let Poll::Ready(written) = write(&mut Context::from_waker(Waker::noop()), len)
         {
             return written;

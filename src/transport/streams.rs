@@ -139,7 +139,7 @@ impl Sender {
     /// Nothing wakes the caller when there is space again, so another task must write the rest with [`Sender::write`].
     pub(crate) fn try_write(&mut self, bytes: &[u8]) -> Result<usize, StreamError> {
         let (mut written, began) = (0, now());
-        while written < bytes.len() {
+        while written < bytes.len() && self.windows.send.is_applied() {
             let write = pin!(self.stream.write(&bytes[written..]));
             match write.poll(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(Ok(more)) => written += more,

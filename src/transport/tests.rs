@@ -136,13 +136,14 @@ async fn stream_that_is_not_read_survives_a_burst_of_losses() {
     send_through_a_burst_of_losses(Duration::from_secs(10)).await;
 }
 
-/// The burst leaves thousands of gaps. Afterwards, the idle sender holds nothing of the budget.
+/// The burst leaves thousands of gaps. Afterwards, the idle sender holds nothing of the budget, and its buffer is small.
 async fn send_through_a_burst_of_losses(unread_for: Duration) {
     const LEN: usize = 48 * MIB;
     let (pair, budget) = (Pair::new(), budget());
     let path = Conditions::default().latency(Duration::from_millis(50));
     pair.network.set_conditions(path.clone());
     let [from, to] = pair.connect(&budget).await;
+    let (mut calls, _reader) = (from.open(StreamKind::Calls, 1).await.unwrap(), to.accept().await.unwrap());
     let data = Bytes::from((0..251).collect::<Vec<u8>>().repeat(LEN / 251));
     let sending = async {
         let mut stream = from.open(StreamKind::Messages, 0).await.unwrap();
@@ -171,6 +172,8 @@ async fn send_through_a_burst_of_losses(unread_for: Duration) {
     tokio::join!(sending, receiving, losing);
     assert!(pair.network.stats().lost > 2000, "{:?}", pair.network.stats());
     assert_eq!(buffer_memory(&from), 0);
+    let written = calls.try_write(&data).unwrap();
+    assert!(written as u64 <= congestion::UNMETERED_BUFFER, "{written} bytes without a budget");
 }
 
 fn buffer_memory(connection: &Connection) -> usize {
