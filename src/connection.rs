@@ -416,7 +416,8 @@ impl SessionConnection for ConnectionDriver {
 }
 
 /// Closes the connection gracefully if its receive window holds unused memory that another connection lacks. QUIC
-/// cannot take credit back. The session continues, so this node must be able to dial the peer again.
+/// cannot take credit back. The session continues. An outbound-only member returns to its relays by itself, but nothing
+/// could reach a hidden node again.
 async fn replace_if_hoarding(driver: &ConnectionDriver) -> Infallible {
     let (session, budgets) = (&driver.session, &driver.session.budgets);
     loop {
@@ -424,8 +425,7 @@ async fn replace_if_hoarding(driver: &ConnectionDriver) -> Infallible {
             () = budgets.windows.shortage() => {}
             () = budgets.unread.shortage() => {}
         }
-        let is_replaceable = !session.peer_flags.not_dialable && !lock(&driver.clock).is_kept_alive();
-        if is_replaceable && !driver.is_stopping() && driver.connection.give_to_shortage() {
+        if !session.is_hidden && !driver.is_stopping() && driver.connection.give_to_shortage() {
             driver.stop(CloseCode::IDLE);
         }
         tokio::time::sleep(HOARDING_INTERVAL).await;

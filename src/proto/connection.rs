@@ -110,11 +110,6 @@ impl ConnectionTimers {
         self.timeouts.idle = idle;
     }
 
-    /// Returns whether the connection must stay open although it is unused.
-    pub(crate) fn is_kept_alive(&self) -> bool {
-        matches!(self.timeouts.idle, Idle::KeepAlive(_))
-    }
-
     /// Records a write that the peer may not receive.
     pub(crate) fn on_write(&mut self, now: Instant) {
         self.last_used = now;

@@ -6,6 +6,7 @@ mod transfer;
 use std::time::Duration;
 
 use distribute::config::CongestionControl;
+use distribute::node::NodeBuilder;
 use distribute::sim::Conditions;
 use distribute::stats::ConnectionStats;
 use distribute::{Config, Node};
@@ -121,9 +122,19 @@ async fn each_window_setting_limits_a_transfer() {
     }
 }
 
-/// The budgets are small, so that a few peers can exhaust them.
 #[tokio::test(start_paused = true)]
 async fn peers_whose_transfers_have_ended_do_not_slow_down_the_next_one() {
+    transfer_beside_idle_senders(|peer| peer).await;
+}
+
+/// Such members keep the connections to their relay open.
+#[tokio::test(start_paused = true)]
+async fn outbound_only_members_whose_transfers_have_ended_do_not_slow_down_the_next_one() {
+    transfer_beside_idle_senders(NodeBuilder::outbound_only).await;
+}
+
+/// The budgets are small, so that a few peers can exhaust them.
+async fn transfer_beside_idle_senders(kind: fn(NodeBuilder) -> NodeBuilder) {
     let path = path(10, millis(100));
     let world = world(&path);
     let to = start(&world, 1, |config| {
@@ -134,7 +145,8 @@ async fn peers_whose_transfers_have_ended_do_not_slow_down_the_next_one() {
     .await;
     let mut idle = Vec::new();
     for host in 2..8 {
-        let (from, mut inbox) = (start(&world, host, |_| {}).await, to.mailbox::<distribute::Bytes>());
+        let from = kind(world.builder("n", host)).config(config_without_probes()).start().await.unwrap();
+        let mut inbox = to.mailbox::<distribute::Bytes>();
         let address = inbox.address().bind(&from);
         let sending = crate::common::send_all(&address, vec![vec![0; 8192].into(); 150]);
         let reading = async {
@@ -148,6 +160,9 @@ async fn peers_whose_transfers_have_ended_do_not_slow_down_the_next_one() {
     sleep(secs(6)).await;
     let (share, _) = measure(&start(&world, 9, |_| {}).await, &to, &path, SMALL, [secs(4), secs(2)]).await;
     assert!(share > 0.85, "{share}");
+    for (from, _) in &idle {
+        to.connect(from.name()).await.unwrap();
+    }
     assert_eq!(to.stats().events.sessions_ended, 0);
 }
 
