@@ -1,4 +1,4 @@
-# Sourced by three_nodes.sh, hosts.sh and nat.sh: nodes with a prompt as processes, what they say, and waits that end.
+# Sourced by the scripts of the examples: nodes as processes, what they say, and waits that end.
 #
 # A node is known by a word, as in `start a ...`: its commands go through $work/a.in, what it says comes to $work/a.log,
 # its name is in ${name[a]}, its process in ${pid[a]}.
@@ -10,6 +10,7 @@ node_program() { echo "${CARGO_TARGET_DIR:-$(dirname "${BASH_SOURCE[0]}")/../../
 declare -A name pid input
 work=$(mktemp -d)
 identity=(--cookie-file "$work/cookie") # or certificates
+node_command=("$(node_program)" --script)
 began=$SECONDS
 
 say() { printf '%3d s  %s\n' $((SECONDS - began)) "$*"; }
@@ -74,7 +75,7 @@ start() {
     mkfifo "$work/$node.in"
     # Open for reading too, so that neither side waits for the other here.
     exec {input[$node]}<>"$work/$node.in"
-    "${prefix[@]}" "$(node_program)" --script "${identity[@]}" "$@" \
+    "${prefix[@]}" "${node_command[@]}" "${identity[@]}" "$@" \
         <"$work/$node.in" >"$work/$node.log" 2>&1 &
     pid[$node]=$!
     within 20 "$node says its name" grep -qs '^node ' "$work/$node.log"
