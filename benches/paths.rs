@@ -24,11 +24,7 @@ use distribute::config::CongestionControl;
 use distribute::node::NodeBuilder;
 use distribute::sim::Network;
 use distribute::{Config, Cookie, Node};
-
-use crate::transfer::{Load, Transfer, call_for};
-
-#[path = "../tests/it/paths/transfer.rs"]
-mod transfer;
+use kit::transfer::{self, Load, Transfer, call_for};
 
 const PATHS: [&str; 7] = ["100,150", "1000,40", "1000,150", "100,40,0,5", "100,40,1", "100,150,1", "100,40,0,0,1,200"];
 

@@ -125,6 +125,8 @@ pub mod pieces;
 mod proto;
 mod random;
 #[cfg(test)]
+#[allow(unreachable_pub, reason = "a module of the test kit")]
+#[path = "../tests/kit/seeds.rs"]
 mod seeds;
 mod session;
 mod shared;

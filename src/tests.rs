@@ -6,7 +6,8 @@
 mod authority;
 mod calls;
 #[allow(dead_code, reason = "each test uses a part")]
-#[path = "../tests/it/captured.rs"]
+#[allow(unreachable_pub, reason = "a module of the test kit")]
+#[path = "../tests/kit/log.rs"]
 mod captured;
 mod clocks;
 mod closing;

@@ -3,11 +3,11 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use kit::ports::{reserve_address, reserve_name};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 use serde_json::json;
 
 use crate::harness::{Build, Cluster, Process, lead, until, wait_until_members};
-use crate::ports::{reserve_address, reserve_name};
 
 in_both_orders! {
     seed_introduces_members,

@@ -9,10 +9,9 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
+use kit::ports::reserve_name;
 use serde_json::Value;
 use tempfile::TempDir;
-
-use crate::ports::reserve_name;
 
 /// Time after which a test stops waiting.
 const PATIENCE: Duration = Duration::from_secs(90);

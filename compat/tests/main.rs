@@ -31,8 +31,6 @@ mod actors;
 mod cluster;
 mod harness;
 mod large;
-#[path = "../../tests/it/ports.rs"]
-mod ports;
 mod rolling;
 mod stored;
 mod streams;

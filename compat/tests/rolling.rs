@@ -12,7 +12,7 @@ in_both_orders!(rolling_update_and_rollback_lose_no_call_and_give_no_name_twice)
 /// Three workers are the callees, arbiters and voters. A client of each build calls them and competes for names.
 fn rolling_update_and_rollback_lose_no_call_and_give_no_name_twice(from: Build, to: Build) {
     let cluster = Cluster::new();
-    let names = ["a", "b", "c"].map(crate::ports::reserve_name);
+    let names = ["a", "b", "c"].map(kit::ports::reserve_name);
     let (all, seeds) = (names.join(" "), names.each_ref().map(|name| format!("join={name}")).join(" "));
     let spawn = |build, name: &String| {
         fs::create_dir_all(cluster.path().join(name)).unwrap();

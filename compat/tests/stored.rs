@@ -2,10 +2,10 @@
 
 use std::fs;
 
+use kit::ports::reserve_name;
 use serde_json::Value;
 
 use crate::harness::{Build, Cluster, lead};
-use crate::ports::reserve_name;
 
 in_both_orders!(vote_files_open, cookie_files_open, envelopes_open);
 

@@ -8,11 +8,10 @@ use distribute::error::{CallError, SendError};
 use distribute::message::Envelope;
 use distribute::sim::Conditions;
 use distribute::{Bytes, Config, Effect, Group, Mailbox, Message, Node, ReplyTo, Restart};
+use kit::{World, millis, print_measurement, retype, secs, within};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-
-use crate::common::{World, millis, print_measurement, retype, secs, within};
 
 /// Limit for a failure that is reported at once. Calls time out after five seconds.
 const AT_ONCE: Duration = millis(100);

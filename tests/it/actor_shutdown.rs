@@ -6,11 +6,11 @@ use distribute::actor::{Exit, from_fn};
 use distribute::error::{CallError, SendError};
 use distribute::sim::Conditions;
 use distribute::{ActorContext, ActorRef, Bytes, Config, Group, Method, Node, ReplyTo};
+use kit::{World, millis, secs, within};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::actor_calls::{WORKERS, Worker, WorkerClient, see_workers, two_nodes};
-use crate::common::{World, millis, secs, within};
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_waits_for_queued_calls_and_rejects_later_ones() {

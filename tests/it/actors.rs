@@ -17,11 +17,10 @@ use distribute::trace::TraceContext;
 use distribute::{
     Actor, ActorContext, ActorRef, Address, Config, Group, Mailbox, MailboxId, Message, Name, Node, ReplyTo, Restart,
 };
+use kit::{World, ip, millis, retype, secs, within};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
-
-use crate::common::{World, ip, millis, retype, secs, within};
 
 const ADDER: Name<Job> = Name::new("adder");
 const ADDERS: NameFamily<Job> = NameFamily::new("adder");

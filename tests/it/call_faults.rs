@@ -10,11 +10,10 @@ use distribute::error::{CallError, ConnectError, SendError};
 use distribute::node::SessionChange;
 use distribute::sim::Conditions;
 use distribute::{Config, Effect, Mailbox, Message, Method, Node, NodeName, ReplyTo};
+use kit::{Sessions, World, ip, lossy, millis, next, no_event_within, secs, within};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-
-use crate::common::{Sessions, World, ip, lossy, millis, next, no_event_within, secs, within};
 
 const ECHO: Method<u64, u64> = Method::new("echo");
 const NEVER: Method<u64, u64> = Method::new("never");

@@ -12,10 +12,9 @@ use bytes::Bytes;
 use distribute::error::{CallError, RegistryError, SendError};
 use distribute::trace::TraceContext;
 use distribute::{CallContext, Config, Effect, Mailbox, Message, Method, Node, NodeName, ReplyTo};
+use kit::World;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
-
-use crate::common::World;
 
 const DOUBLE: Method<u64, u64> = Method::new("double");
 const NEVER: Method<u64, u64> = Method::new("never");

@@ -8,10 +8,9 @@ mod connections;
 mod model;
 mod run;
 
+use kit::seeds::{is_long, seeds};
+use kit::{millis, secs};
 use run::Run;
-
-use crate::common::{millis, secs};
-use crate::seeds::{is_long, seeds};
 
 fn tasks() -> usize {
     tokio::runtime::Handle::current().metrics().num_alive_tasks()

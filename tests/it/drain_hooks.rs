@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use distribute::error::RegistryError;
 use distribute::manage::ManagementClient;
 use distribute::{Bytes, Config, Name, Node};
+use kit::log::Log;
+use kit::{World, millis, secs, within};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::Level;
 
 use crate::actor_calls::{WORKERS, Worker, WorkerClient, WorkerMessage, two_nodes};
-use crate::captured::Log;
-use crate::common::{World, millis, secs, within};
 
 const WORKER: Name<WorkerMessage> = Name::new("worker");
 

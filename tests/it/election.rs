@@ -8,10 +8,9 @@ use std::time::Duration;
 use distribute::election::{Election, FencingToken, LeaderEvent, Leadership, StepDownReason, Voters};
 use distribute::error::{ElectionError, StartError};
 use distribute::{Bytes, Config, Name, Node, NodeName};
+use kit::{World, ip, millis, secs, within};
 use tempfile::TempDir;
 use tokio::time::Instant;
-
-use crate::common::{World, ip, millis, secs, within};
 
 const WORK: Name<u64> = Name::new("work");
 
@@ -556,7 +555,7 @@ async fn invalid_elections_are_rejected() {
 #[tokio::test(start_paused = true)]
 async fn empty_vote_directory_is_reported_or_rejected() {
     const WARNING: &str = "vote directory is empty; node starts as a new voter";
-    let (cluster, (log, _guard)) = (Cluster::new(16), crate::captured::Log::capture(tracing::Level::WARN));
+    let (cluster, (log, _guard)) = (Cluster::new(16), kit::log::Log::capture(tracing::Level::WARN));
     let directory = tempfile::tempdir().unwrap();
     let existing = || cluster.world.builder("n", 1).existing_vote_dir(directory.path()).start();
     let rejected = existing().await;

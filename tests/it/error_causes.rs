@@ -3,11 +3,10 @@
 use distribute::election::Voters;
 use distribute::error::{CallError, CodecError, ElectionError, RegistryError, SendError};
 use distribute::{Address, Message, Method, Name};
+use kit::log::Log;
+use kit::{World, ip, retype, secs};
 use serde::{Deserialize, Serialize};
 use tracing::Level;
-
-use crate::captured::Log;
-use crate::common::{World, ip, retype, secs};
 
 /// Defines a message with a tag that other types have too.
 macro_rules! order {

@@ -3,9 +3,8 @@
 use distribute::error::{CallError, CodecError};
 use distribute::message::Envelope;
 use distribute::{Bytes, Effect, Message, Method};
+use kit::{World, retype};
 use serde::{Deserialize, Serialize};
-
-use crate::common::{World, retype};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct OrderV1 {

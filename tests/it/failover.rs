@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use distribute::error::CallError;
 use distribute::{Effect, Group, Mailbox, Method, Node, Retry};
+use kit::{World, ip, millis, print_measurement, secs, start_nodes, within};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
-
-use crate::common::{World, ip, millis, print_measurement, secs, within};
 
 const REPLICAS: Group<()> = Group::new("replicas");
 
@@ -34,12 +33,8 @@ struct Cluster {
 impl Cluster {
     async fn start(replicas: u8, callers: u8) -> Self {
         let world = seeded_world(replicas.into());
-        let mut nodes: Vec<Node> = Vec::new();
-        for host in (1..=replicas).chain(101..101 + callers) {
-            let builder = world.builder(&format!("n{host}"), host);
-            let builder = if let Some(seed) = nodes.first() { builder.join(seed.name()) } else { builder };
-            nodes.push(builder.start().await.unwrap());
-        }
+        let hosts = (1..=replicas).chain(101..101 + callers);
+        let mut nodes = start_nodes(hosts.map(|host| world.builder(&format!("n{host}"), host))).await;
         let (callers, replicas) = (nodes.split_off(replicas.into()), nodes);
         let members = replicas.iter().map(|node| node.mailbox()).collect::<Vec<_>>();
         replicas.iter().zip(&members).for_each(|(node, member)| node.groups().join(REPLICAS, member).unwrap());

@@ -7,10 +7,9 @@ use distribute::error::{CallError, SendError};
 use distribute::node::{DisconnectReason, SessionChange};
 use distribute::sim::Conditions;
 use distribute::{Bytes, Effect, Method};
+use kit::seeds::is_long;
+use kit::{Sessions, World, down, ip, lossy, millis, next, no_event_within, secs, within};
 use tokio::time::Instant;
-
-use crate::common::{Sessions, World, down, ip, lossy, millis, next, no_event_within, secs, within};
-use crate::seeds::is_long;
 
 const ECHO: Method<u64, u64> = Method::new("echo");
 

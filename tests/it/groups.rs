@@ -6,10 +6,9 @@ use distribute::error::{CallError, RegistryError, TryRecvError};
 use distribute::groups::{Delivery, GroupChange, GroupEvent, LeaveReason, Pick};
 use distribute::sim::Conditions;
 use distribute::{Config, Group, Mailbox, MailboxId, Message, Node, ReplyTo, Subscription};
+use kit::{World, ip, millis, secs, start_cluster, within};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::common::{World, ip, millis, secs, within};
 
 const NUMBERS: Group<u64> = Group::new("numbers");
 const OTHERS: Group<u64> = Group::new("others");
@@ -77,18 +76,7 @@ fn snapshot(event: GroupEvent) -> Vec<(MailboxId, u32)> {
 
 /// Starts nodes that join through the first one, and waits until they see each other.
 async fn cluster(world: &World, hosts: u8) -> Vec<Node> {
-    let mut nodes: Vec<Node> = Vec::new();
-    for host in 1..=hosts {
-        let mut builder = world.builder(&format!("n{host}"), host).config(Config::local());
-        if let Some(first) = nodes.first() {
-            builder = builder.join(first.name());
-        }
-        nodes.push(builder.start().await.unwrap());
-    }
-    for node in &nodes {
-        node.membership().wait_for_alive(hosts.into()).await.unwrap();
-    }
-    nodes
+    start_cluster((1..=hosts).map(|host| world.builder(&format!("n{host}"), host).config(Config::local()))).await
 }
 
 /// Joins are counted, and each leave undoes one of them. After the last leave the group is no longer listed.

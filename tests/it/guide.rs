@@ -136,7 +136,7 @@ fn identifier(text: &str) -> &str {
 }
 
 fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
 fn texts_below(directory: &Path, extension: &str) -> Vec<String> {

@@ -10,8 +10,7 @@ use distribute::membership::MemberState;
 use distribute::message::Envelope;
 use distribute::trust::AllowList;
 use distribute::{ActorContext, Config, Cookie, Group, Method, Name, Node, NodeName};
-
-use crate::common::{World, down, ip, next, secs};
+use kit::{World, down, ip, next, secs};
 
 const DESK: Name<String> = Name::new("desk");
 
@@ -76,7 +75,7 @@ async fn events_of_a_node_can_be_followed() {
         page.items.iter().any(|event| (&*event.message, &*event.subject) == ("session started", &*a.id().to_string()))
     );
 
-    let mut sessions = crate::common::Sessions::of(&b);
+    let mut sessions = kit::Sessions::of(&b);
     c.connect(b.name()).await.unwrap();
     c.shutdown().await;
     while next(&mut sessions).await != down(&c.id(), distribute::node::DisconnectReason::Left) {}
@@ -104,7 +103,7 @@ async fn long_lists_are_divided_into_pages() {
     }
     for group in ["x", "y", "z"] {
         while a.groups().count(Group::<()>::parse(group).unwrap()) < 2 {
-            tokio::time::sleep(crate::common::millis(10)).await;
+            tokio::time::sleep(kit::millis(10)).await;
         }
     }
     let inspection = InspectionClient::new(&b, a.name());

@@ -9,11 +9,10 @@ use std::sync::{Arc, Mutex};
 use distribute::discovery::{Discovery, JoinResult, Seed};
 use distribute::error::{AuthError, ConnectError};
 use distribute::{Cookie, Node};
+use kit::log::Log;
+use kit::{World, ip, millis, secs};
 use tokio::time::{Instant, timeout};
 use tracing::Level;
-
-use crate::captured::Log;
-use crate::common::{World, ip, millis, secs};
 
 fn seed(host: u8) -> Seed {
     Seed::Node(format!("n@10.0.0.{host}:4370").parse().unwrap())

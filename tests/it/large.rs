@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use distribute::sim::{Conditions, Nat};
 use distribute::{Group, Mailbox, Name, Node};
+use kit::seeds::seeds;
+use kit::{World, ip, millis, secs};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-
-use crate::common::{World, ip, millis, secs};
-use crate::seeds::seeds;
 
 const SIZE: u8 = 48;
 const ALL: Group<u64> = Group::new("all");

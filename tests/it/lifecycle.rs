@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 use distribute::error::{ConnectError, ParseError, SendError, StartError};
 use distribute::node::{DisconnectReason, SessionChange};
 use distribute::{Cookie, Node};
+use kit::{Sessions, World, down, ip, millis, next, no_event_within, secs, within};
 use tokio::time::Instant;
-
-use crate::common::{Sessions, World, down, ip, millis, next, no_event_within, secs, within};
 
 /// Five connected nodes without load send fewer than ten packets per second each.
 #[tokio::test(start_paused = true)]

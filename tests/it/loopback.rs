@@ -5,9 +5,8 @@ use std::time::Duration;
 use distribute::error::{CallError, SendError};
 use distribute::node::SessionChange;
 use distribute::{Address, Config, Cookie, Effect, Method, Node};
-
-use crate::common::{Sessions, down, within};
-use crate::seeds::is_long;
+use kit::seeds::is_long;
+use kit::{Sessions, down, within};
 
 async fn node(name: &str, cookie: &Cookie) -> Node {
     Node::builder(format!("{name}@127.0.0.1:0")).cookie(cookie.clone()).start().await.unwrap()

@@ -7,9 +7,8 @@ use std::sync::Arc;
 use distribute::actor::Resource;
 use distribute::rpc::StreamSender;
 use distribute::{ActorContext, Message};
+use kit::World;
 use serde::{Deserialize, Serialize};
-
-use crate::common::World;
 
 /// A message without `Debug`, with a constant that is named like one of the trait.
 #[derive(Serialize, Deserialize, Message)]
@@ -37,7 +36,7 @@ impl<T, const N: usize> Set<T, N> {
 
 #[test]
 fn derived_tag_names_package_type_and_parameters() {
-    assert_eq!((&*Secret::tag(), Secret::TAG), ("distribute.Secret", "own"));
+    assert_eq!((&*Secret::tag(), Secret::TAG), ("distribute-tests.Secret", "own"));
     assert_eq!([<Set>::tag(), Set::<i64, 4>::tag()], ["set<u64,3>", "set<i64,4>"]);
     assert_eq!(Set::<u64> { items: BTreeSet::new(), size: 7 }.heap_size(), 7);
 }

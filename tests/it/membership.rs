@@ -10,18 +10,14 @@ use distribute::monitor::DownReason;
 use distribute::node::{DisconnectReason, SessionChange};
 use distribute::sim::Conditions;
 use distribute::{Config, Cookie, Group, Method, Name, Node, Subscription, Topic};
+use kit::{Sessions, World, down, ip, lossy, millis, next, secs, start_nodes};
 use tokio::time::Instant;
-
-use crate::common::{Sessions, World, down, ip, lossy, millis, next, secs};
 
 const NEWS: Topic<u64> = Topic::new("news");
 
 /// Starts nodes `n` on hosts 1 to `size`, joined through the first. Returns when all see each other.
 async fn cluster(world: &World, size: u8) -> Vec<Node> {
-    let mut nodes = vec![world.node("n", 1).await];
-    for host in 2..=size {
-        nodes.push(world.builder("n", host).join(nodes[0].name()).start().await.unwrap());
-    }
+    let nodes = start_nodes((1..=size).map(|host| world.builder("n", host))).await;
     wait_for_alive_exactly(&nodes, size.into()).await;
     nodes
 }

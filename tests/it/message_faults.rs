@@ -8,13 +8,12 @@ use distribute::error::{SendError, TryRecvError};
 use distribute::node::{DisconnectReason, SessionChange};
 use distribute::sim::Conditions;
 use distribute::{Address, Bytes, Config, Mailbox, Method, Node};
-use tokio::task::JoinSet;
-use tokio::time::Instant;
-
-use crate::common::{
+use kit::seeds::is_long;
+use kit::{
     Sessions, World, config_without_probes, down, ip, lossy, millis, next, no_event_within, secs, send_all, within,
 };
-use crate::seeds::is_long;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 const MIB: usize = 1 << 20;
 const ECHO: Method<u64, u64> = Method::new("echo");

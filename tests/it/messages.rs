@@ -11,10 +11,9 @@ use distribute::node::{DisconnectReason, SessionChange};
 use distribute::stats::RejectedMessages;
 use distribute::trace::TraceContext;
 use distribute::{Address, Bytes, Config, Cookie, Effect, Mailbox, Message, Method, Node, ReplyTo};
+use kit::{Sessions, down, retype, send_all, within};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
-
-use crate::common::{Sessions, down, retype, send_all, within};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -5,9 +5,9 @@ use std::future::pending;
 use distribute::error::CallError;
 use distribute::stats::MethodStats;
 use distribute::{Bytes, Method, Node};
+use kit::{World, config_without_probes, millis, secs};
 use tokio::time::sleep;
 
-use crate::common::{World, config_without_probes, millis, secs};
 use crate::stats::wait_for_stats;
 
 const WORK: Method<u64, Result<u64, String>> = Method::new("work");

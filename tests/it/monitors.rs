@@ -6,11 +6,10 @@ use distribute::error::{SendError, TryRecvError};
 use distribute::monitor::{Down, DownReason, MonitorTarget};
 use distribute::node::{DisconnectReason, SessionChange};
 use distribute::sim::Conditions;
-use distribute::{Address, Config, Mailbox, MailboxId, Message, Name, Node, NodeId, NodeName};
+use distribute::{Address, Config, Mailbox, MailboxId, Message, Name, NodeId, NodeName};
+use kit::{Sessions, World, down, ip, lossy, millis, next, secs, within};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
-
-use crate::common::{Sessions, World, down, ip, lossy, millis, next, secs, within};
 
 /// Messages of a monitoring mailbox.
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,18 +48,6 @@ async fn recv_down_reason(inbox: &mut Mailbox<Event>) -> DownReason {
         Some(Event::Down(down)) => down.reason,
         other => panic!("expected a down notification, got {other:?}"),
     }
-}
-
-/// Starts nodes `n` on hosts 1 to `size`. Returns when all see each other.
-async fn cluster(world: &World, size: u8) -> Vec<Node> {
-    let mut nodes = vec![world.node("n", 1).await];
-    for host in 2..=size {
-        nodes.push(world.builder("n", host).join(nodes[0].name()).start().await.unwrap());
-    }
-    for node in &nodes {
-        node.membership().wait_for_alive(size.into()).await.unwrap();
-    }
-    nodes
 }
 
 /// Returns the mailbox id with the same serial number on another generation of the node.
@@ -133,7 +120,7 @@ async fn monitor_of_an_ended_target_resolves_at_once() {
 #[tokio::test(start_paused = true)]
 async fn unresponsive_node_is_reported_by_session_and_membership() {
     let world = World::new(503);
-    let mut nodes = cluster(&world, 4).await;
+    let mut nodes = world.cluster(4).await;
     let target = nodes[3].mailbox::<u64>();
     let id = nodes[3].id();
     let mut inbox = nodes[0].mailbox::<Event>();
@@ -257,7 +244,7 @@ async fn address_of_earlier_generation_stays_invalid() {
 async fn monitor_of_name_stays_with_owner_when_name_moves() {
     const NAME: Name<u64> = Name::new("counter");
     let world = World::new(518);
-    let nodes = cluster(&world, 3).await;
+    let nodes = world.cluster(3).await;
     let (p, q) = (nodes[1].mailbox::<u64>(), nodes[1].mailbox::<u64>());
     let registry = nodes[1].registry();
     let first = registry.register(NAME, &p).await.unwrap();
@@ -426,7 +413,7 @@ async fn ten_thousand_monitors_fire_with_little_traffic() {
 #[tokio::test(start_paused = true)]
 async fn monitors_of_member_declared_dead_fire() {
     let world = World::new(515);
-    let nodes = cluster(&world, 4).await;
+    let nodes = world.cluster(4).await;
     let (a, x) = (&nodes[0], &nodes[3]);
     let target = x.mailbox::<u64>();
     let mut inbox = a.mailbox::<Event>();

@@ -12,12 +12,12 @@ use distribute::node::SessionChange;
 use distribute::sim::{Conditions, Nat, Network};
 use distribute::stats::{RelayReason, Route};
 use distribute::{Bytes, Config, Method, Node};
-use tokio::time::{Instant, sleep};
-
-use crate::common::{
-    Sessions, World, config_without_probes, ip, lossy, millis, next, no_event_within, print_measurement, secs, within,
+use kit::seeds::seeds;
+use kit::{
+    Sessions, World, config_without_probes, ip, lossy, millis, next, no_event_within, print_measurement, secs,
+    start_nodes, within,
 };
-use crate::seeds::seeds;
+use tokio::time::{Instant, sleep};
 
 const ECHO: Method<u64, u64> = Method::new("echo");
 
@@ -40,12 +40,7 @@ async fn relays(world: &World) -> Vec<Node> {
 
 async fn public(world: &World, count: u8, config: &Config) -> Vec<Node> {
     world.network.set_conditions(Conditions::default().latency(millis(20)));
-    let mut nodes: Vec<Node> = Vec::new();
-    for host in 1..=count {
-        let builder = world.builder("relay", host).config(config.clone());
-        let builder = nodes.first().into_iter().fold(builder, |builder, first| builder.join(first.name()));
-        nodes.push(builder.start().await.unwrap());
-    }
+    let nodes = start_nodes((1..=count).map(|host| world.builder("relay", host).config(config.clone()))).await;
     nodes.iter().for_each(serve);
     nodes
 }

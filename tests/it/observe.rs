@@ -8,12 +8,12 @@ use distribute::trace::{TraceContext, TraceId};
 use distribute::{
     ActorContext, Address, CallContext, Cookie, Group, Message, Method, Name, Node, ReplyTo, Restart, Topic,
 };
+use kit::log::Log;
+use kit::{Sessions, World, config_without_probes, down, ip, millis, next, retype, secs};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::time::{sleep, timeout};
 use tracing::Level;
 
-use crate::captured::Log;
-use crate::common::{Sessions, World, config_without_probes, down, ip, millis, next, retype, secs};
 use crate::stats::{peer, wait_for_stats};
 
 const NOTE: Method<u64, ()> = Method::new("note");

@@ -4,9 +4,8 @@ use distribute::error::CallError;
 use distribute::groups::Delivery;
 use distribute::sim::Conditions;
 use distribute::{ActorContext, Group, Method, Node, ReplyTo};
+use kit::{World, ip, millis, secs};
 use tokio::time::{Instant, sleep};
-
-use crate::common::{World, ip, millis, secs};
 
 const MEMBERS: Group<Option<ReplyTo<u64>>> = Group::new("members");
 const ECHO: Method<u64, u64> = Method::new("echo");
@@ -53,8 +52,7 @@ impl Collector {
 /// Returns a caller, a node that serves [`COLLECT`], and a frozen node. The first and the last are in [`MEMBERS`].
 async fn cluster(world: &World) -> [Node; 3] {
     let caller = world.node_without_probes("caller", 1).await;
-    let join =
-        |name, host| world.builder(name, host).config(crate::common::config_without_probes()).join(caller.name());
+    let join = |name, host| world.builder(name, host).config(kit::config_without_probes()).join(caller.name());
     let frozen = join("frozen", 3).start().await.unwrap();
     frozen.ready().await.unwrap();
     for node in [&caller, &frozen] {

@@ -5,21 +5,15 @@ use std::time::Duration;
 
 use distribute::membership::HealthIssue;
 use distribute::{Config, Node};
+use kit::{World, ip, secs, start_nodes};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-
-use crate::common::{World, ip, secs};
 
 /// Time limit after a partition until all nodes see each other again, with the default configuration.
 const HEAL_TIMEOUT: Duration = secs(15);
 
 /// Starts nodes on hosts 1 to `size`, joined through the first. Returns when all see each other.
 async fn cluster(world: &World, size: u8, config: &Config) -> Vec<Node> {
-    let mut nodes: Vec<Node> = Vec::new();
-    for host in 1..=size {
-        let builder = world.builder("n", host).config(config.clone());
-        let builder = nodes.first().map(Node::name).into_iter().fold(builder, |builder, first| builder.join(first));
-        nodes.push(builder.start().await.unwrap());
-    }
+    let nodes = start_nodes((1..=size).map(|host| world.builder("n", host).config(config.clone()))).await;
     wait_for_all_alive(&nodes, secs(60)).await;
     nodes
 }

@@ -1,8 +1,6 @@
 //! Transfers on long, lossy and reordering paths. The rates are low, because the time of a test follows the number of
 //! its packets. `cargo bench --bench paths` measures faster paths.
 
-mod transfer;
-
 use std::time::Duration;
 
 use distribute::config::CongestionControl;
@@ -10,10 +8,9 @@ use distribute::node::NodeBuilder;
 use distribute::sim::Conditions;
 use distribute::stats::ConnectionStats;
 use distribute::{Config, Node};
+use kit::transfer::{Load, Transfer, call_for, path};
+use kit::{World, config_without_probes, ip, millis, secs};
 use tokio::time::sleep;
-
-use self::transfer::{Load, Transfer, call_for, path};
-use crate::common::{World, config_without_probes, ip, millis, secs};
 
 const MIB: usize = 1024 * 1024;
 const SMALL: Load = Load::Messages(8 * 1024);
@@ -148,7 +145,7 @@ async fn transfer_beside_idle_senders(kind: fn(NodeBuilder) -> NodeBuilder) {
         let from = kind(world.builder("n", host)).config(config_without_probes()).start().await.unwrap();
         let mut inbox = to.mailbox::<distribute::Bytes>();
         let address = inbox.address().bind(&from);
-        let sending = crate::common::send_all(&address, vec![vec![0; 8192].into(); 150]);
+        let sending = kit::send_all(&address, vec![vec![0; 8192].into(); 150]);
         let reading = async {
             for _ in 0..150 {
                 inbox.recv().await.unwrap();

@@ -14,11 +14,10 @@ use distribute::registry::{
 };
 use distribute::sim::Conditions;
 use distribute::{Bytes, Cookie, Group, Mailbox, MailboxId, Name, Node, Subscription};
+use kit::seeds::{is_long, seeds};
+use kit::{World, ip, lossy, millis, secs, start_cluster, within};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-
-use crate::common::{World, ip, lossy, millis, secs, within};
-use crate::seeds::{is_long, seeds};
 
 const SERVICE: Name<u64> = Name::new("service");
 const NUMBERS: NameFamily<u64> = NameFamily::new("number");
@@ -32,19 +31,7 @@ const HEAL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Starts nodes `n` on hosts 1 to `size`, joined through the first. Returns when all are ready and see each other.
 async fn cluster_with(world: &World, size: u8, builder: impl Fn(NodeBuilder) -> NodeBuilder) -> Vec<Node> {
-    let mut nodes = vec![builder(world.builder("n", 1)).start().await.unwrap()];
-    for host in 2..=size {
-        nodes.push(builder(world.builder("n", host).join(nodes[0].name())).start().await.unwrap());
-    }
-    for node in &nodes {
-        within(secs(30), node.ready()).await.unwrap();
-        within(secs(30), node.membership().wait_for_alive(size.into())).await.unwrap();
-    }
-    nodes
-}
-
-async fn cluster(world: &World, size: u8) -> Vec<Node> {
-    cluster_with(world, size, |builder| builder).await
+    start_cluster((1..=size).map(|host| builder(world.builder("n", host)))).await
 }
 
 async fn register(node: &Node, name: Name<u64>, mailbox: &Mailbox<u64>) -> Result<Registration<u64>, RegistryError> {
@@ -123,7 +110,7 @@ async fn no_event_within(changes: &mut Subscription<NameEvent>, time: Duration) 
 #[tokio::test(start_paused = true)]
 async fn registered_name_is_visible_on_all_nodes() {
     let world = World::new(701);
-    let nodes = cluster(&world, 4).await;
+    let nodes = world.cluster(4).await;
     let service = nodes[0].mailbox::<u64>();
     let registration = register(&nodes[0], SERVICE, &service).await.unwrap();
     assert_eq!((registration.mailbox(), registration.is_lost()), (&service.id(), false));
@@ -146,7 +133,7 @@ async fn registered_name_is_visible_on_all_nodes() {
 #[tokio::test(start_paused = true)]
 async fn claim_of_taken_name_is_rejected() {
     let world = World::new(702);
-    let nodes = cluster(&world, 3).await;
+    let nodes = world.cluster(3).await;
     let service = nodes[0].mailbox::<u64>();
     register(&nodes[0], SERVICE, &service).await.unwrap();
     wait_for_owner(&nodes, SERVICE, Some(service.id()), SPREAD_TIMEOUT).await;
@@ -172,7 +159,7 @@ async fn claim_of_taken_name_is_rejected() {
 async fn exactly_one_concurrent_claim_is_granted() {
     let world = World::new(703);
     world.network.set_conditions(lossy());
-    let nodes = cluster(&world, 5).await;
+    let nodes = world.cluster(5).await;
     for round in 0..10 {
         let name = NUMBERS.name(round).unwrap();
         let mailboxes: Vec<_> = nodes.iter().map(|node| (node, node.mailbox::<u64>())).collect();
@@ -196,7 +183,7 @@ async fn exactly_one_concurrent_claim_is_granted() {
 #[tokio::test(start_paused = true)]
 async fn name_is_released_when_mailbox_closes() {
     let world = World::new(704);
-    let nodes = cluster(&world, 3).await;
+    let nodes = world.cluster(3).await;
     // The first contact with a node delivers its names as a snapshot, not as events. So the nodes exchange state
     // first.
     let mailboxes = [&nodes[0], &nodes[1], &nodes[2]].map(|node| node.mailbox::<u64>());
@@ -225,7 +212,7 @@ async fn name_is_released_when_mailbox_closes() {
 #[tokio::test(start_paused = true)]
 async fn replace_moves_name_to_new_owner() {
     let world = World::new(705);
-    let nodes = cluster(&world, 3).await;
+    let nodes = world.cluster(3).await;
     let (mut old, mut next) = (nodes[0].mailbox::<u64>(), nodes[1].mailbox::<u64>());
     let registration = register(&nodes[0], SERVICE, &old).await.unwrap();
     wait_for_owner(&nodes, SERVICE, Some(old.id()), SPREAD_TIMEOUT).await;
@@ -255,7 +242,7 @@ async fn replace_moves_name_to_new_owner() {
 #[tokio::test(start_paused = true)]
 async fn name_can_be_unregistered_from_any_node() {
     let world = World::new(706);
-    let nodes = cluster(&world, 3).await;
+    let nodes = world.cluster(3).await;
     let (service, other) = (nodes[0].mailbox::<u64>(), nodes[0].mailbox::<u64>());
     register(&nodes[0], SERVICE, &service).await.unwrap();
     wait_for_owner(&nodes, SERVICE, Some(service.id()), SPREAD_TIMEOUT).await;
@@ -280,7 +267,7 @@ async fn name_can_be_unregistered_from_any_node() {
 #[tokio::test(start_paused = true)]
 async fn mailbox_can_have_several_names() {
     let world = World::new(707);
-    let nodes = cluster(&world, 2).await;
+    let nodes = world.cluster(2).await;
     let service = nodes[0].mailbox::<u64>();
     let [one, two, three] = [1, 2, 3].map(|n| NUMBERS.name(n).unwrap());
     for name in [&one, &two, &three] {
@@ -298,7 +285,7 @@ async fn mailbox_can_have_several_names() {
 #[tokio::test(start_paused = true)]
 async fn names_are_released_when_node_leaves() {
     let world = World::new(708);
-    let mut nodes = cluster(&world, 4).await;
+    let mut nodes = world.cluster(4).await;
     let leaver = nodes.pop().unwrap();
     let service = leaver.mailbox::<u64>();
     for n in 0..100 {
@@ -319,7 +306,7 @@ async fn names_are_released_when_node_leaves() {
 #[tokio::test(start_paused = true)]
 async fn names_are_released_when_node_is_declared_dead() {
     let world = World::new(709);
-    let nodes = cluster(&world, 4).await;
+    let nodes = world.cluster(4).await;
     let service = nodes[3].mailbox::<u64>();
     for n in 0..100 {
         register(&nodes[3], NUMBERS.name(n).unwrap(), &service).await.unwrap();
@@ -346,7 +333,7 @@ async fn names_are_released_when_node_is_declared_dead() {
 #[tokio::test(start_paused = true)]
 async fn restarted_node_has_no_old_names() {
     let world = World::new(710);
-    let nodes = cluster(&world, 3).await;
+    let nodes = world.cluster(3).await;
     let old = nodes[2].mailbox::<u64>();
     register(&nodes[2], SERVICE, &old).await.unwrap();
     wait_for_owner(&nodes, SERVICE, Some(old.id()), SPREAD_TIMEOUT).await;
@@ -364,7 +351,7 @@ async fn restarted_node_has_no_old_names() {
 async fn ready_node_has_all_names() {
     const NAMES: usize = 1_000;
     let world = World::new(711);
-    let nodes = cluster(&world, 3).await;
+    let nodes = world.cluster(3).await;
     let mailboxes: Vec<_> = nodes.iter().map(|node| node.mailbox::<u64>()).collect();
     for n in 0..NAMES {
         register(&nodes[n % 3], NUMBERS.name(n).unwrap(), &mailboxes[n % 3]).await.unwrap();
@@ -470,7 +457,7 @@ async fn one_of_two_concurrent_replacements_succeeds() {
     for seed in seeds(0..1) {
         let world = World::new(seed);
         world.network.set_conditions(Conditions::default().latency(millis(1)).jitter(millis(5)));
-        let nodes = cluster(&world, 4).await;
+        let nodes = world.cluster(4).await;
         for round in 0..10 {
             let name = NUMBERS.name(round).unwrap();
             let old = nodes[round % 4].mailbox::<u64>();
@@ -514,7 +501,7 @@ async fn node_with_discovery_only_waits_for_bootstrap() {
 async fn nodes_agree_on_owner_after_concurrent_changes() {
     for seed in seeds(720..721) {
         let world = World::new(seed);
-        let nodes = cluster(&world, 4).await;
+        let nodes = world.cluster(4).await;
         let mut claimants = JoinSet::new();
         for (index, node) in nodes.iter().cloned().enumerate() {
             claimants.spawn(async move {
@@ -548,7 +535,7 @@ async fn nodes_agree_on_owner_after_concurrent_changes() {
 #[tokio::test(start_paused = true)]
 async fn names_are_released_when_all_mailboxes_close() {
     let world = World::new(723);
-    let nodes = cluster(&world, 5).await;
+    let nodes = world.cluster(5).await;
     let mut mailboxes = Vec::new();
     for (index, node) in nodes.iter().enumerate() {
         for n in 0..40 {
@@ -590,7 +577,7 @@ async fn names_are_visible_only_in_their_scope() {
 #[tokio::test(start_paused = true)]
 async fn concurrent_metadata_updates_are_not_lost() {
     let world = World::new(725);
-    let nodes = cluster(&world, 3).await;
+    let nodes = world.cluster(3).await;
     let service = nodes[0].mailbox::<u64>();
     within(secs(30), nodes[0].registry().register(SERVICE, &service).metadata("0").into_future()).await.unwrap();
     wait_for_owner(&nodes, SERVICE, Some(service.id()), SPREAD_TIMEOUT).await;
@@ -629,7 +616,7 @@ async fn concurrent_metadata_updates_are_not_lost() {
 #[tokio::test]
 async fn update_waits_while_name_moves_to_new_owner() {
     let world = World::new(746);
-    let nodes = cluster(&world, 2).await;
+    let nodes = world.cluster(2).await;
     let (service, next) = (nodes[0].mailbox::<u64>(), nodes[1].mailbox::<u64>());
     register(&nodes[0], SERVICE, &service).await.unwrap();
     wait_for_owner(&nodes, SERVICE, Some(service.id()), secs(60)).await;
@@ -662,7 +649,7 @@ async fn update_waits_while_name_moves_to_new_owner() {
 #[tokio::test(start_paused = true)]
 async fn names_of_unreachable_nodes_are_hidden_until_heal() {
     let world = World::new(726);
-    let nodes = cluster(&world, 4).await;
+    let nodes = world.cluster(4).await;
     let (left, right) = nodes.split_at(2);
     let mailboxes: Vec<_> = nodes.iter().map(|node| node.mailbox::<u64>()).collect();
     let name = |n: usize| NUMBERS.name(n).unwrap();
@@ -839,7 +826,7 @@ async fn changes_bypass_cut_connection_through_third_node() {
     let (one, other) = (ip(1), ip(2));
     for (index, cut) in [vec![(one, other)], vec![(other, one)], vec![(one, other), (other, one)]].iter().enumerate() {
         let world = World::new(760 + index as u64);
-        let nodes = cluster(&world, 3).await;
+        let nodes = world.cluster(3).await;
         let old = nodes[0].mailbox::<u64>();
         register(&nodes[0], SERVICE, &old).await.unwrap();
         nodes[0].groups().join(TEAM, &old).unwrap();
@@ -890,7 +877,7 @@ async fn conflict_is_resolved_without_direct_connection() {
 #[tokio::test(start_paused = true)]
 async fn conflict_between_outbound_only_nodes_is_resolved() {
     let world = World::new(771);
-    let mut nodes = cluster(&world, 2).await;
+    let mut nodes = world.cluster(2).await;
     for host in [3, 4] {
         let builder = world.builder("hidden", host).outbound_only().join(nodes[0].name()).join(nodes[1].name());
         nodes.push(builder.start().await.unwrap());
@@ -981,7 +968,7 @@ type Owner = (Mailbox<u64>, Registration<u64>);
 async fn older_claims_win_after_partition() {
     const NAMES: usize = 200;
     let world = World::new(744);
-    let nodes = cluster(&world, 4).await;
+    let nodes = world.cluster(4).await;
     let mut owners: BTreeMap<usize, Vec<Owner>> = BTreeMap::new();
     for n in 0..NAMES {
         let node = &nodes[n % 4];
@@ -1022,7 +1009,7 @@ async fn older_claims_win_after_partition() {
 #[tokio::test(start_paused = true)]
 async fn lookups_do_not_block() {
     let world = World::new(745);
-    let nodes = cluster(&world, 3).await;
+    let nodes = world.cluster(3).await;
     let service = nodes[0].mailbox::<u64>();
     register(&nodes[0], SERVICE, &service).await.unwrap();
     wait_for_owner(&nodes, SERVICE, Some(service.id()), SPREAD_TIMEOUT).await;

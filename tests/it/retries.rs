@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use distribute::error::{CallError, SendError};
 use distribute::{Effect, Method, Name, Node, ReplyTo, Retry};
-
-use crate::common::{World, secs};
+use kit::{World, secs};
 
 /// Starts two nodes that know each other.
 async fn two_members(world: &World) -> (Node, Node) {

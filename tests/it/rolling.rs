@@ -12,11 +12,10 @@ use distribute::node::{DisconnectReason, NodeBuilder, SessionChange};
 use distribute::registry::{NameChangeReason, NameEvent, NameFilter};
 use distribute::sim::Conditions;
 use distribute::{Cookie, Error, Method, Name, Node, NodeName, Retry};
+use kit::ports::reserve_name;
+use kit::{Sessions, World, millis, print_measurement, secs};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-
-use crate::common::{Sessions, World, millis, print_measurement, secs};
-use crate::ports::reserve_name;
 
 const NODES: usize = 5;
 /// Does the work item with this number, which takes a moment.

@@ -12,12 +12,11 @@ use distribute::error::{CallError, ConnectError, IdentityError, RegistryError, S
 use distribute::monitor::DownReason;
 use distribute::registry::NameFilter;
 use distribute::{ActorContext, Cookie, Group, Message, Method, Name, Node, ReplyTo};
+use kit::ports::{is_free, reserve_name};
+use kit::seeds::is_long;
+use kit::{Sessions, World};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
-
-use crate::common::{Sessions, World};
-use crate::ports::{is_free, reserve_name};
-use crate::seeds::is_long;
 
 const SERVICE: Name<u64> = Name::new("service");
 const UNUSED: Name<u64> = Name::new("unused");

@@ -10,13 +10,12 @@ use distribute::groups::Pick;
 use distribute::rpc::StreamSender;
 use distribute::tower::{MethodClient, PermissionDenied, ServedCall};
 use distribute::{ActorContext, Effect, Group, Message, Method, Name, Node, ReplyTo, Restart};
+use kit::{World, ip, millis, secs, within};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tower::{Service, ServiceBuilder};
-
-use crate::common::{World, ip, millis, secs, within};
 
 const WORKERS: Group<()> = Group::new("workers");
 
@@ -238,7 +237,7 @@ async fn equal_members_of_a_group_get_equal_load() {
     let (world, done) = (World::new(3), Done::default());
     let (_workers, client) = workers(&world, &[5; 4], &done).await;
     let mut loads: HashMap<_, u64> = HashMap::new();
-    let calls = if crate::seeds::is_long() { 10_000 } else { 2_000 };
+    let calls = if kit::seeds::is_long() { 10_000 } else { 2_000 };
     for (worker, _) in call(&client, 20, calls / 20).await {
         *loads.entry(worker.unwrap()).or_default() += 1;
     }

@@ -8,10 +8,9 @@ use distribute::error::{CallError, ConnectError, SendError};
 use distribute::node::{DEFAULT_PORT, SessionChange};
 use distribute::sim::Conditions;
 use distribute::{Address, Bytes, Effect, Group, Mailbox, Method, Name, Node, ReplyTo, Retry};
+use kit::seeds::is_long;
+use kit::{Sessions, World, config_without_probes, ip, millis, next, no_event_within, secs};
 use tokio::time::{Instant, sleep};
-
-use crate::common::{Sessions, World, config_without_probes, ip, millis, next, no_event_within, secs};
-use crate::seeds::is_long;
 
 const NAME: Name<u64> = Name::new("name");
 const GROUP: Group<u64> = Group::new("group");

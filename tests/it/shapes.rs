@@ -9,8 +9,7 @@ mod unencodable;
 mod versions;
 
 use distribute::Message;
-
-use crate::common::{World, retype};
+use kit::{World, retype};
 
 /// Adds the derives of serde and of tests to each type, and `Message` to those with the attribute `message`.
 macro_rules! types {

@@ -10,10 +10,9 @@ use distribute::monitor::DownReason;
 use distribute::node::{DisconnectReason, SessionChange};
 use distribute::registry::{NameChangeReason, NameEvent};
 use distribute::{Group, Method, Name, Node};
+use kit::{Sessions, World, down, ip, millis, next, secs, start_cluster, within};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
-
-use crate::common::{Sessions, World, down, ip, millis, next, secs, within};
 
 const SERVICE: Name<u64> = Name::new("service");
 const WORKERS: Group<u64> = Group::new("workers");
@@ -23,14 +22,8 @@ const ECHO: Method<u64, u64> = Method::new("echo");
 
 /// Starts three nodes. Returns when they are ready and see each other.
 async fn three_members(world: &World) -> [Node; 3] {
-    let a = world.node("a", 1).await;
-    let b = world.builder("b", 2).join(a.name()).start().await.unwrap();
-    let c = world.builder("c", 3).join(a.name()).start().await.unwrap();
-    for node in [&a, &b, &c] {
-        node.ready().await.unwrap();
-        node.membership().wait_for_alive(3).await.unwrap();
-    }
-    [a, b, c]
+    let builders = [world.builder("a", 1), world.builder("b", 2), world.builder("c", 3)];
+    start_cluster(builders).await.try_into().unwrap()
 }
 
 /// Serves [`GATED`]. Each handler waits for a permit of the returned semaphore.

@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use distribute::stats::{MessageStats, NodeStats, PeerStats};
 use distribute::{Address, Bytes, Group, Method, Node};
+use kit::log::Log;
+use kit::{World, config_without_probes, millis, retype, secs};
 use metrics::{CounterFn, GaugeFn, HistogramFn, Key, KeyName, Metadata, SharedString, Unit};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::Level;
-
-use crate::captured::Log;
-use crate::common::{World, config_without_probes, millis, retype, secs};
 
 const ECHO: Method<Bytes, Bytes> = Method::new("echo");
 const NOTE: Method<u64, ()> = Method::new("note");

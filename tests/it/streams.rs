@@ -10,12 +10,11 @@ use distribute::error::{CallError, RequestStreamError, SendError};
 use distribute::rpc::{RequestStream, ResponseStream, StreamSender};
 use distribute::sim::Conditions;
 use distribute::{Bytes, CallContext, Config, Cookie, Effect, Group, Method, Node};
+use kit::{World, config_without_probes, ip, lossy, millis, print_measurement, secs, within};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::common::{World, config_without_probes, ip, lossy, millis, print_measurement, secs, within};
 
 const MIB: usize = 1 << 20;
 

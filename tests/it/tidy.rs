@@ -1,6 +1,8 @@
 //! Checks the structure of the crate: layers, import cycles, and items that are allowed in some places only. The checks
 //! read text, not types: paths in `use` declarations, and all other paths that begin with `crate`, `self`, `super`, a
 //! module or the name of a crate. Comments and strings are ignored.
+//!
+//! `.ci/quick` compiles this file alone, so it uses only `std`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,7 +12,7 @@ use std::sync::LazyLock;
 /// Layers from the bottom up. Each string is a unit: a file with its folder, or several of them. A file imports only
 /// from its own unit and from lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["id names config identity trace error clock random sync handoff budget buffers seeds"],
+    &["id names config identity trace error clock random sync handoff budget buffers"],
     &["codec"],
     &["wire"],
     &["proto/deadlines", "proto/peer", "proto/rendezvous"],
@@ -189,7 +191,7 @@ fn misplaced_items_are_reported() {
 /// `ARCHITECTURE.md` is short and names every unit.
 #[test]
 fn architecture_names_every_unit() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = repository();
     let text = fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap();
     assert!(text.lines().count() <= 200, "ARCHITECTURE.md has {} lines", text.lines().count());
     let units = LAYERS.iter().copied().flatten().flat_map(|unit| unit.split(' '));
@@ -216,7 +218,7 @@ fn each_public_item_has_one_path() {
 /// The README is an introduction. Details belong in `docs/`.
 #[test]
 fn readme_is_short() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = repository();
     let lines = fs::read_to_string(root.join("README.md")).unwrap().lines().count();
     assert!(lines <= 150, "README.md has {lines} lines");
 }
@@ -224,7 +226,7 @@ fn readme_is_short() {
 /// Every example is run by `.ci/run` and explained in the README beside it.
 #[test]
 fn every_example_is_run_and_explained() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = repository();
     let read = |path: &str| fs::read_to_string(root.join(path)).unwrap();
     let entries = fs::read_dir(root.join("examples")).unwrap();
     let mut examples: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
@@ -292,7 +294,7 @@ impl Sources {
     }
 
     fn read_crate() -> Self {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+        let root = repository().join("src");
         let name = |file: &PathBuf| file.strip_prefix(&root).unwrap().to_string_lossy().replace('\\', "/");
         let files: Vec<_> =
             files_below(&root).iter().map(|file| (name(file), fs::read_to_string(file).unwrap())).collect();
@@ -360,7 +362,9 @@ impl Sources {
                 let Some(absolute) = self.absolute(path) else { continue };
                 let absolute = self.origin(absolute);
                 let to = (0..=absolute.len()).rev().find_map(|len| self.files.get(&absolute[..len]));
-                let Some(to) = to.filter(|to| to.file != source.file) else { continue };
+                // `lib.rs` includes this module from the test kit.
+                let is_kit = absolute.first().is_some_and(|module| module == "seeds");
+                let Some(to) = to.filter(|to| to.file != source.file && !is_kit) else { continue };
                 let is_test = path.is_test();
                 if seen.insert((&source.file, &to.file, is_test)) {
                     let (from, to) = (source.file.clone(), to.file.clone());
@@ -603,6 +607,10 @@ fn raw_string_end(text: &str) -> Option<usize> {
     let body = text[1 + hashes..].strip_prefix('"')?;
     let end = body.find(&format!("\"{}", "#".repeat(hashes)))?;
     Some(1 + hashes + 1 + end + 1 + hashes)
+}
+
+fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
 fn files_below(directory: &Path) -> Vec<PathBuf> {

@@ -9,20 +9,16 @@ use distribute::node::{DisconnectReason, NodeBuilder, SessionChange};
 use distribute::sim::Network;
 use distribute::trust::{AllowList, CertificateNames};
 use distribute::{Config, Cookie, Identity, Method, Node, NodeName};
+use kit::ca::{Ca, Signed};
+use kit::log::Log;
+use kit::{Sessions, config_without_probes, down, ip, millis, next, no_event_within, secs, within};
 use tokio::task::JoinSet;
 use tracing::Level;
 
-use crate::captured::Log;
-use crate::common::{Sessions, config_without_probes, down, ip, millis, next, no_event_within, secs, within};
-
-#[path = "../../src/transport/tls/tests/ca.rs"]
-mod ca;
 mod certificates;
 mod cookies;
 mod expiry;
 mod revocations;
-
-use self::ca::{Ca, Signed};
 
 const ECHO: Method<u64, u64> = Method::new("echo");
 
@@ -682,7 +678,7 @@ async fn connection_closes_after_certificate_expires() {
 
 /// Loads the identity of one of the two nodes of the development PKI.
 fn development_identity(node: &str) -> Identity {
-    let file = |name: &str| std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("certs").join(name);
+    let file = |name: &str| std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../certs").join(name);
     // The file modes of a checkout depend on the user's umask, so the key may be readable by others.
     Identity::from_pem_shared(file("ca.pem"), file(&format!("{node}.pem")), file(&format!("{node}.key"))).unwrap()
 }

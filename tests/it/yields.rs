@@ -8,8 +8,7 @@ use std::task::Poll;
 use distribute::election::Voters;
 use distribute::error::RegistryError;
 use distribute::{Cookie, Group, Identity, Method, Name, NodeName, ReplyTo, Retry, Topic};
-
-use crate::common::{World, secs};
+use kit::{World, secs};
 
 const NAME: Name<u64> = Name::new("name");
 const REQUESTS: Name<ReplyTo<u64>> = Name::new("requests");

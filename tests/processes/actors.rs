@@ -7,11 +7,10 @@ use distribute::actor::ActorPool;
 use distribute::error::CallError;
 use distribute::monitor::DownReason;
 use distribute::{Actor, ActorContext, Config, Cookie, Group, Message, Method, Node, NodeName, ReplyTo, Restart};
+use kit::process::{Process, run_child};
+use kit::{millis, secs};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
-
-use crate::children::{Process, run_child};
-use crate::common::{millis, secs};
 
 const WORKERS: Group<Work> = Group::new("workers");
 

@@ -4,9 +4,8 @@ use std::time::Instant;
 
 use distribute::monitor::DownReason;
 use distribute::{Cookie, Method, Name, Node, NodeName};
-
-use crate::children::{Process, run_child};
-use crate::common::{print_measurement, secs, within};
+use kit::process::{Process, run_child};
+use kit::{print_measurement, secs, within};
 
 const OWNER: Name<u64> = Name::new("owner");
 /// Responds when the node is ready, and sees this number of members.

@@ -10,11 +10,10 @@ use std::time::Instant;
 use distribute::election::{Fence, FencingToken, Voters};
 use distribute::error::StaleToken;
 use distribute::{Config, Cookie, Method, Node, NodeId, NodeName};
-
-use crate::children::{Process, run_child};
-use crate::common::{millis, print_measurement, secs};
-use crate::ports::reserve_name;
-use crate::seeds::is_long;
+use kit::ports::reserve_name;
+use kit::process::{Process, run_child};
+use kit::seeds::is_long;
+use kit::{millis, print_measurement, secs};
 
 /// Makes a child join the election.
 const OPEN: Method<Vec<NodeName>, ()> = Method::new("open");

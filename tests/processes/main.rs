@@ -5,16 +5,7 @@
 //! that expect a free port after a shutdown.
 
 mod actors;
-mod children;
-#[allow(dead_code, reason = "these tests use no in-memory network")]
-#[path = "../it/common.rs"]
-mod common;
 mod deaths;
 mod election;
 mod membership;
-#[path = "../it/ports.rs"]
-mod ports;
-#[allow(dead_code, reason = "these tests are not random")]
-#[path = "../../src/seeds.rs"]
-mod seeds;
 mod sessions;

@@ -4,10 +4,9 @@ use std::time::Instant;
 
 use distribute::membership::{Member, MemberChange, MemberEvent, MemberState, Membership};
 use distribute::{Config, Cookie, Method, Node, NodeName, Subscription};
-
-use crate::children::{Process, run_child};
-use crate::common::{millis, secs};
-use crate::ports::reserve_name;
+use kit::ports::reserve_name;
+use kit::process::{Process, run_child};
+use kit::{millis, secs};
 
 /// Returns the names of all members that the node has suspected so far.
 const SUSPECTED: Method<(), Vec<String>> = Method::new("suspected");

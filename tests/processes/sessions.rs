@@ -6,9 +6,8 @@ use std::time::Instant;
 use distribute::error::CallError;
 use distribute::node::{DisconnectReason, SessionChange};
 use distribute::{Address, Config, Cookie, Effect, Method, Node};
-
-use crate::children::{Process, run_child};
-use crate::common::{Sessions, config_without_probes, millis, next, no_event_within, secs};
+use kit::process::{Process, run_child};
+use kit::{Sessions, config_without_probes, millis, next, no_event_within, secs};
 
 const ECHO: Method<u64, u64> = Method::new("echo");
 const SLEEP: Method<(), ()> = Method::new("sleep");

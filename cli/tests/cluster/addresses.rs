@@ -2,8 +2,8 @@
 
 use std::net::UdpSocket;
 
-use crate::ports::reserve_address;
 use crate::{Cluster, TOOL, assert_finds, issue_certificates, texts};
+use kit::ports::reserve_address;
 
 #[test]
 fn node_is_found_without_its_name() {

@@ -5,10 +5,9 @@ use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
+use kit::ports::reserve_address;
 use tokio::net::UdpSocket;
 use tokio::runtime::Runtime;
-
-use crate::ports::reserve_address;
 
 /// Source address of the tool.
 const TOOL: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);

@@ -10,23 +10,19 @@ use distribute::election::Voters;
 use distribute::inspect::{InspectionClient, PageRequest};
 use distribute::trust::{AllowList, CertificateNames};
 use distribute::{Actor, ActorContext, Config, Cookie, Group, Identity, Message, Method, Name, Node, NodeName};
+use kit::ports::{reserve_address, reserve_name};
+use kit::process::{Process, run_child};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, SanType};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, from_value, json};
 
-use crate::children::{Process, run_child};
 use crate::firewall::Firewall;
-use crate::ports::{reserve_address, reserve_name};
 use crate::terminal::Terminal;
 
 mod addresses;
-#[path = "../../../tests/processes/children.rs"]
-mod children;
 mod entities;
 mod firewall;
 mod maintenance;
-#[path = "../../../tests/it/ports.rs"]
-mod ports;
 mod terminal;
 mod views;
 

@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use distribute::{Cookie, Node};
+use kit::ports::reserve_address;
 
-use crate::ports::reserve_address;
 use crate::{Cluster, PATIENCE, assert_finds, texts};
 
 impl Cluster {

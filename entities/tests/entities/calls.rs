@@ -10,11 +10,12 @@ use distribute::{Address, CallContext, Effect, Message};
 use distribute_entities::stats::{HostStats, HostStatus};
 use distribute_entities::store::{Fault, Store, StoreOperation};
 use distribute_entities::{Entities, EntityContext, HostError, RemoteStore, StoreError, entity};
+use kit::{millis, secs, until};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::{Cluster, KIND, millis, secs, until};
+use crate::cluster::{Cluster, KIND};
 use crate::log::Log;
 
 fn assert_fails<T: std::fmt::Debug>(result: Result<T, CallError>, effect: Effect, cause: &str) {

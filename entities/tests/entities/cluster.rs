@@ -9,7 +9,7 @@ use distribute::{Bytes, Cookie, Node, NodeName};
 use distribute_entities::stats::HostStats;
 use distribute_entities::store::{Fault, Store, Write};
 use distribute_entities::{Entities, Hosting, Key, MemoryStore, RemoteStore};
-use tokio::time::{Instant, sleep};
+use kit::{ip, millis, secs, until};
 
 use crate::log::{Log, Probe};
 
@@ -17,27 +17,6 @@ pub(crate) const KIND: &str = "test.log";
 
 /// Time within which the shards of a failed host answer again.
 pub(crate) const RECOVERY: Duration = secs(8);
-
-pub(crate) const fn secs(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
-}
-
-pub(crate) const fn millis(milliseconds: u64) -> Duration {
-    Duration::from_millis(milliseconds)
-}
-
-pub(crate) fn ip(number: u8) -> IpAddr {
-    [10, 0, 0, number].into()
-}
-
-/// Waits until a condition holds for which there is no event.
-pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + secs(180);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timeout: {what}");
-        sleep(millis(50)).await;
-    }
-}
 
 /// Lets hosts reach equal shares within seconds.
 pub(crate) fn eager(hosting: Hosting) -> Hosting {

@@ -5,9 +5,10 @@ use distribute::message::Envelope;
 use distribute::{Bytes, Cookie, Message, Node};
 use distribute_entities::store::Store;
 use distribute_entities::{Entities, Key, MemoryStore, entity};
+use kit::{millis, secs};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Cluster, millis, secs};
+use crate::cluster::Cluster;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, Message)]
 #[message(tag = "format.room")]

@@ -91,7 +91,7 @@ impl Load {
     pub(crate) async fn progress(&self, calls: usize) {
         let succeeded = || self.history.records.lock().unwrap().iter().filter(|it| it.error().is_none()).count();
         let wanted = succeeded() + calls;
-        crate::cluster::until("calls succeed", || succeeded() >= wanted).await;
+        kit::until("calls succeed", || succeeded() >= wanted).await;
     }
 
     /// Reads all keys at once, and returns the time until the last response. The reads become part of the history.

@@ -6,11 +6,11 @@
 use distribute::{Cookie, Node};
 use distribute_entities::store::Store;
 use distribute_entities::{Entities, PostgresStore, StoreError};
+use kit::millis;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio_postgres::{Client, NoTls};
 
-use crate::cluster::millis;
 use crate::format;
 use crate::log::Log;
 use crate::stores::{claim, conforms, state, write};

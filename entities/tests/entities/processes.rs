@@ -4,14 +4,15 @@ use std::path::Path;
 
 use distribute::{Cookie, Node, NodeName};
 use distribute_entities::{Entities, PostgresStore, RemoteStore, SqliteStore};
+use kit::millis;
+use kit::ports::reserve_name;
+use kit::process::{Process, run_child};
 use tempfile::TempDir;
 use tokio::task::block_in_place;
 
-use crate::children::{Process, run_child};
-use crate::cluster::{RECOVERY, millis};
+use crate::cluster::RECOVERY;
 use crate::history::Load;
 use crate::log::Log;
-use crate::ports::reserve_name;
 
 /// Variable with the name of a child, its cookie file, its seed, its role and its store, one in each line.
 const OPTIONS: &str = "ENTITIES_TEST_NODE";

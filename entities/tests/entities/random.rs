@@ -10,9 +10,10 @@ use distribute::sim::Network;
 use distribute_entities::store::{Fault, StoreOperation};
 use distribute_entities::{MemoryStore, StoreError};
 use fastrand::Rng;
+use kit::{ip, millis, secs, until};
 use tokio::time::sleep;
 
-use crate::cluster::{Cluster, SEED, ip, millis, secs, until};
+use crate::cluster::{Cluster, SEED};
 use crate::history::Load;
 
 /// Lets a share of the operations have a random fault.
@@ -115,7 +116,7 @@ async fn run(seed: u64, counts: &mut Counts) {
 
 #[test]
 fn histories_under_random_faults_are_linearizable() {
-    let (seeds, mut counts) = (crate::seeds::seeds(0..4), Counts::new());
+    let (seeds, mut counts) = (kit::seeds::seeds(0..4), Counts::new());
     for seed in seeds.clone() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
         let run = std::panic::AssertUnwindSafe(|| runtime.block_on(run(seed, &mut counts)));

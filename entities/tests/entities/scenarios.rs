@@ -10,11 +10,12 @@ use distribute::{Bytes, Effect, Retry};
 use distribute_entities::stats::HostStatus;
 use distribute_entities::store::{Fault, StoreOperation};
 use distribute_entities::{Entities, MemoryStore, StoreError};
+use kit::{ip, millis, secs, until};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, Host, RECOVERY, SEED, balanced, eager, ip, millis, secs, until};
+use crate::cluster::{Cluster, Host, RECOVERY, SEED, balanced, eager};
 use crate::history::Load;
 use crate::log::Log;
 
@@ -379,7 +380,7 @@ async fn s11_slow_host_delays_no_other() {
 #[tokio::test(start_paused = true)]
 async fn s12_recovery_keeps_loads_bounded_and_leases_alive() {
     const DELAY: Duration = millis(200);
-    let entities = if crate::seeds::is_long() { 100_000 } else { 3000 };
+    let entities = if kit::seeds::is_long() { 100_000 } else { 3000 };
     let cluster = Cluster { settings: |hosting| hosting, ..Cluster::new().await };
     let call_all = async |logs: &Entities<Log>, expected: usize| {
         let callers = (0..1500).map(|first| {

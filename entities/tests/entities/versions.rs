@@ -4,8 +4,9 @@ use distribute::error::{CallError, ShapesError};
 use distribute::message::Shapes;
 use distribute::{Effect, Node};
 use distribute_entities::{Entities, Entity, Hosting};
+use kit::{ip, secs, until};
 
-use crate::cluster::{Cluster, eager, ip, secs, until};
+use crate::cluster::{Cluster, eager};
 
 mod first {
     use distribute::Message;

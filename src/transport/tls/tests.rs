@@ -1,5 +1,7 @@
 //! TLS tests with two endpoints on real sockets, one of which usually violates a rule.
 
+#[allow(dead_code, unreachable_pub, reason = "a module of the test kit")]
+#[path = "../../../tests/kit/ca.rs"]
 pub(crate) mod ca;
 mod pki;
 

@@ -9,25 +9,14 @@ use distribute::membership::{MemberChange, MemberEvent};
 use distribute::node::SessionChange;
 use distribute::registry::NameFamily;
 use distribute::{Node, NodeId, Subscription};
+use kit::{Sessions, World, ip, lossy, millis, secs};
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::common::{Sessions, World, ip, lossy, millis, secs};
 
 const NODES: u8 = 10;
 
 /// Starts nodes on hosts 1 to `size`, and waits until their state is synchronized.
 async fn cluster(world: &World, size: u8) -> Vec<Node> {
-    let mut nodes = vec![world.node("n", 1).await];
-    for host in 2..=size {
-        nodes.push(world.builder("n", host).join(nodes[0].name()).start().await.unwrap());
-    }
-    for node in &nodes {
-        timeout(secs(60), node.membership().wait_for_alive(size.into()))
-            .await
-            .expect("the nodes see each other")
-            .unwrap();
-        timeout(secs(60), node.ready()).await.expect("the node is ready").unwrap();
-    }
+    let nodes = world.cluster(size).await;
     sleep(secs(30)).await;
     nodes
 }

@@ -11,13 +11,13 @@ use std::time::Duration;
 use distribute::error::StartError;
 use distribute::sim::Conditions;
 use distribute::{Address, Config, Group, Mailbox, MailboxId, Method, Name, Node, NodeId, NodeName};
+use kit::{World, ip, lossy, millis, secs};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
 use self::requests::{RequestResult, send_messages};
 use super::model::{Event, Model, SentMessage};
-use crate::common::{World, ip, lossy, millis, secs};
 
 const NAMES: [&str; 8] = ["alpha", "beta", "gamma", "delta", "epsilon", "zeta", "eta", "theta"];
 const GROUPS: [&str; 3] = ["red", "green", "blue"];

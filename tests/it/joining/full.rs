@@ -5,9 +5,8 @@ use distribute::error::{ConnectError, RegistryError};
 use distribute::membership::{Health, HealthIssue};
 use distribute::registry::NameFamily;
 use distribute::{Config, Name, Node};
+use kit::{World, secs, within};
 use tokio::time::timeout;
-
-use crate::common::{World, secs, within};
 
 const SERVICE: Name<u64> = Name::new("service");
 

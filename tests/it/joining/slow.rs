@@ -5,10 +5,9 @@ use std::time::Duration;
 use distribute::registry::{NameFamily, NameFilter};
 use distribute::sim::Conditions;
 use distribute::{Mailbox, Node};
+use kit::seeds::seeds;
+use kit::{World, ip, millis, print_measurement, secs, within};
 use tokio::time::Instant;
-
-use crate::common::{World, ip, millis, print_measurement, secs, within};
-use crate::seeds::seeds;
 
 const NUMBERS: NameFamily<u64> = NameFamily::new("number");
 const METADATA_SIZE: usize = 500;

@@ -77,7 +77,7 @@ async fn messages_stay_complete_and_ordered_when_punched_path_breaks() {
         let mut inbox = b.mailbox::<(u64, Bytes)>();
         let there = inbox.address().bind(&a);
         let messages = (0..COUNT).map(|number| (number, vec![number as u8; 2000].into()));
-        let sending = tokio::spawn(async move { crate::common::send_all(&there, messages).await });
+        let sending = tokio::spawn(async move { kit::send_all(&there, messages).await });
         for expected in 0..COUNT {
             if expected == COUNT / 3 {
                 world.network.cut(ip(HOME), ip(OFFICE));

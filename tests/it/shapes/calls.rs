@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use distribute::error::CallError;
 use distribute::rpc::StreamSender;
 use distribute::{Effect, Group, Method, Node};
+use kit::log::Log;
+use kit::{World, retype};
 use tracing::Level;
 
 use super::types;
-use crate::captured::Log;
-use crate::common::{World, retype};
 
 /// Counts the handlers that have run.
 #[derive(Clone, Default)]

@@ -2,10 +2,10 @@
 
 use distribute::error::{CallError, ShapesError};
 use distribute::message::Shapes;
+use kit::{World, retype};
 
 use super::types;
 use super::versions::{First, Second, first, second};
-use crate::common::{World, retype};
 
 types! {
     struct NoMessage;

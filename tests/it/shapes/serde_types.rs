@@ -10,11 +10,11 @@ use std::path::PathBuf;
 use chrono::{DateTime, Utc};
 use distribute::Message;
 use distribute::rpc::StreamSender;
+use kit::World;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{refused, sent};
-use crate::common::World;
 
 /// Implements no trait.
 struct User;
@@ -115,5 +115,5 @@ async fn marker_needs_no_traits_and_is_part_of_the_tag() {
     assert_eq!(sent::<_, Key<User, u8>>(Key::<User, _>(7u8, PhantomData)).await.unwrap().0, 7);
     assert_eq!([Key::<User, u8>::tag(), Key::<[Vec<User>], u8>::tag()], ["key<User,u8>", "key<[Vec<User>],u8>"]);
     // Other parameters keep their tags.
-    assert_eq!([Id::<String>::tag(), Buffers::<2>::tag()], ["id<string>", "distribute.Buffers<2>"]);
+    assert_eq!([Id::<String>::tag(), Buffers::<2>::tag()], ["id<string>", "distribute-tests.Buffers<2>"]);
 }

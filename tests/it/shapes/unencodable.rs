@@ -4,12 +4,11 @@ use distribute::error::{CallError, SendError};
 use distribute::message::Envelope;
 use distribute::rpc::StreamSender;
 use distribute::{Effect, Group, Message, Method, Topic};
+use kit::World;
+use kit::log::Log;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tracing::Level;
-
-use crate::captured::Log;
-use crate::common::World;
 
 #[derive(Debug, PartialEq, Serialize, Deserialize, Message)]
 struct Report(Option<Value>);

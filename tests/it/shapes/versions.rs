@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use distribute::error::CallError;
 use distribute::{Message, ReplyTo};
+use kit::{World, retype};
 use serde::{Deserialize, Serialize};
 
 use super::{refused, sent, types};
-use crate::common::{World, retype};
 
 types! {
     #[message(tag = "order")]

@@ -2,9 +2,9 @@
 //!
 //! The files in `unusable/` are from OpenSSL, because rcgen cannot create them.
 
+use kit::ca::pem;
 use rcgen::{BasicConstraints, CidrSubnet, CustomExtension, GeneralSubtree, IsCa, NameConstraints};
 
-use super::ca::pem;
 use super::*;
 
 async fn start_with(roots: impl AsRef<[u8]>, chain: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Result<(), String> {

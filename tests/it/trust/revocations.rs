@@ -1,8 +1,8 @@
 //! Revocation lists: every order, combination and form of them rejects the same nodes.
 
+use kit::ca::pem;
 use rcgen::{CrlDistributionPoint, CrlIssuingDistributionPoint, KeyUsagePurpose, RevocationReason, date_time_ymd};
 
-use super::ca::pem;
 use super::*;
 
 const REVOKED: Result<(), ConnectError> = Err(ConnectError::Auth(AuthError::Revoked));

@@ -8,11 +8,11 @@ use distribute::groups::Groups;
 use distribute::monitor::MonitorTarget;
 use distribute::registry::Registration;
 use distribute::{Bytes, MailboxId, NodeId};
+use kit::millis;
 use tokio::sync::mpsc;
 
 use super::super::model::{Event, MonitorRecord, SendResult, SentMessage};
 use super::{DOUBLE, GROUPS, NAMES, PendingSend, Run, SendCommand, group, name};
-use crate::common::millis;
 
 /// Result of a request.
 pub(super) enum RequestResult {

@@ -9,14 +9,14 @@ use distribute::{Node, NodeName};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 /// A child process, which is killed on drop.
-pub(crate) struct Process {
-    pub(crate) child: Child,
-    pub(crate) name: NodeName,
+pub struct Process {
+    pub child: Child,
+    pub name: NodeName,
 }
 
 impl Process {
     /// Runs one test of this binary with an environment variable set, and waits until it prints the name of its node.
-    pub(crate) fn start(test: &str, variable: &str, value: impl AsRef<std::ffi::OsStr>) -> Self {
+    pub fn start(test: &str, variable: &str, value: impl AsRef<std::ffi::OsStr>) -> Self {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", test, "--nocapture"])
             .env(variable, value)
@@ -33,7 +33,7 @@ impl Process {
 
     /// Sends SIGSTOP and waits until all threads have stopped. The signal is asynchronous: on a busy machine, the node
     /// can still answer calls after the signal was sent.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         #[cfg(not(unix))]
         panic!("cannot stop {}: this system has no SIGSTOP", self.name);
         #[cfg(unix)]
@@ -46,14 +46,13 @@ impl Process {
     }
 
     /// Sends SIGCONT.
-    #[allow(dead_code, reason = "the tests of the command-line tool share this file and resume no process")]
-    pub(crate) fn resume(&self) {
+    pub fn resume(&self) {
         #[cfg(unix)]
         kill_process(Pid::from_child(&self.child), Signal::CONT).unwrap();
     }
 
     /// Kills the process and waits until it has ended.
-    pub(crate) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
@@ -67,7 +66,7 @@ impl Drop for Process {
 }
 
 /// Runs in the child: prints the name of the node and keeps it running until standard input ends.
-pub(crate) async fn run_child(node: Node) {
+pub async fn run_child(node: Node) {
     println!("\nnode {}", node.name());
     tokio::task::spawn_blocking(|| std::io::stdin().lines().count()).await.unwrap();
     node.shutdown().await;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 /// Returns the seeds of a random search. `SEED=n` selects a single one. `SEEDS=n` changes the number of seeds.
-pub(crate) fn seeds(default: Range<u64>) -> Range<u64> {
+pub fn seeds(default: Range<u64>) -> Range<u64> {
     let (first, count) = (number("SEED"), number("SEEDS"));
     let start = first.unwrap_or(default.start);
     let count = count.unwrap_or_else(|| if first.is_some() { 1 } else { default.end - default.start });
@@ -11,7 +11,7 @@ pub(crate) fn seeds(default: Range<u64>) -> Range<u64> {
 }
 
 /// Returns whether `LONG_TESTS` is set. Tests then use larger models, more messages and more faults.
-pub(crate) fn is_long() -> bool {
+pub fn is_long() -> bool {
     std::env::var_os("LONG_TESTS").is_some()
 }
 

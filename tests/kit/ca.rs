@@ -1,6 +1,4 @@
-//! Certificate authorities for tests. The integration tests use them too.
-
-#![allow(dead_code, reason = "each user needs a part")]
+//! Certificate authorities for tests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,7 +9,7 @@ use rcgen::{
 };
 
 /// Root or intermediate authority of a PKI.
-pub(crate) struct Ca {
+pub struct Ca {
     params: CertificateParams,
     key: KeyPair,
     /// Certificates from this authority up to the root, which is excluded.
@@ -20,26 +18,26 @@ pub(crate) struct Ca {
 }
 
 /// Certificate of a node, with its key and the intermediate certificates.
-pub(crate) struct Signed {
+pub struct Signed {
     /// DER, starting with the certificate of the node.
-    pub(crate) chain: Vec<Vec<u8>>,
+    pub chain: Vec<Vec<u8>>,
     /// Private key in PKCS#8.
-    pub(crate) key: Vec<u8>,
-    pub(crate) serial: u64,
+    pub key: Vec<u8>,
+    pub serial: u64,
 }
 
 impl Signed {
-    pub(crate) fn chain_pem(&self) -> String {
+    pub fn chain_pem(&self) -> String {
         self.chain.iter().map(|der| pem("CERTIFICATE", der)).collect()
     }
 
-    pub(crate) fn key_pem(&self) -> String {
+    pub fn key_pem(&self) -> String {
         pem("PRIVATE KEY", &self.key)
     }
 }
 
 impl Ca {
-    pub(crate) fn root(name: &str) -> Self {
+    pub fn root(name: &str) -> Self {
         let params = authority(name);
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let root = params.self_signed(&key).unwrap().der().to_vec();
@@ -47,7 +45,7 @@ impl Ca {
     }
 
     /// Creates an intermediate authority that this one signs.
-    pub(crate) fn below(&self, name: &str, alter: impl FnOnce(&mut CertificateParams)) -> Self {
+    pub fn below(&self, name: &str, alter: impl FnOnce(&mut CertificateParams)) -> Self {
         let mut params = authority(name);
         alter(&mut params);
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
@@ -57,7 +55,7 @@ impl Ca {
     }
 
     /// Lets this authority sign revocation lists, even if its certificate forbids it.
-    pub(crate) fn signing_lists(mut self) -> Self {
+    pub fn signing_lists(mut self) -> Self {
         self.params.key_usages.push(KeyUsagePurpose::CrlSign);
         self
     }
@@ -66,30 +64,25 @@ impl Ca {
         Issuer::from_params(&self.params, &self.key)
     }
 
-    pub(crate) fn root_pem(&self) -> String {
+    pub fn root_pem(&self) -> String {
         pem("CERTIFICATE", &self.root)
     }
 
     /// Returns the certificate of this authority.
-    pub(crate) fn own_pem(&self) -> String {
+    pub fn own_pem(&self) -> String {
         pem("CERTIFICATE", self.intermediates.first().unwrap_or(&self.root))
     }
 
     /// Signs the certificate of a node for these hosts and URIs.
-    pub(crate) fn sign(&self, hosts: &[&str], uris: &[&str]) -> Signed {
+    pub fn sign(&self, hosts: &[&str], uris: &[&str]) -> Signed {
         self.sign_altered(hosts, uris, |_| {})
     }
 
-    pub(crate) fn sign_altered(
-        &self,
-        hosts: &[&str],
-        uris: &[&str],
-        alter: impl FnOnce(&mut CertificateParams),
-    ) -> Signed {
+    pub fn sign_altered(&self, hosts: &[&str], uris: &[&str], alter: impl FnOnce(&mut CertificateParams)) -> Signed {
         self.sign_key(&PKCS_ECDSA_P256_SHA256, hosts, uris, alter)
     }
 
-    pub(crate) fn sign_key(
+    pub fn sign_key(
         &self,
         algorithm: &'static SignatureAlgorithm,
         hosts: &[&str],
@@ -104,20 +97,16 @@ impl Ca {
     }
 
     /// Returns a revocation list of this authority in PEM.
-    pub(crate) fn revoke(&self, serials: &[u64]) -> String {
+    pub fn revoke(&self, serials: &[u64]) -> String {
         pem("X509 CRL", &self.revoke_der(serials))
     }
 
-    pub(crate) fn revoke_der(&self, serials: &[u64]) -> Vec<u8> {
+    pub fn revoke_der(&self, serials: &[u64]) -> Vec<u8> {
         self.revoke_altered(serials, |_| {})
     }
 
     /// Returns a revocation list of this authority in DER.
-    pub(crate) fn revoke_altered(
-        &self,
-        serials: &[u64],
-        alter: impl FnOnce(&mut CertificateRevocationListParams),
-    ) -> Vec<u8> {
+    pub fn revoke_altered(&self, serials: &[u64], alter: impl FnOnce(&mut CertificateRevocationListParams)) -> Vec<u8> {
         let day = rcgen::date_time_ymd(2024, 1, 1);
         let revoked = |serial: &u64| RevokedCertParams {
             serial_number: SerialNumber::from(*serial),
@@ -140,7 +129,7 @@ impl Ca {
 }
 
 /// Returns a self-signed certificate.
-pub(crate) fn self_signed(hosts: &[&str]) -> Signed {
+pub fn self_signed(hosts: &[&str]) -> Signed {
     let (mut params, serial) = leaf(hosts, &[]);
     params.distinguished_name.push(DnType::CommonName, "myself");
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
@@ -178,7 +167,7 @@ fn leaf(hosts: &[&str], uris: &[&str]) -> (CertificateParams, u64) {
 }
 
 /// Encodes DER as PEM (RFC 7468).
-pub(crate) fn pem(label: &str, der: &[u8]) -> String {
+pub fn pem(label: &str, der: &[u8]) -> String {
     let body = data_encoding::BASE64.encode(der);
     let lines: String = body.as_bytes().chunks(64).map(|line| format!("{}\n", String::from_utf8_lossy(line))).collect();
     format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")

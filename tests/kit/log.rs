@@ -13,11 +13,11 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 
 /// Fields of an event or a span, as text.
-pub(crate) type Fields = BTreeMap<String, String>;
+pub type Fields = BTreeMap<String, String>;
 
 /// Events and spans that were recorded on this thread while the subscriber was installed.
 #[derive(Clone, Default)]
-pub(crate) struct Log(Arc<Mutex<Captured>>);
+pub struct Log(Arc<Mutex<Captured>>);
 
 #[derive(Default)]
 struct Captured {
@@ -26,30 +26,30 @@ struct Captured {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Line {
-    pub(crate) level: Level,
-    pub(crate) target: String,
-    pub(crate) message: String,
-    pub(crate) fields: Fields,
+pub struct Line {
+    pub level: Level,
+    pub target: String,
+    pub message: String,
+    pub fields: Fields,
     /// Enclosing spans, from the outermost to the innermost.
-    pub(crate) spans: Vec<(&'static str, Fields)>,
+    pub spans: Vec<(&'static str, Fields)>,
 }
 
 impl Line {
     /// Returns the value of a field, or an empty string.
-    pub(crate) fn field(&self, name: &str) -> &str {
+    pub fn field(&self, name: &str) -> &str {
         self.fields.get(name).map_or("", String::as_str)
     }
 }
 
 impl Log {
     /// Captures the events of the library on this thread until the guard is dropped.
-    pub(crate) fn capture(level: Level) -> (Self, DefaultGuard) {
+    pub fn capture(level: Level) -> (Self, DefaultGuard) {
         Self::capture_target("distribute", level)
     }
 
     /// Captures the events of all targets with this prefix.
-    pub(crate) fn capture_target(target: &str, level: Level) -> (Self, DefaultGuard) {
+    pub fn capture_target(target: &str, level: Level) -> (Self, DefaultGuard) {
         // With a single subscriber, tracing asks only the thread that reaches an event first whether it is enabled.
         static SECOND: std::sync::OnceLock<tracing::Dispatch> = std::sync::OnceLock::new();
         SECOND.get_or_init(|| tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new()));
@@ -64,24 +64,24 @@ impl Log {
     }
 
     /// Returns all events.
-    pub(crate) fn lines(&self) -> Vec<Line> {
+    pub fn lines(&self) -> Vec<Line> {
         self.captured().lines.clone()
     }
 
     /// Returns the events with this message.
-    pub(crate) fn with_message(&self, message: &str) -> Vec<Line> {
+    pub fn with_message(&self, message: &str) -> Vec<Line> {
         self.lines().into_iter().filter(|line| line.message == message).collect()
     }
 
     /// Returns the only event with this message. Panics if there are none or several.
-    pub(crate) fn only(&self, message: &str) -> Line {
+    pub fn only(&self, message: &str) -> Line {
         let lines = self.with_message(message);
         let [line] = &lines[..] else { panic!("{} times {message:?}: {lines:#?}", lines.len()) };
         line.clone()
     }
 
     /// Returns the fields of all spans with this name.
-    pub(crate) fn spans(&self, name: &str) -> Vec<Fields> {
+    pub fn spans(&self, name: &str) -> Vec<Fields> {
         self.captured()
             .spans
             .iter()
@@ -91,7 +91,7 @@ impl Log {
     }
 
     /// Returns all events and spans as text.
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         let captured = self.captured();
         format!("{:?}\n{:?}", captured.lines, captured.spans)
     }

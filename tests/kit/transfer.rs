@@ -18,13 +18,13 @@ const ITEM_SIZE: usize = 16 * 1024;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a path whose bottleneck queues the data of one round trip.
-pub(crate) fn path(mbit: u64, rtt: Duration) -> Conditions {
+pub fn path(mbit: u64, rtt: Duration) -> Conditions {
     let rate = mbit * 125_000;
     Conditions::default().bandwidth(rate).latency(rtt / 2).queue((rate as f64 * rtt.as_secs_f64()) as usize)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Load {
+pub enum Load {
     /// Messages of this size in bytes, to one mailbox.
     Messages(usize),
     /// The responses of one streaming call.
@@ -32,14 +32,14 @@ pub(crate) enum Load {
 }
 
 /// A sender that never pauses, and a reader that keeps up. Dropping it stops both.
-pub(crate) struct Transfer {
+pub struct Transfer {
     received: Arc<AtomicU64>,
     tasks: JoinSet<()>,
 }
 
 impl Transfer {
     /// Starts a transfer. Each node can send one stream.
-    pub(crate) fn start(from: &Node, to: &Node, load: Load) -> Self {
+    pub fn start(from: &Node, to: &Node, load: Load) -> Self {
         let (received, mut tasks) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
         let counter = received.clone();
         let count = move |body: Bytes| counter.fetch_add(body.len() as u64, Ordering::Relaxed);
@@ -76,14 +76,14 @@ impl Transfer {
     }
 
     /// Returns the number of received bytes. Panics if the transfer has failed.
-    pub(crate) fn received(&mut self) -> u64 {
+    pub fn received(&mut self) -> u64 {
         assert!(self.tasks.try_join_next().is_none(), "the transfer has ended");
         self.received.load(Ordering::Relaxed)
     }
 }
 
 /// Makes one small call after another for `time`, and returns their latencies in ascending order.
-pub(crate) async fn call_for(from: &Node, to: &Node, time: Duration) -> Vec<Duration> {
+pub async fn call_for(from: &Node, to: &Node, time: Duration) -> Vec<Duration> {
     // An earlier run may have registered the method.
     let _ = to.handle(ECHO, |n| async move { n });
     let mut latencies = Vec::new();

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 const PORTS: Range<u16> = 10_000..32_768;
 
 /// Returns a free address that no other test of this process gets.
-pub(crate) fn reserve_address(host: impl Into<IpAddr>) -> SocketAddr {
+pub fn reserve_address(host: impl Into<IpAddr>) -> SocketAddr {
     // The random start separates test processes that run at the same time.
     static NEXT: LazyLock<AtomicU32> = LazyLock::new(|| u32::from(RandomState::new().hash_one(()) as u16).into());
     let host = host.into();
@@ -19,10 +19,10 @@ pub(crate) fn reserve_address(host: impl Into<IpAddr>) -> SocketAddr {
 }
 
 /// Returns a node name with a reserved port on loopback.
-pub(crate) fn reserve_name(local: &str) -> String {
+pub fn reserve_name(local: &str) -> String {
     format!("{local}@{}", reserve_address([127, 0, 0, 1]))
 }
 
-pub(crate) fn is_free(address: SocketAddr) -> bool {
+pub fn is_free(address: SocketAddr) -> bool {
     UdpSocket::bind(address).is_ok()
 }
