@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -377,6 +378,17 @@ impl NodeBuilder {
     /// # Cancel safety
     /// If the future is dropped, the node is not started.
     pub async fn start(self) -> Result<Node, StartError> {
+        self.start_boxed().await
+    }
+
+    /// An `async fn` is compiled in each crate that awaits it. Behind this function, the start and the built-in services
+    /// are compiled once, in the library.
+    #[inline(never)]
+    fn start_boxed(self) -> Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>> {
+        Box::pin(self.bind_and_spawn())
+    }
+
+    async fn bind_and_spawn(self) -> Result<Node, StartError> {
         tokio::task::consume_budget().await;
         let Self {
             name,
