@@ -432,15 +432,13 @@ impl fmt::Debug for ClusterName {
 
 /// Identity of a running node: its name and generation.
 ///
-/// A restarted node has the same name and a different `NodeId`. Generations of one name are ordered.
+/// A restarted node has the same name and a different `NodeId`. Ids sort by name, and then by the generation at the
+/// start of the node. [`is_later_than`](Self::is_later_than) tells which of two ids supersedes the other.
 ///
 /// # A clock that was behind
 /// If the clock of a node was behind when it started, the node raises its generation when it learns of an earlier one
-/// that is higher. The raised id sorts after the earlier one. It still equals the original id, so existing references
-/// to the node remain valid.
-///
-/// A copy from before the raise keeps the original generation, and sorts by it. Therefore do not mix such copies,
-/// raised ids and earlier generations of the node in one ordered collection. Hash maps are not affected.
+/// that is higher. The raised id equals the original id, and hashes and sorts like it, so existing references to the
+/// node remain valid.
 ///
 /// Binary formats, and thus messages, contain the original generation. A node that decodes a message raises the ids in
 /// it according to its membership list. Formats such as JSON have an additional field, `raised_by`, if the generation
@@ -524,8 +522,6 @@ impl NodeId {
     }
 
     /// Returns the same node, with its generation raised by `raised`.
-    ///
-    /// Keys of ordered collections must be raised by 0, because raised and original ids sort differently.
     pub(crate) fn raised_by(self, raised: u64) -> Self {
         Self { raised, ..self }
     }
@@ -536,9 +532,13 @@ impl NodeId {
         self.raised_by(raised)
     }
 
-    /// Returns whether this generation supersedes another one of the same name.
-    pub(crate) fn is_later_than(&self, other: &Self) -> bool {
-        self != other && (self.generation(), self.born) > (other.generation(), other.born)
+    /// Returns whether this id supersedes another one: it has the same name, and a higher generation.
+    ///
+    /// Unlike `>`, this includes a [raise](Self#a-clock-that-was-behind) of the generation. A copy of an id from before
+    /// its raise has the original generation. Returns false for equal ids, and for ids with different names.
+    pub fn is_later_than(&self, other: &Self) -> bool {
+        let is_restart = self.name == other.name && self.born != other.born;
+        is_restart && (self.generation(), self.born) > (other.generation(), other.born)
     }
 }
 
@@ -565,10 +565,7 @@ impl PartialOrd for NodeId {
 
 impl Ord for NodeId {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.name.cmp(&other.name).then_with(|| match self.born.cmp(&other.born) {
-            Ordering::Equal => Ordering::Equal,
-            by_start => self.generation().cmp(&other.generation()).then(by_start),
-        })
+        self.name.cmp(&other.name).then(self.born.cmp(&other.born))
     }
 }
 
@@ -874,5 +871,19 @@ mod tests {
         assert!(ClusterName::parse(&"a".repeat(64)).is_ok());
         assert_eq!(ClusterName::parse(&"a".repeat(65)), Err(ParseError::TooLong { len: 65, max: 64 }));
         assert_eq!(ClusterName::parse("Prod"), Err(ParseError::InvalidCharacter { at: 0 }));
+    }
+
+    #[test]
+    fn order_of_node_ids_ignores_a_raise() {
+        let name = NodeName::parse("a@host").unwrap();
+        let original = NodeId::new(name.clone(), 1);
+        let previous = NodeId::new(name, 5);
+        let raised = original.clone().raised_to(6);
+        assert!(original < previous && raised < previous);
+        assert!(std::collections::BTreeSet::from([raised.clone(), previous.clone()]).contains(&original));
+
+        assert!(raised.is_later_than(&previous) && !previous.is_later_than(&raised));
+        assert!(!raised.is_later_than(&original));
+        assert!(!raised.is_later_than(&NodeId::new(NodeName::parse("b@host").unwrap(), 2)));
     }
 }

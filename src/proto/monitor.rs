@@ -304,10 +304,6 @@ impl Monitors {
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
         match input {
             Input::Start { monitor, target, mailbox, until_dead } => {
-                let target = match target {
-                    Target::Mailbox(mailbox_id) => Target::Mailbox(mailbox_id.map_node(|node| node.raised_by(0))),
-                    Target::Node(node) => Target::Node(node.raised_by(0)),
-                };
                 self.add(monitor, MonitorEntry { target, mailbox, until_dead });
             }
             Input::Cancel { monitor } => self.cancel(monitor),
@@ -665,7 +661,7 @@ impl Monitors {
         if node.name() == self.id.name() || self.live.get(node.name()).is_some_and(|known| known.is_later_than(&node)) {
             return;
         }
-        self.ended.remove(&node.clone().raised_by(0));
+        self.ended.remove(&node);
         for earlier in self.generations_of(node.name()).into_iter().filter(|other| node.is_later_than(other)) {
             self.end_all(&earlier, DownReason::Superseded);
         }

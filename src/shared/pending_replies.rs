@@ -91,16 +91,16 @@ impl PendingReplies {
         secret: [u8; 8],
         target: &MailboxId,
     ) -> Option<oneshot::Receiver<Outcome>> {
-        let target = target.clone().map_node(|node| node.raised_by(0));
         let mut state = lock(&self.state);
         if state.waiting.len() >= self.max {
             return None;
         }
         let (done, outcome) = oneshot::channel();
         state.by_target.insert((target.clone(), id));
-        state
-            .waiting
-            .insert(id, PendingReply { secret, target, session: None, is_closing: false, was_read: false, done });
+        state.waiting.insert(
+            id,
+            PendingReply { secret, target: target.clone(), session: None, is_closing: false, was_read: false, done },
+        );
         Some(outcome)
     }
 
@@ -209,7 +209,6 @@ impl State {
         if self.waiting.is_empty() {
             return Vec::new();
         }
-        let node = node.clone().raised_by(0);
         let bound = |mailbox, id| (MailboxId::new(node.clone(), mailbox), AttemptId { serial: id, attempt: id });
         let range = bound(*mailboxes.start(), 0)..=bound(*mailboxes.end(), u64::MAX);
         self.by_target.range(range).map(|(_, id)| *id).collect()

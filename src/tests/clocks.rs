@@ -39,13 +39,13 @@ impl Raised {
 
     fn assert_is_raised(&self, id: &NodeId) {
         assert_eq!(id.generation(), self.node.id().generation());
-        assert!(id.cmp(&self.old).is_gt() && self.old.cmp(id).is_lt(), "{id} and {}", self.old);
+        assert!(id.is_later_than(&self.old) && !self.old.is_later_than(id), "{id} and {}", self.old);
         assert!(*id == self.original && id.cmp(&self.original).is_eq());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn raised_id_sorts_after_the_previous_generation() {
+async fn raised_id_is_later_than_the_previous_generation() {
     const INBOX: Name<u64> = Name::new("inbox");
     let raised = Raised::new().await;
     let Raised { peer, node, .. } = &raised;
@@ -65,7 +65,7 @@ async fn raised_id_sorts_after_the_previous_generation() {
     raised.assert_is_raised(&callers.recv().await.unwrap());
 }
 
-/// The peer remembers the end of the previous generation, whose id sorts between the original and the raised one.
+/// The peer remembers the end of the previous generation, which lies between the original and the raised one.
 #[tokio::test(start_paused = true)]
 async fn monitors_treat_raised_and_original_id_alike() {
     let Raised { peer, node, old, original } = Raised::new().await;

@@ -329,8 +329,7 @@ impl Services {
                 self.registry.handle(registry::Input::DialFailed { peer: peer.clone() }, now);
                 self.monitors.handle(monitor::Input::DialFailed { peer }, now);
             }
-            Input::Live { node: raised, may_be_arbiter } => {
-                let node = raised.clone().raised_by(0);
+            Input::Live { node, may_be_arbiter } => {
                 // The previous generation has ended, even if membership does not report it again.
                 let old = self.dead.remove(node.name()).filter(|old| *old != node);
                 if let Some(old) = old {
@@ -349,11 +348,11 @@ impl Services {
                 self.replication.handle(replication::Input::Live { node: node.clone() }, now);
                 self.registry.handle(registry::Input::Live { node: node.clone(), may_be_arbiter }, now);
                 self.bootstrap.handle(bootstrap::Input::Live { node: node.clone() }, now);
-                self.monitors.handle(monitor::Input::Live { node: raised }, now);
+                self.monitors.handle(monitor::Input::Live { node }, now);
                 self.update_fallback_arbiters(now);
             }
             Input::Gone { node, how } => {
-                let (node, is_final) = (node.raised_by(0), how != MemberRemoval::Died);
+                let is_final = how != MemberRemoval::Died;
                 self.on_member_gone(&node, is_final, now);
                 let reason = match how {
                     MemberRemoval::Died | MemberRemoval::Forgotten => DownReason::NodeDead,
