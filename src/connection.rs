@@ -23,7 +23,7 @@ pub(crate) mod relay;
 mod stream;
 mod writers;
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -110,7 +110,7 @@ pub(crate) struct ConnectionDriver {
 #[derive(Debug, Default)]
 struct Pings {
     next: u64,
-    waiting: HashMap<u64, oneshot::Sender<PingAnswer>>,
+    waiting: BTreeMap<u64, oneshot::Sender<PingAnswer>>,
 }
 
 impl std::fmt::Debug for ConnectionDriver {
@@ -285,7 +285,8 @@ impl ConnectionDriver {
 
     /// Resolves the pings that wait for a pong, after a graceful close.
     pub(crate) fn resolve_pings(&self) {
-        for (_, done) in lock(&self.pings).waiting.drain() {
+        let waiting = std::mem::take(&mut lock(&self.pings).waiting);
+        for done in waiting.into_values() {
             let _ = done.send(PingAnswer::Closed);
         }
     }
@@ -422,6 +423,7 @@ async fn replace_if_hoarding(driver: &ConnectionDriver) -> Infallible {
     let (session, budgets) = (&driver.session, &driver.session.budgets);
     loop {
         tokio::select! {
+            biased;
             () = budgets.windows.shortage() => {}
             () = budgets.unread.shortage() => {}
         }
@@ -466,9 +468,9 @@ async fn run(driver: Arc<ConnectionDriver>, established: EstablishedConnection) 
             };
             // No branch waits for the network, so the loop always reacts to the other events.
             tokio::select! {
+                biased;
                 end = &mut closed => break end,
                 never = &mut replacing => match never {},
-                () = driver.timers_changed.notified() => {}
                 () = driver.lanes.changed.notified() => start_writers(&driver, &mut tasks),
                 () = sleep_until(timeout) => {
                     let received = connection.packets_received();
@@ -481,6 +483,7 @@ async fn run(driver: Arc<ConnectionDriver>, established: EstablishedConnection) 
                     };
                     driver.apply(outputs);
                 }
+                () = driver.timers_changed.notified() => {}
             }
         }
     };

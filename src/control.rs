@@ -19,7 +19,7 @@ mod shutdown;
 mod start;
 pub(crate) mod trust;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -62,13 +62,13 @@ pub(crate) struct NodeTask {
     leaving: LeaveProgress,
     /// Whether a check for another running generation of this node's name is in progress.
     is_checking_superseded: bool,
-    entries: HashMap<ConnectionId, ConnectionEntry>,
+    entries: BTreeMap<ConnectionId, ConnectionEntry>,
     /// Index of the entries that have a session.
     entries_by_session: BTreeSet<(SessionId, ConnectionId)>,
-    sessions: HashMap<SessionId, Arc<Session>>,
+    sessions: BTreeMap<SessionId, Arc<Session>>,
     connecting: PendingConnects,
     /// Callers that wait for the result of a request.
-    requests: HashMap<RequestId, oneshot::Sender<Result<ClaimResult, RegistryError>>>,
+    requests: BTreeMap<RequestId, oneshot::Sender<Result<ClaimResult, RegistryError>>>,
     trust: TrustState,
     relays: RelayConnections,
     ports: PortChecks,

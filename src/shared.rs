@@ -33,6 +33,7 @@ use crate::proto::hello::LocalHello;
 use crate::proto::node;
 use crate::proto::punch::PunchStats;
 use crate::proto::relay::Relay;
+use crate::random::Choices;
 use crate::session::traffic::{CallCounters, ProtocolStats};
 use crate::shared::addresses::KnownAddresses;
 use crate::shared::commands::{Command, ServiceCommand};
@@ -71,6 +72,7 @@ pub(crate) struct Shared {
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) started: Instant,
     pub(crate) lifecycle: Lifecycle,
+    pub(crate) choices: Choices,
     /// The runtime of the node.
     pub(crate) runtime: Handle,
 

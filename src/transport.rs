@@ -57,6 +57,7 @@ use self::relayed::detour::DetourSocket;
 use self::resets::ResetKeys;
 use self::route::Route;
 use self::tls::Tls;
+use crate::clock::generation_now;
 use crate::config::Config;
 use crate::error::{AuthError, ConnectError};
 use crate::handoff::Handoff;
@@ -107,6 +108,41 @@ impl Network {
     /// Returns whether blocking work may run on another thread. This is not possible under a paused clock.
     pub(crate) fn allows_blocking(&self) -> bool {
         matches!(self.0, Kind::System)
+    }
+
+    /// Returns the seed for the choices of a new node.
+    pub(crate) fn new_seed(&self) -> u64 {
+        match &self.0 {
+            Kind::System => {
+                let mut seed = [0; 8];
+                fill_random(&mut seed);
+                u64::from_be_bytes(seed)
+            }
+            #[cfg(feature = "sim")]
+            Kind::Sim(host) => host.network().fork_rng().u64(..),
+        }
+    }
+
+    /// Returns the seed of a new endpoint. Without one, quinn asks the operating system.
+    fn new_quic_seed(&self) -> Option<[u8; 32]> {
+        match &self.0 {
+            Kind::System => None,
+            #[cfg(feature = "sim")]
+            Kind::Sim(host) => {
+                let mut seed = [0; 32];
+                host.network().fork_rng().fill(&mut seed);
+                Some(seed)
+            }
+        }
+    }
+
+    /// Returns the generation of a node that starts now.
+    pub(crate) fn new_generation(&self) -> u64 {
+        match &self.0 {
+            Kind::System => generation_now(),
+            #[cfg(feature = "sim")]
+            Kind::Sim(host) => host.network().new_generation(),
+        }
     }
 
     /// Returns the address to bind for all addresses of this machine.
@@ -278,9 +314,10 @@ impl Endpoint {
         let identity = Arc::<OnceLock<Tls>>::default();
         let mut endpoint = ResetKeys::derived(reset_key, identity.clone()).into_config();
         endpoint.supported_versions(vec![1]).max_udp_payload_size(MAX_MTU).map_err(io::Error::other)?;
+        endpoint.rng_seed(network.new_quic_seed());
         // A virtual address belongs to one generation.
         let mut relayed_endpoint = ResetKeys::random().into_config();
-        relayed_endpoint.supported_versions(vec![1]);
+        relayed_endpoint.supported_versions(vec![1]).rng_seed(network.new_quic_seed());
         relayed_endpoint.max_udp_payload_size(MAX_RELAYED_PACKET).map_err(io::Error::other)?;
         let (_released, released) = watch::channel(());
         let runtime = Arc::new(Runtime { tasks: Mutex::default(), has_endpoints: AtomicBool::new(false), _released });
@@ -513,8 +550,10 @@ impl Endpoint {
     /// Returns the next incoming handshake, or `None` once the endpoint is closed.
     pub(crate) async fn accept(&self) -> Option<Incoming> {
         let incoming = tokio::select! {
-            incoming = self.quinn.accept() => incoming?,
+            biased;
+            // Only members reach this endpoint, so a flood of strangers cannot keep them waiting.
             Some(incoming) = self.relayed.accept() => incoming,
+            incoming = self.quinn.accept() => incoming?,
         };
         Some(Incoming { incoming, endpoint: self.clone() })
     }

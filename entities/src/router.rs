@@ -1,8 +1,7 @@
 //! The shard table of a caller. Hosts check their ownership themselves, so an outdated table costs only time.
 
-use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use distribute::error::{CallError, ConnectError, SendError};
@@ -85,6 +84,8 @@ pub(crate) struct Router {
     method: TableMethod,
     known: watch::Sender<Known>,
     is_fetching: AtomicBool,
+    /// Selects the host for the second attempt of a fetch. Nodes start at different hosts.
+    turn: AtomicUsize,
 }
 
 impl Router {
@@ -99,6 +100,7 @@ impl Router {
             method: protocol::table_method(kind),
             known: watch::Sender::default(),
             is_fetching: AtomicBool::new(false),
+            turn: AtomicUsize::new(node.id().generation() as usize),
         }
     }
 
@@ -191,7 +193,7 @@ impl Router {
             let request = TableRequest { known, has_failed: has_failed && known.is_some() };
             let mut fetched = router.fetch(from, request).await;
             if fetched.is_err()
-                && let Some(other) = router.random_host()
+                && let Some(other) = router.next_host()
             {
                 // The balancer may prefer a host without a lease, because it responds fast.
                 fetched = router.fetch(Some(other), request).await;
@@ -201,9 +203,9 @@ impl Router {
         });
     }
 
-    fn random_host(&self) -> Option<NodeId> {
+    fn next_host(&self) -> Option<NodeId> {
         let hosts = self.node.upgrade()?.groups().entries(self.group.clone());
-        let at = (RandomState::new().hash_one(()) as usize).checked_rem(hosts.len())?;
+        let at = self.turn.fetch_add(1, Ordering::Relaxed).checked_rem(hosts.len())?;
         Some(hosts[at].mailbox.node().clone())
     }
 

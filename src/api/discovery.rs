@@ -178,6 +178,7 @@ pub(crate) async fn search(shared: Arc<Shared>, seeds: Seeds, seed: u64, joins: 
     let mut search = Search { shared, seeds, rng, known: HashMap::new(), joins, is_first: true };
     let (shared, joins) = (search.shared.clone(), search.joins.clone());
     tokio::select! {
+        biased;
         () = shared.closing() => joins.stopped(),
         () = search.run() => {}
     }
@@ -384,6 +385,7 @@ impl Round {
             self.joins.tried();
         };
         tokio::select! {
+            biased;
             () = shared.closing() => joins.stopped(),
             () = trying => {}
         }

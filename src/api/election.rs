@@ -273,6 +273,7 @@ impl Election {
             _ => ElectionError::Shutdown,
         };
         let turn = tokio::select! {
+            biased;
             turn = self.state.turn.clone().lock_owned() => turn,
             reason = wait_closed(status.clone()) => return Err(closed(reason)),
         };
@@ -343,6 +344,7 @@ impl Election {
                 newest.as_ref().is_some_and(|newest| newest.token > token && newest.leader.is_some())
             };
             tokio::select! {
+                biased;
                 next = leader.wait_for(is_next) => next.ok()?.clone()?.leader,
                 () = self.shared.stopped() => None,
             }

@@ -201,7 +201,8 @@ impl Groups {
     pub fn pick<M: Message>(&self, group: Group<M>, by: Pick) -> Option<Address<M>> {
         let (view, tag) = (self.view(group.name())?, schema::<M>().tag);
         let has_type = |member: &SnapshotMember| *member.tag == *tag;
-        let mut random = |below: usize| fastrand::usize(..below);
+        let mut rng = self.shared.choices.fork();
+        let mut random = |below: usize| rng.usize(..below);
         let mut any = |members: &[SnapshotMember]| {
             pick_map(members, |member| has_type(member).then(|| member.mailbox_id.clone()), &mut random)
         };
@@ -224,6 +225,7 @@ impl Groups {
         excluded: &[MailboxId],
     ) -> Option<MailboxId> {
         let (view, tag, now) = (self.view(group.name())?, schema::<M>().tag, crate::clock::now());
+        let mut rng = self.shared.choices.fork();
         let member = balancer.select(
             &view.members,
             |member| (*member.tag == *tag && !excluded.contains(&member.mailbox_id)).then_some(&member.mailbox_id),
@@ -231,7 +233,7 @@ impl Groups {
             |mailbox| Standing { load: 0, ..self.shared.standing(mailbox.node(), now) },
             method,
             now,
-            &mut |below| fastrand::usize(..below),
+            &mut |below| rng.usize(..below),
         );
         member.cloned()
     }
@@ -249,7 +251,7 @@ impl Groups {
             let positions = ranges.flat_map(|(_, range)| with_tag(range)).collect();
             nearest.insert(tag.into(), NearestMembers { positions, expires: now + NEAREST_KEPT_FOR });
         }
-        fastrand::choice(&nearest[tag].positions).map(|at| &view.members[*at])
+        self.shared.choices.fork().choice(&nearest[tag].positions).map(|at| &view.members[*at])
     }
 
     fn distance(&self, node: &NodeId) -> Distance {

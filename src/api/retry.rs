@@ -110,7 +110,7 @@ impl Retry {
         Fut: Future<Output = Result<T, E>>,
     {
         tokio::task::consume_budget().await;
-        let mut delays = self.delays();
+        let mut delays = self.delays(fastrand::u64(..));
         loop {
             let delay = match attempt().await {
                 Err(error) if error.effect() == Effect::NotDone && !error.is_permanent() => {
@@ -123,10 +123,11 @@ impl Retry {
     }
 
     /// Returns the delays after the failed attempts of an operation that starts now.
-    pub(crate) fn delays(self) -> impl Iterator<Item = Duration> + Send {
+    pub(crate) fn delays(self, seed: u64) -> impl Iterator<Item = Duration> + Send {
         let started = Instant::now();
         let delays = ExponentialBuilder::new()
             .with_jitter()
+            .with_jitter_seed(seed)
             .with_min_delay(self.first)
             .with_max_delay(self.longest)
             .with_max_times(self.attempts - 1);

@@ -79,6 +79,7 @@ async fn write_frame(mut stream: Sender, frame: LargeFrame, buffered: Buffered) 
         stream.finish_and_wait().await
     };
     let written = tokio::select! {
+        biased;
         written = writing => written,
         Some(()) = async { on_written.as_mut()?.closed().await; Some(()) } => Ok(()),
     };

@@ -82,6 +82,10 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, control: Optio
             driver.connection.allow_item_streams(allowed);
         }
         tokio::select! {
+            biased;
+            // Ended readers come first, so that a flood of streams cannot make them pile up.
+            Some(_) = readers.join_next() => {}
+            Some(_) = item_readers.join_next() => {}
             stream = driver.connection.accept() => {
                 let Ok(stream) = stream else { break };
                 let is_valid = |kind| !matches!(kind, StreamKind::Control | StreamKind::Items);
@@ -96,8 +100,6 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, control: Optio
                 let reading = read_new(driver.clone(), stream, (LONGEST, config.frame_timeout), |kind| kind == StreamKind::Items);
                 item_readers.spawn(async move { let _memory = memory; reading.await }.in_current_span());
             }
-            Some(_) = readers.join_next() => {}
-            Some(_) = item_readers.join_next() => {}
         }
     }
     // Streams that have already arrived are read to their end. The others stop with the connection.

@@ -51,6 +51,7 @@ pub(crate) async fn forward(
         }
     };
     tokio::select! {
+        biased;
         () = reading => {}
         () = writing => {}
     }
@@ -75,6 +76,7 @@ pub(crate) async fn receive(shared: Arc<Shared>, id: ConnectionId, established: 
             connection.close(CloseCode::IDLE, b"");
         }
         tokio::select! {
+            biased;
             () = &mut reading => break,
             () = tokio::time::sleep_until(idle_at.into()) => {}
         }

@@ -364,6 +364,7 @@ pub(super) async fn accept(shared: Arc<Shared>) {
         }
     };
     tokio::select! {
+        biased;
         () = accepting => {}
         () = reporting => {}
     }

@@ -4,7 +4,7 @@
 //! large messages nor names delay them. The next heartbeat makes up for a lost message. Messages that are sent only
 //! once also use a stream. Each packet holds all messages for one peer that result from one step.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,9 +26,9 @@ use crate::wire::services::{ServiceFrame, Text, elections};
 /// The elections of one node.
 #[derive(Debug, Default)]
 pub(crate) struct Elections {
-    running: HashMap<Text, RunningElection>,
+    running: BTreeMap<Text, RunningElection>,
     /// Time of the latest dial of each peer.
-    dialled: HashMap<NodeName, Duration>,
+    dialled: BTreeMap<NodeName, Duration>,
     outgoing: BTreeMap<NodeName, Vec<Frame>>,
 }
 

@@ -267,7 +267,7 @@ impl NodeTask {
 
     /// Ends all sessions, and the calls and sends that wait for one.
     pub(super) fn end_sessions(&mut self) {
-        for (_, session) in self.sessions.drain() {
+        for session in std::mem::take(&mut self.sessions).into_values() {
             self.shared.event_log.session_ended(&session.peer, session.is_hidden, DisconnectReason::Shutdown);
             self.shared.end_session(&session);
             let (node, reason) = (session.peer.clone(), DisconnectReason::Shutdown);

@@ -1,6 +1,6 @@
 //! Start of a node: creates the shared state and the node task.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, RwLock};
@@ -28,6 +28,7 @@ use crate::proto::membership::{Member, MemberState, Profile};
 use crate::proto::node::{self, Setup};
 use crate::proto::relay::Relay;
 use crate::proto::sessions::Limits;
+use crate::random::Choices;
 use crate::session::traffic::CallCounters;
 use crate::shared::addresses::KnownAddresses;
 use crate::shared::lifecycle::Lifecycle;
@@ -60,7 +61,7 @@ pub(crate) struct NodeParts {
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) flags: NodeFlags,
     pub(crate) purpose: Purpose,
-    pub(crate) seed: u64,
+    pub(crate) choices: Choices,
     pub(crate) services: RegistryOptions,
     pub(crate) clock: Clock,
     pub(crate) votes: Option<VoteDir>,
@@ -78,7 +79,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         addresses,
         flags,
         purpose,
-        seed,
+        choices,
         services,
         clock,
         votes,
@@ -99,7 +100,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         params: (&config).into(),
         services: services::setup(&config, &services, flags),
         hole_punching: config.relay.hole_punching,
-        seed,
+        seed: choices.seed(),
     };
     let (arrivals, packets) = arrivals();
     let ports = PortChecks::new(endpoint.port_checker(), config.membership.probe_interval);
@@ -149,6 +150,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         addresses_of_peers: KnownAddresses::default(),
         commands,
         lifecycle: Lifecycle::default(),
+        choices,
         runtime: Handle::current(),
         #[cfg(test)]
         resources: Mutex::default(),
@@ -161,11 +163,11 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         elections: Elections::default(),
         leaving: LeaveProgress::default(),
         is_checking_superseded: false,
-        entries: HashMap::new(),
+        entries: BTreeMap::new(),
         entries_by_session: BTreeSet::new(),
-        sessions: HashMap::new(),
+        sessions: BTreeMap::new(),
         connecting: PendingConnects::default(),
-        requests: HashMap::new(),
+        requests: BTreeMap::new(),
         trust: TrustState::new(&shared.tls),
         relays: RelayConnections::default(),
         ports,

@@ -388,12 +388,8 @@ impl Membership {
 
     fn with_table(id: NodeId, own: Slot, table: Table, params: Params, seed: u64, now: Instant) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
-        // Spread the timers of nodes that start at the same time. A very long interval stands for "never", so it is
-        // shortened by at most an hour.
-        let mut phase = |interval: Duration| {
-            let spread = interval.min(Duration::from_secs(60 * 60));
-            now + (interval - spread) + spread.mul_f64(rng.f64())
-        };
+        // Spread the timers of nodes that start at the same time.
+        let mut phase = |interval: Duration| now + interval.mul_f64(rng.f64());
         let next_probe = phase(params.probe_interval);
         let next_sync = phase(params.sync_interval);
         let next_reconnect = phase(params.reconnect_interval);

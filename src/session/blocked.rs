@@ -1,6 +1,6 @@
 //! Sends that wait for credit or buffer space.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -63,7 +63,7 @@ impl Drop for BlockedSend {
 /// Sends that wait for credit or buffer space.
 #[derive(Default)]
 pub(crate) struct BlockedSends {
-    by_ticket: HashMap<BlockedSendId, oneshot::Sender<Result<(), SendRejection>>>,
+    by_ticket: BTreeMap<BlockedSendId, oneshot::Sender<Result<(), SendRejection>>>,
     /// Number of waiting sends, readable without the lock.
     pub(crate) count: Arc<AtomicUsize>,
 }

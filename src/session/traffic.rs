@@ -2,7 +2,7 @@
 //!
 //! Sessions count under locks that they hold anyway. The counters of ended sessions are added to one sum.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -253,7 +253,7 @@ pub(crate) struct SessionTotals(Mutex<SessionTotalsState>);
 
 #[derive(Debug, Default)]
 struct SessionTotalsState {
-    live: HashMap<SessionId, Arc<Session>>,
+    live: BTreeMap<SessionId, Arc<Session>>,
     ended: TrafficStats,
 }
 

@@ -12,7 +12,6 @@ use crate::clock::{Clock, generation_now};
 use crate::error::ElectionError;
 use crate::id::{FencingToken, NodeName};
 use crate::proto::election::{Election as Machine, Params, StepDownReason, Voters};
-use crate::random::fill_random;
 use crate::shared::Shared;
 use crate::shared::commands::ElectionCommand;
 use crate::sync::lock;
@@ -109,11 +108,9 @@ impl Shared {
             config.election.max_clock_drift_ppm,
             priority_delay,
         );
-        let mut seed = [0; 8];
-        fill_random(&mut seed);
-        let (seed, now) = (u64::from_be_bytes(seed), self.leaders.clock.now());
+        let now = self.leaders.clock.now();
         params.clock_origin = Duration::from_micros(generation_now()).saturating_sub(now);
-        Machine::new(name.clone(), self.id(), voters.clone(), params, stored, seed, now)
+        Machine::new(name.clone(), self.id(), voters.clone(), params, stored, self.choices.seed(), now)
     }
 
     /// Runs a blocking operation in another thread, or directly if tests may have paused the clock.

@@ -1,7 +1,7 @@
 //! Methods that a node serves, and their running handlers.
 
 use std::any::Any;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
@@ -99,7 +99,7 @@ pub(crate) struct Methods {
     /// Running handlers whose caller is this node.
     local_calls: AtomicUsize,
     /// Running handlers of casts, so that the end of the node also stops them.
-    casts: Mutex<HashMap<u64, Arc<CallState>>>,
+    casts: Mutex<BTreeMap<u64, Arc<CallState>>>,
 }
 
 impl std::fmt::Debug for Methods {

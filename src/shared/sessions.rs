@@ -73,8 +73,12 @@ impl Shared {
         self.session(peer).filter(|session| !session.is_closing())
     }
 
+    /// Returns the sessions, oldest first.
     pub(crate) fn sessions(&self) -> Vec<Arc<Session>> {
-        self.sessions.by_peer.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        let by_peer = self.sessions.by_peer.read().unwrap_or_else(PoisonError::into_inner);
+        let mut sessions: Vec<_> = by_peer.values().cloned().collect();
+        sessions.sort_unstable_by_key(|session| session.id);
+        sessions
     }
 
     /// Returns whether the peer is connected.

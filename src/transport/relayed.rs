@@ -183,6 +183,7 @@ impl RelayedSocket {
             }
         };
         tokio::select! {
+            biased;
             _ = connection.closed() => {}
             () = selecting => {}
         }

@@ -36,6 +36,10 @@ use self::socket::Socket;
 use self::state::{INTERNET, State};
 use super::ports::Reports;
 
+/// Generation of the first node of a network: the start of 2050. A generation that a test takes from the real clock, to
+/// simulate a clock that is behind, is therefore lower.
+const FIRST_GENERATION: u64 = 2_524_608_000_000_000;
+
 /// Counters of the datagrams on a [`Network`].
 ///
 /// `sent + duplicated` always equals the sum of `delivered`, `lost`, `cut`, `too_large`, `queue_full`, `filtered`,
@@ -71,8 +75,7 @@ pub struct NetworkStats {
 /// An in-memory network. Cheap to clone; all clones share the network.
 ///
 /// Hosts can reach each other as soon as they exist. The seed determines the random faults separately for each
-/// direction between two hosts, so traffic elsewhere does not change them. It does not determine the content of the
-/// datagrams, because QUIC generates its own keys and identifiers.
+/// direction between two hosts, so traffic elsewhere does not change them.
 ///
 /// Faults can be set for addresses that have no host yet. Use the network only within the runtime whose clock it
 /// follows.
@@ -97,6 +100,19 @@ pub struct NetworkStats {
 /// assert_eq!(desk.call(shop.name(), PRICE, 5).await?, 15);
 /// # Ok(()) }
 /// ```
+///
+/// # Repeating a run
+/// The seed also determines the random choices of the nodes: probes, gossip, elections, load balancing, and the delays of
+/// retried calls and restarted actors. Generations follow the time of the network, which is the start of 2050 when the
+/// first node starts. With a paused clock, the same program and the same seed therefore repeat a run.
+///
+/// These things do not depend on the seed:
+/// - Secrets and identifiers: cookies, keys, connection ids and trace ids. The signatures of ECDSA certificates vary in size.
+/// - The time of day, as in log events and in the validity of certificates.
+/// - Work on other threads, such as that of a database.
+/// - The delays of [`Retry::run`](crate::Retry::run), which belongs to no node.
+/// - The program's own use of `tokio::select!` without `biased`, and of the order of a `HashMap`.
+/// - The order in which tokio wakes several tasks that wait for the same state, such as the readiness of one node.
 #[derive(Clone)]
 pub struct Network {
     state: Arc<Mutex<State>>,
@@ -117,7 +133,7 @@ impl fmt::Debug for Network {
 }
 
 impl Network {
-    /// Creates a network without hosts. The seed determines all random faults.
+    /// Creates a network without hosts. The seed determines all random faults, and the random choices of the nodes.
     pub fn new(seed: u64) -> Self {
         Self { state: Arc::new(Mutex::new(State::new(seed))), index: INTERNET }
     }
@@ -260,6 +276,21 @@ impl Network {
         let mut state = self.lock();
         state.settle_all(Instant::now());
         state.stats
+    }
+
+    /// Returns a generator for a node, which depends on the seed and on the number of earlier generators.
+    pub(super) fn fork_rng(&self) -> fastrand::Rng {
+        self.lock().rng.fork()
+    }
+
+    /// Returns the time of the network in microseconds since 1970. Each result is higher than the previous one, even if
+    /// the clock is paused.
+    pub(super) fn new_generation(&self) -> u64 {
+        let mut state = self.lock();
+        let elapsed = state.first_start.get_or_insert_with(Instant::now).elapsed();
+        let time = FIRST_GENERATION + elapsed.as_micros() as u64;
+        state.last_generation = time.max(state.last_generation + 1);
+        state.last_generation
     }
 
     fn set_cut(&self, directions: &[(IpAddr, IpAddr)], cut: bool) {

@@ -16,12 +16,6 @@ const REPLICAS: Group<()> = Group::new("replicas");
 /// Returns the number of the replica. Only replica 0 fails.
 const WORK: Method<(), Result<usize, ()>> = Method::new("work");
 
-/// Also seeds the random numbers of the balancer and of `Retry`, which belong to the thread of the test.
-fn seeded_world(seed: u64) -> World {
-    fastrand::seed(seed);
-    World::new(seed)
-}
-
 /// Replicas on the hosts from 1, and callers on the hosts from 101, all connected.
 struct Cluster {
     world: World,
@@ -32,7 +26,7 @@ struct Cluster {
 
 impl Cluster {
     async fn start(replicas: u8, callers: u8) -> Self {
-        let world = seeded_world(replicas.into());
+        let world = World::new(replicas.into());
         let hosts = (1..=replicas).chain(101..101 + callers);
         let mut nodes = start_nodes(hosts.map(|host| world.builder(&format!("n{host}"), host))).await;
         let (callers, replicas) = (nodes.split_off(replicas.into()), nodes);
@@ -332,7 +326,7 @@ async fn repetitions_do_not_multiply_an_overload() {
 
 #[tokio::test(start_paused = true)]
 async fn retries_of_a_burst_succeed_while_the_server_makes_progress() {
-    let world = seeded_world(1);
+    let world = World::new(1);
     let mut config = distribute::Config::default();
     config.max_handlers = 16;
     let (caller, server) = (world.node("a", 1).await, world.builder("b", 2).config(config).start().await.unwrap());

@@ -32,6 +32,7 @@ mod partial_results;
 mod partitions;
 mod paths;
 mod registry;
+mod repeat;
 mod retries;
 mod rolling;
 mod runtime;

@@ -61,8 +61,7 @@ impl Driver {
             balance_delay: settings.balance_delay,
             max_moves: settings.max_moves,
         };
-        // The keys of this hasher are from the operating system.
-        let id = RandomState::new().hash_one((node.id(), SystemTime::now()));
+        let id = new_host_id(&node.id());
         let (started, result) = oneshot::channel();
         let driver = Self {
             host: host.clone(),
@@ -77,6 +76,7 @@ impl Driver {
         let (host, id, membership) = (host.clone(), node.id(), node.membership());
         tokio::spawn(async move {
             tokio::select! {
+                biased;
                 () = driver.run(&id, &membership) => {}
                 () = passivate(&host) => {}
                 () = publish_metrics(&host) => {}
@@ -311,4 +311,14 @@ async fn publish_metrics(host: &Host) {
 #[cfg(not(feature = "metrics"))]
 fn publish_metrics(_: &Host) -> std::future::Pending<()> {
     std::future::pending()
+}
+
+/// Returns the id of a new host. The upper half decides on the placement of shards. It depends only on the node, so that
+/// a run on an in-memory network repeats. The lower half is random, and separates hosts with the same node id.
+fn new_host_id(node: &NodeId) -> HostId {
+    let mut of_node = DefaultHasher::new();
+    node.hash(&mut of_node);
+    // The keys of this hasher are from the operating system.
+    let random = RandomState::new().hash_one(SystemTime::now());
+    (of_node.finish() << 32) | (random >> 32)
 }

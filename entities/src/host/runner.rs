@@ -268,6 +268,7 @@ impl Runner<'_> {
                 }
             };
             tokio::select! {
+                biased;
                 () = sleep(timeout) => Stop::Timeout(format!("has not ended within {timeout:?}")),
                 () = self.activation.reached(Phase::Stopped) => Stop::Lost(host.moved_away()),
                 () = expiry => Stop::Lost(Rejection::Interrupted(host.no_lease_reason())),

@@ -22,8 +22,9 @@ pub(super) fn assign(
 ) -> Vec<(u16, Versioned<ShardRow>)> {
     let assign = |&(shard, row): &(u16, Option<Versioned<ShardRow>>)| {
         let (epoch, needed) = row.map_or((0, 0), |(epoch, row)| (epoch, row.state_version));
-        // The last part spreads the remainders of hosts that plan at the same time.
-        let rank = |host: &&mut Candidate| (host.state_version < needed, host.shards, mix(host.id ^ u64::from(shard)));
+        // The last part spreads the remainders of hosts that plan at the same time. It omits the random half of the id.
+        let rank =
+            |host: &&mut Candidate| (host.state_version < needed, host.shards, mix((host.id >> 32) ^ u64::from(shard)));
         let host = candidates.iter_mut().min_by_key(rank)?;
         host.shards += 1;
         Some((shard, (epoch, ShardRow { owner: host.id, state_version: host.state_version })))

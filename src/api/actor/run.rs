@@ -110,7 +110,8 @@ impl<A: Actor> Run<A> {
                 Ended::Failed(reason) => reason,
                 Ended::Stopped | Ended::Requested | Ended::Closed => "stopped".into(),
             };
-            let Some(delay) = self.restarts.next(Instant::now(), fastrand::f64()) else {
+            let jitter = self.running.shared.choices.fork().f64();
+            let Some(delay) = self.restarts.next(Instant::now(), jitter) else {
                 return Exit::TooManyRestarts(last);
             };
             self.running.progress.between_messages();

@@ -127,6 +127,7 @@ impl Election {
                     }
                 }
                 let has_ended = tokio::select! {
+                    biased;
                     event = names.next() => event.is_none(),
                     changed = leader.changed() => changed.is_err(),
                 };

@@ -15,7 +15,7 @@ use crate::api::registry::{ConflictPolicy, NameFilter};
 use crate::api::stats;
 #[cfg(feature = "macros")]
 use crate::api::{inspect, manage};
-use crate::clock::{Clock, generation_now};
+use crate::clock::Clock;
 use crate::config::Config;
 use crate::control;
 use crate::control::services::RegistryOptions;
@@ -25,6 +25,7 @@ use crate::id::{ClusterName, DEFAULT_PORT, HostName, IntoNodeName, NO_PORT, Node
 use crate::identity::{AllowList, Cookie, Identity, MAX_ALLOW_LIST_LEN};
 use crate::names::Label;
 use crate::proto::bootstrap::BootstrapPlan;
+use crate::random::Choices;
 use crate::shared::mailboxes::{UndecodableHook, UndecodableMessage};
 use crate::shared::resolvers::Resolvers;
 use crate::transport::tls::Tls;
@@ -325,7 +326,7 @@ impl NodeBuilder {
     }
 
     /// Sets the generation of the node, to test restarts and clocks that step back. The default is the start time in
-    /// microseconds since 1970.
+    /// microseconds since 1970. An [in-memory network](crate::sim::Network#repeating-a-run) has its own time.
     #[cfg(feature = "sim")]
     pub fn generation(mut self, generation: u64) -> Self {
         self.generation = Some(generation);
@@ -438,7 +439,7 @@ impl NodeBuilder {
         let (identify, identified) =
             if name.port() == 0 { (Some(identify), None) } else { (None, Some(identify(&name)?)) };
         let address = bind.unwrap_or_else(|| default_bind(&name, &network));
-        let endpoint = Endpoint::bind(network, address, reset_key, &config);
+        let endpoint = Endpoint::bind(network.clone(), address, reset_key, &config);
         let endpoint = endpoint.map_err(|source| StartError::Bind { address, source })?;
         let prepare = || {
             let bound = endpoint.local_addr().map_err(|source| StartError::Bind { address, source })?;
@@ -464,12 +465,9 @@ impl NodeBuilder {
             }
         };
         endpoint.identify(&tls, &config);
-        let mut seed = [0; 8];
-        crate::random::fill_random(&mut seed);
-        let id = NodeId::new(name.clone(), generation.unwrap_or_else(generation_now));
+        let id = NodeId::new(name.clone(), generation.unwrap_or_else(|| network.new_generation()));
         tracing::info!(target: target::NODE, node = %id, %cluster, address = %bound, "node started");
         let addresses = advertise.into_iter().take(MAX_ADVERTISED_ADDRESSES).collect();
-        let seed = u64::from_be_bytes(seed);
         let (rule, default) = conflict_policy.into_parts();
         let (rules, by_name) = crate::api::registry::by_name(name_policies);
         let resolvers = Resolvers { default, by_name };
@@ -486,7 +484,7 @@ impl NodeBuilder {
             purpose,
             addresses,
             flags: NodeFlags { relay: !flags.not_dialable && !flags.client && forwards_packets, ..flags },
-            seed,
+            choices: Choices::new(network.new_seed()),
             services,
             clock,
             votes,
@@ -495,7 +493,7 @@ impl NodeBuilder {
         let has_seeds = !seeds.names.is_empty() || !seeds.sources.is_empty();
         let joins = Arc::new(Joins::new(has_seeds));
         if has_seeds {
-            tokio::spawn(discovery::search(shared.clone(), seeds, !seed, joins.clone()));
+            tokio::spawn(discovery::search(shared.clone(), seeds, shared.choices.seed(), joins.clone()));
         }
         #[cfg(feature = "metrics")]
         tokio::spawn(stats::metrics::publish(shared.clone()));

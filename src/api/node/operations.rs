@@ -148,6 +148,7 @@ impl Node {
             let timeout = collect_timeout(&shared, timeout);
             let tried = async {
                 tokio::select! {
+                    biased;
                     () = joins.wait_tried() => {}
                     () = shared.stopped() => {}
                 }

@@ -74,13 +74,14 @@ impl Callees for Route {
             }
             Self::Group(group) => {
                 let (group, now) = (shared.groups.view("", group)?, now.into_std());
+                let mut rng = shared.choices.fork();
                 let selected = balancer.select(
                     &group.nodes,
                     |(node, _)| (!tried.contains(node)).then_some(node),
                     |node| shared.standing(node, now),
                     Some(method),
                     now,
-                    &mut |below| fastrand::usize(..below),
+                    &mut |below| rng.usize(..below),
                 );
                 Some((selected?.clone(), group.nodes.len()))
             }

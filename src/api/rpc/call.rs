@@ -216,7 +216,9 @@ async fn with_retries<R, F: Future<Output = Result<R, CallError>>>(
     is_idempotent: bool,
     mut attempt: impl FnMut() -> F,
 ) -> Result<R, CallError> {
-    let (mut delays, mut earlier, mut prospect) = (retry.delays(), None, None);
+    let mut delays = retry.delays(shared.choices.seed());
+    let mut earlier = None;
+    let mut prospect = None;
     loop {
         let error = match attempt().await {
             Ok(response) => {

@@ -433,16 +433,6 @@ fn healthy_members_are_never_suspected() {
     assert!(cluster.events.iter().all(|(_, event)| matches!(event, MemberChange::Joined(_))));
 }
 
-#[test]
-fn first_probe_and_sync_come_late_in_a_very_long_interval() {
-    let (now, hours) = (Instant::now(), |hours: u64| secs(hours * 3600));
-    let params = Params { probe_interval: hours(24), sync_interval: hours(24), ..params() };
-    for seed in 0..10 {
-        let node = Membership::new(id("a"), Profile::default(), params, seed, now);
-        assert!([node.next_probe, node.next_sync].iter().all(|at| (hours(23)..=hours(24)).contains(&(*at - now))));
-    }
-}
-
 /// All nodes suspect an unresponsive member and then declare it dead, and no other member.
 #[test]
 fn unresponsive_member_is_suspected_then_declared_dead() {

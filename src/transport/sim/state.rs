@@ -50,6 +50,11 @@ impl Place {
 /// State of all networks that are connected by NATs.
 pub(super) struct State {
     pub(super) seed: u64,
+    /// Source of the seeds of nodes.
+    pub(super) rng: fastrand::Rng,
+    /// Start of the first node.
+    pub(super) first_start: Option<Instant>,
+    pub(super) last_generation: u64,
     pub(super) networks: Vec<Segment>,
     pub(super) hosts: BTreeMap<(usize, IpAddr), HostState>,
     /// Bound sockets.
@@ -166,6 +171,9 @@ impl State {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             seed,
+            rng: fastrand::Rng::with_seed(seed),
+            first_start: None,
+            last_generation: 0,
             networks: vec![Segment::default()],
             hosts: BTreeMap::new(),
             ports: BTreeMap::new(),
