@@ -134,7 +134,7 @@ pub(crate) struct Session {
     /// Whether the peer reports the failures of calls to its mailboxes.
     pub(crate) accepts_mailbox_calls: bool,
     /// Whether the peer accepts failures with an explanation.
-    accepts_shapes: bool,
+    pub(crate) accepts_shapes: bool,
     /// Whether the peer accepts streamed requests, and a QUIC stream for each streaming call.
     pub(crate) accepts_streams: bool,
     mailbox_calls: MailboxCalls,

@@ -221,6 +221,18 @@ impl Cluster {
         let Some(contact) = self.forwarder(node) else {
             return Ok(self.node.call(node, method, request).timeout(timeout).await?);
         };
+        self.ask_through(contact, timeout, node, method, request).await
+    }
+
+    /// Lets a member forward a query to another one.
+    pub(crate) async fn ask_through<Q: Message, R: Message>(
+        &self,
+        contact: NodeName,
+        timeout: Duration,
+        node: &NodeName,
+        method: Method<Q, R>,
+        request: Q,
+    ) -> Result<R, Unanswered> {
         let request = Envelope::new(&request).map_err(CallError::from)?;
         let call = InspectionClient::new(&self.node, &contact).forward(node.clone(), method.name().to_owned(), request);
         match call.timeout(timeout).await {

@@ -1,5 +1,6 @@
 //! Search for faults: connections from this host to each member, reports of the members, and connections between them.
 
+mod capabilities;
 mod entities;
 mod finding;
 mod outsiders;
@@ -96,6 +97,8 @@ async fn examine(
     findings.extend(reports.iter().flat_map(|(name, report)| condition(name, report)));
     findings.extend(issues(&reports));
     findings.extend(differences(&reports));
+    let inspected: Vec<_> = reports.keys().collect();
+    findings.extend(capabilities::findings(cluster, &reachable, &inspected).await);
     findings.extend(entities::findings(cluster, &selected).await);
     if selected.is_empty() {
         let connected = reports.values().flat_map(|report| &report.sessions).filter_map(|session| session.address);

@@ -188,6 +188,9 @@ pub struct PeerStats {
     pub connection: Option<ConnectionStats>,
     /// Route of the current connection. `None` while disconnected.
     pub route: Option<Route>,
+    /// Whether the peer has declared in its handshake that it reads fields and variants by name. Otherwise both nodes read
+    /// the values of each other by position.
+    pub reads_by_name: bool,
 }
 
 /// Route of the packets between two nodes.
@@ -312,6 +315,7 @@ pub(crate) fn peer_stats(shared: &Shared, session: &Arc<Session>, traffic: Traff
             version: rejected(DecodeFailure::Version),
             malformed: rejected(DecodeFailure::Malformed),
         },
+        reads_by_name: session.accepts_shapes,
         queues: session.queues(),
         pending_calls: session.calls().waiting(),
         pending_streams: session.calls().streams(),
