@@ -427,7 +427,14 @@ impl Replication {
             self.owners.report(node, ChangeCause::Died, &mut self.outputs);
         }
         self.owners.hide(node);
-        self.stop_fetching(node);
+        // A transfer on a slow path delays probes and refutations, so the owner may return in a moment. If it is really
+        // dead, its relay drops the request.
+        if !self.is_arriving_from_relay(node) {
+            self.stop_fetching(node);
+        }
+        if self.fetches.is_empty() && self.syncing.is_empty() {
+            self.owners.drop_relayed(node);
+        }
     }
 
     fn on_generation_ended(&mut self, node: &NodeId) {
@@ -507,7 +514,7 @@ impl Replication {
         let (is_from_owner, is_last) = (owner == from, batch.digest.is_some());
         let key = (scope.clone(), owner.clone());
         let is_requested = self.fetches.get(&key).is_some_and(|fetch| fetch.peer == *from);
-        let is_accepted = is_from_owner || is_requested && self.owners.is_live(owner) && !self.is_direct(owner);
+        let is_accepted = is_from_owner || is_requested && !self.is_direct(owner);
         let before = self.owners.version(owner, scope);
         let outcome = if is_accepted {
             let own = self.own_size();

@@ -183,13 +183,20 @@ impl Replication {
         }
     }
 
+    /// Returns whether another peer has sent a part of a log of this owner, and the rest is requested.
+    pub(super) fn is_arriving_from_relay(&self, owner: &NodeId) -> bool {
+        self.scopes.iter().any(|scope| self.relay_in_transfer(scope, owner).is_some())
+    }
+
+    fn relay_in_transfer(&self, scope: &Text, owner: &NodeId) -> Option<&NodeId> {
+        let fetch = self.fetches.get(&(scope.clone(), owner.clone()))?;
+        let is_partial = self.owners.replica(owner, scope)?.is_partial;
+        (is_partial && fetch.peer != *owner).then_some(&fetch.peer)
+    }
+
     /// Returns whether a full sync is receiving a long log of this owner from another peer.
     pub(super) fn is_being_relayed(&self, owner: &NodeId) -> bool {
-        let is_relayed = |scope: &Text| {
-            let fetch = self.fetches.get(&(scope.clone(), owner.clone()));
-            fetch.is_some_and(|fetch| fetch.peer != *owner && self.is_direct(&fetch.peer))
-                && self.owners.replica(owner, scope).is_some_and(|replica| replica.is_partial)
-        };
+        let is_relayed = |scope| self.relay_in_transfer(scope, owner).is_some_and(|relay| self.is_direct(relay));
         !self.syncing.is_empty() && !self.syncing.contains(owner) && self.scopes.iter().any(is_relayed)
     }
 

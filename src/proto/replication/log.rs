@@ -180,7 +180,13 @@ impl Log {
     /// Marks the log as complete up to this version, without its tombstones.
     pub(super) fn rebase(&mut self, version: u64) {
         self.trim_tombstones(0);
-        (self.version, self.floor) = (version, version);
+        if version <= self.version {
+            self.floor = version;
+        } else if let Some(gap) = (self.version + 1..=version).rfind(|version| !self.keys.contains_key(version)) {
+            // Each write has the next version, so only a version without an entry can be a missing tombstone.
+            self.floor = self.floor.max(gap);
+        }
+        self.version = version;
     }
 
     /// Returns the cursor for a peer that has the log up to this version with this digest, and whether the peer's

@@ -13,6 +13,9 @@ use crate::wire::services::replication::{Entry, EntryKey, EntryState};
 /// missing, a peer that requests the log from this node receives the complete log instead of the changes.
 const TOTAL_TOMBSTONES_FACTOR: usize = 16;
 
+/// Maximum number of rounds for which the entries of a dead owner are kept if they came only from other nodes.
+pub(super) const RELAYED_RETENTION: u32 = 16;
+
 /// Other nodes that are alive or whose logs are replicated here.
 #[derive(Debug, Default)]
 pub(super) struct Owners {
@@ -31,6 +34,8 @@ pub(super) struct Owners {
 #[derive(Debug, Default)]
 pub(super) struct Owner {
     pub(super) liveness: Liveness,
+    /// Number of rounds since it was last declared dead.
+    rounds_dead: u32,
     /// Host of the owner, once it has sent entries itself. A peer can invent other owners.
     pub(super) source: Option<Source>,
     /// Boxed, because a map has room for eleven values even if it holds one.
@@ -221,18 +226,34 @@ impl Owners {
         owner.update_digests(node, &mut self.digests);
     }
 
-    /// Hides the entries of a node that was declared dead. They are kept for its return, unless they came only from
-    /// other nodes.
+    /// Hides the entries of a node that was declared dead. They are kept for its return.
     pub(super) fn hide(&mut self, node: &NodeId) {
         let Some(owner) = self.nodes.get_mut(node) else { return };
         owner.liveness = Liveness::Dead;
+        owner.rounds_dead = 0;
         owner.update_digests(node, &mut self.digests);
         owner.replicas.values_mut().for_each(|replica| replica.is_synced = false);
-        if owner.source.is_none() {
-            let size = owner.size();
-            owner.replicas.clear();
-            self.resize(None, size, 0);
+    }
+
+    /// Counts a round, and applies [`RELAYED_RETENTION`].
+    pub(super) fn expire_relayed(&mut self) {
+        let mut expired = Vec::new();
+        for (node, owner) in self.nodes.iter_mut().filter(|(_, owner)| owner.liveness == Liveness::Dead) {
+            owner.rounds_dead = owner.rounds_dead.saturating_add(1);
+            if owner.rounds_dead >= RELAYED_RETENTION {
+                expired.push(node.clone());
+            }
         }
+        expired.iter().for_each(|node| self.drop_relayed(node));
+    }
+
+    /// Removes the entries of a dead owner if they came only from other nodes, because the owner may be invented.
+    pub(super) fn drop_relayed(&mut self, node: &NodeId) {
+        let Some(owner) = self.nodes.get_mut(node).filter(|owner| owner.source.is_none()) else { return };
+        debug_assert_eq!(owner.liveness, Liveness::Dead);
+        let size = owner.size();
+        owner.replicas.clear();
+        self.resize(None, size, 0);
     }
 
     /// Removes all state of a node.

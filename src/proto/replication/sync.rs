@@ -41,6 +41,7 @@ impl Replication {
     pub(super) fn start_comparisons(&mut self, now: Instant) {
         self.fetch_from_late_owners();
         self.check_fetches();
+        self.owners.expire_relayed();
         self.owners.trim_tombstones(&self.limits);
         let owners = &self.owners;
         for peer in self.peers.values_mut() {
@@ -293,12 +294,14 @@ impl Replication {
             let seen = peer.seen_by_others.entry(scope.clone()).or_default();
             *seen = version.max(*seen);
         }
+        let is_arriving = liveness == Liveness::Dead && self.is_arriving_from_relay(&owner);
         let share = (MAX_OFFERS / self.peers.len().max(1)).max(MAX_FETCHES);
         let Some(peer) = self.peers.get_mut(from) else { return };
         let max_offers = if peer.syncing.is_some() { MAX_OFFERS } else { share };
         let is_patient = peer.syncing.as_ref().is_some_and(FullSync::is_patient);
         // The membership update about an unknown owner may still arrive.
-        let is_awaited = owner == *from || liveness == Liveness::Live || liveness == Liveness::Unknown && is_patient;
+        let is_awaited =
+            owner == *from || liveness == Liveness::Live || is_arriving || liveness == Liveness::Unknown && is_patient;
         let is_early = liveness != Liveness::Live && (is_awaited || self.spread.is_active());
         if !(is_awaited || is_early) || version == 0 {
             return;

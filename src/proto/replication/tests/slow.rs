@@ -57,6 +57,60 @@ fn other_peer_takes_over_from_silent_one() {
     assert_eq!(requests(harness.receive(&other, offer(&other))), [skip_rest, request]);
 }
 
+/// A node on a slow path can declare a live owner dead.
+#[test]
+fn relayed_log_is_completed_and_kept_if_its_owner_returns_soon() {
+    for (rounds, kept) in [(replica::RELAYED_RETENTION - 1, 3), (replica::RELAYED_RETENTION, 0)] {
+        let (mut harness, owner, relay) = fetching();
+        let [first, rest @ ..] = entries();
+        harness.receive(&relay, relayed(snapshot(1, None, vec![first]), &owner));
+        harness.handle(Input::Dead { node: owner.clone() });
+        let outputs = harness.receive(&relay, relayed(delta(1, 3, Some(digest_of(&entries())), rest.into()), &owner));
+        assert!(!outputs.iter().any(|output| matches!(output, Output::Changed(_))), "{outputs:?}");
+        for _ in 0..rounds {
+            harness.tick();
+        }
+        harness.live(&owner);
+        assert_eq!(harness.names(&owner).len(), kept);
+    }
+}
+
+#[test]
+fn sync_awaits_the_log_of_a_dead_owner_only_while_its_relay_offers_it() {
+    let (mut harness, owner, relay) = fetching();
+    let synced = Output::Synced { peer: relay.clone() };
+    harness.handle(Input::SyncWith { peer: relay.clone() });
+    harness.receive(&relay, offer(&relay));
+    harness.receive(&relay, relayed(snapshot(1, None, entries()[..1].to_vec()), &owner));
+    assert!(!harness.handle(Input::Dead { node: owner }).contains(&synced));
+    harness.tick();
+    harness.tick();
+    // The second round has sent two requests: for the quiet transfer, and for the sync.
+    let without_owner = || vector(vec![summary(&relay, 0, 0)], false);
+    harness.receive(&relay, without_owner());
+    assert!(harness.receive(&relay, without_owner()).contains(&synced));
+}
+
+/// Version 2 is not in the snapshot, so it may be the tombstone of version 1.
+#[test]
+fn relay_with_a_snapshot_continues_a_transfer_unless_it_may_lack_a_tombstone() {
+    let log = [entry(3, "c", bound(3)), entry(4, "d", bound(4)), entry(5, "e", bound(5))];
+    let digest = Some(digest_of(&log));
+    for (since, expected) in [
+        (1, snapshot(5, digest, log.to_vec())),
+        (2, delta(2, 5, digest, log.to_vec())),
+        (4, delta(4, 5, digest, log[2..].to_vec())),
+    ] {
+        let mut harness = Harness::new();
+        let [owner, joiner] = ["owner", "joiner"].map(id);
+        harness.connect(&owner);
+        harness.connect(&joiner);
+        harness.receive(&owner, snapshot(4, None, log[..2].to_vec()));
+        harness.receive(&owner, delta(4, 5, digest, log[2..].to_vec()));
+        assert_eq!(harness.receive(&joiner, log_request(&owner, since)), [send(&joiner, relayed(expected, &owner))]);
+    }
+}
+
 #[test]
 fn owner_continues_the_snapshot_that_a_relay_has_begun() {
     let (mut harness, owner, relay) = fetching();
