@@ -328,7 +328,7 @@ impl Endpoint {
                 if !address.ip().is_unspecified() && address.ip() != host.ip() {
                     return Err(io::ErrorKind::AddrNotAvailable.into());
                 }
-                let reports = host.network().reports_closed_ports().then(Reports::new);
+                let reports = host.network().reports_closed_ports().then(Reports::exact);
                 (host.bind_with(address.port(), reports.clone())?, reports)
             }
         };

@@ -9,6 +9,7 @@
 
 #![cfg_attr(not(any(target_os = "linux", feature = "sim")), allow(dead_code, reason = "no socket passes on reports"))]
 
+use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,14 +37,33 @@ const MAX_WAITING: usize = 256;
 pub(super) struct Reports {
     key: RandomState,
     sent: Box<[AtomicU64]>,
+    /// All fingerprints, on an in-memory network. Collisions in `sent` depend on secrets, so a run would not repeat.
+    all_sent: Option<Mutex<HashSet<u64>>>,
     waiting: Mutex<Vec<SocketAddr>>,
     has_waiting: Notify,
 }
 
 impl Reports {
+    #[cfg(any(test, target_os = "linux"))]
     pub(super) fn new() -> Arc<Self> {
+        Self::with(None)
+    }
+
+    /// Like [`new`](Self::new), but it forgets no datagram.
+    #[cfg(feature = "sim")]
+    pub(super) fn exact() -> Arc<Self> {
+        Self::with(Some(Mutex::default()))
+    }
+
+    fn with(all_sent: Option<Mutex<HashSet<u64>>>) -> Arc<Self> {
         let sent = (0..FINGERPRINTS).map(|_| AtomicU64::new(0)).collect();
-        Arc::new(Self { key: RandomState::new(), sent, waiting: Mutex::default(), has_waiting: Notify::new() })
+        Arc::new(Self {
+            key: RandomState::new(),
+            sent,
+            all_sent,
+            waiting: Mutex::default(),
+            has_waiting: Notify::new(),
+        })
     }
 
     /// Records a datagram before it is sent.
@@ -53,12 +73,20 @@ impl Reports {
             && slot.load(Ordering::Relaxed) != fingerprint
         {
             slot.store(fingerprint, Ordering::Relaxed);
+            if let Some(all_sent) = &self.all_sent {
+                lock(all_sent).insert(fingerprint);
+            }
         }
     }
 
     /// Handles the report that a datagram which began with `quote` has found the port of `address` closed.
     pub(super) fn on_report(&self, address: SocketAddr, quote: &[u8]) {
-        if self.fingerprint(address, quote).is_some_and(|(slot, quoted)| slot.load(Ordering::Relaxed) == quoted) {
+        let Some((slot, quoted)) = self.fingerprint(address, quote) else { return };
+        let was_sent = match &self.all_sent {
+            Some(all_sent) => lock(all_sent).contains(&quoted),
+            None => slot.load(Ordering::Relaxed) == quoted,
+        };
+        if was_sent {
             let mut waiting = lock(&self.waiting);
             if waiting.len() < MAX_WAITING {
                 waiting.push(canonical(address));

@@ -1,7 +1,6 @@
 //! Histories of calls under random crashes, restarts, pauses, partitions and faults of the store.
 //!
-//! `SEEDS=n` sets the number of runs, and `SEED=n` selects one. QUIC has its own randomness, so a run may not repeat
-//! exactly.
+//! `SEEDS=n` sets the number of runs, and `SEED=n` repeats one.
 
 use std::collections::BTreeMap;
 
