@@ -21,7 +21,7 @@ fn connection(from: &Node, to: &Node) -> Option<ConnectionStats> {
 }
 
 fn world(conditions: &Conditions) -> World {
-    let world = World::new(1);
+    let world = World::new(kit::seeds::seeds(1..2).start);
     world.network.set_conditions(conditions.clone());
     world
 }
@@ -64,14 +64,15 @@ async fn transfer_fills_a_path_that_reorders_packets() {
     assert_fills(&path(20, millis(40)).jitter(millis(5)), SMALL, [secs(1), secs(2)], 2.5).await;
 }
 
-/// The path holds 7.5 MB. The measurement covers few round trips and the losses at the end of slow start.
+/// The path holds 7.5 MB. The measurement covers the losses at the end of slow start. A call whose packet is lost takes
+/// four round trips, so it lasts long enough for a median of five calls.
 #[tokio::test(start_paused = true)]
 async fn windows_grow_on_a_long_path() {
     let path = path(100, millis(600));
     for load in [SMALL, Load::Messages(MIB / 16), LARGE] {
         let world = world(&path);
         let (from, to) = world.pair().await;
-        let (share, call) = measure(&from, &to, &path, load, [secs(15), secs(4)]).await;
+        let (share, call) = measure(&from, &to, &path, load, [secs(15), secs(7)]).await;
         assert!(share > 0.5 && call <= 2.5, "{load:?}: {share} of the path, calls take {call} round trips");
     }
 }
