@@ -15,6 +15,7 @@ pub(crate) mod membership;
 pub(crate) mod message;
 pub(crate) mod monitor;
 pub(crate) mod node;
+mod outline;
 pub(crate) mod registry;
 pub(crate) mod retry;
 pub(crate) mod rpc;

@@ -133,6 +133,33 @@ impl<S: Store> Store for Arc<S> {
 
 pub(crate) type StoreFuture<'a, T> = BoxFuture<'a, Result<Vec<T>, StoreError>>;
 
+/// A boxed future that stays `Sync`, because callers see the auto traits of an `async fn`.
+type SyncFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + Sync + 'a>>;
+
+/// Implements [`Store`] by four `async` methods of a store, whose futures it boxes as `$future`.
+///
+/// An `async fn` is compiled in each crate that awaits it. Behind a plain function it is compiled once, in this crate.
+macro_rules! impl_store {
+    ($store:ty, $future:ident) => {
+        impl Store for $store {
+            impl_store!($store, $future, rows = read_rows(str) -> Row);
+            impl_store!($store, $future, swap = swap_rows([Change]) -> bool);
+            impl_store!($store, $future, load = load_states([Key]) -> Option<Bytes>);
+            impl_store!($store, $future, save = save_states([Write]) -> bool);
+        }
+    };
+    ($store:ty, $future:ident, $name:ident = $method:ident($input:ty) -> $item:ty) => {
+        async fn $name(&self, kind: &str, input: &$input) -> Result<Vec<$item>, StoreError> {
+            type Output = Result<Vec<$item>, StoreError>;
+            fn boxed<'a>(store: &'a $store, kind: &'a str, input: &'a $input) -> $future<'a, Output> {
+                Box::pin(store.$method(kind, input))
+            }
+            boxed(self, kind, input).await
+        }
+    };
+}
+use impl_store;
+
 /// A [`Store`] behind a pointer.
 pub(crate) trait DynStore: Send + Sync {
     fn dyn_rows<'a>(&'a self, kind: &'a str, prefix: &'a str) -> StoreFuture<'a, Row>;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use self::leadership::Campaign;
 pub use self::leadership::{Leadership, Lease};
 use crate::api::node::operation::Operation;
+use crate::api::outline::{Outlined, outline};
 use crate::config::Config;
 use crate::error::{ElectionError, ParseError};
 #[cfg(doc)]
@@ -259,7 +260,7 @@ impl Election {
     /// If the future is dropped, the campaign is cancelled and this node does not lead.
     #[doc(alias = "acquire")]
     pub fn campaign(&self) -> impl Future<Output = Result<Leadership, ElectionError>> + Send + 'static {
-        self.clone().until_elected()
+        outline(self.clone().until_elected())
     }
 
     async fn until_elected(self) -> Result<Leadership, ElectionError> {
@@ -307,10 +308,10 @@ impl Election {
     /// is dropped.
     pub fn resign(&self) -> impl Future<Output = ()> + Send + 'static {
         let Self { shared, state } = self.clone();
-        async move {
+        outline(async move {
             tokio::task::consume_budget().await;
             shared.end_leadership(&state, StepDownReason::Resigned, None).await;
-        }
+        })
     }
 
     /// Transfers the leadership to another voter, which must be campaigning. Returns when that voter leads.
@@ -326,7 +327,11 @@ impl Election {
     /// # Cancel safety
     /// See [`resign`](Self::resign).
     pub fn transfer(&self, to: impl IntoNodeName) -> impl Future<Output = Result<(), ElectionError>> + Send + 'static {
-        self.clone().transferred(to.into_node_name().map_err(invalid_name))
+        self.transfer_to(to.into_node_name().map_err(invalid_name))
+    }
+
+    fn transfer_to(&self, to: Result<NodeName, ElectionError>) -> Outlined<Result<(), ElectionError>> {
+        outline(self.clone().transferred(to))
     }
 
     async fn transferred(self, to: Result<NodeName, ElectionError>) -> Result<(), ElectionError> {

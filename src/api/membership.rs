@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use crate::api::collect::collect_timeout;
 use crate::api::node::operation::Operation;
+use crate::api::outline::outline;
 use crate::error::{ConnectError, SendError};
 use crate::id::{NodeId, NodeName};
 use crate::proto::membership::{self, Member};
@@ -194,14 +195,14 @@ impl Membership {
             }
         }
         let shared = self.shared.clone();
-        cooperative(async move {
+        outline(cooperative(async move {
             if shared.members.is_closed() {
                 return;
             }
             let notified = shared.query(|done| MemberCommand::Leave { done });
             let _close = Close(shared.clone());
             let _ = shared.in_runtime(|| timeout(LEAVE_TIMEOUT, notified)).await;
-        })
+        }))
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use tokio::task::coop::cooperative;
 
+use crate::api::outline::outline;
 use crate::control::trust::TrustUpdate;
 use crate::error::IdentityError;
 use crate::identity::{AllowList, Cookie, Identity, KeyFingerprint};
@@ -206,7 +207,7 @@ impl Trust {
     /// Checks all connections now, and closes those to peers that are no longer trusted.
     pub fn recheck(&self) -> impl Future<Output = TrustUpdate> + Send + 'static {
         let shared = self.shared.clone();
-        async move { shared.trust_changed().await }
+        outline(async move { shared.trust_changed().await })
     }
 
     /// Returns the fingerprint of the key in this node's certificate.
@@ -227,18 +228,18 @@ impl Trust {
     fn change<F>(
         &self,
         what: &'static str,
-        change: impl FnOnce(Arc<Shared>) -> F + Send + 'static,
+        change: impl FnOnce(Arc<Shared>) -> F + Send + Sync + 'static,
     ) -> impl Future<Output = Result<TrustUpdate, IdentityError>> + Send + 'static
     where
-        F: Future<Output = Result<bool, IdentityError>> + Send,
+        F: Future<Output = Result<bool, IdentityError>> + Send + Sync,
     {
         let shared = self.shared.clone();
-        cooperative(async move {
+        outline(cooperative(async move {
             if !change(shared.clone()).await? {
                 return Ok(TrustUpdate::default());
             }
             shared.event_log.trust_changed(&shared.id(), what);
             Ok(shared.trust_changed().await)
-        })
+        }))
     }
 }

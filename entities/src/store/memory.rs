@@ -9,7 +9,7 @@ use std::time::Duration;
 use distribute::Bytes;
 use tokio::time::sleep;
 
-use super::{Change, Row, Store, Write, load_batch};
+use super::{Change, Row, Store, SyncFuture, Write, impl_store, load_batch};
 use crate::error::StoreError;
 use crate::key::Key;
 use crate::lock;
@@ -155,8 +155,10 @@ impl Content {
     }
 }
 
-impl Store for MemoryStore {
-    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
+impl_store!(MemoryStore, SyncFuture);
+
+impl MemoryStore {
+    async fn read_rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
         let start = prefix.to_owned();
         let read = move |content: &mut Content| {
             let rows = content.rows.range(start.clone()..).take_while(|(name, _)| name.starts_with(&start));
@@ -166,13 +168,13 @@ impl Store for MemoryStore {
         self.run(kind, StoreOperation::Rows(prefix), read).await
     }
 
-    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
+    async fn swap_rows(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
         let owned = changes.to_vec();
         let swap = |content: &mut Content| owned.into_iter().map(|change| content.swap(change)).collect();
         self.run(kind, StoreOperation::Swap(changes), swap).await
     }
 
-    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
+    async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let owned = keys.to_vec();
         let load = move |content: &mut Content| {
             let state = |key: &Key| Ok::<_, Infallible>(content.states.get(key).and_then(|write| write.state.clone()));
@@ -182,7 +184,7 @@ impl Store for MemoryStore {
         self.run(kind, StoreOperation::Load(keys), load).await
     }
 
-    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
+    async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
         let owned = writes.to_vec();
         let save = |content: &mut Content| owned.into_iter().map(|write| content.save(write)).collect();
         self.run(kind, StoreOperation::Save(writes), save).await

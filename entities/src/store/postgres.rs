@@ -15,7 +15,7 @@ use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::types::{FromSql, ToSql, Type};
 use tokio_postgres::{Client, Config, NoTls, Socket};
 
-use super::{BATCH_SIZE, Change, Row, Store, Write, check_format};
+use super::{BATCH_SIZE, Change, Row, Store, Write, check_format, impl_store};
 use crate::error::{StoreError, explain};
 use crate::key::Key;
 use crate::{BoxFuture, lock};
@@ -144,6 +144,14 @@ impl PostgresStore {
     /// [`StoreError`] if the URL is invalid, if the database cannot be reached within 5 s or denies access, or if the
     /// tables have a newer format. The database is unchanged then.
     pub async fn connect(url: &str) -> Result<Self, StoreError> {
+        Self::connect_boxed(url).await
+    }
+
+    fn connect_boxed(url: &str) -> BoxFuture<'_, Result<Self, StoreError>> {
+        Box::pin(Self::connect_to_url(url))
+    }
+
+    async fn connect_to_url(url: &str) -> Result<Self, StoreError> {
         // The parser would read another URL as a name and a value, and quote it with its password.
         let scheme = url.split_once("://").map(|(scheme, _)| scheme).filter(|scheme| !scheme.contains(['=', ' ']));
         if let Some(scheme) = scheme.filter(|scheme| !["postgres", "postgresql"].contains(scheme)) {
@@ -249,8 +257,10 @@ fn store_error(error: tokio_postgres::Error) -> StoreError {
     }
 }
 
-impl Store for PostgresStore {
-    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
+impl_store!(PostgresStore, BoxFuture);
+
+impl PostgresStore {
+    async fn read_rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
         let rows = self.query(&self.0.rows, ROWS, &[(&kind, Type::TEXT), (&prefix, Type::TEXT)]).await?;
         let row = |row| {
             let version = value::<i64>(row, 1)?.cast_unsigned();
@@ -259,7 +269,7 @@ impl Store for PostgresStore {
         rows.iter().map(row).collect()
     }
 
-    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
+    async fn swap_rows(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
         let names: Vec<_> = changes.iter().map(|change| &change.name[..]).collect();
         let versions: Vec<_> = changes.iter().map(|change| change.version.cast_signed()).collect();
         let values: Vec<_> = changes.iter().map(|change| change.value.as_deref()).collect();
@@ -274,14 +284,14 @@ impl Store for PostgresStore {
         Ok(names.iter().map(|name| changed.contains(name)).collect())
     }
 
-    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
+    async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let (keys, size): (Vec<_>, _) = (keys.iter().map(|key| key.as_bytes()).collect(), BATCH_SIZE as i64);
         let arguments: &Arguments<'_> = &[(&kind, Type::TEXT), (&keys, Type::BYTEA_ARRAY), (&size, Type::INT8)];
         let rows = self.query(&self.0.states, LOAD, arguments).await?;
         Ok(column::<Option<Vec<u8>>>(&rows)?.into_iter().map(|state| state.map(Bytes::from)).collect())
     }
 
-    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
+    async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
         let names: Vec<_> = writes.iter().map(Write::shard_row).collect();
         let keys: Vec<_> = writes.iter().map(|write| write.key.as_bytes()).collect();
         let shards: Vec<_> = writes.iter().map(|write| i32::from(write.key.shard())).collect();

@@ -7,7 +7,8 @@ use distribute::error::{CallError, RegistryError};
 use distribute::rpc::{Call, ServiceHandle};
 use distribute::{Bytes, Node, NodeName};
 
-use super::{Change, DynStore, Row, Store, Write};
+use super::{Change, DynStore, Row, Store, Write, impl_store};
+use crate::BoxFuture;
 use crate::error::{StoreError, explain};
 use crate::key::Key;
 
@@ -58,7 +59,11 @@ impl RemoteStore {
     /// # Errors
     /// [`RegistryError::MethodTaken`] if the node already serves a store.
     pub async fn serve(node: &Node, store: impl Store) -> Result<ServiceHandle, RegistryError> {
-        node.serve(ServedServer::new(Server(Arc::new(store)))).await
+        Self::serve_boxed(node, Arc::new(store)).await
+    }
+
+    fn serve_boxed(node: &Node, store: Arc<dyn DynStore>) -> BoxFuture<'_, Result<ServiceHandle, RegistryError>> {
+        Box::pin(node.serve(ServedServer::new(Server(store))).into_future())
     }
 
     /// Returns the store that the node `server` serves, in any of its generations. It connects when it is used.
@@ -83,20 +88,22 @@ impl RemoteStore {
     }
 }
 
-impl Store for RemoteStore {
-    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
+impl_store!(RemoteStore, BoxFuture);
+
+impl RemoteStore {
+    async fn read_rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
         self.call(self.client.rows(kind.to_owned(), prefix.to_owned())).await
     }
 
-    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
+    async fn swap_rows(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
         self.call(self.client.swap(kind.to_owned(), changes.to_vec())).await
     }
 
-    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
+    async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
         self.call(self.client.load(kind.to_owned(), keys.to_vec())).await
     }
 
-    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
+    async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
         self.call(self.client.save(kind.to_owned(), writes.to_vec())).await
     }
 }

@@ -9,7 +9,7 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionB
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::{Change, Row, Store, Write, check_format, load_batch};
+use super::{Change, Row, Store, SyncFuture, Write, check_format, impl_store, load_batch};
 use crate::error::StoreError;
 use crate::key::Key;
 
@@ -68,7 +68,11 @@ impl SqliteStore {
     pub async fn open(path: impl AsRef<Path>) -> Result<Self, StoreError> {
         // SQLite gives some relative names a special meaning, such as `:memory:`.
         let path = std::path::absolute(path).map_err(|error| StoreError::InvalidLocation(error.to_string()))?;
-        spawn_blocking(|| Self::open_blocking(path)).await.map_err(stopped)?
+        Self::open_boxed(path).await
+    }
+
+    fn open_boxed(path: PathBuf) -> SyncFuture<'static, Result<Self, StoreError>> {
+        Box::pin(async { spawn_blocking(|| Self::open_blocking(path)).await.map_err(stopped)? })
     }
 
     fn open_blocking(path: PathBuf) -> Result<Self, StoreError> {
@@ -156,8 +160,10 @@ fn store_error(path: &Path, error: &rusqlite::Error) -> StoreError {
     }
 }
 
-impl Store for SqliteStore {
-    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
+impl_store!(SqliteStore, SyncFuture);
+
+impl SqliteStore {
+    async fn read_rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
         let arguments = [kind.to_owned(), prefix.to_owned()];
         let row = |row: &rusqlite::Row<'_>| {
             let (version, value): (i64, Vec<u8>) = (row.get(1)?, row.get(2)?);
@@ -167,7 +173,7 @@ impl Store for SqliteStore {
         self.run(TransactionBehavior::Deferred, read).await
     }
 
-    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
+    async fn swap_rows(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
         let (kind, changes) = (kind.to_owned(), changes.to_vec());
         let swap = move |connection: &Connection| {
             let swap = |Change { name, version, value }: &Change| {
@@ -186,7 +192,7 @@ impl Store for SqliteStore {
         self.run(TransactionBehavior::Immediate, swap).await
     }
 
-    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
+    async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let (kind, keys) = (kind.to_owned(), keys.to_vec());
         let load = move |connection: &Connection| {
             let mut statement = connection.prepare_cached(LOAD)?;
@@ -198,7 +204,7 @@ impl Store for SqliteStore {
         self.run(TransactionBehavior::Deferred, load).await
     }
 
-    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
+    async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
         let (kind, writes) = (kind.to_owned(), writes.to_vec());
         let save = move |connection: &Connection| {
             let (mut check, mut save) = (connection.prepare_cached(IS_OWNER)?, connection.prepare_cached(SAVE)?);

@@ -9,6 +9,7 @@ use std::task::Poll;
 use tokio::sync::OwnedMutexGuard;
 
 use super::Election;
+use crate::api::outline::outline;
 use crate::id::FencingToken;
 use crate::proto::election::StepDownReason;
 use crate::shared::Shared;
@@ -155,7 +156,7 @@ impl Lease {
     /// # Cancel safety
     /// This method is cancel safe.
     pub fn lost(&self) -> impl Future<Output = StepDownReason> + Send + 'static {
-        self.clone().until_lost()
+        outline(self.clone().until_lost())
     }
 
     async fn until_lost(self) -> StepDownReason {

@@ -382,9 +382,7 @@ impl NodeBuilder {
         self.start_boxed().await
     }
 
-    /// An `async fn` is compiled in each crate that awaits it. Behind this function, the start and the built-in services
-    /// are compiled once, in the library.
-    #[inline(never)]
+    /// Keeps the code of the start and of the built-in services [in the library](crate::api::outline).
     fn start_boxed(self) -> Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>> {
         Box::pin(self.bind_and_spawn())
     }

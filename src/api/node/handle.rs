@@ -10,6 +10,7 @@ use tokio::task::coop::cooperative;
 use crate::api::discovery::Joins;
 use crate::api::node::hooks::DrainHooks;
 use crate::api::node::operation::Operation;
+use crate::api::outline::outline;
 use crate::clock::now;
 use crate::error::RegistryError;
 use crate::id::{NodeId, NodeName};
@@ -113,7 +114,7 @@ impl Node {
     /// Dropping the future has no effect on the node.
     pub fn ready(&self) -> impl Future<Output = Result<(), RegistryError>> + Send + 'static {
         let shared = self.guard.shared.clone();
-        cooperative(async move { shared.names.wait_ready().await })
+        outline(cooperative(async move { shared.names.wait_ready().await }))
     }
 
     /// Returns whether this node is ready: see [`ready`](Self::ready).

@@ -14,6 +14,7 @@ use crate::api::message::types::Message;
 use crate::api::monitor::{Monitor, MonitorTarget};
 use crate::api::node::handle::Node;
 use crate::api::node::operation::Operation;
+use crate::api::outline::{Outlined, outline};
 use crate::api::registry::Registry;
 use crate::api::stats::{self, NodeStats};
 use crate::api::trust::Trust;
@@ -111,8 +112,12 @@ impl Node {
         name: impl Into<String>,
         voters: Voters,
     ) -> impl Future<Output = Result<Election, ElectionError>> + Send + 'static {
-        let (shared, name) = (self.shared().clone(), name.into());
-        cooperative(async move { Election::open(&shared, name, voters).await })
+        self.open_election(name.into(), voters)
+    }
+
+    fn open_election(&self, name: String, voters: Voters) -> Outlined<Result<Election, ElectionError>> {
+        let shared = self.shared().clone();
+        outline(cooperative(async move { Election::open(&shared, name, voters).await }))
     }
 
     /// Waits until each seed was tried once, and reports the results. At the timeout, unfinished seeds are
