@@ -120,7 +120,9 @@ impl NodeName {
 
     /// Returns the full name.
     pub fn as_str(&self) -> &str {
-        self.0.strip_suffix('.').unwrap_or(&self.0)
+        // Each comparison of names calls this, and `strip_suffix` is slow in debug builds.
+        let text = &*self.0;
+        if let [name @ .., b'.'] = text.as_bytes() { &text[..name.len()] } else { text }
     }
 
     /// Returns the part before `@`.

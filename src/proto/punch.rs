@@ -617,20 +617,19 @@ mod tests {
         node.set_relays(vec![name(250)]);
         node.observe(&name(250), address("203.0.113.1:5000"));
         let mut dials = Vec::new();
+        let peers: Vec<_> = (1..100).map(name).collect();
+        let mut addresses = vec![address("192.168.1.1:80"), address("127.0.0.1:80")];
+        addresses.extend((1..20).map(|port| SocketAddr::from(([198, 51, 100, 9], port))));
         for step in 0..10_000 {
             let now = start + step * Duration::from_millis(10);
             node.handle_timeout(now);
-            for peer in 1..100 {
-                let peer = name(peer);
-                let addresses = (1..20).map(|port| ([198, 51, 100, 9], port).into());
-                let addresses =
-                    [address("192.168.1.1:80"), address("127.0.0.1:80")].into_iter().chain(addresses).collect();
+            for peer in &peers {
                 if step % 100 == 0 {
-                    node.handle(&peer, Input::Disconnected, now);
+                    node.handle(peer, Input::Disconnected, now);
                 }
-                node.handle(&peer, Input::Relayed { rtt: RTT, local: Vec::new() }, now);
-                node.handle(&peer, Input::Candidates { is_hard_nat: false, addresses }, now);
-                node.handle(&peer, Input::Sync, now);
+                node.handle(peer, Input::Relayed { rtt: RTT, local: Vec::new() }, now);
+                node.handle(peer, Input::Candidates { is_hard_nat: false, addresses: addresses.clone() }, now);
+                node.handle(peer, Input::Sync, now);
             }
             while let Some(output) = node.poll_output() {
                 let Output::Dial { peer, addresses, .. } = output else { continue };
