@@ -1,12 +1,20 @@
-//! A node that the tests control. It is built against the released library and against the current one, so it may use
-//! newer API only with the feature `current`.
+//! A node that the tests control. It is built against each released library and against the current one, so it may use
+//! newer API only with the feature of that version, such as `since-0-1-1`.
 //!
 //! Each line of standard input is a command, and each line of standard output is its result as JSON. A command panics
 //! if it sees a wrong result. Commands wait without a time limit, because the tests have one.
 
 mod actors;
+#[cfg(feature = "since-0-1-1")]
+mod entities;
 mod load;
 mod names;
+#[cfg(feature = "since-0-1-1")]
+mod own_store;
+#[cfg(feature = "since-0-1-1")]
+mod request_streams;
+#[cfg(feature = "since-0-1-1")]
+mod shapes;
 mod stored;
 mod streams;
 mod traffic;
@@ -127,6 +135,12 @@ impl Program {
             ["actors", ref words @ ..] => return actors::run(node, words).await,
             ["types", ref words @ ..] => return types::run(node, words).await,
             ["streams", ref words @ ..] => return streams::run(node, words).await,
+            #[cfg(feature = "since-0-1-1")]
+            ["request-streams", ref words @ ..] => return request_streams::run(node, words).await,
+            #[cfg(feature = "since-0-1-1")]
+            ["entities", ref words @ ..] => return entities::run(node, words).await,
+            #[cfg(feature = "since-0-1-1")]
+            ["shapes", ref words @ ..] => return shapes::run(node, words).await,
             ["name", ref words @ ..] => return self.names.run(words).await,
             ["load", ref words @ ..] => return self.load.run(words).await,
             ["stored", ref words @ ..] => return stored::run(words),

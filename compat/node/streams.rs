@@ -1,4 +1,4 @@
-//! Streamed requests, which the released build lacks, and streams that break off.
+//! Streamed requests, which version 0.1.0 lacks, and streams that break off.
 
 use distribute::{Bytes, Method, Node, NodeName};
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ const ABORTED: Method<(), Bytes> = Method::new("aborted");
 /// The method `upload` without its streamed requests.
 const PLAIN: Method<(), ()> = Method::new("upload");
 
-#[cfg(feature = "current")]
+#[cfg(feature = "since-0-1-1")]
 const UPLOAD: Method<(), (), distribute::rpc::RequestStream<Bytes>> = Method::new("upload");
 
 pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
@@ -22,12 +22,12 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
         assert_eq!(responses.next().await, Some(Ok(Bytes::new())));
         Result::Ok(format!("{:?}", responses.next().await))
     };
-    #[cfg(feature = "current")]
+    #[cfg(feature = "since-0-1-1")]
     let others = json!({
         "upload": node.call_client_stream(&peer, UPLOAD, ()).await.unwrap_err().to_string(),
         "both": node.call_bidi_stream(&peer, UPLOAD, ()).await.unwrap_err().to_string(),
     });
-    #[cfg(not(feature = "current"))]
+    #[cfg(not(feature = "since-0-1-1"))]
     let others = json!({
         "upload": format!("{:?}", node.call(&peer, PLAIN, ()).await),
         "aborted": read(ABORTED).await?,
@@ -40,7 +40,7 @@ fn serve(node: &Node) -> Result {
         responses.send(Bytes::new()).await.unwrap();
         responses.send(vec![0; 17 << 20].into()).await.unwrap_err();
     })?;
-    #[cfg(feature = "current")]
+    #[cfg(feature = "since-0-1-1")]
     {
         node.handle_client_stream(UPLOAD, |(), _| async { panic!("no handler of {PLAIN} runs") })?;
         node.handle_stream(ABORTED, |(), mut responses| async move {
@@ -48,7 +48,7 @@ fn serve(node: &Node) -> Result {
             responses.abort("test");
         })?;
     }
-    #[cfg(not(feature = "current"))]
+    #[cfg(not(feature = "since-0-1-1"))]
     node.handle(PLAIN, |()| async { panic!("no handler runs") })?;
     Ok(Value::Null)
 }

@@ -19,7 +19,7 @@ const SINKS: Group<Note> = Group::new("sinks");
 const NEWS: Topic<String> = Topic::new("news");
 
 /// Sizes of payloads in bytes, from empty to several flow-control windows.
-const SIZES: [usize; 5] = [0, 100, 5_000, 200_000, 3 << 20];
+pub(crate) const SIZES: [usize; 5] = [0, 100, 5_000, 200_000, 3 << 20];
 
 #[distribute::service]
 trait Peer {
@@ -107,7 +107,7 @@ fn spawn_sink(mut mailbox: Mailbox<Note>) -> Address<Note> {
 }
 
 /// Returns bytes that depend on their position and on the size.
-fn payload(size: usize) -> Bytes {
+pub(crate) fn payload(size: usize) -> Bytes {
     (0..size).map(|at| ((at + size) % 251) as u8).collect()
 }
 

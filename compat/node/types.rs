@@ -65,7 +65,12 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
         "same": same.pay("Ann".into(), "Bob".into()).await?,
         "arguments": edited.pay("Bob".into(), "Ann".into()).await?,
         "fields": edited.start(Swapped { to: 2, from: 1 }).await?,
-        "bad request": short == Err(CallError::BadRequest),
-        "panicked": same.dynamic().await.err() == Some(CallError::Panicked),
+        "short": short.err().map(variant),
+        "dynamic": same.dynamic().await.err().map(variant),
     }))
+}
+
+/// Returns the name of the variant of an error, which an earlier version may lack.
+fn variant(error: CallError) -> String {
+    format!("{error:?}").chars().take_while(char::is_ascii_alphabetic).collect()
 }

@@ -22,6 +22,11 @@ pub(crate) enum Build {
     Current,
 }
 
+/// Returns whether [`Build::Released`] is version 0.1.0 in this run.
+pub(crate) fn is_first_release() -> bool {
+    std::env::var("COMPAT_RELEASE").expect("compat/check.sh runs the tests") == "0.1.0"
+}
+
 /// The working directory of all processes of a test, with their cookie.
 pub(crate) struct Cluster(TempDir);
 
@@ -133,6 +138,16 @@ impl Drop for Process {
         let lines: Vec<_> = log.lines().collect();
         println!("-- {self} ({:?})\n{}", self.build, lines[lines.len().saturating_sub(20)..].join("\n"));
     }
+}
+
+/// Runs a test with a cluster of a caller and a callee.
+pub(crate) fn call_between(caller: Build, callee: Build, test: impl FnOnce(&Process, &Process)) {
+    let cluster = Cluster::new();
+    let caller = cluster.start(caller, "caller", "");
+    let callee = cluster.join(callee, "callee", &caller, "");
+    test(&caller, &callee);
+    callee.stop();
+    caller.stop();
 }
 
 /// Waits until each node lists all others as alive.

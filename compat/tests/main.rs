@@ -1,5 +1,5 @@
-//! Processes of the released build and of the current build together. `compat/check.sh` builds them and runs these
-//! tests.
+//! Processes of a released build and of the current build together. `compat/check.sh` builds them, and runs these tests
+//! once for each release. It skips the modules whose names exclude that release.
 //!
 //! A test is a function of two builds, and runs in both orders. To cover another feature, add a command to the program
 //! in `compat/node`, and a function here.
@@ -31,8 +31,8 @@ mod actors;
 mod cluster;
 mod harness;
 mod large;
+mod only_0_1_0;
 mod rolling;
+mod since_0_1_1;
 mod stored;
-mod streams;
 mod tool;
-mod types;

@@ -1,0 +1,88 @@
+//! Hosts and callers of entities, on each kind of store.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use distribute::{Message, Node, NodeName};
+use distribute_entities::{Entities, EntityContext, PostgresStore, RemoteStore, SqliteStore, entity};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use crate::own_store::FileStore;
+use crate::{LONG, Result};
+
+/// With this many keys, each of two hosts has some.
+const KEYS: u64 = 40;
+
+#[derive(Default, Serialize, Deserialize, Message)]
+#[message(tag = "compat.journal")]
+pub(crate) struct Journal {
+    lines: Vec<String>,
+}
+
+#[entity]
+impl Journal {
+    /// Idempotent, because a busy machine can end a lease at any time.
+    #[idempotent]
+    pub(crate) fn append(&mut self, line: String) {
+        if self.lines.last() != Some(&line) {
+            self.lines.push(line);
+        }
+    }
+
+    #[idempotent]
+    fn delete(&mut self, context: &EntityContext) {
+        self.lines.clear();
+        context.delete();
+    }
+
+    /// Returns the host and the lines.
+    #[idempotent]
+    fn read(&self, context: &EntityContext) -> (NodeName, Vec<String>) {
+        (context.node().name().clone(), self.lines.clone())
+    }
+}
+
+pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
+    let journals = Entities::<Journal>::new(node);
+    match *words {
+        ["serve"] => drop(RemoteStore::serve(node, SqliteStore::open("entities.db").await?).await?),
+        ["host", ref store @ ..] => {
+            let hosting = match *store {
+                ["sqlite"] => journals.host(SqliteStore::open("entities.db").await?),
+                ["served", server] => journals.host(RemoteStore::new(node, &server.parse()?)),
+                ["postgres", url] => journals.host(PostgresStore::connect(url).await?),
+                ["own"] => journals.host(FileStore),
+                _ => panic!("unknown store {store:?}"),
+            };
+            hosting.balance_delay(Duration::ZERO).max_moves(1024).await?;
+        }
+        ["shards"] => return Ok(json!(journals.stats().ok_or("no host")?.shards)),
+        ["append", line] => {
+            let calls = (0..KEYS).map(|key| journals.get(key).append(line.to_owned()).timeout(LONG).into_future());
+            for result in JoinSet::from_iter(calls).join_all().await {
+                result?;
+            }
+        }
+        ["delete"] => {
+            let calls = (0..KEYS).map(|key| journals.get(key).delete().timeout(LONG).into_future());
+            for result in JoinSet::from_iter(calls).join_all().await {
+                result?;
+            }
+        }
+        // Checks the lines of all keys, and returns their hosts.
+        ["expect", ref expected @ ..] => {
+            let calls = (0..KEYS).map(|key| journals.get(key).read().timeout(LONG).into_future());
+            let mut hosts = BTreeSet::new();
+            for result in JoinSet::from_iter(calls).join_all().await {
+                let (host, lines) = result?;
+                assert_eq!(lines, expected);
+                hosts.insert(host);
+            }
+            return Ok(json!(hosts));
+        }
+        _ => panic!("unknown command {words:?}"),
+    }
+    Ok(Value::Null)
+}

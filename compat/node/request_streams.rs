@@ -1,0 +1,74 @@
+//! Streams of requests, streams in both directions, and their interruption by either side.
+
+use distribute::error::CallError;
+use distribute::rpc::{RequestStream, StreamSender};
+use distribute::{Bytes, Node, NodeName};
+use serde_json::Value;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::Result;
+use crate::traffic::{SIZES, payload};
+
+#[distribute::service]
+trait Pipes {
+    async fn upload(&self, content: RequestStream<Bytes>) -> Option<usize> {
+        let mut received = Vec::new();
+        content.into_reader().read_to_end(&mut received).await.ok()?;
+        assert!(received == payload(received.len()));
+        Some(received.len())
+    }
+
+    async fn echo(&self, requests: RequestStream<Bytes>, responses: StreamSender<Bytes>) {
+        echo(requests, responses).await;
+    }
+
+    async fn abort(&self, responses: StreamSender<Bytes>) {
+        responses.abort("deliberate abort");
+    }
+
+    async fn too_large(&self, responses: StreamSender<Bytes>) {
+        let mut responses = responses;
+        responses.send(vec![0; 17 << 20].into()).await.unwrap_err();
+    }
+}
+
+impl Pipes for () {}
+
+async fn echo(mut requests: RequestStream<Bytes>, mut responses: StreamSender<Bytes>) {
+    while let Some(request) = requests.next().await {
+        responses.send(request.unwrap()).await.unwrap();
+    }
+}
+
+pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
+    let [callee] = *words else {
+        node.serve(PipesServer::new(())).await?;
+        return Ok(Value::Null);
+    };
+    let pipes = PipesClient::new(node, callee.parse::<NodeName>()?);
+
+    for size in SIZES {
+        let (content, received) = pipes.upload().await?;
+        let mut content = content.into_writer();
+        content.write_all(&payload(size)).await?;
+        content.shutdown().await?;
+        assert_eq!(received.await?, Some(size));
+    }
+
+    let (mut requests, mut responses) = pipes.echo().await?;
+    for size in SIZES {
+        requests.send(payload(size)).await?;
+        assert!(responses.next().await == Some(Ok(payload(size))));
+    }
+    requests.finish()?;
+    assert_eq!(responses.next().await, None);
+
+    let (content, received) = pipes.upload().await?;
+    drop(content);
+    assert!(matches!(received.await, Err(CallError::StreamInterrupted { .. })));
+
+    let aborted = pipes.abort().await?.next().await.ok_or("the stream looks complete")?;
+    assert!(aborted.unwrap_err().to_string().contains("deliberate abort"));
+    assert_eq!(pipes.too_large().await?.next().await, Some(Err(CallError::ResponseTooLarge)));
+    Ok(Value::Null)
+}
