@@ -11,8 +11,8 @@ skip() { echo "SKIPPED: $*" >&2; exit 77; }
 
 if [ "${1-}" != --inside ]; then
     for tool in curl ip unshare; do command -v "$tool" >/dev/null || skip "there is no $tool"; done
-    # With the examples, so that both use the same build of the library.
-    cargo build --quiet --locked --package gateway --package distribute-examples --bin gateway || exit
+    # With `--workspace`, Cargo uses the library that `cargo test` has built.
+    cargo build --quiet --locked --workspace --bin gateway || exit
     # All processes and devices end with these namespaces.
     own=(--net --mount --pid --fork --kill-child)
     trial='mount -t tmpfs none /run && ip link add test type bridge && ip address add fd00::1/64 dev test'

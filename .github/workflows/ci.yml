@@ -4,6 +4,9 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -18,7 +21,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # contains the released commit
+          fetch-depth: 0 # contains the released commits
       - uses: dtolnay/rust-toolchain@stable
         with:
           components: clippy, rustfmt
@@ -30,6 +33,19 @@ jobs:
           sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
           sudo modprobe --all bridge veth nf_tables nft_chain_nat nft_masq nft_nat
       - run: .ci/run
+        env:
+          FORBID_SKIPS: "1"
+
+  long:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: dtolnay/rust-toolchain@stable
+      - run: .ci/long
         env:
           FORBID_SKIPS: "1"
 
@@ -57,12 +73,16 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
       - run: cargo install --locked cargo-semver-checks
       # `--release-type minor` forbids breaking changes, whatever the version number says. `pieces` is not public.
-      - name: Compare the API with the released commit
+      - name: Compare the API with each release
         run: |
-          for features in aws-lc-rs,macros,metrics,sim,tower aws-lc-rs,macros ring; do
-            cargo semver-checks --package distribute --baseline-rev "$(cat compat/released)" --release-type minor \
-              --only-explicit-features --features "$features"
+          for commit in $(cut -d ' ' -f 2 compat/releases); do
+            for features in aws-lc-rs,macros,metrics,sim,tower aws-lc-rs,macros ring; do
+              cargo semver-checks --package distribute --baseline-rev "$commit" --release-type minor \
+                --only-explicit-features --features "$features"
+            done
           done
+          cargo semver-checks --package distribute-entities --baseline-rev "$commit" --release-type minor \
+            --default-features --features metrics,postgres
 
   ring:
     runs-on: ubuntu-latest

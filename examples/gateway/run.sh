@@ -7,8 +7,8 @@
 cd "$(dirname "$0")/../.."
 . examples/common/cluster.sh
 
-# With the examples, so that both use the same build of the library.
-cargo build --quiet --locked --package gateway --package distribute-examples --bin gateway --bin node
+# With `--workspace`, Cargo uses the library that `cargo test` has built.
+cargo build --quiet --locked --workspace --bin gateway --bin node
 began=$SECONDS
 
 # The entry point and the probes are taken from the deployment files.

@@ -1,7 +1,7 @@
 //! Seeded simulation of many voters with a virtual clock. It checks that a leader is elected whenever that is possible,
 //! and after every event that there is at most one.
 //!
-//! `SEEDS=5000 cargo test --lib election::tests::sim -- --nocapture` runs the long search, `SEED=n` replays one seed,
+//! `SEEDS=5000 cargo unit election::tests::sim -- --nocapture` runs the long search, `SEED=n` replays one seed,
 //! and `TRACE=1` prints the events.
 
 use std::collections::{BTreeMap, BTreeSet};

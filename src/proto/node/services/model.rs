@@ -1,7 +1,7 @@
 //! Random commands and faults, compared with a simple model: a handle owns a name from the notification that it was
 //! registered until the notification that it was lost.
 //!
-//! `SEEDS=2000 cargo test --release --lib random_histories -- --nocapture` runs 2000 histories.
+//! `SEEDS=2000 cargo unit --release random_histories -- --nocapture` runs 2000 histories.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
