@@ -53,7 +53,7 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
                 ["sqlite"] => journals.host(SqliteStore::open("entities.db").await?),
                 ["served", server] => journals.host(RemoteStore::new(node, &server.parse()?)),
                 ["postgres", url] => journals.host(PostgresStore::connect(url).await?),
-                ["own"] => journals.host(FileStore),
+                ["own"] => journals.host(FileStore::default()),
                 _ => panic!("unknown store {store:?}"),
             };
             hosting.balance_delay(Duration::ZERO).max_moves(1024).await?;

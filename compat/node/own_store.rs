@@ -1,103 +1,108 @@
 //! A store as a user writes it: with only the four methods of 0.1.1, and with literals of its structs.
 
-use std::fs::{self, File};
-use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::collections::{BTreeMap, HashMap};
+use std::fs::File;
+use std::io::{Read, Seek, SeekFrom, Write as _};
+use std::sync::Mutex;
 
 use distribute::Bytes;
 use distribute_entities::store::{Change, Row, Store, Write};
 use distribute_entities::{Key, StoreError};
+use serde::{Deserialize, Serialize};
 
-/// Keeps each kind in a directory, with a file for each row and each state.
-pub(crate) struct FileStore;
+/// Keeps each kind in a log of JSON lines, which all processes replay. Unlike replacing a file, appending does not wait for
+/// the disk.
+#[derive(Default)]
+pub(crate) struct FileStore(Mutex<HashMap<String, Content>>);
 
-/// The locked directory of a kind.
-struct Files {
-    directory: PathBuf,
-    _lock: File,
+#[derive(Serialize, Deserialize)]
+enum Entry {
+    Swap { name: String, version: u64, value: Option<Bytes> },
+    Save(Write),
 }
 
-impl Files {
-    fn lock(kind: &str) -> Self {
-        let lock = File::create("store.lock").unwrap();
-        lock.lock().unwrap();
-        fs::create_dir_all(kind).unwrap();
-        Self { directory: kind.into(), _lock: lock }
-    }
+#[derive(Default)]
+struct Content {
+    /// Length of the replayed lines, in bytes.
+    len: u64,
+    rows: BTreeMap<String, Row>,
+    writes: HashMap<Key, Write>,
+}
 
-    fn path(&self, name: &str) -> PathBuf {
-        self.directory.join(name.replace('/', "-"))
-    }
-
-    fn read(&self, name: &str) -> Option<Vec<u8>> {
-        match fs::read(self.path(name)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
-            bytes => Some(bytes.unwrap()),
-        }
-    }
-
-    /// A killed process leaves the old content or the new one.
-    fn write(&self, name: &str, content: &[u8]) {
-        fs::write("store.new", content).unwrap();
-        fs::rename("store.new", self.path(name)).unwrap();
-    }
-
-    fn row(&self, name: &str) -> Option<Row> {
-        let content = self.read(name)?;
-        let (version, value) = content.split_first_chunk().unwrap();
-        Some(Row { name: name.to_owned(), version: u64::from_be_bytes(*version), value: value.to_vec().into() })
-    }
-
+impl Content {
     fn version(&self, name: &str) -> u64 {
-        self.row(name).map_or(0, |row| row.version)
+        self.rows.get(name).map_or(0, |row| row.version)
     }
 
-    fn last_write(&self, key: &Key) -> Option<Write> {
-        Some(serde_json::from_slice(&self.read(&format!("{key}.json"))?).unwrap())
+    /// Returns whether the entry is accepted.
+    fn apply(&mut self, entry: Entry) -> bool {
+        match entry {
+            Entry::Swap { name, version, .. } if self.version(&name) != version => false,
+            Entry::Swap { name, value: None, .. } => self.rows.remove(&name).is_some(),
+            Entry::Swap { name, version, value: Some(value) } => {
+                self.rows.insert(name.clone(), Row { name, version: version + 1, value });
+                true
+            }
+            Entry::Save(write) if self.version(&write.shard_row()) != write.epoch => false,
+            Entry::Save(write) => {
+                let Write { key, epoch, sequence, state: _ } = &write;
+                if self.writes.get(key).is_none_or(|last| (last.epoch, last.sequence) < (*epoch, *sequence)) {
+                    self.writes.insert(key.clone(), write);
+                }
+                true
+            }
+        }
+    }
+}
+
+impl FileStore {
+    /// Locks the log of a kind, and replays the lines of other processes.
+    fn with_log<T>(&self, kind: &str, work: impl FnOnce(&mut Content, File) -> T) -> T {
+        let mut kinds = self.0.lock().unwrap();
+        let content = kinds.entry(kind.to_owned()).or_default();
+        let mut file = File::options().read(true).append(true).create(true).open(kind).unwrap();
+        file.lock().unwrap();
+        file.seek(SeekFrom::Start(content.len)).unwrap();
+        let mut lines = String::new();
+        file.read_to_string(&mut lines).unwrap();
+        for line in lines.split_inclusive('\n') {
+            if line.ends_with('\n') {
+                content.apply(serde_json::from_str(line).unwrap());
+                content.len += line.len() as u64;
+            } else {
+                // Its process was killed.
+                file.set_len(content.len).unwrap();
+            }
+        }
+        work(content, file)
     }
 
-    fn swap(&self, Change { name, version, value }: &Change) -> bool {
-        if self.version(name) != *version {
-            return false;
-        }
-        let Some(value) = value else { return fs::remove_file(self.path(name)).is_ok() };
-        self.write(name, &[&(version + 1).to_be_bytes(), &value[..]].concat());
-        true
-    }
-
-    fn save(&self, write: &Write) -> bool {
-        let Write { key, epoch, sequence, state: _ } = write;
-        if self.version(&write.shard_row()) != *epoch {
-            return false;
-        }
-        if self.last_write(key).is_none_or(|last| (last.epoch, last.sequence) < (*epoch, *sequence)) {
-            self.write(&format!("{key}.json"), &serde_json::to_vec(write).unwrap());
-        }
-        true
+    fn append(&self, kind: &str, entries: Vec<Entry>) -> Vec<bool> {
+        let lines: String = entries.iter().map(|entry| serde_json::to_string(entry).unwrap() + "\n").collect();
+        self.with_log(kind, |content, mut file| {
+            file.write_all(lines.as_bytes()).unwrap();
+            content.len += lines.len() as u64;
+            entries.into_iter().map(|entry| content.apply(entry)).collect()
+        })
     }
 }
 
 impl Store for FileStore {
     async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
-        let files = Files::lock(kind);
-        let names = fs::read_dir(kind).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
-        let prefix = prefix.replace('/', "-");
-        let names = names.filter(|name| name.starts_with(&prefix) && !name.ends_with(".json"));
-        Ok(names.filter_map(|name| files.row(&name.replace('-', "/"))).collect())
+        let has_prefix = |row: &&Row| row.name.starts_with(prefix);
+        Ok(self.with_log(kind, |content, _| content.rows.values().filter(has_prefix).cloned().collect()))
     }
 
     async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
-        let files = Files::lock(kind);
-        Ok(changes.iter().map(|change| files.swap(change)).collect())
+        let entry = |Change { name, version, value }| Entry::Swap { name, version, value };
+        Ok(self.append(kind, changes.iter().cloned().map(entry).collect()))
     }
 
     async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        let files = Files::lock(kind);
-        Ok(keys.iter().map(|key| files.last_write(key)?.state).collect())
+        Ok(self.with_log(kind, |content, _| keys.iter().map(|key| content.writes.get(key)?.state.clone()).collect()))
     }
 
     async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
-        let files = Files::lock(kind);
-        Ok(writes.iter().map(|write| files.save(write)).collect())
+        Ok(self.append(kind, writes.iter().cloned().map(Entry::Save).collect()))
     }
 }
