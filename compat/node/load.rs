@@ -93,8 +93,9 @@ impl Load {
             ["stop"] => {
                 context.stop.send_replace(true);
                 std::mem::take(&mut self.tasks).join_all().await;
-                let registry = node.stats().registry;
-                assert_eq!((registry.conflicts, registry.lost), (0, 0), "names had two owners");
+                // `conflicts` also counts a grant of the lock that overtakes the news of its release. The file and the lists
+                // of tickets show whether there were two owners.
+                assert_eq!(node.stats().registry.lost, 0, "names had two owners");
                 return Ok(json!(*context.progress.borrow()));
             }
             ["journal"] => return Ok(json!(*self.journal.0.lock().unwrap())),
