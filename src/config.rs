@@ -87,6 +87,8 @@ pub struct Config {
     /// then fails with [`SendError::Codec`](crate::error::SendError::Codec) or
     /// [`SendError::TooLarge`](crate::error::SendError::TooLarge). Calls, replies and broadcasts are always encoded.
     pub encode_local: bool,
+    /// Set by the builder.
+    pub(crate) strict_names: bool,
     /// Serves the [inspection](crate::inspect) of this node to the other nodes, for tools and dashboards. Default true.
     /// While it is not used, it only costs the memory of the latest 512 events.
     pub inspection: bool,
@@ -127,6 +129,7 @@ impl Default for Config {
             mailbox_capacity: 1024,
             event_capacity: 1024,
             encode_local: false,
+            strict_names: false,
             inspection: true,
             management: false,
             connection: ConnectionConfig::default(),

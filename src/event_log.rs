@@ -3,8 +3,9 @@
 //! The targets, messages and fields are documented in `docs/operations.md`. Payloads, metadata and secrets are never
 //! logged.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt::{Debug, Display};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,6 +41,9 @@ pub(crate) mod target {
 /// Minimum interval between warnings about events that peers can cause at will. The others are logged at debug level.
 const WARN_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Maximum number of different guesses that a node logs. Peers choose the names in them.
+const MAX_GUESSES: usize = 1024;
+
 /// Counters of notable events since the node's start. All values only increase.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -61,6 +65,9 @@ pub struct EventStats {
     pub undecodable_messages: u64,
     /// Publications that subscriptions of this node could not decode.
     pub undecodable_publications: u64,
+    /// Messages, calls and stored states whose type this node has read with a guess: see
+    /// [`strict_names`](crate::node::NodeBuilder::strict_names).
+    pub guessed_values: u64,
     /// Handlers of this node that panicked or whose responses could not be encoded, including handlers of casts.
     pub handler_panics: u64,
     /// Panics of actors of this node.
@@ -139,6 +146,9 @@ pub(crate) struct EventLog {
     frames_skipped: AtomicU64,
     undecodable_messages: AtomicU64,
     undecodable_publications: AtomicU64,
+    guessed_values: AtomicU64,
+    /// Hashes of the guesses that were logged.
+    guesses: Mutex<BTreeSet<u64>>,
     handler_panics: AtomicU64,
     actor_panics: AtomicU64,
     actor_restarts: AtomicU64,
@@ -272,6 +282,7 @@ impl EventLog {
             frames_skipped: count(&self.frames_skipped),
             undecodable_messages: count(&self.undecodable_messages),
             undecodable_publications: count(&self.undecodable_publications),
+            guessed_values: count(&self.guessed_values),
             handler_panics: count(&self.handler_panics),
             actor_panics: count(&self.actor_panics),
             actor_restarts: count(&self.actor_restarts),
@@ -434,7 +445,22 @@ impl EventLog {
 
     pub(crate) fn publication_undecodable(&self, from: &NodeId, topic: &str, reason: &str) {
         count(&self.undecodable_publications);
-        tracing::debug!(target: target::MESSAGE, topic, %from, reason, "undecodable publication");
+        warn_limited!(self.messages, target: target::MESSAGE, topic, %from, reason, "undecodable publication");
+    }
+
+    pub(crate) fn count_guessed_value(&self) {
+        count(&self.guessed_values);
+    }
+
+    /// Logs a guess, unless it was logged before.
+    pub(crate) fn guess(&self, path: &str, guess: &str) {
+        let mut hasher = DefaultHasher::new();
+        (path, guess).hash(&mut hasher);
+        let mut logged = lock(&self.guesses);
+        if logged.len() < MAX_GUESSES && logged.insert(hasher.finish()) {
+            drop(logged);
+            tracing::warn!(target: target::MESSAGE, path, guess, "type is read with a guess");
+        }
     }
 
     pub(crate) fn call_rejected(&self, caller: &NodeId, method: &str, status: CallStatus) {

@@ -17,8 +17,8 @@
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), distribute::Error> {
 //! let cookie = Cookie::generate(); // on several hosts: Cookie::load_or_generate("cluster.cookie")?
-//! let shop = Node::builder("shop@127.0.0.1:0").cookie(cookie.clone()).start().await?;
-//! let desk = Node::builder("desk@127.0.0.1:0").cookie(cookie).join(shop.name()).start().await?;
+//! let shop = Node::builder("shop@127.0.0.1:0").strict_names().cookie(cookie.clone()).start().await?;
+//! let desk = Node::builder("desk@127.0.0.1:0").strict_names().cookie(cookie).join(shop.name()).start().await?;
 //! desk.ready().await?;
 //!
 //! // A mailbox receives messages of one type. Other nodes find it by its name.
@@ -611,7 +611,7 @@ pub mod __private {
 
     pub use crate::api::message::coder::{Coder, Fallback, Probe, Sendable};
     pub use crate::api::message::standard::combined_version;
-    pub use crate::api::message::types::marker_tag;
+    pub use crate::api::message::types::{holes, marker_tag};
     pub use crate::api::rpc::actor_client::ActorClient;
     pub use crate::api::rpc::service::{Client, Methods};
     pub use crate::api::rpc::{
@@ -619,6 +619,7 @@ pub mod __private {
         Service, StreamingCall,
     };
     pub use crate::codec::shape::{Layout, MessageLayout, Trace};
+    pub use crate::codec::{Cold, Encoded, Stop, as_stored};
     pub use crate::error::CodecError;
 }
 

@@ -30,7 +30,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 use crate::budget::MemoryShare;
+use crate::codec::NAMED;
 use crate::config::Config;
+use crate::error::CodecError;
 use crate::id::{NodeId, NodeName, Source};
 use crate::proto::monitor::{DownReason, MonitorId};
 use crate::proto::peer::VerifiedPeer;
@@ -135,6 +137,8 @@ pub(crate) struct Session {
     pub(crate) accepts_mailbox_calls: bool,
     /// Whether the peer accepts failures with an explanation.
     pub(crate) accepts_shapes: bool,
+    /// Whether the peer reads named bodies, and reads other shapes as serde_json would.
+    pub(crate) accepts_named: bool,
     /// Whether the peer accepts streamed requests, and a QUIC stream for each streaming call.
     pub(crate) accepts_streams: bool,
     mailbox_calls: MailboxCalls,
@@ -188,7 +192,8 @@ impl Session {
         node: Weak<dyn SessionNode>,
     ) -> Arc<Self> {
         let outbox = Outbox::new(config, peer);
-        let calls = CallQueue::new(config.quic.call_streams, SentSchemas::new(peer.accepts_shapes));
+        let calls =
+            CallQueue::new(config.quic.call_streams, SentSchemas::new(peer.accepts_shapes, config.strict_names));
         let blocked_meter = BlockedMeter::new(peer.id.clone());
         Arc::new(Self {
             id,
@@ -206,6 +211,7 @@ impl Session {
             calls: SessionCalls::new(config, &blocked_meter),
             accepts_mailbox_calls: peer.accepts_mailbox_calls,
             accepts_shapes: peer.accepts_shapes,
+            accepts_named: peer.accepts_named,
             accepts_streams: peer.accepts_streams,
             mailbox_calls: MailboxCalls::default(),
             blocked_meter,
@@ -517,6 +523,12 @@ impl Session {
     }
 
     // Used by connections to receive.
+
+    /// Returns an error if the peer lacks the codec of a schema.
+    #[inline]
+    pub(crate) fn check_codec(&self, schema: &Schema) -> Result<(), CodecError> {
+        if schema.codec == NAMED && !self.accepts_named { Err(CodecError::UnknownCodec(NAMED)) } else { Ok(()) }
+    }
 
     /// Reserves memory for a schema that the peer declares, and `more` bytes, until the session is dropped. The plans for
     /// its shape use the same budget.

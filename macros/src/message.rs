@@ -1,13 +1,10 @@
 //! `#[derive(Message)]`
 
-use proc_macro2::{Span, TokenStream};
+use proc_macro2::{TokenStream, TokenTree};
 use quote::quote;
 use syn::meta::ParseNestedMeta;
 use syn::spanned::Spanned;
-use syn::{
-    Attribute, Data, DeriveInput, Error, Expr, ExprPath, Field, Fields, GenericParam, LitBool, LitInt, LitStr, Path,
-    Result,
-};
+use syn::{Data, DeriveInput, Error, ExprPath, GenericParam, LitBool, LitInt, LitStr, Path, Result};
 
 use crate::layout;
 
@@ -23,6 +20,8 @@ pub(crate) struct Options {
     shape: Option<LitBool>,
     /// Type parameters that need not be messages.
     markers: Vec<syn::Ident>,
+    /// For each field of a struct that serde reads: whether it has a default.
+    defaults: Vec<bool>,
 }
 
 impl Options {
@@ -85,6 +84,16 @@ impl Options {
                 ) -> ::core::result::Result<Self, #krate::__private::CodecError> {
                     <#previous as #krate::Message>::decode(body, version).map(::core::convert::Into::into)
                 }
+
+                fn from_cold(
+                    cold: &mut #krate::__private::Cold<'_, '_>,
+                    version: u32,
+                ) -> ::core::result::Result<Self, #krate::__private::Stop> {
+                    if version >= <Self as #krate::Message>::VERSION {
+                        return cold.read();
+                    }
+                    <#previous as #krate::Message>::from_cold(cold, version).map(::core::convert::Into::into)
+                }
             }
         });
         let previous = self.previous.iter();
@@ -108,12 +117,13 @@ impl Options {
     fn layout(&self, nested: &TokenStream, more: &TokenStream) -> TokenStream {
         let (krate, has_shape) = (self.krate(), self.shape.as_ref().is_none_or(LitBool::value));
         let import = layout::import(&krate);
+        let defaults = &self.defaults;
         quote! {
             const HAS_SHAPE: bool = #has_shape;
 
             fn layout() -> #krate::__private::Layout {
                 #import
-                #krate::__private::Layout::derived::<Self>().with_nested(#nested) #more
+                #krate::__private::Layout::derived::<Self>().with_nested(#nested).with_defaults(&[#(#defaults),*]) #more
             }
         }
     }
@@ -161,7 +171,11 @@ pub(crate) fn derive(input: &DeriveInput) -> Result<TokenStream> {
     for attribute in input.attrs.iter().filter(|attribute| attribute.path().is_ident("message")) {
         attribute.parse_nested_meta(|meta| options.read(&meta))?;
     }
-    check_serde(input)?;
+    if let Data::Struct(data) = &input.data {
+        let read = data.fields.iter().filter(|field| !has_serde_option(&field.attrs, &["skip", "skip_deserializing"]));
+        let has_default = |attributes| has_serde_option(attributes, &["default"]);
+        options.defaults = read.map(|field| has_default(&field.attrs) || has_default(&input.attrs)).collect();
+    }
     let (name, krate) = (&input.ident, options.krate());
     let mut generics = input.generics.clone();
     if let Some(lifetime) = generics.lifetimes().next() {
@@ -258,114 +272,9 @@ fn generic_items(
     })
 }
 
-/// Rejects serde attributes with which a format without field names reads other values than it writes.
-fn check_serde(input: &DeriveInput) -> Result<()> {
-    let mut errors = Errors::default();
-    check_tagging(&serde_options(&input.attrs), &mut errors);
-    match &input.data {
-        Data::Struct(data) => check_fields(&data.fields, &mut errors),
-        Data::Enum(data) => {
-            let mut skipped = None;
-            for variant in &data.variants {
-                let options = serde_options(&variant.attrs);
-                check_skips(&options, &mut errors);
-                check_tagging(&options, &mut errors);
-                if options.iter().any(|(option, _)| option == "skip" || option == "skip_deserializing") {
-                    skipped = Some(&variant.ident);
-                } else if let Some(before) = skipped.take() {
-                    let message = format!(
-                        "variants after the skipped variant `{before}` are read as other variants; \
-                         move `{before}` to the end of the enum"
-                    );
-                    errors.push(variant.ident.span(), message);
-                }
-                check_fields(&variant.fields, &mut errors);
-            }
-        }
-        Data::Union(_) => {}
-    }
-    errors.finish()
-}
-
-fn check_tagging(options: &[(String, Span)], errors: &mut Errors) {
-    for (option, span) in options {
-        match &**option {
-            "untagged" | "tag" | "content" => errors.push(
-                *span,
-                format!("`{option}` needs a format with field names; remove it: the variant is encoded as a number"),
-            ),
-            _ => {}
-        }
-    }
-}
-
-fn check_fields(fields: &Fields, errors: &mut Errors) {
-    for Field { attrs, .. } in fields {
-        let options = serde_options(attrs);
-        for (option, span) in &options {
-            match &**option {
-                "skip_serializing_if" => {
-                    let message = "`skip_serializing_if` omits the field without a trace, so the receiver reads the next \
-                                   field in its place; remove it, or use `skip` to never send the field";
-                    errors.push(*span, message.into());
-                }
-                "flatten" => {
-                    let message = "`flatten` needs a format with field names; remove it, and keep the fields in a struct \
-                                   of their own";
-                    errors.push(*span, message.into());
-                }
-                _ => {}
-            }
-        }
-        check_skips(&options, errors);
-    }
-}
-
-/// `skip_serializing` and `skip_deserializing` have to come together, as `skip`.
-fn check_skips(options: &[(String, Span)], errors: &mut Errors) {
-    let find = |name: &str| options.iter().find(|(option, _)| option == name).map(|(_, span)| *span);
-    let (alone, span) = match (find("skip_serializing"), find("skip_deserializing")) {
-        (Some(span), None) => ("skip_serializing", span),
-        (None, Some(span)) => ("skip_deserializing", span),
-        _ => return,
-    };
-    errors.push(span, format!("with `{alone}` alone, the receiver reads other fields than were sent; use `skip`"));
-}
-
-/// Returns the names in `#[serde(..)]` attributes.
-fn serde_options(attributes: &[Attribute]) -> Vec<(String, Span)> {
-    let mut options = Vec::new();
-    for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident("serde")) {
-        // Serde's own derive reports attributes that cannot be parsed.
-        let _ = attribute.parse_nested_meta(|meta| {
-            options.extend(meta.path.get_ident().map(|ident| (ident.to_string(), ident.span())));
-            if meta.input.peek(syn::Token![=]) {
-                meta.value()?.parse::<Expr>()?;
-            } else if meta.input.peek(syn::token::Paren) {
-                let content;
-                syn::parenthesized!(content in meta.input);
-                content.parse::<TokenStream>()?;
-            }
-            Ok(())
-        });
-    }
-    options
-}
-
-/// Collects errors, so that the compiler reports all at once.
-#[derive(Default)]
-struct Errors(Option<Error>);
-
-impl Errors {
-    fn push(&mut self, span: Span, message: String) {
-        let error = Error::new(span, message);
-        match &mut self.0 {
-            Some(errors) => errors.combine(error),
-            None => self.0 = Some(error),
-        }
-    }
-
-    fn finish(self) -> Result<()> {
-        self.0.map_or(Ok(()), Err)
-    }
+fn has_serde_option(attributes: &[syn::Attribute], names: &[&str]) -> bool {
+    let lists = attributes.iter().filter_map(|attribute| attribute.meta.require_list().ok());
+    // The values of all options are strings, so each word is the name of an option.
+    let mut tokens = lists.filter(|list| list.path.is_ident("serde")).flat_map(|list| list.tokens.clone());
+    tokens.any(|token| matches!(token, TokenTree::Ident(word) if names.iter().any(|name| word == name)))
 }

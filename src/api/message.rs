@@ -2,6 +2,7 @@
 
 pub(crate) mod coder;
 pub(crate) mod envelope;
+mod guesses;
 mod layout;
 pub(crate) mod mailbox;
 pub(crate) mod reading;

@@ -73,6 +73,7 @@ use crate::wire::DecodeFailure;
 /// | `distribute_messages_undeliverable_total` | counter | Messages received for closed mailboxes |
 /// | `distribute_messages_undecodable_total` | counter | Messages that could not be decoded |
 /// | `distribute_publications_undecodable_total` | counter | Publications that could not be decoded |
+/// | `distribute_values_guessed_total` | counter | Values of another build that were read with a guess |
 /// | `distribute_handshakes_accepted_total` | counter | Incoming handshakes accepted |
 /// | `distribute_handshakes_failed_total` | counter | Incoming handshakes that failed |
 /// | `distribute_handshakes_rejected_total` | counter | Incoming handshakes rejected because of a limit or a timeout |

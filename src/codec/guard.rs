@@ -13,16 +13,14 @@
 //!
 //! The format must announce the exact number of elements, and must not need type information from the body.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::fmt;
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::marker::PhantomData;
-use std::mem::discriminant;
 
-use serde::de::{
-    Deserialize, DeserializeSeed, Deserializer, EnumAccess, Error, IntoDeserializer, MapAccess, SeqAccess,
-    VariantAccess, Visitor,
-};
+use bincode::error::DecodeError;
+use serde::de::{DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor};
+
+use crate::error::CodecError;
 
 /// Bytes of memory per byte of the body. An empty string or list takes 24 bytes of memory and one byte of the body.
 pub(super) const MEMORY_FACTOR: usize = 64;
@@ -30,11 +28,14 @@ pub(super) const MEMORY_FACTOR: usize = 64;
 /// Bytes of memory that are available for a body of any length.
 pub(super) const MEMORY_FLOOR: usize = 64 << 10;
 
+/// Maximum additional memory for elements that are much larger than their encoding, such as a `None` of a large struct.
+pub(super) const MAX_SPARSE: usize = 16 << 20;
+
 /// Maximum nesting depth of lists, maps, tuples, structs, enums and options.
 pub(super) const MAX_LEVELS: u32 = 128;
 
 /// Minimum cost of an element, in bytes. It also limits the time for elements without a size.
-const MIN_ELEMENT: usize = 16;
+pub(super) const MIN_ELEMENT: usize = 16;
 
 /// Size on the stack that counts as one more level, in bytes. While a value is built, the stack holds several copies of
 /// it: ten in unoptimised builds. The main thread on Windows has only 1 MiB.
@@ -49,99 +50,101 @@ pub(super) const MAX_TUPLE: usize = 32;
 pub(super) enum Violation {
     Memory,
     Depth,
-    /// The type needs type information from the body, which has none.
-    Untyped,
-}
-
-/// Part of the structure that a type reads. It is compared with the structure that was written.
-#[derive(Debug)]
-pub(super) enum Read {
-    /// Fields of a struct, tuple or variant. `count` is `None` if decoding failed within them.
-    Fields { count: Option<usize>, names: &'static [&'static str] },
-    /// Variant of an enum with these variant names. `chosen` identifies the variant within the enum, and is `None` if
-    /// the variant does not exist.
-    Variant { names: &'static [&'static str], chosen: Option<u64> },
 }
 
 thread_local! {
-    /// Structure that the current type has read. It is not part of the [`Budget`], so that it costs nothing in normal
-    /// decoding.
-    static FORM: RefCell<Vec<Read>> = const { RefCell::new(Vec::new()) };
-
-    /// Names of the following variants, in reverse order. They select the variants instead of the numbers in the body.
-    static NAMES: RefCell<Vec<&'static str>> = const { RefCell::new(Vec::new()) };
+    /// Whether bodies are the state of this program, so that [`MAX_SPARSE`] does not apply.
+    static IS_STORED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Records a part of the structure if `NOTE` is set.
+/// Runs encoders and decoders of stored state. Such state must stay readable when the elements of its lists grow.
+pub fn as_stored<T>(code: impl FnOnce() -> T) -> T {
+    struct Restore(bool);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            IS_STORED.set(self.0);
+        }
+    }
+    let _restore = Restore(IS_STORED.replace(true));
+    code()
+}
+
+/// Returns the maximum memory for decoding a body, given its length and its largest element or box, all in bytes.
 #[inline]
-fn note<const NOTE: bool>(read: Read) {
-    if NOTE {
-        FORM.with_borrow_mut(|form| form.push(read));
-    }
+pub(super) fn max_memory(len: usize, largest: usize) -> usize {
+    let sparse = len.saturating_mul(largest);
+    let sparse = if sparse > MAX_SPARSE && !IS_STORED.get() { MAX_SPARSE } else { sparse };
+    len.saturating_mul(MEMORY_FACTOR).saturating_add(MEMORY_FLOOR).saturating_add(sparse)
 }
 
-/// Runs a decoder with `NOTE`, and also returns the structure that it read. The variants are selected by `names`, in
-/// this order, until there are none left.
-pub(super) fn with_form<T>(mut names: Vec<&'static str>, decode: impl FnOnce() -> T) -> (T, Vec<Read>) {
-    names.reverse();
-    // A custom `Deserialize` implementation may encode a value, which calls this function again.
-    let (outer, outer_names) = (FORM.take(), NAMES.replace(names));
-    let decoded = decode();
-    NAMES.set(outer_names);
-    (decoded, FORM.replace(outer))
-}
-
-/// Reads the identifier of a variant. A name, if there is one, replaces the number in the body.
-struct VariantSeed<S> {
-    seed: S,
-    name: Option<&'static str>,
-}
-
-impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for VariantSeed<S> {
-    type Value = S::Value;
-
-    fn deserialize<D: Deserializer<'de>>(self, format: D) -> Result<S::Value, D::Error> {
-        let Some(name) = self.name else { return self.seed.deserialize(format) };
-        u32::deserialize(format)?;
-        self.seed.deserialize(name.into_deserializer())
-    }
-}
-
-/// Returns the maximum memory for decoding a body of this length, in bytes.
-pub(super) fn max_memory(len: usize) -> usize {
-    len.saturating_mul(MEMORY_FACTOR).saturating_add(MEMORY_FLOOR)
-}
-
-/// Remaining memory for decoding one body. With `NOTE`, the structure is recorded.
+/// Remaining memory for decoding one body.
 #[derive(Debug)]
-pub(super) struct Budget<const NOTE: bool> {
+pub(super) struct Budget {
+    len: Cell<usize>,
+    /// Sum of the used and the remaining memory. It is raised when that runs out.
+    granted: Cell<usize>,
     memory: Cell<usize>,
+    /// Size of the largest element or box so far.
+    largest: Cell<usize>,
     violation: Cell<Option<Violation>>,
 }
 
-impl<const NOTE: bool> Budget<NOTE> {
-    pub(super) fn for_body(len: usize) -> Self {
-        Self { memory: Cell::new(max_memory(len)), violation: Cell::new(None) }
-    }
-
-    /// Returns the limit that stopped the decoder, if any.
-    pub(super) fn violation(&self) -> Option<Violation> {
-        self.violation.get()
-    }
-
+impl Budget {
     #[inline]
-    fn take<E: Error>(&self, count: usize, size: usize) -> Result<(), E> {
-        match count.checked_mul(size).and_then(|bytes| self.memory.get().checked_sub(bytes)) {
-            Some(left) => {
-                self.memory.set(left);
-                Ok(())
-            }
-            None => Err(self.stop(Violation::Memory)),
+    pub(super) fn for_body(len: usize) -> Self {
+        let memory = max_memory(len, 0);
+        Self {
+            len: len.into(),
+            granted: memory.into(),
+            memory: memory.into(),
+            largest: 0.into(),
+            violation: None.into(),
         }
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.len.get()
+    }
+
+    /// Treats the body as longer, because a conversion has added to it.
+    pub(super) fn lengthen(&self, bytes: usize) {
+        self.len.set(self.len().saturating_add(bytes));
+    }
+
+    pub(super) fn largest(&self) -> usize {
+        self.largest.get()
+    }
+
+    /// Returns the error for the limit that stopped the decoder, if any.
+    pub(super) fn violation(&self) -> Option<CodecError> {
+        Some(match self.violation.get()? {
+            Violation::Depth => CodecError::TooDeep,
+            Violation::Memory => CodecError::TooLarge { body: self.len(), max: self.granted.get() },
+        })
+    }
+
+    #[inline]
+    pub(super) fn take<E: Error>(&self, count: usize, size: usize) -> Result<(), E> {
+        self.largest.set(self.largest().max(size));
+        let bytes = count.saturating_mul(size);
+        if bytes > self.memory.get() && !self.raise_to(bytes) {
+            return Err(self.stop(Violation::Memory));
+        }
+        self.memory.set(self.memory.get() - bytes);
+        Ok(())
+    }
+
+    /// Adds the memory for large elements. Returns whether this many bytes are available then.
     #[cold]
-    fn stop<E: Error>(&self, violation: Violation) -> E {
+    fn raise_to(&self, bytes: usize) -> bool {
+        let max = max_memory(self.len(), self.largest());
+        let more = max - self.granted.replace(max);
+        self.memory.set(self.memory.get() + more);
+        bytes <= self.memory.get()
+    }
+
+    #[cold]
+    pub(super) fn stop<E: Error>(&self, violation: Violation) -> E {
         self.violation.set(Some(violation));
         E::custom("a limit of the decoder")
     }
@@ -154,44 +157,35 @@ impl<const NOTE: bool> Budget<NOTE> {
     }
 }
 
-/// Decodes a whole body as a `T`.
-pub(super) struct Root<'a, T, const NOTE: bool> {
-    budget: &'a Budget<NOTE>,
-    value: PhantomData<T>,
-}
-
-impl<'a, T, const NOTE: bool> Root<'a, T, NOTE> {
-    pub(super) fn new(budget: &'a Budget<NOTE>) -> Self {
-        Self { budget, value: PhantomData }
-    }
-}
-
-impl<'de, T: Deserialize<'de>, const NOTE: bool> DeserializeSeed<'de> for Root<'_, T, NOTE> {
-    type Value = T;
-
-    #[inline]
-    fn deserialize<D: Deserializer<'de>>(self, format: D) -> Result<T, D::Error> {
-        T::deserialize(Guard { format, place: Place::<T, NOTE>::of(self.budget, MAX_LEVELS) })
-    }
+/// Decodes the value at the start of `body`, which may have this many levels. Also returns the number of its bytes.
+#[inline]
+pub(super) fn read<'de, S: DeserializeSeed<'de>>(
+    seed: S,
+    body: &'de [u8],
+    budget: &Budget,
+    levels: u32,
+) -> Result<(S::Value, usize), DecodeError> {
+    let part = Part { seed, place: Place::of(budget, levels) };
+    bincode::serde::seed_decode_from_slice(part, body, bincode::config::standard())
 }
 
 /// Place of a value. The size of a `T` is already accounted for.
-struct Place<'a, T, const NOTE: bool> {
-    budget: &'a Budget<NOTE>,
+struct Place<'a, T> {
+    budget: &'a Budget,
     /// Remaining nesting depth.
     levels: u32,
     value: PhantomData<T>,
 }
 
-impl<'a, T, const NOTE: bool> Place<'a, T, NOTE> {
+impl<'a, T> Place<'a, T> {
     #[inline]
-    fn of(budget: &'a Budget<NOTE>, levels: u32) -> Self {
+    fn of(budget: &'a Budget, levels: u32) -> Self {
         Self { budget, levels, value: PhantomData }
     }
 
     /// Enters a `V` that is stored in this place, or in a box that it owns.
     #[inline]
-    fn enter<V, E: Error>(self) -> Result<Inside<'a, NOTE>, E> {
+    fn enter<V, E: Error>(self) -> Result<Inside<'a>, E> {
         let size = size_of::<V>();
         let boxed = size > size_of::<T>();
         if boxed {
@@ -203,19 +197,19 @@ impl<'a, T, const NOTE: bool> Place<'a, T, NOTE> {
 }
 
 /// Returns the additional levels for the size of a value.
-const fn levels_of(size: usize) -> u32 {
+pub(super) const fn levels_of(size: usize) -> u32 {
     let levels = size / LEVEL_SIZE;
     if levels > MAX_LEVELS as usize { MAX_LEVELS } else { levels as u32 }
 }
 
 /// State within a value, for decoding its parts.
 #[derive(Clone, Copy)]
-struct Inside<'a, const NOTE: bool> {
-    budget: &'a Budget<NOTE>,
+struct Inside<'a> {
+    budget: &'a Budget,
     levels: u32,
 }
 
-impl<'a, const NOTE: bool> Inside<'a, NOTE> {
+impl<'a> Inside<'a> {
     #[inline]
     fn deeper<E: Error>(self, levels: u32) -> Result<Self, E> {
         match self.levels.checked_sub(levels) {
@@ -226,21 +220,21 @@ impl<'a, const NOTE: bool> Inside<'a, NOTE> {
 
     /// Returns the place of a field of this value, or of its only content.
     #[inline]
-    fn field<T>(self) -> Place<'a, T, NOTE> {
+    fn field<T>(self) -> Place<'a, T> {
         Place::of(self.budget, self.levels)
     }
 
     /// Returns the place of an element of this value. Its size is already accounted for.
     #[inline]
-    fn element<T, E: Error>(self) -> Result<Place<'a, T, NOTE>, E> {
+    fn element<T, E: Error>(self) -> Result<Place<'a, T>, E> {
         Ok(self.deeper(levels_of(size_of::<T>()))?.field())
     }
 }
 
 /// A deserializer that enforces a budget.
-struct Guard<'a, D, T, const NOTE: bool> {
+struct Guard<'a, D, T> {
     format: D,
-    place: Place<'a, T, NOTE>,
+    place: Place<'a, T>,
 }
 
 macro_rules! forward {
@@ -254,7 +248,7 @@ macro_rules! forward {
     };
 }
 
-impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard<'_, D, T, NOTE> {
+impl<'de, D: Deserializer<'de>, T> Deserializer<'de> for Guard<'_, D, T> {
     type Error = D::Error;
 
     forward! {
@@ -282,7 +276,6 @@ impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, D::Error> {
-        self.place.budget.violation.set(Some(Violation::Untyped));
         Err(D::Error::custom("the type can only be read from a format that describes itself"))
     }
 
@@ -323,7 +316,6 @@ impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard
         if len > MAX_TUPLE {
             self.format.deserialize_tuple(len, Counted { visitor, inside })
         } else {
-            note::<NOTE>(Read::Fields { count: None, names: &[] });
             self.format.deserialize_tuple(len, GuardedVisitor { visitor, inside })
         }
     }
@@ -336,7 +328,6 @@ impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard
         visitor: V,
     ) -> Result<V::Value, D::Error> {
         let inside = self.place.enter::<V::Value, _>()?;
-        note::<NOTE>(Read::Fields { count: None, names: &[] });
         self.format.deserialize_tuple_struct(name, len, GuardedVisitor { visitor, inside })
     }
 
@@ -354,7 +345,6 @@ impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard
         visitor: V,
     ) -> Result<V::Value, D::Error> {
         let inside = self.place.enter::<V::Value, _>()?;
-        note::<NOTE>(Read::Fields { count: None, names: fields });
         self.format.deserialize_struct(name, fields, GuardedVisitor { visitor, inside })
     }
 
@@ -366,7 +356,6 @@ impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard
         visitor: V,
     ) -> Result<V::Value, D::Error> {
         let inside = self.place.enter::<V::Value, _>()?;
-        note::<NOTE>(Read::Variant { names: variants, chosen: None });
         self.format.deserialize_enum(name, variants, GuardedVisitor { visitor, inside })
     }
 
@@ -377,12 +366,12 @@ impl<'de, D: Deserializer<'de>, T, const NOTE: bool> Deserializer<'de> for Guard
 }
 
 /// Visitor of a value with a number of parts that its type determines.
-struct GuardedVisitor<'a, V, const NOTE: bool> {
+struct GuardedVisitor<'a, V> {
     visitor: V,
-    inside: Inside<'a, NOTE>,
+    inside: Inside<'a>,
 }
 
-impl<'de, V: Visitor<'de>, const NOTE: bool> Visitor<'de> for GuardedVisitor<'_, V, NOTE> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for GuardedVisitor<'_, V> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -407,21 +396,7 @@ impl<'de, V: Visitor<'de>, const NOTE: bool> Visitor<'de> for GuardedVisitor<'_,
     #[inline]
     fn visit_seq<A: SeqAccess<'de>>(self, access: A) -> Result<V::Value, A::Error> {
         let Self { visitor, inside } = self;
-        let mut fields = Fields { access, inside };
-        if !NOTE {
-            return visitor.visit_seq(fields);
-        }
-        // The fields were recorded before the format was called.
-        let at = FORM.with_borrow(Vec::len) - 1;
-        let before = fields.size_hint();
-        let value = visitor.visit_seq(&mut fields)?;
-        let read = before.zip(fields.size_hint()).map(|(before, after)| before - after);
-        FORM.with_borrow_mut(|form| {
-            if let Read::Fields { count, .. } = &mut form[at] {
-                *count = read;
-            }
-        });
-        Ok(value)
+        visitor.visit_seq(Fields { access, inside })
     }
 
     #[inline]
@@ -431,12 +406,12 @@ impl<'de, V: Visitor<'de>, const NOTE: bool> Visitor<'de> for GuardedVisitor<'_,
 }
 
 /// Visitor of a collection, whose length comes from the body.
-struct Counted<'a, V, const NOTE: bool> {
+struct Counted<'a, V> {
     visitor: V,
-    inside: Inside<'a, NOTE>,
+    inside: Inside<'a>,
 }
 
-impl<'de, V: Visitor<'de>, const NOTE: bool> Visitor<'de> for Counted<'_, V, NOTE> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for Counted<'_, V> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -455,12 +430,12 @@ impl<'de, V: Visitor<'de>, const NOTE: bool> Visitor<'de> for Counted<'_, V, NOT
 }
 
 /// Part of a value, with its place.
-struct Part<'a, S, T, const NOTE: bool> {
+struct Part<'a, S, T> {
     seed: S,
-    place: Place<'a, T, NOTE>,
+    place: Place<'a, T>,
 }
 
-impl<'de, S: DeserializeSeed<'de>, const NOTE: bool> DeserializeSeed<'de> for Part<'_, S, S::Value, NOTE> {
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Part<'_, S, S::Value> {
     type Value = S::Value;
 
     #[inline]
@@ -470,12 +445,12 @@ impl<'de, S: DeserializeSeed<'de>, const NOTE: bool> DeserializeSeed<'de> for Pa
 }
 
 /// Fields of a value. They are stored within the value, so they need no budget.
-struct Fields<'a, A, const NOTE: bool> {
+struct Fields<'a, A> {
     access: A,
-    inside: Inside<'a, NOTE>,
+    inside: Inside<'a>,
 }
 
-impl<'de, A: SeqAccess<'de>, const NOTE: bool> SeqAccess<'de> for Fields<'_, A, NOTE> {
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Fields<'_, A> {
     type Error = A::Error;
 
     #[inline]
@@ -490,14 +465,14 @@ impl<'de, A: SeqAccess<'de>, const NOTE: bool> SeqAccess<'de> for Fields<'_, A, 
 }
 
 /// Elements of a collection.
-struct Elements<'a, A, const NOTE: bool> {
+struct Elements<'a, A> {
     access: A,
-    inside: Inside<'a, NOTE>,
+    inside: Inside<'a>,
     /// Bytes that have been taken from the budget for each element.
     charged: usize,
 }
 
-impl<'de, A: SeqAccess<'de>, const NOTE: bool> SeqAccess<'de> for Elements<'_, A, NOTE> {
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Elements<'_, A> {
     type Error = A::Error;
 
     #[inline]
@@ -516,12 +491,7 @@ impl<'de, A: SeqAccess<'de>, const NOTE: bool> SeqAccess<'de> for Elements<'_, A
 }
 
 /// Takes the memory for all announced elements from the budget, or for one element if their number is unknown.
-fn charge<E: Error, const NOTE: bool>(
-    budget: &Budget<NOTE>,
-    announced: Option<usize>,
-    cost: usize,
-    charged: &mut usize,
-) -> Result<(), E> {
+fn charge<E: Error>(budget: &Budget, announced: Option<usize>, cost: usize, charged: &mut usize) -> Result<(), E> {
     let Some(count) = announced else {
         return budget.take(1, cost);
     };
@@ -531,16 +501,16 @@ fn charge<E: Error, const NOTE: bool>(
 }
 
 /// Entries of a map.
-struct Entries<'a, A, const NOTE: bool> {
+struct Entries<'a, A> {
     access: A,
-    inside: Inside<'a, NOTE>,
+    inside: Inside<'a>,
     /// Bytes that have been taken from the budget for each key.
     charged_keys: usize,
     /// Bytes that have been taken from the budget for each value.
     charged_values: usize,
 }
 
-impl<'de, A: MapAccess<'de>, const NOTE: bool> MapAccess<'de> for Entries<'_, A, NOTE> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for Entries<'_, A> {
     type Error = A::Error;
 
     #[inline]
@@ -570,53 +540,37 @@ impl<'de, A: MapAccess<'de>, const NOTE: bool> MapAccess<'de> for Entries<'_, A,
 }
 
 /// An enum or its variant.
-struct Variant<'a, A, const NOTE: bool> {
+struct Variant<'a, A> {
     access: A,
-    inside: Inside<'a, NOTE>,
+    inside: Inside<'a>,
 }
 
-impl<'a, 'de, A: EnumAccess<'de>, const NOTE: bool> EnumAccess<'de> for Variant<'a, A, NOTE> {
+impl<'a, 'de, A: EnumAccess<'de>> EnumAccess<'de> for Variant<'a, A> {
     type Error = A::Error;
-    type Variant = Variant<'a, A::Variant, NOTE>;
+    type Variant = Variant<'a, A::Variant>;
 
     #[inline]
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), A::Error> {
-        if !NOTE {
-            let (variant, access) = self.access.variant_seed(seed)?;
-            return Ok((variant, Variant { access, inside: self.inside }));
-        }
-        let name = NAMES.with_borrow_mut(Vec::pop);
-        let (variant, access) = self.access.variant_seed(VariantSeed { seed, name })?;
-        let mut hasher = DefaultHasher::new();
-        discriminant(&variant).hash(&mut hasher);
-        FORM.with_borrow_mut(|form| {
-            // The enum was recorded immediately before.
-            if let Some(Read::Variant { chosen, .. }) = form.last_mut() {
-                *chosen = Some(hasher.finish());
-            }
-        });
+        let (variant, access) = self.access.variant_seed(seed)?;
         Ok((variant, Variant { access, inside: self.inside }))
     }
 }
 
-impl<'de, A: VariantAccess<'de>, const NOTE: bool> VariantAccess<'de> for Variant<'_, A, NOTE> {
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Variant<'_, A> {
     type Error = A::Error;
 
     #[inline]
     fn unit_variant(self) -> Result<(), A::Error> {
-        note::<NOTE>(Read::Fields { count: Some(0), names: &[] });
         self.access.unit_variant()
     }
 
     #[inline]
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, A::Error> {
-        note::<NOTE>(Read::Fields { count: Some(1), names: &[] });
         self.access.newtype_variant_seed(Part { seed, place: self.inside.field() })
     }
 
     #[inline]
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, A::Error> {
-        note::<NOTE>(Read::Fields { count: None, names: &[] });
         self.access.tuple_variant(len, GuardedVisitor { visitor, inside: self.inside })
     }
 
@@ -626,7 +580,6 @@ impl<'de, A: VariantAccess<'de>, const NOTE: bool> VariantAccess<'de> for Varian
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, A::Error> {
-        note::<NOTE>(Read::Fields { count: None, names: fields });
         self.access.struct_variant(fields, GuardedVisitor { visitor, inside: self.inside })
     }
 }

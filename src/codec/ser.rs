@@ -1,16 +1,15 @@
-//! Encoder that detects values which their own type would decode as different values.
+//! The hot encoder. It writes bincode, and notices values that need a [check](super::check).
 //!
-//! Bodies contain no field names or types, so a reader decodes the values in the order of its own type. Serde has
-//! attributes with which a type writes other fields or variants than it reads. [`Encoder`] rejects fields that are
-//! skipped only in some values, because it sees them while it writes the value. Other errors depend only on the type:
-//! the first value that contains a new type or variant is also decoded again, and its structure is compared with the
-//! one that was written. Later values only cost a lookup in [`CHECKED`].
-//!
-//! The types of struct fields need no lookup, because they also occurred in the first value. Apart from the value
-//! itself, new types can only occur in an option, in a variant, or in the first element of a collection.
+//! Bincode has no names or types, so a type that reads other parts than it writes would change its values. To check each
+//! value would be slow. Instead, the encoder of each part returns its [`Form`], which is a constant for derived code.
+//! Only the whole value, the content of an option, a variant and an element can differ between the values of a type. For
+//! each of these, the encoder looks up a key of its place and its form in [`CHECKED`].
+
+mod known;
 
 use std::any::type_name;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::hash::{Hash, Hasher};
+use std::sync::atomic::Ordering;
 
 use bincode::config::{self, Configuration};
 use bincode::enc::write::Writer;
@@ -21,93 +20,59 @@ use serde::ser::{
     SerializeTupleStruct, SerializeTupleVariant, Serializer,
 };
 
-use super::guard::MAX_TUPLE;
-use crate::error::UNREADABLE;
+pub(super) use self::known::{CHECKED, FAILED, largest_of, mix};
+use super::guard::{MAX_LEVELS, MEMORY_FLOOR, MIN_ELEMENT, levels_of, max_memory};
+use super::stop::{Fault, Stop};
+use super::token::Scalar;
+use crate::error::CodecError;
 
-/// Types and variants that have passed the check.
-pub(super) static CHECKED: Checked = Checked([const { AtomicUsize::new(0) }; 4096]);
-
-/// A set of fixed size that overwrites old entries. Its elements are numbers for parts of types, see [`part_of`].
-pub(super) struct Checked([AtomicUsize; 4096]);
-
-impl Checked {
-    /// Returns the slots in which a part may be stored.
-    #[inline]
-    fn slots(&self, part: usize) -> &[AtomicUsize; 4] {
-        let at = part.wrapping_mul(HASH_MULTIPLIER) >> (usize::BITS - 10);
-        self.0.as_chunks().0.get(at).expect("there are 2^10 chunks")
-    }
-
-    #[inline]
-    fn contains(&self, part: usize) -> bool {
-        self.slots(part).iter().any(|slot| slot.load(Ordering::Relaxed) == part)
-    }
-
-    pub(super) fn insert(&self, part: usize) {
-        if self.contains(part) {
-            return;
-        }
-        let slots = self.slots(part);
-        let free = slots.iter().find(|slot| slot.load(Ordering::Relaxed) == 0);
-        free.unwrap_or(&slots[part % 4]).store(part, Ordering::Relaxed);
-    }
-}
-
-/// 2^64 divided by the golden ratio, as in Fibonacci hashing.
-const HASH_MULTIPLIER: usize = 0x9e37_79b9_7f4a_7c15_u64 as usize;
-
-/// Returns the number of a type: the memory address of its name.
-#[inline]
-fn part_of<T: ?Sized>() -> usize {
-    type_name::<T>().as_ptr().addr()
-}
-
-/// Returns the number of a variant or tuple struct. It includes the number of fields, which may differ between values.
-#[inline]
-fn part_with_fields(part: usize, variant: u32, fields: usize) -> usize {
-    part.wrapping_add(((variant as usize + 1) << 8 | fields & 0xff).wrapping_mul(HASH_MULTIPLIER))
-}
-
-/// Part of the structure that was written, in the order of writing.
-#[derive(Debug)]
-pub(super) enum Written {
-    /// Fields of a struct, tuple or variant. Some have no names.
-    Fields {
-        of: &'static str,
-        count: usize,
-        names: Vec<&'static str>,
+/// Reason why the written bytes may not be used without a check.
+pub(super) enum Doubt {
+    /// The value has parts with these new keys. Without any, it may exceed a limit of the decoder.
+    Unchecked {
+        root: usize,
+        keys: Vec<usize>,
     },
-    Variant {
-        of: &'static str,
-        name: &'static str,
-    },
+    /// The value lacks a field or a length.
+    NeedsNames,
+    Failed(Fault),
 }
 
-impl Written {
-    /// Returns the name of a variant.
-    pub(super) fn variant(&self) -> Option<&'static str> {
-        match self {
-            Self::Variant { name, .. } => Some(name),
-            Self::Fields { .. } => None,
-        }
+/// Appends a value.
+#[inline(never)]
+pub(super) fn write<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), Box<Doubt>> {
+    let mut root = TypeHasher(0);
+    typeid::of::<T>().hash(&mut root);
+    let mut state = State::new(out, root.0);
+    let form = value.serialize(Encoder { state: &mut state, site: 0, ty: 0, depth: 0 });
+    state.finish(form)
+}
+
+/// Hash of the kinds of values that a part has written, without the content of options, variants and collections.
+type Form = usize;
+
+const OPTION: Form = 32;
+const LIST: Form = 33;
+const MAP: Form = 34;
+const FIELDS: Form = 35;
+const VARIANT: Form = 36;
+const NO_FORM: Form = 37;
+
+struct TypeHasher(usize);
+
+impl Hasher for TypeHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u64((*byte).into()));
     }
-}
 
-/// Appends a value. Returns its types and variants that are not yet in [`CHECKED`].
-pub(super) fn write<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<Option<Box<Unchecked>>, EncodeError> {
-    let mut state = State { out: EncoderImpl::new(Out(out), config::standard()), unchecked: None, form: None };
-    state.enter::<T>();
-    value.serialize(Encoder::<false> { state: &mut state, part: part_of::<T>() })?;
-    Ok(state.unchecked)
-}
+    #[inline]
+    fn write_u64(&mut self, number: u64) {
+        self.0 = mix(self.0, number as usize);
+    }
 
-/// Returns the structure of a value.
-pub(super) fn form<T: Serialize>(value: &T) -> Result<Vec<Written>, EncodeError> {
-    let (mut form, out) = (Vec::new(), &mut Vec::new());
-    let out = EncoderImpl::new(Out(out), config::standard());
-    let mut state = State { out, unchecked: None, form: Some(&mut form) };
-    value.serialize(Encoder::<true> { state: &mut state, part: 0 })?;
-    Ok(form)
+    fn finish(&self) -> u64 {
+        self.0 as u64
+    }
 }
 
 struct Out<'a>(&'a mut Vec<u8>);
@@ -120,241 +85,255 @@ impl Writer for Out<'_> {
     }
 }
 
-/// Types and variants that are not yet in [`CHECKED`]. They are boxed because they are rare.
-#[derive(Debug, Default)]
-pub(super) struct Unchecked(pub(super) Vec<usize>);
-
 struct State<'a> {
     out: EncoderImpl<Out<'a>, Configuration>,
-    unchecked: Option<Box<Unchecked>>,
-    /// Structure that an encoder with `NOTE` records.
-    form: Option<&'a mut Vec<Written>>,
+    /// Length of `out` before the value.
+    start: usize,
+    /// Hash of the type of the whole value.
+    root: usize,
+    unchecked: Vec<usize>,
+    needs_names: bool,
+    deepest: u32,
+    /// Number of values for which the decoder may take more memory than for a number.
+    values: usize,
 }
 
-impl State<'_> {
+impl<'a> State<'a> {
     #[inline]
-    fn put<V: Encode + ?Sized>(&mut self, value: &V) -> Result<(), EncodeError> {
-        value.encode(&mut self.out)
-    }
-
-    /// Looks up the type of a value that does not occur in all values around it.
-    #[inline]
-    fn enter<T: ?Sized>(&mut self) {
-        self.enter_part(part_of::<T>());
+    fn new(out: &'a mut Vec<u8>, root: usize) -> Self {
+        let start = out.len();
+        let out = EncoderImpl::new(Out(out), config::standard());
+        Self { out, start, root, unchecked: Vec::new(), needs_names: false, deepest: 0, values: 0 }
     }
 
     #[inline]
-    fn enter_part(&mut self, part: usize) {
-        if !CHECKED.contains(part) {
-            self.record_unchecked(part);
+    fn put<V: Encode + ?Sized>(&mut self, value: &V) {
+        // A vector accepts all bytes.
+        let _ = value.encode(&mut self.out);
+    }
+
+    #[inline]
+    fn look_up(&mut self, site: usize, form: Form) {
+        let key = mix(self.root.wrapping_add(site), form);
+        if !CHECKED.contains(key) {
+            self.add_unchecked(key);
         }
     }
 
     #[cold]
-    fn record_unchecked(&mut self, part: usize) {
-        self.unchecked.get_or_insert_default().0.push(part);
-    }
-
-    /// Records a part of the structure, and returns its index.
-    fn note(&mut self, written: Written) -> usize {
-        let Some(form) = &mut self.form else { return NO_FIELDS };
-        form.push(written);
-        form.len() - 1
-    }
-
-    /// Records a field of the part with this index.
-    fn note_field(&mut self, at: usize, name: Option<&'static str>) {
-        if let Some(form) = &mut self.form
-            && let Some(Written::Fields { count, names, .. }) = form.get_mut(at)
-        {
-            *count += 1;
-            names.extend(name);
+    fn add_unchecked(&mut self, key: usize) {
+        if let Err(at) = self.unchecked.binary_search(&key) {
+            self.unchecked.insert(at, key);
         }
+    }
+
+    #[cold]
+    fn stop_for_names(&mut self) -> Stop {
+        self.needs_names = true;
+        Stop::silent()
+    }
+
+    fn finish(&mut self, form: Result<Form, Stop>) -> Result<(), Box<Doubt>> {
+        match form {
+            _ if self.needs_names => return Err(Box::new(Doubt::NeedsNames)),
+            Err(stop) => return Err(Box::new(Doubt::Failed(stop.fault()))),
+            Ok(form) => self.look_up(0, form),
+        }
+        if self.unchecked.is_empty() && self.is_within_limits() {
+            return Ok(());
+        }
+        Err(Box::new(Doubt::Unchecked { root: self.root, keys: std::mem::take(&mut self.unchecked) }))
+    }
+
+    /// Returns whether the decoder accepts the value even if all its parts are as large as the largest one.
+    fn is_within_limits(&mut self) -> bool {
+        let largest = largest_of(self.root).load(Ordering::Relaxed);
+        // Each level may be an element and a box, and a conversion may add a newtype.
+        let levels = self.deepest * 2 * (1 + levels_of(largest));
+        let memory = self.values.saturating_mul(largest);
+        let len = bincode::enc::Encoder::writer(&mut self.out).0.len() - self.start;
+        let numbers = len.saturating_mul(MIN_ELEMENT);
+        levels <= MAX_LEVELS && (memory <= MEMORY_FLOOR || memory.saturating_add(numbers) <= max_memory(len, largest))
     }
 }
 
-/// Encoder for a value of one type. With `NOTE` it also records the structure.
-struct Encoder<'a, 'b, const NOTE: bool> {
+/// Encoder for one part of a value.
+struct Encoder<'a, 'b> {
     state: &'a mut State<'b>,
-    /// Number of the type.
-    part: usize,
+    /// Identifies the place of the part, because the decoders around it may treat it in their own way.
+    site: usize,
+    /// Identifies the type of the part: the address of its name.
+    ty: usize,
+    depth: u32,
 }
 
-impl<'a, 'b, const NOTE: bool> Encoder<'a, 'b, NOTE> {
+impl<'a, 'b> Encoder<'a, 'b> {
     #[inline]
-    fn fields(self, of: &'static str) -> Parts<'a, 'b, NOTE> {
-        let written = Written::Fields { of, count: 0, names: Vec::new() };
-        let at = if NOTE { self.state.note(written) } else { NO_FIELDS };
-        Parts { state: self.state, of, at, is_first: true }
-    }
-
-    #[inline]
-    fn elements(self, kind: &'static str, len: Option<usize>) -> Result<Parts<'a, 'b, NOTE>, EncodeError> {
-        let Some(len) = len else { return Err(unknown_length(kind)) };
-        self.state.put(&len)?;
-        Ok(Parts { state: self.state, of: kind, at: NO_FIELDS, is_first: true })
-    }
-
-    #[inline]
-    fn variant(self, of: &'static str, index: u32, name: &'static str, count: usize) -> Result<Self, EncodeError> {
-        self.state.enter_part(part_with_fields(self.part, index, count));
-        if NOTE {
-            self.state.note(Written::Variant { of, name });
+    fn parts(self, form: Form) -> Result<Parts<'a, 'b>, Stop> {
+        let Self { state, site, ty, depth } = self;
+        if depth >= state.deepest {
+            // The check applies the exact limit. This one protects the stack.
+            if depth > 2 * MAX_LEVELS {
+                return Err(too_deep());
+            }
+            state.deepest = depth + 1;
         }
-        self.state.put(&index)?;
-        Ok(self)
+        state.values += 1;
+        let inner = if depth < MAX_SITE_DEPTH {
+            mix(site, form)
+        } else if matches!(form, OPTION | LIST | MAP) {
+            site.wrapping_add(mix(0, form))
+        } else {
+            mix(ty, form)
+        };
+        Ok(Parts { state, outer: site, site: inner, depth: depth + 1, form, last: [NO_FORM; 2], len: 0 })
+    }
+
+    #[inline]
+    fn collection(self, form: Form, len: Option<usize>) -> Result<Parts<'a, 'b>, Stop> {
+        let Some(len) = len else { return Err(self.state.stop_for_names()) };
+        self.state.put(&len);
+        Ok(Parts { len, ..self.parts(form)? })
+    }
+
+    #[inline]
+    fn variant(self, index: u32, name: &str) -> Result<Parts<'a, 'b>, Stop> {
+        self.state.put(&index);
+        // Code that was written for JSON may give all variants the same index.
+        self.parts(mix(name.as_ptr().addr(), index as usize))
     }
 }
+
+/// Depth up to which a site is the whole path to a part. Deeper paths start at the innermost struct, tuple or enum, because
+/// a type that contains itself has too many.
+const MAX_SITE_DEPTH: u32 = 3;
 
 #[cold]
-fn unknown_length(kind: &str) -> EncodeError {
-    EncodeError::OtherString(format!(
-        "{UNREADABLE}: a {kind} of unknown length cannot be encoded; `flatten` makes such a map of a struct"
-    ))
+fn too_deep() -> Stop {
+    CodecError::TooDeep.into()
 }
 
-macro_rules! primitives {
-    ($($method:ident $type:ty),* $(,)?) => {
-        $(
-            #[inline]
-            fn $method(self, value: $type) -> Result<(), EncodeError> {
-                self.state.put(&value)
-            }
-        )*
-    };
+macro_rules! scalars {
+    ($($method:ident $type:ty: $scalar:ident,)*) => {$(
+        #[inline]
+        fn $method(self, value: $type) -> Result<Form, Stop> {
+            self.state.put(&value);
+            Ok(Scalar::$scalar as Form)
+        }
+    )*};
 }
 
-impl<'a, 'b, const NOTE: bool> Serializer for Encoder<'a, 'b, NOTE> {
-    type Ok = ();
-    type Error = EncodeError;
-    type SerializeSeq = Parts<'a, 'b, NOTE>;
-    type SerializeTuple = Parts<'a, 'b, NOTE>;
-    type SerializeTupleStruct = Parts<'a, 'b, NOTE>;
-    type SerializeTupleVariant = Parts<'a, 'b, NOTE>;
-    type SerializeMap = Parts<'a, 'b, NOTE>;
-    type SerializeStruct = Parts<'a, 'b, NOTE>;
-    type SerializeStructVariant = Parts<'a, 'b, NOTE>;
+impl<'a, 'b> Serializer for Encoder<'a, 'b> {
+    type Ok = Form;
+    type Error = Stop;
+    type SerializeSeq = Parts<'a, 'b>;
+    type SerializeTuple = Parts<'a, 'b>;
+    type SerializeTupleStruct = Parts<'a, 'b>;
+    type SerializeTupleVariant = Parts<'a, 'b>;
+    type SerializeMap = Parts<'a, 'b>;
+    type SerializeStruct = Parts<'a, 'b>;
+    type SerializeStructVariant = Parts<'a, 'b>;
 
-    primitives! {
-        serialize_bool bool,
-        serialize_i8 i8,
-        serialize_i16 i16,
-        serialize_i32 i32,
-        serialize_i64 i64,
-        serialize_i128 i128,
-        serialize_u8 u8,
-        serialize_u16 u16,
-        serialize_u32 u32,
-        serialize_u64 u64,
-        serialize_u128 u128,
-        serialize_f32 f32,
-        serialize_f64 f64,
-        serialize_char char,
-        serialize_str &str,
-        serialize_bytes &[u8],
+    scalars! {
+        serialize_bool bool: Bool,
+        serialize_i8 i8: I8,
+        serialize_i16 i16: I16,
+        serialize_i32 i32: I32,
+        serialize_i64 i64: I64,
+        serialize_i128 i128: I128,
+        serialize_u8 u8: U8,
+        serialize_u16 u16: U16,
+        serialize_u32 u32: U32,
+        serialize_u64 u64: U64,
+        serialize_u128 u128: U128,
+        serialize_f32 f32: F32,
+        serialize_f64 f64: F64,
+        serialize_char char: Char,
+        serialize_str &str: String,
+        serialize_bytes &[u8]: Bytes,
     }
 
     #[inline]
-    fn serialize_none(self) -> Result<(), EncodeError> {
-        self.state.put(&0u8)
+    fn serialize_none(self) -> Result<Form, Stop> {
+        self.parts(OPTION)?.state.put(&0u8);
+        Ok(OPTION)
     }
 
     #[inline]
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), EncodeError> {
-        self.state.enter::<T>();
-        self.state.put(&1u8)?;
-        value.serialize(Self { part: part_of::<T>(), ..self })
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Form, Stop> {
+        self.state.put(&1u8);
+        self.parts(OPTION)?.element(0, value)?;
+        Ok(OPTION)
     }
 
     #[inline]
-    fn serialize_unit(self) -> Result<(), EncodeError> {
-        Ok(())
+    fn serialize_unit(self) -> Result<Form, Stop> {
+        Ok(Scalar::Unit as Form)
     }
 
     #[inline]
-    fn serialize_unit_struct(self, _name: &'static str) -> Result<(), EncodeError> {
-        Ok(())
+    fn serialize_unit_struct(self, _: &str) -> Result<Form, Stop> {
+        self.serialize_unit()
     }
 
     #[inline]
-    fn serialize_unit_variant(self, of: &'static str, index: u32, name: &'static str) -> Result<(), EncodeError> {
-        self.variant(of, index, name, 0)?.fields(of);
-        Ok(())
+    fn serialize_unit_variant(self, _: &str, index: u32, name: &str) -> Result<Form, Stop> {
+        self.variant(index, name)?.end_variant()
     }
 
     #[inline]
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(
-        self,
-        _name: &'static str,
-        value: &T,
-    ) -> Result<(), EncodeError> {
-        value.serialize(Self { part: part_of::<T>(), ..self })
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result<Form, Stop> {
+        let mut parts = self.parts(FIELDS)?;
+        parts.field("", value)?;
+        parts.end_fields()
     }
 
     #[inline]
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
-        of: &'static str,
+        _: &str,
         index: u32,
-        name: &'static str,
+        name: &str,
         value: &T,
-    ) -> Result<(), EncodeError> {
-        self.variant(of, index, name, 1)?.fields(of).field(value)
+    ) -> Result<Form, Stop> {
+        let mut parts = self.variant(index, name)?;
+        parts.field("", value)?;
+        parts.end_variant()
     }
 
     #[inline]
-    fn serialize_seq(self, len: Option<usize>) -> Result<Self::SerializeSeq, EncodeError> {
-        self.elements("sequence", len)
+    fn serialize_seq(self, len: Option<usize>) -> Result<Parts<'a, 'b>, Stop> {
+        self.collection(LIST, len)
     }
 
     #[inline]
-    fn serialize_tuple(self, len: usize) -> Result<Self::SerializeTuple, EncodeError> {
-        // The reader treats a longer tuple as a collection.
-        let is_noted = NOTE && len <= MAX_TUPLE;
-        let tuple = if is_noted {
-            self.fields("tuple")
-        } else {
-            Parts { state: self.state, of: "tuple", at: NO_FIELDS, is_first: true }
-        };
-        Ok(tuple)
+    fn serialize_map(self, len: Option<usize>) -> Result<Parts<'a, 'b>, Stop> {
+        self.collection(MAP, len)
     }
 
     #[inline]
-    fn serialize_tuple_struct(self, of: &'static str, len: usize) -> Result<Self::SerializeTupleStruct, EncodeError> {
-        self.state.enter_part(part_with_fields(self.part, 0, len));
-        Ok(self.fields(of))
+    fn serialize_tuple(self, _: usize) -> Result<Parts<'a, 'b>, Stop> {
+        self.parts(FIELDS)
     }
 
     #[inline]
-    fn serialize_tuple_variant(
-        self,
-        of: &'static str,
-        index: u32,
-        name: &'static str,
-        len: usize,
-    ) -> Result<Self::SerializeTupleVariant, EncodeError> {
-        Ok(self.variant(of, index, name, len)?.fields(of))
+    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Parts<'a, 'b>, Stop> {
+        self.parts(FIELDS)
     }
 
     #[inline]
-    fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, EncodeError> {
-        self.elements("map", len)
+    fn serialize_struct(self, _: &str, _: usize) -> Result<Parts<'a, 'b>, Stop> {
+        self.parts(FIELDS)
     }
 
     #[inline]
-    fn serialize_struct(self, of: &'static str, _len: usize) -> Result<Self::SerializeStruct, EncodeError> {
-        Ok(self.fields(of))
+    fn serialize_tuple_variant(self, _: &str, index: u32, name: &str, _: usize) -> Result<Parts<'a, 'b>, Stop> {
+        self.variant(index, name)
     }
 
     #[inline]
-    fn serialize_struct_variant(
-        self,
-        of: &'static str,
-        index: u32,
-        name: &'static str,
-        len: usize,
-    ) -> Result<Self::SerializeStructVariant, EncodeError> {
-        Ok(self.variant(of, index, name, len)?.fields(of))
+    fn serialize_struct_variant(self, _: &str, index: u32, name: &str, _: usize) -> Result<Parts<'a, 'b>, Stop> {
+        self.variant(index, name)
     }
 
     #[inline]
@@ -364,134 +343,149 @@ impl<'a, 'b, const NOTE: bool> Serializer for Encoder<'a, 'b, NOTE> {
 }
 
 /// Encoder for the parts of a value.
-struct Parts<'a, 'b, const NOTE: bool> {
+struct Parts<'a, 'b> {
     state: &'a mut State<'b>,
-    of: &'static str,
-    /// Index of the fields in the structure, or [`NO_FIELDS`].
-    at: usize,
-    is_first: bool,
+    /// Site of the value itself.
+    outer: usize,
+    /// Site of the next part.
+    site: usize,
+    depth: u32,
+    form: Form,
+    /// Forms of the last element or key, and of the last value of a map.
+    last: [Form; 2],
+    /// Announced elements that are not written yet.
+    len: usize,
 }
 
-/// Marks elements of a collection.
-const NO_FIELDS: usize = usize::MAX;
+impl Parts<'_, '_> {
+    #[inline(always)]
+    fn part<T: Serialize + ?Sized>(&mut self, site: usize, value: &T) -> Result<Form, Stop> {
+        let ty = type_name::<T>().as_ptr().addr();
+        value.serialize(Encoder { state: self.state, site, ty, depth: self.depth })
+    }
 
-impl<const NOTE: bool> Parts<'_, '_, NOTE> {
     #[inline]
-    fn field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), EncodeError> {
-        if NOTE {
-            self.state.note_field(self.at, None);
+    fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Stop> {
+        let form = self.part(self.site, value)?;
+        self.form = mix(self.form.wrapping_add(name.len()), form);
+        self.site = self.site.wrapping_add(1);
+        Ok(())
+    }
+
+    /// Writes a part of a collection. The column is 1 for the values of a map.
+    #[inline]
+    fn element<T: Serialize + ?Sized>(&mut self, column: usize, value: &T) -> Result<(), Stop> {
+        let site = self.site.wrapping_add(column);
+        let form = self.part(site, value)?;
+        if form != self.last[column] {
+            self.last[column] = form;
+            self.state.look_up(site, form);
         }
-        value.serialize(Encoder::<NOTE> { state: self.state, part: part_of::<T>() })
-    }
-
-    #[inline]
-    fn named_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), EncodeError> {
-        if NOTE {
-            self.state.note_field(self.at, Some(name));
-        }
-        value.serialize(Encoder::<NOTE> { state: self.state, part: part_of::<T>() })
-    }
-
-    #[cold]
-    fn skipped(&self, name: &str) -> EncodeError {
-        EncodeError::OtherString(format!(
-            "{UNREADABLE}: field `{name}` of `{}` was skipped by `skip_serializing_if`: bodies have no field names, so \
-             the next field would be read in its place",
-            self.of
-        ))
-    }
-
-    /// Writes a part of a collection. All parts of this kind have the same type.
-    #[inline]
-    fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), EncodeError> {
-        if self.is_first {
-            self.state.enter::<T>();
-        }
-        value.serialize(Encoder::<NOTE> { state: self.state, part: part_of::<T>() })
-    }
-}
-
-impl<const NOTE: bool> SerializeSeq for Parts<'_, '_, NOTE> {
-    type Ok = ();
-    type Error = EncodeError;
-
-    #[inline]
-    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), EncodeError> {
-        self.element(value)?;
-        self.is_first = false;
+        let is_number = form >= Scalar::Bool as Form && form <= Scalar::Char as Form;
+        self.state.values += usize::from(!is_number);
         Ok(())
     }
 
     #[inline]
-    fn end(self) -> Result<(), EncodeError> {
-        Ok(())
+    fn end_fields(self) -> Result<Form, Stop> {
+        Ok(self.form)
+    }
+
+    #[inline]
+    fn end_variant(self) -> Result<Form, Stop> {
+        self.state.look_up(self.outer, self.form);
+        Ok(VARIANT)
+    }
+
+    /// serde_json ignores the announced length, so code that was written for it may announce a wrong one.
+    #[inline]
+    fn end_collection(self) -> Result<Form, Stop> {
+        if self.len == 0 { Ok(self.form) } else { Err(self.state.stop_for_names()) }
     }
 }
 
-impl<const NOTE: bool> SerializeMap for Parts<'_, '_, NOTE> {
-    type Ok = ();
-    type Error = EncodeError;
+impl SerializeSeq for Parts<'_, '_> {
+    type Ok = Form;
+    type Error = Stop;
 
     #[inline]
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), EncodeError> {
-        self.element(key)
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Stop> {
+        self.len = self.len.wrapping_sub(1);
+        self.element(0, value)
     }
 
     #[inline]
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), EncodeError> {
-        self.element(value)?;
-        self.is_first = false;
-        Ok(())
+    fn end(self) -> Result<Form, Stop> {
+        self.end_collection()
+    }
+}
+
+impl SerializeMap for Parts<'_, '_> {
+    type Ok = Form;
+    type Error = Stop;
+
+    #[inline]
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Stop> {
+        SerializeSeq::serialize_element(self, key)
     }
 
     #[inline]
-    fn end(self) -> Result<(), EncodeError> {
-        Ok(())
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Stop> {
+        self.element(1, value)
+    }
+
+    #[inline]
+    fn end(self) -> Result<Form, Stop> {
+        self.end_collection()
     }
 }
 
 macro_rules! unnamed_fields {
-    ($($kind:ident $method:ident),*) => {
-        $(impl<const NOTE: bool> $kind for Parts<'_, '_, NOTE> {
-            type Ok = ();
-            type Error = EncodeError;
+    ($($kind:ident $method:ident $end:ident,)*) => {
+        $(impl $kind for Parts<'_, '_> {
+            type Ok = Form;
+            type Error = Stop;
 
             #[inline]
-            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), EncodeError> {
-                self.field(value)
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Stop> {
+                self.field("", value)
             }
 
             #[inline]
-            fn end(self) -> Result<(), EncodeError> {
-                Ok(())
+            fn end(self) -> Result<Form, Stop> {
+                self.$end()
             }
         })*
     };
 }
 
-unnamed_fields!(SerializeTuple serialize_element, SerializeTupleStruct serialize_field, SerializeTupleVariant serialize_field);
+unnamed_fields! {
+    SerializeTuple serialize_element end_fields,
+    SerializeTupleStruct serialize_field end_fields,
+    SerializeTupleVariant serialize_field end_variant,
+}
 
 macro_rules! named_fields {
-    ($($kind:ident),*) => {
-        $(impl<const NOTE: bool> $kind for Parts<'_, '_, NOTE> {
-            type Ok = ();
-            type Error = EncodeError;
+    ($($kind:ident $end:ident),*) => {
+        $(impl $kind for Parts<'_, '_> {
+            type Ok = Form;
+            type Error = Stop;
 
             #[inline]
-            fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), EncodeError> {
-                self.named_field(name, value)
+            fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), Stop> {
+                self.field(name, value)
             }
 
-            fn skip_field(&mut self, name: &'static str) -> Result<(), EncodeError> {
-                Err(self.skipped(name))
+            fn skip_field(&mut self, _: &'static str) -> Result<(), Stop> {
+                Err(self.state.stop_for_names())
             }
 
             #[inline]
-            fn end(self) -> Result<(), EncodeError> {
-                Ok(())
+            fn end(self) -> Result<Form, Stop> {
+                self.$end()
             }
         })*
     };
 }
 
-named_fields!(SerializeStruct, SerializeStructVariant);
+named_fields!(SerializeStruct end_fields, SerializeStructVariant end_variant);

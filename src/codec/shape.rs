@@ -1,35 +1,45 @@
 //! Shapes: the structure of a type with the names of its fields and variants.
 //!
-//! Bodies contain only values. A sender therefore declares the shape of each type, and a receiver whose type has another
-//! shape rewrites the body before it decodes it:
+//! Bincode contains only values. A sender therefore declares the shape of each type, and a receiver whose type has another
+//! shape reads the body with a plan:
 //!
 //! ```text
-//! type --trace, build--> own shape ---+
-//!                                     +--planner--> plan --translate--> body with the layout of the own type
-//! peer ---declaration--> its shape ---+
+//! type --trace, build--> own shape ---+                   +--view (bincode)--+
+//!                                     +--planner--> plan -+                  +--> cold decoder of the own type
+//! peer ---declaration--> its shape ---+                   +--named-----------+
 //! ```
 
+mod body;
 mod build;
 mod declaration;
 mod faults;
-mod path;
+mod named;
+mod notes;
 mod plan;
 mod planner;
+mod reader;
 #[cfg(test)]
 mod tests;
 pub(crate) mod text;
 mod trace;
-mod translate;
+mod view;
+
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::build::{Describe, Migration, OwnShape, Upgrades};
 pub use self::build::{Layout, MessageLayout};
 pub(crate) use self::declaration::{Declaration, Role};
-pub(crate) use self::faults::Scope;
+pub(crate) use self::faults::{Remark, Scope};
+use self::notes::Note;
 pub(crate) use self::plan::Plan;
 pub(crate) use self::planner::Pairing;
+pub(crate) use self::reader::{Decode, read, replace};
 pub use self::trace::Trace;
+pub(super) use self::view::View;
+use super::path;
+use super::token::Scalar;
 use crate::error::CodecError;
 
 /// Maximum size of an encoded shape, in bytes. A declaration with two shapes is still a small frame.
@@ -52,6 +62,8 @@ pub(crate) struct Shape {
     parts: Vec<Part>,
     /// Present for the request of a service. The type is the only argument, or else a tuple of the arguments.
     arguments: Option<Vec<Argument>>,
+    #[serde(skip)]
+    notes: BTreeSet<(PartId, Note)>,
 }
 
 /// Argument of a method.
@@ -64,7 +76,7 @@ pub(crate) struct Argument {
 /// Part of a type. Boxes and newtypes have no bytes, and no part. A map is a list of structs with a key and a value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Part {
-    /// Its structure is unknown, so it is read by position, and cannot be moved or skipped.
+    /// Its structure is unknown, so it is read by position, and cannot be skipped.
     Hole,
     Scalar(Scalar),
     Option(PartId),
@@ -112,61 +124,6 @@ impl Versions {
     }
 }
 
-macro_rules! scalars {
-    ($($variant:ident $name:literal)*) => {
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-        enum Scalar { $($variant),* }
-
-        impl Scalar {
-            const ALL: &[Self] = &[$(Self::$variant),*];
-
-            fn name(self) -> &'static str {
-                match self { $(Self::$variant => $name),* }
-            }
-        }
-    };
-}
-
-scalars! {
-    Unit "unit" Bool "bool" U8 "u8" U16 "u16" U32 "u32" U64 "u64" U128 "u128" I8 "i8" I16 "i16" I32 "i32" I64 "i64"
-    I128 "i128" F32 "f32" F64 "f64" Char "char" String "string" Bytes "bytes"
-}
-
-impl Scalar {
-    /// Returns a representative of the scalars that encode equal values as equal bytes.
-    fn encoding(self) -> Self {
-        match self {
-            Self::U16 | Self::U32 | Self::U128 => Self::U64,
-            Self::I16 | Self::I32 | Self::I128 => Self::I64,
-            Self::String => Self::Bytes,
-            other => other,
-        }
-    }
-
-    /// Returns the lowest and the highest value of an integer or a `bool`.
-    fn range(self) -> Option<(i128, u128)> {
-        Some(match self {
-            Self::Bool => (0, 1),
-            Self::U8 => (0, u8::MAX.into()),
-            Self::U16 => (0, u16::MAX.into()),
-            Self::U32 => (0, u32::MAX.into()),
-            Self::U64 => (0, u64::MAX.into()),
-            Self::U128 => (0, u128::MAX),
-            Self::I8 => (i8::MIN.into(), i8::MAX as u128),
-            Self::I16 => (i16::MIN.into(), i16::MAX as u128),
-            Self::I32 => (i32::MIN.into(), i32::MAX as u128),
-            Self::I64 => (i64::MIN.into(), i64::MAX as u128),
-            Self::I128 => (i128::MIN, i128::MAX as u128),
-            _ => return None,
-        })
-    }
-
-    /// Returns whether both are integers, and `other` has all values of this one.
-    fn fits_into(self, other: Self) -> bool {
-        self.range().zip(other.range()).is_some_and(|(own, other)| other.0 <= own.0 && own.1 <= other.1)
-    }
-}
-
 impl Part {
     fn members(&self) -> &[Member] {
         match self {
@@ -201,9 +158,13 @@ impl Part {
 
 impl Shape {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        super::ser::write(self, &mut bytes).expect("the types of a shape have derived encoders");
-        bytes
+        self.encode_with(self.part_of_notes())
+    }
+
+    fn encode_with(&self, notes: Option<Part>) -> Vec<u8> {
+        let parts: Vec<_> = self.parts.iter().chain(&notes).collect();
+        bincode::serde::encode_to_vec((parts, &self.arguments), bincode::config::standard())
+            .expect("the types of a shape have derived encoders")
     }
 
     /// Decodes the shape of a peer.
@@ -211,7 +172,10 @@ impl Shape {
         if bytes.len() > MAX_SHAPE_SIZE || Declaration::is_digest(bytes) {
             return Err(too_complex());
         }
-        super::decode(bytes, true).ok().filter(Self::is_valid).ok_or_else(|| CodecError::malformed("invalid shape"))
+        let shape = super::decode(bytes, true).ok().filter(Self::is_valid);
+        let mut shape = shape.ok_or_else(|| CodecError::malformed("invalid shape"))?;
+        shape.extract_notes();
+        Ok(shape)
     }
 
     /// Returns whether all positions exist. The other functions rely on that.
@@ -253,8 +217,9 @@ impl Shape {
         uses
     }
 
-    fn has_hole(&self) -> bool {
-        self.parts.iter().zip(self.uses()).any(|(part, uses)| *part == Part::Hole && uses > 0)
+    /// Returns whether the type has a part that another build may define differently under the same tag.
+    pub(crate) fn has_message(&self) -> bool {
+        self.parts.iter().any(|part| matches!(part, Part::Message { .. }))
     }
 
     /// Returns the approximate memory in bytes.
@@ -267,7 +232,8 @@ impl Shape {
             part => part.members().iter().map(member).sum(),
         };
         let arguments = self.arguments.iter().flatten().map(|argument| text(&argument.name) + text(&argument.tag));
-        size_of_val(&self.parts[..]) + self.parts.iter().map(part).chain(arguments).sum::<usize>()
+        let notes = 2 * self.notes.len() * size_of::<(PartId, Note)>();
+        notes + size_of_val(&self.parts[..]) + self.parts.iter().map(part).chain(arguments).sum::<usize>()
     }
 }
 

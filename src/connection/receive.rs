@@ -49,7 +49,8 @@ pub(super) fn receive_call(
         }
         CallHeader::StreamItem { id, number, signature } | CallHeader::RequestItem { id, number, signature } => {
             // Streamed requests after the end of their handler are usual, and are not counted.
-            calls.on_item(direction, id, number, (schemas.read(signature)?, body))? || direction == Direction::Request
+            calls.on_item(direction, id, number, (schemas.read_for_item(signature)?, body))?
+                || direction == Direction::Request
         }
         CallHeader::End { id, status, items } => end(id, items, CallEnd::Status(status))?,
         CallHeader::TypeMismatch { id, signature } => end(id, 0, CallEnd::TypeMismatch(schemas.read(signature)?))?,

@@ -19,7 +19,7 @@ pub enum CodecError {
     /// more level for each 512 bytes.
     #[error("value is nested more than 128 levels deep, where each 512 bytes of a nested value count as a level")]
     TooDeep,
-    /// The value would take more memory than its body allows: 64 times the length of the body, plus 64 KiB.
+    /// The value would take more memory than its body allows: see the [limits](crate::Message#limits).
     #[error("body of {body} bytes needs more than {max} bytes of memory")]
     TooLarge {
         /// Length of the body, in bytes.
@@ -44,8 +44,9 @@ pub enum CodecError {
         found: String,
     },
     /// The body has another codec than its type, or the format of the envelope is unknown. It may be from a later
-    /// version of this crate.
-    #[error("unexpected codec or format {0:#04x}")]
+    /// version of this crate. A sender gets this error with the number 3 if the value needs a
+    /// [named body](crate::Message#serde-types), and the receiver is older than version 0.1.2.
+    #[error("unexpected codec or format {0:#04x}{hint}", hint = if *.0 == 3 { NEEDS_UPGRADE } else { "" })]
     UnknownCodec(u8),
     /// The sender and the receiver define the type differently, and this value cannot be read by name. The texts contain
     /// names of types, fields and variants, but no values.
@@ -58,6 +59,8 @@ pub enum CodecError {
         reason: String,
     },
 }
+
+const NEEDS_UPGRADE: &str = ": the value needs a named body; upgrade the receiver to version 0.1.2 of `distribute`";
 
 /// Start of the causes that this crate finds while it encodes a value. They contain names, but no values.
 pub(crate) const UNREADABLE: &str = "cannot read what it writes";
@@ -76,7 +79,11 @@ impl CodecError {
     /// Returns the text of an encoder's error for logs. Of an error of the user, which may quote the value, only the name of
     /// the type remains.
     pub(crate) fn without_values(&self) -> String {
-        let Self::Encode(reason) = self else { return self.kind().to_owned() };
+        let reason = match self {
+            Self::Encode(reason) => reason,
+            Self::TooDeep | Self::TooLarge { .. } | Self::UnknownCodec(_) => return self.to_string(),
+            _ => return self.kind().to_owned(),
+        };
         match reason.strip_prefix('`').and_then(|reason| reason.split_once('`')) {
             Some((_, cause)) if cause.trim_start_matches([':', ' ']).starts_with(UNREADABLE) => reason.clone(),
             Some((name, _)) => format!("`{name}`: its own encoder has failed; the caller receives the error"),

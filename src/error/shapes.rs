@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 pub enum ShapesError {
     /// The types have changed in a way that one of the two builds refuses.
     #[error(
-        "incompatible edits since {}:\n- {}\nIf that build no longer runs, delete the file to write it again.",
+        "incompatible edits since {}:\n- {}\nAdd `#[serde(default)]` for a new field and `#[serde(alias)]` for a new name, \
+         or increase the version. `Shapes::write` forgets the earlier build, apart from the state that it has stored.",
         path.display(),
         edits.join("\n- ")
     )]

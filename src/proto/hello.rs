@@ -205,7 +205,7 @@ impl Handshake {
                 | ACCEPTS_STREAMS
                 | ACCEPTS_ANNOUNCEMENTS,
             max_message: *max_message,
-            codecs: vec![crate::codec::BINCODE],
+            codecs: vec![crate::codec::BINCODE, crate::codec::NAMED],
             cluster: cluster.as_str().to_owned(),
             name: id.name().clone(),
             addresses: addresses.clone(),
@@ -301,6 +301,7 @@ impl Handshake {
             accepts_batches: hello.capabilities & ACCEPTS_BATCHES != 0,
             accepts_mailbox_calls: hello.capabilities & ACCEPTS_MAILBOX_CALLS != 0,
             accepts_shapes: hello.capabilities & ACCEPTS_SHAPES != 0,
+            accepts_named: hello.codecs.contains(&crate::codec::NAMED),
             accepts_streams: hello.capabilities & ACCEPTS_STREAMS != 0,
             accepts_announcements: hello.capabilities & ACCEPTS_ANNOUNCEMENTS != 0,
             observed_address: hello.observed_address,

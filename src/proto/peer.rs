@@ -26,6 +26,8 @@ pub(crate) struct VerifiedPeer {
     pub(crate) accepts_mailbox_calls: bool,
     /// Whether the peer accepts the shapes of types.
     pub(crate) accepts_shapes: bool,
+    /// Whether the peer reads named bodies.
+    pub(crate) accepts_named: bool,
     /// Whether the peer accepts streamed requests, and a QUIC stream for each streaming call.
     pub(crate) accepts_streams: bool,
     /// Whether the peer accepts the service frames of large clusters.

@@ -288,6 +288,7 @@ pub(crate) struct Outbox {
     /// Messages and broadcast messages that were rejected because a buffer was full.
     pub(crate) full: u64,
     accepts_shapes: bool,
+    is_strict: bool,
     /// Schemas as the peer accepts them.
     schemas: Vec<Schema>,
     schema_ids: HashMap<Schema, u64>,
@@ -321,6 +322,7 @@ impl Outbox {
             sent: MessageStats::default(),
             full: 0,
             accepts_shapes: peer.accepts_shapes,
+            is_strict: config.strict_names,
             schemas: Vec::new(),
             schema_ids: HashMap::new(),
             lanes: (0..config.quic.message_streams).map(|_| MessageBuffer::default()).collect(),
@@ -401,7 +403,7 @@ impl Outbox {
         if id >= MAX_SCHEMAS {
             return None;
         }
-        self.schemas.push(if self.accepts_shapes { schema.clone() } else { schema.without_shape() });
+        self.schemas.push(if self.accepts_shapes { schema.marked(self.is_strict) } else { schema.without_shape() });
         self.schema_ids.insert(schema.clone(), id);
         Some(id)
     }

@@ -1,9 +1,11 @@
 //! Schemas and methods that calls refer to by number.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::fmt;
+use std::sync::{Arc, OnceLock};
 
 use crate::codec::shape::OwnShape;
+use crate::codec::{Format, NAMED};
 use crate::id::BySerial;
 use crate::session::lane::Direction;
 use crate::wire::{CallHeader, CallSchema, CallSchemaRef, CloseCode, ExpectedResponse, Schema};
@@ -15,13 +17,38 @@ pub(super) const MAX_CALL_SCHEMAS: u64 = 4096;
 /// Type of this program. Each one is described once, and identified by its address.
 pub(crate) type TypeInfo = &'static OwnType;
 
-#[derive(Debug)]
 pub(crate) struct OwnType {
     pub(crate) schema: Schema,
     pub(crate) shape: Option<OwnShape>,
+    /// The type with the codec of the other format.
+    twin: OnceLock<TypeInfo>,
+}
+
+impl fmt::Debug for OwnType {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.schema.fmt(f)
+    }
 }
 
 impl OwnType {
+    pub(crate) fn new(schema: Schema, shape: Option<OwnShape>) -> Self {
+        Self { schema, shape, twin: OnceLock::new() }
+    }
+
+    /// Returns the type as which a body of this format is declared. That of named bodies is not for reading.
+    #[inline]
+    pub(crate) fn in_format(&'static self, format: Format) -> TypeInfo {
+        if format == self.schema.format() { self } else { self.twin() }
+    }
+
+    #[cold]
+    fn twin(&'static self) -> TypeInfo {
+        self.twin.get_or_init(|| {
+            let schema = Schema { codec: NAMED, ..self.schema.clone() };
+            Box::leak(Box::new(Self { schema, shape: None, twin: self.into() }))
+        })
+    }
+
     pub(crate) fn address(&'static self) -> usize {
         std::ptr::from_ref(self).addr()
     }
@@ -58,6 +85,7 @@ type RequestKey = (usize, Option<(usize, bool)>);
 #[derive(Debug)]
 pub(crate) struct SentSchemas {
     accepts_shapes: bool,
+    is_strict: bool,
     list: Vec<CallSchema>,
     /// Numbers of the schemas of requests, by method.
     requests: BTreeMap<String, Vec<(RequestKey, u64)>>,
@@ -65,8 +93,8 @@ pub(crate) struct SentSchemas {
 }
 
 impl SentSchemas {
-    pub(crate) fn new(accepts_shapes: bool) -> Self {
-        Self { accepts_shapes, list: Vec::new(), requests: BTreeMap::new(), responses: BTreeMap::new() }
+    pub(crate) fn new(accepts_shapes: bool, is_strict: bool) -> Self {
+        Self { accepts_shapes, is_strict, list: Vec::new(), requests: BTreeMap::new(), responses: BTreeMap::new() }
     }
 
     /// Returns the reference to the schema of a type.
@@ -83,7 +111,7 @@ impl SentSchemas {
         if let Some(number) = known {
             return CallSchemaRef::Indexed(*number);
         }
-        let mut signature = kind.signature(usage);
+        let mut signature = CallSchema { schema: kind.schema.marked(self.is_strict), ..kind.signature(usage) };
         if !self.accepts_shapes {
             signature = CallSchema::new(&signature.method, kind.schema.without_shape());
         }
@@ -132,6 +160,17 @@ impl PeerSchemas {
             CallSchemaRef::Literal(signature) => Ok(Arc::new(*signature)),
             CallSchemaRef::Indexed(number) => self.0.get(&number).cloned().ok_or(CloseCode::PROTOCOL_VIOLATION),
         }
+    }
+
+    /// Returns the schema of a streamed item. Its stream declares one schema, whose shape also applies to named bodies.
+    pub(crate) fn read_for_item(&self, signature: CallSchemaRef) -> Result<Arc<CallSchema>, CloseCode> {
+        if let CallSchemaRef::Literal(literal) = &signature
+            && literal.schema.format() == Format::Named
+            && let Some(declared) = self.0.values().next().filter(|_| self.0.len() == 1)
+        {
+            return Ok(Arc::new(CallSchema::new("", Schema { codec: NAMED, ..declared.schema.clone() })));
+        }
+        self.read(signature)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::config::LONGEST;
+use crate::error::CodecError;
 use crate::session::Session;
 use crate::session::calls::EncodedValue;
 use crate::session::calls::incoming::ServedId;
@@ -280,6 +281,17 @@ impl Responder {
             ResponseTarget::Peer { session, .. } => session.max_message,
             _ => self.shared.config.max_message_size,
         }
+    }
+
+    /// Returns the session with the caller, if that is a peer which waits for a response.
+    pub(crate) fn session(&self) -> Option<&Session> {
+        if let ResponseTarget::Peer { session, .. } = &self.to { Some(session) } else { None }
+    }
+
+    /// Returns a response unless the caller lacks its codec.
+    #[inline]
+    pub(crate) fn check_codec(&self, response: EncodedValue) -> Result<EncodedValue, CodecError> {
+        self.session().map_or(Ok(()), |session| session.check_codec(&response.kind.schema)).map(|()| response)
     }
 
     /// Counts the call once, before its caller can receive the result.

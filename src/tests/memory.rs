@@ -48,6 +48,7 @@ fn peer(n: u64) -> VerifiedPeer {
         accepts_batches: true,
         accepts_mailbox_calls: true,
         accepts_shapes: true,
+        accepts_named: true,
         accepts_streams: true,
         accepts_announcements: true,
         observed_address: None,

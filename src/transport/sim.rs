@@ -104,7 +104,8 @@ pub struct NetworkStats {
 /// # Repeating a run
 /// The seed also determines the random choices of the nodes: probes, gossip, elections, load balancing, and the delays of
 /// retried calls and restarted actors. Generations follow the time of the network, which is the start of 2050 when the
-/// first node starts. With a paused clock, the same program and the same seed therefore repeat a run.
+/// first node starts. In a runtime with `start_paused`, the same program and the same seed therefore repeat a run. A later
+/// `tokio::time::pause` is not enough, because it stops the clock at a random fraction of a millisecond.
 ///
 /// These things do not depend on the seed:
 /// - Secrets and identifiers: cookies, keys, connection ids and trace ids. The signatures of ECDSA certificates vary in size.

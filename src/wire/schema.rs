@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::layout::{Form, UpTo, Wire, codes, layouts};
 use super::{Fields, MAX_OVERHEAD, MAX_TAG, WireError, put_bytes, take_slice};
 use crate::codec::shape::{Declaration, MAX_SHAPE_SIZE};
+use crate::codec::{Format, NAMED};
 
 /// Maximum size of a frame that declares a schema, in bytes.
 pub(crate) const MAX_DECLARATION: usize = 2 * MAX_SHAPE_SIZE + MAX_OVERHEAD;
@@ -64,6 +65,17 @@ pub(crate) struct ExpectedResponse<T> {
 impl Schema {
     pub(crate) fn without_shape(&self) -> Self {
         Self { shape: None, ..self.clone() }
+    }
+
+    /// Returns a schema of an own type with the mark for which readers do not guess, if `is_strict`.
+    pub(crate) fn marked(&self, is_strict: bool) -> Self {
+        let shape = self.shape.as_ref().map(|shape| if is_strict { shape.strict() } else { shape });
+        Self { shape: shape.cloned(), ..self.clone() }
+    }
+
+    #[inline]
+    pub(crate) fn format(&self) -> Format {
+        if self.codec == NAMED { Format::Named } else { Format::Compact }
     }
 
     /// Returns the size of the tag and the shape, in bytes.

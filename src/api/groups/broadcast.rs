@@ -17,7 +17,8 @@ use tokio::time::{Instant, timeout_at};
 use super::{Group, Groups};
 use crate::api::collect::timeout_within_method;
 use crate::api::message::mailbox::footprint;
-use crate::api::message::types::{Message, body, type_info};
+use crate::api::message::types::{Message, body, decode, type_info};
+use crate::codec::Encoded;
 use crate::config::LONGEST;
 use crate::error::{CodecError, SendError};
 use crate::id::{MailboxId, NodeId};
@@ -87,7 +88,7 @@ impl Groups {
 pub struct Broadcast<M> {
     groups: Groups,
     group: Group<M>,
-    body: Result<Bytes, CodecError>,
+    body: Result<Encoded, CodecError>,
     timeout: Duration,
     except: Vec<MailboxId>,
     only_local: bool,
@@ -154,7 +155,7 @@ pub enum Delivery {
     /// The message was sent, but the session or the timeout ended before the confirmation. The member may receive it.
     Unconfirmed,
     /// The message was not sent. If the mailbox is on this node, it has another type with the same tag, or the type
-    /// cannot decode its own encoding. If it is on another node, that node does not accept messages of this size, or
+    /// cannot decode its own encoding. If it is on another node, that node does not accept messages of this size or format, or
     /// the session has reached its limit of message types.
     Rejected,
 }
@@ -226,7 +227,7 @@ impl<M: Message> Broadcast<M> {
     async fn run(self) -> Result<BroadcastReport, SendError> {
         let Self { groups, group, body, timeout, except, only_local } = self;
         let shared = &groups.shared;
-        let body = body?;
+        let Encoded { format, bytes: body } = body?;
         SendError::check_size(body.len(), shared.config.max_message_size)?;
         if shared.is_closing() {
             return Err(SendError::Shutdown);
@@ -235,7 +236,7 @@ impl<M: Message> Broadcast<M> {
         let mut hasher = DefaultHasher::new();
         (&groups.scope, group.name()).hash(&mut hasher);
         let sending = Sending {
-            schema: &type_info::<M>().schema,
+            schema: &type_info::<M>().in_format(format).schema,
             trace: TraceContext::current(),
             body,
             stream: hasher.finish(),
@@ -311,7 +312,7 @@ fn deliver_locally<M: Message>(shared: &Arc<Shared>, mailbox: u64, sending: &Sen
     let Some(inbox) = shared.mailboxes.inbox(mailbox) else { return Delivery::MailboxClosed };
     let inbox: Arc<dyn Any + Send + Sync> = inbox.as_any();
     let Ok(queue) = inbox.downcast::<Queue<M>>() else { return Delivery::Rejected };
-    let Ok(message) = with_decoding_node(shared, || M::decode(&sending.body, M::VERSION)) else {
+    let Ok(message) = with_decoding_node(shared, || decode::<M>(sending.schema, sending.body.clone())) else {
         return Delivery::Rejected;
     };
     let size = footprint(&message);
@@ -333,7 +334,7 @@ fn offer(
         return Err((targets.at, Delivery::NotConnected));
     }
     let Sending { schema, trace, body, stream, .. } = sending;
-    if body.len() > session.max_message {
+    if body.len() > session.max_message || session.check_codec(schema).is_err() {
         return Err((targets.at, Delivery::Rejected));
     }
     let Some(schema) = session.messages().declare(schema) else { return Err((targets.at, Delivery::Rejected)) };

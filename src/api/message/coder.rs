@@ -12,10 +12,10 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::reading::read;
-use super::types::{Message, known_type, named, own_type, type_info};
+use super::reading::{Decoders, read};
+use super::types::{Message, decoders, known_type, named, own_type, type_info};
 use crate::codec::shape::{Argument, Describe, Layout, MessageLayout, Trace, UNTAGGED};
-use crate::codec::{self, BINCODE};
+use crate::codec::{self, BINCODE, Encoded};
 use crate::error::CodecError;
 use crate::session::calls::EncodedValue;
 use crate::session::schemas::TypeInfo;
@@ -25,8 +25,8 @@ use crate::wire::Schema;
 #[doc(hidden)]
 pub struct Coder<T> {
     pub(crate) kind: TypeInfo,
-    encode: fn(T) -> Result<Bytes, CodecError>,
-    decode: fn(Bytes, u32) -> Result<T, CodecError>,
+    encode: fn(T) -> Result<Encoded, CodecError>,
+    decode: Decoders<T>,
     pub(crate) is_failure: IsFailure<T>,
 }
 
@@ -38,7 +38,7 @@ pub(crate) type NamedArgument = (&'static str, Cow<'static, str>, Describe);
 
 impl<M: Message> Coder<M> {
     pub(crate) fn of() -> Self {
-        Self { kind: type_info::<M>(), encode: M::into_body, decode: M::from_body, is_failure: M::is_failure }
+        Self { kind: type_info::<M>(), encode: M::into_body, decode: decoders(), is_failure: M::is_failure }
     }
 }
 
@@ -55,7 +55,8 @@ impl<T> Coder<T> {
 
     #[inline]
     pub(crate) fn encode(&self, value: T) -> Result<EncodedValue, CodecError> {
-        Ok(EncodedValue { kind: self.kind, body: (self.encode)(value).map_err(named::<T>)?, response: None })
+        let Encoded { format, bytes } = (self.encode)(value).map_err(named::<T>)?;
+        Ok(EncodedValue { kind: self.kind.in_format(format), body: bytes, response: None })
     }
 
     #[inline]
@@ -150,11 +151,8 @@ pub trait Fallback<T: ?Sized> {
     where
         T: Sendable,
     {
-        let encode = |value: T| {
-            let mut body = Vec::new();
-            codec::encode(&value, &mut body).map(|()| body.into())
-        };
-        let decode = |body: Bytes, version| codec::decode(&body, version == 1);
+        let encode = |value: T| Encoded::new(&value, codec::encode);
+        let decode = Decoders { hot: |body, version| codec::decode(&body, version == 1), cold: |cold, _| cold.read() };
         Coder { kind: untagged(TypeId::of::<Probe<T>>(), layout), encode, decode, is_failure: |_| false }
     }
 

@@ -9,8 +9,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::api::message::types::{self, Message};
 use crate::api::node::handle::Node;
-use crate::codec::RAW;
 use crate::codec::shape::{Declaration, MAX_SHAPE_SIZE};
+use crate::codec::{Encoded, RAW};
 use crate::error::CodecError;
 use crate::shared::with_decoding_node;
 use crate::wire::Schema;
@@ -49,7 +49,7 @@ impl Envelope {
     /// # Errors
     /// [`CodecError`] if the message cannot be encoded.
     pub fn new<M: Message>(message: &M) -> Result<Self, CodecError> {
-        Ok(Self { schema: types::schema::<M>(), body: types::body(message)? })
+        Self::encode_as(message, Schema::without_shape)
     }
 
     /// Encodes a message with the [shape](Message#changes-between-builds) of its type, so that another build reads it by
@@ -61,7 +61,25 @@ impl Envelope {
     /// # Errors
     /// [`CodecError`] if the message cannot be encoded.
     pub fn with_shape<M: Message>(message: &M) -> Result<Self, CodecError> {
-        Ok(Self { schema: types::type_info::<M>().schema.clone(), body: types::body(message)? })
+        Self::encode_as(message, Schema::clone)
+    }
+
+    /// Like [`with_shape`](Self::with_shape), but readers do not guess if the node has
+    /// [`strict_names`](crate::node::NodeBuilder::strict_names).
+    ///
+    /// # Errors
+    /// [`CodecError`] if the message cannot be encoded.
+    pub fn with_shape_on<M: Message>(message: &M, node: &Node) -> Result<Self, CodecError> {
+        Self::encode_as(message, |schema| schema.marked(node.shared().config.strict_names))
+    }
+
+    fn encode_as<M: Message>(message: &M, declare: impl FnOnce(&Schema) -> Schema) -> Result<Self, CodecError> {
+        let Encoded { format, bytes } = types::body(message)?;
+        Ok(Self { schema: declare(&types::type_info::<M>().in_format(format).schema), body: bytes })
+    }
+
+    pub(crate) fn into_parts(self) -> (Schema, Bytes) {
+        (self.schema, self.body)
     }
 
     /// Decodes the message. As in a mailbox, the type must have the same tag and be able to read the version.
@@ -116,7 +134,7 @@ impl Envelope {
     /// | 0 to 255 | tag, in UTF-8 |
     /// | 4 | version, big-endian |
     /// | 4 | `readable_since`, big-endian |
-    /// | 1 | encoding of the body: 1 for bincode 2 with its standard configuration, 2 for a custom encoding |
+    /// | 1 | encoding of the body: 1 for bincode 2 with its standard configuration, 2 for raw bytes, 3 for a [named body](Message#serde-types) |
     /// | 2 | only with a shape: its length, big-endian |
     /// | 1 to 30,000 | only with a shape: the shape, as nodes declare it |
     /// | remaining | body |

@@ -2,13 +2,11 @@
 
 use std::any::TypeId;
 
-use bytes::Bytes;
-
 use super::coder::Nested;
 use super::reply_guard::ReplyGuard;
 use super::types::Message;
 use crate::codec::shape::{Describe, Layout, MessageLayout, Migration, Trace};
-use crate::error::CodecError;
+use crate::codec::{self, Cold, Stop};
 
 impl Layout {
     /// Returns the layout of a type that implements `Message` by hand, so it may override `migrate`.
@@ -41,6 +39,11 @@ impl Layout {
         self.changed(&|layout| layout.nested = nested().into_iter().flatten().collect())
     }
 
+    /// Adds for each field that is read whether it has `#[serde(default)]`.
+    pub fn with_defaults(self, defaults: &'static [bool]) -> Self {
+        self.changed(&|layout| layout.defaults = defaults)
+    }
+
     fn changed(mut self, change: &dyn Fn(&mut MessageLayout)) -> Self {
         if let Self::Message(layout) = &mut self {
             change(layout);
@@ -59,7 +62,9 @@ fn message<M: Message>(trace: Option<Trace>) -> MessageLayout {
     }
 }
 
-fn convert<M: Message>(body: &Bytes, version: u32, out: &mut Vec<u8>) -> Result<(), CodecError> {
-    let converted = M::decode(body, version)?;
-    ReplyGuard::without_escape(&mut || crate::codec::encode(&converted, out))
+fn convert<M: Message>(cold: &mut Cold<'_, '_>, version: u32) -> Result<(), Stop> {
+    let converted = M::from_cold(cold, version)?;
+    let mut body = Vec::new();
+    let format = ReplyGuard::without_escape(&mut || codec::encode_any(&converted, &mut body, codec::encode))?;
+    codec::shape::replace(cold, format, body)
 }

@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use crate::api::deadlock::drain_deadlock;
 use crate::api::message::reading::{Reading, Refusal};
 use crate::api::message::reply_guard::{ReadCalls, ReplyGuard};
-use crate::api::message::types::{Message, body, decode, named, schema, type_info};
-use crate::codec;
+use crate::api::message::types::{Message, body, decode_own, decoders, named, schema, type_info};
+use crate::codec::{self, Encoded, Format};
 use crate::error::{CodecError, ConnectError, SendError, TryRecvError, TrySendError};
 use crate::id::{MailboxId, NodeId};
 use crate::session::Session;
@@ -29,6 +29,7 @@ use crate::session::batch::{MessageBatch, cost};
 use crate::session::blocked::{SendOutcome, SendRejection};
 use crate::session::mailbox_calls::{OutgoingCall, ReceivedCall};
 use crate::session::outbox::Body;
+use crate::session::schemas::TypeInfo;
 use crate::shared::mailboxes::{CloseCause, LocalSendError, Queue, QueuedEntry, UndecodableHook, UndecodableMessage};
 use crate::shared::{Shared, decoding_node, with_decoding_node};
 use crate::sync::lock;
@@ -420,8 +421,8 @@ impl<M: Message> Mailbox<M> {
     fn check_and_decode(&mut self, body: Bytes) -> Result<M, Box<UndecodableMessage>> {
         let schema = &current(&self.batch).schema;
         let decoded = Reading::of(schema, type_info::<M>()).and_then(|reading| {
-            self.readable = reading.untranslated_version().map(|version| (schema.clone(), version));
-            with_decoding_node(&self.shared, || reading.decode(body, M::from_body))
+            self.readable = reading.hot_version().map(|version| (schema.clone(), version));
+            with_decoding_node(&self.shared, || reading.decode(body, decoders()))
         });
         decoded.map_err(|error| self.report_undecodable(error))
     }
@@ -600,14 +601,27 @@ struct SentIn {
 }
 
 impl SentIn {
-    fn offer(&self, mailbox: u64, offer: Offer<'_>) -> Result<Result<SendOutcome, SendRejection>, SendError> {
-        let Offer { body, wait, call } = offer;
+    fn offer(
+        &self,
+        mailbox: u64,
+        kind: fn() -> TypeInfo,
+        offer: Offer<'_>,
+    ) -> Result<Result<SendOutcome, SendRejection>, SendError> {
+        let Offer { body, format, wait, call } = offer;
         SendError::check_size(body.len(), self.session.max_message)?;
+        let schema = match format {
+            Format::Compact => self.schema,
+            Format::Named => {
+                let schema = &kind().in_format(format).schema;
+                self.session.check_codec(schema)?;
+                self.session.messages().declare(schema).ok_or(SendError::TooManyTypes)?
+            }
+        };
         let call = call.map(|RemoteCall { call, session }| {
             *lock(session) = Some(self.session.clone());
             call
         });
-        Ok(self.session.messages().offer(mailbox, self.schema, TraceContext::current().as_ref(), body, wait, call))
+        Ok(self.session.messages().offer(mailbox, schema, TraceContext::current().as_ref(), body, wait, call))
     }
 }
 
@@ -615,6 +629,7 @@ impl SentIn {
 #[derive(Clone, Copy)]
 struct Offer<'a> {
     body: Body<'a>,
+    format: Format,
     /// Whether the message may wait for credit and buffer space.
     wait: bool,
     call: Option<&'a RemoteCall>,
@@ -646,19 +661,19 @@ pub(crate) fn footprint<M: Message>(message: &M) -> usize {
 pub(crate) enum Unsent<M> {
     Value(M),
     /// Encoded by an earlier attempt. Empty once the message is accepted, except for a call to another node.
-    Encoded(Bytes),
+    Encoded(Encoded),
 }
 
 impl<M: Message> Unsent<M> {
     /// Takes the message for a mailbox of this node.
     fn take(&mut self, shared: &Arc<Shared>, call: Option<&Arc<ReceivedCall>>) -> Result<M, SendError> {
-        let unsent = match std::mem::replace(self, Self::Encoded(Bytes::new())) {
+        let unsent = match std::mem::replace(self, Self::Encoded(Encoded::default())) {
             Self::Value(message) if !shared.config.encode_local => return Ok(message),
             unsent => unsent,
         };
         let decode = || match unsent {
             Self::Value(message) => recoded(shared, &message),
-            Self::Encoded(body) => Ok(with_decoding_node(shared, || decode(&type_info::<M>().schema, body))?),
+            Self::Encoded(body) => Ok(with_decoding_node(shared, || decode_own(body))?),
         };
         match call {
             Some(call) => ReplyGuard::decode(call, shared.id(), decode).1,
@@ -668,10 +683,10 @@ impl<M: Message> Unsent<M> {
 
     /// Passes the encoded message to a function.
     #[inline]
-    fn with_body<T>(&self, then: impl FnOnce(Body<'_>) -> Result<T, SendError>) -> Result<T, SendError> {
+    fn with_body<T>(&self, then: impl FnOnce(Body<'_>, Format) -> Result<T, SendError>) -> Result<T, SendError> {
         match self {
             Self::Value(message) => with_body(message, then),
-            Self::Encoded(body) => then(Body::Shared(body)),
+            Self::Encoded(body) => then(Body::Shared(&body.bytes), body.format),
         }
     }
 }
@@ -679,8 +694,8 @@ impl<M: Message> Unsent<M> {
 /// Encodes and decodes a message of this node, as if it came from another node.
 fn recoded<M: Message>(shared: &Arc<Shared>, message: &M) -> Result<M, SendError> {
     let body = body(message)?;
-    SendError::check_size(body.len(), shared.config.max_message_size)?;
-    Ok(with_decoding_node(shared, || decode(&type_info::<M>().schema, body))?)
+    SendError::check_size(body.bytes.len(), shared.config.max_message_size)?;
+    Ok(with_decoding_node(shared, || decode_own(body))?)
 }
 
 thread_local! {
@@ -693,17 +708,23 @@ const MAX_SCRATCH: usize = 64 * 1024;
 
 /// Encodes a message and passes the bytes to a function.
 #[inline]
-fn with_body<M: Message, T>(message: &M, then: impl FnOnce(Body<'_>) -> Result<T, SendError>) -> Result<T, SendError> {
+fn with_body<M: Message, T>(
+    message: &M,
+    then: impl FnOnce(Body<'_>, Format) -> Result<T, SendError>,
+) -> Result<T, SendError> {
     if let Some(body) = message.shared_body() {
-        return then(Body::Shared(body));
+        return then(Body::Shared(body), Format::Compact);
     }
     let mut scratch = SCRATCH.take();
     scratch.clear();
-    let encoded = message.encode(&mut scratch).map_err(|error| SendError::Codec(named::<M>(error)));
-    if encoded.is_ok() && scratch.len() > MAX_SCRATCH {
-        return then(Body::Shared(&scratch.into()));
+    let encoded =
+        codec::encode_any(message, &mut scratch, M::encode).map_err(|error| SendError::Codec(named::<M>(error)));
+    if let Ok(format) = encoded
+        && scratch.len() > MAX_SCRATCH
+    {
+        return then(Body::Shared(&scratch.into()), format);
     }
-    let result = encoded.and_then(|()| then(Body::Borrowed(&scratch)));
+    let result = encoded.and_then(|format| then(Body::Borrowed(&scratch), format));
     SCRATCH.set(scratch);
     result
 }
@@ -808,13 +829,14 @@ impl<M: Message> Address<M> {
     /// Handles the common case of a send: a small message, in the session of the last one, that need not wait.
     /// Otherwise returns the encoded message.
     #[inline]
-    fn try_send_small(&self, sent_in: &UsedSessions, message: &M) -> Result<Option<Bytes>, SendError> {
-        with_body(message, |body| {
+    fn try_send_small(&self, sent_in: &UsedSessions, message: &M) -> Result<Option<Encoded>, SendError> {
+        with_body(message, |body, format| {
             let trace = TraceContext::current();
-            let is_sent = sent_in.try_send(|SentIn { session, schema, .. }| {
-                session.messages().try_send_small(self.id.serial(), *schema, trace.as_ref(), body.bytes())
-            });
-            Ok((!is_sent).then(|| body.into_owned()))
+            let is_sent = format == Format::Compact
+                && sent_in.try_send(|SentIn { session, schema, .. }| {
+                    session.messages().try_send_small(self.id.serial(), *schema, trace.as_ref(), body.bytes())
+                });
+            Ok((!is_sent).then(|| Encoded { format, bytes: body.into_owned() }))
         })
     }
 
@@ -886,11 +908,11 @@ impl<M: Message> Address<M> {
         deadline: Option<Instant>,
         call: Option<&RemoteCall>,
     ) -> Result<Option<()>, SendError> {
-        let (taken, body) = unsent.with_body(|body| {
+        let (taken, body) = unsent.with_body(|body, format| {
             SendError::check_size(body.len(), shared.config.max_message_size)?;
-            let taken = self.offer(shared, Offer { body, wait: true, call })?;
+            let taken = self.offer(shared, Offer { body, format, wait: true, call })?;
             let is_needed = call.is_some() || !matches!(taken, Some(SendOutcome::Accepted));
-            Ok((taken, if is_needed { body.into_owned() } else { Bytes::new() }))
+            Ok((taken, Encoded { format, bytes: if is_needed { body.into_owned() } else { Bytes::new() } }))
         })?;
         // The value is not needed again.
         if matches!(taken, Some(SendOutcome::Accepted)) {
@@ -901,7 +923,7 @@ impl<M: Message> Address<M> {
         // Boxed to keep the future of other sends small.
         let sent = Box::pin(self.send_later(shared, taken, body, deadline, call)).await;
         if let (Ok(Some(())), None) = (&sent, call) {
-            *unsent = Unsent::Encoded(Bytes::new());
+            *unsent = Unsent::Encoded(Encoded::default());
         }
         sent
     }
@@ -911,7 +933,7 @@ impl<M: Message> Address<M> {
         &self,
         shared: &Shared,
         mut taken: Option<SendOutcome>,
-        body: Bytes,
+        body: Encoded,
         deadline: Option<Instant>,
         call: Option<&RemoteCall>,
     ) -> Result<Option<()>, SendError> {
@@ -938,7 +960,10 @@ impl<M: Message> Address<M> {
             let connecting = until(shared, deadline, shared.connect(self.node().name(), false));
             let Some(session) = connecting.await else { return Ok(None) };
             let session = session.map_err(|error| self.not_connected(error))?;
-            taken = self.offer_first(session, Offer { body: Body::Shared(&body), wait: true, call })?;
+            taken = self.offer_first(
+                session,
+                Offer { body: Body::Shared(&body.bytes), format: body.format, wait: true, call },
+            )?;
         }
     }
 
@@ -957,9 +982,9 @@ impl<M: Message> Address<M> {
         if shared.is_own(self.node()) {
             return self.try_send_local(shared, message);
         }
-        let attempt = with_body(&message, |body| {
+        let attempt = with_body(&message, |body, format| {
             SendError::check_size(body.len(), shared.config.max_message_size)?;
-            self.offer(shared, Offer { body, wait: false, call: None })
+            self.offer(shared, Offer { body, format, wait: false, call: None })
         });
         match attempt {
             Ok(Some(_)) => Ok(()),
@@ -1009,7 +1034,7 @@ impl<M: Message> Address<M> {
     fn offer(&self, shared: &Shared, offer: Offer<'_>) -> Result<Option<SendOutcome>, SendError> {
         let mut cached = lock(&self.sent_in().last);
         if let Some(sent_in) = &mut *cached {
-            let refused = match sent_in.offer(self.id.serial(), offer)? {
+            let refused = match sent_in.offer(self.id.serial(), type_info::<M>, offer)? {
                 Ok(taken) => {
                     sent_in.has_sent |= matches!(taken, SendOutcome::Accepted);
                     return Ok(Some(taken));
@@ -1042,7 +1067,7 @@ impl<M: Message> Address<M> {
         // Locked until the session is stored, before another task can send with this address.
         let mut cached = lock(&self.sent_in().last);
         let mut sent_in = SentIn { schema, session, has_sent: false };
-        match sent_in.offer(self.id.serial(), offer)? {
+        match sent_in.offer(self.id.serial(), type_info::<M>, offer)? {
             Ok(taken) => {
                 sent_in.has_sent = matches!(taken, SendOutcome::Accepted);
                 match &mut *cached {

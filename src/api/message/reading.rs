@@ -2,15 +2,32 @@
 
 use bytes::Bytes;
 
-use crate::codec::shape::{Pairing, Plan, Role, Scope, Shape, UNTAGGED, Upgrades, tags_match};
+use super::guesses;
+use crate::codec::shape::{self, Decode, Pairing, Plan, Role, Scope, Shape, UNTAGGED, Upgrades, tags_match};
+use crate::codec::{BINCODE, Cold, Format, NAMED, Stop};
 use crate::error::CodecError;
 use crate::session::schemas::TypeInfo;
 use crate::wire::{ExpectedResponse, Schema};
+
+/// The two decoders of a type. Both get the version of the body.
+pub(crate) struct Decoders<T> {
+    pub(super) hot: fn(Bytes, u32) -> Result<T, CodecError>,
+    pub(super) cold: fn(&mut Cold<'_, '_>, u32) -> Result<T, Stop>,
+}
+
+impl<T> Clone for Decoders<T> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<T> Copy for Decoders<T> {}
 
 /// Way in which an own type reads the bodies of one sender.
 #[derive(Clone, Copy)]
 pub(crate) struct Reading<'a> {
     plan: Option<&'a Plan>,
+    format: Format,
     /// Version with which the body is decoded.
     version: u32,
 }
@@ -19,86 +36,114 @@ impl<'a> Reading<'a> {
     /// # Errors
     /// The reason why no body with this schema can be read.
     pub(crate) fn of(sent: &'a Schema, own: TypeInfo) -> Result<Self, CodecError> {
+        let format = sent.format();
         let (Some(declaration), Some(shape)) = (&sent.shape, &own.shape) else {
-            return check_schema(sent, &own.schema).map(|()| Self { plan: None, version: sent.version });
+            return check_schema(sent, &own.schema).map(|()| Self { plan: None, format, version: sent.version });
         };
         let compared = declaration.compared(Role::Reader(own.address()), || {
-            if *sent == own.schema {
+            if is_own(sent, &own.in_format(format).schema) {
                 return Ok(None);
             }
             compare((sent, Shape::decode(declaration.bytes())), (&own.schema, Ok(&shape.shape)), &shape.upgrades)
                 .map(Some)
         });
         let plan = compared.as_ref().map_err(Clone::clone)?.as_ref();
-        Ok(Self { plan, version: plan.and_then(|plan| plan.version).unwrap_or(own.schema.version) })
+        Ok(Self { plan, format, version: plan.and_then(|plan| plan.version).unwrap_or(own.schema.version) })
     }
 
-    /// Returns the version for the decoder, if bodies are passed to it unchanged.
-    pub(crate) fn untranslated_version(self) -> Option<u32> {
-        self.plan.is_none().then_some(self.version)
+    /// Returns the version for the hot decoder, if it needs no help.
+    pub(crate) fn hot_version(self) -> Option<u32> {
+        (self.plan.is_none() && self.format == Format::Compact).then_some(self.version)
     }
 
-    #[inline]
-    pub(crate) fn decode<T>(
-        self,
-        body: Bytes,
-        decode: impl FnOnce(Bytes, u32) -> Result<T, CodecError>,
-    ) -> Result<T, CodecError> {
-        let (body, untranslated) = match self.plan {
-            None => (body, None),
-            Some(plan) if plan.is_positional => (body.clone(), Some((plan, body))),
-            Some(plan) => (plan.translate(&body)?.into(), None),
-        };
-        decode(body, self.version).map_err(|error| explained(error, untranslated))
+    #[inline(never)]
+    pub(crate) fn decode<T>(self, body: Bytes, decoders: Decoders<T>) -> Result<T, CodecError> {
+        if let Some(version) = self.hot_version() {
+            return (decoders.hot)(body, version);
+        }
+        let mut value = None;
+        let mut hot_error = None;
+        if self.start() {
+            match (decoders.hot)(body.clone(), self.version) {
+                Err(error @ (CodecError::Malformed(_) | CodecError::TrailingBytes(_))) => hot_error = Some(error),
+                decoded => return decoded,
+            }
+        }
+        self.read_cold(&body, hot_error, &mut |cold| (decoders.cold)(cold, self.version).map(|it| value = Some(it)))?;
+        Ok(value.expect("the decoder has succeeded"))
     }
+
+    /// Reports the guesses of the plan. Returns whether the hot decoder reads the body.
+    fn start(self) -> bool {
+        let Some(plan) = self.plan else { return false };
+        if plan.has_guesses() {
+            guesses::report(plan);
+        }
+        plan.is_positional && self.format == Format::Compact
+    }
+
+    /// After an error of the hot decoder, the cold one names the place, or lets the type replace a value that does not fit.
+    fn read_cold(self, body: &[u8], hot_error: Option<CodecError>, decode: Decode<'_>) -> Result<(), CodecError> {
+        match (shape::read(self.plan, self.format, body, decode), hot_error) {
+            (result @ Err(CodecError::Mismatch { .. }), _) | (result, None) => result,
+            (Ok(()), _) if !self.plan.is_some_and(Plan::is_copy) => Ok(()),
+            (_, Some(error)) => Err(error),
+        }
+    }
+}
+
+/// Returns whether a schema is that of an own type, with or without the mark of a strict node.
+fn is_own(sent: &Schema, own: &Schema) -> bool {
+    sent == own || *sent == own.marked(true)
 }
 
 /// Decodes a body as an own type, after checking its schema.
 #[inline]
-pub(super) fn read<T>(
-    sent: &Schema,
-    own: TypeInfo,
-    body: Bytes,
-    decode: fn(Bytes, u32) -> Result<T, CodecError>,
-) -> Result<T, CodecError> {
-    if sent.shape.as_ref().is_some_and(|shape| shape.is_known_as(Role::Reader(own.address()))) {
-        return decode(body, sent.version);
+pub(super) fn read<T>(sent: &Schema, own: TypeInfo, body: Bytes, decoders: Decoders<T>) -> Result<T, CodecError> {
+    if sent.codec != NAMED && sent.shape.as_ref().is_some_and(|shape| shape.is_known_as(Role::Reader(own.address()))) {
+        return (decoders.hot)(body, sent.version);
     }
-    Reading::of(sent, own)?.decode(body, decode)
-}
-
-/// Replaces the error of a decoder by that of the translation, which names the place.
-#[cold]
-fn explained(error: CodecError, untranslated: Option<(&Plan, Bytes)>) -> CodecError {
-    match untranslated.map(|(plan, body)| plan.translate(&body)) {
-        Some(Err(mismatch @ CodecError::Mismatch { .. })) if matches!(error, CodecError::Malformed(_)) => mismatch,
-        _ => error,
-    }
+    Reading::of(sent, own)?.decode(body, decoders)
 }
 
 /// Returns an error if an own type can read none of the bodies with a schema.
 pub(crate) fn check_items(sent: &Schema, own: TypeInfo) -> Result<(), CodecError> {
-    Reading::of(sent, own)?.plan.and_then(|plan| plan.faults(Scope::Certain).pop()).map_or(Ok(()), Err)
+    Reading::of(sent, own)?.plan.and_then(|plan| plan.faults(Scope::Certain).next()).map_or(Ok(()), Err)
+}
+
+/// Rules by which a caller reads the responses of this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rules {
+    /// Those of version 0.1.1.
+    Original,
+    Guessing,
+    Strict,
 }
 
 /// Returns an error if a caller can read none of the responses of an own type, apart from `Err`.
 #[inline]
-pub(crate) fn check_response(expected: &ExpectedResponse<Schema>, own: TypeInfo) -> Result<(), CodecError> {
+pub(crate) fn check_response(
+    expected: &ExpectedResponse<Schema>,
+    own: TypeInfo,
+    rules: impl FnOnce() -> Rules,
+) -> Result<(), CodecError> {
     let is_known = expected.kind.shape.as_ref().is_some_and(|shape| shape.is_known_as(Role::Writer(own.address())));
-    if is_known { Ok(()) } else { compare_response(expected, own) }
+    if is_known { Ok(()) } else { compare_response(expected, own, rules()) }
 }
 
-fn compare_response(expected: &ExpectedResponse<Schema>, own: TypeInfo) -> Result<(), CodecError> {
+fn compare_response(expected: &ExpectedResponse<Schema>, own: TypeInfo, rules: Rules) -> Result<(), CodecError> {
     let checked = match (&expected.kind.shape, &own.shape) {
         (Some(declaration), Some(shape)) => {
             let compared = declaration.compared(Role::Writer(own.address()), || {
                 if expected.kind == own.schema {
                     return Ok(None);
                 }
-                let read = Shape::decode(declaration.bytes());
-                let (writer, reader) = ((&own.schema, Ok(shape.shape.clone())), read.as_ref().map_err(Clone::clone));
-                let plan = compare(writer, (&expected.kind, reader), &Upgrades::new())?;
-                plan.faults(Scope::Certain).pop().map_or(Ok(None), Err)
+                let writer = Ok(shape.shape.with_strictness(rules == Rules::Strict));
+                let reader = Shape::decode(declaration.bytes());
+                let reader = reader.as_ref().map_err(Clone::clone);
+                let plan = compare((&own.schema, writer), (&expected.kind, reader), &Upgrades::new())?;
+                let scope = if rules == Rules::Original { Scope::CertainWithoutConversions } else { Scope::Certain };
+                plan.faults(scope).next().map_or(Ok(None), Err)
             });
             compared.as_ref().map(drop).map_err(Clone::clone)
         }
@@ -110,7 +155,7 @@ fn compare_response(expected: &ExpectedResponse<Schema>, own: TypeInfo) -> Resul
     })
 }
 
-/// Plans the translation between two types with shapes. The error of a shape counts only if their tags allow reading.
+/// Plans how a type with a shape reads another. The error of a shape counts only if their tags allow reading.
 pub(super) fn compare(
     (sent, writer): (&Schema, Result<Shape, CodecError>),
     (own, reader): (&Schema, Result<&Shape, CodecError>),
@@ -128,27 +173,28 @@ pub(super) fn compare(
     if pairing == Pairing::Types && !tags_match(&sent.tag, &own.tag) {
         return Err(other_tag(sent, own));
     }
-    if sent.codec != own.codec {
-        return Err(CodecError::UnknownCodec(sent.codec));
-    }
+    check_codec(sent, own)?;
     match Plan::new(writer?, reader?, upgrades, pairing)? {
         plan if pairing == Pairing::Arguments && !has_same_tag && plan.refuses_root() => Err(other_tag(sent, own)),
         plan => Ok(plan),
     }
 }
 
-/// Checks that bodies can be decoded by position, if one of the two types has no shape.
+/// Checks that bodies can be decoded without a plan, if one of the two types has no shape.
 pub(super) fn check_schema(sent: &Schema, own: &Schema) -> Result<(), CodecError> {
     if sent.tag != own.tag {
         return Err(other_tag(sent, own));
     }
-    if sent.codec != own.codec {
-        return Err(CodecError::UnknownCodec(sent.codec));
-    }
+    check_codec(sent, own)?;
     if sent.version > own.version && sent.readable_since > own.version {
         return Err(CodecError::Version { expected: own.version, found: sent.version });
     }
     Ok(())
+}
+
+fn check_codec(sent: &Schema, own: &Schema) -> Result<(), CodecError> {
+    let is_readable = sent.codec == own.codec || (sent.codec, own.codec) == (NAMED, BINCODE);
+    if is_readable { Ok(()) } else { Err(CodecError::UnknownCodec(sent.codec)) }
 }
 
 fn other_tag(sent: &Schema, own: &Schema) -> CodecError {

@@ -1,22 +1,21 @@
 //! Files of shapes, with which a test finds edits that another build cannot read.
 
-use std::collections::BTreeMap;
-use std::fmt::{self, Write};
-use std::io::ErrorKind;
+mod file;
+mod findings;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::io::{ErrorKind, Write};
 use std::path::Path;
 
+use self::file::{Entry, Kind, Usage};
+use self::findings::{Finding, Severity, blind_spots, differences};
 use super::coder::Coder;
-use super::reading::{check_schema, compare};
 use super::types::{Message, type_info};
 use crate::api::rpc::Method;
-use crate::codec::shape::text::{InvalidLine, Line, escaped, lines};
-use crate::codec::shape::{Scope, Shape, Upgrades};
-use crate::error::{CodecError, ShapesError};
+use crate::codec::shape::text::InvalidLine;
+use crate::error::ShapesError;
 use crate::session::schemas::TypeInfo;
-use crate::wire::Schema;
-
-/// Number of the format that this version writes and reads.
-const FORMAT: u32 = 1;
 
 /// The shapes of messages, methods and actors, for a test that finds incompatible edits before they are deployed.
 ///
@@ -37,13 +36,17 @@ const FORMAT: u32 = 1;
 ///
 /// # let directory = tempfile::tempdir().unwrap();
 /// # let file = directory.path().join("shapes.txt");
-/// Shapes::new().message::<Order>().client::<ShopClient>().check(file)?;
+/// Shapes::new().strict().message::<Order>().client::<ShopClient>().check(file)?;
 /// # Ok::<(), distribute::error::ShapesError>(())
 /// ```
 #[derive(Clone, Default)]
 #[must_use = "shapes are compared by `check`"]
 pub struct Shapes {
     entries: BTreeMap<(Kind, String), TypeInfo>,
+    /// Tags of the stored types.
+    stored: BTreeSet<String>,
+    allowed: BTreeSet<String>,
+    is_strict: bool,
 }
 
 /// A client that [`service`](crate::service) or [`actor`](macro@crate::actor) has generated.
@@ -52,40 +55,11 @@ pub trait HasShapes {
     fn add_shapes(shapes: Shapes) -> Shapes;
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
-    Message,
-    Request,
-    Response,
-    /// Each response of a streaming method.
-    Item,
-    /// The result of a method of an actor.
-    Reply,
-    /// Each streamed request of a method.
-    RequestItem,
-}
-
-impl Kind {
-    const ALL: [(Self, &str); 6] = [
-        (Self::Message, "message"),
-        (Self::Request, "request"),
-        (Self::Response, "response"),
-        (Self::Item, "item"),
-        (Self::Reply, "reply"),
-        (Self::RequestItem, "request_item"),
-    ];
-
-    fn word(self) -> &'static str {
-        Self::ALL[self as usize].1
-    }
-}
-
-/// A type in a file.
-struct Stored {
-    kind: Kind,
-    name: String,
-    schema: Schema,
-    shape: Option<Shape>,
+/// The lines of a check.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Report {
+    edits: Vec<String>,
+    notes: Vec<String>,
 }
 
 impl Shapes {
@@ -98,6 +72,28 @@ impl Shapes {
     pub fn message<M: Message>(self) -> Self {
         let kind = type_info::<M>();
         self.with(Kind::Message, &kind.schema.tag, kind)
+    }
+
+    /// Adds a message type whose values outlive their build, as in an
+    /// [`Envelope::with_shape_on`](crate::message::Envelope::with_shape_on). [`write`](Self::write) keeps all its earlier
+    /// shapes, and this build must read them. The client of an entity adds its state in this way.
+    pub fn stored<M: Message>(mut self) -> Self {
+        self.stored.insert(type_info::<M>().schema.tag.clone());
+        self.message::<M>()
+    }
+
+    /// Lets [`check`](Self::check) also fail for each possible rename, for each part that is read by position, and for edits
+    /// that work only without [`strict_names`](crate::node::NodeBuilder::strict_names).
+    pub fn strict(mut self) -> Self {
+        self.is_strict = true;
+        self
+    }
+
+    /// Accepts all findings at one path, as [`check`](Self::check) prints it: for example `User.bio`, if that field is new
+    /// and only looks like a renamed one. This does not change how nodes read the type.
+    pub fn allow(mut self, path: impl Into<String>) -> Self {
+        self.allowed.insert(path.into());
+        self
     }
 
     /// Adds the request and the response of a method. Add the type of its streamed requests with
@@ -142,130 +138,122 @@ impl Shapes {
     /// compatible edits, so [`write`](Self::write) it again with each release, or keep one file for each release that
     /// may still run.
     ///
+    /// Guesses, and parts that the check cannot see into, are printed to standard error.
+    ///
     /// A renamed method of an actor counts as incompatible, because it cannot be distinguished from a replaced one. The
     /// check does not see:
     /// - validation by a type, as when a `String` becomes a `Uuid` or a list an `Option`;
     /// - the types of the [`ReplyTo`](crate::ReplyTo)s and [`Address`](crate::Address)es in a message, unless you add
     ///   them with [`message`](Self::message);
-    /// - that a type is used in an [`Envelope`](crate::message::Envelope) or on a topic, where it is read by position;
+    /// - edits within a type that has `flatten`, `tag` or `untagged`;
+    /// - that a type is used in an [`Envelope`](crate::message::Envelope) without a shape, where it is read by position;
     /// - whether a type without a shape can read an older version.
     ///
     /// # Errors
     /// [`ShapesError::Incompatible`] names the edits that break these rules, at least one for each type. The other errors concern the file.
     pub fn check(&self, file: impl AsRef<Path>) -> Result<(), ShapesError> {
         let path = file.as_ref();
-        let bytes = match std::fs::read(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return self.write(path),
-            read => read.map_err(|error| ShapesError::io(path, &error))?,
-        };
-        let invalid = |InvalidLine { number, reason }| ShapesError::Invalid { path: path.into(), line: number, reason };
-        let edits = self.edits(&bytes).map_err(invalid)?;
+        let entries = read(path)?;
+        if entries.is_none() {
+            self.write(path)?;
+        }
+        let Report { edits, notes } = self.report(&entries.unwrap_or_default());
+        for note in notes {
+            // Unlike `eprintln!`, this also appears if the test passes.
+            let _ = writeln!(std::io::stderr(), "{}: {note}", path.display());
+        }
         if edits.is_empty() { Ok(()) } else { Err(ShapesError::Incompatible { path: path.into(), edits }) }
     }
 
-    /// Writes the shapes to a file in UTF-8, and creates its directory. Replaces an existing file.
+    /// Writes the shapes to a file in UTF-8, and creates its directory. Of an existing file, only the shapes of
+    /// [stored](Self::stored) types remain. When no store has values with such a shape any more, delete its lines.
     ///
     /// # Errors
-    /// [`ShapesError::Io`] if the file cannot be written.
+    /// [`ShapesError::Io`] if the file cannot be written. [`ShapesError::Invalid`] if there are stored types and the existing
+    /// file is damaged, because their earlier shapes would be lost. The file is unchanged then.
     pub fn write(&self, file: impl AsRef<Path>) -> Result<(), ShapesError> {
         let path = file.as_ref();
-        let written =
-            path.parent().map_or(Ok(()), std::fs::create_dir_all).and_then(|()| std::fs::write(path, self.to_string()));
+        let earlier = match read(path) {
+            Err(_) if self.stored.is_empty() || path.metadata().is_ok_and(|file| file.len() == 0) => None,
+            earlier => earlier?,
+        };
+        let mut entries = self.own_entries();
+        for entry in earlier.into_iter().flatten() {
+            // Version 0.1.1 does not mark stored types.
+            let is_stored = entry.usage != Usage::Sent || self.is_stored(entry.kind, &entry.name);
+            if is_stored && !entries.iter().any(|known| known.is_same_type(&entry)) {
+                entries.push(Entry { usage: Usage::Earlier, ..entry });
+            }
+        }
+        let written = path
+            .parent()
+            .map_or(Ok(()), std::fs::create_dir_all)
+            .and_then(|()| std::fs::write(path, file::text(&entries)));
         written.map_err(|error| ShapesError::io(path, &error))
     }
 
-    /// Returns the incompatible edits since the content of a file.
-    pub(crate) fn edits(&self, file: &[u8]) -> Result<Vec<String>, InvalidLine> {
-        let mut edits = Vec::new();
-        for stored in read(file)? {
-            let found = match self.entries.get(&(stored.kind, stored.name.clone())) {
-                Some(own) => differences(&stored, own),
-                None => vec!["it is missing in this build".to_owned()],
-            };
-            edits.extend(found.into_iter().map(|edit| format!("{} {}: {edit}", stored.kind.word(), stored.name)));
-        }
-        Ok(edits)
+    fn is_stored(&self, kind: Kind, name: &str) -> bool {
+        kind == Kind::Message && self.stored.contains(name)
     }
-}
 
-fn differences(stored: &Stored, own: TypeInfo) -> Vec<String> {
-    let (forwards, backwards): (Vec<CodecError>, Vec<CodecError>) = match (&stored.shape, &own.shape) {
-        (Some(old), Some(new)) => {
-            let [earlier, current] = [old, &new.shape].map(|shape| {
-                let mut text = String::new();
-                shape.write(&mut text);
-                text
-            });
-            // Peers cannot compare a shape that is too large.
-            if let Some(Err(error)) = own.schema.shape.as_ref().map(|declared| Shape::decode(declared.bytes()))
-                && earlier != current
-            {
-                return vec![error.to_string()];
+    fn own_entries(&self) -> Vec<Entry> {
+        let entry = |((kind, name), info): (&(Kind, String), &TypeInfo)| Entry {
+            kind: *kind,
+            name: name.clone(),
+            usage: if self.is_stored(*kind, name) { Usage::Stored } else { Usage::Sent },
+            schema: info.schema.without_shape(),
+            shape: info.shape.as_ref().map(|own| own.for_tests().shape),
+        };
+        self.entries.iter().map(entry).collect()
+    }
+
+    /// Compares this build with the content of a file.
+    #[cfg(feature = "pieces")]
+    pub(crate) fn edits(&self, file: &[u8]) -> Result<Report, InvalidLine> {
+        Ok(self.report(&file::read(file)?))
+    }
+
+    fn report(&self, entries: &[Entry]) -> Report {
+        let mut report = Report::default();
+        let mut add = |kind: Kind, name: &str, findings: Vec<Finding>| {
+            for Finding { severity, path, text } in findings {
+                let fails = severity == Severity::Fault || severity == Severity::Guess && self.is_strict;
+                let lines = if fails { &mut report.edits } else { &mut report.notes };
+                let line = format!("{} {name}: {text}", kind.word());
+                if !path.is_some_and(|path| self.allowed.contains(&path)) && !lines.contains(&line) {
+                    lines.push(line);
+                }
             }
-            let faults = |writer, reader, upgrades, scope| {
-                compare(writer, reader, upgrades).map_or_else(|error| vec![error], |plan| plan.faults(scope))
+        };
+        for entry in entries {
+            let findings = match self.entries.get(&(entry.kind, entry.name.clone())) {
+                Some(own) => differences(entry, own, self.is_strict),
+                None if entry.usage == Usage::Earlier => Vec::new(),
+                None => vec![Finding::fault("it is missing in this build".to_owned())],
             };
-            let none = Upgrades::new();
-            (
-                faults((&stored.schema, Ok(old.clone())), (&own.schema, Ok(&new.shape)), &new.upgrades, Scope::All),
-                faults((&own.schema, Ok(new.shape.clone())), (&stored.schema, Ok(old)), &none, Scope::Shared),
-            )
+            add(entry.kind, &entry.name, findings);
         }
-        _ => (
-            check_schema(&stored.schema, &own.schema).err().into_iter().collect(),
-            check_schema(&own.schema, &stored.schema).err().into_iter().collect(),
-        ),
-    };
-    let forwards = forwards.into_iter().map(|error| format!("this build refuses the earlier one: {error}"));
-    forwards.chain(backwards.into_iter().map(|error| format!("the earlier build refuses this one: {error}"))).collect()
-}
-
-fn read(file: &[u8]) -> Result<Vec<Stored>, InvalidLine> {
-    let text = std::str::from_utf8(file).map_err(|error| InvalidLine {
-        number: 1 + file[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count(),
-        reason: "the file is not in UTF-8".to_owned(),
-    })?;
-    let lines = lines(text);
-    let Some((first, rest)) = lines.split_first().filter(|(first, _)| first.kind == "shapes") else {
-        let number = lines.first().map_or(1, |line| line.number);
-        return Err(InvalidLine { number, reason: format!("expected `shapes format={FORMAT}`") });
-    };
-    match first.value("format")? {
-        FORMAT => {}
-        other => return Err(first.invalid(format!("this version of the library cannot read format {other}"))),
+        for ((kind, name), own) in &self.entries {
+            add(*kind, name, own.shape.iter().flat_map(blind_spots).collect());
+        }
+        report
     }
-    // Without this line, a truncated file would pass.
-    let Some((_, entries)) = rest.split_last().filter(|(last, _)| last.kind == "end") else {
-        return Err(rest.last().unwrap_or(first).invalid("the line `end` is missing after this one"));
-    };
-    entries.chunk_by(|_, next| next.indent > 0).map(|entry| read_entry(&entry[0], &entry[1..])).collect()
 }
 
-fn read_entry(heading: &Line<'_>, shape: &[Line<'_>]) -> Result<Stored, InvalidLine> {
-    let kind = Kind::ALL.iter().find(|(_, word)| *word == heading.kind);
-    let (kind, _) = kind.ok_or_else(|| heading.invalid(format!("unknown kind {:?}", heading.kind)))?;
-    let schema = Schema {
-        tag: heading.value("tag")?,
-        version: heading.value("version")?,
-        readable_since: heading.value("readable_since")?,
-        codec: heading.value("codec")?,
-        shape: None,
+/// Returns `None` if the file does not exist. An empty file has no first line, and is invalid.
+fn read(path: &Path) -> Result<Option<Vec<Entry>>, ShapesError> {
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(|error| ShapesError::io(path, &error))?,
     };
-    let shape = if heading.value("shape")? { Some(Shape::read(heading, shape)?) } else { None };
-    Ok(Stored { kind: *kind, name: heading.value("name")?, schema, shape })
+    let invalid = |InvalidLine { number, reason }| ShapesError::Invalid { path: path.into(), line: number, reason };
+    file::read(&bytes).map(Some).map_err(invalid)
 }
 
-/// The content of the file.
+/// The content of a new file.
 impl fmt::Display for Shapes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut out = format!("# Written by `distribute::message::Shapes`.\nshapes format={FORMAT}\n");
-        for ((kind, name), info) in &self.entries {
-            let Schema { tag, version, readable_since, codec, .. } = &info.schema;
-            write!(out, "\n{} name={} tag={} version={version}", kind.word(), escaped(name), escaped(tag))?;
-            writeln!(out, " readable_since={readable_since} codec={codec} shape={}", info.shape.is_some())?;
-            info.shape.iter().for_each(|own| own.shape.write(&mut out));
-        }
-        writeln!(f, "{out}\nend")
+        f.write_str(&file::text(&self.own_entries()))
     }
 }
 

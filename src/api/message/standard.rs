@@ -17,8 +17,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::types::Message;
-use crate::codec;
 use crate::codec::shape::{Layout, Trace};
+use crate::codec::{self, Encoded};
 use crate::error::CodecError;
 use crate::id::{MailboxId, NodeId};
 
@@ -83,8 +83,8 @@ impl Message for Bytes {
         Some(self)
     }
 
-    fn into_body(self) -> Result<Bytes, CodecError> {
-        Ok(self)
+    fn into_body(self) -> Result<Encoded, CodecError> {
+        Ok(Encoded::compact(self))
     }
 
     #[inline]
@@ -152,7 +152,7 @@ fn heap_of<'a, T: Message>(elements: impl Iterator<Item = &'a T>) -> usize {
     elements.map(|element| size_of::<T>() + element.heap_size()).sum()
 }
 
-/// Decodes a composed type. Other versions of its parts have been translated before.
+/// Decodes a composed type. Only a plan can read other versions of its parts.
 fn decode_exactly<M: Message>(body: &Bytes, version: u32) -> Result<M, CodecError> {
     if version != M::VERSION {
         return Err(CodecError::Version { expected: M::VERSION, found: version });
@@ -174,7 +174,7 @@ composed_messages! {
     [K: Ord, V] BTreeMap<K, V> => "map", Layout::Map(K::layout, V::layout),
         heap |all| heap_of(all.keys()) + heap_of(all.values());
     [T] Option<T> => "option", Layout::Option(T::layout), heap |some| some.as_ref().map_or(0, T::heap_size);
-    [T] Box<T> => "box", Layout::Tuple(vec![T::layout]), heap |inner| size_of::<T>() + T::heap_size(inner);
+    [T] Box<T> => "box", Layout::Boxed(T::layout), heap |inner| size_of::<T>() + T::heap_size(inner);
     [T] Range<T> => "range", range::<T>(), heap |range| range.start.heap_size() + range.end.heap_size();
     [T] RangeInclusive<T> => "inclusive-range", range::<T>(),
         heap |range| range.start().heap_size() + range.end().heap_size();

@@ -13,9 +13,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
-use super::reading::read;
-use crate::codec;
+use super::reading::{Decoders, read};
 use crate::codec::shape::{Argument, Declaration, Layout, OwnShape};
+use crate::codec::{self, Cold, Encoded, Stop};
 use crate::error::CodecError;
 use crate::session::schemas::{OwnType, TypeInfo};
 use crate::sync::lock;
@@ -52,13 +52,13 @@ use crate::wire::{MAX_TAG, Schema};
 ///
 /// # Changes between builds
 /// Nodes declare the *shape* of each type once per stream: its structure, with the names of its fields and variants. A
-/// receiver whose type has another shape reads the value by name, at any depth. Fields and variants may move, unknown
-/// fields are skipped, missing `Option` fields are `None`, and integers are converted if they fit. Other values are
-/// refused with [`CodecError::Mismatch`], which names the place. The guide's chapter *Changing a type* lists all edits,
-/// including the few that are still misread, and [`Shapes`](crate::message::Shapes) checks them in a test.
+/// receiver whose type has another shape reads the value as it would through serde_json, or refuses it with
+/// [`CodecError::Mismatch`], which names the place. It also guesses renames, unless the sender has
+/// [`strict_names`](crate::node::NodeBuilder::strict_names). The guide's chapter *Changing a type* has the exceptions, and
+/// [`Shapes`](crate::message::Shapes) checks edits in a test.
 ///
-/// Values of [`Envelope::new`](crate::message::Envelope::new) or on a topic, and messages of nodes of version 0.1.0, have no
-/// shape and are read by position.
+/// Values of [`Envelope::new`](crate::message::Envelope::new) and messages of nodes of version 0.1.0 have no shape, so their
+/// bincode is read by position.
 ///
 /// # Schema evolution
 /// Increase the version for a change that cannot be read by name, for a change of the meaning, and for each change of a
@@ -91,19 +91,11 @@ use crate::wire::{MAX_TAG, Schema};
 /// # assert_eq!(new.decode::<OrderV1>().unwrap().id, 8);
 /// ```
 ///
-/// # Serde attributes
-/// Bodies contain no field names and no types, so values are decoded in the order in which the type declares them.
-/// If a type would read other values than it writes, sending fails with an error such as
-/// [`SendError::Codec`](crate::error::SendError::Codec), which names the cause. The derive already rejects such
-/// attributes of the type itself at compile time. The causes are:
-/// - fields that are not always written or read: `skip_serializing_if`, `skip_serializing`, `skip_deserializing`;
-/// - types that need field names: `flatten`, `untagged`, `tag`, and dynamic values such as `serde_json::Value`;
-/// - enum variants after a variant with `skip`: move skipped variants to the end;
-/// - fields or variants that are written with a name under which they cannot be read.
-///
-/// These attributes are supported: `skip` on fields, `default`, `alias`, `rename`, `other`, `with`, `from`, `try_from`
-/// and `into`. For types that need the others, override [`encode`](Self::encode) and [`decode`](Self::decode) with a
-/// self-describing format such as JSON.
+/// # Serde types
+/// Every type that round-trips through serde_json can be sent. A value is encoded as bincode if its type reads these bytes
+/// correctly. Otherwise it becomes a *named body*: CBOR with the data model of serde_json, which is human-readable to serde.
+/// Named bodies are larger and slower, and need version 0.1.2 at the receiver. The sender decodes each of them, and
+/// fails with an error such as [`SendError::Codec`](crate::error::SendError::Codec) if that is impossible.
 ///
 /// # Generic types
 /// The tag of a generic type contains its type parameters, so that a `Page<i64>` is never read as a `Page<u64>`. The
@@ -128,16 +120,17 @@ use crate::wire::{MAX_TAG, Schema};
 /// - **Depth:** values can be nested 128 levels deep; deeper ones fail with [`CodecError::TooDeep`]. Each list, map,
 ///   tuple, struct, enum and option is one level. Inside a collection or a box, it counts as one more level per
 ///   512 bytes of its size. A chain of boxes can thus have 127 links and a final value.
-/// - **Memory:** a value can take 64 times the size of its encoding plus 64 KiB; larger ones fail with
+/// - **Memory:** a value can take 64 times the size of its encoding plus 64 KiB. For each byte it can also take the size of
+///   its largest element, up to 16 MiB in total; the state of an entity has no such cap. Larger values fail with
 ///   [`CodecError::TooLarge`]. The limit counts the content of boxes and the elements of collections, with at least
-///   16 bytes per element. It is reached by elements that are more than 64 times as large as their encoding, and by
+///   16 bytes per element. It is reached by long lists of `None` with a large type, and by
 ///   more than about 4096 empty elements (`Vec<()>`). Spare capacity is not counted: a growing list can take twice its
 ///   size, a small `HashMap` or `HashSet` 4 times, a small `BTreeMap` or `BTreeSet` 11 times, and the collection that is
 ///   being started up to 1 MiB.
-/// - **Translation:** a body with another shape may grow to twice its size plus 1 MiB. The other limits apply to the
-///   result.
 ///
-/// Senders do not check these limits, so a message beyond them is sent, and rejected by the receiver.
+/// A value beyond these limits fails at the sender. For `flatten`, `tag` and `untagged`, serde first fills a buffer. The limits
+/// apply to that buffer, not to the value that serde builds from it. An `untagged` enum that contains itself can take
+/// exponential time.
 ///
 /// # Implementations
 /// `Message` is implemented for:
@@ -189,10 +182,11 @@ pub trait Message: Serialize + DeserializeOwned + Send + 'static {
         }
     }
 
-    /// Appends the encoded message to `out`.
+    /// Appends the encoded message to `out`. The default writes bincode.
     ///
     /// # Errors
-    /// [`CodecError`] if the value cannot be encoded. Nothing is sent then.
+    /// [`CodecError`] if the value cannot be encoded. Nothing is sent then. The default also fails for a value that needs a
+    /// [named body](Self#serde-types). Nodes and envelopes then use one, and read it without [`decode`](Self::decode).
     fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
         codec::encode(self, out)
     }
@@ -213,7 +207,8 @@ pub trait Message: Serialize + DeserializeOwned + Send + 'static {
         codec::decode(body, version == Self::VERSION)
     }
 
-    /// Decodes a message of an older version of the type.
+    /// Decodes a message of an older version of the type. It gets no [named bodies](Self#serde-types), which only the
+    /// option `previous` converts.
     ///
     /// # Errors
     /// [`CodecError::Version`] by default. The message is rejected then.
@@ -252,7 +247,7 @@ pub trait Message: Serialize + DeserializeOwned + Send + 'static {
 
     /// Like [`encode`](Self::encode), for a value that is no longer needed.
     #[doc(hidden)]
-    fn into_body(self) -> Result<Bytes, CodecError> {
+    fn into_body(self) -> Result<Encoded, CodecError> {
         body(&self)
     }
 
@@ -260,6 +255,16 @@ pub trait Message: Serialize + DeserializeOwned + Send + 'static {
     #[doc(hidden)]
     fn from_body(body: Bytes, version: u32) -> Result<Self, CodecError> {
         Self::decode(&body, version)
+    }
+
+    /// Like [`decode`](Self::decode), for a named body or the body of another build.
+    #[doc(hidden)]
+    fn from_cold(cold: &mut Cold<'_, '_>, version: u32) -> Result<Self, Stop> {
+        if version >= Self::VERSION {
+            return cold.read();
+        }
+        let body = cold.take_compact()?.ok_or(CodecError::Version { expected: Self::VERSION, found: version })?;
+        Ok(Self::decode(&body, version)?)
     }
 
     /// Returns whether the value, as a response, reports a failure.
@@ -290,7 +295,7 @@ pub(crate) fn type_info<M: Message>() -> TypeInfo {
 
 pub(super) fn own_type(schema: Schema, layout: Option<Layout>, arguments: Option<Vec<Argument>>) -> OwnType {
     let (shape, declared) = layout.map(|layout| OwnShape::new(layout, arguments)).unzip();
-    OwnType { schema: Schema { shape: declared.map(|shape| Arc::new(Declaration::of(&shape))), ..schema }, shape }
+    OwnType::new(Schema { shape: declared.map(|shape| Arc::new(Declaration::of(&shape))), ..schema }, shape)
 }
 
 type Types = HashMap<TypeId, TypeInfo, BuildHasherDefault<TypeIdHasher>>;
@@ -392,18 +397,30 @@ impl Hasher for TypeIdHasher {
 }
 
 /// Returns the encoded body of a message.
-pub(crate) fn body<M: Message>(message: &M) -> Result<Bytes, CodecError> {
-    if let Some(body) = message.shared_body() {
-        return Ok(body.clone());
+pub(crate) fn body<M: Message>(message: &M) -> Result<Encoded, CodecError> {
+    match message.shared_body() {
+        Some(body) => Ok(Encoded::compact(body.clone())),
+        None => Encoded::new(message, M::encode).map_err(named::<M>),
     }
-    let mut out = Vec::new();
-    message.encode(&mut out).map_err(named::<M>)?;
-    Ok(out.into())
+}
+
+pub(super) fn decoders<M: Message>() -> Decoders<M> {
+    Decoders { hot: M::from_body, cold: M::from_cold }
+}
+
+/// Decodes a body that this program has encoded.
+pub(crate) fn decode_own<M: Message>(body: Encoded) -> Result<M, CodecError> {
+    decode(&type_info::<M>().in_format(body.format).schema, body.bytes)
+}
+
+/// Returns the paths of the parts of a type that are read by position, although the type has a shape.
+pub fn holes<M: Message>() -> Vec<String> {
+    type_info::<M>().shape.as_ref().map(|own| own.shape.holes()).unwrap_or_default()
 }
 
 /// Decodes a body after checking its schema.
 pub(crate) fn decode<M: Message>(schema: &Schema, body: Bytes) -> Result<M, CodecError> {
-    read(schema, type_info::<M>(), body, M::from_body)
+    read(schema, type_info::<M>(), body, decoders())
 }
 
 #[cfg(test)]
@@ -643,7 +660,7 @@ mod tests {
     }
 
     fn sent<A: Message, B: Message>(message: &A) -> Result<B, CodecError> {
-        decode(&type_info::<A>().schema, body(message).unwrap())
+        decode(&type_info::<A>().schema, body(message).unwrap().bytes)
     }
 
     fn comes_back<M: Message + PartialEq + Debug>(message: M) {

@@ -364,7 +364,20 @@ impl NodeBuilder {
 
     /// Sets the configuration: timeouts, intervals and limits.
     pub fn config(mut self, config: Config) -> Self {
-        self.config = config;
+        self.config = Config { strict_names: self.config.strict_names, ..config };
+        self
+    }
+
+    /// Lets other builds read the values of this node only by name, as serde_json would. Recommended for all programs.
+    ///
+    /// By default, a reader guesses that a field or variant with an unknown name was renamed, if it has the same place and
+    /// type as a new one. If one was in fact removed and the other added, a value arrives in the wrong field. With this
+    /// setting, a rename needs `#[serde(alias)]`.
+    ///
+    /// The setting marks the shapes that this node sends and stores. Values without the mark are still guessed, such as state
+    /// that was saved earlier. Readers before version 0.1.2 ignore the mark. The guide's chapter *Changing a type* has details.
+    pub fn strict_names(mut self) -> Self {
+        self.config.strict_names = true;
         self
     }
 

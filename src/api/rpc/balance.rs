@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::destination::Route;
 use crate::api::groups::Groups;
 use crate::api::message::types::Message;
-use crate::error::{CallError, Effect, SendError};
+use crate::error::{CallError, CodecError, Effect, SendError};
 use crate::id::{MailboxId, NodeId};
 use crate::names::Group;
 use crate::proto::balance::budget::Prospect;
@@ -152,6 +152,8 @@ impl Cause {
             CallError::NotSent(SendError::TooLarge { size, .. }) if *size <= shared.config.max_message_size => {
                 Some(Self::Unsent)
             }
+            // Another member may have a later version of this library.
+            CallError::NotSent(SendError::Codec(CodecError::UnknownCodec(_))) => Some(Self::Unsent),
             CallError::NotSent(error) => (!error.is_permanent()).then_some(Self::Unsent),
             CallError::Overloaded => Some(Self::Overloaded),
             _ if error.effect() == Effect::NotDone => Some(Self::Rejected),

@@ -16,6 +16,7 @@ use super::method::Coders;
 use super::{CallOptions, CallParts, within_call};
 use crate::api::message::coder::Coder;
 use crate::api::retry::Retry;
+use crate::codec::Format;
 use crate::error::{CallError, CodecError, ConnectError, Effect, SendError};
 use crate::id::{NodeId, NodeName};
 use crate::proto::balance::{Kind, MethodKey};
@@ -362,13 +363,13 @@ async fn call<R>(
 ) -> Result<R, CallError> {
     let counted = Counted::new(shared);
     let (kind, timeout) = (request.kind, started.timeout);
-    let mut ready = ready_session(shared, target, method, request.body.len());
+    let mut ready = ready_session(shared, target, method, &request);
     // Usually there is a session with buffer space. The futures of other cases are boxed to keep this one small.
     let result = loop {
         let (session, room) = match ready.take() {
             Some(ready) => ready,
             None => {
-                let resolving = || timeout_at(started.connect_by, resolve(shared, target, method, request.body.len()));
+                let resolving = || timeout_at(started.connect_by, resolve(shared, target, method, &request));
                 match Box::pin(shared.in_runtime(resolving)).await {
                     Err(_) => break Err(unsent(shared, target.name(), timeout).into()),
                     Ok(Err(error)) => break Err(error),
@@ -448,7 +449,7 @@ async fn cast(
     let trace = trace.or_else(TraceContext::current);
     let sending = async {
         loop {
-            match resolve(shared, target, method, request.body.len()).await.map_err(cast_error)? {
+            match resolve(shared, target, method, request).await.map_err(cast_error)? {
                 Callee::Local(caller) => {
                     let call = CallState::new(caller, true, Instant::now() + time, trace);
                     cast_local(shared, local_request(call, method, request.clone()));
@@ -545,11 +546,16 @@ pub(crate) fn unsent(shared: &Shared, node: &NodeName, timeout: Duration) -> Sen
 }
 
 /// Returns the session for the call with reserved buffer space, if both are available without waiting.
-fn ready_session(shared: &Shared, target: &Target, method: &str, size: usize) -> Option<(Arc<Session>, Reservation)> {
+fn ready_session(
+    shared: &Shared,
+    target: &Target,
+    method: &str,
+    request: &EncodedValue,
+) -> Option<(Arc<Session>, Reservation)> {
     // If the session is closing, it rejects the request later. That saves a lock here.
-    let is_usable = |session: &Arc<Session>| check(shared, session, target, method, size).is_ok();
+    let is_usable = |session: &Arc<Session>| check(shared, session, target, method, request).is_ok();
     let session = shared.session(target.name()).filter(is_usable)?;
-    session.calls().buffers().try_reserve(size).map(|room| (session, room))
+    session.calls().buffers().try_reserve(request.body.len()).map(|room| (session, room))
 }
 
 /// Resolved destination of a call.
@@ -565,8 +571,9 @@ pub(super) async fn resolve(
     shared: &Arc<Shared>,
     target: &Target,
     method: &str,
-    size: usize,
+    request: &EncodedValue,
 ) -> Result<Callee, CallError> {
+    let size = request.body.len();
     let name = target.name();
     loop {
         let session = match shared.open_session(name) {
@@ -582,7 +589,7 @@ pub(super) async fn resolve(
                 connected.map_err(|error| SendError::not_connected(name, error))?
             }
         };
-        check(shared, &session, target, method, size)?;
+        check(shared, &session, target, method, request)?;
         // `None` means that the session has ended since.
         if let Some(room) = session.calls().buffers().reserve(size).await {
             return Ok(Callee::Peer(session, room));
@@ -591,11 +598,19 @@ pub(super) async fn resolve(
 }
 
 /// Checks whether a call can be made in a session.
-fn check(shared: &Shared, session: &Session, target: &Target, method: &str, size: usize) -> Result<(), CallError> {
+fn check(
+    shared: &Shared,
+    session: &Session,
+    target: &Target,
+    method: &str,
+    request: &EncodedValue,
+) -> Result<(), CallError> {
     if !target.is(&session.peer) {
         return Err(other_generation(target, &session.peer));
     }
     checked_name(method)?;
+    session.check_codec(&request.kind.schema)?;
+    let size = request.body.len();
     SendError::check_size(size, shared.config.max_message_size)?;
     Ok(SendError::check_size(size, session.max_message)?)
 }
@@ -625,7 +640,7 @@ pub(super) fn decode_response<R>(
 
 /// Returns the error for a request of another type than the method takes.
 pub(super) fn type_mismatch(method: &str, request: TypeInfo, found: &Schema) -> CallError {
-    let expected = &request.schema;
+    let expected = &request.in_format(Format::Compact).schema;
     let name = |schema: &Schema| match expected.tag == found.tag {
         true if expected.codec != found.codec => format!("{} with codec {}", schema.tag, schema.codec),
         true => format!("{} version {}", schema.tag, schema.version),

@@ -11,7 +11,7 @@ use super::Method;
 use super::context::{CallScope, EndGuard};
 use super::method::Coders;
 use crate::api::message::coder::Coder;
-use crate::api::message::reading::{Refusal, check_response};
+use crate::api::message::reading::{Refusal, Rules, check_response};
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
 use crate::error::{CodecError, RegistryError};
@@ -236,7 +236,8 @@ pub(super) fn encoded<R>(
     response: R,
 ) -> Result<(EncodedValue, Verdict), CallStatus> {
     let verdict = if (coder.is_failure)(&response) { Verdict::Failure } else { Verdict::Success };
-    coder.encode(response).map(|content| (content, verdict)).map_err(|error| {
+    let content = coder.encode(response).and_then(|content| reply.check_codec(content));
+    content.map(|content| (content, verdict)).map_err(|error| {
         // Callers of version 0.1.0 know no better status.
         reply.explain(CallStatus::Panicked, unencodable(reply, &call.caller, &error));
         CallStatus::Cancelled
@@ -280,9 +281,17 @@ pub(super) fn decode_request<Q, R>(
 ) -> Result<Q, CallStatus> {
     let decoded = with_decoding_node(reply.shared(), || request.decode(&signature.schema, body));
     let decoded = decoded.map_err(|error| reject_request(reply, call, signature, request.kind, &error))?;
-    match signature.response.as_ref().map(|expected| check_response(expected, response.kind)) {
+    match signature.response.as_ref().map(|expected| check_response(expected, response.kind, || rules(reply))) {
         Some(Err(error)) => Err(reject_response(reply, call, signature, &error)),
         _ => Ok(decoded),
+    }
+}
+
+fn rules(reply: &Responder) -> Rules {
+    match reply.session() {
+        Some(session) if !session.accepts_named => Rules::Original,
+        Some(_) if reply.shared().config.strict_names => Rules::Strict,
+        _ => Rules::Guessing,
     }
 }
 

@@ -18,6 +18,7 @@ use crate::api::message::coder::Coder;
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
 use crate::error::{CallError, SendError};
+use crate::session::calls::EncodedValue;
 use crate::session::calls::items::{CallEnd, CallKind};
 use crate::session::calls::streams::{ItemReader, ItemWriter};
 use crate::shared::Shared;
@@ -169,6 +170,13 @@ impl<I> RequestSender<I> {
         }
     }
 
+    fn check(&self, request: &EncodedValue) -> Result<(), SendError> {
+        if let Callee::Peer { session, .. } = &self.callee {
+            session.check_codec(&request.kind.schema)?;
+        }
+        SendError::check_size(request.body.len(), self.max_size())
+    }
+
     /// Sends a request. Waits while the handler has a full window of unread requests. A request above 16 KiB that does
     /// not fit the window waits until the handler asks for it.
     ///
@@ -187,7 +195,7 @@ impl<I> RequestSender<I> {
     pub async fn send(&mut self, item: I) -> Result<(), SendError> {
         tokio::task::consume_budget().await;
         let value = self.coder.encode(item).map_err(SendError::from);
-        let value = value.and_then(|value| SendError::check_size(value.body.len(), self.max_size()).map(|()| value));
+        let value = value.and_then(|value| self.check(&value).map(|()| value));
         let value = value.inspect_err(|error| self.failure = Some(error.clone()))?;
         let sent = self.shared.in_runtime(|| timeout_at(self.deadline, self.writer.send(value))).await;
         self.failure = None;

@@ -236,7 +236,7 @@ impl<R: Send> Opening<R> {
         let window = shared.config.rpc.stream_window as u64;
         let opening = async {
             loop {
-                match resolve(shared, target, method, request.body.len()).await? {
+                match resolve(shared, target, method, request).await? {
                     call::Callee::Local(node) => {
                         let call = CallState::new(node.clone(), true, deadline, trace);
                         let schema = item_type.map(|kind| Arc::new(kind.signature(Usage::Response)));

@@ -365,7 +365,7 @@ impl<R> StreamSender<R> {
         tokio::task::consume_budget().await;
         let StreamedCall { reply, state, faults, .. } = &*self.call.0;
         let fail = |status, explanation| lock(faults).last_response = Some((status, explanation));
-        let value = self.coder.encode(item);
+        let value = self.coder.encode(item).and_then(|value| reply.check_codec(value));
         let value =
             value.inspect_err(|error| fail(CallStatus::Panicked, Some(unencodable(reply, &state.caller, error))))?;
         SendError::check_size(value.body.len(), reply.max_size())

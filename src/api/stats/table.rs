@@ -28,6 +28,7 @@ pub(super) static METRICS: &[Metric] = &[
     ("distribute_messages_undeliverable_total", "Messages received for closed mailboxes", Counter(|s| s.traffic.undeliverable)),
     ("distribute_messages_undecodable_total", "Messages that could not be decoded", Counter(|s| s.events.undecodable_messages)),
     ("distribute_publications_undecodable_total", "Publications that could not be decoded", Counter(|s| s.events.undecodable_publications)),
+    ("distribute_values_guessed_total", "Values of another build that were read with a guess", Counter(|s| s.events.guessed_values)),
     ("distribute_handshakes_accepted_total", "Incoming handshakes accepted", Counter(|s| s.admission.admitted)),
     ("distribute_handshakes_failed_total", "Incoming handshakes that failed", Counter(|s| s.admission.failed)),
     ("distribute_handshakes_rejected_total", "Incoming handshakes rejected because of a limit or a timeout", Counter(|s| s.admission.rejected + s.admission.ignored + s.admission.ignored_throttled)),

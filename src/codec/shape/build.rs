@@ -1,13 +1,15 @@
 //! Builds the shape of a type of this program.
 
+mod site;
+
 use std::any::TypeId;
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
-use bytes::Bytes;
-
-use super::trace::{Kind, Names, Request, Step, Trace};
-use super::{Argument, MAX_DEPTH, Member, Part, PartId, Shape, Versions};
-use crate::error::CodecError;
+use self::site::Site;
+use super::notes::Note;
+use super::trace::{Author, Samples, Step, Trace};
+use super::{Argument, MAX_DEPTH, MAX_SHAPE_SIZE, Member, Part, PartId, Shape, Versions};
+use crate::codec::cold::{Convert, Names, Request, Want};
 
 /// Maximum length of a traced tuple. Longer ones are holes.
 const MAX_TUPLE: usize = 1024;
@@ -17,11 +19,12 @@ pub(crate) type Describe = fn() -> Layout;
 
 /// Structure of a type, as far as its implementation of `Message` knows it. The rest is traced.
 #[doc(hidden)]
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Layout {
     /// A type without a version.
     Traced(Trace),
     Message(Box<MessageLayout>),
+    Boxed(Describe),
     Option(Describe),
     List(Describe),
     Map(Describe, Describe),
@@ -31,7 +34,7 @@ pub enum Layout {
 }
 
 /// Layout of a type with a version of its own.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct MessageLayout {
     pub(crate) id: TypeId,
     /// `None` if the type must not be traced.
@@ -48,6 +51,8 @@ pub struct MessageLayout {
     pub(crate) parameters: Vec<Describe>,
     /// Messages that may occur in the fields.
     pub(crate) nested: Vec<Describe>,
+    /// For each field that is read: whether it has `#[serde(default)]`. Empty if that is unknown.
+    pub(crate) defaults: &'static [bool],
 }
 
 /// Reads older versions of a type.
@@ -57,9 +62,6 @@ pub(crate) struct Migration {
     /// The type of the previous version, if it is known.
     pub(crate) previous: Option<Describe>,
 }
-
-/// Decodes a body of an older version, and appends the encoding of the current one.
-pub(super) type Convert = fn(&Bytes, u32, &mut Vec<u8>) -> Result<(), CodecError>;
 
 /// Migrations by the [`Part::Message`] of their type.
 pub(crate) type Upgrades = HashMap<PartId, Upgrade>;
@@ -77,19 +79,56 @@ pub(crate) struct OwnShape {
     /// Also has the parts of previous versions, which are not declared.
     pub(crate) shape: Shape,
     pub(crate) upgrades: Upgrades,
+    layout: Layout,
+    samples: Samples,
 }
 
 impl OwnShape {
     /// Builds the shape of a type, and the part of it that is declared to peers.
     pub(crate) fn new(layout: Layout, arguments: Option<Vec<Argument>>) -> (Self, Shape) {
-        let mut builder = Builder::default();
-        builder.find_nested(&layout, Place::Schema);
-        builder.layout(layout);
+        let built = Self::build(&layout, &arguments, Samples::OF_PROGRAM, Samples::Harmless);
+        if built.1.encode_with(None).len() <= MAX_SHAPE_SIZE {
+            return built;
+        }
+        // Stored state has only the hash of such a shape, which must therefore never change.
+        Self::build(&layout, &arguments, Samples::Original, Samples::Harmless)
+    }
+
+    /// Returns the shape with the defaults of as many fields as possible. Code of the user gets invented values for that.
+    pub(crate) fn for_tests(&self) -> Self {
+        Self::build(&self.layout, &self.shape.arguments, self.samples, Samples::OF_PROGRAM).0
+    }
+
+    /// Returns the shape that a build with `panic = "abort"` declares.
+    pub(crate) fn if_panics_abort(&self) -> Shape {
+        Self::build(&self.layout, &self.shape.arguments, Samples::Harmless, Samples::Harmless).1
+    }
+
+    fn build(
+        layout: &Layout,
+        arguments: &Option<Vec<Argument>>,
+        samples: Samples,
+        for_fields: Samples,
+    ) -> (Self, Shape) {
+        let mut builder = Builder {
+            shape: Shape { parts: Vec::new(), arguments: arguments.clone(), notes: BTreeSet::new() },
+            samples,
+            for_fields,
+            traced: HashMap::new(),
+            pending: Vec::new(),
+            visited: HashSet::new(),
+            nested: HashMap::new(),
+            defaults: HashMap::new(),
+            generic: Vec::new(),
+            migrations: Vec::new(),
+        };
+        builder.find_nested(layout, Place::Schema);
+        builder.layout(layout.clone());
         builder.trace_pending();
         builder.check_parameters();
-        let declared = Shape { parts: builder.parts.clone(), arguments };
+        let declared = builder.shape.clone();
         let upgrades = builder.upgrades();
-        (Self { shape: Shape { parts: builder.parts, arguments: declared.arguments.clone() }, upgrades }, declared)
+        (Self { shape: builder.shape, upgrades, layout: layout.clone(), samples }, declared)
     }
 }
 
@@ -97,7 +136,7 @@ impl Layout {
     fn children(&self) -> Vec<Describe> {
         match self {
             Self::Traced(_) | Self::Message(_) => Vec::new(),
-            Self::Option(part) | Self::List(part) => vec![*part],
+            Self::Boxed(part) | Self::Option(part) | Self::List(part) => vec![*part],
             Self::Map(key, value) => vec![*key, *value],
             Self::Tuple(parts) => parts.clone(),
             Self::Struct(members) | Self::Enum(members) => members.iter().map(|(_, part)| *part).collect(),
@@ -119,6 +158,7 @@ impl MessageLayout {
             migration: None,
             parameters,
             nested,
+            defaults: &[],
         }
     }
 
@@ -162,23 +202,19 @@ struct Nested {
     part: Option<PartId>,
 }
 
-/// A value whose parts are not traced yet.
-struct Pending {
-    part: PartId,
-    trace: Trace,
-    path: Vec<Step>,
-    kind: Kind,
-}
-
-#[derive(Default)]
 struct Builder {
-    parts: Vec<Part>,
+    shape: Shape,
+    /// Samples that lead to the parts.
+    samples: Samples,
+    /// Samples that reveal the defaults of fields.
+    for_fields: Samples,
     /// Traced parts by their kind and visitor.
-    traced: HashMap<(Kind, Option<TypeId>), PartId>,
-    /// A queue, so that each type is traced on its shortest path.
-    pending: VecDeque<Pending>,
+    traced: HashMap<(Want, Option<TypeId>), PartId>,
+    /// Values whose parts are not traced yet. It is a queue, so that each type is traced on its shortest path.
+    pending: Vec<Site>,
     visited: HashSet<(TypeId, Place)>,
     nested: HashMap<TypeId, Nested>,
+    defaults: HashMap<TypeId, &'static [bool]>,
     /// Generic messages in the schema, with their combined versions.
     generic: Vec<(PartId, u32)>,
     /// Messages whose previous versions are not traced yet.
@@ -187,8 +223,8 @@ struct Builder {
 
 impl Builder {
     fn add(&mut self, part: Part) -> PartId {
-        self.parts.push(part);
-        self.parts.len() - 1
+        self.shape.parts.push(part);
+        self.shape.parts.len() - 1
     }
 
     /// Collects the messages that tracing must recognize.
@@ -203,6 +239,7 @@ impl Builder {
         if !self.visited.insert((message.id, place)) {
             return;
         }
+        self.defaults.insert(message.id, message.defaults);
         if place != Place::Schema {
             let nested = self.nested.entry(message.id).or_insert_with(|| Nested {
                 versions: message.versions(false),
@@ -227,8 +264,12 @@ impl Builder {
         let children: Vec<_> = layout.children().into_iter().map(|part| self.layout(part())).collect();
         let members =
             |members: Vec<(&str, _)>| members.iter().zip(&children).map(|(it, part)| member(it.0, *part)).collect();
-        self.parts[id] = match layout {
+        self.shape.parts[id] = match layout {
             Layout::Traced(_) => unreachable!("handled above"),
+            Layout::Boxed(_) => {
+                self.shape.notes.insert((id, Note::Boxed));
+                Part::Tuple(children)
+            }
             Layout::Option(_) => Part::Option(children[0]),
             Layout::List(_) => Part::List(children[0]),
             Layout::Map(..) => self.map(children[0], children[1]),
@@ -253,88 +294,115 @@ impl Builder {
 
     /// Returns the name and the content of a message.
     fn content(&mut self, message: &MessageLayout) -> (&'static str, PartId) {
-        match message.trace.and_then(|trace| Some((trace, trace.probe(&[]).request?))) {
-            Some((trace, request)) => (request.name, self.requested(trace, Vec::new(), request)),
+        match message.trace.and_then(|trace| Some((trace, trace.probe(&[], self.samples, None).request?))) {
+            Some((trace, request)) => (self.name(&request), self.requested(trace, Vec::new(), request)),
             None => ("", self.add(Part::Hole)),
+        }
+    }
+
+    /// Serde passes no name for a type with `flatten`, `tag` or `untagged`.
+    fn name(&self, request: &Request) -> &'static str {
+        let is_unnamed =
+            request.want == Want::Any || request.want == Want::Map && Author::of(request) == Author::Derive;
+        match request.value.filter(|_| is_unnamed && self.samples != Samples::Original) {
+            Some(value) => value().name.split('<').next().and_then(|path| path.rsplit("::").next()).unwrap_or_default(),
+            None => request.name,
         }
     }
 
     /// Returns the part at the end of a path.
     fn at(&mut self, trace: Trace, path: Vec<Step>) -> PartId {
-        let Some(request) = trace.probe(&path).request.filter(|_| path.len() < MAX_DEPTH) else {
+        let Some(request) = trace.probe(&path, self.samples, None).request.filter(|_| path.len() < MAX_DEPTH) else {
             return self.add(Part::Hole);
         };
-        let Some(nested) = request.value.and_then(|value| self.nested.get_mut(&value)) else {
+        let Some(nested) = request.value.and_then(|value| self.nested.get_mut(&value().id)) else {
             return self.requested(trace, path, request);
         };
         if let Some(known) = nested.part {
             return known;
         }
-        let (id, versions, has_shape) = (self.parts.len(), nested.versions, nested.has_shape);
+        let (id, versions, has_shape) = (self.shape.parts.len(), nested.versions, nested.has_shape);
         nested.part = Some(id);
         self.migrations.extend(nested.migration.take().map(|(convert, previous)| (id, convert, previous)));
         self.add(Part::Hole);
         let content = if has_shape { self.requested(trace, path, request) } else { self.add(Part::Hole) };
-        self.parts[id] = Part::Message { name: String::new(), versions, content };
+        self.shape.parts[id] = Part::Message { name: String::new(), versions, content };
         id
     }
 
-    fn requested(&mut self, trace: Trace, path: Vec<Step>, Request { kind, visitor, .. }: Request) -> PartId {
-        if kind == Kind::Newtype {
-            return self.at(trace, joined(&path, Step::Nth(0)));
-        }
-        *self.traced.entry((kind, visitor)).or_insert_with(|| {
-            let part = self.parts.len();
-            self.parts.push(Part::Hole);
-            self.pending.push_back(Pending { part, trace, path, kind });
+    fn requested(&mut self, trace: Trace, mut path: Vec<Step>, request: Request) -> PartId {
+        let key = match request.want {
+            Want::Newtype => {
+                path.push(Step::Nth(0));
+                return self.at(trace, path);
+            }
+            Want::Any | Want::Identifier => (Want::Any, None),
+            scalar @ Want::Scalar(_) => (scalar, None),
+            want => (want, request.visitor.map(|visitor| visitor().id)),
+        };
+        *self.traced.entry(key).or_insert_with(|| {
+            let part = self.shape.parts.len();
+            self.shape.parts.push(Part::Hole);
+            self.pending.push(Site { part, trace, path, samples: self.samples, request });
             part
         })
     }
 
     fn trace_pending(&mut self) {
-        while let Some(Pending { part, trace, path, kind }) = self.pending.pop_front() {
-            let mut nth = |number| self.at(trace, joined(&path, Step::Nth(number)));
-            self.parts[part] = match kind {
-                Kind::Scalar(scalar) => Part::Scalar(scalar),
-                Kind::Option => Part::Option(nth(0)),
-                Kind::List => Part::List(nth(0)),
-                Kind::Map => {
-                    let (key, value) = (nth(0), nth(1));
-                    self.map(key, value)
-                }
-                Kind::Tuple(len @ ..=MAX_TUPLE) => Part::Tuple((0..len).map(nth).collect()),
-                Kind::Struct(names) => Part::Struct(self.members(trace, &path, names, true).0),
-                Kind::Enum(names) => {
-                    let (variants, other) = self.members(trace, &path, names, false);
-                    Part::Enum { variants, other }
-                }
-                Kind::Any | Kind::Newtype | Kind::Tuple(_) => Part::Hole,
-            };
+        let mut done = 0;
+        while let Some(site) = self.pending.get(done).cloned() {
+            self.shape.parts[site.part] = self.trace_site(&site);
+            done += 1;
+        }
+        // These notes depend on the parts within.
+        for site in self.pending.drain(..) {
+            let defaults = site.request.value.and_then(|value| self.defaults.get(&value().id));
+            site.note_fields(&mut self.shape, self.for_fields, defaults.copied().unwrap_or_default());
+            if site.request.want == Want::List && self.shape.is_map(site.part) {
+                self.shape.notes.insert((site.part, Note::NoMap));
+            }
         }
     }
 
-    /// Returns the fields or variants, and the number of the variant for unknown names.
-    fn members(&mut self, trace: Trace, path: &[Step], names: Names, are_fields: bool) -> (Vec<Member>, Option<u32>) {
-        let selected_by = |name| trace.probe(&joined(path, Step::Name(name))).member;
-        let selected: Option<Vec<u64>> = names.iter().map(|name| selected_by(name)).collect();
-        let unknown = selected_by("\0");
-        // Serde lists the aliases of a member next to each other. A decoder that keeps names as strings does not
-        // distinguish its members.
-        let distinct = selected.as_ref().filter(|selected| selected.iter().any(|member| Some(*member) != unknown));
-        let (mut members, mut other) = (Vec::<Member>::new(), None);
-        for (at, name) in names.iter().enumerate() {
-            if let Some(last) = members.last_mut().filter(|_| distinct.is_some_and(|all| all[at] == all[at - 1])) {
-                last.names.push((*name).to_owned());
-                continue;
-            }
-            if distinct.is_some_and(|all| Some(all[at]) == unknown) {
-                other = Some(members.len() as u32);
-            }
-            // A field is reached without samples by its name, if the decoder accepts names.
-            let step = if are_fields && selected.is_some() { Step::Name(name) } else { Step::Nth(members.len()) };
-            members.push(member(name, self.at(trace, joined(path, step))));
+    fn trace_site(&mut self, site: &Site) -> Part {
+        if site.needs_names() {
+            self.shape.notes.insert((site.part, Note::Any));
+            return Part::Hole;
         }
-        (members, other)
+        let mut nth = |number| self.at(site.trace, site.path_to(Step::Nth(number)));
+        match site.request.want {
+            Want::Scalar(scalar) => Part::Scalar(scalar),
+            Want::Option => Part::Option(nth(0)),
+            Want::List => Part::List(nth(0)),
+            Want::Map => {
+                let (key, value) = (nth(0), nth(1));
+                self.map(key, value)
+            }
+            Want::Tuple(len @ ..=MAX_TUPLE) => Part::Tuple((0..len).map(nth).collect()),
+            Want::Struct(names) | Want::Enum(names) => self.trace_members(site, names),
+            Want::Any | Want::Identifier | Want::Newtype | Want::Tuple(_) => Part::Hole,
+        }
+    }
+
+    fn trace_members(&mut self, site: &Site, names: Names) -> Part {
+        let Some(found) = site.members(names) else { return Part::Hole };
+        let is_struct = matches!(site.request.want, Want::Struct(_));
+        let mut members = Vec::new();
+        for (at, names) in found.names.into_iter().enumerate() {
+            // A field is reached without samples by its name, if the decoder accepts names.
+            let step = if is_struct && found.accepts_names { Step::Name(names[0]) } else { Step::Nth(at) };
+            let names = names.iter().map(|name| (*name).to_owned()).collect();
+            members.push(Member { names, part: self.at(site.trace, site.path_to(step)) });
+        }
+        if !is_struct {
+            return Part::Enum { variants: members, other: found.other };
+        }
+        if !found.accepts_names {
+            self.shape.notes.insert((site.part, Note::Unnamed));
+        } else if !found.accepts_unknown && Author::of(&site.request) != Author::Serde {
+            self.shape.notes.insert((site.part, Note::Closed));
+        }
+        Part::Struct(members)
     }
 
     /// Gives generic messages their combined versions, if tracing has not found a parameter with a later version. The
@@ -344,7 +412,7 @@ impl Builder {
             |nested: &Nested| nested.versions.is_checked && nested.versions.version != 1 && nested.part.is_none();
         if self.nested.values().any(is_lost) {
             for &(id, version) in &self.generic {
-                if let Part::Message { versions, .. } = &mut self.parts[id] {
+                if let Part::Message { versions, .. } = &mut self.shape.parts[id] {
                     *versions = Versions::only(version, true);
                 }
             }
@@ -365,8 +433,4 @@ impl Builder {
 
 fn member(name: &str, part: PartId) -> Member {
     Member { names: vec![name.to_owned()], part }
-}
-
-fn joined(path: &[Step], step: Step) -> Vec<Step> {
-    [path, &[step]].concat()
 }

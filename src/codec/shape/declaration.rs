@@ -20,6 +20,7 @@ pub(crate) struct Declaration {
     compared: OnceLock<Box<Compared>>,
     /// Budget for plans, if a peer has declared the shape.
     budget: OnceLock<(Arc<MemoryBudget>, Source)>,
+    strict: OnceLock<Arc<Self>>,
 }
 
 /// Part that an own type has in a comparison, with its address.
@@ -29,7 +30,7 @@ pub(crate) enum Role {
     Writer(usize),
 }
 
-/// A plan, none if bodies need no translation, or the reason why no body can be read.
+/// A plan, none if the shapes are equal, or the reason why no body can be read.
 type Comparison = Result<Option<Plan>, CodecError>;
 
 struct Compared {
@@ -42,15 +43,25 @@ struct Compared {
 impl Declaration {
     /// Copies the bytes of a peer, so that they do not keep their packet in memory.
     pub(crate) fn new(bytes: &[u8]) -> Self {
-        Self { bytes: bytes.into(), compared: OnceLock::new(), budget: OnceLock::new() }
+        Self { bytes: bytes.into(), compared: OnceLock::new(), budget: OnceLock::new(), strict: OnceLock::new() }
     }
 
-    /// Declares a shape. One that is too large is replaced by its hash, so that only equal shapes are read.
+    /// Declares a shape. One that is too large loses its notes, or is replaced by its hash so that only equal shapes are
+    /// read.
     pub(crate) fn of(shape: &Shape) -> Self {
-        match shape.encode() {
+        let complete = shape.encode();
+        match if complete.len() <= MAX_SHAPE_SIZE { complete } else { shape.encode_with(None) } {
             bytes if bytes.len() <= MAX_SHAPE_SIZE => Self::new(&bytes),
             bytes => Self::new(&[&[DIGEST], &Sha256::digest(bytes)[..]].concat()),
         }
+    }
+
+    /// Returns this shape of an own type with the mark for which readers do not guess.
+    pub(crate) fn strict(&self) -> &Arc<Self> {
+        self.strict.get_or_init(|| match Shape::decode(&self.bytes) {
+            Ok(shape) => Arc::new(Self::of(&shape.with_strictness(true))),
+            Err(_) => Arc::new(Self::new(&self.bytes)),
+        })
     }
 
     pub(super) fn is_digest(bytes: &[u8]) -> bool {
@@ -92,7 +103,7 @@ impl Declaration {
             memory = budget.try_take(*source, plan.memory());
             if memory.is_none() {
                 let reason = "the shapes differ, and the host of the sender has used up its memory for shapes".into();
-                comparison = Err(CodecError::Mismatch { path: super::path::WHOLE_VALUE.into(), reason });
+                comparison = Err(CodecError::Mismatch { path: crate::codec::path::WHOLE_VALUE.into(), reason });
             }
         }
         Box::new(Compared { role, comparison, _memory: memory, next: OnceLock::new() })

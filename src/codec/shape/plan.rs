@@ -1,112 +1,251 @@
-//! Operations that translate the bodies of one shape to another.
+//! Operations with which one type reads the bodies of another.
 
-use super::build::Convert;
-use super::{PartId, Scalar, Shape};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::notes::Presence;
+use super::{PartId, Shape};
+use crate::codec::cold::Convert;
+use crate::codec::token::Scalar;
 
 /// Position in [`Plan::ops`].
 pub(super) type OpId = usize;
 
-/// Translation of one part of the writer.
+/// Way to read one part of the writer.
 #[derive(Debug)]
 pub(super) enum Op {
-    /// Copies the bytes of this part of the writer.
+    /// Reads this part of the writer as it is.
     Copy(PartId),
+    /// Presents this part of the writer as serde_json would, and lets the reader decide.
+    Describe {
+        part: PartId,
+        /// Reason for the values that the reader rejects. `None` if the shapes show no such values.
+        reason: Option<String>,
+    },
     Integer {
         from: Scalar,
         to: Scalar,
     },
     /// Makes an option of a value.
     Some(OpId),
+    /// Reads the content of an option, and refuses `None`.
+    Unwrap {
+        content: OpId,
+        reason: String,
+    },
     Option(OpId),
     List(OpId),
-    Fields {
-        fields: Vec<Link>,
-        /// Number of the reader's fields. Those without a link are `None`.
-        len: usize,
-        /// Whether the linked fields have the same order on both sides.
-        is_ordered: bool,
-        /// Whether the reader ignores the bytes after these fields.
-        is_end: bool,
-    },
+    Fields(Box<Fields>),
     Enum {
-        variants: Vec<Link>,
+        variants: Links,
         other: Option<u32>,
-        /// Whether the decoder treats the number of each variant as this operation does.
+        /// Whether the hot decoder treats the number of each variant as this operation does.
         is_positional: bool,
     },
     /// Starts the path of an error at a message, if it has a name.
     Named(String, OpId),
-    /// Translates a message to the layout of the reader's type for its version, and converts it to the current one.
+    /// Reads a message as the reader's type for its version, and converts it to the current one.
     Upgrade {
         content: OpId,
         version: u32,
         convert: Convert,
     },
+    /// Refuses the bincode of this part of the writer. A named body may still fit.
+    Differ {
+        part: PartId,
+        reason: String,
+    },
+    /// Refuses all values because of one field.
     Refuse {
-        /// Field that causes the refusal, if it is not the whole part.
-        field: Option<String>,
+        field: String,
         reason: String,
     },
 }
 
-/// A field or variant of the writer.
+/// The fields of a struct, the elements of a tuple, or the arguments of a method.
+#[derive(Debug, Default)]
+pub(super) struct Fields {
+    pub(super) links: Links,
+    /// Number of the reader's fields.
+    pub(super) len: usize,
+    pub(super) access: Access,
+    /// The reader's fields without a link, for [`Access::Names`]. Otherwise they are `None`.
+    pub(super) missing: Vec<Missing>,
+    /// Whether the linked fields have another order at the reader.
+    pub(super) is_reordered: bool,
+    /// Whether the fields have moved into or out of structs, so that only their bincode corresponds.
+    pub(super) is_regrouped: bool,
+    /// Whether the reader ignores the bytes after these fields.
+    pub(super) is_end: bool,
+    /// Whether a field that the reader lacks refuses the value.
+    pub(super) is_closed: bool,
+}
+
+/// Way in which the reader receives fields.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Access {
+    /// As a sequence in its own order.
+    #[default]
+    Sequence,
+    /// As a map, so that it handles their order and defaults itself.
+    Names,
+    /// Its only field is the whole value.
+    Bare,
+}
+
+/// The fields or variants of the writer.
+#[derive(Debug, Default)]
+pub(super) struct Links {
+    pub(super) all: Vec<Link>,
+    /// Positions by the writer's names and aliases.
+    pub(super) by_name: BTreeMap<String, usize>,
+}
+
 #[derive(Debug)]
 pub(super) struct Link {
+    /// The reader's name, if it has this member.
     pub(super) name: String,
     pub(super) part: PartId,
-    /// Position at the reader and translation, if the reader has this member.
+    /// Position at the reader and operation, if the reader has this member.
     pub(super) to: Option<(usize, OpId)>,
 }
 
-/// Translation of bodies from one shape to another.
+/// A field that only the reader has.
+#[derive(Debug)]
+pub(super) struct Missing {
+    pub(super) names: Vec<String>,
+    pub(super) reason: String,
+    pub(super) presence: Presence,
+    /// Present for an option that becomes `None` even if serde requires it, as with the attribute `with`. It is true once
+    /// the reader is known to do that.
+    pub(super) gets_none: Option<AtomicBool>,
+}
+
+impl Missing {
+    pub(super) fn is_supplied(&self) -> bool {
+        self.gets_none.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed))
+    }
+}
+
+/// A decision that the names do not determine.
+#[derive(Debug)]
+pub(super) struct Guess {
+    pub(super) op: OpId,
+    /// The reader's member.
+    pub(super) member: String,
+    pub(super) text: String,
+}
+
+/// The way in which one type reads the bodies of another.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(super) writer: Shape,
+    /// The first one reads the whole value.
     pub(super) ops: Vec<Op>,
-    pub(super) root: OpId,
-    /// Whether the reader decodes each body that it can read without a translation.
+    /// For each operation: whether the hot decoder reads all its values.
+    pub(super) is_copy: Vec<bool>,
+    pub(super) guesses: Vec<Guess>,
+    /// Operations for which only the reader has a structure.
+    pub(super) uncompared: Vec<OpId>,
+    /// Whether the first operation pairs the arguments of a method.
+    pub(super) has_arguments: bool,
+    /// Whether the hot decoder reads all bincode that this plan accepts, and rejects the rest.
     pub(crate) is_positional: bool,
     /// Version with which the body must be decoded, if it is not that of the reader.
     pub(crate) version: Option<u32>,
+    /// Whether the guesses were logged.
+    pub(crate) has_warned: AtomicBool,
+}
+
+/// Stands in for the plan of a body that has the reader's own shape, or none.
+pub(super) static NO_PLAN: Plan = Plan::empty(Shape { parts: Vec::new(), arguments: None, notes: BTreeSet::new() });
+
+/// Returns for each node of a graph whether it leads to a marked one.
+pub(super) fn leads_to<I: Iterator<Item = usize>>(
+    len: usize,
+    children: impl Fn(usize) -> I,
+    is_marked: impl Fn(usize) -> bool,
+) -> Vec<bool> {
+    let mut parents = vec![Vec::new(); len];
+    for id in 0..len {
+        children(id).for_each(|child| parents[child].push(id));
+    }
+    let mut result = vec![false; len];
+    let mut open: Vec<_> = (0..len).filter(|id| is_marked(*id)).collect();
+    while let Some(id) = open.pop() {
+        result[id] = true;
+        open.append(&mut parents[id]);
+    }
+    result
 }
 
 impl Plan {
+    pub(super) const fn empty(writer: Shape) -> Self {
+        Self {
+            writer,
+            ops: Vec::new(),
+            is_copy: Vec::new(),
+            guesses: Vec::new(),
+            uncompared: Vec::new(),
+            has_arguments: false,
+            is_positional: false,
+            version: None,
+            has_warned: AtomicBool::new(false),
+        }
+    }
+
     /// Returns for each operation whether it and all operations below it have a property.
     pub(super) fn unchanged(&self, has_property: fn(&Op) -> bool) -> Vec<bool> {
-        let mut parents = vec![Vec::new(); self.ops.len()];
-        for (id, op) in self.ops.iter().enumerate() {
-            op.children().for_each(|child| parents[child].push(id));
-        }
-        let mut result = vec![true; self.ops.len()];
-        let mut changed: Vec<_> = (0..self.ops.len()).filter(|id| !has_property(&self.ops[*id])).collect();
-        while let Some(id) = changed.pop() {
-            if std::mem::replace(&mut result[id], false) {
-                changed.append(&mut parents[id]);
-            }
-        }
-        result
+        let changed = leads_to(self.ops.len(), |id| self.ops[id].children(), |id| !has_property(&self.ops[id]));
+        changed.into_iter().map(|is_changed| !is_changed).collect()
     }
 
     /// Returns whether the writer's arguments cannot be paired with the reader's.
     pub(crate) fn refuses_root(&self) -> bool {
-        matches!(self.ops[self.root], Op::Refuse { .. })
+        matches!(self.ops[0], Op::Refuse { .. })
+    }
+
+    /// Returns whether both sides have the same bincode for all values.
+    pub(crate) fn is_copy(&self) -> bool {
+        self.is_copy[0]
+    }
+
+    pub(crate) fn has_guesses(&self) -> bool {
+        !self.guesses.is_empty()
     }
 
     /// Returns the approximate memory in bytes.
     pub(super) fn memory(&self) -> usize {
-        let heap = |op: &Op| match op {
-            Op::Named(name, _) => name.len(),
-            Op::Refuse { field, reason } => field.as_ref().map_or(0, String::len) + reason.len(),
-            op => op.links().iter().map(|link| size_of::<Link>() + link.name.len()).sum(),
+        let text = |text: &String| 2 * size_of::<String>() + text.len();
+        let links = |links: &Links| {
+            let names = links.all.iter().map(|link| &link.name).chain(links.by_name.keys());
+            size_of_val(&links.all[..]) + names.map(text).sum::<usize>()
         };
-        self.writer.memory() + self.ops.capacity() * size_of::<Op>() + self.ops.iter().map(heap).sum::<usize>()
+        let heap = |op: &Op| match op {
+            Op::Named(reason, _) | Op::Unwrap { reason, .. } | Op::Describe { reason: Some(reason), .. } => {
+                reason.len()
+            }
+            Op::Refuse { field, reason } => field.len() + reason.len(),
+            Op::Differ { reason, .. } => reason.len(),
+            Op::Enum { variants, .. } => links(variants),
+            Op::Fields(fields) => {
+                let texts = fields.missing.iter().flat_map(|field| field.names.iter().chain([&field.reason]));
+                size_of::<Fields>() + links(&fields.links) + texts.map(text).sum::<usize>()
+            }
+            _ => 0,
+        };
+        let guesses = self.guesses.iter().map(|guess| text(&guess.member) + guess.text.len());
+        self.writer.memory()
+            + self.ops.capacity() * size_of::<Op>()
+            + self.ops.iter().map(heap).chain(guesses).sum::<usize>()
     }
 }
 
 impl Op {
     pub(super) fn links(&self) -> &[Link] {
         match self {
-            Self::Fields { fields: links, .. } | Self::Enum { variants: links, .. } => links,
+            Self::Fields(fields) => &fields.links.all,
+            Self::Enum { variants, .. } => &variants.all,
             _ => &[],
         }
     }
@@ -114,7 +253,7 @@ impl Op {
     fn children(&self) -> impl Iterator<Item = OpId> {
         let only = match self {
             Self::Some(op) | Self::Option(op) | Self::List(op) | Self::Named(_, op) => Some(*op),
-            Self::Upgrade { content, .. } => Some(*content),
+            Self::Upgrade { content, .. } | Self::Unwrap { content, .. } => Some(*content),
             _ => None,
         };
         only.into_iter().chain(self.links().iter().filter_map(|link| Some(link.to?.1)))
@@ -125,22 +264,27 @@ impl Op {
         self.links().iter().enumerate().take_while(|(at, link)| link.to.is_some_and(|(to, _)| to == *at)).count()
     }
 
-    /// Returns whether this operation accepts all values, and changes no bytes.
+    /// Returns whether this operation accepts all values, and both sides have the same bincode.
     pub(super) fn is_copy(&self) -> bool {
         match self {
             Self::Copy(_) | Self::Option(_) | Self::List(_) | Self::Named(..) => true,
             Self::Integer { from, to } => from.encoding() == to.encoding() && from.fits_into(*to),
-            Self::Fields { fields, len, .. } => fields.len() == *len && self.members_in_place() == *len,
-            Self::Enum { variants, .. } => self.members_in_place() == variants.len(),
-            Self::Some(_) | Self::Upgrade { .. } | Self::Refuse { .. } => false,
+            Self::Fields(fields) => self.links().len() == fields.len && self.members_in_place() == fields.len,
+            Self::Enum { .. } => self.members_in_place() == self.links().len(),
+            Self::Describe { .. }
+            | Self::Some(_)
+            | Self::Unwrap { .. }
+            | Self::Upgrade { .. }
+            | Self::Differ { .. }
+            | Self::Refuse { .. } => false,
         }
     }
 
-    /// Returns whether the decoder reads all values that this operation accepts in the same way, and rejects the others.
+    /// Returns whether the hot decoder reads all values that this operation accepts in the same way, and rejects the others.
     pub(super) fn is_positional(&self) -> bool {
         match self {
             Self::Integer { from, to } => from.encoding() == to.encoding(),
-            Self::Fields { len, is_end: true, .. } => self.members_in_place() == *len,
+            Self::Fields(fields) if fields.is_end && !fields.is_closed => self.members_in_place() == fields.len,
             Self::Enum { is_positional, .. } => *is_positional,
             op => op.is_copy(),
         }

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 
 use super::*;
 use crate::budget::MemoryBudget;
+use crate::codec::Format;
 use crate::codec::guard::MAX_LEVELS;
 
 macro_rules! types {
@@ -82,13 +83,19 @@ fn encoded<T: Serialize>(value: &T) -> Vec<u8> {
     bincode::serde::encode_to_vec(value, bincode::config::standard()).unwrap()
 }
 
+fn viewed<R: DeserializeOwned>(plan: &Plan, body: &[u8]) -> Result<R, CodecError> {
+    let mut value = None;
+    read(Some(plan), Format::Compact, body, &mut |cold| cold.read().map(|read| value = Some(read)))?;
+    Ok(value.unwrap())
+}
+
 fn translated<W: Serialize + DeserializeOwned, R: DeserializeOwned>(value: &W) -> Result<R, CodecError> {
-    crate::codec::decode(&plan(traced::<W>(), &traced::<R>())?.translate(&encoded(value))?, true)
+    viewed(&plan(traced::<W>(), &traced::<R>())?, &encoded(value))
 }
 
 #[test]
 fn tracing_finds_names_aliases_and_instances() {
-    assert_eq!(words::<Attributes>(), "struct a|m|z: u8 on%20the%20wire: u16 at: i64");
+    assert_eq!(words::<Attributes>(), "struct written=0.1 a|m|z: u8 on%20the%20wire: u16 at: i64");
     assert_eq!(
         words::<Event>(),
         "enum other=3 New|Old: u8 Moved: struct to: struct from: u32 to: u32 Pair: tuple u8 char Other: unit"
@@ -111,15 +118,50 @@ fn tracing_invents_values_that_validating_types_accept() {
 #[test]
 fn parts_that_cannot_be_reached_are_holes() {
     assert_eq!(words::<(Sku, u8)>(), "tuple string unknown");
-    assert_eq!(words::<Page<serde_json::Value>>(), "struct items: list unknown next: option u64");
+    assert_eq!(words::<Page<serde_json::Value>>(), "struct items: list unknown any next: option u64");
     // Fields are reached by their names.
     assert_eq!(words::<Page<Sku>>(), "struct items: list string next: option u64");
 }
 
 #[test]
-fn only_standard_types_are_invented_if_panics_abort() {
-    assert!(trace::is_standard(std::any::type_name::<(Vec<u8>, Duration, crate::NodeId)>()));
-    assert!(!trace::is_standard(std::any::type_name::<Option<uuid::Uuid>>()));
+fn values_of_a_map_are_reached_without_a_key() {
+    #[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+    #[serde(from = "u8")]
+    struct Key;
+    impl From<u8> for Key {
+        fn from(_: u8) -> Self {
+            unreachable!("no key is invented")
+        }
+    }
+    assert_eq!(words::<BTreeMap<Key, Span>>(), "list struct key: u8 value: struct from: u32 to: u32");
+}
+
+#[test]
+fn notes_show_defaults_and_survive_both_formats() {
+    types! {
+        struct Note(Option<u8>);
+        #[serde(deny_unknown_fields)]
+        struct Settings {
+            #[serde(default, alias = "a")]
+            limit: u8,
+            note: Note,
+            sku: Sku,
+            #[serde(default)]
+            last: u8,
+        }
+    }
+    let shape = traced::<Settings>().with_strictness(true);
+    let text = text_of(&shape);
+    assert!(
+        text.starts_with(
+            "  struct strict closed default=0 required=1 unsure=3 written=0.1
+"
+        ),
+        "{text}"
+    );
+    let lines = text::lines(&text);
+    assert_eq!(Shape::read(&lines[0], &lines).unwrap().notes, shape.notes);
+    assert_eq!(Shape::decode(&shape.encode()), Ok(shape));
 }
 
 /// Nodes of all later versions must decode these bytes.
@@ -137,7 +179,8 @@ fn encoding_matches_golden_bytes() {
         Part::Scalar(Scalar::Bytes),
         Part::Hole,
     ];
-    let shape = Shape { parts, arguments: Some(vec![Argument { name: "x".into(), tag: "t".into() }]) };
+    let shape =
+        Shape { parts, arguments: Some(vec![Argument { name: "x".into(), tag: "t".into() }]), notes: BTreeSet::new() };
     let bytes =
         b"\x08\x07\x01M\x03\x02\x01\x01\x01\x05\x01\x01\x01a\x02\x06\x01\x01\x01B\x03\x01\x00\x04\x04\x04\x05\x06\x07\
                   \x02\x06\x03\x07\x01\x10\x00\x01\x01\x01x\x01t";
@@ -154,8 +197,8 @@ fn integers_convert_exactly_if_they_fit() {
             let conversion = plan(traced::<$from>(), &traced::<$to>()).unwrap();
             let edges = (0..<$from>::BITS).map(|bit| (1 as $from) << bit).chain([0, <$from>::MAX, 125, 126]);
             for value in edges.flat_map(|edge| [edge, edge.wrapping_sub(1), edge.wrapping_neg(), !edge, edge.wrapping_sub(5)]) {
-                let expected = <$to>::try_from(value).ok().map(|value| encoded(&value));
-                assert_eq!(conversion.translate(&encoded(&value)).ok(), expected, "{value} as {}", stringify!($to));
+                let expected = <$to>::try_from(value).ok();
+                assert_eq!(viewed::<$to>(&conversion, &encoded(&value)).ok(), expected, "{value} as {}", stringify!($to));
             }
         )*};
     }
@@ -163,22 +206,25 @@ fn integers_convert_exactly_if_they_fit() {
 }
 
 #[test]
-fn hole_is_read_in_place_and_never_moved() {
+fn hole_is_read_in_place_and_never_skipped() {
     types! {
         struct Old { pair: (Sku, u16), a: u8, b: u8 }
         struct Renamed { pair: (Sku, u16), a: u8, c: u8 }
         struct Swapped { pair: (Sku, u16), b: u8, a: u8 }
+        struct Removed { b: u8, a: u8 }
         enum Earlier { A, #[serde(other)] Unknown }
         enum Later { A, B, #[serde(other)] Unknown }
     }
     assert!(plan(traced::<Old>(), &traced::<Renamed>()).unwrap().is_positional);
     assert!(plan(traced::<(Event, Old)>(), &traced::<(Event, Renamed)>()).unwrap().is_positional);
     assert!(plan(traced::<(Later, Old)>(), &traced::<(Earlier, Old)>()).unwrap().is_positional);
-    let error = translated::<_, Swapped>(&Old { pair: (Sku("sku-1".into()), 300), a: 1, b: 2 }).unwrap_err();
+    let old = Old { pair: (Sku("sku-1".into()), 300), a: 1, b: 2 };
+    assert_eq!(translated(&old), Ok(Swapped { pair: (Sku("sku-1".into()), 300), b: 2, a: 1 }));
+    let error = translated::<_, Removed>(&old).unwrap_err();
     assert!(error.to_string().starts_with("pair: the shapes differ elsewhere"), "{error}");
 }
 
-/// The translation accepts the deepest value that the decoder accepts, on a stack of 1 MiB.
+/// A view accepts the deepest value that the hot decoder accepts, on a stack of 1 MiB.
 #[test]
 fn deep_values_are_translated_on_a_small_stack() {
     types! {
@@ -190,7 +236,7 @@ fn deep_values_are_translated_on_a_small_stack() {
         assert!(crate::codec::decode::<Old>(&encoded(&chain), true).is_ok());
         assert!(translated::<_, New>(&chain).is_ok());
         let plan = plan(traced::<Old>(), &traced::<New>()).unwrap();
-        assert_eq!(plan.translate(&[1; 100_000]), Err(CodecError::TooDeep));
+        assert_eq!(viewed::<New>(&plan, &[1; 100_000]), Err(CodecError::TooDeep));
     };
     std::thread::Builder::new().stack_size(1 << 20).spawn(test).unwrap().join().unwrap();
 }
@@ -199,9 +245,9 @@ fn deep_values_are_translated_on_a_small_stack() {
 fn skipping(parts: impl IntoIterator<Item = Part>, body: &[u8]) -> CodecError {
     let field = |name: &str, part| Member { names: vec![name.into()], part };
     let start = [Part::Struct(vec![field("x", 2), field("from", 1), field("to", 1)]), Part::Scalar(Scalar::U32)];
-    let writer = Shape { parts: start.into_iter().chain(parts).collect(), arguments: None };
+    let writer = Shape { parts: start.into_iter().chain(parts).collect(), arguments: None, notes: BTreeSet::new() };
     let start = Instant::now();
-    let error = plan(writer, &traced::<Span>()).and_then(|plan| plan.translate(body)).unwrap_err();
+    let error = plan(writer, &traced::<Span>()).and_then(|plan| viewed::<Span>(&plan, body)).unwrap_err();
     // Without the limits, these cases would take years.
     assert!(start.elapsed() < Duration::from_secs(20));
     error
@@ -227,18 +273,22 @@ fn faulty_shapes_are_refused_in_bounded_time() {
 }
 
 #[test]
-fn translated_body_has_a_limited_size() {
+fn few_bytes_cannot_become_many_values() {
     types! {
-        struct Small { id: u8 }
-        struct Optional { a: Option<u8>, b: Option<u8>, c: Option<u8> }
-        struct Large { id: u8, a: Option<u8>, b: Option<u8>, c: Option<u8>, d: Option<u8> }
+        struct Optional { a: Option<u64>, b: Option<u64> }
     }
-    let plan = plan(traced::<Vec<Small>>(), &traced::<Vec<Large>>()).unwrap();
-    assert!(plan.translate(&encoded(&vec![0u8; 300_000])).is_ok());
-    assert!(matches!(plan.translate(&encoded(&vec![0u8; 400_000])), Err(CodecError::TooLarge { .. })));
-    // A few bytes cannot become many values.
-    assert!(translated::<_, Vec<Optional>>(&vec![(); 1000]).is_ok());
-    assert!(matches!(translated::<_, Vec<Optional>>(&vec![(); 4000]), Err(CodecError::TooLarge { .. })));
+    assert!(translated::<_, Vec<Optional>>(&vec![(); 2000]).is_ok());
+    assert!(matches!(translated::<_, Vec<Optional>>(&vec![(); 2100]), Err(CodecError::TooLarge { .. })));
+
+    // Each element would get a copy of the name.
+    let read = |len| {
+        let field = Member { names: vec!["x".repeat(len)], part: 2 };
+        let parts = vec![Part::List(1), Part::Struct(vec![field]), Part::Scalar(Scalar::U64)];
+        let plan = plan(Shape { parts, arguments: None, notes: BTreeSet::new() }, &traced::<serde_json::Value>())?;
+        viewed::<serde_json::Value>(&plan, &encoded(&vec![0u8; 10_000])).map(drop)
+    };
+    assert_eq!(read(50), Ok(()));
+    assert!(matches!(read(70), Err(CodecError::TooLarge { .. })));
 }
 
 #[test]
@@ -246,6 +296,7 @@ fn large_shape_is_declared_as_a_hash() {
     let large = |name: &str| Shape {
         parts: vec![Part::Struct(vec![Member { names: vec![name.repeat(MAX_SHAPE_SIZE)], part: 0 }])],
         arguments: None,
+        notes: BTreeSet::new(),
     };
     let (one, other) = (Declaration::of(&large("a")), Declaration::of(&large("b")));
     assert!(one == Declaration::of(&large("a")) && one != other && one.bytes().len() == 33);
@@ -272,7 +323,65 @@ fn names_of_a_peer_are_shortened_and_printable() {
         Part::Enum { variants: vec![Member { names: vec![name], part: 1 }], other: None },
         Part::Scalar(Scalar::F32),
     ];
-    let plan = plan(Shape { parts, arguments: None }, &traced::<Result<u8, u8>>()).unwrap();
+    let plan = plan(Shape { parts, arguments: None, notes: BTreeSet::new() }, &traced::<Result<u8, u8>>()).unwrap();
     let expected = format!("value: expected a variant that the reader has, found `?{}`", "x".repeat(47));
-    assert_eq!(plan.translate(&[0; 5]).unwrap_err().to_string(), expected);
+    assert_eq!(viewed::<Result<u8, u8>>(&plan, &[0; 5]).unwrap_err().to_string(), expected);
+}
+
+#[test]
+fn each_field_without_a_structure_has_a_path() {
+    types! {
+        struct Order { first: serde_json::Value, id: u8, more: Option<serde_json::Value>, last: Option<serde_json::Value> }
+    }
+    assert_eq!(traced::<Order>().opaque_parts(), ["first", "more", "last"]);
+}
+
+#[test]
+fn decoder_with_numbers_as_field_ids_is_a_hole() {
+    use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
+
+    const NAMES: &[&str] = &["from", "to"];
+    struct Field(#[expect(dead_code, reason = "only its type matters")] usize);
+    struct ByHand;
+
+    impl<'de> Deserialize<'de> for Field {
+        fn deserialize<D: Deserializer<'de>>(format: D) -> Result<Self, D::Error> {
+            let name = <&str>::deserialize(format)?;
+            NAMES.iter().position(|known| *known == name).map(Self).ok_or_else(|| Error::unknown_field(name, NAMES))
+        }
+    }
+    impl<'de> Deserialize<'de> for ByHand {
+        fn deserialize<D: Deserializer<'de>>(format: D) -> Result<Self, D::Error> {
+            format.deserialize_struct("ByHand", NAMES, Self)
+        }
+    }
+    impl<'de> Visitor<'de> for ByHand {
+        type Value = Self;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("two fields")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<Self, A::Error> {
+            while fields.next_element::<u8>()?.is_some() {}
+            Ok(self)
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self, A::Error> {
+            while fields.next_entry::<Field, u8>()?.is_some() {}
+            Ok(self)
+        }
+    }
+    assert_eq!(words::<ByHand>(), "unknown");
+}
+
+/// Version 0.1.1 has stored the hash of this shape, in which the values of the map are a hole.
+#[test]
+fn shape_that_is_declared_as_a_hash_is_traced_as_before() {
+    let holes = |len| {
+        let map: Describe = || Layout::Traced(Trace::of::<BTreeMap<chrono::NaiveDateTime, u8>>());
+        OwnShape::new(Layout::Struct(vec![("x".repeat(len).leak(), map)]), None).1.holes().len()
+    };
+    assert_eq!(holes(MAX_SHAPE_SIZE - 100), 0);
+    assert_eq!(holes(MAX_SHAPE_SIZE), 1);
 }

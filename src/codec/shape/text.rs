@@ -10,11 +10,13 @@
 //! ```
 //!
 //! `#1` marks a part that `same #1` refers to. Lines `argument name=… tag=…` precede the shape of a request, and the
-//! line `arguments` stands for none. Users store this format.
+//! line `arguments` stands for none. [Notes](super::notes) are further words, such as `default=2` for the third field of a
+//! struct. Users store this format.
 
 use std::collections::HashMap;
 use std::fmt::Write;
 
+use super::notes::Note;
 use super::{Argument, Member, Part, PartId, Scalar, Shape, Versions};
 
 /// Replaces all characters with a meaning in the format by `%` and their hexadecimal bytes.
@@ -88,6 +90,10 @@ impl Line<'_> {
         value.ok_or_else(|| self.invalid(format!("`{key}=` is missing or has an invalid value")))
     }
 
+    pub(crate) fn has_word(&self, word: &str) -> bool {
+        self.words.contains(&word)
+    }
+
     fn mark(&self) -> Option<&str> {
         self.words.iter().find_map(|word| word.strip_prefix('#'))
     }
@@ -137,6 +143,13 @@ impl Line<'_> {
 const MISSING: PartId = PartId::MAX;
 
 impl Shape {
+    /// Returns the lines that version 0.1.1 writes.
+    pub(crate) fn text_without_notes(&self) -> String {
+        let mut text = String::new();
+        Self { notes: Default::default(), ..self.clone() }.write(&mut text);
+        text
+    }
+
     /// Appends the lines of the shape, indented by at least one level.
     pub(crate) fn write(&self, out: &mut String) {
         if self.argument_count() == Some(0) {
@@ -166,6 +179,7 @@ impl Shape {
                 }
                 _ => {}
             }
+            self.notes_of(id).for_each(|note| _ = write!(out, " {note}"));
             if uses[id] > 1 && part.children().next().is_some() {
                 marks.insert(id, marks.len() + 1);
                 _ = write!(out, " #{}", marks.len());
@@ -180,7 +194,7 @@ impl Shape {
 
     /// Reads the lines of a shape. `heading` is the line before them.
     pub(crate) fn read(heading: &Line<'_>, lines: &[Line<'_>]) -> Result<Self, InvalidLine> {
-        let mut shape = Self { parts: Vec::new(), arguments: None };
+        let mut shape = Self { parts: Vec::new(), arguments: None, notes: Default::default() };
         let (mut marks, mut open) = (HashMap::new(), Vec::<(usize, PartId)>::new());
         for line in lines {
             if matches!(line.kind, "argument" | "arguments") && shape.parts.is_empty() {
@@ -200,6 +214,7 @@ impl Shape {
             } else {
                 let id = shape.parts.len();
                 shape.parts.push(line.part()?);
+                shape.notes.extend(line.words.iter().filter_map(|word| Some((id, Note::parse(word)?))));
                 marks.extend(line.mark().map(|mark| (mark, id)));
                 open.push((line.indent, id));
                 id

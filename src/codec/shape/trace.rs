@@ -1,21 +1,18 @@
 //! Finds out which values a type reads, by running its `Deserialize` implementation.
 //!
 //! A probe follows one path into the type, records the request at its end, and stops the decoder with an error. A tuple
-//! gives access to an element only after the earlier ones, and a map to a value only after its key. These are invented
-//! from samples.
-//!
-//! The code of the deserializer is generated for each type of the user, so its error has no data, and its logic is in
-//! functions that are not generic.
+//! gives access to an element only after the earlier ones, and a struct reports a missing field only if it has the earlier
+//! required ones. These values are invented from samples.
 
-use std::any::{TypeId, type_name};
-use std::fmt;
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{DefaultHasher, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use serde::de::value::{BorrowedStrDeserializer, U32Deserializer};
-use serde::de::{self, Deserialize, DeserializeOwned, DeserializeSeed, Deserializer, Visitor};
+use serde::de::DeserializeOwned;
 
-use super::Scalar;
+use crate::codec::cold::{Arena, Cold, Request, Source, Start, Type, TypeOf, Want};
+use crate::codec::guard::Budget;
+use crate::codec::stop::{Fault, Stop};
+use crate::codec::token::{Scalar, Selector, Token};
 
 /// Maximum number of combinations of samples that one probe tries.
 const MAX_ATTEMPTS: usize = 200;
@@ -24,380 +21,387 @@ const MAX_ATTEMPTS: usize = 200;
 const MAX_SAMPLE_DEPTH: u32 = 12;
 
 /// Samples that numbers, times, dates, node names and URLs accept.
-const TEXTS: [&str; 6] = ["a", "1", "1970-01-01T00:00:00Z", "1970-01-01", "a@127.0.0.1:1", "http://a/"];
+const TEXTS: [&str; 9] = [
+    "a",
+    "1",
+    "1970-01-01T00:00:00Z",
+    "1970-01-01",
+    "a@127.0.0.1:1",
+    "http://a/",
+    "1970-01-01T00:00:00",
+    "00:00:00",
+    "a@example.com",
+];
+
+/// Number of the texts that version 0.1.1 has.
+const FIRST_TEXTS: usize = 6;
 
 /// Samples that ids, hashes and keys accept.
 const BYTES: [&[u8]; 4] = [&[1; 16], &[1; 32], &[], &[1; 64]];
 
-pub(super) type Names = &'static [&'static str];
+/// Crates whose decoders do not panic for any input. Version 0.1.1 trusts the first four.
+const TRUSTED: [&str; 13] = [
+    "core",
+    "alloc",
+    "std",
+    "distribute",
+    "distribute_entities",
+    "bytes",
+    "chrono",
+    "indexmap",
+    "rust_decimal",
+    "serde_json",
+    "time",
+    "url",
+    "uuid",
+];
 
 /// Runs the decoder of one type.
 #[derive(Clone, Copy, Debug)]
-pub struct Trace(fn(Tracer<'_>));
+pub struct Trace(fn(&mut Cold<'_, '_>) -> Result<(), Stop>);
 
-/// Kind of value that a decoder asks for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Kind {
-    /// A value of any type, which bodies cannot provide.
-    Any,
-    Scalar(Scalar),
-    Newtype,
-    Option,
-    List,
-    Map,
-    Tuple(usize),
-    Struct(Names),
-    Enum(Names),
+/// Types that get invented values. A sample may make code of the user panic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Samples {
+    All,
+    /// Only types of trusted crates, and derived decoders without conversions.
+    Harmless,
+    /// As in version 0.1.1, which also invents the keys of maps.
+    Original,
+}
+
+impl Samples {
+    /// The samples with which this program finds its shapes.
+    pub(super) const OF_PROGRAM: Self = if cfg!(panic = "abort") { Self::Harmless } else { Self::All };
 }
 
 /// Way from a value to one of its parts.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Step {
     Nth(usize),
     Name(&'static str),
-}
-
-/// Request of the decoder at the end of a path.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Request {
-    pub(super) kind: Kind,
-    /// Name of the struct or enum. Empty for others.
-    pub(super) name: &'static str,
-    /// Type of the visitor, which identifies the structure. `None` for scalars.
-    pub(super) visitor: Option<TypeId>,
-    /// Type of the value. `None` for scalars and the content of a variant.
-    pub(super) value: Option<TypeId>,
 }
 
 /// Result of following a path.
 #[derive(Debug, Default)]
 pub(super) struct Probe {
     pub(super) request: Option<Request>,
+    /// Whether the decoder has asked for the last step.
+    pub(super) has_arrived: bool,
     /// Identifies the field or variant that the last step selected. Aliases select the same one.
     pub(super) member: Option<u64>,
-    /// For each invented value: the chosen sample, and the number of samples.
-    choices: Vec<(usize, usize)>,
-    /// Number of choices that this attempt has used.
-    used: usize,
+    pub(super) answer: Option<Answer>,
+}
+
+/// Reaction of a struct to some of its fields.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Answer {
+    Complete,
+    Missing(&'static str),
+    Duplicate(&'static str),
+}
+
+/// Fields for the struct at the end of a path.
+#[derive(Clone, Copy)]
+pub(super) struct Offer<'a> {
+    pub(super) fields: &'a [&'static str],
+    pub(super) samples: Samples,
 }
 
 impl Trace {
     pub(crate) fn of<T: DeserializeOwned>() -> Self {
-        Self(|tracer| drop(T::deserialize(tracer)))
+        Self(|cold| cold.dry_run::<T>())
     }
 
     /// Follows a path. If the type rejects a sample on the way, the next one is tried.
-    pub(super) fn probe(self, path: &[Step]) -> Probe {
-        let mut probe = Probe::default();
-        for _ in 0..MAX_ATTEMPTS {
-            probe.used = 0;
-            let tracer = Tracer { probe: &mut probe, path: Some(path), depth: 0 };
-            // A conversion of the user may panic for a sample.
-            let _ = catch_unwind(AssertUnwindSafe(|| (self.0)(tracer)));
-            if probe.request.is_some() {
-                break;
+    pub(super) fn probe(self, path: &[Step], samples: Samples, offer: Option<Offer<'_>>) -> Probe {
+        let mut choices = Vec::new();
+        let mut attempts = 0;
+        loop {
+            let mut tracer = Tracer {
+                probe: Probe::default(),
+                choices,
+                used: 0,
+                samples,
+                offer,
+                next: Next::Path(path),
+                expected: None,
+                open: Vec::new(),
+                is_selecting: false,
+                is_over: false,
+            };
+            tracer.run(self);
+            attempts += 1;
+            choices = tracer.choices;
+            choices.truncate(tracer.used);
+            while choices.pop_if(|choice| choice.chosen + 1 >= choice.count).is_some() {}
+            match choices.last_mut() {
+                Some(choice) if !tracer.is_over && attempts < MAX_ATTEMPTS => choice.chosen += 1,
+                _ => return tracer.probe,
             }
-            probe.choices.truncate(probe.used);
-            while probe.choices.pop_if(|(chosen, count)| *chosen + 1 >= *count).is_some() {}
-            let Some((chosen, _)) = probe.choices.last_mut() else { break };
-            *chosen += 1;
         }
-        probe
     }
 }
 
-/// Ends the decoder.
-#[derive(Debug)]
-struct Stop;
-
-impl fmt::Display for Stop {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("end of a trace")
-    }
+/// The sample of one invented value.
+struct Choice {
+    chosen: usize,
+    count: usize,
 }
 
-impl std::error::Error for Stop {}
-
-impl de::Error for Stop {
-    fn custom<T: fmt::Display>(_: T) -> Self {
-        Self
-    }
+/// Treatment of the next value.
+#[derive(Clone, Copy)]
+enum Next<'a> {
+    /// It is on the path, and has these steps left.
+    Path(&'a [Step]),
+    Invent(Invention),
+    Key(&'static str),
 }
 
-struct Tracer<'a> {
-    probe: &'a mut Probe,
-    /// Remaining steps. `None` while a value is invented.
-    path: Option<&'a [Step]>,
-    /// Depth within an invented value.
+#[derive(Clone, Copy, Default)]
+struct Invention {
     depth: u32,
+    /// Whether a type around the value may get any samples.
+    is_allowed: bool,
 }
 
-impl<'a> Tracer<'a> {
-    /// Returns the next step, or `None` while a value is invented. Stops at the end of the path.
-    #[inline(never)]
-    fn enter(&mut self, request: &Request) -> Result<Option<Step>, Stop> {
-        match self.path {
-            None if self.depth > MAX_SAMPLE_DEPTH => Err(Stop),
-            None => {
-                self.depth += 1;
-                Ok(None)
-            }
-            Some([]) => {
-                self.probe.request.get_or_insert(*request);
-                Err(Stop)
-            }
-            Some([step, rest @ ..]) => {
-                self.path = Some(rest);
-                Ok(Some(*step))
-            }
-        }
-    }
-
-    /// Returns the number of the sample for a scalar.
-    #[inline(never)]
-    fn scalar(&mut self, scalar: Scalar, samples: usize) -> Result<usize, Stop> {
-        self.enter(&Request { kind: Kind::Scalar(scalar), name: "", visitor: None, value: None })?;
-        Ok(self.choose(samples))
-    }
-
-    fn choose(&mut self, count: usize) -> usize {
-        let Probe { choices, used, .. } = self.probe;
-        if *used == choices.len() {
-            choices.push((0, count));
-        }
-        *used += 1;
-        choices[*used - 1].0 % count.max(1)
-    }
-
-    /// Enters a value with parts.
-    #[inline(never)]
-    fn parts(mut self, request: &Request) -> Result<Parts<'a>, Stop> {
-        let step = self.enter(request)?;
-        let (step, len) = match (request.kind, step) {
-            (Kind::Enum(names), None) => (Some(Step::Nth(self.choose(names.len()))), 1),
-            (Kind::List, None) => (None, self.choose(2)),
-            (Kind::Map, None) => (None, 0),
-            (Kind::Map, Some(_)) => (step, 2),
-            (Kind::Tuple(len), _) => (step, len),
-            (Kind::Struct(names), None | Some(Step::Nth(_))) => (step, names.len()),
-            _ => (step, 1),
-        };
-        Ok(Parts { tracer: self, step, next: 0, len })
-    }
-
-    /// Selects a field or variant.
-    fn member<'de, S: DeserializeSeed<'de>>(&mut self, seed: S, step: Option<Step>) -> Result<S::Value, Stop> {
-        let member = match step.ok_or(Stop)? {
-            Step::Name(name) => seed.deserialize(BorrowedStrDeserializer::new(name)),
-            Step::Nth(number) => seed.deserialize(U32Deserializer::new(number as u32)),
-        }?;
-        self.selected(&|hasher| std::mem::discriminant(&member).hash(hasher));
-        Ok(member)
-    }
-
-    #[inline(never)]
-    fn selected(&mut self, hash: &dyn Fn(&mut DefaultHasher)) {
-        if let Some([]) = self.path {
-            let mut hasher = DefaultHasher::new();
-            hash(&mut hasher);
-            self.probe.member = Some(hasher.finish());
-        }
-    }
-
-    fn fields<'de, V: Visitor<'de>>(self, request: &Request, visitor: V) -> Result<V::Value, Stop> {
-        let parts = self.parts(request)?;
-        if let Some(Step::Name(_)) = parts.step { visitor.visit_map(parts) } else { visitor.visit_seq(parts) }
-    }
-}
-
-fn request<'de, V: Visitor<'de>>(kind: Kind, name: &'static str) -> Request {
-    Request { kind, name, visitor: Some(typeid::of::<V>()), value: Some(typeid::of::<V::Value>()) }
-}
-
-/// Elements, entries, fields or variants of a value.
-struct Parts<'a> {
-    tracer: Tracer<'a>,
-    /// The part that is on the path.
-    step: Option<Step>,
+/// A value whose parts are being read.
+struct Open<'a> {
+    /// The part that is on the path, and the steps after it.
+    step: Option<(Step, &'a [Step])>,
+    /// For the other parts.
+    invention: Invention,
+    is_offer: bool,
     next: usize,
     len: usize,
 }
 
-impl Parts<'_> {
-    /// Returns the tracer for the next part, which has this type.
-    #[inline(never)]
-    fn next(&mut self, type_name: fn() -> &'static str) -> Result<Tracer<'_>, Stop> {
-        let is_on_path = self.step.is_some_and(|step| !matches!(step, Step::Nth(number) if number != self.next));
-        // A sample may make code of the user panic, which would end this process.
-        if cfg!(panic = "abort") && !is_on_path && !is_standard(type_name()) {
-            return Err(Stop);
+struct Tracer<'a> {
+    probe: Probe,
+    choices: Vec<Choice>,
+    /// Number of choices that this attempt has used.
+    used: usize,
+    samples: Samples,
+    offer: Option<Offer<'a>>,
+    next: Next<'a>,
+    /// Type of the next value.
+    expected: Option<TypeOf>,
+    open: Vec<Open<'a>>,
+    is_selecting: bool,
+    /// Whether other samples would not help.
+    is_over: bool,
+}
+
+impl<'a> Tracer<'a> {
+    fn run(&mut self, Trace(mut read): Trace) {
+        let arena = Arena::default();
+        let budget = Budget::for_body(usize::MAX);
+        let cold = Cold::new(self, &arena, &budget).without_max_depth();
+        let result = catch_unwind(AssertUnwindSafe(|| cold.run(&mut read)));
+        if self.open.last().is_some_and(|open| open.is_offer) {
+            self.probe.answer = match result {
+                Ok(Err(Fault::MissingField(name))) => Some(Answer::Missing(name)),
+                Ok(Err(Fault::DuplicateField(name))) => Some(Answer::Duplicate(name)),
+                _ => return,
+            };
+            self.is_over = true;
         }
-        self.next += 1;
-        let Tracer { ref mut probe, path, depth } = self.tracer;
-        Ok(Tracer { probe, path: path.filter(|_| is_on_path), depth })
+    }
+
+    fn end(&mut self) -> Stop {
+        self.is_over = true;
+        Stop::silent()
+    }
+
+    fn choose(&mut self, count: usize) -> usize {
+        if self.used == self.choices.len() {
+            self.choices.push(Choice { chosen: 0, count });
+        }
+        self.used += 1;
+        self.choices[self.used - 1].chosen % count.max(1)
+    }
+
+    fn follow(&mut self, want: Want, step: Step, rest: &'a [Step]) -> Result<Token<'static>, Stop> {
+        self.next = Next::Path(rest);
+        let (token, len) = match (want, step) {
+            (Want::Newtype | Want::Option, _) => return Ok(Token::Some),
+            (Want::List, _) => (Token::List, 1),
+            (Want::Tuple(len), _) => (Token::List, len),
+            (Want::Struct(names), Step::Nth(_)) => (Token::List, names.len()),
+            (Want::Struct(_) | Want::Map, _) => (Token::Map, 1),
+            (Want::Enum(_), Step::Name(name)) => (Token::Variant(Selector::Name(name)), 0),
+            (Want::Enum(_), Step::Nth(number)) => (Token::Variant(Selector::Number(number as u32)), 0),
+            (Want::Any | Want::Identifier | Want::Scalar(_), _) => return Err(Stop::silent()),
+        };
+        self.is_selecting = rest.is_empty() && matches!(step, Step::Name(_));
+        self.open.push(Open {
+            step: Some((step, rest)),
+            invention: Invention::default(),
+            is_offer: false,
+            next: 0,
+            len,
+        });
+        Ok(token)
+    }
+
+    fn arrive(&mut self, mut request: Request, expected: Option<TypeOf>) -> Result<Token<'static>, Stop> {
+        if let Some(Offer { fields, samples }) = self.offer {
+            self.samples = samples;
+            self.open.push(Open {
+                step: None,
+                invention: Invention::default(),
+                is_offer: true,
+                next: 0,
+                len: fields.len(),
+            });
+            return Ok(Token::Map);
+        }
+        if request.want == Want::Any {
+            // The visitor of a tagged enum builds a buffer, not the enum.
+            request.value = expected.filter(|_| self.samples != Samples::Original);
+        }
+        self.probe.request = Some(request);
+        Err(self.end())
+    }
+
+    fn invent(&mut self, request: &Request, expected: Option<Type>, outer: Invention) -> Result<Token<'static>, Stop> {
+        let is_of = |crates| expected.is_some_and(|ty| consists_of(crates, ty.name));
+        let is_allowed = outer.is_allowed
+            || match self.samples {
+                Samples::All => true,
+                Samples::Harmless => is_of(&TRUSTED[..]),
+                Samples::Original => !cfg!(panic = "abort") || is_of(&TRUSTED[..4]),
+            };
+        if !(is_allowed || self.samples == Samples::Harmless && is_plain(request, expected)) {
+            return Err(self.end());
+        }
+        if outer.depth > MAX_SAMPLE_DEPTH {
+            return Err(Stop::silent());
+        }
+        let invention = Invention { depth: outer.depth + 1, is_allowed };
+        self.next = Next::Invent(invention);
+        let (token, len) = match request.want {
+            Want::Scalar(scalar) => return Ok(self.sample(scalar)),
+            Want::Any if self.samples != Samples::Original => return Ok(self.sample(Scalar::String)),
+            Want::Any | Want::Identifier => return Err(Stop::silent()),
+            Want::Option => return Ok(Token::Null),
+            Want::Newtype if is_allowed => return Ok(Token::Some),
+            // As an element, the content shows its type.
+            Want::Newtype => (Token::List, 1),
+            Want::List => (Token::List, self.choose(2)),
+            Want::Map => (Token::Map, 0),
+            Want::Tuple(len) => (Token::List, len),
+            Want::Struct(names) => (Token::List, names.len()),
+            Want::Enum(names) => (Token::Variant(Selector::Number(self.choose(names.len()) as u32)), 0),
+        };
+        self.open.push(Open { step: None, invention, is_offer: false, next: 0, len });
+        Ok(token)
+    }
+
+    fn sample(&mut self, scalar: Scalar) -> Token<'static> {
+        match scalar {
+            Scalar::Unit => Token::Null,
+            Scalar::Bool => Token::Bool(false),
+            Scalar::Char => Token::Text("a"),
+            Scalar::F32 => Token::F32(1.0),
+            Scalar::F64 => Token::F64(1.0),
+            Scalar::String if self.samples == Samples::Original => Token::Text(TEXTS[self.choose(FIRST_TEXTS)]),
+            Scalar::String => Token::Text(TEXTS[self.choose(TEXTS.len())]),
+            Scalar::Bytes => Token::Bytes(BYTES[self.choose(BYTES.len())]),
+            _ => Token::Unsigned([1, 0][self.choose(2)]),
+        }
     }
 }
 
-/// Returns whether a type consists only of types of the standard library and of this crate.
-pub(super) fn is_standard(type_name: &str) -> bool {
+/// Returns whether a type consists only of primitives and of the types of these crates.
+fn consists_of(crates: &[&str], type_name: &str) -> bool {
     let paths = type_name.split(|letter: char| !(letter.is_alphanumeric() || letter == '_' || letter == ':'));
-    let mut crates = paths.filter_map(|path| Some(path.split_once("::")?.0));
-    crates.all(|name| matches!(name, "core" | "alloc" | "std" | "distribute"))
+    paths.filter_map(|path| path.split_once("::")).all(|(name, _)| crates.contains(&name))
 }
 
-impl<'de> de::SeqAccess<'de> for Parts<'_> {
-    type Error = Stop;
+/// Returns whether a visitor of serde builds the expected value itself, so that no code of the user sees it.
+fn is_plain(request: &Request, expected: Option<Type>) -> bool {
+    let is_expected = |value: TypeOf| expected.is_some_and(|expected| expected.id == value().id);
+    Author::of(request) != Author::Other && request.value.is_none_or(is_expected)
+}
 
-    #[inline(never)]
-    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Stop> {
-        if self.next >= self.len {
-            return Ok(None);
+/// Origin of a visitor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Author {
+    /// The implementations of serde for the standard library.
+    Serde,
+    Derive,
+    Other,
+}
+
+impl Author {
+    pub(super) fn of(request: &Request) -> Self {
+        match request.visitor.map_or("", |visitor| visitor().name) {
+            name if name.trim_start_matches('<').starts_with("serde_core::") => Self::Serde,
+            name if name.contains("::__Visitor") && name.contains("::Deserialize") => Self::Derive,
+            _ => Self::Other,
         }
-        seed.deserialize(self.next(type_name::<S>)?).map(Some)
     }
 }
 
-impl<'de> de::MapAccess<'de> for Parts<'_> {
-    type Error = Stop;
-
-    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Stop> {
-        match self.step {
-            Some(Step::Name(_)) if self.next < self.len => self.tracer.member(seed, self.step).map(Some),
-            _ => de::SeqAccess::next_element_seed(self, seed),
-        }
+impl<'de> Source<'de> for Tracer<'_> {
+    fn start(&mut self, ty: Option<TypeOf>) -> Result<Start<'de>, Stop> {
+        self.expected = ty;
+        Ok(Start::Tokens)
     }
 
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Stop> {
-        de::SeqAccess::next_element_seed(self, seed)?.ok_or(Stop)
-    }
-}
-
-impl<'de, 'a> de::EnumAccess<'de> for Parts<'a> {
-    type Error = Stop;
-    type Variant = Tracer<'a>;
-
-    fn variant_seed<S: DeserializeSeed<'de>>(mut self, seed: S) -> Result<(S::Value, Tracer<'a>), Stop> {
-        Ok((self.tracer.member(seed, self.step)?, self.tracer))
-    }
-}
-
-impl<'de> de::VariantAccess<'de> for Tracer<'_> {
-    type Error = Stop;
-
-    fn unit_variant(self) -> Result<(), Stop> {
-        <()>::deserialize(self)
-    }
-
-    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Stop> {
-        seed.deserialize(self)
-    }
-
-    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Stop> {
-        visitor.visit_seq(self.parts(&Request { value: None, ..request::<V>(Kind::Tuple(len), "") })?)
-    }
-
-    fn struct_variant<V: Visitor<'de>>(self, names: Names, visitor: V) -> Result<V::Value, Stop> {
-        self.fields(&Request { value: None, ..request::<V>(Kind::Struct(names), "") }, visitor)
-    }
-}
-
-macro_rules! scalars {
-    ($($method:ident: $scalar:ident, $visit:ident, $samples:expr;)*) => {$(
-        fn $method<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
-            let samples = $samples;
-            visitor.$visit(samples[self.scalar(Scalar::$scalar, samples.len())?])
-        }
-    )*};
-}
-
-impl<'de> Deserializer<'de> for Tracer<'_> {
-    type Error = Stop;
-
-    scalars! {
-        deserialize_bool: Bool, visit_bool, [false];
-        deserialize_char: Char, visit_char, ['a'];
-        deserialize_u8: U8, visit_u8, [1, 0];
-        deserialize_u16: U16, visit_u16, [1, 0];
-        deserialize_u32: U32, visit_u32, [1, 0];
-        deserialize_u64: U64, visit_u64, [1, 0];
-        deserialize_u128: U128, visit_u128, [1, 0];
-        deserialize_i8: I8, visit_i8, [1, 0];
-        deserialize_i16: I16, visit_i16, [1, 0];
-        deserialize_i32: I32, visit_i32, [1, 0];
-        deserialize_i64: I64, visit_i64, [1, 0];
-        deserialize_i128: I128, visit_i128, [1, 0];
-        deserialize_f32: F32, visit_f32, [1.0];
-        deserialize_f64: F64, visit_f64, [1.0];
-        deserialize_str: String, visit_borrowed_str, TEXTS;
-        deserialize_string: String, visit_borrowed_str, TEXTS;
-        deserialize_bytes: Bytes, visit_borrowed_bytes, BYTES;
-        deserialize_byte_buf: Bytes, visit_borrowed_bytes, BYTES;
-    }
-
-    serde::forward_to_deserialize_any!(identifier ignored_any);
-
-    fn is_human_readable(&self) -> bool {
-        false
-    }
-
-    fn deserialize_any<V: Visitor<'de>>(mut self, _: V) -> Result<V::Value, Stop> {
-        self.enter(&Request { kind: Kind::Any, name: "", visitor: None, value: None })?;
-        Err(Stop)
-    }
-
-    fn deserialize_unit<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
-        self.scalar(Scalar::Unit, 1)?;
-        visitor.visit_unit()
-    }
-
-    fn deserialize_unit_struct<V: Visitor<'de>>(mut self, name: &'static str, visitor: V) -> Result<V::Value, Stop> {
-        self.enter(&Request { visitor: None, ..request::<V>(Kind::Scalar(Scalar::Unit), name) })?;
-        visitor.visit_unit()
-    }
-
-    fn deserialize_newtype_struct<V: Visitor<'de>>(mut self, name: &'static str, visitor: V) -> Result<V::Value, Stop> {
-        self.enter(&request::<V>(Kind::Newtype, name))?;
-        visitor.visit_newtype_struct(self)
-    }
-
-    fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
-        match self.enter(&request::<V>(Kind::Option, ""))? {
-            Some(_) => visitor.visit_some(self),
-            None => visitor.visit_none(),
+    fn value(&mut self, request: &Request) -> Result<Token<'de>, Stop> {
+        let expected = self.expected.take();
+        match self.next {
+            Next::Key(_) if request.want == Want::Newtype => Ok(Token::Some),
+            Next::Key(name) => Ok(Token::Text(name)),
+            Next::Path([]) => self.arrive(*request, expected),
+            Next::Path([step, rest @ ..]) => self.follow(request.want, *step, rest),
+            Next::Invent(outer) => self.invent(request, expected.map(|ty| ty()), outer),
         }
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
-        visitor.visit_seq(self.parts(&request::<V>(Kind::List, ""))?)
+    fn next(&mut self) -> Result<bool, Stop> {
+        let Some(open) = self.open.last_mut().filter(|open| open.next < open.len) else { return Ok(false) };
+        self.probe.has_arrived |= matches!(open.step, Some((_, [])));
+        self.next = match (open.step, self.offer) {
+            (_, Some(offer)) if open.is_offer => Next::Key(offer.fields[open.next]),
+            (Some((Step::Name(name), _)), _) => Next::Key(name),
+            (Some((Step::Nth(number), rest)), _) if number == open.next => Next::Path(rest),
+            _ => Next::Invent(open.invention),
+        };
+        open.next += 1;
+        Ok(true)
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Stop> {
-        self.deserialize_tuple_struct("", len, visitor)
+    fn after_key(&mut self) -> Result<(), Stop> {
+        let open = self.open.last().ok_or_else(Stop::silent)?;
+        self.next = open.step.map_or(Next::Invent(open.invention), |(_, rest)| Next::Path(rest));
+        Ok(())
     }
 
-    fn deserialize_tuple_struct<V: Visitor<'de>>(
-        self,
-        name: &'static str,
-        len: usize,
-        visitor: V,
-    ) -> Result<V::Value, Stop> {
-        visitor.visit_seq(self.parts(&request::<V>(Kind::Tuple(len), name))?)
+    fn close(&mut self) -> Result<(), Stop> {
+        match self.open.pop() {
+            Some(Open { is_offer: true, .. }) => {
+                self.probe.answer = Some(Answer::Complete);
+                Err(self.end())
+            }
+            Some(Open { step: None, .. }) => Ok(()),
+            // The end of the path asks for no value. The code around it must not get the result.
+            _ => Err(Stop::silent()),
+        }
     }
 
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
-        visitor.visit_map(self.parts(&request::<V>(Kind::Map, ""))?)
+    fn skips_key(&mut self) -> bool {
+        self.samples != Samples::Original
+            && matches!(self.open.last(), Some(Open { step: Some((Step::Nth(1), _)), .. }))
     }
 
-    fn deserialize_struct<V: Visitor<'de>>(
-        self,
-        name: &'static str,
-        names: Names,
-        visitor: V,
-    ) -> Result<V::Value, Stop> {
-        self.fields(&request::<V>(Kind::Struct(names), name), visitor)
-    }
-
-    fn deserialize_enum<V: Visitor<'de>>(self, name: &'static str, names: Names, visitor: V) -> Result<V::Value, Stop> {
-        visitor.visit_enum(self.parts(&request::<V>(Kind::Enum(names), name))?)
+    fn on_selected(&mut self, hash: &dyn Fn(&mut DefaultHasher)) {
+        if self.is_selecting {
+            let mut hasher = DefaultHasher::new();
+            hash(&mut hasher);
+            self.probe.member = Some(hasher.finish());
+        }
     }
 }

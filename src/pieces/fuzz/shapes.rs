@@ -5,11 +5,12 @@ use std::any::TypeId;
 use bytes::Bytes;
 
 use crate::api::message::coder::Coder;
-use crate::api::message::reading::check_response;
+use crate::api::message::reading::{Rules, check_response};
 use crate::api::message::snapshot::Shapes;
 use crate::api::message::types::{Message, body};
 use crate::codec::shape::text::lines;
-use crate::codec::shape::{Declaration, Pairing, Plan, Scope, Shape};
+use crate::codec::shape::{Declaration, Pairing, Plan, Scope, Shape, read};
+use crate::codec::{Format, NAMED};
 use crate::error::CodecError;
 use crate::wire::{ExpectedResponse, Schema};
 
@@ -40,35 +41,42 @@ impl<M: Message> Reader<M> {
     pub fn check(&self, shape: &[u8], sent: &[u8]) {
         let (own, sent) = (self.0.kind, Bytes::copy_from_slice(sent));
         let schema = Schema { shape: Some(Declaration::new(shape).into()), ..own.schema.clone() };
-        match self.0.decode(&schema, sent.clone()) {
-            Ok(value) => drop(body(&value).expect("a decoded value can be sent on")),
-            Err(error) => check_error(&error),
+        for schema in [&schema, &Schema { codec: NAMED, ..schema.clone() }, &schema.marked(true)] {
+            match self.0.decode(schema, sent.clone()).and_then(|value| body(&value)) {
+                Err(error @ CodecError::Encode(_)) => panic!("a decoded value cannot be sent on: {error}"),
+                Err(error) => check_error(&error),
+                Ok(_) => {}
+            }
         }
-        if let Err(error) = check_response(&ExpectedResponse { kind: schema, is_balanced: true }, own) {
+        if let Err(error) =
+            check_response(&ExpectedResponse { kind: schema, is_balanced: true }, own, || Rules::Guessing)
+        {
             check_error(&error);
         }
         let (Ok(shape), Some(reader)) = (Shape::decode(shape), &own.shape) else { return };
         if let Ok(plan) = Plan::new(shape, &reader.shape, &reader.upgrades, Pairing::Types) {
-            Self::check_plan(&plan, sent);
+            Self::check_plan(&plan, sent, reader.shape.opaque_parts().is_empty());
         }
     }
 
-    fn check_plan(plan: &Plan, sent: Bytes) {
-        let decode = |bytes| M::from_body(bytes, plan.version.unwrap_or(M::VERSION)).and_then(|value| body(&value));
-        match plan.translate(&sent).map(|translated| decode(translated.into())) {
-            Ok(Ok(translated)) if plan.is_positional => {
-                assert_eq!(decode(sent).ok(), Some(translated), "the shortcut reads another value: {plan:?}");
+    fn check_plan(plan: &Plan, sent: Bytes, is_predictable: bool) {
+        let version = plan.version.unwrap_or(M::VERSION);
+        let encode = |value: M| body(&value).ok().map(|body| body.bytes);
+        let mut value = None;
+        match read(Some(plan), Format::Compact, &sent, &mut |cold| {
+            M::from_cold(cold, version).map(|it| value = Some(it))
+        }) {
+            // Only the hot decoder rejects a number with more bytes than its type has.
+            Ok(()) if plan.is_positional => {
+                if let Ok(hot) = M::from_body(sent, version) {
+                    assert_eq!(encode(hot), value.and_then(encode), "the shortcut reads another value: {plan:?}");
+                }
             }
-            Ok(Err(error)) if !plan.is_positional => {
-                let is_misaligned =
-                    matches!(error, CodecError::TrailingBytes(_)) || error.to_string().contains("UnexpectedEnd");
-                assert!(!is_misaligned, "the translation lacks the layout of the reader: {error}, {plan:?}");
-            }
-            // A file of shapes must predict each refusal, unless it is due to a hole or to a value beyond its own type.
+            // A file of shapes must predict each refusal, unless it is due to a value beyond its own type.
             Err(CodecError::Mismatch { reason, .. })
-                if !reason.ends_with("unknown") && !reason.ends_with("not fit") =>
+                if is_predictable && !reason.ends_with("fewer elements") && !reason.ends_with("not fit") =>
             {
-                assert_ne!(plan.faults(Scope::All), [], "{reason}, {plan:?}");
+                assert!(plan.is_positional || plan.faults(Scope::All).next().is_some(), "{reason}, {plan:?}");
             }
             _ => {}
         }

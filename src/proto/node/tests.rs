@@ -398,6 +398,7 @@ impl Side {
             accepts_batches: true,
             accepts_mailbox_calls: true,
             accepts_shapes: true,
+            accepts_named: true,
             accepts_streams: true,
             accepts_announcements: true,
             observed_address: None,

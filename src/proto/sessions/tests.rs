@@ -1050,6 +1050,7 @@ fn peer(id: &NodeId, key: u8, counters: SessionCounters) -> Box<VerifiedPeer> {
         accepts_batches: true,
         accepts_mailbox_calls: true,
         accepts_shapes: true,
+        accepts_named: true,
         accepts_streams: true,
         accepts_announcements: true,
         observed_address: None,

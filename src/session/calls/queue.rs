@@ -213,7 +213,7 @@ mod tests {
     fn withdrawing_all_requests_moves_each_byte_about_once() {
         const CALLS: u64 = 16_384;
         for order in [|n| n, |n| CALLS - 1 - n, |n| n * 7919 % CALLS] {
-            let mut queue = CallQueue::new(1, SentSchemas::new(true));
+            let mut queue = CallQueue::new(1, SentSchemas::new(true, false));
             (0..CALLS).for_each(|id| push(&mut queue, id, true));
             let mut visited = 0;
             for id in (0..CALLS).map(order) {
@@ -231,7 +231,7 @@ mod tests {
 
         #[test]
         fn other_frames_keep_their_order(steps in prop::collection::vec((0..20u64, any::<bool>()), 0..100)) {
-            let (mut queue, mut expected) = (CallQueue::new(1, SentSchemas::new(true)), Vec::new());
+            let (mut queue, mut expected) = (CallQueue::new(1, SentSchemas::new(true, false)), Vec::new());
             let mut unused: Vec<u64> = (0..20).collect();
             for (id, is_request) in steps {
                 if unused.extract_if(.., |unused| *unused == id).count() > 0 {

@@ -9,6 +9,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::budget::MemoryShare;
 use crate::clock::now;
+use crate::codec::Format;
 use crate::proto::calls::{ItemReceiver, ItemSender, LargeItem, Notice, WindowTuner};
 use crate::session::Session;
 use crate::session::calls::EncodedValue;
@@ -185,7 +186,11 @@ impl ItemWriter {
             calls.count_sent(direction, 0, len);
             return Some(true);
         }
-        let (signature, declaration) = self.schema.get_or_init(|| calls.declare(kind));
+        let (signature, declaration) = self.schema.get_or_init(|| calls.declare(kind.in_format(Format::Compact)));
+        let signature = match kind.schema.format() {
+            Format::Compact => signature,
+            Format::Named => &CallSchemaRef::Literal(Box::new(kind.signature(Usage::Response))),
+        };
         let permit = || permit.or_else(|| session.calls.batches.clone().try_acquire_owned().ok());
         match self.items.push(permit, body, |number| match (direction, signature.clone()) {
             (Direction::Request, signature) => CallHeader::RequestItem { id, number, signature },

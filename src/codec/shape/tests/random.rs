@@ -1,7 +1,8 @@
-//! Random pairs of types: a translation gives the right value by name, or an error.
+//! Random pairs of types: a view gives the right value by name, or an error.
 
 use fastrand::Rng;
 use proptest::prelude::*;
+use serde::de::{self, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor};
 
 use super::*;
 
@@ -109,7 +110,7 @@ fn shape(ty: &Type) -> Shape {
     }
     let mut parts = Vec::new();
     add(&mut parts, ty);
-    Shape { parts, arguments: None }
+    Shape { parts, arguments: None, notes: BTreeSet::new() }
 }
 
 /// Appends the encoding of a random value.
@@ -140,44 +141,111 @@ fn write(ty: &Type, random: &mut Rng, out: &mut Vec<u8>) {
     }
 }
 
-/// Decodes a value with bincode.
-fn read(ty: &Type, body: &mut &[u8]) -> Option<Value> {
-    fn take<T: DeserializeOwned>(body: &mut &[u8]) -> Option<T> {
-        bincode::serde::decode_from_std_read(body, bincode::config::standard().with_limit::<4096>()).ok()
+/// Reads a value as derived code would.
+impl<'de> DeserializeSeed<'de> for &Type {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, format: D) -> Result<Value, D::Error> {
+        const NAMES: &[&str] = &[""; 8];
+        match self {
+            Type::Scalar(Scalar::String) => String::deserialize(format).map(Value::Text),
+            Type::Scalar(scalar) => Ok(Value::Integer(match scalar {
+                Scalar::Bool => bool::deserialize(format)?.into(),
+                Scalar::U8 => u8::deserialize(format)?.into(),
+                Scalar::U16 => u16::deserialize(format)?.into(),
+                Scalar::U64 => u64::deserialize(format)?.into(),
+                Scalar::I8 => i8::deserialize(format)?.into(),
+                Scalar::I32 => i32::deserialize(format)?.into(),
+                _ => i64::deserialize(format)?.into(),
+            })),
+            Type::Option(_) => format.deserialize_option(self),
+            Type::List(_) => format.deserialize_seq(self),
+            Type::Tuple(parts) => format.deserialize_tuple(parts.len(), self),
+            Type::Struct(fields) => format.deserialize_struct("", &NAMES[..fields.len()], self),
+            Type::Enum(_) => format.deserialize_enum("", NAMES, self),
+        }
     }
-    Some(match ty {
-        Type::Scalar(Scalar::Bool) => Value::Integer(take::<bool>(body)?.into()),
-        Type::Scalar(Scalar::String) => Value::Text(take(body)?),
-        Type::Scalar(scalar) => Value::Integer(match scalar {
-            Scalar::U8 => take::<u8>(body)?.into(),
-            Scalar::U16 => take::<u16>(body)?.into(),
-            Scalar::U64 => take::<u64>(body)?.into(),
-            Scalar::I8 => take::<i8>(body)?.into(),
-            Scalar::I32 => take::<i32>(body)?.into(),
-            _ => take::<i64>(body)?.into(),
-        }),
-        Type::Option(inner) => Value::Option(if take(body)? { Some(Box::new(read(inner, body)?)) } else { None }),
-        Type::List(element) => {
-            Value::Parts((0..take::<u64>(body)?).map(|_| read(element, body)).collect::<Option<_>>()?)
-        }
-        Type::Tuple(parts) => Value::Parts(parts.iter().map(|part| read(part, body)).collect::<Option<_>>()?),
-        Type::Struct(fields) => {
-            Value::Struct(fields.iter().map(|it| Some((it.id, read(&it.ty, body)?))).collect::<Option<_>>()?)
-        }
-        Type::Enum(variants) => {
-            let variant = variants.get(take::<usize>(body)?)?;
-            Value::Variant(variant.id, Box::new(read(&variant.ty, body)?))
-        }
-    })
 }
 
-fn read_all(ty: &Type, mut body: &[u8]) -> Option<Value> {
-    read(ty, &mut body).filter(|_| body.is_empty())
+impl<'de> Visitor<'de> for &Type {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{self:?}")
+    }
+
+    fn visit_none<E>(self) -> Result<Value, E> {
+        Ok(Value::Option(None))
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, format: D) -> Result<Value, D::Error> {
+        let Type::Option(inner) = self else { unreachable!() };
+        Ok(Value::Option(Some(Box::new(inner.deserialize(format)?))))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut access: A) -> Result<Value, A::Error> {
+        if let Type::List(element) = self {
+            let elements = std::iter::from_fn(|| access.next_element_seed(&**element).transpose());
+            return elements.collect::<Result<_, _>>().map(Value::Parts);
+        }
+        let mut next = |ty: &Type| access.next_element_seed(ty)?.ok_or_else(|| de::Error::invalid_length(0, &self));
+        match self {
+            Type::Tuple(parts) => parts.iter().map(next).collect::<Result<_, _>>().map(Value::Parts),
+            Type::Struct(all) => {
+                all.iter().map(|it| Ok((it.id, next(&it.ty)?))).collect::<Result<_, _>>().map(Value::Struct)
+            }
+            _ => unreachable!(),
+        }
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Value, A::Error> {
+        let Type::Struct(fields) = self else { unreachable!() };
+        let options = fields.iter().filter(|field| matches!(field.ty, Type::Option(_)));
+        let mut values: BTreeMap<_, _> = options.map(|field| (field.id, Value::Option(None))).collect();
+        while let Some(name) = access.next_key::<&str>()? {
+            match fields.iter().find(|field| field.name == name) {
+                Some(field) => _ = values.insert(field.id, access.next_value_seed(&field.ty)?),
+                None => _ = access.next_value::<de::IgnoredAny>()?,
+            }
+        }
+        if values.len() == fields.len() { Ok(Value::Struct(values)) } else { Err(de::Error::missing_field("any")) }
+    }
+
+    fn visit_enum<A: EnumAccess<'de>>(self, access: A) -> Result<Value, A::Error> {
+        let Type::Enum(variants) = self else { unreachable!() };
+        let (number, content) = access.variant::<usize>()?;
+        let variant = variants.get(number).ok_or_else(|| de::Error::unknown_variant("", &[]))?;
+        Ok(Value::Variant(variant.id, Box::new(content.newtype_variant_seed(&variant.ty)?)))
+    }
+}
+
+/// Decodes a value with bincode.
+fn read_all(ty: &Type, body: &[u8]) -> Option<Value> {
+    let (value, used) =
+        bincode::serde::seed_decode_from_slice(ty, body, bincode::config::standard().with_limit::<65536>()).ok()?;
+    (used == body.len()).then_some(value)
+}
+
+fn view(plan: &Plan, ty: &Type, body: &[u8]) -> Result<Value, CodecError> {
+    /// Starts the whole value, and reads nothing.
+    struct Start;
+    impl<'de> Deserialize<'de> for Start {
+        fn deserialize<D: Deserializer<'de>>(_: D) -> Result<Self, D::Error> {
+            Ok(Self)
+        }
+    }
+    let mut value = None;
+    read(Some(plan), Format::Compact, body, &mut |cold| {
+        cold.read::<Start>()?;
+        ty.deserialize(cold).map(|read| value = Some(read))
+    })?;
+    Ok(value.unwrap())
 }
 
 fn agrees(sent: &Value, read: &Value) -> bool {
     match (sent, read) {
         (Value::Option(Some(sent)), Value::Option(Some(read))) => agrees(sent, read),
+        (Value::Option(Some(sent)), read) if !matches!(read, Value::Option(_)) => agrees(sent, read),
         (Value::Option(_), _) => sent == read,
         (_, Value::Option(Some(read))) => agrees(sent, read),
         (Value::Parts(sent), Value::Parts(read)) => {
@@ -197,12 +265,15 @@ fn exchange(writer: &Type, reader: &Type, random: &mut Rng) -> Vec<(Value, Resul
     let send = |_| {
         let mut body = Vec::new();
         write(writer, random, &mut body);
-        let read = plan.translate(&body).map(|body| read_all(reader, &body));
+        let read = view(&plan, reader, &body);
         if plan.is_positional {
-            assert_eq!(read_all(reader, &body), read.clone().ok().flatten(), "{writer:?} as {reader:?}");
+            assert_eq!(read_all(reader, &body), read.clone().ok(), "{writer:?} as {reader:?}");
         }
-        assert!(read.is_ok() || !plan.faults(Scope::All).is_empty(), "{writer:?} as {reader:?}");
-        (read_all(writer, &body).unwrap(), read.and_then(|read| read.ok_or_else(|| CodecError::malformed("result"))))
+        // The decoder rejects a list that is no string, or too long for an option.
+        let is_refused =
+            matches!(&read, Err(CodecError::Mismatch { reason, .. }) if reason != "expected fewer elements");
+        assert!(!is_refused || plan.faults(Scope::All).next().is_some(), "{writer:?} as {reader:?}");
+        (read_all(writer, &body).unwrap(), read)
     };
     (0..8).map(send).collect()
 }
@@ -227,7 +298,7 @@ proptest! {
         }
     }
 
-    /// `exchange` compares the translation with the plan's other answers.
+    /// `exchange` compares the view with the plan's other answers.
     #[test]
     fn unrelated_types_give_a_value_of_the_reader_or_an_error(seed: u64) {
         let random = &mut Rng::with_seed(seed);

@@ -1,11 +1,9 @@
 //! Paths to the parts of a value, as errors show them.
 
-use crate::error::CodecError;
-
 /// Path of a fault that concerns no single part.
 pub(super) const WHOLE_VALUE: &str = "value";
 
-/// Reason why a value with a hole is not translated.
+/// Reason why a value with a hole is not read.
 pub(super) const MOVED_HOLE: &str = "the shapes differ elsewhere, and a part with an unknown shape cannot be moved";
 
 /// Maximum number of characters of a name in an error.
@@ -27,8 +25,8 @@ pub(super) enum Step<'a> {
     Element,
 }
 
-/// Returns the error for a part, given the steps from there to the whole value.
-pub(super) fn mismatch(outwards: &[Step<'_>], reason: String) -> CodecError {
+/// Returns the path of a part, given the steps from there to the whole value.
+pub(super) fn path(outwards: &[Step<'_>]) -> String {
     // Containers and arguments around the outermost message are left out.
     let start = outwards.iter().rposition(|step| matches!(step, Step::Message(name) if !name.is_empty()));
     let mut steps = outwards[..start.map_or(outwards.len(), |start| start + 1)].iter().rev();
@@ -37,7 +35,7 @@ pub(super) fn mismatch(outwards: &[Step<'_>], reason: String) -> CodecError {
         texts.push((*name).to_owned());
     }
     texts.extend(steps.filter_map(|step| match step {
-        Step::Member(name) if !name.is_empty() => Some(format!(".{name}")),
+        Step::Member(name) if !name.is_empty() => Some(format!(".{}", label(name))),
         Step::Element => Some("[]".to_owned()),
         _ => None,
     }));
@@ -45,14 +43,17 @@ pub(super) fn mismatch(outwards: &[Step<'_>], reason: String) -> CodecError {
         texts.splice(STEPS_SHOWN..texts.len() - STEPS_SHOWN, ["..".to_owned()]);
     }
     let path = texts.concat();
-    let path = match path.strip_prefix('.') {
+    match path.strip_prefix('.') {
         Some(path) => path.to_owned(),
         None if start.is_some() => path,
         None => format!("{WHOLE_VALUE}{path}"),
-    };
-    CodecError::Mismatch { path, reason }
+    }
 }
 
 pub(super) fn unknown_variant(name: &str) -> String {
     format!("expected a variant that the reader has, found `{name}`")
+}
+
+pub(super) fn unknown_field(name: &str) -> String {
+    format!("expected a field that the reader has, found `{name}`; remove `deny_unknown_fields` to skip it")
 }
