@@ -1,13 +1,15 @@
 //! Best-effort publication of small values to all live nodes.
 
+mod shapes;
+
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use crate::api::message::envelope::Envelope;
-use crate::api::message::types::Message;
-use crate::error::{ParseError, SendError};
+use self::shapes::{KnownShapes, published};
+use crate::api::message::types::{Message, decode};
+use crate::error::{CodecError, ParseError, SendError};
 use crate::id::NodeId;
 use crate::names::{Label, typed_name};
 use crate::proto::membership;
@@ -19,7 +21,7 @@ use crate::views::subscription::{Queue, Subscription};
 /// Maximum length of a topic name, in bytes.
 pub const MAX_TOPIC_LEN: usize = membership::MAX_TOPIC_LEN;
 
-/// Maximum size of a publication, in bytes, including its [`Envelope`].
+/// Maximum size of a publication, in bytes, including its [`Envelope`](crate::message::Envelope).
 pub const MAX_PUBLICATION_SIZE: usize = membership::MAX_PUBLICATION_SIZE;
 
 /// Name of a topic, with the type of its publications.
@@ -90,6 +92,7 @@ impl Gossip {
     /// Publishes a value to the subscribers of its topic on all live nodes, including this one.
     ///
     /// The maximum size is [`MAX_PUBLICATION_SIZE`] bytes, including the tag of the type and 11 bytes of overhead.
+    /// The [shape](Message#changes-between-builds) of the type travels with each value, and does not count.
     /// Returns once this node has started to spread the publication.
     ///
     /// # Errors
@@ -104,11 +107,13 @@ impl Gossip {
         topic: Topic<T>,
         value: &T,
     ) -> impl Future<Output = Result<(), SendError>> + Send + 'static {
-        let (shared, topic, envelope) = (self.shared.clone(), topic.name().to_owned(), Envelope::new(value));
+        let shared = self.shared.clone();
+        let topic = topic.name().to_owned();
+        let body = published(value, shared.config.strict_names);
         async move {
             tokio::task::consume_budget().await;
-            let body = envelope?.to_bytes();
-            SendError::check_size(body.len(), MAX_PUBLICATION_SIZE)?;
+            let body = body?;
+            SendError::check_size(body.envelope.len(), MAX_PUBLICATION_SIZE)?;
             if shared.is_stopping() || shared.members.is_closed() {
                 return Err(SendError::Shutdown);
             }
@@ -127,7 +132,8 @@ impl Gossip {
     /// type or version and malformed ones are skipped, logged and counted.
     pub fn subscribe<T: Message>(&self, topic: Topic<T>) -> Subscription<Publication<T>> {
         let Some(queue) = self.shared.publications.subscribe(topic.name()) else { return Subscription::ended() };
-        let mut subscriber = TopicSubscriber { shared: self.shared.clone(), topic, queue, missed: 0 };
+        let mut subscriber =
+            TopicSubscriber { shared: self.shared.clone(), topic, queue, shapes: KnownShapes::default(), missed: 0 };
         Subscription::new(move |context| subscriber.poll_next(context))
     }
 }
@@ -151,6 +157,7 @@ struct TopicSubscriber<T> {
     shared: Arc<Shared>,
     topic: Topic<T>,
     queue: Arc<Queue<QueuedPublication>>,
+    shapes: KnownShapes,
     /// Publications that were dropped before an undecodable one.
     missed: u64,
 }
@@ -159,11 +166,16 @@ impl<T: Message> TopicSubscriber<T> {
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Publication<T>>> {
         while let Some(QueuedPublication { from, body, missed }) = ready!(self.queue.poll_next(context)) {
             self.missed += missed;
-            let value = with_decoding_node(&self.shared, || Envelope::from_bytes(body)?.decode());
+            let opened = self.shapes.open(&from, body);
+            let value = opened.and_then(|(schema, body)| with_decoding_node(&self.shared, || decode(&schema, body)));
             match value {
                 Ok(value) => {
                     let missed = std::mem::take(&mut self.missed);
                     return Poll::Ready(Some(Publication { from, value, missed }));
+                }
+                // Other errors may quote the value.
+                Err(error @ (CodecError::Mismatch { .. } | CodecError::Version { .. })) => {
+                    self.shared.event_log.publication_undecodable(&from, self.topic.name(), &error.to_string());
                 }
                 Err(error) => self.shared.event_log.publication_undecodable(&from, self.topic.name(), error.kind()),
             }
@@ -178,6 +190,7 @@ mod tests {
     use serde::{Deserialize, Serialize};
 
     use super::*;
+    use crate::api::message::envelope::Envelope;
     use crate::api::node::handle::Node;
     use crate::identity::Cookie;
     use crate::sim::Network;
@@ -238,7 +251,7 @@ mod tests {
             wrapped(Envelope::new(&Price(8))),
         ];
         for body in bodies {
-            node.shared().publications.deliver(node.id(), "price", body);
+            node.shared().publications.deliver(node.id(), "price", body.into());
         }
         assert_eq!(prices.next().await, Some(Publication { from: node.id(), value: Price(8), missed: 0 }));
         assert_eq!(node.stats().events.undecodable_publications, 4);
@@ -252,11 +265,11 @@ mod tests {
         let node = node().await;
         let mut prices = node.gossip().subscribe(PRICE);
         let max = node.shared().config.event_capacity as u64;
-        node.shared().publications.deliver(node.id(), "price", Bytes::from_static(b"lost"));
-        node.shared().publications.deliver(node.id(), "price", Bytes::from_static(b"noise"));
+        node.shared().publications.deliver(node.id(), "price", Bytes::from_static(b"lost").into());
+        node.shared().publications.deliver(node.id(), "price", Bytes::from_static(b"noise").into());
         for price in 1..=max - 1 {
             let body = Envelope::new(&Price(price)).unwrap().to_bytes();
-            node.shared().publications.deliver(node.id(), "price", body);
+            node.shared().publications.deliver(node.id(), "price", body.into());
         }
         let received = [prices.next().await.unwrap(), prices.next().await.unwrap()]
             .map(|publication| (publication.value.0, publication.missed));

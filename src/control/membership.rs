@@ -1,6 +1,5 @@
 //! Membership: packets, changes of members, publications, and the check for a newer generation of this node.
 
-use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::NodeTask;
@@ -14,6 +13,7 @@ use crate::proto::sessions;
 use crate::shared::commands::{Command, MemberCommand};
 use crate::shared::node_queue::{Content, IncomingPacket};
 use crate::views::sessions::SessionChange;
+use crate::wire::membership::Published;
 use crate::wire::services::is_elections;
 
 impl NodeTask {
@@ -61,7 +61,7 @@ impl NodeTask {
         self.drain_outputs();
     }
 
-    pub(super) fn publish(&mut self, topic: String, body: Bytes, done: oneshot::Sender<bool>) {
+    pub(super) fn publish(&mut self, topic: String, body: Published, done: oneshot::Sender<bool>) {
         let has_room = self.node.membership().has_room();
         if has_room {
             self.handle_member(membership::Input::Publish { topic, body });

@@ -54,6 +54,7 @@ use self::table::{MemberIdentity, Record, Slot, Table};
 use crate::config::Config;
 use crate::id::{NodeId, NodeName};
 use crate::wire::NodeFlags;
+use crate::wire::membership::Published;
 pub(crate) use crate::wire::membership::{MAX_MEMBER_METADATA_SIZE, MAX_PUBLICATION_SIZE, MAX_TOPIC_LEN};
 use crate::wire::membership::{ShortId, SwimFrame, read};
 
@@ -200,7 +201,7 @@ pub(crate) enum Input {
     /// Publishes a value. Beyond the limit it is dropped and counted; check [`Membership::has_room`] first.
     Publish {
         topic: String,
-        body: Bytes,
+        body: Published,
     },
     /// Announces that this node leaves. [`Output::LeaveSent`] follows.
     Leave,
@@ -249,7 +250,7 @@ pub(crate) enum Output {
     Publication {
         from: NodeId,
         topic: String,
-        body: Bytes,
+        body: Published,
     },
     /// Peers report a later generation of this node. The caller checks whether it is running.
     Superseded {
@@ -620,9 +621,15 @@ impl Membership {
             peer.path = path;
         }
         let mut requests = 0;
+        let mut next_shape = Bytes::new();
         for frame in read(packet) {
+            let shape = std::mem::take(&mut next_shape);
             requests += usize::from(frame.as_ref().is_ok_and(is_request));
             match frame {
+                Ok(SwimFrame::Shape(shape)) => next_shape = shape,
+                Ok(SwimFrame::Publication { origin, number, topic, body }) => {
+                    self.on_publication(slot, origin, number, topic, Published { envelope: body, shape }, now);
+                }
                 Ok(frame) if requests <= MAX_REQUESTS_PER_PACKET => self.on_frame(slot, transport, frame, now),
                 _ => {
                     self.counters.malformed += 1;
@@ -671,9 +678,7 @@ impl Membership {
                     self.on_member_info(info, from, now);
                 }
             }
-            SwimFrame::Publication { origin, number, topic, body } => {
-                self.on_publication(from, origin, number, topic, body, now)
-            }
+            SwimFrame::Shape(_) | SwimFrame::Publication { .. } => unreachable!("`on_packet` handles them together"),
             SwimFrame::Digest { members, digest } => self.on_digest(from, members, digest, now),
             SwimFrame::Buckets(buckets) => self.on_buckets(from, &buckets, now),
             SwimFrame::Summaries { buckets, of, summaries } => self.on_summaries(from, buckets, &of, &summaries, now),

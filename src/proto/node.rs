@@ -53,6 +53,7 @@ use crate::proto::callback::{self, CallBacks};
 use crate::proto::peer::{Rejection, VerifiedPeer};
 use crate::proto::punch::HolePunching;
 use crate::proto::sessions::{self, ConnectionId, Limits, ReportedGeneration, SessionId, Sessions};
+use crate::wire::membership::Published;
 use crate::wire::{CloseCode, NodeFlags, Purpose};
 
 /// Configuration of a [`Node`].
@@ -121,7 +122,7 @@ pub(crate) enum Output {
     Publication {
         from: NodeId,
         topic: String,
-        body: Bytes,
+        body: Published,
     },
     /// Peers report a later generation of this node as live. The caller checks whether it exists.
     Superseded {

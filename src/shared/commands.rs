@@ -19,6 +19,7 @@ use crate::session::Session;
 use crate::transport::connection::{CloseReason, Receiver, Sender};
 use crate::transport::{Connection, Incoming};
 use crate::views::elections::ElectionState;
+use crate::wire::membership::Published;
 use crate::wire::membership::ShortId;
 use crate::wire::services::Text;
 use crate::wire::{CloseCode, FrameReader, Purpose};
@@ -171,7 +172,7 @@ pub(crate) enum MemberCommand {
     /// Publishes a value. The response is false if the buffer is full.
     Publish {
         topic: String,
-        body: Bytes,
+        body: Published,
         done: oneshot::Sender<bool>,
     },
     /// Leaves the cluster. The response is sent after the other members have been notified.

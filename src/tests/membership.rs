@@ -444,13 +444,13 @@ async fn membership_and_gossip_work_over_real_sockets() {
     let body = bytes::Bytes::from_static(b"text");
     two.shared().command(crate::shared::commands::MemberCommand::Publish {
         topic: "t".to_owned(),
-        body: body.clone(),
+        body: body.clone().into(),
         done,
     });
     assert_eq!(accepted.await, Ok(true));
     let publication = std::future::poll_fn(|context| publications.poll_next(context));
     let publication = timeout(secs(10), publication).await.unwrap().unwrap();
-    assert_eq!((publication.from, publication.body), (two.id(), body));
+    assert_eq!((publication.from, publication.body.envelope), (two.id(), body));
     two.shutdown().await;
     wait_for_members(&one, [(&one, MemberState::Alive), (&two, MemberState::Left)]).await;
     one.shutdown().await;

@@ -3,11 +3,10 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use bytes::Bytes;
-
 use crate::id::NodeId;
 use crate::sync::lock;
 use crate::views::subscription::{Queue, Subscribers};
+use crate::wire::membership::Published;
 
 /// The subscribers of one node, by topic.
 #[derive(Debug)]
@@ -26,7 +25,7 @@ struct State {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct QueuedPublication {
     pub(crate) from: NodeId,
-    pub(crate) body: Bytes,
+    pub(crate) body: Published,
     /// Number of publications that were dropped directly before this one, because the subscriber was too slow.
     pub(crate) missed: u64,
 }
@@ -52,7 +51,7 @@ impl PublicationView {
     }
 
     /// Delivers a publication. A subscriber whose queue is full loses its oldest one.
-    pub(crate) fn deliver(&self, from: NodeId, topic: &str, body: Bytes) {
+    pub(crate) fn deliver(&self, from: NodeId, topic: &str, body: Published) {
         let mut state = lock(&self.state);
         let Some(subscribers) = state.topics.get_mut(topic) else { return };
         let publication = QueuedPublication { from, body, missed: 0 };
@@ -75,6 +74,8 @@ impl PublicationView {
 mod tests {
     use std::task::{Context, Poll, Waker};
 
+    use bytes::Bytes;
+
     use super::*;
 
     fn node() -> NodeId {
@@ -82,14 +83,14 @@ mod tests {
     }
 
     fn deliver(view: &PublicationView, topic: &str, body: &'static [u8]) {
-        view.deliver(node(), topic, Bytes::from_static(body));
+        view.deliver(node(), topic, body.into());
     }
 
     /// Returns the payload of the next publication and the number of those dropped before it, or `None` if the queue is
     /// empty.
     fn next(subscriber: &Queue<QueuedPublication>) -> Option<(Bytes, u64)> {
         match subscriber.poll_next(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(Some(publication)) => Some((publication.body, publication.missed)),
+            Poll::Ready(Some(publication)) => Some((publication.body.envelope, publication.missed)),
             Poll::Ready(None) => panic!("the subscription has ended"),
             Poll::Pending => None,
         }

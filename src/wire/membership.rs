@@ -10,6 +10,7 @@ use sha2::{Digest, Sha256};
 
 use super::layout::{FirstOf, Fixed, Form, ToEnd, UpTo, Variants, Wire, codes, layouts};
 use super::{Fields, Frame, MAX_ADDRESSES, NodeFlags, WireError, take_frame, take_text, take_varint, varint_len};
+use crate::codec::shape::MAX_SHAPE_SIZE;
 use crate::id::NodeId;
 
 /// Maximum size of the metadata of a member, in bytes.
@@ -20,6 +21,21 @@ pub(crate) const MAX_TOPIC_LEN: usize = 64;
 
 /// Maximum size of the body of a publication, in bytes.
 pub(crate) const MAX_PUBLICATION_SIZE: usize = 1024;
+
+/// A published value.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Published {
+    /// An envelope without a shape, which nodes of all versions read.
+    pub(crate) envelope: Bytes,
+    /// Empty if the type has none, or a node before version 0.1.2 has sent or forwarded the value.
+    pub(crate) shape: Bytes,
+}
+
+impl<B: Into<Bytes>> From<B> for Published {
+    fn from(envelope: B) -> Self {
+        Self { envelope: envelope.into(), shape: Bytes::new() }
+    }
+}
 
 /// Maximum number of nodes in one `WhoIs` frame.
 pub(crate) const MAX_WHO_IS: usize = 4096;
@@ -125,6 +141,8 @@ layouts! {
         0x71 = Sessions(subjects: Vec<ShortId> as ToEnd<MAX_WHO_IS>),
         /// The host of a member reports that its port is closed. Nodes without this frame skip it.
         0x72 = PortClosed { subject: ShortId },
+        /// Shape of the value in the `Publication` that follows directly. Nodes without this frame skip it.
+        0x73 = Shape(shape: Bytes as UpTo<MAX_SHAPE_SIZE>),
     }
 
     /// Complete information about a member: its own description, and its state.

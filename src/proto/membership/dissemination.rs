@@ -70,6 +70,12 @@ impl UpdateQueue {
         self.publications
     }
 
+    /// Returns whether a publication with its shape has more than `max` bytes.
+    fn has_publication_above(&self, max: usize) -> bool {
+        let mut publications = self.queue.iter().rev().take(self.publications);
+        publications.any(|order| self.updates[&order.subject].frame.len() > max)
+    }
+
     pub(super) fn own_publications(&self) -> usize {
         self.own_publications
     }
@@ -107,7 +113,7 @@ impl UpdateQueue {
         let mut packet = Vec::new();
         for order in self.queue.iter().take_while(|_| max > 0).filter(|order| order.newest_first.0 > taken) {
             let frame = &self.updates[&order.subject].frame;
-            if packet.len() + frame.len() > max {
+            if packet.len() >= max {
                 break;
             }
             packet.extend_from_slice(frame);
@@ -151,7 +157,10 @@ impl UpdateQueue {
 /// Packet size while the path is unknown: the datagram size at the smallest MTU of QUIC, in bytes.
 const DEFAULT_DATAGRAM_SIZE: usize = 1162;
 
-/// Maximum size of the updates that an outbound-only neighbour receives per gossip interval, in bytes.
+/// Maximum size of gossip that goes by the stream, in bytes. It holds a publication with the largest shape.
+const MAX_STREAMED_GOSSIP: usize = 32 * 1024;
+
+/// Size from which an outbound-only neighbour receives no further updates in one gossip interval, in bytes.
 const MAX_WARD_UPDATES: usize = 16 * 1024;
 
 impl Membership {
@@ -173,11 +182,12 @@ impl Membership {
         let Some(peer) = self.peer(to) else { return };
         let max = if peer.path.max_datagram == 0 { DEFAULT_DATAGRAM_SIZE } else { peer.path.max_datagram };
         let Some(id) = self.table.get(to).map(|record| record.identity.id.clone()) else { return };
-        let transport = if packet.len() > max { Transport::Stream } else { transport };
-        if transport == Transport::Datagram && is_filled {
+        if transport == Transport::Datagram && is_filled && packet.len() <= max {
             let limit = max_transmissions(self.params.retransmit_multiplier, self.table.live());
-            self.updates.fill(&mut packet, max, limit);
+            let needs_stream = packet.is_empty() && self.updates.has_publication_above(max);
+            self.updates.fill(&mut packet, if needs_stream { MAX_STREAMED_GOSSIP } else { max }, limit);
         }
+        let transport = if packet.len() > max { Transport::Stream } else { transport };
         if packet.is_empty() {
             return;
         }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::table::Slot;
 use super::{Membership, Output};
-use crate::wire::membership::{ShortId, SwimFrame};
+use crate::wire::membership::{Published, ShortId, SwimFrame};
 
 /// Recently received publication numbers of one origin.
 #[derive(Clone, Copy, Debug, Default)]
@@ -42,18 +42,17 @@ impl SeenNumbers {
 }
 
 impl Membership {
-    pub(super) fn publish(&mut self, topic: String, body: Bytes, now: Instant) {
+    pub(super) fn publish(&mut self, topic: String, body: Published, now: Instant) {
         if !self.has_room() {
             self.counters.publications_dropped += 1;
             return;
         }
         self.publication_number += 1;
         let number = self.publication_number;
-        let frame =
-            SwimFrame::Publication { origin: self.own_short_id(), number, topic: topic.clone(), body: body.clone() };
+        let frames = frames(self.own_short_id(), number, &topic, &body);
         self.outputs.push_back(Output::Publication { from: self.id.clone(), topic, body });
         if !self.peers.is_empty() {
-            self.queue_publication(self.own, number, &frame);
+            self.updates.queue_publication(self.own, number, frames, true);
             self.gossip_soon(now, Duration::ZERO);
         }
     }
@@ -64,7 +63,7 @@ impl Membership {
         origin: ShortId,
         number: u64,
         topic: String,
-        body: Bytes,
+        body: Published,
         now: Instant,
     ) {
         let Some(slot) = self.table.by_short(origin) else {
@@ -74,18 +73,23 @@ impl Membership {
             return;
         }
         let Some(id) = self.table.get(slot).map(|record| record.identity.id.clone()) else { return };
-        let frame = SwimFrame::Publication { origin, number, topic: topic.clone(), body: body.clone() };
         if self.updates.publications() < self.params.max_publications {
-            self.queue_publication(slot, number, &frame);
+            self.updates.queue_publication(slot, number, frames(origin, number, &topic, &body), false);
         } else {
             self.counters.publications_dropped += 1;
         }
         self.outputs.push_back(Output::Publication { from: id, topic, body });
     }
+}
 
-    pub(super) fn queue_publication(&mut self, origin: Slot, number: u64, frame: &SwimFrame) {
-        self.updates.queue_publication(origin, number, frame.to_bytes(), origin == self.own);
+/// Returns the frames of a publication, which always travel in one packet.
+fn frames(origin: ShortId, number: u64, topic: &str, value: &Published) -> Bytes {
+    let mut frames = Vec::new();
+    if !value.shape.is_empty() {
+        SwimFrame::Shape(value.shape.clone()).put(&mut frames);
     }
+    SwimFrame::Publication { origin, number, topic: topic.to_owned(), body: value.envelope.clone() }.put(&mut frames);
+    frames.into()
 }
 
 #[cfg(test)]

@@ -382,7 +382,9 @@ impl Cluster {
                         sent.push((node.id().clone(), to, transport, packet));
                     }
                     Output::Event(event) => self.events.push((node.id().clone(), event)),
-                    Output::Publication { from, body, .. } => self.publications.push((node.id().clone(), from, body)),
+                    Output::Publication { from, body, .. } => {
+                        self.publications.push((node.id().clone(), from, body.envelope))
+                    }
                     _ => {}
                 }
             }

@@ -232,8 +232,10 @@ fn user_requests_reach_membership() {
     let is_update =
         |output: &Output| matches!(output, Output::Event(MemberChange::Updated(own)) if own.metadata[..] == *b"m");
     assert!(outputs.iter().any(is_update), "{outputs:?}");
-    let outputs = side
-        .handle(Input::Member(membership::Input::Publish { topic: "t".to_owned(), body: Bytes::from_static(b"f") }));
+    let outputs = side.handle(Input::Member(membership::Input::Publish {
+        topic: "t".to_owned(),
+        body: Bytes::from_static(b"f").into(),
+    }));
     assert!(matches!(&outputs[..], [Output::Publication { from, .. }] if *from == id("a@h:1", 1)), "{outputs:?}");
 }
 

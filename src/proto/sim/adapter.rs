@@ -202,7 +202,7 @@ impl Machine for MembershipMachine {
             SimInput::DialFailed { node } => Input::DialFailed { peer: self.names[node as usize].clone() },
             SimInput::PeerActive { peer, at } => Input::PeerActive { peer: self.id(peer), at },
             SimInput::SetMetadata { metadata } => Input::SetMetadata { metadata },
-            SimInput::Publish { topic, body } => Input::Publish { topic, body },
+            SimInput::Publish { topic, body } => Input::Publish { topic, body: body.into() },
             SimInput::Leave => Input::Leave,
             SimInput::NotSuperseded => Input::NotSuperseded,
         };
@@ -229,7 +229,7 @@ impl Machine for MembershipMachine {
             }
             Output::Dial { peer } => SimOutput::Dial { node: node_index(&peer) },
             Output::Event(event) => sim_event(&event),
-            Output::Publication { body, .. } => SimOutput::Publication { body },
+            Output::Publication { body, .. } => SimOutput::Publication { body: body.envelope },
             Output::Superseded { .. } => SimOutput::Superseded,
             // The process is the same, even if its generation was raised.
             Output::GenerationRaised { id } => SimOutput::GenerationRaised { generation: sim_id(&id).generation },

@@ -437,6 +437,7 @@ fn golden() -> Vec<(&'static str, SwimFrame)> {
         ("7000", SwimFrame::WhoHasSession),
         ("71100102030405060708f1f2f3f4f5f6f7f8", SwimFrame::Sessions(vec![A, B])),
         ("72080102030405060708", SwimFrame::PortClosed { subject: A }),
+        ("7303020107", SwimFrame::Shape(Bytes::from_static(&[1, 7]))),
         ("350a01020304050607080205", SwimFrame::Alive { subject: A, incarnation: 2, profile: 5 }),
         ("3611010203040506070802f1f2f3f4f5f6f7f8", SwimFrame::Suspect { subject: A, incarnation: 2, reporter: B }),
         ("3711010203040506070802f1f2f3f4f5f6f7f8", SwimFrame::Dead { subject: A, incarnation: 2, reporter: B }),

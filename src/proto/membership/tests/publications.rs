@@ -7,16 +7,16 @@ fn publication(origin: &str, number: u64) -> SwimFrame {
 }
 
 fn publish(fixture: &mut Fixture, body: &str) {
-    fixture.handle(Input::Publish { topic: "t".into(), body: Bytes::copy_from_slice(body.as_bytes()) });
+    fixture.handle(Input::Publish { topic: "t".into(), body: Bytes::copy_from_slice(body.as_bytes()).into() });
 }
 
 /// Returns the delivered publications by origin.
 fn delivered(fixture: &mut Fixture) -> Vec<(NodeId, Bytes)> {
     let outputs = std::mem::take(&mut fixture.outputs).into_iter();
     outputs
-        .filter_map(
-            |(_, output)| if let Output::Publication { from, body, .. } = output { Some((from, body)) } else { None },
-        )
+        .filter_map(|(_, output)| {
+            if let Output::Publication { from, body, .. } = output { Some((from, body.envelope)) } else { None }
+        })
         .collect()
 }
 
@@ -77,7 +77,7 @@ fn publication_queue_is_bounded() {
     let mut fixture = Fixture::connected_to(&["a"]);
     for n in 0..64 {
         assert!(fixture.node.has_room(), "{n}");
-        fixture.node.handle(Input::Publish { topic: "t".into(), body: Bytes::new() }, fixture.now);
+        fixture.node.handle(Input::Publish { topic: "t".into(), body: Bytes::new().into() }, fixture.now);
     }
     assert!(!fixture.node.has_room());
     publish(&mut fixture, "too many");
