@@ -50,12 +50,12 @@ fn compare<W: Message, R: Message>(subject: &str, value: W) {
     value.encode(&mut body).unwrap();
     let body = Bytes::from(body);
     let (same, other) = (read_as::<W, W>(), read_as::<W, R>());
-    let (mut plain, mut translated) = (f64::MAX, f64::MAX);
+    let (mut plain, mut edited) = (f64::MAX, f64::MAX);
     for _ in 0..60 {
         plain = plain.min(time(|| drop(black_box(same(body.clone())))));
-        translated = translated.min(time(|| drop(black_box(other(body.clone())))));
+        edited = edited.min(time(|| drop(black_box(other(body.clone())))));
     }
-    println!("| {subject} | {} | {plain:.0} ns | {translated:.0} ns | {:.1} |", body.len(), translated / plain);
+    println!("| {subject} | {} | {plain:.0} ns | {edited:.0} ns | {:.1} |", body.len(), edited / plain);
 }
 
 fn main() {

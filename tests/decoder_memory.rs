@@ -18,7 +18,7 @@ struct Wide(Option<[[u64; 32]; 4]>);
 /// Decodes collections of one element until the budget ends. Returns the highest memory use of the process so far, less
 /// its present use, as a multiple of the budget.
 fn peak<C: Message>(collection: &[u8]) -> f64 {
-    let body = [&[251][..], &10_000u16.to_le_bytes(), &collection.repeat(10_000)].concat().into();
+    let body = [&[251][..], &30_000u16.to_le_bytes(), &collection.repeat(30_000)].concat().into();
     let before = ALLOCATOR.allocated();
     let Err(CodecError::TooLarge { max, .. }) = Vec::<C>::decode(&body, C::VERSION) else {
         panic!("the body is within its budget")

@@ -2,6 +2,7 @@
 
 pub mod bodies;
 pub mod cookies;
+pub mod named;
 pub mod shapes;
 
 use std::alloc::System;

@@ -23,6 +23,8 @@ macro_rules! order {
 
 order!(Short(String));
 order!(Long(String, u64));
+order!(Units(Vec<()>));
+order!(Count(u64));
 
 #[tokio::test(start_paused = true)]
 async fn callee_logs_the_reason_of_a_bad_request() {
@@ -30,12 +32,12 @@ async fn callee_logs_the_reason_of_a_bad_request() {
     let (a, b) = World::new(1).pair().await;
     b.handle(Method::<Short, ()>::new("short"), |_| async {}).unwrap();
     b.handle_inline(Method::<Long, ()>::new("long"), |_| ()).unwrap();
-    b.handle_stream(Method::<Vec<()>, ()>::new("units"), |_, _| async {}).unwrap();
+    b.handle_stream(Method::<Units, ()>::new("units"), |_, _| async {}).unwrap();
     let secret = || "confidential".to_owned();
 
     assert_eq!(a.call(b.name(), Method::<_, ()>::new("short"), Long(secret(), 1)).await, Err(CallError::BadRequest));
     assert_eq!(b.call(b.name(), Method::<_, ()>::new("long"), Short(secret())).await, Err(CallError::BadRequest));
-    let mut stream = a.call_stream(b.name(), Method::<_, ()>::new("units"), vec![(); 100_000]).await.unwrap();
+    let mut stream = a.call_stream(b.name(), Method::<_, ()>::new("units"), Count(100_000)).await.unwrap();
     assert_eq!(stream.next().await, Some(Err(CallError::BadRequest)));
 
     let lines = log.with_message("undecodable request");

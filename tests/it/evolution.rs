@@ -115,6 +115,11 @@ async fn request_with_excessive_nesting_or_size_is_undecodable() {
         const VERSION: u32 = 1;
     }
 
+    /// Has the bytes of a longer chain, as an older node may send them.
+    #[derive(Serialize, Deserialize, Message)]
+    #[message(tag = "chain")]
+    struct Links([[u8; 32]; 4], u8);
+
     const LENGTH: Method<Chain, u64> = Method::new("length");
     const COUNT: Method<Vec<()>, u64> = Method::new("count");
     let world = World::new(1);
@@ -130,9 +135,16 @@ async fn request_with_excessive_nesting_or_size_is_undecodable() {
     b.handle(COUNT, |units| async move { units.len() as u64 }).unwrap();
     let chain = |length| (0..length).fold(Chain::End, |chain, _| Chain::Link(Box::new(chain)));
     assert_eq!(a.call(b.name(), LENGTH, chain(127)).await, Ok(127));
-    assert_eq!(a.call(b.name(), LENGTH, chain(128)).await, Err(CallError::BadRequest));
+    assert_eq!(a.call(b.name(), LENGTH, chain(128)).await, Err(CodecError::TooDeep.into()));
+    assert_eq!(
+        a.call(b.name(), Method::<_, u64>::new("length"), Links([[1; 32]; 4], 0)).await,
+        Err(CallError::BadRequest)
+    );
     assert_eq!(a.call(b.name(), COUNT, vec![(); 1024]).await, Ok(1024));
-    assert_eq!(a.call(b.name(), COUNT, vec![(); 100_000]).await, Err(CallError::BadRequest));
+    assert_eq!(
+        a.call(b.name(), COUNT, vec![(); 100_000]).await,
+        Err(CodecError::TooLarge { body: 5, max: 65_936 }.into())
+    );
     assert_eq!(a.call(b.name(), LENGTH, chain(1)).await, Ok(1));
 }
 

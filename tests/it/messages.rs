@@ -215,10 +215,10 @@ async fn unencodable_message_is_not_sent() {
     assert_eq!(within(TIMEOUT, inbox.recv()).await, Some(Even(4)));
 }
 
-/// A message with an optional field before other fields, which some values omit.
+/// A message with an optional field before other fields, which some values omit although the reader requires it.
 #[derive(Debug, Serialize, Deserialize)]
 struct Payment {
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "Option::deserialize", skip_serializing_if = "Option::is_none")]
     discount: Option<u8>,
     customer: u8,
     items: Vec<u8>,
@@ -239,12 +239,12 @@ impl Message for Payment {
 /// Without the check, a payment by customer 1 would be decoded as one by customer 2, with a discount of 2 and no
 /// items.
 #[tokio::test]
-async fn message_with_skipped_field_is_refused() {
+async fn message_with_skipped_required_field_is_refused() {
     const PAY: Method<Payment, ()> = Method::new("pay");
     let (a, b) = pair().await;
     let mut inbox = b.mailbox::<Payment>();
     let remote = inbox.address().bind(&a);
-    let names_field = |source: &CodecError| source.to_string().contains("field `discount` of `Payment` was skipped");
+    let names_field = |source: &CodecError| source.to_string().contains("Payment.discount: it is missing");
     let error = remote.send(Payment::new(1)).await.unwrap_err();
     assert!(matches!(&error, SendError::Codec(source) if names_field(source)), "{error:?}");
     b.handle(PAY, |_| async {}).unwrap();

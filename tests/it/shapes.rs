@@ -3,13 +3,16 @@
 mod calls;
 mod edits;
 mod files;
+mod guesses;
 mod methods;
+mod named;
 mod serde_types;
+mod topics;
 mod unencodable;
 mod versions;
 
-use distribute::Message;
-use kit::{World, retype};
+use distribute::{Message, Node};
+use kit::{World, retype, start_cluster};
 
 /// Adds the derives of serde and of tests to each type, and `Message` to those with the attribute `message`.
 macro_rules! types {
@@ -31,8 +34,24 @@ use types;
 /// Sends a value to a mailbox of another node and type. Returns the decoded value, or the text of its error.
 async fn sent<W: Message, R: Message>(value: W) -> Result<R, String> {
     let (a, b) = World::new(33).pair().await;
+    sent_between(&a, &b, value).await
+}
+
+/// Like [`sent`], from a node with `strict_names`.
+async fn sent_strictly<W: Message, R: Message>(value: W) -> Result<R, String> {
+    let [a, b] = strict_and_guessing().await;
+    sent_between(&a, &b, value).await
+}
+
+async fn strict_and_guessing() -> [Node; 2] {
+    let world = World::new(34);
+    let strict = world.builder("a", 1).strict_names().config(Default::default());
+    start_cluster([strict, world.builder("b", 2)]).await.try_into().unwrap()
+}
+
+async fn sent_between<W: Message, R: Message>(a: &Node, b: &Node, value: W) -> Result<R, String> {
     let mut mailbox = b.mailbox::<R>();
-    retype::<_, W>(&mailbox.address(), &a).send(value).await.unwrap();
+    retype::<_, W>(&mailbox.address(), a).send(value).await.unwrap();
     let received = mailbox.recv_result().await.unwrap();
     received.map(|received| received.message).map_err(|undecodable| undecodable.error.to_string())
 }

@@ -121,7 +121,7 @@ pub(super) mod new {
         pub(crate) struct Receipt { pub(crate) cents: u32, pub(crate) id: u32 }
 
         #[message(tag = "total")]
-        pub(crate) struct Total { pub(crate) cents: f64 }
+        pub(crate) struct Total { pub(crate) cents: String }
     }
 
     #[distribute::service]
@@ -166,7 +166,7 @@ pub(super) mod new {
         }
 
         async fn total(&self) -> Result<Total, String> {
-            self.count(Ok(Total { cents: 3.0 }))
+            self.count(Ok(Total { cents: "3".into() }))
         }
     }
 
@@ -283,8 +283,8 @@ async fn streamed_responses_are_read_by_name() {
 async fn call_with_an_unreadable_response_does_not_run() {
     let runs = Runs::default();
     let (old, new, _nodes) = shops(&runs).await;
-    assert_eq!(reason(old.total().await), "caller cannot read the response: Total.cents: expected u64, found f64");
-    assert_eq!(reason(new.total().await), "caller cannot read the response: Total.cents: expected f64, found u64");
+    assert_eq!(reason(old.total().await), "caller cannot read the response: Total.cents: expected u64, found string");
+    assert_eq!(reason(new.total().await), "caller cannot read the response: Total.cents: expected string, found u64");
     assert_eq!(runs.take(), 0);
     // A cast has no response.
     old.total().cast().await.unwrap();
@@ -302,7 +302,7 @@ async fn call_to_a_group_avoids_members_with_another_response_type() {
         let (node, runs) = (world.node("member", host).await, runs.clone());
         match host {
             2 => node.handle_inline(Method::new("total"), |()| old::Total { cents: 3 }),
-            3 => node.handle_inline(Method::new("total"), move |()| runs.count(new::Total { cents: 3.0 })),
+            3 => node.handle_inline(Method::new("total"), move |()| runs.count(new::Total { cents: "3".into() })),
             _ => node.handle_inline(Method::new("total"), move |()| runs.count(3u64)),
         }
         .unwrap();

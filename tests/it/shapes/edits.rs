@@ -1,4 +1,4 @@
-//! The table of edits in `docs/guide/types.md`: one test for each row, in both directions.
+//! Edits between nodes without `strict_names`, in both directions. The program `oracle` has those with it.
 
 use std::collections::BTreeMap;
 
@@ -157,6 +157,75 @@ async fn field_moves_into_the_neighbouring_struct() {
     assert_eq!(sent(old()).await, Ok(Other { a: Short { x: 1 }, b: Added { other: None, z: 3 }, c: (4, 5, 6) }));
 }
 
+#[tokio::test(start_paused = true)]
+async fn new_option_gets_its_default_or_else_none() {
+    types! {
+        #[serde(from = "u32")]
+        struct Account(u32);
+        struct Note(Option<u8>);
+
+        // The conversion hides from the tracer whether the later fields have a default.
+        #[message(tag = "t")]
+        #[serde(deny_unknown_fields)]
+        struct New {
+            first: Note,
+            from: Account,
+            #[serde(default = "ten", deserialize_with = "Option::deserialize")]
+            limit: Option<u8>,
+            #[serde(deserialize_with = "Option::deserialize")]
+            with: Option<u8>,
+            last: Note,
+        }
+
+        #[message(tag = "t")]
+        struct Old { from: u32, dropped: f32, #[serde(skip_serializing_if = "Option::is_none")] mark: Option<char> }
+    }
+    impl From<u32> for Account {
+        fn from(number: u32) -> Self {
+            Self(number)
+        }
+    }
+    fn ten() -> Option<u8> {
+        Some(10)
+    }
+    for mark in [Some('x'), None] {
+        let new = New { first: Note(None), from: Account(1), limit: Some(10), with: None, last: Note(None) };
+        assert_eq!(sent(Old { from: 1, dropped: 0.5, mark }).await, Ok(new));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hand_written_decoder_of_sequences_gets_its_own_order() {
+    use serde::de::{Deserialize, Deserializer, SeqAccess, Visitor};
+
+    #[derive(Debug, Default, PartialEq, serde::Serialize, distribute::Message)]
+    #[message(tag = "t")]
+    struct New {
+        to: u32,
+        note: Option<String>,
+        from: u32,
+    }
+
+    impl<'de> Deserialize<'de> for New {
+        fn deserialize<D: Deserializer<'de>>(format: D) -> Result<Self, D::Error> {
+            format.deserialize_struct("New", &["to", "note", "from"], Self::default())
+        }
+    }
+    impl<'de> Visitor<'de> for New {
+        type Value = Self;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("three fields")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, fields: A) -> Result<Self, A::Error> {
+            let (to, note, from) = Deserialize::deserialize(serde::de::value::SeqAccessDeserializer::new(fields))?;
+            Ok(Self { to, note, from })
+        }
+    }
+    assert_both_ways!((TRANSFER, 7u8), (New { to: 2, note: None, from: 1 }, 7u8));
+}
+
 // Safe, apart from the new values.
 
 #[tokio::test(start_paused = true)]
@@ -218,6 +287,34 @@ async fn integer_is_widened() {
     assert_eq!(sent(New { from: 1, to: -2 }).await, negative);
 }
 
+#[tokio::test(start_paused = true)]
+async fn reader_may_replace_a_value_that_does_not_fit() {
+    fn or_default<'de, D: serde::Deserializer<'de>, T: serde::Deserialize<'de> + Default>(
+        format: D,
+    ) -> Result<T, D::Error> {
+        Ok(T::deserialize(format).unwrap_or_default())
+    }
+    types! {
+        enum Known { Open }
+        #[message(tag = "t")]
+        struct New { state: State, count: u32, text: String, ratio: f64, last: u8 }
+        #[message(tag = "t")]
+        struct Old {
+            #[serde(deserialize_with = "or_default")]
+            state: Option<Known>,
+            #[serde(deserialize_with = "or_default")]
+            count: u8,
+            #[serde(deserialize_with = "or_default")]
+            text: u8,
+            #[serde(deserialize_with = "or_default")]
+            ratio: f32,
+            last: u8,
+        }
+    }
+    let new = New { state: State::Paid(300), count: 300, text: "x".into(), ratio: 1e300, last: 7 };
+    assert_eq!(sent(new).await, Ok(Old { state: None, count: 0, text: 0, ratio: 0.0, last: 7 }));
+}
+
 // Refused.
 
 #[tokio::test(start_paused = true)]
@@ -230,7 +327,7 @@ async fn required_field_is_added_or_removed() {
         struct WithDefault { from: u32, to: u32, #[serde(default)] fee: u64 }
     }
     assert_eq!(sent(TRANSFER).await, refused::<New>("New.fee: expected u64, found no such field"));
-    assert_eq!(sent(TRANSFER).await, refused::<WithDefault>("WithDefault.fee: expected u64, found no such field"));
+    assert_eq!(sent(TRANSFER).await, Ok(WithDefault { from: 1, to: 2, fee: 0 }));
     assert_eq!(sent(New { from: 1, fee: 9, to: 2 }).await, Ok(TRANSFER));
 }
 
@@ -240,11 +337,8 @@ async fn field_becomes_an_option() {
         #[message(tag = "t")]
         struct New { from: Option<u32>, to: u32 }
     }
-    assert_eq!(sent(TRANSFER).await, Ok(New { from: Some(1), to: 2 }));
-    assert_eq!(
-        sent(New { from: Some(1), to: 2 }).await,
-        refused::<Transfer>("Transfer.from: expected u32, found option")
-    );
+    assert_both_ways!(TRANSFER, New { from: Some(1), to: 2 });
+    assert_eq!(sent(New { from: None, to: 2 }).await, refused::<Transfer>("Transfer.from: expected u32, found option"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -53,8 +53,8 @@ fn each_incompatible_edit_is_named() {
         format!("request Shop.place: {earlier}: Order.items[].price: expected u64, found string"),
         format!(r#"request Shop.refund: {this}: expected "tuple<u32,string>", found "u32""#),
         "request raw data: it is missing in this build".to_owned(),
-        format!("response Shop.total: {this}: Total.cents: expected f64, found u64"),
-        format!("response Shop.total: {earlier}: Total.cents: expected u64, found f64"),
+        format!("response Shop.total: {this}: Total.cents: expected string, found u64"),
+        format!("response Shop.total: {earlier}: Total.cents: expected u64, found string"),
         "response raw data: it is missing in this build".to_owned(),
     ];
     assert_eq!(edits(&old_build(), &today), expected);
@@ -90,7 +90,7 @@ fn new_values_are_compatible_and_lost_ones_are_not() {
 }
 
 #[test]
-fn move_beside_a_hole_is_incompatible() {
+fn hole_may_move_but_not_be_skipped() {
     types! {
         #[message(tag = "opaque", shape = false)]
         struct Opaque(u8);
@@ -98,10 +98,15 @@ fn move_beside_a_hole_is_incompatible() {
         struct Old { opaque: Opaque, a: u8, b: u8 }
         #[message(tag = "t")]
         struct New { opaque: Opaque, b: u8, a: u8 }
+        #[message(tag = "t")]
+        struct Removed { b: u8, a: u8 }
     }
     let (old, new) = (Shapes::new().message::<Old>(), Shapes::new().message::<New>());
     assert_eq!(edits(&old, &old), [""; 0]);
-    assert_eq!(edits(&old, &new).iter().filter(|edit| edit.ends_with("unknown shape cannot be moved")).count(), 2);
+    assert_eq!(edits(&old, &new), [""; 0]);
+    assert!(edits(&old, &Shapes::new().message::<Removed>())[0].ends_with("unknown shape cannot be moved"));
+    assert!(edits(&old, &old.clone().strict())[0].starts_with("message t: Old.opaque: its shape is unknown"));
+    assert_eq!(edits(&old, &old.clone().strict().allow("Old.opaque")), [""; 0]);
 }
 
 #[test]
@@ -132,4 +137,69 @@ fn damaged_file_is_never_accepted() {
     for len in (0..STORED.trim_end().len()).step_by(97) {
         line(&STORED.as_bytes()[..len]);
     }
+}
+
+#[test]
+fn default_makes_a_new_field_compatible() {
+    types! {
+        // The tracer cannot invent such a value.
+        #[serde(tag = "currency")]
+        enum Cents { Euro { amount: u64 } }
+        #[message(tag = "t")]
+        struct Old { price: Cents }
+        #[message(tag = "t")]
+        struct New { price: Cents, #[serde(default)] count: u32 }
+        #[message(tag = "t")]
+        struct Required { price: Cents, count: u32 }
+    }
+    let old = Shapes::new().strict().message::<Old>();
+    let new = Shapes::new().strict().message::<New>();
+    assert_eq!(edits(&old, &new), [""; 0]);
+    assert_eq!(edits(&new, &old), [""; 0]);
+    let expected = "message t: this build refuses the earlier one: Required.count: expected u32, found no such field";
+    assert_eq!(edits(&old, &Shapes::new().strict().message::<Required>()), [expected]);
+}
+
+#[test]
+fn all_earlier_shapes_of_a_stored_type_are_checked() {
+    types! {
+        #[message(tag = "user")]
+        struct First { id: u64, reset_token: Option<String> }
+        #[message(tag = "user")]
+        struct Second { id: u64 }
+        #[message(tag = "user")]
+        struct Third { id: u64, bio: Option<String> }
+        #[message(tag = "user")]
+        struct Reused { id: u64, reset_token: Option<u8> }
+    }
+    let file = tempfile::NamedTempFile::new().unwrap();
+    // As version 0.1.1 writes it.
+    Shapes::new().message::<First>().message::<u8>().write(&file).unwrap();
+    for _ in 0..2 {
+        Shapes::new().stored::<Second>().write(&file).unwrap();
+        assert_eq!(std::fs::read_to_string(&file).unwrap().matches("\nmessage ").count(), 2);
+    }
+    let third = Shapes::new().stored::<Third>();
+    assert_eq!(third.check(&file), Ok(()));
+    let error = third.clone().strict().check(&file).unwrap_err().to_string();
+    assert!(error.contains("Third.bio: `reset_token` is read as `bio`"), "{error}");
+    assert_eq!(third.clone().strict().allow("Third.bio").check(&file), Ok(()));
+    let error = Shapes::new().stored::<Reused>().check(&file).unwrap_err().to_string();
+    assert!(error.contains("an older one has stored: Reused.reset_token: expected u8, found string"), "{error}");
+
+    std::fs::write(&file, "<<<<<<< HEAD").unwrap();
+    assert!(matches!(third.write(&file), Err(ShapesError::Invalid { .. })));
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), "<<<<<<< HEAD");
+}
+
+#[test]
+fn strict_check_fails_if_it_cannot_see_the_earlier_type() {
+    types! {
+        #[message(tag = "t")]
+        struct Old { price: rust_decimal::Decimal }
+        #[message(tag = "t")]
+        struct New { price: u64 }
+    }
+    let found = edits(&Shapes::new().message::<Old>(), &Shapes::new().strict().message::<New>());
+    assert_eq!(found, ["message t: New.price: it has changed, and this check cannot see into its earlier type"]);
 }

@@ -7,14 +7,21 @@ use distribute::{Effect, Group, Message, Method, Topic};
 use kit::World;
 use kit::log::Log;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use tracing::Level;
 
 #[derive(Debug, PartialEq, Serialize, Deserialize, Message)]
-struct Report(Option<Value>);
+struct Report(Option<Login>);
+
+/// Does not round-trip in any format.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Login {
+    user: String,
+    #[serde(skip_serializing)]
+    password: String,
+}
 
 fn report() -> Report {
-    Report(Some(json!("secret")))
+    Report(Some(Login { user: "secret".into(), password: "secret".into() }))
 }
 
 #[distribute::service]
@@ -48,7 +55,10 @@ impl Reporter {
 #[track_caller]
 fn assert_names_cause(text: &str) {
     assert!(
-        text.contains("unencodable::Report`") && text.contains("`serde_json::Value`") && !text.contains("secret"),
+        text.contains("unencodable::Report`")
+            && text.contains("Login.password")
+            && text.contains("add `#[serde(default)]`")
+            && !text.contains("secret"),
         "{text}"
     );
 }
