@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribute::error::{CallError, SendError};
+use distribute::error::{CallError, CodecError, SendError};
 use distribute::{CallContext, Effect, Retry};
 use tokio::time::Instant;
 
@@ -59,7 +59,7 @@ impl Client {
                 outcome = call.timeout(attempts.deadline.saturating_duration_since(attempts.now)) => match outcome {
                     Ok(Ok(response)) => return Ok(O::output(response)),
                     Ok(Err(rejection)) => Ok(rejection),
-                    Err(error) => Err(error),
+                    Err(error) => Err(with_method_name(error, O::method().name())),
                 },
                 () = self.router.evicted(route.node(), attempts.now) => {
                     Ok(Rejection::Interrupted(format!("host {} has lost its shards", route.node().name())))
@@ -69,6 +69,18 @@ impl Client {
             Box::pin(attempts.on_failure(route, failure)).await?;
         }
     }
+}
+
+/// Replaces the name of a generated type at the start of an encoder's error.
+#[cold]
+fn with_method_name(mut error: CallError, method: &str) -> CallError {
+    if let CallError::NotSent(SendError::Codec(CodecError::Encode(reason)))
+    | CallError::UnencodableResponse { reason, .. } = &mut error
+        && let Some((_, cause)) = reason.strip_prefix('`').and_then(|rest| rest.split_once('`'))
+    {
+        *reason = format!("`{method}`{cause}");
+    }
+    error
 }
 
 impl fmt::Debug for Client {

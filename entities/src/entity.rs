@@ -92,7 +92,7 @@ pub fn add_shapes<E: Entity>(shapes: Shapes) -> Shapes {
             self.0 = std::mem::take(&mut self.0).method(O::method().clone());
         }
     }
-    let mut collector = Collector(shapes.message::<E>());
+    let mut collector = Collector(shapes.stored::<E>());
     E::__visit(&mut collector);
     collector.0
 }

@@ -18,6 +18,8 @@ pub(crate) fn group(kind: &str) -> Group<()> {
 /// A call to a method of an entity.
 #[derive(Debug, Serialize, Deserialize, Message)]
 #[message(tag = "distribute.entities.request")]
+// The paths in errors then start at the name of the method.
+#[serde(rename = "")]
 pub struct Request<O> {
     pub(crate) key: Key,
     pub(crate) arguments: Kept<O>,

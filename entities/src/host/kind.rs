@@ -3,10 +3,12 @@
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use distribute::__private::{as_stored, holes};
 use distribute::Node;
 use distribute::error::CodecError;
 use distribute::message::Envelope;
 
+use super::TARGET;
 use crate::BoxFuture;
 use crate::context::EntityContext;
 use crate::entity::Entity;
@@ -21,19 +23,22 @@ pub(super) struct Kind {
     pub(super) name: &'static str,
     pub(super) version: u32,
     pub(super) create: fn() -> State,
-    pub(super) encode: fn(&State) -> Result<Envelope, CodecError>,
+    pub(super) encode: fn(&State, &Node) -> Result<Envelope, CodecError>,
     pub(super) decode: fn(&Envelope, &Node) -> Result<State, CodecError>,
     pub(super) activate: for<'a> fn(&'a mut State, &'a EntityContext) -> BoxFuture<'a, Result<(), String>>,
 }
 
 impl Kind {
     pub(super) fn of<E: Entity>() -> Self {
+        for path in holes::<E>() {
+            tracing::warn!(target: TARGET, kind = E::TAG, path, "part of the state is stored by position");
+        }
         Self {
             name: E::TAG,
             version: E::VERSION,
             create: || Box::new(E::default()),
-            encode: |state| Envelope::with_shape(of::<E>(state)),
-            decode: |envelope, node| Ok(Box::new(envelope.decode_on::<E>(node)?)),
+            encode: |state, node| as_stored(|| Envelope::with_shape_on(of::<E>(state), node)),
+            decode: |envelope, node| Ok(Box::new(as_stored(|| envelope.decode_on::<E>(node))?)),
             activate: |state, context| Box::pin(E::__activate(of_mut(state), context)),
         }
     }

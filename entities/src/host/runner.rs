@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
+use distribute::error::CodecError;
 use distribute::message::Envelope;
 use distribute::{Bytes, Effect};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -190,7 +191,12 @@ impl Runner<'_> {
         if found > own && !self.host.settings.accepts_newer_state {
             return Err(format!("it has version {found}, and this host has {own}; see `accept_newer_state`"));
         }
-        (self.host.kind.decode)(&envelope, context.node()).map_err(|error| explain(&error))
+        (self.host.kind.decode)(&envelope, context.node()).map_err(|error| match error {
+            CodecError::Mismatch { ref reason, .. } if !reason.contains("#[serde") => format!(
+                "{error} (a new field needs `#[serde(default)]`, a new name `#[serde(alias)]`, and other edits a new version)"
+            ),
+            _ => explain(&error),
+        })
     }
 
     fn failed(self, reason: String, is_permanent: bool, backoff: Duration) -> Rest {
@@ -233,7 +239,9 @@ impl Runner<'_> {
             (Err(Stop::Lost(rejection)), _) => Err(rejection),
             (Ok(_), Err(Invalid)) => Err(Rejection::Aborted("the change of an earlier call was not saved".to_owned())),
             (Ok(value), Ok(())) if context.is_deleted() => Ok((value, Some(None))),
-            (Ok(value), Ok(())) if is_mutable => self.encode(state).map(|encoded| (value, Some(Some(encoded)))),
+            (Ok(value), Ok(())) if is_mutable => {
+                self.encode(state, &context).map(|encoded| (value, Some(Some(encoded))))
+            }
             (Ok(value), Ok(())) => Ok((value, None)),
         };
         let (value, change) = match outcome {
@@ -287,8 +295,8 @@ impl Runner<'_> {
         RUNNING.scope((host.kind.name, self.activation.key.clone()), supervised).await
     }
 
-    fn encode(self, state: &State) -> Result<Envelope, Rejection> {
-        let encoded = catch_panic(|| (self.host.kind.encode)(state).map_err(|error| explain(&error)));
+    fn encode(self, state: &State, context: &EntityContext) -> Result<Envelope, Rejection> {
+        let encoded = catch_panic(|| (self.host.kind.encode)(state, context.node()).map_err(|error| explain(&error)));
         let max = self.host.settings.max_state_size;
         let reason = match encoded.and_then(|encoded| encoded) {
             Ok(envelope) if envelope.body_len() <= max => {
@@ -302,7 +310,7 @@ impl Runner<'_> {
         Err(not_saved(&reason))
     }
 
-    /// The decoder has limits that the encoder does not check. A state beyond them would be lost at its next load.
+    /// The type may reject a value that it has written. Such a state would be lost at its next load.
     fn check_readable(self, state: &Envelope) -> Result<(), Rejection> {
         let Some(node) = self.host.node.upgrade() else { return Ok(()) };
         let decode = || (self.host.kind.decode)(state, &node).map(drop).map_err(|error| explain(&error));

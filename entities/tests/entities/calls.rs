@@ -120,6 +120,12 @@ struct Odd {
     text: String,
     nested: Option<Box<Self>>,
     subscriber: Option<Address<String>>,
+    #[serde(deserialize_with = "refuse_true")]
+    is_spoilt: bool,
+}
+
+fn refuse_true<'de, D: serde::Deserializer<'de>>(format: D) -> Result<bool, D::Error> {
+    if bool::deserialize(format)? { Err(serde::de::Error::custom("spoilt")) } else { Ok(false) }
 }
 
 #[entity]
@@ -130,6 +136,10 @@ impl Odd {
 
     fn fill(&mut self, len: usize) -> usize {
         std::mem::replace(&mut self.text, "x".repeat(len)).len()
+    }
+
+    fn spoil(&mut self) {
+        self.is_spoilt = true;
     }
 
     fn nest(&mut self, levels: usize) {
@@ -168,8 +178,9 @@ async fn state_that_is_too_large_or_unreadable_is_not_saved() {
     odds.host(cluster.store.clone()).await.unwrap();
     let odd = odds.get("a");
     assert_eq!(odd.fill(1_000_000).await, Ok(0));
-    assert_fails(odd.fill(1 << 20).await, Effect::Unknown, "not saved: state has 1048583 bytes, at most 1048576");
-    assert_fails(odd.nest(100).await, Effect::Unknown, "not saved: the state could not be read again: value is nested");
+    assert_fails(odd.fill(1 << 20).await, Effect::Unknown, "not saved: state has 1048584 bytes, at most 1048576");
+    assert_fails(odd.nest(100).await, Effect::Unknown, "not saved: cannot encode the state: value is nested");
+    assert_fails(odd.spoil().await, Effect::Unknown, "not saved: the state could not be read again");
     assert_eq!(odd.fill(1).await, Ok(1_000_000));
     assert_eq!(odd.names(0, 0, 0, 0).await, Err(CallError::Panicked));
     assert_eq!(odd.names(1, 2, 3, 4).await, Ok([1, 2, 3, 4]));
@@ -182,7 +193,7 @@ async fn unreadable_state_fails_its_call_and_keeps_the_deferred_changes() {
     odds.host(cluster.store.clone()).save_every(secs(10)).await.unwrap();
     let odd = odds.get("a");
     assert_eq!(odd.fill(7).await, Ok(0));
-    assert_fails(odd.nest(100).await, Effect::Unknown, "the state could not be read again");
+    assert_fails(odd.spoil().await, Effect::Unknown, "the state could not be read again");
     sleep(secs(20)).await;
     assert_eq!(odd.fill(1).await, Ok(7));
 }

@@ -12,4 +12,5 @@ mod random;
 mod scenarios;
 mod sqlite;
 mod stores;
+mod types;
 mod versions;

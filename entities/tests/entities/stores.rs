@@ -36,6 +36,7 @@ pub(crate) async fn conforms<S: Store + Clone>(store: S, other: S) {
     loads_stop_at_the_size_of_a_batch(&store).await;
     one_of_concurrent_swaps_wins(&store, &other).await;
     save_precedes_a_concurrent_claim_or_is_fenced(&store, &other).await;
+    crate::types::any_state_survives_edits(store, other).await;
 }
 
 async fn rows_change_only_with_their_version(store: &impl Store) {
