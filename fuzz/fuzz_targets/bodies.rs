@@ -2,4 +2,4 @@
 
 use distribute_fuzz::bodies::{check, seeds};
 
-distribute_fuzz::target!(check, seeds);
+distribute_fuzz::target!(check, seeds, 192);

@@ -117,7 +117,9 @@ fn check_envelope(bytes: &[u8]) {
 /// Decodes a body within the memory that the documentation of [`Message`] states.
 fn decode<M: Message>(body: &[u8], version: u32) -> Result<M, CodecError> {
     let bytes = Bytes::copy_from_slice(body);
-    crate::with_memory(11 * (64 * body.len() + (64 << 10)) + (1 << 20), || M::decode(&bytes, version))
+    crate::with_memory(11 * ((64 + size_of::<Wide>()) * body.len() + (64 << 10)) + (1 << 20), || {
+        M::decode(&bytes, version)
+    })
 }
 
 fn encode<M: Message>(value: &M) -> Vec<u8> {

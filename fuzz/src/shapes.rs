@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use distribute::message::Shapes;
+use distribute::message::{Envelope, Shapes};
 use distribute::pieces::fuzz::shapes::{Reader, check_file, check_shape, from_text, to_text};
 use distribute::{Bytes, Message};
 use serde::{Deserialize, Serialize};
@@ -67,6 +67,15 @@ enum Tree {
     Map(BTreeMap<u16, Tree>),
 }
 
+#[derive(Default, Serialize, Deserialize, Message)]
+#[serde(default)]
+struct Dynamic {
+    a: u8,
+    b: Option<serde_json::Value>,
+    items: Vec<Item>,
+    c: Vec<Order>,
+}
+
 #[distribute::service]
 trait Shop {
     async fn buy(&self, a: Order, b: Option<u16>) -> Result<Tree, String>;
@@ -84,12 +93,13 @@ struct Case {
 type Check = dyn Fn(&[u8], &[u8]) + Send + Sync;
 
 fn case<M: Message>(reader: Reader<M>, value: M) -> Case {
-    let mut body = Vec::new();
-    value.encode(&mut body).expect("a valid message");
+    let envelope = Envelope::new(&value).expect("a valid message");
+    let bytes = envelope.to_bytes();
+    let body = bytes[bytes.len() - envelope.body_len()..].to_vec();
     Case { shape: reader.shape(), body, check: Box::new(move |shape, body| reader.check(shape, body)) }
 }
 
-static CASES: LazyLock<[Case; 8]> = LazyLock::new(|| {
+static CASES: LazyLock<[Case; 10]> = LazyLock::new(|| {
     let items = || vec![Item::B(-1, 300), Item::C { a: Some(2), b: None, c: Bytes::from_static(b"c") }];
     let pair = Tree::Pair { a: Some(Box::new(Tree::Leaf)), b: Some(-7) };
     [
@@ -100,6 +110,8 @@ static CASES: LazyLock<[Case; 8]> = LazyLock::new(|| {
         case(Reader::default(), Scalars::default()),
         case(Reader::default(), Tree::Map([(1, pair)].into())),
         case(Reader::default(), Ok::<_, String>(Some(Order::default()))),
+        case(Reader::default(), Dynamic { a: 1, b: Some(7.into()), items: items(), c: vec![Order::default()] }),
+        case(Reader::of_arguments(), (7u8, Dynamic { b: Some("b".into()), ..Dynamic::default() })),
         case(Reader::of_arguments(), (Order::default(), Some(1u16))),
     ]
 });
@@ -121,6 +133,8 @@ pub fn check(input: &[u8]) {
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![[&[FILE], SHAPES.to_string().as_bytes()].concat()];
+    // A struct that contains itself.
+    seeds.push([&[TEXT, 1, 0][..], b"struct #1\n id: same #1\n a: u8\n b: u8\n c: u8\n"].concat());
     for Case { shape, body, .. } in &*CASES {
         let text = to_text(shape).expect("a valid shape");
         for reader in 0..CASES.len() as u8 {
