@@ -111,8 +111,9 @@ build_release() {
     extract "$work/processes"
     rm -rf "$work/processes/compat"
     cp -pR compat "$work/processes"
+    edit "$work/processes/compat/Cargo.toml" -e "s|^default = .*|default = [\"since-${version//./-}\"]|"
     if [ "$version" = 0.1.0 ]; then
-        edit "$work/processes/compat/Cargo.toml" -e '/^default = /d' -e '/^distribute-entities = /d'
+        edit "$work/processes/compat/Cargo.toml" -e '/^distribute-entities = /d'
     fi
     use_library "$work/processes" "$work/library" cli compat
     build_programs "$work/processes" "$work/builds/released"

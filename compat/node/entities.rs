@@ -19,6 +19,9 @@ const KEYS: u64 = 40;
 #[message(tag = "compat.journal")]
 pub(crate) struct Journal {
     lines: Vec<String>,
+    /// With this, the state is a named body.
+    #[serde(default)]
+    details: Vec<Value>,
 }
 
 #[entity]
@@ -35,6 +38,12 @@ impl Journal {
     fn delete(&mut self, context: &EntityContext) {
         self.lines.clear();
         context.delete();
+    }
+
+    /// Returns the earlier details.
+    #[idempotent]
+    fn annotate(&mut self, details: Option<u8>) -> String {
+        json!(std::mem::replace(&mut self.details, Vec::from_iter(details.map(Value::from)))).to_string()
     }
 
     /// Returns the host and the lines.
@@ -64,6 +73,10 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
             for result in JoinSet::from_iter(calls).join_all().await {
                 result?;
             }
+        }
+        ["annotate", details] => {
+            let earlier = journals.get("annotated").annotate(details.parse().ok()).timeout(LONG).await;
+            return Ok(json!(earlier.unwrap_or_else(|error| error.to_string())));
         }
         ["delete"] => {
             let calls = (0..KEYS).map(|key| journals.get(key).delete().timeout(LONG).into_future());

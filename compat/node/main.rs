@@ -81,6 +81,10 @@ async fn start(name: &str, options: &[String]) -> Result<Node> {
             ("join", seed) => builder.join(seed),
             ("expect", nodes) => builder.bootstrap_expect(nodes.parse()?),
             ("votes", directory) => builder.vote_dir(directory),
+            #[cfg(feature = "since-0-1-2")]
+            ("strict-if-known", _) => builder.strict_names(),
+            #[cfg(not(feature = "since-0-1-2"))]
+            ("strict-if-known", _) => builder,
             ("client", _) => builder.client(),
             ("outbound-only", _) => builder.outbound_only(),
             ("punch", _) => {

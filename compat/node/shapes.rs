@@ -54,6 +54,47 @@ struct Broken {
     extras: BTreeMap<String, u32>,
 }
 
+/// The versions of the library trace different shapes for this type.
+#[derive(Serialize, Deserialize, Message)]
+#[message(tag = "ledger", version = 2)]
+#[serde(deny_unknown_fields)]
+struct Ledger {
+    #[serde(default, alias = "all")]
+    by_code: BTreeMap<Code, Class>,
+    flat: Option<Flat>,
+    tagged: Vec<Tagged>,
+    last: u16,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+struct Code(String);
+
+impl TryFrom<String> for Code {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> std::result::Result<Self, Self::Error> {
+        if text.starts_with('#') { Ok(Self(text)) } else { Err("no code") }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Flat {
+    #[serde(flatten)]
+    class: Class,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "type", content = "value")]
+enum Tagged {
+    Number(u8),
+}
+
+fn ledger() -> Box<Ledger> {
+    let by_code = [(Code("#1".to_owned()), Class::Seated { row: 7 })].into();
+    Box::new(Ledger { by_code, flat: None, tagged: Vec::new(), last: 300 })
+}
+
 /// Has each kind of method, and types of many kinds.
 #[distribute::service]
 #[allow(dead_code, reason = "only the shapes are used")]
@@ -63,7 +104,7 @@ trait Office {
 }
 
 fn shapes<M: Message>() -> Shapes {
-    Shapes::new().message::<M>().client::<OfficeClient>().client::<JournalClient>()
+    Shapes::new().message::<M>().message::<Box<Ledger>>().client::<OfficeClient>().client::<JournalClient>()
 }
 
 fn ticket() -> Ticket {
@@ -74,6 +115,7 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
     match *words {
         ["write"] => {
             shapes::<Ticket>().write("shapes.txt")?;
+            fs::write("ledger.envelope", Envelope::with_shape(&ledger())?.to_bytes())?;
             fs::write("ticket.envelope", Envelope::with_shape(&ticket())?.to_bytes())?;
         }
         ["check"] => {
@@ -82,6 +124,8 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
             assert!(matches!(shapes::<Broken>().check("shapes.txt"), Err(ShapesError::Incompatible { .. })));
         }
         ["read"] => {
+            let stored: Box<Ledger> = Envelope::from_bytes(fs::read("ledger.envelope")?.into())?.decode()?;
+            assert_eq!(json!(stored), json!(ledger()));
             let envelope = Envelope::from_bytes(fs::read("ticket.envelope")?.into())?;
             assert!(envelope.decode::<Broken>().is_err());
             return Ok(json!(envelope.decode::<Edited>()?));

@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use crate::Result;
 
 const SINKS: Group<Note> = Group::new("sinks");
-const NEWS: Topic<String> = Topic::new("news");
+const NEWS: Topic<News> = Topic::new("news");
 
 /// Sizes of payloads in bytes, from empty to several flow-control windows.
 pub(crate) const SIZES: [usize; 5] = [0, 100, 5_000, 200_000, 3 << 20];
@@ -111,9 +111,14 @@ pub(crate) fn payload(size: usize) -> Bytes {
     (0..size).map(|at| ((at + size) % 251) as u8).collect()
 }
 
+/// Unlike a string, it is published with its shape.
+#[derive(Serialize, Deserialize, Message)]
+#[message(tag = "news")]
+struct News(String);
+
 pub(crate) struct Traffic {
     node: Node,
-    news: Subscription<Publication<String>>,
+    news: Subscription<Publication<News>>,
 }
 
 impl Traffic {
@@ -150,7 +155,7 @@ impl Traffic {
                 return Ok(json!(counts.collect::<std::result::Result<Vec<_>, _>>()?));
             }
             ["call-group"] => return Ok(json!(groups.call(SINKS, Note::Count).await?)),
-            ["publish", text] => node.gossip().publish(NEWS, &text.to_owned()).await?,
+            ["publish", text] => node.gossip().publish(NEWS, &News(text.to_owned())).await?,
             // Returns the next publication, or null after a short time, because gossip may be lost.
             ["next-publication"] => {
                 let next = tokio::time::timeout(Duration::from_secs(1), self.news.next()).await.ok().flatten();

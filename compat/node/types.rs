@@ -1,6 +1,6 @@
 //! A service and a message whose types differ between two programs.
 
-use distribute::error::CallError;
+use distribute::error::{CallError, SendError};
 use distribute::{Message, Method, Node, NodeName};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -61,6 +61,9 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
     let callee: NodeName = callee.parse()?;
     let (same, edited) = (BankClient::new(node, &callee), EditedClient::new(node, &callee));
     let short = node.call(&callee, Method::<_, u32>::new("Bank.start"), Short { from: 1 }).await;
+    // One of both builds lacks named bodies.
+    let named = node.call(&callee, Method::<_, u32>::new("Bank.start"), Dynamic(json!(1))).await;
+    assert!(matches!(named, Err(CallError::NotSent(SendError::Codec(_)))), "{named:?}");
     Ok(json!({
         "same": same.pay("Ann".into(), "Bob".into()).await?,
         "arguments": edited.pay("Bob".into(), "Ann".into()).await?,

@@ -33,13 +33,31 @@ fn hosts_share_a_store_of_the_user(from: Build, to: Build) {
     update_and_roll_back(from, to, |_| "own".to_owned());
 }
 
+#[test]
+#[ignore = "run compat/check.sh"]
+fn rollback_refuses_named_state_and_keeps_it() {
+    let cluster = Cluster::new();
+    let on_host = |build, command: &str| {
+        let host = cluster.start(build, "host", "strict-if-known");
+        host.run("entities host sqlite");
+        host.run("entities append other");
+        let result = host.run(command);
+        host.stop();
+        result
+    };
+    on_host(Build::Current, "entities annotate 7");
+    let refusal = on_host(Build::Released, "entities annotate none").to_string();
+    assert!(refusal.contains("unexpected codec or format 0x03"), "{refusal}");
+    assert_eq!(on_host(Build::Current, "entities annotate 7"), "[7]");
+}
+
 /// The build `from` creates the store. `store` returns the words with which a host opens it.
 fn update_and_roll_back(from: Build, to: Build, store: impl FnOnce(&Process) -> String) {
     let cluster = Cluster::new();
     let seed = cluster.start(from, "seed", "");
     let store = store(&seed);
     let host = |build, name| {
-        let host = cluster.join(build, name, &seed, "");
+        let host = cluster.join(build, name, &seed, "strict-if-known");
         host.run(format!("entities host {store}"));
         host
     };
