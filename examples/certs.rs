@@ -197,6 +197,7 @@ async fn verify(options: &Options, text: &str) -> Result<()> {
     let identity = Identity::from_pem(options.out.join("ca.pem"), file("pem"), file("key"))?;
     // Binds to another address, because the node may belong to another host or already run on this one.
     let node = Node::builder(&name)
+        .strict_names()
         .cluster(&*options.cluster)
         .identity(identity.certificate_names(CertificateNames::Uri).with_cookie(Cookie::generate()))
         .bind(([127, 0, 0, 1], 0).into())

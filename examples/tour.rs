@@ -197,7 +197,7 @@ impl WordCount for watch::Sender<Counts> {
 
 /// Runs a counter until its standard input ends, which happens at the latest when its parent process dies.
 async fn counter(name: &str, cookie: &str, join: &str) -> Result<()> {
-    let builder = Node::builder(name).cookie(Cookie::load(cookie)?).join(join).config(Config::local());
+    let builder = Node::builder(name).strict_names().cookie(Cookie::load(cookie)?).join(join).config(Config::local());
     let node = builder.vote_dir(leader::votes(Path::new(cookie), name)?).start().await?;
     leader::serve_campaign(&node, join.parse()?)?;
     serve_detection_times(&node)?;
@@ -315,7 +315,7 @@ async fn tour(path: &Path, words: &[String]) -> Result<()> {
     let cookie_file = directory.path().join("cookie");
     let cookie = Cookie::load_or_generate(&cookie_file)?;
     let began = Instant::now();
-    let builder = Node::builder("coordinator@127.0.0.1:0").cookie(cookie).config(Config::local());
+    let builder = Node::builder("coordinator@127.0.0.1:0").strict_names().cookie(cookie).config(Config::local());
     let node = builder.vote_dir(leader::votes(&cookie_file, "coordinator")?).start().await?;
     serve_detection_times(&node)?;
     serve_claims(&node)?;
@@ -724,7 +724,7 @@ struct Rejection {
 /// Runs a node with a different cookie. It dials the coordinator, and then waits to be dialled.
 async fn outsider(coordinator: &str) -> Result<()> {
     let coordinator = NodeName::parse(coordinator)?;
-    let node = Node::builder("outsider@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    let node = Node::builder("outsider@127.0.0.1:0").strict_names().cookie(Cookie::generate()).start().await?;
     let rejection = expect_rejection(&node, &coordinator).await?;
     report(&rejection)?;
     parent_is_done().await;

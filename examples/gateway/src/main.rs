@@ -96,7 +96,8 @@ async fn start_node() -> Result<(Node, Option<Election>), Box<dyn Error>> {
         None => Cookie::load_or_generate("cluster.cookie")?,
     };
     let name: NodeName = settings::value("NODE_NAME", "shop@127.0.0.1")?;
-    let mut builder = Node::builder(&name).cookie(cookie).bootstrap_expect(settings::value("NODES", "1")?);
+    let mut builder =
+        Node::builder(&name).strict_names().cookie(cookie).bootstrap_expect(settings::value("NODES", "1")?);
     for seed in settings::list("SEEDS", Dns::new)? {
         builder = builder.discover(seed);
     }
