@@ -114,7 +114,7 @@ pub(crate) fn check_items(sent: &Schema, own: TypeInfo) -> Result<(), CodecError
 /// Rules by which a caller reads the responses of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rules {
-    /// Those of version 0.1.1.
+    /// The caller runs version 0.1.1.
     Original,
     Guessing,
     Strict,

@@ -50,7 +50,7 @@ struct Open<'a> {
     count: usize,
     /// The value after the current key.
     value: Next<'a>,
-    /// The fields that may follow those of the body.
+    /// The reader's fields that the body lacks.
     missing: &'a [Missing],
     message: &'a str,
     step: Step<'a>,

@@ -1,6 +1,6 @@
 //! Compares the shape of a writer with that of a reader, and plans how bodies are read.
 //!
-//! For a strict writer, the rules are those of serde_json: members are paired by name or alias, unknown fields are skipped,
+//! For a strict writer, the rules of serde_json apply: members are paired by name or alias, unknown fields are skipped,
 //! missing ones get their default, and values are converted if they fit. For other writers, the planner also guesses:
 //!
 //! 1. Members are paired if their names differ only in case, `_` or `-` ([`members`]).

@@ -157,7 +157,7 @@ impl UpdateQueue {
 /// Packet size while the path is unknown: the datagram size at the smallest MTU of QUIC, in bytes.
 const DEFAULT_DATAGRAM_SIZE: usize = 1162;
 
-/// Maximum size of gossip that goes by the stream, in bytes. It holds a publication with the largest shape.
+/// Maximum size of a gossip packet on the stream, in bytes. It holds a publication with the largest shape.
 const MAX_STREAMED_GOSSIP: usize = 32 * 1024;
 
 /// Size from which an outbound-only neighbour receives no further updates in one gossip interval, in bytes.

@@ -34,7 +34,7 @@ pub(super) struct Leaves<'a> {
     pub(super) fields: Vec<(&'a str, Range<usize>)>,
 }
 
-/// Returns whether the bytes of a part are just those of its children.
+/// Returns whether a part adds no bytes to its children.
 pub(super) fn is_group(part: &Part) -> bool {
     match part {
         Part::Scalar(Scalar::Unit) | Part::Struct(_) | Part::Tuple(_) => true,
