@@ -72,10 +72,6 @@ const HOARDING_INTERVAL: Duration = Duration::from_secs(1);
 /// its clock.
 const STOP_PROGRESS: u64 = 16 * 1024;
 
-/// Priorities of QUIC streams. Messages and large frames have 0, and are sent last.
-pub(crate) const CONTROL_PRIORITY: i32 = 2;
-const CALL_PRIORITY: i32 = 1;
-
 /// Running connection of a session.
 pub(crate) struct ConnectionDriver {
     pub(crate) id: ConnectionId,
@@ -335,22 +331,17 @@ impl ConnectionDriver {
         }
     }
 
-    async fn open(&self, kind: StreamKind, priority: i32) -> Result<Sender, StreamError> {
-        let stream = self.connection.open(kind, priority).await?;
+    async fn open(&self, kind: StreamKind) -> Result<Sender, StreamError> {
+        let stream = self.connection.open(kind).await?;
         lock(&self.lanes.writers).opened += 1;
         Ok(stream)
     }
 
     /// Opens a stream before its requests are taken. A request then counts as sent, so a closed connection must take
     /// none.
-    async fn open_for_calls(
-        &self,
-        stream: &mut Option<Sender>,
-        kind: StreamKind,
-        priority: i32,
-    ) -> Result<(), StreamError> {
+    async fn open_for_calls(&self, stream: &mut Option<Sender>, kind: StreamKind) -> Result<(), StreamError> {
         if stream.is_none() {
-            *stream = Some(self.open(kind, priority).await?);
+            *stream = Some(self.open(kind).await?);
         }
         if self.connection.is_closed() { Err(StreamError::ConnectionEnded) } else { Ok(()) }
     }

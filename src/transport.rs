@@ -20,6 +20,7 @@ mod resets;
 #[cfg(test)]
 pub(crate) mod rogue;
 mod route;
+mod schedule;
 mod send_window;
 #[cfg(feature = "sim")]
 pub(crate) mod sim;

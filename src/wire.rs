@@ -55,6 +55,9 @@ pub(crate) const MAX_CONTROL: usize = 64 * 1024;
 /// Upper bound for the overhead of a frame around a message body, in bytes.
 pub(crate) const MAX_OVERHEAD: usize = 1024;
 
+/// Maximum size of a body that a sender keeps apart from longer ones, in bytes. Receivers do not depend on it.
+pub(crate) const MAX_SHORT_BODY: usize = 4096;
+
 /// Maximum length of a tag or method name, in bytes.
 pub(crate) const MAX_TAG: usize = 255;
 

@@ -462,10 +462,7 @@ impl HelloExchange<'_> {
     }
 
     async fn open_control(&self) -> Result<crate::transport::connection::Sender, Option<SetupFailure>> {
-        self.connection
-            .open(StreamKind::Control, crate::connection::CONTROL_PRIORITY)
-            .await
-            .map_err(|error| self.broke(error))
+        self.connection.open(StreamKind::Control).await.map_err(|error| self.broke(error))
     }
 
     /// Requests the decision of the node task.

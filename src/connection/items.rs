@@ -2,23 +2,17 @@
 //! delays no other call. If the connection is replaced, the items continue on a stream of the next one.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
-use super::{CALL_PRIORITY, ConnectionDriver};
-use crate::clock::now;
+use super::ConnectionDriver;
 use crate::session::calls::items::NewStream;
 use crate::session::lane::{Lane, Take};
 use crate::sync::lock;
 use crate::transport::connection::{Sender, StreamError};
 use crate::wire::StreamKind;
-
-/// A stream has the priority of calls while it sends at most this many bytes in this time, which is 5 Mbit/s. So calls
-/// that fill a path do not stop a log or a chat, and a transfer does not stop messages.
-const INTERACTIVE: (usize, Duration) = (64 * 1024, Duration::from_millis(100));
 
 /// Opens a stream for each call that has items, and starts its writer.
 pub(super) async fn write_items(driver: &Arc<ConnectionDriver>) -> Result<(), StreamError> {
@@ -59,19 +53,12 @@ async fn write_call(
     mut is_leaving: watch::Receiver<bool>,
 ) -> Result<(), StreamError> {
     let writing = async {
-        stream.set_priority(CALL_PRIORITY);
         stream.write_chunks(&mut [vec![StreamKind::Items.to_byte()].into(), declaration]).await?;
-        let (mut bytes, mut since) = (0, now());
         loop {
             let (batch, is_last) = items.take(*is_leaving.borrow_and_update());
             if let Some(mut batch) = batch {
                 driver.on_write();
                 let mut chunks = [batch.take_frames(), std::mem::take(&mut batch.body)];
-                if now() >= since + INTERACTIVE.1 {
-                    (bytes, since) = (0, now());
-                }
-                bytes += chunks[0].len() + chunks[1].len();
-                stream.set_priority(if bytes > INTERACTIVE.0 { 0 } else { CALL_PRIORITY });
                 // The peer has memory for few large frames. Many that wait for it would fill the window of the connection.
                 let _turn = if chunks[1].is_empty() { None } else { large_turns.acquire().await.ok() };
                 stream.write_chunks(&mut chunks).await?;

@@ -30,7 +30,7 @@ pub(super) async fn write_large(driver: &Arc<ConnectionDriver>, kind: Large) -> 
         };
         // The peer counts streams, so an unused one is kept for the next frame.
         if session.has_calls(driver.id, lane) {
-            driver.open_for_calls(&mut opened, stream_kind, 0).await?;
+            driver.open_for_calls(&mut opened, stream_kind).await?;
         }
         match session.take_large(driver.id, kind) {
             Take::Detached => break,
@@ -43,7 +43,7 @@ pub(super) async fn write_large(driver: &Arc<ConnectionDriver>, kind: Large) -> 
                 driver.on_write();
                 let stream = match opened.take() {
                     Some(stream) => stream,
-                    None => driver.open(stream_kind, 0).await?,
+                    None => driver.open(stream_kind).await?,
                 };
                 let buffered = Buffered { session: session.clone(), lane, cost: frame.cost, _turn: turn };
                 writing.spawn(write_frame(stream, frame, buffered).in_current_span());

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use super::{CALL_PRIORITY, ConnectionDriver};
+use super::ConnectionDriver;
 use crate::buffers;
 use crate::event_log::target;
 use crate::session::Session;
@@ -37,14 +37,14 @@ impl LaneStream {
     /// Writes all queued frames. Finishes the stream if the connection has no more to send on it.
     pub(super) async fn write(&mut self, connection: &ConnectionDriver) -> Result<ControlFlow<()>, StreamError> {
         let session = &connection.session;
-        let (kind, priority) = match self.lane {
-            Lane::Messages(_) => (StreamKind::Messages, 0),
-            Lane::Calls(_) => (StreamKind::Calls, CALL_PRIORITY),
-            _ => (StreamKind::Services, CALL_PRIORITY),
+        let kind = match self.lane {
+            Lane::Messages(_) => StreamKind::Messages,
+            Lane::Calls(_) => StreamKind::Calls,
+            _ => StreamKind::Services,
         };
         loop {
             if kind == StreamKind::Calls && self.cost.is_none() && session.has_calls(connection.id, self.lane) {
-                connection.open_for_calls(&mut self.sender, kind, priority).await?;
+                connection.open_for_calls(&mut self.sender, kind).await?;
             }
             match self.take(connection) {
                 Take::Detached => {
@@ -55,7 +55,7 @@ impl LaneStream {
                 Take::Frames(cost) => {
                     let sender = match &mut self.sender {
                         Some(sender) => sender,
-                        none => none.insert(connection.open(kind, priority).await?),
+                        none => none.insert(connection.open(kind).await?),
                     };
                     let rest = self.bytes.len() - self.written;
                     if kind == StreamKind::Messages && self.written == 0 && rest >= FULL_BUFFER {

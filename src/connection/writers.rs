@@ -5,12 +5,12 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
+use super::ConnectionDriver;
 use super::calls::write_calls;
 use super::items::write_items;
 use super::lanes::Phase;
 use super::large::write_large;
 use super::stream::LaneStream;
-use super::{CALL_PRIORITY, ConnectionDriver};
 use crate::handoff::Handoff;
 use crate::proto::membership::{PacketPriority, Transport};
 use crate::session::lane::Lane;
@@ -95,7 +95,7 @@ async fn write_packets(driver: &ConnectionDriver) -> Result<(), StreamError> {
         driver.mark_used();
         let stream = match &mut stream {
             Some(stream) => stream,
-            none => none.insert(driver.open(StreamKind::Membership, CALL_PRIORITY).await?),
+            none => none.insert(driver.open(StreamKind::Membership).await?),
         };
         stream.write(&bytes).await?;
     }

@@ -171,7 +171,7 @@ async fn peer_can_open_only_handshake_stream_before_hello() {
     let fake = world.member("x@10.0.0.9:4370");
     let connection = fake.dial(&world.a).await;
     for kind in [StreamKind::Control, StreamKind::Messages, StreamKind::Calls, StreamKind::LargeMessage] {
-        let opened = timeout(secs(1), connection.open(kind, 0)).await;
+        let opened = timeout(secs(1), connection.open(kind)).await;
         assert!(opened.is_err(), "{kind:?}");
     }
     let mut sent = 0;

@@ -12,6 +12,7 @@ use quinn::{ConnectionError, TransportErrorCode as Code, VarInt};
 use super::acks::Delivery;
 use super::congestion::Congestion;
 use super::receive_window::{Growth, Limits, MIN_WINDOW, ReceiveWindow};
+pub(crate) use super::schedule::{MAX_LIGHT_WRITE, Share};
 use super::streams::Windows;
 pub(crate) use super::streams::{Receiver, Sender, StreamError};
 use super::tls::{self, Credentials, PeerCertificate, Tls};
@@ -115,8 +116,8 @@ impl Connection {
         lock(&self.congestion.acks).claim_ping(now)
     }
 
-    pub(super) fn sender(&self, stream: quinn::SendStream) -> Sender {
-        Sender::new(stream, self.windows.clone())
+    pub(super) fn sender(&self, stream: quinn::SendStream, kind: StreamKind) -> Sender {
+        Sender::new(stream, kind, self.windows.clone())
     }
 
     fn receiver(&self, stream: quinn::RecvStream) -> Receiver {
@@ -182,6 +183,16 @@ impl Connection {
         stats.udp_tx.bytes + stats.udp_rx.bytes
     }
 
+    /// Returns the number of bytes that were read from all streams.
+    pub(crate) fn bytes_read(&self) -> u64 {
+        self.windows.change_receive(|window| window.total)
+    }
+
+    /// Waits until several writes have waited for each other since the last call.
+    pub(crate) async fn contended(&self) {
+        self.windows.send.contended.notified().await;
+    }
+
     /// Sets fixed limits for an authenticated peer: the number of streams, and the receive window in bytes.
     pub(crate) fn raise_limits(&self, streams: u32, window: u64) {
         self.set_limits(Limits { window, streams }, None);
@@ -220,21 +231,20 @@ impl Connection {
 
     pub(crate) async fn open_control(&self) -> Result<(Sender, Receiver), StreamError> {
         let (send, recv) = self.connection.open_bi().await.map_err(|_| StreamError::ConnectionEnded)?;
-        Ok((self.sender(send), self.receiver(recv)))
+        Ok((self.sender(send, StreamKind::Control), self.receiver(recv)))
     }
 
     pub(crate) async fn accept_control(&self) -> Result<(Sender, Receiver), StreamError> {
         let (send, recv) = self.connection.accept_bi().await.map_err(|_| StreamError::ConnectionEnded)?;
-        Ok((self.sender(send), self.receiver(recv)))
+        Ok((self.sender(send, StreamKind::Control), self.receiver(recv)))
     }
 
     /// Opens a stream and sends its kind. Waits while the peer allows no more streams.
-    pub(crate) async fn open(&self, kind: StreamKind, priority: i32) -> Result<Sender, StreamError> {
+    pub(crate) async fn open(&self, kind: StreamKind) -> Result<Sender, StreamError> {
         let turn = self.windows.opening.lock().await;
         let stream = self.connection.open_uni().await.map_err(|_| StreamError::ConnectionEnded)?;
         drop(turn);
-        let mut sender = self.sender(stream);
-        sender.set_priority(priority);
+        let mut sender = self.sender(stream, kind);
         sender.write(&[kind.to_byte()]).await?;
         Ok(sender)
     }
@@ -249,7 +259,7 @@ impl Connection {
     /// These are bidirectional streams that are used one way, so they have a limit of their own.
     pub(crate) async fn open_items(&self) -> Result<Sender, StreamError> {
         let (send, _) = self.connection.open_bi().await.map_err(|_| StreamError::ConnectionEnded)?;
-        Ok(self.sender(send))
+        Ok(self.sender(send, StreamKind::Items))
     }
 
     /// Accepts a stream of [`Connection::open_items`].

@@ -74,6 +74,8 @@ pub(super) struct ReceiveWindow {
     /// Part of [`Growth::lent`] that streams still need.
     waiting: u64,
     early: Early,
+    /// Read in order from all streams.
+    pub(super) total: u64,
     round_end: Instant,
     /// Read in the current round.
     read: u64,
@@ -94,6 +96,7 @@ impl ReceiveWindow {
             growth,
             waiting: 0,
             early: Early::default(),
+            total: 0,
             round_end: now,
             read: 0,
             is_denied: false,
@@ -121,6 +124,7 @@ impl ReceiveWindow {
 
     /// Records data that was read in order.
     pub(super) fn on_read(&mut self, bytes: u64, now: Instant, rtt: impl FnOnce() -> Duration) {
+        self.total += bytes;
         let Some(Growth { grown, lent, max }) = &mut self.growth else { return };
         if now >= self.round_end {
             (self.round_end, self.read, self.is_denied) = (now + rtt().max(MIN_ROUND), 0, false);

@@ -73,7 +73,7 @@ impl Connection {
     /// Opens a stream without sending its kind.
     pub(crate) async fn open_mute(&self) -> Result<Sender, StreamError> {
         let stream = self.connection.open_uni().await.map_err(|_| StreamError::ConnectionEnded)?;
-        Ok(self.sender(stream))
+        Ok(self.sender(stream, crate::wire::StreamKind::Messages))
     }
 
     pub(crate) fn send_datagram(&self, bytes: Bytes) -> bool {

@@ -1,49 +1,43 @@
 //! Send buffer of a connection, which follows its congestion window and which all streams share.
 //!
 //! quinn has one limit for the unacknowledged data of all streams, and gives free space to the writer that comes first.
-//! A transfer would thus delay calls, and starve other transfers. Here each write has a limit of its own, and blocked
-//! writers take turns.
+//! Here the [schedule](super::schedule) selects the writer, and each write has a limit of its own.
 //!
 //! Between writes, quinn's limit is three quarters of the buffer. A write that needs more raises the limit for
 //! its own attempt. Once the buffer is full, transfers wait until quinn wakes them below that mark, so that each of
 //! them writes a large piece.
 
-use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
 use super::congestion::{Congestion, UNMETERED_BUFFER};
+use super::schedule::{History, Rank, Schedule, Share, Ticket};
 use crate::budget::MemoryShare;
 use crate::sync::lock;
 
 /// Minimum size of the buffer, in bytes.
 const MIN_BUFFER: u64 = 64 * 1024;
 
-/// Size of the smallest piece of a blocked writer, in bytes. Shorter writes may exceed the buffer by [`SMALL_RESERVE`].
-const MIN_PIECE: usize = 4096;
+/// Size of the smallest turn, in bytes. A round of 1,000 turns takes 17 s at 1 Mbit/s, which is within the
+/// `frame_timeout` of a peer before version 0.1.2.
+const MIN_PIECE: usize = 2048;
 
-/// Space beyond the buffer for small messages, in bytes.
-const SMALL_RESERVE: u64 = 64 * 1024;
-
-/// Range of the interval at which an urgent write is repeated. Within it, the interval is an eighth of the round trip.
-const RETRY_INTERVAL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
+/// Range of the time for which a refused write waits for quinn. Within it, the time is an eighth of the round trip.
+const PATIENCE: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
 
 /// Number of bytes that QUIC has accepted.
 type Written = Result<usize, quinn::WriteError>;
 
-/// Rank of the writes to a stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Urgency {
-    /// Control frames, which do not wait for the buffer of calls either.
-    Control,
-    /// Calls, which do not wait for the buffer of a transfer.
-    High,
-    Normal,
-}
+/// Passes at most a number of bytes to QUIC, with a rank.
+pub(super) trait Write: FnMut(&mut Context<'_>, Rank, usize) -> Poll<Written> {}
+
+impl<F: FnMut(&mut Context<'_>, Rank, usize) -> Poll<Written>> Write for F {}
 
 /// All sizes are in bytes.
 #[derive(Debug)]
@@ -57,12 +51,21 @@ pub(super) struct SendWindow {
     /// quinn's limit between writes. Locked while the limit is raised.
     low_mark: Mutex<u64>,
     queue: Arc<Queue>,
+    /// Notified when several writes wait.
+    pub(super) contended: Notify,
 }
 
 impl SendWindow {
     pub(super) fn new(connection: quinn::Connection, congestion: Arc<Congestion>) -> Self {
-        let (max, low_mark, queue) = Default::default();
-        Self { connection, congestion, max, applied: AtomicU64::new(0), low_mark, queue }
+        Self {
+            connection,
+            congestion,
+            max: OnceLock::new(),
+            applied: AtomicU64::new(0),
+            low_mark: Mutex::new(0),
+            queue: Arc::default(),
+            contended: Notify::new(),
+        }
     }
 
     /// Lets the buffer follow the path, up to `max` bytes.
@@ -71,72 +74,100 @@ impl SendWindow {
         let _ = self.max.set(max);
     }
 
-    /// Returns whether quinn's limit is current. Otherwise its memory may have returned to the budget, and only
-    /// [`SendWindow::write`] may write.
-    pub(super) fn is_applied(&self) -> bool {
+    /// Returns whether quinn's limit is current. Otherwise its memory may have returned to the budget.
+    fn is_applied(&self) -> bool {
         let applied = self.applied.load(Ordering::Relaxed);
         self.max.get().is_none() || self.congestion.buffer_size().abs_diff(applied) <= applied / 4
     }
 
-    /// Waits until `write` succeeds. Its second argument is the maximum size of the piece, of `len` bytes in total.
+    /// Writes up to `len` bytes, if there is space and no other write comes first.
+    pub(super) fn try_write(&self, history: &mut History, len: usize, mut write: impl Write) -> Poll<Written> {
+        let schedule = lock(&self.queue.schedule);
+        let claim = schedule.claim(history, len);
+        let Some(rank) = schedule.rank_at_once(claim).filter(|_| self.is_applied()) else { return Poll::Pending };
+        drop(schedule);
+        let written = write(&mut Context::from_waker(Waker::noop()), rank, len);
+        if let Poll::Ready(Ok(bytes)) = written {
+            self.queue.change(|schedule| schedule.on_written(history, claim, rank, bytes));
+        }
+        written
+    }
+
+    /// Waits until a part of `len` bytes is written.
     pub(super) async fn write(
         &self,
-        urgency: Urgency,
+        history: &mut History,
+        share: &Share,
         len: usize,
-        mut write: impl FnMut(&mut Context<'_>, usize) -> Poll<Written>,
+        mut write: impl Write,
     ) -> Written {
-        let Some(&max) = self.max.get() else { return poll_fn(|context| write(context, len)).await };
-        let mut is_behind = urgency == Urgency::Normal && self.queue.len.load(Ordering::Relaxed) > 0;
-        if !is_behind
-            && self.is_applied()
-            && let Poll::Ready(written) = write(&mut Context::from_waker(Waker::noop()), len)
-        {
-            return written;
+        let Some(&max) = self.max.get() else { return poll_fn(|context| write(context, Rank::InTurn, len)).await };
+        match self.try_write(history, len, &mut write) {
+            Poll::Ready(written) => written,
+            // Boxed, because most writers never wait.
+            Poll::Pending => Box::pin(self.write_in_order(history, share, len, max, write)).await,
         }
-        let (place, waker) = (Place::new(&self.queue, urgency), Waker::from(self.queue.clone()));
-        let writing = poll_fn(|context| {
-            if !place.may_attempt(context.waker()) {
-                return Poll::Pending;
+    }
+
+    async fn write_in_order(
+        &self,
+        history: &mut History,
+        share: &Share,
+        len: usize,
+        max: u64,
+        mut write: impl Write,
+    ) -> Written {
+        let (claim, piece, ticket) = {
+            let mut schedule = lock(&self.queue.schedule);
+            let claim = schedule.claim(history, len);
+            let writers = schedule.len() + 1;
+            if writers > 1 {
+                self.contended.notify_one();
             }
-            if std::mem::take(&mut is_behind) {
-                // Writers that are awake go first.
-                context.waker().wake_by_ref();
-                return Poll::Pending;
+            let turn = MIN_PIECE.max(schedule.buffer as usize / 4 / writers);
+            let piece = if claim.is_light { len } else { len.min(turn) };
+            (claim, piece, schedule.enqueue(share, claim, piece))
+        };
+        let place = Place::new(&self.queue, ticket);
+        let waker = Waker::from(place.0.clone());
+        loop {
+            let rank = poll_fn(|context| place.poll_turn(context.waker())).await;
+            let attempt = || write(&mut Context::from_waker(&waker), rank, piece);
+            if let Poll::Ready(written) = self.write_raised(rank, piece, max, attempt) {
+                let bytes = written?;
+                let mut schedule = lock(&self.queue.schedule);
+                schedule.end_turn(ticket, share, rank, bytes);
+                schedule.on_written(history, claim, rank, bytes);
+                return Ok(bytes);
             }
-            let written = self.write_raised(urgency, len, max, |piece| write(&mut Context::from_waker(&waker), piece));
-            place.end_turn();
-            written
-        });
-        if urgency == Urgency::Normal {
-            return writing.await;
+            self.wait_for_space(&place, rank).await;
+        }
+    }
+
+    /// Waits after QUIC has refused a write. quinn does not tell whether the connection or only the stream is blocked.
+    async fn wait_for_space(&self, place: &Place, rank: Rank) {
+        let patience = (self.connection.rtt() / 8).clamp(PATIENCE.0, PATIENCE.1);
+        // In turn, the usual cause is the full buffer. Waking each writer for an attempt would take quadratic time.
+        if rank != Rank::InTurn {
+            place.park();
         }
         tokio::select! {
             biased;
-            // First, so that the timer of this writer gives more urgent ones their turn before its own attempt.
-            never = async { Box::pin(self.retry(&waker)).await } => match never {},
-            written = writing => written,
+            () = place.0.has_space.notified() => {}
+            // quinn wakes writers only below the low mark, so a write with a higher limit is repeated.
+            () = sleep(patience) => if rank == Rank::InTurn {
+                place.park();
+                place.0.has_space.notified().await;
+            },
         }
+        self.queue.change(|schedule| schedule.unpark(place.0.ticket));
     }
 
-    /// Wakes the blocked writers regularly. quinn does so only below the low mark, which calls can exceed by far.
-    async fn retry(&self, queue: &Waker) -> Infallible {
-        loop {
-            tokio::time::sleep((self.connection.rtt() / 8).clamp(RETRY_INTERVAL.0, RETRY_INTERVAL.1)).await;
-            queue.wake_by_ref();
-        }
-    }
-
-    fn write_raised(
-        &self,
-        urgency: Urgency,
-        len: usize,
-        max: u64,
-        write: impl FnOnce(usize) -> Poll<Written>,
-    ) -> Poll<Written> {
+    fn write_raised(&self, rank: Rank, piece: usize, max: u64, write: impl FnOnce() -> Poll<Written>) -> Poll<Written> {
         let mut low_mark = lock(&self.low_mark);
         let wanted = self.congestion.buffer_size();
         self.applied.store(wanted, Ordering::Relaxed);
-        // An eighth of the memory is reserved for urgent writes.
+        // An eighth of the memory is reserved for writes that go ahead.
         let needed = (wanted + wanted / 7).min(max).saturating_sub(UNMETERED_BUFFER) as usize;
         let memory = self.change_memory(|memory| {
             if needed > memory.bytes() {
@@ -145,30 +176,28 @@ impl SendWindow {
         });
         let available = max.min(UNMETERED_BUFFER + memory);
         let buffer = wanted.max(MIN_BUFFER).min(available - available / 8);
-        let (mark, writers) = (buffer - buffer / 4, self.queue.len.load(Ordering::Relaxed));
-        let is_transfer = urgency == Urgency::Normal && len >= MIN_PIECE;
-        let limit = match urgency {
-            Urgency::Control => available,
-            Urgency::High => available - available / 32,
-            Urgency::Normal if !is_transfer => (buffer + SMALL_RESERVE).min(available - available / 16),
-            Urgency::Normal if self.queue.is_full.load(Ordering::Relaxed) => mark,
-            Urgency::Normal => buffer,
+        lock(&self.queue.schedule).buffer = buffer;
+        let mark = buffer - buffer / 4;
+        let limit = match rank {
+            Rank::Control => available,
+            Rank::Light => available - available / 32,
+            Rank::Shared => available - available / 16,
+            Rank::InTurn if self.queue.is_full.load(Ordering::Relaxed) => mark,
+            Rank::InTurn => buffer,
         };
-        let piece =
-            if is_transfer && writers > 1 { len.min(MIN_PIECE.max(buffer as usize / 4 / writers)) } else { len };
         // Each change wakes the task of the connection.
         if limit != std::mem::replace(&mut *low_mark, mark) {
             self.connection.set_send_window(limit);
         }
-        let written = write(piece);
+        let written = write();
         if limit != mark {
             self.connection.set_send_window(mark);
         }
-        if is_transfer && !matches!(written, Poll::Ready(Ok(written)) if written == piece) {
+        if rank == Rank::InTurn && !matches!(written, Poll::Ready(Ok(written)) if written == piece) {
             self.queue.is_full.store(true, Ordering::Relaxed);
         }
         // Only a successful write shows that the data in the buffer has fallen below the limit.
-        if written.is_ready() && urgency == Urgency::Normal && memory > needed as u64 {
+        if written.is_ready() && rank == Rank::InTurn && memory > needed as u64 {
             self.change_memory(|memory| memory.shrink_to(needed));
         }
         written
@@ -183,95 +212,74 @@ impl SendWindow {
     }
 }
 
-/// Blocked writers. As a waker, it wakes them by their urgency and then in the order of their arrival.
-///
-/// tokio runs woken tasks in any order, and the first one can take all credit of the peer. An urgent writer is therefore
-/// woken alone, and wakes the next ones after its attempt.
 #[derive(Debug, Default)]
 struct Queue {
-    len: AtomicUsize,
-    /// Whether a transfer has been blocked since the last wake-up.
+    /// quinn calls wakers under its own lock, so no call of quinn may hold this one.
+    schedule: Mutex<Schedule>,
+    /// Whether a transfer has been blocked since quinn last reported space.
     is_full: AtomicBool,
-    next_ticket: AtomicU64,
-    writers: Mutex<Writers>,
 }
-
-#[derive(Debug, Default)]
-struct Writers {
-    asleep: BTreeMap<Key, Waker>,
-    /// Urgent writer that was woken, and has not made its attempt yet.
-    turn: Option<Key>,
-    /// Writers that wait for this attempt.
-    due: BTreeMap<Key, Waker>,
-}
-
-/// Urgency and ticket of a writer.
-type Key = (Urgency, u64);
 
 impl Queue {
-    /// Changes the writers. If no writer has its turn afterwards, wakes the first urgent one that is due, or else all.
-    fn change(&self, change: impl FnOnce(&mut Writers)) {
-        let mut writers = lock(&self.writers);
-        change(&mut writers);
-        if writers.turn.is_some() {
-            return;
+    /// Changes the schedule, and wakes the next writer if that is another one afterwards.
+    fn change(&self, change: impl FnOnce(&mut Schedule)) {
+        let mut schedule = lock(&self.schedule);
+        let before = schedule.next();
+        change(&mut schedule);
+        if schedule.next() != before
+            && let Some(next) = schedule.next_waker()
+        {
+            drop(schedule);
+            next.wake();
         }
-        writers.turn = writers.due.keys().next().copied().filter(|(urgency, _)| *urgency != Urgency::Normal);
-        let woken = match writers.turn {
-            Some(_) => writers.due.pop_first().into_iter().collect(),
-            None => std::mem::take(&mut writers.due),
-        };
-        drop(writers);
-        woken.into_values().for_each(Waker::wake);
     }
 }
 
-impl Wake for Queue {
+/// A write in the [`Queue`], until this value is dropped.
+struct Place(Arc<Waiter>);
+
+/// The waker that quinn gets. It restores the turn at once, because tokio runs woken tasks in any order.
+struct Waiter {
+    queue: Arc<Queue>,
+    ticket: Ticket,
+    has_space: Notify,
+}
+
+impl Wake for Waiter {
     fn wake(self: Arc<Self>) {
-        self.is_full.store(false, Ordering::Relaxed);
-        self.change(|Writers { asleep, due, .. }| due.append(asleep));
+        self.queue.is_full.store(false, Ordering::Relaxed);
+        self.queue.change(|schedule| schedule.unpark(self.ticket));
+        self.has_space.notify_one();
     }
 }
 
-/// Place of a writer in the [`Queue`].
-struct Place<'a> {
-    queue: &'a Queue,
-    key: Key,
-}
-
-impl<'a> Place<'a> {
-    fn new(queue: &'a Queue, urgency: Urgency) -> Self {
-        queue.len.fetch_add(1, Ordering::Relaxed);
-        Self { queue, key: (urgency, queue.next_ticket.fetch_add(1, Ordering::Relaxed)) }
+impl Place {
+    fn new(queue: &Arc<Queue>, ticket: Ticket) -> Self {
+        Self(Arc::new(Waiter { queue: queue.clone(), ticket, has_space: Notify::new() }))
     }
 
-    /// Registers the waker. Returns false if a more urgent writer has been woken, whose attempt comes first.
-    fn may_attempt(&self, waker: &Waker) -> bool {
-        let mut is_first = true;
-        self.queue.change(|Writers { asleep, turn, due }| {
-            is_first = turn.iter().chain(due.keys().next()).all(|(urgency, _)| *urgency >= self.key.0);
-            if is_first {
-                asleep.insert(self.key, waker.clone());
-            } else {
-                turn.take_if(|turn| *turn == self.key);
-                due.insert(self.key, waker.clone());
-            }
-        });
-        is_first
+    fn poll_turn(&self, waker: &Waker) -> Poll<Rank> {
+        let mut schedule = lock(&self.0.queue.schedule);
+        schedule.set_waker(self.0.ticket, waker);
+        match schedule.next() {
+            Some((ticket, rank)) if ticket == self.0.ticket => Poll::Ready(rank),
+            _ => Poll::Pending,
+        }
     }
 
-    fn end_turn(&self) {
-        self.queue.change(|writers| _ = writers.turn.take_if(|turn| *turn == self.key));
+    fn park(&self) {
+        self.0.queue.change(|schedule| schedule.park(self.0.ticket));
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Place {
     fn drop(&mut self) {
-        self.queue.len.fetch_sub(1, Ordering::Relaxed);
-        self.queue.change(|Writers { asleep, turn, due }| {
-            asleep.remove(&self.key);
-            due.remove(&self.key);
-            turn.take_if(|turn| *turn == self.key);
-        });
+        let mut schedule = lock(&self.0.queue.schedule);
+        schedule.remove(self.0.ticket);
+        let next = schedule.next_waker();
+        drop(schedule);
+        if let Some(next) = next {
+            next.wake();
+        }
     }
 }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use bytes::{Buf, Bytes};
@@ -16,10 +16,11 @@ use quinn::VarInt;
 use super::congestion::Congestion;
 use super::reassembly::Reassembly;
 use super::receive_window::{Early, Limits, ReceiveWindow};
-use super::send_window::{SendWindow, Urgency};
+use super::schedule::{History, Rank, Share};
+use super::send_window::SendWindow;
 use crate::clock::now;
 use crate::sync::lock;
-use crate::wire::CloseCode;
+use crate::wire::{CloseCode, StreamKind};
 
 /// Maximum number of chunks per read. A chunk is the content of one packet: 1.4 KB with the MTU of Ethernet.
 const PIECES: usize = 45;
@@ -91,40 +92,31 @@ impl Windows {
 #[derive(Debug)]
 pub(crate) struct Sender {
     pub(super) stream: quinn::SendStream,
-    priority: i32,
+    /// Priority of the stream in QUIC.
+    rank: Rank,
+    history: History,
+    pub(crate) share: Arc<Share>,
     is_finished: bool,
     windows: Arc<Windows>,
 }
 
 impl Sender {
-    pub(super) fn new(stream: quinn::SendStream, windows: Arc<Windows>) -> Self {
-        Self { stream, priority: 0, is_finished: false, windows }
-    }
-
-    /// Sets the priority, which is 0 at first. QUIC sends the data of streams with a higher one first. Above zero,
-    /// writes do not wait for the buffer of a transfer.
-    pub(crate) fn set_priority(&mut self, priority: i32) {
-        if priority != self.priority {
-            self.priority = priority;
-            let _ = self.stream.set_priority(priority);
-        }
-    }
-
-    fn urgency(&self) -> Urgency {
-        match self.priority {
-            ..=0 => Urgency::Normal,
-            1 => Urgency::High,
-            2.. => Urgency::Control,
-        }
+    pub(super) fn new(stream: quinn::SendStream, kind: StreamKind, windows: Arc<Windows>) -> Self {
+        let history = History::new(kind);
+        Self { stream, rank: Rank::InTurn, history, share: Arc::default(), is_finished: false, windows }
     }
 
     /// Passes all bytes to QUIC. Waits while the flow-control windows are full.
     pub(crate) async fn write(&mut self, mut bytes: &[u8]) -> Result<(), StreamError> {
+        self.history.current = bytes.len();
         while !bytes.is_empty() {
-            let (began, urgency, stream) = (now(), self.urgency(), &mut self.stream);
-            let write = |context: &mut Context<'_>, piece| pin!(stream.write(&bytes[..piece])).poll(context);
-            let written = self.windows.send.write(urgency, bytes.len(), write).await.map_err(write_error)?;
-            bytes = &bytes[written..];
+            let began = now();
+            let write = |context: &mut Context<'_>, rank, piece| {
+                set_rank(&self.stream, &mut self.rank, rank);
+                pin!(self.stream.write(&bytes[..piece])).poll(context)
+            };
+            let written = self.windows.send.write(&mut self.history, &self.share, bytes.len(), write).await;
+            bytes = &bytes[written.map_err(write_error)?..];
             self.on_write(began);
         }
         Ok(())
@@ -138,19 +130,17 @@ impl Sender {
     ///
     /// Nothing wakes the caller when there is space again, so another task must write the rest with [`Sender::write`].
     pub(crate) fn try_write(&mut self, bytes: &[u8]) -> Result<usize, StreamError> {
-        let (mut written, began) = (0, now());
-        while written < bytes.len() && self.windows.send.is_applied() {
-            let write = pin!(self.stream.write(&bytes[written..]));
-            match write.poll(&mut Context::from_waker(Waker::noop())) {
-                Poll::Ready(Ok(more)) => written += more,
-                Poll::Ready(Err(error)) => return Err(write_error(error)),
-                Poll::Pending => break,
-            }
-        }
-        if written > 0 {
-            self.on_write(began);
-        }
-        Ok(written)
+        self.history.current = bytes.len();
+        let began = now();
+        let write = |context: &mut Context<'_>, rank, _| {
+            set_rank(&self.stream, &mut self.rank, rank);
+            pin!(self.stream.write(bytes)).poll(context)
+        };
+        let Poll::Ready(written) = self.windows.send.try_write(&mut self.history, bytes.len(), write) else {
+            return Ok(0);
+        };
+        self.on_write(began);
+        written.map_err(write_error)
     }
 
     /// Like [`Sender::write`], without copying.
@@ -161,10 +151,14 @@ impl Sender {
     /// Like [`Sender::write_chunk`], for several chunks.
     pub(crate) async fn write_chunks(&mut self, mut chunks: &mut [Bytes]) -> Result<(), StreamError> {
         let mut len: usize = chunks.iter().map(Bytes::len).sum();
+        self.history.current = len;
         while len > 0 {
-            let (began, urgency, stream) = (now(), self.urgency(), &mut self.stream);
-            let write = |context: &mut Context<'_>, piece| write_piece(stream, chunks, piece, context);
-            len -= self.windows.send.write(urgency, len, write).await.map_err(write_error)?;
+            let began = now();
+            let write = |context: &mut Context<'_>, rank, piece| {
+                set_rank(&self.stream, &mut self.rank, rank);
+                write_piece(&mut self.stream, chunks, piece, context)
+            };
+            len -= self.windows.send.write(&mut self.history, &self.share, len, write).await.map_err(write_error)?;
             let written = chunks.iter().take_while(|chunk| chunk.is_empty()).count();
             chunks = &mut chunks[written..];
             self.on_write(began);
@@ -195,6 +189,14 @@ impl Drop for Sender {
         if !self.is_finished {
             let _ = self.stream.reset(VarInt::from_u32(0));
         }
+    }
+}
+
+/// Changes the priority of a stream, which takes the lock of its connection.
+fn set_rank(stream: &quinn::SendStream, current: &mut Rank, rank: Rank) {
+    if *current != rank {
+        *current = rank;
+        let _ = stream.set_priority(rank as i32);
     }
 }
 
@@ -238,6 +240,8 @@ pub(crate) struct Receiver {
     empty_polls: u8,
     /// Present once the stream is read out of order, which quinn does not allow to end.
     reassembly: Option<Reassembly>,
+    /// See [`poll_chunk`].
+    is_ordered: bool,
     /// Whether [`Receiver::hold`] has found the stream reset.
     is_reset: bool,
     windows: Arc<Windows>,
@@ -245,7 +249,16 @@ pub(crate) struct Receiver {
 
 impl Receiver {
     pub(super) fn new(stream: quinn::RecvStream, windows: Arc<Windows>) -> Self {
-        Self { stream, chunks: Vec::new(), offset: 0, empty_polls: 0, reassembly: None, is_reset: false, windows }
+        Self {
+            stream,
+            chunks: Vec::new(),
+            offset: 0,
+            empty_polls: 0,
+            reassembly: None,
+            is_ordered: true,
+            is_reset: false,
+            windows,
+        }
     }
 
     /// Returns the next chunk, or `None` at the end of the stream. Cancel safe.
@@ -265,7 +278,8 @@ impl Receiver {
     pub(crate) async fn hold(&mut self, max: u64) -> Infallible {
         // Each gap needs a lost and a received packet.
         while max > 2 * MAX_ORDERED_WINDOW && self.reassembly.get_or_insert_default().early().bytes < max {
-            match self.stream.read_chunk(MAX_UNORDERED, false).await {
+            let reading = |context: &mut Context<'_>| poll_chunk(&mut self.stream, &mut self.is_ordered, context);
+            match std::future::poll_fn(reading).await {
                 Ok(Some(chunk)) => {
                     let reassembly = self.reassembly.get_or_insert_default();
                     let before = reassembly.early();
@@ -321,7 +335,7 @@ impl Receiver {
             }
             let (offset, bytes) = match reassembly.take(self.offset) {
                 Some(run) => (self.offset, run),
-                None => match pin!(self.stream.read_chunk(MAX_UNORDERED, false)).poll(context) {
+                None => match poll_chunk(&mut self.stream, &mut self.is_ordered, context) {
                     Poll::Ready(Ok(Some(chunk))) => (chunk.offset, chunk.bytes),
                     other => break other.map_ok(|_| false).map_err(read_error),
                 },
@@ -353,6 +367,20 @@ impl Drop for Receiver {
             self.windows.change_receive(|window| window.replace_early(reassembly.early(), Early::default()));
         }
     }
+}
+
+/// Returns any chunk that has arrived. Reads stay in order until one finds nothing: quinn removes the copies of data that
+/// was read only then, and would return them again after the change to reads out of order.
+fn poll_chunk(
+    stream: &mut quinn::RecvStream,
+    is_ordered: &mut bool,
+    context: &mut Context<'_>,
+) -> Poll<Result<Option<quinn::Chunk>, quinn::ReadError>> {
+    if *is_ordered && let Poll::Ready(read) = pin!(stream.read_chunk(MAX_UNORDERED, true)).poll(context) {
+        return Poll::Ready(read);
+    }
+    *is_ordered = false;
+    pin!(stream.read_chunk(MAX_UNORDERED, false)).poll(context)
 }
 
 fn read_error(error: quinn::ReadError) -> StreamError {

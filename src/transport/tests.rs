@@ -143,10 +143,10 @@ async fn send_through_a_burst_of_losses(unread_for: Duration) {
     let path = Conditions::default().latency(Duration::from_millis(50));
     pair.network.set_conditions(path.clone());
     let [from, to] = pair.connect(&budget).await;
-    let (mut calls, _reader) = (from.open(StreamKind::Calls, 1).await.unwrap(), to.accept().await.unwrap());
+    let (mut calls, _reader) = (from.open(StreamKind::Calls).await.unwrap(), to.accept().await.unwrap());
     let data = Bytes::from((0..251).collect::<Vec<u8>>().repeat(LEN / 251));
     let sending = async {
-        let mut stream = from.open(StreamKind::Messages, 0).await.unwrap();
+        let mut stream = from.open(StreamKind::Messages).await.unwrap();
         stream.write_chunk(data.clone()).await.unwrap();
         stream.finish_and_wait().await.unwrap();
     };
@@ -188,7 +188,7 @@ async fn blocked_writers_share_the_path_and_delay_no_urgent_write() {
     let [from, to] = pair.connect(&budget()).await;
     let (mut tasks, counts) = (JoinSet::new(), Arc::new(Mutex::new([0; 20])));
     for index in 0..20 {
-        let (mut sender, counts) = (from.open(StreamKind::Messages, 0).await.unwrap(), counts.clone());
+        let (mut sender, counts) = (from.open(StreamKind::Messages).await.unwrap(), counts.clone());
         let mut receiver = to.accept().await.unwrap();
         tasks.spawn(async move { while sender.write_chunk(vec![0; MIB].into()).await.is_ok() {} });
         tasks.spawn(async move {
@@ -198,7 +198,7 @@ async fn blocked_writers_share_the_path_and_delay_no_urgent_write() {
         });
     }
     sleep(Duration::from_secs(1)).await;
-    let (mut urgent, before) = (from.open(StreamKind::Calls, 1).await.unwrap(), *counts.lock().unwrap());
+    let (mut urgent, before) = (from.open(StreamKind::Calls).await.unwrap(), *counts.lock().unwrap());
     for _ in 0..300 {
         assert!(pin!(urgent.write(&[0; 10])).poll(&mut Context::from_waker(Waker::noop())).is_ready());
         sleep(Duration::from_millis(10)).await;
@@ -216,8 +216,8 @@ async fn control_frame_does_not_wait_until_the_buffer_of_calls_is_empty() {
         .set_conditions(Conditions::default().latency(Duration::from_millis(20)).bandwidth(100_000).queue(5000));
     let [from, to] = pair.connect(&budget()).await;
     to.raise_limits(10, MIB as u64);
-    let mut control = from.open(StreamKind::Control, 2).await.unwrap();
-    let mut calls = from.open(StreamKind::Calls, 1).await.unwrap();
+    let mut control = from.open(StreamKind::Control).await.unwrap();
+    let mut calls = from.open(StreamKind::Calls).await.unwrap();
     let (_control, mut reader) = (to.accept().await.unwrap(), to.accept().await.unwrap());
     let mut tasks = JoinSet::new();
     tasks.spawn(async move { while calls.write(&[0; 60_000]).await.is_ok() {} });
@@ -235,7 +235,7 @@ async fn writer_that_opens_streams_without_pause_leaves_one_for_others() {
     let [from, to] = pair.connect(&budget()).await;
     let (mut tasks, greedy) = (JoinSet::new(), from.clone());
     tasks.spawn(async move {
-        while let Ok(stream) = greedy.open(StreamKind::LargeMessage, 0).await {
+        while let Ok(stream) = greedy.open(StreamKind::LargeMessage).await {
             stream.finish();
         }
     });
@@ -246,5 +246,5 @@ async fn writer_that_opens_streams_without_pause_leaves_one_for_others() {
         }
     });
     sleep(Duration::from_millis(100)).await;
-    tokio::time::timeout(Duration::from_millis(100), from.open(StreamKind::Calls, 1)).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_millis(100), from.open(StreamKind::Calls)).await.unwrap().unwrap();
 }

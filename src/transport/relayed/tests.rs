@@ -87,7 +87,7 @@ async fn connect(a: &Peer, b: &Peer, relays: &[&Peer]) -> (Connection, Connectio
 async fn send(from: &Connection, to: &Connection, len: usize) {
     to.raise_limits(10, 8 << 20);
     let sending = async {
-        let mut stream = from.open(StreamKind::Messages, 0).await.unwrap();
+        let mut stream = from.open(StreamKind::Messages).await.unwrap();
         stream.write(&vec![7; len]).await.unwrap();
         stream.finish_and_wait().await.unwrap();
     };
