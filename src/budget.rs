@@ -4,6 +4,8 @@
 //! at most as much as remains free afterwards. The first one therefore gets at most half of the budget, and others can
 //! still reserve memory.
 
+pub(crate) mod gate;
+
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
@@ -49,9 +51,29 @@ impl MemoryBudget {
         self.total - lock(&self.taken).all
     }
 
+    pub(crate) fn used(&self) -> usize {
+        lock(&self.taken).all
+    }
+
     /// Returns whether less than an eighth is taken.
     pub(crate) fn is_mostly_free(&self) -> bool {
-        lock(&self.taken).all < self.total / 8
+        self.used() < self.total / 8
+    }
+
+    /// Returns whether a quarter is free. One or two addresses alone always leave that much.
+    pub(crate) fn has_reserve(&self) -> bool {
+        self.used() <= self.total - self.total / 4
+    }
+
+    pub(crate) async fn until_reserve(&self) {
+        loop {
+            // Created before the check, so that no notification is missed.
+            let freed = self.freed.notified();
+            if self.has_reserve() {
+                return;
+            }
+            freed.await;
+        }
     }
 
     /// Takes a part of the budget. Returns `None` if the address would have more than remains free.
@@ -65,10 +87,15 @@ impl MemoryBudget {
     }
 
     fn try_add(&self, source: Source, bytes: usize) -> bool {
+        self.try_add_if(source, bytes, |own, free| own <= free)
+    }
+
+    /// `is_fair` gets the bytes that the address would have, and the bytes that would remain.
+    fn try_add_if(&self, source: Source, bytes: usize, is_fair: impl FnOnce(usize, usize) -> bool) -> bool {
         let mut taken = lock(&self.taken);
         let all = taken.all + bytes;
         let own = taken.by_source.get(&source).copied().unwrap_or_default() + bytes;
-        let fits = own <= self.total.saturating_sub(all);
+        let fits = self.total.checked_sub(all).is_some_and(|free| is_fair(own, free));
         if fits && bytes > 0 {
             taken.all = all;
             taken.by_source.insert(source, own);
@@ -81,31 +108,15 @@ impl MemoryBudget {
         self.shortage.notified().await;
     }
 
-    /// Adjusts `shares` to `bytes` bytes: one share of `step` bytes for each whole step. Returns false if the budget
-    /// is exhausted.
-    pub(crate) fn cover(
-        self: &Arc<Self>,
-        shares: &mut Vec<MemoryShare>,
-        source: Source,
-        bytes: usize,
-        step: usize,
-    ) -> bool {
-        shares.truncate(bytes / step);
-        while shares.len() < bytes / step {
-            let Some(share) = self.try_take(source, step) else { return false };
-            shares.push(share);
-        }
-        true
-    }
-
     /// Takes a part of the budget. Waits until the address may have it.
     pub(crate) async fn take(self: &Arc<Self>, source: Source, bytes: usize) -> MemoryShare {
         loop {
             let mut freed = std::pin::pin!(self.freed.notified());
             // Registered before the check, so that no return between the two is missed.
             freed.as_mut().enable();
-            if let Some(share) = self.try_take(source, bytes) {
-                return share;
+            // An address without a part needs no reserve, or smaller parts of others could keep it waiting forever.
+            if self.try_add_if(source, bytes, |own, free| own <= free || own == bytes) {
+                return MemoryShare { budget: self.clone(), source, bytes };
             }
             freed.await;
         }
@@ -150,6 +161,13 @@ impl MemoryShare {
             self.bytes += bytes;
         }
         fits
+    }
+
+    /// Grows or shrinks the part. Returns false, and changes nothing, if the bytes are not free.
+    #[inline]
+    pub(crate) fn try_resize(&mut self, bytes: usize) -> bool {
+        self.shrink_to(bytes);
+        bytes == self.bytes || self.try_grow(bytes - self.bytes)
     }
 
     /// Returns all but `bytes` bytes to the budget.

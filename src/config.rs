@@ -9,6 +9,7 @@
 //! assert!(config.validate().is_ok());
 //! ```
 
+pub(crate) mod budgets;
 mod check;
 mod cluster;
 mod connections;
@@ -61,6 +62,16 @@ pub struct Config {
     pub idle_timeout: Duration,
     /// Maximum size of the body of a message, request or response, in bytes, for sending and receiving. Default 16 MiB.
     pub max_message_size: usize,
+    /// Sum of the 13 memory budgets that peers can fill, in bytes. Default `None`: the settings in
+    /// [`flow_control`](Self::flow_control) size them, to 3.3 GiB in total. Nothing is allocated in advance.
+    ///
+    /// The sum must be at least 52 MiB, and 41 MiB more than six times [`max_message_size`](Self::max_message_size). It
+    /// also lowers `flow_control.window_budget_per_peer`, `flow_control.large_message_budget_per_peer` and
+    /// `quic.send_window`. Each budget setting that differs from its default overrides the sum for its own budgets.
+    ///
+    /// It is no limit for the process. Initial windows, send buffers and the requests of running handlers have their own
+    /// settings. With 128 MiB, one host can send on about 1,200 streams, and have 2.5 MB in flight.
+    pub memory_budget: Option<usize>,
     /// Maximum number of sessions. Default 16384, the same as
     /// [`membership.max_members`](MembershipConfig::max_members).
     ///
@@ -74,6 +85,9 @@ pub struct Config {
     pub max_sessions: usize,
     /// Maximum number of concurrent handlers. Default 4096. At the limit, calls fail with `Overloaded` and casts are
     /// dropped.
+    ///
+    /// Streaming calls have a [limit of their own](RpcConfig::max_streams). So have the methods whose names start with
+    /// `distribute.`, such as the inspection: theirs is this one or its default, if that is higher.
     pub max_handlers: usize,
     /// Capacity of a mailbox for messages from its own node. Default 1024. `send` waits while the mailbox is full.
     pub mailbox_capacity: usize,
@@ -124,6 +138,7 @@ impl Default for Config {
             shutdown_timeout: Duration::from_secs(5),
             idle_timeout: Duration::from_secs(60),
             max_message_size: 16 << 20,
+            memory_budget: None,
             max_sessions: 16 * 1024,
             max_handlers: 4096,
             mailbox_capacity: 1024,
@@ -240,7 +255,8 @@ impl Config {
         check_count(self.event_capacity, "event_capacity")?;
         self.connection.validate()?;
         self.admission.validate()?;
-        self.flow_control.validate()?;
+        self.validate_memory_budget()?;
+        self.clone().with_scaled_budgets().flow_control.validate()?;
         self.rpc.validate()?;
         self.membership.validate()?;
         self.registry.validate()?;
@@ -275,6 +291,19 @@ impl Config {
     /// Returns the time after which a dial fails with a cause that it has found, while its callers still wait.
     pub(crate) fn diagnosis_timeout(&self) -> Duration {
         self.connect_timeout - self.connect_timeout / 10
+    }
+
+    /// Returns the effective value of [`RpcConfig::max_streams`].
+    pub(crate) fn max_streams(&self) -> usize {
+        let changed = Some(self.max_handlers).filter(|max| *max != Self::default().max_handlers);
+        self.rpc.max_streams.or(changed).unwrap_or(32 * 1024)
+    }
+
+    /// Returns the effective value of [`RpcConfig::max_streams_per_peer`].
+    pub(crate) fn max_streams_per_peer(&self) -> usize {
+        let default = RpcConfig::default().max_handlers_per_peer;
+        let changed = Some(self.rpc.max_handlers_per_peer).filter(|max| *max != default);
+        self.rpc.max_streams_per_peer.or(changed).unwrap_or(16 * 1024)
     }
 
     /// Returns the effective number of peers whose session counters are remembered: at least one for each session.

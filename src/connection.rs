@@ -16,15 +16,16 @@ mod items;
 mod lanes;
 mod large;
 pub(crate) mod packets;
+mod pauses;
 pub(crate) mod race;
 pub(crate) mod readers;
 mod receive;
 pub(crate) mod relay;
 mod stream;
+mod upkeep;
 mod writers;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -35,9 +36,11 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 use tracing::{Instrument, Span};
 
+use crate::budget::gate::Gate;
 use crate::clock::{now, sleep_until};
-use crate::connection::lanes::{Lanes, Phase, Writers};
+use crate::connection::lanes::{Lanes, Phase, Writers, stream_kind};
 use crate::connection::packets::PacketQueues;
+use crate::connection::pauses::PausedStreams;
 use crate::connection::readers::{accept_streams, read_datagrams};
 use crate::connection::stream::LaneStream;
 use crate::connection::writers::{start_writers, write_control, write_datagrams};
@@ -54,7 +57,7 @@ use crate::shared::node_queue::NodeInbox;
 use crate::sync::lock;
 use crate::transport::Connection;
 use crate::transport::connection::{Sender, StreamError};
-use crate::wire::{CloseCode, ControlFrame, MAX_CONTROL, StreamKind};
+use crate::wire::{CloseCode, ControlFrame, MAX_CONTROL};
 
 /// First sequence number of pings that users request. The clock's own pings have lower numbers.
 const USER_PINGS: u64 = 1 << 40;
@@ -64,9 +67,6 @@ pub(crate) const UNTRACKED_PING: u64 = USER_PINGS;
 
 /// Interval of liveness checks while an operation is pending.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Minimum time between two checks whether a connection needs its receive window.
-const HOARDING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of bytes that a closing connection must transfer per `frame_timeout`. It is more than the pings and pongs of
 /// its clock.
@@ -93,6 +93,11 @@ pub(crate) struct ConnectionDriver {
     lanes: Lanes,
     /// Maximum number of large frames of one kind in flight.
     large_streams: usize,
+    /// Limit the large frames, and the batches of smaller items, of which QUIC has only a part. The peer does not read a
+    /// frame for which it has no memory, and such frames could take all credit that the others need.
+    large_frames: Gate,
+    batches: Gate,
+    paused: PausedStreams,
     /// Largest body that this node accepts, in bytes.
     max_message: usize,
     pings: Mutex<Pings>,
@@ -144,10 +149,15 @@ impl ConnectionDriver {
             control: Mutex::default(),
             packets: PacketQueues::default(),
             node_inbox: shared.arrivals.node_inbox(session.peer.clone(), session.id),
-            call_streams: (0..config.quic.call_streams).map(|lane| LaneStream::new(Lane::Calls(lane)).into()).collect(),
+            call_streams: (0..=config.quic.call_streams)
+                .map(|lane| LaneStream::new(Lane::Calls(lane)).into())
+                .collect(),
             lanes: Lanes::new(&config.quic),
             max_message: config.max_message_size,
             large_streams: config.quic.large_message_streams,
+            large_frames: Gate::new(session.frame_budget),
+            batches: Gate::new(session.frame_budget),
+            paused: PausedStreams::default(),
             pings: Mutex::default(),
             closed_with: Mutex::default(),
             peer_address: Mutex::new(established.connection.address()),
@@ -331,17 +341,18 @@ impl ConnectionDriver {
         }
     }
 
-    async fn open(&self, kind: StreamKind) -> Result<Sender, StreamError> {
-        let stream = self.connection.open(kind).await?;
+    async fn open(&self, lane: Lane) -> Result<Sender, StreamError> {
+        let mut stream = self.connection.open(stream_kind(lane)).await?;
+        stream.share = self.lanes.share(lane).clone();
         lock(&self.lanes.writers).opened += 1;
         Ok(stream)
     }
 
     /// Opens a stream before its requests are taken. A request then counts as sent, so a closed connection must take
     /// none.
-    async fn open_for_calls(&self, stream: &mut Option<Sender>, kind: StreamKind) -> Result<(), StreamError> {
+    async fn open_for_calls(&self, stream: &mut Option<Sender>, lane: Lane) -> Result<(), StreamError> {
         if stream.is_none() {
-            *stream = Some(self.open(kind).await?);
+            *stream = Some(self.open(lane).await?);
         }
         if self.connection.is_closed() { Err(StreamError::ConnectionEnded) } else { Ok(()) }
     }
@@ -407,24 +418,6 @@ impl SessionConnection for ConnectionDriver {
     }
 }
 
-/// Closes the connection gracefully if its receive window holds unused memory that another connection lacks. QUIC
-/// cannot take credit back. The session continues. An outbound-only member returns to its relays by itself, but nothing
-/// could reach a hidden node again.
-async fn replace_if_hoarding(driver: &ConnectionDriver) -> Infallible {
-    let (session, budgets) = (&driver.session, &driver.session.budgets);
-    loop {
-        tokio::select! {
-            biased;
-            () = budgets.windows.shortage() => {}
-            () = budgets.unread.shortage() => {}
-        }
-        if !session.is_hidden && !driver.is_stopping() && driver.connection.give_to_shortage() {
-            driver.stop(CloseCode::IDLE);
-        }
-        tokio::time::sleep(HOARDING_INTERVAL).await;
-    }
-}
-
 /// Runs a connection until it ends, then reports the end to the node task.
 async fn run(driver: Arc<ConnectionDriver>, established: EstablishedConnection) {
     let EstablishedConnection { connection, control, peer_control, .. } = established;
@@ -438,8 +431,8 @@ async fn run(driver: Arc<ConnectionDriver>, established: EstablishedConnection) 
     tasks.spawn(accept_streams(driver.clone(), peer_control).in_current_span());
     let end = {
         let closed = connection.closed();
-        let replacing = replace_if_hoarding(&driver);
-        tokio::pin!(closed, replacing);
+        let upkeep = upkeep::run(&driver);
+        tokio::pin!(closed, upkeep);
         let mut packets = connection.packets_received();
         // During the graceful close: the deadline by which the connection must have transferred this number of bytes.
         let mut stopping: Option<(Instant, u64)> = None;
@@ -461,7 +454,7 @@ async fn run(driver: Arc<ConnectionDriver>, established: EstablishedConnection) 
             tokio::select! {
                 biased;
                 end = &mut closed => break end,
-                never = &mut replacing => match never {},
+                never = &mut upkeep => match never {},
                 () = driver.lanes.changed.notified() => start_writers(&driver, &mut tasks),
                 () = sleep_until(timeout) => {
                     let received = connection.packets_received();

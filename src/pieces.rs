@@ -3,6 +3,7 @@
 #![allow(missing_docs, missing_debug_implementations, reason = "read by benchmarks")]
 
 pub mod fuzz;
+pub mod limits;
 
 use std::sync::{Arc, LazyLock};
 
@@ -14,7 +15,8 @@ use crate::api::node::handle::Node;
 use crate::id::{MailboxId, NodeId};
 use crate::names::Group;
 use crate::proto::flow::{
-    CreditPool, FlowReceiver, FlowSender, InboundLimits, MESSAGE_OVERHEAD, ReceivedMessages, SendRequest, SendResult,
+    Buffer, CreditPool, FlowReceiver, FlowSender, InboundLimits, MESSAGE_OVERHEAD, ReceivedMessages, SendRequest,
+    SendResult,
 };
 use crate::proto::registry::{NameChangeReason, NameOwner};
 use crate::proto::replication::ChangeCause;
@@ -103,12 +105,12 @@ impl Flows {
     /// Sends, receives and consumes one message, and returns its credit.
     pub fn message(&mut self, mailbox: u64, body: usize) {
         let (mut outputs, mut ready, mut grants) = (Vec::new(), Vec::new(), Vec::new());
-        let offer = SendRequest { mailbox, body, is_large: false, wait: false };
+        let offer = SendRequest { mailbox, body, buffer: Buffer::Small, wait: false, is_shared: false };
         let SendResult::Accepted(number) = self.sender.offer(offer, || (), &mut outputs) else {
             unreachable!("credit comes back at once")
         };
         let cost = body as u64 + MESSAGE_OVERHEAD;
-        self.sender.written(cost, false, &mut outputs);
+        self.sender.written(cost, Buffer::Small, &mut outputs);
         let arrived = ReceivedMessages { mailbox, number, messages: 1, cost, item: () };
         self.receiver.receive(arrived, &mut ready).expect("the sender obeys the limits");
         self.receiver.consumed(mailbox, cost, &mut self.pool, &mut grants);

@@ -12,6 +12,7 @@ pub(crate) mod batch;
 pub(crate) mod blocked;
 pub(crate) mod budgets;
 pub(crate) mod calls;
+mod control_frames;
 pub(crate) mod handlers;
 pub(crate) mod inbox;
 pub(crate) mod lane;
@@ -27,7 +28,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::budget::MemoryShare;
 use crate::codec::NAMED;
@@ -37,11 +38,11 @@ use crate::id::{NodeId, NodeName, Source};
 use crate::proto::monitor::{DownReason, MonitorId};
 use crate::proto::peer::VerifiedPeer;
 use crate::proto::sessions::{ConnectionId, SessionId};
-use crate::session::budgets::{BUDGET_STEP, NodeBudgets, PoolChange};
-use crate::session::calls::buffer::Size;
+use crate::session::budgets::{NodeBudgets, PoolChange};
 use crate::session::calls::items::{CallEnd, NewStream};
 use crate::session::calls::outgoing::RequestError;
 use crate::session::calls::queue::CallQueue;
+use crate::session::calls::readers::Readers;
 use crate::session::calls::{Calls, SessionCalls};
 use crate::session::inbox::{Gap, Inbox};
 use crate::session::lane::{Direction, Lane, Large, LargeFrame, Take};
@@ -131,7 +132,11 @@ pub(crate) struct Session {
     sending: Mutex<Sending>,
     /// Number of blocked sends.
     sends_waiting: Arc<AtomicUsize>,
+    /// Size of the held messages, in bytes.
+    held_bytes: Arc<AtomicUsize>,
     pub(crate) inbox: Mutex<Inbox>,
+    /// Notified when the inbox starts to watch mailboxes.
+    watching: Notify,
     calls: SessionCalls,
     /// Whether the peer reports the failures of calls to its mailboxes.
     pub(crate) accepts_mailbox_calls: bool,
@@ -141,6 +146,11 @@ pub(crate) struct Session {
     pub(crate) accepts_named: bool,
     /// Whether the peer accepts streamed requests, and a QUIC stream for each streaming call.
     pub(crate) accepts_streams: bool,
+    /// See [`ACCEPTS_FLOW_REPORTS`](crate::wire::ACCEPTS_FLOW_REPORTS).
+    pub(crate) accepts_flow_reports: bool,
+    /// Memory that the peer has for incomplete frames of this node, in bytes.
+    pub(crate) frame_budget: usize,
+    pub(crate) readers: Arc<Readers>,
     mailbox_calls: MailboxCalls,
     /// See [`Session::drained`].
     is_drained: AtomicBool,
@@ -191,7 +201,7 @@ impl Session {
         budgets: &Arc<NodeBudgets>,
         node: Weak<dyn SessionNode>,
     ) -> Arc<Self> {
-        let outbox = Outbox::new(config, peer);
+        let outbox = Outbox::new(config, peer, budgets.services.empty_share(peer.source));
         let calls =
             CallQueue::new(config.quic.call_streams, SentSchemas::new(peer.accepts_shapes, config.strict_names));
         let blocked_meter = BlockedMeter::new(peer.id.clone());
@@ -206,13 +216,18 @@ impl Session {
             node,
             budgets: budgets.clone(),
             sends_waiting: outbox.blocked_count(),
+            held_bytes: outbox.held_bytes(),
             sending: Mutex::new(Sending { outbox, calls, connection: None, is_requested: false }),
-            inbox: Mutex::new(Inbox::new(id, config)),
+            inbox: Mutex::new(Inbox::new(id, config, budgets.small_frames.empty_share(peer.source))),
+            watching: Notify::new(),
             calls: SessionCalls::new(config, &blocked_meter),
             accepts_mailbox_calls: peer.accepts_mailbox_calls,
             accepts_shapes: peer.accepts_shapes,
             accepts_named: peer.accepts_named,
             accepts_streams: peer.accepts_streams,
+            accepts_flow_reports: peer.accepts_flow_reports,
+            frame_budget: peer.frame_budget,
+            readers: Readers::new(budgets.readers.empty_share(peer.source)),
             mailbox_calls: MailboxCalls::default(),
             blocked_meter,
             is_drained: AtomicBool::new(false),
@@ -357,7 +372,8 @@ impl Session {
     /// Returns the number of open calls in both directions, blocked sends and monitors. All of them need to detect the
     /// end of the peer.
     pub(crate) fn outstanding(&self) -> usize {
-        self.calls.open() + self.sends_waiting.load(Ordering::Acquire) + self.monitors.load(Ordering::Acquire)
+        let sends = self.sends_waiting.load(Ordering::Acquire) + self.held_bytes.load(Ordering::Relaxed).min(1);
+        self.calls.open() + sends + self.monitors.load(Ordering::Acquire)
     }
 
     /// Returns whether the session needs a connection.
@@ -433,8 +449,7 @@ impl Session {
 
     /// Queues a service frame. Returns false if the peer has left too many frames unread.
     pub(crate) fn push_service(&self, frame: ServiceFrame) -> bool {
-        let reserve = |memory: &mut _, bytes| self.budgets.services.cover(memory, self.source, bytes, BUDGET_STEP);
-        self.with_outbox(|outbox| outbox.push_service(frame, reserve))
+        self.with_outbox(|outbox| outbox.push_service(frame))
     }
 
     /// Sets the number of monitors that depend on the session. While it is not zero, the connection sends pings.
@@ -450,11 +465,18 @@ impl Session {
 
     // Used by connections to send.
 
-    fn take_with<T>(&self, connection: ConnectionId, take: impl FnOnce(&mut Sending) -> Option<T>) -> Take<T> {
+    fn take_with<T>(
+        &self,
+        connection: ConnectionId,
+        lane: Lane,
+        take: impl FnOnce(&mut Sending) -> Option<T>,
+    ) -> Take<T> {
         let mut sending = lock(&self.sending);
+        let has_messages = matches!(lane, Lane::Messages(_) | Lane::Large(Large::Message));
         match sending.is_on(connection).then(|| take(&mut sending)) {
             Some(Some(frames)) => Take::Frames(frames),
             Some(None) if !sending.outbox.is_closing() => Take::Empty,
+            Some(None) if has_messages && !sending.outbox.is_finished() => Take::Empty,
             _ => Take::Detached,
         }
     }
@@ -474,7 +496,7 @@ impl Session {
         declared: &mut usize,
         bytes: &mut Vec<u8>,
     ) -> Take<u64> {
-        self.take_with(connection, |sending| match lane {
+        self.take_with(connection, lane, |sending| match lane {
             Lane::Messages(lane) => sending.outbox.take_messages(lane, declared, bytes),
             Lane::Calls(lane) => sending.calls.take(lane, declared, bytes),
             Lane::Services => sending.outbox.take_services(bytes),
@@ -485,7 +507,7 @@ impl Session {
     /// Returns the next large frame that has not been cancelled.
     pub(crate) fn take_large(&self, connection: ConnectionId, kind: Large) -> Take<LargeFrame> {
         loop {
-            match self.take_with(connection, |sending| match kind {
+            match self.take_with(connection, Lane::Large(kind), |sending| match kind {
                 Large::Message => sending.outbox.take_large(),
                 Large::Call => sending.calls.take_large(),
             }) {
@@ -499,7 +521,7 @@ impl Session {
 
     /// Returns the next streaming call whose items need a stream.
     pub(crate) fn take_stream(&self, connection: ConnectionId) -> Take<NewStream> {
-        self.take_with(connection, |sending| sending.calls.streams.pop_front())
+        self.take_with(connection, Lane::Items, |sending| sending.calls.streams.pop_front())
     }
 
     /// Appends the session's control frames.
@@ -513,12 +535,23 @@ impl Session {
     /// Records that frames of a lane have been passed to QUIC, which frees their buffer space.
     pub(crate) fn written(&self, lane: Lane, cost: u64) {
         match lane {
-            Lane::Messages(_) => self.with_outbox(|outbox| outbox.messages_written(cost, false)),
-            Lane::Large(Large::Message) => self.with_outbox(|outbox| outbox.messages_written(cost, true)),
-            Lane::Calls(_) => self.calls.written(cost),
-            Lane::Large(Large::Call) => self.calls.buffers.release(Size::Large, cost),
+            Lane::Messages(_) | Lane::Large(Large::Message) => {
+                self.with_outbox(|outbox| outbox.messages_written(lane, cost))
+            }
+            Lane::Calls(_) | Lane::Large(Large::Call) => self.calls.written(lane, cost),
             Lane::Services => lock(&self.sending).outbox.services_written(),
             _ => unreachable!("{lane:?} takes no buffer space"),
+        }
+    }
+
+    /// Returns the number of flows whose frames wait for a lane.
+    pub(crate) fn flows_in(&self, lane: Lane) -> usize {
+        match lane {
+            Lane::Calls(_) | Lane::Large(Large::Call) => {
+                let buffers = &self.calls.buffers;
+                buffers.frames(buffers.size_of_lane(lane))
+            }
+            _ => lock(&self.sending).outbox.flows_in(lane),
         }
     }
 

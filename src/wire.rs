@@ -26,8 +26,8 @@ pub(crate) use self::calls::{
     CallFrame, CallHeader, CallSchemaRef, CallStatus, ReplyFailure, RequestOptions, ResponseMode,
 };
 pub(crate) use self::hello::{
-    ACCEPTS_ANNOUNCEMENTS, ACCEPTS_BATCHES, ACCEPTS_MAILBOX_CALLS, ACCEPTS_SHAPES, ACCEPTS_STREAMS, Hello, MINOR, Mode,
-    NodeFlags, Purpose,
+    ACCEPTS_ANNOUNCEMENTS, ACCEPTS_BATCHES, ACCEPTS_FLOW_REPORTS, ACCEPTS_MAILBOX_CALLS, ACCEPTS_SHAPES,
+    ACCEPTS_STREAMS, Hello, MINOR, Mode, NodeFlags, Purpose, frame_budget_capability,
 };
 use self::layout::{FirstOf, Form, Variants, Wire, codes, layouts};
 use self::membership::ShortId;
@@ -236,6 +236,15 @@ layouts! {
         /// The NAT of `from` has given it a new address. `to` dials it, so that its own NAT lets the packets of their
         /// direct connection pass again. A relay of `to` forwards the frame, with the address that it sees itself.
         0x50 = AddressChanged { from: ShortId, to: ShortId, address: SocketAddr },
+        /// A mailbox does not keep up with a sender that lacks credit, or has caught up. The report with the greatest
+        /// `seq` applies. This frame and the next two are only sent to peers with [`ACCEPTS_FLOW_REPORTS`].
+        0x3a = MailboxFull { mailbox: u64, seq: u64, on: bool },
+        /// Messages that the sender has accepted need this limit, although their mailbox is full or the session closes.
+        /// The response is `MaxData` if there is memory for them. Otherwise a closing sender gets `MailboxClosed`.
+        0x3b = Promised { mailbox: u64, limit: u64, is_closing: bool },
+        /// A large frame on this QUIC stream waits for memory, or has got it. Meanwhile its sender writes no more of it,
+        /// and starts no other.
+        0x3c = PauseStream { stream: u64, on: bool },
     }
 }
 

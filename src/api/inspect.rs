@@ -21,6 +21,7 @@ use crate::event_log::RecentEvent;
 use crate::id::{MailboxId, NodeId, NodeName};
 use crate::proto::membership::Member;
 use crate::session::Session;
+use crate::session::handlers::Class;
 use crate::shared::Shared;
 use crate::shared::method_stats::MethodStats;
 use crate::sync::lock;
@@ -398,10 +399,13 @@ fn limits(shared: &Shared, stats: &NodeStats) -> Vec<LimitUsage> {
     };
     let admission = &stats.admission;
     let names = shared.names.table("").map_or(0, |table| table.len());
+    let (handlers, bytes) = shared.methods.load.load_of(Class::Unary);
+    let (streams, bytes_of_streams) = shared.methods.load.load_of(Class::Streaming);
     vec![
         limit("max_sessions", stats.peers.len(), config.max_sessions, 0),
-        limit("max_handlers", stats.calls.handlers, config.max_handlers, stats.calls.overloaded),
-        limit("rpc.max_request_bytes", stats.calls.handler_bytes, config.rpc.max_request_bytes, 0),
+        limit("max_handlers", handlers, config.max_handlers, stats.calls.overloaded),
+        limit("rpc.max_request_bytes", bytes.max(bytes_of_streams), config.rpc.max_request_bytes, 0),
+        limit("rpc.max_streams", streams, config.max_streams(), 0),
         limit("admission.max_handshakes", 0, config.admission.max_handshakes, admission.rejected + admission.ignored),
         limit(
             "membership.max_members",

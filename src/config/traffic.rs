@@ -36,22 +36,24 @@ pub struct FlowControlConfig {
     /// Memory for messages of one peer that are larger than their window, in bytes. Default 32 MiB. Further messages
     /// wait until memory is free. One message may exceed the budget. Incomplete frames of the peer may take the same
     /// amount again.
+    ///
+    /// A mailbox whose reader waits may exceed it up to half of [`large_message_budget`](Self::large_message_budget), so
+    /// that unread mailboxes do not block it.
     pub large_message_budget_per_peer: usize,
     /// Memory for messages of all peers that are larger than their window, received or granted, in bytes. Default
     /// 256 MiB.
     ///
-    /// Seven more budgets have this size: incomplete frames above 64 KiB; data that QUIC buffers while such a frame waits
-    /// for memory; smaller incomplete frames together with messages that wait for an earlier one; declared types and
-    /// methods; unread frames about names and groups; the receive windows of all QUIC connections; and the data
-    /// that they have sent beyond 8 MiB each. Peers at one address get at most half of each.
+    /// Nine more budgets have this size, which `docs/operations.md` lists. Peers at one address get at most half of each.
+    /// [`Config::memory_budget`](crate::Config::memory_budget) sizes all budgets at once.
     ///
     /// In addition, each connection may hold about 200 KiB: a window of 64 KiB, 1 KiB on each stream, and
     /// [`quic.datagram_buffer_size`](crate::config::QuicConfig::datagram_buffer_size). A host with 1000 connections may
     /// therefore use 200 MB more. Each session may also queue 1 MiB about names and groups, and hold 1 MiB of messages
     /// that wait for an earlier one.
     pub large_message_budget: usize,
-    /// Send buffer per peer for small messages, in bytes. Small requests and responses have another one of the same
-    /// size. Default 1 MiB.
+    /// Send buffer per peer for small messages, in bytes. Default 1 MiB. Requests and responses up to 4 KiB have another
+    /// one of the same size, and so have other small ones. Broadcasts and [`try_send`](crate::Address::try_send) may queue
+    /// twice this size while they lack credit.
     pub send_buffer_size: usize,
     /// Send buffer per peer for large messages, in bytes. Large requests and responses have another one of the same
     /// size. Default 4 MiB. Data counts until QUIC has accepted it. One message always fits.
@@ -127,13 +129,24 @@ impl FlowControlConfig {
 pub struct RpcConfig {
     /// Maximum number of concurrent handlers for one peer. Default 2048, so that a single peer cannot use all of them.
     pub max_handlers_per_peer: usize,
+    /// Maximum number of concurrent handlers of streaming calls. They do not count towards the limits of other calls.
+    /// Default `None`: 32768, or [`Config::max_handlers`](crate::Config::max_handlers) if that differs from its default.
+    ///
+    /// At the limit, streaming calls fail with `Overloaded`. Each stream of requests can hold 32 KiB outside of the
+    /// budgets, and each incoming stream an incomplete frame of up to 64 KiB.
+    pub max_streams: Option<usize>,
+    /// The same limit for one peer. Default `None`: 16384, or [`max_handlers_per_peer`](Self::max_handlers_per_peer) if
+    /// that differs from its default.
+    pub max_streams_per_peer: Option<usize>,
     /// Memory for the requests of all running handlers, in bytes. Default 64 MiB. At the limit, calls fail with
-    /// `Overloaded`. One request always fits.
+    /// `Overloaded`. One request always fits. The requests that start streaming calls may take the same amount again, and
+    /// so may the requests to methods whose names start with `distribute.`.
     pub max_request_bytes: usize,
     /// Memory for the requests of the running handlers of one peer, in bytes. Default 32 MiB. One request always fits.
     pub max_request_bytes_per_peer: usize,
     /// Maximum number of pending calls to one peer, and of pending requests to mailboxes of all nodes. Default 16384.
-    /// Further calls fail with `Overloaded` before they are sent.
+    /// Further calls fail with `Overloaded` before they are sent. Streaming calls are counted separately, up to the same
+    /// number. Methods whose names start with `distribute.` are exempt.
     pub max_pending_calls: usize,
     /// Initial window of a stream of responses: the number of bytes that a handler may send before the caller reads.
     /// Default 256 KiB. Each value counts as its body plus 64 bytes, and one value may exceed the window.
@@ -142,9 +155,10 @@ pub struct RpcConfig {
     /// [`FlowControlConfig::window_budget`]. It shrinks again for a slow reader. A node may have to buffer a window for
     /// each stream that it does not read. With a peer of version 0.1.0, the window is fixed.
     ///
-    /// A stream of requests starts with 16 KiB, which count towards [`max_request_bytes`](Self::max_request_bytes), and
-    /// first grows to this size. A request above 16 KiB that does not fit is sent when the handler waits for it, within
-    /// another budget of the size of [`FlowControlConfig::large_message_budget`].
+    /// A stream of requests starts with 16 KiB, and first grows to this size. A request above 16 KiB that does not fit is
+    /// sent when the handler waits for it, within another budget of the size of
+    /// [`FlowControlConfig::large_message_budget`]. An idle stream returns its growth after 3 to 6 s, unless its sender has
+    /// a version before 0.1.2.
     pub stream_window: usize,
 }
 
@@ -152,6 +166,8 @@ impl Default for RpcConfig {
     fn default() -> Self {
         Self {
             max_handlers_per_peer: 2048,
+            max_streams: None,
+            max_streams_per_peer: None,
             max_request_bytes: 64 * MIB,
             max_request_bytes_per_peer: 32 * MIB,
             max_pending_calls: 16 * 1024,
@@ -163,6 +179,8 @@ impl Default for RpcConfig {
 impl RpcConfig {
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         check_count(self.max_handlers_per_peer, "rpc.max_handlers_per_peer")?;
+        check_count(self.max_streams.unwrap_or(1), "rpc.max_streams")?;
+        check_count(self.max_streams_per_peer.unwrap_or(1), "rpc.max_streams_per_peer")?;
         check_count(self.max_request_bytes, "rpc.max_request_bytes")?;
         check_count(self.max_request_bytes_per_peer, "rpc.max_request_bytes_per_peer")?;
         check_count(self.max_pending_calls, "rpc.max_pending_calls")?;

@@ -6,14 +6,14 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 
+use super::ConnectionDriver;
+use super::pauses::pause;
 use crate::budget::MemoryShare;
-use crate::session::Session;
-use crate::transport::Connection;
 use crate::transport::connection::Receiver;
 use crate::wire::CloseCode;
 
-/// Largest frame that does not wait for memory, in bytes. If the host of the peer has used up its budget, the
-/// connection is closed.
+/// Largest frame that uses the budget for small frames, in bytes. It waits while many hosts fill that budget. If the host
+/// of the peer has used up its own part, the connection is closed.
 pub(crate) const MAX_SMALL_FRAME: usize = 64 * 1024;
 
 /// Interval at which a waiting stream checks whether it blocks the other streams.
@@ -46,15 +46,19 @@ pub(super) struct FrameMemory {
 /// The code to close the connection with, if there is no memory for a small frame, or for the received bytes of a large
 /// one.
 pub(super) async fn reserve(
-    session: &Session,
-    connection: &Connection,
+    driver: &ConnectionDriver,
     (stream, unread): (&mut Receiver, Unread),
     bytes: usize,
     received: usize,
 ) -> Result<Option<FrameMemory>, CloseCode> {
+    let session = &driver.session;
     let (budgets, source) = (&session.budgets, session.source);
     let small = |bytes| budgets.small_frames.try_take(source, bytes).ok_or(CloseCode::LIMIT_REACHED);
     if bytes <= MAX_SMALL_FRAME {
+        if !budgets.small_frames.has_reserve() {
+            let _received = small(received)?;
+            without_reading(driver, (stream, unread), budgets.small_frames.until_reserve()).await;
+        }
         return Ok(Some(FrameMemory { bytes, _permit: None, _share: small(bytes)? }));
     }
     let Ok(permits) = u32::try_from(bytes) else { return Ok(None) };
@@ -68,17 +72,16 @@ pub(super) async fn reserve(
         let permit = session.assembly.clone().acquire_many_owned(permits).await.ok();
         FrameMemory { bytes, _permit: permit, _share: budgets.large_frames.take(source, bytes).await }
     };
-    Ok(Some(without_reading(session, connection, (stream, unread), waiting).await))
+    Ok(Some(without_reading(driver, (stream, unread), waiting).await))
 }
 
 /// Waits for `waiting`, while the data of a stream that is not read does not block the other streams.
 pub(super) async fn without_reading<T>(
-    session: &Session,
-    connection: &Connection,
+    driver: &ConnectionDriver,
     (stream, unread): (&mut Receiver, Unread),
     waiting: impl Future<Output = T>,
 ) -> T {
-    let window = u64::from(session.budgets.stream_window);
+    let window = u64::from(driver.session.budgets.stream_window);
     let (first, max) = match unread {
         Unread::Frame(bytes) => (bytes, bytes.min(window)),
         Unread::AtLeast(bytes) => (bytes, window),
@@ -88,7 +91,8 @@ pub(super) async fn without_reading<T>(
         if first == 0 {
             sleep(WIDEN_INTERVAL).await;
         }
-        tokio::join!(make_room(connection, first.max(FIRST_STEP), max), stream.hold(max)).0
+        let pausable = (first > 0 && driver.session.accepts_flow_reports).then(|| stream.id());
+        tokio::join!(make_room(driver, pausable, first.max(FIRST_STEP), max), stream.hold(max)).0
     };
     tokio::select! {
         biased;
@@ -99,15 +103,22 @@ pub(super) async fn without_reading<T>(
 }
 
 /// Widens the window of the connection by `first` bytes, and doubles that up to `max` while the peer lacks credit.
-async fn make_room(connection: &Connection, first: u64, max: u64) -> Infallible {
-    let (mut widened, mut total, mut seen) = (Vec::new(), 0, None);
+/// Without a budget for that, it pauses the stream `pausable`.
+async fn make_room(driver: &ConnectionDriver, pausable: Option<u64>, first: u64, max: u64) -> Infallible {
+    let mut widened = Vec::new();
+    let mut total = 0;
+    let mut seen = None;
     while total < max {
-        let (reports, step) = (connection.blocked_reports(), first.max(total).min(max - total));
-        if seen != Some(reports)
-            && let Some(more) = connection.widen(step)
-        {
-            widened.push(more);
-            (total, seen) = (total + step, Some(reports));
+        let reports = driver.connection.blocked_reports();
+        let step = first.max(total).min(max - total);
+        if seen != Some(reports) {
+            if let Some(more) = driver.connection.widen(step) {
+                widened.push(more);
+                total += step;
+                seen = Some(reports);
+            } else if let Some(stream) = pausable {
+                return pause(driver, stream).await;
+            }
         }
         sleep(WIDEN_INTERVAL).await;
     }

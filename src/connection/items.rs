@@ -3,21 +3,20 @@
 
 use std::sync::Arc;
 
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
 use super::ConnectionDriver;
-use crate::session::calls::items::NewStream;
+use crate::session::calls::items::{Batch, NewStream};
 use crate::session::lane::{Lane, Take};
 use crate::sync::lock;
-use crate::transport::connection::{Sender, StreamError};
+use crate::transport::connection::{MAX_LIGHT_WRITE, Sender, StreamError};
 use crate::wire::StreamKind;
 
 /// Opens a stream for each call that has items, and starts its writer.
 pub(super) async fn write_items(driver: &Arc<ConnectionDriver>) -> Result<(), StreamError> {
     let (mut writing, is_leaving) = (JoinSet::new(), watch::Sender::new(false));
-    let large_turns = Arc::new(Semaphore::new(driver.large_streams));
     let ended = |written: Result<_, _>| written.unwrap_or(Err(StreamError::ConnectionEnded));
     loop {
         std::iter::from_fn(|| writing.try_join_next()).try_for_each(ended)?;
@@ -32,7 +31,7 @@ pub(super) async fn write_items(driver: &Arc<ConnectionDriver>) -> Result<(), St
             Take::Frames(new) => {
                 let stream = driver.connection.open_items().await?;
                 lock(&driver.lanes.writers).opened += 1;
-                let call = write_call(driver.clone(), stream, new, large_turns.clone(), is_leaving.subscribe());
+                let call = write_call(driver.clone(), stream, new, is_leaving.subscribe());
                 writing.spawn(call.in_current_span());
             }
         }
@@ -49,23 +48,22 @@ async fn write_call(
     driver: Arc<ConnectionDriver>,
     mut stream: Sender,
     NewStream { declaration, items }: NewStream,
-    large_turns: Arc<Semaphore>,
     mut is_leaving: watch::Receiver<bool>,
 ) -> Result<(), StreamError> {
     let writing = async {
         stream.write_chunks(&mut [vec![StreamKind::Items.to_byte()].into(), declaration]).await?;
         loop {
             let (batch, is_last) = items.take(*is_leaving.borrow_and_update());
-            if let Some(mut batch) = batch {
-                driver.on_write();
-                let mut chunks = [batch.take_frames(), std::mem::take(&mut batch.body)];
-                // The peer has memory for few large frames. Many that wait for it would fill the window of the connection.
-                let _turn = if chunks[1].is_empty() { None } else { large_turns.acquire().await.ok() };
-                stream.write_chunks(&mut chunks).await?;
+            let is_empty = batch.is_none();
+            if let Some(batch) = batch {
+                write_batch(&driver, &mut stream, batch).await?;
             }
             if is_last {
                 stream.finish();
                 return Ok(());
+            }
+            if !is_empty {
+                continue;
             }
             tokio::select! {
                 biased;
@@ -79,4 +77,16 @@ async fn write_call(
         written = writing => written,
         () = items.aborted() => Ok(()),
     }
+}
+
+async fn write_batch(driver: &ConnectionDriver, stream: &mut Sender, mut batch: Batch) -> Result<(), StreamError> {
+    driver.on_write();
+    let is_large = !batch.body.is_empty();
+    let gate = if is_large { &driver.large_frames } else { &driver.batches };
+    let mut chunks = [batch.take_frames(), std::mem::take(&mut batch.body)];
+    let bytes = chunks[0].len() + chunks[1].len();
+    let _pass = if bytes > MAX_LIGHT_WRITE { Some(gate.enter(bytes).await) } else { None };
+    // The stream also takes the turns of the streams that wait at the gate.
+    stream.share.set_flows(gate.crowding());
+    if is_large { driver.paused.write(stream, chunks).await } else { stream.write_chunks(&mut chunks).await }
 }

@@ -1,13 +1,28 @@
 //! Signals of the writers of one connection. The writer of a lane starts when the lane is first signalled.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use tokio::sync::Notify;
 
 use crate::config::QuicConfig;
 use crate::session::lane::{Lane, Large};
 use crate::sync::lock;
+use crate::transport::connection::Share;
+use crate::wire::StreamKind;
+
+pub(super) fn stream_kind(lane: Lane) -> StreamKind {
+    match lane {
+        Lane::Control => StreamKind::Control,
+        Lane::Messages(_) => StreamKind::Messages,
+        Lane::Calls(_) => StreamKind::Calls,
+        Lane::Services => StreamKind::Services,
+        Lane::Large(Large::Message) => StreamKind::LargeMessage,
+        Lane::Large(Large::Call) => StreamKind::LargeCall,
+        Lane::Items => StreamKind::Items,
+        Lane::Packets => StreamKind::Membership,
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
@@ -28,6 +43,7 @@ pub(super) struct Lanes {
 struct Signal {
     has_writer: AtomicBool,
     has_frames: Notify,
+    share: OnceLock<Arc<Share>>,
 }
 
 /// Writers of a connection, without that of [`Lane::Control`].
@@ -58,7 +74,7 @@ impl Lanes {
         let control = Signal { has_writer: true.into(), ..Signal::default() };
         Self {
             messages: signals(config.message_streams),
-            calls: signals(config.call_streams),
+            calls: signals(config.call_streams + 1),
             control,
             ..Self::default()
         }
@@ -75,6 +91,12 @@ impl Lanes {
             Lane::Items => &self.items,
             Lane::Packets => &self.packets,
         }
+    }
+
+    /// Returns the turns of a lane. All lanes of small messages have the same ones, because they share a buffer.
+    pub(super) fn share(&self, lane: Lane) -> &Arc<Share> {
+        let lane = if matches!(lane, Lane::Messages(_)) { Lane::Messages(0) } else { lane };
+        self.of(lane).share.get_or_init(Arc::default)
     }
 
     pub(super) fn signal(&self, lane: Lane) {

@@ -10,13 +10,11 @@ use super::ConnectionDriver;
 use crate::session::Session;
 use crate::session::lane::{Lane, Large, LargeFrame, Take};
 use crate::transport::connection::{Sender, StreamError};
-use crate::wire::StreamKind;
 
 /// Writes the large frames of one kind, on up to `quic.large_message_streams` streams at a time. The next frame
 /// starts when QUIC has accepted an earlier one, so its send buffer limits the frames in flight.
 pub(super) async fn write_large(driver: &Arc<ConnectionDriver>, kind: Large) -> Result<(), StreamError> {
     let (session, lane) = (&driver.session, Lane::Large(kind));
-    let stream_kind = if kind == Large::Call { StreamKind::LargeCall } else { StreamKind::LargeMessage };
     let (mut writing, mut opened) = (JoinSet::new(), None);
     let turns = Arc::new(Semaphore::new(driver.large_streams));
     loop {
@@ -30,7 +28,7 @@ pub(super) async fn write_large(driver: &Arc<ConnectionDriver>, kind: Large) -> 
         };
         // The peer counts streams, so an unused one is kept for the next frame.
         if session.has_calls(driver.id, lane) {
-            driver.open_for_calls(&mut opened, stream_kind).await?;
+            driver.open_for_calls(&mut opened, lane).await?;
         }
         match session.take_large(driver.id, kind) {
             Take::Detached => break,
@@ -43,10 +41,10 @@ pub(super) async fn write_large(driver: &Arc<ConnectionDriver>, kind: Large) -> 
                 driver.on_write();
                 let stream = match opened.take() {
                     Some(stream) => stream,
-                    None => driver.open(stream_kind).await?,
+                    None => driver.open(lane).await?,
                 };
                 let buffered = Buffered { session: session.clone(), lane, cost: frame.cost, _turn: turn };
-                writing.spawn(write_frame(stream, frame, buffered).in_current_span());
+                writing.spawn(write_frame(driver.clone(), stream, frame, buffered).in_current_span());
             }
         }
     }
@@ -71,10 +69,17 @@ impl Drop for Buffered {
 }
 
 /// Writes one frame. The stream is reset if the frame is cancelled before QUIC has accepted it.
-async fn write_frame(mut stream: Sender, frame: LargeFrame, buffered: Buffered) -> Result<(), StreamError> {
+async fn write_frame(
+    driver: Arc<ConnectionDriver>,
+    mut stream: Sender,
+    frame: LargeFrame,
+    buffered: Buffered,
+) -> Result<(), StreamError> {
     let LargeFrame { head, body, mut on_written, .. } = frame;
     let writing = async {
-        stream.write_chunks(&mut [head.into(), body]).await?;
+        let pass = driver.large_frames.enter(head.len() + body.len()).await;
+        driver.paused.write(&mut stream, [head.into(), body]).await?;
+        drop(pass);
         drop(buffered);
         stream.finish_and_wait().await
     };

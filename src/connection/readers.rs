@@ -1,12 +1,14 @@
 //! Readers: one task per stream of the peer, and one for datagrams. They assemble frames and never wait for a mailbox.
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::error::Elapsed;
+use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
 use super::calls::CallReader;
@@ -14,10 +16,11 @@ use super::{ConnectionDriver, frame_memory};
 use crate::clock::now;
 use crate::config::LONGEST;
 use crate::connection::delivery::DeliveryPass;
-use crate::connection::frame_memory::{FrameMemory, Unread};
+use crate::connection::frame_memory::{FrameMemory, MAX_SMALL_FRAME, Unread};
 use crate::event_log::target;
 use crate::handoff::Handoff;
-use crate::session::calls::budgets::READER_COST;
+use crate::session::calls::readers::{Holder, ReaderSlot};
+use crate::session::outbox::Outbox;
 use crate::sync::lock;
 use crate::transport::connection::{Receiver, StreamError};
 use crate::wire::services::{MAX_NUMBERED, is_background, numbered};
@@ -31,6 +34,13 @@ const UNMETERED_FRAME_SIZE: usize = 1024;
 
 /// Number of bytes of a partially received frame that must arrive per `frame_timeout`.
 const MIN_FRAME_PROGRESS: usize = 1024;
+
+/// Number of bytes that other streams must deliver within a timeout, for a slow stream to count as waiting for its turn.
+/// It is far more than the pings of a connection.
+const MIN_CONNECTION_PROGRESS: u64 = 64 * 1024;
+
+/// Interval at which a new stream of items asks for memory again.
+const READER_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of received pieces of one frame. Above it, they are joined.
 const MAX_PIECES: usize = 64;
@@ -75,6 +85,7 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, control: Optio
     let reader = Reader::new(stream, frames, config.frame_timeout, driver.clone());
     readers.spawn(read(reader, StreamKind::Control).in_current_span());
     let accepts_items = driver.session.accepts_streams;
+    let mut next_items = pin!(accept_items(&driver, config.stream_timeout));
     loop {
         let needed = allowed_item_streams(item_readers.len(), driver.session.calls().open());
         if accepts_items && allowed != needed {
@@ -91,11 +102,8 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, control: Optio
                 let is_valid = |kind| !matches!(kind, StreamKind::Control | StreamKind::Items);
                 readers.spawn(read_new(driver.clone(), stream, timeouts, is_valid).in_current_span());
             }
-            Ok(stream) = driver.connection.accept_items(), if accepts_items => {
-                // The stream of a call that has ended can stay open, so the number of calls is no bound.
-                let Some(memory) = driver.session.budgets.streams.readers.try_take(driver.session.source, READER_COST) else {
-                    return driver.close(CloseCode::LIMIT_REACHED);
-                };
+            (stream, memory) = &mut next_items, if accepts_items => {
+                next_items.set(accept_items(&driver, config.stream_timeout));
                 // The first byte may wait behind all calls, and the stream may be quiet after it anyway.
                 let reading = read_new(driver.clone(), stream, (LONGEST, config.frame_timeout), |kind| kind == StreamKind::Items);
                 item_readers.spawn(async move { let _memory = memory; reading.await }.in_current_span());
@@ -106,6 +114,39 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, control: Optio
     while readers.join_next().await.is_some() || item_readers.join_next().await.is_some() {}
 }
 
+/// Waits for data of a stream. The timeout starts again while the other streams keep the path busy.
+async fn unless_slow<T>(
+    driver: &ConnectionDriver,
+    limit: Duration,
+    read: impl Future<Output = T>,
+) -> Result<T, Elapsed> {
+    let mut read = pin!(read);
+    loop {
+        let before = driver.connection.bytes_read();
+        let result = timeout(limit, &mut read).await;
+        if result.is_ok() || driver.connection.bytes_read() - before < MIN_CONNECTION_PROGRESS {
+            return result;
+        }
+    }
+}
+
+/// Waits for a stream of items and for the memory of its reader. Closes the connection if there is none in time.
+///
+/// Each call has reserved that memory, but the stream of a call that has ended can still be open.
+async fn accept_items(driver: &ConnectionDriver, limit: Duration) -> (Receiver, ReaderSlot) {
+    if let Ok(stream) = driver.connection.accept_items().await {
+        let deadline = now() + limit;
+        while now() < deadline {
+            if let Some(slot) = driver.session.readers.try_reserve(Holder::Stream) {
+                return (stream, slot);
+            }
+            sleep(READER_RETRY_INTERVAL).await;
+        }
+        driver.close(CloseCode::LIMIT_REACHED);
+    }
+    std::future::pending().await
+}
+
 /// Reads a stream whose kind is not known yet.
 async fn read_new(
     driver: Arc<ConnectionDriver>,
@@ -113,7 +154,7 @@ async fn read_new(
     (stream_timeout, frame_timeout): (Duration, Duration),
     is_valid: fn(StreamKind) -> bool,
 ) {
-    let first = match timeout(stream_timeout, stream.read()).await {
+    let first = match unless_slow(&driver, stream_timeout, stream.read()).await {
         Err(_) => return driver.close(CloseCode::TOO_SLOW),
         Ok(Err(StreamError::ConnectionEnded)) => return,
         Ok(Ok(Some(chunk))) => chunk,
@@ -198,7 +239,7 @@ async fn read(mut reader: Reader, kind: StreamKind) {
 
 /// Waits until the node task has taken a frame of a stream.
 async fn wait_for_node<T>(driver: &ConnectionDriver, stream: &mut Receiver, taken: impl Future<Output = T>) -> T {
-    frame_memory::without_reading(&driver.session, &driver.connection, (stream, Unread::AtLeast(0)), taken).await
+    frame_memory::without_reading(driver, (stream, Unread::AtLeast(0)), taken).await
 }
 
 /// Reason why reading a stream failed.
@@ -277,7 +318,8 @@ impl Reader {
     async fn read_more(&mut self, kind: StreamKind) -> Result<bool, StreamFailure> {
         let read = if self.frames.has_partial_frame() {
             self.reserve_memory(kind).await?;
-            match timeout(self.frame_timeout, self.progress()).await {
+            let driver = self.driver.clone();
+            match unless_slow(&driver, self.frame_timeout, self.progress()).await {
                 Ok(read) => read,
                 Err(_) => return Err(StreamFailure::Slow),
             }
@@ -296,7 +338,10 @@ impl Reader {
         // The whole frame, because received bytes take memory too.
         let bytes = self.frames.partial_len();
         let reserved = self.memory.as_ref().map_or(UNMETERED_FRAME_SIZE, |memory| memory.bytes);
-        if bytes > reserved {
+        if kind == StreamKind::Items && bytes <= MAX_SMALL_FRAME {
+            // The item has credit, and a budget limits the number of these streams.
+            self.frames.reserve_missing();
+        } else if bytes > reserved {
             // Release the memory of the previous frame first, so that no reader waits while it holds memory.
             self.memory = None;
             let received = bytes.saturating_sub(self.frames.missing());
@@ -304,8 +349,7 @@ impl Reader {
                 StreamKind::LargeMessage | StreamKind::LargeCall => Unread::Frame(self.frames.missing() as u64),
                 _ => Unread::AtLeast(self.frames.missing() as u64),
             };
-            let ConnectionDriver { session, connection, .. } = &*self.driver;
-            let memory = frame_memory::reserve(session, connection, (&mut self.stream, unread), bytes, received).await;
+            let memory = frame_memory::reserve(&self.driver, (&mut self.stream, unread), bytes, received).await;
             self.memory = memory.map_err(StreamFailure::Undecodable)?;
             self.frames.reserve_missing();
         }
@@ -332,6 +376,8 @@ impl Reader {
     fn next_frame(&mut self) -> Result<Option<Frame>, CloseCode> {
         loop {
             if let Some(frame) = self.frames.next_frame()? {
+                // Other streams may wait for this memory, and a busy stream never pauses between two frames.
+                self.memory.take_if(|memory| memory.bytes > MAX_SMALL_FRAME);
                 return Ok(Some(frame));
             }
             let Some(piece) = self.pieces.pop_front() else { return Ok(None) };
@@ -347,6 +393,8 @@ impl Reader {
                 None => self.driver.skipped(kind),
             }
         }
+        // After all credit of this read, so that the recipients of a broadcast share a frame.
+        self.driver.session.with_outbox(Outbox::send_released_broadcasts);
         Ok(())
     }
 

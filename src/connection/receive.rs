@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{ConnectionDriver, USER_PINGS};
 use crate::clock::now;
 use crate::proto::calls::{LargeItem, Notice};
-use crate::proto::flow::{CreditLimit, CreditScarcity};
+use crate::proto::flow::{CreditLimit, CreditScarcity, Fullness};
 use crate::session::Session;
 use crate::session::calls::items::CallEnd;
 use crate::session::calls::outgoing::{CallOutcome, CompletedCall};
@@ -65,10 +65,21 @@ pub(super) fn receive_call(
             notify(Direction::Request, id, Notice::Awaited(LargeItem { number, size }))?
         }
         CallHeader::RequestBlocked { id, number, size } => {
-            calls.on_request_blocked(id, LargeItem { number, size: size.min(session.max_message as u64) });
+            calls.on_request_blocked(id, LargeItem { number, size });
             true
         }
         CallHeader::RequestEnd { id, items } => calls.on_request_end(id, items).map(|()| true)?,
+        CallHeader::ResponseEnd { id, items } => calls.on_response_end(id, items).map(|()| true)?,
+        CallHeader::ResponseCreditReturned { id, bytes } => {
+            calls.on_credit_returned(Direction::Response, id, bytes).map(|()| true)?
+        }
+        CallHeader::RequestCreditReturned { id, bytes } => {
+            calls.on_credit_returned(Direction::Request, id, bytes).map(|()| true)?
+        }
+        CallHeader::RequestWithdrawn { id, number, size } => {
+            calls.on_request_withdrawn(id, LargeItem { number, size });
+            true
+        }
         CallHeader::StopRequests { id } => calls.on_stop_requests(id).map(|()| true)?,
         CallHeader::Reply { serial, secret, signature } => shared.pending_replies.replied(
             &session.peer,
@@ -143,6 +154,16 @@ impl ConnectionDriver {
                 session.messages().on_blocked(mailbox, seq, sent, limit, |flows| {
                     shared.mailboxes.inbox_for(mailbox, session, flows).is_some()
                 })?;
+            }
+            ControlFrame::Promised { mailbox, limit, is_closing } => {
+                let Some(shared) = self.shared.upgrade() else { return Ok(()) };
+                session.messages().on_promised(mailbox, limit, is_closing, |flows| {
+                    shared.mailboxes.inbox_for(mailbox, session, flows).is_some()
+                })?;
+            }
+            ControlFrame::PauseStream { stream, on } => self.paused.set(stream, on)?,
+            ControlFrame::MailboxFull { mailbox, seq, on } => {
+                session.with_outbox(|outbox| outbox.on_mailbox_full(mailbox, Fullness { seq, on }))
             }
             ControlFrame::CreditReturned { mailbox, seq, limit } => {
                 session.messages().on_credit_returned(mailbox, seq, limit)?

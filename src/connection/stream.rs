@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use super::ConnectionDriver;
+use super::lanes::stream_kind;
 use crate::buffers;
 use crate::event_log::target;
 use crate::session::Session;
@@ -37,14 +38,10 @@ impl LaneStream {
     /// Writes all queued frames. Finishes the stream if the connection has no more to send on it.
     pub(super) async fn write(&mut self, connection: &ConnectionDriver) -> Result<ControlFlow<()>, StreamError> {
         let session = &connection.session;
-        let kind = match self.lane {
-            Lane::Messages(_) => StreamKind::Messages,
-            Lane::Calls(_) => StreamKind::Calls,
-            _ => StreamKind::Services,
-        };
+        let kind = stream_kind(self.lane);
         loop {
             if kind == StreamKind::Calls && self.cost.is_none() && session.has_calls(connection.id, self.lane) {
-                connection.open_for_calls(&mut self.sender, kind).await?;
+                connection.open_for_calls(&mut self.sender, self.lane).await?;
             }
             match self.take(connection) {
                 Take::Detached => {
@@ -55,7 +52,7 @@ impl LaneStream {
                 Take::Frames(cost) => {
                     let sender = match &mut self.sender {
                         Some(sender) => sender,
-                        none => none.insert(connection.open(kind).await?),
+                        none => none.insert(connection.open(self.lane).await?),
                     };
                     let rest = self.bytes.len() - self.written;
                     if kind == StreamKind::Messages && self.written == 0 && rest >= FULL_BUFFER {

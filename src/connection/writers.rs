@@ -16,7 +16,7 @@ use crate::proto::membership::{PacketPriority, Transport};
 use crate::session::lane::Lane;
 use crate::sync::lock;
 use crate::transport::connection::{DatagramError, Sender, StreamError};
-use crate::wire::{CloseCode, StreamKind, put_packet};
+use crate::wire::{CloseCode, put_packet};
 
 /// Maximum number of bytes written to the membership stream at once. It limits the delay of a probe.
 const PACKETS_AT_ONCE: usize = 64 * 1024;
@@ -95,7 +95,7 @@ async fn write_packets(driver: &ConnectionDriver) -> Result<(), StreamError> {
         driver.mark_used();
         let stream = match &mut stream {
             Some(stream) => stream,
-            none => none.insert(driver.open(StreamKind::Membership).await?),
+            none => none.insert(driver.open(Lane::Packets).await?),
         };
         stream.write(&bytes).await?;
     }

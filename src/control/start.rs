@@ -116,7 +116,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
     let shared = Arc::new(Shared {
         sessions: SessionTable::new(&config),
         mailboxes: Mailboxes::default(),
-        methods: Methods::new(config.max_handlers, config.rpc.max_request_bytes),
+        methods: Methods::new(&config),
         pending_replies: PendingReplies::new(config.rpc.max_pending_calls),
         counters: CallCounters::default(),
         protocol_stats: Mutex::default(),

@@ -9,6 +9,8 @@
 //!
 //! A peer can start many calls, so streams of requests are *strict*: an item may exceed the limit by [`MAX_EXCESS`]. A
 //! larger one is sent only when the handler waits for it, and its node has memory for it.
+//!
+//! A limit never falls. An idle sender returns credit by counting it as sent, so that no limit in flight becomes wrong.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -22,6 +24,9 @@ pub(crate) const MAX_UNASKED: usize = 16 * 1024;
 
 /// Number of bytes by which the items of a strict stream may exceed its limit.
 const MAX_EXCESS: u64 = MAX_UNASKED as u64 + ITEM_OVERHEAD;
+
+/// Least credit that an idle sender returns, in bytes.
+const MIN_RETURNED: u64 = 16 * 1024;
 
 /// Size up to which a window grows, in bytes. It fills 1 Gbit/s at a round trip of 150 ms.
 const MAX_WINDOW: u64 = 32 * 1024 * 1024;
@@ -68,6 +73,14 @@ fn covers(permitted: Option<LargeItem>, number: u64, body: usize) -> bool {
     permitted.is_some_and(|item| item.number == number && item.size >= body as u64)
 }
 
+/// Memory of the reader that an idle sender gives up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Unused {
+    /// A number of bytes.
+    Credit(u64),
+    Permission(LargeItem),
+}
+
 /// The sending side of one stream.
 #[derive(Debug)]
 pub(crate) struct ItemSender {
@@ -79,11 +92,27 @@ pub(crate) struct ItemSender {
     blocked: Option<LargeItem>,
     awaited: Option<LargeItem>,
     has_ended: bool,
+    /// The first limit. The reader has this credit without a budget.
+    initial: u64,
+    /// Values of `sent` and `awaited` at the last [`take_unused`](Self::take_unused).
+    checked: (u64, Option<LargeItem>),
+    withdrawn: Option<LargeItem>,
 }
 
 impl ItemSender {
     pub(crate) fn new(limit: u64) -> Self {
-        Self { limit, max_excess: u64::MAX, sent: 0, items: 0, blocked: None, awaited: None, has_ended: false }
+        Self {
+            limit,
+            max_excess: u64::MAX,
+            sent: 0,
+            items: 0,
+            blocked: None,
+            awaited: None,
+            has_ended: false,
+            initial: limit,
+            checked: (0, None),
+            withdrawn: None,
+        }
     }
 
     pub(crate) fn strict(self) -> Self {
@@ -106,7 +135,28 @@ impl ItemSender {
     /// Returns the next item once, if it is too large to wait only for credit.
     pub(crate) fn take_blocked(&mut self, body: usize) -> Option<LargeItem> {
         let is_new = body > MAX_UNASKED && !self.fits(body) && !covers(self.blocked, self.items, body);
-        is_new.then(|| *self.blocked.insert(LargeItem { number: self.items, size: body as u64 }))
+        // The larger size distinguishes the request from a withdrawn one, in any order of their frames.
+        let withdrawn = self.withdrawn.filter(|item| item.number == self.items);
+        let size = withdrawn.map_or(0, |item| item.size + 1).max(body as u64);
+        is_new.then(|| *self.blocked.insert(LargeItem { number: self.items, size }))
+    }
+
+    /// Gives up a permission or credit that the stream has not needed since the last call.
+    pub(crate) fn take_unused(&mut self) -> Option<Unused> {
+        let (sent, awaited) = std::mem::replace(&mut self.checked, (self.sent, self.awaited));
+        let is_unused = |item: &mut LargeItem| item.number == self.items && Some(*item) == awaited;
+        if let Some(item) = self.blocked.take_if(is_unused) {
+            self.awaited = None;
+            self.withdrawn = Some(item);
+            return Some(Unused::Permission(item));
+        }
+        let spare = self.limit.saturating_sub(self.sent + self.initial);
+        if self.sent - sent >= self.initial || spare < MIN_RETURNED {
+            return None;
+        }
+        self.sent += spare;
+        self.checked.0 = self.sent;
+        Some(Unused::Credit(spare))
     }
 
     /// Returns the number for the next item, or `None` after the end of the stream.
@@ -137,6 +187,10 @@ impl ItemSender {
     /// Notices may overtake each other, so the highest one applies.
     pub(crate) fn on_notice(&mut self, notice: Notice) {
         match notice {
+            Notice::Limit(limit) if self.limit == 0 => {
+                self.initial = limit;
+                self.limit = limit;
+            }
             Notice::Limit(limit) => self.limit = self.limit.max(limit),
             Notice::Awaited(item) => self.awaited = self.awaited.max(Some(item)),
         }
@@ -216,6 +270,44 @@ impl<T, E> ItemReceiver<T, E> {
     pub(crate) fn permit(&mut self, item: LargeItem) -> Notice {
         self.awaited = self.awaited.max(Some(item));
         Notice::Awaited(item)
+    }
+
+    /// Handles the withdrawal of a permission. Returns whether it was the current one.
+    pub(crate) fn on_withdrawn(&mut self, item: LargeItem) -> bool {
+        self.blocked.take_if(|blocked| *blocked == item);
+        self.awaited.take_if(|awaited| *awaited == item).is_some()
+    }
+
+    /// Counts returned credit as read, and shrinks the window, but not below `min_window`. Returns the window, and a
+    /// notice if later items have used up the rest.
+    pub(crate) fn on_credit_returned(
+        &mut self,
+        bytes: u64,
+        min_window: u64,
+    ) -> Result<(u64, Option<Notice>), Violation> {
+        // Only the last item may exceed the limit.
+        if self.received - self.last.map_or(0, |(_, cost)| cost) + bytes >= self.limit {
+            return Err(Violation::CreditExceeded);
+        }
+        self.received += bytes;
+        self.consumed += bytes;
+        self.window = self.limit.saturating_sub(self.consumed).min(self.window).max(min_window);
+        let is_due = self.consumed + self.window / 2 >= self.limit;
+        if is_due {
+            self.limit = self.consumed + self.window;
+        }
+        Ok((self.window, is_due.then_some(Notice::Limit(self.limit))))
+    }
+
+    /// Drops the unread items and all later ones.
+    pub(crate) fn discard(&mut self, end: E) {
+        self.abort(end);
+        self.ready = VecDeque::new();
+    }
+
+    /// Returns whether the stream has ended and all of its items were read.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.ready.is_empty() && self.end.as_ref().is_some_and(|(items, _)| *items == self.next)
     }
 
     /// Accepts an item. Returns whether there is something new to read.
@@ -324,6 +416,11 @@ impl WindowTuner {
     /// Returns the initial and the usual window.
     pub(crate) fn windows(&self) -> (u64, u64) {
         (self.initial, self.usual)
+    }
+
+    /// Excludes returned credit from the measurement.
+    pub(crate) fn on_credit_returned(&mut self, bytes: u64) {
+        self.since.1 += bytes;
     }
 
     pub(crate) fn on_empty(&mut self) {

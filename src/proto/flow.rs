@@ -21,6 +21,7 @@
 //! [RFC 9000, section 4]: https://www.rfc-editor.org/rfc/rfc9000#section-4
 //! [Choudhury and Hahne 1998]: https://doi.org/10.1109/90.664262
 
+mod buffer;
 pub(crate) mod receiver;
 pub(crate) mod sender;
 #[cfg(test)]
@@ -28,6 +29,7 @@ mod tests;
 
 use std::collections::{HashSet, VecDeque};
 
+pub(crate) use self::buffer::Buffer;
 pub(crate) use self::receiver::{CreditPool, FlowReceiver, InboundLimits, ReceivedMessages};
 pub(crate) use self::sender::{AcceptedSend, BlockedSendId, FlowSender, Output, SendRequest, SendResult};
 
@@ -59,6 +61,13 @@ pub(crate) struct CreditLimit {
 /// Whether the peer's credit budgets are exhausted. The report with the greatest `seq` applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CreditScarcity {
+    pub(crate) seq: u64,
+    pub(crate) on: bool,
+}
+
+/// Whether a mailbox fails to keep up with a sender that lacks credit. The report with the greatest `seq` applies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Fullness {
     pub(crate) seq: u64,
     pub(crate) on: bool,
 }

@@ -24,8 +24,8 @@ use crate::id::{ClusterName, NodeId, NodeName, is_relayed, max_generation};
 use crate::identity::{HandshakeRole, HelloKey, ProofInput};
 use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
 use crate::wire::{
-    ACCEPTS_ANNOUNCEMENTS, ACCEPTS_BATCHES, ACCEPTS_MAILBOX_CALLS, ACCEPTS_SHAPES, ACCEPTS_STREAMS, CloseCode, Frame,
-    Hello, MINOR, Mode, NodeFlags, Purpose, WireError,
+    ACCEPTS_ANNOUNCEMENTS, ACCEPTS_BATCHES, ACCEPTS_FLOW_REPORTS, ACCEPTS_MAILBOX_CALLS, ACCEPTS_SHAPES,
+    ACCEPTS_STREAMS, CloseCode, Frame, Hello, MINOR, Mode, NodeFlags, Purpose, WireError, frame_budget_capability,
 };
 
 /// Properties of the TLS connection.
@@ -66,6 +66,8 @@ pub(crate) struct LocalHello {
     pub(crate) flags: NodeFlags,
     pub(crate) initial_window: u32,
     pub(crate) max_flows: u32,
+    /// Memory for the incomplete frames of one session, in bytes.
+    pub(crate) frame_budget: usize,
     /// Use of the connection. The responder repeats the purpose of the dialler.
     pub(crate) purpose: Purpose,
 }
@@ -185,7 +187,8 @@ impl Handshake {
     }
 
     fn hello(&self, counters: SessionCounters) -> Bytes {
-        let LocalHello { id, cluster, max_message, addresses, flags, initial_window, max_flows, purpose } = &self.local;
+        let LocalHello { id, cluster, max_message, addresses, flags, initial_window, max_flows, frame_budget, purpose } =
+            &self.local;
         let input = ProofInput {
             exporter: &self.tls.exporter,
             role: self.role,
@@ -203,7 +206,9 @@ impl Handshake {
                 | ACCEPTS_MAILBOX_CALLS
                 | ACCEPTS_SHAPES
                 | ACCEPTS_STREAMS
-                | ACCEPTS_ANNOUNCEMENTS,
+                | ACCEPTS_ANNOUNCEMENTS
+                | ACCEPTS_FLOW_REPORTS
+                | frame_budget_capability(*frame_budget),
             max_message: *max_message,
             codecs: vec![crate::codec::BINCODE, crate::codec::NAMED],
             cluster: cluster.as_str().to_owned(),
@@ -284,6 +289,7 @@ impl Handshake {
             return Err(CloseCode::PROTOCOL_VIOLATION);
         }
         Ok(VerifiedPeer {
+            frame_budget: hello.frame_budget(),
             id: NodeId::new(hello.name, hello.generation),
             fingerprint: self.tls.peer_id,
             certificate,
@@ -298,6 +304,7 @@ impl Handshake {
             max_message: hello.max_message,
             initial_window: hello.initial_window,
             max_flows: hello.max_mailboxes,
+            accepts_flow_reports: hello.capabilities & ACCEPTS_FLOW_REPORTS != 0,
             accepts_batches: hello.capabilities & ACCEPTS_BATCHES != 0,
             accepts_mailbox_calls: hello.capabilities & ACCEPTS_MAILBOX_CALLS != 0,
             accepts_shapes: hello.capabilities & ACCEPTS_SHAPES != 0,
@@ -768,6 +775,7 @@ mod tests {
             flags: NodeFlags::default(),
             initial_window: 100,
             max_flows: 7,
+            frame_budget: 1 << 20,
             purpose: Purpose::Session,
         }
     }

@@ -22,6 +22,8 @@ pub(crate) struct VerifiedPeer {
     pub(crate) max_message: u32,
     pub(crate) initial_window: u32,
     pub(crate) max_flows: u32,
+    /// Memory for the incomplete frames of one session, in bytes.
+    pub(crate) frame_budget: usize,
     pub(crate) accepts_batches: bool,
     pub(crate) accepts_mailbox_calls: bool,
     /// Whether the peer accepts the shapes of types.
@@ -30,6 +32,7 @@ pub(crate) struct VerifiedPeer {
     pub(crate) accepts_named: bool,
     /// Whether the peer accepts streamed requests, and a QUIC stream for each streaming call.
     pub(crate) accepts_streams: bool,
+    pub(crate) accepts_flow_reports: bool,
     /// Whether the peer accepts the service frames of large clusters.
     pub(crate) accepts_announcements: bool,
     /// Address of this node as seen by the peer.

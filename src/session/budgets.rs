@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 
 use crate::budget::MemoryBudget;
 use crate::config::Config;
+use crate::config::budgets::{FRAME_OVERHEAD, Pool};
 use crate::id::Source;
 use crate::proto::flow::CreditPool;
 use crate::proto::sessions::SessionId;
-use crate::session::calls::budgets::StreamBudgets;
 use crate::transport::connection::WindowMemory;
 use crate::wire::{MAX_DECLARATION, MAX_OVERHEAD};
 
@@ -17,46 +17,69 @@ use crate::wire::{MAX_DECLARATION, MAX_OVERHEAD};
 /// a member can use any number of names.
 pub(crate) const BUDGET_STEP: usize = 1024 * 1024;
 
-/// Memory that all sessions of a node share.
+const _: () = assert!(MAX_OVERHEAD <= FRAME_OVERHEAD);
+
+/// Memory that all sessions of a node share. [`Pool`] describes each budget.
 #[derive(Debug)]
 pub(crate) struct NodeBudgets {
-    /// Credit for windows beyond the first one of each flow. Locked after the inbox of a session.
+    /// Credit of mailboxes beyond their initial windows. Locked after the inbox of a session.
     pub(crate) credit: Mutex<CreditPool>,
-    /// Incomplete large frames.
+    pub(crate) stream_windows: Arc<MemoryBudget>,
+    pub(crate) large_stream_windows: Arc<MemoryBudget>,
+    pub(crate) large_requests: Arc<MemoryBudget>,
+    pub(crate) readers: Arc<MemoryBudget>,
     pub(crate) large_frames: Arc<MemoryBudget>,
-    /// Incomplete small frames, and the received bytes of large frames that wait for memory.
     pub(crate) small_frames: Arc<MemoryBudget>,
-    /// Data that QUIC buffers for streams that wait for memory or for the node task. It is separate, because otherwise a frame could
-    /// wait for memory that it holds itself.
     pub(crate) unread: Arc<MemoryBudget>,
-    /// Receive window of a stream, in bytes.
-    pub(crate) stream_window: u32,
-    /// Schemas and methods that peers have declared.
-    pub(crate) schemas: Arc<MemoryBudget>,
-    /// Service frames that peers have not read.
-    pub(crate) services: Arc<MemoryBudget>,
-    pub(crate) streams: StreamBudgets,
-    /// Receive windows of all connections.
     pub(crate) windows: Arc<MemoryBudget>,
-    /// Unacknowledged data of all connections.
     sent: Arc<MemoryBudget>,
+    pub(crate) schemas: Arc<MemoryBudget>,
+    pub(crate) services: Arc<MemoryBudget>,
+    /// Receive window of a QUIC stream, in bytes.
+    pub(crate) stream_window: u32,
 }
 
 impl NodeBudgets {
     pub(crate) fn new(config: &Config) -> Arc<Self> {
-        let (total, max_frame) = (config.flow_control.large_message_budget, config.max_message_size + MAX_OVERHEAD);
+        let max_frame = config.max_message_size + MAX_OVERHEAD;
+        let credit = |pool| config.pool_size(pool) as u64;
+        let budget = |pool, largest| MemoryBudget::new(config.pool_size(pool), largest);
         Arc::new(Self {
-            credit: Mutex::new(CreditPool::new(config.flow_control.window_budget as u64, total as u64)),
-            large_frames: MemoryBudget::new(total, max_frame),
-            small_frames: MemoryBudget::new(total, BUDGET_STEP),
-            unread: MemoryBudget::new(total, max_frame.min(config.quic.stream_window as usize)),
+            credit: Mutex::new(CreditPool::new(credit(Pool::MailboxWindows), credit(Pool::LargeMessages))),
+            stream_windows: budget(Pool::StreamWindows, 0),
+            large_stream_windows: budget(Pool::LargeStreamWindows, 0),
+            large_requests: budget(Pool::LargeRequests, config.max_message_size),
+            readers: budget(Pool::StreamReaders, 0),
+            large_frames: budget(Pool::LargeFrames, max_frame),
+            small_frames: budget(Pool::SmallFrames, BUDGET_STEP),
+            unread: budget(Pool::WaitingData, max_frame.min(config.quic.stream_window as usize)),
+            windows: budget(Pool::ReceiveWindows, 0),
+            sent: budget(Pool::SentData, 0),
+            schemas: budget(Pool::Declarations, MAX_DECLARATION),
+            services: budget(Pool::DirectoryFrames, BUDGET_STEP),
             stream_window: config.quic.stream_window,
-            schemas: MemoryBudget::new(total, MAX_DECLARATION),
-            services: MemoryBudget::new(total, BUDGET_STEP),
-            streams: StreamBudgets::new(config),
-            windows: MemoryBudget::new(total, 0),
-            sent: MemoryBudget::new(total, 0),
         })
+    }
+
+    /// Returns the bytes that are taken from a pool.
+    #[cfg(feature = "pieces")]
+    pub(crate) fn used(&self, pool: Pool) -> usize {
+        let (windows, large_messages) = crate::sync::lock(&self.credit).granted();
+        match pool {
+            Pool::MailboxWindows => windows as usize,
+            Pool::LargeMessages => large_messages as usize,
+            Pool::StreamWindows => self.stream_windows.used(),
+            Pool::LargeStreamWindows => self.large_stream_windows.used(),
+            Pool::LargeRequests => self.large_requests.used(),
+            Pool::StreamReaders => self.readers.used(),
+            Pool::LargeFrames => self.large_frames.used(),
+            Pool::SmallFrames => self.small_frames.used(),
+            Pool::WaitingData => self.unread.used(),
+            Pool::ReceiveWindows => self.windows.used(),
+            Pool::SentData => self.sent.used(),
+            Pool::Declarations => self.schemas.used(),
+            Pool::DirectoryFrames => self.services.used(),
+        }
     }
 
     /// Returns the memory for a new connection to this address.

@@ -10,12 +10,13 @@
 //! The three parts are plain values. [`Calls`] locks one at a time. The queue shares its lock with the outbox. The
 //! [items] of a streaming call bypass it: they have a lock, credit and a QUIC stream of their own.
 
-pub(crate) mod budgets;
 pub(crate) mod buffer;
 pub(crate) mod incoming;
+mod item_frames;
 pub(crate) mod items;
 pub(crate) mod outgoing;
 pub(super) mod queue;
+pub(crate) mod readers;
 pub(crate) mod streams;
 
 use std::collections::HashMap;
@@ -30,13 +31,14 @@ use tokio::sync::{Semaphore, oneshot};
 
 use self::buffer::{CallBuffers, Reservation, Size};
 use self::incoming::{IncomingCalls, ServedId};
-use self::items::{CallEnd, CallKind, CalleeItems, CallerItems, Item, NewStream, ReceivedItems, SentItems};
+use self::items::{CallEnd, CallKind, CalleeItems, CallerItems, NewStream, SentItems};
 use self::outgoing::{CallOutcome, CompletedCall, OutgoingCalls, PendingCall, RequestError};
+use crate::budget::gate::Gate;
 use crate::config::Config;
 use crate::event_log::target;
-use crate::proto::calls::{LargeItem, Notice, Violation};
+use crate::proto::calls::Violation;
 use crate::session::Session;
-use crate::session::handlers::{CallState, HandlerLimits};
+use crate::session::handlers::{CallState, Class, HandlerLimits};
 use crate::session::lane::{Direction, Lane, Large, LargeFrame};
 use crate::session::schemas::{MAX_CALL_SCHEMAS, PeerSchemas, SentSchemas, TypeInfo, Usage};
 use crate::session::traffic::{BlockedMeter, MessageStats};
@@ -55,9 +57,9 @@ const MAX_UNREAD_REPORTS: usize = 1 << 20;
 /// The same limit for all frames without a body. It leaves 200 bytes for each of the default `rpc.max_pending_calls`.
 const MAX_UNREAD_HEADERS: usize = 4 * MAX_UNREAD_REPORTS;
 
-/// Maximum number of batches of items that wait for QUIC in one session. A stream has at most two, so 64 streams can be
-/// blocked before others wait. Full batches then take as much memory as the default `quic.send_window`.
-const MAX_BATCHES: usize = 128;
+/// Maximum number of full batches of items that wait for QUIC in one session. A stream has at most two. Further streams
+/// have one short batch each.
+pub(crate) const MAX_BATCHES: usize = 128;
 
 /// Encoded value with its type.
 #[derive(Clone, Debug)]
@@ -92,6 +94,8 @@ pub(super) struct SessionCalls {
     rejections: AtomicUsize,
     pub(super) buffers: CallBuffers,
     pub(super) batches: Arc<Semaphore>,
+    /// Orders the streamed requests of the peer that wait for memory.
+    large_requests: Gate,
     pub(super) received: Totals,
     /// Items on streams of their own. The outbox counts other frames.
     pub(super) sent_items: Totals,
@@ -128,17 +132,18 @@ impl SessionCalls {
             rejections: AtomicUsize::new(0),
             buffers: CallBuffers::new(config, blocked_meter),
             batches: Arc::new(Semaphore::new(MAX_BATCHES)),
+            large_requests: Gate::new(0),
             received: Totals::default(),
             sent_items: Totals::default(),
-            handlers: HandlerLimits::new(config.rpc.max_handlers_per_peer, config.rpc.max_request_bytes_per_peer),
+            handlers: HandlerLimits::of_peer(config),
             max_calls: config.rpc.max_pending_calls,
         }
     }
 
-    /// Records that frames of a [`Lane::Calls`] have been passed to QUIC.
-    pub(super) fn written(&self, cost: u64) {
+    /// Records that frames of a lane have been passed to QUIC.
+    pub(super) fn written(&self, lane: Lane, cost: u64) {
         self.rejections.store(0, Ordering::Relaxed);
-        self.buffers.release(Size::Small, cost);
+        self.buffers.release(self.buffers.size_of_lane(lane), cost);
     }
 
     pub(super) fn open(&self) -> usize {
@@ -238,9 +243,9 @@ impl<'a> Calls<'a> {
         lock(&self.state.outgoing).waiting.len()
     }
 
-    /// Returns the number of outgoing streaming calls, in linear time.
+    /// Returns the number of outgoing streaming calls.
     pub(crate) fn streams(self) -> usize {
-        lock(&self.state.outgoing).waiting.values().filter(|call| matches!(call, PendingCall::Items(_))).count()
+        lock(&self.state.outgoing).streams
     }
 
     #[cfg(all(test, feature = "sim"))]
@@ -259,13 +264,13 @@ impl<'a> Calls<'a> {
     fn push_small(
         self,
         key: u64,
-        cost: u64,
+        room: Option<Reservation>,
         value: Option<(Direction, usize)>,
         put: impl FnOnce(&mut SentSchemas, &mut Vec<u8>),
     ) -> Result<(), RequestError> {
         let request = matches!(value, Some((Direction::Request, _))).then_some(key);
         self.session.with_call_queue(value, |queue, connection| {
-            let lane = queue.lane_of(key);
+            let lane = queue.lane_of(key, room.as_ref().map_or(Size::Short, |room| room.size));
             let announce = || match connection {
                 Some(connection) if request.is_some() || !connection.defer(lane) => {
                     connection.signal(Lane::Calls(lane));
@@ -273,30 +278,30 @@ impl<'a> Calls<'a> {
                 }
                 _ => false,
             };
-            queue.push(lane, cost, request, put, announce);
+            queue.push(lane, room.map_or(0, Reservation::into_cost), request, put, announce);
         })
     }
 
     /// Queues a frame without a body, which takes no buffer space and cannot be dropped. Closes the connection if the
     /// peer leaves far more of them unread than its open calls explain.
     pub(crate) fn push_header(self, key: u64, head: &CallHeader) {
-        if self.unread_headers(key) > self.state.buffers.capacity(Size::Small) + MAX_UNREAD_HEADERS
+        if self.unread_headers(key) > self.state.buffers.capacity(Size::Short) + MAX_UNREAD_HEADERS
             && let Some(connection) = self.session.connection()
         {
             return connection.close(CloseCode::LIMIT_REACHED);
         }
-        let _ = self.push_small(key, 0, None, |_, out| head.put(out, 0));
+        let _ = self.push_small(key, None, None, |_, out| head.put(out, 0));
     }
 
     fn unread_headers(self, key: u64) -> usize {
         let queue = &lock(&self.session.sending).calls;
-        queue.unmetered(queue.lane_of(key))
+        queue.unmetered(queue.lane_of(key, Size::Short))
     }
 
     /// Queues a frame with a body.
     fn push(
         self,
-        Reservation { size, cost }: Reservation,
+        room: Reservation,
         key: u64,
         usage: Usage<'_>,
         EncodedValue { kind, body, .. }: &EncodedValue,
@@ -305,9 +310,9 @@ impl<'a> Calls<'a> {
     ) -> Result<Written, RequestError> {
         let (direction, len) = (usage.direction(), body.len());
         let (on_written, written) =
-            (size == Size::Large && delivery == Delivery::Revocable).then(oneshot::channel).unzip();
-        let pushed = match size {
-            Size::Small => self.push_small(key, cost, Some((direction, len)), |schemas, out| {
+            (room.size == Size::Large && delivery == Delivery::Revocable).then(oneshot::channel).unzip();
+        let pushed = match room.size {
+            Size::Short | Size::Medium => self.push_small(key, Some(room), Some((direction, len)), |schemas, out| {
                 head(schemas.refer(usage, kind)).put(out, len);
                 out.extend_from_slice(body);
             }),
@@ -319,17 +324,17 @@ impl<'a> Calls<'a> {
                     bytes.extend(queue.schemas.declaration(items));
                 }
                 head.put(&mut bytes, len);
-                let frame = LargeFrame { head: bytes, body: body.clone(), cost, on_written };
+                let frame = LargeFrame { head: bytes, body: body.clone(), cost: room.into_cost(), on_written };
                 queue.push_large(frame, (direction == Direction::Request).then_some(key));
                 connection.inspect(|connection| connection.signal(Lane::Large(Large::Call)));
             }),
         };
-        pushed.inspect_err(|_| self.state.buffers.release(size, cost)).map(|()| written)
+        pushed.map(|()| written)
     }
 
     /// Queues a rejection, or a report on calls to mailboxes. Returns false if the peer has left too many unread.
     pub(super) fn push_report(self, key: u64, head: &CallHeader) -> bool {
-        let has_room = self.unread_headers(key) < self.state.buffers.capacity(Size::Small) + MAX_UNREAD_REPORTS;
+        let has_room = self.unread_headers(key) < self.state.buffers.capacity(Size::Short) + MAX_UNREAD_REPORTS;
         if has_room {
             self.push_header(key, head);
         }
@@ -345,11 +350,10 @@ impl<'a> Calls<'a> {
         is_wanted: impl FnOnce() -> bool,
         head: impl FnOnce(CallSchemaRef) -> CallHeader,
     ) -> bool {
-        let Some(Reservation { size, cost }) = self.state.buffers.try_reserve(0) else { return false };
-        debug_assert_eq!(size, Size::Small);
+        let Some(room) = self.state.buffers.try_reserve(0) else { return false };
         let put = |schemas: &mut SentSchemas, out: &mut _| head(schemas.refer(Usage::Response, expected)).put(out, 0);
-        if !is_wanted() || self.push_small(key, cost, None, put).is_err() {
-            self.state.buffers.release(Size::Small, cost);
+        if is_wanted() {
+            let _ = self.push_small(key, Some(room), None, put);
         }
         true
     }
@@ -375,8 +379,10 @@ impl<'a> Calls<'a> {
         items: &CallerItems,
     ) -> Result<(u64, Written), RequestError> {
         if items.kind.streams_requests() && !self.session.accepts_streams {
-            self.state.buffers.release(room.size, room.cost);
             return Err(RequestError::Unsupported);
+        }
+        if items.kind.streams_responses() && !items.responses.try_reserve(&self.session.readers) {
+            return Err(RequestError::Overloaded);
         }
         let mode = match items.kind.streams_responses() {
             true => ResponseMode::Stream { limit: items.responses.limit() },
@@ -387,6 +393,7 @@ impl<'a> Calls<'a> {
 
     pub(crate) fn cast(self, room: Reservation, request: OutgoingRequest<'_>) -> Result<(), RequestError> {
         let id = lock(&self.state.outgoing).next_id();
+        self.state.buffers.count_as_one(room.size);
         self.push_request(room, id, request, ResponseMode::None).map(drop)
     }
 
@@ -397,15 +404,13 @@ impl<'a> Calls<'a> {
         request: OutgoingRequest<'_>,
         mode: ResponseMode,
     ) -> Result<(u64, Written), RequestError> {
+        let is_exempt = Class::of(request.method, false) == Class::System;
+        let max_calls = if is_exempt { usize::MAX } else { self.state.max_calls };
         let mut outgoing = lock(&self.state.outgoing);
         // Counted under the lock, so that the call cannot end first.
-        let id =
-            outgoing.start(call, self.state.max_calls).inspect(|_| _ = self.state.open.fetch_add(1, Ordering::AcqRel));
+        let id = outgoing.start(call, max_calls).inspect(|_| _ = self.state.open.fetch_add(1, Ordering::AcqRel));
         drop(outgoing);
-        let id = id.map_err(|error| {
-            self.state.buffers.release(room.size, room.cost);
-            if self.session.is_closing() { RequestError::SessionEnded } else { error }
-        })?;
+        let id = id.map_err(|error| if self.session.is_closing() { RequestError::SessionEnded } else { error })?;
         let written = self.push_request(room, id, request, mode).inspect_err(|_| _ = self.forget(id))?;
         Ok((id, written))
     }
@@ -428,7 +433,7 @@ impl<'a> Calls<'a> {
 
     /// Removes an outgoing call. Returns whether it was still open.
     pub(crate) fn forget(self, id: u64) -> bool {
-        let call = lock(&self.state.outgoing).waiting.remove(&id);
+        let call = lock(&self.state.outgoing).remove(id);
         if let Some(PendingCall::Items(items)) = &call {
             items.stop_requests();
         }
@@ -443,10 +448,12 @@ impl<'a> Calls<'a> {
             return false;
         }
         let mut sending = lock(&self.session.sending);
-        let (small, large) = (sending.calls.withdraw(id), sending.calls.withdraw_large(id));
+        let withdraw = |size| Some((size, sending.calls.withdraw(id, size)?));
+        let small = [Size::Short, Size::Medium].into_iter().find_map(withdraw);
+        let large = sending.calls.withdraw_large(id);
         drop(sending);
         match (small, &large) {
-            (Some(cost), _) => self.state.buffers.release(Size::Small, cost),
+            (Some((size, cost)), _) => self.state.buffers.release(size, cost),
             (None, Some(frame)) => self.state.buffers.release(Size::Large, frame.cost),
             (None, None) => self.push_header(id, &CallHeader::Cancel { id }),
         }
@@ -466,8 +473,8 @@ impl<'a> Calls<'a> {
     /// Passes items to the connection, which opens a stream for them.
     fn push_stream(self, stream: NewStream) {
         let _ = self.session.with_call_queue(None, |queue, connection| {
-            // Each entry has a batch until its call is cancelled, so this bounds the queue if the peer allows no stream.
-            if queue.streams.len() >= 2 * MAX_BATCHES {
+            // Cancelled calls must not fill the queue if the peer allows no stream.
+            if queue.streams.len() >= 2 * self.open().max(MAX_BATCHES) {
                 queue.streams.retain(|stream| !stream.items.is_aborted());
             }
             queue.streams.push_back(stream);
@@ -484,7 +491,6 @@ impl<'a> Calls<'a> {
     async fn push_shared_item(self, id: u64, items: &SentItems, value: EncodedValue) -> bool {
         let Some(room) = self.state.buffers.reserve(value.body.len()).await else { return false };
         let Some(number) = items.number(value.body.len()) else {
-            self.state.buffers.release(room.size, room.cost);
             return false;
         };
         let head = |signature| CallHeader::StreamItem { id, number, signature };
@@ -618,50 +624,6 @@ impl<'a> Calls<'a> {
             },
         };
         handled.map(|()| true).map_err(|violation| self.on_violation(violation))
-    }
-
-    /// Handles a streamed request or response. Returns false if its call has ended.
-    pub(crate) fn on_item(self, direction: Direction, id: u64, number: u64, item: Item) -> Result<bool, CloseCode> {
-        let items = match direction {
-            Direction::Request => self.requests_of(id),
-            Direction::Response => match lock(&self.state.outgoing).items(id)? {
-                Some(call) if !call.kind.streams_responses() => return Err(CloseCode::PROTOCOL_VIOLATION),
-                call => call.map(|call| call.responses),
-            },
-        };
-        let Some(items) = items else { return Ok(false) };
-        items.arrived(number, item).map(|()| true).map_err(|violation| self.on_violation(violation))
-    }
-
-    fn requests_of(self, id: u64) -> Option<Arc<ReceivedItems>> {
-        lock(&self.state.incoming).running.get(&id)?.items.requests.clone()
-    }
-
-    pub(crate) fn on_request_end(self, id: u64, items: u64) -> Result<(), CloseCode> {
-        let Some(requests) = self.requests_of(id) else { return Ok(()) };
-        requests.finish(items, CallEnd::Status(CallStatus::Ok)).map_err(|violation| self.on_violation(violation))
-    }
-
-    pub(crate) fn on_request_blocked(self, id: u64, item: LargeItem) {
-        self.requests_of(id).inspect(|requests| requests.on_blocked(item));
-    }
-
-    /// Handles a notice about the items that this node sends in a direction.
-    pub(crate) fn on_notice(self, direction: Direction, id: u64, notice: Notice) -> Result<(), CloseCode> {
-        let items = match direction {
-            Direction::Request => lock(&self.state.outgoing).items(id)?.and_then(|call| call.requests),
-            Direction::Response => {
-                lock(&self.state.incoming).running.get(&id).and_then(|call| call.items.responses.clone())
-            }
-        };
-        items.inspect(|items| items.on_notice(notice));
-        Ok(())
-    }
-
-    pub(crate) fn on_stop_requests(self, id: u64) -> Result<(), CloseCode> {
-        let call = lock(&self.state.outgoing).items(id)?;
-        call.inspect(CallerItems::stop_requests);
-        Ok(())
     }
 
     fn on_violation(self, violation: Violation) -> CloseCode {

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::config::Config;
 use crate::id::NodeId;
 use crate::trace::TraceContext;
 
@@ -74,47 +75,92 @@ impl LazyNotify {
     }
 }
 
-/// Number of running handlers and memory of their requests, with their limits, for a node or for one peer.
+/// Calls that share their limits. Open streams and slow calls thus take nothing from the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Class {
+    Unary,
+    Streaming,
+    /// Methods of this library and its companion crates: inspection, management and served stores.
+    System,
+}
+
+impl Class {
+    pub(crate) fn of(method: &str, is_streaming: bool) -> Self {
+        match is_streaming {
+            _ if method.starts_with("distribute.") => Self::System,
+            true => Self::Streaming,
+            false => Self::Unary,
+        }
+    }
+}
+
+/// Number of running handlers of one [`Class`] and memory of their requests, with their limits.
 #[derive(Debug)]
-pub(crate) struct HandlerLimits {
+struct Load {
     handlers: AtomicUsize,
     max_handlers: usize,
-    pub(crate) bytes: AtomicUsize,
+    bytes: AtomicUsize,
     max_bytes: usize,
+}
+
+/// Running handlers of a node or for one peer.
+#[derive(Debug)]
+pub(crate) struct HandlerLimits {
+    /// Indexed by [`Class`].
+    loads: [Load; 3],
     idle: LazyNotify,
 }
 
 impl HandlerLimits {
-    pub(crate) fn new(max_handlers: usize, max_bytes: usize) -> Self {
-        Self {
-            handlers: AtomicUsize::new(0),
-            max_handlers,
-            bytes: AtomicUsize::new(0),
-            max_bytes,
-            idle: LazyNotify::default(),
-        }
+    pub(crate) fn of_node(config: &Config) -> Self {
+        Self::new(config, config.max_streams(), |config| (config.max_handlers, config.rpc.max_request_bytes))
+    }
+
+    pub(crate) fn of_peer(config: &Config) -> Self {
+        let limits = |config: &Config| (config.rpc.max_handlers_per_peer, config.rpc.max_request_bytes_per_peer);
+        Self::new(config, config.max_streams_per_peer(), limits)
+    }
+
+    /// `limits` returns the maximum number of unary handlers, and of the bytes of their requests.
+    fn new(config: &Config, max_streams: usize, limits: fn(&Config) -> (usize, usize)) -> Self {
+        let (handlers, bytes) = limits(config);
+        let (default_handlers, _) = limits(&Config::default());
+        let load = |max_handlers| Load { handlers: 0.into(), max_handlers, bytes: 0.into(), max_bytes: bytes };
+        Self { loads: [handlers, max_streams, handlers.max(default_handlers)].map(load), idle: LazyNotify::default() }
     }
 
     pub(crate) fn handlers(&self) -> usize {
-        self.handlers.load(Ordering::SeqCst)
+        self.loads.iter().map(|load| load.handlers.load(Ordering::SeqCst)).sum()
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.loads.iter().map(|load| load.bytes.load(Ordering::Acquire)).sum()
+    }
+
+    /// Returns the number of handlers of a class, and the memory of their requests in bytes.
+    pub(crate) fn load_of(&self, class: Class) -> (usize, usize) {
+        let load = &self.loads[class as usize];
+        (load.handlers.load(Ordering::Relaxed), load.bytes.load(Ordering::Relaxed))
     }
 
     /// Reserves a handler and memory for its request. Returns false at a limit. A single request is accepted regardless
     /// of its size.
-    pub(crate) fn take(&self, bytes: usize) -> bool {
-        let handlers = self.handlers.fetch_add(1, Ordering::SeqCst);
-        let before = self.bytes.fetch_add(bytes, Ordering::AcqRel);
-        let has_room = before == 0 || before + bytes <= self.max_bytes;
-        if handlers < self.max_handlers && has_room {
+    pub(crate) fn take(&self, class: Class, bytes: usize) -> bool {
+        let load = &self.loads[class as usize];
+        let handlers = load.handlers.fetch_add(1, Ordering::SeqCst);
+        let before = load.bytes.fetch_add(bytes, Ordering::AcqRel);
+        let has_room = before == 0 || before + bytes <= load.max_bytes;
+        if handlers < load.max_handlers && has_room {
             return true;
         }
-        self.give(bytes);
+        self.give(class, bytes);
         false
     }
 
-    pub(crate) fn give(&self, bytes: usize) {
-        self.bytes.fetch_sub(bytes, Ordering::AcqRel);
-        if self.handlers.fetch_sub(1, Ordering::SeqCst) == 1 {
+    pub(crate) fn give(&self, class: Class, bytes: usize) {
+        let load = &self.loads[class as usize];
+        load.bytes.fetch_sub(bytes, Ordering::AcqRel);
+        if load.handlers.fetch_sub(1, Ordering::SeqCst) == 1 {
             self.idle.notify();
         }
     }

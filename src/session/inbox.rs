@@ -24,7 +24,7 @@ pub(crate) struct Inbox {
     pub(crate) schemas: Vec<Option<Arc<Schema>>>,
     pub(crate) ready: Vec<MessageBatch>,
     /// Budget for messages that wait for an earlier one.
-    pub(super) early_memory: Vec<MemoryShare>,
+    pub(super) early_memory: MemoryShare,
     /// Down notifications that wait for earlier messages. The key is the mailbox and the message number that must be
     /// next in its flow, or already passed.
     deferred_downs: BTreeMap<(u64, u64), Vec<(MonitorId, DownReason)>>,
@@ -42,7 +42,7 @@ pub(crate) enum Gap {
 }
 
 impl Inbox {
-    pub(crate) fn new(id: SessionId, config: &Config) -> Self {
+    pub(crate) fn new(id: SessionId, config: &Config, early_memory: MemoryShare) -> Self {
         let limits = InboundLimits {
             window: config.flow_control.initial_window as u64,
             max_window: config.flow_control.max_window as u64,
@@ -57,7 +57,7 @@ impl Inbox {
             undeliverable: 0,
             schemas: Vec::new(),
             ready: Vec::new(),
-            early_memory: Vec::new(),
+            early_memory,
             deferred_downs: BTreeMap::new(),
             gap_at: None,
             has_ended: false,
@@ -141,7 +141,7 @@ impl Inbox {
     /// Ends the delivery of messages. Returns the deferred down notifications.
     pub(crate) fn end(&mut self) -> Vec<(MonitorId, DownReason)> {
         self.has_ended = true;
-        self.early_memory.clear();
+        self.early_memory.shrink_to(0);
         std::mem::take(&mut self.deferred_downs).into_values().flatten().collect()
     }
 }

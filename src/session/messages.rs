@@ -11,9 +11,11 @@ use crate::session::Session;
 use crate::session::batch::MessageBatch;
 use crate::session::blocked::{BlockedSend, SendOutcome, SendRejection};
 use crate::session::budgets::{BUDGET_STEP, PoolChange};
+use crate::session::control_frames::ControlFrames;
 use crate::session::inbox::Inbox;
 use crate::session::mailbox_calls::OutgoingCall;
-use crate::session::outbox::{Body, BroadcastResult, ControlFrames, OutgoingMessage, Sent, StartedWait};
+use crate::session::outbox::broadcast::BroadcastResult;
+use crate::session::outbox::{Body, OutgoingMessage, Sent, StartedWait};
 use crate::sync::lock;
 use crate::wire::{CloseCode, DecodeFailure, Schema, TraceContext};
 
@@ -54,16 +56,25 @@ impl Messages<'_> {
         }
         let mut limits = Vec::new();
         let mut pool = lock(&self.0.budgets.credit);
+        let was_watching = inbox.flows.watched() > 0;
         let result = change(&mut inbox.flows, &mut pool, &mut limits);
+        if !was_watching && inbox.flows.watched() > 0 {
+            self.0.watching.notify_waiters();
+        }
+        let mut reports = inbox.flows.take_fullness_reports();
+        if !self.0.accepts_flow_reports {
+            reports.clear();
+        }
         let scarcity = inbox.flows.take_scarcity_report(&mut pool);
         let reclaims = inbox.flows.take_reclaim_request();
         let change = PoolChange::of(&mut pool);
         drop(pool);
         drop(inbox);
-        if !limits.is_empty() || scarcity.is_some() || reclaims {
+        if !limits.is_empty() || scarcity.is_some() || reclaims || !reports.is_empty() {
             self.push_control(|control| {
                 control.add_credit(&limits);
                 control.add_scarcity(scarcity);
+                control.add_fullness(&reports);
                 if reclaims {
                     control.reclaim_idle_credit();
                 }
@@ -120,7 +131,7 @@ impl Messages<'_> {
         body: &Bytes,
         stream: u64,
     ) -> BroadcastResult {
-        self.0.with_outbox(|outbox| outbox.broadcast(mailboxes, schema, trace, body, stream, self.0.max_message))
+        self.0.with_outbox(|outbox| outbox.broadcast(mailboxes, schema, trace, body, stream))
     }
 
     /// Cancels a blocked send. Returns false if the message has already been accepted or rejected.
@@ -175,7 +186,7 @@ impl Messages<'_> {
     /// Reserves memory for messages that wait for an earlier one.
     pub(crate) fn reserve_for_reordered(self, inbox: &mut Inbox) -> Result<(), CloseCode> {
         let bytes = inbox.flows.reordered() as usize;
-        let has_room = self.0.budgets.small_frames.cover(&mut inbox.early_memory, self.0.source, bytes, BUDGET_STEP);
+        let has_room = inbox.early_memory.try_resize(bytes - bytes % BUDGET_STEP);
         if has_room { Ok(()) } else { Err(CloseCode::LIMIT_REACHED) }
     }
 
@@ -214,6 +225,42 @@ impl Messages<'_> {
             Some(Ok(true)) => self.refuse_mailboxes(&[mailbox]),
             Some(Err(violation)) => Err(self.on_flow_violation(violation)),
         }
+    }
+
+    /// Handles the request of a sender that has accepted messages without credit. `is_open` returns whether the
+    /// mailbox exists.
+    pub(crate) fn on_promised(
+        self,
+        mailbox: u64,
+        limit: u64,
+        is_closing: bool,
+        is_open: impl FnOnce(&FlowReceiver<MessageBatch>) -> bool,
+    ) -> Result<(), CloseCode> {
+        let is_refused = self.with_flows(|flows, pool, limits| {
+            if is_open(flows) {
+                limits.extend(flows.on_promised(mailbox, limit, is_closing, pool));
+            }
+            is_closing && limits.is_empty()
+        });
+        if is_refused == Some(true) { self.refuse_mailboxes(&[mailbox]) } else { Ok(()) }
+    }
+
+    /// Waits until mailboxes need [`check_mailboxes`](Self::check_mailboxes), and returns their number.
+    pub(crate) async fn watched(self) -> usize {
+        loop {
+            // Created before the check, so that no notification is missed.
+            let started = self.0.watching.notified();
+            let watched = lock(&self.0.inbox).flows.watched();
+            if watched > 0 {
+                return watched;
+            }
+            started.await;
+        }
+    }
+
+    /// See [`FlowReceiver::check_mailboxes`].
+    pub(crate) fn check_mailboxes(self, is_awaited: impl Fn(u64) -> bool) {
+        self.with_flows(|flows, pool, limits| flows.check_mailboxes(is_awaited, pool, limits));
     }
 
     pub(crate) fn on_credit_returned(self, mailbox: u64, seq: u64, limit: u64) -> Result<(), CloseCode> {

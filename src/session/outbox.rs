@@ -1,21 +1,27 @@
 //! Messages, service frames and control frames that are not written yet, with the flow control of the messages.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+pub(crate) mod broadcast;
+pub(crate) mod held;
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use self::held::{Charge, HeldBroadcast, HeldMemory, Released};
 use crate::budget::MemoryShare;
 use crate::buffers;
 use crate::config::Config;
 use crate::proto::flow::{
-    self, AcceptedSend, BlockedSendId, CreditLimit, CreditScarcity, FlowSender, MESSAGE_OVERHEAD, SendRequest,
+    self, AcceptedSend, BlockedSendId, Buffer, CreditLimit, CreditScarcity, FlowSender, MESSAGE_OVERHEAD, SendRequest,
     SendResult,
 };
 use crate::proto::peer::VerifiedPeer;
 use crate::session::blocked::{BlockedSends, SendRejection, refuse_all};
+use crate::session::budgets::BUDGET_STEP;
+use crate::session::control_frames::ControlFrames;
 use crate::session::lane::{BUFFER_KEPT, Lane, Large, LargeFrame, move_frames};
 use crate::session::mailbox_calls::OutgoingCall;
 use crate::session::traffic::MessageStats;
@@ -23,18 +29,11 @@ use crate::wire::batch::{MAX_BATCH_SIZE, MessageWriter};
 use crate::wire::services::monitor::{DeliveryPoint, MAX_DELIVERY_POINTS};
 use crate::wire::services::{MonitorFrame, ServiceFrame, put_numbered};
 use crate::wire::{
-    BroadcastHeader, CloseCode, ControlFrame, DecodeFailure, MAX_BROADCAST_RECIPIENTS, MAX_OVERHEAD,
-    MAX_RECIPIENT_SIZE, MessageHeader, Schema, TraceContext, put_call_message_head, put_message_head, put_schema,
+    ControlFrame, MessageHeader, Schema, TraceContext, put_call_message_head, put_message_head, put_schema,
 };
 
 /// Maximum number of schemas that each side may declare in one session.
 pub(crate) const MAX_SCHEMAS: u64 = 4096;
-
-/// Maximum number of broadcast frames without an ack from the peer.
-pub(crate) const MAX_PENDING_BROADCASTS: usize = 16 * 1024;
-
-/// Upper bound for the header of a broadcast frame without its recipients, in bytes.
-const MAX_BROADCAST_HEADER: usize = 128;
 
 /// Limit on queued service frames, in bytes. One more frame may exceed it. A peer that requests more responses than it
 /// reads ends its session.
@@ -111,6 +110,16 @@ struct QueuedMessage {
     trace: Option<TraceContext>,
     body: Bytes,
     call: Option<Box<OutgoingCall>>,
+    /// Present if the message is [held], and no sender waits for it.
+    charge: Option<Charge>,
+    broadcast: Option<Arc<HeldBroadcast>>,
+    is_promised: bool,
+}
+
+impl QueuedMessage {
+    fn new(schema: u64, trace: Option<TraceContext>, body: Bytes) -> Self {
+        Self { schema, trace, body, call: None, charge: None, broadcast: None, is_promised: false }
+    }
 }
 
 /// Frame that is sent on its own stream.
@@ -133,16 +142,6 @@ impl LargeMessage {
         }
         Self { schema: head.schema, head: bytes, cost: body.len() as u64 + MESSAGE_OVERHEAD, body }
     }
-}
-
-/// Result of sending one message to several mailboxes of one peer.
-#[derive(Debug)]
-pub(crate) struct BroadcastResult {
-    /// Result for each mailbox, in the order of the request.
-    pub(crate) offered: Vec<Result<(), SendRejection>>,
-    /// Number of mailboxes in each frame, and a receiver for the mailboxes among them that do not exist. The receiver
-    /// fails if the session ends first.
-    pub(crate) frames: Vec<(usize, oneshot::Receiver<Vec<u64>>)>,
 }
 
 /// Frames of one [`Lane::Messages`].
@@ -172,107 +171,14 @@ struct ServiceBuffer {
     cost: u64,
     /// Number of frames queued in this session.
     count: u64,
-    /// Budget for `bytes`.
-    memory: Vec<MemoryShare>,
-    /// Budget for the frames that a connection is writing.
-    memory_of_write: Vec<MemoryShare>,
+    /// Size of the frames that a connection is writing, in bytes.
+    writing: usize,
 }
 
-/// Queued control frames of the session. Newer values replace older ones.
-#[derive(Debug, Default)]
-pub(crate) struct ControlFrames {
-    /// `MaxData`, `Blocked` and `CreditReturned`, by mailbox.
-    max_data: BTreeMap<u64, CreditLimit>,
-    blocked: BTreeMap<u64, ControlFrame>,
-    returned: BTreeMap<u64, ControlFrame>,
-    closed_mailboxes: BTreeSet<u64>,
-    credit_scarce: Option<CreditScarcity>,
-    reclaims_credit: bool,
-    /// Numbers of undecodable messages from the peer, by reason.
-    undecodable: [u64; DecodeFailure::ALL.len()],
-    /// Encoded acks for the peer's broadcast frames.
-    broadcast_acks: Vec<u8>,
-}
-
-impl ControlFrames {
-    /// Adds credit limits. They are created under another lock, so an older one may arrive after a newer one. The
-    /// newest is kept.
-    pub(crate) fn add_credit(&mut self, limits: &[CreditLimit]) {
-        for limit in limits {
-            let newest = self.max_data.entry(limit.mailbox).or_insert(*limit);
-            if (limit.seq, limit.limit) > (newest.seq, newest.limit) {
-                *newest = *limit;
-            }
-        }
-    }
-
-    /// Adds a change of the scarcity of credit, unless a newer one is queued.
-    pub(crate) fn add_scarcity(&mut self, scarcity: Option<CreditScarcity>) {
-        if scarcity.is_some_and(|new| self.credit_scarce.is_none_or(|newest| newest.seq < new.seq)) {
-            self.credit_scarce = scarcity;
-        }
-    }
-
-    pub(crate) fn reclaim_idle_credit(&mut self) {
-        self.reclaims_credit = true;
-    }
-
-    /// Adds closed mailboxes of this node. Returns the number of them that the peer has not read.
-    pub(crate) fn close_mailboxes(&mut self, mailboxes: &[u64]) -> usize {
-        for mailbox in mailboxes {
-            self.closed_mailboxes.insert(*mailbox);
-            self.max_data.remove(mailbox);
-        }
-        self.closed_mailboxes.len()
-    }
-
-    pub(crate) fn count_undecodable(&mut self, reason: DecodeFailure) {
-        self.undecodable[reason as usize - 1] += 1;
-    }
-
-    /// Adds acks of broadcast frames, each with its mailboxes that do not exist. Returns the size of the acks that the
-    /// peer has not read, in bytes.
-    pub(crate) fn ack_broadcasts(&mut self, delivered: Vec<(u64, Vec<u64>)>) -> usize {
-        for (id, closed) in delivered {
-            ControlFrame::BroadcastAck { id, closed }.encode(&mut self.broadcast_acks);
-        }
-        self.broadcast_acks.len()
-    }
-
-    /// Returns whether frames need a connection. Reports of undecodable messages and the reclaim of credit wait for the
-    /// next one.
-    fn is_pending(&self) -> bool {
-        !self.max_data.is_empty()
-            || !self.blocked.is_empty()
-            || !self.returned.is_empty()
-            || !self.closed_mailboxes.is_empty()
-            || !self.broadcast_acks.is_empty()
-            || self.credit_scarce.is_some()
-    }
-
-    /// Appends the frames to `bytes`, and removes them.
-    fn take(&mut self, bytes: &mut Vec<u8>) {
-        for CreditLimit { mailbox, seq, limit } in std::mem::take(&mut self.max_data).into_values() {
-            ControlFrame::MaxData { mailbox, seq, limit }.encode(bytes);
-        }
-        // A flow may return credit and then need it again, so `Blocked` follows `CreditReturned`.
-        let (returned, blocked) = (std::mem::take(&mut self.returned), std::mem::take(&mut self.blocked));
-        returned.into_values().chain(blocked.into_values()).for_each(|frame| frame.encode(bytes));
-        if let Some(CreditScarcity { seq, on }) = self.credit_scarce.take() {
-            ControlFrame::CreditScarce { seq, on }.encode(bytes);
-        }
-        if std::mem::take(&mut self.reclaims_credit) {
-            ControlFrame::ReclaimIdleCredit.encode(bytes);
-        }
-        for (reason, messages) in DecodeFailure::ALL.into_iter().zip(std::mem::take(&mut self.undecodable)) {
-            if messages > 0 {
-                ControlFrame::Undecodable { reason, messages }.encode(bytes);
-            }
-        }
-        for mailbox in std::mem::take(&mut self.closed_mailboxes) {
-            ControlFrame::MailboxClosed { mailbox }.encode(bytes);
-        }
-        bytes.append(&mut self.broadcast_acks);
+impl ServiceBuffer {
+    /// Returns the number of bytes that need the budget of the node.
+    fn metered(&self) -> usize {
+        (self.bytes.len() / BUDGET_STEP + self.writing / BUDGET_STEP) * BUDGET_STEP
     }
 }
 
@@ -282,6 +188,8 @@ pub(crate) struct Outbox {
     large_from: usize,
     /// Size of the largest batch frame that the peer accepts, in bytes.
     max_batch: usize,
+    /// Size of the largest body that the peer accepts, in bytes.
+    max_message: usize,
     flows: FlowSender<QueuedMessage>,
     flow_outputs: Vec<flow::Output<QueuedMessage>>,
     pub(crate) sent: MessageStats,
@@ -292,6 +200,9 @@ pub(crate) struct Outbox {
     /// Schemas as the peer accepts them.
     schemas: Vec<Schema>,
     schema_ids: HashMap<Schema, u64>,
+    /// Number of the lanes. If there are several, the last one is for [`Buffer::Express`].
+    lane_count: usize,
+    /// Their frames. Empty in an idle session.
     lanes: Vec<MessageBuffer>,
     large_messages: VecDeque<LargeMessage>,
     /// Broadcast frames without an ack, by id.
@@ -299,6 +210,12 @@ pub(crate) struct Outbox {
     last_broadcast: u64,
     control: ControlFrames,
     services: ServiceBuffer,
+    services_memory: MemoryShare,
+    held: HeldMemory,
+    /// By the ids of their broadcasts.
+    released: BTreeMap<u64, Released>,
+    /// Whether the session is closing and still has held messages.
+    is_flushing: bool,
     blocked: BlockedSends,
     /// No more messages are accepted. Messages accepted earlier are still written.
     is_closing: bool,
@@ -308,16 +225,23 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    pub(crate) fn new(config: &Config, peer: &VerifiedPeer) -> Self {
+    pub(crate) fn new(config: &Config, peer: &VerifiedPeer, services_memory: MemoryShare) -> Self {
+        let mut flows = FlowSender::new(
+            peer.initial_window.into(),
+            peer.max_flows as usize,
+            config.flow_control.send_buffer_size as u64,
+            config.flow_control.large_send_buffer_size as u64,
+        );
+        if config.quic.message_streams > 1 {
+            flows.allow_express();
+        }
+        // Without reports of the peer, a full mailbox would keep each broadcast waiting until its timeout.
+        let held = if peer.accepts_flow_reports { config.flow_control.send_buffer_size.saturating_mul(2) } else { 0 };
         Self {
             large_from: config.flow_control.large_message_size,
             max_batch: if peer.accepts_batches { MAX_BATCH_SIZE.min(peer.max_message as usize) } else { 0 },
-            flows: FlowSender::new(
-                peer.initial_window.into(),
-                peer.max_flows as usize,
-                config.flow_control.send_buffer_size as u64,
-                config.flow_control.large_send_buffer_size as u64,
-            ),
+            max_message: peer.max_message as usize,
+            flows,
             flow_outputs: Vec::new(),
             sent: MessageStats::default(),
             full: 0,
@@ -325,12 +249,17 @@ impl Outbox {
             is_strict: config.strict_names,
             schemas: Vec::new(),
             schema_ids: HashMap::new(),
-            lanes: (0..config.quic.message_streams).map(|_| MessageBuffer::default()).collect(),
+            lane_count: config.quic.message_streams,
+            lanes: Vec::new(),
             large_messages: VecDeque::new(),
             broadcasts: HashMap::new(),
             last_broadcast: 0,
             control: ControlFrames::default(),
             services: ServiceBuffer::default(),
+            services_memory,
+            held: HeldMemory::new(held),
+            released: BTreeMap::new(),
+            is_flushing: false,
             blocked: BlockedSends::default(),
             is_closing: false,
             has_ended: false,
@@ -352,10 +281,12 @@ impl Outbox {
         self.has_ended
     }
 
-    /// Returns the lanes that have frames, apart from [`Lane::Control`].
+    /// Returns the lanes that have frames or must wait for held messages, apart from [`Lane::Control`].
     pub(crate) fn filled(&self) -> impl Iterator<Item = Lane> {
-        let messages = (0..self.lanes.len()).filter(|lane| !self.lanes[*lane].bytes.is_empty()).map(Lane::Messages);
-        let large = (!self.large_messages.is_empty()).then_some(Lane::Large(Large::Message));
+        let messages = (0..self.lane_count)
+            .filter(|lane| self.is_flushing || self.lanes.get(*lane).is_some_and(|it| !it.bytes.is_empty()))
+            .map(Lane::Messages);
+        let large = (self.is_flushing || !self.large_messages.is_empty()).then_some(Lane::Large(Large::Message));
         messages.chain(large).chain((!self.services.bytes.is_empty()).then_some(Lane::Services))
     }
 
@@ -373,6 +304,9 @@ impl Outbox {
 
     /// Releases the memory of empty buffers.
     pub(crate) fn shrink(&mut self) {
+        if self.lanes.iter().all(|buffer| buffer.bytes.is_empty()) {
+            self.lanes = Vec::new();
+        }
         for buffer in &mut self.lanes {
             buffer.full.shrink_to_fit();
             buffer.bytes.shrink_to_fit();
@@ -408,6 +342,24 @@ impl Outbox {
         Some(id)
     }
 
+    fn buffer_of(&self, mailbox: u64, body: usize) -> Buffer {
+        if flow::is_large(body, self.large_from) { Buffer::Large } else { self.flows.small_buffer(mailbox, body) }
+    }
+
+    /// Returns the buffer of a [`Lane::Messages`] or of the large messages.
+    fn buffer_of_lane(&self, lane: Lane) -> Buffer {
+        match lane {
+            Lane::Messages(lane) if lane > 0 && lane == self.lane_count - 1 => Buffer::Express,
+            Lane::Messages(_) => Buffer::Small,
+            _ => Buffer::Large,
+        }
+    }
+
+    /// Returns the number of flows that use the buffer of a lane, in linear time.
+    pub(crate) fn flows_in(&self, lane: Lane) -> usize {
+        self.flows.flows_in(self.buffer_of_lane(lane))
+    }
+
     /// Sends a message to a mailbox of the peer. Messages are written in the order in which they were accepted.
     pub(crate) fn send(&mut self, message: &OutgoingMessage<'_>) -> Result<Sent, SendRejection> {
         let &OutgoingMessage { mailbox, schema, trace, body, wait, call } = message;
@@ -415,21 +367,24 @@ impl Outbox {
             return Err(SendRejection::SessionEnded);
         }
         let size = body.len();
-        let is_large = flow::is_large(size, self.large_from);
-        let request = SendRequest { mailbox, body: size, is_large, wait };
+        let buffer = self.buffer_of(mailbox, size);
+        let may_hold = || self.flows.backlog(mailbox).is_some_and(|backlog| backlog < self.held.max_backlog());
+        let request = SendRequest { mailbox, body: size, buffer, wait: wait || may_hold(), is_shared: false };
         let item = || QueuedMessage {
-            schema,
-            trace: trace.copied(),
-            body: body.into_owned(),
             call: call.copied().map(Box::new),
+            ..QueuedMessage::new(schema, trace.copied(), body.into_owned())
         };
         let sent = match self.flows.offer(request, item, &mut self.flow_outputs) {
             SendResult::Accepted(number) => {
                 self.sent.message(1, size);
                 let head = MessageHeader { mailbox, number, schema, trace: trace.copied() };
-                self.push_accepted(&head, call, body, is_large);
+                self.push_accepted(&head, call, body, buffer);
                 // An accepted message has no other outputs.
                 return Ok(Sent::Accepted);
+            }
+            SendResult::Blocked(_) if !wait => {
+                self.promise(mailbox);
+                Ok(Sent::Accepted)
             }
             SendResult::Blocked(ticket) => {
                 let (done, outcome) = oneshot::channel();
@@ -460,9 +415,9 @@ impl Outbox {
         if self.is_closing || flow::is_large(body.len(), self.large_from) {
             return false;
         }
-        let Some(number) = self.flows.try_accept(mailbox, body.len()) else { return false };
+        let Some((number, buffer)) = self.flows.try_accept(mailbox, body.len()) else { return false };
         self.sent.message(1, body.len());
-        self.push_message(&MessageHeader { mailbox, number, schema, trace: trace.copied() }, body);
+        self.push_message(&MessageHeader { mailbox, number, schema, trace: trace.copied() }, body, buffer);
         true
     }
 
@@ -476,86 +431,14 @@ impl Outbox {
         was_blocked
     }
 
-    /// Sends one message to several mailboxes of the peer, without waiting. Mailboxes that would have to wait are
-    /// reported as full. Each frame holds the body once. Small frames are written to message stream `stream`, modulo
-    /// the number of streams. `max_message` is the largest body that the peer accepts.
-    pub(crate) fn broadcast(
-        &mut self,
-        mailboxes: &[u64],
-        schema: u64,
-        trace: Option<TraceContext>,
-        body: &Bytes,
-        stream: u64,
-        max_message: usize,
-    ) -> BroadcastResult {
-        let mut result = BroadcastResult { offered: Vec::with_capacity(mailboxes.len()), frames: Vec::new() };
-        let is_large = flow::is_large(body.len(), self.large_from);
-        // The peer accepts no longer frame. Beside a body of the maximum size, there is still space for a few
-        // recipients.
-        let spare = (max_message + MAX_OVERHEAD).saturating_sub(body.len() + MAX_BROADCAST_HEADER);
-        let most = (spare / MAX_RECIPIENT_SIZE).clamp(1, MAX_BROADCAST_RECIPIENTS);
-        for mailboxes in mailboxes.chunks(most) {
-            if self.is_closing || self.broadcasts.len() >= MAX_PENDING_BROADCASTS {
-                let rejection = if self.is_closing { SendRejection::SessionEnded } else { SendRejection::Full };
-                self.full += if self.is_closing { 0 } else { mailboxes.len() as u64 };
-                result.offered.extend(mailboxes.iter().map(|_| Err(rejection)));
-                continue;
-            }
-            let mut to = Vec::with_capacity(mailboxes.len());
-            let offered = self.flows.offer_broadcast(mailboxes, body.len(), is_large, &mut self.flow_outputs);
-            result.offered.extend(mailboxes.iter().zip(offered).map(|(mailbox, offered)| match offered {
-                SendResult::Accepted(number) => {
-                    self.sent.copy(body.len());
-                    to.push((*mailbox, number));
-                    Ok(())
-                }
-                SendResult::Closed => Err(SendRejection::MailboxClosed),
-                SendResult::TooManyFlows => Err(SendRejection::TooManyMailboxes),
-                SendResult::Full | SendResult::Blocked(_) => {
-                    self.full += 1;
-                    Err(SendRejection::Full)
-                }
-            }));
-            if to.is_empty() {
-                continue;
-            }
-            let (done, ack) = oneshot::channel();
-            self.last_broadcast += 1;
-            self.broadcasts.insert(self.last_broadcast, done);
-            result.frames.push((to.len(), ack));
-            let cost = flow::broadcast_cost(body.len(), to.len());
-            let head = BroadcastHeader { id: self.last_broadcast, schema, trace, to };
-            if is_large {
-                let mut bytes = Vec::new();
-                head.put(&mut bytes, body.len());
-                self.push_large(LargeMessage { schema, head: bytes, body: body.clone(), cost });
-            } else {
-                let buffer = self.buffer_for(stream, cost);
-                buffer.messages = MessageWriter::default();
-                head.put(&mut buffer.bytes, body.len());
-                buffer.bytes.extend_from_slice(body);
-            }
-        }
-        self.apply_flow_outputs();
-        result
-    }
-
-    /// Handles the peer's ack for a broadcast frame. `closed` lists the mailboxes that do not exist.
-    pub(crate) fn on_broadcast_ack(&mut self, id: u64, closed: Vec<u64>) -> Result<(), CloseCode> {
-        let done = self.broadcasts.remove(&id).ok_or(CloseCode::PROTOCOL_VIOLATION)?;
-        // The receiver may have been dropped.
-        let _ = done.send(closed);
-        Ok(())
-    }
-
     /// Queues the frame of a message that its flow has accepted.
     #[inline]
-    fn push_accepted(&mut self, head: &MessageHeader, call: Option<&OutgoingCall>, body: Body<'_>, is_large: bool) {
-        if is_large {
+    fn push_accepted(&mut self, head: &MessageHeader, call: Option<&OutgoingCall>, body: Body<'_>, buffer: Buffer) {
+        if buffer == Buffer::Large {
             return self.push_large(LargeMessage::message(head, call, body.into_owned()));
         }
-        let Some(call) = call else { return self.push_message(head, body.bytes()) };
-        let buffer = self.buffer_for(head.mailbox, body.len() as u64 + MESSAGE_OVERHEAD);
+        let Some(call) = call else { return self.push_message(head, body.bytes(), buffer) };
+        let buffer = self.lane_for(head.mailbox, buffer, body.len() as u64 + MESSAGE_OVERHEAD);
         buffer.messages = MessageWriter::default();
         put_call_message_head(&mut buffer.bytes, &call.header(), head, body.len());
         buffer.bytes.extend_from_slice(body.bytes());
@@ -569,17 +452,20 @@ impl Outbox {
     }
 
     #[inline(always)]
-    fn push_message(&mut self, head: &MessageHeader, body: &[u8]) {
+    fn push_message(&mut self, head: &MessageHeader, body: &[u8], buffer: Buffer) {
         let max_batch = self.max_batch;
-        let buffer = self.buffer_for(head.mailbox, body.len() as u64 + MESSAGE_OVERHEAD);
+        let buffer = self.lane_for(head.mailbox, buffer, body.len() as u64 + MESSAGE_OVERHEAD);
         buffer.messages.put(&mut buffer.bytes, head, body, max_batch);
     }
 
-    /// Returns the buffer for a mailbox, to which the caller must append a frame of this cost. The messages of one
-    /// mailbox keep their order on one connection.
+    /// Returns the lane for a mailbox, to which the caller must append a frame of this cost.
     #[inline(always)]
-    fn buffer_for(&mut self, mailbox: u64, cost: u64) -> &mut MessageBuffer {
-        let lane = (mailbox % self.lanes.len() as u64) as usize;
+    fn lane_for(&mut self, mailbox: u64, buffer: Buffer, cost: u64) -> &mut MessageBuffer {
+        if self.lanes.is_empty() {
+            self.lanes.resize_with(self.lane_count, MessageBuffer::default);
+        }
+        let last = self.lane_count - 1;
+        let lane = if buffer == Buffer::Express { last } else { (mailbox % last.max(1) as u64) as usize };
         let buffer = &mut self.lanes[lane];
         if buffer.bytes.is_empty() {
             self.woken.push(Lane::Messages(lane));
@@ -592,19 +478,29 @@ impl Outbox {
 
     /// Applies the outputs of the flows.
     fn apply_flow_outputs(&mut self) {
-        if self.flow_outputs.is_empty() {
-            return;
+        if !self.flow_outputs.is_empty() {
+            self.apply_all_but_broadcasts();
+            self.send_released_broadcasts();
         }
+    }
+
+    fn apply_all_but_broadcasts(&mut self) {
         for output in std::mem::take(&mut self.flow_outputs) {
             match output {
-                flow::Output::Write(AcceptedSend { ticket, mailbox, number, is_large, item }) => {
-                    let QueuedMessage { schema, trace, body, call } = item;
+                flow::Output::Write(AcceptedSend { ticket, mailbox, number, buffer, mut item }) => {
+                    if let Some(broadcast) = item.broadcast.take() {
+                        let entry = self.released.entry(broadcast.id);
+                        let released = entry.or_insert(Released { broadcast, message: item, buffer, to: Vec::new() });
+                        released.to.push((mailbox, number));
+                        continue;
+                    }
+                    let QueuedMessage { schema, trace, body, call, .. } = item;
                     if let Some(done) = self.blocked.remove(&ticket) {
                         let _ = done.send(Ok(()));
                     }
                     self.sent.message(1, body.len());
                     let head = MessageHeader { mailbox, number, schema, trace };
-                    self.push_accepted(&head, call.as_deref(), Body::Shared(&body), is_large);
+                    self.push_accepted(&head, call.as_deref(), Body::Shared(&body), buffer);
                 }
                 flow::Output::ReturnCredit { mailbox, seq, limit } => {
                     self.control().returned.insert(mailbox, ControlFrame::CreditReturned { mailbox, seq, limit });
@@ -612,7 +508,8 @@ impl Outbox {
                 flow::Output::RequestCredit { mailbox, seq, sent, limit } => {
                     self.control().blocked.insert(mailbox, ControlFrame::Blocked { mailbox, seq, sent, limit });
                 }
-                flow::Output::Rejected { ticket, .. } => {
+                flow::Output::Rejected { mailbox, ticket, item } => {
+                    item.reject(mailbox, SendRejection::MailboxClosed);
                     if let Some(done) = self.blocked.remove(&ticket) {
                         let _ = done.send(Err(SendRejection::MailboxClosed));
                     }
@@ -636,13 +533,15 @@ impl Outbox {
         self.control.take(bytes);
     }
 
+    /// Handles new credit. [`send_released_broadcasts`](Self::send_released_broadcasts) must follow.
     pub(crate) fn on_max_data(&mut self, limit: CreditLimit) {
         self.flows.on_max_data(limit, &mut self.flow_outputs);
-        self.apply_flow_outputs();
+        self.apply_all_but_broadcasts();
     }
 
     pub(crate) fn on_mailbox_closed(&mut self, mailbox: u64) {
         self.control.blocked.remove(&mailbox);
+        self.control.promised.remove(&mailbox);
         self.flows.on_mailbox_closed(mailbox, &mut self.flow_outputs);
         self.apply_flow_outputs();
     }
@@ -659,22 +558,17 @@ impl Outbox {
 
     // Service frames.
 
-    /// Queues a service frame. Returns false if the peer has left too many frames unread. `reserve` reserves memory for
-    /// the given number of queued bytes.
+    /// Queues a service frame. Returns false if the peer has left too many frames unread.
     ///
     /// The delivery points of a `Down` frame are filled in here, because messages get their numbers here. A frame with
     /// too many delivery points is split.
-    pub(crate) fn push_service(
-        &mut self,
-        frame: ServiceFrame,
-        reserve: impl FnOnce(&mut Vec<MemoryShare>, usize) -> bool,
-    ) -> bool {
+    pub(crate) fn push_service(&mut self, frame: ServiceFrame) -> bool {
         if self.has_ended {
             return true;
         }
         let buffer = &mut self.services;
         let bytes = buffer.bytes.len();
-        if bytes >= MAX_SERVICES || !reserve(&mut buffer.memory, bytes) {
+        if bytes >= MAX_SERVICES || !self.services_memory.try_resize(buffer.metered()) {
             return false;
         }
         let mut put = |frame: &ServiceFrame| {
@@ -688,8 +582,8 @@ impl Outbox {
             {
                 for points in delivery_points.chunks(MAX_DELIVERY_POINTS) {
                     let points = points.iter().map(|DeliveryPoint { mailbox, .. }| {
-                        let (mailbox, number) = (*mailbox, self.flows.next_number(*mailbox));
-                        DeliveryPoint { mailbox, number }
+                        let promised = self.flows.waiting(*mailbox).take_while(|(_, it)| it.is_promised).count();
+                        DeliveryPoint { mailbox: *mailbox, number: self.flows.next_number(*mailbox) + promised as u64 }
                     });
                     put(&ServiceFrame::Monitor(MonitorFrame::Down { serial, gone, delivery_points: points.collect() }));
                 }
@@ -707,7 +601,7 @@ impl Outbox {
     /// Moves the next frames of a [`Lane::Messages`] into `bytes`, and returns their cost. `declared` is the number of
     /// schemas that are declared on the stream.
     pub(crate) fn take_messages(&mut self, lane: usize, declared: &mut usize, bytes: &mut Vec<u8>) -> Option<u64> {
-        let buffer = &mut self.lanes[lane];
+        let buffer = self.lanes.get_mut(lane)?;
         if buffer.bytes.is_empty() {
             // The writer is about to wait, so the memory of a burst is released.
             buffer.bytes.shrink_to(BUFFER_KEPT);
@@ -734,20 +628,21 @@ impl Outbox {
             buffer.bytes.shrink_to(BUFFER_KEPT);
             return None;
         }
-        buffer.memory_of_write = std::mem::take(&mut buffer.memory);
+        buffer.writing = buffer.bytes.len();
         move_frames(&mut buffer.bytes, bytes);
         Some(std::mem::take(&mut buffer.cost))
     }
 
     /// Records that messages have been passed to QUIC, which frees their buffer space.
-    pub(crate) fn messages_written(&mut self, cost: u64, is_large: bool) {
-        self.flows.written(cost, is_large, &mut self.flow_outputs);
+    pub(crate) fn messages_written(&mut self, lane: Lane, cost: u64) {
+        self.flows.written(cost, self.buffer_of_lane(lane), &mut self.flow_outputs);
         self.apply_flow_outputs();
     }
 
     /// Records that service frames have been passed to QUIC.
     pub(crate) fn services_written(&mut self) {
-        self.services.memory_of_write.clear();
+        self.services.writing = 0;
+        self.services_memory.shrink_to(self.services.metered());
     }
 
     pub(crate) fn take_large(&mut self) -> Option<LargeFrame> {
@@ -764,14 +659,17 @@ impl Outbox {
     pub(crate) fn close(&mut self) {
         self.is_closing = true;
         refuse_all(self.blocked.drain());
-        self.flows.drain_waiting();
+        self.flush_held();
     }
 
     /// Drops all frames.
     pub(crate) fn end(&mut self) {
         self.has_ended = true;
+        self.flows.drain_waiting();
+        self.released.clear();
         self.close();
-        self.lanes.fill_with(MessageBuffer::default);
+        self.services_memory.shrink_to(0);
+        self.lanes.clear();
         self.services = ServiceBuffer::default();
         self.large_messages.clear();
         self.broadcasts.clear();

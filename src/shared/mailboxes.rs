@@ -83,6 +83,8 @@ pub(crate) trait MailboxSink: Send + Sync {
     fn arrived(&self) -> u64;
     /// Returns the number of messages that were read.
     fn read(&self) -> u64;
+    /// Returns whether the reader waits for a message.
+    fn is_awaited(&self) -> bool;
     /// Returns the tag of the messages.
     fn tag(&self) -> String;
     fn as_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync>;
@@ -491,6 +493,10 @@ impl<T: Send + 'static> MailboxSink for Queue<T> {
 
     fn read(&self) -> u64 {
         self.read.0.load(Ordering::Relaxed)
+    }
+
+    fn is_awaited(&self) -> bool {
+        lock(&self.state).reader.is_some()
     }
 
     fn tag(&self) -> String {

@@ -14,15 +14,15 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::config::LONGEST;
+use crate::config::{Config, LONGEST};
 use crate::error::CodecError;
 use crate::session::Session;
 use crate::session::calls::EncodedValue;
 use crate::session::calls::incoming::ServedId;
 use crate::session::calls::items::{CallEnd, CallKind, CalleeItems, CallerItems};
 use crate::session::calls::outgoing::CallOutcome;
-use crate::session::calls::streams::{ItemReader, ItemWriter, REQUEST_WINDOW, Streams};
-use crate::session::handlers::{CallState, HandlerLimits};
+use crate::session::calls::streams::{ItemReader, ItemWriter, Streams};
+use crate::session::handlers::{CallState, Class, HandlerLimits};
 use crate::session::lane::Direction;
 use crate::session::schemas::{PeerSchemas, TypeInfo, Usage};
 use crate::shared::Shared;
@@ -96,7 +96,7 @@ pub(crate) struct Methods {
     served: RwLock<BTreeMap<String, Served>>,
     stopped: Mutex<StoppedMethods>,
     next: AtomicU64,
-    load: Arc<HandlerLimits>,
+    pub(crate) load: HandlerLimits,
     /// Running handlers whose caller is this node.
     local_calls: AtomicUsize,
     /// Running handlers of casts, so that the end of the node also stops them.
@@ -110,12 +110,12 @@ impl std::fmt::Debug for Methods {
 }
 
 impl Methods {
-    pub(crate) fn new(max_handlers: usize, max_bytes: usize) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         Self {
             served: RwLock::default(),
             stopped: Mutex::default(),
             next: AtomicU64::new(0),
-            load: Arc::new(HandlerLimits::new(max_handlers, max_bytes)),
+            load: HandlerLimits::of_node(config),
             local_calls: AtomicUsize::new(0),
             casts: Mutex::default(),
         }
@@ -187,7 +187,7 @@ impl Methods {
 
     /// Returns the number of running handlers, and the memory of their requests in bytes.
     pub(crate) fn load(&self) -> (usize, usize) {
-        (self.load.handlers(), self.load.bytes.load(Ordering::Acquire))
+        (self.load.handlers(), self.load.bytes())
     }
 }
 
@@ -198,6 +198,7 @@ impl Methods {
 pub(crate) struct Responder {
     shared: Arc<Shared>,
     to: ResponseTarget,
+    class: Class,
     /// Memory of the request in bytes.
     bytes: usize,
     is_over: AtomicBool,
@@ -242,18 +243,21 @@ impl Responder {
     fn new(
         shared: &Arc<Shared>,
         to: ResponseTarget,
+        class: Class,
         bytes: usize,
         counters: Arc<MethodCounters>,
         arrived: Instant,
     ) -> Result<Self, CallStatus> {
         let peer = to.peer().map(|session| session.calls().handlers());
-        if peer.is_some_and(|peer| !peer.take(bytes)) {
+        let requests = to.streams().and_then(|streams| streams.reader.as_ref());
+        let has_reader = requests.is_none_or(ItemReader::try_reserve);
+        if !has_reader || peer.is_some_and(|peer| !peer.take(class, bytes)) {
             counters.count_rejected();
             return Err(CallStatus::Overloaded);
         }
-        if !shared.methods.load.take(bytes) {
+        if !shared.methods.load.take(class, bytes) {
             if let Some(peer) = peer {
-                peer.give(bytes);
+                peer.give(class, bytes);
             }
             counters.count_rejected();
             return Err(CallStatus::Overloaded);
@@ -262,7 +266,7 @@ impl Responder {
             shared.methods.local_calls.fetch_add(1, Ordering::Relaxed);
         }
         let (is_over, is_counted) = (AtomicBool::new(false), AtomicBool::new(false));
-        let reply = Self { shared: shared.clone(), to, bytes, is_over, counters, arrived, is_counted };
+        let reply = Self { shared: shared.clone(), to, class, bytes, is_over, counters, arrived, is_counted };
         // Checked again after the reservation: once the node is stopping and has no running handlers, none may start.
         if shared.is_stopping() {
             reply.is_over.store(true, Ordering::Relaxed);
@@ -361,6 +365,21 @@ impl Responder {
         self.to.streams()?.reader.as_ref()
     }
 
+    /// Ends the streamed responses before the call, if its requests are open and the caller supports that.
+    pub(crate) fn end_responses_early(&self) {
+        if self.is_over() || !self.requests().is_some_and(ItemReader::is_open) {
+            return;
+        }
+        match &self.to {
+            ResponseTarget::Peer { session, call, .. } if session.accepts_flow_reports => {
+                let end = CallHeader::ResponseEnd { id: call.id, items: self.to.end_responses() };
+                session.calls().push_header(call.id, &end);
+            }
+            ResponseTarget::LocalItems(local) => _ = local.0.end_responses(self.to.end_responses()),
+            _ => {}
+        }
+    }
+
     pub(crate) fn is_over(&self) -> bool {
         self.is_over.load(Ordering::Relaxed)
     }
@@ -426,11 +445,11 @@ impl Drop for Responder {
     fn drop(&mut self) {
         self.end(if std::thread::panicking() { CallStatus::Panicked } else { CallStatus::Cancelled });
         if let Some(session) = self.to.peer() {
-            session.calls().handlers().give(self.bytes);
+            session.calls().handlers().give(self.class, self.bytes);
         } else {
             self.shared.methods.local_calls.fetch_sub(1, Ordering::Relaxed);
         }
-        self.shared.methods.load.give(self.bytes);
+        self.shared.methods.load.give(self.class, self.bytes);
     }
 }
 
@@ -473,7 +492,7 @@ pub(crate) fn serve(
         methods.cast(shared, call, Some(session.clone()), start);
         return Ok(());
     };
-    let items = CalleeItems::new(kind, limit, shared.config.rpc.stream_window as u64);
+    let items = CalleeItems::new(kind, limit, shared.config.rpc.stream_window as u64, session);
     let streams = (kind != CallKind::Unary).then(|| Box::new(items.streams(session, id)));
     session
         .calls()
@@ -489,9 +508,10 @@ fn prepare(
     arrived: Instant,
 ) -> Result<Handler, CallStatus> {
     let is_cast = matches!(to, ResponseTarget::Cast { .. });
-    let bytes = request.body.len() + request.items.as_ref().map_or(0, |_| REQUEST_WINDOW as usize);
-    let placed =
-        handler.and_then(|(handler, counters)| Ok((handler, Responder::new(shared, to, bytes, counters, arrived)?)));
+    let bytes = request.body.len();
+    let class = Class::of(&request.signature.method, to.streams().is_some());
+    let placed = handler
+        .and_then(|(handler, counters)| Ok((handler, Responder::new(shared, to, class, bytes, counters, arrived)?)));
     let (method, reply) = placed.inspect_err(|status| {
         let (caller, method) = (&request.call.caller, request.signature.method.as_str());
         shared.counters.rejected(*status);

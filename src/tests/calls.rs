@@ -208,7 +208,8 @@ async fn readers_of_item_streams_share_a_budget() {
     while let Ok(Ok(mut stream)) = timeout(secs(1), joined.connection.open_items()).await {
         stream.write(&[StreamKind::Items.to_byte()]).await.unwrap();
         streams.push(stream);
-        sleep(secs(1)).await;
+        // A stream waits for memory until the `stream_timeout`.
+        sleep(secs(11)).await;
     }
     assert_eq!((streams.len(), closed(&joined.connection).await.code), (11, CloseCode::LIMIT_REACHED));
     assert!(matches!(world.next_event().await, SessionChange::Up(_)));

@@ -10,7 +10,7 @@ use crate::api::message::types::{Message, schema};
 use crate::id::MailboxId;
 use crate::names::Group;
 use crate::proto::replication::ChangeCause;
-use crate::session::outbox::MAX_PENDING_BROADCASTS;
+use crate::session::outbox::broadcast::{MAX_PENDING_BROADCASTS, Offered};
 use crate::wire::{BroadcastFrame, CloseCode, ControlFrame, MessageStreamFrame, StreamKind};
 
 const NUMBERS: Group<u64> = Group::new("numbers");
@@ -310,13 +310,13 @@ async fn unacknowledged_broadcasts_are_bounded() {
     let schema = session.messages().declare(&number_schema()).unwrap();
     let offer = |mailbox| session.messages().broadcast(&[mailbox], schema, None, &Bytes::new(), 0).offered[0];
     for mailbox in 1..=MAX_PENDING_BROADCASTS as u64 {
-        while offer(mailbox % 1000).is_err() {
+        while offer(mailbox % 1000) != Offered::Sent {
             // The send buffer to the peer must be emptied.
             sleep(Duration::from_millis(10)).await;
         }
     }
     sleep(secs(1)).await;
-    assert_eq!(offer(1001), Err(crate::session::blocked::SendRejection::Full));
+    assert_eq!(offer(1001), Offered::Rejected(crate::session::blocked::SendRejection::Full));
     reading.abort();
 }
 

@@ -50,6 +50,8 @@ fn peer(n: u64) -> VerifiedPeer {
         accepts_shapes: true,
         accepts_named: true,
         accepts_streams: true,
+        accepts_flow_reports: true,
+        frame_budget: 1 << 20,
         accepts_announcements: true,
         observed_address: None,
         purpose: Purpose::Session,
@@ -139,7 +141,9 @@ async fn unread_mailboxes() {
             "{total} bytes offered in messages of {size}: {accepted} accepted; resident {before} KiB before, {early} KiB \
              after a tenth, {late} KiB after all"
         );
-        assert!((1..=window / size + 1).contains(&accepted), "{accepted}");
+        // The sender holds a third of twice its buffer, until it learns that the mailbox is full.
+        let held = (2 * a.shared().config.flow_control.send_buffer_size / 3).div_ceil(size);
+        assert!((1..=window / size + 1 + held).contains(&accepted), "{accepted}");
         assert!(late < early + 2 * 1024, "memory grows with the rejected messages");
         assert!(late < before + 16 * 1024, "more than a window and a message is buffered");
 
@@ -177,7 +181,7 @@ async fn unread_mailboxes() {
     println!("resident at the end: {end} KiB");
 }
 
-/// Three peers fill a thousand unread mailboxes. These use no more than their windows, however long it continues, and
+/// Three peers fill a thousand unread mailboxes. These use little more than their windows, however long it continues, and
 /// traffic to other mailboxes is as fast as before.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads the memory use from /proc")]
@@ -202,14 +206,16 @@ async fn full_mailboxes() {
         peers.iter().flat_map(|peer| inboxes.iter().map(|inbox| inbox.address().bind(peer))).collect();
     let body = Bytes::from(vec![7; 1000]);
     let mut accepted = 0;
-    let fill = async || {
+    let mut per_mailbox = [0; MAILBOXES];
+    let mut fill = async || {
         let mut more = 0;
-        for remote in &flows {
+        for (at, remote) in flows.iter().enumerate() {
             while remote.try_send(body.clone()).is_ok() {
+                per_mailbox[at % MAILBOXES] += 1;
                 more += 1;
             }
         }
-        sleep(Duration::from_millis(20)).await;
+        sleep(secs(1)).await;
         more
     };
     loop {
@@ -232,7 +238,11 @@ async fn full_mailboxes() {
         flows.len(),
         body.len()
     );
-    assert_eq!(accepted, flows.len() * (target.shared().config.flow_control.initial_window / (body.len() + 128)));
+    let config = &target.shared().config.flow_control;
+    let in_windows = flows.len() * (config.initial_window / (body.len() + 128));
+    // Beyond the windows, each peer holds some messages itself, and has moved some into their mailboxes.
+    let promised = 2 * config.send_buffer_size + config.large_message_budget_per_peer / 8;
+    assert!((in_windows..=in_windows + peers.len() * promised / body.len()).contains(&accepted));
     assert!(filled < before + bound + bound / 4, "the flows hold more than their windows");
     assert!(late < filled + 2 * 1024, "memory grows with the rejected messages");
 
@@ -241,9 +251,9 @@ async fn full_mailboxes() {
         println!("the traffic took {idle:?} before and {busy:?} beside full mailboxes");
         assert!(busy <= idle + idle / 2, "{idle:?} became {busy:?}");
     }
-    for mut inbox in inboxes {
-        for _ in 0..accepted / MAILBOXES {
-            assert_eq!(inbox.try_recv().as_ref(), Ok(&body));
+    for (mut inbox, accepted) in inboxes.into_iter().zip(per_mailbox) {
+        for _ in 0..accepted {
+            assert_eq!(within(secs(5), inbox.recv()).await.as_ref(), Some(&body));
         }
     }
 }

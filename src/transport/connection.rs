@@ -218,6 +218,12 @@ impl Connection {
         self.windows.change_receive(|window| window.widen(bytes)).then(|| Widened { connection: self, bytes })
     }
 
+    /// Lets the other streams pass one that the peer has paused, until the result is dropped.
+    pub(crate) fn overdraw(&self) -> Overdraft<'_> {
+        self.windows.change_receive(ReceiveWindow::start_overdraft);
+        Overdraft(self)
+    }
+
     /// Returns how often the peer has reported that the window of the connection blocks it.
     pub(crate) fn blocked_reports(&self) -> u64 {
         self.connection.stats().frame_rx.data_blocked
@@ -346,6 +352,16 @@ pub(crate) struct Widened<'a> {
 impl Drop for Widened<'_> {
     fn drop(&mut self) {
         self.connection.windows.change_receive(|window| window.narrow(self.bytes));
+    }
+}
+
+/// See [`Connection::overdraw`].
+#[derive(Debug)]
+pub(crate) struct Overdraft<'a>(&'a Connection);
+
+impl Drop for Overdraft<'_> {
+    fn drop(&mut self) {
+        self.0.windows.change_receive(ReceiveWindow::end_overdraft);
     }
 }
 

@@ -73,6 +73,9 @@ pub(super) struct ReceiveWindow {
     growth: Option<Growth>,
     /// Part of [`Growth::lent`] that streams still need.
     waiting: u64,
+    /// Space beyond the budgets, and the number of streams that need it: see [`ReceiveWindow::start_overdraft`].
+    overdraft: u64,
+    paused: usize,
     early: Early,
     /// Read in order from all streams.
     pub(super) total: u64,
@@ -95,6 +98,8 @@ impl ReceiveWindow {
             initial,
             growth,
             waiting: 0,
+            overdraft: 0,
+            paused: 0,
             early: Early::default(),
             total: 0,
             round_end: now,
@@ -114,7 +119,7 @@ impl ReceiveWindow {
 
     /// Returns the size of the window, including early data.
     pub(super) fn size(&self) -> u64 {
-        self.initial.window.saturating_add(self.grown() + self.lent())
+        self.initial.window.saturating_add(self.grown() + self.lent() + self.overdraft)
     }
 
     pub(super) fn limits(&self) -> Limits {
@@ -132,7 +137,11 @@ impl ReceiveWindow {
         self.read += bytes;
         let needed = (GAIN * self.read.saturating_sub(IGNORED)).min(*max);
         let shrink = bytes.min(MAX_SHRINK) as usize;
-        if lent.bytes() as u64 > self.waiting {
+        if self.paused > 0 {
+            // The data of the paused streams may fill all of the window but the overdraft.
+        } else if self.overdraft > 0 {
+            self.overdraft = self.overdraft.saturating_sub(shrink as u64);
+        } else if lent.bytes() as u64 > self.waiting {
             lent.shrink_to(lent.bytes().saturating_sub(shrink).max(self.waiting as usize));
         } else if self.used_at + UNUSED_TIME <= now {
             grown.shrink_to(grown.bytes().saturating_sub(shrink).max(HEAD_START));
@@ -168,6 +177,17 @@ impl ReceiveWindow {
         has_space
     }
 
+    /// Adds a quarter of the window without a budget, once for all streams that the peer has paused. Their data may have
+    /// filled the window, and quinn returns credit only in eighths of it.
+    pub(super) fn start_overdraft(&mut self) {
+        self.paused += 1;
+        self.overdraft = self.overdraft.max((self.size() - self.overdraft) / 4);
+    }
+
+    pub(super) fn end_overdraft(&mut self) {
+        self.paused -= 1;
+    }
+
     pub(super) fn narrow(&mut self, bytes: u64) {
         self.waiting -= bytes;
     }
@@ -176,7 +196,7 @@ impl ReceiveWindow {
     /// then close the connection.
     pub(super) fn give_to_shortage(&self, now: Instant) -> bool {
         let Some(Growth { grown, lent, .. }) = &self.growth else { return false };
-        let is_unused = self.used_at + UNUSED_TIME <= now && self.waiting == 0;
+        let is_unused = self.used_at + UNUSED_TIME <= now && self.waiting == 0 && self.paused == 0;
         is_unused
             && [grown, lent].into_iter().any(|share| share.bytes() as u64 >= MIN_HOARD && share.give_to_shortage())
     }

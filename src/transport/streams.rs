@@ -106,6 +106,10 @@ impl Sender {
         Self { stream, rank: Rank::InTurn, history, share: Arc::default(), is_finished: false, windows }
     }
 
+    pub(crate) fn id(&self) -> u64 {
+        self.stream.id().into()
+    }
+
     /// Passes all bytes to QUIC. Waits while the flow-control windows are full.
     pub(crate) async fn write(&mut self, mut bytes: &[u8]) -> Result<(), StreamError> {
         self.history.current = bytes.len();
@@ -148,7 +152,7 @@ impl Sender {
         self.write_chunks(&mut [bytes]).await
     }
 
-    /// Like [`Sender::write_chunk`], for several chunks.
+    /// Like [`Sender::write_chunk`], for several chunks. If the future is dropped, the chunks have the unwritten bytes.
     pub(crate) async fn write_chunks(&mut self, mut chunks: &mut [Bytes]) -> Result<(), StreamError> {
         let mut len: usize = chunks.iter().map(Bytes::len).sum();
         self.history.current = len;
@@ -259,6 +263,10 @@ impl Receiver {
             is_reset: false,
             windows,
         }
+    }
+
+    pub(crate) fn id(&self) -> u64 {
+        self.stream.id().into()
     }
 
     /// Returns the next chunk, or `None` at the end of the stream. Cancel safe.

@@ -63,6 +63,15 @@ layouts! {
         0x33 = RequestAwaited { id: u64, number: u64, size: u64 },
         /// The handler reads no more streamed requests. The call continues.
         0x34 = StopRequests { id: u64 },
+        /// The streamed responses are complete after the given number, and the handler continues. This frame and the
+        /// following ones are only sent to peers with [`ACCEPTS_FLOW_REPORTS`](super::ACCEPTS_FLOW_REPORTS).
+        0x35 = ResponseEnd { id: u64, items: u64 },
+        /// The sender of streamed responses gives up credit. Both sides count these bytes as sent and read.
+        0x36 = ResponseCreditReturned { id: u64, bytes: u64 },
+        /// The same for streamed requests.
+        0x37 = RequestCreditReturned { id: u64, bytes: u64 },
+        /// The caller will not use a `RequestAwaited`. If it asks for this request again, it states a larger size.
+        0x38 = RequestWithdrawn { id: u64, number: u64, size: u64 },
     }
 }
 

@@ -32,6 +32,23 @@ pub(crate) const ACCEPTS_STREAMS: u64 = 8;
 /// arbiters.
 pub(crate) const ACCEPTS_ANNOUNCEMENTS: u64 = 16;
 
+/// Bit in [`Hello::capabilities`]: the node accepts and sends the reports that a mailbox is full, that a stream must
+/// pause or returns its credit, and that the responses of a call end before its handler.
+pub(crate) const ACCEPTS_FLOW_REPORTS: u64 = 32;
+
+/// Position of the byte in [`Hello::capabilities`] that has the memory for the incomplete frames of one peer, as a power
+/// of two.
+const FRAME_BUDGET_SHIFT: u32 = 56;
+
+/// Range of that exponent, and its value for nodes that send zero.
+const FRAME_BUDGET_BITS: (u64, u64) = (16, 30);
+const DEFAULT_FRAME_BUDGET_BITS: u64 = 25;
+
+/// Returns the capability that announces memory for incomplete frames. It is rounded down to a power of two.
+pub(crate) fn frame_budget_capability(bytes: usize) -> u64 {
+    u64::from(bytes.max(1).ilog2()).clamp(FRAME_BUDGET_BITS.0, FRAME_BUDGET_BITS.1) << FRAME_BUDGET_SHIFT
+}
+
 codes! {
     /// Authentication of a node in the HELLO exchange.
     pub(crate) enum Mode: "mode" { Cookie = 1, Pki = 2, Both = 3 }
@@ -108,6 +125,14 @@ impl Wire for NodeFlags {
 pub(super) const MAX_CODECS: usize = 16;
 
 impl Hello {
+    /// Returns the memory that the sender has for the incomplete frames of one peer, in bytes.
+    pub(crate) fn frame_budget(&self) -> usize {
+        match self.capabilities >> FRAME_BUDGET_SHIFT {
+            0 => 1 << DEFAULT_FRAME_BUDGET_BITS,
+            bits => 1 << bits.clamp(FRAME_BUDGET_BITS.0, FRAME_BUDGET_BITS.1),
+        }
+    }
+
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let mut body = Vec::with_capacity(256);
         body.extend_from_slice(HELLO_MAGIC);

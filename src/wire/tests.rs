@@ -565,6 +565,9 @@ fn golden() -> Vec<(&'static str, Any)> {
             Any::Control(ControlFrame::AddressChanged { from, to, address: full_hello().addresses[0] }),
         ),
         ("0a0305023c", Any::Control(ControlFrame::CreditReturned { mailbox: 5, seq: 2, limit: 60 })),
+        ("3a03050301", Any::Control(ControlFrame::MailboxFull { mailbox: 5, seq: 3, on: true })),
+        ("3c020601", Any::Control(ControlFrame::PauseStream { stream: 6, on: true })),
+        ("3b03050701", Any::Control(ControlFrame::Promised { mailbox: 5, limit: 7, is_closing: true })),
         ("0b020301", Any::Control(ControlFrame::CreditScarce { seq: 3, on: true })),
         ("0c00", Any::Control(ControlFrame::ReclaimIdleCredit)),
         ("0d020107", Any::Control(ControlFrame::Undecodable { reason: DecodeFailure::Tag, messages: 7 })),
@@ -699,6 +702,10 @@ fn golden() -> Vec<(&'static str, Any)> {
         ("3203090307", bare(CallHeader::RequestBlocked { id: 9, number: 3, size: 7 })),
         ("3303090307", bare(CallHeader::RequestAwaited { id: 9, number: 3, size: 7 })),
         ("340109", bare(CallHeader::StopRequests { id: 9 })),
+        ("35020903", bare(CallHeader::ResponseEnd { id: 9, items: 3 })),
+        ("36020907", bare(CallHeader::ResponseCreditReturned { id: 9, bytes: 7 })),
+        ("37020907", bare(CallHeader::RequestCreditReturned { id: 9, bytes: 7 })),
+        ("3803090207", bare(CallHeader::RequestWithdrawn { id: 9, number: 2, size: 7 })),
     ]
 }
 

@@ -200,7 +200,7 @@ async fn sender_waits_for_a_handler_that_does_not_read() {
     }
 }
 
-/// Each handler keeps its first request, and the budget of the host has space for two.
+/// Each handler asks for a request but does not read it, and the budget of the host has space for two.
 #[tokio::test(start_paused = true)]
 async fn large_requests_of_all_streams_share_a_budget() {
     let world = World::new(15);
@@ -212,23 +212,26 @@ async fn large_requests_of_all_streams_share_a_budget() {
     b.handle_client_stream(UPLOAD, move |_, mut requests| {
         let hold = hold.clone();
         async move {
-            requests.next().await.unwrap().unwrap();
+            sleep(secs(1)).await;
+            assert!(timeout(secs(0), requests.next()).await.is_err());
             hold.send(requests).unwrap();
             pending().await
         }
     })
     .unwrap();
+    let mut streams = Vec::new();
     for _ in 0..5 {
         let (mut requests, response) = a.call_client_stream(b.name(), UPLOAD, 0).await.unwrap();
         tokio::spawn(async move { (requests.send(payload(100_000)).await, response.await) });
+        streams.push(held.recv().await.unwrap());
     }
-    let mut streams = Vec::new();
     for expected in [2, 2, 1] {
-        streams.clear();
-        while let Ok(requests) = timeout(secs(10), held.recv()).await {
-            streams.push(requests);
+        sleep(secs(10)).await;
+        let mut arrived = 0;
+        for requests in &mut streams {
+            arrived += usize::from(timeout(secs(0), requests.next()).await.is_ok());
         }
-        assert_eq!(streams.len(), expected);
+        assert_eq!(arrived, expected);
     }
 }
 

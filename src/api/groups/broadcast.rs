@@ -1,6 +1,7 @@
 //! Broadcasts to all members of a group.
 
 use std::any::Any;
+use std::collections::HashMap;
 use std::collections::hash_map::DefaultHasher;
 use std::fmt;
 use std::future::{Future, IntoFuture};
@@ -24,7 +25,8 @@ use crate::error::{CodecError, SendError};
 use crate::id::{MailboxId, NodeId};
 use crate::session::Session;
 use crate::session::blocked::SendRejection;
-use crate::session::outbox::BroadcastResult;
+use crate::session::outbox::broadcast::{BroadcastResult, Offered};
+use crate::session::outbox::held::HeldOutcome;
 use crate::shared::mailboxes::{LocalSendError, Queue};
 use crate::shared::{Shared, with_decoding_node};
 use crate::trace::TraceContext;
@@ -58,6 +60,10 @@ impl Groups {
 /// A broadcast does not wait for full mailboxes. A member without space is skipped and reported as [`Delivery::Full`],
 /// and does not delay the others. The future completes when the nodes of all members have confirmed the message, or at
 /// the timeout.
+///
+/// A window that has not grown yet is no full mailbox: the message waits on this node for its credit. A remote mailbox is
+/// full if it also leaves a message unread for 50 to 100 ms, until it has read all of them. The limits are the same as for
+/// [`Address::try_send`](crate::Address::try_send).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -361,29 +367,57 @@ impl Sent {
         let Self { targets, result } = self;
         let mut outcomes = Vec::with_capacity(targets.at.len());
         let mut frames = result.frames.into_iter();
+        // Positions of the held messages in `outcomes`, by their mailboxes.
+        let mut held = HashMap::new();
         // Members of the current frame, its confirmation, and the number of remaining members.
         let mut frame: (usize, Option<Vec<u64>>) = (0, None);
         for ((at, mailbox), offered) in targets.at.into_iter().zip(targets.mailboxes).zip(result.offered) {
             let outcome = match offered {
-                Ok(()) => {
+                Offered::Sent => {
                     if frame.0 == 0 {
                         let Some((members, ack)) = frames.next() else { break };
                         frame = (members, wait_for_ack(shared, ack, deadline).await);
                     }
                     frame.0 -= 1;
-                    match &frame.1 {
-                        None => Delivery::Unconfirmed,
-                        Some(closed) if closed.binary_search(&mailbox).is_ok() => Delivery::MailboxClosed,
-                        Some(_) => Delivery::Delivered,
-                    }
+                    confirmed(frame.1.as_deref(), mailbox)
                 }
-                Err(SendRejection::Full | SendRejection::TooManyMailboxes) => Delivery::Full,
-                Err(SendRejection::MailboxClosed) => Delivery::MailboxClosed,
-                Err(SendRejection::SessionEnded) => Delivery::NotConnected,
+                Offered::Held => {
+                    held.insert(mailbox, outcomes.len());
+                    Delivery::Unconfirmed
+                }
+                Offered::Rejected(rejection) => rejected(rejection),
             };
             outcomes.push((at, outcome));
         }
+        let Some(mut later) = result.held else { return outcomes };
+        while let Ok(Some(outcome)) = shared.in_runtime(|| timeout_at(deadline, later.recv())).await {
+            match outcome {
+                HeldOutcome::Rejected(mailbox, rejection) => outcomes[held[&mailbox]].1 = rejected(rejection),
+                HeldOutcome::Sent(mailboxes, ack) => {
+                    let closed = wait_for_ack(shared, ack, deadline).await;
+                    for mailbox in mailboxes {
+                        outcomes[held[&mailbox]].1 = confirmed(closed.as_deref(), mailbox);
+                    }
+                }
+            }
+        }
         outcomes
+    }
+}
+
+fn confirmed(closed: Option<&[u64]>, mailbox: u64) -> Delivery {
+    match closed {
+        None => Delivery::Unconfirmed,
+        Some(closed) if closed.binary_search(&mailbox).is_ok() => Delivery::MailboxClosed,
+        Some(_) => Delivery::Delivered,
+    }
+}
+
+fn rejected(rejection: SendRejection) -> Delivery {
+    match rejection {
+        SendRejection::Full | SendRejection::TooManyMailboxes => Delivery::Full,
+        SendRejection::MailboxClosed => Delivery::MailboxClosed,
+        SendRejection::SessionEnded => Delivery::NotConnected,
     }
 }
 

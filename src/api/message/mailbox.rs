@@ -969,9 +969,13 @@ impl<M: Message> Address<M> {
 
     /// Sends a message without waiting.
     ///
-    /// If the message is larger than the available credit, this function returns [`SendError::Full`] and requests more
-    /// credit, so a later attempt may succeed. It may fail again while other senders wait to send large messages;
-    /// [`send`](Self::send) waits in the same queue.
+    /// A message to another node is also accepted without credit or buffer space, and then waits on this node. The
+    /// result is [`SendError::Full`] in these cases:
+    /// - The message cannot leave at once, and the other node has reported that the mailbox does not keep up.
+    /// - Too many messages wait. The messages to one peer may take twice
+    ///   [`send_buffer_size`](crate::config::FlowControlConfig::send_buffer_size), of which one mailbox gets a third, and
+    ///   a message of any size at most a quarter.
+    /// - The message cannot leave at once, and the other node has a version before 0.1.2. A later attempt may succeed.
     ///
     /// Without a session, this function starts to connect and returns [`SendError::NotConnected`].
     ///

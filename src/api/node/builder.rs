@@ -430,6 +430,7 @@ impl NodeBuilder {
         }
         let seeds = Seeds { names: seeds.into_iter().collect::<Result<_, _>>()?, sources: discoveries };
         config.validate()?;
+        let config = config.with_scaled_budgets();
         if let Some(address) = known_addresses(&name, &seeds, &advertise).find(|address| !is_dialable(*address)) {
             return Err(StartError::InvalidAddress(address));
         }

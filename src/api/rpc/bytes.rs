@@ -40,7 +40,7 @@ impl RequestStream<Bytes> {
 impl StreamSender<Bytes> {
     /// Returns a writer of responses. Shut it down before the handler returns, or the caller gets an error at the end.
     pub fn into_writer(self) -> ByteWriter {
-        self.set_incomplete(true);
+        self.open_writer();
         ByteWriter::new(self.shared().clone(), self.max_size(), None, Sender::Responses(self))
     }
 }
@@ -131,7 +131,9 @@ impl fmt::Debug for ByteReader {
 /// **The stream is complete only after `shutdown`.** Without it, the other side gets an error, so a copy that
 /// fails halfway never looks complete.
 ///
-/// The caller of a method sees the end of the responses when the handler returns.
+/// While the requests of a call are open, the handler's `shutdown` ends only its responses, as with a TCP socket. The
+/// handler then continues even if the caller drops them, and the caller does not learn of a later failure. In all other
+/// cases, and with a caller before version 0.1.2, the responses end when the handler returns.
 ///
 /// # Errors
 /// [`io::ErrorKind::BrokenPipe`] if the other side reads no more, or the call has ended. Then the response of the call
@@ -189,7 +191,7 @@ impl ByteWriter {
                 let Some((timer, error)) = &mut self.deadline else { return Poll::Pending };
                 return timer.as_mut().poll(context).map(|()| Err(error.clone()));
             }
-            if let Some(is_sent) = writer.try_send(self.kind, Body::Borrowed(bytes), None) {
+            if let Some(is_sent) = writer.try_send(self.kind, Body::Borrowed(bytes)) {
                 return Poll::Ready(if is_sent { Ok(()) } else { Err(SendError::StreamClosed) });
             }
         }
@@ -237,7 +239,7 @@ impl AsyncWrite for ByteWriter {
         if let State::Idle(sender) = std::mem::replace(&mut self.state, State::Complete) {
             match *sender {
                 Sender::Requests(sender) => sender.finish().map_err(io_error)?,
-                Sender::Responses(sender) => sender.set_incomplete(false),
+                Sender::Responses(sender) => sender.close_writer(),
             }
         }
         Poll::Ready(Ok(()))

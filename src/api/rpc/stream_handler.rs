@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
+use tokio::task::JoinHandle;
 use tokio::task::coop::poll_proceed;
 
 use super::context::{CallScope, EndGuard};
@@ -16,8 +17,8 @@ use crate::api::message::coder::Coder;
 use crate::api::message::reading::check_items;
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
-use crate::budget::MemoryShare;
 use crate::error::{RegistryError, RequestStreamError, SendError};
+use crate::proto::calls::LargeItem;
 use crate::session::calls::items::{CallEnd, CallKind};
 use crate::session::calls::streams::{ItemReader, ItemWriter};
 use crate::session::handlers::CallState;
@@ -399,8 +400,18 @@ impl<R> StreamSender<R> {
         self.call.0.reply.max_size()
     }
 
-    pub(super) fn set_incomplete(&self, is_incomplete: bool) {
-        lock(&self.call.0.faults).has_open_writer = is_incomplete;
+    pub(super) fn open_writer(&self) {
+        lock(&self.call.0.faults).has_open_writer = true;
+    }
+
+    pub(super) fn close_writer(&self) {
+        let mut faults = lock(&self.call.0.faults);
+        faults.has_open_writer = false;
+        let is_complete = faults.interruption.is_none() && faults.last_response.is_none();
+        drop(faults);
+        if is_complete {
+            self.call.0.reply.end_responses_early();
+        }
     }
 }
 
@@ -423,37 +434,36 @@ pub struct RequestStream<I> {
     /// `None` after the end.
     reader: Option<ItemReader>,
     coder: Coder<I>,
-    large: LargeRequest,
+    permission: Option<Permission>,
 }
 
-/// Memory for a request that exceeds the window.
-enum LargeRequest {
-    None,
-    Reserving(Pin<Box<dyn Future<Output = Option<MemoryShare>> + Send + Sync>>),
-    Awaited(Option<MemoryShare>),
-    /// The handler has the request, and has not asked for the next one.
-    Read {
-        _memory: Option<MemoryShare>,
-    },
+/// Waits for the memory of a request that exceeds the window. It has a task, because an unpolled wait would block other
+/// streams.
+struct Permission {
+    item: LargeItem,
+    task: JoinHandle<()>,
 }
 
-impl LargeRequest {
-    /// Permits the next request if it needs that.
-    fn poll_permit(&mut self, reader: &ItemReader, context: &mut Context<'_>) {
-        loop {
-            if let Self::Reserving(memory) = self {
-                let Poll::Ready(memory) = memory.as_mut().poll(context) else { return };
-                *self = Self::Awaited(memory);
-            }
-            let Some(item) = reader.blocked() else { return };
-            *self = Self::Reserving(Box::pin(reader.clone().permit(item)));
+impl Permission {
+    /// Starts to wait if the next request needs a permission.
+    fn renew(current: &mut Option<Self>, shared: &Shared, reader: &ItemReader) {
+        let Some(item) = reader.blocked() else { return };
+        if current.as_ref().is_none_or(|current| current.item != item) {
+            let task = shared.in_runtime(|| tokio::spawn(reader.clone().permit(item)));
+            *current = Some(Self { item, task });
         }
+    }
+}
+
+impl Drop for Permission {
+    fn drop(&mut self) {
+        self.task.abort();
     }
 }
 
 impl<I> RequestStream<I> {
     fn new(call: Arc<StreamedCall>, coder: Coder<I>) -> Self {
-        Self { reader: call.reply.requests().cloned(), call, coder, large: LargeRequest::None }
+        Self { reader: call.reply.requests().cloned(), call, coder, permission: None }
     }
 
     /// Waits for the next request. Returns `None` after the caller has [finished](crate::rpc::RequestSender::finish)
@@ -472,16 +482,11 @@ impl<I> RequestStream<I> {
     fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<I, RequestStreamError>>> {
         let coop = ready!(poll_proceed(context));
         let Some(reader) = &self.reader else { return Poll::Ready(None) };
-        if matches!(self.large, LargeRequest::Read { .. }) {
-            self.large = LargeRequest::None;
-        }
         let Poll::Ready(item) = reader.poll_next(context.waker()) else {
-            self.large.poll_permit(reader, context);
+            Permission::renew(&mut self.permission, self.call.reply.shared(), reader);
             return Poll::Pending;
         };
-        if let LargeRequest::Awaited(_memory) = std::mem::replace(&mut self.large, LargeRequest::None) {
-            self.large = LargeRequest::Read { _memory };
-        }
+        self.permission = None;
         coop.made_progress();
         let error = match item {
             Ok((signature, body)) => {

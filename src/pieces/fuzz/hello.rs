@@ -92,6 +92,7 @@ fn local(own: &str) -> LocalHello {
         flags: NodeFlags::default(),
         initial_window: 100,
         max_flows: 7,
+        frame_budget: 1 << 20,
         purpose: Purpose::Session,
     }
 }

@@ -1,9 +1,11 @@
 //! Receiving side of flows: delivers messages in order, and grants credit out of its budgets.
 
+mod backlog;
+
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::{CreditLimit, CreditScarcity, MESSAGE_OVERHEAD, RecentSet, Violation};
+use super::{CreditLimit, CreditScarcity, Fullness, MESSAGE_OVERHEAD, RecentSet, Violation};
 use crate::id::BySerial;
 
 /// Number of closed mailboxes for which this side remembers that it notified the peer. It must be lower than the number
@@ -132,6 +134,12 @@ impl CreditPool {
         }
     }
 
+    /// Returns the credit for windows, and for messages that exceed their window, in bytes.
+    #[cfg(feature = "pieces")]
+    pub(crate) fn granted(&self) -> (u64, u64) {
+        (self.windows.used, self.large_message_credit.used)
+    }
+
     /// Returns the credit granted beyond the initial windows, in bytes.
     #[cfg(test)]
     pub(crate) fn used(&self) -> u64 {
@@ -164,6 +172,9 @@ pub(crate) struct FlowReceiver<T> {
     delivered: u64,
     /// Cost of the reordered messages of all flows, in bytes.
     reordered: u64,
+    /// Mailboxes whose senders have asked for credit, until they have caught up or were reported as full.
+    watched: BTreeSet<u64>,
+    fullness_reports: Vec<(u64, Fullness)>,
 }
 
 #[derive(Debug)]
@@ -196,6 +207,10 @@ struct ReceiveFlow<T> {
     /// Credit from the budgets beyond the initial window: for the window, and for a message that is larger than it.
     window_credit: u64,
     large_message_credit: u64,
+    /// Value of `received` at the last check of the mailbox, and whether its reader waited for a message then.
+    checked_at: u64,
+    is_awaited: bool,
+    fullness: Fullness,
 }
 
 impl<T> ReceiveFlow<T> {
@@ -218,6 +233,9 @@ impl<T> ReceiveFlow<T> {
             window,
             window_credit: 0,
             large_message_credit: 0,
+            checked_at: 0,
+            is_awaited: false,
+            fullness: Fullness::default(),
         }
     }
 
@@ -283,6 +301,8 @@ impl<T> FlowReceiver<T> {
             rejected: RecentSet::new(MAX_REJECTED_MAILBOXES),
             delivered: 0,
             reordered: 0,
+            watched: BTreeSet::new(),
+            fullness_reports: Vec::new(),
         }
     }
 
@@ -345,9 +365,10 @@ impl<T> FlowReceiver<T> {
         self.flows.values().map(|flow| flow.received - flow.consumed).sum()
     }
 
-    /// Returns the cost of the messages that wait for an earlier one, in bytes.
+    /// Returns the cost of the messages that wait for an earlier one, in bytes, as far as it exceeds the credit
+    /// from the budgets.
     pub(crate) fn reordered(&self) -> u64 {
-        self.reordered
+        self.reordered.saturating_sub(self.windows.used + self.large_message_credit.used)
     }
 
     /// Returns the number of delivered messages.
@@ -393,6 +414,7 @@ impl<T> FlowReceiver<T> {
             grants.push(CreditLimit { mailbox, seq, limit: flow.limit });
             return Ok(());
         }
+        self.watched.insert(mailbox);
         flow.sent = sent;
         flow.blocked_at.get_or_insert(sent);
         flow.grow(self.limits.max_window);
@@ -435,6 +457,10 @@ impl<T> FlowReceiver<T> {
         // The mailbox may have been closed since.
         let Some(flow) = self.flows.get_mut(&mailbox) else { return };
         flow.consumed += cost;
+        if flow.fullness.on && flow.consumed == flow.received {
+            self.report_fullness(mailbox, false);
+            self.watched.insert(mailbox);
+        }
         self.release_unused_credit(mailbox, 0, pool, grants);
         let Some(flow) = self.flows.get_mut(&mailbox) else { return };
         flow.grow(self.limits.max_window);
@@ -613,6 +639,7 @@ impl<T> FlowReceiver<T> {
     /// The flow is queued if that budget is exhausted.
     fn grant_credit(&mut self, mailbox: u64, pool: &mut CreditPool) -> Option<CreditLimit> {
         let grant = self.grant_window(mailbox, pool);
+        let may_borrow = self.may_borrow(mailbox, pool);
         let flow = self.flows.get_mut(&mailbox)?;
         if flow.requested_limit <= flow.limit {
             return grant;
@@ -626,8 +653,8 @@ impl<T> FlowReceiver<T> {
         }
         // The credit that this flow holds itself does not count. Otherwise two flows that both hold a part and need
         // more could wait for each other. The flow with the latest grant is therefore never blocked.
-        let is_session_exhausted =
-            self.large_message_credit.used - flow.large_message_credit > self.large_message_credit.max;
+        let others = self.large_message_credit.used - flow.large_message_credit;
+        let is_session_exhausted = others > self.large_message_credit.max && !may_borrow;
         let is_pool_exhausted =
             pool.large_message_credit.used - flow.large_message_credit > pool.large_message_credit.max;
         if is_session_exhausted || is_pool_exhausted {

@@ -3,8 +3,10 @@
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{CreditLimit, CreditScarcity, MESSAGE_OVERHEAD, RecentSet, broadcast_cost};
+use super::buffer::{Buffer, SendBuffer, Usage};
+use super::{CreditLimit, CreditScarcity, Fullness, MESSAGE_OVERHEAD, RecentSet};
 use crate::id::BySerial;
+use crate::wire::MAX_SHORT_BODY;
 
 /// Number of closed mailboxes of the peer that are remembered, so that a send to them fails at once. A message to a
 /// forgotten one is sent, and the peer responds with `MAILBOX_CLOSED` again.
@@ -12,6 +14,9 @@ const MAX_CLOSED_MAILBOXES: usize = 4096;
 
 /// Maximum number of flows that one call of [`FlowSender::reclaim_idle_credit`] checks.
 const MAX_RECLAIM_BATCH: usize = 64;
+
+/// [`Buffer::Express`] has this part of the size of [`Buffer::Small`], and is used from a backlog of the same size.
+const EXPRESS_DIVISOR: u64 = 64;
 
 /// Id of a message that waits for credit or buffer space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -29,7 +34,7 @@ pub(crate) struct AcceptedSend<T> {
     pub(crate) ticket: BlockedSendId,
     pub(crate) mailbox: u64,
     pub(crate) number: u64,
-    pub(crate) is_large: bool,
+    pub(crate) buffer: Buffer,
     pub(crate) item: T,
 }
 
@@ -54,9 +59,11 @@ pub(crate) struct SendRequest {
     pub(crate) mailbox: u64,
     /// Size of the body in bytes.
     pub(crate) body: usize,
-    pub(crate) is_large: bool,
+    pub(crate) buffer: Buffer,
     /// Whether to wait for credit and buffer space.
     pub(crate) wait: bool,
+    /// Whether several messages share the frame. [`FlowSender::add_shared_frame`] then counts its buffer space.
+    pub(crate) is_shared: bool,
 }
 
 /// Action for the caller.
@@ -78,6 +85,7 @@ pub(crate) enum Output<T> {
     },
     /// The mailbox is closed, so this blocked message cannot be sent.
     Rejected {
+        mailbox: u64,
         ticket: BlockedSendId,
         item: T,
     },
@@ -90,10 +98,8 @@ pub(crate) struct FlowSender<T> {
     max_flows: usize,
     flows: BySerial<SendFlow<T>>,
     closed: RecentSet,
-    small: SendBuffer,
-    large: SendBuffer,
-    /// Flows whose first blocked message has credit but no buffer space.
-    waiting_for_buffer: BTreeSet<u64>,
+    /// Indexed by [`Buffer`].
+    buffers: [SendBuffer; 3],
     /// Flows that may have unused credit beyond the initial window.
     with_idle_credit: BTreeSet<u64>,
     /// Mailbox at which the next search for idle credit starts.
@@ -115,23 +121,26 @@ struct SendFlow<T> {
     seq: u64,
     /// Sequence number of the last return of credit.
     last_return_seq: u64,
-    /// Blocked messages by their ascending ids: cost in bytes, whether the message is large, and payload.
-    waiting: BTreeMap<BlockedSendId, (u64, bool, T)>,
+    /// Blocked messages by their ascending ids.
+    waiting: BTreeMap<BlockedSendId, (SendRequest, T)>,
+    /// Cost of these messages, in bytes.
+    waiting_cost: u64,
+    /// Indexed by [`Buffer`].
+    usage: [Usage; 3],
+    fullness: Fullness,
 }
 
-/// Space in the buffers between acceptance and the socket, in bytes.
-#[derive(Debug)]
-struct SendBuffer {
-    used: u64,
-    max: u64,
-}
-
-impl SendBuffer {
-    /// Returns whether a message may be added. The last one may exceed the limit, so a message of any size fits an
-    /// empty buffer.
-    fn has_space(&self) -> bool {
-        self.used < self.max
+impl SendRequest {
+    fn cost(&self) -> u64 {
+        self.body as u64 + MESSAGE_OVERHEAD
     }
+}
+
+/// Returns the buffer for a message that is not large. `usage` is the flow's use of [`Buffer::Small`].
+#[inline]
+fn small_buffer([small, _, express]: &[SendBuffer; 3], usage: Usage, body: usize) -> Buffer {
+    let overtakes = small.is_light(usage) && small.used >= express.max && body <= MAX_SHORT_BODY && express.has_space();
+    if overtakes { Buffer::Express } else { Buffer::Small }
 }
 
 impl<T> FlowSender<T> {
@@ -144,9 +153,7 @@ impl<T> FlowSender<T> {
             max_flows,
             flows: BySerial::default(),
             closed: RecentSet::new(MAX_CLOSED_MAILBOXES),
-            small: SendBuffer { used: 0, max: max_small },
-            large: SendBuffer { used: 0, max: max_large },
-            waiting_for_buffer: BTreeSet::new(),
+            buffers: [max_small, max_large, 0].map(SendBuffer::new),
             with_idle_credit: BTreeSet::new(),
             reclaim_cursor: 0,
             scarcity: CreditScarcity::default(),
@@ -154,14 +161,25 @@ impl<T> FlowSender<T> {
         }
     }
 
-    /// Accepts a small message if its flow exists and it need not wait, and returns its number. This is the common case
-    /// of [`offer`](Self::offer).
+    /// Lets short messages use [`Buffer::Express`].
+    pub(crate) fn allow_express(&mut self) {
+        self.buffers[Buffer::Express as usize].max = self.buffers[Buffer::Small as usize].max / EXPRESS_DIVISOR;
+    }
+
+    /// Returns the buffer for a message that is not large.
+    pub(crate) fn small_buffer(&self, mailbox: u64, body: usize) -> Buffer {
+        let usage = self.flows.get(&mailbox).map(|flow| flow.usage[Buffer::Small as usize]);
+        small_buffer(&self.buffers, usage.unwrap_or_default(), body)
+    }
+
+    /// Accepts a small message if its flow exists and it need not wait, and returns its number and its buffer. This is
+    /// the common case of [`offer`](Self::offer).
     #[inline]
-    pub(crate) fn try_accept(&mut self, mailbox: u64, body: usize) -> Option<u64> {
+    pub(crate) fn try_accept(&mut self, mailbox: u64, body: usize) -> Option<(u64, Buffer)> {
         let flow = self.flows.get_mut(&mailbox)?;
-        let cost = body as u64 + MESSAGE_OVERHEAD;
-        let can_send = flow.waiting.is_empty() && flow.sent + cost <= flow.limit && self.small.has_space();
-        can_send.then(|| flow.accept(&mut self.small, cost))
+        let buffer = small_buffer(&self.buffers, flow.usage[Buffer::Small as usize], body);
+        let request = SendRequest { mailbox, body, buffer, wait: false, is_shared: false };
+        flow.can_accept(&self.buffers, request).then(|| (flow.accept(&mut self.buffers, request), buffer))
     }
 
     /// Requests to send a message. The messages to one mailbox keep the order of the calls. `item` is called only if
@@ -172,7 +190,7 @@ impl<T> FlowSender<T> {
         item: impl FnOnce() -> T,
         outputs: &mut Vec<Output<T>>,
     ) -> SendResult {
-        let SendRequest { mailbox, body, is_large, wait } = request;
+        let SendRequest { mailbox, wait, .. } = request;
         let flows = self.flows.len();
         let flow = match self.flows.entry(mailbox) {
             Entry::Occupied(flow) => flow.into_mut(),
@@ -180,13 +198,12 @@ impl<T> FlowSender<T> {
             Entry::Vacant(_) if flows >= self.max_flows => return SendResult::TooManyFlows,
             Entry::Vacant(entry) => entry.insert(SendFlow::new(self.initial_window)),
         };
-        let cost = body as u64 + MESSAGE_OVERHEAD;
-        let buffer = if is_large { &mut self.large } else { &mut self.small };
+        if flow.can_accept(&self.buffers, request) {
+            return SendResult::Accepted(flow.accept(&mut self.buffers, request));
+        }
+        let cost = request.cost();
         let has_credit = flow.sent + cost <= flow.limit;
         let is_first = flow.waiting.is_empty();
-        if is_first && has_credit && buffer.has_space() {
-            return SendResult::Accepted(flow.accept(buffer, cost));
-        }
         // Credit is requested even if the caller does not wait. Otherwise a message larger than the initial window
         // could never be sent.
         if is_first && !has_credit {
@@ -198,55 +215,75 @@ impl<T> FlowSender<T> {
         }
         let ticket = BlockedSendId(self.next_ticket);
         self.next_ticket += 1;
-        flow.waiting.insert(ticket, (cost, is_large, item()));
+        // Only a lack of credit makes an express message wait, and then its flow is not light.
+        let buffer = if request.buffer == Buffer::Express { Buffer::Small } else { request.buffer };
+        flow.waiting.insert(ticket, (SendRequest { buffer, ..request }, item()));
+        flow.waiting_cost += cost;
         if is_first && has_credit {
-            self.waiting_for_buffer.insert(mailbox);
+            self.buffers[buffer as usize].start_waiting(mailbox, &mut flow.usage[buffer as usize]);
         }
         SendResult::Blocked(ticket)
     }
 
-    /// Sends one message to several mailboxes without waiting, and returns the result for each, in the same order. The
-    /// message is sent in one frame, which takes [`broadcast_cost`] of the buffer space.
-    pub(crate) fn offer_broadcast(
-        &mut self,
-        mailboxes: &[u64],
-        body: usize,
-        is_large: bool,
-        outputs: &mut Vec<Output<T>>,
-    ) -> Vec<SendResult> {
-        let used = if is_large { self.large.used } else { self.small.used };
-        let results: Vec<_> = mailboxes
-            .iter()
-            .map(|mailbox| {
-                let request = SendRequest { mailbox: *mailbox, body, is_large, wait: false };
-                let result = self.offer(request, || unreachable!("the request does not wait"), outputs);
-                // The messages share one frame, so its space is counted once, below.
-                *self.buffered_mut(is_large) = used;
-                result
-            })
-            .collect();
-        let accepted = results.iter().filter(|result| matches!(result, SendResult::Accepted(_))).count();
-        if accepted > 0 {
-            *self.buffered_mut(is_large) += broadcast_cost(body, accepted);
-        }
-        results
+    /// Counts the buffer space of a frame that several accepted messages share.
+    pub(crate) fn add_shared_frame(&mut self, cost: u64, buffer: Buffer) {
+        self.buffers[buffer as usize].used += cost;
+    }
+
+    /// Returns the number of flows that have messages in a buffer or wait for it, in linear time.
+    pub(crate) fn flows_in(&self, buffer: Buffer) -> usize {
+        let at = buffer as usize;
+        self.flows.iter().filter(|(mailbox, flow)| self.buffers[at].is_used_by(**mailbox, flow.usage[at])).count()
+    }
+
+    /// Returns the cost of the blocked messages to a mailbox, or `None` if the peer has reported it as full.
+    pub(crate) fn backlog(&self, mailbox: u64) -> Option<u64> {
+        self.flows.get(&mailbox).map_or(Some(0), |flow| (!flow.fullness.on).then_some(flow.waiting_cost))
+    }
+
+    /// Handles a report of the peer. Returns whether the mailbox has become full.
+    pub(crate) fn on_fullness(&mut self, mailbox: u64, report: Fullness) -> bool {
+        let Some(flow) = self.flows.get_mut(&mailbox) else { return false };
+        let was_full = flow.fullness.on;
+        flow.fullness = flow.fullness.max(report);
+        flow.fullness.on && !was_full
+    }
+
+    /// Returns the blocked messages to a mailbox, oldest first.
+    pub(crate) fn waiting(&mut self, mailbox: u64) -> impl DoubleEndedIterator<Item = (BlockedSendId, &mut T)> {
+        let waiting = self.flows.get_mut(&mailbox).into_iter().flat_map(|flow| &mut flow.waiting);
+        waiting.map(|(ticket, (_, item))| (*ticket, item))
+    }
+
+    /// Returns the mailboxes with blocked messages, in ascending order.
+    pub(crate) fn blocked_mailboxes(&self) -> BTreeSet<u64> {
+        self.flows.iter().filter(|(_, flow)| !flow.waiting.is_empty()).map(|(mailbox, _)| *mailbox).collect()
+    }
+
+    /// Returns the limit that the first blocked messages to a mailbox need, unless the flow has it.
+    pub(crate) fn needed_limit(&self, mailbox: u64, is_included: impl Fn(&T) -> bool) -> Option<u64> {
+        let flow = self.flows.get(&mailbox)?;
+        let included = flow.waiting.values().take_while(|(_, item)| is_included(item));
+        let cost: u64 = included.map(|(request, _)| request.cost()).sum();
+        Some(flow.sent + cost).filter(|needed| *needed > flow.limit)
     }
 
     /// Returns the size of the accepted messages that are not written to the socket yet, in bytes: small messages, then
     /// large messages.
     pub(crate) fn buffered(&self) -> (u64, u64) {
-        (self.small.used, self.large.used)
-    }
-
-    fn buffered_mut(&mut self, is_large: bool) -> &mut u64 {
-        if is_large { &mut self.large.used } else { &mut self.small.used }
+        let [small, large, express] = &self.buffers;
+        (small.used + express.used, large.used)
     }
 
     /// Cancels a blocked message. Returns `None` if it was accepted before.
     pub(crate) fn cancel(&mut self, mailbox: u64, ticket: BlockedSendId, outputs: &mut Vec<Output<T>>) -> Option<T> {
         let flow = self.flows.get_mut(&mailbox)?;
-        let (_, _, item) = flow.waiting.remove(&ticket)?;
-        self.send_waiting(mailbox, outputs);
+        let is_first = flow.waiting.keys().next() == Some(&ticket);
+        let (request, item) = flow.waiting.remove(&ticket)?;
+        flow.waiting_cost -= request.cost();
+        if is_first {
+            self.send_waiting(mailbox, outputs);
+        }
         self.remove_if_unused(mailbox);
         Some(item)
     }
@@ -327,47 +364,54 @@ impl<T> FlowSender<T> {
     /// Handles the peer's report that a mailbox is closed or never existed.
     pub(crate) fn on_mailbox_closed(&mut self, mailbox: u64, outputs: &mut Vec<Output<T>>) {
         self.closed.insert(mailbox);
-        self.waiting_for_buffer.remove(&mailbox);
         self.with_idle_credit.remove(&mailbox);
         if let Some(flow) = self.flows.remove(&mailbox) {
-            outputs.extend(flow.waiting.into_iter().map(|(ticket, (_, _, item))| Output::Rejected { ticket, item }));
+            flow.stop_waiting(mailbox, &mut self.buffers);
+            outputs.extend(flow.waiting.into_iter().map(|(ticket, (_, item))| Output::Rejected {
+                mailbox,
+                ticket,
+                item,
+            }));
         }
     }
 
     /// Records that messages of this cost were written to the socket.
-    pub(crate) fn written(&mut self, cost: u64, is_large: bool, outputs: &mut Vec<Output<T>>) {
-        let buffer = if is_large { &mut self.large } else { &mut self.small };
-        let had_space = buffer.has_space();
-        buffer.used = buffer.used.saturating_sub(cost);
-        if !had_space && buffer.has_space() && !self.waiting_for_buffer.is_empty() {
-            for mailbox in std::mem::take(&mut self.waiting_for_buffer) {
-                self.send_waiting(mailbox, outputs);
-            }
+    pub(crate) fn written(&mut self, cost: u64, buffer: Buffer, outputs: &mut Vec<Output<T>>) {
+        self.buffers[buffer as usize].on_written(cost);
+        while let Some(mailbox) = self.buffers[buffer as usize].take_due() {
+            self.send_waiting(mailbox, outputs);
         }
     }
 
     /// Removes all blocked messages and returns their ids, because the session has ended.
     pub(crate) fn drain_waiting(&mut self) -> Vec<BlockedSendId> {
-        self.flows.values_mut().flat_map(|flow| std::mem::take(&mut flow.waiting).into_keys()).collect()
+        let mut tickets = Vec::new();
+        for flow in self.flows.values_mut() {
+            flow.waiting_cost = 0;
+            tickets.extend(std::mem::take(&mut flow.waiting).into_keys());
+        }
+        tickets
     }
 
     fn send_waiting(&mut self, mailbox: u64, outputs: &mut Vec<Output<T>>) {
         let Some(flow) = self.flows.get_mut(&mailbox) else { return };
-        self.waiting_for_buffer.remove(&mailbox);
+        flow.stop_waiting(mailbox, &mut self.buffers);
         while let Some(first) = flow.waiting.first_entry() {
-            let (cost, is_large, _) = *first.get();
-            let buffer = if is_large { &mut self.large } else { &mut self.small };
+            let request = first.get().0;
+            let cost = request.cost();
+            let buffer = &mut self.buffers[request.buffer as usize];
             if flow.sent + cost > flow.limit {
                 flow.request_credit(mailbox, cost, outputs);
                 break;
             }
             if !buffer.has_space() {
-                self.waiting_for_buffer.insert(mailbox);
+                buffer.start_waiting(mailbox, &mut flow.usage[request.buffer as usize]);
                 break;
             }
-            let (ticket, (_, _, item)) = first.remove_entry();
-            let number = flow.accept(buffer, cost);
-            outputs.push(Output::Write(AcceptedSend { ticket, mailbox, number, is_large, item }));
+            let (ticket, (_, item)) = first.remove_entry();
+            flow.waiting_cost -= cost;
+            let number = flow.accept(&mut self.buffers, request);
+            outputs.push(Output::Write(AcceptedSend { ticket, mailbox, number, buffer: request.buffer, item }));
         }
         if flow.limit > flow.sent + self.initial_window {
             self.with_idle_credit.insert(mailbox);
@@ -390,6 +434,9 @@ impl<T> SendFlow<T> {
             seq: 0,
             last_return_seq: 0,
             waiting,
+            waiting_cost: 0,
+            usage: Default::default(),
+            fullness: Fullness::default(),
         }
     }
 
@@ -398,9 +445,26 @@ impl<T> SendFlow<T> {
         self.next_number == 0 && self.seq == 0 && self.waiting.is_empty()
     }
 
+    fn stop_waiting(&self, mailbox: u64, buffers: &mut [SendBuffer; 3]) {
+        for (buffer, usage) in buffers.iter_mut().zip(self.usage) {
+            buffer.stop_waiting(mailbox, usage);
+        }
+    }
+
     #[inline]
-    fn accept(&mut self, buffer: &mut SendBuffer, cost: u64) -> u64 {
-        buffer.used += cost;
+    fn can_accept(&self, buffers: &[SendBuffer; 3], request: SendRequest) -> bool {
+        let has_credit = self.sent + request.cost() <= self.limit;
+        self.waiting.is_empty() && has_credit && buffers[request.buffer as usize].has_space()
+    }
+
+    #[inline]
+    fn accept(&mut self, buffers: &mut [SendBuffer; 3], request: SendRequest) -> u64 {
+        let cost = request.cost();
+        let buffer = &mut buffers[request.buffer as usize];
+        buffer.charge(&mut self.usage[request.buffer as usize], cost);
+        if !request.is_shared {
+            buffer.used += cost;
+        }
         self.sent += cost;
         self.is_active = true;
         self.next_number += 1;

@@ -16,13 +16,29 @@ const LIMITS: InboundLimits = InboundLimits {
 };
 
 fn request(mailbox: u64, body: usize, wait: bool) -> SendRequest {
-    SendRequest { mailbox, body, is_large: false, wait }
+    SendRequest { mailbox, body, buffer: Buffer::Small, wait, is_shared: false }
 }
 
 /// The sending side under test. A message is represented by its size.
 struct Sender(FlowSender<usize>);
 
 impl Sender {
+    fn offer_broadcast(
+        &mut self,
+        to: &[u64],
+        body: usize,
+        buffer: Buffer,
+        out: &mut Vec<Output<usize>>,
+    ) -> Vec<SendResult> {
+        let request = |mailbox| SendRequest { mailbox, body, buffer, wait: false, is_shared: true };
+        let results: Vec<_> = to.iter().map(|mailbox| self.offer(request(*mailbox), out)).collect();
+        let accepted = results.iter().filter(|result| matches!(result, SendResult::Accepted(_))).count();
+        if accepted > 0 {
+            self.add_shared_frame(broadcast_cost(body, accepted), buffer);
+        }
+        results
+    }
+
     fn offer(&mut self, request: SendRequest, out: &mut Vec<Output<usize>>) -> SendResult {
         self.0.offer(request, || request.body, out)
     }
@@ -95,7 +111,7 @@ fn closed_mailbox_rejects_waiting_and_new_sends() {
     let SendResult::Blocked(ticket) = flows.offer(request(1, 3000, true), &mut out) else { panic!() };
     out.clear();
     flows.on_mailbox_closed(1, &mut out);
-    assert_eq!(out, [Output::Rejected { ticket, item: 3000 }]);
+    assert_eq!(out, [Output::Rejected { mailbox: 1, ticket, item: 3000 }]);
     assert_eq!(flows.offer(request(1, 1, true), &mut out), SendResult::Closed);
 }
 
@@ -108,10 +124,10 @@ fn send_waits_until_full_buffer_is_written() {
         "an empty buffer accepts a message of any size"
     );
     let SendResult::Blocked(_) = flows.offer(request(2, 7, true), &mut out) else { panic!() };
-    let large = SendRequest { is_large: true, ..request(3, 9, true) };
+    let large = SendRequest { buffer: Buffer::Large, ..request(3, 9, true) };
     assert!(matches!(flows.offer(large, &mut out), SendResult::Accepted(_)), "large messages have their own buffer");
     assert_eq!(out, []);
-    flows.written(500 + MESSAGE_OVERHEAD, false, &mut out);
+    flows.written(500 + MESSAGE_OVERHEAD, Buffer::Small, &mut out);
     assert!(matches!(&out[..], [Output::Write(AcceptedSend { mailbox: 2, .. })]), "{out:?}");
 }
 
@@ -125,11 +141,11 @@ fn broadcast_is_accepted_only_for_mailboxes_with_credit() {
     let SendResult::Blocked(_) = flows.offer(request(3, 3000, true), &mut out) else { panic!() };
     flows.on_mailbox_closed(4, &mut out);
     out.clear();
-    let result = flows.0.offer_broadcast(&[1, 2, 3, 4], body - MESSAGE_OVERHEAD as usize, false, &mut out);
+    let result = flows.offer_broadcast(&[1, 2, 3, 4], body - MESSAGE_OVERHEAD as usize, Buffer::Small, &mut out);
     assert_eq!(result, [SendResult::Accepted(0), SendResult::Accepted(1), SendResult::Full, SendResult::Closed]);
     assert_eq!(out, []);
     // This used all credit of mailbox 2, and all but one message of mailbox 1.
-    assert_eq!(flows.0.offer_broadcast(&[1, 2], 0, false, &mut out), [SendResult::Accepted(1), SendResult::Full]);
+    assert_eq!(flows.offer_broadcast(&[1, 2], 0, Buffer::Small, &mut out), [SendResult::Accepted(1), SendResult::Full]);
     assert_eq!(
         out,
         [Output::RequestCredit { mailbox: 2, seq: 1, sent: LIMITS.window, limit: LIMITS.window + MESSAGE_OVERHEAD }]
@@ -144,16 +160,23 @@ fn broadcast_uses_buffer_space_of_one_frame() {
     let mut flows = Sender(FlowSender::new(1_000_000, 100, 1000, 1000));
     let (all, frame) = (Vec::from_iter(1..=50), broadcast_cost(100, 50));
     assert!(
-        flows.0.offer_broadcast(&all, 100, false, &mut out).iter().all(|result| *result == SendResult::Accepted(0))
+        flows
+            .offer_broadcast(&all, 100, Buffer::Small, &mut out)
+            .iter()
+            .all(|result| *result == SendResult::Accepted(0))
     );
     let full = vec![SendResult::Full; 50];
-    assert_eq!(flows.0.offer_broadcast(&all, 100, false, &mut out), full, "{frame} bytes fill the buffer");
-    assert_eq!(flows.0.offer_broadcast(&all, 100, true, &mut out).len(), 50, "large messages have their own buffer");
-    flows.written(frame - 1000, false, &mut out);
-    assert_eq!(flows.0.offer_broadcast(&all, 100, false, &mut out), full, "the buffer is exactly full");
-    flows.written(1, false, &mut out);
-    assert_eq!(flows.0.offer_broadcast(&all[..1], 100, false, &mut out), [SendResult::Accepted(2)]);
-    flows.written(999 + broadcast_cost(100, 1), false, &mut out);
+    assert_eq!(flows.offer_broadcast(&all, 100, Buffer::Small, &mut out), full, "{frame} bytes fill the buffer");
+    assert_eq!(
+        flows.offer_broadcast(&all, 100, Buffer::Large, &mut out).len(),
+        50,
+        "large messages have their own buffer"
+    );
+    flows.written(frame - 1000, Buffer::Small, &mut out);
+    assert_eq!(flows.offer_broadcast(&all, 100, Buffer::Small, &mut out), full, "the buffer is exactly full");
+    flows.written(1, Buffer::Small, &mut out);
+    assert_eq!(flows.offer_broadcast(&all[..1], 100, Buffer::Small, &mut out), [SendResult::Accepted(2)]);
+    flows.written(999 + broadcast_cost(100, 1), Buffer::Small, &mut out);
     assert_eq!(flows.offer(request(51, 999 - MESSAGE_OVERHEAD as usize, false), &mut out), SendResult::Accepted(0));
     assert_eq!(flows.offer(request(51, 0, false), &mut out), SendResult::Accepted(1), "all buffer space was released");
     assert_eq!(flows.offer(request(51, 0, false), &mut out), SendResult::Full);
@@ -183,7 +206,7 @@ fn unused_flows_do_not_count_towards_the_limit() {
         let SendResult::Blocked(ticket) = flows.offer(request(mailbox, 7, true), &mut out) else { panic!("{mailbox}") };
         assert_eq!(flows.cancel(mailbox, ticket, &mut out), Some(7));
     }
-    flows.written(500 + MESSAGE_OVERHEAD, false, &mut out);
+    flows.written(500 + MESSAGE_OVERHEAD, Buffer::Small, &mut out);
     assert_eq!(out, []);
     assert!(matches!(flows.offer(request(10, 7, false), &mut out), SendResult::Accepted(0)));
 }
@@ -797,13 +820,18 @@ impl Pair {
                 self.bodies.insert(id, body);
                 let is_large = is_large(body, 1000);
                 let item = (mailbox, id);
-                match self.sender.offer(SendRequest { mailbox, body, is_large, wait }, || item, &mut out) {
+                let buffer = if is_large { Buffer::Large } else { Buffer::Small };
+                match self.sender.offer(
+                    SendRequest { mailbox, body, buffer, wait, is_shared: false },
+                    || item,
+                    &mut out,
+                ) {
                     SendResult::Accepted(number) => {
                         out.push(Output::Write(AcceptedSend {
                             ticket: BlockedSendId::NONE,
                             mailbox,
                             number,
-                            is_large,
+                            buffer,
                             item,
                         }));
                     }
@@ -849,7 +877,7 @@ impl Pair {
                     self.accepted.entry(mailbox).or_default().push(id);
                     self.waiting.retain(|(.., waiting_id)| *waiting_id != id);
                     let body = self.bodies[&id];
-                    let stream = if message.is_large { 1 + (id % 2) as usize } else { 0 };
+                    let stream = if message.buffer == Buffer::Large { 1 + (id % 2) as usize } else { 0 };
                     self.send(stream, Frame::Message(message, body));
                 }
                 Output::Rejected { item: (_, id), .. } => self.waiting.retain(|(.., waiting_id)| *waiting_id != id),
@@ -888,7 +916,7 @@ impl Pair {
             }
             Frame::Control(other) => panic!("{other:?}"),
             Frame::Message(message, body) => {
-                self.sender.written(body as u64 + MESSAGE_OVERHEAD, message.is_large, out);
+                self.sender.written(body as u64 + MESSAGE_OVERHEAD, message.buffer, out);
                 if self.closed_mailboxes.contains(&message.mailbox) {
                     if receiver.reject(message.mailbox) {
                         self.send(4, Frame::Closed(message.mailbox));

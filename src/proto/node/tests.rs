@@ -402,6 +402,8 @@ impl Side {
             accepts_shapes: true,
             accepts_named: true,
             accepts_streams: true,
+            accepts_flow_reports: true,
+            frame_budget: 1 << 20,
             accepts_announcements: true,
             observed_address: None,
             purpose: Purpose::Session,

@@ -1052,6 +1052,8 @@ fn peer(id: &NodeId, key: u8, counters: SessionCounters) -> Box<VerifiedPeer> {
         accepts_shapes: true,
         accepts_named: true,
         accepts_streams: true,
+        accepts_flow_reports: true,
+        frame_budget: 1 << 20,
         accepts_announcements: true,
         observed_address: None,
         purpose: Purpose::Session,

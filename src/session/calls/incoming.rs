@@ -64,7 +64,7 @@ impl IncomingCalls {
 /// Incoming call for which a handler was started.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServedId {
-    pub(super) id: u64,
+    pub(crate) id: u64,
     serial: u64,
 }
 

@@ -62,6 +62,8 @@ impl PendingCall {
 pub(super) struct OutgoingCalls {
     last: u64,
     pub(super) waiting: BySerial<PendingCall>,
+    /// Number of the streaming calls among them.
+    pub(super) streams: usize,
     has_ended: bool,
 }
 
@@ -72,17 +74,26 @@ impl OutgoingCalls {
         self.last
     }
 
-    /// Adds a call, and returns its id.
+    /// Adds a call, and returns its id. `max` limits the unary calls, and separately the streaming ones.
     pub(super) fn start(&mut self, call: PendingCall, max: usize) -> Result<u64, RequestError> {
         if self.has_ended {
             return Err(RequestError::SessionEnded);
         }
-        if self.waiting.len() >= max {
+        let is_streaming = matches!(call, PendingCall::Items(_));
+        let pending = if is_streaming { self.streams } else { self.waiting.len() - self.streams };
+        if pending >= max {
             return Err(RequestError::Overloaded);
         }
         let id = self.next_id();
         self.waiting.insert(id, call);
+        self.streams += usize::from(is_streaming);
         Ok(id)
+    }
+
+    pub(super) fn remove(&mut self, id: u64) -> Option<PendingCall> {
+        let call = self.waiting.remove(&id)?;
+        self.streams -= usize::from(matches!(call, PendingCall::Items(_)));
+        Some(call)
     }
 
     /// Removes a unary call, or returns the items of a streaming one. Returns `None` if the call was cancelled.
@@ -103,6 +114,7 @@ impl OutgoingCalls {
     /// Ends all calls, and returns them.
     pub(super) fn end(&mut self) -> BySerial<PendingCall> {
         self.has_ended = true;
+        self.streams = 0;
         std::mem::take(&mut self.waiting)
     }
 }

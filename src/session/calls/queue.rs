@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
+use super::buffer::Size;
 use super::items::NewStream;
 use crate::id::BySerial;
 use crate::session::lane::{BUFFER_KEPT, Lane, Large, LargeFrame, move_frames};
@@ -81,14 +82,17 @@ impl SmallFrames {
 }
 
 impl CallQueue {
+    /// Creates a queue with `lanes` lanes for short frames, and one for medium ones.
     pub(crate) fn new(lanes: usize, schemas: SentSchemas) -> Self {
-        let lanes = (0..lanes).map(|_| SmallFrames::default()).collect();
+        let lanes = (0..=lanes).map(|_| SmallFrames::default()).collect();
         Self { schemas, lanes, large: BTreeMap::new(), large_requests: BySerial::default(), streams: VecDeque::new() }
     }
 
-    /// Returns the number of the lane for a call. Frames with the same key keep their order on one connection.
-    pub(super) fn lane_of(&self, key: u64) -> usize {
-        (key % self.lanes.len() as u64) as usize
+    /// Returns the number of the lane for a call. Frames with the same key and size keep their order on one
+    /// connection.
+    pub(super) fn lane_of(&self, key: u64, size: Size) -> usize {
+        let last = self.lanes.len() - 1;
+        if size == Size::Medium { last } else { (key % last as u64) as usize }
     }
 
     /// Queues the small frame that `put` writes. `request` is the id of its call if it is a request.
@@ -140,8 +144,8 @@ impl CallQueue {
     }
 
     /// Withdraws a small request. Returns its cost, or `None` if a connection has already taken it.
-    pub(super) fn withdraw(&mut self, id: u64) -> Option<u64> {
-        let lane = self.lane_of(id);
+    pub(super) fn withdraw(&mut self, id: u64, size: Size) -> Option<u64> {
+        let lane = self.lane_of(id, size);
         self.lanes[lane].withdraw(id)
     }
 
@@ -218,7 +222,7 @@ mod tests {
             let mut visited = 0;
             for id in (0..CALLS).map(order) {
                 let before = queue.lanes[0].bytes.len();
-                assert_eq!(queue.withdraw(id), Some(1));
+                assert_eq!(queue.withdraw(id, Size::Short), Some(1));
                 visited += if queue.lanes[0].bytes.len() == before { 0 } else { before };
             }
             assert!(visited <= 2 * 8 * CALLS as usize, "{visited}");
@@ -239,13 +243,13 @@ mod tests {
                     expected.push((id, is_request));
                 } else {
                     let removed = expected.extract_if(.., |frame| *frame == (id, true)).count();
-                    prop_assert_eq!(queue.withdraw(id).unwrap_or(0), removed as u64);
+                    prop_assert_eq!(queue.withdraw(id, Size::Short).unwrap_or(0), removed as u64);
                 }
             }
             let mut bytes = Vec::new();
             prop_assert_eq!(queue.take(0, &mut 0, &mut bytes).unwrap_or(0), expected.len() as u64);
             prop_assert_eq!(bytes, expected.iter().flat_map(|(id, _)| id.to_be_bytes()).collect::<Vec<_>>());
-            prop_assert!((0..20).all(|id| queue.withdraw(id).is_none()));
+            prop_assert!((0..20).all(|id| queue.withdraw(id, Size::Short).is_none()));
         }
     }
 }

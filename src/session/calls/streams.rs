@@ -5,9 +5,8 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::oneshot;
 
-use crate::budget::MemoryShare;
 use crate::clock::now;
 use crate::codec::Format;
 use crate::proto::calls::{ItemReceiver, ItemSender, LargeItem, Notice, WindowTuner};
@@ -22,11 +21,8 @@ use crate::session::schemas::{TypeInfo, Usage};
 use crate::wire::{CallHeader, CallSchemaRef, CallStatus};
 
 /// Initial window of the streamed requests of a peer, in bytes. It is small, because the peer decides how many streams
-/// there are: with the default limits, each handler for one peer can have one.
+/// there are.
 pub(crate) const REQUEST_WINDOW: u64 = 16 * 1024;
-
-/// Unit in which windows grow and take memory from the budget, in bytes.
-const WINDOW_STEP: u64 = 64 * 1024;
 
 /// Location of the other end of a stream.
 #[derive(Clone, Debug)]
@@ -62,7 +58,7 @@ impl CallerItems {
     /// Creates the items of a call whose responses have this initial window. `session` is absent for a call to this
     /// node.
     pub(crate) fn new(kind: CallKind, window: u64, session: Option<&Session>) -> Self {
-        let growth = session.filter(|session| session.accepts_streams).map(|_| growth(window, window));
+        let growth = session.filter(|session| session.accepts_streams).map(|session| growth(session, window, window));
         let requests = kind.streams_requests().then(|| match session {
             Some(_) => ItemSender::new(0).strict(),
             None => ItemSender::new(0),
@@ -97,9 +93,10 @@ impl CallerItems {
 
 impl CalleeItems {
     /// Creates the items of a peer's call. `limit` is the credit for streamed responses, and `window` the usual window.
-    pub(crate) fn new(kind: CallKind, limit: u64, window: u64) -> Self {
+    pub(crate) fn new(kind: CallKind, limit: u64, window: u64, session: &Session) -> Self {
         let initial = window.min(REQUEST_WINDOW);
-        let requests = || ReceivedItems::new(ItemReceiver::new(initial).strict(), Some(growth(initial, window)));
+        let requests =
+            || ReceivedItems::new(ItemReceiver::new(initial).strict(), Some(growth(session, initial, window)));
         Self {
             requests: kind.streams_requests().then(requests),
             responses: kind.streams_responses().then(|| SentItems::new(ItemSender::new(limit))),
@@ -116,8 +113,12 @@ impl CalleeItems {
     }
 }
 
-fn growth(initial: u64, usual: u64) -> Growth {
-    Growth { tuner: WindowTuner::new(initial, usual, now()), memory: Default::default() }
+fn growth(session: &Session, initial: u64, usual: u64) -> Growth {
+    Growth {
+        tuner: WindowTuner::new(initial, usual, now()),
+        usual: session.budgets.stream_windows.empty_share(session.source),
+        beyond: session.budgets.large_stream_windows.empty_share(session.source),
+    }
 }
 
 impl<T> Far<T> {
@@ -137,19 +138,10 @@ impl ItemWriter {
     /// If the future is dropped, nothing is sent.
     pub(crate) async fn send(&self, value: EncodedValue) -> bool {
         poll_fn(|context| self.poll_sendable(context.waker(), value.body.len())).await;
-        let mut permit = None;
-        loop {
-            match (self.try_send(value.kind, Body::Shared(&value.body), permit), &self.reader) {
-                (Some(is_sent), _) => return is_sent,
-                (None, Far::Peer { session, id, .. }) if !session.accepts_streams => {
-                    return session.calls().push_shared_item(*id, &self.items, value).await;
-                }
-                (None, Far::Peer { session, .. }) => match session.calls.batches.clone().acquire_owned().await {
-                    Ok(acquired) => permit = Some(acquired),
-                    Err(_) => return false,
-                },
-                (None, Far::Local(_)) => unreachable!("local items need no buffer space"),
-            }
+        match (self.try_send(value.kind, Body::Shared(&value.body)), &self.reader) {
+            (Some(is_sent), _) => is_sent,
+            (None, Far::Peer { session, id, .. }) => session.calls().push_shared_item(*id, &self.items, value).await,
+            (None, Far::Local(_)) => unreachable!("local items need no buffer space"),
         }
     }
 
@@ -163,13 +155,8 @@ impl ItemWriter {
     }
 
     /// Sends an item after [`poll_sendable`](Self::poll_sendable). Returns false if the stream has ended, and `None` if
-    /// the item may have to wait for buffer space. Borrowed bodies are parts of a stream of bytes, and may be joined.
-    pub(crate) fn try_send(
-        &self,
-        kind: TypeInfo,
-        body: Body<'_>,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> Option<bool> {
+    /// the peer accepts no stream for the items. Borrowed bodies are parts of a stream of bytes, and may be joined.
+    pub(crate) fn try_send(&self, kind: TypeInfo, body: Body<'_>) -> Option<bool> {
         let len = body.len();
         let (session, id, direction) = match &self.reader {
             Far::Peer { session, id, direction } if session.accepts_streams => (session, *id, *direction),
@@ -191,13 +178,12 @@ impl ItemWriter {
             Format::Compact => signature,
             Format::Named => &CallSchemaRef::Literal(Box::new(kind.signature(Usage::Response))),
         };
-        let permit = || permit.or_else(|| session.calls.batches.clone().try_acquire_owned().ok());
+        let permit = || session.calls.batches.clone().try_acquire_owned().ok();
         match self.items.push(permit, body, |number| match (direction, signature.clone()) {
             (Direction::Request, signature) => CallHeader::RequestItem { id, number, signature },
             (Direction::Response, signature) => CallHeader::StreamItem { id, number, signature },
         }) {
             Pushed::Ended => return Some(false),
-            Pushed::NeedsPermit => return None,
             Pushed::NeedsWriter => {
                 calls.push_stream(NewStream { declaration: declaration.clone(), items: self.items.clone() })
             }
@@ -247,18 +233,33 @@ impl ItemReader {
     }
 
     /// Returns the next window, as far as the budget of the node allows it.
-    fn tune(&self, Growth { tuner, memory }: &mut Growth, consumed: u64, window: u64) -> u64 {
+    fn tune(&self, growth: &mut Growth, consumed: u64, window: u64) -> u64 {
         let Far::Peer { session, .. } = &self.writer else { return window };
-        let Some(wanted) = tuner.on_credit_due(consumed, window, now(), || session.rtt()) else { return window };
-        let (initial, usual) = tuner.windows();
-        let more = if wanted > window { (wanted - initial).next_multiple_of(WINDOW_STEP) } else { wanted - initial };
-        let first = more.min((usual - initial).next_multiple_of(WINDOW_STEP));
-        for ((budget, memory), bytes) in
-            session.budgets.streams.windows.iter().zip(&mut *memory).zip([first, more - first])
-        {
-            budget.cover(memory, session.source, bytes as usize, WINDOW_STEP as usize);
+        let wanted = growth.tuner.on_credit_due(consumed, window, now(), || session.rtt());
+        wanted.map_or(window, |wanted| growth.resize(wanted))
+    }
+
+    /// Reserves the memory for the reader of the QUIC stream. Returns false if the budget is exhausted.
+    pub(crate) fn try_reserve(&self) -> bool {
+        match &self.writer {
+            Far::Local(_) => true,
+            Far::Peer { session, .. } => self.items.try_reserve(&session.readers),
         }
-        initial + (memory[0].len() + memory[1].len()) as u64 * WINDOW_STEP
+    }
+
+    /// Returns whether further items may be sent and read.
+    pub(crate) fn is_open(&self) -> bool {
+        !self.items.has_end()
+    }
+
+    /// Returns the end of a call whose responses have ended before it.
+    pub(crate) fn take_call_end(&self) -> Option<oneshot::Receiver<CallEnd>> {
+        self.items.take_call_end()
+    }
+
+    /// Drops the unread items and all later ones, and returns their memory.
+    pub(crate) fn discard(&self) {
+        self.items.discard();
     }
 
     /// Returns the next item if its sender waits for a permission.
@@ -267,24 +268,21 @@ impl ItemReader {
     }
 
     /// Waits for memory for a [`blocked`](Self::blocked) item, and then lets the peer send it.
-    pub(crate) async fn permit(self, item: LargeItem) -> Option<MemoryShare> {
-        let Far::Peer { session, .. } = &self.writer else { return None };
-        let memory = session.budgets.streams.large_items.take(session.source, item.size as usize).await;
-        self.notify(self.items.permit(item));
-        Some(memory)
+    pub(crate) async fn permit(self, item: LargeItem) {
+        let Far::Peer { session, .. } = &self.writer else { return };
+        let bytes = item.size.min(session.max_message as u64) as usize;
+        let _turn = session.calls.large_requests.enter(bytes).await;
+        let memory = session.budgets.large_requests.take(session.source, bytes).await;
+        if let Some(notice) = self.items.permit(item, memory) {
+            self.notify(notice);
+        }
     }
 
     fn notify(&self, notice: Notice) {
-        let (session, id, direction) = match &self.writer {
-            Far::Local(writer) => return writer.on_notice(notice),
-            Far::Peer { session, id, direction } => (session, *id, *direction),
-        };
-        let head = match (notice, direction) {
-            (Notice::Limit(limit), Direction::Response) => CallHeader::MaxStreamData { id, limit },
-            (Notice::Limit(limit), Direction::Request) => CallHeader::MaxRequestData { id, limit },
-            (Notice::Awaited(LargeItem { number, size }), _) => CallHeader::RequestAwaited { id, number, size },
-        };
-        session.calls().push_header(id, &head);
+        match &self.writer {
+            Far::Local(writer) => writer.on_notice(notice),
+            Far::Peer { session, id, direction } => session.calls().push_notice(*direction, *id, notice),
+        }
     }
 
     /// Grants the first credit for streamed requests, which tells the caller that its handler starts.
@@ -294,6 +292,7 @@ impl ItemReader {
 
     /// Tells the sender of streamed requests that the others will not be read.
     pub(crate) fn stop(&self) {
+        self.discard();
         match &self.writer {
             Far::Local(writer) => writer.abort(),
             Far::Peer { session, id, .. } => session.calls().push_header(*id, &CallHeader::StopRequests { id: *id }),

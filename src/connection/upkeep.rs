@@ -1,0 +1,86 @@
+//! Periodic work that divides the path and the budgets among the flows of a connection.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::ConnectionDriver;
+use crate::session::lane::{Lane, Large};
+use crate::wire::CloseCode;
+
+/// Minimum time between two checks whether a connection needs its receive window.
+const HOARDING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Minimum time between two counts of the flows that wait for the path.
+const COUNT_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Time for which a stream may keep credit that it does not use. It returns the credit after one or two of these.
+const IDLE_CREDIT_INTERVAL: Duration = Duration::from_secs(3);
+
+/// A mailbox is full if its sender lacks credit, and a message stays unread from one check to the next.
+const MAILBOX_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Addition to that interval for each mailbox, so that a peer cannot keep this node busy with checks.
+const INTERVAL_PER_MAILBOX: Duration = Duration::from_micros(100);
+
+pub(super) async fn run(driver: &ConnectionDriver) -> Infallible {
+    tokio::select! {
+        biased;
+        never = replace_if_hoarding(driver) => never,
+        never = count_flows(driver) => never,
+        never = return_idle_credit(driver) => never,
+        never = check_mailboxes(driver) => never,
+    }
+}
+
+/// Closes the connection gracefully if its receive window holds unused memory that another connection lacks. QUIC
+/// cannot take credit back. The session continues. An outbound-only member returns to its relays by itself, but nothing
+/// could reach a hidden node again.
+async fn replace_if_hoarding(driver: &ConnectionDriver) -> Infallible {
+    let (session, budgets) = (&driver.session, &driver.session.budgets);
+    loop {
+        tokio::select! {
+            biased;
+            () = budgets.windows.shortage() => {}
+            () = budgets.unread.shortage() => {}
+        }
+        if !session.is_hidden && !driver.is_stopping() && driver.connection.give_to_shortage() {
+            driver.stop(CloseCode::IDLE);
+        }
+        sleep(HOARDING_INTERVAL).await;
+    }
+}
+
+/// Gives each lane a turn for each of its flows.
+async fn count_flows(driver: &ConnectionDriver) -> Infallible {
+    loop {
+        driver.connection.contended().await;
+        let calls = (0..driver.call_streams.len()).map(Lane::Calls);
+        for lane in calls.chain([Lane::Messages(0), Lane::Large(Large::Message), Lane::Large(Large::Call)]) {
+            driver.lanes.share(lane).set_flows(driver.session.flows_in(lane));
+        }
+        sleep(COUNT_INTERVAL).await;
+    }
+}
+
+async fn return_idle_credit(driver: &ConnectionDriver) -> Infallible {
+    loop {
+        sleep(IDLE_CREDIT_INTERVAL).await;
+        if driver.session.accepts_flow_reports && !driver.is_stopping() {
+            driver.session.calls().return_idle_credit();
+        }
+    }
+}
+
+/// Finds the mailboxes that do not keep up with a sender without credit.
+async fn check_mailboxes(driver: &ConnectionDriver) -> Infallible {
+    let messages = driver.session.messages();
+    loop {
+        let mailboxes = messages.watched().await;
+        sleep(MAILBOX_INTERVAL + INTERVAL_PER_MAILBOX * mailboxes as u32).await;
+        if let Some(shared) = driver.shared.upgrade() {
+            messages.check_mailboxes(|mailbox| shared.mailboxes.inbox(mailbox).is_some_and(|it| it.is_awaited()));
+        }
+    }
+}
