@@ -25,6 +25,7 @@ mod membership;
 mod message_faults;
 mod messages;
 mod method_stats;
+mod mixed;
 mod monitors;
 mod nat;
 mod observe;

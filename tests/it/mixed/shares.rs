@@ -1,0 +1,141 @@
+//! Shares of transfers, and the latency of small traffic beside them.
+
+use distribute::Config;
+use kit::seeds::is_long;
+use kit::{millis, secs, within};
+use tokio::time::sleep;
+
+use super::flows::{Kind, Plan, Traffic};
+
+const KIB: usize = 1024;
+
+async fn traffic(mbit: u64, rtt: u64) -> Traffic {
+    Traffic::new(kit::seeds::seeds(1..2).start, mbit, millis(rtt), &[Config::default(), Config::default()]).await
+}
+
+fn reversed(plan: Plan) -> Plan {
+    Plan { from: plan.to, to: plan.from, ..plan }
+}
+
+/// Asserts that each transfer gets half of an equal share, and that small traffic of each kind takes three round trips.
+/// A batch of transfers has their number, their kind and the size of their values.
+async fn assert_fair(mbit: u64, rtt: u64, seconds: u64, batches: &[(usize, Kind, usize)]) {
+    let mut traffic = traffic(mbit, rtt).await;
+    let start = |(count, kind, size): &(_, _, _)| traffic.start_many(*count, Plan::endless(*kind, *size));
+    let transfers: Vec<_> = batches.iter().flat_map(start).collect();
+    sleep(secs(1)).await;
+    let plans = Kind::ALL.map(Plan::probe).into_iter().flat_map(|plan| [plan, reversed(plan)]);
+    let probes: Vec<_> = plans.map(|plan| traffic.start(plan)).collect();
+    sleep(secs(seconds) / 4).await;
+    let before: Vec<_> = transfers.iter().map(|flow| flow.bytes_read()).collect();
+    sleep(secs(seconds)).await;
+    traffic.stop().await;
+
+    let equal = (mbit * 125_000 * seconds) as f64 / transfers.len() as f64;
+    let shares =
+        transfers.iter().zip(before).map(|(flow, before)| ((flow.bytes_read() - before) as f64 / equal, flow.plan));
+    let (share, transfer) = shares.min_by(|one, other| one.0.total_cmp(&other.0)).unwrap();
+    let medians = probes.iter().map(|probe| (probe.median_latency(), probe.plan));
+    let (latency, probe) = medians.max_by_key(|(latency, _)| *latency).unwrap();
+    let round_trips = latency.div_duration_f64(millis(rtt));
+    println!("{mbit} Mbit/s, {batches:?}: least share {share:.2}, small traffic {round_trips:.2} round trips");
+    assert!(share >= 0.5, "{transfer:?}");
+    assert!(round_trips <= 3.0, "{probe:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_message_arrives_beside_uploads() {
+    let mut traffic = traffic(10, 20).await;
+    let message = traffic.start(Plan { values: 1, ..Plan::endless(Kind::Message, 1024 * KIB) });
+    traffic.start_many(16, Plan::endless(Kind::Pipe, 8 * KIB));
+    // An equal share takes 14.3 s.
+    within(secs(20), message.has_read(1)).await;
+    traffic.stop().await;
+}
+
+/// A round of the downloads takes longer than the timeout.
+#[tokio::test(start_paused = true)]
+async fn frame_that_waits_for_its_turn_does_not_time_out() {
+    let mut config = Config::default();
+    config.connection.frame_timeout = secs(2);
+    let mut traffic = Traffic::new(1, 1, millis(100), &[config.clone(), config]).await;
+    for flow in traffic.start_many(300, Plan { values: 1, ..Plan::endless(Kind::Download, 8 * KIB) }) {
+        within(secs(60), flow.has_read(1)).await;
+    }
+    traffic.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_share_a_path() {
+    assert_fair(10, 20, 6, &[(32, Kind::Upload, 16 * KIB)]).await;
+    assert_fair(10, 20, 6, &[(4, Kind::Download, 200), (4, Kind::Upload, 128 * KIB), (4, Kind::Pipe, KIB)]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn thousand_streams_share_a_path() {
+    assert_fair(10, 20, 16, &[(500, Kind::Upload, KIB), (500, Kind::Download, 4 * KIB)]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn mailboxes_share_a_path() {
+    assert_fair(10, 20, 16, &[(10, Kind::Message, KIB), (10, Kind::Message, 32 * KIB), (20, Kind::Download, KIB)])
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_share_a_path() {
+    assert_fair(10, 20, 10, &[(20, Kind::Request, 32 * KIB), (10, Kind::Response, 64 * KIB), (10, Kind::Upload, KIB)])
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_flow_of_each_kind_shares_a_path() {
+    let batches =
+        [(1, Kind::Message, KIB), (1, Kind::Message, 64 * KIB), (1, Kind::Upload, KIB), (1, Kind::Download, KIB)];
+    assert_fair(10, 40, 6, &batches).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfers_share_slow_and_fast_paths() {
+    assert_fair(1, 150, 40, &[(50, Kind::Pipe, 4 * KIB), (50, Kind::Download, 4 * KIB)]).await;
+    if is_long() {
+        assert_fair(1, 150, 200, &[(1000, Kind::Pipe, 4 * KIB)]).await;
+        assert_fair(100, 40, 10, &[(1000, Kind::Pipe, 8 * KIB)]).await;
+        assert_fair(100, 40, 20, &[(1000, Kind::Upload, 64 * KIB)]).await;
+        assert_fair(100, 40, 10, &[(100, Kind::Upload, 16 * KIB), (100, Kind::Download, 16 * KIB)]).await;
+        assert_fair(100, 40, 10, &[(1000, Kind::Message, 8 * KIB)]).await;
+        assert_fair(1000, 40, 4, &[(500, Kind::Upload, 16 * KIB), (500, Kind::Download, 16 * KIB)]).await;
+    }
+}
+
+/// Each peer may have an eighth of the budget in incomplete frames.
+#[tokio::test(start_paused = true)]
+async fn many_peers_share_the_memory_for_incomplete_frames() {
+    send_from_many_peers(&[(4, Kind::Request, 70 * KIB), (4, Kind::Download, 70 * KIB)]).await;
+    if is_long() {
+        send_from_many_peers(
+            &[Kind::Message, Kind::Request, Kind::Upload, Kind::Download].map(|kind| (2, kind, 250 * KIB)),
+        )
+        .await;
+        send_from_many_peers(&[(7, Kind::Message, 60 * KIB), (1, Kind::Request, 60 * KIB)]).await;
+    }
+}
+
+async fn send_from_many_peers(batches: &[(usize, Kind, usize)]) {
+    let peers = 30;
+    let mut configs = vec![Config::default(); 1 + peers];
+    configs[0].max_message_size = 256 * KIB;
+    configs[0].flow_control.large_message_budget = 4096 * KIB;
+    configs[0].flow_control.large_message_budget_per_peer = 512 * KIB;
+    let mut traffic = Traffic::new(1, 10, millis(20), &configs).await;
+    let mut flows = Vec::new();
+    for from in 1..=peers {
+        for (count, kind, size) in batches {
+            flows.extend(traffic.start_many(*count, Plan { from, to: 0, values: 4, ..Plan::endless(*kind, *size) }));
+        }
+    }
+    for flow in flows {
+        within(secs(60), flow.has_read(4)).await;
+    }
+    traffic.stop().await;
+}
