@@ -37,7 +37,7 @@ const EQUAL_ERRORS: f64 = 0.25;
 /// Weight of one result in the share of errors. The third error in a row exceeds [`EQUAL_ERRORS`].
 const ERROR_WEIGHT: f64 = 0.125;
 
-/// Time that a caller must have waited for the first response of a member before its cancellation counts as a failure.
+/// Latency that is assumed for a member before its first response.
 const MIN_WAIT: Duration = Duration::from_millis(10);
 
 /// Time for which the [`Standing`] of a member is reused, because reading it takes several locks.
@@ -90,6 +90,8 @@ pub(crate) enum Outcome {
     Failed,
     /// The callee cannot serve any method at the moment.
     Unavailable,
+    /// The deadline has passed. That is a failure unless the method usually takes as long.
+    TimedOut,
     /// The caller stopped waiting.
     Cancelled,
     /// The call shows nothing about the callee.
@@ -254,6 +256,38 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
         })
     }
 
+    /// Returns the latency of a method on a member, or else the lowest one on the others.
+    fn usual_latency(&self, member: &K, method: MethodKey) -> Option<Latency> {
+        let latency = |member: &Member| member.methods.iter().find(|it| it.key == method)?.latency;
+        let own = self.members.get(member).and_then(latency);
+        own.or_else(|| self.members.values().filter_map(latency).min_by_key(|it| (it.peak(), it.mean())))
+    }
+
+    /// Returns whether a member should also get a call that is slow on another one. It must usually respond within
+    /// the remaining time. Before the first response of any member, it must be idle.
+    pub(crate) fn is_worth_hedging(&self, member: &K, method: MethodKey, remaining: Duration) -> bool {
+        match self.usual_latency(member, method) {
+            Some(latency) => latency.peak() < remaining,
+            None => self.members.get(member).is_none_or(|member| member.pending == 0),
+        }
+    }
+
+    /// Decides whether a call without a response is a fault of the callee, or only of the caller's patience.
+    fn judge(&self, key: &K, ticket: Ticket, outcome: Outcome, now: Instant) -> Outcome {
+        let waited = now.saturating_duration_since(ticket.start);
+        // A stream may be quiet for any time, so it has no usual latency.
+        let is_overdue = || {
+            let usual = self.usual_latency(key, ticket.method)?;
+            Some(waited > usual.peak().min(usual.mean().mul_f64(EQUAL_LATENCY)))
+        };
+        match outcome {
+            Outcome::TimedOut if is_overdue() != Some(false) => Outcome::Failed,
+            Outcome::Cancelled if is_overdue() == Some(true) => Outcome::Cancelled,
+            Outcome::TimedOut | Outcome::Cancelled => Outcome::Ignored,
+            other => other,
+        }
+    }
+
     /// Counts a pending call. [`end`](Self::end) must follow.
     pub(crate) fn start(&mut self, member: &K, key: MethodKey, kind: Kind, now: Instant) -> Ticket {
         if self.pruned.is_none_or(|at| at + MAX_UNUSED <= now) {
@@ -280,6 +314,7 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
 
     /// Counts the end of a call.
     pub(crate) fn end(&mut self, key: &K, ticket: Ticket, outcome: Outcome, now: Instant) {
+        let outcome = self.judge(key, ticket, outcome, now);
         let Some(member) = self.members.get_mut(key) else { return };
         let Ticket { start, probes_member, probes_method, .. } = ticket;
         member.pending -= 1;
@@ -294,7 +329,7 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
                 member.ejection.on_failure(start, probes_member, now);
                 false
             }
-            Outcome::Panicked | Outcome::Failed | Outcome::Cancelled | Outcome::Ignored => false,
+            Outcome::Panicked | Outcome::Failed | Outcome::TimedOut | Outcome::Cancelled | Outcome::Ignored => false,
         };
         let has_recovered = ticket.kind != Kind::Cast && member.method(ticket.method, now).end(ticket, outcome, now);
         // The member got this call during its ejection, so all others had failed too. Their cause was probably the same.
@@ -347,19 +382,16 @@ impl Method {
         let waited = now.saturating_duration_since(ticket.start);
         if ticket.kind == Kind::Unary {
             self.waiting -= 1;
-            let is_overdue = waited > self.latency.map_or(MIN_WAIT, |latency| latency.mean());
             match outcome {
                 Outcome::Succeeded | Outcome::Erred => {
                     self.silent_since = now;
                     self.latency = Some(Latency::updated(self.latency, waited, now));
                 }
                 // The caller has its own timeout.
-                Outcome::Cancelled if is_overdue && self.silent_since <= ticket.start => outcome = Outcome::Failed,
-                Outcome::Cancelled if is_overdue => self.latency = Some(Latency::updated(self.latency, waited, now)),
+                Outcome::Cancelled if self.silent_since <= ticket.start => outcome = Outcome::Failed,
+                Outcome::Cancelled => self.latency = Some(Latency::updated(self.latency, waited, now)),
                 _ => {}
             }
-        } else if outcome == Outcome::Cancelled && waited > MIN_WAIT {
-            outcome = Outcome::Failed;
         }
         if !matches!(outcome, Outcome::Cancelled | Outcome::Ignored) {
             self.errors += ERROR_WEIGHT * (f64::from(outcome != Outcome::Succeeded) - self.errors);

@@ -10,11 +10,16 @@ const MAX_LIFETIME: Duration = Duration::from_secs(4);
 /// The lifetime of a high estimate is this many times the estimate, so that a caller loses a tenth of its time at most.
 const LIFETIME_FACTOR: u32 = 10;
 
+/// The peak halves in 22 samples, so it covers about the slowest 5 % of the calls.
+const PEAK_DECAY_DIVISOR: u32 = 32;
+
 /// Moving average of latencies. It stays valid for as long as it has been stable, so a member that was slow for a
 /// moment is tried again soon, and a member that is always slow is tried rarely.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Latency {
     mean: Duration,
+    /// Highest recent sample. It loses a part with each later one.
+    peak: Duration,
     updated: Instant,
     /// Time since which the mean is similar to this value.
     stable: (Instant, Duration),
@@ -36,6 +41,7 @@ impl Latency {
         let is_similar = |(_, to): &(Instant, Duration)| mean.max(*to).div_duration_f64(mean.min(*to)) <= EQUAL_LATENCY;
         Self {
             mean,
+            peak: before.map_or(sample, |before| sample.max(before.peak - before.peak / PEAK_DECAY_DIVISOR)),
             updated: now,
             last_sample: sample,
             stable: before.map(|before| before.stable).filter(is_similar).unwrap_or((now, mean)),
@@ -44,6 +50,10 @@ impl Latency {
 
     pub(super) fn mean(&self) -> Duration {
         self.mean
+    }
+
+    pub(super) fn peak(&self) -> Duration {
+        self.peak
     }
 
     pub(super) fn is_outdated(&self, now: Instant) -> bool {

@@ -267,9 +267,9 @@ fn member_that_failed_once_is_preferred_to_a_broken_one() {
 }
 
 #[test]
-fn stream_counts_as_a_failure_only_if_its_reader_waited_in_vain() {
+fn stream_counts_as_a_failure_only_at_its_timeout() {
     let (mut balancer, now, key) = (Balancer::default(), Instant::now(), MethodKey::of("m"));
-    for (outcome, is_failure) in [(Outcome::Ignored, false), (Outcome::Cancelled, true)] {
+    for (outcome, is_failure) in [(Outcome::Ignored, false), (Outcome::Cancelled, false), (Outcome::TimedOut, true)] {
         let stream = balancer.start(&'a', key, Kind::Stream, now);
         balancer.end(&'a', stream, outcome, now + millis(100));
         assert_eq!(balancer.is_ejected(&'a', key, now + millis(100)), is_failure);
@@ -291,4 +291,39 @@ fn budget_ends_with_failed_repetitions_and_grows_with_time_and_successes() {
     assert_eq!(spend(&mut budget, Prospect::Good, now + millis(1000)), 4);
     let mut start = |prospect| (0..100).filter(|_| budget.try_start(prospect, now + millis(100_000))).count();
     assert_eq!([start(Prospect::Fair), start(Prospect::Poor)], [100, 10], "only poor repetitions pay at their start");
+}
+
+/// Returns a balancer whose member `a` has responded once, after this time.
+fn with_latency(latency: Duration, now: Instant) -> Balancer<char> {
+    let mut balancer = Balancer::default();
+    let ticket = balancer.start(&'a', MethodKey::of("m"), Kind::Unary, now);
+    balancer.end(&'a', ticket, Outcome::Succeeded, now + latency);
+    balancer
+}
+
+#[test]
+fn hedged_attempt_needs_more_than_the_usual_latency_or_an_idle_member() {
+    let now = Instant::now();
+    let mut balancer = with_latency(millis(100), now);
+    for member in ['a', 'b'] {
+        let is_worth = |remaining| balancer.is_worth_hedging(&member, MethodKey::of("m"), millis(remaining));
+        assert_eq!([100, 101].map(is_worth), [false, true]);
+    }
+    let unknown = MethodKey::of("new");
+    balancer.start(&'a', unknown, Kind::Unary, now);
+    assert_eq!(['a', 'b'].map(|member| balancer.is_worth_hedging(&member, unknown, millis(200))), [false, true]);
+}
+
+#[test]
+fn impatient_caller_ejects_no_member() {
+    for outcome in [Outcome::Cancelled, Outcome::TimedOut] {
+        let is_ejected = |waited| {
+            let start = Instant::now();
+            let mut balancer = with_latency(millis(100), start);
+            let ticket = balancer.start(&'b', MethodKey::of("m"), Kind::Unary, start);
+            balancer.end(&'b', ticket, outcome, start + millis(waited));
+            balancer.is_ejected(&'b', MethodKey::of("m"), start + millis(waited))
+        };
+        assert_eq!([100, 101].map(is_ejected), [false, true]);
+    }
 }
