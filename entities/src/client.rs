@@ -2,11 +2,11 @@
 
 use std::any::Any;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use distribute::error::{CallError, CodecError, SendError};
-use distribute::{CallContext, Effect, Retry};
+use distribute::{CallContext, Effect, Node, NodeId, Retry};
 use tokio::time::Instant;
 
 use crate::context::RUNNING;
@@ -40,26 +40,42 @@ impl Client {
 
     fn start<O: Operation>(self, arguments: Arguments, options: Options) -> CallFuture<O::Output> {
         let arguments: Arc<O> = arguments.downcast().expect("they belong to this function");
+        Box::pin(async move {
+            let call = TypedCall { arguments, output: Mutex::new(None) };
+            self.run_with_retries(O::method().name(), &call, options).await?;
+            let output = call.output.into_inner().unwrap_or_else(PoisonError::into_inner);
+            Ok(output.expect("a call succeeds after it has stored its output"))
+        })
+    }
+
+    /// Boxed, so that it is compiled once and not for each method.
+    fn run_with_retries<'a>(
+        &'a self,
+        method: &'static str,
+        call: &'a dyn RawCall,
+        options: Options,
+    ) -> BoxFuture<'a, Result<(), CallError>> {
         match options.retry {
-            None => Box::pin(self.run(arguments, options)),
-            Some(retry) => Box::pin(retry.run(move || self.clone().run(arguments.clone(), options))),
+            None => Box::pin(self.run(method, call, options)),
+            Some(retry) => Box::pin(retry.run(move || self.run(method, call, options))),
         }
     }
 
-    async fn run<O: Operation>(self, arguments: Arc<O>, options: Options) -> Result<O::Output, CallError> {
-        let mut attempts = Attempts::new(&self, O::method().name(), options)?;
+    /// Sends the call to the owner of the key, and again while it is not executed.
+    async fn run(&self, method: &'static str, call: &dyn RawCall, options: Options) -> Result<(), CallError> {
+        let mut attempts = Attempts::new(self, method, options)?;
         loop {
             let route = attempts.route().await?;
-            let request = Request { key: self.key.clone(), arguments: Kept(arguments.clone()) };
             let node = self.router.node.upgrade().ok_or_else(|| attempts.end(SendError::Shutdown.into()))?;
-            let call = node.call(route.node(), O::method().clone(), request);
+            let timeout = attempts.deadline.saturating_duration_since(attempts.now);
+            let call = call.send(&node, route.node(), self.key.clone(), timeout);
             drop(node);
             let failure = tokio::select! {
                 biased;
-                outcome = call.timeout(attempts.deadline.saturating_duration_since(attempts.now)) => match outcome {
-                    Ok(Ok(response)) => return Ok(O::output(response)),
+                outcome = call => match outcome {
+                    Ok(Ok(())) => return Ok(()),
                     Ok(Err(rejection)) => Ok(rejection),
-                    Err(error) => Err(with_method_name(error, O::method().name())),
+                    Err(error) => Err(with_method_name(error, method)),
                 },
                 () = self.router.evicted(route.node(), attempts.now) => {
                     Ok(Rejection::Interrupted(format!("host {} has lost its shards", route.node().name())))
@@ -81,6 +97,28 @@ fn with_method_name(mut error: CallError, method: &str) -> CallError {
         *reason = format!("`{method}`{cause}");
     }
     error
+}
+
+/// The part of a call that depends on its method.
+trait RawCall: Sync {
+    /// Sends the call to a host, and stores its output.
+    fn send(&self, node: &Node, host: &NodeId, key: Key, timeout: Duration) -> Sending<'_>;
+}
+
+type Sending<'a> = BoxFuture<'a, Result<Result<(), Rejection>, CallError>>;
+
+struct TypedCall<O: Operation> {
+    arguments: Arc<O>,
+    output: Mutex<Option<O::Output>>,
+}
+
+impl<O: Operation> RawCall for TypedCall<O> {
+    fn send(&self, node: &Node, host: &NodeId, key: Key, timeout: Duration) -> Sending<'_> {
+        let request = Request { key, arguments: Kept(self.arguments.clone()) };
+        let call = node.call(host, O::method().clone(), request).timeout(timeout).into_future();
+        let store = |response| *self.output.lock().unwrap_or_else(PoisonError::into_inner) = Some(O::output(response));
+        Box::pin(async move { Ok(call.await?.map(store)) })
+    }
 }
 
 impl fmt::Debug for Client {

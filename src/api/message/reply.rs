@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 use std::marker::PhantomData;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -10,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::api::message::coder::Coder;
 use crate::api::message::reply_guard::ReplyGuard;
 use crate::api::message::types::Message;
-use crate::error::{ConnectError, SendError};
+use crate::error::{CodecError, ConnectError, SendError};
 use crate::id::NodeId;
 use crate::session::Session;
 use crate::session::calls::EncodedValue;
@@ -39,12 +40,17 @@ use crate::wire::{Cause, Explanation, ReplyFailure};
 /// timeout or its mailbox. Use [`clone`](Clone::clone) for copies: a reference that the caller keeps to the `ReplyTo` in
 /// its message, for example through an `Arc`, is not noticed.
 pub struct ReplyTo<R> {
+    raw: RawReplyTo,
+    reply: PhantomData<fn(R)>,
+}
+
+#[derive(Clone)]
+struct RawReplyTo {
     node: NodeId,
     ticket: ReplyTicket,
     shared: Option<Arc<Shared>>,
     /// `None` if a drop is not reported.
     guard: Option<Arc<ReplyGuard>>,
-    reply: PhantomData<fn(R)>,
 }
 
 impl<R> ReplyTo<R> {
@@ -54,7 +60,7 @@ impl<R> ReplyTo<R> {
         shared: Option<Arc<Shared>>,
         guard: Option<Arc<ReplyGuard>>,
     ) -> Self {
-        Self { node, ticket, shared, guard, reply: PhantomData }
+        Self { raw: RawReplyTo { node, ticket, shared, guard }, reply: PhantomData }
     }
 
     /// Creates a `ReplyTo` that discards the reply, for messages whose sender does not wait for one.
@@ -64,39 +70,17 @@ impl<R> ReplyTo<R> {
 
     /// Returns the node of the caller.
     pub fn node(&self) -> &NodeId {
-        &self.node
+        &self.raw.node
     }
 
     /// Returns a copy that is bound to a node, through which it replies.
     #[must_use]
     pub fn bind(&self, node: &crate::Node) -> Self {
-        if self.shared.as_ref().is_some_and(|shared| Arc::ptr_eq(shared, node.shared())) {
+        if self.raw.shared.as_ref().is_some_and(|shared| Arc::ptr_eq(shared, node.shared())) {
             return self.clone();
         }
-        self.escape();
-        Self::new(self.node.clone(), self.ticket, Some(node.shared().clone()), None)
-    }
-
-    fn escape(&self) {
-        self.guard.as_ref().inspect(|guard| guard.escape());
-    }
-
-    /// Records the result of a reply in the guard.
-    fn record(&self, sent: Result<(), SendError>) -> Result<(), SendError> {
-        let explanation = match (&sent, &self.shared) {
-            (Err(SendError::Codec(error)), Some(shared)) => {
-                shared.event_log.unencodable_response(&self.node, &error.without_values());
-                Some(Explanation::new(Cause::Unencodable, &error.to_string()))
-            }
-            _ => None,
-        };
-        match (&self.guard, &sent) {
-            (Some(guard), Ok(())) => guard.replied(),
-            (Some(guard), Err(SendError::TooLarge { .. })) => guard.set_failure(ReplyFailure::TooLarge, None),
-            (Some(guard), Err(SendError::Codec(_))) => guard.set_failure(ReplyFailure::Panicked, explanation),
-            _ => {}
-        }
-        sent
+        self.raw.escape();
+        Self::new(self.raw.node.clone(), self.raw.ticket, Some(node.shared().clone()), None)
     }
 }
 
@@ -123,7 +107,8 @@ impl<R: Message> ReplyTo<R> {
     /// # Errors
     /// [`SendError`] if the reply was not sent. It can be sent again.
     pub fn try_reply(&self, value: R) -> Result<(), SendError> {
-        self.record(self.try_send(Coder::of(), value))
+        let reply = self.raw.is_awaited().then(|| Coder::of().encode(value));
+        self.raw.record(self.raw.try_send(reply))
     }
 }
 
@@ -132,15 +117,54 @@ impl<R> ReplyTo<R> {
     #[doc(hidden)]
     pub async fn reply_with(self, coder: Coder<R>, value: R) -> Result<(), SendError> {
         tokio::task::consume_budget().await;
-        self.record(self.send(coder, value).await)
+        let reply = self.raw.is_awaited().then(|| coder.encode(value));
+        self.raw.reply(reply).await
+    }
+}
+
+/// An encoded reply, or `None` if no caller waits for it.
+type Reply = Option<Result<EncodedValue, CodecError>>;
+
+impl RawReplyTo {
+    fn is_awaited(&self) -> bool {
+        self.ticket.serial != ReplyTicket::NONE.serial
     }
 
-    async fn send(&self, coder: Coder<R>, value: R) -> Result<(), SendError> {
-        let Some((shared, content)) = self.prepare(coder, value)? else { return Ok(()) };
+    /// Boxed, so that it is compiled once. The future is `Sync`, because the public one contains it.
+    fn reply(&self, reply: Reply) -> Pin<Box<dyn Future<Output = Result<(), SendError>> + Send + Sync + '_>> {
+        Box::pin(async { self.record(self.send(reply).await) })
+    }
+
+    fn escape(&self) {
+        self.guard.as_ref().inspect(|guard| guard.escape());
+    }
+
+    /// Records the result of a reply in the guard.
+    fn record(&self, sent: Result<(), SendError>) -> Result<(), SendError> {
+        let explanation = match (&sent, &self.shared) {
+            (Err(SendError::Codec(error)), Some(shared)) => {
+                shared.event_log.unencodable_response(&self.node, &error.without_values());
+                Some(Explanation::new(Cause::Unencodable, &error.to_string()))
+            }
+            _ => None,
+        };
+        match (&self.guard, &sent) {
+            (Some(guard), Ok(())) => guard.replied(),
+            (Some(guard), Err(SendError::TooLarge { .. })) => guard.set_failure(ReplyFailure::TooLarge, None),
+            (Some(guard), Err(SendError::Codec(_))) => guard.set_failure(ReplyFailure::Panicked, explanation),
+            _ => {}
+        }
+        sent
+    }
+
+    async fn send(&self, reply: Reply) -> Result<(), SendError> {
+        let Some((shared, content)) = self.prepare(reply)? else { return Ok(()) };
         loop {
             let session = match shared.open_session(self.node.name()) {
                 Some(session) => session,
-                None => shared.connect(self.node.name(), false).await.map_err(|error| self.not_connected(error))?,
+                None => Box::pin(shared.connect(self.node.name(), false))
+                    .await
+                    .map_err(|error| self.not_connected(error))?,
             };
             self.check(&session, &content)?;
             // A session that has ended rejects the reply, and the loop waits for the next one.
@@ -152,8 +176,8 @@ impl<R> ReplyTo<R> {
         }
     }
 
-    fn try_send(&self, coder: Coder<R>, value: R) -> Result<(), SendError> {
-        let Some((shared, content)) = self.prepare(coder, value)? else { return Ok(()) };
+    fn try_send(&self, reply: Reply) -> Result<(), SendError> {
+        let Some((shared, content)) = self.prepare(reply)? else { return Ok(()) };
         let Some(session) = shared.open_session(self.node.name()) else {
             if shared.is_closing() {
                 return Err(SendError::Shutdown);
@@ -167,14 +191,11 @@ impl<R> ReplyTo<R> {
         sent.map_err(|_| SendError::NotConnected { node: self.node.name().clone(), source: None })
     }
 
-    /// Encodes the reply. Returns `None` if nothing is to be sent: no caller waits, or the caller is on this node and
+    /// Checks the reply. Returns `None` if nothing is to be sent: no caller waits, or the caller is on this node and
     /// has received the reply.
-    fn prepare(&self, coder: Coder<R>, value: R) -> Result<Option<(&Arc<Shared>, EncodedValue)>, SendError> {
+    fn prepare(&self, reply: Reply) -> Result<Option<(&Arc<Shared>, EncodedValue)>, SendError> {
         let shared = self.shared.as_ref().ok_or(SendError::Unbound)?;
-        if self.ticket.serial == ReplyTicket::NONE.serial {
-            return Ok(None);
-        }
-        let content = coder.encode(value)?;
+        let Some(content) = reply.transpose()? else { return Ok(None) };
         SendError::check_size(content.body.len(), shared.config.max_message_size)?;
         if shared.is_own(&self.node) {
             let signature = content.kind.signature(Usage::Response);
@@ -214,21 +235,21 @@ impl<R: Message> Message for ReplyTo<R> {
 
 impl<R> Clone for ReplyTo<R> {
     fn clone(&self) -> Self {
-        Self::new(self.node.clone(), self.ticket, self.shared.clone(), self.guard.clone())
+        Self { raw: self.raw.clone(), reply: PhantomData }
     }
 }
 
 impl<R> fmt::Debug for ReplyTo<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The secret is omitted, because it authorizes the reply.
-        write!(f, "ReplyTo({}/{})", self.node, self.ticket.serial)
+        write!(f, "ReplyTo({}/{})", self.raw.node, self.raw.ticket.serial)
     }
 }
 
 impl<R> Serialize for ReplyTo<R> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.escape();
-        (&self.node, self.ticket.serial, self.ticket.secret).serialize(serializer)
+        self.raw.escape();
+        (&self.raw.node, self.raw.ticket.serial, self.raw.ticket.secret).serialize(serializer)
     }
 }
 

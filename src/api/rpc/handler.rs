@@ -1,6 +1,7 @@
 //! Handlers of methods.
 
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -154,7 +155,7 @@ where
     F: Fn(Q) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = R> + Send + 'static,
 {
-    Arc::new(Unary { handler, coders })
+    supervised(Box::new(Unary { handler, coders }))
 }
 
 /// Handler of a method with one response.
@@ -163,22 +164,57 @@ struct Unary<F, Q, R> {
     coders: Coders<Q, R>,
 }
 
-impl<Q, R, F, Fut> MethodHandler for Unary<F, Q, R>
+/// The part of a handler that depends on its types.
+trait Respond: Send + Sync {
+    /// Decodes the request, calls the function of the user, and encodes its response.
+    fn respond<'a>(
+        &'a self,
+        reply: &'a Responder,
+        call: &'a CallState,
+        schema: &CallSchema,
+        body: Bytes,
+    ) -> Result<Responding<'a>, CallStatus>;
+}
+
+type Responding<'a> = Pin<Box<dyn Future<Output = Result<(EncodedValue, Verdict), CallStatus>> + Send + 'a>>;
+
+impl<Q, R, F, Fut> Respond for Unary<F, Q, R>
 where
     Q: Send + 'static,
     R: Send + 'static,
     F: Fn(Q) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = R> + Send + 'static,
 {
+    fn respond<'a>(
+        &'a self,
+        reply: &'a Responder,
+        call: &'a CallState,
+        schema: &CallSchema,
+        body: Bytes,
+    ) -> Result<Responding<'a>, CallStatus> {
+        let request = decode_request(reply, call, &self.coders, schema, body)?;
+        Ok(Box::pin(async move {
+            let response = (self.handler)(request).await;
+            encoded(reply, call, &self.coders.1, response)
+        }))
+    }
+}
+
+/// Supervises the handlers of all methods with one response.
+struct RawUnary(Box<dyn Respond>);
+
+fn supervised(handler: Box<dyn Respond>) -> Arc<dyn MethodHandler> {
+    Arc::new(RawUnary(handler))
+}
+
+impl MethodHandler for RawUnary {
     fn handle(self: Arc<Self>, request: HandlerRequest, reply: Responder) -> Option<HandlerFuture> {
         Some(Box::pin(async move {
             let (over, span) = (EndGuard(request.call.clone()), span(&request));
             let outcome = {
                 let HandlerRequest { call, signature, body, .. } = request;
                 let work = std::pin::pin!(CallScope::of(call).run(async {
-                    let request = decode_request(&reply, &over.0, &self.coders, &signature, body)?;
-                    let response = (self.handler)(request).await;
-                    let response = encoded(&reply, &over.0, &self.coders.1, response)?;
+                    let response = self.0.respond(&reply, &over.0, &signature, body)?.await?;
                     if let Some(response) = reply.send_now(response) {
                         Box::pin(reply.send(response)).await;
                     }
