@@ -209,7 +209,9 @@ impl Groups {
         let member = match by {
             Pick::First => view.members.iter().find(|member| has_type(member))?.mailbox_id.clone(),
             Pick::Random => any(&view.members)?,
-            Pick::LeastLoaded => self.least_loaded(&group, &lock(&self.shared.mailbox_balancer), None, &[])?,
+            Pick::LeastLoaded => {
+                self.least_loaded(group.name(), &schema::<M>().tag, &lock(&self.shared.mailbox_balancer), None, &[])?.0
+            }
             Pick::Nearest => any(view.members_on(&self.shared.id()))
                 .or_else(|| Some(self.nearest(&view, &tag)?.mailbox_id.clone()))?,
         };
@@ -217,14 +219,17 @@ impl Groups {
     }
 
     /// Returns the less loaded of two random members. Members in `excluded` are left out.
-    pub(crate) fn least_loaded<M: Message>(
+    /// Also returns the number of all members.
+    pub(crate) fn least_loaded(
         &self,
-        group: &Group<M>,
+        group: &str,
+        tag: &str,
         balancer: &Balancer<MailboxId>,
         method: Option<MethodKey>,
         excluded: &[MailboxId],
-    ) -> Option<MailboxId> {
-        let (view, tag, now) = (self.view(group.name())?, schema::<M>().tag, crate::clock::now());
+    ) -> Option<(MailboxId, usize)> {
+        let view = self.view(group)?;
+        let now = crate::clock::now();
         let mut rng = self.shared.choices.fork();
         let member = balancer.select(
             &view.members,
@@ -235,7 +240,7 @@ impl Groups {
             now,
             &mut |below| rng.usize(..below),
         );
-        member.cloned()
+        Some((member?.clone(), view.members.len()))
     }
 
     /// Returns a random one of the nearest members with this tag.

@@ -1,22 +1,30 @@
 //! Calls to methods and mailboxes.
 
 pub(crate) mod actor_client;
-mod balance;
+mod attempts;
 mod bytes;
 mod call;
+mod callees;
 mod context;
 mod destination;
 pub(crate) mod handler;
+mod letter;
 mod mailbox_call;
 mod method;
 mod multicall;
+mod outcome;
 mod pending_call;
+mod read_timer;
 mod request_stream;
+mod responses;
+mod retries;
+mod send;
 pub(crate) mod service;
 mod stream;
 mod stream_handler;
 #[cfg(feature = "tower")]
 pub(crate) mod tower;
+mod unary;
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,19 +34,18 @@ use std::time::Duration;
 pub use self::actor_client::ActorDestination;
 pub use self::bytes::{ByteReader, ByteWriter};
 pub use self::call::Call;
-pub(crate) use self::call::StartedCall;
 pub use self::context::CallContext;
 pub(crate) use self::context::within_call;
 pub use self::destination::Destination;
 use self::destination::IntoRoute;
 pub use self::handler::ServiceHandle;
 pub use self::mailbox_call::MailboxCall;
-pub(crate) use self::mailbox_call::MailboxTarget;
+pub(crate) use self::mailbox_call::{MailboxTarget, call_member};
 use self::method::Coders;
 pub use self::method::Method;
 pub use self::multicall::Multicall;
-pub(crate) use self::pending_call::PendingCall;
 pub use self::request_stream::{BidiStreamingCall, ClientStreamingCall, RequestSender, ResponseFuture};
+pub(crate) use self::send::StartedCall;
 pub use self::service::{Serve, Service};
 pub use self::stream::{ResponseStream, StreamingCall};
 pub use self::stream_handler::{RequestStream, StreamSender};
@@ -146,11 +153,12 @@ pub(crate) fn stats(shared: &Shared) -> CallStats {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CallStats {
-    /// Calls made by this node, including streaming calls and calls to mailboxes.
+    /// Calls made by this node, including streaming calls and calls to mailboxes. A call counts once, with all of its
+    /// attempts and retries.
     pub made: u64,
     /// Calls in `made` that received a response, or the end of their stream.
     pub completed: u64,
-    /// Calls in `made` that failed, except timeouts.
+    /// Calls in `made` that failed, except timeouts. This includes requests that were not sent, and undecodable responses.
     pub failed: u64,
     /// Calls in `made` that timed out.
     pub timed_out: u64,

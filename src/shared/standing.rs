@@ -1,13 +1,21 @@
 //! State of the nodes to which this node routes calls. None of it ends a session.
 
+use std::time::Duration;
+
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
 use super::Shared;
 use super::commands::SessionCommand;
+use crate::error::{ConnectError, SendError};
 use crate::id::NodeId;
 use crate::proto::balance::Standing;
 use crate::transport::acks::{Delivery, MIN_STALL};
+
+/// A call checks its path at this part of its age, from [`MIN_STALL`] to [`MAX_CHECK_INTERVAL`], so that quiet streams
+/// cost little.
+const CHECK_DIVISOR: u32 = 32;
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Shared {
     /// Returns whether a node should be avoided, and the number of its unfinished calls from this node.
@@ -21,34 +29,60 @@ impl Shared {
         Standing { is_doubtful: is_suspected || is_stalled(), load: session.calls().waiting() }
     }
 
-    /// Waits until the path to a node is stalled, and returns `true`. Returns `false` at the limit, and if a dial takes
-    /// long. Takes at least [`MIN_STALL`].
+    /// Returns whether a request to a node would leave at once. If `is_wary`, the node must also have just sent data.
+    pub(crate) fn is_reached(&self, node: &NodeId, is_wary: bool) -> bool {
+        let Some(session) = self.session(node.name()) else { return self.with_id(|own| own.name() == node.name()) };
+        let last_received = || session.connection()?.last_received();
+        let is_recent = |received| crate::clock::now() < received + MIN_STALL / 2;
+        session.is_connected() && (!is_wary || last_received().is_some_and(is_recent))
+    }
+
+    /// Waits for a new connection to a node, or for a pong on the present one, unless it [is reached](Self::is_reached).
+    pub(crate) async fn reach(&self, node: NodeId, is_wary: bool) -> Result<(), SendError> {
+        let failed = |error| SendError::not_connected(node.name(), error);
+        if self.is_reached(&node, is_wary) {
+            return Ok(());
+        }
+        if !self.is_connected(node.name()) {
+            return self.connect(node.name(), false).await.map(drop).map_err(failed);
+        }
+        match self.query(|done| SessionCommand::Ping { peer: node.name().clone(), done }).await.flatten() {
+            Some(pong) => pong.await.map(drop).map_err(|_| failed(ConnectError::ConnectionLost)),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until the path to a node is stalled, and returns `true`. Returns `false` at the limit. Takes at least
+    /// [`MIN_STALL`].
     ///
     /// A quiet connection is pinged, because the node may have died after it acknowledged the request.
-    pub(crate) async fn stalled(&self, node: NodeId, limit: Instant) -> bool {
+    pub(crate) async fn stalled(&self, node: &NodeId, limit: Option<Instant>) -> bool {
         let began = Instant::now();
         let mut next = began + MIN_STALL;
+        let mut was_connected = true;
         loop {
             self.in_runtime(|| sleep_until(next)).await;
             let now = Instant::now();
-            if now >= limit {
-                return false;
-            }
-            next = now + MIN_STALL;
-            match self.session(node.name()).and_then(|session| session.connection()) {
-                None if self.is_own(&node) => next = limit,
-                None if now >= began + 2 * MIN_STALL => return false,
+            next = now + ((now - began) / CHECK_DIVISOR).clamp(MIN_STALL, MAX_CHECK_INTERVAL);
+            let connection = self.session(node.name()).and_then(|session| session.connection());
+            match &connection {
+                None if self.is_own(node) => next = now + MAX_CHECK_INTERVAL,
+                None if !was_connected => return true,
                 None => {}
                 Some(connection) => match connection.transport().delivery(now.into_std()) {
                     Delivery::Stalled => return true,
-                    Delivery::WorksUntil(until) => next = until.into(),
+                    Delivery::WorksUntil(until) if next == now + MIN_STALL => next = until.into(),
                     Delivery::Quiet if connection.transport().claim_ping(now.into_std()) => {
                         self.command(SessionCommand::Ping { peer: node.name().clone(), done: oneshot::channel().0 });
                     }
-                    Delivery::Quiet => {}
+                    Delivery::WorksUntil(_) | Delivery::Quiet => {}
                 },
             }
-            next = next.min(limit);
+            was_connected = connection.is_some();
+            if limit.is_some_and(|limit| now >= limit) {
+                return false;
+            }
+            next = limit.map_or(next, |limit| next.min(limit));
         }
     }
 }

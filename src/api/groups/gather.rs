@@ -11,11 +11,10 @@ use tokio::task::coop::cooperative;
 
 use super::{Group, Groups};
 use crate::api::collect::collect_timeout;
-use crate::api::message::coder::Coder;
 use crate::api::message::mailbox::Address;
 use crate::api::message::reply::ReplyTo;
 use crate::api::message::types::Message;
-use crate::api::rpc::{PendingCall, StartedCall};
+use crate::api::rpc::{StartedCall, call_member};
 use crate::config::LONGEST;
 use crate::error::CallError;
 use crate::id::MailboxId;
@@ -120,8 +119,7 @@ impl<M: Message, R: Message> Gather<M, R> {
         let mut results: Vec<_> = members.iter().map(unknown).collect();
         let mut waiting = JoinSet::new();
         for (at, member) in members.into_iter().enumerate() {
-            let (request, mut message) = PendingCall::prepare(&groups.shared, Coder::of(), &mut message);
-            let mut call = Box::pin(async move { request.send_and_wait(&member, &mut message, started).await });
+            let mut call = Box::pin(call_member(&groups.shared, member, &mut message, started));
             // The requests are sent by the caller's task, so that they are ordered with its other messages.
             match poll_fn(|context| Poll::Ready(call.as_mut().poll(context))).await {
                 Poll::Ready(result) => results[at].1 = result,

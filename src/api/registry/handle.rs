@@ -85,6 +85,10 @@ pub struct Registry {
 }
 
 impl Registry {
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
     pub(crate) fn new(shared: &Arc<Shared>) -> Self {
         let table = shared.names.table("").expect("every node belongs to the default scope");
         Self { table: table.clone(), shared: shared.clone() }

@@ -22,8 +22,11 @@ use crate::names::{Group, Name};
 /// These nodes are called only if there are no others:
 /// - suspected nodes
 /// - nodes whose path is stalled: they have acknowledged nothing for 75 ms plus three round trips
-/// - for one method, nodes on which it failed, for example with several panics, a timeout or a caller that stopped waiting.
-///   This lasts 125 ms, and grows up to 30 s while single calls keep failing.
+/// - for one method, nodes on which it failed, for example with several panics, or with no response in its usual
+///   time before the caller stopped waiting. This lasts 125 ms, and grows up to 30 s while single calls keep failing.
+///
+/// If the dial of a node takes more than 250 ms, or 150 ms for an idempotent call, the call also tries another one. The
+/// first connection gets the request.
 ///
 /// If a node does not execute the call, because it is overloaded, is stopping, or has no such method with these types,
 /// the call is repeated on another node within the timeout. A response of another type shows only after the handler has

@@ -7,26 +7,26 @@ use std::any::TypeId;
 use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
-use std::sync::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::coop::cooperative;
-use tokio::time::Instant;
 
-use super::balance::{Attempts, Plan};
-use super::call::{StartedCall, cast_error, unsent};
-use super::pending_call::{PendingCall, send};
+use super::letter::TypedLetter;
+use super::outcome::{CallTally, Response};
+use super::pending_call::{PendingCall, Recipient, cast};
+use super::send::StartedCall;
 use crate::api::groups::Groups;
 use crate::api::message::coder::Coder;
-use crate::api::message::mailbox::{Address, Unsent};
+use crate::api::message::mailbox::Address;
 use crate::api::message::reply::ReplyTo;
-use crate::api::message::types::{Message, body};
+use crate::api::message::types::Message;
 use crate::api::registry::Registry;
 use crate::config::LONGEST;
 use crate::error::{CallError, SendError};
 use crate::names::{Group, Name};
-use crate::proto::balance::{Kind, MethodKey};
-use crate::sync::lock;
+use crate::proto::balance::MethodKey;
+use crate::shared::Shared;
 
 impl<M: Message> Address<M> {
     /// Sends a message that contains a [`ReplyTo`], and waits for the reply. Await the returned [`MailboxCall`].
@@ -94,6 +94,26 @@ pub enum MailboxTarget<M: Message> {
 }
 
 impl<M: Message> MailboxTarget<M> {
+    fn shared(&self) -> Result<&Arc<Shared>, SendError> {
+        match self {
+            Self::Address(address) => address.sender().ok_or(SendError::Unbound),
+            Self::Name(registry, _) => Ok(registry.shared()),
+            Self::Group(groups, _) => Ok(groups.shared()),
+        }
+    }
+
+    /// Returns the recipient, with its address unless it is a group.
+    fn resolve(&self, method: TypeId) -> Result<(Recipient<'_>, Option<Address<M>>), SendError> {
+        let address = match self {
+            Self::Address(address) => address.share(),
+            Self::Name(registry, name) => registry.find_for_send(name.name())?,
+            Self::Group(groups, group) => {
+                return Ok((Recipient::Group { groups, group: group.name(), method: MethodKey::of(&method) }, None));
+            }
+        };
+        Ok((Recipient::Mailbox(address.id().clone()), Some(address)))
+    }
+
     /// Returns a copy that remembers the same session: see [`Address::share`].
     pub(super) fn share(&self) -> Self {
         match self {
@@ -160,87 +180,44 @@ impl<M: Message, R: Send + 'static> MailboxCall<M, R> {
     /// If the future is dropped, the message was either not sent or already accepted.
     pub async fn cast(self) -> Result<(), SendError> {
         let Self { to, message, method, timeout, .. } = self;
-        let deadline = Instant::now() + timeout;
-        let cast = async |address: &Address<M>, message: &mut Unsent<M>, send_by| {
-            let shared = address.sender().ok_or(SendError::Unbound)?;
-            let is_sent = send(shared, address, message, send_by).await?;
-            if is_sent { Ok(()) } else { Err(unsent(shared, address.node().name(), timeout)) }
-        };
         cooperative(async {
-            let address = match to {
-                MailboxTarget::Address(address) => address,
-                MailboxTarget::Name(registry, name) => registry.find_for_send(name.name())?,
-                MailboxTarget::Group(groups, group) => {
-                    let plan =
-                        Plan { method: MethodKey::of(&method), kind: Kind::Cast, is_idempotent: false, deadline };
-                    let mut message = Unsent::Value(message(ReplyTo::discard(groups.shared())));
-                    let mut attempts = Attempts::new(groups.shared(), (groups.clone(), group), plan);
-                    let mut attempt = attempts.first().map_err(cast_error)?;
-                    loop {
-                        let member = Address::bound(attempt.callee.clone(), groups.shared());
-                        let Err(error) = cast(&member, &mut message, attempt.connect_by).await else {
-                            attempt.succeed();
-                            return Ok(());
-                        };
-                        let next = attempts.after_failure(attempt, error.into());
-                        attempt = next.ok_or_else(|| cast_error(attempts.error()))?;
-                    }
-                }
-            };
-            let message = message(ReplyTo::discard(address.sender().ok_or(SendError::Unbound)?));
-            cast(&address, &mut Unsent::Value(message), deadline).await
+            let shared = to.shared()?;
+            let (recipient, address) = to.resolve(method)?;
+            let mut letter = TypedLetter::new(message(ReplyTo::discard(shared)), address);
+            cast(shared, &recipient, &mut letter, timeout).await
         })
         .await
     }
 
     async fn run(self) -> Result<R, CallError> {
         let Self { to, message, method, coder, timeout, is_idempotent } = self;
-        let started = StartedCall::new(timeout, None);
-        let address = match to {
-            MailboxTarget::Address(address) => address,
-            MailboxTarget::Name(registry, name) => registry.find_for_send(name.name())?,
-            // Boxed to keep the future of other calls small.
-            MailboxTarget::Group(groups, group) => {
-                let (method, deadline) = (MethodKey::of(&method), started.deadline);
-                let plan = Plan { method, kind: Kind::Unary, is_idempotent, deadline };
-                return Box::pin(call_group(groups, group, coder, message, plan, started)).await;
-            }
+        let started = StartedCall { is_idempotent, ..StartedCall::new(timeout, None) };
+        let shared = to.shared()?;
+        let (recipient, address) = match to.resolve(method) {
+            Ok(resolved) => resolved,
+            Err(error) => return CallTally::start(&**shared).end(Err(error.into())),
         };
-        let (call, mut message) = PendingCall::prepare(address.sender().ok_or(SendError::Unbound)?, coder, message);
-        call.send_and_wait(&address, &mut message, started).await
+        let (call, message) = PendingCall::prepare(shared, message);
+        let response = Response::new(coder);
+        call.run(&recipient, &mut TypedLetter::new(message, address), &started, &response).await?;
+        Ok(response.of_success())
     }
 }
 
-/// Calls one member of a group after the other, until one of them replies.
-async fn call_group<M: Message, R: Send>(
-    groups: Groups,
-    group: Group<M>,
-    coder: Coder<R>,
-    message: impl FnOnce(ReplyTo<R>) -> M,
-    plan: Plan,
+/// Creates the message for one member of a gather, and returns its call.
+pub(crate) fn call_member<M: Message, R: Message>(
+    shared: &Arc<Shared>,
+    member: Address<M>,
+    message: &mut dyn FnMut(ReplyTo<R>) -> M,
     started: StartedCall,
-) -> Result<R, CallError> {
-    let shared = groups.shared();
-    let (call, message) = PendingCall::prepare(shared, coder, message);
-    let copy = match &message {
-        Unsent::Value(message) if plan.is_idempotent => Some(body(message)?),
-        _ => None,
-    };
-    // Without a copy, an attempt starts only after the one before has returned the message.
-    let (call, unsent) = (&call, &Mutex::new(copy.is_none().then_some(message)));
-    let attempt = |member, connect_by| {
-        let message = copy.clone().map(Unsent::Encoded).or_else(|| lock(unsent).take());
-        async move {
-            let mut message = message.ok_or(CallError::Cancelled)?;
-            let started = StartedCall { connect_by, ..started };
-            let reply = call.send_and_wait(&Address::bound(member, shared), &mut message, started).await;
-            *lock(unsent) = Some(message);
-            reply
-        }
-    };
-    let mut attempts = Attempts::new(shared, (groups.clone(), group), plan);
-    let first = attempts.first()?;
-    attempts.run(first, attempt, coder.is_failure).await
+) -> impl Future<Output = Result<R, CallError>> + use<M, R> {
+    let (call, message) = PendingCall::prepare(shared, message);
+    async move {
+        let recipient = Recipient::Mailbox(member.id().clone());
+        let response = Response::new(Coder::of());
+        call.run(&recipient, &mut TypedLetter::new(message, Some(member)), &started, &response).await?;
+        Ok(response.of_success())
+    }
 }
 
 impl<M: Message, R> fmt::Debug for MailboxCall<M, R> {

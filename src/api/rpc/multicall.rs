@@ -9,8 +9,10 @@ use tokio::task::JoinSet;
 use tokio::task::coop::cooperative;
 
 use super::CallParts;
-use super::call::{call_route, encode_request};
+use super::call::encode_request;
 use super::destination::Route;
+use super::outcome::Response;
+use super::unary::RawCall;
 use crate::api::collect::collect_timeout;
 use crate::api::message::types::Message;
 use crate::error::CallError;
@@ -91,16 +93,16 @@ impl<Q: Message, R: Message> Multicall<Q, R> {
         let Self { parts: CallParts { shared, method, coders, request, mut options }, targets } = self;
         options.set_timeout(collect_timeout(&shared, options.timeout));
         let started = options.start();
-        let request = match encode_request(&coders, request, false) {
-            Ok(request) => request,
-            Err(error) => return targets.iter().map(|_| Err(error.clone().into())).collect(),
-        };
+        let request = encode_request(&coders, request, false);
         let mut responses: Vec<_> = targets.iter().map(|_| Err(CallError::Cancelled)).collect();
         let mut calls = JoinSet::new();
         for (position, target) in targets.into_iter().enumerate() {
             let (shared_by_call, method, request) = (shared.clone(), method.clone(), request.clone());
             let call = async move {
-                (position, call_route(&shared_by_call, &target, method.name(), request, &coders.1, &started).await)
+                let call = RawCall { shared: &shared_by_call, to: &target, method: method.name() };
+                let response = Response::new(coders.1);
+                let result = call.call(request, started, &response).await;
+                (position, result.map(|()| response.of_success()))
             };
             if shared.is_closing() {
                 // The call fails at once. It is not spawned, because the runtime may have ended.

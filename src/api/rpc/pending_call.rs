@@ -1,30 +1,41 @@
-//! Calls to mailboxes that wait for their reply.
+//! Calls to mailboxes and casts to them, without type parameters.
 
 use std::future::pending;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, oneshot};
 use tokio::time::Instant;
 
-use super::call::{StartedCall, explained, type_mismatch, unsent};
+use super::attempts::{Attempts, Plan};
+use super::callees::Members;
+use super::letter::{Letter, Via};
+use super::outcome::{CallTally, Decoder, Failure, RawFuture, cast_error, explained, type_mismatch, unsent};
+use super::send::StartedCall;
 use crate::api::deadlock::{drain_deadlock, is_drain_deadlock};
-use crate::api::message::coder::Coder;
-use crate::api::message::mailbox::{Address, RemoteCall, Unsent, until};
+use crate::api::groups::Groups;
+use crate::api::message::mailbox::{RemoteCall, until};
 use crate::api::message::reply::ReplyTo;
 use crate::api::message::reply_guard::ReplyGuard;
-use crate::api::message::types::{Message, schema, type_info};
 use crate::error::{CallError, SendError};
+use crate::id::MailboxId;
+use crate::proto::balance::{Kind, MethodKey};
 use crate::session::mailbox_calls::{LocalFailure, OutgoingCall, ReceivedCall};
-use crate::session::traffic::CallCounters;
+use crate::shared::Shared;
+use crate::shared::method_stats::Verdict;
 use crate::shared::pending_replies::{Outcome, ReplyTicket};
-use crate::shared::{Shared, with_decoding_node};
-use crate::sync::lock;
 use crate::wire::{AttemptId, ReplyFailure};
 
-/// A call to a mailbox. Dropping it counts the result of the call.
-pub(crate) struct PendingCall<R> {
+/// Mailboxes of which one gets a message.
+pub(super) enum Recipient<'a> {
+    Mailbox(MailboxId),
+    Group { groups: &'a Groups, group: &'a str, method: MethodKey },
+}
+
+/// A call to a mailbox.
+pub(super) struct PendingCall {
     shared: Arc<Shared>,
     ticket: ReplyTicket,
     /// Guard of the `ReplyTo`, until the message is encoded.
@@ -32,21 +43,6 @@ pub(crate) struct PendingCall<R> {
     /// See [`OutgoingCall::has_copies`].
     has_copies: bool,
     attempts: AtomicU64,
-    /// Result of the attempt that succeeded or ended last. The error tells whether it timed out.
-    ended: Mutex<Option<Result<(), bool>>>,
-    coder: Coder<R>,
-}
-
-impl<R> Drop for PendingCall<R> {
-    fn drop(&mut self) {
-        let counters = &self.shared.counters;
-        CallCounters::count(match *lock(&self.ended) {
-            Some(Ok(())) => &counters.answered,
-            Some(Err(true)) => &counters.timed_out,
-            Some(Err(false)) => &counters.failed,
-            None => &counters.given_up,
-        });
-    }
 }
 
 /// Removes an attempt from the pending ones when it is dropped.
@@ -58,16 +54,11 @@ impl Drop for Registered<'_> {
     }
 }
 
-impl<R> PendingCall<R> {
+impl PendingCall {
     /// Creates the message of a call.
-    pub(crate) fn prepare<M>(
-        shared: &Arc<Shared>,
-        coder: Coder<R>,
-        message: impl FnOnce(ReplyTo<R>) -> M,
-    ) -> (Self, Unsent<M>) {
+    pub(super) fn prepare<M, R>(shared: &Arc<Shared>, message: impl FnOnce(ReplyTo<R>) -> M) -> (Self, M) {
         let (ticket, guard) = (shared.pending_replies.issue(), Arc::new(ReplyGuard::default()));
         let message = message(ReplyTo::new(shared.id(), ticket, Some(shared.clone()), Some(guard.clone())));
-        CallCounters::count(&shared.counters.made);
         let call = Self {
             shared: shared.clone(),
             ticket,
@@ -75,10 +66,44 @@ impl<R> PendingCall<R> {
             // One reference is `guard`, and one is in the message.
             has_copies: Arc::strong_count(&guard) != 2 || guard.has_escaped(),
             attempts: AtomicU64::new(0),
-            ended: Mutex::new(None),
-            coder,
         };
-        (call, Unsent::Value(message))
+        (call, message)
+    }
+
+    /// Makes the call. After a success, the decoder has the reply.
+    pub(super) fn run<'a>(
+        &'a self,
+        to: &'a Recipient<'a>,
+        message: &'a mut dyn Letter,
+        started: &'a StartedCall,
+        decoder: &'a dyn Decoder,
+    ) -> RawFuture<'a, Result<(), CallError>> {
+        let tally = CallTally::start(&*self.shared);
+        let StartedCall { timeout, deadline, is_idempotent, .. } = *started;
+        match *to {
+            Recipient::Mailbox(ref to) => Box::pin(async move {
+                let result = self.exchange(to, message, started, deadline, decoder).await;
+                tally.end(result.map(drop).map_err(Failure::into_error))
+            }),
+            Recipient::Group { groups, group, method } => Box::pin(async move {
+                let members = Members { groups, group, tag: &message.kind().schema.tag };
+                let plan = Plan { method, kind: Kind::Unary, is_idempotent, timeout, deadline };
+                let message = &Mutex::new(message);
+                let attempt = |member, send_by| async move {
+                    let mut original = message.lock().await;
+                    let mut copy;
+                    let message: &mut dyn Letter = if is_idempotent {
+                        copy = original.copy().map_err(SendError::from)?;
+                        drop(original);
+                        &mut *copy
+                    } else {
+                        &mut **original
+                    };
+                    Ok(((), self.exchange(&member, message, started, send_by, decoder).await?))
+                };
+                tally.end(Attempts::new(&self.shared, &members, plan).run(attempt).await)
+            }),
+        }
     }
 
     /// Sends the message, and waits for the reply. After an error with the effect `NotDone`, `message` can be sent to
@@ -86,56 +111,45 @@ impl<R> PendingCall<R> {
     ///
     /// Attempts may overlap. Each one receives only the failures of its own mailbox. A reply completes the
     /// attempts to the replying node, or all attempts if there is none.
-    pub(crate) async fn send_and_wait<M: Message>(
+    async fn exchange(
         &self,
-        address: &Address<M>,
-        message: &mut Unsent<M>,
-        started: StartedCall,
-    ) -> Result<R, CallError> {
-        let reply = self.exchange(address, message, started).await;
-        let mut ended = lock(&self.ended);
-        if *ended != Some(Ok(())) {
-            *ended = Some(reply.as_ref().map(|_| ()).map_err(|error| matches!(error, CallError::Timeout(_))));
-        }
-        reply
-    }
-
-    async fn exchange<M: Message>(
-        &self,
-        address: &Address<M>,
-        message: &mut Unsent<M>,
-        StartedCall { timeout, deadline, connect_by, .. }: StartedCall,
-    ) -> Result<R, CallError> {
-        let (shared, is_local) = (&self.shared, self.shared.is_own(address.node()));
-        let serial = address.id().serial();
+        to: &MailboxId,
+        message: &mut dyn Letter,
+        started: &StartedCall,
+        send_by: Instant,
+        decoder: &dyn Decoder,
+    ) -> Result<Verdict, Failure> {
+        let StartedCall { timeout, deadline, .. } = *started;
+        let (shared, is_local) = (&self.shared, self.shared.is_own(to.node()));
+        let serial = to.serial();
         if is_local && (shared.mailboxes.is_own_actor(serial) || is_drain_deadlock(shared, serial)) {
-            return Err(SendError::Deadlock(address.id().clone()).into());
+            return Err(SendError::Deadlock(to.clone()).into());
         }
         let id = AttemptId { serial: self.ticket.serial, attempt: self.attempts.fetch_add(1, Ordering::Relaxed) };
-        let outcome = shared.pending_replies.register(id, self.ticket.secret, address.id());
-        let (outcome, _registered) = (outcome.ok_or(CallError::Overloaded)?, Registered(shared, id));
+        let outcome = shared.pending_replies.register(id, self.ticket.secret, to);
+        let (outcome, _registered) = (outcome.ok_or(Failure::NodeLimit)?, Registered(shared, id));
         let call = OutgoingCall { id, timeout, deadline, has_copies: self.has_copies };
         let outcome = match is_local {
             true => {
                 // A decoded `ReplyTo` is watched for one attempt, so the next attempt decodes the message again.
-                let encoded = if let Unsent::Encoded(body) = message { Some(body.clone()) } else { None };
-                let outcome = self.exchange_locally(address, message, call, connect_by, outcome).await;
+                let encoded = message.encoded();
+                let outcome = self.exchange_locally(to, message, call, send_by, outcome).await;
                 if let Some(body) = encoded {
-                    *message = Unsent::Encoded(body);
+                    message.set_encoded(body);
                 }
                 outcome?
             }
-            false => self.exchange_remotely(address, message, call, connect_by, outcome).await?,
+            false => self.exchange_remotely(to, message, call, send_by, outcome).await?,
         };
-        let closed = || address.id().clone();
-        Err(match outcome.ok_or(CallError::Timeout(timeout))? {
+        let closed = || to.clone();
+        let kind = message.kind();
+        let error = match outcome.ok_or(CallError::Timeout(timeout))? {
             Outcome::Replied { signature, body } => {
-                return with_decoding_node(shared, || self.coder.decode(&signature.schema, body))
-                    .map_err(|source| CallError::BadResponse { method: schema::<M>().tag, source });
+                return Ok(decoder.decode(shared, &kind.schema.tag, &signature, body)?);
             }
-            Outcome::TypeMismatch(found) => type_mismatch(&schema::<M>().tag, type_info::<M>(), &found.schema),
-            Outcome::Explained(explanation) => explained(&schema::<M>().tag, explanation),
-            Outcome::SessionEnded { .. } => CallError::Disconnected(address.node().clone()),
+            Outcome::TypeMismatch(found) => type_mismatch(&kind.schema.tag, kind, &found.schema),
+            Outcome::Explained(explanation) => explained(&kind.schema.tag, explanation),
+            Outcome::SessionEnded { .. } => CallError::Disconnected(to.node().clone()),
             Outcome::Failed(failure) => match failure {
                 ReplyFailure::NotRead => SendError::MailboxClosed(closed()).into(),
                 ReplyFailure::Undecodable => CallError::BadRequest,
@@ -146,27 +160,25 @@ impl<R> PendingCall<R> {
                 ReplyFailure::MailboxClosed => CallError::MailboxClosed(closed()),
                 ReplyFailure::TooLarge => CallError::ResponseTooLarge,
             },
-        })
+        };
+        Err(error.into())
     }
 
     /// Calls a mailbox of this node. Returns `None` at the deadline.
-    async fn exchange_locally<M: Message>(
+    async fn exchange_locally(
         &self,
-        address: &Address<M>,
-        message: &mut Unsent<M>,
+        to: &MailboxId,
+        message: &mut dyn Letter,
         call: OutgoingCall,
         send_by: Instant,
         mut outcome: oneshot::Receiver<Outcome>,
     ) -> Result<Option<Outcome>, SendError> {
         let shared = &self.shared;
-        let (received, failure) = ReceivedCall::local(call, address.id().serial());
-        if let Some(guard) = self.guard.upgrade().filter(|_| matches!(message, Unsent::Value(_))) {
+        let (received, failure) = ReceivedCall::local(call, to.serial());
+        if let Some(guard) = self.guard.upgrade().filter(|_| message.encoded().is_none()) {
             guard.watch(&received);
         }
-        let send = async {
-            let sent = address.send_locally(shared, message, Some(send_by), Some(&received)).await?;
-            sent.ok_or_else(|| unsent(shared, address.node().name(), call.timeout))
-        };
+        let send = send(shared, to, message, Via::Local(Some(&received)), send_by, call.timeout);
         if let Some(early) = unless_replied(send, &mut outcome).await? {
             return Ok(Some(early));
         }
@@ -188,8 +200,8 @@ impl<R> PendingCall<R> {
                 outcome = outcome => Ok(outcome.unwrap_or(Outcome::SessionEnded { was_read: true })),
                 Ok(failure) = failure => Ok(match failure {
                     LocalFailure::Failed(failure, returned) => {
-                        if let Some(Ok(returned)) = returned.map(|returned| returned.downcast()) {
-                            *message = Unsent::Value(*returned);
+                        if let Some(returned) = returned {
+                            message.restore(returned);
                         }
                         Outcome::Failed(failure)
                     }
@@ -202,21 +214,16 @@ impl<R> PendingCall<R> {
     }
 
     /// Calls a mailbox of another node. Returns `None` at the deadline.
-    async fn exchange_remotely<M: Message>(
+    async fn exchange_remotely(
         &self,
-        address: &Address<M>,
-        message: &mut Unsent<M>,
+        to: &MailboxId,
+        message: &mut dyn Letter,
         call: OutgoingCall,
         send_by: Instant,
         mut outcome: oneshot::Receiver<Outcome>,
     ) -> Result<Option<Outcome>, SendError> {
         let (shared, remote) = (&self.shared, RemoteCall::new(call));
-        let not_sent = || unsent(shared, address.node().name(), call.timeout);
-        let send = async {
-            let is_sent = connect(shared, address, send_by).await?
-                && address.send_remotely(shared, message, Some(send_by), Some(&remote)).await?.is_some();
-            if is_sent { Ok(()) } else { Err(not_sent()) }
-        };
+        let send = send(shared, to, message, Via::Remote(Some(&remote)), send_by, call.timeout);
         if let Some(early) = unless_replied(send, &mut outcome).await? {
             return Ok(Some(early));
         }
@@ -258,25 +265,44 @@ async fn unless_replied(
     Ok(Some(early))
 }
 
-/// Sends a message that expects no reply once there is a connection. Returns false if it was not sent in time.
-pub(super) async fn send<M: Message>(
-    shared: &Shared,
-    address: &Address<M>,
-    message: &mut Unsent<M>,
-    deadline: Instant,
-) -> Result<bool, SendError> {
-    Ok(connect(shared, address, deadline).await? && address.send_by(message, Some(deadline)).await?.is_some())
+/// Sends a message that expects no reply.
+pub(super) fn cast<'a>(
+    shared: &'a Arc<Shared>,
+    to: &'a Recipient<'a>,
+    message: &'a mut dyn Letter,
+    timeout: Duration,
+) -> RawFuture<'a, Result<(), SendError>> {
+    let deadline = Instant::now() + timeout;
+    let via = |to: &MailboxId| if shared.is_own(to.node()) { Via::Local(None) } else { Via::Remote(None) };
+    match *to {
+        Recipient::Mailbox(ref to) => Box::pin(send(shared, to, message, via(to), deadline, timeout)),
+        Recipient::Group { groups, group, method } => Box::pin(async move {
+            let members = Members { groups, group, tag: &message.kind().schema.tag };
+            let plan = Plan { method, kind: Kind::Cast, is_idempotent: false, timeout, deadline };
+            let message = &Mutex::new(message);
+            let attempt = |member, send_by| async move {
+                let mut message = message.lock().await;
+                send(shared, &member, &mut **message, via(&member), send_by, timeout).await?;
+                Ok(((), Verdict::Success))
+            };
+            Attempts::new(shared, &members, plan).run(attempt).await.map_err(cast_error)
+        }),
+    }
 }
 
-/// Waits for a connection to the node of a mailbox. A session without one could keep a message beyond its deadline, and
-/// messages cannot be withdrawn. Returns false at the deadline.
-async fn connect<M: Message>(shared: &Shared, address: &Address<M>, deadline: Instant) -> Result<bool, SendError> {
-    let node = address.node().name();
-    if shared.with_id(|own| own.name() != node) && !shared.is_connected(node) {
-        let Some(connected) = until(shared, Some(deadline), shared.connect(node, false)).await else {
-            return Ok(false);
-        };
-        connected.map_err(|error| address.not_connected(error))?;
+/// Sends a message once there is a connection. A session without one could keep the message beyond its deadline, and
+/// messages cannot be withdrawn.
+async fn send(
+    shared: &Arc<Shared>,
+    to: &MailboxId,
+    message: &mut dyn Letter,
+    via: Via<'_>,
+    by: Instant,
+    timeout: Duration,
+) -> Result<(), SendError> {
+    let not_sent = || unsent(shared, to.node().name(), timeout);
+    if matches!(via, Via::Remote(_)) && !shared.is_reached(to.node(), false) {
+        Box::pin(until(shared, Some(by), shared.reach(to.node().clone(), false))).await.ok_or_else(not_sent)??;
     }
-    Ok(true)
+    message.send(shared, to, via, by).await?.ok_or_else(not_sent)
 }

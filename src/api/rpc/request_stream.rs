@@ -12,7 +12,7 @@ use tokio::task::coop::cooperative;
 use tokio::time::{Instant, timeout_at};
 
 use super::destination::Route;
-use super::stream::{Callee, Requests};
+use super::responses::{Callee, Requests};
 use super::{CallParts, Destination, Method, RequestStream, ResponseStream, StreamingCall};
 use crate::api::message::coder::Coder;
 use crate::api::message::types::Message;
@@ -228,6 +228,10 @@ impl<I> Drop for RequestSender<I> {
                 true => CallEnd::Explained(Explanation::new(Cause::Interrupted, "caller did not finish its requests")),
                 false => CallEnd::Status(CallStatus::DeadlineExceeded),
             };
+            // First, because the reader of the responses forgets a call that has ended.
+            if matches!(self.callee, Callee::Peer { .. }) {
+                self.callee.cancel();
+            }
             self.responses.cut(end);
             self.callee.cancel();
         }

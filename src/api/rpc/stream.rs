@@ -3,36 +3,26 @@
 use std::fmt;
 use std::future::{Future, IntoFuture, poll_fn};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-use tokio::task::coop::{cooperative, poll_proceed};
-use tokio::time::{Instant, Sleep};
+use tokio::task::coop::cooperative;
 
-use super::balance::{Attempt, Attempts, Plan};
-use super::call::{self, decode_response, encode_request, ended, local_request, resolve, unsent};
-use super::destination::{Route, Target};
-use super::{CallParts, within_call};
+use super::call::encode_request;
+use super::destination::Route;
+use super::outcome::{Response, decode_response};
+use super::read_timer::Pauses;
+use super::responses::{Opening, Requests, Responses};
+use super::{CallOptions, CallParts};
 use crate::api::message::coder::Coder;
 use crate::config::LONGEST;
 use crate::error::CallError;
-use crate::id::NodeId;
-use crate::proto::balance::{Kind, MethodKey};
-use crate::session::Session;
-use crate::session::calls::items::{CallEnd, CallKind, CallerItems};
-use crate::session::calls::outgoing::RequestError;
-use crate::session::calls::streams::{ItemReader, ItemWriter};
-use crate::session::calls::{EncodedValue, OutgoingRequest};
-use crate::session::handlers::CallState;
-use crate::session::schemas::{TypeInfo, Usage};
-use crate::session::traffic::CallCounters;
-use crate::shared::Shared;
-use crate::shared::methods::{HandlerRequest, stream_local};
+use crate::session::calls::items::CallKind;
+use crate::session::schemas::TypeInfo;
 use crate::sync::lock;
 use crate::trace::TraceContext;
-use crate::wire::CallStatus;
 
 /// A streaming call, created by [`Node::call_stream`](crate::Node::call_stream). It is made when it is awaited, and
 /// returns a [`ResponseStream`].
@@ -62,8 +52,10 @@ impl<Q, R> StreamingCall<Q, R> {
     /// Sets the timeout for connecting, and then for each response. The default is
     /// [`Config::call_timeout`](crate::Config::call_timeout), which is 5 seconds by default. The maximum is one year.
     ///
-    /// The time between two reads of the stream does not count. For a stream that may be quiet, also set
-    /// [`idle_timeout`](Self::idle_timeout).
+    /// The time between two reads of the stream does not count, and the times of dropped reads add up. With `Stream` or
+    /// `AsyncRead`, a pause counts if it is shorter than an eighth of the timeout plus 250 ms.
+    ///
+    /// For a stream that may be quiet, also set [`idle_timeout`](Self::idle_timeout).
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.parts.options.set_timeout(timeout);
         self
@@ -115,28 +107,22 @@ impl<Q: Send + 'static, R: Send + 'static> IntoFuture for StreamingCall<Q, R> {
 }
 
 impl<Q: Send + 'static, R: Send + 'static> StreamingCall<Q, R> {
-    /// Returns the request, and the plan for its attempts.
-    fn prepare(self, kind: CallKind, items: Option<TypeInfo>) -> Result<(Opening<R>, Plan), CallError> {
+    fn prepare(self, kind: CallKind, items: Option<TypeInfo>) -> (Opening, Coder<R>) {
         let Self { parts: CallParts { shared, method, coders, request, options }, to, total_timeout, idle_timeout } =
             self;
-        let now = Instant::now();
-        let deadline = within_call(now + total_timeout);
-        let total = deadline.saturating_duration_since(now);
         let opening = Opening {
-            request: encode_request(&coders, request, to.is_group())?,
+            request: encode_request(&coders, request, to.is_group()),
             kind,
             items,
-            coder: coders.1,
             shared,
             to,
             method: method.name().to_owned(),
-            trace: options.trace.or_else(TraceContext::current),
-            timeout: idle_timeout.unwrap_or(options.timeout),
-            total,
-            deadline,
+            started: CallOptions { timeout: total_timeout, ..options }.start(),
+            start_timeout: options.timeout,
+            idle_timeout: idle_timeout.unwrap_or(options.timeout),
+            pauses: Pauses::default(),
         };
-        let (method, is_idempotent) = (MethodKey::of(method.name()), options.is_idempotent);
-        Ok((opening, Plan { method, kind: Kind::Stream, is_idempotent, deadline: now + options.timeout.min(total) }))
+        (opening, coders.1)
     }
 
     /// Makes a call with streamed requests of the type `items`, and waits until its handler starts.
@@ -145,239 +131,73 @@ impl<Q: Send + 'static, R: Send + 'static> StreamingCall<Q, R> {
         kind: CallKind,
         items: TypeInfo,
     ) -> Result<(Requests, ResponseStream<R>), CallError> {
-        let (opening, plan) = self.prepare(kind, Some(items))?;
-        let (opening, timeout) = (&opening, plan.deadline.saturating_duration_since(Instant::now()));
-        let start = |target: Target, connect_by| async move {
-            let (mut responses, requests) = opening.open(&target, connect_by).await?;
-            let requests = requests.expect("the call streams requests");
-            match opening.shared.in_runtime(|| tokio::time::timeout_at(plan.deadline, requests.writer.started())).await
-            {
-                Err(_) => return Err(responses.timed_out(timeout)),
-                Ok(true) => {}
-                // A response may also have overtaken the credit.
-                Ok(false) => responses.items.take_failure().and_then(|end| responses.ended(end)).map_or(Ok(()), Err)?,
-            }
-            Ok((requests, ResponseStream(State::Open(responses.into()))))
-        };
-        if let Route::Node(target) = &opening.to {
-            return start(target.clone(), plan.deadline).await;
-        }
-        let mut attempts = Attempts::new(&opening.shared, opening.to.clone(), plan);
-        let first = attempts.first()?;
-        attempts.run(first, |node, connect_by| start(Target::Id(node), connect_by), |_| false).await
+        let (opening, coder) = self.prepare(kind, Some(items));
+        let (responses, requests) = opening.until_started().await?;
+        let responses = ResponseStream { state: State::Open(responses), coder, pauses: opening.pauses };
+        Ok((requests.expect("the call streams requests"), responses))
     }
 
     async fn run(self) -> Result<ResponseStream<R>, CallError> {
-        let (opening, plan) = self.prepare(CallKind::ServerStream, None)?;
-        if let Route::Node(target) = &opening.to {
-            return Ok(ResponseStream(State::Open(opening.open(target, plan.deadline).await?.0.into())));
+        let (opening, coder) = self.prepare(CallKind::ServerStream, None);
+        let pauses = opening.pauses.clone();
+        if let Route::Node(_) = opening.to {
+            let (responses, _) = opening.until_sent().await?;
+            return Ok(ResponseStream { state: State::Open(responses), coder, pauses });
         }
-        let timeout = plan.deadline.saturating_duration_since(Instant::now());
-        let mut attempts = Attempts::new(&opening.shared, opening.to.clone(), plan);
-        let mut attempt = attempts.first()?;
-        let responses = loop {
-            match opening.open(&Target::Id(attempt.callee.clone()), attempt.connect_by).await {
-                Ok((responses, _)) => break responses,
-                Err(error) => attempt = attempts.after_failure(attempt, error).ok_or_else(|| attempts.error())?,
-            }
-        };
-        Ok(ResponseStream(State::First(Mutex::new(Box::pin(
-            opening.first_response(responses, attempt, attempts, timeout),
-        )))))
-    }
-}
-
-/// Request of a streaming call.
-struct Opening<R> {
-    shared: Arc<Shared>,
-    to: Route,
-    method: String,
-    request: EncodedValue,
-    kind: CallKind,
-    /// Type of the streamed requests.
-    items: Option<TypeInfo>,
-    coder: Coder<R>,
-    trace: Option<TraceContext>,
-    /// Timeout for each response. `total` is the timeout for the whole stream, which ends at `deadline`.
-    timeout: Duration,
-    total: Duration,
-    deadline: Instant,
-}
-
-impl<R: Send> Opening<R> {
-    /// Waits for the first response, and repeats the call on other nodes as long as it is not executed.
-    async fn first_response(
-        self,
-        responses: Responses<R>,
-        attempt: Attempt<Route>,
-        mut attempts: Attempts<Route>,
-        timeout: Duration,
-    ) -> Result<(Responses<R>, Option<R>), CallError> {
-        attempts.plan.deadline = self.deadline.min(Instant::now() + timeout);
-        let (mut opened, opening) = (Some(responses), &self);
-        let read = |node, connect_by| {
-            let opened = opened.take();
-            async move {
-                let mut responses = match opened {
-                    Some(responses) => responses,
-                    None => opening.open(&Target::Id(node), connect_by).await?.0,
-                };
-                let first = poll_fn(|context| responses.poll_item(context)).await.transpose()?;
-                Ok((responses, first))
-            }
-        };
-        attempts.run(attempt, read, |(_, first)| first.as_ref().is_some_and(self.coder.is_failure)).await
-    }
-
-    /// Sends the request to a node.
-    async fn open(&self, target: &Target, by: Instant) -> Result<(Responses<R>, Option<Requests>), CallError> {
-        let Self { ref shared, ref method, ref request, kind, items: item_type, trace, total, deadline, .. } = *self;
-        let timeout = by.saturating_duration_since(Instant::now());
-        let window = shared.config.rpc.stream_window as u64;
-        let opening = async {
-            loop {
-                match resolve(shared, target, method, request).await? {
-                    call::Callee::Local(node) => {
-                        let call = CallState::new(node.clone(), true, deadline, trace);
-                        let schema = item_type.map(|kind| Arc::new(kind.signature(Usage::Response)));
-                        let request =
-                            HandlerRequest { items: schema, ..local_request(call.clone(), method, request.clone()) };
-                        let items = CallerItems::new(kind, window, None);
-                        let (streams, of_handler) = items.to_own_node(window);
-                        stream_local(shared, request, kind, &items, of_handler);
-                        return Ok((Source { callee: Callee::Local(call), _wanted: None }, node, streams));
-                    }
-                    call::Callee::Peer(session, room) => {
-                        let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
-                        let outgoing = OutgoingRequest { method, request, timeout_ms, trace, items: item_type };
-                        let (items, node) = (CallerItems::new(kind, window, Some(&session)), session.peer.clone());
-                        match session.calls().request_items(room, outgoing, &items) {
-                            Ok((id, _wanted)) => {
-                                let streams = items.to_peer(&session, id);
-                                return Ok((Source { callee: Callee::Peer { session, id }, _wanted }, node, streams));
-                            }
-                            Err(RequestError::Overloaded) => return Err(CallError::Overloaded),
-                            Err(RequestError::Unsupported) => {
-                                return Err(CallError::RequestStreamUnsupported(node.name().clone()));
-                            }
-                            // The session is closing, and `resolve` waits for the next one.
-                            Err(RequestError::SessionEnded) => {}
-                        }
-                    }
-                }
-            }
-        };
-        let opened = shared.in_runtime(|| tokio::time::timeout_at(by, opening)).await;
-        let (source, callee, (writer, items)) = opened.map_err(|_| unsent(shared, target.name(), timeout))??;
-        CallCounters::count(&shared.counters.made);
-        let requests = writer.map(|writer| Requests {
-            shared: shared.clone(),
-            writer,
-            responses: items.clone(),
-            callee: source.callee.clone(),
-            deadline,
-            total_timeout: total,
+        let is_sent = Arc::new(AtomicBool::new(false));
+        let on_sent = is_sent.clone();
+        let mut first: FirstResponse<R> = Box::pin(async move {
+            let response = Response::new(coder);
+            let (responses, _) = opening.until_first_response(&response, &on_sent).await?;
+            Ok((responses, response.take()))
         });
-        let responses = Responses {
-            shared: shared.clone(),
-            source: Some(source),
-            callee,
-            method: method.clone(),
-            request: request.kind,
-            is_single: !kind.streams_responses(),
-            items,
-            timeout: self.timeout,
-            total,
-            deadline,
-            timer: Box::pin(shared.in_runtime(|| tokio::time::sleep_until(deadline))),
-            is_waiting: false,
-            coder: self.coder,
-        };
-        Ok((responses, requests))
+        let sending = poll_fn(|context| match first.as_mut().poll(context) {
+            Poll::Pending if is_sent.load(Ordering::Relaxed) => Poll::Ready(Ok(())),
+            polled => polled.map_ok(|_| unreachable!("the call pauses before it reads")),
+        });
+        sending.await?;
+        Ok(ResponseStream { state: State::First(Mutex::new(first)), coder, pauses })
     }
-}
-
-/// Parts of a call that the sender of its streamed requests needs.
-pub(super) struct Requests {
-    pub(super) shared: Arc<Shared>,
-    pub(super) writer: ItemWriter,
-    pub(super) responses: ItemReader,
-    pub(super) callee: Callee,
-    pub(super) deadline: Instant,
-    pub(super) total_timeout: Duration,
 }
 
 /// Responses of a streaming call, in the order in which they were sent. Also a [`Stream`](futures_core::Stream).
 ///
 /// The callee can send up to one window of unread responses, and then waits: see
 /// [`RpcConfig::stream_window`](crate::config::RpcConfig::stream_window). A complete stream ends with `None`. One that
-/// broke off ends with an error, which is followed by `None`. Dropping the stream cancels the call.
+/// broke off ends with an error, which is followed by `None`. Dropping the stream cancels the call, unless the handler has
+/// [ended only its responses](crate::rpc::ByteWriter).
 ///
 /// See [`Node::handle_stream`](crate::Node::handle_stream) for an example.
-pub struct ResponseStream<R>(State<R>);
+pub struct ResponseStream<R> {
+    state: State<R>,
+    coder: Coder<R>,
+    pauses: Pauses,
+}
+
+/// A read of a stream. Dropping it pauses the timeout.
+struct Read<'a, R> {
+    stream: &'a mut ResponseStream<R>,
+    is_waiting: bool,
+}
+
+impl<R> Drop for Read<'_, R> {
+    fn drop(&mut self) {
+        if self.is_waiting {
+            self.stream.pauses.record();
+        }
+    }
+}
 
 enum State<R> {
     /// A call to a name or a group, before its first response. The mutex only makes the type `Sync`.
     First(Mutex<FirstResponse<R>>),
-    Open(Box<Responses<R>>),
+    Open(Box<Responses>),
     /// No callee has responded.
     Failed,
 }
 
 type Item<R> = Option<Result<R, CallError>>;
-type FirstResponse<R> = Pin<Box<dyn Future<Output = Result<(Responses<R>, Option<R>), CallError>> + Send>>;
-
-/// Responses of one callee.
-struct Responses<R> {
-    shared: Arc<Shared>,
-    /// `None` once the stream has ended.
-    source: Option<Source>,
-    callee: NodeId,
-    method: String,
-    request: TypeInfo,
-    /// Whether the call ends with its first response.
-    is_single: bool,
-    items: ItemReader,
-    /// Timeout for each response. `total` is the timeout for the whole stream.
-    timeout: Duration,
-    total: Duration,
-    deadline: Instant,
-    timer: Pin<Box<Sleep>>,
-    is_waiting: bool,
-    coder: Coder<R>,
-}
-
-/// Origin of the responses. Dropping it cancels the call.
-#[derive(Debug)]
-struct Source {
-    callee: Callee,
-    /// Cancels the transfer of a large request. It is dropped after the request was withdrawn.
-    _wanted: Option<oneshot::Receiver<()>>,
-}
-
-impl Drop for Source {
-    fn drop(&mut self) {
-        self.callee.cancel();
-    }
-}
-
-/// Handler of a running call.
-#[derive(Clone, Debug)]
-pub(super) enum Callee {
-    Local(Arc<CallState>),
-    Peer { session: Arc<Session>, id: u64 },
-}
-
-impl Callee {
-    /// Cancels the call. Returns whether the request was never sent.
-    pub(super) fn cancel(&self) -> bool {
-        match self {
-            Self::Local(call) => call.end(),
-            Self::Peer { session, id } => return session.calls().cancel(*id),
-        }
-        false
-    }
-}
+type FirstResponse<R> = Pin<Box<dyn Future<Output = Result<(Box<Responses>, Option<R>), CallError>> + Send>>;
 
 impl<R> ResponseStream<R> {
     /// Waits for the next response. Returns `None` at the end of the stream, and after an error.
@@ -395,106 +215,39 @@ impl<R> ResponseStream<R> {
     /// # Cancel safety
     /// No response is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<Result<R, CallError>> {
-        poll_fn(|context| self.poll_item(context)).await
+        let mut read = Read { stream: self, is_waiting: false };
+        poll_fn(|context| {
+            let item = read.stream.poll_item(context);
+            read.is_waiting = item.is_pending();
+            item
+        })
+        .await
     }
 
     /// Cancels the call. Returns whether the request was never sent.
     #[cfg(all(test, feature = "sim"))]
     pub(crate) fn cancel(&mut self) -> bool {
-        let State::Open(responses) = &mut self.0 else { panic!("not a call to a node") };
+        let State::Open(responses) = &mut self.state else { panic!("not a call to a node") };
         responses.cancel()
     }
 
     fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Item<R>> {
-        let first = match &mut self.0 {
-            State::Open(responses) => return responses.poll_item(context),
+        let first = match &mut self.state {
+            State::Open(responses) => {
+                let Some((schema, body)) = ready!(responses.poll_item(context))? else { return Poll::Ready(None) };
+                let item = decode_response(&responses.shared, &responses.method, &self.coder, &schema, body);
+                responses.on_decoded(item.as_ref().err());
+                return Poll::Ready(Some(item));
+            }
             State::First(first) => ready!(lock(first).as_mut().poll(context)),
             State::Failed => return Poll::Ready(None),
         };
         let (state, item) = match first {
-            Ok((responses, first)) => (State::Open(responses.into()), first.map(Ok)),
+            Ok((responses, first)) => (State::Open(responses), first.map(Ok)),
             Err(error) => (State::Failed, Some(Err(error))),
         };
-        self.0 = state;
+        self.state = state;
         Poll::Ready(item)
-    }
-}
-
-impl<R> Responses<R> {
-    /// Cancels the call. Returns whether the request was never sent.
-    fn cancel(&mut self) -> bool {
-        self.source.as_mut().is_some_and(|source| {
-            let is_unsent = source.callee.cancel();
-            source._wanted = None;
-            is_unsent
-        })
-    }
-
-    fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<R, CallError>>> {
-        let coop = ready!(poll_proceed(context));
-        if self.source.is_none() {
-            coop.made_progress();
-            return Poll::Ready(None);
-        }
-        if let Poll::Ready(item) = self.items.poll_next(context.waker()) {
-            coop.made_progress();
-            self.is_waiting = false;
-            return Poll::Ready(match item {
-                Ok((signature, body)) => {
-                    match decode_response(&self.shared, &self.method, &self.coder, &signature, body) {
-                        Ok(item) => {
-                            if self.is_single {
-                                self.ended(CallEnd::Status(CallStatus::Ok));
-                            }
-                            Some(Ok(item))
-                        }
-                        Err(error) => Some(Err(self.fail(error))),
-                    }
-                }
-                Err(end) => self.ended(end).map(Err),
-            });
-        }
-        if !std::mem::replace(&mut self.is_waiting, true) {
-            let until = self.deadline.min(Instant::now() + self.timeout);
-            self.timer.as_mut().reset(until);
-        }
-        ready!(self.timer.as_mut().poll(context));
-        let timeout = if Instant::now() >= self.deadline { self.total } else { self.timeout };
-        Poll::Ready(Some(Err(self.timed_out(timeout))))
-    }
-
-    fn timed_out(&mut self, timeout: Duration) -> CallError {
-        let error = match self.cancel() {
-            true => unsent(&self.shared, self.callee.name(), timeout).into(),
-            false => CallError::Timeout(timeout),
-        };
-        self.fail(error)
-    }
-
-    /// Handles the end of the stream.
-    fn ended(&mut self, end: CallEnd) -> Option<CallError> {
-        if let Some(Source { callee: Callee::Peer { session, id }, .. }) = &self.source {
-            session.calls().forget(*id);
-        }
-        match end {
-            CallEnd::Status(CallStatus::Ok) => {
-                self.source = None;
-                CallCounters::count(&self.shared.counters.answered);
-                None
-            }
-            end => Some(self.fail(ended(end, &self.callee, (&self.method, self.request), self.total))),
-        }
-    }
-
-    /// Ends the stream with an error.
-    fn fail(&mut self, error: CallError) -> CallError {
-        self.source = None;
-        let counters = &self.shared.counters;
-        CallCounters::count(match error {
-            CallError::Timeout(_) => &counters.timed_out,
-            _ => &counters.failed,
-        });
-        error
     }
 }
 
@@ -506,18 +259,10 @@ impl<R> futures_core::Stream for ResponseStream<R> {
     }
 }
 
-impl<R> Drop for Responses<R> {
-    fn drop(&mut self) {
-        if self.source.is_some() {
-            CallCounters::count(&self.shared.counters.given_up);
-        }
-    }
-}
-
 impl<R> fmt::Debug for ResponseStream<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut output = f.debug_struct("ResponseStream");
-        if let State::Open(responses) = &self.0 {
+        if let State::Open(responses) = &self.state {
             output.field("callee", &responses.callee).field("method", &responses.method);
         }
         output.finish_non_exhaustive()

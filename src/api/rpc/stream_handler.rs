@@ -32,7 +32,8 @@ impl Node {
     /// Serves a method that returns a stream of responses. Otherwise like [`handle`](Self::handle).
     ///
     /// The handler sends the responses to the [`StreamSender`], which waits if the caller reads too slowly. The stream
-    /// ends when the handler returns.
+    /// ends when the handler returns. [`RpcConfig::max_streams`](crate::config::RpcConfig::max_streams) limits the number
+    /// of running handlers.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -1,0 +1,113 @@
+//! Selection of the node or mailbox that gets a call to a name or a group.
+
+use std::hash::Hash;
+use std::sync::Mutex;
+
+use tokio::time::Instant;
+
+use super::destination::Route;
+use crate::api::groups::Groups;
+use crate::id::{MailboxId, NodeId};
+use crate::proto::balance::{Balancer, MethodKey};
+use crate::shared::Shared;
+
+/// Nodes or mailboxes of which one gets a call.
+pub(super) trait Callees {
+    type Key: Clone + Eq + Hash + Send + Sync;
+
+    fn balancer(shared: &Shared) -> &Mutex<Balancer<Self::Key>>;
+
+    fn node(callee: &Self::Key) -> &NodeId;
+
+    fn name(&self) -> &str;
+
+    /// Returns a callee that was not tried, and the number of all callees.
+    fn select(
+        &self,
+        shared: &Shared,
+        balancer: &Balancer<Self::Key>,
+        method: MethodKey,
+        tried: &[Self::Key],
+        now: Instant,
+    ) -> Option<(Self::Key, usize)>;
+}
+
+impl Callees for Route {
+    type Key = NodeId;
+
+    fn balancer(shared: &Shared) -> &Mutex<Balancer<NodeId>> {
+        &shared.node_balancer
+    }
+
+    fn node(callee: &NodeId) -> &NodeId {
+        callee
+    }
+
+    fn name(&self) -> &str {
+        self.name()
+    }
+
+    fn select(
+        &self,
+        shared: &Shared,
+        balancer: &Balancer<NodeId>,
+        method: MethodKey,
+        tried: &[NodeId],
+        now: Instant,
+    ) -> Option<(NodeId, usize)> {
+        match self {
+            Self::Node(_) => None,
+            Self::Owner(name) => {
+                let owner = shared.names.table("")?.with_owner(name, |named| named.mailbox_id.node().clone())?;
+                (!tried.contains(&owner)).then_some((owner, 1))
+            }
+            Self::Group(group) => {
+                let (group, now) = (shared.groups.view("", group)?, now.into_std());
+                let mut rng = shared.choices.fork();
+                let selected = balancer.select(
+                    &group.nodes,
+                    |(node, _)| (!tried.contains(node)).then_some(node),
+                    |node| shared.standing(node, now),
+                    Some(method),
+                    now,
+                    &mut |below| rng.usize(..below),
+                );
+                Some((selected?.clone(), group.nodes.len()))
+            }
+        }
+    }
+}
+
+/// The members of a group that take messages with one tag.
+pub(super) struct Members<'a> {
+    pub(super) groups: &'a Groups,
+    pub(super) group: &'a str,
+    pub(super) tag: &'a str,
+}
+
+impl Callees for Members<'_> {
+    type Key = MailboxId;
+
+    fn balancer(shared: &Shared) -> &Mutex<Balancer<MailboxId>> {
+        &shared.mailbox_balancer
+    }
+
+    fn node(callee: &MailboxId) -> &NodeId {
+        callee.node()
+    }
+
+    fn name(&self) -> &str {
+        self.group
+    }
+
+    fn select(
+        &self,
+        _shared: &Shared,
+        balancer: &Balancer<MailboxId>,
+        method: MethodKey,
+        tried: &[MailboxId],
+        _now: Instant,
+    ) -> Option<(MailboxId, usize)> {
+        self.groups.least_loaded(self.group, self.tag, balancer, Some(method), tried)
+    }
+}

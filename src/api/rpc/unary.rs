@@ -1,0 +1,219 @@
+//! Calls and casts to methods, without type parameters.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::task::coop::cooperative;
+use tokio::time::{Instant, timeout_at};
+
+use super::CallOptions;
+use super::attempts::{Plan, run_route};
+use super::destination::{Route, Target};
+use super::outcome::{CallTally, Decoder, Failure, RawFuture, cast_error, ended, unsent};
+use super::retries::with_retries;
+use super::send::{Request, Sent, StartedCall, millis_until};
+use crate::api::retry::Retry;
+use crate::error::{CallError, CodecError, ConnectError, SendError};
+use crate::id::NodeId;
+use crate::proto::balance::{Kind, MethodKey};
+use crate::session::calls::outgoing::CallOutcome;
+use crate::session::calls::{EncodedValue, OutgoingRequest};
+use crate::session::handlers::CallState;
+use crate::session::traffic::CallCounters;
+use crate::shared::Shared;
+use crate::shared::method_stats::Verdict;
+use crate::shared::methods::{call_local, cast_local};
+use crate::trace::TraceContext;
+
+type Encoded = Result<EncodedValue, CodecError>;
+
+/// A call to a method, without its request.
+pub(super) struct RawCall<'a> {
+    pub(super) shared: &'a Arc<Shared>,
+    pub(super) to: &'a Route,
+    pub(super) method: &'a str,
+}
+
+impl<'a> RawCall<'a> {
+    /// Makes a call. After a success, the decoder has the response.
+    pub(super) fn call(
+        &'a self,
+        request: Encoded,
+        started: StartedCall,
+        decoder: &'a dyn Decoder,
+    ) -> RawFuture<'a, Result<(), CallError>> {
+        let tally = CallTally::start(&**self.shared);
+        let request = match request {
+            Ok(request) => request,
+            Err(error) => return Box::pin(cooperative(async { tally.end(Err(error.into())) })),
+        };
+        // Each case has its own future, because allocations above 1 KiB are slow.
+        match self.to {
+            Route::Node(target) => Box::pin(cooperative(async move {
+                let result = self.attempt(target, request, &started, started.deadline, decoder).await;
+                tally.end(result.map(drop).map_err(Failure::into_error))
+            })),
+            _ => Box::pin(cooperative(async move { tally.end(self.run(&request, &started, decoder).await) })),
+        }
+    }
+
+    /// Like [`call`](Self::call), with a new timeout for each retry.
+    pub(super) fn call_with_retries(
+        &'a self,
+        request: Encoded,
+        options: CallOptions,
+        retry: Retry,
+        decoder: &'a dyn Decoder,
+    ) -> RawFuture<'a, Result<(), CallError>> {
+        let Ok(request) = request else { return self.call(request, options.start(), decoder) };
+        let tally = CallTally::start(&**self.shared);
+        Box::pin(cooperative(async move {
+            let attempt = || async { self.run(&request, &options.start(), decoder).await };
+            tally.end(with_retries(self.shared, retry, options.is_idempotent, attempt).await)
+        }))
+    }
+
+    fn run(
+        &self,
+        request: &EncodedValue,
+        started: &StartedCall,
+        decoder: &dyn Decoder,
+    ) -> impl Future<Output = Result<(), CallError>> {
+        let StartedCall { timeout, deadline, is_idempotent, .. } = *started;
+        let plan = Plan { method: MethodKey::of(self.method), kind: Kind::Unary, is_idempotent, timeout, deadline };
+        run_route(self.shared, self.to, plan, move |target, send_by| async move {
+            Ok(((), self.attempt(&target, request.clone(), started, send_by, decoder).await?))
+        })
+    }
+
+    async fn attempt(
+        &self,
+        target: &Target,
+        value: EncodedValue,
+        started: &StartedCall,
+        send_by: Instant,
+        decoder: &dyn Decoder,
+    ) -> Result<Verdict, Failure> {
+        let mut request = Request { shared: self.shared, method: self.method, value, timeout: started.timeout };
+        let sent = request.send(target, send_by, |session, room| {
+            let timeout_ms = millis_until(started.deadline);
+            let outgoing = OutgoingRequest {
+                method: self.method,
+                request: &request.value,
+                timeout_ms,
+                trace: started.trace,
+                items: None,
+            };
+            session.calls().request(room, outgoing)
+        });
+        let mut response = match sent.await? {
+            Sent::Queued(response) => response,
+            Sent::Local(own) => return Box::pin(call_own_node(request, own, started, decoder)).await,
+        };
+        // A large request must not stay in memory until its response.
+        request.value.body = Bytes::new();
+        match self.shared.in_runtime(|| timeout_at(started.deadline, &mut response)).await {
+            Ok(outcome) => conclude(&request, &response.session.peer, outcome, decoder),
+            Err(_) if response.cancel_call() => Err(unsent(self.shared, target.name(), started.timeout).into()),
+            Err(_) => Err(CallError::Timeout(started.timeout).into()),
+        }
+    }
+
+    /// Sends a request without waiting for a response. The future is `Sync`, because the public one contains it.
+    pub(super) fn cast(
+        &'a self,
+        value: EncodedValue,
+        options: CallOptions,
+        retry: Option<Retry>,
+    ) -> Pin<Box<dyn Future<Output = Result<(), SendError>> + Send + Sync + 'a>> {
+        let request = Request { shared: self.shared, method: self.method, value, timeout: options.timeout };
+        let trace = options.trace.or_else(TraceContext::current);
+        Box::pin(cooperative(async move {
+            let attempt = || self.cast_once(&request, trace);
+            match retry {
+                None => attempt().await,
+                Some(retry) => Box::pin(retry.run(attempt)).await,
+            }
+        }))
+    }
+
+    async fn cast_once(&self, request: &Request<'_>, trace: Option<TraceContext>) -> Result<(), SendError> {
+        let Request { shared, method, timeout, .. } = *request;
+        let deadline = Instant::now() + timeout;
+        let plan = Plan { method: MethodKey::of(method), kind: Kind::Cast, is_idempotent: false, timeout, deadline };
+        let attempt = |target, send_by| async move {
+            let sent = request.send(&target, send_by, |session, room| {
+                let timeout_ms = timeout.as_millis() as u64;
+                session
+                    .calls()
+                    .cast(room, OutgoingRequest { method, request: &request.value, timeout_ms, trace, items: None })
+            });
+            if let Sent::Local(own) = sent.await? {
+                cast_local(shared, request.to_local(CallState::new(own, true, Instant::now() + timeout, trace)));
+            }
+            CallCounters::count(&shared.counters.casts);
+            Ok(((), Verdict::Success))
+        };
+        run_route(shared, self.to, plan, attempt).await.map_err(|error| match cast_error(error) {
+            // A cast reports its own timeout in the same way with and without a connection.
+            SendError::NotConnected { source: Some(ConnectError::Timeout(_)), .. } if Instant::now() >= deadline => {
+                SendError::Timeout(timeout)
+            }
+            error => error,
+        })
+    }
+}
+
+async fn call_own_node(
+    mut request: Request<'_>,
+    own: NodeId,
+    started: &StartedCall,
+    decoder: &dyn Decoder,
+) -> Result<Verdict, Failure> {
+    let shared = request.shared;
+    let local = request.to_local(CallState::new(own.clone(), true, started.deadline, started.trace));
+    request.value.body = Bytes::new();
+    let outcome = shared.in_runtime(|| timeout_at(started.deadline, call_local(shared, local))).await;
+    conclude(&request, &own, outcome.map_err(|_| CallError::Timeout(started.timeout))?, decoder)
+}
+
+fn conclude(
+    request: &Request<'_>,
+    callee: &NodeId,
+    outcome: CallOutcome,
+    decoder: &dyn Decoder,
+) -> Result<Verdict, Failure> {
+    match outcome {
+        CallOutcome::Answered { signature, body } => {
+            Ok(decoder.decode(request.shared, request.method, &signature, body)?)
+        }
+        CallOutcome::Ended(end) => {
+            Err(ended(end, callee, (request.method, request.value.kind), request.timeout).into())
+        }
+    }
+}
+
+#[cfg(all(test, feature = "sim"))]
+mod tests {
+    use super::super::outcome::Response;
+    use super::*;
+    use crate::api::message::coder::Coder;
+    use crate::api::node::handle::Node;
+    use crate::identity::Cookie;
+    use crate::transport::sim::Network;
+
+    /// glibc serves allocations up to 1,032 bytes from a cache of the thread, and larger ones much more slowly.
+    #[tokio::test(start_paused = true)]
+    async fn futures_without_types_are_small() {
+        let host = Network::new(1).host(std::net::Ipv4Addr::new(10, 0, 0, 1));
+        let node = Node::builder("a@10.0.0.1:4370").cookie(Cookie::generate()).network(&host).start().await.unwrap();
+        let coder = Coder::<u64>::of();
+        let sizes = [Route::Node(Target::Id(node.id())), Route::Group("group".into())].map(|to| {
+            let call = RawCall { shared: node.shared(), to: &to, method: "double" };
+            let started = StartedCall::new(std::time::Duration::ZERO, None);
+            size_of_val(&*call.call(coder.encode(1), started, &Response::new(coder)))
+        });
+        assert!(sizes.iter().all(|size| *size <= 1032), "{sizes:?}");
+    }
+}
