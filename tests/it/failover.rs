@@ -1,5 +1,7 @@
 //! Calls to a group of replicas, of which one dies, hangs or is broken.
 
+mod healthy;
+
 use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
