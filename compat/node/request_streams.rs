@@ -1,10 +1,13 @@
 //! Streams of requests, streams in both directions, and their interruption by either side.
 
+use std::time::Duration;
+
 use distribute::error::CallError;
 use distribute::rpc::{RequestStream, StreamSender};
 use distribute::{Bytes, Node, NodeName};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::timeout;
 
 use crate::Result;
 use crate::traffic::{SIZES, payload};
@@ -20,6 +23,13 @@ trait Pipes {
 
     async fn echo(&self, requests: RequestStream<Bytes>, responses: StreamSender<Bytes>) {
         echo(requests, responses).await;
+    }
+
+    async fn close_first(&self, requests: RequestStream<Bytes>, responses: StreamSender<Bytes>) {
+        let mut responses = responses.into_writer();
+        responses.write_all(b"bye").await.unwrap();
+        responses.shutdown().await.unwrap();
+        requests.into_reader().read_to_end(&mut Vec::new()).await.unwrap();
     }
 
     async fn abort(&self, responses: StreamSender<Bytes>) {
@@ -60,6 +70,17 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
         requests.send(payload(size)).await?;
         assert!(responses.next().await == Some(Ok(payload(size))));
     }
+    // Version 0.1.2 returns idle credit within this time, with frames that older nodes reject.
+    assert!(timeout(Duration::from_secs(7), responses.next()).await.is_err());
+    requests.send(payload(100_000)).await?;
+    assert!(responses.next().await == Some(Ok(payload(100_000))));
+    requests.finish()?;
+    assert_eq!(responses.next().await, None);
+
+    // One of the nodes does not support an early end of the responses.
+    let (requests, mut responses) = pipes.close_first().await?;
+    assert_eq!(responses.next().await, Some(Ok("bye".into())));
+    assert!(timeout(Duration::from_millis(200), responses.next()).await.is_err());
     requests.finish()?;
     assert_eq!(responses.next().await, None);
 

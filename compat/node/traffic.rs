@@ -32,6 +32,8 @@ trait Peer {
     async fn wait_until_cancelled(&self);
     /// Returns the address of a new mailbox.
     async fn sink(&self) -> Address<Note>;
+    /// Returns a mailbox that is read after a pause, in which version 0.1.2 would report it as full.
+    async fn late_sink(&self) -> Address<Note>;
 }
 
 struct Server {
@@ -78,6 +80,16 @@ impl Peer for Server {
 
     async fn sink(&self) -> Address<Note> {
         spawn_sink(self.node.mailbox())
+    }
+
+    async fn late_sink(&self) -> Address<Note> {
+        let mailbox = self.node.mailbox();
+        let address = mailbox.address();
+        tokio::spawn(async {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            spawn_sink(mailbox);
+        });
+        address
     }
 }
 
@@ -216,5 +228,9 @@ async fn messages(peer: &PeerClient) -> Result<()> {
         }
         assert_eq!(sink.call(Note::Count).await?, sent);
     }
+    let sink = peer.late_sink().await?;
+    let accepted = (0..).take_while(|number| sink.try_send(Note::Payload(*number, payload(1000))).is_ok()).count();
+    sink.send(Note::Payload(accepted as u64, payload(33_000))).await?;
+    assert_eq!(sink.call(Note::Count).await?, accepted as u64 + 1);
     Ok(())
 }
