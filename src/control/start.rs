@@ -102,6 +102,8 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         hole_punching: config.relay.hole_punching,
         seed: choices.seed(),
     };
+    #[cfg(feature = "pieces")]
+    let setup = with_threshold_of_tests(setup);
     let (arrivals, packets) = arrivals();
     let ports = PortChecks::new(endpoint.port_checker(), config.membership.probe_interval);
     let own = Member {
@@ -177,4 +179,15 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
     let span = tracing::info_span!(target: target::NODE, parent: None, "node", node = %shared.id().name());
     tokio::spawn(tracing::Instrument::instrument(node.run(inbox, packets), span));
     shared
+}
+
+/// Lets the tests of this project run a few nodes as a large cluster.
+#[cfg(feature = "pieces")]
+fn with_threshold_of_tests(mut setup: Setup) -> Setup {
+    if let Ok(size) = std::env::var("DISTRIBUTE_TEST_MAX_SMALL_CLUSTER") {
+        let size = size.parse().expect("DISTRIBUTE_TEST_MAX_SMALL_CLUSTER is a number");
+        setup.params.max_small_cluster = size;
+        setup.services.registry.counts.small_cluster = size;
+    }
+    setup
 }

@@ -102,6 +102,7 @@ pub(crate) struct Bootstrap {
     /// Time for which the conditions for founding must hold before this node founds the cluster. Membership lists of
     /// other nodes may still be on their way.
     settle_delay: Duration,
+    max_small_cluster: usize,
     is_ready: bool,
     /// Peers with a session, and whether they are ready.
     peers: BTreeMap<NodeId, bool>,
@@ -121,6 +122,7 @@ impl Bootstrap {
             id,
             plan,
             settle_delay,
+            max_small_cluster: MAX_SMALL_CLUSTER,
             is_ready: false,
             peers,
             live,
@@ -134,6 +136,10 @@ impl Bootstrap {
         }
         this.advance(now);
         this
+    }
+
+    pub(crate) fn with_max_small_cluster(self, max_small_cluster: usize) -> Self {
+        Self { max_small_cluster, ..self }
     }
 
     pub(crate) fn is_ready(&self) -> bool {
@@ -208,7 +214,7 @@ impl Bootstrap {
             self.source = Some(peer.clone());
             self.outputs.push_back(Output::SyncWith { peer: peer.clone() });
         }
-        let must_dial = self.source.is_none() && self.live.len() >= MAX_SMALL_CLUSTER && self.has_lowest_name();
+        let must_dial = self.source.is_none() && self.live.len() >= self.max_small_cluster && self.has_lowest_name();
         self.next_dials = must_dial.then(|| self.next_dials.unwrap_or(now + self.settle_delay));
         if !self.should_found_cluster() {
             self.due = None;

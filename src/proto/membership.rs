@@ -53,13 +53,14 @@ use self::sync::{SyncBudget, SyncExchange};
 use self::table::{MemberIdentity, Record, Slot, Table};
 use crate::config::Config;
 use crate::id::{NodeId, NodeName};
+use crate::proto::rendezvous::MAX_SMALL_CLUSTER;
 use crate::wire::NodeFlags;
 use crate::wire::membership::Published;
 pub(crate) use crate::wire::membership::{MAX_MEMBER_METADATA_SIZE, MAX_PUBLICATION_SIZE, MAX_TOPIC_LEN};
 use crate::wire::membership::{ShortId, SwimFrame, read};
 
-/// Parameters of the membership protocol. All come from `Config`, except for two that only measurements switch off:
-/// `lifeguard` and `requires_suspicion_before_death`.
+/// Parameters of the membership protocol. All come from `Config`, except for three that only tests and measurements
+/// change: `max_small_cluster`, `lifeguard` and `requires_suspicion_before_death`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Params {
     pub(crate) probe_interval: Duration,
@@ -89,6 +90,8 @@ pub(crate) struct Params {
     pub(crate) max_members: usize,
     /// Maximum number of queued publications. A quarter of it is available to this node's own.
     pub(crate) max_publications: usize,
+    /// Number of members up to which a node probes all of them.
+    pub(crate) max_small_cluster: usize,
     pub(crate) lifeguard: Lifeguard,
     /// Whether a death without a preceding suspicion only starts a suspicion, and whether a reported departure is
     /// checked with the member.
@@ -116,6 +119,7 @@ impl From<&Config> for Params {
             kept_connections: config.membership.kept_connections,
             max_members: config.membership.max_members,
             max_publications: config.membership.max_publications,
+            max_small_cluster: MAX_SMALL_CLUSTER,
             lifeguard: Lifeguard { probe: true, suspicion: true, buddy: true },
             requires_suspicion_before_death: true,
         }

@@ -14,7 +14,6 @@ use std::time::Instant;
 use super::table::Slot;
 use super::{MemberState, Membership};
 use crate::id::NodeId;
-use crate::proto::rendezvous::MAX_SMALL_CLUSTER;
 use crate::wire::membership::ShortId;
 
 const RINGS: usize = 8;
@@ -200,7 +199,7 @@ impl Membership {
     }
 
     pub(super) fn has_frequent_syncs(&self) -> bool {
-        self.table.live() > MAX_SMALL_CLUSTER
+        self.table.live() > self.params.max_small_cluster
     }
 
     pub(super) fn leaves_joins_to_syncs(&self) -> bool {
@@ -261,7 +260,7 @@ impl Membership {
                 }
             }
         }
-        self.neighbours.is_large = dialable > MAX_SMALL_CLUSTER;
+        self.neighbours.is_large = dialable > self.params.max_small_cluster;
         if !self.neighbours.is_large || !self.is_dialable(self.own) {
             self.neighbours.turns.clear();
             return self.neighbours.wards.clear();

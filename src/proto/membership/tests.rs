@@ -47,6 +47,7 @@ pub(super) fn params() -> Params {
         kept_connections: 3,
         max_members: 16_384,
         max_publications: 256,
+        max_small_cluster: MAX_SMALL_CLUSTER,
         lifeguard: Lifeguard { probe: true, suspicion: true, buddy: true },
         // Accept deaths at once. Deaths without a suspicion have tests of their own.
         requires_suspicion_before_death: false,

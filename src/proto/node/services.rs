@@ -255,6 +255,7 @@ impl Services {
         let default: Text = "".into();
         let scopes: Vec<Text> = [default].into_iter().chain(scopes).collect();
         let is_client = registry.is_client;
+        let max_small_cluster = registry.counts.small_cluster;
         let mut this = Self {
             is_client,
             is_withdrawn: false,
@@ -264,7 +265,7 @@ impl Services {
             replication: Replication::new(id.clone(), &scopes, replication, rng.u64(..), now),
             registry: Registry::new(id.clone(), &scopes, registry, rng.u64(..)),
             monitors: Monitors::new(id.clone(), max_monitors),
-            bootstrap: Bootstrap::new(id.clone(), plan, settle, now),
+            bootstrap: Bootstrap::new(id.clone(), plan, settle, now).with_max_small_cluster(max_small_cluster),
             id,
             scopes,
             live: BTreeSet::new(),

@@ -486,6 +486,7 @@ fn side_with(change: impl FnOnce(&mut Setup)) -> Side {
         kept_connections: 3,
         max_members: 100,
         max_publications: 256,
+        max_small_cluster: crate::proto::rendezvous::MAX_SMALL_CLUSTER,
         lifeguard: Lifeguard { probe: true, suspicion: true, buddy: true },
         requires_suspicion_before_death: true,
     };

@@ -25,6 +25,7 @@ impl Default for Tuning {
     fn default() -> Self {
         let secs = Duration::from_secs;
         let params = Params {
+            max_small_cluster: crate::proto::rendezvous::MAX_SMALL_CLUSTER,
             probe_interval: secs(1),
             probe_timeout: Duration::from_millis(500),
             dial_allowance: secs(1),
