@@ -186,6 +186,18 @@ fn bind_socket(socket: socket2::Socket, address: SocketAddr) -> io::Result<socke
     Ok(socket)
 }
 
+/// Logs a receive buffer of less than `requested` bytes. This is no warning, because many systems have such a limit by
+/// default.
+fn log_small_buffer(socket: &socket2::Socket, requested: usize) {
+    let Ok(reported) = socket.recv_buffer_size() else { return };
+    // Linux reports twice the granted size, which includes its own overhead.
+    let size = if cfg!(any(target_os = "linux", target_os = "android")) { reported / 2 } else { reported };
+    if size < requested {
+        let hint = "fast transfers may lose packets; on Linux, raise net.core.rmem_max to the requested size";
+        tracing::info!(target: "distribute::node", size, requested, hint, "socket receive buffer is limited");
+    }
+}
+
 /// Returns whether a socket with this address sends and receives IPv4.
 fn carries_ipv4(own: IpAddr) -> bool {
     own.is_unspecified() || own.to_canonical().is_ipv4()
@@ -323,7 +335,11 @@ impl Endpoint {
         let (_released, released) = watch::channel(());
         let runtime = Arc::new(Runtime { tasks: Mutex::default(), has_endpoints: AtomicBool::new(false), _released });
         let (socket, reports) = match &network.0 {
-            Kind::System => runtime.open(bind_udp(address)?.into())?,
+            Kind::System => {
+                let socket = bind_udp(address)?;
+                log_small_buffer(&socket, SOCKET_BUFFER);
+                runtime.open(socket.into())?
+            }
             #[cfg(feature = "sim")]
             Kind::Sim(host) => {
                 if !address.ip().is_unspecified() && address.ip() != host.ip() {

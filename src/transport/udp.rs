@@ -6,7 +6,7 @@ use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, ready};
 
@@ -24,6 +24,9 @@ const SEND_ATTEMPTS: usize = 4;
 pub(super) struct Socket {
     reader: tokio::net::UdpSocket,
     state: UdpSocketState,
+    /// Maximum number of packets in a batch. The limit of `state` falls to 1 after any `EINVAL`, which a single
+    /// destination can cause, for example with a blackhole route.
+    max_segments: AtomicUsize,
     reports: Arc<Reports>,
     /// Whether a send has failed because the buffer was full.
     is_full: AtomicBool,
@@ -38,7 +41,8 @@ impl Socket {
         errors::enable(&socket);
         let state = UdpSocketState::new((&socket).into())?;
         let reader = tokio::net::UdpSocket::from_std(socket)?;
-        Ok(Self { reader, state, reports, is_full: AtomicBool::new(false), writer: Mutex::default() })
+        let max_segments = AtomicUsize::new(state.max_gso_segments());
+        Ok(Self { reader, state, max_segments, reports, is_full: AtomicBool::new(false), writer: Mutex::default() })
     }
 
     /// Keeps the error queue empty. Its entries do not wake the reader of the socket.
@@ -56,6 +60,9 @@ impl Socket {
             match self.state.try_send((&self.reader).into(), transmit) {
                 // The queue of the interface has dropped the datagram, which congestion control must notice.
                 Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => return Ok(()),
+                Err(error) if may_lack_offload(&error) && transmit.segment_size.is_some() => {
+                    return self.send_first_packet(transmit);
+                }
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
                     errors::read(&self.reader, &self.reports);
                 }
@@ -63,6 +70,17 @@ impl Socket {
             }
         }
         self.state.send((&self.reader).into(), transmit)
+    }
+
+    /// Sends the first packet of a rejected batch, and ends segmentation offload if that works. QUIC repeats the others.
+    fn send_first_packet(&self, batch: &Transmit<'_>) -> io::Result<()> {
+        let contents = batch.segment_size.and_then(|size| batch.contents.get(..size)).unwrap_or(batch.contents);
+        let packet = Transmit { contents, segment_size: None, ..*batch };
+        if self.state.try_send((&self.reader).into(), &packet).is_err() {
+            return self.send(&packet);
+        }
+        self.max_segments.store(1, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Waits for space in the send buffer.
@@ -86,6 +104,11 @@ impl Socket {
         *shared = Arc::downgrade(&writer);
         Ok(writer)
     }
+}
+
+/// Returns whether a driver without segmentation offload can cause this error.
+fn may_lack_offload(error: &io::Error) -> bool {
+    matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EIO | Errno::EINVAL))
 }
 
 impl quinn::AsyncUdpSocket for Socket {
@@ -123,7 +146,7 @@ impl quinn::AsyncUdpSocket for Socket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.state.max_gso_segments()
+        self.max_segments.load(Ordering::Relaxed)
     }
 
     fn max_receive_segments(&self) -> usize {

@@ -146,3 +146,46 @@ async fn datagram_that_is_too_large_is_dropped() {
     send(&socket, destination);
     receive(&healthy).await;
 }
+
+/// Sends `packets` packets of one byte in one call.
+fn send_batch(socket: &Socket, destination: SocketAddr, packets: usize) {
+    let contents = &vec![0x40; packets];
+    socket.try_send(&Transmit { destination, ecn: None, contents, segment_size: Some(1), src_ip: None }).unwrap();
+}
+
+/// Port 0 causes `EINVAL`, like a blackhole route.
+#[tokio::test]
+async fn invalid_destination_does_not_end_segmentation_offload() {
+    let socket = bind();
+    let segments = socket.max_transmit_segments();
+    let invalid = ([127, 0, 0, 1], 0).into();
+    send(&socket, invalid);
+    assert_eq!(socket.max_transmit_segments(), segments);
+    send_batch(&socket, invalid, 2);
+    assert_eq!(socket.max_transmit_segments(), segments);
+}
+
+/// Too many segments cause `EINVAL`, like a driver without segmentation offload.
+#[tokio::test]
+async fn segmentation_offload_ends_if_only_batches_fail() {
+    let (socket, healthy) = (bind(), bind());
+    send_batch(&socket, healthy.local_addr().unwrap(), 10_000);
+    assert_eq!(socket.max_transmit_segments(), 1);
+    receive(&healthy).await;
+}
+
+#[test]
+fn receive_buffer_is_logged_only_if_it_is_smaller_than_requested() {
+    let socket = socket2::Socket::from(UdpSocket::bind("127.0.0.1:0").unwrap());
+    socket.set_recv_buffer_size(50_000).unwrap();
+    // With a single subscriber, tracing asks only the thread that reaches an event first whether it is enabled.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
+    let log = |requested| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(file.reopen().unwrap()).finish();
+        tracing::subscriber::with_default(subscriber, || crate::transport::log_small_buffer(&socket, requested));
+        std::fs::read_to_string(file).unwrap()
+    };
+    assert_eq!(log(50_000), "");
+    assert!(log(50_001).contains("socket receive buffer is limited size=50000 requested=50001"));
+}
