@@ -550,7 +550,8 @@ impl Endpoint {
         let limit = self.config.quic.max_mtu;
         let (path, search) = match path {
             // Relayed packets fit in the MTU of Ethernet.
-            PathKind::Relay | PathKind::Relayed => (path, MtuSearch::ethernet(limit)),
+            PathKind::Relay => (path, MtuSearch::ethernet(limit, self.network.route_to(peer).mtu)),
+            PathKind::Relayed => (path, MtuSearch::ethernet(limit, None)),
             _ => match self.network.route_to(peer) {
                 Route { is_local: true, mtu } if path == PathKind::Direct => (PathKind::Local, MtuSearch::local(mtu)),
                 Route { mtu, .. } => (path, self.mtus.search(peer.ip(), limit, mtu)),
@@ -561,7 +562,7 @@ impl Endpoint {
 
     /// Returns the settings for a connection on an unknown path.
     fn default_settings(&self) -> Arc<quinn::TransportConfig> {
-        PathKind::Direct.settings(&self.config, MtuSearch::ethernet(self.config.quic.max_mtu)).0
+        PathKind::Direct.settings(&self.config, MtuSearch::ethernet(self.config.quic.max_mtu, None)).0
     }
 
     /// Returns the next incoming handshake, or `None` once the endpoint is closed.

@@ -242,6 +242,7 @@ pub struct QuicConfig {
     pub datagram_buffer_size: usize,
     /// Maximum UDP payload that path MTU discovery tries, in bytes. Default 6500, which is also the maximum: with
     /// segmentation offload, ten segments must fit in 64 KiB. On Linux, the search ends at the MTU of the interface.
+    /// If the system does not report that MTU, as on macOS and Windows, the search ends at 1452.
     /// The setting does not apply between nodes on one machine.
     pub max_mtu: u16,
     /// Congestion control between hosts. Default [`CongestionControl::LossTolerant`].

@@ -136,6 +136,7 @@ impl Cubic {
         let cubic = self.cubic.window();
         let RoundEnd { delivered, has_queue } = self.floor.end_round(now, cubic);
         self.delivered = delivered;
+        self.shared.mtus.iter().for_each(MtuRecorder::on_round);
         if self.has_floor() {
             let mtu = u64::from(self.mtu);
             self.floor.limit_to(self.limit);

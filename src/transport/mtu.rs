@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -32,6 +33,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// Precision of the search for large packets, in bytes. On Ethernet it finds 1446.
 const PRECISION: u16 = 64;
+
+/// Number of round trips without a successful probe after which a path counts as Ethernet or narrower. The search tries
+/// four larger sizes, three times each. quinn does not report that a search has found nothing.
+const FAILED_ROUNDS: u8 = 12;
 
 /// Maximum number of remembered hosts.
 const MAX_HOSTS: usize = 16 * 1024;
@@ -63,14 +68,14 @@ impl MtuSearch {
         Self { max_mtu, discovery, recorder: None }
     }
 
-    /// Returns a search that tries no size above `limit` or the MTU of Ethernet.
-    pub(super) fn ethernet(limit: u16) -> Self {
-        Self::up_to(limit.min(ETHERNET_MTU))
+    /// Returns a search that tries no size above `limit` or the MTU of Ethernet. `interface` is the MTU of the route.
+    pub(super) fn ethernet(limit: u16, interface: Option<u16>) -> Self {
+        Self::up_to(bound(limit, interface).min(ETHERNET_MTU))
     }
 
     /// Returns the search for a peer on this machine. `interface` is the MTU of its route.
     pub(super) fn local(interface: Option<u16>) -> Self {
-        let mut search = Self::up_to(bound(MAX_MTU, interface));
+        let mut search = Self::up_to(bound(MAX_MTU, interface.or(Some(MAX_MTU))));
         if search.max_mtu == MAX_MTU {
             // Large probes take much CPU time. With these steps, the search needs three of them.
             search.discovery.minimum_change(1000);
@@ -79,8 +84,10 @@ impl MtuSearch {
     }
 }
 
+/// Returns the largest size to try. Some systems that do not report the MTU of the interface fragment larger packets,
+/// although quinn forbids it. Their probes would succeed, and each lost fragment would lose a whole packet.
 fn bound(limit: u16, interface: Option<u16>) -> u16 {
-    interface.map_or(limit, |interface| limit.min(interface.max(ETHERNET_V6_MTU)))
+    limit.min(interface.unwrap_or(0).max(ETHERNET_V6_MTU))
 }
 
 impl KnownMtus {
@@ -88,19 +95,20 @@ impl KnownMtus {
     pub(super) fn search(&self, host: IpAddr, limit: u16, interface: Option<u16>) -> MtuSearch {
         let (host, max_mtu) = (host.to_canonical(), bound(limit, interface));
         if max_mtu <= ETHERNET_MTU {
-            return MtuSearch::ethernet(max_mtu);
+            return MtuSearch::ethernet(limit, interface);
         }
         let mut hosts = lock(&self.0);
         let mut search = MtuSearch::up_to(max_mtu);
         match hosts.get(&host) {
-            Some(Found::Ethernet(at)) if now() < *at + RETRY_INTERVAL => return MtuSearch::ethernet(max_mtu),
+            Some(Found::Ethernet(at)) if now() < *at + RETRY_INTERVAL => return MtuSearch::ethernet(limit, interface),
             // A single size. If it fails, the connection stays at the minimum and tries again every ten minutes.
             Some(Found::Largest) => search.discovery.minimum_change(max_mtu - MIN_MTU),
             Some(Found::Ethernet(_)) | None => search.discovery.minimum_change(PRECISION).interval(RETRY_INTERVAL),
         };
         // If the probe fails, the next connection searches again.
-        hosts.remove(&host);
-        MtuSearch { recorder: Some(MtuRecorder { known: self.clone(), host, max_mtu }), ..search }
+        let known = hosts.remove(&host);
+        let rounds_left = AtomicU8::new(if known == Some(Found::Largest) { 0 } else { FAILED_ROUNDS });
+        MtuSearch { recorder: Some(MtuRecorder { known: self.clone(), host, max_mtu, rounds_left }), ..search }
     }
 }
 
@@ -110,11 +118,23 @@ pub(super) struct MtuRecorder {
     known: KnownMtus,
     host: IpAddr,
     max_mtu: u16,
+    /// Round trips until the search counts as failed. Zero if it has a result, or tries a single size.
+    rounds_left: AtomicU8,
 }
 
 impl MtuRecorder {
+    /// Counts a round trip of the connection. A failed dial or a short connection says nothing about the path.
+    pub(super) fn on_round(&self) {
+        match self.rounds_left.load(Ordering::Relaxed) {
+            0 => {}
+            1 => self.record(ETHERNET_MTU),
+            left => self.rounds_left.store(left - 1, Ordering::Relaxed),
+        }
+    }
+
     /// Records a new MTU of the connection. The search is binary, so it reaches a small MTU after larger ones have failed.
     pub(super) fn record(&self, mtu: u16) {
+        self.rounds_left.store(0, Ordering::Relaxed);
         let mut hosts = lock(&self.known.0);
         if hosts.len() >= MAX_HOSTS {
             hosts.clear();
@@ -124,5 +144,59 @@ impl MtuRecorder {
             1201..=ETHERNET_MTU => hosts.insert(self.host, Found::Ethernet(now())),
             _ => hosts.remove(&self.host),
         };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    const HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+
+    #[test]
+    fn large_packets_to_another_host_need_a_known_interface() {
+        let max_mtu = |limit, interface| KnownMtus::default().search(HOST, limit, interface).max_mtu;
+        assert_eq!(max_mtu(MAX_MTU, None), 1452);
+        assert_eq!(max_mtu(1300, None), 1300);
+        assert_eq!(max_mtu(MAX_MTU, Some(8972)), MAX_MTU);
+        assert_eq!(MtuSearch::local(None).max_mtu, MAX_MTU);
+        assert_eq!(MtuSearch::ethernet(MAX_MTU, None).max_mtu, 1452);
+    }
+
+    fn search(known: &KnownMtus) -> MtuSearch {
+        known.search(HOST, MAX_MTU, Some(8972))
+    }
+
+    #[test]
+    fn search_without_a_result_is_remembered_once_the_large_sizes_have_failed() {
+        for (rounds, next) in [(0, MAX_MTU), (FAILED_ROUNDS - 1, MAX_MTU), (FAILED_ROUNDS, ETHERNET_MTU)] {
+            let known = KnownMtus::default();
+            let recorder = search(&known).recorder.unwrap();
+            (0..rounds).for_each(|_| recorder.on_round());
+            assert_eq!(search(&known).max_mtu, next, "{rounds}");
+        }
+    }
+
+    #[test]
+    fn successful_large_probe_counts_in_any_round() {
+        for rounds in [0, FAILED_ROUNDS] {
+            let known = KnownMtus::default();
+            let recorder = search(&known).recorder.unwrap();
+            (0..rounds).for_each(|_| recorder.on_round());
+            recorder.record(3850);
+            (0..FAILED_ROUNDS).for_each(|_| recorder.on_round());
+            assert_eq!(search(&known).max_mtu, MAX_MTU, "{rounds}");
+        }
+    }
+
+    #[test]
+    fn failure_of_the_remembered_size_starts_a_new_search() {
+        let known = KnownMtus::default();
+        search(&known).recorder.unwrap().record(MAX_MTU);
+        let recorder = search(&known).recorder.unwrap();
+        (0..FAILED_ROUNDS).for_each(|_| recorder.on_round());
+        assert_eq!(search(&known).max_mtu, MAX_MTU);
     }
 }

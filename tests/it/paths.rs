@@ -193,6 +193,16 @@ async fn large_packets_are_found_and_only_the_first_search_is_expensive() {
     assert_eq!(search_mtu(8972, 8972, |config| config.quic.max_mtu = 3000).await[0].0, 3000);
 }
 
+/// The search for large packets tries no size below 1281 bytes.
+#[tokio::test(start_paused = true)]
+async fn narrow_path_behind_a_jumbo_interface_is_remembered() {
+    for path in [1200, 1252, 1280, 1281] {
+        let [_, ethernet] = search_mtu(1472, path, |_| {}).await;
+        let [_, jumbo] = search_mtu(8972, path, |_| {}).await;
+        assert!(jumbo.0 == ethernet.0 && jumbo.1 < ethernet.1 + 1500, "{path}: {jumbo:?} {ethernet:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn transfer_continues_when_the_path_stops_carrying_large_packets() {
     let path = path(20, millis(10));
