@@ -6,10 +6,10 @@
 //! cargo bench --bench paths -- --seed 2 100,40,1   100 Mbit/s, a round trip of 40 ms, 1 % loss
 //! ```
 //!
-//! A path is `MBIT,RTT[,LOSS[,JITTER[,QUEUE[,IDLE]]]]`: the rate in Mbit/s, the round trip in ms, the loss in percent,
-//! the jitter in ms, the queue of the bottleneck in round trips, and the number of idle connections of the receiver.
-//! Loss and jitter apply in both directions. `--seconds N` sets the duration, `--only 1m|64k|1k|stream|cubic` selects
-//! loads, and `--cubic` uses plain CUBIC.
+//! A path is `MBIT,RTT[,LOSS[,JITTER[,QUEUE[,IDLE[,LATE[,DELAY]]]]]]`: the rate in Mbit/s, the round trip in ms, the
+//! loss in percent, the jitter in ms, the queue of the bottleneck in round trips, the number of idle connections of the
+//! receiver, the late packets in percent, and their delay in ms (10 by default). Faults apply in both directions.
+//! `--seconds N` sets the duration, `--only 1m|64k|1k|stream|cubic` selects loads, and `--cubic` uses plain CUBIC.
 //!
 //! Goodput is the share of the path that arrives as payload, from the first message on. Calls are small ones beside
 //! the transfer, in round trips. Dropped is the share of packets that overflow the queue. The load `cubic` runs two
@@ -40,6 +40,8 @@ struct Path {
     jitter: Duration,
     queue_round_trips: f64,
     idle_connections: u16,
+    late_percent: f64,
+    late_by: Duration,
 }
 
 impl Path {
@@ -54,6 +56,8 @@ impl Path {
             jitter: millis(number(3, 0.0))?,
             queue_round_trips: number(4, 1.0),
             idle_connections: number(5, 0.0) as u16,
+            late_percent: number(6, 0.0),
+            late_by: millis(number(7, 10.0))?,
         })
     }
 }
@@ -105,6 +109,7 @@ impl World {
     fn new(options: &Options, path: Path) -> Self {
         let network = Network::new(options.seed);
         let conditions = transfer::path(path.mbit, path.rtt).loss(path.loss_percent / 100.0).jitter(path.jitter);
+        let conditions = conditions.reorder(path.late_percent / 100.0).reorder_by(path.late_by);
         let queue = (conditions.queue as f64 * path.queue_round_trips) as usize;
         network.set_conditions(conditions.queue(queue));
         Self { network, cookie: Cookie::generate(), path, time: options.time }
@@ -183,7 +188,7 @@ fn main() -> ExitCode {
     for (name, path) in &options.paths {
         let world = || World::new(&options, *path);
         for (load_name, load) in LOADS.into_iter().filter(|(load, _)| options.has(load)) {
-            println!("{name:<18}{load_name:<8}{}", run(async { world().measure(options.control, load).await }));
+            println!("{name:<23} {load_name:<8}{}", run(async { world().measure(options.control, load).await }));
         }
         if options.has("cubic") {
             let compete = |controls: &[_]| run(async { world().compete(controls).await });
@@ -191,7 +196,7 @@ fn main() -> ExitCode {
             let (first, second, alone) = (compete(&[ours, cubic]), compete(&[cubic, ours]), compete(&[cubic])[0]);
             let (ours, cubic) = (first[0].midpoint(second[1]), first[1].midpoint(second[0]));
             println!(
-                "{name:<18}cubic   goodput {ours:4.1} %, CUBIC {cubic:.1} % beside it and {alone:.1} % alone, ratio {:.2}",
+                "{name:<23} cubic   goodput {ours:4.1} %, CUBIC {cubic:.1} % beside it and {alone:.1} % alone, ratio {:.2}",
                 ours / cubic
             );
         }

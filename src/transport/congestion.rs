@@ -180,6 +180,7 @@ impl Controller for Cubic {
         match self.batch.take() {
             Some((ack, min_rtt)) => {
                 lock(&self.shared.acks).on_ack(ack);
+                self.floor.on_ack_frame(now.saturating_duration_since(ack.sent));
                 self.update_limit(min_rtt);
             }
             None if in_flight == 0 => lock(&self.shared.acks).on_nothing_in_flight(),

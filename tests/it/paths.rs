@@ -1,6 +1,7 @@
 //! Transfers on long, lossy and reordering paths. The rates are low, because the time of a test follows the number of
 //! its packets. `cargo bench --bench paths` measures faster paths.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use distribute::config::CongestionControl;
@@ -62,6 +63,28 @@ async fn transfer_fills_a_path_with_random_loss() {
 #[tokio::test(start_paused = true)]
 async fn transfer_fills_a_path_that_reorders_packets() {
     assert_fills(&path(20, millis(40)).jitter(millis(5)), SMALL, [secs(1), secs(2)], 2.5).await;
+}
+
+/// Asserts the share of the path that a transfer has with each seed, after its start.
+async fn assert_share_with_each_seed(path: &Conditions, seeds: Range<u64>, min_share: f64) {
+    for seed in kit::seeds::seeds(seeds) {
+        let world = World::new(seed);
+        world.network.set_conditions(path.clone());
+        let (from, to) = world.pair().await;
+        let (share, _) = measure(&from, &to, path, Load::Stream, [secs(2), secs(4)]).await;
+        assert!(share > min_share, "seed {seed}: {share} of the path");
+    }
+}
+
+/// With about half of the seeds, a reordered packet of the handshake ends the slow start of CUBIC.
+#[tokio::test(start_paused = true)]
+async fn rate_with_jitter_does_not_depend_on_the_seed() {
+    assert_share_with_each_seed(&path(30, millis(40)).jitter(millis(10)), 1..5, 0.85).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_fills_a_path_with_loss_jitter_and_late_packets() {
+    assert_share_with_each_seed(&path(20, millis(40)).loss(0.01).jitter(millis(5)).reorder(0.05), 1..3, 0.8).await;
 }
 
 /// The path holds 7.5 MB. The measurement covers the losses at the end of slow start. A call whose packet is lost takes

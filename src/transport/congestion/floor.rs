@@ -12,6 +12,14 @@ const QUEUE_SHARE: f64 = 1.0 / 32.0;
 const QUEUE_SECONDS: f64 = 0.0005;
 const QUEUE_PACKETS: f64 = 3.0;
 
+/// A queue must also exceed this multiple of the jitter, because a round may have no packet with the minimum RTT. Jitter
+/// explains at most [`MAX_JITTER_SHARE`] of that minimum: a busy peer or the bursts of other flows also cause it.
+const QUEUE_JITTERS: f64 = 2.0;
+const MAX_JITTER_SHARE: f64 = 0.25;
+
+/// Weight of a new sample of the jitter, as in RTP (RFC 3550).
+const JITTER_GAIN: f64 = 1.0 / 16.0;
+
 /// The minimum RTT is that of the current and the previous period, so it follows a changed route.
 const PERIOD: Duration = Duration::from_millis(2500);
 
@@ -35,7 +43,7 @@ const MAX_STEP: f64 = 0.25;
 const EVIDENCE: u32 = 3;
 const FORGET_PACKETS: f64 = 20_000.0;
 
-/// Number of packets without loss after which the floor may grow, if it is far above CUBIC.
+/// Number of packets without loss after which the floor may grow, if it is above CUBIC.
 const CLEAN_PACKETS: f64 = 3000.0;
 
 /// A round ends when a packet that was sent in it is acknowledged.
@@ -66,12 +74,16 @@ pub(super) struct RoundEnd {
 pub(super) struct Floor {
     mtu: f64,
     window: f64,
+    /// The window at the end of the previous round, before it was adapted.
+    previous_window: f64,
     round: Round,
     /// Whether neither a queue nor heavy loss was seen yet. The floor then doubles in each round.
     is_starting: bool,
     /// Whether the path has ever lost packets because it was full.
     has_overflowed: bool,
     calm_rounds: f64,
+    /// Consecutive rounds with a queue.
+    queue_rounds: u32,
     /// Loss beyond [`LOSS_LIMIT`]: a leaky bucket, which acknowledgements drain.
     excess_loss: f64,
     reduced_at: Instant,
@@ -82,6 +94,9 @@ pub(super) struct Floor {
     /// Of the current and the previous period.
     min_rtts: [Duration; 2],
     period_start: Instant,
+    /// Mean difference between the RTTs of consecutive ACK frames, in seconds. A queue changes little between them.
+    jitter: f64,
+    last_rtt: Option<Duration>,
 }
 
 impl Floor {
@@ -89,16 +104,20 @@ impl Floor {
         Self {
             mtu: mtu.into(),
             window: window as f64,
+            previous_window: window as f64,
             round: Round::new(now),
             is_starting: true,
             has_overflowed: false,
             calm_rounds: 0.0,
+            queue_rounds: 0,
             excess_loss: 0.0,
             reduced_at: now,
             evidence: 0,
             clean: 0.0,
             min_rtts: [Duration::MAX; 2],
             period_start: now,
+            jitter: 0.0,
+            last_rtt: None,
         }
     }
 
@@ -124,6 +143,15 @@ impl Floor {
         sent > self.round.start
     }
 
+    /// Records the RTT of the newest packet of an ACK frame.
+    pub(super) fn on_ack_frame(&mut self, rtt: Duration) {
+        if let Some(last_rtt) = self.last_rtt {
+            let difference = rtt.abs_diff(last_rtt).as_secs_f64();
+            self.jitter += JITTER_GAIN * (difference - self.jitter);
+        }
+        self.last_rtt = Some(rtt);
+    }
+
     /// Adapts the floor. `cubic` is the window of CUBIC.
     pub(super) fn end_round(&mut self, now: Instant, cubic: u64) -> RoundEnd {
         let round = std::mem::replace(&mut self.round, Round::new(now));
@@ -133,7 +161,9 @@ impl Floor {
         self.min_rtts[0] = self.min_rtts[0].min(round.least_rtt);
         let (rtt, min_rtt) = (round.least_rtt.as_secs_f64(), self.min_rtts[0].min(self.min_rtts[1]).as_secs_f64());
         let packets = QUEUE_PACKETS * self.mtu / round.acked * rtt;
-        let has_queue = rtt - min_rtt > (QUEUE_SHARE * min_rtt).max(QUEUE_SECONDS).max(packets);
+        let jitter = (QUEUE_JITTERS * self.jitter).min(MAX_JITTER_SHARE * min_rtt);
+        let has_queue = rtt - min_rtt > (QUEUE_SHARE * min_rtt).max(QUEUE_SECONDS).max(packets).max(jitter);
+        self.queue_rounds = if has_queue { self.queue_rounds.saturating_add(1) } else { 0 };
         self.has_overflowed |= has_queue && round.has_loss;
         if (has_queue && round.has_loss) || self.clean > FORGET_PACKETS * self.mtu {
             self.evidence = 0;
@@ -142,14 +172,16 @@ impl Floor {
         }
         let is_loss_random = self.evidence >= EVIDENCE;
         // After a stray loss has ended the slow start of CUBIC, it needs many seconds to catch up.
-        let is_cubic_behind = match self.has_overflowed {
-            true => self.clean > CLEAN_PACKETS * self.mtu && cubic < self.window() / 2,
-            false => cubic < self.window(),
-        };
+        let is_cubic_behind = cubic < self.window();
+        let is_clean = !self.has_overflowed || self.clean > CLEAN_PACKETS * self.mtu;
+        let previous_window = std::mem::replace(&mut self.previous_window, self.window);
         if has_queue {
             // The path holds this share of the window without its queue.
-            self.reduce(min_rtt / rtt * if round.has_loss { QUEUE_BETA } else { 1.0 });
-        } else if self.is_starting || is_loss_random || is_cubic_behind {
+            let share = min_rtt / rtt * if round.has_loss { QUEUE_BETA } else { 1.0 };
+            // The packets of the second round were sent before the first reduction, so they show the same queue.
+            let window = if self.queue_rounds == 2 { previous_window } else { self.window };
+            self.reduce_to(share * window);
+        } else if self.is_starting || is_loss_random || (is_cubic_behind && is_clean) {
             if is_loss_random {
                 self.window = self.window.max(round.acked.min(cubic as f64));
             }
@@ -170,14 +202,14 @@ impl Floor {
         self.round.has_loss = true;
         self.excess_loss += lost as f64;
         if lost == 0 || self.excess_loss > LOSS_SLACK * self.mtu {
-            self.reduce(BETA);
+            self.reduce_to(BETA * self.window);
             self.has_overflowed = true;
             (self.evidence, self.excess_loss, self.reduced_at) = (0, 0.0, now);
         }
     }
 
-    fn reduce(&mut self, factor: f64) {
-        self.window = (self.window * factor).max(2.0 * self.mtu);
+    fn reduce_to(&mut self, window: f64) {
+        self.window = self.window.min(window).max(2.0 * self.mtu);
         (self.is_starting, self.calm_rounds) = (false, 0.0);
     }
 }
@@ -218,6 +250,61 @@ mod tests {
                 self.floor.end_round(self.now, u64::MAX);
             }
             self.floor.window() / MTU
+        }
+    }
+
+    /// Returns a floor of 1000 packets whose start is over, on a path with this jitter.
+    fn settled(jitter: Duration) -> Path {
+        let mut path = Path::new();
+        path.floor.window = (1000 * MTU) as f64;
+        path.floor.is_starting = false;
+        for frame in 0..200 {
+            path.floor.on_ack_frame(RTT + jitter * (frame % 2));
+        }
+        round(&mut path, Duration::ZERO, u64::MAX);
+        path
+    }
+
+    /// Runs a round of 1000 packets without loss.
+    fn round(path: &mut Path, queue: Duration, cubic: u64) -> RoundEnd {
+        let sent = path.now;
+        path.now += RTT + queue;
+        path.floor.on_ack(path.now, sent, 1000 * MTU);
+        path.floor.end_round(path.now, cubic)
+    }
+
+    #[test]
+    fn queue_must_exceed_twice_the_jitter_or_a_quarter_of_the_rtt() {
+        let micros = Duration::from_micros;
+        for (jitter, threshold) in [(0, 1250), (2000, 4000), (30_000, 10_000)] {
+            let has_queue = |queue| round(&mut settled(micros(jitter)), micros(queue), u64::MAX).has_queue;
+            assert!(!has_queue(threshold - 10), "{jitter}");
+            assert!(has_queue(threshold + 10), "{jitter}");
+        }
+    }
+
+    #[test]
+    fn second_round_with_a_queue_reduces_the_floor_only_if_the_queue_has_grown() {
+        for (second, expected) in [(RTT / 2, [500, 500, 250]), (RTT, [500, 500, 250]), (3 * RTT, [500, 250, 125])] {
+            let mut path = settled(Duration::ZERO);
+            let windows = [RTT, second, RTT].map(|queue| {
+                round(&mut path, queue, u64::MAX);
+                path.floor.window() / MTU
+            });
+            assert_eq!(windows, expected, "{second:?}");
+        }
+    }
+
+    #[test]
+    fn floor_above_cubic_grows_again_after_an_overflow() {
+        for (is_above, rounds, is_growing) in [(true, 3, false), (true, 4, true), (false, 4, false)] {
+            let mut path = settled(Duration::ZERO);
+            path.floor.on_congestion(path.now, path.now, 100 * MTU);
+            let reduced = path.floor.window();
+            for _ in 0..rounds {
+                round(&mut path, Duration::ZERO, reduced - u64::from(is_above));
+            }
+            assert_eq!(path.floor.window() > reduced, is_growing, "{is_above} {rounds}");
         }
     }
 
