@@ -52,8 +52,8 @@ metadata:
 spec:
   serviceName: gateway-nodes
   replicas: 3
-  # Starts all nodes together, because the first one is not ready without the others. Updates still replace one node
-  # after the other.
+  # Starts all nodes together, because the first one is not ready without the others. An update replaces one pod
+  # after the other, but does not wait for an unready pod with a lower number. Start it only if all pods are ready.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -63,6 +63,15 @@ spec:
       labels:
         app: gateway
     spec:
+      # A machine with two of the three voters would take the quorum with it. `ScheduleAnyway` is only a preference, so
+      # that this file also works on one machine. Use `DoNotSchedule` with three machines or more.
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: gateway
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
