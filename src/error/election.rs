@@ -75,7 +75,7 @@ pub enum ElectionError {
     TransferTimeout {
         /// The requested leader.
         to: NodeName,
-        /// Time within which it had to become leader.
+        /// Time for which this node has waited. The wait ends early if another voter leads, or if this node stops.
         after: Duration,
     },
     /// The node has reached its maximum number of elections.

@@ -378,6 +378,7 @@ pub(crate) struct Registry {
     live: BTreeSet<NodeId>,
     /// Other live members that can be dialled and are not clients.
     candidates: BTreeSet<NodeId>,
+    is_outbound_only: bool,
     is_large: bool,
     has_standbys: bool,
     /// Live members that were dialled because they are or may be arbiters, and whether the dial is still pending.
@@ -516,6 +517,8 @@ enum Timer {
     /// Retry of a claim that found no coordinator.
     Retry(RequestId),
     Deadline(RequestId),
+    /// Next dial for a request that waits for a session with the owner.
+    OwnerDial(RequestId),
     /// Expiry of a vote.
     Vote {
         scope: Text,
@@ -579,6 +582,7 @@ impl Registry {
             peers: BTreeSet::new(),
             live: BTreeSet::new(),
             candidates: BTreeSet::new(),
+            is_outbound_only: false,
             is_large: false,
             has_standbys: false,
             dialled: BTreeMap::new(),
@@ -608,6 +612,10 @@ impl Registry {
             outputs: VecDeque::new(),
             counters: Counters::default(),
         }
+    }
+
+    pub(crate) fn with_outbound_only(self, is_outbound_only: bool) -> Self {
+        Self { is_outbound_only, ..self }
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
@@ -698,6 +706,7 @@ impl Registry {
             match timer {
                 Timer::ResponseTimeout(number) => self.on_request_timeout(number, now),
                 Timer::Retry(id) => self.retry(id, now),
+                Timer::OwnerDial(id) => self.redial_owner(id, now),
                 Timer::Deadline(id) => self.fail_with_timeout(id, now),
                 Timer::Vote { scope, name, claim_id, by } => {
                     self.forget_votes(&scope, &name, |vote| vote.claim_id == claim_id && vote.by == by);
@@ -763,7 +772,7 @@ impl Registry {
         self.dialled.remove(node);
         self.uncontacted.remove(node);
         self.rivals_dialled.retain(|(rival, _, _)| rival != node);
-        self.on_owner_gone(node);
+        self.on_owner_gone(node, is_final);
         let scopes: Vec<Text> = self.scopes.keys().cloned().collect();
         for scope in scopes {
             self.on_arbiter_lost(&scope, node, now);
@@ -833,7 +842,7 @@ impl Registry {
             RequestPurpose::Vote(round) => self.on_vote_response(round, request.to, Some(response), now),
             RequestPurpose::Confirm(round) => self.on_confirm_response(round, &request.to, Some(response), clock, now),
             RequestPurpose::Release(round) => self.on_release_response(round, &request.to, Some(response), now),
-            RequestPurpose::Owner(id) => self.on_owner_response(id, response, now),
+            RequestPurpose::Owner(id) => self.on_owner_response(id, response),
             RequestPurpose::Challenge { scope, name, serial } => {
                 let rival = MailboxId::new(request.to, serial);
                 self.on_challenge_response(&scope, &name, rival, response, now);
@@ -853,8 +862,7 @@ impl Registry {
             RequestPurpose::Vote(round) => self.on_vote_response(round, to, None, now),
             RequestPurpose::Confirm(round) => self.on_confirm_response(round, &to, None, 0, now),
             RequestPurpose::Release(round) => self.on_release_response(round, &to, None, now),
-            // The owner may have processed the request.
-            RequestPurpose::Owner(id) => self.fail_with_timeout(id, now),
+            RequestPurpose::Owner(id) => self.on_owner_response_lost(id, now),
             RequestPurpose::Challenge { scope, name, .. } => self.check_for_older_claim(&scope, &name, now),
             RequestPurpose::PendingGrants { scope, epoch } => self.on_pending_grants(&scope, epoch, &to, None, now),
         }

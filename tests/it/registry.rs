@@ -1051,3 +1051,52 @@ async fn names_work_over_real_sockets() {
     b.shutdown().await;
     a.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn change_of_a_name_with_an_unresponsive_owner_reports_only_a_timeout_that_has_passed() {
+    for limit in [secs(2), secs(40)] {
+        let world = World::new(4814);
+        let nodes = world.cluster(4).await;
+        let (old, new) = (nodes[3].mailbox(), nodes[0].mailbox());
+        register(&nodes[3], SERVICE, &old).await.unwrap();
+        wait_for_owner(&nodes, SERVICE, Some(old.id()), SPREAD_TIMEOUT).await;
+        world.network.freeze(ip(4));
+        let (registry, start) = (nodes[0].registry(), Instant::now());
+        let check = |error: RegistryError| {
+            let is_timeout = matches!(error, RegistryError::Timeout(_));
+            assert!(!is_timeout || start.elapsed() >= limit, "{error} after {:?}", start.elapsed());
+            error
+        };
+        let (update, unregister, _) = tokio::join!(
+            async { check(registry.update(SERVICE, |_| Some("new".into())).timeout(limit).await.unwrap_err()) },
+            async { check(registry.unregister(SERVICE, old.id()).timeout(limit).await.unwrap_err()) },
+            async { check(registry.register(SERVICE, &new).replace(old.id()).timeout(limit).await.unwrap_err()) },
+        );
+        assert_eq!([&update, &unregister], [&RegistryError::Timeout(limit); 2]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn update_is_applied_once_if_its_session_ends() {
+    for has_arrived in [false, true] {
+        let world = World::new(4815);
+        world.network.set_conditions(Conditions::default().latency(millis(10)));
+        let nodes = world.cluster(3).await;
+        let mailbox = nodes[2].mailbox();
+        register(&nodes[2], SERVICE, &mailbox).await.unwrap();
+        wait_for_owner(&nodes, SERVICE, Some(mailbox.id()), SPREAD_TIMEOUT).await;
+        let down = nodes[0].monitor(&mailbox.address());
+        if has_arrived {
+            world.network.cut_one_way(ip(3), ip(1));
+        } else {
+            world.network.partition(&[ip(3)], &[ip(1), ip(2)]);
+        }
+        let append = |old: &Bytes| Some([old, &b"x"[..]].concat().into());
+        let update = tokio::spawn(nodes[0].registry().update(SERVICE, append).timeout(secs(60)).into_future());
+        down.await;
+        world.network.heal_all();
+        let expected = if has_arrived { Err(RegistryError::Timeout(secs(60))) } else { Ok("x".into()) };
+        assert_eq!(update.await.unwrap(), expected);
+        assert_eq!(nodes[2].registry().entry(SERVICE).unwrap().metadata, "x");
+    }
+}

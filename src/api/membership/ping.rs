@@ -23,7 +23,8 @@ pub(super) async fn ping_all(shared: Arc<Shared>, timeout: Duration) -> Vec<(Nod
     let members: Vec<_> = shared.members.live().into_iter().filter(|id| id.name() != own.name()).collect();
     let count = members.len();
     let mut waiting = members.iter().cloned().enumerate();
-    let mut results: Vec<_> = members.iter().map(|id| (id.clone(), Err(ConnectError::Timeout(timeout)))).collect();
+    // A ping has no result if the runtime of the node ends.
+    let mut results: Vec<_> = members.iter().map(|id| (id.clone(), Err(ConnectError::Shutdown))).collect();
     let mut pings = JoinSet::new();
     loop {
         while pings.len() < MAX_CONCURRENT_PINGS

@@ -56,7 +56,7 @@ impl Registry {
 
     /// Takes a name from its owner, which may be on any node. The mailbox stays open.
     ///
-    /// Waits for the node of the owner. The default timeout is
+    /// Waits for the node of the owner, and repeats the request if their session ends. The default timeout is
     /// [`RegistryConfig::timeout`](crate::config::RegistryConfig::timeout).
     ///
     /// # Errors

@@ -27,7 +27,8 @@ impl Registry {
     /// lost. It should therefore have no side effects. If it returns the metadata unchanged, nothing is written and no
     /// subscriber is notified.
     ///
-    /// The operation waits for the node of the owner. The default timeout is
+    /// The operation waits for the node of the owner, even if their session ends meanwhile. The update is applied at
+    /// most once. The default timeout is
     /// [`RegistryConfig::timeout`](crate::config::RegistryConfig::timeout).
     ///
     /// ```

@@ -25,8 +25,11 @@ pub(super) enum Requester {
 #[derive(Clone, Debug)]
 pub(super) struct OwnerRequest {
     owner: NodeId,
-    /// The request, until it is sent in a session with the owner.
-    request: Option<RegistryRequest>,
+    request: RegistryRequest,
+    /// Whether the request waits for a session with the owner.
+    is_waiting: bool,
+    /// Whether the owner may have applied the request in a session that has ended.
+    is_in_doubt: bool,
     pub(super) timeout: Duration,
     deadline: Instant,
 }
@@ -50,20 +53,46 @@ impl Registry {
         let deadline = now + timeout;
         self.timers.insert((deadline, Timer::Deadline(id)));
         let has_session = self.peers.contains(owner);
-        let pending = OwnerRequest { owner: owner.clone(), request: Some(request), timeout, deadline };
+        let pending =
+            OwnerRequest { owner: owner.clone(), request, is_waiting: true, is_in_doubt: false, timeout, deadline };
         self.owner_requests.insert(id, pending);
         if has_session {
             self.send_owner_requests(owner);
         } else {
             self.outputs.push_back(Output::Dial { peer: owner.name().clone() });
+            self.timers.insert((now + self.params.arbiter_timeout, Timer::OwnerDial(id)));
         }
+    }
+
+    /// Handles a request without a response. Before its deadline, the session has ended, and the next one repeats it.
+    pub(super) fn on_owner_response_lost(&mut self, id: RequestId, now: Instant) {
+        let Some(pending) = self.owner_requests.get_mut(&id) else { return };
+        if pending.deadline <= now {
+            return self.fail_with_timeout(id, now);
+        }
+        pending.is_waiting = true;
+        pending.is_in_doubt = true;
+        self.timers.insert((now + self.params.arbiter_timeout, Timer::OwnerDial(id)));
+    }
+
+    /// Dials a live owner while a request waits for it. In a large cluster, no probe would start a session.
+    pub(super) fn redial_owner(&mut self, id: RequestId, now: Instant) {
+        let Some(pending) = self.owner_requests.get(&id).filter(|pending| pending.is_waiting) else { return };
+        if self.live.contains(&pending.owner) {
+            self.outputs.push_back(Output::Dial { peer: pending.owner.name().clone() });
+        }
+        self.timers.insert((now + self.params.arbiter_timeout, Timer::OwnerDial(id)));
     }
 
     /// Sends the waiting requests after a session with the owner started.
     pub(super) fn send_owner_requests(&mut self, owner: &NodeId) {
-        let waiting = self.owner_requests.iter_mut().filter(|(_, pending)| pending.owner == *owner);
-        let waiting: Vec<_> =
-            waiting.filter_map(|(id, pending)| Some((*id, pending.request.take()?, pending.deadline))).collect();
+        let mut waiting = Vec::new();
+        for (id, pending) in &mut self.owner_requests {
+            if pending.owner == *owner && pending.is_waiting {
+                pending.is_waiting = false;
+                waiting.push((*id, pending.request.clone(), pending.deadline));
+            }
+        }
         for (id, request, deadline) in waiting {
             self.send_request(owner, RequestPurpose::Owner(id), request, deadline);
         }
@@ -74,13 +103,16 @@ impl Registry {
     pub(super) fn on_owner_unreachable(&mut self, owner: &NodeName) {
         let owners = self.owner_requests.values().map(|pending| &pending.owner).filter(|node| node.name() == owner);
         let gone: Vec<NodeId> = owners.filter(|node| !self.live.contains(node)).cloned().collect();
-        gone.iter().for_each(|node| self.on_owner_gone(node));
+        gone.iter().for_each(|node| self.on_owner_gone(node, false));
     }
 
     /// Fails the requests that were not sent yet: the names of a dead owner are no longer registered.
-    pub(super) fn on_owner_gone(&mut self, owner: &NodeId) {
-        let waiting =
-            self.owner_requests.iter().filter(|(_, pending)| pending.owner == *owner && pending.request.is_some());
+    ///
+    /// A dead owner may return with the effect of a request that it has received. Such a request fails only if the
+    /// generation has ended for good.
+    pub(super) fn on_owner_gone(&mut self, owner: &NodeId, is_final: bool) {
+        let is_void = |pending: &OwnerRequest| if pending.is_in_doubt { is_final } else { pending.is_waiting };
+        let waiting = self.owner_requests.iter().filter(|(_, pending)| pending.owner == *owner && is_void(pending));
         let waiting: Vec<RequestId> = waiting.map(|(id, _)| *id).collect();
         for id in waiting {
             self.forget_owner_request(id);
@@ -94,14 +126,18 @@ impl Registry {
         true
     }
 
-    pub(super) fn on_owner_response(&mut self, id: RequestId, response: RegistryResponse, now: Instant) {
-        match Self::owner_result(response) {
-            Some(result) if self.forget_owner_request(id) => self.complete(id, result),
-            Some(_) => {}
-            None => {
-                self.counters.malformed += 1;
-                self.fail_with_timeout(id, now);
-            }
+    /// Completes a request. If the response does not show its effect, the request ends at its deadline.
+    pub(super) fn on_owner_response(&mut self, id: RequestId, response: RegistryResponse) {
+        let Some(result) = Self::owner_result(response) else {
+            self.counters.malformed += 1;
+            return;
+        };
+        let Some(pending) = self.owner_requests.get(&id) else { return };
+        // The owner rejects a repetition if it has applied the first request. The caller must not update twice.
+        let is_applied = matches!(result, Ok(ClaimResult::Unregistered | ClaimResult::Updated));
+        if is_applied || !pending.is_in_doubt {
+            self.forget_owner_request(id);
+            self.complete(id, result);
         }
     }
 

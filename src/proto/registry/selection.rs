@@ -126,7 +126,10 @@ impl Registry {
     }
 
     pub(super) fn update_size(&mut self) {
-        let (count, small) = (self.candidates.len() + 1, self.params.counts.small_cluster);
+        // All nodes must count the same members, or they disagree on the arbiters at the threshold.
+        let is_candidate = !self.params.is_client && !self.is_outbound_only;
+        let count = self.candidates.len() + usize::from(is_candidate);
+        let small = self.params.counts.small_cluster;
         self.is_large = count > if self.is_large { small - small / 4 } else { small };
         self.has_standbys |= self.is_large;
     }
