@@ -447,3 +447,25 @@ async fn join_takes_effect_at_once_with_ten_thousand_groups() {
     drop(members);
     assert_eq!(node.groups().names().len(), 1);
 }
+
+/// Outbound-only nodes do not probe each other, so only their scope connects them.
+#[tokio::test(start_paused = true)]
+async fn clients_find_each_other_in_a_scope_of_their_own() {
+    const GROUP: Group<u64> = Group::new("clients");
+    for had_arbiter in [false, true] {
+        let world = World::new(4809);
+        let servers = (1..=3).map(|host| world.builder("n", host));
+        let clients = (4..=5).map(|host| world.builder("n", host).client().outbound_only().scope("own"));
+        let arbiter = had_arbiter.then(|| world.builder("n", 6).scope("own"));
+        let nodes = kit::start_cluster(servers.chain(clients).chain(arbiter)).await;
+        if let Some(arbiter) = nodes.get(5) {
+            arbiter.shutdown().await;
+        }
+        let mailboxes = [nodes[3].mailbox(), nodes[4].mailbox()];
+        let groups = [3, 4].map(|index| nodes[index].groups().in_scope("own").unwrap());
+        for (groups, mailbox) in groups.iter().zip(&mailboxes) {
+            groups.join(GROUP, mailbox).unwrap();
+        }
+        within(secs(5), kit::until("both members", || groups.iter().all(|groups| groups.count(GROUP) == 2))).await;
+    }
+}

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::NodeId;
+use crate::wire::services::Text;
 use crate::wire::services::replication::{Entry, EntryKey, EntryState, LogSummary};
 
 /// The log of one node in one scope, or a replica of it.
@@ -73,6 +74,11 @@ impl Cursor {
 }
 
 impl Log {
+    /// Returns whether the owner is an arbiter of the scope, or a client that looks for its other members.
+    pub(super) fn advertises(&self, scope: &Text) -> bool {
+        self.get(&EntryKey::Arbiter { scope: scope.clone() }).is_some_and(|(_, state)| !is_tombstone(state))
+    }
+
     pub(super) fn version(&self) -> u64 {
         self.version
     }

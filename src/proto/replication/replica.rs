@@ -137,6 +137,11 @@ impl Batch<'_> {
 }
 
 impl Owners {
+    /// Returns the live nodes whose log in the default scope shows that they are in this scope.
+    pub(super) fn advertising<'a>(&'a self, scope: &'a Text) -> impl Iterator<Item = &'a NodeId> {
+        self.live("").filter(|(_, replica)| replica.log.advertises(scope)).map(|(owner, _)| owner)
+    }
+
     pub(super) fn liveness(&self, node: &NodeId) -> Liveness {
         self.nodes.get(node).map_or(Liveness::Unknown, |owner| owner.liveness)
     }

@@ -5,7 +5,8 @@
 //! become ever rarer while nothing changes. They exchange only the summaries of the logs in buckets that differ.
 //!
 //! The members of another scope than the default one may not be neighbours. Those with few peers in the scope keep a
-//! connection to one of its arbiters, the *hub*.
+//! connection to one of its arbiters, the *hub*. If no arbiter can be dialled, the hub is a client or an outbound-only
+//! node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -177,7 +178,22 @@ impl Replication {
     /// Keeps a connection to the hub of a scope if this node has few other peers in it. Returns false if there is no hub
     /// to rely on.
     pub(super) fn connect_hub(&mut self, scope: &Text, peers: &[NodeId]) -> bool {
-        let Some(hub) = self.spread.hubs.get(scope).filter(|_| self.spread.is_active()).cloned() else { return false };
+        if scope.is_empty() || !self.spread.is_active() {
+            return false;
+        }
+        if let Some(hub) = self.spread.hubs.get(scope).cloned() {
+            return self.keep_connection(hub, scope, peers);
+        }
+        let Some(hub) = rendezvous::first(self.owners.advertising(scope), scope, 1).pop().cloned() else {
+            return false;
+        };
+        let is_connected = self.keep_connection(hub, scope, peers);
+        // Outbound-only arbiters are not listed, so each one needs a session with all others.
+        let is_arbiter = self.own[""].advertises(&Text::default());
+        is_connected && !is_arbiter
+    }
+
+    fn keep_connection(&mut self, hub: NodeId, scope: &Text, peers: &[NodeId]) -> bool {
         // Among nodes that are connected only to each other, the one with the lowest hash keeps the connection.
         let (others, own) = (|| peers.iter().filter(|peer| **peer != hub), rendezvous::weight(&self.id, scope));
         if others().count() >= MIN_SCOPE_PEERS && others().any(|peer| rendezvous::weight(peer, scope) < own) {

@@ -12,13 +12,13 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use super::fetch::MAX_FETCHES;
-use super::log::{Cursor, hash_log, is_tombstone};
+use super::log::{Cursor, hash_log};
 use super::peer::{FullSync, NewerLog, PeerProgress, Sources};
 use super::replica::Liveness;
 use super::{Output, ProtocolViolation, Replication};
 use crate::id::NodeId;
 use crate::wire::services::Text;
-use crate::wire::services::replication::{EntryKey, LogSummary, ReplicationFrame as Frame};
+use crate::wire::services::replication::{LogSummary, ReplicationFrame as Frame};
 
 /// Maximum number of remembered logs of which peers have newer versions. All peers share the limit, except for a peer
 /// from which this node fetches everything. The next comparison finds the remaining logs.
@@ -86,12 +86,7 @@ impl Replication {
         if scope.is_empty() {
             return;
         }
-        let key = EntryKey::Arbiter { scope: scope.clone() };
-        let members = self
-            .owners
-            .live("")
-            .filter(|(_, replica)| replica.log.get(&key).is_some_and(|(_, state)| !is_tombstone(state)));
-        let members: Vec<_> = members.map(|(owner, _)| owner).collect();
+        let members: Vec<_> = self.owners.advertising(scope).collect();
         if members.is_empty() {
             return;
         }

@@ -8,6 +8,9 @@
 //! - The peer needs the frame to become ready.
 //! - This node is an arbiter in any scope.
 //! - This node claims a name, and the peer is an arbiter. Its handovers ask no witnesses, but only other arbiters.
+//!
+//! The members of a scope find each other through the entries of its arbiters. While none is listed, each client
+//! *advertises* the scope with the same entry. It has no other effect, because no node counts a client as an arbiter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -35,6 +38,8 @@ pub(super) struct Roles {
     uninformed: BTreeSet<NodeId>,
     /// Legacy nodes that count this node as an arbiter.
     bound_to: BTreeSet<NodeId>,
+    /// Scopes that this client advertises.
+    advertised: BTreeSet<Text>,
 }
 
 /// Readiness of a legacy peer. A ready node sends `Ready` before its first entries.
@@ -104,6 +109,9 @@ impl Services {
 
     /// Changes at most one role, or else informs the legacy peers. Returns whether outputs may follow.
     pub(super) fn update_roles(&mut self, now: Instant) -> bool {
+        if self.is_client && self.bootstrap.is_ready() && self.update_advertisement() {
+            return true;
+        }
         if self.roles.standby.is_empty() && self.roles.uninformed.is_empty() && !self.registry.is_large() {
             return false;
         }
@@ -127,6 +135,22 @@ impl Services {
             }
         }
         !due.is_empty()
+    }
+
+    /// Starts or stops advertising at most one scope. Returns whether it has done so.
+    fn update_advertisement(&mut self) -> bool {
+        let is_needed = |scope: &Text| !scope.is_empty() && self.registry.listed(scope).next().is_none();
+        let outdated = self.scopes.iter().find(|scope| is_needed(scope) != self.roles.advertised.contains(*scope));
+        let Some(scope) = outdated.cloned() else { return false };
+        let state = if is_needed(&scope) {
+            self.roles.advertised.insert(scope.clone());
+            EntryState::Arbiter
+        } else {
+            self.roles.advertised.remove(&scope);
+            EntryState::Gone(EndReason::Unregistered)
+        };
+        self.replication.write("", EntryKey::Arbiter { scope }, state);
+        true
     }
 
     fn must_change(&mut self, scope: &Text, is_bound: bool, now: Instant) -> bool {
@@ -220,7 +244,7 @@ impl Services {
     ) {
         let is_arbiter = state == Some(EntryState::Arbiter);
         if owner == self.id {
-            return self.set_arbiter(scope, owner, is_arbiter, now);
+            return self.set_arbiter(scope, owner, is_arbiter && !self.is_client, now);
         }
         if !self.scopes.contains(&scope) {
             return;
