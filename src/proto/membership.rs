@@ -14,12 +14,14 @@
 //! | `merge` | precedence of reports about members |
 //! | `dissemination`, `publications` | queue of updates to send; values of applications |
 //! | `sync` | comparison and repair of membership lists |
+//! | `leave` | departure of this node, and of its peers |
 //! | `capacity` | room in the membership list |
 //! | `relays` | connections of outbound-only nodes |
 //! | `table`, `member` | members and their digests; their public types |
 
 mod capacity;
 mod dissemination;
+mod leave;
 pub(crate) mod member;
 pub(crate) mod merge;
 mod neighbours;
@@ -41,6 +43,7 @@ use bytes::Bytes;
 
 use self::capacity::SessionsRequest;
 use self::dissemination::UpdateQueue;
+use self::leave::Departure;
 pub(crate) use self::member::{Member, MemberChange, MemberState, MembershipStats};
 use self::neighbours::Neighbours;
 pub(crate) use self::ports::PortEvent;
@@ -309,7 +312,7 @@ pub(crate) struct Membership {
     publication_number: u64,
     exchange: Option<SyncExchange>,
     queued_syncs: VecDeque<Slot>,
-    /// Whether a sync that this node started has ever completed.
+    /// Whether a sync that this node started has completed, since its start or the departure of its peers.
     is_synced: bool,
     /// Members whose info was requested recently, oldest first.
     recent_info_requests: VecDeque<(ShortId, Instant)>,
@@ -320,6 +323,8 @@ pub(crate) struct Membership {
     last_gossip: Instant,
     next_sync: Instant,
     next_reconnect: Instant,
+    /// Earliest time at which the departure of a peer starts another search for members.
+    next_search: Instant,
     /// Members with a session, connected or not.
     with_session: BTreeSet<Slot>,
     /// Unknown nodes with which a peer has a session, in the current `reconnect_interval`.
@@ -330,6 +335,8 @@ pub(crate) struct Membership {
     /// Whether the current packet reports this node as suspect, dead or left.
     is_refutation_due: bool,
     has_left: bool,
+    /// Set while this node waits for the acks of its leave message.
+    departure: Option<Departure>,
     /// Highest reported generation of this node's name, while the caller checks whether that generation exists.
     reported_generation: Option<u64>,
     /// Start time of this node in microseconds since 1970, and the matching instant.
@@ -435,11 +442,13 @@ impl Membership {
             last_gossip: now,
             next_sync,
             next_reconnect,
+            next_search: now,
             with_session: BTreeSet::new(),
             introduced: BTreeSet::new(),
             disputed_members: BTreeMap::new(),
             is_refutation_due: false,
             has_left: false,
+            departure: None,
             reported_generation: None,
             outputs: VecDeque::new(),
             counters: MembershipStats::default(),
@@ -456,6 +465,9 @@ impl Membership {
                 if let Some(slot) = self.table.by_name(&peer) {
                     self.on_dial_failed(slot);
                     self.on_relay_unreachable(slot);
+                    if let Some(departure) = &mut self.departure {
+                        departure.on_unreachable(slot);
+                    }
                 }
             }
             Input::PeerActive { peer, at } => {
@@ -519,6 +531,7 @@ impl Membership {
         let optional = [
             self.next_gossip,
             self.probe_deadline(),
+            self.departure.as_ref().map(Departure::due),
             self.suspicions.deadlines.first().map(|(due, _)| *due),
             self.forget_at.first().map(|(due, _)| *due),
             self.exchange.map(|exchange| exchange.deadline),
@@ -667,6 +680,9 @@ impl Membership {
                     self.apply_alive(from, incarnation, None, from, now);
                 }
                 self.on_ack(from, seq, incarnation, now);
+                if let Some(departure) = &mut self.departure {
+                    departure.on_ack(from, seq);
+                }
             }
             SwimFrame::PingReq { seq, target } => self.on_ping_req(from, seq, target, now),
             SwimFrame::Nack { seq } => self.on_nack(from, seq),
@@ -743,7 +759,7 @@ impl Membership {
         }
         self.ack_by_handshake(slot, short, now);
         if self.has_left {
-            return;
+            return self.send_departure(&[slot], now);
         }
         if let Some(old) = record_to_correct {
             self.send(slot, Transport::Stream, PacketPriority::Sync, &[sync::member_info(&old)]);
@@ -765,6 +781,9 @@ impl Membership {
             self.with_session.remove(&slot);
         }
         self.cancel_sync(slot, now);
+        if let Some(departure) = &mut self.departure {
+            departure.on_unreachable(slot);
+        }
         match reason {
             DisconnectKind::Idle | DisconnectKind::Requested => self.redial_for_probe(slot),
             DisconnectKind::Left => {
@@ -858,22 +877,6 @@ impl Membership {
         });
     }
 
-    fn leave(&mut self, now: Instant) {
-        if !std::mem::replace(&mut self.has_left, true) {
-            self.table.update(self.own, |record| record.state = MemberState::Left);
-            self.emit(self.own, MemberChange::Left);
-            self.queue_update(self.own);
-            let mut peers: Vec<_> = self.peers.iter().map(|peer| peer.slot).collect();
-            for _ in 0..LEAVE_FANOUT.min(peers.len()) {
-                let peer = peers.swap_remove(self.rng.usize(..peers.len()));
-                let left = self.refutable_report(self.own);
-                self.send(peer, Transport::Stream, PacketPriority::Probe, left.as_slice());
-            }
-            self.gossip(now);
-        }
-        self.outputs.push_back(Output::LeaveSent);
-    }
-
     /// Handles the result that no other node runs under this name: raises the generation above all that peers remember.
     fn on_not_superseded(&mut self, now: Instant) {
         let Some(reported_generation) = self.reported_generation.take() else { return };
@@ -919,9 +922,6 @@ const MAX_FORGOTTEN_DEAD: usize = 256;
 
 /// Maximum number of dials to forgotten members per interval. Most of them may never return.
 const MAX_FORGOTTEN_DIALS: usize = 8;
-
-/// Number of peers that receive the leave message on a stream. Gossip informs the others.
-const LEAVE_FANOUT: usize = 8;
 
 #[cfg(test)]
 mod tests;

@@ -266,6 +266,7 @@ impl Membership {
     /// Sends the collected requests and schedules gossip. Runs after each input and timeout.
     pub(super) fn flush(&mut self, now: Instant) {
         self.send_info_requests();
+        self.continue_departure(now);
         if self.next_gossip.is_none() && !self.updates.is_empty() {
             let within = self.params.gossip_interval.mul_f64(self.rng.f64());
             self.gossip_soon(now, within);

@@ -251,6 +251,9 @@ impl Membership {
             }
         }
         self.declare_left(slot, incarnation, now);
+        if from == slot {
+            self.on_peer_left(now);
+        }
     }
 
     /// Declares that a dead member has left, or repeats the update about a departure.

@@ -2,6 +2,7 @@
 
 mod connections;
 mod hostile;
+mod leave;
 mod ports;
 mod probes;
 mod properties;
