@@ -19,6 +19,7 @@ pub(crate) mod relayed;
 mod resets;
 #[cfg(test)]
 pub(crate) mod rogue;
+mod round_trips;
 mod route;
 mod schedule;
 mod send_window;
@@ -56,6 +57,7 @@ use self::ports::{PortChecker, Reports};
 use self::relayed::RelayedSocket;
 use self::relayed::detour::DetourSocket;
 use self::resets::ResetKeys;
+use self::round_trips::RoundTrips;
 use self::route::Route;
 use self::tls::Tls;
 use crate::clock::generation_now;
@@ -309,6 +311,7 @@ pub(crate) struct Endpoint {
     network: Network,
     resolver: Resolver,
     mtus: KnownMtus,
+    round_trips: Arc<RoundTrips>,
     config: Arc<Config>,
     identity: Arc<OnceLock<Tls>>,
     /// Server configuration that replaces the identity in tests.
@@ -367,6 +370,7 @@ impl Endpoint {
             released,
             resolver: Resolver::new(network.clone()),
             mtus: KnownMtus::default(),
+            round_trips: Arc::default(),
             network,
             config: Arc::new(config.clone()),
             identity,
@@ -391,6 +395,10 @@ impl Endpoint {
             .incoming_buffer_size_total(config.admission.total_incoming_buffer_size as u64);
         self.quinn.set_server_config(Some(server.clone()));
         self.relayed.set_server_config(Some(server));
+    }
+
+    pub(crate) fn round_trips(&self) -> &RoundTrips {
+        &self.round_trips
     }
 
     pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -557,12 +565,12 @@ impl Endpoint {
                 Route { mtu, .. } => (path, self.mtus.search(peer.ip(), limit, mtu)),
             },
         };
-        path.settings(&self.config, search)
+        path.settings(&self.config, search, self.round_trips.estimate(peer))
     }
 
     /// Returns the settings for a connection on an unknown path.
     fn default_settings(&self) -> Arc<quinn::TransportConfig> {
-        PathKind::Direct.settings(&self.config, MtuSearch::ethernet(self.config.quic.max_mtu, None)).0
+        PathKind::Direct.settings(&self.config, MtuSearch::ethernet(self.config.quic.max_mtu, None), None).0
     }
 
     /// Returns the next incoming handshake, or `None` once the endpoint is closed.

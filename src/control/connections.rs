@@ -41,7 +41,7 @@ impl NodeTask {
                 self.connection_established(connection, established);
             }
             ConnectionCommand::SetupFailed { connection, failure } => self.setup_failed(connection, failure),
-            ConnectionCommand::Stopping { connection } => self.handle_session(sessions::Input::Stopping { connection }),
+            ConnectionCommand::Stopping { connection } => self.connection_stopping(connection),
             ConnectionCommand::Closed { connection, end } => self.connection_closed(connection, &end),
             ConnectionCommand::Unrecognized { addresses } => self.check_restarts(&addresses),
             ConnectionCommand::Checked { check, alive } => {
@@ -167,6 +167,16 @@ impl NodeTask {
             let own = self.shared.id();
             self.check_superseded(NodeId::new(own.name().clone(), live));
         }
+    }
+
+    fn connection_stopping(&mut self, connection: ConnectionId) {
+        if let Some(driver) = self.entries.get(&connection).and_then(|entry| entry.driver.as_ref())
+            && driver.stop_code().keeps_session()
+            && let Some(endpoint) = self.shared.endpoint()
+        {
+            endpoint.round_trips().record(&driver.session.peer, driver.connection.address(), driver.path().rtt);
+        }
+        self.handle_session(sessions::Input::Stopping { connection });
     }
 
     pub(super) fn connection_closed(&mut self, connection: ConnectionId, end: &CloseReason) {

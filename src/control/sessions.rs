@@ -219,6 +219,9 @@ impl NodeTask {
         }
         self.shared.event_log.session_ended(peer, ended.is_hidden, reason);
         self.handle_nat(nat::Input::Disconnected { peer: peer.name().clone() });
+        if let Some(endpoint) = self.shared.endpoint() {
+            endpoint.round_trips().forget(&ended.peer);
+        }
         self.shared.sessions.remove(&ended);
         self.shared.end_session(&ended);
         self.shared.pending_replies.session_ended(&ended.peer, session);

@@ -853,12 +853,15 @@ impl Sessions {
     }
 
     /// Starts the backoff. A dial that failed only because the session counts or the generation had changed is repeated
-    /// at once.
+    /// at once. So is one whose HELLO exchange was too slow, if a session depends on it: the peer is reachable.
     fn on_dial_failed(&mut self, name: &NodeName, connection: ConnectionId, code: Option<CloseCode>, now: Instant) {
         let Limits { min_backoff, max_backoff, .. } = self.limits;
         let jitter = 0.5 + self.rng.f64() / 2.0;
         let record = self.record_mut(name);
-        if code == Some(CloseCode::STALE_SESSION) && record.failures == 0 {
+        let is_needed = record.is_dial_requested && record.session.as_ref().is_some_and(|session| session.is_up);
+        let is_transient =
+            code == Some(CloseCode::STALE_SESSION) || is_needed && code == Some(CloseCode::HELLO_TIMEOUT);
+        if is_transient && record.failures == 0 {
             if record.is_dial_requested {
                 record.failures = 1;
                 self.connect(name.clone(), true, now);

@@ -34,11 +34,17 @@ pub(super) enum PathKind {
 }
 
 impl PathKind {
-    /// Returns the settings for one connection, and the state of its congestion control.
+    /// Returns the settings for one connection, and the state of its congestion control. `rtt` is an estimate from
+    /// an earlier connection.
     ///
     /// They differ from quinn's defaults to limit the resources that unauthenticated peers and large numbers of
     /// connections can use.
-    pub(super) fn settings(self, config: &Config, search: MtuSearch) -> (Arc<TransportConfig>, Arc<Congestion>) {
+    pub(super) fn settings(
+        self,
+        config: &Config,
+        search: MtuSearch,
+        rtt: Option<Duration>,
+    ) -> (Arc<TransportConfig>, Arc<Congestion>) {
         let algorithm = match self {
             Self::Local => Algorithm::Local,
             _ => Algorithm::Remote(config.quic.congestion_control),
@@ -61,6 +67,9 @@ impl PathKind {
             .allow_spin(false)
             .congestion_controller_factory(congestion.clone())
             .mtu_discovery_config(Some(search.discovery));
+        if let Some(rtt) = rtt {
+            transport.initial_rtt(rtt);
+        }
         if self != Self::Local {
             transport.packet_threshold(REORDERED_PACKETS).time_threshold(REORDERED_ROUND_TRIPS);
         }

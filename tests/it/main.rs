@@ -16,6 +16,7 @@ mod failover;
 mod faults;
 mod groups;
 mod guide;
+mod idle_close;
 mod inspect;
 mod joining;
 mod large;

@@ -93,6 +93,19 @@ fn backoff_grows_with_failed_dials_up_to_its_maximum() {
 }
 
 #[test]
+fn idle_session_survives_one_slow_hello_exchange() {
+    let mut side = side("a@h");
+    let connection = side.up("b@h", 7);
+    side.handle(Input::Closed { connection, code: Some(CloseCode::IDLE) });
+    let mut outputs = side.connect("b@h");
+    for _ in 0..2 {
+        let [Output::Dial { connection, .. }] = outputs[..] else { panic!("{outputs:?}") };
+        outputs = side.handle(Input::Closed { connection, code: Some(CloseCode::HELLO_TIMEOUT) });
+    }
+    assert!(matches!(outputs[..], [Output::DialFailed { .. }, Output::SessionEnded { .. }]), "{outputs:?}");
+}
+
+#[test]
 fn urgent_connect_request_skips_the_backoff() {
     let mut side = side("a@h");
     side.connect("b@h");
