@@ -110,6 +110,7 @@ impl NodeTask {
     ) {
         let accepting = self.tasks.spawn(accept(self.shared.clone()));
         self.tasks.spawn(trust::recheck_periodically(self.shared.clone()));
+        let mut stop_by = None;
         let mut deadline = None;
         self.drain_outputs();
         loop {
@@ -130,10 +131,10 @@ impl NodeTask {
                 }
                 Some(command) = commands.recv() => {
                     if let Command::Stop { by } = &command
-                        && deadline.is_none()
+                        && stop_by.is_none()
                     {
                         tracing::info!(target: target::NODE, "node stopping");
-                        deadline = Some(Self::connections_deadline(*by));
+                        stop_by = Some(*by);
                         accepting.abort();
                     }
                     if matches!(command, Command::Connection(ConnectionCommand::Closed { .. })) {
@@ -147,6 +148,7 @@ impl NodeTask {
                 Some(_) = self.tasks.join_next() => {}
             }
             self.drain_outputs();
+            self.finish_leave_if_settled();
             self.notify_replaced();
             let protocol_stats = ProtocolStats {
                 membership: *self.node.membership().counters(),
@@ -162,7 +164,10 @@ impl NodeTask {
             }
             #[cfg(test)]
             self.count_resources();
-            if deadline.is_some() && self.leaving.is_announced() && self.entries.is_empty() {
+            if deadline.is_none() && self.leaving.is_announced() {
+                deadline = stop_by.map(Self::connections_deadline);
+            }
+            if deadline.is_some() && self.entries.is_empty() {
                 break;
             }
         }
@@ -182,7 +187,7 @@ impl NodeTask {
         self.shared.members.set_score(self.node.membership().score());
         self.shared.names.set_status(self.node.registry_status());
         if self.leaving.deadline().is_some_and(|due| due <= now) {
-            self.on_leave_sent();
+            self.finish_leave();
         }
     }
 

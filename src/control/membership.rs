@@ -77,6 +77,7 @@ impl NodeTask {
             | MemberChange::Updated(member) => {
                 self.shared.remember_addresses(member.id.name(), &member.addresses);
             }
+            MemberChange::Left(member) => self.on_member_left(&member.id),
             _ => {}
         }
         self.shared.event_log.member_changed(&event);
@@ -116,7 +117,7 @@ impl NodeTask {
             tracing::error!(target: target::NODE, %by, "superseded by a newer generation; node stops");
             shared.events.publish(SessionChange::Superseded(by));
             let by = shared.shutdown_deadline();
-            shared.drain(by).await;
+            shared.drain(async {}, by).await;
             shared.command(Command::Stop { by });
         });
     }

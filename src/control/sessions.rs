@@ -248,6 +248,17 @@ impl NodeTask {
         }
     }
 
+    /// Ends the session of a member that has left without a connection to this node, and fails the callers that wait
+    /// for one. Their dial would get no response until its timeout.
+    pub(super) fn on_member_left(&mut self, member: &NodeId) {
+        let session = self.shared.session(member.name());
+        if session.is_some_and(|session| self.entries_of(session.id).next().is_some()) {
+            return;
+        }
+        self.complete_connects(member.name(), &Err(ConnectError::PeerShuttingDown));
+        self.handle_session(sessions::Input::GenerationEnded { node: member.clone(), reason: DisconnectReason::Left });
+    }
+
     pub(super) fn complete_connects(&mut self, peer: &NodeName, outcome: &Result<Arc<Session>, ConnectError>) {
         for waiter in self.connecting.take(peer) {
             let _ = waiter.done.send(outcome.clone());

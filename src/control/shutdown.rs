@@ -9,13 +9,13 @@
 //! 4. New calls to methods, and calls of other nodes to actors, are rejected with
 //!    [`CallError::ShuttingDown`](crate::error::CallError::ShuttingDown). Messages are still accepted.
 //! 5. The node waits until the deadline: for running handlers, and then for actors to handle the messages that have
-//!    arrived. They may call other nodes.
+//!    arrived. They may call other nodes. The deadline moves if steps 1 and 2 have left them too little time.
 //! 6. The node notifies the other members that it leaves, so that they do not declare it dead.
 //! 7. Unread calls to mailboxes are rejected. Connections close gracefully: accepted messages are written, until the
 //!    deadline.
 //! 8. Mailboxes, subscriptions and pending operations end, and the socket is closed.
 //!
-//! Steps 2 to 5 are [`Shared::drain`]; the node task does steps 6 to 8 when it receives [`Command::Stop`].
+//! Steps 1 to 5 are [`Shared::drain`]; the node task does steps 6 to 8 when it receives [`Command::Stop`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
-use super::NodeTask;
+use super::{ConnectionEntry, NodeTask};
 use crate::clock::now;
 use crate::event_log::target;
 use crate::proto::node::services::Input;
@@ -50,6 +50,8 @@ enum LeaveState {
     Member,
     /// The other members are being notified, until this deadline at the latest.
     Notifying(Instant),
+    /// Running handshakes may finish, until the same deadline.
+    Settling(Instant),
     /// The connections are being closed.
     Notified,
 }
@@ -67,7 +69,7 @@ impl LeaveProgress {
     /// Returns the time until which the members may be notified.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self.state {
-            LeaveState::Notifying(deadline) => Some(deadline),
+            LeaveState::Notifying(deadline) | LeaveState::Settling(deadline) => Some(deadline),
             LeaveState::Member | LeaveState::Notified => None,
         }
     }
@@ -77,21 +79,30 @@ impl LeaveProgress {
 const MIN_FLUSH_TIME: Duration = Duration::from_secs(1);
 
 impl Shared {
-    /// Rejects new work and waits for running handlers and actors until the deadline. Returns the number that still run.
+    /// Runs the hooks, rejects new work and waits for running handlers and actors. Returns the number that still run.
     /// Actors continue to accept calls.
     ///
     /// Dropping this future only stops the wait.
-    pub(crate) async fn drain(self: &Arc<Self>, deadline: Instant) -> usize {
-        self.drain_for(deadline, false).await
+    pub(crate) async fn drain(self: &Arc<Self>, hooks: impl Future<Output = ()>, deadline: Instant) -> usize {
+        self.drain_for(hooks, deadline, false).await
     }
 
-    async fn drain_for(self: &Arc<Self>, deadline: Instant, is_shutdown: bool) -> usize {
+    async fn drain_for(
+        self: &Arc<Self>,
+        hooks: impl Future<Output = ()>,
+        deadline: Instant,
+        is_shutdown: bool,
+    ) -> usize {
+        let handler_time = deadline.saturating_duration_since(now()).min(self.config.shutdown_timeout);
+        hooks.await;
         if self.has_stopped() {
             return self.methods.load().0;
         }
         self.resign_all().await;
         self.query(|done| ServiceCommand::Withdraw { done }).await;
         self.begin_stop();
+        // The node has accepted calls until now, so slow hooks and leaders must not take the time of their handlers.
+        let deadline = deadline.max(now() + handler_time);
         if is_shutdown {
             self.mailboxes.actors.reject_calls();
         }
@@ -150,8 +161,7 @@ impl Shared {
             }
         }
         let stop = StopOnDrop(self, deadline);
-        hooks.await;
-        self.drain_for(deadline, true).await;
+        self.drain_for(hooks, deadline, true).await;
         drop(stop);
         self.stopped().await;
     }
@@ -166,7 +176,7 @@ impl NodeTask {
     /// Leaves the cluster, and notifies the caller afterwards.
     pub(super) fn leave(&mut self, done: oneshot::Sender<()>) {
         self.leaving.waiting.push(done);
-        if self.leaving.is_announced() { self.on_leave_sent() } else { self.send_leave() }
+        if self.leaving.is_announced() { self.finish_leave() } else { self.send_leave() }
     }
 
     /// Notifies the other members that this node leaves, unless this was done before.
@@ -182,8 +192,26 @@ impl NodeTask {
         }
     }
 
-    /// Starts the graceful close of all connections, which still write their queued data.
     pub(super) fn on_leave_sent(&mut self) {
+        if let LeaveState::Notifying(deadline) = self.leaving.state {
+            self.leaving.state = LeaveState::Settling(deadline);
+        }
+    }
+
+    /// Finishes the leave as soon as no session has a handshake or a second connection. A peer may have sent calls on
+    /// them, and only the graceful close of a single connection tells it that they were not executed.
+    pub(super) fn finish_leave_if_settled(&mut self) {
+        let is_settled = |entry: &ConnectionEntry| {
+            !entry.is_handshaking() && entry.session.is_none_or(|session| self.entries_of(session).count() == 1)
+        };
+        if matches!(self.leaving.state, LeaveState::Settling(_)) && self.entries.values().all(is_settled) {
+            self.finish_leave();
+            self.drain_outputs();
+        }
+    }
+
+    /// Starts the graceful close of all connections, which still write their queued data.
+    pub(super) fn finish_leave(&mut self) {
         if !self.leaving.is_announced() {
             self.leaving.state = LeaveState::Notified;
             self.sessions.values().for_each(|session| session.close_mailbox_calls());

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use distribute::error::RegistryError;
 use distribute::manage::ManagementClient;
-use distribute::{Bytes, Config, Name, Node};
+use distribute::{Bytes, Config, Method, Name, Node};
 use kit::log::Log;
 use kit::{World, millis, secs, within};
 use tokio::sync::oneshot;
@@ -124,4 +124,22 @@ async fn hook_keeps_its_node_only_if_it_captures_a_handle() {
     b.shutdown().await;
     drop(b);
     assert!(weak.upgrade().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn hook_that_hangs_takes_no_time_from_running_calls() {
+    const WORK: Method<u64, ()> = Method::new("work");
+    // Timeout of the shutdown, end of the hook, and the time that handlers have after it, in milliseconds.
+    for (limit, hook, rest) in [(5000, 5000, 5000), (1000, 1000, 1000), (7000, 5000, 5000), (20_000, 5000, 15_000)] {
+        let (_world, a, b) = two_nodes(3246).await;
+        b.handle(WORK, |time| sleep(millis(time))).unwrap();
+        b.before_drain(|_| std::future::pending()).unwrap();
+        let call = async |time| {
+            sleep(millis(hook - 100)).await;
+            a.call(b.name(), WORK, time).timeout(secs(60)).await
+        };
+        let ((), in_time, late) = tokio::join!(b.shutdown().timeout(millis(limit)), call(rest), call(rest + 500));
+        assert_eq!(in_time, Ok(()), "{limit} ms");
+        assert!(late.is_err(), "{limit} ms");
+    }
 }

@@ -3,22 +3,22 @@
 use std::time::Duration;
 
 use distribute::sim::{Conditions, Nat};
-use distribute::{Group, Mailbox, Name, Node};
+use distribute::{Group, Mailbox, Method, Name, Node};
 use kit::seeds::seeds;
 use kit::{World, ip, millis, secs};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 const SIZE: u8 = 48;
-const ALL: Group<u64> = Group::new("all");
+const ALL: Group<()> = Group::new("all");
 
 struct Cluster {
     world: World,
     /// Each node with its host and a mailbox that has a name and is in the group.
-    members: Vec<(u8, Node, Mailbox<u64>)>,
+    members: Vec<(u8, Node, Mailbox<()>)>,
 }
 
-fn name(text: impl std::fmt::Display) -> Name<u64> {
+fn name(text: impl std::fmt::Display) -> Name<()> {
     Name::parse(format!("name/{text}")).unwrap()
 }
 
@@ -30,8 +30,12 @@ impl Cluster {
     /// Starts all nodes together. With `has_nats`, each fourth one is behind a NAT.
     async fn start(seed: u64, has_nats: bool) -> Self {
         let world = World::new(seed);
-        world.network.set_conditions(Conditions::default().latency(millis(1)));
         world.network.report_closed_ports();
+        Self::start_in(world, has_nats).await
+    }
+
+    async fn start_in(world: World, has_nats: bool) -> Self {
+        world.network.set_conditions(Conditions::default().latency(millis(1)));
         let (mut starts, mut first) = (JoinSet::new(), None);
         for host in 1..=SIZE {
             let builder = if has_nats && host % 4 == 0 {
@@ -180,4 +184,101 @@ async fn members_behind_nats_receive_all_changes_and_are_probed() {
     assert!(cluster.nodes().all(|node| node.stats().membership.suspicions == 0));
     cluster.crash(39, false);
     cluster.within(secs(14), |node| cluster.is_complete(node)).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "takes long; `.ci/searches` runs it"]
+async fn nodes_find_each_other_in_a_scope_without_arbiters() {
+    for seed in seeds(5..6) {
+        let world = World::new(seed);
+        world.network.set_conditions(Conditions::default().latency(millis(1)));
+        let mut nodes = kit::start_cluster((1..=30).map(|host| world.builder("n", host))).await;
+        let first = nodes[0].name().clone();
+        let arbiter = world.builder("n", 31).scope("abandoned").join(&first).start().await.unwrap();
+        let scopes = [("a", 2), ("b", 2), ("c", 2), ("abandoned", 4), ("nat clients", 2), ("nat", 4)];
+        let mut members = Vec::new();
+        for (scope, size) in scopes {
+            for _ in 0..size {
+                let host = 32 + members.len() as u8;
+                let builder = if scope.starts_with("nat") {
+                    let private = world.network.nat(ip(host), Nat::easy()).host([192, 168, 1, host]);
+                    world.builder_on(&private, "n").outbound_only()
+                } else {
+                    world.builder("n", host)
+                };
+                let builder = if scope == "nat" { builder } else { builder.client() };
+                let node = builder.scope(scope).join(&first).start().await.unwrap();
+                members.push((scope, size, node.groups().in_scope(scope).unwrap(), node.mailbox::<()>()));
+                nodes.push(node);
+            }
+        }
+        // The second round follows the close of all idle connections.
+        for (group, pause) in [(ALL, secs(0)), (Group::new("later"), secs(150))] {
+            sleep(pause).await;
+            for (_, _, groups, mailbox) in &members {
+                groups.join(group.clone(), mailbox).unwrap();
+            }
+            let start = Instant::now();
+            for (scope, size, groups, _) in &members {
+                kit::until(scope, || groups.count(group.clone()) == *size).await;
+                assert!(start.elapsed() < secs(10), "seed {seed}, {scope}: {:?}", start.elapsed());
+            }
+            arbiter.shutdown().await;
+        }
+    }
+}
+
+/// Shuts all but `staying` nodes down within `period`, while the others call their group.
+async fn shut_down_together(seed: u64, staying: usize, period: Duration, has_nats: bool) {
+    const ECHO: Method<u64, u64> = Method::new("echo");
+    let case = format!("seed {seed}, {staying} stay, {period:?}, NATs: {has_nats}");
+    let mut cluster = Cluster::start_in(World::new(seed), has_nats).await;
+    for node in cluster.nodes() {
+        node.handle(ECHO, |n| async move { n }).unwrap();
+    }
+    // Only the connections to neighbours remain.
+    sleep(secs(70)).await;
+    let mut rng = fastrand::Rng::with_seed(seed);
+    rng.shuffle(&mut cluster.members);
+    let mut shutdowns = JoinSet::new();
+    for (_, node, mailbox) in cluster.members.split_off(staying) {
+        let delay = period.mul_f64(rng.f64());
+        shutdowns.spawn(async move {
+            sleep(delay).await;
+            node.shutdown().await;
+            drop(mailbox);
+        });
+    }
+    let mut calls = JoinSet::new();
+    for round in 0..30 {
+        for node in cluster.nodes().cloned() {
+            calls.spawn(async move {
+                sleep(millis(5 * round * round)).await;
+                let start = Instant::now();
+                let result = node.call(ALL, ECHO, round).await;
+                (start.elapsed(), round, result.err())
+            });
+        }
+    }
+    let start = Instant::now();
+    kit::until(&case, || cluster.nodes().all(|node| cluster.is_complete(node))).await;
+    let took = start.elapsed();
+    let calls = calls.join_all().await;
+    let slowest = calls.iter().map(|(time, ..)| *time).max().unwrap();
+    let failed: Vec<_> = calls.iter().filter(|(.., error)| error.is_some()).collect();
+    let deaths: u64 = cluster.nodes().map(|node| node.stats().membership.deaths).sum();
+    let outcome = format!("{case}: {deaths} deaths, known after {took:?}, slowest call {slowest:?}, errors {failed:?}");
+    kit::print_measurement(&outcome);
+    assert!(deaths == 0 && failed.is_empty(), "{outcome}");
+    assert!(took < period + secs(1) && slowest < secs(1), "{outcome}");
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "takes long; `.ci/searches` runs it"]
+async fn members_that_shut_down_together_are_not_declared_dead() {
+    let cases = [(6, 0, false), (6, 100, false), (8, 0, true), (14, 0, false), (6, 2000, false), (8, 100, true)];
+    for seed in seeds(0..6) {
+        let (staying, period, has_nats) = cases[seed as usize % cases.len()];
+        shut_down_together(seed, staying, millis(period), has_nats).await;
+    }
 }

@@ -139,8 +139,10 @@ impl Node {
     /// 7. Give peers time to read accepted messages. Messages without a connection are dropped.
     /// 8. Close the connections and the socket.
     ///
-    /// Hooks, handlers and connections together take at most the timeout, by default
-    /// [`Config::shutdown_timeout`](crate::Config::shutdown_timeout). Three steps can add up to one second each:
+    /// Hooks, handlers and connections share the timeout, by default
+    /// [`Config::shutdown_timeout`](crate::Config::shutdown_timeout). The node accepts calls until step 4, so step 5
+    /// always gets `shutdown_timeout`, or the whole timeout if that is shorter. With the defaults, a hook and a handler
+    /// that both hang take 10 s. Three steps can add up to one second each:
     /// closing connections if the handlers used all the time, leaving the cluster, and sending the last packets.
     ///
     /// An actor can await this method. The node then waits neither for that actor, nor for other actors that wait for
@@ -183,7 +185,7 @@ impl Node {
     /// Runs the first part of a [`shutdown`](Self::shutdown): runs the hooks, resigns leaderships, withdraws names and
     /// group memberships, rejects registrations and new calls to methods, and waits for running handlers and for actors.
     /// Returns the number of handlers and actors that are still busy, which is 0 if all ended in time. The default
-    /// timeout is [`Config::shutdown_timeout`](crate::Config::shutdown_timeout).
+    /// timeout is [`Config::shutdown_timeout`](crate::Config::shutdown_timeout). It applies as in `shutdown`.
     ///
     /// The node remains a member and keeps its connections. Its mailboxes and actors accept messages and calls to their
     /// addresses. Draining cannot be undone; the node can only be shut down afterwards. Use it if your process has work
@@ -213,8 +215,7 @@ impl Node {
         Operation::new(self.guard.shared.config.shutdown_timeout, move |timeout| async move {
             let (Guard { shared, hooks, .. }, deadline) = (&*node.guard, now() + timeout);
             let _exempt = shared.mailboxes.exempt_own_actor();
-            hooks.run(shared, deadline).await;
-            shared.drain(deadline).await
+            shared.drain(hooks.run(shared, deadline), deadline).await
         })
     }
 
@@ -225,10 +226,10 @@ impl Node {
     /// calls. The hook runs once, in its own task. Several hooks run concurrently. They do not run if the last `Node` is
     /// dropped without a shutdown.
     ///
-    /// The time of the hook counts towards the timeout of the operation. At that timeout, and at the latest after
-    /// [`Config::shutdown_timeout`](crate::Config::shutdown_timeout), the hook is cancelled. A cancellation or a panic
-    /// is logged, and the drain continues. A `shutdown` or `drain` in the hook's own task continues without waiting for
-    /// hooks.
+    /// The hook is cancelled at the timeout of the operation, and at the latest after
+    /// [`Config::shutdown_timeout`](crate::Config::shutdown_timeout). Running handlers then get the same time again. A
+    /// cancellation or a panic is logged, and the drain continues. A `shutdown` or `drain` in the hook's own task
+    /// continues without waiting for hooks.
     ///
     /// The hook receives the node as its argument. A hook that captures a `Node` keeps the node running until the
     /// shutdown.
