@@ -480,7 +480,7 @@ pub mod sim {
 /// is a service for callers.
 #[cfg(feature = "tower")]
 pub mod tower {
-    pub use crate::api::rpc::tower::{HandlerService, MethodClient, PermissionDenied, ServedCall};
+    pub use crate::api::rpc::server::tower::{HandlerService, MethodClient, PermissionDenied, ServedCall};
 }
 
 /// Generates a client and a server for a trait.
@@ -612,8 +612,8 @@ pub mod __private {
     pub use crate::api::message::coder::{Coder, Fallback, Probe, Sendable};
     pub use crate::api::message::standard::combined_version;
     pub use crate::api::message::types::{holes, marker_tag};
-    pub use crate::api::rpc::actor_client::ActorClient;
-    pub use crate::api::rpc::service::{Client, Methods};
+    pub use crate::api::rpc::client::actor_client::ActorClient;
+    pub use crate::api::rpc::server::service::{Client, Methods};
     pub use crate::api::rpc::{
         ActorDestination, BidiStreamingCall, Call, ClientStreamingCall, Destination, MailboxCall, RequestStream,
         Service, StreamingCall,

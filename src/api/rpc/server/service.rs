@@ -5,16 +5,16 @@ use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::sync::Arc;
 
-use super::destination::Route;
 use super::handler::{register, unary};
-use super::method::Coders;
 use super::stream_handler::{bidi_streaming, client_streaming, streaming};
-use super::{
+use crate::api::message::coder::Coder;
+use crate::api::node::handle::Node;
+use crate::api::rpc::destination::Route;
+use crate::api::rpc::method::Coders;
+use crate::api::rpc::{
     BidiStreamingCall, Call, CallParts, ClientStreamingCall, Destination, Method, RequestStream, ServiceHandle,
     StreamSender, StreamingCall,
 };
-use crate::api::message::coder::Coder;
-use crate::api::node::handle::Node;
 use crate::error::RegistryError;
 use crate::names::{Group, Name};
 use crate::shared::Shared;

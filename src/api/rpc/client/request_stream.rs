@@ -11,12 +11,12 @@ use futures_core::Stream;
 use tokio::task::coop::cooperative;
 use tokio::time::{Instant, timeout_at};
 
-use super::destination::Route;
 use super::responses::{Callee, Requests};
-use super::{CallParts, Destination, Method, RequestStream, ResponseStream, StreamingCall};
 use crate::api::message::coder::Coder;
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
+use crate::api::rpc::destination::Route;
+use crate::api::rpc::{CallParts, Destination, Method, RequestStream, ResponseStream, StreamingCall};
 use crate::error::{CallError, SendError};
 use crate::session::calls::EncodedValue;
 use crate::session::calls::items::{CallEnd, CallKind};
@@ -75,7 +75,7 @@ macro_rules! builder {
         }
 
         impl<Q, I, R> $name<Q, I, R> {
-            pub(super) fn new(parts: CallParts<Q, R>, to: Route, items: Coder<I>) -> Self {
+            pub(in crate::api::rpc) fn new(parts: CallParts<Q, R>, to: Route, items: Coder<I>) -> Self {
                 Self { call: StreamingCall::new(parts, to).idle_timeout(None), items }
             }
 
@@ -146,13 +146,13 @@ builder! {
 /// response is [`CallError::StreamInterrupted`]. So the handler never takes a part of the requests for all of them.
 #[must_use = "dropping the sender cancels the call"]
 pub struct RequestSender<I> {
-    pub(super) shared: Arc<Shared>,
-    pub(super) writer: ItemWriter,
+    pub(in crate::api::rpc) shared: Arc<Shared>,
+    pub(in crate::api::rpc) writer: ItemWriter,
     responses: ItemReader,
     callee: Callee,
     coder: Coder<I>,
-    pub(super) deadline: Instant,
-    pub(super) total_timeout: Duration,
+    pub(in crate::api::rpc) deadline: Instant,
+    pub(in crate::api::rpc) total_timeout: Duration,
     /// Error of the last request, if it was not sent.
     failure: Option<SendError>,
     is_finished: bool,
@@ -163,7 +163,7 @@ impl<I> RequestSender<I> {
         Self { shared, writer, responses, callee, coder, deadline, total_timeout, failure: None, is_finished: false }
     }
 
-    pub(super) fn max_size(&self) -> usize {
+    pub(in crate::api::rpc) fn max_size(&self) -> usize {
         match &self.callee {
             Callee::Local(_) => self.shared.config.max_message_size,
             Callee::Peer { session, .. } => session.max_message,

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use super::destination::Target;
 use super::outcome::{Failure, unsent};
-use super::{CallOptions, within_call};
+use crate::api::rpc::destination::Target;
+use crate::api::rpc::{CallOptions, within_call};
 use crate::error::{CallError, SendError};
 use crate::id::NodeId;
 use crate::session::Session;

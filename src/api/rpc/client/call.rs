@@ -5,12 +5,12 @@ use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::time::Duration;
 
-use super::CallParts;
-use super::destination::Route;
-use super::method::Coders;
 use super::outcome::Response;
 use super::unary::RawCall;
 use crate::api::retry::Retry;
+use crate::api::rpc::CallParts;
+use crate::api::rpc::destination::Route;
+use crate::api::rpc::method::Coders;
 use crate::error::{CallError, CodecError, SendError};
 use crate::session::calls::EncodedValue;
 use crate::trace::TraceContext;
@@ -51,7 +51,7 @@ pub struct Call<Q, R> {
 }
 
 impl<Q, R> Call<Q, R> {
-    pub(super) fn new(parts: CallParts<Q, R>, to: Route) -> Self {
+    pub(in crate::api::rpc) fn new(parts: CallParts<Q, R>, to: Route) -> Self {
         Self { parts, to, retry: None }
     }
 

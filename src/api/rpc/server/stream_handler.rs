@@ -11,12 +11,12 @@ use tokio::task::coop::poll_proceed;
 
 use super::context::{CallScope, EndGuard};
 use super::handler::{decode_request, encoded, end, register, span, unencodable};
-use super::method::Coders;
-use super::{Method, ServiceHandle};
 use crate::api::message::coder::Coder;
 use crate::api::message::reading::check_items;
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
+use crate::api::rpc::method::Coders;
+use crate::api::rpc::{Method, ServiceHandle};
 use crate::error::{RegistryError, RequestStreamError, SendError};
 use crate::proto::calls::LargeItem;
 use crate::session::calls::items::{CallEnd, CallKind};
@@ -389,23 +389,23 @@ impl<R> StreamSender<R> {
     }
 
     /// Returns `None` for a cast, whose responses are discarded.
-    pub(super) fn writer(&self) -> Option<&ItemWriter> {
+    pub(in crate::api::rpc) fn writer(&self) -> Option<&ItemWriter> {
         self.call.0.reply.responses()
     }
 
-    pub(super) fn shared(&self) -> &Arc<Shared> {
+    pub(in crate::api::rpc) fn shared(&self) -> &Arc<Shared> {
         self.call.0.reply.shared()
     }
 
-    pub(super) fn max_size(&self) -> usize {
+    pub(in crate::api::rpc) fn max_size(&self) -> usize {
         self.call.0.reply.max_size()
     }
 
-    pub(super) fn open_writer(&self) {
+    pub(in crate::api::rpc) fn open_writer(&self) {
         lock(&self.call.0.faults).has_open_writer = true;
     }
 
-    pub(super) fn close_writer(&self) {
+    pub(in crate::api::rpc) fn close_writer(&self) {
         let mut faults = lock(&self.call.0.faults);
         faults.has_open_writer = false;
         let is_complete = faults.interruption.is_none() && faults.last_response.is_none();

@@ -5,8 +5,8 @@ use std::sync::Mutex;
 
 use tokio::time::Instant;
 
-use super::destination::Route;
 use crate::api::groups::Groups;
+use crate::api::rpc::destination::Route;
 use crate::id::{MailboxId, NodeId};
 use crate::proto::balance::{Balancer, MethodKey};
 use crate::shared::Shared;

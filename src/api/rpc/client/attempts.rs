@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 use super::callees::Callees;
-use super::destination::{Route, Target};
 use super::outcome::{Failure, unsent};
 use super::retries::{RetryReason, combine};
+use crate::api::rpc::destination::{Route, Target};
 use crate::error::{CallError, ConnectError, Effect, SendError};
 use crate::proto::balance::budget::Prospect;
 use crate::proto::balance::{Kind, MethodKey, Outcome, Ticket};

@@ -11,12 +11,12 @@ use std::time::Duration;
 use tokio::task::coop::cooperative;
 
 use super::call::encode_request;
-use super::destination::Route;
 use super::outcome::{Response, decode_response};
 use super::read_timer::Pauses;
 use super::responses::{Opening, Requests, Responses};
-use super::{CallOptions, CallParts};
 use crate::api::message::coder::Coder;
+use crate::api::rpc::destination::Route;
+use crate::api::rpc::{CallOptions, CallParts};
 use crate::config::LONGEST;
 use crate::error::CallError;
 use crate::session::calls::items::CallKind;
@@ -45,7 +45,7 @@ pub struct StreamingCall<Q, R> {
 }
 
 impl<Q, R> StreamingCall<Q, R> {
-    pub(super) fn new(parts: CallParts<Q, R>, to: Route) -> Self {
+    pub(in crate::api::rpc) fn new(parts: CallParts<Q, R>, to: Route) -> Self {
         Self { parts, to, total_timeout: LONGEST, idle_timeout: None }
     }
 

@@ -11,10 +11,10 @@ use tokio::task::coop::poll_proceed;
 use tokio::time::{Instant, timeout_at};
 
 use super::attempts::{Plan, run_route};
-use super::destination::{Route, Target};
 use super::outcome::{CallTally, Decoder, Failure, RawFuture, ended, unsent};
 use super::read_timer::{Pauses, ReadTimer};
 use super::send::{Request, Sent, StartedCall, millis_until};
+use crate::api::rpc::destination::{Route, Target};
 use crate::error::{CallError, CodecError};
 use crate::id::NodeId;
 use crate::proto::balance::{Kind, MethodKey};

@@ -12,9 +12,9 @@ use tower_service::Service;
 
 use super::context::{CallScope, EndGuard};
 use super::service::{Client, Serve};
-use super::{Call, CallContext, Destination, Method};
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
+use crate::api::rpc::{Call, CallContext, Destination, Method};
 use crate::error::CallError;
 use crate::session::calls::items::CallKind;
 use crate::shared::methods::{HandlerFuture, HandlerRequest, MethodHandler, Responder, supervise};

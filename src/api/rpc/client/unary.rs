@@ -7,13 +7,13 @@ use bytes::Bytes;
 use tokio::task::coop::cooperative;
 use tokio::time::{Instant, timeout_at};
 
-use super::CallOptions;
 use super::attempts::{Plan, run_route};
-use super::destination::{Route, Target};
 use super::outcome::{CallTally, Decoder, Failure, RawFuture, cast_error, ended, unsent};
 use super::retries::with_retries;
 use super::send::{Request, Sent, StartedCall, millis_until};
 use crate::api::retry::Retry;
+use crate::api::rpc::CallOptions;
+use crate::api::rpc::destination::{Route, Target};
 use crate::error::{CallError, CodecError, ConnectError, SendError};
 use crate::id::NodeId;
 use crate::proto::balance::{Kind, MethodKey};

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use tracing::Span;
 use tracing::field::Empty;
 
-use super::Method;
 use super::context::{CallScope, EndGuard};
-use super::method::Coders;
 use crate::api::message::coder::Coder;
 use crate::api::message::reading::{Refusal, Rules, check_response};
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
+use crate::api::rpc::Method;
+use crate::api::rpc::method::Coders;
 use crate::error::{CodecError, RegistryError};
 use crate::event_log::target;
 use crate::id::NodeId;

@@ -8,13 +8,13 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::task::coop::cooperative;
 
-use super::CallParts;
 use super::call::encode_request;
-use super::destination::Route;
 use super::outcome::Response;
 use super::unary::RawCall;
 use crate::api::collect::collect_timeout;
 use crate::api::message::types::Message;
+use crate::api::rpc::CallParts;
+use crate::api::rpc::destination::Route;
 use crate::error::CallError;
 use crate::trace::TraceContext;
 
@@ -53,7 +53,7 @@ pub struct Multicall<Q, R> {
 }
 
 impl<Q, R> Multicall<Q, R> {
-    pub(super) fn new(parts: CallParts<Q, R>, targets: Vec<Route>) -> Self {
+    pub(in crate::api::rpc) fn new(parts: CallParts<Q, R>, targets: Vec<Route>) -> Self {
         Self { parts, targets }
     }
 

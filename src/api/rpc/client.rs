@@ -1,0 +1,26 @@
+//! The calling side. The public builders only encode and decode, and pass the rest to code without type parameters:
+//!
+//! | builder | its path |
+//! |---|---|
+//! | `call`, `multicall` | `unary` |
+//! | `stream`, `request_stream` | `responses` |
+//! | `mailbox_call` | `pending_call` |
+//!
+//! All three select their callees in `attempts`, and count their results in `outcome`.
+
+pub(crate) mod actor_client;
+mod attempts;
+pub(super) mod call;
+mod callees;
+mod letter;
+pub(super) mod mailbox_call;
+pub(super) mod multicall;
+mod outcome;
+mod pending_call;
+mod read_timer;
+pub(super) mod request_stream;
+mod responses;
+mod retries;
+pub(super) mod send;
+pub(super) mod stream;
+mod unary;
