@@ -114,10 +114,18 @@ spec:
                   name: gateway-first-start
                   key: NEW_VOTER
                   optional: true
+            # Memory that other nodes can fill. The limit of the container must also cover the application.
+            - name: MEMORY_BUDGET_MIB
+              value: "256"
             - name: COOKIE_FILE
               value: /run/secrets/gateway/cookie
             - name: HTTP_ADDRESS
               value: "[::]:8080"
+          resources:
+            requests:
+              memory: 128Mi
+            limits:
+              memory: 1Gi
           ports:
             - name: cluster
               containerPort: 4370

@@ -15,6 +15,7 @@
 //! - `COOKIE_FILE`: file with the cookie. By default, `cluster.cookie` is created in the working directory.
 //! - `SEEDS`: addresses or DNS names of other nodes, separated by commas. Without it, the node starts a cluster.
 //! - `NODES`: number of nodes that start a new cluster together
+//! - `MEMORY_BUDGET_MIB`: memory that other nodes can fill, at least 137. Without it, the defaults of the library apply.
 //! - `VOTERS`: names of the nodes that elect a leader, separated by commas. Without it, there is no election.
 //! - `VOTERS_VERSION`: increase it with each change of `VOTERS`. The default is 1.
 //! - `VOTE_DIR`: directory in which a voter stores its votes
@@ -32,7 +33,7 @@ use std::time::Duration;
 
 use distribute::discovery::Dns;
 use distribute::election::{Election, Lease, Voters};
-use distribute::{Cookie, Node, NodeName};
+use distribute::{Config, Cookie, Node, NodeName};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -96,8 +97,13 @@ async fn start_node() -> Result<(Node, Option<Election>), Box<dyn Error>> {
         None => Cookie::load_or_generate("cluster.cookie")?,
     };
     let name: NodeName = settings::value("NODE_NAME", "shop@127.0.0.1")?;
-    let mut builder =
-        Node::builder(&name).strict_names().cookie(cookie).bootstrap_expect(settings::value("NODES", "1")?);
+    let mut config = Config::default();
+    config.memory_budget = settings::optional::<usize>("MEMORY_BUDGET_MIB")?.map(|mib| mib.saturating_mul(1 << 20));
+    let mut builder = Node::builder(&name)
+        .config(config)
+        .strict_names()
+        .cookie(cookie)
+        .bootstrap_expect(settings::value("NODES", "1")?);
     for seed in settings::list("SEEDS", Dns::new)? {
         builder = builder.discover(seed);
     }

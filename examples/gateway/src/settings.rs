@@ -18,6 +18,10 @@ pub(crate) fn list<T, E: Error>(name: &str, parse: fn(&str) -> Result<T, E>) -> 
     items.map(|item| parse(item).map_err(|error| invalid(name, &error))).collect()
 }
 
+pub(crate) fn optional<T: FromStr<Err: Error>>(name: &str) -> Result<Option<T>, String> {
+    text(name)?.map(|text| text.parse().map_err(|error| invalid(name, &error))).transpose()
+}
+
 pub(crate) fn path(name: &str) -> Result<Option<PathBuf>, String> {
     match text(name) {
         Ok(Some(text)) if text.is_empty() => Err(format!("{name}: the path is empty")),
