@@ -72,3 +72,15 @@ pub(super) async fn pause(driver: &ConnectionDriver, stream: u64) -> Infallible 
     let _overdraft = driver.connection.overdraw();
     std::future::pending().await
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paused_streams_are_bounded() {
+        let paused = PausedStreams::default();
+        let accepted = (0..).take_while(|stream| paused.set(*stream, true).is_ok()).count();
+        assert_eq!(accepted, MAX_PAUSED);
+    }
+}

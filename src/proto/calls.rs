@@ -732,4 +732,37 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn sender_returns_credit_only_if_it_has_sent_less_than_its_first_window() {
+        for (cost, spare, is_returned) in
+            [(999, MIN_RETURNED, true), (1000, MIN_RETURNED, false), (999, MIN_RETURNED - 1, false)]
+        {
+            let mut sender = ItemSender::new(1000);
+            sender.on_notice(Notice::Limit(cost + 1000 + spare));
+            sender.send((cost - ITEM_OVERHEAD) as usize);
+            assert_eq!(sender.take_unused(), is_returned.then_some(Unused::Credit(spare)));
+        }
+    }
+
+    #[test]
+    fn returned_credit_may_arrive_before_or_after_later_items() {
+        for is_overtaken in [false, true] {
+            let mut receiver = ItemReceiver::<(), ()>::new(100_000);
+            let read = |receiver: &mut ItemReceiver<_, _>| {
+                receiver.receive(0, 5000, ()).unwrap();
+                receiver.take(|_, window| window).1
+            };
+            let early = is_overtaken.then(|| read(&mut receiver)).flatten();
+            let (window, notice) = receiver.on_credit_returned(99_000, 1000).unwrap();
+            let notice = early.or(notice).or_else(|| read(&mut receiver));
+            assert_eq!((window, notice), (1000, Some(Notice::Limit(105_000 + ITEM_OVERHEAD))));
+        }
+    }
+
+    #[test]
+    fn sender_cannot_return_more_credit_than_it_has() {
+        let is_valid = |bytes| ItemReceiver::<(), ()>::new(1000).on_credit_returned(bytes, 100).is_ok();
+        assert_eq!([999, 1000, (1 << 62) - 1].map(is_valid), [true, false, false]);
+    }
 }

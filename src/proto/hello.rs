@@ -349,6 +349,7 @@ mod tests {
         assert_eq!((&peer.id, peer.fingerprint), (&id("a@h", 5), [0xaa; 32]));
         assert_eq!(peer.counters, SessionCounters { known_generation: 6, ended: 0, seen_ended: 1 });
         assert_eq!((peer.max_message, peer.initial_window, peer.max_flows), (1000, 100, 7));
+        assert_eq!((peer.frame_budget, peer.accepts_flow_reports), (1 << 20, true));
 
         let sent = responder.handle(Input::Decision(Ok(counters)));
         let [Output::Send(response)] = &sent[..] else { panic!("{sent:?}") };

@@ -248,3 +248,31 @@ async fn writer_that_opens_streams_without_pause_leaves_one_for_others() {
     sleep(Duration::from_millis(100)).await;
     tokio::time::timeout(Duration::from_millis(100), from.open(StreamKind::Calls)).await.unwrap().unwrap();
 }
+
+/// The first chunk is late, so the sender repeats it. A copy of it waits in QUIC after the first read.
+#[tokio::test(start_paused = true)]
+async fn stream_that_was_held_after_a_spurious_retransmission_ends_with_its_data() {
+    let pair = Pair::new();
+    let [from, to] = pair.connect(&budget()).await;
+    sleep(Duration::from_secs(1)).await;
+    pair.network.set_conditions(Conditions::default().latency(Duration::from_millis(500)));
+    let mut sender = from.open(StreamKind::Messages).await.unwrap();
+    sender.write(b"first").await.unwrap();
+    sleep(Duration::from_millis(10)).await;
+    pair.network.set_conditions(Conditions::default());
+    sleep(Duration::from_secs(1)).await;
+    let mut receiver = to.accept().await.unwrap();
+    assert_eq!(&receiver.read().await.unwrap().unwrap()[1..], b"first");
+    assert!(to.connection.stats().frame_rx.stream > 1, "no copy has arrived");
+    let _ = tokio::time::timeout(Duration::from_secs(1), receiver.hold(16 * MIB as u64)).await;
+    sender.write(b"second").await.unwrap();
+    sender.finish();
+    let reading = async {
+        let mut rest = Vec::new();
+        while let Some(chunk) = receiver.read().await.unwrap() {
+            rest.extend_from_slice(&chunk);
+        }
+        rest
+    };
+    assert_eq!(tokio::time::timeout(Duration::from_secs(5), reading).await.unwrap(), b"second");
+}

@@ -1176,3 +1176,28 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn short_message_of_a_light_flow_overtakes_a_backlog() {
+    let mut flows = Sender(FlowSender::new(1 << 20, 100, 64_000, 0));
+    let mut out = Vec::new();
+    flows.allow_express();
+    flows.offer(request(1, 1000 - MESSAGE_OVERHEAD as usize, false), &mut out);
+    let buffers = [(1, 0), (2, 4096), (2, 4097)].map(|(mailbox, body)| flows.small_buffer(mailbox, body));
+    assert_eq!(buffers, [Buffer::Small, Buffer::Express, Buffer::Small]);
+    flows.written(1, Buffer::Small, &mut out);
+    assert_eq!(flows.small_buffer(2, 0), Buffer::Small, "the backlog is too short");
+}
+
+#[test]
+fn promised_messages_get_an_eighth_of_the_budget_or_all_of_it_at_the_close() {
+    let all = LIMITS.max_large + LIMITS.max_message + MESSAGE_OVERHEAD;
+    for (is_closing, most) in [(false, LIMITS.max_large / 8), (true, all)] {
+        let mut pool = CreditPool::new(1 << 30, 1 << 30);
+        let mut flows = FlowReceiver::<()>::new(0, LIMITS);
+        let mut ask = |more| flows.on_promised(1, LIMITS.window + more, is_closing, &mut pool).is_some();
+        assert_eq!([1 << 61, most + 1, most].map(&mut ask), [false, false, true]);
+        flows.end(&mut pool);
+        assert_eq!(pool.used(), 0);
+    }
+}
