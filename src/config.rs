@@ -56,6 +56,7 @@ pub struct Config {
     /// Timeout of calls, broadcasts and gathers, unless they set another one. Default 5 s.
     pub call_timeout: Duration,
     /// Maximum time that `shutdown` waits for running handlers and for accepted messages to be flushed. Default 5 s.
+    /// [Drain hooks](crate::Node::before_drain) get the same time before that.
     pub shutdown_timeout: Duration,
     /// Idle connections are closed after this time. Default 60 s. The session stays open, and the next message
     /// reconnects. Connections between a node that cannot be dialled and its relays are kept open.

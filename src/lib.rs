@@ -192,8 +192,8 @@ pub mod node {
 /// [`SendError::SessionEnded`](error::SendError::SessionEnded). The send after that waits for a new session.
 ///
 /// **Backpressure.** Each sending node has a credit in bytes at each mailbox, which is renewed as the mailbox is read.
-/// Without credit, [`Address::send`] waits and [`Address::try_send`] returns
-/// [`SendError::Full`](error::SendError::Full). A mailbox that is not read does not block other mailboxes.
+/// Without credit, [`Address::send`] waits. [`Address::try_send`] returns [`SendError::Full`](error::SendError::Full) if
+/// the mailbox does not keep up. A mailbox that is not read does not block other mailboxes.
 ///
 /// **Versions.** A message that its mailbox cannot decode is skipped, logged and counted. It is passed to the hook of
 /// [`NodeBuilder::on_undecodable`](node::NodeBuilder::on_undecodable) as an

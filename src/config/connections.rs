@@ -41,6 +41,8 @@ pub struct ConnectionConfig {
     /// Time within which an incomplete frame must grow by 1 KiB or be completed, and within which a closing connection
     /// must transfer 16 KiB or be closed. Default 30 s. It bounds how long a slow peer can hold a buffer or a
     /// connection.
+    ///
+    /// For frames and new streams, the time starts again if the connection has delivered 64 KiB on other streams.
     pub frame_timeout: Duration,
     /// Time within which a new stream must send its type. Default 10 s.
     pub stream_timeout: Duration,
@@ -214,9 +216,10 @@ pub enum CongestionControl {
 #[non_exhaustive]
 pub struct QuicConfig {
     /// Number of message streams per connection. Small messages are distributed over them by mailbox. Default 8, at
-    /// most 16.
+    /// most 16. If there are several, one is for messages up to 4 KiB that overtake the backlog of other mailboxes.
     pub message_streams: usize,
-    /// Number of streams per connection that carry small requests and responses. Default 1, at most 8.
+    /// Number of streams per connection that carry requests and responses up to 4 KiB. Default 1, at most 8. Other
+    /// small ones share one more stream.
     ///
     /// With more streams, a lost packet delays fewer calls, but fewer calls share a packet.
     pub call_streams: usize,
