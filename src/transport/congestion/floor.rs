@@ -74,16 +74,12 @@ pub(super) struct RoundEnd {
 pub(super) struct Floor {
     mtu: f64,
     window: f64,
-    /// The window at the end of the previous round, before it was adapted.
-    previous_window: f64,
     round: Round,
     /// Whether neither a queue nor heavy loss was seen yet. The floor then doubles in each round.
     is_starting: bool,
     /// Whether the path has ever lost packets because it was full.
     has_overflowed: bool,
     calm_rounds: f64,
-    /// Consecutive rounds with a queue.
-    queue_rounds: u32,
     /// Loss beyond [`LOSS_LIMIT`]: a leaky bucket, which acknowledgements drain.
     excess_loss: f64,
     reduced_at: Instant,
@@ -104,12 +100,10 @@ impl Floor {
         Self {
             mtu: mtu.into(),
             window: window as f64,
-            previous_window: window as f64,
             round: Round::new(now),
             is_starting: true,
             has_overflowed: false,
             calm_rounds: 0.0,
-            queue_rounds: 0,
             excess_loss: 0.0,
             reduced_at: now,
             evidence: 0,
@@ -163,7 +157,6 @@ impl Floor {
         let packets = QUEUE_PACKETS * self.mtu / round.acked * rtt;
         let jitter = (QUEUE_JITTERS * self.jitter).min(MAX_JITTER_SHARE * min_rtt);
         let has_queue = rtt - min_rtt > (QUEUE_SHARE * min_rtt).max(QUEUE_SECONDS).max(packets).max(jitter);
-        self.queue_rounds = if has_queue { self.queue_rounds.saturating_add(1) } else { 0 };
         self.has_overflowed |= has_queue && round.has_loss;
         if (has_queue && round.has_loss) || self.clean > FORGET_PACKETS * self.mtu {
             self.evidence = 0;
@@ -174,13 +167,9 @@ impl Floor {
         // After a stray loss has ended the slow start of CUBIC, it needs many seconds to catch up.
         let is_cubic_behind = cubic < self.window();
         let is_clean = !self.has_overflowed || self.clean > CLEAN_PACKETS * self.mtu;
-        let previous_window = std::mem::replace(&mut self.previous_window, self.window);
         if has_queue {
             // The path holds this share of the window without its queue.
-            let share = min_rtt / rtt * if round.has_loss { QUEUE_BETA } else { 1.0 };
-            // The packets of the second round were sent before the first reduction, so they show the same queue.
-            let window = if self.queue_rounds == 2 { previous_window } else { self.window };
-            self.reduce_to(share * window);
+            self.reduce(min_rtt / rtt * if round.has_loss { QUEUE_BETA } else { 1.0 });
         } else if self.is_starting || is_loss_random || (is_cubic_behind && is_clean) {
             if is_loss_random {
                 self.window = self.window.max(round.acked.min(cubic as f64));
@@ -202,14 +191,14 @@ impl Floor {
         self.round.has_loss = true;
         self.excess_loss += lost as f64;
         if lost == 0 || self.excess_loss > LOSS_SLACK * self.mtu {
-            self.reduce_to(BETA * self.window);
+            self.reduce(BETA);
             self.has_overflowed = true;
             (self.evidence, self.excess_loss, self.reduced_at) = (0, 0.0, now);
         }
     }
 
-    fn reduce_to(&mut self, window: f64) {
-        self.window = self.window.min(window).max(2.0 * self.mtu);
+    fn reduce(&mut self, factor: f64) {
+        self.window = (self.window * factor).max(2.0 * self.mtu);
         (self.is_starting, self.calm_rounds) = (false, 0.0);
     }
 }
@@ -280,18 +269,6 @@ mod tests {
             let has_queue = |queue| round(&mut settled(micros(jitter)), micros(queue), u64::MAX).has_queue;
             assert!(!has_queue(threshold - 10), "{jitter}");
             assert!(has_queue(threshold + 10), "{jitter}");
-        }
-    }
-
-    #[test]
-    fn second_round_with_a_queue_reduces_the_floor_only_if_the_queue_has_grown() {
-        for (second, expected) in [(RTT / 2, [500, 500, 250]), (RTT, [500, 500, 250]), (3 * RTT, [500, 250, 125])] {
-            let mut path = settled(Duration::ZERO);
-            let windows = [RTT, second, RTT].map(|queue| {
-                round(&mut path, queue, u64::MAX);
-                path.floor.window() / MTU
-            });
-            assert_eq!(windows, expected, "{second:?}");
         }
     }
 
