@@ -457,7 +457,7 @@ async fn clients_find_each_other_in_a_scope_of_their_own() {
         let servers = (1..=3).map(|host| world.builder("n", host));
         let clients = (4..=5).map(|host| world.builder("n", host).client().outbound_only().scope("own"));
         let arbiter = had_arbiter.then(|| world.builder("n", 6).scope("own"));
-        let nodes = kit::start_cluster(servers.chain(clients).chain(arbiter)).await;
+        let nodes = start_cluster(servers.chain(clients).chain(arbiter)).await;
         if let Some(arbiter) = nodes.get(5) {
             arbiter.shutdown().await;
         }

@@ -251,7 +251,8 @@ async fn shut_down_together(seed: u64, staying: usize, period: Duration, has_nat
     }
     let mut calls = JoinSet::new();
     for round in 0..30 {
-        for node in cluster.nodes().cloned() {
+        for node in cluster.nodes() {
+            let node = node.clone();
             calls.spawn(async move {
                 sleep(millis(5 * round * round)).await;
                 let start = Instant::now();

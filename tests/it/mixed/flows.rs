@@ -204,7 +204,7 @@ struct Consumer(Arc<Flow>);
 
 #[distribute::actor]
 impl Consumer {
-    async fn consume(&mut self, value: Bytes) {
+    async fn consume(&self, value: Bytes) {
         self.0.consume(value).await;
     }
 }
