@@ -11,7 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use crate::config::{Config, LONGEST};
@@ -101,6 +101,8 @@ pub(crate) struct Methods {
     local_calls: AtomicUsize,
     /// Running handlers of casts, so that the end of the node also stops them.
     casts: Mutex<BTreeMap<u64, Arc<CallState>>>,
+    /// Has a receiver for each call of this node whose handler continues after the end of its responses.
+    pub(crate) half_closed: watch::Sender<()>,
 }
 
 impl std::fmt::Debug for Methods {
@@ -118,6 +120,7 @@ impl Methods {
             load: HandlerLimits::of_node(config),
             local_calls: AtomicUsize::new(0),
             casts: Mutex::default(),
+            half_closed: watch::Sender::new(()),
         }
     }
 
@@ -170,9 +173,10 @@ impl Methods {
         served.iter().map(stats).collect()
     }
 
-    /// Waits until no handler runs.
+    /// Waits until no handler runs, here or for a half-closed call. The application cannot wait for the latter.
     pub(crate) async fn drained(&self) {
         self.load.idle().await;
+        self.half_closed.closed().await;
     }
 
     /// Stops the handlers of casts when the node ends.

@@ -55,6 +55,18 @@ async fn handler_that_has_ended_its_responses_reads_on_and_commits() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn shutdown_of_the_caller_waits_for_a_handler_that_has_ended_its_responses() {
+    let (a, b) = World::new(1).pair().await;
+    let mut committed = serve_proxy(&b);
+    let (mut requests, responses) = a.call_bidi_stream(b.name(), PIPE, ()).await.unwrap();
+    responses.into_reader().read_to_end(&mut Vec::new()).await.unwrap();
+    requests.send("last words".into()).await.unwrap();
+    requests.finish().unwrap();
+    within(secs(3), a.shutdown()).await;
+    assert_eq!(committed.try_recv().unwrap(), "last words");
+}
+
+#[tokio::test(start_paused = true)]
 async fn unfinished_requests_cancel_a_handler_that_has_ended_its_responses() {
     let (a, b) = World::new(1).pair().await;
     let mut committed = serve_proxy(&b);

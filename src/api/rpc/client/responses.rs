@@ -304,9 +304,11 @@ impl Responses {
     /// Keeps the call open until its end, because its handler has ended only the responses.
     fn let_handler_finish(&mut self, call_end: oneshot::Receiver<CallEnd>) {
         let Some(source) = self.source.take() else { return };
+        let delays_drain = self.shared.methods.half_closed.subscribe();
         let finishing = async move {
             let _ = call_end.await;
             source.forget();
+            drop(delays_drain);
         };
         self.shared.in_runtime(|| tokio::spawn(finishing));
     }
