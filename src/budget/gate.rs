@@ -45,10 +45,16 @@ impl Gate {
 
     /// Waits until there is space. Cancel safe.
     pub(crate) async fn enter(&self, bytes: usize) -> Pass<'_> {
+        self.enter_for(1, bytes).await
+    }
+
+    /// Like [`enter`](Self::enter), for a user that stands for several flows.
+    pub(crate) async fn enter_for(&self, flows: usize, bytes: usize) -> Pass<'_> {
         let (pass, admitted) = {
             let mut state = lock(&self.state);
             state.last_serial += 1;
-            let pass = Pass { gate: self, key: (state.clock + bytes as u64, state.last_serial), bytes };
+            let due = state.clock + bytes.div_ceil(flows) as u64;
+            let pass = Pass { gate: self, key: (due, state.last_serial), bytes };
             let is_first = state.waiting.keys().next().is_none_or(|first| pass.key < *first);
             if is_first && state.try_admit(bytes, self.capacity) {
                 return pass;

@@ -77,7 +77,8 @@ async fn write_frame(
 ) -> Result<(), StreamError> {
     let LargeFrame { head, body, mut on_written, .. } = frame;
     let writing = async {
-        let pass = driver.large_frames.enter(head.len() + body.len()).await;
+        let flows = stream.share.flows().div_ceil(driver.large_streams);
+        let pass = driver.large_frames.enter_for(flows, head.len() + body.len()).await;
         driver.paused.write(&mut stream, [head.into(), body]).await?;
         drop(pass);
         drop(buffered);

@@ -52,8 +52,12 @@ impl Share {
         self.flows.store(flows as u64, Ordering::Relaxed);
     }
 
+    pub(crate) fn flows(&self) -> usize {
+        self.flows.load(Ordering::Relaxed).max(1) as usize
+    }
+
     fn time_of(&self, bytes: usize) -> u64 {
-        bytes as u64 * TIME_PER_BYTE / self.flows.load(Ordering::Relaxed).max(1)
+        bytes as u64 * TIME_PER_BYTE / self.flows() as u64
     }
 
     /// Returns bytes of a turn that were not written in that turn.

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::budget::gate::Gate;
 use crate::config::Config;
 use crate::proto::flow::is_large;
 use crate::session::lane::Lane;
@@ -69,6 +70,8 @@ impl Buffer {
 pub(crate) struct CallBuffers {
     /// Indexed by [`Size`].
     buffers: [Buffer; 3],
+    /// Orders the large frames that wait for their buffer, because their sizes differ widely.
+    large_order: Gate,
     large_from: usize,
     /// Number of the lanes of short frames. The lane of medium ones follows them.
     short_lanes: usize,
@@ -80,6 +83,7 @@ impl CallBuffers {
         let flow = &config.flow_control;
         Self {
             buffers: [flow.send_buffer_size, flow.send_buffer_size, flow.large_send_buffer_size].map(Buffer::new),
+            large_order: Gate::new(0),
             large_from: flow.large_message_size,
             short_lanes: config.quic.call_streams,
             blocked_meter: blocked_meter.clone(),
@@ -141,6 +145,8 @@ impl CallBuffers {
         let buffer = &self.buffers[size as usize];
         let _blocked = self.blocked_meter.enter();
         let _waiting = buffer.waiting.clone();
+        // Boxed, because otherwise the future of every call would grow.
+        let _first = if size == Size::Large { Some(Box::pin(self.large_order.enter(body)).await) } else { None };
         let permit = buffer.free.clone().acquire_many_owned(buffer.cost(body)).await.ok()?;
         buffer.last_cost.store(permit.num_permits(), Ordering::Relaxed);
         Some(Reservation { size, permit })

@@ -9,10 +9,6 @@ use super::flows::{Kind, Plan, Traffic};
 
 const KIB: usize = 1024;
 
-async fn traffic(mbit: u64, rtt: u64) -> Traffic {
-    Traffic::new(kit::seeds::seeds(1..2).start, mbit, millis(rtt), &[Config::default(), Config::default()]).await
-}
-
 fn reversed(plan: Plan) -> Plan {
     Plan { from: plan.to, to: plan.from, ..plan }
 }
@@ -20,7 +16,12 @@ fn reversed(plan: Plan) -> Plan {
 /// Asserts that each transfer gets half of an equal share, and that small traffic of each kind takes three round trips.
 /// A batch of transfers has their number, their kind and the size of their values.
 async fn assert_fair(mbit: u64, rtt: u64, seconds: u64, batches: &[(usize, Kind, usize)]) {
-    let mut traffic = traffic(mbit, rtt).await;
+    assert!(least_share(Config::default(), mbit, rtt, seconds, batches).await >= 0.5);
+}
+
+/// Like [`assert_fair`], but returns the least share instead of checking it.
+async fn least_share(config: Config, mbit: u64, rtt: u64, seconds: u64, batches: &[(usize, Kind, usize)]) -> f64 {
+    let mut traffic = Traffic::new(kit::seeds::seeds(1..2).start, mbit, millis(rtt), &[config.clone(), config]).await;
     let start = |(count, kind, size): &(_, _, _)| traffic.start_many(*count, Plan::endless(*kind, *size));
     let transfers: Vec<_> = batches.iter().flat_map(start).collect();
     sleep(secs(1)).await;
@@ -39,13 +40,14 @@ async fn assert_fair(mbit: u64, rtt: u64, seconds: u64, batches: &[(usize, Kind,
     let (latency, probe) = medians.max_by_key(|(latency, _)| *latency).unwrap();
     let round_trips = latency.div_duration_f64(millis(rtt));
     println!("{mbit} Mbit/s, {batches:?}: least share {share:.2}, small traffic {round_trips:.2} round trips");
-    assert!(share >= 0.5, "{transfer:?}");
+    println!("slowest transfer: {transfer:?}");
     assert!(round_trips <= 3.0, "{probe:?}");
+    share
 }
 
 #[tokio::test(start_paused = true)]
 async fn large_message_arrives_beside_uploads() {
-    let mut traffic = traffic(10, 20).await;
+    let mut traffic = Traffic::new(1, 10, millis(20), &[Config::default(), Config::default()]).await;
     let message = traffic.start(Plan { values: 1, ..Plan::endless(Kind::Message, 1024 * KIB) });
     traffic.start_many(16, Plan::endless(Kind::Pipe, 8 * KIB));
     // An equal share takes 14.3 s.
@@ -86,6 +88,22 @@ async fn mailboxes_share_a_path() {
 async fn calls_share_a_path() {
     assert_fair(10, 20, 10, &[(20, Kind::Request, 32 * KIB), (10, Kind::Response, 64 * KIB), (10, Kind::Upload, KIB)])
         .await;
+}
+
+/// It still waits for a stream, and so gets less than half of an equal share.
+#[tokio::test(start_paused = true)]
+async fn shorter_large_call_overtakes_those_that_wait_for_the_buffer() {
+    let batches = [(20, Kind::Request, 1000 * KIB), (1, Kind::Request, 70 * KIB)];
+    assert!(least_share(Config::default(), 100, 20, 8, &batches).await >= 0.25);
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_calls_get_their_share_with_a_small_memory_budget() {
+    let mut config = Config::default();
+    config.memory_budget = Some(128 * 1024 * KIB);
+    config.max_message_size = 4096 * KIB;
+    let batches = [(30, Kind::Request, 200 * KIB), (30, Kind::Download, 200 * KIB)];
+    assert!(least_share(config, 100, 20, 8, &batches).await >= 0.5);
 }
 
 #[tokio::test(start_paused = true)]
