@@ -10,8 +10,8 @@ const MAX_LIFETIME: Duration = Duration::from_secs(4);
 /// The lifetime of a high estimate is this many times the estimate, so that a caller loses a tenth of its time at most.
 const LIFETIME_FACTOR: u32 = 10;
 
-/// The peak halves in 22 samples, so it covers about the slowest 5 % of the calls.
-const PEAK_DECAY_DIVISOR: u32 = 32;
+/// The peak halves in 177 samples, so it also covers calls that are slow only now and then.
+const PEAK_DECAY_DIVISOR: u32 = 256;
 
 /// Moving average of latencies. It stays valid for as long as it has been stable, so a member that was slow for a
 /// moment is tried again soon, and a member that is always slow is tried rarely.
