@@ -83,6 +83,8 @@ async fn offer(remote: &Address<Bytes>, body: &Bytes, total: usize) -> usize {
             sleep(Duration::from_millis(1)).await;
         }
     }
+    // The last accepted messages must be in the mailbox before the memory is measured.
+    sleep(secs(1)).await;
     accepted
 }
 
