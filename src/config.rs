@@ -66,12 +66,14 @@ pub struct Config {
     /// Sum of the 13 memory budgets that peers can fill, in bytes. Default `None`: the settings in
     /// [`flow_control`](Self::flow_control) size them, to 3.3 GiB in total. Nothing is allocated in advance.
     ///
-    /// The sum must be at least 52 MiB, and 41 MiB more than six times [`max_message_size`](Self::max_message_size). It
-    /// also lowers `flow_control.window_budget_per_peer`, `flow_control.large_message_budget_per_peer` and
-    /// `quic.send_window`. Each budget setting that differs from its default overrides the sum for its own budgets.
+    /// The sum must be at least 52 MiB, and 41 MiB more than six times [`max_message_size`](Self::max_message_size):
+    /// 137 MiB with its default. It also lowers `flow_control.window_budget_per_peer`,
+    /// `flow_control.large_message_budget_per_peer` and `quic.send_window`. Each budget setting that differs from its
+    /// default overrides the sum for its own budgets.
     ///
     /// It is no limit for the process. Initial windows, send buffers and the requests of running handlers have their own
-    /// settings. With 128 MiB, one host can send on about 1,200 streams, and have 2.5 MB in flight.
+    /// settings. With 128 MiB and messages of up to 4 MiB, one host can send on about 1,200 streams, and have
+    /// 2.5 MB in flight.
     pub memory_budget: Option<usize>,
     /// Maximum number of sessions. Default 16384, the same as
     /// [`membership.max_members`](MembershipConfig::max_members).

@@ -1,7 +1,7 @@
 //! Pauses of large frames whose receiver has no memory for them.
 //!
 //! The data of a frame that waits for memory takes credit of its connection. Without credit, the frames that have memory
-//! never end, so many busy peers would wait for each other. The receiver therefore pauses the waiting frames, and then
+//! never end, and busy peers would wait for each other. The receiver therefore pauses the waiting frames, and then
 //! grants a little more credit, which only the others use.
 
 use std::collections::BTreeSet;

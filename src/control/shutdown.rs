@@ -199,7 +199,7 @@ impl NodeTask {
     }
 
     /// Finishes the leave as soon as no session has a handshake or a second connection. A peer may have sent calls on
-    /// them, and only the graceful close of a single connection tells it that they were not executed.
+    /// them, and only the graceful close of a single connection shows that they were not executed.
     pub(super) fn finish_leave_if_settled(&mut self) {
         let is_settled = |entry: &ConnectionEntry| {
             !entry.is_handshaking() && entry.session.is_none_or(|session| self.entries_of(session).count() == 1)

@@ -272,7 +272,7 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
         }
     }
 
-    /// Decides whether a call without a response is a fault of the callee, or only of the caller's patience.
+    /// Decides whether a call without a response is a fault of the callee, or the caller's timeout was too short.
     fn judge(&self, key: &K, ticket: Ticket, outcome: Outcome, now: Instant) -> Outcome {
         let waited = now.saturating_duration_since(ticket.start);
         // A stream may be quiet for any time, so it has no usual latency.
