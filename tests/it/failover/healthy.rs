@@ -46,7 +46,7 @@ async fn calls_of_their_usual_duration_are_not_hedged() {
         let handled: u64 = cluster.replicas.iter().map(|node| node.stats().calls.handled).sum();
         assert_eq!(calls.failed(), 0);
         // Below half of the timeout, a call that waits for a worker can still succeed elsewhere.
-        let max_hedges = if work < 2500 { calls.0.len() / 20 } else { 1 };
+        let max_hedges = if work < 2500 { calls.slower_than(millis(2500)) } else { 1 };
         assert!(handled as usize <= calls.0.len() + max_hedges, "{work} ms: {handled} for {} calls", calls.0.len());
     }
 }
