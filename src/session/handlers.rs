@@ -138,6 +138,7 @@ impl HandlerLimits {
     }
 
     /// Returns the number of handlers of a class, and the memory of their requests in bytes.
+    #[cfg(feature = "macros")]
     pub(crate) fn load_of(&self, class: Class) -> (usize, usize) {
         let load = &self.loads[class as usize];
         (load.handlers.load(Ordering::Relaxed), load.bytes.load(Ordering::Relaxed))
