@@ -20,7 +20,7 @@ mod pending_call;
 mod read_timer;
 pub(super) mod request_stream;
 mod responses;
-mod retries;
+pub(crate) mod retries;
 pub(super) mod send;
 pub(super) mod stream;
 mod unary;

@@ -2,6 +2,7 @@
 
 use tokio::time::sleep;
 
+use crate::api::node::handle::Node;
 use crate::api::retry::Retry;
 use crate::error::{CallError, CodecError, Effect, SendError};
 use crate::proto::balance::budget::Prospect;
@@ -99,4 +100,19 @@ pub(super) async fn with_retries<R, F: Future<Output = Result<R, CallError>>>(
         }
         earlier = Some(error);
     }
+}
+
+/// Repeats a call of another crate like those of the node. The future does not keep the node running.
+pub fn retry_call<R, F, A>(
+    node: &Node,
+    retry: Retry,
+    is_idempotent: bool,
+    attempt: A,
+) -> impl Future<Output = Result<R, CallError>> + use<R, F, A>
+where
+    F: Future<Output = Result<R, CallError>>,
+    A: FnMut() -> F,
+{
+    let shared = node.shared().clone();
+    async move { with_retries(&shared, retry, is_idempotent, attempt).await }
 }
