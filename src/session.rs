@@ -35,6 +35,7 @@ use crate::codec::NAMED;
 use crate::config::Config;
 use crate::error::CodecError;
 use crate::id::{NodeId, NodeName, Source};
+use crate::proto::flow::SizeClass;
 use crate::proto::monitor::{DownReason, MonitorId};
 use crate::proto::peer::VerifiedPeer;
 use crate::proto::sessions::{ConnectionId, SessionId};
@@ -504,12 +505,18 @@ impl Session {
         })
     }
 
-    /// Returns the next large frame that has not been cancelled.
-    pub(crate) fn take_large(&self, connection: ConnectionId, kind: Large) -> Take<LargeFrame> {
+    /// Returns whether a connection has a large frame of a call in none of these classes.
+    pub(crate) fn has_large_call(&self, connection: ConnectionId, skipped: &[SizeClass]) -> bool {
+        let sending = lock(&self.sending);
+        sending.is_on(connection) && sending.calls.next_large(skipped).is_some()
+    }
+
+    /// Returns the next large frame that is in none of these classes, and has not been cancelled.
+    pub(crate) fn take_large(&self, connection: ConnectionId, kind: Large, skipped: &[SizeClass]) -> Take<LargeFrame> {
         loop {
             match self.take_with(connection, Lane::Large(kind), |sending| match kind {
-                Large::Message => sending.outbox.take_large(),
-                Large::Call => sending.calls.take_large(),
+                Large::Message => sending.outbox.take_large(skipped),
+                Large::Call => sending.calls.take_large(skipped),
             }) {
                 Take::Frames(LargeFrame { on_written: Some(wanted), cost, .. }) if wanted.is_closed() => {
                     self.written(Lane::Large(kind), cost);
@@ -547,11 +554,19 @@ impl Session {
     /// Returns the number of flows whose frames wait for a lane.
     pub(crate) fn flows_in(&self, lane: Lane) -> usize {
         match lane {
-            Lane::Calls(_) | Lane::Large(Large::Call) => {
+            Lane::Calls(_) => {
                 let buffers = &self.calls.buffers;
                 buffers.frames(buffers.size_of_lane(lane))
             }
             _ => lock(&self.sending).outbox.flows_in(lane),
+        }
+    }
+
+    /// Returns the number of flows with large frames of a class.
+    pub(crate) fn large_flows(&self, kind: Large, class: SizeClass) -> usize {
+        match kind {
+            Large::Message => lock(&self.sending).outbox.large_flows(class),
+            Large::Call => self.calls.buffers.classes.flows(class),
         }
     }
 

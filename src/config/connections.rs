@@ -224,7 +224,8 @@ pub struct QuicConfig {
     /// With more streams, a lost packet delays fewer calls, but fewer calls share a packet.
     pub call_streams: usize,
     /// Number of large messages that are passed to QUIC concurrently on one connection. The same number applies to
-    /// large requests and responses. Default 4, at most 8. The number in flight follows the path.
+    /// large requests and responses. Default 4, at most 8. It applies to the sizes between two powers of two. The
+    /// number in flight follows the path.
     pub large_message_streams: usize,
     /// Idle timeout of QUIC, a fallback for the liveness checks of this library. Default 90 s.
     pub idle_timeout: Duration,

@@ -1,11 +1,13 @@
 //! Signals of the writers of one connection. The writer of a lane starts when the lane is first signalled.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use tokio::sync::Notify;
 
 use crate::config::QuicConfig;
+use crate::proto::flow::SizeClass;
 use crate::session::lane::{Lane, Large};
 use crate::sync::lock;
 use crate::transport::connection::Share;
@@ -34,6 +36,8 @@ pub(super) struct Lanes {
     large_calls: Signal,
     items: Signal,
     packets: Signal,
+    /// Turns of the large frames.
+    pub(super) large_shares: Mutex<BTreeMap<(Large, SizeClass), Arc<Share>>>,
     pub(super) writers: Mutex<Writers>,
     /// Notified when `writers` has new lanes, or must finish.
     pub(super) changed: Notify,

@@ -2,48 +2,62 @@
 
 use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
 use super::ConnectionDriver;
+use crate::proto::flow::SizeClass;
 use crate::session::Session;
+use crate::session::calls::classes::Member;
 use crate::session::lane::{Lane, Large, LargeFrame, Take};
+use crate::sync::lock;
 use crate::transport::connection::{Sender, StreamError};
 
-/// Writes the large frames of one kind, on up to `quic.large_message_streams` streams at a time. The next frame
-/// starts when QUIC has accepted an earlier one, so its send buffer limits the frames in flight.
+/// Writes the large frames of one kind, on up to `quic.large_message_streams` streams at a time for each
+/// size class. The next frame starts when QUIC has accepted an earlier one, so its send buffer limits the frames in flight.
 pub(super) async fn write_large(driver: &Arc<ConnectionDriver>, kind: Large) -> Result<(), StreamError> {
-    let (session, lane) = (&driver.session, Lane::Large(kind));
-    let (mut writing, mut opened) = (JoinSet::new(), None);
-    let turns = Arc::new(Semaphore::new(driver.large_streams));
+    let session = &driver.session;
+    let lane = Lane::Large(kind);
+    let mut writing = JoinSet::new();
+    let mut opened = None;
+    // The class of each `Buffered` frame.
+    let mut classes = Vec::new();
+    let (on_accepted, mut accepted) = mpsc::unbounded_channel::<SizeClass>();
     loop {
-        let turn = tokio::select! {
-            biased;
-            Some(written) = writing.join_next() => {
-                written.unwrap_or(Err(StreamError::ConnectionEnded))?;
-                continue;
-            }
-            Ok(turn) = turns.clone().acquire_owned() => turn,
-        };
+        while let Ok(class) = accepted.try_recv() {
+            class.remove_from(&mut classes);
+        }
+        let is_full = |class: &SizeClass| classes.iter().filter(|it| *it == class).count() >= driver.large_streams;
+        let skipped: Vec<_> = classes.iter().copied().filter(is_full).collect();
         // The peer counts streams, so an unused one is kept for the next frame.
-        if session.has_calls(driver.id, lane) {
+        if kind == Large::Call && session.has_large_call(driver.id, &skipped) {
             driver.open_for_calls(&mut opened, lane).await?;
         }
-        match session.take_large(driver.id, kind) {
-            Take::Detached => break,
-            Take::Empty => tokio::select! {
+        match session.take_large(driver.id, kind, &skipped) {
+            Take::Detached if skipped.is_empty() => break,
+            Take::Detached | Take::Empty => tokio::select! {
                 biased;
                 Some(written) = writing.join_next() => written.unwrap_or(Err(StreamError::ConnectionEnded))?,
+                Some(class) = accepted.recv() => class.remove_from(&mut classes),
                 () = driver.lanes.notified(lane) => {}
             },
-            Take::Frames(frame) => {
+            Take::Frames(mut frame) => {
                 driver.on_write();
-                let stream = match opened.take() {
+                classes.push(frame.class);
+                let buffered = Buffered {
+                    session: session.clone(),
+                    lane,
+                    cost: frame.cost,
+                    class: frame.class,
+                    _member: frame.member.take(),
+                    on_accepted: on_accepted.clone(),
+                };
+                let mut stream = match opened.take() {
                     Some(stream) => stream,
                     None => driver.open(lane).await?,
                 };
-                let buffered = Buffered { session: session.clone(), lane, cost: frame.cost, _turn: turn };
+                stream.share = lock(&driver.lanes.large_shares).entry((kind, frame.class)).or_default().clone();
                 writing.spawn(write_frame(driver.clone(), stream, frame, buffered).in_current_span());
             }
         }
@@ -59,12 +73,15 @@ struct Buffered {
     session: Arc<Session>,
     lane: Lane,
     cost: u64,
-    _turn: OwnedSemaphorePermit,
+    class: SizeClass,
+    _member: Option<Box<Member>>,
+    on_accepted: mpsc::UnboundedSender<SizeClass>,
 }
 
 impl Drop for Buffered {
     fn drop(&mut self) {
         self.session.written(self.lane, self.cost);
+        let _ = self.on_accepted.send(self.class);
     }
 }
 

@@ -29,7 +29,7 @@ mod tests;
 
 use std::collections::{HashSet, VecDeque};
 
-pub(crate) use self::buffer::Buffer;
+pub(crate) use self::buffer::{Buffer, SizeClass};
 pub(crate) use self::receiver::{CreditPool, FlowReceiver, InboundLimits, ReceivedMessages};
 pub(crate) use self::sender::{AcceptedSend, BlockedSendId, FlowSender, Output, SendRequest, SendResult};
 

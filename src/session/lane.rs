@@ -3,6 +3,9 @@
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::calls::classes::Member;
+use crate::proto::flow::SizeClass;
+
 /// Queue of outgoing frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
@@ -21,7 +24,7 @@ pub(crate) enum Lane {
 }
 
 /// Kind of a frame that has a stream of its own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Large {
     Message,
     Call,
@@ -49,6 +52,9 @@ pub(crate) struct LargeFrame {
     /// The declaration of its schema, and the frame without its body.
     pub(crate) head: Vec<u8>,
     pub(crate) body: Bytes,
+    pub(crate) class: SizeClass,
+    /// Present for the frame of a call.
+    pub(crate) member: Option<Box<Member>>,
     /// Size in the send buffer, in bytes.
     pub(crate) cost: u64,
     /// Closed when the frame is not needed any more, and notified when it is written. `None` for a frame that is

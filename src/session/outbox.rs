@@ -16,7 +16,7 @@ use crate::buffers;
 use crate::config::Config;
 use crate::proto::flow::{
     self, AcceptedSend, BlockedSendId, Buffer, CreditLimit, CreditScarcity, FlowSender, MESSAGE_OVERHEAD, SendRequest,
-    SendResult,
+    SendResult, SizeClass,
 };
 use crate::proto::peer::VerifiedPeer;
 use crate::session::blocked::{BlockedSends, SendRejection, refuse_all};
@@ -360,6 +360,10 @@ impl Outbox {
         self.flows.flows_in(self.buffer_of_lane(lane))
     }
 
+    pub(crate) fn large_flows(&self, class: SizeClass) -> usize {
+        self.flows.large_flows(class)
+    }
+
     /// Sends a message to a mailbox of the peer. Messages are written in the order in which they were accepted.
     pub(crate) fn send(&mut self, message: &OutgoingMessage<'_>) -> Result<Sent, SendRejection> {
         let &OutgoingMessage { mailbox, schema, trace, body, wait, call } = message;
@@ -445,7 +449,7 @@ impl Outbox {
     }
 
     fn push_large(&mut self, message: LargeMessage) {
-        if self.large_messages.is_empty() {
+        if self.large_messages.back().is_none_or(|last| SizeClass::of(last.cost) != SizeClass::of(message.cost)) {
             self.woken.push(Lane::Large(Large::Message));
         }
         self.large_messages.push_back(message);
@@ -645,12 +649,13 @@ impl Outbox {
         self.services_memory.shrink_to(self.services.metered());
     }
 
-    pub(crate) fn take_large(&mut self) -> Option<LargeFrame> {
-        let LargeMessage { schema, head: rest, body, cost } = self.large_messages.pop_front()?;
+    pub(crate) fn take_large(&mut self, skipped: &[SizeClass]) -> Option<LargeFrame> {
+        let at = self.large_messages.iter().position(|message| !skipped.contains(&SizeClass::of(message.cost)))?;
+        let LargeMessage { schema, head: rest, body, cost } = self.large_messages.remove(at)?;
         let mut head = Vec::new();
         put_schema(&mut head, schema, &self.schemas[schema as usize]);
         head.extend_from_slice(&rest);
-        Some(LargeFrame { head, body, cost, on_written: None })
+        Some(LargeFrame { head, body, class: SizeClass::of(cost), member: None, cost, on_written: None })
     }
 
     // End.

@@ -125,7 +125,7 @@ struct Writer {
 
 impl Wake for Writer {
     fn wake(self: Arc<Self>) {
-        assert!(matches!(self.session.take_large(self.connection, Large::Call), Take::Empty));
+        assert!(matches!(self.session.take_large(self.connection, Large::Call, &[]), Take::Empty));
     }
 }
 

@@ -15,6 +15,27 @@ pub(crate) enum Buffer {
     Express,
 }
 
+/// Large frames whose sizes are between the same two powers of two. No class waits for the end of another one's frame.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SizeClass(u8);
+
+impl SizeClass {
+    /// Beside other classes, a class may exceed a full buffer by this part of it, or by one frame. With a single short
+    /// frame, it would lose its turns until the next one has a stream.
+    pub(crate) const SPARE_DIVISOR: u64 = 8;
+
+    pub(crate) fn of(bytes: u64) -> Self {
+        Self(bytes.max(1).ilog2() as u8)
+    }
+
+    /// Removes this class from a list once.
+    pub(crate) fn remove_from(self, classes: &mut Vec<Self>) {
+        if let Some(at) = classes.iter().position(|class| *class == self) {
+            classes.swap_remove(at);
+        }
+    }
+}
+
 /// Use of a [`SendBuffer`] by one flow.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage {
@@ -34,11 +55,13 @@ pub(super) struct SendBuffer {
     clock: u64,
     /// Turns and mailboxes of the flows whose first blocked message has credit.
     waiting: BTreeSet<(u64, u64)>,
+    /// The class of each large frame.
+    classes: Vec<SizeClass>,
 }
 
 impl SendBuffer {
     pub(super) fn new(max: u64) -> Self {
-        Self { used: 0, max, written: 0, clock: 0, waiting: BTreeSet::new() }
+        Self { used: 0, max, written: 0, clock: 0, waiting: BTreeSet::new(), classes: Vec::new() }
     }
 
     /// Returns whether a message may be added. The last one may exceed the limit, so a message of any size fits an
@@ -48,7 +71,31 @@ impl SendBuffer {
         self.used < self.max
     }
 
-    /// Counts a message against the share of its flow. The caller adds its frame to `used`.
+    /// Returns whether a frame of this cost may be added.
+    #[inline]
+    pub(super) fn admits(&self, cost: u64) -> bool {
+        self.has_space() || self.has_spare_for(cost)
+    }
+
+    pub(super) fn has_spare_for(&self, cost: u64) -> bool {
+        let similar = self.classes.iter().filter(|class| **class == SizeClass::of(cost)).count();
+        similar < self.classes.len() && similar as u64 * cost < self.max.div_ceil(SizeClass::SPARE_DIVISOR)
+    }
+
+    #[inline]
+    pub(super) fn add_frame(&mut self, cost: u64, kind: Buffer) {
+        self.used += cost;
+        if kind == Buffer::Large {
+            self.classes.push(SizeClass::of(cost));
+        }
+    }
+
+    /// Returns the mailboxes of the waiting flows in the order of their turns.
+    pub(super) fn waiting(&self) -> impl Iterator<Item = u64> {
+        self.waiting.iter().map(|(_, mailbox)| *mailbox)
+    }
+
+    /// Counts a message against the share of its flow. The caller adds its frame.
     #[inline]
     pub(super) fn charge(&self, usage: &mut Usage, cost: u64) {
         // Space that no other flow needs is no debt.
@@ -80,6 +127,7 @@ impl SendBuffer {
     pub(super) fn on_written(&mut self, cost: u64) {
         self.used = self.used.saturating_sub(cost);
         self.written += cost;
+        SizeClass::of(cost).remove_from(&mut self.classes);
         if let Some((due, _)) = self.waiting.first().filter(|_| self.has_space()) {
             self.clock = self.clock.max(*due);
         }

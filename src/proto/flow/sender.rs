@@ -3,7 +3,7 @@
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::buffer::{Buffer, SendBuffer, Usage};
+use super::buffer::{Buffer, SendBuffer, SizeClass, Usage};
 use super::{CreditLimit, CreditScarcity, Fullness, MESSAGE_OVERHEAD, RecentSet};
 use crate::id::BySerial;
 use crate::wire::MAX_SHORT_BODY;
@@ -127,6 +127,7 @@ struct SendFlow<T> {
     waiting_cost: u64,
     /// Indexed by [`Buffer`].
     usage: [Usage; 3],
+    last_class: SizeClass,
     fullness: Fullness,
 }
 
@@ -227,13 +228,20 @@ impl<T> FlowSender<T> {
 
     /// Counts the buffer space of a frame that several accepted messages share.
     pub(crate) fn add_shared_frame(&mut self, cost: u64, buffer: Buffer) {
-        self.buffers[buffer as usize].used += cost;
+        self.buffers[buffer as usize].add_frame(cost, buffer);
     }
 
     /// Returns the number of flows that have messages in a buffer or wait for it, in linear time.
     pub(crate) fn flows_in(&self, buffer: Buffer) -> usize {
         let at = buffer as usize;
         self.flows.iter().filter(|(mailbox, flow)| self.buffers[at].is_used_by(**mailbox, flow.usage[at])).count()
+    }
+
+    /// Like [`flows_in`](Self::flows_in), for one class of large messages.
+    pub(crate) fn large_flows(&self, class: SizeClass) -> usize {
+        let at = Buffer::Large as usize;
+        let users = self.flows.iter().filter(|(mailbox, flow)| self.buffers[at].is_used_by(**mailbox, flow.usage[at]));
+        users.filter(|(_, flow)| flow.class() == class).count()
     }
 
     /// Returns the cost of the blocked messages to a mailbox, or `None` if the peer has reported it as full.
@@ -381,6 +389,13 @@ impl<T> FlowSender<T> {
         while let Some(mailbox) = self.buffers[buffer as usize].take_due() {
             self.send_waiting(mailbox, outputs);
         }
+        let buffer = &self.buffers[buffer as usize];
+        if buffer.has_spare_for(cost) {
+            let successor = buffer.waiting().find(|mailbox| self.flows[mailbox].class() == SizeClass::of(cost));
+            if let Some(mailbox) = successor {
+                self.send_waiting(mailbox, outputs);
+            }
+        }
     }
 
     /// Removes all blocked messages and returns their ids, because the session has ended.
@@ -404,7 +419,7 @@ impl<T> FlowSender<T> {
                 flow.request_credit(mailbox, cost, outputs);
                 break;
             }
-            if !buffer.has_space() {
+            if !buffer.admits(cost) {
                 buffer.start_waiting(mailbox, &mut flow.usage[request.buffer as usize]);
                 break;
             }
@@ -436,8 +451,14 @@ impl<T> SendFlow<T> {
             waiting,
             waiting_cost: 0,
             usage: Default::default(),
+            last_class: SizeClass::default(),
             fullness: Fullness::default(),
         }
+    }
+
+    /// Returns the class of the first blocked message, or else that of the last accepted one.
+    fn class(&self) -> SizeClass {
+        self.waiting.values().next().map_or(self.last_class, |(request, _)| SizeClass::of(request.cost()))
     }
 
     /// Returns whether nothing was sent or requested, and no message waits.
@@ -454,7 +475,7 @@ impl<T> SendFlow<T> {
     #[inline]
     fn can_accept(&self, buffers: &[SendBuffer; 3], request: SendRequest) -> bool {
         let has_credit = self.sent + request.cost() <= self.limit;
-        self.waiting.is_empty() && has_credit && buffers[request.buffer as usize].has_space()
+        self.waiting.is_empty() && has_credit && buffers[request.buffer as usize].admits(request.cost())
     }
 
     #[inline]
@@ -463,8 +484,9 @@ impl<T> SendFlow<T> {
         let buffer = &mut buffers[request.buffer as usize];
         buffer.charge(&mut self.usage[request.buffer as usize], cost);
         if !request.is_shared {
-            buffer.used += cost;
+            buffer.add_frame(cost, request.buffer);
         }
+        self.last_class = SizeClass::of(cost);
         self.sent += cost;
         self.is_active = true;
         self.next_number += 1;

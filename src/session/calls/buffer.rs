@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::budget::gate::Gate;
+use super::classes::{Classes, Member};
 use crate::config::Config;
 use crate::proto::flow::is_large;
 use crate::session::lane::Lane;
@@ -29,6 +29,8 @@ pub(crate) enum Size {
 pub(crate) struct Reservation {
     pub(super) size: Size,
     permit: OwnedSemaphorePermit,
+    /// Present for a large frame.
+    pub(super) member: Option<Box<Member>>,
 }
 
 impl Reservation {
@@ -70,8 +72,7 @@ impl Buffer {
 pub(crate) struct CallBuffers {
     /// Indexed by [`Size`].
     buffers: [Buffer; 3],
-    /// Orders the large frames that wait for their buffer, because their sizes differ widely.
-    large_order: Gate,
+    pub(crate) classes: Classes,
     large_from: usize,
     /// Number of the lanes of short frames. The lane of medium ones follows them.
     short_lanes: usize,
@@ -83,7 +84,7 @@ impl CallBuffers {
         let flow = &config.flow_control;
         Self {
             buffers: [flow.send_buffer_size, flow.send_buffer_size, flow.large_send_buffer_size].map(Buffer::new),
-            large_order: Gate::new(0),
+            classes: Classes::default(),
             large_from: flow.large_message_size,
             short_lanes: config.quic.call_streams,
             blocked_meter: blocked_meter.clone(),
@@ -112,7 +113,8 @@ impl CallBuffers {
 
     /// Returns the number of bytes in use.
     pub(crate) fn used(&self) -> u64 {
-        self.buffers.iter().map(|buffer| buffer.used() as u64).sum()
+        let buffered: usize = self.buffers.iter().map(Buffer::used).sum();
+        (buffered + self.classes.used()) as u64
     }
 
     /// Estimates the number of calls that have a frame in a buffer or wait for it.
@@ -122,8 +124,11 @@ impl CallBuffers {
     }
 
     /// Makes the queued frames count as one flow, because a single sender can queue thousands of casts.
-    pub(super) fn count_as_one(&self, size: Size) {
-        let buffer = &self.buffers[size as usize];
+    pub(super) fn count_as_one(&self, room: &mut Reservation) {
+        if let Some(member) = &mut room.member {
+            member.end_flow();
+        }
+        let buffer = &self.buffers[room.size as usize];
         buffer.last_cost.store(buffer.capacity, Ordering::Relaxed);
     }
 
@@ -133,7 +138,8 @@ impl CallBuffers {
         let buffer = &self.buffers[size as usize];
         let permit = buffer.free.clone().try_acquire_many_owned(buffer.cost(body)).ok()?;
         buffer.last_cost.store(permit.num_permits(), Ordering::Relaxed);
-        Some(Reservation { size, permit })
+        let member = (size == Size::Large).then(|| self.classes.join(body, buffer.capacity));
+        Some(Reservation { size, permit, member })
     }
 
     /// Waits for space for a frame with a body of this size. Returns `None` if the session ends.
@@ -144,12 +150,25 @@ impl CallBuffers {
         let size = self.size_of(body);
         let buffer = &self.buffers[size as usize];
         let _blocked = self.blocked_meter.enter();
+        if size == Size::Large {
+            // Boxed, because otherwise the future of every call would grow.
+            return Box::pin(self.reserve_large(body)).await;
+        }
         let _waiting = buffer.waiting.clone();
-        // Boxed, because otherwise the future of every call would grow.
-        let _first = if size == Size::Large { Some(Box::pin(self.large_order.enter(body)).await) } else { None };
         let permit = buffer.free.clone().acquire_many_owned(buffer.cost(body)).await.ok()?;
         buffer.last_cost.store(permit.num_permits(), Ordering::Relaxed);
-        Some(Reservation { size, permit })
+        Some(Reservation { size, permit, member: None })
+    }
+
+    async fn reserve_large(&self, body: usize) -> Option<Reservation> {
+        let buffer = &self.buffers[Size::Large as usize];
+        let mut member = self.classes.join(body, buffer.capacity);
+        let permit = tokio::select! {
+            biased;
+            permit = buffer.free.clone().acquire_many_owned(buffer.cost(body)) => permit.ok()?,
+            () = member.take_spare() => buffer.free.clone().try_acquire_many_owned(0).ok()?,
+        };
+        Some(Reservation { size: Size::Large, permit, member: Some(member) })
     }
 
     pub(crate) fn release(&self, size: Size, cost: u64) {

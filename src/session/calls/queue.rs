@@ -6,6 +6,7 @@ use std::ops::Range;
 use super::buffer::Size;
 use super::items::NewStream;
 use crate::id::BySerial;
+use crate::proto::flow::SizeClass;
 use crate::session::lane::{BUFFER_KEPT, Lane, Large, LargeFrame, move_frames};
 use crate::session::schemas::SentSchemas;
 
@@ -173,8 +174,13 @@ impl CallQueue {
         Some(std::mem::take(&mut frames.cost))
     }
 
-    pub(crate) fn take_large(&mut self) -> Option<LargeFrame> {
-        let (_, (frame, request)) = self.large.pop_first()?;
+    /// Returns the key of the first large frame that is in none of these classes.
+    pub(crate) fn next_large(&self, skipped: &[SizeClass]) -> Option<u64> {
+        self.large.iter().find(|(_, (frame, _))| !skipped.contains(&frame.class)).map(|(key, _)| *key)
+    }
+
+    pub(crate) fn take_large(&mut self, skipped: &[SizeClass]) -> Option<LargeFrame> {
+        let (frame, request) = self.large.remove(&self.next_large(skipped)?)?;
         request.and_then(|id| self.large_requests.remove(&id));
         Some(frame)
     }

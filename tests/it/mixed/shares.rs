@@ -90,11 +90,25 @@ async fn calls_share_a_path() {
         .await;
 }
 
-/// It still waits for a stream, and so gets less than half of an equal share.
 #[tokio::test(start_paused = true)]
-async fn shorter_large_call_overtakes_those_that_wait_for_the_buffer() {
-    let batches = [(20, Kind::Request, 1000 * KIB), (1, Kind::Request, 70 * KIB)];
-    assert!(least_share(Config::default(), 100, 20, 8, &batches).await >= 0.25);
+async fn large_calls_of_different_sizes_share_a_path() {
+    different_sizes_share_a_path(Kind::Request).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_messages_of_different_sizes_share_a_path() {
+    different_sizes_share_a_path(Kind::Message).await;
+}
+
+async fn different_sizes_share_a_path(kind: Kind) {
+    assert_fair(100, 20, 8, &[(20, kind, 1000 * KIB), (1, kind, 70 * KIB)]).await;
+    if is_long() {
+        assert_fair(100, 20, 12, &[(4, kind, 1000 * KIB), (20, kind, 70 * KIB)]).await;
+        assert_fair(100, 20, 30, &[(4, kind, 4000 * KIB), (8, kind, 500 * KIB), (8, kind, 70 * KIB)]).await;
+        // On both sides of the border between two size classes, and at both ends of one.
+        assert_fair(100, 20, 8, &[(20, kind, 257 * KIB), (1, kind, 255 * KIB)]).await;
+        assert_fair(100, 20, 8, &[(20, kind, 255 * KIB), (1, kind, 129 * KIB)]).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
