@@ -23,7 +23,7 @@ use distribute::node::{LeaseClock, WeakNode};
 use distribute::{Bytes, CallContext};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
-use self::activations::{Activation, Activations, Job, Phase, Rest, Run};
+use self::activations::{Activation, Activations, Job, Loaded, Phase, Rest, Run};
 use self::batcher::Batcher;
 pub use self::hosting::Hosting;
 use self::hosting::Settings;
@@ -35,7 +35,7 @@ use crate::key::Key;
 use crate::lock;
 use crate::protocol::{Rejection, Request, Table, TableRequest};
 use crate::stats::{HostCounters, HostStats};
-use crate::store::{DynStore, Write};
+use crate::store::{CheckedWrite, DynStore, SaveOutcome};
 
 /// Target of the log events.
 const TARGET: &str = "distribute::entities";
@@ -58,7 +58,7 @@ pub(crate) struct Host {
     /// Sequence of the next write.
     sequence: AtomicU64,
     loads: Batcher<Key, Option<Bytes>>,
-    saves: Batcher<Write, bool>,
+    saves: Batcher<CheckedWrite, SaveOutcome>,
     /// Asks the entities with deferred saves to save, so that they can be passivated.
     needs_room: Notify,
     /// Asks the driver to read the store.
@@ -253,12 +253,12 @@ impl Host {
 /// The state of an entity, while a handler reads it.
 struct Loan<'a> {
     host: &'a Arc<Host>,
-    taken: Option<(Activation, State)>,
+    taken: Option<(Activation, Loaded)>,
 }
 
 impl Loan<'_> {
     fn state(&self) -> &State {
-        &self.taken.as_ref().expect("it is taken until the end").1
+        &self.taken.as_ref().expect("it is taken until the end").1.state
     }
 
     /// Returns the state, and checks that the read was current.

@@ -107,7 +107,7 @@ pub struct HostCounters {
     pub saves: u64,
     /// Operations of the store that contained these saves.
     pub save_batches: u64,
-    /// Saves that the store has rejected, because the shard had another owner.
+    /// Saves that the store has rejected, because the shard had another owner, or the key another state.
     pub fenced_saves: u64,
     /// Operations of the store that have failed.
     pub store_errors: u64,

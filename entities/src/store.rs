@@ -9,6 +9,7 @@
 //!
 //! Implement [`Store`] for another database.
 
+mod checked;
 mod memory;
 #[cfg(feature = "postgres")]
 mod postgres;
@@ -21,6 +22,8 @@ use std::sync::Arc;
 use distribute::{Bytes, Message};
 use serde::{Deserialize, Serialize};
 
+pub use self::checked::{CheckedWrite, SaveOutcome};
+pub(crate) use self::checked::{Digest, digest};
 pub use self::memory::{Fault, MemoryStore, StoreOperation};
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresStore;
@@ -60,6 +63,20 @@ pub trait Store: Send + Sync + 'static {
     /// A write that passes is skipped if its key has a write of the same epoch with the same or a higher sequence. This
     /// also holds after a deletion.
     fn save(&self, kind: &str, writes: &[Write]) -> impl Future<Output = Result<Vec<bool>, StoreError>> + Send;
+
+    /// Like [`save`](Self::save), but makes a write only if it [may replace](CheckedWrite::may_replace) the stored one,
+    /// atomically with both checks. The keys of the writes of one epoch differ from each other. Hosts save with this
+    /// method, so a store that wraps another one should forward it.
+    ///
+    /// The default calls `save`, and finds no conflicts. An entity can then overwrite state that it has not loaded: after
+    /// the restore of a backup, or after a load from a former primary of the database.
+    fn save_checked(
+        &self,
+        kind: &str,
+        writes: &[CheckedWrite],
+    ) -> impl Future<Output = Result<Vec<SaveOutcome>, StoreError>> + Send {
+        async move { self.save(kind, &checked::without_checks(writes)).await.map(checked::outcomes) }
+    }
 }
 
 /// A row that describes a host or a shard.
@@ -129,6 +146,14 @@ impl<S: Store> Store for Arc<S> {
     fn save(&self, kind: &str, writes: &[Write]) -> impl Future<Output = Result<Vec<bool>, StoreError>> + Send {
         <S as Store>::save(self, kind, writes)
     }
+
+    fn save_checked(
+        &self,
+        kind: &str,
+        writes: &[CheckedWrite],
+    ) -> impl Future<Output = Result<Vec<SaveOutcome>, StoreError>> + Send {
+        <S as Store>::save_checked(self, kind, writes)
+    }
 }
 
 pub(crate) type StoreFuture<'a, T> = BoxFuture<'a, Result<Vec<T>, StoreError>>;
@@ -136,7 +161,7 @@ pub(crate) type StoreFuture<'a, T> = BoxFuture<'a, Result<Vec<T>, StoreError>>;
 /// A boxed future that stays `Sync`, because callers see the auto traits of an `async fn`.
 type SyncFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + Sync + 'a>>;
 
-/// Implements [`Store`] by four `async` methods of a store, whose futures it boxes as `$future`.
+/// Implements [`Store`] by the `async` methods of a store, whose futures it boxes as `$future`.
 ///
 /// An `async fn` is compiled in each crate that awaits it. Behind a plain function it is compiled once, in this crate.
 macro_rules! impl_store {
@@ -146,6 +171,7 @@ macro_rules! impl_store {
             impl_store!($store, $future, swap = swap_rows([Change]) -> bool);
             impl_store!($store, $future, load = load_states([Key]) -> Option<Bytes>);
             impl_store!($store, $future, save = save_states([Write]) -> bool);
+            impl_store!($store, $future, save_checked = replace_states([CheckedWrite]) -> SaveOutcome);
         }
     };
     ($store:ty, $future:ident, $name:ident = $method:ident($input:ty) -> $item:ty) => {
@@ -166,6 +192,7 @@ pub(crate) trait DynStore: Send + Sync {
     fn dyn_swap<'a>(&'a self, kind: &'a str, changes: &'a [Change]) -> StoreFuture<'a, bool>;
     fn dyn_load<'a>(&'a self, kind: &'a str, keys: &'a [Key]) -> StoreFuture<'a, Option<Bytes>>;
     fn dyn_save<'a>(&'a self, kind: &'a str, writes: &'a [Write]) -> StoreFuture<'a, bool>;
+    fn dyn_save_checked<'a>(&'a self, kind: &'a str, writes: &'a [CheckedWrite]) -> StoreFuture<'a, SaveOutcome>;
 }
 
 impl<S: Store> DynStore for S {
@@ -183,6 +210,10 @@ impl<S: Store> DynStore for S {
 
     fn dyn_save<'a>(&'a self, kind: &'a str, writes: &'a [Write]) -> StoreFuture<'a, bool> {
         Box::pin(self.save(kind, writes))
+    }
+
+    fn dyn_save_checked<'a>(&'a self, kind: &'a str, writes: &'a [CheckedWrite]) -> StoreFuture<'a, SaveOutcome> {
+        Box::pin(self.save_checked(kind, writes))
     }
 }
 

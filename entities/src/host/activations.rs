@@ -17,6 +17,7 @@ use crate::BoxFuture;
 use crate::context::EntityContext;
 use crate::key::{Key, SHARDS};
 use crate::protocol::Rejection;
+use crate::store::Digest;
 
 pub(super) type Run = Box<dyn for<'a> FnOnce(&'a mut State, &'a EntityContext) -> BoxFuture<'a, Value> + Send>;
 
@@ -63,11 +64,18 @@ impl Activation {
     }
 }
 
+/// An entity in memory.
+pub(super) struct Loaded {
+    pub(super) state: State,
+    /// Identifies the bytes of its last load or save. It is `None` if the store has no state.
+    pub(super) stored: Option<Digest>,
+}
+
 /// An entity that has become busy, and needs a runner.
 pub(super) struct Start {
     pub(super) activation: Activation,
     /// `None` if it must be loaded.
-    pub(super) state: Option<State>,
+    pub(super) state: Option<Loaded>,
     /// Delay after the last failed activation, or zero.
     pub(super) backoff: Duration,
     /// The entity that has made room for this one.
@@ -83,20 +91,20 @@ pub(super) struct Failure {
 
 /// Condition of an entity after the work on it.
 pub(super) enum Rest {
-    Idle(State),
+    Idle(Loaded),
     /// The next call loads the state again.
     Unloaded,
     Failed(Box<Failure>),
 }
 
 impl Rest {
-    pub(super) fn into_state(self) -> Option<State> {
+    pub(super) fn into_state(self) -> Option<Loaded> {
         if let Self::Idle(state) = self { Some(state) } else { None }
     }
 }
 
 pub(super) enum Slot {
-    Idle(State),
+    Idle(Loaded),
     Failed(Box<Failure>),
     /// The waker is that of a runner which waits for calls until its deferred save.
     Busy(VecDeque<Job>, Option<Waker>),
@@ -171,7 +179,7 @@ impl Activations {
     }
 
     /// Makes an idle entity busy, and returns its state.
-    pub(super) fn take_idle(&mut self, shard: u16, key: &Key) -> Option<(Activation, State)> {
+    pub(super) fn take_idle(&mut self, shard: u16, key: &Key) -> Option<(Activation, Loaded)> {
         let entry = self.find(shard, key)?;
         if !matches!(self.entry(entry).slot, Slot::Idle(_)) {
             return None;

@@ -12,7 +12,7 @@ use super::Host;
 use crate::error::StoreError;
 use crate::key::Key;
 use crate::lock;
-use crate::store::{BATCH_SIZE, StoreFuture, Write};
+use crate::store::{BATCH_SIZE, CheckedWrite, SaveOutcome, StoreFuture};
 
 const CONCURRENT_BATCHES: usize = 4;
 const MAX_BATCH_LEN: usize = 256;
@@ -48,21 +48,21 @@ impl Item for Key {
     }
 }
 
-impl Item for Write {
-    type Output = bool;
+impl Item for CheckedWrite {
+    type Output = SaveOutcome;
 
     fn batcher(host: &Host) -> &Batcher<Self, Self::Output> {
         &host.saves
     }
 
     fn size(&self) -> usize {
-        self.state.as_ref().map_or(0, Bytes::len)
+        self.write.state.as_ref().map_or(0, Bytes::len)
     }
 
     fn run<'a>(host: &'a Host, writes: &'a [Self]) -> StoreFuture<'a, Self::Output> {
         Box::pin(async move {
-            let results = host.store.dyn_save(host.kind.name, writes).await?;
-            let saved = results.iter().filter(|is_saved| **is_saved).count();
+            let results = host.store.dyn_save_checked(host.kind.name, writes).await?;
+            let saved = results.iter().filter(|outcome| **outcome == SaveOutcome::Saved).count();
             host.count(|counters| {
                 counters.saves += saved as u64;
                 counters.fenced_saves += (results.len() - saved) as u64;

@@ -3,25 +3,27 @@
 //! The state is encoded after each change. If a method fails, the runner saves the encoding before it, and the entity is
 //! loaded again.
 
+mod saving;
+
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
+use distribute::Bytes;
 use distribute::error::CodecError;
 use distribute::message::Envelope;
-use distribute::{Bytes, Effect};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::activations::{Activation, Failure, Job, Phase, Reply, Rest, reject};
-use super::kind::{State, Value, catch_panic};
+use self::saving::Unsaved;
+use super::activations::{Activation, Failure, Job, Loaded, Phase, Reply, Rest, reject};
+use super::kind::{State, catch_panic};
 use super::{Host, TARGET, Warning, batcher};
 use crate::context::{EntityContext, RUNNING};
 use crate::error::explain;
 use crate::protocol::Rejection;
-use crate::store::Write;
+use crate::store::digest;
 use crate::{BoxFuture, lock};
 
 /// Maximum number of calls whose responses wait for one save.
@@ -31,15 +33,11 @@ const MAX_REPLIES: usize = 256;
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// Bounds of the time between two attempts to save.
-const MIN_SAVE_DELAY: Duration = Duration::from_millis(20);
-const MAX_SAVE_DELAY: Duration = Duration::from_millis(500);
-
 /// Time between the checks of the queue while the store does not respond.
 const QUEUE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Starts the runner of an entity. `backoff` is the delay after its last failed activation.
-pub(super) fn spawn(host: Arc<Host>, activation: Activation, state: Option<State>, backoff: Duration) {
+pub(super) fn spawn(host: Arc<Host>, activation: Activation, state: Option<Loaded>, backoff: Duration) {
     /// Releases the entity even if a drop of the user panics.
     struct Release(Arc<Host>, Option<Activation>, Rest);
     impl Drop for Release {
@@ -61,22 +59,11 @@ struct Runner<'a> {
     activation: &'a Activation,
 }
 
-/// A change that is not saved yet.
-#[derive(Default)]
-struct Unsaved {
-    /// The last encoding, or `Some(None)` after a deletion.
-    state: Option<Option<Envelope>>,
-    /// Responses that depend on it.
-    replies: Vec<(Reply, Value)>,
-    /// Time of its deferred save, if calls have already been answered.
-    due: Option<Instant>,
-}
-
 /// The state in memory differs from the state that callers may see, and must be loaded again.
 struct Invalid;
 
 impl Runner<'_> {
-    async fn run(self, state: Option<State>, backoff: Duration) -> Rest {
+    async fn run(self, state: Option<Loaded>, backoff: Duration) -> Rest {
         let mut state = match state {
             Some(state) => state,
             None => match Box::pin(self.activate(backoff)).await {
@@ -91,7 +78,7 @@ impl Runner<'_> {
         {
             outcome = self.execute(job, &mut state, &mut unsaved).await;
         }
-        match self.save(unsaved).await.and(outcome) {
+        match self.save(unsaved, &mut state.stored).await.and(outcome) {
             Ok(()) => Rest::Idle(state),
             Err(Invalid) => Rest::Unloaded,
         }
@@ -154,7 +141,7 @@ impl Runner<'_> {
     }
 
     /// Loads the state, and runs the hook.
-    async fn activate(self, backoff: Duration) -> Result<State, Rest> {
+    async fn activate(self, backoff: Duration) -> Result<Loaded, Rest> {
         let unavailable = |rejection| {
             self.reject_queue(&rejection);
             Rest::Unloaded
@@ -171,13 +158,14 @@ impl Runner<'_> {
             reason => unavailable(Rejection::Unavailable(reason)),
         })?;
         let context = self.context().ok_or_else(|| unavailable(Rejection::Moved))?;
+        let digest = stored.as_deref().map(digest);
         let read = || stored.map_or_else(|| Ok((self.host.kind.create)()), |stored| self.decode(stored, &context));
         let mut state = (catch_panic(read).and_then(|state| state))
             .map_err(|reason| failed(format!("cannot read the stored state: {reason}"), true))?;
         match self.supervise((self.host.kind.activate)(&mut state, &context)).await {
             Ok(Ok(())) => {
                 self.host.count(|counters| counters.activations += 1);
-                Ok(state)
+                Ok(Loaded { state, stored: digest })
             }
             Ok(Err(reason)) => Err(failed(format!("`activated` has failed: {reason}"), false)),
             Err(Stop::Panic(reason) | Stop::Timeout(reason)) => Err(failed(format!("`activated` {reason}"), false)),
@@ -212,7 +200,8 @@ impl Runner<'_> {
     }
 
     /// Runs a method, and responds to it or adds it to the unsaved change.
-    async fn execute(self, job: Job, state: &mut State, unsaved: &mut Unsaved) -> Result<(), Invalid> {
+    async fn execute(self, job: Job, entity: &mut Loaded, unsaved: &mut Unsaved) -> Result<(), Invalid> {
+        let Loaded { state, stored } = entity;
         let Job { run, is_mutable, call, reply } = job;
         let Some(context) = self.context() else {
             let _ = reply.send(Err(Rejection::Moved));
@@ -230,7 +219,7 @@ impl Runner<'_> {
                 Poll::Ready(outcome) => (outcome, Ok(())),
                 Poll::Pending if unsaved.replies.is_empty() => (method.await, Ok(())),
                 // Earlier calls do not wait for this method.
-                Poll::Pending => tokio::join!(method, Box::pin(self.save(std::mem::take(unsaved)))),
+                Poll::Pending => tokio::join!(method, Box::pin(self.save(std::mem::take(unsaved), stored))),
             }
         };
         let outcome = match (outcome, earlier) {
@@ -295,84 +284,6 @@ impl Runner<'_> {
         RUNNING.scope((host.kind.name, self.activation.key.clone()), supervised).await
     }
 
-    fn encode(self, state: &State, context: &EntityContext) -> Result<Envelope, Rejection> {
-        let encoded = catch_panic(|| (self.host.kind.encode)(state, context.node()).map_err(|error| explain(&error)));
-        let max = self.host.settings.max_state_size;
-        let reason = match encoded.and_then(|encoded| encoded) {
-            Ok(envelope) if envelope.body_len() <= max => {
-                // A deferred change is answered before its write.
-                let deferred = self.host.settings.save_interval.map(|_| &envelope);
-                return deferred.map_or(Ok(()), |state| self.check_readable(state)).map(|()| envelope);
-            }
-            Ok(envelope) => format!("state has {} bytes, at most {max} are allowed", envelope.body_len()),
-            Err(reason) => format!("cannot encode the state: {reason}"),
-        };
-        Err(not_saved(&reason))
-    }
-
-    /// The type may reject a value that it has written. Such a state would be lost at its next load.
-    fn check_readable(self, state: &Envelope) -> Result<(), Rejection> {
-        let Some(node) = self.host.node.upgrade() else { return Ok(()) };
-        let decode = || (self.host.kind.decode)(state, &node).map(drop).map_err(|error| explain(&error));
-        (catch_panic(decode).and_then(|decoded| decoded))
-            .map_err(|reason| not_saved(&format!("the state could not be read again: {reason}")))
-    }
-
-    /// Saves a change, and responds to the calls that depend on it.
-    async fn save(self, unsaved: Unsaved) -> Result<(), Invalid> {
-        let Unsaved { state: Some(state), replies, due } = unsaved else { return Ok(()) };
-        let watch_queue = async {
-            loop {
-                self.watch_queue().await;
-            }
-        };
-        let saved = tokio::select! {
-            biased;
-            saved = self.write(state, due.is_some()) => saved,
-            () = self.activation.reached(Phase::Ended) => Err(self.host.moved_away()),
-            never = watch_queue => never,
-        };
-        match saved {
-            Ok(()) => replies.into_iter().for_each(|(reply, value)| drop(reply.send(Ok(value)))),
-            Err(rejection) => {
-                if due.is_some() {
-                    let (kind, key) = (self.host.kind.name, &self.activation.key);
-                    tracing::error!(target: TARGET, kind, ?key, reason = ?rejection, "deferred changes lost");
-                }
-                self.abort(replies.into_iter().map(|(reply, _)| reply), &rejection)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Repeats one write until the store has decided on it. A write of answered calls is also repeated after a refusal.
-    async fn write(self, state: Option<Envelope>, is_answered: bool) -> Result<(), Rejection> {
-        state.iter().try_for_each(|state| self.check_readable(state))?;
-        let write = Write {
-            key: self.activation.key.clone(),
-            epoch: self.activation.epoch,
-            sequence: self.host.sequence.fetch_add(1, Ordering::Relaxed),
-            state: state.map(|state| state.to_bytes()),
-        };
-        let mut delay = MIN_SAVE_DELAY;
-        loop {
-            match batcher::submit(self.host, write.clone()).await {
-                Ok(true) => return Ok(()),
-                Ok(false) => {
-                    self.host.hint.notify_one();
-                    return Err(self.host.moved_away());
-                }
-                Err(error) if error.effect() == Effect::NotDone && !is_answered && delay == MIN_SAVE_DELAY => {
-                    return Err(not_saved(&error.to_string()));
-                }
-                // Even after a refusal, an earlier attempt may still take effect.
-                Err(_) => {}
-            }
-            sleep(delay).await;
-            delay = MAX_SAVE_DELAY.min(2 * delay);
-        }
-    }
-
     /// Fails calls whose methods have started.
     fn abort(self, replies: impl IntoIterator<Item = Reply>, rejection: &Rejection) -> Result<(), Invalid> {
         let (host, key) = (self.host, &self.activation.key);
@@ -396,8 +307,4 @@ enum Stop {
     Timeout(String),
     /// The host has lost its lease or the shard.
     Lost(Rejection),
-}
-
-fn not_saved(reason: &str) -> Rejection {
-    Rejection::Aborted(format!("the change was not saved: {reason}"))
 }

@@ -9,7 +9,8 @@ use std::time::Duration;
 use distribute::Bytes;
 use tokio::time::sleep;
 
-use super::{Change, Row, Store, SyncFuture, Write, impl_store, load_batch};
+use super::checked::without_checks;
+use super::{Change, CheckedWrite, Row, SaveOutcome, Store, SyncFuture, Write, impl_store, load_batch};
 use crate::error::StoreError;
 use crate::key::Key;
 use crate::lock;
@@ -45,7 +46,7 @@ pub enum StoreOperation<'a> {
     Swap(&'a [Change]),
     /// [`Store::load`].
     Load(&'a [Key]),
-    /// [`Store::save`].
+    /// [`Store::save`] or [`Store::save_checked`].
     Save(&'a [Write]),
 }
 
@@ -153,6 +154,18 @@ impl Content {
         }
         is_owner
     }
+
+    fn replace(&mut self, checked: CheckedWrite) -> SaveOutcome {
+        let is_owner = self.version(&checked.write.shard_row()) == Some(checked.write.epoch);
+        if !is_owner {
+            return SaveOutcome::Fenced;
+        }
+        if !checked.may_replace(self.states.get(&checked.write.key)) {
+            return SaveOutcome::Conflict;
+        }
+        self.states.insert(checked.write.key.clone(), checked.write);
+        SaveOutcome::Saved
+    }
 }
 
 impl_store!(MemoryStore, SyncFuture);
@@ -188,6 +201,12 @@ impl MemoryStore {
         let owned = writes.to_vec();
         let save = |content: &mut Content| owned.into_iter().map(|write| content.save(write)).collect();
         self.run(kind, StoreOperation::Save(writes), save).await
+    }
+
+    async fn replace_states(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+        let owned = writes.to_vec();
+        let save = |content: &mut Content| owned.into_iter().map(|write| content.replace(write)).collect();
+        self.run(kind, StoreOperation::Save(&without_checks(writes)), save).await
     }
 }
 

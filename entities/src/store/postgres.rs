@@ -2,7 +2,7 @@
 //!
 //! Each operation is one statement, so a paused client holds no lock. Statements lock rows in the order of their names.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::types::{FromSql, ToSql, Type};
 use tokio_postgres::{Client, Config, NoTls, Socket};
 
-use super::{BATCH_SIZE, Change, Row, Store, Write, check_format, impl_store};
+use super::{BATCH_SIZE, Change, CheckedWrite, Row, SaveOutcome, Store, Write, check_format, impl_store};
 use crate::error::{StoreError, explain};
 use crate::key::Key;
 use crate::{BoxFuture, lock};
@@ -88,6 +88,32 @@ const SAVE: &str = "
         WHERE s.epoch <> excluded.epoch OR s.sequence < excluded.sequence
     )
     SELECT at FROM passed";
+
+/// Like [`SAVE`], with the rule of [`CheckedWrite::may_replace`]. A missing row cannot be locked, so the insertion checks
+/// that no other transaction has created it.
+const SAVE_CHECKED: &str = "
+    WITH owned AS MATERIALIZED (
+        SELECT name, version AS epoch FROM distribute_entities_rows WHERE kind = $1 AND name = ANY ($2)
+        ORDER BY name FOR SHARE
+    ), passed AS MATERIALIZED (
+        SELECT * FROM unnest($2, $3, $4, $5, $6, $7, $8)
+            WITH ORDINALITY AS w (name, key, shard, epoch, sequence, state, expected, at)
+        WHERE ((name, epoch) IN (SELECT name, epoch FROM owned)) IS TRUE ORDER BY key
+    ), checked AS MATERIALIZED (
+        SELECT p.*, s.epoch IS NULL AS is_new FROM passed p LEFT JOIN LATERAL (
+            SELECT epoch, sequence, state FROM distribute_entities_states WHERE kind = $1 AND key = p.key
+            FOR NO KEY UPDATE
+        ) s ON true
+        WHERE CASE WHEN s.epoch = p.epoch AND s.sequence >= p.sequence THEN s.sequence = p.sequence
+                   ELSE substr(sha256(s.state), 1, 16) IS NOT DISTINCT FROM p.expected END
+    ), saved AS (
+        INSERT INTO distribute_entities_states AS s SELECT $1, key, shard, epoch, sequence, state FROM checked
+        ON CONFLICT (kind, key) DO UPDATE SET epoch = excluded.epoch, sequence = excluded.sequence, state = excluded.state
+        WHERE s.key NOT IN (SELECT key FROM checked WHERE is_new)
+            OR (s.epoch, s.sequence) = (excluded.epoch, excluded.sequence)
+        RETURNING key
+    )
+    SELECT at, key IN (SELECT key FROM saved) FROM passed";
 
 /// Time limit for a new connection, unless the configuration has one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -292,25 +318,47 @@ impl PostgresStore {
     }
 
     async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
-        let names: Vec<_> = writes.iter().map(Write::shard_row).collect();
-        let keys: Vec<_> = writes.iter().map(|write| write.key.as_bytes()).collect();
-        let shards: Vec<_> = writes.iter().map(|write| i32::from(write.key.shard())).collect();
-        let epochs: Vec<_> = writes.iter().map(|write| write.epoch.cast_signed()).collect();
-        let sequences: Vec<_> = writes.iter().map(|write| write.sequence.cast_signed()).collect();
-        let states: Vec<_> = writes.iter().map(|write| write.state.as_deref()).collect();
-        let arguments: &Arguments<'_> = &[
-            (&kind, Type::TEXT),
-            (&names, Type::TEXT_ARRAY),
-            (&keys, Type::BYTEA_ARRAY),
-            (&shards, Type::INT4_ARRAY),
-            (&epochs, Type::INT8_ARRAY),
-            (&sequences, Type::INT8_ARRAY),
-            (&states, Type::BYTEA_ARRAY),
-        ];
-        let rows = self.query(&self.0.states, SAVE, arguments).await?;
+        let rows = self.query(&self.0.states, SAVE, &borrowed(&write_arguments(kind, writes.iter()))).await?;
         let passed: HashSet<i64> = column(&rows)?.into_iter().collect();
         Ok((1..).take(writes.len()).map(|at| passed.contains(&at)).collect())
     }
+
+    async fn replace_states(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+        let mut arguments = write_arguments(kind, writes.iter().map(|checked| &checked.write));
+        arguments.push(array(writes.iter().map(|checked| checked.expected.map(Vec::from)), Type::BYTEA_ARRAY));
+        let mut passed = HashMap::new();
+        for row in self.query(&self.0.states, SAVE_CHECKED, &borrowed(&arguments)).await? {
+            let outcome = if value(&row, 1)? { SaveOutcome::Saved } else { SaveOutcome::Conflict };
+            passed.insert(value::<i64>(&row, 0)?, outcome);
+        }
+        Ok((1..).take(writes.len()).map(|at| passed.remove(&at).unwrap_or(SaveOutcome::Fenced)).collect())
+    }
+}
+
+type Argument = (Box<dyn ToSql + Send + Sync>, Type);
+
+fn borrowed(arguments: &[Argument]) -> Vec<(&(dyn ToSql + Sync), Type)> {
+    arguments.iter().map(|(value, kind)| (&**value as _, kind.clone())).collect()
+}
+
+fn text(text: &str) -> Argument {
+    (Box::new(text.to_owned()), Type::TEXT)
+}
+
+fn array<T: ToSql + Send + Sync + 'static>(values: impl Iterator<Item = T>, kind: Type) -> Argument {
+    (Box::new(Vec::from_iter(values)), kind)
+}
+
+fn write_arguments<'a>(kind: &str, writes: impl Iterator<Item = &'a Write> + Clone) -> Vec<Argument> {
+    vec![
+        text(kind),
+        array(writes.clone().map(Write::shard_row), Type::TEXT_ARRAY),
+        array(writes.clone().map(|write| write.key.as_bytes().to_vec()), Type::BYTEA_ARRAY),
+        array(writes.clone().map(|write| i32::from(write.key.shard())), Type::INT4_ARRAY),
+        array(writes.clone().map(|write| write.epoch.cast_signed()), Type::INT8_ARRAY),
+        array(writes.clone().map(|write| write.sequence.cast_signed()), Type::INT8_ARRAY),
+        array(writes.map(|write| write.state.as_deref().map(Vec::from)), Type::BYTEA_ARRAY),
+    ]
 }
 
 impl fmt::Debug for PostgresStore {

@@ -1,16 +1,18 @@
 //! A store that one node serves to the others.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use distribute::error::{CallError, RegistryError};
+use distribute::membership::Membership;
 use distribute::rpc::{Call, ServiceHandle};
-use distribute::{Bytes, Node, NodeName};
+use distribute::{Bytes, Node, NodeId, NodeName};
 
-use super::{Change, DynStore, Row, Store, Write, impl_store};
-use crate::BoxFuture;
+use super::checked::{outcomes, without_checks};
+use super::{Change, CheckedWrite, DynStore, Row, SaveOutcome, Store, Write, impl_store};
 use crate::error::{StoreError, explain};
 use crate::key::Key;
+use crate::{BoxFuture, lock};
 
 /// Time limit for one operation. Hosts have shorter ones.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -21,6 +23,7 @@ trait Served {
     async fn swap(&self, kind: String, changes: Vec<Change>) -> Result<Vec<bool>, StoreError>;
     async fn load(&self, kind: String, keys: Vec<Key>) -> Result<Vec<Option<Bytes>>, StoreError>;
     async fn save(&self, kind: String, writes: Vec<Write>) -> Result<Vec<bool>, StoreError>;
+    async fn save_checked(&self, kind: String, writes: Vec<CheckedWrite>) -> Result<Vec<SaveOutcome>, StoreError>;
 }
 
 struct Server(Arc<dyn DynStore>);
@@ -41,6 +44,10 @@ impl Served for Server {
     async fn save(&self, kind: String, writes: Vec<Write>) -> Result<Vec<bool>, StoreError> {
         self.0.dyn_save(&kind, &writes).await
     }
+
+    async fn save_checked(&self, kind: String, writes: Vec<CheckedWrite>) -> Result<Vec<SaveOutcome>, StoreError> {
+        self.0.dyn_save_checked(&kind, &writes).await
+    }
 }
 
 /// The store of another node. Cheap to clone.
@@ -51,6 +58,9 @@ impl Served for Server {
 pub struct RemoteStore {
     client: ServedClient,
     server: NodeName,
+    membership: Membership,
+    /// A generation of the server that lacks `save_checked`, because it has version 0.1.1.
+    unchecked_server: Arc<Mutex<Option<NodeId>>>,
 }
 
 impl RemoteStore {
@@ -70,7 +80,12 @@ impl RemoteStore {
     ///
     /// The server is a fixed node and not the owner of a name, because a name can have two owners during a partition.
     pub fn new(node: &Node, server: &NodeName) -> Self {
-        Self { client: ServedClient::new(node, server), server: server.clone() }
+        Self {
+            client: ServedClient::new(node, server),
+            server: server.clone(),
+            membership: node.membership(),
+            unchecked_server: Arc::default(),
+        }
     }
 
     async fn call<Q, T>(&self, call: Call<Q, Result<T, StoreError>>) -> Result<T, StoreError>
@@ -78,13 +93,15 @@ impl RemoteStore {
         Q: Send + 'static,
         T: Send + 'static,
     {
-        call.timeout(TIMEOUT).await.unwrap_or_else(|error| {
-            Err(match error {
-                CallError::NoSuchMethod(_) => StoreError::Unavailable(format!("{} serves no store", self.server)),
-                CallError::NotSent(error) if error.is_permanent() => StoreError::Denied(explain(&error)),
-                error => StoreError::Unavailable(format!("{}: {}", self.server, explain(&error))),
-            })
-        })
+        call.timeout(TIMEOUT).await.map_err(|error| self.store_error(error))?
+    }
+
+    fn store_error(&self, error: CallError) -> StoreError {
+        match error {
+            CallError::NoSuchMethod(_) => StoreError::Unavailable(format!("{} serves no store", self.server)),
+            CallError::NotSent(error) if error.is_permanent() => StoreError::Denied(explain(&error)),
+            error => StoreError::Unavailable(format!("{}: {}", self.server, explain(&error))),
+        }
     }
 }
 
@@ -105,5 +122,22 @@ impl RemoteStore {
 
     async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
         self.call(self.client.save(kind.to_owned(), writes.to_vec())).await
+    }
+
+    async fn replace_states(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+        let generation = self.membership.member(&self.server).map(|member| member.id);
+        if generation.is_none() || *lock(&self.unchecked_server) != generation {
+            match self.client.save_checked(kind.to_owned(), writes.to_vec()).timeout(TIMEOUT).await {
+                Err(CallError::NoSuchMethod(_)) => {}
+                result => return result.map_err(|error| self.store_error(error))?,
+            }
+            // A server that has just started may have had no methods at all.
+            self.save_states(kind, &[]).await?;
+            match self.client.save_checked(kind.to_owned(), Vec::new()).timeout(TIMEOUT).await {
+                Err(CallError::NoSuchMethod(_)) => *lock(&self.unchecked_server) = generation,
+                _ => return Err(StoreError::Unavailable(format!("{} is starting", self.server))),
+            }
+        }
+        self.save_states(kind, &without_checks(writes)).await.map(outcomes)
     }
 }

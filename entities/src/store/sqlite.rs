@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribute::Bytes;
-use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionBehavior, params};
+use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, Statement, TransactionBehavior, params};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::{Change, Row, Store, SyncFuture, Write, check_format, impl_store, load_batch};
+use super::{Change, CheckedWrite, Row, SaveOutcome, Store, SyncFuture, Write, check_format, impl_store, load_batch};
 use crate::error::StoreError;
 use crate::key::Key;
 
@@ -33,6 +33,7 @@ const REPLACE: &str =
     "UPDATE distribute_entities_rows SET version = ?3 + 1, value = ?4 WHERE kind = ?1 AND name = ?2 AND version = ?3";
 const DELETE: &str = "DELETE FROM distribute_entities_rows WHERE kind = ?1 AND name = ?2 AND version = ?3";
 const LOAD: &str = "SELECT state FROM distribute_entities_states WHERE kind = ?1 AND key = ?2";
+const LAST_WRITE: &str = "SELECT epoch, sequence, state FROM distribute_entities_states WHERE kind = ?1 AND key = ?2";
 const IS_OWNER: &str = "SELECT 1 FROM distribute_entities_rows WHERE kind = ?1 AND name = ?2 AND version = ?3";
 const SAVE: &str = "
     INSERT INTO distribute_entities_states VALUES (?1, ?2, ?3, ?4, ?5, ?6)
@@ -207,18 +208,84 @@ impl SqliteStore {
     async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
         let (kind, writes) = (kind.to_owned(), writes.to_vec());
         let save = move |connection: &Connection| {
-            let (mut check, mut save) = (connection.prepare_cached(IS_OWNER)?, connection.prepare_cached(SAVE)?);
-            let save = |write: &Write| {
-                let Write { key, state, .. } = write;
-                let (epoch, sequence) = (write.epoch.cast_signed(), write.sequence.cast_signed());
-                let is_owner = check.exists(params![kind, write.shard_row(), epoch])?;
-                if is_owner {
-                    save.execute(params![kind, key.as_bytes(), key.shard(), epoch, sequence, state.as_deref()])?;
-                }
-                Ok(is_owner)
-            };
-            writes.iter().map(save).collect()
+            let mut states = States::new(connection, &kind)?;
+            writes.iter().map(|write| states.save(write)).collect()
         };
         self.run(TransactionBehavior::Immediate, save).await
+    }
+
+    async fn replace_states(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+        let (kind, writes) = (kind.to_owned(), writes.to_vec());
+        let save = move |connection: &Connection| {
+            let mut states = States::new(connection, &kind)?;
+            writes.iter().map(|write| states.replace(write)).collect()
+        };
+        self.run(TransactionBehavior::Immediate, save).await
+    }
+}
+
+/// The statements for the writes of one kind.
+struct States<'a> {
+    kind: &'a str,
+    is_owner: Statement<'a>,
+    last_write: Statement<'a>,
+    save: Statement<'a>,
+}
+
+impl<'a> States<'a> {
+    fn new(connection: &'a Connection, kind: &'a str) -> rusqlite::Result<Self> {
+        Ok(Self {
+            kind,
+            is_owner: connection.prepare(IS_OWNER)?,
+            last_write: connection.prepare(LAST_WRITE)?,
+            save: connection.prepare(SAVE)?,
+        })
+    }
+
+    fn save(&mut self, write: &Write) -> rusqlite::Result<bool> {
+        let is_owner = self.is_owner(write)?;
+        if is_owner {
+            self.put(write)?;
+        }
+        Ok(is_owner)
+    }
+
+    fn replace(&mut self, checked: &CheckedWrite) -> rusqlite::Result<SaveOutcome> {
+        if !self.is_owner(&checked.write)? {
+            return Ok(SaveOutcome::Fenced);
+        }
+        if !checked.may_replace(self.last_write(&checked.write.key)?.as_ref()) {
+            return Ok(SaveOutcome::Conflict);
+        }
+        self.put(&checked.write)?;
+        Ok(SaveOutcome::Saved)
+    }
+
+    fn is_owner(&mut self, write: &Write) -> rusqlite::Result<bool> {
+        self.is_owner.exists(params![self.kind, write.shard_row(), write.epoch.cast_signed()])
+    }
+
+    fn last_write(&mut self, key: &Key) -> rusqlite::Result<Option<Write>> {
+        let write = |row: &rusqlite::Row<'_>| {
+            Ok(Write {
+                key: key.clone(),
+                epoch: row.get::<_, i64>(0)?.cast_unsigned(),
+                sequence: row.get::<_, i64>(1)?.cast_unsigned(),
+                state: row.get::<_, Option<Vec<u8>>>(2)?.map(Bytes::from),
+            })
+        };
+        self.last_write.query_row(params![self.kind, key.as_bytes()], write).optional()
+    }
+
+    fn put(&mut self, Write { key, epoch, sequence, state }: &Write) -> rusqlite::Result<()> {
+        let values = params![
+            self.kind,
+            key.as_bytes(),
+            key.shard(),
+            epoch.cast_signed(),
+            sequence.cast_signed(),
+            state.as_deref()
+        ];
+        self.save.execute(values).map(drop)
     }
 }

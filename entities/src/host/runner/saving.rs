@@ -1,0 +1,137 @@
+//! Encoding and saving of the state of a busy entity.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use distribute::message::Envelope;
+use distribute::{Bytes, Effect};
+use tokio::time::{Instant, sleep};
+
+use super::{Invalid, Runner};
+use crate::context::EntityContext;
+use crate::error::explain;
+use crate::host::activations::{Phase, Reply};
+use crate::host::kind::{State, Value, catch_panic};
+use crate::host::{TARGET, batcher};
+use crate::protocol::Rejection;
+use crate::store::{CheckedWrite, Digest, SaveOutcome, Write, digest};
+
+/// Bounds of the time between two attempts to save.
+const MIN_SAVE_DELAY: Duration = Duration::from_millis(20);
+const MAX_SAVE_DELAY: Duration = Duration::from_millis(500);
+
+/// A change that is not saved yet.
+#[derive(Default)]
+pub(super) struct Unsaved {
+    /// The last encoding, or `Some(None)` after a deletion.
+    pub(super) state: Option<Option<Envelope>>,
+    /// Responses that depend on it.
+    pub(super) replies: Vec<(Reply, Value)>,
+    /// Time of its deferred save, if calls have already been answered.
+    pub(super) due: Option<Instant>,
+}
+
+impl Runner<'_> {
+    pub(super) fn encode(self, state: &State, context: &EntityContext) -> Result<Envelope, Rejection> {
+        let encoded = catch_panic(|| (self.host.kind.encode)(state, context.node()).map_err(|error| explain(&error)));
+        let max = self.host.settings.max_state_size;
+        let reason = match encoded.and_then(|encoded| encoded) {
+            Ok(envelope) if envelope.body_len() <= max => {
+                // A deferred change is answered before its write.
+                let deferred = self.host.settings.save_interval.map(|_| &envelope);
+                return deferred.map_or(Ok(()), |state| self.check_readable(state)).map(|()| envelope);
+            }
+            Ok(envelope) => format!("state has {} bytes, at most {max} are allowed", envelope.body_len()),
+            Err(reason) => format!("cannot encode the state: {reason}"),
+        };
+        Err(not_saved(&reason))
+    }
+
+    /// The type may reject a value that it has written. Such a state would be lost at its next load.
+    fn check_readable(self, state: &Envelope) -> Result<(), Rejection> {
+        let Some(node) = self.host.node.upgrade() else { return Ok(()) };
+        let decode = || (self.host.kind.decode)(state, &node).map(drop).map_err(|error| explain(&error));
+        (catch_panic(decode).and_then(|decoded| decoded))
+            .map_err(|reason| not_saved(&format!("the state could not be read again: {reason}")))
+    }
+
+    /// Saves a change, and responds to the calls that depend on it.
+    pub(super) async fn save(self, unsaved: Unsaved, stored: &mut Option<Digest>) -> Result<(), Invalid> {
+        let Unsaved { state: Some(state), replies, due } = unsaved else { return Ok(()) };
+        let bytes = state.as_ref().map(Envelope::to_bytes);
+        let new = bytes.as_deref().map(digest);
+        let is_unchanged = new == *stored || stored.is_none() && state == self.fresh_default();
+        let saved = if is_unchanged {
+            self.host.check_ownership(self.activation, self.host.clock.now())
+        } else if let Err(rejection) = state.map_or(Ok(()), |state| self.check_readable(&state)) {
+            Err(rejection)
+        } else {
+            self.write(bytes, *stored, due.is_some()).await.map(|()| *stored = new)
+        };
+        if let Err(rejection) = saved {
+            if due.is_some() && !is_unchanged {
+                let (kind, key) = (self.host.kind.name, &self.activation.key);
+                tracing::error!(target: TARGET, kind, ?key, reason = ?rejection, "deferred changes lost");
+            }
+            return self.abort(replies.into_iter().map(|(reply, _)| reply), &rejection);
+        }
+        replies.into_iter().for_each(|(reply, value)| drop(reply.send(Ok(value))));
+        Ok(())
+    }
+
+    /// Encodes a new `Default`. If that is random, it differs from the one with which the entity has started.
+    fn fresh_default(self) -> Option<Envelope> {
+        let node = self.host.node.upgrade()?;
+        let kind = &self.host.kind;
+        catch_panic(|| (kind.encode)(&(kind.create)(), &node)).ok()?.ok()
+    }
+
+    async fn write(self, state: Option<Bytes>, expected: Option<Digest>, is_answered: bool) -> Result<(), Rejection> {
+        let write = Write {
+            key: self.activation.key.clone(),
+            epoch: self.activation.epoch,
+            sequence: self.host.sequence.fetch_add(1, Ordering::Relaxed),
+            state,
+        };
+        let watch_queue = async {
+            loop {
+                self.watch_queue().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            saved = self.repeat(CheckedWrite { write, expected }, is_answered) => saved,
+            () = self.activation.reached(Phase::Ended) => Err(self.host.moved_away()),
+            never = watch_queue => never,
+        }
+    }
+
+    /// Repeats one write until the store has decided on it. A write of answered calls is also repeated after a refusal.
+    async fn repeat(self, write: CheckedWrite, is_answered: bool) -> Result<(), Rejection> {
+        let mut delay = MIN_SAVE_DELAY;
+        loop {
+            match batcher::submit(self.host, write.clone()).await {
+                Ok(SaveOutcome::Saved) => return Ok(()),
+                Ok(SaveOutcome::Fenced) => {
+                    self.host.hint.notify_one();
+                    return Err(self.host.moved_away());
+                }
+                Ok(SaveOutcome::Conflict) => {
+                    let reason = "the change was not saved: the stored state has changed since it was loaded";
+                    return Err(Rejection::Interrupted(reason.to_owned()));
+                }
+                Err(error) if error.effect() == Effect::NotDone && !is_answered && delay == MIN_SAVE_DELAY => {
+                    return Err(not_saved(&error.to_string()));
+                }
+                // Even after a refusal, an earlier attempt may still take effect.
+                Err(_) => {}
+            }
+            sleep(delay).await;
+            delay = MAX_SAVE_DELAY.min(2 * delay);
+        }
+    }
+}
+
+fn not_saved(reason: &str) -> Rejection {
+    Rejection::Aborted(format!("the change was not saved: {reason}"))
+}
