@@ -57,6 +57,8 @@ pub(crate) struct Host {
     waiting: Semaphore,
     /// Sequence of the next write.
     sequence: AtomicU64,
+    /// Size up to which items are added to a batch, in bytes.
+    batch_size: usize,
     loads: Batcher<Key, Option<Bytes>>,
     saves: Batcher<CheckedWrite, SaveOutcome>,
     /// Asks the entities with deferred saves to save, so that they can be passivated.

@@ -1,24 +1,29 @@
 //! Combination of the loads, and of the saves, of many entities into few operations of the store.
 //!
-//! A batch starts as soon as fewer than [`CONCURRENT_BATCHES`] are running, so batches grow only with the load.
+//! A batch starts as soon as fewer than [`CONCURRENT_BATCHES`] are running, so batches grow only with the load. A batch
+//! that fails is divided, so that one damaged row fails only its own key.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-use distribute::Bytes;
+use distribute::{Bytes, Effect};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::Host;
 use crate::error::StoreError;
 use crate::key::Key;
 use crate::lock;
-use crate::store::{BATCH_SIZE, CheckedWrite, SaveOutcome, StoreFuture};
+use crate::store::{CheckedWrite, SaveOutcome, StoreFuture};
 
 const CONCURRENT_BATCHES: usize = 4;
 const MAX_BATCH_LEN: usize = 256;
 
 /// Length up to which waiting items are not divided among batches.
 const MIN_SPLIT_LEN: usize = 128;
+
+/// Size of an encoded write without its key and state, in bytes.
+const WRITE_OVERHEAD: usize = 48;
 
 /// The key of a load, or a write.
 pub(super) trait Item: Send + Sync + Sized + 'static {
@@ -56,7 +61,7 @@ impl Item for CheckedWrite {
     }
 
     fn size(&self) -> usize {
-        self.write.state.as_ref().map_or(0, Bytes::len)
+        self.write.state.as_ref().map_or(0, Bytes::len) + self.write.key.len() + WRITE_OVERHEAD
     }
 
     fn run<'a>(host: &'a Host, writes: &'a [Self]) -> StoreFuture<'a, Self::Output> {
@@ -111,47 +116,104 @@ async fn work<I: Item>(host: Arc<Host>) {
     // Lets the other tasks that are ready add their items.
     tokio::task::yield_now().await;
     lock(&I::batcher(&host).0).is_starting = false;
-    while let Some((items, waiting)) = next_batch::<I>(&host) {
+    while let Some(batch) = next_batch::<I>(&host) {
         add_worker::<I>(&host);
         // In a task of its own, so that this worker survives a panic of the store.
-        let _ = tokio::spawn(run_batch(host.clone(), items, waiting)).await;
+        let _ = tokio::spawn(run_batch(host.clone(), batch)).await;
     }
 }
 
-type Batch<I> = (Vec<I>, Vec<Done<<I as Item>::Output>>);
+struct Batch<I: Item> {
+    items: Vec<I>,
+    waiting: Vec<Done<I::Output>>,
+}
 
 /// Returns the next batch, or ends a worker.
 fn next_batch<I: Item>(host: &Host) -> Option<Batch<I>> {
-    let (mut queue, mut batch, mut size) = (lock(&I::batcher(host).0), Batch::<I>::default(), 0);
+    let mut queue = lock(&I::batcher(host).0);
+    let mut batch = Batch { items: Vec::new(), waiting: Vec::new() };
+    let mut size = 0;
     // A share is left to the workers that can still start, so that the store and the entities work at the same time.
     let max_len = (queue.items.len() / (CONCURRENT_BATCHES + 1 - queue.workers)).clamp(MIN_SPLIT_LEN, MAX_BATCH_LEN);
-    while batch.0.len() < max_len
-        && queue.items.front().is_some_and(|(item, _)| size == 0 || size + item.size() <= BATCH_SIZE)
+    while batch.items.len() < max_len
+        && queue.items.front().is_some_and(|(item, _)| size == 0 || size + item.size() <= host.batch_size)
         && let Some((item, done)) = queue.items.pop_front()
     {
         if !done.is_closed() {
             size += item.size();
-            batch.extend([(item, done)]);
+            batch.items.push(item);
+            batch.waiting.push(done);
         }
     }
-    queue.workers -= usize::from(batch.0.is_empty());
-    Some(batch).filter(|batch| !batch.0.is_empty())
+    queue.workers -= usize::from(batch.items.is_empty());
+    Some(batch).filter(|batch| !batch.items.is_empty())
 }
 
-async fn run_batch<I: Item>(host: Arc<Host>, items: Vec<I>, waiting: Vec<Done<I::Output>>) {
-    let operation = async {
-        match I::run(&host, &items).await? {
-            results if (1..=items.len()).contains(&results.len()) => Ok(results),
-            results => Err(StoreError::Unavailable(format!("{} results for {} keys", results.len(), items.len()))),
+async fn run_batch<I: Item>(host: Arc<Host>, batch: Batch<I>) {
+    let deadline = Instant::now() + 2 * host.settings.lease_duration;
+    let mut failures = Vec::from_iter(batch.attempt(&host).await.err());
+    while let Some(failure) = failures.pop() {
+        if failure.batch.items.len() == 1 || Instant::now() >= deadline {
+            failure.report();
+            continue;
         }
-    };
-    match host.ask_store(2 * host.settings.lease_duration, operation).await {
-        Err(error) => waiting.into_iter().for_each(|done| drop(done.send(Err(error.clone())))),
-        Ok(results) => {
-            let mut batch = items.into_iter().zip(waiting);
-            results.into_iter().zip(&mut batch).for_each(|(result, (_, done))| drop(done.send(Ok(result))));
-            let mut queue = lock(&I::batcher(&host).0);
-            batch.rev().for_each(|remaining| queue.items.push_front(remaining));
+        let halves = failure.attempt_halves(&host).await;
+        let is_outage = halves.iter().filter(|half| half.error.effect() == Effect::Unknown).count() == 2;
+        if is_outage {
+            halves.into_iter().for_each(Failure::report);
+        } else {
+            failures.extend(halves);
         }
+    }
+}
+
+impl<I: Item> Batch<I> {
+    /// Runs one operation. Items beyond its results return to the queue.
+    async fn attempt(self, host: &Host) -> Result<(), Failure<I>> {
+        let len = self.items.len();
+        let operation = async {
+            match I::run(host, &self.items).await? {
+                results if (1..=len).contains(&results.len()) => Ok(results),
+                results => Err(StoreError::Unavailable(format!("{} results for {len} keys", results.len()))),
+            }
+        };
+        let results = match host.ask_store(2 * host.settings.lease_duration, operation).await {
+            Ok(results) => results,
+            Err(error) => return Err(Failure { batch: self, error }),
+        };
+        let mut batch = self.items.into_iter().zip(self.waiting);
+        results.into_iter().zip(&mut batch).for_each(|(result, (_, done))| drop(done.send(Ok(result))));
+        let mut queue = lock(&I::batcher(host).0);
+        batch.rev().for_each(|remaining| queue.items.push_front(remaining));
+        Ok(())
+    }
+}
+
+struct Failure<I: Item> {
+    batch: Batch<I>,
+    error: StoreError,
+}
+
+impl<I: Item> Failure<I> {
+    /// Returns the halves that fail again.
+    async fn attempt_halves(self, host: &Host) -> Vec<Self> {
+        let Self { batch: mut first, error } = self;
+        let middle = first.items.len() / 2;
+        let second = Batch { items: first.items.split_off(middle), waiting: first.waiting.split_off(middle) };
+        let mut failures = Vec::new();
+        for half in [first, second] {
+            if let Err(mut failure) = half.attempt(host).await {
+                // The whole batch may still take effect.
+                if error.effect() == Effect::Unknown {
+                    failure.error = error.clone();
+                }
+                failures.push(failure);
+            }
+        }
+        failures
+    }
+
+    fn report(self) {
+        self.batch.waiting.into_iter().for_each(|done| drop(done.send(Err(self.error.clone()))));
     }
 }

@@ -24,7 +24,7 @@ use crate::error::HostError;
 use crate::ownership::Request;
 use crate::protocol::TableRequest;
 use crate::stats::{HostCounters, HostStats, HostStatus};
-use crate::store::DynStore;
+use crate::store::{BATCH_SIZE, DynStore};
 use crate::{LONGEST, lock, protocol};
 
 #[derive(Clone, Copy, Debug)]
@@ -297,6 +297,8 @@ impl Host {
             activations: Mutex::new(Activations::new(settings.max_active, settings.max_waiting_per_entity)),
             waiting: Semaphore::new(settings.max_waiting),
             sequence: AtomicU64::new(sequence),
+            // The store may be on another node.
+            batch_size: BATCH_SIZE.min(node.config().max_message_size / 2),
             loads: Batcher::default(),
             saves: Batcher::default(),
             needs_room: Notify::new(),

@@ -116,8 +116,16 @@ impl RemoteStore {
         self.call(self.client.swap(kind.to_owned(), changes.to_vec())).await
     }
 
-    async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        self.call(self.client.load(kind.to_owned(), keys.to_vec())).await
+    async fn load_states(&self, kind: &str, mut keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        loop {
+            match self.client.load(kind.to_owned(), keys.to_vec()).timeout(TIMEOUT).await {
+                Err(CallError::ResponseTooLarge) if keys.len() > 1 => keys = &keys[..keys.len() / 2],
+                Err(CallError::ResponseTooLarge) => {
+                    return Err(StoreError::Denied("the state is larger than `max_message_size`".to_owned()));
+                }
+                result => return result.map_err(|error| self.store_error(error))?,
+            }
+        }
     }
 
     async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
