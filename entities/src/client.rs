@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use distribute::__private::retry_call;
 use distribute::error::{CallError, CodecError, SendError};
 use distribute::{CallContext, Effect, Node, NodeId, Retry};
 use tokio::time::Instant;
@@ -55,10 +56,13 @@ impl Client {
         call: &'a dyn RawCall,
         options: Options,
     ) -> BoxFuture<'a, Result<(), CallError>> {
-        match options.retry {
-            None => Box::pin(self.run(method, call, options)),
-            Some(retry) => Box::pin(retry.run(move || self.run(method, call, options))),
+        let attempt = move || self.run(method, call, options);
+        if let Some(retry) = options.retry
+            && let Some(node) = self.router.node.upgrade()
+        {
+            return Box::pin(retry_call(&node, retry, options.is_idempotent, attempt));
         }
+        Box::pin(attempt())
     }
 
     /// Sends the call to the owner of the key, and again while it is not executed.
@@ -285,7 +289,9 @@ impl<R> EntityCall<R> {
         self
     }
 
-    /// Repeats the call if it was not done: see [`Retry`]. The [`timeout`](Self::timeout) applies to each attempt.
+    /// Repeats the call like [`Call::retry`](distribute::rpc::Call::retry), within the budget of the node: if it was not
+    /// done, and an [idempotent](Self::idempotent) call also if its effect is unknown.
+    /// The [`timeout`](Self::timeout) applies to each attempt.
     pub fn retry(mut self, retry: Retry) -> Self {
         self.options.retry = Some(retry);
         self
