@@ -129,6 +129,7 @@ impl SqliteStore {
 
 fn connect(path: &Path) -> rusqlite::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    #[allow(unused_mut, reason = "only later versions of rusqlite need it")]
     let mut connection = Connection::open_with_flags(path, flags)?;
     connection.busy_handler(Some(|attempts| {
         std::thread::sleep(LOCK_INTERVAL);
@@ -170,21 +171,22 @@ impl SqliteStore {
             let (version, value): (i64, Vec<u8>) = (row.get(1)?, row.get(2)?);
             Ok(Row { name: row.get(0)?, version: version.cast_unsigned(), value: value.into() })
         };
-        let read = move |connection: &Connection| connection.prepare_cached(ROWS)?.query_map(arguments, row)?.collect();
+        let read = move |connection: &Connection| connection.prepare(ROWS)?.query_map(arguments, row)?.collect();
         self.run(TransactionBehavior::Deferred, read).await
     }
 
     async fn swap_rows(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
         let (kind, changes) = (kind.to_owned(), changes.to_vec());
         let swap = move |connection: &Connection| {
+            let mut create = connection.prepare(CREATE)?;
+            let mut replace = connection.prepare(REPLACE)?;
+            let mut delete = connection.prepare(DELETE)?;
             let swap = |Change { name, version, value }: &Change| {
                 let version = version.cast_signed();
-                let changed = match value {
-                    None => connection.prepare_cached(DELETE)?.execute(params![kind, name, version]),
-                    Some(value) => {
-                        let mut statement = connection.prepare_cached(if version == 0 { CREATE } else { REPLACE })?;
-                        statement.execute(params![kind, name, version, &value[..]])
-                    }
+                let changed = match value.as_deref() {
+                    None => delete.execute(params![kind, name, version]),
+                    Some(value) if version == 0 => create.execute(params![kind, name, version, value]),
+                    Some(value) => replace.execute(params![kind, name, version, value]),
                 };
                 Ok(changed? == 1)
             };
@@ -196,7 +198,7 @@ impl SqliteStore {
     async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let (kind, keys) = (kind.to_owned(), keys.to_vec());
         let load = move |connection: &Connection| {
-            let mut statement = connection.prepare_cached(LOAD)?;
+            let mut statement = connection.prepare(LOAD)?;
             load_batch(&keys, |key| {
                 let state = statement.query_row(params![kind, key.as_bytes()], |row| row.get::<_, Option<Vec<u8>>>(0));
                 Ok(state.optional()?.flatten().map(Bytes::from))
