@@ -38,7 +38,7 @@ use crate::stats::{HostCounters, HostStats};
 use crate::store::{CheckedWrite, DynStore, SaveOutcome};
 
 /// Target of the log events.
-const TARGET: &str = "distribute::entities";
+pub(crate) const TARGET: &str = "distribute::entities";
 
 /// Minimum time between two warnings of one subject.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,5 +1,7 @@
 //! A store in a file of SQLite.
 
+mod files;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +11,10 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, Statement, T
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
+use self::files::Files;
 use super::{Change, CheckedWrite, Row, SaveOutcome, Store, SyncFuture, Write, check_format, impl_store, load_batch};
 use crate::error::StoreError;
+use crate::host::TARGET;
 use crate::key::Key;
 
 const TABLES: &str = "
@@ -49,16 +53,23 @@ const MIN_FILE_SIZE: u64 = 512;
 /// A store in one file, which the processes of one machine can share. Cheap to clone.
 ///
 /// Each change is on the disk before it is confirmed. The file must not be on a network file system. SQLite keeps two
-/// more files beside it, whose names end in `-wal` and `-shm`.
+/// more files beside it, whose names end in `-wal` and `-shm`. If one of the three is deleted or replaced, all operations
+/// fail. A plain copy of the file lacks recent changes, so use [`backup`](Self::backup).
 ///
 /// One process writes at a time. If it is suspended during a write, for example by SIGSTOP or a debugger, the others
 /// cannot write until it continues or ends. Hosts that use the file through a [`RemoteStore`](super::RemoteStore) do not
 /// block each other.
 #[derive(Clone, Debug)]
 pub struct SqliteStore {
-    path: Arc<Path>,
+    files: Arc<Files>,
     reader: Arc<Mutex<Connection>>,
     writer: Arc<Mutex<Connection>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfMissing {
+    Create,
+    Fail,
 }
 
 impl SqliteStore {
@@ -67,22 +78,51 @@ impl SqliteStore {
     /// # Errors
     /// [`StoreError`] if the file cannot be opened, has other content, or has a newer format. It is unchanged then.
     pub async fn open(path: impl AsRef<Path>) -> Result<Self, StoreError> {
-        // SQLite gives some relative names a special meaning, such as `:memory:`.
-        let path = std::path::absolute(path).map_err(|error| StoreError::InvalidLocation(error.to_string()))?;
-        Self::open_boxed(path).await
+        let path = absolute(path)?;
+        Self::open_boxed(path, IfMissing::Create).await
     }
 
-    fn open_boxed(path: PathBuf) -> SyncFuture<'static, Result<Self, StoreError>> {
-        Box::pin(async { spawn_blocking(|| Self::open_blocking(path)).await.map_err(stopped)? })
+    /// Opens a store that must exist. Use it for a file on a volume: if that is not mounted, [`open`](Self::open) creates
+    /// an empty store, and all entities start as `Default`.
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidLocation`] if the file is missing or empty, and the errors of `open`.
+    pub async fn open_existing(path: impl AsRef<Path>) -> Result<Self, StoreError> {
+        let path = absolute(path)?;
+        Self::open_boxed(path, IfMissing::Fail).await
     }
 
-    fn open_blocking(path: PathBuf) -> Result<Self, StoreError> {
+    /// Copies one snapshot of the store to a new file, while the hosts continue. The copy has all changes that were
+    /// confirmed before this call. It gets its name when it is complete and on the disk.
+    ///
+    /// To restore it, stop all hosts, remove the three files of the store, and put the copy in their place.
+    ///
+    /// # Errors
+    /// [`StoreError`] if the file already exists, or cannot be written.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the copy continues.
+    pub async fn backup(&self, path: impl AsRef<Path>) -> Result<(), StoreError> {
+        let target = absolute(path)?;
+        let files = self.files.clone();
+        spawn_blocking(move || files.backup(&target)).await.map_err(stopped)?
+    }
+
+    fn open_boxed(path: PathBuf, if_missing: IfMissing) -> SyncFuture<'static, Result<Self, StoreError>> {
+        Box::pin(async move { spawn_blocking(move || Self::open_blocking(path, if_missing)).await.map_err(stopped)? })
+    }
+
+    fn open_blocking(path: PathBuf, if_missing: IfMissing) -> Result<Self, StoreError> {
+        let no_store = || StoreError::InvalidLocation(format!("{}: file is missing or empty", path.display()));
+        if if_missing == IfMissing::Fail && path.try_exists().is_ok_and(|exists| !exists) {
+            return Err(no_store());
+        }
         // SQLite would overwrite a file of one byte.
         if path.metadata().is_ok_and(|file| file.is_file() && (1..MIN_FILE_SIZE).contains(&file.len())) {
             return Err(StoreError::InvalidContent(format!("{}: file is not a database", path.display())));
         }
         let failed = |error| store_error(&path, &error);
-        let mut writer = connect(&path).map_err(failed)?;
+        let mut writer = connect(&path, if_missing).map_err(failed)?;
         // A reader first, because the write lock may be taken for long.
         for behavior in [TransactionBehavior::Deferred, TransactionBehavior::Immediate] {
             let transaction = writer.transaction_with_behavior(behavior).map_err(failed)?;
@@ -93,6 +133,8 @@ impl SqliteStore {
             } else if let Some(table) = tables.first() {
                 let reason = format!("{}: database of another program, with the table {table:?}", path.display());
                 return Err(StoreError::InvalidContent(reason));
+            } else if if_missing == IfMissing::Fail {
+                return Err(no_store());
             } else if matches!(behavior, TransactionBehavior::Immediate) {
                 transaction.execute_batch(TABLES).and_then(|()| transaction.commit()).map_err(failed)?;
             }
@@ -106,8 +148,16 @@ impl SqliteStore {
             attempts += 1;
             std::thread::sleep(Duration::from_millis(10 * attempts));
         }
-        let [reader, writer] = [connect(&path).map_err(failed)?, writer].map(|it| Arc::new(Mutex::new(it)));
-        Ok(Self { path: path.into(), reader, writer })
+        let reader = connect(&path, IfMissing::Fail).map_err(failed)?;
+        // From its first read on, a connection keeps the log from being removed.
+        for connection in [&reader, &writer] {
+            column::<i64>(connection, "PRAGMA schema_version").map_err(failed)?;
+        }
+        if column::<String>(&writer, "PRAGMA journal_mode").map_err(failed)? != ["wal"] {
+            tracing::warn!(target: TARGET, path = %path.display(), "no write-ahead log; loads and saves block each other");
+        }
+        let [reader, writer] = [reader, writer].map(|it| Arc::new(Mutex::new(it)));
+        Ok(Self { files: Arc::new(Files::of(path)?), reader, writer })
     }
 
     /// Runs a transaction on a blocking thread.
@@ -118,17 +168,29 @@ impl SqliteStore {
     ) -> Result<T, StoreError> {
         let connection = if matches!(behavior, TransactionBehavior::Deferred) { &self.reader } else { &self.writer };
         let mut connection = connection.clone().lock_owned().await;
+        let files = self.files.clone();
         let done = spawn_blocking(move || {
-            let transaction = connection.transaction_with_behavior(behavior)?;
-            let result = work(&transaction)?;
-            transaction.commit().map(|()| result)
+            let failed = |error| store_error(&files.path, &error);
+            files.check().map_err(StoreError::InvalidLocation)?;
+            let transaction = connection.transaction_with_behavior(behavior).map_err(failed)?;
+            let result = work(&transaction).map_err(failed)?;
+            transaction.commit().map_err(failed)?;
+            // The change has an unknown effect, because the files may have only moved.
+            files.check().map_err(StoreError::Unavailable)?;
+            Ok(result)
         });
-        done.await.map_err(stopped)?.map_err(|error| store_error(&self.path, &error))
+        done.await.map_err(stopped)?
     }
 }
 
-fn connect(path: &Path) -> rusqlite::Result<Connection> {
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+/// SQLite gives some relative names a special meaning, such as `:memory:`.
+fn absolute(path: impl AsRef<Path>) -> Result<PathBuf, StoreError> {
+    std::path::absolute(path).map_err(|error| StoreError::InvalidLocation(error.to_string()))
+}
+
+fn connect(path: &Path, if_missing: IfMissing) -> rusqlite::Result<Connection> {
+    let mut flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    flags.set(OpenFlags::SQLITE_OPEN_CREATE, if_missing == IfMissing::Create);
     #[allow(unused_mut, reason = "only later versions of rusqlite need it")]
     let mut connection = Connection::open_with_flags(path, flags)?;
     connection.busy_handler(Some(|attempts| {
@@ -154,9 +216,10 @@ fn store_error(path: &Path, error: &rusqlite::Error) -> StoreError {
         Some(ErrorCode::ReadOnly | ErrorCode::PermissionDenied) => StoreError::Denied(reason),
         Some(ErrorCode::CannotOpen) => StoreError::InvalidLocation(reason),
         // `Unknown` is the code of a missing table or column, and other errors are values of a wrong type.
-        Some(ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt | ErrorCode::Unknown) | None => {
-            StoreError::InvalidContent(reason)
-        }
+        Some(
+            ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt | ErrorCode::ConstraintViolation | ErrorCode::Unknown,
+        )
+        | None => StoreError::InvalidContent(reason),
         Some(ErrorCode::DatabaseBusy) => StoreError::Unavailable(format!("{reason} by another process")),
         Some(_) => StoreError::Unavailable(reason),
     }

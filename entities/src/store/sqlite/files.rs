@@ -1,0 +1,107 @@
+//! The files of a store. SQLite continues to write into files that were deleted or replaced.
+//!
+//! Nothing here opens the files of a running store, because closing a file releases all locks of the process on it.
+
+use std::fs::{self, File, Metadata};
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::{IfMissing, MIN_FILE_SIZE, connect, store_error};
+use crate::error::StoreError;
+
+const SUFFIXES: [&str; 2] = ["-wal", "-shm"];
+
+/// Device and number of a file.
+type FileId = (u64, u64);
+
+#[derive(Debug)]
+pub(super) struct Files {
+    pub(super) path: PathBuf,
+    opened: Vec<(PathBuf, FileId)>,
+}
+
+impl Files {
+    /// Identifies the files of an open database.
+    pub(super) fn of(path: PathBuf) -> Result<Self, StoreError> {
+        let target = path.canonicalize().map_err(|error| file_error(&path, &error))?;
+        let paths = [path.clone()].into_iter().chain(SUFFIXES.map(|suffix| with_suffix(&target, suffix)));
+        let opened = paths.filter_map(|path| path.metadata().ok().map(|file| (path, file_id(&file)))).collect();
+        Ok(Self { path, opened })
+    }
+
+    /// Returns the reason why the next start would not read the open files.
+    pub(super) fn check(&self) -> Result<(), String> {
+        for (path, id) in &self.opened {
+            let cause = match path.metadata() {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => "deleted or moved",
+                Err(error) => return Err(format!("{}: {error}", path.display())),
+                Ok(file) if file_id(&file) != *id => "replaced",
+                Ok(file) if *path == self.path && file.len() < MIN_FILE_SIZE => "emptied",
+                Ok(_) => continue,
+            };
+            return Err(format!("{} was {cause} while the store was open", path.display()));
+        }
+        Ok(())
+    }
+
+    pub(super) fn backup(&self, target: &Path) -> Result<(), StoreError> {
+        self.check().map_err(StoreError::InvalidLocation)?;
+        // SQLite would apply a remaining log to the copy.
+        for path in ["", "-wal", "-journal"].map(|suffix| with_suffix(target, suffix)) {
+            if path.symlink_metadata().is_ok() {
+                return Err(StoreError::InvalidLocation(format!("{} already exists", path.display())));
+            }
+        }
+        let partial = with_suffix(target, &format!(".{:016x}.partial", RandomState::new().hash_one(())));
+        let copied = self.copy(&partial, target);
+        if copied.is_err() {
+            let _ = fs::remove_file(&partial);
+        }
+        copied
+    }
+
+    fn copy(&self, partial: &Path, target: &Path) -> Result<(), StoreError> {
+        let failed = |error| file_error(target, &error);
+        let file = File::create_new(partial).map_err(failed)?;
+        // Some file systems have no permissions.
+        let _ = file.set_permissions(self.path.metadata().map_err(failed)?.permissions());
+        let source = connect(&self.path, IfMissing::Fail).map_err(|error| store_error(&self.path, &error))?;
+        let name = partial.as_os_str().as_encoded_bytes();
+        source.execute("VACUUM INTO CAST(?1 AS TEXT)", [name]).map_err(|error| store_error(target, &error))?;
+        file.sync_all().map_err(failed)?;
+        drop(file);
+        fs::rename(partial, target).map_err(failed)?;
+        if let Some(directory) = target.parent().filter(|_| cfg!(unix)) {
+            File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
+        }
+        Ok(())
+    }
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}
+
+#[cfg(unix)]
+fn file_id(file: &Metadata) -> FileId {
+    use std::os::unix::fs::MetadataExt;
+    (file.dev(), file.ino())
+}
+
+/// On Windows, the open files of SQLite cannot be deleted or replaced.
+#[cfg(not(unix))]
+fn file_id(_: &Metadata) -> FileId {
+    (0, 0)
+}
+
+fn file_error(path: &Path, error: &io::Error) -> StoreError {
+    let reason = format!("{}: {error}", path.display());
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StoreError::Full(reason),
+        io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => StoreError::Denied(reason),
+        _ => StoreError::InvalidLocation(reason),
+    }
+}
