@@ -12,7 +12,7 @@ mod batcher;
 mod driver;
 mod hosting;
 mod kind;
-mod rows;
+pub(crate) mod rows;
 mod runner;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,10 +32,10 @@ use crate::context::SharedValues;
 use crate::entity::Operation;
 use crate::error::StoreError;
 use crate::key::Key;
-use crate::lock;
 use crate::protocol::{Rejection, Request, Table, TableRequest};
 use crate::stats::{HostCounters, HostStats};
 use crate::store::{CheckedWrite, DynStore, SaveOutcome};
+use crate::{LONGEST, lock};
 
 /// Target of the log events.
 pub(crate) const TARGET: &str = "distribute::entities";
@@ -63,6 +63,8 @@ pub(crate) struct Host {
     saves: Batcher<CheckedWrite, SaveOutcome>,
     /// Asks the entities with deferred saves to save, so that they can be passivated.
     needs_room: Notify,
+    /// Saves are deferred only under a lease that ends after this time. Each deferred save has a receiver.
+    defers_from: watch::Sender<Duration>,
     /// Asks the driver to read the store.
     hint: Notify,
     /// Asks the driver to give all shards away.
@@ -237,6 +239,13 @@ impl Host {
             store_error: self.store_error(&report).map(ToString::to_string),
             ..report.stats.clone()
         }
+    }
+
+    /// Saves the deferred changes, because the store stops within a time. No save is deferred until a later renewal has
+    /// shown that the store works again.
+    async fn flush(self: Arc<Self>, stops_within: Duration) {
+        self.defers_from.send_replace(self.clock.now() + stops_within.min(LONGEST) + self.settings.lease_duration);
+        self.defers_from.closed().await;
     }
 
     /// Handles the request of a caller for the shard table.

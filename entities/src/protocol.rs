@@ -1,7 +1,9 @@
 //! Messages between callers and hosts. Nodes of all versions read them by the names of their fields and variants.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use distribute::error::ParseError;
 use distribute::{Group, Message, Method, NodeId};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -102,4 +104,10 @@ pub(crate) type TableMethod = Method<TableRequest, Result<Option<Table>, String>
 
 pub(crate) fn table_method(kind: &str) -> TableMethod {
     Method::parse(format!("{GROUP_PREFIX}{kind}/table")).expect("kinds are checked at compile time").idempotent()
+}
+
+/// Tells a host that its store stops within this time. It responds when it has saved its deferred changes. Version 0.1.1
+/// lacks this method.
+pub(crate) fn flush_method(kind: &str) -> Result<Method<Duration, ()>, ParseError> {
+    Method::parse(format!("{GROUP_PREFIX}{kind}/flush"))
 }

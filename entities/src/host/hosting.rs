@@ -169,7 +169,8 @@ impl Hosting {
     /// Responds before saving, and saves a change this much later, or after the method that runs then. By default, each
     /// response waits for its save.
     ///
-    /// An entity also saves before it moves or leaves memory. **A crash or an eviction of its host loses the changes of
+    /// An entity also saves before it moves or leaves memory, and before the node of its
+    /// [`RemoteStore`](crate::RemoteStore) stops. **A crash or an eviction of its host loses the changes of
     /// the interval, although their calls have succeeded.**
     pub fn save_every(mut self, interval: Duration) -> Self {
         self.settings.save_interval = Some(interval.min(LONGEST));
@@ -302,6 +303,7 @@ impl Host {
             loads: Batcher::default(),
             saves: Batcher::default(),
             needs_room: Notify::new(),
+            defers_from: watch::Sender::default(),
             hint: Notify::new(),
             drain: Notify::new(),
             has_stopped: watch::Sender::new(false),
@@ -335,6 +337,11 @@ impl Served<'_> {
     fn add_own_methods(&mut self) {
         let (host, kind) = (self.host.clone(), self.host.kind.name);
         self.add(self.node.handle_inline(protocol::table_method(kind), move |request| host.table(request)));
+        if self.host.settings.save_interval.is_some() {
+            let host = self.host.clone();
+            let method = protocol::flush_method(kind).expect("kinds are checked at compile time");
+            self.add(self.node.handle(method, move |stops_within| host.clone().flush(stops_within)));
+        }
         if self.node.config().inspection {
             let (host, method) =
                 (self.host.clone(), HostStats::method(kind).expect("kinds are checked at compile time"));

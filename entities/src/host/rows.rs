@@ -90,8 +90,8 @@ impl Rows<'_> {
                 *shard = Some((version, row));
             } else if let Some(id) = name.strip_prefix(HOST_PREFIX) {
                 let id = HostId::from_str_radix(id, 16).map_err(|_| invalid())?;
-                let stored = Envelope::from_bytes(value).and_then(|envelope| envelope.decode());
-                let StoredHost { node, status, lease_ms, state_version, epochs } = stored.map_err(|_| invalid())?;
+                let StoredHost { node, status, lease_ms, state_version, epochs } =
+                    stored_host(value).ok_or_else(invalid)?;
                 let lease_duration = Duration::from_millis(lease_ms.into());
                 let row = HostRow { status: status.into(), lease_duration, state_version, epochs };
                 let is_member = self
@@ -104,6 +104,16 @@ impl Rows<'_> {
         }
         Ok((Response::Rows { hosts, shards }, nodes))
     }
+}
+
+/// Returns the hosts of a kind that have a readable row.
+pub(crate) async fn listed_hosts(store: &dyn DynStore, kind: &str) -> Result<Vec<(NodeId, HostStatus)>, StoreError> {
+    let rows = store.dyn_rows(kind, HOST_PREFIX).await?;
+    Ok(rows.into_iter().filter_map(|row| stored_host(row.value)).map(|host| (host.node, host.status)).collect())
+}
+
+fn stored_host(value: Bytes) -> Option<StoredHost> {
+    Envelope::from_bytes(value).ok()?.decode().ok()
 }
 
 fn shard_value(value: &[u8]) -> Option<ShardRow> {

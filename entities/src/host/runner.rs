@@ -14,16 +14,16 @@ use std::time::Duration;
 use distribute::Bytes;
 use distribute::error::CodecError;
 use distribute::message::Envelope;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{sleep, sleep_until};
 
-use self::saving::Unsaved;
+use self::saving::{Deferral, Unsaved};
 use super::activations::{Activation, Failure, Job, Loaded, Phase, Reply, Rest, reject};
 use super::kind::{State, catch_panic};
 use super::{Host, TARGET, Warning, batcher};
 use crate::context::{EntityContext, RUNNING};
 use crate::error::explain;
 use crate::protocol::Rejection;
-use crate::store::digest;
+use crate::store::{Digest, digest};
 use crate::{BoxFuture, lock};
 
 /// Maximum number of calls whose responses wait for one save.
@@ -74,7 +74,7 @@ impl Runner<'_> {
         let (mut unsaved, mut outcome) = (Unsaved::default(), Ok(()));
         while outcome.is_ok()
             && unsaved.replies.len() < MAX_REPLIES
-            && let Some(job) = self.next_job(unsaved.due).await
+            && let Some(job) = self.next_job(unsaved.deferral.as_ref()).await
         {
             outcome = self.execute(job, &mut state, &mut unsaved).await;
         }
@@ -84,10 +84,10 @@ impl Runner<'_> {
         }
     }
 
-    /// Returns the next call, or `None` if it is time to save or to rest. `due` is the time of a deferred save.
-    async fn next_job(self, due: Option<Instant>) -> Option<Job> {
+    /// Returns the next call, or `None` if it is time to save or to rest.
+    async fn next_job(self, deferral: Option<&Deferral>) -> Option<Job> {
         tokio::task::consume_budget().await;
-        if due.is_some_and(|due| due <= Instant::now()) {
+        if deferral.is_some_and(Deferral::has_ended) {
             return None;
         }
         let next = poll_fn(|context| {
@@ -97,17 +97,18 @@ impl Runner<'_> {
             let mut activations = lock(&self.host.activations);
             let Some((queue, waker)) = activations.queue(self.activation) else { return Poll::Ready(None) };
             let job = std::iter::from_fn(|| queue.pop_front()).find(|job| !job.reply.is_closed());
-            if job.is_none() && due.is_some() {
+            if job.is_none() && deferral.is_some() {
                 *waker = Some(context.waker().clone());
                 return Poll::Pending;
             }
             Poll::Ready(job)
         });
-        let Some(due) = due else { return next.await };
+        let Some(deferral) = deferral else { return next.await };
         tokio::select! {
             biased;
             job = next => job,
-            () = sleep_until(due) => None,
+            () = sleep_until(deferral.due) => None,
+            () = deferral.revoked() => None,
             () = self.activation.reached(Phase::Closing) => None,
             () = self.host.needs_room.notified() => None,
         }
@@ -217,9 +218,8 @@ impl Runner<'_> {
             });
             match poll_fn(|task| Poll::Ready(method.as_mut().poll(task))).await {
                 Poll::Ready(outcome) => (outcome, Ok(())),
-                Poll::Pending if unsaved.replies.is_empty() => (method.await, Ok(())),
-                // Earlier calls do not wait for this method.
-                Poll::Pending => tokio::join!(method, Box::pin(self.save(std::mem::take(unsaved), stored))),
+                Poll::Pending if unsaved.state.is_none() => (method.await, Ok(())),
+                Poll::Pending => Box::pin(self.save_beside(method, unsaved, stored)).await,
             }
         };
         let outcome = match (outcome, earlier) {
@@ -238,19 +238,38 @@ impl Runner<'_> {
             Err(rejection) => return self.abort([reply], &rejection),
         };
         let is_changed = change.is_some();
-        let deferral = self.host.settings.save_interval.filter(|_| !context.is_deleted());
+        let deferral = self.defer().filter(|_| !context.is_deleted() && unsaved.replies.is_empty());
         if deferral.is_none() && (is_changed || unsaved.state.is_some()) {
             unsaved.replies.push((reply, value));
         } else if let Err(rejection) = self.host.check_ownership(self.activation, self.host.clock.now()) {
             return self.abort([reply], &rejection);
         } else {
             let _ = reply.send(Ok(value));
-            unsaved.due = unsaved.due.or_else(|| Some(Instant::now() + deferral.filter(|_| is_changed)?));
+            if is_changed && unsaved.deferral.is_none() {
+                unsaved.deferral = deferral;
+            }
         }
         if is_changed {
             unsaved.state = change;
         }
         if context.is_deleted() { Err(Invalid) } else { Ok(()) }
+    }
+
+    /// Awaits a method, and saves the earlier change meanwhile if that cannot wait.
+    async fn save_beside<T>(
+        self,
+        mut method: impl Future<Output = T> + Unpin,
+        unsaved: &mut Unsaved,
+        stored: &mut Option<Digest>,
+    ) -> (T, Result<(), Invalid>) {
+        if let Some(deferral) = unsaved.deferral.as_ref().filter(|_| unsaved.replies.is_empty()) {
+            tokio::select! {
+                biased;
+                outcome = &mut method => return (outcome, Ok(())),
+                () = deferral.revoked() => {}
+            }
+        }
+        tokio::join!(method, self.save(std::mem::take(unsaved), stored))
     }
 
     /// Runs a method or the hook until it ends, or until it must stop.

@@ -1,5 +1,7 @@
 //! A store that one node serves to the others.
 
+mod users;
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -8,6 +10,7 @@ use distribute::membership::Membership;
 use distribute::rpc::{Call, ServiceHandle};
 use distribute::{Bytes, Node, NodeId, NodeName};
 
+use self::users::Users;
 use super::checked::{outcomes, without_checks};
 use super::{Change, CheckedWrite, DynStore, Row, SaveOutcome, Store, Write, impl_store};
 use crate::error::{StoreError, explain};
@@ -26,27 +29,31 @@ trait Served {
     async fn save_checked(&self, kind: String, writes: Vec<CheckedWrite>) -> Result<Vec<SaveOutcome>, StoreError>;
 }
 
-struct Server(Arc<dyn DynStore>);
+struct Server {
+    store: Arc<dyn DynStore>,
+    users: Arc<Users>,
+}
 
 impl Served for Server {
     async fn rows(&self, kind: String, prefix: String) -> Result<Vec<Row>, StoreError> {
-        self.0.dyn_rows(&kind, &prefix).await
+        self.store.dyn_rows(&kind, &prefix).await
     }
 
     async fn swap(&self, kind: String, changes: Vec<Change>) -> Result<Vec<bool>, StoreError> {
-        self.0.dyn_swap(&kind, &changes).await
+        self.users.add(&kind);
+        self.store.dyn_swap(&kind, &changes).await
     }
 
     async fn load(&self, kind: String, keys: Vec<Key>) -> Result<Vec<Option<Bytes>>, StoreError> {
-        self.0.dyn_load(&kind, &keys).await
+        self.store.dyn_load(&kind, &keys).await
     }
 
     async fn save(&self, kind: String, writes: Vec<Write>) -> Result<Vec<bool>, StoreError> {
-        self.0.dyn_save(&kind, &writes).await
+        self.store.dyn_save(&kind, &writes).await
     }
 
     async fn save_checked(&self, kind: String, writes: Vec<CheckedWrite>) -> Result<Vec<SaveOutcome>, StoreError> {
-        self.0.dyn_save_checked(&kind, &writes).await
+        self.store.dyn_save_checked(&kind, &writes).await
     }
 }
 
@@ -66,14 +73,30 @@ pub struct RemoteStore {
 impl RemoteStore {
     /// Serves a store to the other nodes, until the node drains. The node may also be a host with that store.
     ///
+    /// The drain first lets all hosts save their [deferred changes](crate::Hosting::save_every), and waits for the hosts
+    /// that stop too. That takes half a second if hosts remain, and at most
+    /// [`shutdown_timeout`](distribute::Config::shutdown_timeout).
+    ///
     /// # Errors
-    /// [`RegistryError::MethodTaken`] if the node already serves a store.
+    /// [`RegistryError::MethodTaken`] if the node already serves a store, and [`RegistryError::Shutdown`] if it drains.
     pub async fn serve(node: &Node, store: impl Store) -> Result<ServiceHandle, RegistryError> {
         Self::serve_boxed(node, Arc::new(store)).await
     }
 
     fn serve_boxed(node: &Node, store: Arc<dyn DynStore>) -> BoxFuture<'_, Result<ServiceHandle, RegistryError>> {
-        Box::pin(node.serve(ServedServer::new(Server(store))).into_future())
+        Box::pin(async move {
+            // The hook does not keep a store that is no longer served.
+            let server = Server { store, users: Arc::default() };
+            let store = Arc::downgrade(&server.store);
+            let users = server.users.clone();
+            let handle = node.serve(ServedServer::new(server)).await?;
+            node.before_drain(async move |node| {
+                if let Some(store) = store.upgrade() {
+                    users.release(&node, &store).await;
+                }
+            })?;
+            Ok(handle)
+        })
     }
 
     /// Returns the store that the node `server` serves, in any of its generations. It connects when it is used.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use distribute::message::Envelope;
 use distribute::{Bytes, Effect};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::{Invalid, Runner};
@@ -27,11 +28,35 @@ pub(super) struct Unsaved {
     pub(super) state: Option<Option<Envelope>>,
     /// Responses that depend on it.
     pub(super) replies: Vec<(Reply, Value)>,
-    /// Time of its deferred save, if calls have already been answered.
-    pub(super) due: Option<Instant>,
+    /// Present if calls have already been answered.
+    pub(super) deferral: Option<Deferral>,
+}
+
+/// The permission to save later.
+pub(super) struct Deferral {
+    pub(super) due: Instant,
+    defers_from: watch::Receiver<Duration>,
+}
+
+impl Deferral {
+    pub(super) fn has_ended(&self) -> bool {
+        self.due <= Instant::now() || self.defers_from.has_changed().unwrap_or(true)
+    }
+
+    /// Waits until the store is about to stop.
+    pub(super) async fn revoked(&self) {
+        let _ = self.defers_from.clone().changed().await;
+    }
 }
 
 impl Runner<'_> {
+    pub(super) fn defer(self) -> Option<Deferral> {
+        let interval = self.host.settings.save_interval?;
+        let mut defers_from = self.host.defers_from.subscribe();
+        let is_allowed = self.host.has_lease_at(*defers_from.borrow_and_update());
+        is_allowed.then(|| Deferral { due: Instant::now() + interval, defers_from })
+    }
+
     pub(super) fn encode(self, state: &State, context: &EntityContext) -> Result<Envelope, Rejection> {
         let encoded = catch_panic(|| (self.host.kind.encode)(state, context.node()).map_err(|error| explain(&error)));
         let max = self.host.settings.max_state_size;
@@ -57,7 +82,7 @@ impl Runner<'_> {
 
     /// Saves a change, and responds to the calls that depend on it.
     pub(super) async fn save(self, unsaved: Unsaved, stored: &mut Option<Digest>) -> Result<(), Invalid> {
-        let Unsaved { state: Some(state), replies, due } = unsaved else { return Ok(()) };
+        let Unsaved { state: Some(state), replies, deferral } = unsaved else { return Ok(()) };
         let bytes = state.as_ref().map(Envelope::to_bytes);
         let new = bytes.as_deref().map(digest);
         let is_unchanged = new == *stored || stored.is_none() && state == self.fresh_default();
@@ -66,10 +91,10 @@ impl Runner<'_> {
         } else if let Err(rejection) = state.map_or(Ok(()), |state| self.check_readable(&state)) {
             Err(rejection)
         } else {
-            self.write(bytes, *stored, due.is_some()).await.map(|()| *stored = new)
+            self.write(bytes, *stored, deferral.is_some()).await.map(|()| *stored = new)
         };
         if let Err(rejection) = saved {
-            if due.is_some() && !is_unchanged {
+            if deferral.is_some() && !is_unchanged {
                 let (kind, key) = (self.host.kind.name, &self.activation.key);
                 tracing::error!(target: TARGET, kind, ?key, reason = ?rejection, "deferred changes lost");
             }
