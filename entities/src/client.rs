@@ -13,8 +13,9 @@ use tokio::time::Instant;
 use crate::context::RUNNING;
 use crate::entity::Operation;
 use crate::error::explain;
+use crate::host::Phase;
 use crate::key::Key;
-use crate::protocol::{Kept, Rejection, Request};
+use crate::protocol::{Kept, NestedCall, Rejection, Request};
 use crate::router::{Obstacle, Route, Router};
 use crate::{BoxFuture, LONGEST};
 
@@ -155,7 +156,7 @@ impl<'a> Attempts<'a> {
     fn new(client: &'a Client, method: &'static str, options: Options) -> Result<Self, CallError> {
         let refused = |reason| CallError::Refused { method: method.to_owned(), reason, is_permanent: true };
         client.key.check().map_err(refused)?;
-        if RUNNING.try_with(|(kind, key)| *kind == client.router.kind && *key == client.key) == Ok(true) {
+        if RUNNING.try_with(|caller| caller.kind == client.router.kind && caller.key == client.key) == Ok(true) {
             return Err(refused("an entity cannot call itself, because it runs one method at a time".to_owned()));
         }
         let started = Instant::now();
@@ -203,6 +204,9 @@ impl<'a> Attempts<'a> {
     async fn on_failure(&mut self, route: Route, failure: Result<Rejection, CallError>) -> Result<(), CallError> {
         let (host, method) = (route.node().name(), self.method.to_owned());
         let has_moved = matches!(failure, Ok(Rejection::Moved));
+        if has_moved && self.is_admitted(&route).await {
+            return Ok(());
+        }
         let (error, is_routing) = match failure {
             Ok(Rejection::Moved) => (self.refused(format!("host {host} does not serve the shard of the key")), true),
             Ok(Rejection::Unavailable(reason)) => (self.refused(reason), true),
@@ -236,6 +240,21 @@ impl<'a> Attempts<'a> {
             self.unknown = Some(Box::new(error.clone()));
         }
         self.wait(Some(route.digest()), error).await
+    }
+
+    /// Asks a host to accept the call of a method in a moving shard, because the move may wait for that method.
+    async fn is_admitted(&mut self, route: &Route) -> bool {
+        let Ok(delays_a_move) = RUNNING.try_with(|caller| *caller.phase.borrow() == Phase::Closing) else {
+            return false;
+        };
+        // Most moves end sooner, and each admitted call prolongs one.
+        if !delays_a_move && self.started.elapsed() < MAX_DELAY {
+            return false;
+        }
+        let call = NestedCall { key: self.client.key.clone(), delays_a_move };
+        let is_admitted = self.client.router.admit(route, call, self.last_start()).await;
+        self.now = Instant::now();
+        is_admitted && self.now < self.last_start()
     }
 
     /// Waits for a new table or for a delay. Returns the error if no time is left for another attempt.

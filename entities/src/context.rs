@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use distribute::Node;
+use tokio::sync::watch;
 
+use crate::host::Phase;
 use crate::key::Key;
 
 /// Values that all entities of a host share, each of another type.
@@ -67,7 +69,13 @@ impl fmt::Debug for EntityContext {
     }
 }
 
+/// The entity whose method or hook is running.
+pub(crate) struct Running {
+    pub(crate) kind: &'static str,
+    pub(crate) key: Key,
+    pub(crate) phase: watch::Receiver<Phase>,
+}
+
 tokio::task_local! {
-    /// Kind and key of the entity whose method or hook is running.
-    pub(crate) static RUNNING: (&'static str, Key);
+    pub(crate) static RUNNING: Running;
 }

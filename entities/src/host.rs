@@ -6,9 +6,11 @@
 //! | runner, for each busy entity | `runner` | loads the state, runs the methods, saves, and responds |
 //! | loads, saves | `batcher` | combine the operations of many runners |
 //! | driver | `driver` | runs the state machine of ownership, and opens and closes the shards in `activations` |
+//! | for each shard that moves away | `closing` | waits for its methods and saves |
 
 mod activations;
 mod batcher;
+mod closing;
 mod driver;
 mod hosting;
 mod kind;
@@ -23,8 +25,10 @@ use distribute::node::{LeaseClock, WeakNode};
 use distribute::{Bytes, CallContext};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
-use self::activations::{Activation, Activations, Job, Loaded, Phase, Rest, Run};
+pub(crate) use self::activations::Phase;
+use self::activations::{Activation, Activations, Job, Loaded, Rest, Run};
 use self::batcher::Batcher;
+use self::closing::WaitingMethods;
 pub use self::hosting::Hosting;
 use self::hosting::Settings;
 use self::kind::{Kind, State, Value};
@@ -53,6 +57,7 @@ pub(crate) struct Host {
     /// End of the lease in nanoseconds of the clock.
     lease_end: AtomicU64,
     activations: Mutex<Activations>,
+    methods: Arc<WaitingMethods>,
     /// Has a permit for each further call that may wait.
     waiting: Semaphore,
     /// Sequence of the next write.

@@ -258,6 +258,11 @@ impl Ownership {
         is_listed && self.outdated == Outdated::Nothing && !self.needs_plan
     }
 
+    /// Returns whether a closed shard can get another owner now.
+    pub(crate) fn has_successor(&self) -> bool {
+        !self.is_draining || self.candidates.iter().any(|id| *id != self.id)
+    }
+
     pub(crate) fn has_left(&self) -> bool {
         self.phase == Phase::Left
     }

@@ -111,3 +111,17 @@ pub(crate) fn table_method(kind: &str) -> TableMethod {
 pub(crate) fn flush_method(kind: &str) -> Result<Method<Duration, ()>, ParseError> {
     Method::parse(format!("{GROUP_PREFIX}{kind}/flush"))
 }
+
+/// Announces the call of a running method to an entity whose shard is moving.
+#[derive(Clone, Debug, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.entities.nested-call")]
+pub(crate) struct NestedCall {
+    pub(crate) key: Key,
+    /// Whether the shard of the calling method waits for it, in order to move.
+    pub(crate) delays_a_move: bool,
+}
+
+/// Returns whether the host will accept the next call of this node to the key. Version 0.1.1 lacks this method.
+pub(crate) fn admit_method(kind: &str) -> Method<NestedCall, bool> {
+    Method::parse(format!("{GROUP_PREFIX}{kind}/admit")).expect("kinds are checked at compile time")
+}

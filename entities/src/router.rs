@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::error::explain;
-use crate::protocol::{self, Table, TableMethod, TableRequest};
+use crate::protocol::{self, NestedCall, Table, TableMethod, TableRequest};
 
 /// Age at which a call starts a fetch of the table, without waiting for it.
 const REFRESH_AGE: Duration = Duration::from_secs(1);
@@ -147,6 +147,13 @@ impl Router {
         })?;
         route.routes.is_connected[route.host].store(true, Ordering::Relaxed);
         Ok(())
+    }
+
+    pub(crate) async fn admit(&self, route: &Route, call: NestedCall, deadline: Instant) -> bool {
+        let timeout = self.step_timeout.min(deadline.saturating_duration_since(Instant::now()));
+        let call = self.node.upgrade().map(|node| node.call(route.node(), protocol::admit_method(self.kind), call));
+        let Some(call) = call else { return false };
+        call.timeout(timeout).await == Ok(true)
     }
 
     /// Waits until there is another table than the one with this digest, at most until the deadline.

@@ -12,6 +12,7 @@ use hashbrown::HashTable;
 use slab::Slab;
 use tokio::sync::{oneshot, watch};
 
+use super::closing::Admissions;
 use super::kind::{State, Value};
 use crate::BoxFuture;
 use crate::context::EntityContext;
@@ -34,9 +35,9 @@ pub(super) struct Job {
 
 /// Steps in which a host gives up one epoch of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Phase {
+pub(crate) enum Phase {
     Open,
-    /// No method starts.
+    /// Only admitted calls start.
     Closing,
     /// Running methods are dropped.
     Stopped,
@@ -48,9 +49,9 @@ pub(super) enum Phase {
 pub(super) struct Activation {
     pub(super) key: Key,
     pub(super) epoch: u64,
-    /// Position of the entry. It is valid while the shard is open, which changes only under the lock of the entries.
+    /// Position of the entry. It is valid until the shard is stopped, which happens only under the lock of the entries.
     entry: u32,
-    phase: watch::Receiver<Phase>,
+    pub(super) phase: watch::Receiver<Phase>,
 }
 
 impl Activation {
@@ -128,8 +129,10 @@ struct Entry {
 struct Shard {
     epoch: u64,
     phase: watch::Sender<Phase>,
-    /// Positions of its entries, by the hashes of their keys. Is `None` unless the shard is open.
+    /// Positions of its entries, by the hashes of their keys. Is `None` once the shard is stopped.
     entries: Option<HashTable<u32>>,
+    /// Present while the shard is closing.
+    admissions: Option<Box<Admissions>>,
 }
 
 pub(super) struct Activations {
@@ -155,33 +158,46 @@ impl Activations {
     }
 
     pub(super) fn is_open(&self, shard: u16) -> bool {
-        self.table(shard).is_some()
+        self.shards[usize::from(shard)].as_ref().is_some_and(|it| it.entries.is_some() && it.admissions.is_none())
     }
 
     pub(super) fn open(&mut self, shard: u16, epoch: u64) {
-        let opened = Shard { epoch, phase: watch::Sender::new(Phase::Open), entries: Some(HashTable::new()) };
+        let opened =
+            Shard { epoch, phase: watch::Sender::new(Phase::Open), entries: Some(HashTable::new()), admissions: None };
         self.shards[usize::from(shard)] = Some(opened);
     }
 
-    /// Lets a shard reach a phase. Returns its entities, and the sender with which the phases continue.
-    /// Does nothing if the shard has another epoch than the given one.
-    pub(super) fn close(
-        &mut self,
-        shard: u16,
-        epoch: Option<u64>,
-        phase: Phase,
-    ) -> Option<(Vec<Slot>, watch::Sender<Phase>)> {
-        let closed =
-            self.shards[usize::from(shard)].as_mut().filter(|it| epoch.is_none_or(|epoch| epoch == it.epoch))?;
-        closed.phase.send_modify(|present| *present = phase.max(*present));
-        let (entries, sender) = (closed.entries.take(), closed.phase.clone());
-        Some((entries.into_iter().flatten().map(|entry| self.remove(entry)).collect(), sender))
+    /// Lets an open shard accept only admitted calls. Returns its queued calls, and the sender of its phase.
+    pub(super) fn close(&mut self, shard: u16, admissions: Admissions) -> Option<(Vec<Job>, watch::Sender<Phase>)> {
+        let closed = self.shards[usize::from(shard)].as_mut()?;
+        let mut jobs = Vec::new();
+        for entry in closed.entries.as_ref()? {
+            if let Slot::Busy(queue, _) = &mut self.entries[*entry as usize].slot {
+                jobs.extend(queue.drain(..));
+            }
+        }
+        closed.admissions = Some(Box::new(admissions));
+        closed.phase.send_replace(Phase::Closing);
+        Some((jobs, closed.phase.clone()))
+    }
+
+    pub(super) fn admissions(&mut self, shard: u16) -> Option<&mut Admissions> {
+        self.shards[usize::from(shard)].as_mut()?.admissions.as_deref_mut()
+    }
+
+    /// Lets a shard reach one of the last two phases, and returns its entities.
+    pub(super) fn stop(&mut self, shard: u16, phase: Phase) -> Vec<Slot> {
+        assert!(phase >= Phase::Stopped);
+        let Some(stopped) = &mut self.shards[usize::from(shard)] else { return Vec::new() };
+        stopped.phase.send_modify(|present| *present = phase.max(*present));
+        stopped.admissions = None;
+        stopped.entries.take().into_iter().flatten().map(|entry| self.remove(entry)).collect()
     }
 
     /// Makes an idle entity busy, and returns its state.
     pub(super) fn take_idle(&mut self, shard: u16, key: &Key) -> Option<(Activation, Loaded)> {
         let entry = self.find(shard, key)?;
-        if !matches!(self.entry(entry).slot, Slot::Idle(_)) {
+        if !self.is_open(shard) || !matches!(self.entry(entry).slot, Slot::Idle(_)) {
             return None;
         }
         let (activation, Slot::Idle(state)) = self.occupy(entry) else { unreachable!("it is idle") };
@@ -196,7 +212,7 @@ impl Activations {
         job: Job,
         now: Duration,
     ) -> Result<Option<Start>, (Rejection, Job)> {
-        if !self.is_open(shard) {
+        if !self.is_open(shard) && !self.admissions(shard).is_some_and(|admissions| admissions.take(&key, &job)) {
             return Err((Rejection::Moved, job));
         }
         let known = self.find(shard, &key);
@@ -235,9 +251,9 @@ impl Activations {
         Ok(Some(Start { activation, state, backoff, passivated }))
     }
 
-    /// Returns the queue of a busy entity and the waker of its runner, unless its shard is closed.
+    /// Returns the queue of a busy entity and the waker of its runner, unless its shard is stopped.
     pub(super) fn queue(&mut self, activation: &Activation) -> Option<(&mut VecDeque<Job>, &mut Option<Waker>)> {
-        match &mut (activation.phase() == Phase::Open).then(|| self.entry(activation.entry))?.slot {
+        match &mut (activation.phase() < Phase::Stopped).then(|| self.entry(activation.entry))?.slot {
             Slot::Busy(queue, waker) => Some((queue, waker)),
             _ => unreachable!("an entity with an activation is busy"),
         }

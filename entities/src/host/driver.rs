@@ -8,16 +8,16 @@ use std::time::{Duration, SystemTime};
 use distribute::membership::Membership;
 use distribute::{Mailbox, Node, NodeId};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::activations::{Phase, Slot, reject};
+use super::closing::{Closing, discard};
 use super::kind::drop_all;
 use super::rows::{Nodes, Rows};
 use super::{Host, TARGET};
 use crate::error::{HostError, StoreError};
 use crate::key::SHARDS;
 use crate::ownership::{HostId, Input, Observed, Output, Ownership, Params, Response, Status};
-use crate::protocol::{self, NO_OWNER, Rejection, Table, TableHost};
+use crate::protocol::{self, NO_OWNER, Table, TableHost};
 use crate::stats::ListedHost;
 use crate::{BoxFuture, lock};
 
@@ -176,9 +176,11 @@ impl Driver {
                     host.count(|counters| counters.shards_gained += 1);
                 }
                 Output::Close { shard, epoch } => {
-                    let (host, idle) = (host.clone(), self.idle.0.clone());
+                    let closing = Closing::start(host, shard);
+                    let has_successor = self.machine.has_successor();
+                    let idle = self.idle.0.clone();
                     tokio::spawn(async move {
-                        close(&host, shard, epoch).await;
+                        closing.finish(has_successor).await;
                         let _ = idle.send(Input::Idle { shard, epoch });
                     });
                 }
@@ -247,36 +249,6 @@ impl Drop for Driver {
         #[cfg(feature = "metrics")]
         self.host.stats().record();
     }
-}
-
-/// Rejects the queued calls of a shard, and drops its idle entities.
-fn clear(slots: Vec<Slot>) {
-    drop_all(slots.into_iter().map(|slot| match slot {
-        Slot::Busy(queue, _) => {
-            reject(queue, &Rejection::Moved);
-            None
-        }
-        slot => Some(slot),
-    }));
-}
-
-fn discard(host: &Host, shard: u16) {
-    let closed = lock(&host.activations).close(shard, None, Phase::Ended);
-    closed.into_iter().for_each(|(slots, _)| clear(slots));
-}
-
-/// Closes a shard, and waits for its methods and saves. Each shard has a task, so a slow one delays no other.
-async fn close(host: &Host, shard: u16, epoch: u64) {
-    let Some((slots, phase)) = lock(&host.activations).close(shard, Some(epoch), Phase::Closing) else { return };
-    clear(slots);
-    let limits = [(host.settings.move_timeout, Phase::Stopped), (host.settings.lease_duration, Phase::Ended)];
-    for (limit, next) in limits {
-        if phase.receiver_count() > 0 {
-            let _ = timeout(limit, phase.closed()).await;
-        }
-        phase.send_modify(|present| *present = next.max(*present));
-    }
-    host.count(|counters| counters.shards_released += 1);
 }
 
 /// Removes the entities that have been idle for the timeout.

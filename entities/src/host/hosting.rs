@@ -140,6 +140,8 @@ impl Hosting {
 
     /// Sets the time that running methods get when their shard moves. The default is 2 s. Keep it below
     /// [`Config::shutdown_timeout`](distribute::Config::shutdown_timeout), and below the timeouts of calls.
+    ///
+    /// The shard still accepts the calls of running methods. If they come from a shard that stays, the time can double.
     pub fn move_timeout(mut self, timeout: Duration) -> Self {
         self.settings.move_timeout = timeout.min(LONGEST);
         self
@@ -296,6 +298,7 @@ impl Host {
             clock: node.lease_clock(),
             lease_end: AtomicU64::new(0),
             activations: Mutex::new(Activations::new(settings.max_active, settings.max_waiting_per_entity)),
+            methods: node.extension(Default::default),
             waiting: Semaphore::new(settings.max_waiting),
             sequence: AtomicU64::new(sequence),
             // The store may be on another node.
@@ -337,6 +340,8 @@ impl Served<'_> {
     fn add_own_methods(&mut self) {
         let (host, kind) = (self.host.clone(), self.host.kind.name);
         self.add(self.node.handle_inline(protocol::table_method(kind), move |request| host.table(request)));
+        let host = self.host.clone();
+        self.add(self.node.handle(protocol::admit_method(kind), move |call| host.clone().admit(call)));
         if self.host.settings.save_interval.is_some() {
             let host = self.host.clone();
             let method = protocol::flush_method(kind).expect("kinds are checked at compile time");

@@ -20,7 +20,7 @@ use self::saving::{Deferral, Unsaved};
 use super::activations::{Activation, Failure, Job, Loaded, Phase, Reply, Rest, reject};
 use super::kind::{State, catch_panic};
 use super::{Host, TARGET, Warning, batcher};
-use crate::context::{EntityContext, RUNNING};
+use crate::context::{EntityContext, RUNNING, Running};
 use crate::error::explain;
 use crate::protocol::Rejection;
 use crate::store::{Digest, digest};
@@ -131,9 +131,12 @@ impl Runner<'_> {
     /// Waits for some time, while the store is busy. Returns whether callers still wait in the queue.
     async fn watch_queue(self) -> bool {
         sleep(QUEUE_INTERVAL).await;
+        self.check_lease() && self.is_awaited()
+    }
+
+    fn is_awaited(self) -> bool {
         let is_awaited = |job: &Job| !job.reply.is_closed();
-        self.check_lease()
-            && lock(&self.host.activations).queue(self.activation).is_some_and(|(jobs, _)| jobs.iter().any(is_awaited))
+        lock(&self.host.activations).queue(self.activation).is_some_and(|(jobs, _)| jobs.iter().any(is_awaited))
     }
 
     fn context(self) -> Option<EntityContext> {
@@ -150,7 +153,7 @@ impl Runner<'_> {
         let failed = |reason, is_permanent| self.failed(reason, is_permanent, backoff);
         let stored = tokio::select! {
             biased;
-            () = self.activation.reached(Phase::Closing) => return Err(Rest::Unloaded),
+            () = self.activation.reached(Phase::Stopped) => return Err(Rest::Unloaded),
             stored = batcher::submit(self.host, self.activation.key.clone()) => stored,
             () = async { while self.watch_queue().await {} } => return Err(Rest::Unloaded),
         };
@@ -158,6 +161,9 @@ impl Runner<'_> {
             reason if error.is_permanent() => failed(reason, false),
             reason => unavailable(Rejection::Unavailable(reason)),
         })?;
+        if self.activation.phase() != Phase::Open && !self.is_awaited() {
+            return Err(Rest::Unloaded);
+        }
         let context = self.context().ok_or_else(|| unavailable(Rejection::Moved))?;
         let digest = stored.as_deref().map(digest);
         let read = || stored.map_or_else(|| Ok((self.host.kind.create)()), |stored| self.decode(stored, &context));
@@ -278,6 +284,7 @@ impl Runner<'_> {
         // Only a method that waits needs timers.
         let mut limits: Option<BoxFuture<'_, Stop>> = None;
         let watch_limits = async move || {
+            let _waiting = host.methods.enter();
             let expiry = async {
                 while host.has_lease() {
                     sleep(host.lease()).await;
@@ -300,7 +307,9 @@ impl Runner<'_> {
             let limits = limits.get_or_insert_with(|| Box::pin(watch_limits.take().expect("it is taken once")));
             limits.as_mut().poll(task).map(Err)
         });
-        RUNNING.scope((host.kind.name, self.activation.key.clone()), supervised).await
+        let running =
+            Running { kind: host.kind.name, key: self.activation.key.clone(), phase: self.activation.phase.clone() };
+        RUNNING.scope(running, supervised).await
     }
 
     /// Fails calls whose methods have started.
