@@ -81,6 +81,7 @@ pub(crate) struct Host {
 /// Values that the host shows to others.
 struct Report {
     table: Arc<Table>,
+    is_stranger: bool,
     /// Without the gauges that [`Host::stats`] adds.
     stats: HostStats,
     store_error: Option<(Duration, StoreError)>,
@@ -261,7 +262,14 @@ impl Host {
         if !self.has_lease() {
             return Err(self.no_lease_reason());
         }
-        let table = lock(&self.report).table.clone();
+        let report = lock(&self.report);
+        if report.is_stranger {
+            return Err(
+                "the owners of the shards are no members: they have crashed, or are in another cluster".to_owned()
+            );
+        }
+        let table = report.table.clone();
+        drop(report);
         Ok((request.known != Some(table.digest)).then(|| Table::clone(&table)))
     }
 }

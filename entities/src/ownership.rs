@@ -10,6 +10,9 @@
 //!
 //! A host with a lease is therefore the only one that serves its shards. Two rules protect this from late requests: the
 //! row of an id is created by at most one request, and a closed epoch is never opened again.
+//!
+//! A host that has never seen one of the running owners as a member is a *stranger*. It probably belongs to another
+//! cluster, so it keeps the status [`Status::Joining`] until the owners have left.
 
 mod plan;
 #[cfg(test)]
@@ -50,7 +53,8 @@ pub(crate) struct Params {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Status {
-    /// The row may come from a late request of a host that has another id by now, so it gets no shards.
+    /// The row may come from a late request of a host that has another id by now, or from a stranger. It gets
+    /// no shards.
     Joining,
     Active,
     /// The host is cut off from at least half of the hosts.
@@ -149,6 +153,11 @@ pub(crate) struct Observed {
 }
 
 impl Observed {
+    /// Returns whether the host keeps renewing, and has never been a member.
+    pub(crate) fn is_foreign(&self) -> bool {
+        self.is_cut_off() && !self.was_member
+    }
+
     fn is_cut_off(&self) -> bool {
         self.unseen_renewals == RENEWALS_UNTIL_CUT
     }
@@ -183,6 +192,7 @@ pub(crate) struct Ownership {
     id: HostId,
     phase: Phase,
     is_draining: bool,
+    is_stranger: bool,
     isolated_since: Option<Time>,
     lease_end: Time,
     /// The request without a response, and its start.
@@ -223,6 +233,7 @@ impl Ownership {
             id,
             phase: Phase::New,
             is_draining: false,
+            is_stranger: false,
             isolated_since: None,
             lease_end: now,
             pending: None,
@@ -252,10 +263,24 @@ impl Ownership {
         self.lease_end
     }
 
-    /// Returns whether other hosts can give shards to this one, and it has assigned the shards without an owner.
+    /// Returns whether this host can get shards or is a stranger, and has assigned the shards without an owner.
     pub(crate) fn has_joined(&self) -> bool {
-        let is_listed = self.own_row().is_some_and(|own| own.row.status != Status::Joining);
+        let is_listed = self.own_row().is_some_and(|own| own.row.status != Status::Joining || self.is_stranger);
         is_listed && self.outdated == Outdated::Nothing && !self.needs_plan
+    }
+
+    pub(crate) fn is_stranger(&self) -> bool {
+        self.is_stranger
+    }
+
+    /// Returns whether an owner is no member, and has not renewed its lease since. It may be dead.
+    pub(crate) fn has_silent_owner(&self) -> bool {
+        self.listed_owners().any(|it| it.listed.id != self.id && !it.listed.is_member && it.unseen_renewals == 0)
+    }
+
+    /// Returns the host of each shard whose owner has a row.
+    fn listed_owners(&self) -> impl Iterator<Item = &Observed> {
+        self.owners().flatten().filter_map(|owner| self.hosts.get(&owner))
     }
 
     /// Returns whether a closed shard can get another owner now.
@@ -270,7 +295,7 @@ impl Ownership {
     pub(crate) fn status(&self) -> Status {
         match self.isolated_since {
             _ if self.is_draining => Status::Draining,
-            _ if self.own_row().is_none() => Status::Joining,
+            _ if self.own_row().is_none() || self.is_stranger => Status::Joining,
             Some(_) => Status::Isolated,
             None => Status::Active,
         }
@@ -442,7 +467,7 @@ impl Ownership {
                     self.watching_since = now;
                 }
                 self.renewed_at = Some(now);
-                if row.status != Status::Joining && row.status == self.status() {
+                if (row.status != Status::Joining || self.is_stranger) && row.status == self.status() {
                     self.renew_at = started + renew_interval;
                 }
             }
@@ -480,7 +505,18 @@ impl Ownership {
             }
             None => {}
         }
+        self.update_stranger(now);
         self.give_away(now);
+    }
+
+    fn update_stranger(&mut self, now: Time) {
+        let knows_an_owner = self.listed_owners().any(|it| it.was_member || it.listed.id == self.id);
+        // After a crash of all hosts, their successors become active before the eviction, and get equal shares.
+        let is_stranger = !knows_an_owner && self.listed_owners().any(|it| it.is_renewing || it.unseen_renewals > 0);
+        if is_stranger != self.is_stranger {
+            self.is_stranger = is_stranger;
+            self.renew_at = now;
+        }
     }
 
     fn start_again(&mut self, had_row: bool, now: Time) {

@@ -62,7 +62,7 @@ impl HostStats {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum HostStatus {
-    /// It is starting, or starting again after its eviction.
+    /// It is starting, or starting again after its eviction, or it waits because another cluster owns the shards.
     Joining,
     /// It takes its share of the shards.
     Active,

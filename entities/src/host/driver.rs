@@ -1,5 +1,6 @@
 //! The task that connects the state machine of ownership with the store and with the activations.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,6 +25,9 @@ use crate::{BoxFuture, lock};
 /// Number of entities that are passivated without letting other tasks run.
 const PASSIVATIONS_AT_ONCE: usize = 256;
 
+/// Time between the reads of a starting host, whose node may still be learning of the members.
+const START_INTERVAL: Duration = Duration::from_millis(100);
+
 #[cfg(feature = "metrics")]
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -35,17 +39,19 @@ pub(super) struct Driver {
     nodes: Nodes,
     /// Represents the host in its group, and ends with the node.
     mailbox: Mailbox<()>,
-    /// Present until the host has joined, or has failed to.
+    /// Present until the host has started, or has failed to.
     started: Option<oneshot::Sender<Result<(), HostError>>>,
     /// Time at which a host that has not joined gives up.
     start_deadline: Option<Duration>,
     had_lease: bool,
+    /// Hosts that were logged as those of another cluster.
+    foreign: BTreeSet<HostId>,
     /// Receives the shards that have become idle.
     idle: (mpsc::UnboundedSender<Input>, mpsc::UnboundedReceiver<Input>),
 }
 
 impl Driver {
-    /// Starts the tasks of a host. The result arrives when it has joined.
+    /// Starts the tasks of a host. The result arrives when it has joined, and the dead owners are evicted.
     pub(super) fn spawn(host: &Arc<Host>, node: &Node) -> oneshot::Receiver<Result<(), HostError>> {
         let (settings, now) = (&host.settings, host.clock.now());
         let lease = settings.lease_duration;
@@ -71,6 +77,7 @@ impl Driver {
             started: Some(started),
             start_deadline: Some(now + 2 * lease),
             had_lease: false,
+            foreign: BTreeSet::new(),
             idle: mpsc::unbounded_channel(),
         };
         let (host, id, membership) = (host.clone(), node.id(), node.membership());
@@ -97,6 +104,7 @@ impl Driver {
             if self.machine.has_left() || !self.check_start(now) {
                 return;
             }
+            self.finish_start();
             let (delay, is_pending) = (self.machine.poll_timeout().saturating_sub(now), pending.is_some());
             let input = tokio::select! {
                 biased;
@@ -109,6 +117,7 @@ impl Driver {
                 Some(idle) = self.idle.1.recv() => idle,
                 () = host.hint.notified() => Input::Hint,
                 () = sleep(delay), if !is_pending => continue,
+                () = sleep(START_INTERVAL), if self.started.is_some() => Input::Hint,
             };
             let (now, is_read) = (host.clock.now(), matches!(input, Input::Response(Response::Rows { .. })));
             self.machine.handle(input, now);
@@ -119,6 +128,7 @@ impl Driver {
             self.publish_lease();
             if is_read {
                 self.publish_rows();
+                self.log_foreign_hosts();
             }
         }
     }
@@ -138,7 +148,7 @@ impl Driver {
         })
     }
 
-    /// Reports the end of the start. Returns false if a host that has not joined has had enough time to leave.
+    /// Joins the group of the hosts. Returns false if a host that has not joined has had enough time to leave.
     fn check_start(&mut self, now: Duration) -> bool {
         let Some(deadline) = self.start_deadline else { return true };
         if self.started.is_some() && self.machine.has_joined() {
@@ -148,7 +158,9 @@ impl Driver {
                 _ => {
                     tracing::info!(target: TARGET, kind, "hosting");
                     self.start_deadline = None;
-                    let _ = self.started.take().map(|started| started.send(Ok(())));
+                    if self.machine.has_silent_owner() {
+                        tracing::info!(target: TARGET, kind, "waiting for the lease of an earlier host");
+                    }
                     return true;
                 }
             }
@@ -160,6 +172,34 @@ impl Driver {
             }
         }
         now < deadline
+    }
+
+    /// Reports the start when calls can succeed. A program that ends after a failed call would never evict a dead owner.
+    fn finish_start(&mut self) {
+        if self.started.is_none() || self.start_deadline.is_some() {
+            return;
+        }
+        if self.machine.has_joined() && !self.machine.has_silent_owner() {
+            let _ = self.started.take().map(|started| started.send(Ok(())));
+        } else if !self.host.has_lease() {
+            let error = self.host.store_error(&lock(&self.host.report)).cloned();
+            if let Some(error) = error {
+                self.fail_start(error.into());
+            }
+        }
+    }
+
+    fn log_foreign_hosts(&mut self) {
+        let kind = self.host.kind.name;
+        let foreign = self.machine.hosts().iter().filter(|(_, host)| host.is_foreign()).map(|(id, _)| *id).collect();
+        let logged = std::mem::replace(&mut self.foreign, foreign);
+        for host in self.foreign.difference(&logged).map(|id| &self.nodes[id]) {
+            if self.machine.is_stranger() {
+                tracing::error!(target: TARGET, kind, %host, "waiting, because another cluster owns the shards");
+            } else {
+                tracing::warn!(target: TARGET, kind, %host, "host of another cluster uses the store");
+            }
+        }
     }
 
     /// The receiver lets the host drain.
@@ -237,6 +277,7 @@ impl Driver {
             is_member: host.listed.is_member,
         });
         let mut report = lock(&self.host.report);
+        report.is_stranger = self.machine.is_stranger();
         (report.stats.hosts, report.stats.unowned_shards, report.table) = (listed.collect(), shards[ids.len()], table);
     }
 }

@@ -83,6 +83,9 @@ impl Settings {
 /// The host takes the shards that have no owner at once. It gets its share of the others when a host leaves, or after the
 /// [`balance_delay`](Self::balance_delay). Durations above one year count as one year.
 ///
+/// If an owner has crashed, the future waits for the end of its lease, so that the first call succeeds. While hosts of
+/// another cluster own the shards, the node is a host without shards, and logs an error.
+///
 /// # Errors
 /// [`HostError`] if a setting is invalid, if the node already hosts the kind or is draining, if a running host has
 /// another store, or if the store fails. An unavailable store is tried for the duration of a lease.
@@ -312,6 +315,7 @@ impl Host {
             has_stopped: watch::Sender::new(false),
             report: Mutex::new(Report {
                 table: Arc::default(),
+                is_stranger: false,
                 stats,
                 store_error: None,
                 next_warnings: Default::default(),
