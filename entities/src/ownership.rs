@@ -120,6 +120,8 @@ pub(crate) enum Input {
     Idle { shard: u16, epoch: u64 },
     /// A caller or a fenced write suggests that the rows have changed.
     Hint,
+    /// The store has returned to an earlier content. New epochs let the entities load their states again.
+    Restored,
     /// Gives all shards away, and deletes the row of this host.
     Drain,
 }
@@ -324,6 +326,10 @@ impl Ownership {
                 }
             }
             Input::Hint => self.is_hinted = true,
+            Input::Restored => {
+                self.outdated = Outdated::All;
+                self.close(usize::MAX);
+            }
             Input::Drain => {
                 (self.is_draining, self.renew_at, self.needs_plan) = (true, now, true);
                 self.close(usize::MAX);
@@ -377,7 +383,7 @@ impl Ownership {
             .or_else(|| (self.is_hinted && now >= self.hint_at).then_some(Request::Read { with_shards: false }))
     }
 
-    fn own_row(&self) -> Option<&ListedHost> {
+    pub(crate) fn own_row(&self) -> Option<&ListedHost> {
         self.hosts.get(&self.id).map(|own| &own.listed)
     }
 

@@ -120,7 +120,12 @@ impl Driver {
                 () = sleep(START_INTERVAL), if self.started.is_some() => Input::Hint,
             };
             let (now, is_read) = (host.clock.now(), matches!(input, Input::Response(Response::Rows { .. })));
+            let before = self.machine.own_row().copied();
             self.machine.handle(input, now);
+            if before.zip(self.machine.own_row()).is_some_and(|(before, after)| after.version < before.version) {
+                tracing::warn!(target: TARGET, kind = host.kind.name, "store has an earlier content; loading again");
+                self.machine.handle(Input::Restored, now);
+            }
             while let Ok(idle) = self.idle.1.try_recv() {
                 self.machine.handle(idle, now);
             }
