@@ -14,6 +14,7 @@ mod closing;
 mod driver;
 mod hosting;
 mod kind;
+mod other_stores;
 pub(crate) mod rows;
 mod runner;
 

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::closing::{Closing, discard};
 use super::kind::drop_all;
+use super::other_stores::watch_stores;
 use super::rows::{Nodes, Rows};
 use super::{Host, TARGET};
 use crate::error::{HostError, StoreError};
@@ -86,6 +87,7 @@ impl Driver {
                 biased;
                 () = driver.run(&id, &membership) => {}
                 () = passivate(&host) => {}
+                () = watch_stores(&host) => {}
                 () = publish_metrics(&host) => {}
             }
         });

@@ -17,12 +17,10 @@ use super::activations::Activations;
 use super::batcher::Batcher;
 use super::driver::Driver;
 use super::kind::Kind;
-use super::rows::Rows;
+use super::other_stores::check_store;
 use super::{Host, Report};
 use crate::entity::{Entity, Operation, Visitor};
 use crate::error::HostError;
-use crate::ownership::Request;
-use crate::protocol::TableRequest;
 use crate::stats::{HostCounters, HostStats, HostStatus};
 use crate::store::{BATCH_SIZE, DynStore};
 use crate::{LONGEST, lock, protocol};
@@ -245,27 +243,6 @@ impl Hosting {
     }
 }
 
-/// Fails if a host that has a lease before and after a read of the store has no row in it. A host that starts at the
-/// same time, or that does not respond, is not noticed.
-async fn check_store(host: &Host, node: &Node) -> Result<(), HostError> {
-    let (kind, timeout) = (host.kind.name, host.settings.lease_duration / 5);
-    let running = async || {
-        let request = TableRequest { known: None, has_failed: false };
-        let table = node.call(protocol::group(kind), protocol::table_method(kind), request).timeout(timeout).await;
-        Some(table.ok()?.ok()??.hosts)
-    };
-    let Some(before) = running().await else { return Ok(()) };
-    let rows = Rows { store: &*host.store, kind, node: &node.id(), membership: &node.membership() };
-    let read = host.ask_store(2 * timeout, rows.execute(Request::Read { with_shards: false })).await;
-    let Ok((_, Some(listed))) = read else { return Ok(()) };
-    if before.iter().any(|running| listed.values().any(|node| *node == running.node)) {
-        return Ok(());
-    }
-    let mut after = running().await.into_iter().flatten();
-    let other = after.find(|after| before.iter().any(|before| before.node == after.node));
-    other.map_or(Ok(()), |other| Err(HostError::OtherStore(other.node.name().clone())))
-}
-
 impl Host {
     fn new(
         node: &Node,
@@ -289,6 +266,7 @@ impl Host {
             activation_error: None,
             hosts: Vec::new(),
             unowned_shards: 0,
+            other_stores: Vec::new(),
         };
         // Any start would do within an epoch. This one also works if the shard rows were deleted, and epochs repeat.
         let sequence = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64 % (1 << 62);

@@ -1,0 +1,74 @@
+//! Detection of hosts of the same kind and cluster that use another store.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribute::{Node, NodeId};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::rows::listed_hosts;
+use super::{Host, TARGET};
+use crate::error::HostError;
+use crate::lock;
+use crate::protocol::{self, TableRequest};
+
+/// A host that leaves deletes its row, and ends its lease within this time.
+const DEPARTURE_TIME: Duration = Duration::from_millis(100);
+
+/// Fails if a running host uses another store. A host that starts at the same time is left to [`watch_stores`].
+pub(super) async fn check_store(host: &Arc<Host>, node: &Node) -> Result<(), HostError> {
+    match find(host, members(host, node)).await.first() {
+        Some(other) => Err(HostError::OtherStore(other.name().clone())),
+        None => Ok(()),
+    }
+}
+
+/// Reports the members of the group that use another store.
+pub(super) async fn watch_stores(host: &Arc<Host>) {
+    let kind = host.kind.name;
+    let Some(mut changes) = host.node.upgrade().map(|node| node.groups().subscribe(protocol::group(kind))) else {
+        return;
+    };
+    while !matches!(timeout(host.settings.lease_duration / 5, changes.next()).await, Ok(None)) {
+        let Some(mut unlisted) = host.node.upgrade().map(|node| members(host, &node)) else { return };
+        unlisted.retain(|member| lock(&host.report).stats.hosts.iter().all(|listed| listed.node != *member));
+        let found = find(host, unlisted).await;
+        let logged = std::mem::replace(&mut lock(&host.report).stats.other_stores, found.clone());
+        for other in found.iter().filter(|other| !logged.contains(other)) {
+            tracing::error!(target: TARGET, kind, host = %other, "host uses another store, and serves the same keys");
+        }
+    }
+}
+
+/// Returns the other nodes in the group of the hosts.
+fn members(host: &Host, node: &Node) -> Vec<NodeId> {
+    let entries = node.groups().entries(protocol::group(host.kind.name));
+    entries.iter().map(|entry| entry.mailbox.node().clone()).filter(|member| *member != node.id()).collect()
+}
+
+/// Returns the suspects that have no row in this store, although they have a lease before and after its read.
+async fn find(host: &Arc<Host>, mut suspects: Vec<NodeId>) -> Vec<NodeId> {
+    for _ in 0..2 {
+        if suspects.is_empty() {
+            break;
+        }
+        let read = host.ask_store(host.settings.lease_duration / 2, listed_hosts(&*host.store, host.kind.name));
+        let Ok(listed) = read.await else { return Vec::new() };
+        suspects.retain(|suspect| listed.iter().all(|(node, _)| node != suspect));
+        let answers: JoinSet<_> = suspects.into_iter().map(|suspect| with_lease(host.clone(), suspect)).collect();
+        suspects = answers.join_all().await.into_iter().flatten().collect();
+    }
+    suspects.sort();
+    suspects
+}
+
+/// Returns the other host if it has a lease, and does not list this one.
+async fn with_lease(host: Arc<Host>, other: NodeId) -> Option<NodeId> {
+    sleep(DEPARTURE_TIME).await;
+    let request = TableRequest { known: None, has_failed: false };
+    let call = host.node.upgrade()?.call(&other, protocol::table_method(host.kind.name), request);
+    let table = call.timeout(host.settings.lease_duration / 5).await.ok()?.ok()??;
+    let own = lock(&host.report).stats.node.clone();
+    table.hosts.iter().all(|listed| listed.node != own).then_some(other)
+}
