@@ -18,6 +18,7 @@ mod other_stores;
 pub(crate) mod rows;
 mod runner;
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -47,6 +48,8 @@ pub(crate) const TARGET: &str = "distribute::entities";
 
 /// Minimum time between two warnings of one subject.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
+
+const MAX_UNREADABLE: usize = 1000;
 
 pub(crate) struct Host {
     kind: Kind,
@@ -83,6 +86,8 @@ pub(crate) struct Host {
 struct Report {
     table: Arc<Table>,
     is_stranger: bool,
+    /// Shards and keys for [`HostStats::unreadable`]. They stay when a failed activation leaves memory.
+    unreadable: BTreeSet<(u16, Key)>,
     /// Without the gauges that [`Host::stats`] adds.
     stats: HostStats,
     store_error: Option<(Duration, StoreError)>,
@@ -235,6 +240,19 @@ impl Host {
         change(&mut lock(&self.report).stats.counters);
     }
 
+    fn set_readable(&self, key: &Key, is_readable: bool) {
+        let unreadable = &mut lock(&self.report).unreadable;
+        if is_readable && !unreadable.is_empty() {
+            unreadable.remove(&(key.shard(), key.clone()));
+        } else if !is_readable && unreadable.len() < MAX_UNREADABLE {
+            unreadable.insert((key.shard(), key.clone()));
+        }
+    }
+
+    fn forget_unreadable(&self, shard: u16) {
+        lock(&self.report).unreadable.retain(|(listed, _)| *listed != shard);
+    }
+
     pub(crate) fn stats(&self) -> HostStats {
         let (shards, active) = lock(&self.activations).counts();
         let report = lock(&self.report);
@@ -244,6 +262,7 @@ impl Host {
             active: active as u64,
             waiting: (self.settings.max_waiting - self.waiting.available_permits()) as u64,
             store_error: self.store_error(&report).map(ToString::to_string),
+            unreadable: Some(report.unreadable.len() as u64),
             ..report.stats.clone()
         }
     }

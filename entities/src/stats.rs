@@ -40,6 +40,9 @@ pub struct HostStats {
     pub store_error: Option<String>,
     /// The key and the reason of the last activation that has failed.
     pub activation_error: Option<String>,
+    /// Keys in the shards of this host whose last activation could not read the stored state, counted up to 1,000. Hosts of
+    /// version 0.1.1 report `None`.
+    pub unreadable: Option<u64>,
     /// All hosts that had a row at the last read of the store, including this one.
     pub hosts: Vec<ListedHost>,
     /// Shards without an owner at that read.

@@ -76,7 +76,11 @@ fn of_host(host: &HostStats, all: &[HostStats]) -> Vec<Finding> {
     if let Some(error) = &host.activation_error {
         let text = format!("cannot activate {error} (failures since its start: {})", counters.failed_activations);
         let advice = "The stored state is unchanged. Deploy a build that can read it, or repair the hook `activated`.";
-        add(Warning, "entities-activation-failed", own, text, advice);
+        // Hosts of version 0.1.1 report only their last error.
+        let has_unreadable =
+            host.unreadable.map_or_else(|| error.contains("cannot read the stored state"), |keys| keys > 0);
+        let severity = if has_unreadable || counters.activations == 0 { Problem } else { Warning };
+        add(severity, "entities-activation-failed", own, text, advice);
     }
     if counters.overloaded_calls > 0 {
         let text =
@@ -112,6 +116,19 @@ mod tests {
             "counters": HostCounters::default(), "hosts": listed, "unowned_shards": 0,
         });
         serde_json::from_value(stats).unwrap()
+    }
+
+    #[test]
+    fn unreadable_state_is_a_problem_until_it_is_repaired() {
+        let severity = |unreadable, activations| {
+            let mut host = healthy();
+            host.activation_error = Some("\"a\": cannot read the stored state".to_owned());
+            host.unreadable = unreadable;
+            host.counters.activations = activations;
+            of_host(&host, &[])[0].severity
+        };
+        assert_eq!([severity(Some(1), 5), severity(None, 5), severity(Some(0), 0)], [Problem; 3]);
+        assert_eq!(severity(Some(0), 5), Warning);
     }
 
     #[test]

@@ -121,6 +121,7 @@ impl Closing {
 pub(super) fn discard(host: &Host, shard: u16) {
     let slots = lock(&host.activations).stop(shard, Phase::Ended);
     clear(slots);
+    host.forget_unreadable(shard);
 }
 
 /// Rejects the queued calls of a shard, and drops its idle entities.

@@ -264,6 +264,7 @@ impl Host {
             counters: HostCounters::default(),
             store_error: None,
             activation_error: None,
+            unreadable: None,
             hosts: Vec::new(),
             unowned_shards: 0,
             other_stores: Vec::new(),
@@ -294,6 +295,7 @@ impl Host {
             report: Mutex::new(Report {
                 table: Arc::default(),
                 is_stranger: false,
+                unreadable: Default::default(),
                 stats,
                 store_error: None,
                 next_warnings: Default::default(),

@@ -21,7 +21,7 @@ use super::activations::{Activation, Failure, Job, Loaded, Phase, Reply, Rest, r
 use super::kind::{State, catch_panic};
 use super::{Host, TARGET, Warning, batcher};
 use crate::context::{EntityContext, RUNNING, Running};
-use crate::error::explain;
+use crate::error::{StoreError, explain};
 use crate::protocol::Rejection;
 use crate::store::{Digest, digest};
 use crate::{BoxFuture, lock};
@@ -157,6 +157,9 @@ impl Runner<'_> {
             stored = batcher::submit(self.host, self.activation.key.clone()) => stored,
             () = async { while self.watch_queue().await {} } => return Err(Rest::Unloaded),
         };
+        if let Err(StoreError::InvalidContent(_)) = stored {
+            self.host.set_readable(&self.activation.key, false);
+        }
         let stored = stored.map_err(|error| match format!("cannot load the state: {error}") {
             reason if error.is_permanent() => failed(reason, false),
             reason => unavailable(Rejection::Unavailable(reason)),
@@ -167,8 +170,9 @@ impl Runner<'_> {
         let context = self.context().ok_or_else(|| unavailable(Rejection::Moved))?;
         let digest = stored.as_deref().map(digest);
         let read = || stored.map_or_else(|| Ok((self.host.kind.create)()), |stored| self.decode(stored, &context));
-        let mut state = (catch_panic(read).and_then(|state| state))
-            .map_err(|reason| failed(format!("cannot read the stored state: {reason}"), true))?;
+        let state = catch_panic(read).and_then(|state| state);
+        self.host.set_readable(&self.activation.key, state.is_ok());
+        let mut state = state.map_err(|reason| failed(format!("cannot read the stored state: {reason}"), true))?;
         match self.supervise((self.host.kind.activate)(&mut state, &context)).await {
             Ok(Ok(())) => {
                 self.host.count(|counters| counters.activations += 1);

@@ -16,6 +16,7 @@ impl HostStats {
             ("hosts", Unit::Count, "Hosts that the store lists", self.hosts.len() as f64),
             ("other_stores", Unit::Count, "Hosts that use another store", self.other_stores.len() as f64),
             ("active", Unit::Count, "Entities in memory", self.active as f64),
+            ("unreadable", Unit::Count, "Keys whose stored state is unreadable", self.unreadable.unwrap_or(0) as f64),
             ("waiting_calls", Unit::Count, "Calls that wait for their entity", self.waiting as f64),
         ];
         for (name, unit, help, value) in gauges {
