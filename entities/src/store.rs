@@ -7,9 +7,10 @@
 //! | [`RemoteStore`] | one node serves its store to the others |
 //! | [`MemoryStore`] | tests, with injected faults |
 //!
-//! Implement [`Store`] for another database.
+//! Implement [`Store`] for another database, and test it with [`conformance`].
 
 mod checked;
+pub mod conformance;
 mod memory;
 #[cfg(feature = "postgres")]
 mod postgres;
