@@ -1,0 +1,94 @@
+//! The statements. They need the isolation level `READ COMMITTED`, and lock rows in the order of their names.
+
+/// Without the advisory lock, concurrent creations of one table fail.
+pub(super) const TABLES: &str = r#"DO $$ BEGIN
+    PERFORM pg_advisory_xact_lock(7235442280523134005);
+    CREATE TABLE IF NOT EXISTS distribute_entities_format (version bigint NOT NULL);
+    INSERT INTO distribute_entities_format SELECT 1 WHERE NOT EXISTS (SELECT FROM distribute_entities_format);
+    CREATE TABLE IF NOT EXISTS distribute_entities_rows (
+        kind text COLLATE "C", name text COLLATE "C", version bigint NOT NULL, value bytea NOT NULL,
+        PRIMARY KEY (kind, name)
+    );
+    CREATE TABLE IF NOT EXISTS distribute_entities_states (
+        kind text COLLATE "C", key bytea, shard integer NOT NULL, epoch bigint NOT NULL, sequence bigint NOT NULL,
+        state bytea,
+        PRIMARY KEY (kind, key)
+    ) WITH (fillfactor = 80);
+    END $$"#;
+
+pub(super) const HAS_TABLES: &str = "SELECT to_regclass('distribute_entities_format') IS NOT NULL";
+
+pub(super) const FORMAT: &str = "SELECT version FROM distribute_entities_format";
+
+pub(super) const ROWS: &str =
+    "SELECT name, version, value FROM distribute_entities_rows WHERE kind = $1 AND name >= $2 AND name < $2 || '~'";
+
+pub(super) const SWAP: &str = r#"
+    WITH changes AS (
+        SELECT * FROM unnest($2, $3, $4) AS change (name, version, value)
+    ), locked AS MATERIALIZED (
+        SELECT r.name, c.value FROM distribute_entities_rows r JOIN changes c USING (name, version)
+        WHERE r.kind = $1 ORDER BY r.name FOR UPDATE OF r
+    ), replaced AS (
+        UPDATE distribute_entities_rows r SET version = r.version + 1, value = l.value FROM locked l
+        WHERE r.kind = $1 AND r.name = l.name AND l.value IS NOT NULL
+    ), deleted AS (
+        DELETE FROM distribute_entities_rows r USING locked l WHERE r.kind = $1 AND r.name = l.name AND l.value IS NULL
+    ), created AS (
+        INSERT INTO distribute_entities_rows
+        SELECT $1, name, 1, value FROM changes WHERE version = 0 AND value IS NOT NULL ORDER BY name COLLATE "C"
+        ON CONFLICT DO NOTHING RETURNING name
+    )
+    SELECT name FROM locked UNION ALL SELECT name FROM created"#;
+
+pub(super) const LOAD: &str = "
+    SELECT state FROM (
+        SELECT at, state, sum(octet_length(state)) OVER (ORDER BY at) - coalesce(octet_length(state), 0) AS earlier
+        FROM unnest($2) WITH ORDINALITY AS wanted (key, at)
+        LEFT JOIN LATERAL (
+            SELECT state FROM distribute_entities_states s WHERE s.kind = $1 AND s.key = wanted.key LIMIT 1
+        ) found ON true
+    ) states WHERE coalesce(earlier, 0) < $3 ORDER BY at";
+
+/// `FOR SHARE` makes a claim wait for this write, and this write for a claim. With a weaker lock, the new owner could
+/// load the state before the write commits.
+pub(super) const SAVE: &str = "
+    WITH owned AS MATERIALIZED (
+        SELECT name, version AS epoch FROM distribute_entities_rows WHERE kind = $1 AND name = ANY ($2)
+        ORDER BY name FOR SHARE
+    ), passed AS MATERIALIZED (
+        SELECT * FROM unnest($2, $3, $4, $5, $6, $7) WITH ORDINALITY AS w (name, key, shard, epoch, sequence, state, at)
+        WHERE ((name, epoch) IN (SELECT name, epoch FROM owned)) IS TRUE
+    ), saved AS (
+        INSERT INTO distribute_entities_states AS s
+        SELECT DISTINCT ON (key) $1, key, shard, epoch, sequence, state FROM passed ORDER BY key, sequence DESC
+        ON CONFLICT (kind, key) DO UPDATE SET epoch = excluded.epoch, sequence = excluded.sequence, state = excluded.state
+        WHERE s.epoch <> excluded.epoch OR s.sequence < excluded.sequence
+    )
+    SELECT at FROM passed";
+
+/// Like [`SAVE`], with the rule of `CheckedWrite::may_replace`. A missing row cannot be locked, so the insertion checks
+/// that no other transaction has created it.
+pub(super) const SAVE_CHECKED: &str = "
+    WITH owned AS MATERIALIZED (
+        SELECT name, version AS epoch FROM distribute_entities_rows WHERE kind = $1 AND name = ANY ($2)
+        ORDER BY name FOR SHARE
+    ), passed AS MATERIALIZED (
+        SELECT * FROM unnest($2, $3, $4, $5, $6, $7, $8)
+            WITH ORDINALITY AS w (name, key, shard, epoch, sequence, state, expected, at)
+        WHERE ((name, epoch) IN (SELECT name, epoch FROM owned)) IS TRUE ORDER BY key
+    ), checked AS MATERIALIZED (
+        SELECT p.*, s.epoch IS NULL AS is_new FROM passed p LEFT JOIN LATERAL (
+            SELECT epoch, sequence, state FROM distribute_entities_states WHERE kind = $1 AND key = p.key
+            FOR NO KEY UPDATE
+        ) s ON true
+        WHERE CASE WHEN s.epoch = p.epoch AND s.sequence >= p.sequence THEN s.sequence = p.sequence
+                   ELSE substr(sha256(s.state), 1, 16) IS NOT DISTINCT FROM p.expected END
+    ), saved AS (
+        INSERT INTO distribute_entities_states AS s SELECT $1, key, shard, epoch, sequence, state FROM checked
+        ON CONFLICT (kind, key) DO UPDATE SET epoch = excluded.epoch, sequence = excluded.sequence, state = excluded.state
+        WHERE s.key NOT IN (SELECT key FROM checked WHERE is_new)
+            OR (s.epoch, s.sequence) = (excluded.epoch, excluded.sequence)
+        RETURNING key
+    )
+    SELECT at, key IN (SELECT key FROM saved) FROM passed";

@@ -1,0 +1,253 @@
+//! TLS by the rules of libpq (PostgreSQL manual, "SSL Support").
+
+use std::error::Error as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, SignatureVerificationAlgorithm, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use tokio_postgres::config::SslMode;
+use tokio_postgres_rustls::MakeRustlsConnect;
+use x509_cert::der::asn1::Any;
+use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
+use x509_cert::der::{Decode, Encode};
+use x509_cert::ext::pkix::{NameConstraints, SubjectAltName};
+use x509_cert::{Certificate, Version};
+
+use super::url::Extras;
+
+pub(super) struct Tls {
+    pub(super) mode: SslMode,
+    /// Mode of a second attempt.
+    pub(super) fallback: Option<SslMode>,
+    pub(super) connector: MakeRustlsConnect,
+}
+
+impl Tls {
+    pub(super) fn new(extras: &Extras) -> Result<Self, String> {
+        let default = if extras.root_file.as_deref() == Some("system") { "verify-full" } else { "prefer" };
+        let name = extras.ssl_mode.as_deref().unwrap_or(default);
+        let (mode, fallback) = match name {
+            "disable" => (SslMode::Disable, None),
+            "allow" => (SslMode::Disable, Some(SslMode::Require)),
+            "prefer" => (SslMode::Prefer, Some(SslMode::Disable)),
+            "require" | "verify-ca" | "verify-full" => (SslMode::Require, None),
+            _ => return Err("invalid value for option `sslmode`".to_owned()),
+        };
+        let provider = distribute::__private::crypto();
+        let verifier = Verifier {
+            roots: Roots::for_mode(name, extras.root_file.as_deref())?,
+            checks_name: name == "verify-full",
+            algorithms: provider.signature_verification_algorithms,
+        };
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .expect("the default provider supports the default versions")
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
+        let mut config = match (&extras.certificate_file, &extras.key_file) {
+            (None, None) => builder.with_no_client_auth(),
+            (Some(chain), Some(path)) => {
+                let key = PrivateKeyDer::from_pem_slice(&read_pem(path.as_ref())?);
+                let key = key.map_err(|_| format!("{path}: no unencrypted private key in PEM format"))?;
+                let config = builder.with_client_auth_cert(read_certificates(chain.as_ref())?, key);
+                config.map_err(|error| format!("{chain}: {error}"))?
+            }
+            _ => return Err("`sslcert` and `sslkey` need each other".to_owned()),
+        };
+        config.alpn_protocols = vec![b"postgresql".to_vec()];
+        Ok(Self { mode, fallback, connector: MakeRustlsConnect::new(config) })
+    }
+}
+
+pub(super) fn is_rejected_certificate(error: &tokio_postgres::Error) -> bool {
+    let cause = || error.source()?.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref();
+    matches!(cause(), Some(Error::InvalidCertificate(_)))
+}
+
+/// Returns the text without a byte order mark, and without the spaces around its lines.
+fn read_pem(path: &Path) -> Result<Vec<u8>, String> {
+    let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let text = String::from_utf8_lossy(&bytes).replace('\u{feff}', "");
+    Ok(text.lines().map(str::trim).collect::<Vec<_>>().join("\n").into())
+}
+
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read_pem(path)?).collect();
+    read.ok().filter(|all| !all.is_empty()).ok_or_else(|| format!("{}: no certificates in PEM format", path.display()))
+}
+
+#[derive(Debug)]
+struct Roots {
+    store: RootCertStore,
+    /// The roots of a file, unless one has name constraints. Their servers may have certificates like those that the
+    /// PostgreSQL manual creates, which webpki rejects: self-signed, of version 1, or with only a common name.
+    private: Vec<Certificate>,
+}
+
+impl Roots {
+    /// Returns `None` if the mode accepts any certificate.
+    fn for_mode(mode: &str, file: Option<&str>) -> Result<Option<Self>, String> {
+        let default =
+            || std::env::home_dir().map(|home| home.join(".postgresql/root.crt")).filter(|path| path.exists());
+        match (mode, file, file.map(PathBuf::from).or_else(default)) {
+            ("verify-full", Some("system"), _) | ("verify-full", _, None) => Self::of_system().map(Some),
+            (_, Some("system"), _) => Err("`sslrootcert=system` needs `sslmode=verify-full`".to_owned()),
+            ("verify-ca", _, None) => Err("`sslmode=verify-ca` needs the file of the CA in `sslrootcert`".to_owned()),
+            ("disable", ..) | (.., None) => Ok(None),
+            (.., Some(path)) => Self::of_file(&path).map(Some),
+        }
+    }
+
+    fn of_system() -> Result<Self, String> {
+        let mut store = RootCertStore::empty();
+        store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        if store.is_empty() {
+            return Err(
+                "the system has no certificates of CAs; install them, or name a file in `sslrootcert`".to_owned()
+            );
+        }
+        Ok(Self { store, private: Vec::new() })
+    }
+
+    fn of_file(path: &Path) -> Result<Self, String> {
+        let certificates = read_certificates(path)?;
+        let mut private: Vec<_> = certificates.iter().filter_map(|der| parse(der).ok()).collect();
+        let mut store = RootCertStore::empty();
+        store.add_parsable_certificates(certificates);
+        if store.is_empty() {
+            return Err(format!("{}: the certificates are damaged", path.display()));
+        }
+        if store.roots.iter().any(|root| root.name_constraints.is_some()) {
+            private.clear();
+        }
+        Ok(Self { store, private })
+    }
+}
+
+#[derive(Debug)]
+struct Verifier {
+    roots: Option<Roots>,
+    checks_name: bool,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl Verifier {
+    /// Returns whether a certificate is a root itself, or has version 1 and the signature of that root.
+    fn is_directly_trusted(&self, certificate: &Certificate, root: &Certificate) -> bool {
+        let content = &certificate.tbs_certificate;
+        let is_signed =
+            |signed: Vec<u8>| has_signed(root, self.algorithms.all, &signed, certificate.signature.raw_bytes());
+        certificate == root || content.version == Version::V1 && content.to_der().is_ok_and(is_signed)
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
+        let certificate = parse(der)?;
+        if roots.private.iter().any(|root| self.is_directly_trusted(&certificate, root)) {
+            check_validity(&certificate, now)?;
+        } else if certificate.tbs_certificate.version == Version::V1 {
+            return Err(CertificateError::UnknownIssuer.into());
+        } else {
+            let parsed = ParsedCertificate::try_from(der)?;
+            verify_server_cert_signed_by_trust_anchor(&parsed, &roots.store, intermediates, now, self.algorithms.all)?;
+        }
+        if self.checks_name {
+            let uses_common_name = !roots.private.is_empty()
+                && intermediates.iter().all(is_unconstrained)
+                && certificate.tbs_certificate.get::<SubjectAltName>() == Ok(None);
+            if !uses_common_name {
+                verify_server_name(&ParsedCertificate::try_from(der)?, name)?;
+            } else if !has_common_name(&certificate, name) {
+                return Err(CertificateError::NotValidForName.into());
+            }
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        der: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let certificate = parse(der)?;
+        let mut of_scheme = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+        if !of_scheme.any(|(_, algorithms)| has_signed(&certificate, algorithms, message, signed.signature())) {
+            return Err(CertificateError::BadSignature.into());
+        }
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        der: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let key = parse(der)?.tbs_certificate.subject_public_key_info.to_der();
+        let key = key.map_err(|_| CertificateError::BadEncoding)?;
+        verify_tls13_signature_with_raw_key(message, &key.into(), signed, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+fn parse(der: &[u8]) -> Result<Certificate, CertificateError> {
+    Certificate::from_der(der).map_err(|_| CertificateError::BadEncoding)
+}
+
+fn has_signed(
+    signer: &Certificate,
+    algorithms: &[&dyn SignatureVerificationAlgorithm],
+    message: &[u8],
+    signature: &[u8],
+) -> bool {
+    let key = &signer.tbs_certificate.subject_public_key_info;
+    let Ok(key_type) = Any::encode_from(&key.algorithm) else { return false };
+    let mut for_key = algorithms.iter().filter(|algorithm| *algorithm.public_key_alg_id() == *key_type.value());
+    for_key.any(|algorithm| algorithm.verify_signature(key.subject_public_key.raw_bytes(), message, signature).is_ok())
+}
+
+fn check_validity(certificate: &Certificate, now: UnixTime) -> Result<(), CertificateError> {
+    let validity = &certificate.tbs_certificate.validity;
+    if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now.as_secs() > validity.not_after.to_unix_duration().as_secs() {
+        return Err(CertificateError::Expired);
+    }
+    Ok(())
+}
+
+fn is_unconstrained(der: &CertificateDer<'_>) -> bool {
+    parse(der).is_ok_and(|certificate| certificate.tbs_certificate.get::<NameConstraints>() == Ok(None))
+}
+
+fn has_common_name(certificate: &Certificate, name: &ServerName<'_>) -> bool {
+    let mut attributes = certificate.tbs_certificate.subject.0.iter().flat_map(|part| part.0.iter());
+    let Some(common) = attributes.find(|attribute| attribute.oid == COMMON_NAME) else { return false };
+    let common = common.value.value();
+    match (common.strip_prefix(b"*."), name) {
+        (Some(domain), ServerName::DnsName(name)) => {
+            name.as_ref().split_once('.').is_some_and(|(_, parent)| domain.eq_ignore_ascii_case(parent.as_bytes()))
+        }
+        _ => common.eq_ignore_ascii_case(name.to_str().as_bytes()),
+    }
+}
