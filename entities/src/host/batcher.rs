@@ -22,6 +22,9 @@ const MAX_BATCH_LEN: usize = 256;
 /// Length up to which waiting items are not divided among batches.
 const MIN_SPLIT_LEN: usize = 128;
 
+/// Divisions in a row whose halves both fail, after which the whole store counts as unavailable.
+const MAX_FUTILE_DIVISIONS: usize = 6;
+
 /// Size of an encoded write without its key and state, in bytes.
 const WRITE_OVERHEAD: usize = 48;
 
@@ -152,18 +155,16 @@ fn next_batch<I: Item>(host: &Host) -> Option<Batch<I>> {
 async fn run_batch<I: Item>(host: Arc<Host>, batch: Batch<I>) {
     let deadline = Instant::now() + 2 * host.settings.lease_duration;
     let mut failures = Vec::from_iter(batch.attempt(&host).await.err());
+    let mut futile_divisions = 0;
     while let Some(failure) = failures.pop() {
-        if failure.batch.items.len() == 1 || Instant::now() >= deadline {
+        let is_outage = futile_divisions >= MAX_FUTILE_DIVISIONS && failure.error.effect() == Effect::Unknown;
+        if failure.batch.items.len() == 1 || is_outage || Instant::now() >= deadline {
             failure.report();
             continue;
         }
         let halves = failure.attempt_halves(&host).await;
-        let is_outage = halves.iter().filter(|half| half.error.effect() == Effect::Unknown).count() == 2;
-        if is_outage {
-            halves.into_iter().for_each(Failure::report);
-        } else {
-            failures.extend(halves);
-        }
+        futile_divisions = if halves.len() == 2 { futile_divisions + 1 } else { 0 };
+        failures.extend(halves);
     }
 }
 
