@@ -1,7 +1,11 @@
-//! The store in PostgreSQL. `.ci/entities` starts a server, and runs these tests one after the other.
+//! The store in PostgreSQL. `.ci/entities` starts the servers, and runs these tests one after the other.
 //!
-//! `POSTGRES_URL` names a database in which the tests may create schemas, and `POSTGRES_RESTART` is a shell command that
-//! restarts its server without a clean shutdown.
+//! `POSTGRES_URL` names a superuser of the primary, and `POSTGRES_CONTROL` is the script `.ci/postgres`.
+
+mod failures;
+mod pooler;
+mod proxy;
+mod tls;
 
 use distribute::{Cookie, Node};
 use distribute_entities::store::Store;
@@ -15,8 +19,39 @@ use crate::format;
 use crate::log::Log;
 use crate::stores::{claim, conforms, state, write};
 
+fn variable(name: &str) -> String {
+    std::env::var(name).unwrap_or_else(|_| panic!("{name} is not set"))
+}
+
 fn server() -> String {
-    std::env::var("POSTGRES_URL").expect("POSTGRES_URL is set")
+    variable("POSTGRES_URL")
+}
+
+fn primary_port() -> u16 {
+    server().parse::<tokio_postgres::Config>().unwrap().get_ports()[0]
+}
+
+fn standby_port() -> u16 {
+    variable("POSTGRES_STANDBY_PORT").parse().unwrap()
+}
+
+/// Replaces the primary in a URL by other servers on loopback.
+fn with_ports(url: &str, ports: &[u16]) -> String {
+    let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    url.replace(&format!("127.0.0.1:{}", primary_port()), &hosts.join(","))
+}
+
+async fn control(command: &str) {
+    let status = tokio::process::Command::new(variable("POSTGRES_CONTROL")).arg(command).status().await;
+    assert!(status.unwrap().success(), "{command}");
+}
+
+/// Starts a node that is the only host.
+async fn host(store: PostgresStore) -> (Node, Entities<Log>) {
+    let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+    let logs = Entities::<Log>::new(&node);
+    logs.host(store).await.unwrap();
+    (node, logs)
 }
 
 async fn connect(url: &str) -> Client {
@@ -133,9 +168,7 @@ async fn silent_first_host_is_skipped() {
         queued.push(stream.unwrap());
     }
     let url = schema("silent").await.0.replacen('@', &format!("@{silent},"), 1);
-    let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
-    let logs = Entities::<Log>::new(&node);
-    logs.host(PostgresStore::connect(&url).await.unwrap()).await.unwrap();
+    let (node, logs) = host(PostgresStore::connect(&url).await.unwrap()).await;
     assert_eq!(logs.get("a").append(1).timeout(millis(20_000)).await, Ok(1));
     node.shutdown().await;
 }
@@ -145,9 +178,7 @@ async fn silent_first_host_is_skipped() {
 #[ignore = "needs PostgreSQL, which .ci/entities starts"]
 async fn full_disk_is_named_and_changes_nothing() {
     let (url, client) = schema("full").await;
-    let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
-    let logs = Entities::<Log>::new(&node);
-    logs.host(PostgresStore::connect(&url).await.unwrap()).await.unwrap();
+    let (node, logs) = host(PostgresStore::connect(&url).await.unwrap()).await;
     assert_eq!(logs.get("a").append(1).await, Ok(1));
     let fill = "
         CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE disk_full; END $$;
@@ -167,8 +198,7 @@ async fn processes_lose_nothing() {
     processes.restart_each().await;
     processes.kill_one().await;
     processes.stop_one(|| ()).await;
-    let restart = std::env::var("POSTGRES_RESTART").expect("POSTGRES_RESTART is set");
-    assert!(tokio::process::Command::new("sh").args(["-c", &restart]).status().await.unwrap().success());
+    control("crash").await;
     processes.check().await;
 }
 
@@ -184,7 +214,7 @@ async fn wrong_url_is_named_without_its_password() {
         ("postgres://ann:secret@127.0.0.1/shop?sslmode=always", "invalid value for option `sslmode`"),
         ("postgres://ann:secret@127.0.0.1/shop?sslmode=require&sslrootcert=system", "needs `sslmode=verify-full`"),
         ("postgres://ann:secret@127.0.0.1/shop?sslrootcert=missing%20ca.pem", "missing ca.pem"),
-        ("host=127.0.0.1 password='secret' sslrootcert = 'missing \'ca.pem'", "missing 'ca.pem"),
+        (r"host=127.0.0.1 password='secret' sslrootcert = 'missing \'ca.pem'", "missing 'ca.pem"),
         ("host=127.0.0.1 password='secret", "unterminated"),
         ("postgres:/ann:secret@127.0.0.1/shop?sslmode=disable", "URL does not start with `postgres://`"),
         ("store.db", "invalid connection string"),

@@ -1,6 +1,7 @@
 //! Hosts as processes under load, with the default settings.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use distribute::{Cookie, Node, NodeName};
 use distribute_entities::{Entities, PostgresStore, RemoteStore, SqliteStore};
@@ -8,7 +9,7 @@ use kit::millis;
 use kit::ports::reserve_name;
 use kit::process::{Process, run_child};
 use tempfile::TempDir;
-use tokio::task::block_in_place;
+use tokio::task::{JoinSet, block_in_place};
 
 use crate::cluster::RECOVERY;
 use crate::history::Load;
@@ -109,6 +110,17 @@ impl Processes {
         println!("all keys have answered {recovery:.1?} after {signal}");
         assert!(recovery <= RECOVERY, "{recovery:?} after {signal}");
         self.load.progress(50).await;
+    }
+
+    /// Changes keys of all hosts, which are not part of the history.
+    pub(crate) async fn assert_changes_within(&self, limit: Duration, event: &str) {
+        let started = Instant::now();
+        let change = |key| self.logs.get(format!("probe/{key}")).append(0).idempotent().timeout(limit).into_future();
+        for result in (0..24).map(change).collect::<JoinSet<_>>().join_all().await {
+            result.unwrap_or_else(|error| panic!("after {event}: {error}"));
+        }
+        println!("all keys have changed {:.1?} after {event}", started.elapsed());
+        self.load.progress(100).await;
     }
 
     pub(crate) async fn kill_one(&mut self) {

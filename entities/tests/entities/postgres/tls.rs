@@ -1,0 +1,90 @@
+//! The store accepts and encrypts the same connections as `psql`.
+
+use std::collections::BTreeSet;
+
+use distribute_entities::{PostgresStore, StoreError};
+use tokio::process::Command;
+use tokio_postgres::Client;
+
+use super::{connect, schema, server, text, variable};
+
+const MODES: [&str; 6] = ["disable", "allow", "prefer", "require", "verify-ca", "verify-full"];
+
+fn file(name: &str) -> String {
+    format!("{}/{name}", variable("POSTGRES_DIR"))
+}
+
+/// Returns whether the connection is encrypted, or `None` if both clients fail.
+async fn compare(client: &Client, url: &str) -> Option<bool> {
+    let query = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
+    let psql = Command::new("psql").args([url, "-XAtw", "--command", query]).output().await.unwrap();
+    let expected = psql.status.success().then(|| psql.stdout.starts_with(b"t"));
+
+    let name = fastrand::u64(..);
+    let store = PostgresStore::connect(&format!("{url}&application_name={name}")).await;
+    let query = format!(
+        "SELECT bool_and(ssl)::text FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE application_name = '{name}'"
+    );
+    let found = text(client, &query).await.filter(|_| store.is_ok()).map(|ssl| ssl == "true");
+    assert_eq!(found, expected, "{url}: {store:?}, {}", String::from_utf8_lossy(&psql.stderr));
+    found
+}
+
+async fn set(client: &Client, name: &str, value: &str) {
+    client.batch_execute(&format!("ALTER SYSTEM SET {name} = '{value}'")).await.unwrap();
+    client.batch_execute("SELECT pg_reload_conf()").await.unwrap();
+    while text(&connect(&server()).await, &format!("SHOW {name}")).await.unwrap() != value {}
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn certificates_are_checked_like_libpq() {
+    let (by_address, client) = schema("certificates").await;
+    let by_name = by_address.replace("127.0.0.1", "localhost");
+    for (certificate, root, protocol, is_valid) in [
+        ("self-signed", "self-signed.crt", "TLSv1.3", true),
+        ("version-1", "ca.crt", "TLSv1.2", true),
+        ("expired", "ca.crt", "TLSv1.3", false),
+        ("misnamed", "ca.crt", "TLSv1.2", false),
+        ("named", "ca.crt", "TLSv1.3", true),
+    ] {
+        set(&client, "ssl_cert_file", &file(&format!("{certificate}.crt"))).await;
+        set(&client, "ssl_max_protocol_version", protocol).await;
+        for mode in &MODES[2..] {
+            compare(&client, &format!("{by_name}&sslmode={mode}")).await;
+            compare(&client, &format!("{by_name}&sslmode={mode}&sslrootcert={}", file("other.crt"))).await;
+            compare(&client, &format!("{by_address}&sslmode={mode}&sslrootcert={}", file(root))).await;
+        }
+        let url = format!("{by_name}&sslmode=verify-full&channel_binding=require&sslrootcert={}", file(root));
+        assert_eq!(compare(&client, &url).await, is_valid.then_some(true), "{certificate}");
+    }
+    let error = PostgresStore::connect(&format!("{by_name}&sslmode=require&sslrootcert={}", file("other.crt"))).await;
+    assert!(matches!(&error, Err(StoreError::Denied(reason)) if reason.contains("certificate")), "{error:?}");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn modes_follow_the_server_like_libpq() {
+    let (url, client) = schema("modes").await;
+    let url = format!("{}&sslrootcert={}", url.replace("127.0.0.1", "localhost"), file("ca.crt"));
+    let mut outcomes = BTreeSet::new();
+    for user in ["only_tls", "only_plain"] {
+        client.batch_execute(&format!("CREATE ROLE {user} SUPERUSER LOGIN PASSWORD 'x'")).await.unwrap();
+        for mode in MODES {
+            outcomes.insert(compare(&client, &format!("{url}&sslmode={mode}&user={user}&password=x")).await);
+        }
+    }
+    assert_eq!(outcomes.len(), 3);
+    for ssl in ["off", "on"] {
+        set(&client, "ssl", ssl).await;
+        for mode in MODES {
+            compare(&client, &format!("{url}&sslmode={mode}")).await;
+            compare(&client, &format!("{url}&sslmode={mode}&channel_binding=require")).await;
+        }
+    }
+    client.batch_execute("CREATE ROLE by_certificate SUPERUSER LOGIN").await.unwrap();
+    let url = format!("{url}&user=by_certificate&sslmode=require");
+    assert_eq!(compare(&client, &url).await, None);
+    let url = format!("{url}&sslcert={}&sslkey={}", file("client.crt"), file("leaf.key"));
+    assert_eq!(compare(&client, &url).await, Some(true));
+}
