@@ -4,11 +4,13 @@ mod calls;
 mod cluster;
 mod format;
 mod history;
+mod lifecycle;
 mod log;
 mod postgres;
 #[cfg(unix)]
 mod processes;
 mod random;
+mod saves;
 mod scenarios;
 mod sqlite;
 mod stores;

@@ -147,6 +147,10 @@ async fn s02_two_clusters_on_one_store_lose_nothing() {
     load.progress(20).await;
     let others = [large.host(2).await, large.host(3).await];
     assert!(others[0].stats().hosts.iter().any(|host| !host.is_member));
+    sleep(secs(30)).await;
+    assert_eq!((first.stats().shards, first.stats().status), (1024, HostStatus::Active));
+    load.progress(20).await;
+    first.node.shutdown().await;
     balanced(&others).await;
     load.progress(20).await;
     assert!(load.check(&large.logs).await.acknowledged > 20);

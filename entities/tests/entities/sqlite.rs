@@ -111,3 +111,70 @@ async fn sqlite_names_a_full_disk_and_changes_nothing() {
     assert_eq!((log.append(3).await, log.numbers().await), (Ok(2), Ok(vec![1, 3])));
     node.shutdown().await;
 }
+
+#[cfg(unix)]
+#[tokio::test]
+async fn sqlite_confirms_no_write_into_a_file_that_is_gone() {
+    let delete = |path: &Path| fs::remove_file(path).unwrap();
+    let replace = |path: &Path| fs::remove_file(path).and_then(|()| fs::write(path, [0; 4096])).unwrap();
+    let damages: [(&str, fn(&Path)); 7] = [
+        ("data/store.db", delete),
+        ("data/store.db-wal", delete),
+        ("data/store.db-shm", delete),
+        ("link.db", delete),
+        ("data/store.db", replace),
+        ("data/store.db", |path| fs::write(path, "").unwrap()),
+        ("data", |path| fs::rename(path, path.with_extension("old")).unwrap()),
+    ];
+    for (name, damage) in damages {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
+        fs::create_dir(path("data")).unwrap();
+        std::os::unix::fs::symlink(path("data/store.db"), path("link.db")).unwrap();
+        let store = SqliteStore::open(path("link.db")).await.unwrap();
+        let writes = [write("a", claim(&store, "kind", "a").await, 1, Some("state"))];
+        damage(&path(name));
+        let error = store.save("kind", &writes).await.unwrap_err();
+        assert!(error.is_permanent() && error.to_string().contains("while the store was open"), "{name}: {error}");
+        assert_eq!(store.backup(path("copy.db")).await, Err(error));
+    }
+}
+
+#[tokio::test]
+async fn sqlite_opens_only_an_existing_store_on_request() {
+    let directory = tempfile::tempdir().unwrap();
+    let [missing, empty] = ["missing.db", "empty.db"].map(|name| directory.path().join(name));
+    fs::write(&empty, "").unwrap();
+    for path in [&missing, &empty] {
+        let error = SqliteStore::open_existing(path).await.unwrap_err();
+        assert!(
+            matches!(&error, StoreError::InvalidLocation(reason) if reason.contains("missing or empty")),
+            "{error}"
+        );
+    }
+    assert_eq!((fs::read_dir(&directory).unwrap().count(), fs::read(&empty).unwrap()), (1, vec![]));
+}
+
+#[tokio::test]
+async fn sqlite_backup_is_one_snapshot_with_all_confirmed_writes() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    let store = SqliteStore::open(path("store.db")).await.unwrap();
+    assert_eq!([claim(&store, "kind", "a").await, claim(&store, "kind", "b").await], [1, 1]);
+    let save = async |sequence: u8| {
+        store.save("kind", &["a", "b"].map(|key| write(key, 1, sequence.into(), Some(vec![sequence; 9000])))).await
+    };
+    for round in 1..=5 {
+        let copy = path(&format!("it's {round}.db"));
+        save(2 * round).await.unwrap();
+        tokio::try_join!(store.backup(&copy), save(2 * round + 1)).unwrap();
+        let copy = SqliteStore::open_existing(copy).await.unwrap();
+        let first = state(&copy, "kind", "a").await.unwrap();
+        assert!(first[0] >= 2 * round && state(&copy, "kind", "b").await == Some(first));
+    }
+    fs::write(path("old.db-wal"), "log").unwrap();
+    for name in ["store.db", "it's 1.db", "old.db", "missing/copy.db"] {
+        assert!(matches!(store.backup(path(name)).await, Err(StoreError::InvalidLocation(_))), "{name}");
+    }
+    assert!(fs::read_dir(&directory).unwrap().all(|file| file.unwrap().path().extension().unwrap() != "partial"));
+}
