@@ -211,10 +211,12 @@ async fn writes_replace_only_the_expected_state(store: &impl Store) {
         ("another state stays", 4, Some("other"), Some("x"), Conflict),
         ("another state is not deleted", 5, Some("other"), None, Conflict),
         ("the expected state is deleted", 6, Some("one"), None, Saved),
+        ("a repeated deletion succeeds", 6, Some("one"), None, Saved),
         ("a late write revives nothing", 2, None, Some("one"), Conflict),
         ("a deleted key has no state", 7, None, Some(""), Saved),
         ("an empty state is not missing", 8, None, Some("x"), Conflict),
         ("the expected state is replaced", 9, Some(""), Some("two"), Saved),
+        ("a late write replaces nothing", 8, Some("two"), Some("x"), Conflict),
     ] {
         let writes = [checked(write("a", epoch, sequence, new), expected)];
         assert_eq!(store.save_checked("checked", &writes).await, Ok(vec![outcome]), "{rule}");

@@ -8,7 +8,7 @@ mod transaction;
 mod url;
 mod watchdog;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -184,12 +184,17 @@ impl PostgresStore {
         let _turn = self.0.turn_of_states().await;
         let mut arguments = write_arguments(kind, writes.iter().map(|checked| &checked.write));
         arguments.push(array(writes.iter().map(|checked| checked.expected.map(Vec::from)), Type::BYTEA_ARRAY));
-        let mut passed = HashMap::new();
-        for row in self.0.run(sql::SAVE_CHECKED, arguments).await? {
-            let outcome = if value(&row, 1)? { SaveOutcome::Saved } else { SaveOutcome::Conflict };
-            passed.insert(value::<i64>(&row, 0)?, outcome);
+        let rows = self.0.run(sql::SAVE_CHECKED, arguments).await?;
+        let row = rows.first().ok_or_else(|| StoreError::Unavailable("the save has no result".to_owned()))?;
+        let mut outcomes = vec![SaveOutcome::Fenced; writes.len()];
+        for (column, outcome) in [SaveOutcome::Conflict, SaveOutcome::Saved].into_iter().enumerate() {
+            for at in value::<Vec<i64>>(row, column)? {
+                if let Some(listed) = outcomes.get_mut((at as usize).wrapping_sub(1)) {
+                    *listed = outcome;
+                }
+            }
         }
-        Ok((1..).take(writes.len()).map(|at| passed.remove(&at).unwrap_or(SaveOutcome::Fenced)).collect())
+        Ok(outcomes)
     }
 }
 

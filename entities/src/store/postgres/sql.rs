@@ -67,28 +67,31 @@ pub(super) const SAVE: &str = "
     )
     SELECT at FROM passed";
 
-/// Like [`SAVE`], with the rule of `CheckedWrite::may_replace`. A missing row cannot be locked, so the insertion checks
-/// that no other transaction has created it.
+/// Like [`SAVE`], with the rule of `CheckedWrite::may_replace`. The kind is a column of `passed`, because the
+/// planner would read all keys of a constant kind that its statistics lack. Returns the positions of the writes that are
+/// not fenced, and of the saved ones.
 pub(super) const SAVE_CHECKED: &str = "
     WITH owned AS MATERIALIZED (
         SELECT name, version AS epoch FROM distribute_entities_rows WHERE kind = $1 AND name = ANY ($2)
         ORDER BY name FOR SHARE
     ), passed AS MATERIALIZED (
-        SELECT * FROM unnest($2, $3, $4, $5, $6, $7, $8)
+        SELECT $1 AS kind, * FROM unnest($2, $3, $4, $5, $6, $7, $8)
             WITH ORDINALITY AS w (name, key, shard, epoch, sequence, state, expected, at)
         WHERE ((name, epoch) IN (SELECT name, epoch FROM owned)) IS TRUE ORDER BY key
-    ), checked AS MATERIALIZED (
-        SELECT p.*, s.epoch IS NULL AS is_new FROM passed p LEFT JOIN LATERAL (
-            SELECT epoch, sequence, state FROM distribute_entities_states WHERE kind = $1 AND key = p.key
-            FOR NO KEY UPDATE
-        ) s ON true
-        WHERE CASE WHEN s.epoch = p.epoch AND s.sequence >= p.sequence THEN s.sequence = p.sequence
-                   ELSE substr(sha256(s.state), 1, 16) IS NOT DISTINCT FROM p.expected END
-    ), saved AS (
-        INSERT INTO distribute_entities_states AS s SELECT $1, key, shard, epoch, sequence, state FROM checked
+    ), replaced AS (
+        UPDATE distribute_entities_states s SET epoch = p.epoch, sequence = p.sequence, state = p.state FROM passed p
+        WHERE s.kind = p.kind AND s.key = p.key AND p.expected IS NOT NULL
+            AND CASE WHEN s.epoch = p.epoch AND s.sequence >= p.sequence THEN s.sequence = p.sequence
+                     ELSE substr(sha256(s.state), 1, 16) = p.expected END
+        RETURNING p.at
+    ), created AS (
+        INSERT INTO distribute_entities_states AS s
+        SELECT kind, key, shard, epoch, sequence, state FROM passed WHERE expected IS NULL
         ON CONFLICT (kind, key) DO UPDATE SET epoch = excluded.epoch, sequence = excluded.sequence, state = excluded.state
-        WHERE s.key NOT IN (SELECT key FROM checked WHERE is_new)
-            OR (s.epoch, s.sequence) = (excluded.epoch, excluded.sequence)
+        WHERE CASE WHEN s.epoch = excluded.epoch AND s.sequence >= excluded.sequence THEN s.sequence = excluded.sequence
+                   ELSE s.state IS NULL END
         RETURNING key
     )
-    SELECT at, key IN (SELECT key FROM saved) FROM passed";
+    SELECT ARRAY (SELECT at FROM passed), ARRAY (
+        TABLE replaced UNION ALL SELECT at FROM passed WHERE expected IS NULL AND (key IN (TABLE created)) IS TRUE
+    )";

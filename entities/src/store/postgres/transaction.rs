@@ -6,12 +6,14 @@ use tokio_postgres::{Client, Error, Row, SimpleQueryMessage};
 pub(super) type Argument = (Box<dyn ToSql + Send + Sync>, Type);
 
 /// The limits end the locks of a client that is paused or has vanished. `lock_timeout` is above the patience of the
-/// watchdog, which must notice locks that a stuck commit holds.
+/// watchdog, which must notice locks that a stuck commit holds. All statements look up keys, so they need no scans.
 const BEGIN: &str = "
     BEGIN ISOLATION LEVEL READ COMMITTED;
     SELECT set_config('synchronous_commit',
             CASE current_setting('synchronous_commit') WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, true),
         set_config('jit', 'off', true),
+        set_config('enable_seqscan', 'off', true),
+        set_config('enable_bitmapscan', 'off', true),
         set_config('statement_timeout', '20s', true),
         set_config('lock_timeout', '2s', true),
         set_config('idle_in_transaction_session_timeout', '2s', true),
