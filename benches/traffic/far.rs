@@ -75,7 +75,7 @@ impl Secrets {
 
 impl Far {
     pub(crate) fn start(secrets: &Secrets) -> Self {
-        let mut command = hosts::far_command();
+        let mut command = hosts::far_command(&std::env::current_exe().unwrap());
         let mut child = command.arg(ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (mut input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
         let mut output = BufReader::new(output);

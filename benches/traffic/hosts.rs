@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
 
 /// Set in the processes that run in a namespace: the address of this end.
@@ -29,7 +30,8 @@ pub(crate) fn enter(mtu: u16) -> std::io::Result<()> {
         "mount -t tmpfs none /run && ip netns add far &&
         ip link add name eth0 mtu {mtu} type veth peer name eth0 mtu {mtu} netns far &&
         ip address add {NEAR}/24 dev eth0 && ip link set eth0 up &&
-        ip -n far address add {FAR}/24 dev eth0 && ip -n far link set eth0 up && exec \"$@\""
+        ip -n far address add {FAR}/24 dev eth0 && ip -n far link set eth0 up && ip -n far link set lo up &&
+        exec \"$@\""
     );
     let mut unshare = Command::new("unshare");
     unshare.args(["--user", "--map-root-user", "--net", "--mount", "sh", "-c", &setup, "sh"]);
@@ -37,9 +39,8 @@ pub(crate) fn enter(mtu: u16) -> std::io::Result<()> {
     Err(unshare.env(OWN_ADDRESS, NEAR).env(FAR_COMMAND, "nsenter --net=/run/netns/far").exec())
 }
 
-/// Returns the command that runs this program at the far end.
-pub(crate) fn far_command() -> Command {
-    let program = std::env::current_exe().unwrap();
+/// Returns the command that runs a program at the far end.
+pub(crate) fn far_command(program: &Path) -> Command {
     let Ok(enter) = std::env::var(FAR_COMMAND) else { return Command::new(program) };
     let mut command = Command::new("env");
     command.args(enter.split(' ')).arg(program).env(OWN_ADDRESS, FAR);

@@ -15,13 +15,7 @@ const BAR: f64 = 13.0;
 const ROW_GAP: f64 = 9.0;
 const MARGIN: f64 = 24.0;
 
-const STYLE: &str = "\
-.back { fill: #ffffff } text { fill: #1f2328; font: 13px system-ui, sans-serif } .title { font-size: 17px; font-weight: 600 }
-.small { font-size: 11px; fill: #59636e } .grid { stroke: #d1d9e0 } .one { stroke: #59636e; stroke-width: 1.5 }
-.bar0 { fill: #2f81f7 } .bar1 { fill: #8250df } .target { stroke: #d1242f; stroke-width: 2.5 }
-@media (prefers-color-scheme: dark) {
-.back { fill: #0d1117 } text { fill: #f0f6fc } .small { fill: #9198a1 } .grid { stroke: #3d444d }
-.one { stroke: #9198a1 } .bar0 { fill: #4493f8 } .bar1 { fill: #ab7df8 } .target { stroke: #ff7b72 } }";
+const STYLE: &str = include_str!("../measure/chart.css");
 
 /// Draws all rows that are compared with another library.
 pub(crate) fn draw(conditions: &str, outcomes: &[Outcome]) -> String {
@@ -161,7 +155,7 @@ impl Picture {
         let (body, height) = (self.body, self.y + MARGIN);
         format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height:.0}\" role=\"img\" \
-             aria-label=\"Ratios of distribute to tarpc and raw quinn\">\n<style>\n{STYLE}\n</style>\n\
+             aria-label=\"Ratios of distribute to tarpc and raw quinn\">\n<style>\n{STYLE}</style>\n\
              <rect class=\"back\" width=\"{WIDTH}\" height=\"{height:.0}\" rx=\"6\"/>\n{body}</svg>\n"
         )
     }

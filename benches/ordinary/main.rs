@@ -1,0 +1,105 @@
+//! Calls of an ordinary program: a service trait, serde types, three replicas, and handlers that await. Needs Linux.
+//!
+//! ```text
+//! cargo bench --bench ordinary                          six workloads, about three minutes
+//! cargo bench --bench ordinary -- bytes,1000,16         a workload: `orders`, `bytes` or `floats`, their number, callers
+//!   --rounds N       rounds of 0.4 s in which the libraries take turns; default 15
+//!   --loopback       without the two network namespaces, which need `unshare`, `nsenter` and `ip`
+//!   --with PROGRAM   also runs distribute in another build of this benchmark, in place of all peers but tarpc
+//!   --plot FILE      draws the ratios as SVG
+//! ```
+//!
+//! Each library has one calling process and three replicas, each with two workers. They use mutual TLS, on a link with
+//! an MTU of 1500. The peers call their replicas in turn. Ratios are medians of the rounds, with their quartiles.
+
+#[path = "../traffic/hosts.rs"]
+mod hosts;
+mod load;
+#[allow(dead_code, reason = "only a part is used")]
+#[path = "../traffic/machine.rs"]
+mod machine;
+mod ours;
+mod process;
+mod quic;
+#[path = "../raw/mod.rs"]
+mod raw;
+mod report;
+mod tcp;
+
+use std::path::PathBuf;
+
+use crate::load::{Content, Workload};
+use crate::process::{Library, Team};
+use crate::report::Row;
+
+const MTU: u16 = 1500;
+
+const WORKLOADS: [&str; 6] =
+    ["orders,1,1", "orders,1,8", "orders,1,64", "orders,100,8", "bytes,65536,8", "floats,1536,8"];
+
+#[derive(Default)]
+struct Options {
+    workloads: Vec<Workload>,
+    rounds: usize,
+    is_loopback: bool,
+    builds: Vec<PathBuf>,
+    plot: Option<PathBuf>,
+}
+
+fn options() -> Option<Options> {
+    let mut options = Options { rounds: 15, ..Options::default() };
+    let mut arguments = std::env::args().skip(1);
+    while let Some(argument) = arguments.next() {
+        match &argument[..] {
+            "--bench" => {}
+            "--rounds" => options.rounds = arguments.next()?.parse().ok().filter(|rounds| *rounds > 0)?,
+            "--loopback" => options.is_loopback = true,
+            "--with" => options.builds.push(arguments.next()?.into()),
+            "--plot" => options.plot = Some(arguments.next()?.into()),
+            workload => options.workloads.push(Workload::parse(workload)?),
+        }
+    }
+    if options.workloads.is_empty() {
+        options.workloads = WORKLOADS.into_iter().map(Workload::parse).collect::<Option<_>>()?;
+    }
+    Some(options)
+}
+
+fn main() {
+    if std::env::args().any(|argument| argument == process::CHILD) {
+        return process::run_child();
+    }
+    let options = options().expect("the arguments are listed in benches/ordinary/main.rs");
+    if !options.is_loopback {
+        hosts::enter(MTU).expect("cannot run `unshare`; try --loopback");
+    }
+    let own = std::env::current_exe().unwrap();
+    let libraries = if options.builds.is_empty() { &Library::ALL[..] } else { &Library::ALL[..2] };
+    let mut teams: Vec<_> = libraries.iter().map(|(library, name)| Team::start(*library, name, &own)).collect();
+    teams.extend(options.builds.iter().map(|build| Team::start(Library::Distribute, &build.to_string_lossy(), build)));
+
+    let network = if options.is_loopback { "loopback".to_owned() } else { format!("MTU {MTU}") };
+    let conditions = format!("{}, {network}, {} rounds", machine::describe(), options.rounds);
+    println!("{conditions}\n\n{}", report::HEADER);
+    let rows = options.workloads.iter().map(|workload| measure(&mut teams, *workload, options.rounds));
+    let rows: Vec<_> = rows.inspect(Row::print).collect();
+    if let Some(path) = options.plot {
+        std::fs::write(path, report::draw(&conditions, &rows)).unwrap();
+    }
+}
+
+fn measure(teams: &mut [Team], workload: Workload, rounds: usize) -> Row {
+    let applies = |team: &&mut Team| team.library != Library::TarpcWithBytes || workload.content == Content::Bytes;
+    let mut teams: Vec<_> = teams.iter_mut().filter(applies).collect();
+    let mut series: Vec<_> = teams.iter().map(|team| (team.name.clone(), Vec::new())).collect();
+    let mut order: Vec<_> = (0..teams.len()).collect();
+    // The first round warms up.
+    for round in 0..=rounds {
+        fastrand::shuffle(&mut order);
+        for &at in &order {
+            let sample = teams[at].run(workload);
+            series[at].1.extend((round > 0).then_some(sample));
+        }
+    }
+    Row { workload, series }
+}

@@ -1,0 +1,156 @@
+//! The processes of one library. They answer lines of JSON, and end with their input.
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Duration;
+
+use distribute::Cookie;
+use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::load::{self, Client, Sample, Workload};
+use crate::raw::{Identity, Raw};
+use crate::{MTU, hosts, machine, ours, quic, tcp};
+
+pub(crate) const CHILD: &str = "--child";
+
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Library {
+    Tarpc,
+    Distribute,
+    Tonic,
+    Quinn,
+    TarpcWithBytes,
+}
+
+impl Library {
+    /// The first one is the baseline.
+    pub(crate) const ALL: [(Self, &str); 5] = [
+        (Self::Tarpc, "tarpc"),
+        (Self::Distribute, "distribute"),
+        (Self::Tonic, "tonic"),
+        (Self::Quinn, "raw quinn"),
+        (Self::TarpcWithBytes, "tarpc with serde_bytes"),
+    ];
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Setup {
+    library: Library,
+    identity: Identity,
+    pub(crate) cookie: String,
+    /// Addresses of the replicas so far. The process after the last one calls them.
+    pub(crate) replicas: Vec<String>,
+}
+
+const REPLICAS: usize = 3;
+
+#[derive(Serialize, Deserialize)]
+enum Request {
+    Cpu,
+    Run(Workload),
+}
+
+struct Process(Child, BufReader<ChildStdout>);
+
+impl Process {
+    fn start(mut command: Command) -> Self {
+        let mut child = command.arg(CHILD).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let output = BufReader::new(child.stdout.take().unwrap());
+        Self(child, output)
+    }
+
+    fn ask<T: DeserializeOwned>(&mut self, request: &impl Serialize) -> T {
+        writeln!(self.0.stdin.as_mut().unwrap(), "{}", serde_json::to_string(request).unwrap()).unwrap();
+        read(&mut self.1).expect("a process has failed")
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.wait();
+    }
+}
+
+pub(crate) struct Team {
+    pub(crate) library: Library,
+    pub(crate) name: String,
+    caller: Process,
+    replicas: [Process; REPLICAS],
+}
+
+impl Team {
+    pub(crate) fn start(library: Library, name: &str, program: &Path) -> Self {
+        let cookie = Cookie::generate().reveal();
+        let mut setup = Setup { library, identity: Identity::generate(), cookie, replicas: Vec::new() };
+        let replicas = std::array::from_fn(|_| {
+            let mut replica = Process::start(hosts::far_command(program));
+            setup.replicas.push(replica.ask(&setup));
+            replica
+        });
+        let mut caller = Process::start(Command::new(program));
+        caller.ask::<()>(&setup);
+        Self { library, name: name.to_owned(), caller, replicas }
+    }
+
+    fn cpu(&mut self) -> Duration {
+        self.replicas.iter_mut().chain([&mut self.caller]).map(|process| process.ask::<Duration>(&Request::Cpu)).sum()
+    }
+
+    pub(crate) fn run(&mut self, workload: Workload) -> Sample {
+        let before = self.cpu();
+        let sample = self.caller.ask(&Request::Run(workload));
+        Sample { cpu: self.cpu().saturating_sub(before), ..sample }
+    }
+}
+
+fn read<T: DeserializeOwned>(input: impl BufRead) -> Option<T> {
+    serde_json::from_str(&input.lines().next()?.ok()?).ok()
+}
+
+fn answer(value: impl Serialize) {
+    println!("{}", serde_json::to_string(&value).unwrap());
+}
+
+/// The main thread is no worker, so it may block on its input.
+#[tokio::main(worker_threads = 2)]
+pub(crate) async fn run_child() {
+    let setup: Setup = read(std::io::stdin().lock()).unwrap();
+    let own = hosts::own_address();
+    // The headers of IPv4 and UDP take 28 bytes.
+    let raw = &Raw::on(setup.identity.clone(), own, (!own.is_loopback()).then_some(MTU - 28));
+    if setup.replicas.len() < REPLICAS {
+        answer(match setup.library {
+            Library::Distribute => ours::serve(&setup).await,
+            Library::Tarpc | Library::TarpcWithBytes => tcp::serve(raw, tcp::serve_tarpc).await,
+            Library::Tonic => tcp::serve(raw, tcp::serve_tonic).await,
+            Library::Quinn => quic::serve(raw),
+        });
+        return std::io::stdin().lines().for_each(|_| answer(machine::cpu()));
+    }
+    let addresses = setup.replicas.iter().map(|address| address.parse().unwrap());
+    match setup.library {
+        Library::Distribute => call(&[ours::connect(&setup).await]).await,
+        Library::Tarpc | Library::TarpcWithBytes => {
+            let has_bytes = setup.library == Library::TarpcWithBytes;
+            call(&join_all(addresses.map(|to| tcp::connect_tarpc(raw, to, has_bytes))).await).await;
+        }
+        Library::Tonic => call(&join_all(addresses.map(|to| tcp::connect_tonic(raw, to))).await).await,
+        Library::Quinn => {
+            let endpoint = raw.endpoint();
+            call(&join_all(addresses.map(|to| quic::connect(raw, &endpoint, to))).await).await;
+        }
+    }
+}
+
+async fn call(clients: &[impl Client]) {
+    answer(());
+    for request in std::iter::from_fn(|| read(std::io::stdin().lock())) {
+        match request {
+            Request::Cpu => answer(machine::cpu()),
+            Request::Run(workload) => answer(load::run(clients, workload).await),
+        }
+    }
+}
