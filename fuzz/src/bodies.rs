@@ -71,7 +71,7 @@ enum Tree {
 /// About 1 KiB of memory for one byte of a body.
 type Wide = Option<[[u64; 32]; 4]>;
 
-const CHECKS: [fn(u8, &[u8]); 8] = [
+const CHECKS: [fn(u8, &[u8]); 9] = [
     check_type::<Order>,
     check_type::<OrderV1>,
     check_type::<Tree>,
@@ -80,6 +80,7 @@ const CHECKS: [fn(u8, &[u8]); 8] = [
     check_type::<Envelope>,
     check_type::<Bytes>,
     check_hash_map,
+    check_numbers,
 ];
 
 pub fn check(input: &[u8]) {
@@ -151,4 +152,15 @@ fn check_hash_map(_: u8, body: &[u8]) {
     type Hashed = HashMap<String, Vec<i32>>;
     let hashed = decode::<Hashed>(body, Hashed::VERSION).map(BTreeMap::from_iter);
     assert_eq!(hashed.ok(), decode(body, Hashed::VERSION).ok());
+}
+
+/// Lists of these numbers are copied at once, and must equal those of bincode.
+fn check_numbers(_: u8, body: &[u8]) {
+    #[derive(Serialize, Deserialize, Message)]
+    struct Numbers(Vec<u8>, Option<Vec<f32>>, Vec<Vec<f64>>);
+    let format = bincode::config::standard();
+    let whole =
+        bincode::serde::decode_from_slice::<Numbers, _>(body, format).ok().filter(|(_, len)| *len == body.len());
+    let expected = whole.map(|(value, _)| bincode::serde::encode_to_vec(value, format).expect("a vector has space"));
+    assert_eq!(decode::<Numbers>(body, Numbers::VERSION).ok().map(|value| encode(&value)), expected);
 }
