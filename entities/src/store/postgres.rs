@@ -1,5 +1,6 @@
 //! A store in a database of PostgreSQL.
 
+mod connection;
 mod connector;
 mod pool;
 mod sql;

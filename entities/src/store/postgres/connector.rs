@@ -3,18 +3,17 @@
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::task::Poll;
 use std::time::Duration;
 
-use tokio::task::AbortHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_postgres::config::{Host, LoadBalanceHosts, SslMode, TargetSessionAttrs};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
-use tokio_postgres::{Client, Config, Socket};
+use tokio_postgres::{Config, Socket};
 
+use super::connection::Connection;
 use super::store_error;
 use crate::error::{StoreError, explain};
 use crate::{BoxFuture, lock};
@@ -24,43 +23,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time after which the next host or address is tried too.
 const HEAD_START: Duration = Duration::from_millis(500);
-
-pub(super) struct Connection {
-    pub(super) client: Client,
-    task: AbortHandle,
-    /// Time of the last request, or of the last event of the socket.
-    active_at: Arc<Mutex<Instant>>,
-}
-
-impl Connection {
-    fn new(client: Client, mut driver: impl Future<Output: Send> + Send + Unpin + 'static) -> Self {
-        let active_at = Arc::new(Mutex::new(Instant::now()));
-        let polled_at = active_at.clone();
-        let task = tokio::spawn(poll_fn(move |context| {
-            *lock(&polled_at) = Instant::now();
-            Pin::new(&mut driver).poll(context)
-        }));
-        Self { client, task: task.abort_handle(), active_at }
-    }
-
-    pub(super) fn active_at(&self) -> Instant {
-        *lock(&self.active_at)
-    }
-
-    /// Awaits requests, and closes the socket if they are dropped. The client would wait for their responses.
-    pub(super) async fn complete<T>(&self, requests: impl Future<Output = T>) -> T {
-        struct Abort<'a>(Option<&'a AbortHandle>);
-        impl Drop for Abort<'_> {
-            fn drop(&mut self) {
-                self.0.inspect(|task| task.abort());
-            }
-        }
-        let mut abort = Abort(Some(&self.task));
-        let output = requests.await;
-        abort.0.take();
-        output
-    }
-}
 
 /// Reason why a server cannot be used.
 pub(super) enum Failure {

@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 
-use super::connector::{Connection, Connector, Failure};
+use super::connection::Connection;
+use super::connector::{Connector, Failure};
 use super::store_error;
 use super::transaction::{Argument, Committed, Transaction};
 use super::watchdog::Watchdog;
@@ -184,6 +185,9 @@ impl Pool {
                 Err(error) if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) => false,
                 Err(_) => connection.client.batch_execute("ROLLBACK").await.is_ok(),
             };
+            if connection.take_unreplicated_commit() {
+                return Err(StoreError::Unavailable("the wait for the synchronous standby was cancelled".to_owned()));
+            }
             result.map_err(store_error)
         };
         let result = tokio::select! {

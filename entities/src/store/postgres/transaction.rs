@@ -11,6 +11,7 @@ const BEGIN: &str = "
     BEGIN ISOLATION LEVEL READ COMMITTED;
     SELECT set_config('synchronous_commit',
             CASE current_setting('synchronous_commit') WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, true),
+        set_config('client_min_messages', 'warning', true),
         set_config('jit', 'off', true),
         set_config('enable_seqscan', 'off', true),
         set_config('enable_bitmapscan', 'off', true),

@@ -9,7 +9,8 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::connector::{Attempt, Connection, Connector, Failure};
+use super::connection::Connection;
+use super::connector::{Attempt, Connector, Failure};
 use crate::error::StoreError;
 use crate::host::TARGET;
 

@@ -194,3 +194,22 @@ async fn history_is_linearizable_through_a_crash_silence_and_a_promotion() {
         control("add-standby").await;
     }
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn commit_whose_wait_for_the_standby_is_cancelled_is_not_confirmed() {
+    let (url, client) = schema("cancelled").await;
+    let store = PostgresStore::connect(&format!("{url}%20-cclient_min_messages%3Derror")).await.unwrap();
+    let writes = [write("a", claim(&store, "kind", "a").await, 1, Some("state"))];
+    control("stop-standby").await;
+    // The second attempt finds its write already there.
+    for _ in 0..2 {
+        let cancel =
+            "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND usename = 'test'";
+        let cancelling = async { while client.query(cancel, &[]).await.unwrap().is_empty() {} };
+        let (saved, ()) = within(secs(30), async { tokio::join!(store.save("kind", &writes), cancelling) }).await;
+        assert!(saved.unwrap_err().to_string().contains("standby was cancelled"));
+    }
+    control("add-standby").await;
+    assert_eq!(store.save("kind", &writes).await, Ok(vec![true]));
+}
