@@ -3,7 +3,7 @@
 //! A time limit alone cannot do this. A commit that waits for a standby keeps its process on the server after its socket is
 //! closed, so each replaced connection would add one.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
@@ -20,10 +20,16 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// Time for a request or a response that was on its way during the question.
 const MARGIN: Duration = Duration::from_millis(500);
 
-const ACTIVITY: &str = "
-    SELECT EXISTS (
-        SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND (query_start > now() - interval '0.5s') IS NOT TRUE
-    ), ARRAY (SELECT classid::bigint << 32 | objid::bigint FROM pg_locks WHERE locktype = 'advisory')";
+/// Silence after which a transaction is lost if the server waits for its socket. Buffers on the path hide a slow transfer.
+const TRANSFER_PATIENCE: Duration = Duration::from_secs(3);
+
+/// Returns for each process whether its commit is stuck, and whether it waits for its socket.
+const PROCESSES: &str = "
+    SELECT pid, wait_event = 'SyncRep' AND (query_start > now() - interval '0.5s') IS NOT TRUE, wait_event_type = 'Client'
+    FROM pg_stat_activity WHERE wait_event IS NOT NULL";
+
+const MARKS: &str =
+    "SELECT pid, classid::bigint << 32 | objid::bigint FROM pg_locks WHERE locktype = 'advisory' AND pid IS NOT NULL";
 
 /// The last question, which all silent transactions share.
 #[derive(Default)]
@@ -32,11 +38,13 @@ pub(super) struct Watchdog(Mutex<Option<Question>>);
 struct Question {
     asked_at: Instant,
     /// Marks of the transactions on the first server that can commit.
-    marks: Result<HashSet<i64>, Failure>,
+    marks: Result<HashMap<i64, Verdict>, Failure>,
 }
 
+#[derive(Clone, Copy)]
 enum Verdict {
     Running,
+    Transferring,
     Lost,
     Unknown,
 }
@@ -59,6 +67,7 @@ impl Watchdog {
             }
             let is_lost = match self.verdict(connector, mark, since + MARGIN).await {
                 Verdict::Running => false,
+                Verdict::Transferring => connection.active_at().elapsed() >= TRANSFER_PATIENCE,
                 Verdict::Lost => true,
                 Verdict::Unknown => is_abandoned(),
             };
@@ -79,8 +88,8 @@ impl Watchdog {
             last => last.insert(Question::ask(connector).await),
         };
         match &question.marks {
-            Ok(marks) if !marks.contains(&mark) => Verdict::Lost,
-            Ok(_) | Err(Failure::Stuck) => Verdict::Running,
+            Ok(marks) => marks.get(&mark).copied().unwrap_or(Verdict::Lost),
+            Err(Failure::Stuck) => Verdict::Running,
             Err(_) => Verdict::Unknown,
         }
     }
@@ -97,14 +106,24 @@ impl Question {
     }
 }
 
-fn read_marks(connection: Connection) -> Attempt<'static, HashSet<i64>> {
+fn read_marks(connection: Connection) -> Attempt<'static, HashMap<i64, Verdict>> {
     Box::pin(async move {
-        let mut marks = HashSet::new();
-        for row in connection.complete(connection.client.query_typed(ACTIVITY, &[])).await? {
-            if row.try_get(0)? {
+        let query = |statement| connection.complete(connection.client.query_typed(statement, &[]));
+        let mut transferring = HashSet::<i32>::new();
+        // A role may lack the permission for this view.
+        for process in query(PROCESSES).await.unwrap_or_default() {
+            if process.try_get(1)? {
                 return Err(Failure::Stuck);
             }
-            marks.extend(row.try_get::<_, Vec<i64>>(1)?);
+            if process.try_get(2)? {
+                transferring.insert(process.try_get(0)?);
+            }
+        }
+        let mut marks = HashMap::new();
+        for lock in query(MARKS).await? {
+            let verdict =
+                if transferring.contains(&lock.try_get(0)?) { Verdict::Transferring } else { Verdict::Running };
+            marks.insert(lock.try_get(1)?, verdict);
         }
         Ok(marks)
     })

@@ -213,3 +213,21 @@ async fn commit_whose_wait_for_the_standby_is_cancelled_is_not_confirmed() {
     control("add-standby").await;
     assert_eq!(store.save("kind", &writes).await, Ok(vec![true]));
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn connection_that_falls_silent_within_a_transfer_is_replaced() {
+    let proxy = Proxy::start(primary_port()).await;
+    let url = format!("{}&connection_limit=2", with_ports(&schema("transfer").await.0, &[proxy.port]));
+    let limited = async || {
+        proxy.limit_next(50_000);
+        PostgresStore::connect(&url).await.unwrap()
+    };
+    let store = limited().await;
+    let writes = [write("a", claim(&store, "kind", "a").await, 1, Some(vec![7; 8 << 20]))];
+    assert!(within(2 * LEASE, store.save("kind", &writes)).await.is_err());
+    assert_eq!(store.save("kind", &writes).await, Ok(vec![true]));
+    let store = limited().await;
+    assert!(within(2 * LEASE, store.load("kind", &["a".into()])).await.is_err());
+    assert!(state(&store, "kind", "a").await == writes[0].state);
+}
