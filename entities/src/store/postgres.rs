@@ -54,7 +54,7 @@ impl PostgresStore {
     /// | `sslrootcert` | PEM file of the trusted CAs, or `system`. The default is `~/.postgresql/root.crt` if it exists, and otherwise `system` for `verify-full`. With a file, all modes check the CA. |
     /// | `sslcert`, `sslkey` | PEM files of a client certificate and its unencrypted key |
     /// | `connection_limit` | [`max_connections`](Self::max_connections) |
-    /// | `pgbouncer`, `pool_timeout`, `supa` | ignored |
+    /// | `pgbouncer`, `pool_timeout`, `supa`, `schema=public`, `client_encoding`, `sslcompression` | ignored |
     ///
     /// The files are read once. Variables such as `PGHOST` are not read.
     ///
@@ -125,15 +125,27 @@ fn value<'a, T: FromSql<'a>>(row: &'a tokio_postgres::Row, column: usize) -> Res
 
 fn store_error(error: tokio_postgres::Error) -> StoreError {
     if tls::is_rejected_certificate(&error) {
-        return StoreError::Denied(explain(&error));
+        return StoreError::Denied(format!("{}; check `sslrootcert` and the name of the host", explain(&error)));
     }
-    let Some(database) = error.as_db_error() else { return StoreError::Unavailable(explain(&error)) };
+    let Some(database) = error.as_db_error() else {
+        let reason = explain(&error);
+        let is_denied =
+            ["does not support TLS", "channel binding", "password missing"].iter().any(|it| reason.contains(it));
+        return if is_denied { StoreError::Denied(reason) } else { StoreError::Unavailable(reason) };
+    };
     let (reason, code) = (database.message().to_owned(), database.code().code());
     // The classes are listed in the appendix "PostgreSQL Error Codes" of its manual.
     match (code.get(..2).unwrap_or_default(), code) {
         // After a panic of the server, the commit may be on the disk.
         (_, "53100") if database.parsed_severity() != Some(Severity::Panic) => StoreError::Full(reason),
         ("28" | "P0", _) | (_, "42501") => StoreError::Denied(reason),
+        // PgBouncer has one code for all errors.
+        (_, "08P01") if reason.contains("authentication failed") || reason.contains("SSL required") => {
+            StoreError::Denied(reason)
+        }
+        (_, "08P01") if reason.starts_with("no such database") || reason.ends_with("does not exist") => {
+            StoreError::InvalidLocation(reason)
+        }
         ("3D" | "3F", _) => StoreError::InvalidLocation(reason),
         ("22" | "23" | "42" | "54", _) | (_, "XX001" | "XX002") => StoreError::InvalidContent(reason),
         _ => StoreError::Unavailable(reason),

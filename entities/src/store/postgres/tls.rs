@@ -10,16 +10,20 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, SignatureVerificationAlgorithm, UnixTime};
 use rustls::server::ParsedCertificate;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
 use x509_cert::der::asn1::Any;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::{Decode, Encode};
-use x509_cert::ext::pkix::{NameConstraints, SubjectAltName};
+use x509_cert::ext::pkix::name::GeneralName;
+use x509_cert::ext::pkix::{BasicConstraints, NameConstraints, SubjectAltName};
 use x509_cert::{Certificate, Version};
 
 use super::url::Extras;
+
+const MODES: &str = "disable, allow, prefer, require, verify-ca or verify-full";
 
 pub(super) struct Tls {
     pub(super) mode: SslMode,
@@ -37,7 +41,7 @@ impl Tls {
             "allow" => (SslMode::Disable, Some(SslMode::Require)),
             "prefer" => (SslMode::Prefer, Some(SslMode::Disable)),
             "require" | "verify-ca" | "verify-full" => (SslMode::Require, None),
-            _ => return Err("invalid value for option `sslmode`".to_owned()),
+            _ => return Err(format!("invalid value for option `sslmode`; use {MODES}")),
         };
         let provider = distribute::__private::crypto();
         let verifier = Verifier {
@@ -45,7 +49,7 @@ impl Tls {
             checks_name: name == "verify-full",
             algorithms: provider.signature_verification_algorithms,
         };
-        let builder = ClientConfig::builder_with_provider(provider)
+        let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .expect("the default provider supports the default versions")
             .dangerous()
@@ -55,8 +59,10 @@ impl Tls {
             (Some(chain), Some(path)) => {
                 let key = PrivateKeyDer::from_pem_slice(&read_pem(path.as_ref())?);
                 let key = key.map_err(|_| format!("{path}: no unencrypted private key in PEM format"))?;
-                let config = builder.with_client_auth_cert(read_certificates(chain.as_ref())?, key);
-                config.map_err(|error| format!("{chain}: {error}"))?
+                let key = provider.key_provider.load_private_key(key).map_err(|error| format!("{path}: {error}"))?;
+                // `with_client_auth_cert` would reject a certificate of version 1.
+                let certified = CertifiedKey::new(read_certificates(chain.as_ref())?, key);
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
             }
             _ => return Err("`sslcert` and `sslkey` need each other".to_owned()),
         };
@@ -119,8 +125,10 @@ impl Roots {
         let certificates = read_certificates(path)?;
         let mut private: Vec<_> = certificates.iter().filter_map(|der| parse(der).ok()).collect();
         let mut store = RootCertStore::empty();
-        store.add_parsable_certificates(certificates);
-        if store.is_empty() {
+        // webpki checks neither the validity of a root, nor that it is a CA.
+        let is_usable = |der: &CertificateDer<'_>| parse(der).map_or(true, |root| may_issue(&root, 0, UnixTime::now()));
+        store.add_parsable_certificates(certificates.into_iter().filter(is_usable));
+        if store.is_empty() && private.is_empty() {
             return Err(format!("{}: the certificates are damaged", path.display()));
         }
         if store.roots.iter().any(|root| root.name_constraints.is_some()) {
@@ -138,13 +146,38 @@ struct Verifier {
 }
 
 impl Verifier {
-    /// Returns whether a certificate is a root itself, or has version 1 and the signature of that root.
-    fn is_directly_trusted(&self, certificate: &Certificate, root: &Certificate) -> bool {
-        let content = &certificate.tbs_certificate;
-        let is_signed =
-            |signed: Vec<u8>| has_signed(root, self.algorithms.all, &signed, certificate.signature.raw_bytes());
-        certificate == root || content.version == Version::V1 && content.to_der().is_ok_and(is_signed)
+    /// Returns whether a certificate has version 1, and a root has issued it, directly or through one other CA.
+    fn is_trusted_version_1(
+        &self,
+        certificate: &Certificate,
+        intermediates: &[CertificateDer<'_>],
+        roots: &Roots,
+        now: UnixTime,
+    ) -> bool {
+        let has_issued = |issuer: &Certificate, issued: &Certificate, depth| {
+            let is_signed =
+                |signed: Vec<u8>| has_signed(issuer, self.algorithms.all, &signed, issued.signature.raw_bytes());
+            may_issue(issuer, depth, now) && issued.tbs_certificate.to_der().is_ok_and(is_signed)
+        };
+        let is_from_root =
+            |issued: &Certificate, depth| roots.private.iter().any(|root| has_issued(root, issued, depth));
+        // Only a root may be a CA without saying so.
+        let intermediate = intermediates.first().filter(|der| is_unconstrained(der)).and_then(|der| parse(der).ok());
+        let intermediate = intermediate.filter(|it| it.tbs_certificate.version == Version::V3);
+        certificate.tbs_certificate.version == Version::V1
+            && (is_from_root(certificate, 0)
+                || intermediate.is_some_and(|it| has_issued(&it, certificate, 0) && is_from_root(&it, 1)))
     }
+}
+
+/// Returns whether a certificate is that of a valid CA, which may have `depth` further CAs below it.
+fn may_issue(certificate: &Certificate, depth: u8, now: UnixTime) -> bool {
+    let content = &certificate.tbs_certificate;
+    let is_ca = match content.get::<BasicConstraints>() {
+        Ok(Some((_, constraints))) => constraints.ca && constraints.path_len_constraint.is_none_or(|max| depth <= max),
+        _ => content.version == Version::V1 && content.subject == content.issuer,
+    };
+    is_ca && check_validity(certificate, now).is_ok()
 }
 
 impl ServerCertVerifier for Verifier {
@@ -158,7 +191,7 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
         let certificate = parse(der)?;
-        if roots.private.iter().any(|root| self.is_directly_trusted(&certificate, root)) {
+        if roots.private.contains(&certificate) || self.is_trusted_version_1(&certificate, intermediates, roots, now) {
             check_validity(&certificate, now)?;
         } else if certificate.tbs_certificate.version == Version::V1 {
             return Err(CertificateError::UnknownIssuer.into());
@@ -169,7 +202,7 @@ impl ServerCertVerifier for Verifier {
         if self.checks_name {
             let uses_common_name = !roots.private.is_empty()
                 && intermediates.iter().all(is_unconstrained)
-                && certificate.tbs_certificate.get::<SubjectAltName>() == Ok(None);
+                && lacks_names_like(&certificate, name);
             if !uses_common_name {
                 verify_server_name(&ParsedCertificate::try_from(der)?, name)?;
             } else if !has_common_name(&certificate, name) {
@@ -238,6 +271,16 @@ fn check_validity(certificate: &Certificate, now: UnixTime) -> Result<(), Certif
 
 fn is_unconstrained(der: &CertificateDer<'_>) -> bool {
     parse(der).is_ok_and(|certificate| certificate.tbs_certificate.get::<NameConstraints>() == Ok(None))
+}
+
+/// Returns whether a certificate has no alternative name of the same type as this one.
+fn lacks_names_like(certificate: &Certificate, name: &ServerName<'_>) -> bool {
+    let is_like = |listed: &GeneralName| match name {
+        ServerName::IpAddress(_) => matches!(listed, GeneralName::IpAddress(_)),
+        _ => matches!(listed, GeneralName::DnsName(_)),
+    };
+    let names = certificate.tbs_certificate.get::<SubjectAltName>();
+    names.is_ok_and(|names| names.is_none_or(|(_, names)| !names.0.iter().any(is_like)))
 }
 
 fn has_common_name(certificate: &Certificate, name: &ServerName<'_>) -> bool {

@@ -12,6 +12,7 @@ pub(super) struct Extras {
     pub(super) certificate_file: Option<String>,
     pub(super) key_file: Option<String>,
     pub(super) connection_limit: Option<usize>,
+    keepalives_count: Option<u32>,
 }
 
 /// No error contains the password.
@@ -25,10 +26,13 @@ pub(super) fn parse(text: &str) -> Result<(Config, Extras), String> {
         None => extras.take_from_pairs(text)?,
     };
     // The parser reads a mistyped URL as a name and a value, and quotes it.
-    let config = rest.parse().map_err(|error| match explain(&error) {
+    let mut config: Config = rest.parse().map_err(|error| match explain(&error) {
         reason if reason.contains('@') => "URL does not start with `postgres://`".to_owned(),
         reason => reason,
     })?;
+    if let Some(count) = extras.keepalives_count {
+        config.keepalives_retries(count);
+    }
     Ok((config, extras))
 }
 
@@ -51,8 +55,13 @@ impl Extras {
             ("connection_limit", _) => {
                 self.connection_limit = Some(value.parse().map_err(|_| "invalid value for option `connection_limit`")?);
             }
-            // Providers add these for other drivers.
+            // These are for other drivers, or ask for the only behaviour of this one.
             ("pgbouncer" | "pool_timeout" | "supa", _) | ("gssencmode", "disable" | "prefer") | ("sslsni", "1") => {}
+            ("schema", "public") | ("target_session_attrs", "primary") | ("client_encoding" | "sslcompression", _) => {}
+            ("ssl_min_protocol_version", "TLSv1" | "TLSv1.1" | "TLSv1.2") => {}
+            ("keepalives_count", _) => {
+                self.keepalives_count = Some(value.parse().map_err(|_| "invalid value for option `keepalives_count`")?);
+            }
             _ => return Ok(false),
         }
         Ok(true)

@@ -67,3 +67,13 @@ async fn processes_lose_nothing() {
     control("crash").await;
     processes.check().await;
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn wrong_settings_are_permanent_errors() {
+    let (_, url) = database("misconfigured").await;
+    for option in ["password=wrong", "dbname=missing", "sslmode=require", "channel_binding=require"] {
+        let error = PostgresStore::connect(&format!("{url}&{option}")).await.unwrap_err();
+        assert!(error.is_permanent(), "{option}: {error}");
+    }
+}

@@ -44,6 +44,10 @@ async fn certificates_are_checked_like_libpq() {
     for (certificate, root, protocol, is_valid) in [
         ("self-signed", "self-signed.crt", "TLSv1.3", true),
         ("version-1", "ca.crt", "TLSv1.2", true),
+        ("below-ca-TRUE", "ca.crt", "TLSv1.3", true),
+        ("below-ca-FALSE", "ca.crt", "TLSv1.3", false),
+        ("below-ca-FALSE", "ca-FALSE.crt", "TLSv1.3", false),
+        ("addressed", "ca.crt", "TLSv1.3", true),
         ("expired", "ca.crt", "TLSv1.3", false),
         ("misnamed", "ca.crt", "TLSv1.2", false),
         ("named", "ca.crt", "TLSv1.3", true),
