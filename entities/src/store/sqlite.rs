@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribute::Bytes;
+use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, Statement, TransactionBehavior, params};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
@@ -62,8 +63,23 @@ const MIN_FILE_SIZE: u64 = 512;
 #[derive(Clone, Debug)]
 pub struct SqliteStore {
     files: Arc<Files>,
-    reader: Arc<Mutex<Connection>>,
-    writer: Arc<Mutex<Connection>>,
+    reader: Arc<Mutex<Handle>>,
+    writer: Arc<Mutex<Handle>>,
+}
+
+#[derive(Debug)]
+struct Handle {
+    connection: Connection,
+    files: Arc<Files>,
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        // SQLite would copy the holes of the log into the database.
+        if self.files.has_damaged_log() {
+            let _ = self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -122,7 +138,16 @@ impl SqliteStore {
             return Err(StoreError::InvalidContent(format!("{}: file is not a database", path.display())));
         }
         let failed = |error| store_error(&path, &error);
+        let size = files::size_at_rest(&path).unwrap_or(0);
         let mut writer = connect(&path, if_missing).map_err(failed)?;
+        // SQLite would fill the last page with zeros.
+        if column::<u32>(&writer, "PRAGMA page_size")
+            .map_err(failed)?
+            .iter()
+            .any(|page| !size.is_multiple_of((*page).into()))
+        {
+            return Err(StoreError::InvalidContent(format!("{}: file is malformed or truncated", path.display())));
+        }
         // A reader first, because the write lock may be taken for long.
         for behavior in [TransactionBehavior::Deferred, TransactionBehavior::Immediate] {
             let transaction = writer.transaction_with_behavior(behavior).map_err(failed)?;
@@ -156,8 +181,13 @@ impl SqliteStore {
         if column::<String>(&writer, "PRAGMA journal_mode").map_err(failed)? != ["wal"] {
             tracing::warn!(target: TARGET, path = %path.display(), "no write-ahead log; loads and saves block each other");
         }
-        let [reader, writer] = [reader, writer].map(|it| Arc::new(Mutex::new(it)));
-        Ok(Self { files: Arc::new(Files::of(path)?), reader, writer })
+        let files = Arc::new(Files::of(path.clone())?);
+        // A crash can leave a log without a header. SQLite ignores it, and the next commit starts it again.
+        if files.has_damaged_log() {
+            writer.execute_batch("PRAGMA user_version = 0").map_err(failed)?;
+        }
+        let handle = |connection| Arc::new(Mutex::new(Handle { connection, files: files.clone() }));
+        Ok(Self { reader: handle(reader), writer: handle(writer), files })
     }
 
     /// Runs a transaction on a blocking thread.
@@ -166,10 +196,10 @@ impl SqliteStore {
         behavior: TransactionBehavior,
         work: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let connection = if matches!(behavior, TransactionBehavior::Deferred) { &self.reader } else { &self.writer };
-        let mut connection = connection.clone().lock_owned().await;
-        let files = self.files.clone();
+        let handle = if matches!(behavior, TransactionBehavior::Deferred) { &self.reader } else { &self.writer };
+        let mut handle = handle.clone().lock_owned().await;
         let done = spawn_blocking(move || {
+            let Handle { connection, files } = &mut *handle;
             let failed = |error| store_error(&files.path, &error);
             files.check().map_err(StoreError::InvalidLocation)?;
             let transaction = connection.transaction_with_behavior(behavior).map_err(failed)?;

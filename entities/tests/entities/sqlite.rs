@@ -47,12 +47,14 @@ async fn sqlite_refuses_other_files_and_leaves_them_unchanged() {
     fs::write(path("byte"), "\n").unwrap();
     fs::write(path("text"), "a line of text\n".repeat(1000)).unwrap();
     execute("foreign", "CREATE TABLE customers (name)");
-    for (name, version) in [("newer", "UPDATE distribute_entities_format SET version = 2"), ("cut", "")] {
+    for (name, version) in [("newer", "UPDATE distribute_entities_format SET version = 2"), ("cut", ""), ("short", "")]
+    {
         execute(name, include_str!("format-1/sqlite.sql"));
         execute(name, version);
     }
     execute("empty", "CREATE TABLE distribute_entities_format (version)");
     fs::write(path("cut"), &fs::read(path("cut")).unwrap()[..5000]).unwrap();
+    fs::write(path("short"), fs::read(path("short")).unwrap().split_last().unwrap().1).unwrap();
 
     for (name, cause) in [
         ("byte", "is not a database"),
@@ -61,6 +63,7 @@ async fn sqlite_refuses_other_files_and_leaves_them_unchanged() {
         ("newer", "store has format 2"),
         ("empty", "distribute_entities_format contains []"),
         ("cut", "malformed"),
+        ("short", "truncated"),
     ] {
         let before = fs::read(path(name)).unwrap();
         let error = SqliteStore::open(path(name)).await.unwrap_err();
@@ -71,7 +74,7 @@ async fn sqlite_refuses_other_files_and_leaves_them_unchanged() {
         let error = SqliteStore::open(&place).await.unwrap_err();
         assert!(matches!(error, StoreError::InvalidLocation(_)), "{place:?}: {error}");
     }
-    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 6);
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 7);
 }
 
 #[tokio::test]
@@ -117,7 +120,8 @@ async fn sqlite_names_a_full_disk_and_changes_nothing() {
 async fn sqlite_confirms_no_write_into_a_file_that_is_gone() {
     let delete = |path: &Path| fs::remove_file(path).unwrap();
     let replace = |path: &Path| fs::remove_file(path).and_then(|()| fs::write(path, [0; 4096])).unwrap();
-    let damages: [(&str, fn(&Path)); 7] = [
+    type Damage = fn(&Path);
+    let damages: [(&str, Damage); 7] = [
         ("data/store.db", delete),
         ("data/store.db-wal", delete),
         ("data/store.db-shm", delete),
@@ -177,4 +181,23 @@ async fn sqlite_backup_is_one_snapshot_with_all_confirmed_writes() {
         assert!(matches!(store.backup(path(name)).await, Err(StoreError::InvalidLocation(_))), "{name}");
     }
     assert!(fs::read_dir(&directory).unwrap().all(|file| file.unwrap().path().extension().unwrap() != "partial"));
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn sqlite_tells_an_emptied_log_from_a_checkpoint() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("store.db");
+    let store = SqliteStore::open(&path).await.unwrap();
+    let epoch = claim(&store, "kind", "a").await;
+    let save = async |sequence| store.save("kind", &[write("a", epoch, sequence, Some(sequence.to_string()))]).await;
+    save(1).await.unwrap();
+    Connection::open(&path).unwrap().query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
+    save(2).await.unwrap();
+    fs::write(directory.path().join("store.db-wal"), "").unwrap();
+    assert!(save(3).await.unwrap_err().to_string().contains("was emptied"));
+    drop(store);
+    let store = SqliteStore::open(&path).await.unwrap();
+    assert_eq!(state(&store, "kind", "a").await.unwrap(), "1");
+    assert_eq!(claim(&store, "kind", "a").await, epoch + 1);
 }

@@ -1,10 +1,10 @@
 //! The files of a store. SQLite continues to write into files that were deleted or replaced.
 //!
-//! Nothing here opens the files of a running store, because closing a file releases all locks of the process on it.
+//! Of a running store, only the log is opened here. Closing one of the other files would release the locks of this process.
 
 use std::fs::{self, File, Metadata};
 use std::hash::{BuildHasher, RandomState};
-use std::io;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use super::{IfMissing, MIN_FILE_SIZE, connect, store_error};
@@ -18,6 +18,7 @@ type FileId = (u64, u64);
 #[derive(Debug)]
 pub(super) struct Files {
     pub(super) path: PathBuf,
+    log: PathBuf,
     opened: Vec<(PathBuf, FileId)>,
 }
 
@@ -27,7 +28,7 @@ impl Files {
         let target = path.canonicalize().map_err(|error| file_error(&path, &error))?;
         let paths = [path.clone()].into_iter().chain(SUFFIXES.map(|suffix| with_suffix(&target, suffix)));
         let opened = paths.filter_map(|path| path.metadata().ok().map(|file| (path, file_id(&file)))).collect();
-        Ok(Self { path, opened })
+        Ok(Self { path, log: with_suffix(&target, "-wal"), opened })
     }
 
     /// Returns the reason why the next start would not read the open files.
@@ -38,11 +39,18 @@ impl Files {
                 Err(error) => return Err(format!("{}: {error}", path.display())),
                 Ok(file) if file_id(&file) != *id => "replaced",
                 Ok(file) if *path == self.path && file.len() < MIN_FILE_SIZE => "emptied",
+                Ok(_) if *path == self.log && self.has_damaged_log() => "emptied",
                 Ok(_) => continue,
             };
             return Err(format!("{} was {cause} while the store was open", path.display()));
         }
         Ok(())
+    }
+
+    /// A checkpoint may empty the log, and the next commit then writes its header. Otherwise that commit leaves a hole.
+    pub(super) fn has_damaged_log(&self) -> bool {
+        let mut start = [0; 4];
+        File::open(&self.log).and_then(|mut log| log.read_exact(&mut start)).is_ok() && start == [0; 4]
     }
 
     pub(super) fn backup(&self, target: &Path) -> Result<(), StoreError> {
@@ -55,9 +63,7 @@ impl Files {
         }
         let partial = with_suffix(target, &format!(".{:016x}.partial", RandomState::new().hash_one(())));
         let copied = self.copy(&partial, target);
-        if copied.is_err() {
-            let _ = fs::remove_file(&partial);
-        }
+        let _ = fs::remove_file(&partial);
         copied
     }
 
@@ -71,12 +77,25 @@ impl Files {
         source.execute("VACUUM INTO CAST(?1 AS TEXT)", [name]).map_err(|error| store_error(target, &error))?;
         file.sync_all().map_err(failed)?;
         drop(file);
-        fs::rename(partial, target).map_err(failed)?;
+        // Unlike a rename, a link replaces no file. Not all file systems have links.
+        match fs::hard_link(partial, target) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                fs::rename(partial, target).map_err(failed)?
+            }
+            linked => linked.map_err(failed)?,
+        }
         if let Some(directory) = target.parent().filter(|_| cfg!(unix)) {
             File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
         }
         Ok(())
     }
+}
+
+/// Returns the size of a database in bytes, unless a log or a journal may complete it.
+pub(super) fn size_at_rest(path: &Path) -> Option<u64> {
+    let path = path.canonicalize().ok()?;
+    let size = path.metadata().ok()?.len();
+    ["-wal", "-journal"].iter().all(|suffix| !with_suffix(&path, suffix).exists()).then_some(size)
 }
 
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
