@@ -45,6 +45,8 @@ pub const BATCH_SIZE: usize = 4 << 20;
 /// [`Unavailable`](StoreError::Unavailable), may still take effect later, but only once. After other errors it has no
 /// effect.
 ///
+/// Values are [`distribute::Bytes`].
+///
 /// A process can be paused at any time, so an operation should not hold a lock between two steps of the client.
 pub trait Store: Send + Sync + 'static {
     /// Returns the rows whose names start with `prefix`, in any order. They are from one snapshot.

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use distribute::Bytes;
 use tokio::task::JoinSet;
 
-use super::{BATCH_SIZE, Change, CheckedWrite, Row, SaveOutcome, Store, Write, digest};
-use crate::key::Key;
+use super::{BATCH_SIZE, Change, CheckedWrite, Row, SaveOutcome, Store, Write, digest, shard_row};
+use crate::key::{Key, SHARDS};
 
 /// Checks the four required methods through two handles of one store, which should have separate connections. It cannot
 /// check that changes are durable.
@@ -26,11 +26,12 @@ use crate::key::Key;
 /// Panics if the store fails or breaks a rule.
 pub async fn check<S: Store>(store: S, other: S) {
     let [store, other] = [store, other].map(Arc::new);
+    assert_eq!(store.rows("rows", "").await, Ok(vec![]), "the store must be empty");
     rows_change_only_with_their_version(&store).await;
     writes_are_fenced_by_the_epoch(&store).await;
     writes_are_ordered_by_the_sequence(&store).await;
     keys_and_kinds_are_plain_data(&store).await;
-    loads_stop_at_the_size_of_a_batch(&store).await;
+    large_states_and_many_rows_are_whole(&store).await;
     one_of_concurrent_swaps_wins(&store, &other).await;
     save_precedes_a_concurrent_claim_or_is_fenced(&store, &other).await;
 }
@@ -69,6 +70,7 @@ fn checked(write: Write, expected: Option<impl AsRef<[u8]>>) -> CheckedWrite {
 }
 
 async fn rows_change_only_with_their_version(store: &impl Store) {
+    const RULE: &str = "a row changes only with its version";
     let swap = async |changes: &[Change]| store.swap("rows", changes).await.unwrap();
     let rows = async |prefix| {
         let rows = store.rows("rows", prefix).await.unwrap().into_iter();
@@ -76,48 +78,67 @@ async fn rows_change_only_with_their_version(store: &impl Store) {
         rows.sort();
         rows
     };
-    assert!(swap(&[]).await.is_empty() && rows("").await.is_empty());
+    assert!(swap(&[]).await.is_empty() && rows("").await.is_empty(), "{RULE}");
     let created =
         [change("a/1", 0, Some("x")), change("a/2", 1, Some("x")), change("b", 0, Some("")), change("c", 0, None)];
-    assert_eq!(swap(&created).await, [true, false, true, false]);
-    assert_eq!(swap(&[change("b", 0, Some("y")), change("a/1", 1, Some("y"))]).await, [false, true]);
-    assert_eq!(swap(&[change("a/1", 1, Some("z")), change("b", 2, None)]).await, [false, false]);
-    assert_eq!(rows("").await, [r#"a/1 2 b"y""#, r#"b 1 b"""#]);
-    assert_eq!((rows("a/").await.len(), rows("A").await.len(), rows("a/1").await.len()), (1, 0, 1));
-    assert_eq!(swap(&[change("a/1", 2, None), change("b", 0, None)]).await, [true, false]);
-    assert_eq!(swap(&[change("a/1", 2, Some("z"))]).await, [false]);
-    assert_eq!(rows("").await, [r#"b 1 b"""#]);
-    assert_eq!(store.rows("other", "").await, Ok(vec![]));
+    assert_eq!(swap(&created).await, [true, false, true, false], "{RULE}");
+    assert_eq!(swap(&[change("b", 0, Some("y")), change("a/1", 1, Some("y"))]).await, [false, true], "{RULE}");
+    assert_eq!(swap(&[change("a/1", 1, Some("z")), change("b", 2, None)]).await, [false, false], "{RULE}");
+    assert_eq!(rows("").await, [r#"a/1 2 b"y""#, r#"b 1 b"""#], "{RULE}");
+    assert_eq!((rows("a/").await.len(), rows("A").await.len(), rows("a/1").await.len()), (1, 0, 1), "{RULE}");
+    assert_eq!(swap(&[change("a/1", 2, None), change("b", 0, None)]).await, [true, false], "{RULE}");
+    assert_eq!(swap(&[change("a/1", 2, Some("z"))]).await, [false], "{RULE}");
+    assert_eq!(rows("").await, [r#"b 1 b"""#], "{RULE}");
+    assert_eq!(store.rows("other", "").await, Ok(vec![]), "{RULE}");
 }
 
 async fn writes_are_fenced_by_the_epoch(store: &impl Store) {
+    const RULE: &str = "a write needs the epoch of its shard";
     let save = async |writes: &[Write]| store.save("fence", writes).await.unwrap();
-    assert_eq!(save(&[write("a", 0, 1, Some("no row")), write("a", 1, 1, Some("no row"))]).await, [false, false]);
-    assert_eq!(claim(store, "fence", "a").await, 1);
-    assert_eq!(save(&[write("b", 1, 1, Some("other shard")), write("a", 1, 9, Some("first"))]).await, [false, true]);
+    assert_eq!(
+        save(&[write("a", 0, 1, Some("no row")), write("a", 1, 1, Some("no row"))]).await,
+        [false, false],
+        "{RULE}"
+    );
+    assert_eq!(claim(store, "fence", "a").await, 1, "{RULE}");
+    assert_eq!(
+        save(&[write("b", 1, 1, Some("other shard")), write("a", 1, 9, Some("first"))]).await,
+        [false, true],
+        "{RULE}"
+    );
     // The new owner has not written yet.
-    assert_eq!(claim(store, "fence", "a").await, 2);
-    assert_eq!(save(&[write("a", 1, 10, Some("late")), write("a", 3, 1, Some("early"))]).await, [false, false]);
-    assert_eq!(save(&[write("a", 1, 11, None::<Bytes>)]).await, [false]);
-    assert_eq!(store.load("fence", &["b".into(), "a".into()]).await, Ok(vec![None, Some("first".into())]));
-    assert_eq!(save(&[write("a", 2, 1, Some("second")), write("a", 1, 12, Some("late"))]).await, [true, false]);
-    assert_eq!(state(store, "fence", "a").await.unwrap(), "second");
+    assert_eq!(claim(store, "fence", "a").await, 2, "{RULE}");
+    assert_eq!(
+        save(&[write("a", 1, 10, Some("late")), write("a", 3, 1, Some("early"))]).await,
+        [false, false],
+        "{RULE}"
+    );
+    assert_eq!(save(&[write("a", 1, 11, None::<Bytes>)]).await, [false], "{RULE}");
+    assert_eq!(store.load("fence", &["b".into(), "a".into()]).await, Ok(vec![None, Some("first".into())]), "{RULE}");
+    assert_eq!(
+        save(&[write("a", 2, 1, Some("second")), write("a", 1, 12, Some("late"))]).await,
+        [true, false],
+        "{RULE}"
+    );
+    assert_eq!(state(store, "fence", "a").await.unwrap(), "second", "{RULE}");
 }
 
 async fn writes_are_ordered_by_the_sequence(store: &impl Store) {
+    const RULE: &str = "the highest sequence of an epoch stays";
     let epoch = claim(store, "order", "a").await;
     let after = async |writes: &[(u64, Option<&'static str>)]| {
         let writes: Vec<_> = writes.iter().map(|(sequence, state)| write("a", epoch, *sequence, *state)).collect();
-        assert_eq!(store.save("order", &writes).await, Ok(vec![true; writes.len()]));
+        assert_eq!(store.save("order", &writes).await, Ok(vec![true; writes.len()]), "{RULE}");
         state(store, "order", "a").await
     };
-    assert_eq!(after(&[(2, Some("two"))]).await.unwrap(), "two");
-    assert_eq!(after(&[(1, Some("one"))]).await.unwrap(), "two");
-    assert_eq!(after(&[(2, Some("again"))]).await.unwrap(), "two");
-    assert_eq!(after(&[(3, Some("three")), (5, Some("five")), (4, None)]).await.unwrap(), "five");
-    assert_eq!(after(&[(7, None)]).await, None);
-    assert_eq!(after(&[(6, Some("six"))]).await, None);
-    assert_eq!(after(&[(i64::MAX as u64, Some(""))]).await.unwrap(), "");
+    assert_eq!(after(&[(2, Some("two"))]).await.unwrap(), "two", "{RULE}");
+    assert_eq!(after(&[(1, Some("one"))]).await.unwrap(), "two", "{RULE}");
+    assert_eq!(after(&[(2, Some("again"))]).await.unwrap(), "two", "{RULE}");
+    assert_eq!(after(&[(3, Some("three")), (5, Some("five")), (4, None)]).await.unwrap(), "five", "{RULE}");
+    assert_eq!(after(&[(7, None)]).await, None, "{RULE}");
+    assert_eq!(after(&[(6, Some("six"))]).await, None, "{RULE}");
+    assert_eq!(after(&[(i64::MAX as u64, Some(""))]).await.unwrap(), "", "{RULE}");
+    assert_eq!(after(&[(i64::MAX as u64 - 1, Some("earlier"))]).await.unwrap(), "", "{RULE}");
 }
 
 async fn keys_and_kinds_are_plain_data(store: &impl Store) {
@@ -138,6 +159,10 @@ async fn keys_and_kinds_are_plain_data(store: &impl Store) {
         "é",
         "e\u{301}",
         &long,
+        &long[1..],
+        "1",
+        "01",
+        "1.0",
     ];
     let kinds = ["plain", "Plain", "'; DROP TABLE x; --%"];
     let value = |kind: &str, key: &str| Bytes::from([b"\0\xff", kind.as_bytes(), key.as_bytes()].concat());
@@ -146,16 +171,34 @@ async fn keys_and_kinds_are_plain_data(store: &impl Store) {
         assert_eq!(store.save(kind, &[write]).await, Ok(vec![true]));
     }
     for kind in kinds {
-        assert_eq!(store.load(kind, &keys.map(Key::from)).await, Ok(keys.map(|key| Some(value(kind, key))).into()));
+        let mut loaded = Vec::new();
+        while loaded.len() < keys.len() {
+            let states = store.load(kind, &keys.map(Key::from)[loaded.len()..]).await.unwrap();
+            assert!(!states.is_empty(), "a load returns at least one state");
+            loaded.extend(states);
+        }
+        for (key, state) in keys.into_iter().zip(loaded) {
+            assert_eq!(state, Some(value(kind, key)), "the key {key:?} of the kind {kind:?} has a state of its own");
+        }
     }
 }
 
-async fn loads_stop_at_the_size_of_a_batch(store: &impl Store) {
+async fn large_states_and_many_rows_are_whole(store: &impl Store) {
     let large = Bytes::from(vec![7; BATCH_SIZE / 2]);
-    let write = write("a", claim(store, "large", "a").await, 1, Some(large.clone()));
-    assert_eq!(store.save("large", &[write]).await, Ok(vec![true]));
-    let loaded = store.load("large", &["missing", "a", "missing", "a", "a"].map(Key::from)).await.unwrap();
-    assert!(loaded == [None, Some(large.clone()), None, Some(large)], "{} states", loaded.len());
+    let plain = write("a", claim(store, "large", "a").await, 1, Some(large.clone()));
+    assert_eq!(store.save("large", &[plain]).await, Ok(vec![true]));
+    let checked = checked(write("b", claim(store, "large", "b").await, 1, Some(large.clone())), None::<Bytes>);
+    assert_eq!(store.save_checked("large", &[checked]).await, Ok(vec![SaveOutcome::Saved]));
+    for key in ["a", "b"] {
+        assert!(state(store, "large", key).await.as_ref() == Some(&large), "a large state has changed");
+    }
+    let loaded = store.load("large", &["missing", "a", "missing", "a", "b"].map(Key::from)).await.unwrap();
+    let all = [false, true, false, true, true].map(|is_stored| is_stored.then(|| large.clone()));
+    assert!(!loaded.is_empty() && all.starts_with(&loaded), "a load returns the states of the first keys");
+
+    let shards: Vec<_> = (0..SHARDS).map(|shard| change(&shard_row(shard), 0, Some("owner"))).collect();
+    assert!(store.swap("many", &shards).await.unwrap() == vec![true; shards.len()], "one swap creates all shards");
+    assert_eq!(store.rows("many", "").await.unwrap().len(), shards.len(), "one read returns all rows");
 }
 
 async fn one_of_concurrent_swaps_wins<S: Store + Clone>(store: &S, other: &S) {

@@ -1,7 +1,7 @@
 //! The rules of the trait `Store`, for all stores.
 
 use distribute::Bytes;
-use distribute_entities::store::{Change, Store, Write, conformance};
+use distribute_entities::store::{BATCH_SIZE, Change, Store, Write, conformance};
 use distribute_entities::{MemoryStore, RemoteStore};
 
 use crate::cluster::Cluster;
@@ -30,6 +30,9 @@ pub(crate) async fn state(store: &impl Store, kind: &str, key: &str) -> Option<B
 pub(crate) async fn conforms<S: Store + Clone>(store: S, other: S) {
     conformance::check(store.clone(), other.clone()).await;
     conformance::check_conflicts(store.clone(), other.clone()).await;
+    let large = write("a", claim(&store, "batch", "a").await, 1, Some(vec![7; BATCH_SIZE / 2]));
+    assert_eq!(store.save("batch", &[large]).await, Ok(vec![true]));
+    assert_eq!(store.load("batch", &["missing", "a", "missing", "a", "a"].map(Into::into)).await.unwrap().len(), 4);
     crate::types::any_state_survives_edits(store, other).await;
 }
 
