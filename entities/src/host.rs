@@ -193,7 +193,7 @@ impl Host {
     }
 
     fn moved_away(&self) -> Rejection {
-        Rejection::Interrupted("the shard of the entity has moved to another host".to_owned())
+        Rejection::Interrupted("the shard of the entity has moved to another host, or its host has stopped".to_owned())
     }
 
     fn no_lease(&self) -> Rejection {

@@ -326,11 +326,9 @@ impl Served<'_> {
         self.add(self.node.handle_inline(protocol::table_method(kind), move |request| host.table(request)));
         let host = self.host.clone();
         self.add(self.node.handle(protocol::admit_method(kind), move |call| host.clone().admit(call)));
-        if self.host.settings.save_interval.is_some() {
-            let host = self.host.clone();
-            let method = protocol::flush_method(kind).expect("kinds are checked at compile time");
-            self.add(self.node.handle(method, move |stops_within| host.clone().flush(stops_within)));
-        }
+        let host = self.host.clone();
+        let method = protocol::flush_method(kind).expect("kinds are checked at compile time");
+        self.add(self.node.handle(method, move |stops_within| host.clone().flush(stops_within)));
         if self.node.config().inspection {
             let (host, method) =
                 (self.host.clone(), HostStats::method(kind).expect("kinds are checked at compile time"));

@@ -5,7 +5,7 @@ mod users;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use distribute::error::{CallError, RegistryError};
+use distribute::error::{CallError, RegistryError, SendError};
 use distribute::membership::Membership;
 use distribute::rpc::{Call, ServiceHandle};
 use distribute::{Bytes, Node, NodeId, NodeName};
@@ -122,7 +122,9 @@ impl RemoteStore {
     fn store_error(&self, error: CallError) -> StoreError {
         match error {
             CallError::NoSuchMethod(_) => StoreError::Unavailable(format!("{} serves no store", self.server)),
-            CallError::NotSent(error) if error.is_permanent() => StoreError::Denied(explain(&error)),
+            CallError::NotSent(error) if error.is_permanent() && error != SendError::Shutdown => {
+                StoreError::Denied(explain(&error))
+            }
             error => StoreError::Unavailable(format!("{}: {}", self.server, explain(&error))),
         }
     }
