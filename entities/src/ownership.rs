@@ -124,6 +124,9 @@ pub(crate) enum Input {
     Restored,
     /// Gives all shards away, and deletes the row of this host.
     Drain,
+    /// Whether methods on this node may still call entities. If so, a draining host stays, and takes the shards that
+    /// no other host can take. It closes them at once, so that they accept only these calls.
+    Linger(bool),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -194,6 +197,7 @@ pub(crate) struct Ownership {
     id: HostId,
     phase: Phase,
     is_draining: bool,
+    is_lingering: bool,
     is_stranger: bool,
     isolated_since: Option<Time>,
     lease_end: Time,
@@ -235,6 +239,7 @@ impl Ownership {
             id,
             phase: Phase::New,
             is_draining: false,
+            is_lingering: false,
             is_stranger: false,
             isolated_since: None,
             lease_end: now,
@@ -290,6 +295,10 @@ impl Ownership {
         !self.is_draining || self.candidates.iter().any(|id| *id != self.id)
     }
 
+    fn is_last_resort(&self) -> bool {
+        self.is_lingering && self.own_row().is_some() && !self.is_stranger && !self.has_successor()
+    }
+
     pub(crate) fn has_left(&self) -> bool {
         self.phase == Phase::Left
     }
@@ -330,6 +339,7 @@ impl Ownership {
                 self.outdated = Outdated::All;
                 self.close(usize::MAX);
             }
+            Input::Linger(is_lingering) => self.is_lingering = is_lingering,
             Input::Drain => {
                 (self.is_draining, self.renew_at, self.needs_plan) = (true, now, true);
                 self.close(usize::MAX);
@@ -435,7 +445,8 @@ impl Ownership {
     }
 
     fn departure(&self) -> Option<Request> {
-        let is_done = self.is_draining && self.held.values().all(|(_, tenure)| *tenure == Tenure::Closed);
+        let is_done =
+            self.is_draining && !self.is_lingering && self.held.values().all(|(_, tenure)| *tenure == Tenure::Closed);
         self.own_row().filter(|_| is_done).map(|own| Request::Delete(vec![(own.id, own.version)]))
     }
 
@@ -450,7 +461,7 @@ impl Ownership {
             state_version: self.hosts[id].listed.row.state_version,
             shards: counts.get(id).copied().unwrap_or_default(),
         };
-        candidates.map(candidate).collect()
+        candidates.chain(self.is_last_resort().then_some(&self.id)).map(candidate).collect()
     }
 
     /// Closes at most `count` open shards.
@@ -564,6 +575,7 @@ impl Ownership {
     }
 
     fn on_shards(&mut self, shards: Vec<Option<Versioned<ShardRow>>>, now: Time) {
+        let opens = !self.is_draining || self.is_last_resort();
         for (shard, row) in (0..).zip(&shards) {
             let epoch = row.filter(|(_, row)| row.owner == self.id).map(|(epoch, _)| epoch);
             if self.held.get(&shard).map(|(epoch, _)| *epoch) == epoch {
@@ -573,9 +585,12 @@ impl Ownership {
                 self.outputs.push_back(Output::Discard { shard });
             }
             if let Some(epoch) = epoch {
-                self.held.insert(shard, (epoch, if self.is_draining { Tenure::Closed } else { Tenure::Open }));
-                self.outputs.extend((!self.is_draining).then_some(Output::Open { shard, epoch }));
+                self.held.insert(shard, (epoch, if opens { Tenure::Open } else { Tenure::Closed }));
+                self.outputs.extend(opens.then_some(Output::Open { shard, epoch }));
             }
+        }
+        if self.is_draining {
+            self.close(usize::MAX);
         }
         self.epochs = shards.iter().flatten().fold(0, |sum, (epoch, _)| sum.wrapping_add(*epoch));
         (self.shards, self.shards_at) = (shards, now.saturating_add(self.params.shards_interval));

@@ -29,6 +29,14 @@ impl WaitingMethods {
     pub(super) fn enter(&self) -> watch::Receiver<()> {
         self.0.subscribe()
     }
+
+    pub(super) fn are_waiting(&self) -> bool {
+        !self.0.is_closed()
+    }
+
+    pub(super) async fn ended_within(&self, limit: Duration) {
+        let _ = timeout(limit, self.0.closed()).await;
+    }
 }
 
 /// Calls that a closing shard accepts. Times are from the lease clock.
@@ -89,7 +97,7 @@ impl Closing {
     pub(super) async fn finish(self, has_successor: bool) {
         let Self { host, phase, .. } = &self;
         if !has_successor {
-            let _ = timeout(host.settings.move_timeout, host.methods.0.closed()).await;
+            host.methods.ended_within(host.settings.move_timeout).await;
         }
         while let Some(remaining) = self.try_stop() {
             let _ = timeout(remaining, phase.closed()).await;

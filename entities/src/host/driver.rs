@@ -47,7 +47,7 @@ pub(super) struct Driver {
     had_lease: bool,
     /// Hosts that were logged as those of another cluster.
     foreign: BTreeSet<HostId>,
-    /// Receives the shards that have become idle.
+    /// Receives the shards that have become idle, and the end of the methods of a draining node.
     idle: (mpsc::UnboundedSender<Input>, mpsc::UnboundedReceiver<Input>),
 }
 
@@ -111,7 +111,7 @@ impl Driver {
             let input = tokio::select! {
                 biased;
                 None = self.mailbox.recv() => return,
-                () = host.drain.notified() => Input::Drain,
+                () = host.drain.notified() => self.on_drain(),
                 outcome = async { pending.as_mut().expect("the branch is enabled").await }, if is_pending => {
                     pending = None;
                     self.on_outcome(outcome)
@@ -138,6 +138,19 @@ impl Driver {
                 self.log_foreign_hosts();
             }
         }
+    }
+
+    fn on_drain(&mut self) -> Input {
+        if self.host.methods.are_waiting() {
+            self.machine.handle(Input::Linger(true), self.host.clock.now());
+            let host = self.host.clone();
+            let inputs = self.idle.0.clone();
+            tokio::spawn(async move {
+                host.methods.ended_within(host.settings.move_timeout).await;
+                let _ = inputs.send(Input::Linger(false));
+            });
+        }
+        Input::Drain
     }
 
     fn on_outcome(&mut self, outcome: Outcome) -> Input {

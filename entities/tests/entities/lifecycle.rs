@@ -5,7 +5,7 @@ use std::time::Duration;
 use distribute::sim::Network;
 use distribute::{Cookie, Message, Node, Retry};
 use distribute_entities::stats::HostStatus;
-use distribute_entities::store::Fault;
+use distribute_entities::store::{Fault, Store};
 use distribute_entities::{Entities, EntityContext, Key, MemoryStore, entity};
 use kit::{ip, millis, secs, until};
 use serde::{Deserialize, Serialize};
@@ -85,6 +85,18 @@ fn in_same_shard(key: u64) -> u64 {
 /// The chains return to their first shard directly, or through any other shard and host.
 #[tokio::test(start_paused = true)]
 async fn stop_completes_methods_that_call_other_entities() {
+    stop_during_chains(1, 200).await;
+}
+
+/// With few chains, some hosts have left before a chain needs their shards.
+#[tokio::test(start_paused = true)]
+async fn stop_of_all_hosts_completes_methods_that_call_other_entities() {
+    for chains in [2, 4, 200] {
+        stop_during_chains(3, chains).await;
+    }
+}
+
+async fn stop_during_chains(hosts_at_once: usize, chains: u64) {
     let cluster = Cluster::new().await;
     let hosts = cluster.hosts(3).await;
     let kinds: Vec<_> = hosts.iter().map(|host| Entities::<Hop>::new(&host.node)).collect();
@@ -93,14 +105,16 @@ async fn stop_completes_methods_that_call_other_entities() {
     }
     until("equal shares", || kinds.iter().all(|hops| hops.stats().unwrap().shards > 340)).await;
     let hops = Entities::<Hop>::new(&cluster.seed);
-    for host in &hosts {
+    for stopped in hosts.chunks(hosts_at_once) {
         let chain = |key: u64| [in_same_shard(key), 1000 + key][..1 + key as usize % 2].to_vec();
-        let calls: JoinSet<_> = (0..200).map(|key| hops.get(key).pass(millis(400), chain(key)).into_future()).collect();
-        until("all run", || kinds.iter().map(|hops| hops.stats().unwrap().waiting).sum::<u64>() >= 200).await;
+        let calls: JoinSet<_> =
+            (0..chains).map(|key| hops.get(key).pass(millis(400), chain(key)).into_future()).collect();
+        until("all run", || kinds.iter().map(|hops| hops.stats().unwrap().waiting).sum::<u64>() >= chains).await;
         sleep(millis(50)).await;
-        host.node.shutdown().await;
-        assert_eq!(calls.join_all().await, vec![Ok(Ok(())); 200], "{}", host.node.name());
+        stopped.iter().map(|host| host.node.shutdown().into_future()).collect::<JoinSet<_>>().join_all().await;
+        assert_eq!(calls.join_all().await, vec![Ok(Ok(())); chains as usize], "{}", stopped[0].node.name());
     }
+    assert_eq!(cluster.store.rows("test.hop", "host/").await, Ok(vec![]));
 }
 
 #[tokio::test(start_paused = true)]
