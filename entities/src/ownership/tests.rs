@@ -481,8 +481,8 @@ fn balancing_ends_with_equal_shares_and_moves_little_more_than_necessary() {
     }
 }
 
-/// Returns the shards of two isolated hosts. The first one had all of them when the second one started.
-fn shards_after_a_cut(at: Time) -> Vec<usize> {
+/// Returns the status and the number of shards of two hosts. The first one had all shards when the second one started.
+fn shards_after_a_cut(at: Time) -> Vec<(Status, usize)> {
     let mut world = World::default();
     let params = Params { balance_delay: 2 * LEASE, ..PARAMS };
     let mut hosts = vec![Ownership::new(params, 100, NOW)];
@@ -505,16 +505,15 @@ fn shards_after_a_cut(at: Time) -> Vec<usize> {
             }
         }
     }
-    assert!(hosts.iter().all(|host| host.status() == Status::Isolated));
-    hosts.iter().map(|host| host.held.len()).collect()
+    hosts.iter().map(|host| (host.status(), host.held.len())).collect()
 }
 
 #[test]
 fn isolated_hosts_reach_equal_shares() {
-    assert_eq!(shards_after_a_cut(NOW + 3 * TICK), [1, 1]);
+    assert_eq!(shards_after_a_cut(NOW + 3 * TICK), [(Status::Isolated, 1), (Status::Isolated, 1)]);
 }
 
 #[test]
 fn isolated_host_that_never_was_a_member_gets_no_shards() {
-    assert_eq!(shards_after_a_cut(NOW), [2, 0]);
+    assert_eq!(shards_after_a_cut(NOW), [(Status::Isolated, 2), (Status::Joining, 0)]);
 }
