@@ -58,7 +58,7 @@ impl Admissions {
 }
 
 impl Host {
-    pub(super) async fn admit(self: Arc<Self>, call: NestedCall) -> bool {
+    pub(super) fn admit(self: Arc<Self>, call: NestedCall) -> bool {
         let Some(context) = CallContext::current().filter(|_| call.key.check().is_ok()) else { return false };
         let now = self.clock.now();
         let mut activations = lock(&self.activations);

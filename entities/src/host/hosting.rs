@@ -325,7 +325,7 @@ impl Served<'_> {
         let (host, kind) = (self.host.clone(), self.host.kind.name);
         self.add(self.node.handle_inline(protocol::table_method(kind), move |request| host.table(request)));
         let host = self.host.clone();
-        self.add(self.node.handle(protocol::admit_method(kind), move |call| host.clone().admit(call)));
+        self.add(self.node.handle_inline(protocol::admit_method(kind), move |call| host.clone().admit(call)));
         let host = self.host.clone();
         let method = protocol::flush_method(kind).expect("kinds are checked at compile time");
         self.add(self.node.handle(method, move |stops_within| host.clone().flush(stops_within)));
