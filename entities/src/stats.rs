@@ -47,9 +47,9 @@ pub struct HostStats {
     pub hosts: Vec<ListedHost>,
     /// Shards without an owner at that read.
     pub unowned_shards: u64,
-    /// Hosts of this kind and cluster that use another store. They serve the same keys, so the data is split.
-    #[serde(default)]
-    pub other_stores: Vec<NodeId>,
+    /// Hosts of this kind and cluster that use another store. They serve the same keys, so the data is split. Hosts of
+    /// version 0.1.1 report `None`.
+    pub other_stores: Option<Vec<NodeId>>,
 }
 
 impl HostStats {

@@ -267,7 +267,7 @@ impl Host {
             unreadable: None,
             hosts: Vec::new(),
             unowned_shards: 0,
-            other_stores: Vec::new(),
+            other_stores: Some(Vec::new()),
         };
         // Any start would do within an epoch. This one also works if the shard rows were deleted, and epochs repeat.
         let sequence = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64 % (1 << 62);

@@ -34,7 +34,7 @@ pub(super) async fn watch_stores(host: &Arc<Host>) {
         let Some(mut unlisted) = host.node.upgrade().map(|node| members(host, &node)) else { return };
         unlisted.retain(|member| lock(&host.report).stats.hosts.iter().all(|listed| listed.node != *member));
         let found = find(host, unlisted).await;
-        let logged = std::mem::replace(&mut lock(&host.report).stats.other_stores, found.clone());
+        let logged = lock(&host.report).stats.other_stores.replace(found.clone()).unwrap_or_default();
         for other in found.iter().filter(|other| !logged.contains(other)) {
             tracing::error!(target: TARGET, kind, host = %other, "host uses another store, and serves the same keys");
         }

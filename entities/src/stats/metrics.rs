@@ -14,7 +14,12 @@ impl HostStats {
             ("shards", Unit::Count, "Shards that the host serves", self.shards as f64),
             ("unowned_shards", Unit::Count, "Shards without an owner", self.unowned_shards as f64),
             ("hosts", Unit::Count, "Hosts that the store lists", self.hosts.len() as f64),
-            ("other_stores", Unit::Count, "Hosts that use another store", self.other_stores.len() as f64),
+            (
+                "other_stores",
+                Unit::Count,
+                "Hosts that use another store",
+                self.other_stores.as_ref().map_or(0, Vec::len) as f64,
+            ),
             ("active", Unit::Count, "Entities in memory", self.active as f64),
             ("unreadable", Unit::Count, "Keys whose stored state is unreadable", self.unreadable.unwrap_or(0) as f64),
             ("waiting_calls", Unit::Count, "Calls that wait for their entity", self.waiting as f64),

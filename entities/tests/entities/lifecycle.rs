@@ -187,7 +187,7 @@ async fn hosts_that_start_together_with_different_stores_report_it() {
     let logs = nodes.each_ref().map(Entities::<Log>::new);
     let [first, second] = logs.each_ref().map(|logs| logs.host(MemoryStore::new()).into_future());
     tokio::try_join!(first, second).unwrap();
-    let others = |at: usize| logs[at].stats().unwrap().other_stores;
+    let others = |at: usize| logs[at].stats().unwrap().other_stores.unwrap();
     kit::within(secs(1), until("both report it", || others(0) == [nodes[1].id()] && others(1) == [nodes[0].id()]))
         .await;
     sleep(secs(10)).await;
