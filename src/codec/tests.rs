@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use proptest::prelude::*;
 use serde::Deserialize;
 
-use super::guard::{MAX_SPARSE, MEMORY_FACTOR, MEMORY_FLOOR};
+use super::budget::{MAX_SPARSE, MEMORY_FACTOR, MEMORY_FLOOR};
 use super::*;
 
 #[test]

@@ -4,8 +4,8 @@ use std::hash::{DefaultHasher, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::Value;
+use crate::codec::budget::Budget;
 use crate::codec::cold::{Arena, Cold, Names, Request, Source, Want};
-use crate::codec::guard::Budget;
 use crate::codec::shape::View;
 use crate::codec::sink::{Event, Out, Sink};
 use crate::codec::stop::Stop;

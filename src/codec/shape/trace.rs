@@ -9,8 +9,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use serde::de::DeserializeOwned;
 
+use crate::codec::budget::Budget;
 use crate::codec::cold::{Arena, Cold, Request, Source, Start, Type, TypeOf, Want};
-use crate::codec::guard::Budget;
 use crate::codec::stop::{Fault, Stop};
 use crate::codec::token::{Scalar, Selector, Token};
 

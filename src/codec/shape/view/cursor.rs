@@ -1,7 +1,7 @@
 //! A position in a body of bincode, with a limit on the work for it.
 
+use crate::codec::budget::max_memory;
 use crate::codec::compact::{Input, malformed};
-use crate::codec::guard::max_memory;
 use crate::codec::path::MOVED_HOLE;
 use crate::codec::shape::{MAX_DEPTH, Part, PartId, Shape};
 use crate::codec::stop::Stop;
