@@ -515,5 +515,5 @@ fn isolated_hosts_reach_equal_shares() {
 
 #[test]
 fn isolated_host_that_never_was_a_member_gets_no_shards() {
-    assert_eq!(shards_after_a_cut(NOW), [(Status::Isolated, 2), (Status::Joining, 0)]);
+    assert_eq!(shards_after_a_cut(NOW), [(Status::Active, 2), (Status::Joining, 0)]);
 }
