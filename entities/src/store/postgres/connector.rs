@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::task::Poll;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_postgres::config::{Host, LoadBalanceHosts, SslMode, TargetSessionAttrs};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
@@ -23,6 +23,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time after which the next host or address is tried too.
 const HEAD_START: Duration = Duration::from_millis(500);
+
+/// Time by which an attempt may exceed twice the usual one before it starts again.
+const HANDSHAKE_MARGIN: Duration = Duration::from_secs(1);
 
 /// Reason why a server cannot be used.
 pub(super) enum Failure {
@@ -89,6 +92,8 @@ pub(super) struct Connector {
     open: Open,
     /// The last server that has worked.
     preferred: Mutex<Server>,
+    /// Duration of the last successful attempt. `None` if a later one has been much slower.
+    usual_time: Mutex<Option<Duration>>,
 }
 
 impl Connector {
@@ -106,7 +111,8 @@ impl Connector {
             LoadBalanceHosts::Random => RandomState::new().hash_one(()) as usize % hosts.len(),
             _ => 0,
         };
-        Ok(Self { config, hosts, fallback, open, preferred: Mutex::new(Server { host, address: None }) })
+        let preferred = Mutex::new(Server { host, address: None });
+        Ok(Self { config, hosts, fallback, open, preferred, usual_time: Mutex::new(None) })
     }
 
     pub(super) fn timeout(&self) -> Duration {
@@ -129,14 +135,31 @@ impl Connector {
         let preferred = lock(&self.preferred).address;
         addresses.sort_by_key(|address| *address != preferred);
         let attempts = addresses.into_iter().map(|address| -> Attempt<'_, T> {
-            let server = Server { host, address };
-            Box::pin(async move {
-                let examined = examine(self.connect_to_server(server).await?).await?;
-                *lock(&self.preferred) = server;
-                Ok(examined)
-            })
+            Box::pin(self.attempt_with_restart(Server { host, address }, examine))
         });
         race(attempts.collect()).await
+    }
+
+    /// Repeats an unusually slow attempt once. A connection can fall silent in its handshake, and the time limit for a
+    /// host is as long as a lease.
+    async fn attempt_with_restart<T>(&self, server: Server, examine: Examine<T>) -> Result<T, Failure> {
+        let usual_time = *lock(&self.usual_time);
+        if let Some(usual_time) = usual_time {
+            match timeout(2 * usual_time + HANDSHAKE_MARGIN, self.attempt(server, examine)).await {
+                Ok(result) => return result,
+                Err(_) => *lock(&self.usual_time) = None,
+            }
+        }
+        self.attempt(server, examine).await
+    }
+
+    async fn attempt<T>(&self, server: Server, examine: Examine<T>) -> Result<T, Failure> {
+        let started = Instant::now();
+        let connection = self.connect_to_server(server).await?;
+        let examined = examine(connection).await?;
+        *lock(&self.preferred) = server;
+        *lock(&self.usual_time) = Some(started.elapsed());
+        Ok(examined)
     }
 
     async fn addresses(&self, host: usize) -> Result<Vec<Option<IpAddr>>, Failure> {

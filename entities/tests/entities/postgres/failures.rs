@@ -76,6 +76,31 @@ async fn silent_connections_are_replaced_within_a_lease() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn connection_that_falls_silent_in_its_handshake_is_replaced() {
+    let proxy = Proxy::start(primary_port()).await;
+    let store = PostgresStore::connect(&with_ports(&schema("handshake").await.0, &[proxy.port])).await.unwrap();
+    proxy.limit_next(100);
+    assert_eq!(load_concurrently(&store).await.len(), 32);
+
+    // The next connection is the one that asks the server about the silent ones.
+    proxy.silence();
+    proxy.limit_next(100);
+    assert!(within(LEASE, store.load("kind", &["a".into()])).await.is_err());
+    assert_eq!(load_concurrently(&store).await.len(), 32);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn server_whose_handshakes_become_slow_is_reached() {
+    let proxy = Proxy::start(primary_port()).await;
+    let url = format!("{}&connect_timeout=10", with_ports(&schema("waking").await.0, &[proxy.port]));
+    let store = PostgresStore::connect(&url).await.unwrap();
+    proxy.delay_handshakes(secs(3));
+    assert_eq!(load_concurrently(&store).await.len(), 32);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
 async fn slow_statement_keeps_its_connection() {
     let (url, client) = schema("slow").await;
     let store = PostgresStore::connect(&url).await.unwrap();

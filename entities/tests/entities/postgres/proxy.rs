@@ -1,7 +1,8 @@
 //! A forwarder of TCP connections on loopback, like a load balancer or a NAT in front of a database.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, copy};
 use tokio::net::{TcpListener, TcpStream};
@@ -13,13 +14,20 @@ pub(super) struct Proxy {
     /// Number of bytes in one direction after which the next connection falls silent.
     limit: AtomicU64,
     silenced: Notify,
+    handshake_delay: OnceLock<Duration>,
 }
 
 impl Proxy {
     pub(super) async fn start(target: u16) -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let proxy = Arc::new(Self { port, target: target.into(), limit: u64::MAX.into(), silenced: Notify::new() });
+        let proxy = Arc::new(Self {
+            port,
+            target: target.into(),
+            limit: u64::MAX.into(),
+            silenced: Notify::new(),
+            handshake_delay: OnceLock::new(),
+        });
         let accepting = proxy.clone();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
@@ -43,7 +51,14 @@ impl Proxy {
         self.limit.store(bytes, SeqCst);
     }
 
+    pub(super) fn delay_handshakes(&self, delay: Duration) {
+        self.handshake_delay.set(delay).unwrap();
+    }
+
     async fn forward(self: Arc<Self>, mut client: TcpStream) -> std::io::Result<()> {
+        if let Some(delay) = self.handshake_delay.get() {
+            tokio::time::sleep(*delay).await;
+        }
         let mut server = TcpStream::connect(("127.0.0.1", self.target.load(SeqCst))).await?;
         client.set_nodelay(true)?;
         server.set_nodelay(true)?;
