@@ -330,7 +330,7 @@ impl Election {
         self.transfer_to(to.into_node_name().map_err(invalid_name))
     }
 
-    fn transfer_to(&self, to: Result<NodeName, ElectionError>) -> Outlined<Result<(), ElectionError>> {
+    fn transfer_to(&self, to: Result<NodeName, ElectionError>) -> Outlined<'static, Result<(), ElectionError>> {
         outline(self.clone().transferred(to))
     }
 

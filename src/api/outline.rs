@@ -6,9 +6,9 @@
 use std::pin::Pin;
 
 /// It is `Sync`, because callers see the auto traits of an `impl Future`.
-pub(crate) type Outlined<T> = Pin<Box<dyn Future<Output = T> + Send + Sync>>;
+pub(crate) type Outlined<'a, T> = Pin<Box<dyn Future<Output = T> + Send + Sync + 'a>>;
 
 /// Boxes a future. The calling function must have no type parameters.
-pub(crate) fn outline<T>(future: impl Future<Output = T> + Send + Sync + 'static) -> Outlined<T> {
+pub(crate) fn outline<'a, T>(future: impl Future<Output = T> + Send + Sync + 'a) -> Outlined<'a, T> {
     Box::pin(future)
 }

@@ -3,16 +3,15 @@
 //! A blanket implementation of [`Message`] would conflict with all others. Instead, the macros choose between two
 //! functions for each concrete type, with a [`Probe`], and calls carry the result as a [`Coder`].
 
-use std::any::TypeId;
+use std::any::{TypeId, type_name};
 use std::borrow::Cow;
 use std::fmt;
 use std::marker::PhantomData;
 
-use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::reading::{Decoders, read};
+use super::reading::Decoders;
 use super::types::{Message, decoders, known_type, named, own_type, type_info};
 use crate::codec::shape::{Argument, Describe, Layout, MessageLayout, Trace, UNTAGGED};
 use crate::codec::{self, BINCODE, Encoded};
@@ -26,7 +25,7 @@ use crate::wire::Schema;
 pub struct Coder<T> {
     pub(crate) kind: TypeInfo,
     encode: fn(T) -> Result<Encoded, CodecError>,
-    decode: Decoders<T>,
+    pub(crate) decode: Decoders<T>,
     pub(crate) is_failure: IsFailure<T>,
 }
 
@@ -55,14 +54,13 @@ impl<T> Coder<T> {
 
     #[inline]
     pub(crate) fn encode(&self, value: T) -> Result<EncodedValue, CodecError> {
-        let Encoded { format, bytes } = (self.encode)(value).map_err(named::<T>)?;
-        Ok(EncodedValue { kind: self.kind.in_format(format), body: bytes, response: None })
+        with_type(self.kind, type_name::<T>(), (self.encode)(value))
     }
+}
 
-    #[inline]
-    pub(crate) fn decode(&self, schema: &Schema, body: Bytes) -> Result<T, CodecError> {
-        read(schema, self.kind, body, self.decode)
-    }
+fn with_type(kind: TypeInfo, type_name: &str, body: Result<Encoded, CodecError>) -> Result<EncodedValue, CodecError> {
+    let Encoded { format, bytes } = body.map_err(|error| named(type_name, error))?;
+    Ok(EncodedValue { kind: kind.in_format(format), body: bytes, response: None })
 }
 
 fn with_arguments(request: TypeInfo, key: TypeId, arguments: fn() -> Vec<NamedArgument>) -> TypeInfo {
@@ -151,7 +149,7 @@ pub trait Fallback<T: ?Sized> {
     where
         T: Sendable,
     {
-        let encode = |value: T| Encoded::new(&value, codec::encode);
+        let encode = |value: T| Encoded::new(&value, &|out| codec::encode(&value, out));
         let decode = Decoders { hot: |body, version| codec::decode(&body, version == 1), cold: |cold, _| cold.read() };
         Coder { kind: untagged(TypeId::of::<Probe<T>>(), layout), encode, decode, is_failure: |_| false }
     }

@@ -422,7 +422,7 @@ impl<M: Message> Mailbox<M> {
         let schema = &current(&self.batch).schema;
         let decoded = Reading::of(schema, type_info::<M>()).and_then(|reading| {
             self.readable = reading.hot_version().map(|version| (schema.clone(), version));
-            with_decoding_node(&self.shared, || reading.decode(body, decoders()))
+            with_decoding_node(&self.shared, || decoders().run(|slot| reading.decode(body, slot)))
         });
         decoded.map_err(|error| self.report_undecodable(error))
     }
@@ -717,8 +717,8 @@ fn with_body<M: Message, T>(
     }
     let mut scratch = SCRATCH.take();
     scratch.clear();
-    let encoded =
-        codec::encode_any(message, &mut scratch, M::encode).map_err(|error| SendError::Codec(named::<M>(error)));
+    let encoded = codec::encode_any(message, &mut scratch, M::encode)
+        .map_err(|error| SendError::Codec(named(std::any::type_name::<M>(), error)));
     if let Ok(format) = encoded
         && scratch.len() > MAX_SCRATCH
     {

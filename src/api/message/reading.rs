@@ -23,6 +23,45 @@ impl<T> Clone for Decoders<T> {
 
 impl<T> Copy for Decoders<T> {}
 
+/// Decodes a body and keeps the value, so that its callers need no type parameter.
+pub(crate) trait Slot {
+    fn hot(&mut self, body: Bytes, version: u32) -> Result<(), CodecError>;
+
+    fn cold(&mut self, cold: &mut Cold<'_, '_>, version: u32) -> Result<(), Stop>;
+}
+
+struct TypedSlot<T> {
+    decoders: Decoders<T>,
+    value: Option<T>,
+}
+
+impl<T> TypedSlot<T> {
+    #[inline(never)]
+    fn set(&mut self, value: T) {
+        self.value = Some(value);
+    }
+}
+
+impl<T> Slot for TypedSlot<T> {
+    fn hot(&mut self, body: Bytes, version: u32) -> Result<(), CodecError> {
+        (self.decoders.hot)(body, version).map(|value| self.set(value))
+    }
+
+    fn cold(&mut self, cold: &mut Cold<'_, '_>, version: u32) -> Result<(), Stop> {
+        (self.decoders.cold)(cold, version).map(|value| self.set(value))
+    }
+}
+
+impl<T> Decoders<T> {
+    /// Returns the value that `fill` decodes into a slot.
+    #[inline]
+    pub(crate) fn run<E>(self, fill: impl FnOnce(&mut dyn Slot) -> Result<(), E>) -> Result<T, E> {
+        let mut slot = TypedSlot { decoders: self, value: None };
+        fill(&mut slot)?;
+        Ok(slot.value.expect("a decoder that succeeds fills its slot"))
+    }
+}
+
 /// Way in which an own type reads the bodies of one sender.
 #[derive(Clone, Copy)]
 pub(crate) struct Reading<'a> {
@@ -56,21 +95,18 @@ impl<'a> Reading<'a> {
         (self.plan.is_none() && self.format == Format::Compact).then_some(self.version)
     }
 
-    #[inline(never)]
-    pub(crate) fn decode<T>(self, body: Bytes, decoders: Decoders<T>) -> Result<T, CodecError> {
+    pub(crate) fn decode(self, body: Bytes, slot: &mut dyn Slot) -> Result<(), CodecError> {
         if let Some(version) = self.hot_version() {
-            return (decoders.hot)(body, version);
+            return slot.hot(body, version);
         }
-        let mut value = None;
         let mut hot_error = None;
         if self.start() {
-            match (decoders.hot)(body.clone(), self.version) {
+            match slot.hot(body.clone(), self.version) {
                 Err(error @ (CodecError::Malformed(_) | CodecError::TrailingBytes(_))) => hot_error = Some(error),
                 decoded => return decoded,
             }
         }
-        self.read_cold(&body, hot_error, &mut |cold| (decoders.cold)(cold, self.version).map(|it| value = Some(it)))?;
-        Ok(value.expect("the decoder has succeeded"))
+        self.read_cold(&body, hot_error, &mut |cold| slot.cold(cold, self.version))
     }
 
     /// Reports the guesses of the plan. Returns whether the hot decoder reads the body.
@@ -98,12 +134,11 @@ fn is_own(sent: &Schema, own: &Schema) -> bool {
 }
 
 /// Decodes a body as an own type, after checking its schema.
-#[inline]
-pub(super) fn read<T>(sent: &Schema, own: TypeInfo, body: Bytes, decoders: Decoders<T>) -> Result<T, CodecError> {
+pub(crate) fn read(sent: &Schema, own: TypeInfo, body: Bytes, slot: &mut dyn Slot) -> Result<(), CodecError> {
     if sent.codec != NAMED && sent.shape.as_ref().is_some_and(|shape| shape.is_known_as(Role::Reader(own.address()))) {
-        return (decoders.hot)(body, sent.version);
+        return slot.hot(body, sent.version);
     }
-    Reading::of(sent, own)?.decode(body, decoders)
+    Reading::of(sent, own)?.decode(body, slot)
 }
 
 /// Returns an error if an own type can read none of the bodies with a schema.

@@ -115,7 +115,7 @@ impl Node {
         self.open_election(name.into(), voters)
     }
 
-    fn open_election(&self, name: String, voters: Voters) -> Outlined<Result<Election, ElectionError>> {
+    fn open_election(&self, name: String, voters: Voters) -> Outlined<'static, Result<Election, ElectionError>> {
         let shared = self.shared().clone();
         outline(cooperative(async move { Election::open(&shared, name, voters).await }))
     }

@@ -44,6 +44,10 @@ pub(crate) type Coders<Q, R> = (Coder<Q>, Coder<R>);
 typed_name!(Method<Q, R, S>, MAX_NAME_LEN, is_idempotent: false, coders: None);
 
 impl<Q, R, S> Method<Q, R, S> {
+    pub(super) fn into_label(self) -> Label {
+        self.name
+    }
+
     /// Declares that a call of the method may run more than once: see [`Call::idempotent`](crate::rpc::Call::idempotent).
     ///
     /// Only the caller uses this property. Methods with the same name are equal with and without it.

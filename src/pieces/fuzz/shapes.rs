@@ -5,7 +5,7 @@ use std::any::TypeId;
 use bytes::Bytes;
 
 use crate::api::message::coder::Coder;
-use crate::api::message::reading::{Rules, check_response};
+use crate::api::message::reading::{self, Rules, check_response};
 use crate::api::message::snapshot::Shapes;
 use crate::api::message::types::{Message, body};
 use crate::codec::shape::text::lines;
@@ -42,7 +42,8 @@ impl<M: Message> Reader<M> {
         let (own, sent) = (self.0.kind, Bytes::copy_from_slice(sent));
         let schema = Schema { shape: Some(Declaration::new(shape).into()), ..own.schema.clone() };
         for schema in [&schema, &Schema { codec: NAMED, ..schema.clone() }, &schema.marked(true)] {
-            match self.0.decode(schema, sent.clone()).and_then(|value| body(&value)) {
+            let decoded = self.0.decode.run(|slot| reading::read(schema, self.0.kind, sent.clone(), slot));
+            match decoded.and_then(|value| body(&value)) {
                 Err(error @ CodecError::Encode(_)) => panic!("a decoded value cannot be sent on: {error}"),
                 Err(error) => check_error(&error),
                 Ok(_) => {}

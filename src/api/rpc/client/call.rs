@@ -45,14 +45,16 @@ use crate::wire::ExpectedResponse;
 /// that is not completely written is not sent.
 #[must_use = "a call is made when it is awaited"]
 pub struct Call<Q, R> {
-    parts: CallParts<Q, R>,
-    to: Route,
-    retry: Option<Retry>,
+    raw: RawCall,
+    coders: Coders<Q, R>,
+    request: Q,
 }
 
 impl<Q, R> Call<Q, R> {
     pub(in crate::api::rpc) fn new(parts: CallParts<Q, R>, to: Route) -> Self {
-        Self { parts, to, retry: None }
+        let CallParts { shared, method, coders, request, options } = parts;
+        let raw = RawCall { shared, to, method: method.into_label(), options, retry: None };
+        Self { raw, coders, request }
     }
 
     /// Sets the timeout, including the time to connect. The default is
@@ -60,14 +62,14 @@ impl<Q, R> Call<Q, R> {
     ///
     /// Within a handler, the remaining time of the handler is also a limit.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.parts.options.set_timeout(timeout);
+        self.raw.options.set_timeout(timeout);
         self
     }
 
     /// Sets the trace context of the call. The default is the current trace context, for example that of the handler
     /// that makes the call.
     pub fn trace(mut self, trace: TraceContext) -> Self {
-        self.parts.options.trace = Some(trace);
+        self.raw.options.trace = Some(trace);
         self
     }
 
@@ -82,7 +84,7 @@ impl<Q, R> Call<Q, R> {
     ///
     /// All repetitions of a node share a budget: see [`Destination`](crate::rpc::Destination).
     pub fn idempotent(mut self) -> Self {
-        self.parts.options.is_idempotent = true;
+        self.raw.options.is_idempotent = true;
         self
     }
 
@@ -108,15 +110,17 @@ impl<Q, R> Call<Q, R> {
     /// # Ok(()) }
     /// ```
     pub fn retry(mut self, retry: Retry) -> Self {
-        self.retry = Some(retry);
+        self.raw.retry = Some(retry);
         self
     }
 }
 
 impl<Q, R> fmt::Debug for Call<Q, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { parts, to, retry } = self;
-        parts.debug(f, "Call").field("to", to).field("retry", retry).finish_non_exhaustive()
+        let RawCall { method, options, to, retry, .. } = &self.raw;
+        let mut output = f.debug_struct("Call");
+        output.field("method", &format_args!("Method({method:?})")).field("options", options);
+        output.field("to", to).field("retry", retry).finish_non_exhaustive()
     }
 }
 
@@ -125,16 +129,11 @@ impl<Q: Send + 'static, R: Send + 'static> IntoFuture for Call<Q, R> {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { parts: CallParts { shared, method, coders, request, options }, to, retry } = self;
+        let Self { raw, coders, request } = self;
         Box::pin(async move {
-            let call = RawCall { shared: &shared, to: &to, method: method.name() };
-            let request = encode_request(&coders, request, to.is_group());
-            let response = Response::new(coders.1);
-            let calling = match retry {
-                None => call.call(request, options.start(), &response),
-                Some(retry) => call.call_with_retries(request, options, retry, &response),
-            };
-            calling.await?;
+            let request = encode_request(&coders, request, raw.to.is_group());
+            let mut response = Response::new(coders.1);
+            raw.call_with_retries(request, &response).await?;
             Ok(response.of_success())
         })
     }
@@ -173,9 +172,8 @@ impl<Q: Send + 'static, R: Send + 'static> Call<Q, R> {
     /// # Cancel safety
     /// If the future is dropped, the request was either not sent or already accepted.
     pub async fn cast(self) -> Result<(), SendError> {
-        let Self { parts: CallParts { shared, method, coders, request, options }, to, retry } = self;
-        let call = RawCall { shared: &shared, to: &to, method: method.name() };
-        call.cast(coders.0.encode(request)?, options, retry).await
+        let request = self.coders.0.encode(self.request)?;
+        self.raw.cast(request).await
     }
 }
 

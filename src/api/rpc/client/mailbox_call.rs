@@ -198,7 +198,7 @@ impl<M: Message, R: Send + 'static> MailboxCall<M, R> {
             Err(error) => return CallTally::start(&**shared).end(Err(error.into())),
         };
         let (call, message) = PendingCall::prepare(shared, message);
-        let response = Response::new(coder);
+        let mut response = Response::new(coder);
         call.run(&recipient, &mut TypedLetter::new(message, address), &started, &response).await?;
         Ok(response.of_success())
     }
@@ -214,7 +214,7 @@ pub(crate) fn call_member<M: Message, R: Message>(
     let (call, message) = PendingCall::prepare(shared, message);
     async move {
         let recipient = Recipient::Mailbox(member.id().clone());
-        let response = Response::new(Coder::of());
+        let mut response = Response::new(Coder::of());
         call.run(&recipient, &mut TypedLetter::new(message, Some(member)), &started, &response).await?;
         Ok(response.of_success())
     }

@@ -97,10 +97,16 @@ impl<Q: Message, R: Message> Multicall<Q, R> {
         let mut responses: Vec<_> = targets.iter().map(|_| Err(CallError::Cancelled)).collect();
         let mut calls = JoinSet::new();
         for (position, target) in targets.into_iter().enumerate() {
-            let (shared_by_call, method, request) = (shared.clone(), method.clone(), request.clone());
+            let call = RawCall {
+                shared: shared.clone(),
+                to: target,
+                method: method.clone().into_label(),
+                options,
+                retry: None,
+            };
+            let request = request.clone();
             let call = async move {
-                let call = RawCall { shared: &shared_by_call, to: &target, method: method.name() };
-                let response = Response::new(coders.1);
+                let mut response = Response::new(coders.1);
                 let result = call.call(request, started, &response).await;
                 (position, result.map(|()| response.of_success()))
             };

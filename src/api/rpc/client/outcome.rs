@@ -2,12 +2,13 @@
 
 use std::ops::Deref;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::api::message::coder::Coder;
+use crate::api::message::reading::{Slot, read};
 use crate::codec::Format;
 use crate::error::{CallError, CodecError, ConnectError, SendError};
 use crate::id::{NodeId, NodeName};
@@ -49,8 +50,9 @@ impl<R> Response<R> {
     }
 
     /// Returns the response of a call that has succeeded.
-    pub(super) fn of_success(&self) -> R {
-        self.take().expect("a call succeeds after it has decoded its response")
+    pub(super) fn of_success(&mut self) -> R {
+        let value = self.value.get_mut().unwrap_or_else(PoisonError::into_inner);
+        value.take().expect("a call succeeds after it has decoded its response")
     }
 }
 
@@ -177,7 +179,18 @@ pub(super) fn decode_response<R>(
     signature: &CallSchema,
     body: Bytes,
 ) -> Result<R, CallError> {
-    with_decoding_node(shared, || coder.decode(&signature.schema, body))
+    coder.decode.run(|slot| read_response(shared, method, coder.kind, signature, body, slot))
+}
+
+fn read_response(
+    shared: &Arc<Shared>,
+    method: &str,
+    own: TypeInfo,
+    signature: &CallSchema,
+    body: Bytes,
+    slot: &mut dyn Slot,
+) -> Result<(), CallError> {
+    with_decoding_node(shared, || read(&signature.schema, own, body, slot))
         .map_err(|source| CallError::BadResponse { method: method.to_owned(), source })
 }
 

@@ -10,7 +10,7 @@ use tracing::field::Empty;
 
 use super::context::{CallScope, EndGuard};
 use crate::api::message::coder::Coder;
-use crate::api::message::reading::{Refusal, Rules, check_response};
+use crate::api::message::reading::{Refusal, Rules, Slot, check_response, read};
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
 use crate::api::rpc::Method;
@@ -95,7 +95,7 @@ impl Node {
         F: Fn(Q) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = R> + Send + 'static,
     {
-        register(self.shared(), method.name(), method.coders(), unary(method.coders(), handler))
+        register(self.shared(), method.name(), types(method.coders()), unary(method.coders(), handler))
     }
 
     /// Serves a method with a synchronous handler, which always runs in the task that reads the request. This saves the
@@ -129,19 +129,29 @@ impl Node {
         R: Message,
         F: Fn(Q) -> R + Send + Sync + 'static,
     {
-        register(self.shared(), method.name(), method.coders(), Arc::new(Inline { handler, coders: method.coders() }))
+        register(
+            self.shared(),
+            method.name(),
+            types(method.coders()),
+            Arc::new(Inline { handler, coders: method.coders() }),
+        )
     }
 }
 
+/// Returns the types of the request and of the response.
+pub(super) fn types<Q, R>((request, response): Coders<Q, R>) -> [TypeInfo; 2] {
+    [request.kind, response.kind]
+}
+
 /// Serves a method.
-pub(super) fn register<Q, R>(
+pub(super) fn register(
     shared: &Arc<Shared>,
     name: &str,
-    (request, response): Coders<Q, R>,
+    types: [TypeInfo; 2],
     handler: Arc<dyn MethodHandler>,
 ) -> Result<ServiceHandle, RegistryError> {
     let name = name.to_owned();
-    match shared.methods.serve(&name, [request.kind, response.kind], handler) {
+    match shared.methods.serve(&name, types, handler) {
         Some(id) => Ok(ServiceHandle { shared: shared.clone(), methods: vec![(name, id)], mailbox: None }),
         None => Err(RegistryError::MethodTaken(name)),
     }
@@ -176,7 +186,10 @@ trait Respond: Send + Sync {
     ) -> Result<Responding<'a>, CallStatus>;
 }
 
-type Responding<'a> = Pin<Box<dyn Future<Output = Result<(EncodedValue, Verdict), CallStatus>> + Send + 'a>>;
+/// An encoded response, and whether it reports a failure.
+pub(super) type Responded = Result<(EncodedValue, Verdict), CallStatus>;
+
+type Responding<'a> = Pin<Box<dyn Future<Output = Responded> + Send + 'a>>;
 
 impl<Q, R, F, Fut> Respond for Unary<F, Q, R>
 where
@@ -240,39 +253,51 @@ where
     F: Fn(Q) -> R + Send + Sync + 'static,
 {
     fn handle(self: Arc<Self>, request: HandlerRequest, reply: Responder) -> Option<HandlerFuture> {
-        let (over, span) = (EndGuard(request.call.clone()), span(&request));
-        let HandlerRequest { call, signature, body, .. } = request;
-        let handle = || {
-            let request = decode_request(&reply, &over.0, &self.coders, &signature, body)?;
-            encoded(&reply, &over.0, &self.coders.1, (self.handler)(request))
-        };
-        let response = span.in_scope(|| CallScope::of(call).enter(|| catch_panic(handle)));
-        let outcome = match response.map(|response| reply.send_now(response)) {
-            Ok(None) => Ok(()),
-            Ok(Some(response)) => {
-                // The response is large, or there is no buffer space at the moment.
-                return Some(Box::pin(async move {
-                    reply.send(response).await;
-                    drop(over);
-                    reply.end(CallStatus::Ok);
-                }));
-            }
-            Err(status) => Err(status),
-        };
-        end(&reply, &span, outcome);
-        None
+        run_inline(request, reply, &|reply, call, signature, body| {
+            let request = decode_request(reply, call, &self.coders, signature, body)?;
+            encoded(reply, call, &self.coders.1, (self.handler)(request))
+        })
     }
 }
 
+fn run_inline(
+    request: HandlerRequest,
+    reply: Responder,
+    respond: &dyn Fn(&Responder, &CallState, &CallSchema, Bytes) -> Responded,
+) -> Option<HandlerFuture> {
+    let (over, span) = (EndGuard(request.call.clone()), span(&request));
+    let HandlerRequest { call, signature, body, .. } = request;
+    let handle = || respond(&reply, &over.0, &signature, body);
+    let response = span.in_scope(|| CallScope::of(call).enter(|| catch_panic(handle)));
+    let outcome = match response.map(|response| reply.send_now(response)) {
+        Ok(None) => Ok(()),
+        Ok(Some(response)) => {
+            // The response is large, or there is no buffer space at the moment.
+            return Some(Box::pin(async move {
+                reply.send(response).await;
+                drop(over);
+                reply.end(CallStatus::Ok);
+            }));
+        }
+        Err(status) => Err(status),
+    };
+    end(&reply, &span, outcome);
+    None
+}
+
 /// Encodes a response, and returns whether it is a failure.
-pub(super) fn encoded<R>(
+pub(super) fn encoded<R>(reply: &Responder, call: &CallState, coder: &Coder<R>, response: R) -> Responded {
+    let verdict = if (coder.is_failure)(&response) { Verdict::Failure } else { Verdict::Success };
+    check_encoded(reply, call, coder.encode(response), verdict)
+}
+
+fn check_encoded(
     reply: &Responder,
     call: &CallState,
-    coder: &Coder<R>,
-    response: R,
-) -> Result<(EncodedValue, Verdict), CallStatus> {
-    let verdict = if (coder.is_failure)(&response) { Verdict::Failure } else { Verdict::Success };
-    let content = coder.encode(response).and_then(|content| reply.check_codec(content));
+    content: Result<EncodedValue, CodecError>,
+    verdict: Verdict,
+) -> Responded {
+    let content = content.and_then(|content| reply.check_codec(content));
     content.map(|content| (content, verdict)).map_err(|error| {
         // Callers of version 0.1.0 know no better status.
         reply.explain(CallStatus::Panicked, unencodable(reply, &call.caller, &error));
@@ -315,11 +340,22 @@ pub(super) fn decode_request<Q, R>(
     signature: &CallSchema,
     body: Bytes,
 ) -> Result<Q, CallStatus> {
-    let decoded = with_decoding_node(reply.shared(), || request.decode(&signature.schema, body));
-    let decoded = decoded.map_err(|error| reject_request(reply, call, signature, request.kind, &error))?;
-    match signature.response.as_ref().map(|expected| check_response(expected, response.kind, || rules(reply))) {
+    request.decode.run(|slot| read_request(reply, call, [request.kind, response.kind], signature, body, slot))
+}
+
+fn read_request(
+    reply: &Responder,
+    call: &CallState,
+    [request, response]: [TypeInfo; 2],
+    signature: &CallSchema,
+    body: Bytes,
+    slot: &mut dyn Slot,
+) -> Result<(), CallStatus> {
+    let decoded = with_decoding_node(reply.shared(), || read(&signature.schema, request, body, slot));
+    decoded.map_err(|error| reject_request(reply, call, signature, request, &error))?;
+    match signature.response.as_ref().map(|expected| check_response(expected, response, || rules(reply))) {
         Some(Err(error)) => Err(reject_response(reply, call, signature, &error)),
-        _ => Ok(decoded),
+        _ => Ok(()),
     }
 }
 

@@ -5,7 +5,7 @@ use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::sync::Arc;
 
-use super::handler::{register, unary};
+use super::handler::{register, types, unary};
 use super::stream_handler::{bidi_streaming, client_streaming, streaming};
 use crate::api::message::coder::Coder;
 use crate::api::node::handle::Node;
@@ -17,6 +17,7 @@ use crate::api::rpc::{
 };
 use crate::error::RegistryError;
 use crate::names::{Group, Name};
+use crate::session::schemas::TypeInfo;
 use crate::shared::Shared;
 use crate::shared::methods::MethodHandler;
 
@@ -52,7 +53,7 @@ impl Methods<'_> {
         F: Fn(Q) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = R> + Send + 'static,
     {
-        self.serve(&method, unary(method.generated_coders(), handler));
+        self.serve(method.name(), types(method.generated_coders()), unary(method.generated_coders(), handler));
     }
 
     pub fn add_stream<Q, R, F, Fut>(&mut self, method: Method<Q, R>, handler: F)
@@ -62,7 +63,7 @@ impl Methods<'_> {
         F: Fn(Q, StreamSender<R>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = ()> + Send + 'static,
     {
-        self.serve(&method, streaming(method.generated_coders(), handler));
+        self.serve(method.name(), types(method.generated_coders()), streaming(method.generated_coders(), handler));
     }
 
     pub fn add_client_stream<Q, I, R, F, Fut>(
@@ -77,7 +78,11 @@ impl Methods<'_> {
         F: Fn(Q, RequestStream<I>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = R> + Send + 'static,
     {
-        self.serve(&method, client_streaming(method.generated_coders(), items, handler));
+        self.serve(
+            method.name(),
+            types(method.generated_coders()),
+            client_streaming(method.generated_coders(), items, handler),
+        );
     }
 
     pub fn add_bidi_stream<Q, I, R, F, Fut>(
@@ -92,17 +97,21 @@ impl Methods<'_> {
         F: Fn(Q, RequestStream<I>, StreamSender<R>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = ()> + Send + 'static,
     {
-        self.serve(&method, bidi_streaming(method.generated_coders(), items, handler));
+        self.serve(
+            method.name(),
+            types(method.generated_coders()),
+            bidi_streaming(method.generated_coders(), items, handler),
+        );
     }
 
-    fn serve<Q, R, S>(&mut self, method: &Method<Q, R, S>, mut handler: Arc<dyn MethodHandler>) {
+    fn serve(&mut self, name: &str, types: [TypeInfo; 2], mut handler: Arc<dyn MethodHandler>) {
         if self.error.is_some() {
             return;
         }
         if let Some(middleware) = &self.middleware {
             handler = middleware(handler);
         }
-        match register(self.shared, method.name(), method.generated_coders(), handler) {
+        match register(self.shared, name, types, handler) {
             Ok(method) => self.served.0.push(method),
             Err(error) => self.error = Some(error),
         }

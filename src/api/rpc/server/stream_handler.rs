@@ -10,9 +10,9 @@ use tokio::task::JoinHandle;
 use tokio::task::coop::poll_proceed;
 
 use super::context::{CallScope, EndGuard};
-use super::handler::{decode_request, encoded, end, register, span, unencodable};
+use super::handler::{decode_request, encoded, end, register, span, types, unencodable};
 use crate::api::message::coder::Coder;
-use crate::api::message::reading::check_items;
+use crate::api::message::reading::{check_items, read};
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
 use crate::api::rpc::method::Coders;
@@ -67,7 +67,7 @@ impl Node {
         F: Fn(Q, StreamSender<R>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = ()> + Send + 'static,
     {
-        register(self.shared(), method.name(), method.coders(), streaming(method.coders(), handler))
+        register(self.shared(), method.name(), types(method.coders()), streaming(method.coders(), handler))
     }
 
     /// Serves a method that takes a stream of requests and returns one response, for example an upload. Otherwise like
@@ -113,7 +113,12 @@ impl Node {
         F: Fn(Q, RequestStream<I>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = R> + Send + 'static,
     {
-        register(self.shared(), method.name(), method.coders(), client_streaming(method.coders(), Coder::of(), handler))
+        register(
+            self.shared(),
+            method.name(),
+            types(method.coders()),
+            client_streaming(method.coders(), Coder::of(), handler),
+        )
     }
 
     /// Serves a method that streams in both directions. Otherwise like
@@ -161,7 +166,12 @@ impl Node {
         F: Fn(Q, RequestStream<I>, StreamSender<R>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = ()> + Send + 'static,
     {
-        register(self.shared(), method.name(), method.coders(), bidi_streaming(method.coders(), Coder::of(), handler))
+        register(
+            self.shared(),
+            method.name(),
+            types(method.coders()),
+            bidi_streaming(method.coders(), Coder::of(), handler),
+        )
     }
 }
 
@@ -491,7 +501,9 @@ impl<I> RequestStream<I> {
         coop.made_progress();
         let error = match item {
             Ok((signature, body)) => {
-                match with_decoding_node(self.call.reply.shared(), || self.coder.decode(&signature.schema, body)) {
+                match with_decoding_node(self.call.reply.shared(), || {
+                    self.coder.decode.run(|slot| read(&signature.schema, self.coder.kind, body, slot))
+                }) {
                     Ok(item) => return Poll::Ready(Some(Ok(item))),
                     Err(error) => {
                         reader.stop();
