@@ -48,9 +48,9 @@ impl StreamSender<Bytes> {
 impl RequestSender<Bytes> {
     /// Returns a writer of requests. Its shutdown [finishes](Self::finish) them.
     pub fn into_writer(self) -> ByteWriter {
-        let timer = Box::pin(self.shared.in_runtime(|| sleep_until(self.deadline)));
-        let deadline = Some((timer, SendError::Timeout(self.total_timeout)));
-        ByteWriter::new(self.shared.clone(), self.max_size(), deadline, Sender::Requests(self))
+        let timer = Box::pin(self.raw.shared.in_runtime(|| sleep_until(self.raw.deadline)));
+        let deadline = Some((timer, SendError::Timeout(self.raw.total_timeout)));
+        ByteWriter::new(self.raw.shared.clone(), self.raw.max_size(), deadline, Sender::Requests(self))
     }
 }
 
@@ -150,7 +150,6 @@ pub struct ByteWriter {
     deadline: Option<(Pin<Box<Sleep>>, SendError)>,
 }
 
-#[allow(clippy::large_enum_variant, reason = "it is only stored in a box")]
 enum Sender {
     Requests(RequestSender<Bytes>),
     Responses(StreamSender<Bytes>),
@@ -183,7 +182,7 @@ impl ByteWriter {
     fn poll_item(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<(), SendError>> {
         let State::Idle(sender) = &self.state else { return Poll::Ready(Err(SendError::StreamClosed)) };
         let writer = match &**sender {
-            Sender::Requests(sender) => Some(&sender.writer),
+            Sender::Requests(sender) => Some(&sender.raw.writer),
             Sender::Responses(sender) => sender.writer(),
         };
         if let Some(writer) = writer {

@@ -2,7 +2,10 @@
 
 pub(super) mod context;
 pub(super) mod handler;
+pub(super) mod request_stream;
 pub(crate) mod service;
-pub(super) mod stream_handler;
+mod stream_handler;
+pub(super) mod stream_sender;
+mod streamed_call;
 #[cfg(feature = "tower")]
 pub(crate) mod tower;

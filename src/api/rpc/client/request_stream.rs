@@ -8,16 +8,16 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_core::Stream;
-use tokio::task::coop::cooperative;
 use tokio::time::{Instant, timeout_at};
 
 use super::responses::{Callee, Requests};
 use crate::api::message::coder::Coder;
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
+use crate::api::outline::{Outlined, outline};
 use crate::api::rpc::destination::Route;
 use crate::api::rpc::{CallParts, Destination, Method, RequestStream, ResponseStream, StreamingCall};
-use crate::error::{CallError, SendError};
+use crate::error::{CallError, CodecError, SendError};
 use crate::session::calls::EncodedValue;
 use crate::session::calls::items::{CallEnd, CallKind};
 use crate::session::calls::streams::{ItemReader, ItemWriter};
@@ -119,10 +119,10 @@ macro_rules! builder {
 
             fn into_future(self) -> Self::IntoFuture {
                 let Self { call, items } = self;
-                Box::pin(cooperative(async move {
+                Box::pin(async move {
                     let (requests, responses) = call.start_with_requests(CallKind::$kind, items.kind).await?;
-                    Ok((RequestSender::new(requests, items), $wrap(responses)))
-                }))
+                    Ok((RequestSender { raw: RawRequestSender::new(requests), coder: items }, $wrap(responses)))
+                })
             }
         }
     };
@@ -146,11 +146,16 @@ builder! {
 /// response is [`CallError::StreamInterrupted`]. So the handler never takes a part of the requests for all of them.
 #[must_use = "dropping the sender cancels the call"]
 pub struct RequestSender<I> {
+    pub(in crate::api::rpc) raw: Box<RawRequestSender>,
+    coder: Coder<I>,
+}
+
+/// Sends encoded requests.
+pub(in crate::api::rpc) struct RawRequestSender {
     pub(in crate::api::rpc) shared: Arc<Shared>,
     pub(in crate::api::rpc) writer: ItemWriter,
     responses: ItemReader,
     callee: Callee,
-    coder: Coder<I>,
     pub(in crate::api::rpc) deadline: Instant,
     pub(in crate::api::rpc) total_timeout: Duration,
     /// Error of the last request, if it was not sent.
@@ -158,9 +163,9 @@ pub struct RequestSender<I> {
     is_finished: bool,
 }
 
-impl<I> RequestSender<I> {
-    fn new(Requests { shared, writer, responses, callee, deadline, total_timeout }: Requests, coder: Coder<I>) -> Self {
-        Self { shared, writer, responses, callee, coder, deadline, total_timeout, failure: None, is_finished: false }
+impl RawRequestSender {
+    fn new(Requests { shared, writer, responses, callee, deadline, total_timeout }: Requests) -> Box<Self> {
+        Box::new(Self { shared, writer, responses, callee, deadline, total_timeout, failure: None, is_finished: false })
     }
 
     pub(in crate::api::rpc) fn max_size(&self) -> usize {
@@ -177,6 +182,33 @@ impl<I> RequestSender<I> {
         SendError::check_size(request.body.len(), self.max_size())
     }
 
+    fn send(&mut self, value: Result<EncodedValue, CodecError>) -> Outlined<'_, Result<(), SendError>> {
+        outline(async move {
+            tokio::task::consume_budget().await;
+            let value = value.map_err(SendError::from);
+            let value = value.and_then(|value| self.check(&value).map(|()| value));
+            let value = value.inspect_err(|error| self.failure = Some(error.clone()))?;
+            let sent = self.shared.in_runtime(|| timeout_at(self.deadline, self.writer.send(value))).await;
+            self.failure = None;
+            match sent {
+                Ok(true) => Ok(()),
+                Ok(false) => Err(SendError::StreamClosed),
+                Err(_) => Err(self.failure.insert(SendError::Timeout(self.total_timeout)).clone()),
+            }
+        })
+    }
+
+    fn finish(&mut self) -> Result<(), SendError> {
+        if let Some(error) = self.failure.take() {
+            return Err(error);
+        }
+        self.writer.finish();
+        self.is_finished = true;
+        Ok(())
+    }
+}
+
+impl<I> RequestSender<I> {
     /// Sends a request. Waits while the handler has a full window of unread requests. A request above 16 KiB that does
     /// not fit the window waits until the handler asks for it.
     ///
@@ -193,17 +225,7 @@ impl<I> RequestSender<I> {
     /// # Cancel safety
     /// If the future is dropped, the request is not sent.
     pub async fn send(&mut self, item: I) -> Result<(), SendError> {
-        tokio::task::consume_budget().await;
-        let value = self.coder.encode(item).map_err(SendError::from);
-        let value = value.and_then(|value| self.check(&value).map(|()| value));
-        let value = value.inspect_err(|error| self.failure = Some(error.clone()))?;
-        let sent = self.shared.in_runtime(|| timeout_at(self.deadline, self.writer.send(value))).await;
-        self.failure = None;
-        match sent {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(SendError::StreamClosed),
-            Err(_) => Err(self.failure.insert(SendError::Timeout(self.total_timeout)).clone()),
-        }
+        self.raw.send(self.coder.encode(item)).await
     }
 
     /// Ends the requests. The handler reads the remaining ones, and can still respond. Never waits.
@@ -212,16 +234,11 @@ impl<I> RequestSender<I> {
     /// The error of the last [`send`](Self::send), unless that was [`SendError::StreamClosed`]. The requests are then
     /// incomplete, so the call is cancelled.
     pub fn finish(mut self) -> Result<(), SendError> {
-        if let Some(error) = self.failure.take() {
-            return Err(error);
-        }
-        self.writer.finish();
-        self.is_finished = true;
-        Ok(())
+        self.raw.finish()
     }
 }
 
-impl<I> Drop for RequestSender<I> {
+impl Drop for RawRequestSender {
     fn drop(&mut self) {
         if !self.is_finished && !self.writer.is_aborted() {
             let end = match Instant::now() < self.deadline {

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tokio::task::coop::poll_proceed;
+use tokio::task::coop::{cooperative, poll_proceed};
 use tokio::time::{Instant, timeout_at};
 
 use super::attempts::{Plan, run_route};
@@ -85,7 +85,7 @@ impl Opening {
     pub(super) fn until_started(&self) -> RawFuture<'_, Result<Opened, CallError>> {
         let timeout = self.start_timeout.min(self.started.timeout);
         let deadline = Instant::now() + timeout;
-        Box::pin(self.run(deadline, move |(mut responses, requests)| async move {
+        Box::pin(cooperative(self.run(deadline, move |(mut responses, requests)| async move {
             let writer = &requests.as_ref().expect("the call streams requests").writer;
             let Ok(has_credit) = self.shared.in_runtime(|| timeout_at(deadline, writer.started())).await else {
                 return Err(responses.timed_out(timeout));
@@ -95,7 +95,7 @@ impl Opening {
                 responses.on_end(end)?;
             }
             Ok(((responses, requests), Verdict::Success))
-        }))
+        })))
     }
 
     /// Makes a call to a name or a group, and returns when the decoder has its first response, or at its end.

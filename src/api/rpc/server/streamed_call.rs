@@ -1,0 +1,73 @@
+//! State of a running call with a stream, on the side of its handler.
+
+use std::sync::{Arc, Mutex};
+
+use crate::api::message::reading::check_items;
+use crate::session::calls::items::CallEnd;
+use crate::session::handlers::CallState;
+use crate::session::schemas::TypeInfo;
+use crate::shared::methods::Responder;
+use crate::sync::lock;
+use crate::wire::{CallSchema, CallStatus, Cause, Explanation};
+
+/// State that a handler shares with its streams.
+pub(super) struct StreamedCall {
+    pub(super) reply: Responder,
+    pub(super) state: Arc<CallState>,
+    pub(super) signature: Arc<CallSchema>,
+    pub(super) faults: Mutex<Faults>,
+}
+
+/// Reasons why a call must fail although its handler returns normally.
+#[derive(Default)]
+pub(super) struct Faults {
+    /// A stream broke off.
+    pub(super) interruption: Option<Explanation>,
+    /// The last response was not sent. Callers of version 0.1.0 receive only the status.
+    pub(super) last_response: Option<(CallStatus, Option<Explanation>)>,
+    pub(super) has_open_writer: bool,
+}
+
+impl StreamedCall {
+    /// Lets the caller send its streamed requests, if this node can read their type.
+    pub(super) fn accept_requests(&self, sent: &CallSchema, own: TypeInfo) -> Result<(), CallStatus> {
+        if let Err(error) = check_items(&sent.schema, own) {
+            let explanation = Explanation::new(Cause::Incompatible, &format!("streamed requests: {error}"));
+            self.log_undecodable(&explanation.reason);
+            self.reply.explain(CallStatus::BadRequest, explanation);
+            return Err(CallStatus::BadRequest);
+        }
+        self.reply.requests().inspect(|requests| requests.start());
+        Ok(())
+    }
+
+    pub(super) fn log_undecodable(&self, reason: &str) {
+        self.reply.shared().event_log.undecodable_request(&self.state.caller, &self.signature.method, reason);
+    }
+
+    pub(super) fn interrupt(&self, reason: &str) {
+        lock(&self.faults).interruption.get_or_insert_with(|| Explanation::new(Cause::Interrupted, reason));
+    }
+
+    /// Ends the call with an error if one of its streams is incomplete.
+    pub(super) fn check_complete(&self) -> Result<(), CallStatus> {
+        if lock(&self.faults).has_open_writer {
+            self.interrupt("handler did not shut down its writer");
+        }
+        let Faults { interruption, last_response, .. } = std::mem::take(&mut *lock(&self.faults));
+        let interruption = interruption.map(|explanation| (CallStatus::Cancelled, Some(explanation)));
+        let Some((status, explanation)) = interruption.or(last_response) else { return Ok(()) };
+        self.reply.explain(status, explanation);
+        Err(CallStatus::Cancelled)
+    }
+}
+
+/// Ends the streams with their handler, even if other tasks still have them.
+pub(super) struct Ending(pub(super) Arc<StreamedCall>);
+
+impl Drop for Ending {
+    fn drop(&mut self) {
+        self.0.reply.end(CallStatus::Cancelled);
+        self.0.reply.requests().inspect(|requests| requests.cut(CallEnd::Status(CallStatus::Cancelled)));
+    }
+}
