@@ -150,8 +150,7 @@ impl ReceivedCall {
     }
 
     /// Like [`fail`](Self::fail), for a message that is not handled. A caller on this node gets the message back.
-    pub(crate) fn reject(&self, failure: ReplyFailure, message: impl Any + Send) {
-        let message: Box<dyn Any + Send> = Box::new(message);
+    pub(crate) fn reject(&self, failure: ReplyFailure, message: Box<dyn Any + Send>) {
         self.fail_locked(lock(&self.state), failure, Some(message));
     }
 

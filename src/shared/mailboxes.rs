@@ -1,28 +1,22 @@
 //! The mailboxes of one node.
 
 pub(crate) mod actors;
+mod queue;
 
-use std::any::Any;
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
-use std::task::{Context, Poll, Waker, ready};
-
-use tokio::sync::{Semaphore, TryAcquireError};
-use tokio::task::coop::poll_proceed;
 
 use self::actors::{ActorProgress, Actors, AwaitingDrain};
+pub(crate) use self::queue::{LazyMessage, LocalDelivery, MailboxSink, Queue, QueueCore, QueuedEntry};
 use crate::error::CodecError;
 use crate::id::{BySerial, MailboxId, NodeId};
 use crate::proto::flow::FlowReceiver;
 use crate::proto::sessions::SessionId;
 use crate::session::Session;
 use crate::session::batch::MessageBatch;
-use crate::session::mailbox_calls::ReceivedCall;
 use crate::sync::lock;
-use crate::trace::TraceContext;
-use crate::wire::Schema;
 use crate::wire::services::Text;
 
 /// A message that its mailbox could not decode, as passed to
@@ -70,26 +64,6 @@ pub(crate) enum CloseCause {
     Failed(Text),
 }
 
-/// A mailbox as sessions see it.
-pub(crate) trait MailboxSink: Send + Sync {
-    /// Enqueues all messages, in order. Their size is already bounded by credit. Returns the waker of a waiting reader.
-    #[must_use]
-    fn deliver(&self, batches: &mut Vec<MessageBatch>) -> Option<Waker>;
-    /// Closes the queue. The reader still receives the messages that have arrived.
-    fn close(&self);
-    /// Returns the number of unread messages, and of all messages that this node itself has sent here.
-    fn counts(&self) -> (u64, u64);
-    /// Returns the number of messages that have arrived.
-    fn arrived(&self) -> u64;
-    /// Returns the number of messages that were read.
-    fn read(&self) -> u64;
-    /// Returns whether the reader waits for a message.
-    fn is_awaited(&self) -> bool;
-    /// Returns the tag of the messages.
-    fn tag(&self) -> String;
-    fn as_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync>;
-}
-
 thread_local! {
     /// The mailbox whose actor is being polled on this thread: address of its [`Mailboxes`], and serial.
     static ACTOR: Cell<(usize, u64)> = const { Cell::new((0, 0)) };
@@ -135,22 +109,9 @@ impl std::fmt::Debug for Mailboxes {
 }
 
 impl Mailboxes {
-    /// Opens a mailbox with limits on the number and bytes of messages from senders on this node.
-    pub(crate) fn open<T: Send + 'static>(
-        &self,
-        schema: fn() -> Schema,
-        messages: usize,
-        bytes: usize,
-    ) -> (u64, Arc<Queue<T>>) {
+    /// Opens a mailbox, and returns its serial.
+    pub(crate) fn open(&self, queue: Arc<dyn MailboxSink>) -> u64 {
         let serial = self.last.fetch_add(1, Ordering::Relaxed) + 1;
-        let queue = Arc::new(Queue {
-            state: Mutex::new(State { entries: VecDeque::new(), reader: None, is_closed: false, arrived: 0, local: 0 }),
-            read: CachePadded::default(),
-            room: Semaphore::new(bytes),
-            bytes,
-            least: bytes / messages,
-            schema,
-        });
         let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
         open.insert(serial, Open { inbox: queue.clone(), actor: None, is_tracked: false, senders: Mutex::default() });
         drop(open);
@@ -158,7 +119,7 @@ impl Mailboxes {
         if self.is_closed.load(Ordering::Acquire) {
             queue.close();
         }
-        (serial, queue)
+        serial
     }
 
     /// Requests a notification of the node task when this mailbox closes. Returns false if it is already closed.
@@ -280,246 +241,5 @@ impl Mailboxes {
         let inboxes: Vec<_> = open.values().map(|open| open.inbox.clone()).collect();
         drop(open);
         inboxes.iter().for_each(|inbox| inbox.close());
-    }
-}
-
-/// Queue of one mailbox.
-#[derive(Debug)]
-pub(crate) struct Queue<T> {
-    state: Mutex<State<T>>,
-    /// Limit in bytes for senders on this node. Remote senders are limited by credit.
-    room: Semaphore,
-    bytes: usize,
-    /// Minimum size that a message counts for, which also limits the number of messages.
-    least: usize,
-    schema: fn() -> Schema,
-    /// Number of messages that were read. Only the reader writes it.
-    read: CachePadded<AtomicU64>,
-}
-
-/// Aligned to a cache line of its own, so that writes of the reader do not slow down senders.
-#[derive(Debug, Default)]
-#[repr(align(64))]
-struct CachePadded<T>(T);
-
-#[derive(Debug)]
-struct State<T> {
-    entries: VecDeque<QueuedEntry<T>>,
-    reader: Option<Waker>,
-    is_closed: bool,
-    /// Number of all messages that arrived, and of those from this node.
-    arrived: u64,
-    local: u64,
-}
-
-/// An entry of the queue.
-#[derive(Debug)]
-pub(crate) enum QueuedEntry<T> {
-    /// A message from this node, as a value.
-    Local {
-        message: T,
-        trace: Option<Box<TraceContext>>,
-        /// Capacity that it takes, in bytes.
-        room: u32,
-        call: Option<Arc<ReceivedCall>>,
-    },
-    /// One or more encoded messages from a peer.
-    Remote(MessageBatch),
-    /// A down notification.
-    Notification(LazyMessage<T>),
-}
-
-/// Converts a notification into a message when it is read. Returns `None` if it is no longer wanted.
-pub(crate) struct LazyMessage<T>(Mutex<Make<T>>);
-
-type Make<T> = Box<dyn FnOnce() -> Option<T> + Send>;
-
-impl<T> LazyMessage<T> {
-    pub(crate) fn new(make: impl FnOnce() -> Option<T> + Send + 'static) -> Self {
-        // Never locked: the mutex only makes the type `Sync`, even if the closure is not.
-        Self(Mutex::new(Box::new(make)))
-    }
-
-    pub(crate) fn into_message(self) -> Option<T> {
-        self.0.into_inner().unwrap_or_else(PoisonError::into_inner)()
-    }
-}
-
-impl<T> std::fmt::Debug for LazyMessage<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Notice")
-    }
-}
-
-/// Reason why a message from this node was not accepted.
-#[derive(Debug)]
-pub(crate) enum LocalSendError<T> {
-    Full(T),
-    Closed(T),
-}
-
-impl<T: Send + 'static> Queue<T> {
-    /// Waits for space for a value, which must then be enqueued with [`push_entry`](Self::push_entry). Returns `None` if
-    /// the queue is closed.
-    pub(crate) async fn reserve(&self, size: usize) -> Option<u32> {
-        let room = self.room_for(size);
-        self.room.acquire_many(room).await.ok()?.forget();
-        Some(room)
-    }
-
-    pub(crate) fn try_push(
-        &self,
-        value: T,
-        size: usize,
-        trace: Option<TraceContext>,
-        call: Option<&Arc<ReceivedCall>>,
-    ) -> Result<(), LocalSendError<T>> {
-        let room = self.room_for(size);
-        match self.room.try_acquire_many(room) {
-            Ok(permit) => {
-                permit.forget();
-                self.push_entry(value, room, trace, call)
-            }
-            Err(TryAcquireError::NoPermits) => Err(LocalSendError::Full(value)),
-            Err(TryAcquireError::Closed) => Err(LocalSendError::Closed(value)),
-        }
-    }
-
-    /// A message larger than the limit takes all of the space.
-    fn room_for(&self, size: usize) -> u32 {
-        size.clamp(self.least, self.bytes) as u32
-    }
-
-    /// Enqueues a value for which space was reserved.
-    pub(crate) fn push_entry(
-        &self,
-        value: T,
-        room: u32,
-        trace: Option<TraceContext>,
-        call: Option<&Arc<ReceivedCall>>,
-    ) -> Result<(), LocalSendError<T>> {
-        let mut state = lock(&self.state);
-        if state.is_closed {
-            return Err(LocalSendError::Closed(value));
-        }
-        state.arrived += 1;
-        state.local += 1;
-        state.entries.push_back(QueuedEntry::Local {
-            message: value,
-            trace: trace.map(Box::new),
-            room,
-            call: call.cloned(),
-        });
-        let reader = state.reader.take();
-        drop(state);
-        if let Some(reader) = reader {
-            reader.wake();
-        }
-        Ok(())
-    }
-
-    /// Enqueues a notification. It needs no space, because each one was requested.
-    pub(crate) fn push_notification(&self, notice: LazyMessage<T>) {
-        let mut state = lock(&self.state);
-        if state.is_closed {
-            return;
-        }
-        state.arrived += 1;
-        state.entries.push_back(QueuedEntry::Notification(notice));
-        let reader = state.reader.take();
-        drop(state);
-        if let Some(reader) = reader {
-            reader.wake();
-        }
-    }
-
-    /// Waits for messages and moves all of them into `taken`, which must be empty. Returns false once the queue is
-    /// closed and empty.
-    pub(crate) fn poll_take(&self, taken: &mut VecDeque<QueuedEntry<T>>, context: &mut Context<'_>) -> Poll<bool> {
-        let coop = ready!(poll_proceed(context));
-        let mut state = lock(&self.state);
-        if !state.entries.is_empty() || state.is_closed {
-            std::mem::swap(&mut state.entries, taken);
-            coop.made_progress();
-            return Poll::Ready(!taken.is_empty());
-        }
-        if !state.reader.as_ref().is_some_and(|reader| reader.will_wake(context.waker())) {
-            state.reader = Some(context.waker().clone());
-        }
-        Poll::Pending
-    }
-
-    /// Moves all messages into `taken`, which must be empty. Returns false once the queue is closed and empty.
-    pub(crate) fn try_take(&self, taken: &mut VecDeque<QueuedEntry<T>>) -> bool {
-        let mut state = lock(&self.state);
-        std::mem::swap(&mut state.entries, taken);
-        !(state.is_closed && taken.is_empty())
-    }
-
-    /// Called after each message or notification that is read. There is only one reader.
-    pub(crate) fn count_read(&self) {
-        let read = &self.read.0;
-        read.store(read.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
-    }
-
-    /// Releases the space of messages from this node that were read.
-    pub(crate) fn make_room(&self, room: usize) {
-        self.room.add_permits(room);
-    }
-
-    /// Called when the reader is gone. Returns the remaining messages.
-    pub(crate) fn abandon(&self) -> VecDeque<QueuedEntry<T>> {
-        self.room.close();
-        let mut state = lock(&self.state);
-        state.is_closed = true;
-        std::mem::take(&mut state.entries)
-    }
-}
-
-impl<T: Send + 'static> MailboxSink for Queue<T> {
-    fn deliver(&self, batches: &mut Vec<MessageBatch>) -> Option<Waker> {
-        if batches.is_empty() {
-            return None;
-        }
-        let mut state = lock(&self.state);
-        state.arrived += batches.iter().map(MessageBatch::unread).sum::<u64>();
-        state.entries.extend(batches.drain(..).map(QueuedEntry::Remote));
-        state.reader.take()
-    }
-
-    fn arrived(&self) -> u64 {
-        lock(&self.state).arrived
-    }
-
-    fn read(&self) -> u64 {
-        self.read.0.load(Ordering::Relaxed)
-    }
-
-    fn is_awaited(&self) -> bool {
-        lock(&self.state).reader.is_some()
-    }
-
-    fn tag(&self) -> String {
-        (self.schema)().tag
-    }
-
-    fn close(&self) {
-        self.room.close();
-        let mut state = lock(&self.state);
-        state.is_closed = true;
-        let reader = state.reader.take();
-        drop(state);
-        if let Some(reader) = reader {
-            reader.wake();
-        }
-    }
-
-    fn counts(&self) -> (u64, u64) {
-        let state = lock(&self.state);
-        (state.arrived.saturating_sub(self.read.0.load(Ordering::Relaxed)), state.local)
-    }
-
-    fn as_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync> {
-        self
     }
 }

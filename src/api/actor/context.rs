@@ -87,10 +87,10 @@ impl<M: Message> ActorContext<M> {
         Self {
             address: mailbox.address(),
             node,
-            shared: mailbox.home().clone(),
+            shared: mailbox.shared().clone(),
             queue: Arc::downgrade(mailbox.queue()),
             end: Mutex::default(),
-            sender: mailbox.home().id(),
+            sender: mailbox.shared().id(),
         }
     }
 

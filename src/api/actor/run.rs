@@ -54,7 +54,7 @@ pub(super) struct Running {
 
 impl Running {
     pub(super) fn new<M: Message>(mailbox: &Mailbox<M>) -> Self {
-        let (shared, serial) = (mailbox.home().clone(), mailbox.id().serial());
+        let (shared, serial) = (mailbox.shared().clone(), mailbox.id().serial());
         let progress = shared.mailboxes.actors.insert(serial, mailbox.queue().clone());
         Self { shared, serial, progress }
     }
@@ -127,7 +127,7 @@ impl<A: Actor> Run<A> {
     /// stopped or its mailbox has closed, even if `stopping` panics afterwards.
     async fn run_once(&mut self, is_final: &mut bool) -> Ended {
         let Self { actor, make, context, mailbox, running, exit_guard, .. } = self;
-        let (shared, serial) = (mailbox.home().clone(), mailbox.id().serial());
+        let (shared, serial) = (mailbox.shared().clone(), mailbox.id().serial());
         let run = async {
             let actor = match (&mut *actor, make) {
                 (Some(actor), _) => actor,
@@ -237,7 +237,7 @@ async fn handle<A: Actor>(
         let (method, now) = (discriminant(&message), Instant::now());
         match overload.admit(&method, call, now) {
             Admission::Expired => return call.end(),
-            Admission::TooLate => return call.reject(ReplyFailure::Overloaded, message),
+            Admission::TooLate => return call.reject(ReplyFailure::Overloaded, Box::new(message)),
             Admission::Handle => {}
         }
         // Only needed after a wait, and unknown once the call has its reply.

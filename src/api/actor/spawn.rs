@@ -225,7 +225,7 @@ impl<A: Actor> Prepared<A> {
         let Self { mut mailbox, registration } = self;
         // Set here, because a task that is killed before its first poll runs no code.
         mailbox.set_ending(CloseCause::Failed(reason(Exit::Killed.kind())));
-        let (address, shared) = (mailbox.address(), mailbox.home().clone());
+        let (address, shared) = (mailbox.address(), mailbox.shared().clone());
         shared.mailboxes.set_actor(mailbox.id().serial(), std::any::type_name::<A>());
         let context = ActorContext::new(node.downgrade(), &mailbox);
         let status = Arc::new(Status::default());

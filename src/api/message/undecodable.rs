@@ -55,6 +55,6 @@ impl<M: Message> Mailbox<M> {
     ///
     /// The function is called in the task that reads the mailbox, and must not block.
     pub fn on_undecodable(&mut self, hook: impl Fn(&UndecodableMessage) + Send + Sync + 'static) {
-        self.on_undecodable = Some(UndecodableHook(Arc::new(hook)));
+        self.reader.on_undecodable = Some(UndecodableHook(Arc::new(hook)));
     }
 }

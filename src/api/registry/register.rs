@@ -36,7 +36,7 @@ impl Registry {
     #[doc(alias = "register_name")]
     #[doc(alias = "yes_register_name")]
     pub fn register<M: Message>(&self, name: Name<M>, mailbox: &Mailbox<M>) -> Register<M> {
-        self.register_id(name, mailbox.id(), Arc::ptr_eq(mailbox.home(), &self.shared))
+        self.register_id(name, mailbox.id(), Arc::ptr_eq(mailbox.shared(), &self.shared))
     }
 
     /// Like [`register`](Self::register), for a mailbox that is owned by its reader.

@@ -6,7 +6,10 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::outcome::RawFuture;
-use crate::api::message::mailbox::{Address, RemoteCall, Unsent};
+use crate::api::message::mailbox::Address;
+use crate::api::message::mailbox::address::RawAddress;
+use crate::api::message::mailbox::sessions::RemoteCall;
+use crate::api::message::mailbox::unsent::{AnyUnsent, Unsent};
 use crate::api::message::types::{Message, body, type_info};
 use crate::codec::Encoded;
 use crate::error::{CodecError, SendError};
@@ -73,10 +76,7 @@ impl<M: Message> Letter for TypedLetter<M> {
     ) -> RawFuture<'a, Result<Option<()>, SendError>> {
         self.address.take_if(|address| address.id() != to);
         let address = self.address.get_or_insert_with(|| Address::bound(to.clone(), shared));
-        match via {
-            Via::Local(call) => Box::pin(address.send_locally(shared, &mut self.message, Some(by), call)),
-            Via::Remote(call) => Box::pin(address.send_remotely(shared, &mut self.message, Some(by), call)),
-        }
+        send(shared, &address.raw, &mut self.message, via, by)
     }
 
     fn encoded(&self) -> Option<Encoded> {
@@ -103,5 +103,18 @@ impl<M: Message> Letter for TypedLetter<M> {
         };
         self.set_encoded(encoded.clone());
         Ok(Box::new(Self { message: Unsent::Encoded(encoded), address: None }))
+    }
+}
+
+fn send<'a>(
+    shared: &'a Arc<Shared>,
+    address: &'a RawAddress,
+    message: &'a mut dyn AnyUnsent,
+    via: Via<'a>,
+    by: Instant,
+) -> RawFuture<'a, Result<Option<()>, SendError>> {
+    match via {
+        Via::Local(call) => Box::pin(address.send_locally(shared, message, Some(by), call)),
+        Via::Remote(call) => Box::pin(address.send_remotely(shared, message, Some(by), call)),
     }
 }

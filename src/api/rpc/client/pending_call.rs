@@ -16,7 +16,8 @@ use super::outcome::{CallTally, Decoder, Failure, RawFuture, cast_error, explain
 use super::send::StartedCall;
 use crate::api::deadlock::{drain_deadlock, is_drain_deadlock};
 use crate::api::groups::Groups;
-use crate::api::message::mailbox::{RemoteCall, until};
+use crate::api::message::mailbox::address::until;
+use crate::api::message::mailbox::sessions::RemoteCall;
 use crate::api::message::reply::ReplyTo;
 use crate::api::message::reply_guard::ReplyGuard;
 use crate::error::{CallError, SendError};

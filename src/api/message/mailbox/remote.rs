@@ -1,0 +1,221 @@
+//! Sends to a mailbox of another node.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::address::{RawAddress, until};
+use super::sessions::{Offer, RemoteCall, SentIn, UsedSessions};
+use super::unsent::AnyUnsent;
+use crate::codec::{Encoded, Format};
+use crate::error::{ConnectError, SendError};
+use crate::session::Session;
+use crate::session::blocked::{SendOutcome, SendRejection};
+use crate::session::outbox::Body;
+use crate::shared::Shared;
+use crate::sync::lock;
+use crate::trace::TraceContext;
+
+impl RawAddress {
+    /// Handles the common case of a send: a small message, in the session of the last one, that need not wait.
+    /// Otherwise returns the encoded message.
+    #[inline]
+    pub(super) fn try_send_small(
+        &self,
+        sent_in: &UsedSessions,
+        unsent: &dyn AnyUnsent,
+    ) -> Result<Option<Encoded>, SendError> {
+        unsent.with_body(|body, format| {
+            let trace = TraceContext::current();
+            let is_sent = format == Format::Compact
+                && sent_in.try_send(|SentIn { session, schema, .. }| {
+                    session.messages().try_send_small(self.id.serial(), *schema, trace.as_ref(), body.bytes())
+                });
+            Ok((!is_sent).then(|| Encoded { format, bytes: body.into_owned() }))
+        })
+    }
+
+    pub(super) fn try_send_remotely(&self, shared: &Shared, unsent: &dyn AnyUnsent) -> Result<(), SendError> {
+        let outcome = unsent.with_body(|body, format| {
+            SendError::check_size(body.len(), shared.config.max_message_size)?;
+            self.offer(shared, Offer { body, format, wait: false, call: None })
+        })?;
+        if outcome.is_none() {
+            shared.request_connection(self.node().name());
+            return Err(SendError::NotConnected { node: self.node().name().clone(), source: None });
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the message was not sent in time. The message of a call stays in `unsent`, because the mailbox may
+    /// reject it.
+    pub(crate) async fn send_remotely(
+        &self,
+        shared: &Shared,
+        unsent: &mut dyn AnyUnsent,
+        deadline: Option<Instant>,
+        call: Option<&RemoteCall>,
+    ) -> Result<Option<()>, SendError> {
+        let (taken, body) = unsent.with_body(|body, format| {
+            SendError::check_size(body.len(), shared.config.max_message_size)?;
+            let taken = self.offer(shared, Offer { body, format, wait: true, call })?;
+            let is_needed = call.is_some() || !matches!(taken, Some(SendOutcome::Accepted));
+            Ok((taken, Encoded { format, bytes: if is_needed { body.into_owned() } else { Bytes::new() } }))
+        })?;
+        // The value is not needed again.
+        if matches!(taken, Some(SendOutcome::Accepted)) {
+            unsent.set_encoded(body);
+            return Ok(Some(()));
+        }
+        unsent.set_encoded(body.clone());
+        // Boxed to keep the future of other sends small.
+        let sent = Box::pin(self.send_later(shared, taken, body, deadline, call)).await;
+        if let (Ok(Some(())), None) = (&sent, call) {
+            unsent.set_encoded(Encoded::default());
+        }
+        sent
+    }
+
+    /// Waits until a message is accepted, or until there is a session that accepts it.
+    async fn send_later(
+        &self,
+        shared: &Shared,
+        mut taken: Option<SendOutcome>,
+        body: Encoded,
+        deadline: Option<Instant>,
+        call: Option<&RemoteCall>,
+    ) -> Result<Option<()>, SendError> {
+        loop {
+            match taken {
+                Some(SendOutcome::Accepted) => return Ok(Some(())),
+                Some(SendOutcome::Blocked(mut waiting)) => {
+                    let has_sent = self.has_sent_in(waiting.session());
+                    let outcome = match until(shared, deadline, waiting.accepted()).await {
+                        Some(outcome) => outcome,
+                        None if waiting.cancel_send() => return Ok(None),
+                        None => waiting.accepted().await,
+                    };
+                    match outcome {
+                        Ok(()) => {
+                            self.accepted(waiting.session());
+                            return Ok(Some(()));
+                        }
+                        Err(refused) => self.refused(waiting.session(), refused, has_sent)?,
+                    }
+                }
+                None => {}
+            }
+            let connecting = until(shared, deadline, shared.connect(self.node().name(), false));
+            let Some(session) = connecting.await else { return Ok(None) };
+            let session = session.map_err(|error| self.not_connected(error))?;
+            taken = self.offer_first(
+                session,
+                Offer { body: Body::Shared(&body.bytes), format: body.format, wait: true, call },
+            )?;
+        }
+    }
+
+    /// Offers a message to the session of the last send, or else to the current one. Returns `None` if there is no
+    /// session yet.
+    fn offer(&self, shared: &Shared, offer: Offer<'_>) -> Result<Option<SendOutcome>, SendError> {
+        let mut cached = lock(&self.sent_in().last);
+        if let Some(sent_in) = &mut *cached {
+            let refused = match sent_in.offer(self.id.serial(), self.kind, offer)? {
+                Ok(taken) => {
+                    sent_in.has_sent |= matches!(taken, SendOutcome::Accepted);
+                    return Ok(Some(taken));
+                }
+                Err(refused) => refused,
+            };
+            let session = sent_in.session.clone();
+            drop(cached);
+            self.refused(&session, refused, false)?;
+        } else {
+            drop(cached);
+        }
+        if shared.id().name() == self.node().name() {
+            return Err(SendError::other_generation(self.node(), &shared.id()));
+        }
+        match shared.open_session(self.node().name()) {
+            Some(session) => self.offer_first(session, offer),
+            None if shared.is_closing() => Err(SendError::Shutdown),
+            None => Ok(None),
+        }
+    }
+
+    /// Offers a message to a session in which this address has not sent yet, if its peer has the generation of the
+    /// mailbox's node. Returns `None` if the session is closing.
+    fn offer_first(&self, session: Arc<Session>, offer: Offer<'_>) -> Result<Option<SendOutcome>, SendError> {
+        if session.peer != *self.node() {
+            return Err(SendError::other_generation(self.node(), &session.peer));
+        }
+        let schema = session.messages().declare(&(self.kind)().schema).ok_or(SendError::TooManyTypes)?;
+        // Locked until the session is stored, before another task can send with this address.
+        let mut cached = lock(&self.sent_in().last);
+        let mut sent_in = SentIn { schema, session, has_sent: false };
+        match sent_in.offer(self.id.serial(), self.kind, offer)? {
+            Ok(taken) => {
+                sent_in.has_sent = matches!(taken, SendOutcome::Accepted);
+                match &mut *cached {
+                    Some(before) if Arc::ptr_eq(&before.session, &sent_in.session) => {
+                        before.has_sent |= sent_in.has_sent
+                    }
+                    // The earlier session has ended, and the next send must report that.
+                    Some(before) if before.has_sent => {}
+                    _ => *cached = Some(sent_in),
+                }
+                Ok(Some(taken))
+            }
+            Err(refused) => {
+                drop(cached);
+                self.refused(&sent_in.session, refused, false).map(|()| None)
+            }
+        }
+    }
+
+    fn has_sent_in(&self, session: &Arc<Session>) -> bool {
+        let cached = lock(&self.sent_in().last);
+        cached.as_ref().is_some_and(|sent_in| sent_in.has_sent && Arc::ptr_eq(&sent_in.session, session))
+    }
+
+    /// Records that a waiting message was accepted.
+    fn accepted(&self, session: &Arc<Session>) {
+        let mut cached = lock(&self.sent_in().last);
+        match &mut *cached {
+            Some(sent_in) if Arc::ptr_eq(&sent_in.session, session) => sent_in.has_sent = true,
+            // The earlier session has ended, and the next send must report that.
+            Some(before) if before.has_sent && before.session.is_closing() => {}
+            _ => {
+                // The schema was already declared when the message was offered.
+                let schema = session.messages().declare(&(self.kind)().schema).unwrap_or_default();
+                *cached = Some(SentIn { session: session.clone(), schema, has_sent: true });
+            }
+        }
+    }
+
+    /// Converts a rejection to an error. Returns `Ok` if the session has ended without accepting a message of this
+    /// address, because the next session can take the message. `has_sent` tells whether the session had accepted one
+    /// before this message started to wait.
+    fn refused(&self, session: &Arc<Session>, refused: SendRejection, has_sent: bool) -> Result<(), SendError> {
+        Err(match refused {
+            SendRejection::Full => SendError::Full,
+            SendRejection::MailboxClosed => SendError::MailboxClosed(self.id.clone()),
+            SendRejection::TooManyMailboxes => SendError::TooManyMailboxes(self.node().name().clone()),
+            SendRejection::SessionEnded => {
+                self.sent_in().has_session_ended.store(true, Ordering::Relaxed);
+                // Another sender may have reported the end of the session, and may have sent in the next one since.
+                let ended = lock(&self.sent_in().last).take_if(|sent_in| Arc::ptr_eq(&sent_in.session, session));
+                if !has_sent && !ended.is_some_and(|sent_in| sent_in.has_sent) {
+                    return Ok(());
+                }
+                SendError::SessionEnded(self.node().clone())
+            }
+        })
+    }
+
+    fn not_connected(&self, error: ConnectError) -> SendError {
+        SendError::not_connected(self.node().name(), error)
+    }
+}

@@ -1,0 +1,85 @@
+//! The steps of `Address::send` and `Address::try_send`, for a mailbox of any node.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::{Mutex, PoisonError};
+use std::task::{Context, Poll};
+
+use tokio::task::coop::{consume_budget, has_budget_remaining};
+
+use super::address::RawAddress;
+use super::unsent::AnyUnsent;
+use crate::error::SendError;
+
+type Sent = Result<(), SendError>;
+
+/// A send that must wait. The mutex is never locked; it only makes the future `Sync`.
+pub(super) struct Sending<'a>(Mutex<Pin<Box<dyn Future<Output = Sent> + Send + 'a>>>);
+
+impl Future for Sending<'_> {
+    type Output = Sent;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Sent> {
+        self.0.get_mut().unwrap_or_else(PoisonError::into_inner).as_mut().poll(context)
+    }
+}
+
+impl RawAddress {
+    /// The credit limits a loop of successful sends to another node. Other loops use up the cooperative budget of their
+    /// task and yield here, before the state of the address changes. Otherwise, a `SessionEnded` error could be lost if
+    /// the future is dropped.
+    pub(super) fn poll_budget(&self, context: &mut Context<'_>) -> Poll<()> {
+        if has_budget_remaining() && self.sent_in.get().is_some() {
+            return Poll::Ready(());
+        }
+        pin!(consume_budget()).poll(context)
+    }
+
+    /// Sends a value in the common cases that need no future. Returns whether it was sent.
+    pub(super) fn send_at_once(&self, unsent: &mut dyn AnyUnsent) -> Result<bool, SendError> {
+        match (self.sent_in.get(), &self.shared) {
+            (Some(sent_in), _) => {
+                let Some(body) = self.try_send_small(sent_in, unsent)? else { return Ok(true) };
+                unsent.set_encoded(body);
+                Ok(false)
+            }
+            (None, Some(shared)) if shared.is_own(self.node()) => Ok(self.try_send_locally(shared, unsent).is_ok()),
+            (None, _) => Ok(false),
+        }
+    }
+
+    /// Continues after [`send_at_once`](Self::send_at_once). An error uses a part of the cooperative budget.
+    pub(super) fn finish_send(&self, unsent: Result<Box<dyn AnyUnsent>, SendError>) -> Sending<'_> {
+        Sending(Mutex::new(Box::pin(async move {
+            let sent = match unsent {
+                Ok(mut unsent) => self.send(&mut *unsent).await,
+                Err(error) => Err(error),
+            };
+            if sent.is_err() {
+                let _ = poll_fn(|context| Poll::Ready(pin!(consume_budget()).poll(context))).await;
+            }
+            sent
+        })))
+    }
+
+    async fn send(&self, unsent: &mut dyn AnyUnsent) -> Sent {
+        let shared = self.shared.as_ref().ok_or(SendError::Unbound)?;
+        // An address that has sent to another node does not belong to this one, so the comparison can be skipped.
+        if self.sent_in.get().is_none() && shared.is_own(self.node()) {
+            self.send_locally(shared, unsent, None, None).await?;
+        } else {
+            self.send_remotely(shared, unsent, None, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends a value, which stays in `unsent` after an error.
+    pub(super) fn try_send(&self, unsent: &mut dyn AnyUnsent) -> Sent {
+        let shared = self.shared.as_ref().ok_or(SendError::Unbound)?;
+        if shared.is_own(self.node()) {
+            self.try_send_locally(shared, unsent)
+        } else {
+            self.try_send_remotely(shared, unsent)
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! The sessions that an address remembers, so that it can report their end.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use crate::codec::Format;
+use crate::error::SendError;
+use crate::session::Session;
+use crate::session::blocked::{SendOutcome, SendRejection};
+use crate::session::mailbox_calls::OutgoingCall;
+use crate::session::outbox::Body;
+use crate::session::schemas::TypeInfo;
+use crate::sync::lock;
+use crate::trace::TraceContext;
+
+/// Sessions in which an address has sent.
+#[derive(Default)]
+pub(super) struct UsedSessions {
+    pub(super) last: Mutex<Option<SentIn>>,
+    /// First session that accepted a message. Most addresses use no other one, and then send without the lock of
+    /// `last`. The address keeps this session in memory, even after it has ended.
+    first: OnceLock<SentIn>,
+    /// Whether a send has found an ended session. `first` is not used afterwards.
+    pub(super) has_session_ended: AtomicBool,
+}
+
+impl UsedSessions {
+    /// Returns the state for a clone of the address.
+    pub(super) fn fork(&self) -> Self {
+        Self { last: Mutex::new(lock(&self.last).clone()), ..Self::default() }
+    }
+
+    /// Returns the result of `send` for the last session, or false if that session has not accepted a message yet.
+    /// `send` must fail if its session is closing.
+    #[inline]
+    pub(super) fn try_send(&self, send: impl Fn(&SentIn) -> bool) -> bool {
+        if let Some(first) = self.first.get()
+            && !self.has_session_ended.load(Ordering::Relaxed)
+        {
+            return send(first);
+        }
+        let last = lock(&self.last);
+        let Some(last) = last.as_ref().filter(|last| last.has_sent) else { return false };
+        self.first.get_or_init(|| last.clone());
+        send(last)
+    }
+}
+
+/// The session in which an address last sent.
+#[derive(Clone)]
+pub(super) struct SentIn {
+    pub(super) session: Arc<Session>,
+    pub(super) schema: u64,
+    /// Whether the session accepted a message of this address. Such a message may be lost when the session ends.
+    pub(super) has_sent: bool,
+}
+
+impl SentIn {
+    pub(super) fn offer(
+        &self,
+        mailbox: u64,
+        kind: fn() -> TypeInfo,
+        offer: Offer<'_>,
+    ) -> Result<Result<SendOutcome, SendRejection>, SendError> {
+        let Offer { body, format, wait, call } = offer;
+        SendError::check_size(body.len(), self.session.max_message)?;
+        let schema = match format {
+            Format::Compact => self.schema,
+            Format::Named => {
+                let schema = &kind().in_format(format).schema;
+                self.session.check_codec(schema)?;
+                self.session.messages().declare(schema).ok_or(SendError::TooManyTypes)?
+            }
+        };
+        let call = call.map(|RemoteCall { call, session }| {
+            *lock(session) = Some(self.session.clone());
+            call
+        });
+        Ok(self.session.messages().offer(mailbox, schema, TraceContext::current().as_ref(), body, wait, call))
+    }
+}
+
+/// A message for a session.
+#[derive(Clone, Copy)]
+pub(super) struct Offer<'a> {
+    pub(super) body: Body<'a>,
+    pub(super) format: Format,
+    /// Whether the message may wait for credit and buffer space.
+    pub(super) wait: bool,
+    pub(super) call: Option<&'a RemoteCall>,
+}
+
+/// A call whose message is being sent to another node.
+pub(crate) struct RemoteCall {
+    call: OutgoingCall,
+    session: Mutex<Option<Arc<Session>>>,
+}
+
+impl RemoteCall {
+    pub(crate) fn new(call: OutgoingCall) -> Self {
+        Self { call, session: Mutex::new(None) }
+    }
+
+    /// Returns the session to which the message was offered last.
+    pub(crate) fn into_session(self) -> Option<Arc<Session>> {
+        lock(&self.session).take()
+    }
+}
