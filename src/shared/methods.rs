@@ -292,7 +292,7 @@ impl Responder {
     }
 
     /// Returns the session with the caller, if that is a peer which waits for a response.
-    pub(crate) fn session(&self) -> Option<&Session> {
+    pub(crate) fn session(&self) -> Option<&Arc<Session>> {
         if let ResponseTarget::Peer { session, .. } = &self.to { Some(session) } else { None }
     }
 
@@ -602,11 +602,11 @@ pub(crate) fn cast_local(shared: &Arc<Shared>, request: HandlerRequest) {
 
 /// Runs a handler until it returns, is cancelled or reaches its deadline. Panics are caught. Each poll of the handler
 /// runs inside `within`.
-pub(crate) async fn supervise<F: Future<Output = Result<(), CallStatus>>>(
+pub(crate) async fn supervise<T, F: Future<Output = Result<T, CallStatus>>>(
     mut work: Pin<&mut F>,
     call: &CallState,
     within: impl Fn(&mut dyn FnMut() -> Poll<F::Output>) -> Poll<F::Output>,
-) -> Result<(), CallStatus> {
+) -> Result<T, CallStatus> {
     let mut work = poll_fn(|context| {
         // Unwind safe, because the future is not polled again after a panic.
         let mut poll = || {

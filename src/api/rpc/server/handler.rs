@@ -1,7 +1,7 @@
 //! Handlers of methods.
 
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use crate::api::rpc::Method;
 use crate::api::rpc::method::Coders;
 use crate::error::{CodecError, RegistryError};
 use crate::event_log::target;
+use crate::handoff;
 use crate::id::NodeId;
 use crate::session::calls::EncodedValue;
 use crate::session::handlers::CallState;
@@ -224,20 +225,44 @@ impl MethodHandler for RawUnary {
     fn handle(self: Arc<Self>, request: HandlerRequest, reply: Responder) -> Option<HandlerFuture> {
         Some(Box::pin(async move {
             let (over, span) = (EndGuard(request.call.clone()), span(&request));
-            let outcome = {
+            let response = {
                 let HandlerRequest { call, signature, body, .. } = request;
-                let work = std::pin::pin!(CallScope::of(call).run(async {
-                    let response = self.0.respond(&reply, &over.0, &signature, body)?.await?;
-                    if let Some(response) = reply.send_now(response) {
-                        Box::pin(reply.send(response)).await;
-                    }
-                    Ok(())
-                }));
+                let work =
+                    pin!(CallScope::of(call).run(async { self.0.respond(&reply, &over.0, &signature, body)?.await }));
                 supervise(work, &over.0, |poll| span.in_scope(poll)).await
             };
-            end(&reply, &span, outcome);
+            if let Some(sending) = finish(reply, over, span, response) {
+                sending.await;
+            }
         }))
     }
+}
+
+/// Ends a call with the result of its handler. Returns a future if the response is large, or must wait for buffer space.
+fn finish(reply: Responder, over: EndGuard, span: Span, response: Responded) -> Option<HandlerFuture> {
+    // The writer runs after the call has released its place within the limits, which the next call may need.
+    handoff::then_poll_woken(move || {
+        // Other open calls may share the packet, so their writer must wait for them.
+        handoff::set_direct(reply.session().is_some_and(|session| session.calls().open() == 1));
+        let outcome = match response.map(|response| reply.send_now(response)) {
+            Ok(None) => Ok(()),
+            Ok(Some(response)) => return Some(send_later(reply, over, span, response)),
+            Err(status) => Err(status),
+        };
+        end(&reply, &span, outcome);
+        None
+    })
+}
+
+fn send_later(reply: Responder, over: EndGuard, span: Span, response: EncodedValue) -> HandlerFuture {
+    Box::pin(async move {
+        let sending = pin!(async {
+            reply.send(response).await;
+            Ok(())
+        });
+        let outcome = supervise(sending, &over.0, |poll| span.in_scope(poll)).await;
+        end(&reply, &span, outcome);
+    })
 }
 
 /// Handler that runs in the task that receives the request.
@@ -269,20 +294,7 @@ fn run_inline(
     let HandlerRequest { call, signature, body, .. } = request;
     let handle = || respond(&reply, &over.0, &signature, body);
     let response = span.in_scope(|| CallScope::of(call).enter(|| catch_panic(handle)));
-    let outcome = match response.map(|response| reply.send_now(response)) {
-        Ok(None) => Ok(()),
-        Ok(Some(response)) => {
-            // The response is large, or there is no buffer space at the moment.
-            return Some(Box::pin(async move {
-                reply.send(response).await;
-                drop(over);
-                reply.end(CallStatus::Ok);
-            }));
-        }
-        Err(status) => Err(status),
-    };
-    end(&reply, &span, outcome);
-    None
+    finish(reply, over, span, response)
 }
 
 /// Encodes a response, and returns whether it is a failure.
