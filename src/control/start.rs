@@ -24,6 +24,7 @@ use crate::config::Config;
 use crate::control::services;
 use crate::event_log::{EventLog, PacketCounters, RECENT_EVENTS, target};
 use crate::id::{ClusterName, NodeId, RAISE_DECODED};
+use crate::proto::balance::Balancer;
 use crate::proto::membership::{Member, MemberState, Profile};
 use crate::proto::node::{self, Setup};
 use crate::proto::relay::Relay;
@@ -135,7 +136,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         monitors: PendingMonitors::default(),
         leaders: ElectionView::new(clock, votes),
         last_request: AtomicU64::default(),
-        node_balancer: Mutex::default(),
+        node_balancer: Mutex::new(Balancer::with_lead()),
         mailbox_balancer: Mutex::default(),
         retry_budget: Mutex::default(),
         punch_stats: Mutex::default(),

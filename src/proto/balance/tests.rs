@@ -72,6 +72,70 @@ fn busy_callers_stay_together_and_load_stays_even() {
     assert!(moves < 10, "{moves}");
 }
 
+/// Makes 30,000 calls to three members with these latencies in microseconds. Each caller repeats its call at once.
+/// Returns the percentage of each member, and the highest number of pending calls to one.
+fn run_callers(callers: u64, latencies: [u64; 3]) -> ([usize; 3], usize) {
+    let members = ['a', 'b', 'c'];
+    let mut balancer = Balancer::with_lead();
+    let mut random = fastrand::Rng::with_seed(callers);
+    let begin = Instant::now();
+    let mut running: Vec<_> = (0..callers).map(|caller| (begin + Duration::from_micros(caller), None)).collect();
+    let mut calls = [0; 3];
+    let mut most_pending = 0;
+    for _ in 0..30_000 {
+        let (now, call) = running.iter_mut().min_by_key(|(end, _)| *end).unwrap();
+        if let Some((member, ticket)) = call.take() {
+            balancer.end(&member, ticket, Outcome::Succeeded, *now);
+        }
+        let member = select(&balancer, &members, "m", *now, &mut random);
+        *call = Some((member, balancer.start(&member, MethodKey::of("m"), Kind::Unary, *now)));
+        let at = member as usize - 'a' as usize;
+        *now += Duration::from_micros(latencies[at] - random.u64(..50));
+        calls[at] += 1;
+        most_pending = most_pending.max(balancer.members[&member].pending);
+    }
+    (calls.map(|calls| calls / 300), most_pending)
+}
+
+#[test]
+fn equal_members_get_similar_shares_despite_a_lead() {
+    for callers in [1, 2, 3, 4, 5, 6, 8, 9, 10, 16, 64] {
+        for latency in [100, 1000, 1051] {
+            let (shares, most_pending) = run_callers(callers, [latency; 3]);
+            assert!(shares.iter().all(|share| *share >= 24), "{callers} callers, {latency} µs: {shares:?}");
+            assert!(most_pending <= callers as usize / 2 + MAX_LEAD, "{callers} callers: {most_pending}");
+        }
+    }
+}
+
+#[test]
+fn slow_member_gets_no_lead() {
+    for latency in [900, 5000] {
+        let ([slow, ..], _) = run_callers(8, [latency, 200, 200]);
+        assert!(slow <= 5, "{latency} µs: {slow} %");
+    }
+}
+
+#[test]
+fn lead_ends_at_its_limits_of_load_latency_and_responses() {
+    let keeps_caller = |mut balancer: Balancer<char>, pending: usize, latency: Duration, responses: u8| {
+        let mut now = Instant::now();
+        let key = MethodKey::of("m");
+        (0..pending).for_each(|_| _ = balancer.start(&'a', key, Kind::Unary, now));
+        for member in std::iter::once('b').chain((0..responses).map(|_| 'a')) {
+            let ticket = balancer.start(&member, key, Kind::Unary, now);
+            now += latency;
+            balancer.end(&member, ticket, Outcome::Succeeded, now);
+        }
+        select(&balancer, &['a', 'b'], "m", now, &mut fastrand::Rng::with_seed(1)) == 'a'
+    };
+    assert!(keeps_caller(Balancer::with_lead(), MAX_LEAD, MAX_LEAD_LATENCY, MAX_LEAD_RESPONSES));
+    assert!(!keeps_caller(Balancer::with_lead(), MAX_LEAD + 1, MAX_LEAD_LATENCY, 1));
+    assert!(!keeps_caller(Balancer::with_lead(), 1, MAX_LEAD_LATENCY + Duration::from_micros(1), 1));
+    assert!(!keeps_caller(Balancer::with_lead(), 1, MAX_LEAD_LATENCY, MAX_LEAD_RESPONSES + 1));
+    assert!(!keeps_caller(Balancer::default(), 1, MAX_LEAD_LATENCY, 1));
+}
+
 #[test]
 fn member_with_errors_recovers_beside_busy_members() {
     let serve = |member, ms| if member == 'c' && ms < 30_000 { (0, Outcome::Erred) } else { (20, Outcome::Succeeded) };
