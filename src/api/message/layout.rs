@@ -18,7 +18,11 @@ impl Layout {
 
     /// Returns the layout of a type with a derived implementation.
     pub fn derived<M: Message>() -> Self {
-        Self::Message(Box::new(message::<M>(if const { M::HAS_SHAPE } { Some(Trace::of::<M>()) } else { None })))
+        Self::of_message(message::<M>(if const { M::HAS_SHAPE } { Some(Trace::of::<M>()) } else { None }))
+    }
+
+    fn of_message(layout: MessageLayout) -> Self {
+        Self::Message(Box::new(layout))
     }
 
     /// Adds the type of the previous version of `M`.

@@ -439,7 +439,6 @@ impl<M: Message> Address<M> {
     /// If the future is dropped, the message was either not sent or already accepted.
     #[doc(alias = "!")]
     pub async fn send(&self, message: M) -> Result<(), SendError> {
-        poll_fn(|context| self.raw.poll_budget(context)).await;
         let Some(rest) = self.start_send(message) else { return Ok(()) };
         rest.await
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::guesses;
 use crate::codec::shape::{self, Decode, Pairing, Plan, Role, Scope, Shape, UNTAGGED, Upgrades, tags_match};
-use crate::codec::{BINCODE, Cold, Format, NAMED, Stop};
+use crate::codec::{BINCODE, Cold, Encoded, Format, NAMED, Stop};
 use crate::error::CodecError;
 use crate::session::schemas::TypeInfo;
 use crate::wire::{ExpectedResponse, Schema};
@@ -139,6 +139,11 @@ pub(crate) fn read(sent: &Schema, own: TypeInfo, body: Bytes, slot: &mut dyn Slo
         return slot.hot(body, sent.version);
     }
     Reading::of(sent, own)?.decode(body, slot)
+}
+
+/// Decodes a body that this process has encoded.
+pub(super) fn read_own(own: TypeInfo, body: Encoded, slot: &mut dyn Slot) -> Result<(), CodecError> {
+    read(&own.in_format(body.format).schema, own, body.bytes, slot)
 }
 
 /// Returns an error if an own type can read none of the bodies with a schema.

@@ -1,9 +1,8 @@
 //! The steps of `Address::send` and `Address::try_send`, for a mailbox of any node.
 
-use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::{Mutex, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use tokio::task::coop::{consume_budget, has_budget_remaining};
 
@@ -25,18 +24,15 @@ impl Future for Sending<'_> {
 }
 
 impl RawAddress {
-    /// The credit limits a loop of successful sends to another node. Other loops use up the cooperative budget of their
-    /// task and yield here, before the state of the address changes. Otherwise, a `SessionEnded` error could be lost if
-    /// the future is dropped.
-    pub(super) fn poll_budget(&self, context: &mut Context<'_>) -> Poll<()> {
-        if has_budget_remaining() && self.sent_in.get().is_some() {
-            return Poll::Ready(());
-        }
-        pin!(consume_budget()).poll(context)
-    }
-
     /// Sends a value in the common cases that need no future. Returns whether it was sent.
     pub(super) fn send_at_once(&self, unsent: &mut dyn AnyUnsent) -> Result<bool, SendError> {
+        if !has_budget_remaining() {
+            return Ok(false);
+        }
+        // The credit limits a loop of successful sends to another node. Other loops use the cooperative budget.
+        if self.sent_in.get().is_none() {
+            use_budget();
+        }
         match (self.sent_in.get(), &self.shared) {
             (Some(sent_in), _) => {
                 let Some(body) = self.try_send_small(sent_in, unsent)? else { return Ok(true) };
@@ -51,12 +47,17 @@ impl RawAddress {
     /// Continues after [`send_at_once`](Self::send_at_once). An error uses a part of the cooperative budget.
     pub(super) fn finish_send(&self, unsent: Result<Box<dyn AnyUnsent>, SendError>) -> Sending<'_> {
         Sending(Mutex::new(Box::pin(async move {
+            // A task yields only here, before the state of the address changes. Otherwise, a `SessionEnded` error could
+            // be lost if the future is dropped.
+            if !has_budget_remaining() {
+                consume_budget().await;
+            }
             let sent = match unsent {
                 Ok(mut unsent) => self.send(&mut *unsent).await,
                 Err(error) => Err(error),
             };
             if sent.is_err() {
-                let _ = poll_fn(|context| Poll::Ready(pin!(consume_budget()).poll(context))).await;
+                use_budget();
             }
             sent
         })))
@@ -82,4 +83,9 @@ impl RawAddress {
             self.try_send_remotely(shared, unsent)
         }
     }
+}
+
+/// Uses a part of the cooperative budget of the task, without yielding.
+fn use_budget() {
+    let _ = pin!(consume_budget()).poll(&mut Context::from_waker(Waker::noop()));
 }

@@ -90,7 +90,8 @@ impl<M: Message> AnyUnsent for Unsent<M> {
     }
 
     fn decode(&mut self, body: Encoded) -> Result<(), CodecError> {
-        self.set(Self::Value(decode_own(body)?));
+        let message = decode_own(body)?;
+        self.set(Self::Value(message));
         Ok(())
     }
 
