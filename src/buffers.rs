@@ -1,8 +1,9 @@
-//! Large buffers that the nodes of a process reuse.
+//! Buffers that the nodes of a process reuse.
 //!
 //! Allocators return large free blocks to the system. A transfer then spends much of its time on the page faults of
 //! new blocks: see `docs/benchmarks.md`.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Mutex;
@@ -18,6 +19,25 @@ const MAX_UNUSED: usize = 8 * 1024 * 1024;
 const CAPACITIES: RangeInclusive<usize> = 48 * 1024..=MAX_UNUSED / 2;
 
 static POOL: Mutex<Pool> = Mutex::new(Pool::new());
+
+thread_local! {
+    /// Buffer for encoding small messages without an allocation.
+    static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
+
+/// Maximum size of a scratch buffer that is kept for the next message, in bytes.
+pub(crate) const MAX_SCRATCH: usize = 64 * 1024;
+
+/// Returns the empty buffer of this thread for encoding a body.
+pub(crate) fn take_scratch() -> Vec<u8> {
+    SCRATCH.try_with(Cell::take).unwrap_or_default()
+}
+
+/// Keeps a buffer with up to [`MAX_SCRATCH`] bytes for the next [`take_scratch`].
+pub(crate) fn keep_scratch(mut buffer: Vec<u8>) {
+    buffer.clear();
+    let _ = SCRATCH.try_with(|scratch| scratch.set(buffer));
+}
 
 /// Returns an empty buffer with this capacity, or with up to an eighth more.
 pub(crate) fn take(capacity: usize) -> Vec<u8> {

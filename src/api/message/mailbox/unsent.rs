@@ -1,23 +1,15 @@
 //! A message on its way to a mailbox. This is the only part of a send that depends on its type.
 
 use std::any::{Any, TypeId, type_name};
-use std::cell::Cell;
 
 use bytes::Bytes;
 
 use crate::api::message::types::{Message, decode_own, named};
+use crate::buffers::{self, MAX_SCRATCH};
 use crate::codec::{self, Encoded, Format};
 use crate::error::{CodecError, SendError};
 use crate::session::outbox::Body;
 use crate::shared::mailboxes::{LocalDelivery, Queue};
-
-thread_local! {
-    /// Buffer for encoding small messages without an allocation.
-    static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
-}
-
-/// Maximum size of a scratch buffer that is kept for the next message, in bytes.
-const MAX_SCRATCH: usize = 64 * 1024;
 
 /// Returns the memory that a message takes in a mailbox of its own node, in bytes.
 pub(crate) fn footprint<M: Message>(message: &M) -> usize {
@@ -129,14 +121,13 @@ impl dyn AnyUnsent {
         if let Some((body, format)) = self.body() {
             return then(Body::Shared(body), format);
         }
-        let mut scratch = SCRATCH.take();
-        scratch.clear();
+        let mut scratch = buffers::take_scratch();
         let format = self.encode(&mut scratch)?;
         if scratch.len() > MAX_SCRATCH {
             return then(Body::Shared(&scratch.into()), format);
         }
         let result = then(Body::Borrowed(&scratch), format);
-        SCRATCH.set(scratch);
+        buffers::keep_scratch(scratch);
         result
     }
 
