@@ -4,7 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use distribute::error::{CallError, SendError};
-use distribute::rpc::{Destination, RequestStream, ResponseFuture, ResponseStream};
+use distribute::rpc::{Destination, RequestStream, ResponseFuture, ResponseStream, StreamSender};
 use distribute::{Address, Group, Message, Method, Node, ReplyTo, Retry};
 use kit::{World, ip, millis, secs, until};
 use serde::{Deserialize, Serialize};
@@ -188,4 +188,20 @@ fn futures_and_streams_are_send_and_sync<R>(
     both(reply_to.reply(0));
     both(stream.next());
     both((stream, response));
+}
+
+#[expect(dead_code, reason = "it is only compiled")]
+fn futures_of_senders_and_readers_are_send_and_sync(
+    mut mailbox: distribute::Mailbox<u8>,
+    mut responses: StreamSender<u8>,
+    mut sender: distribute::rpc::RequestSender<u8>,
+    mut requests: RequestStream<u8>,
+) {
+    fn both(_: impl Send + Sync) {}
+    both(mailbox.address().send(0));
+    both(mailbox.recv());
+    both(responses.send(0));
+    both(sender.send(0));
+    both(requests.next());
+    both((mailbox, responses, sender, requests));
 }
