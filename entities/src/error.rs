@@ -33,6 +33,9 @@ pub enum StoreError {
         /// Newest format that this version reads.
         supported: u64,
     },
+    /// The store lacks this optional method of [`Store`](crate::store::Store). Effect: `NotDone`.
+    #[error("store lacks `{0}`; a wrapper must forward it, and a serving node needs version 0.1.2")]
+    Unsupported(String),
 }
 
 impl StoreError {

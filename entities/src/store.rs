@@ -15,9 +15,11 @@ mod memory;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod remote;
+mod scans;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 
+use std::future::ready;
 use std::sync::Arc;
 
 use distribute::{Bytes, Message};
@@ -29,6 +31,7 @@ pub use self::memory::{Fault, MemoryStore, StoreOperation};
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresStore;
 pub use self::remote::RemoteStore;
+pub use self::scans::{KeyScan, TimedState, TimerChange, TimerScan};
 #[cfg(feature = "sqlite")]
 pub use self::sqlite::SqliteStore;
 use crate::BoxFuture;
@@ -46,6 +49,8 @@ pub const BATCH_SIZE: usize = 4 << 20;
 /// effect.
 ///
 /// Values are [`distribute::Bytes`].
+///
+/// The methods with a default are optional. Timers need `save_checked`, `load_timed` and `scan_timers`.
 ///
 /// A process can be paused at any time, so an operation should not hold a lock between two steps of the client.
 pub trait Store: Send + Sync + 'static {
@@ -78,8 +83,51 @@ pub trait Store: Send + Sync + 'static {
         kind: &str,
         writes: &[CheckedWrite],
     ) -> impl Future<Output = Result<Vec<SaveOutcome>, StoreError>> + Send {
-        async move { self.save(kind, &checked::without_checks(writes)).await.map(checked::outcomes) }
+        async move {
+            if checked::has_timers(writes) {
+                return Err(unsupported("save_checked"));
+            }
+            self.save(kind, &checked::without_checks(writes)).await.map(checked::outcomes)
+        }
     }
+
+    /// Like [`load`](Self::load), with the time of each key in the index of timers, from the same snapshot. The default
+    /// fails with [`StoreError::Unsupported`], like those of the following methods.
+    fn load_timed(&self, kind: &str, keys: &[Key]) -> impl Future<Output = Result<Vec<TimedState>, StoreError>> + Send {
+        let _ = (kind, keys);
+        ready(Err(unsupported("load_timed")))
+    }
+
+    /// Returns the first times and keys of a page of the index of timers. Only an empty result ends a scan.
+    fn scan_timers(
+        &self,
+        kind: &str,
+        scan: &TimerScan,
+    ) -> impl Future<Output = Result<Vec<(u64, Key)>, StoreError>> + Send {
+        let _ = (kind, scan);
+        ready(Err(unsupported("scan_timers")))
+    }
+
+    /// Returns the first keys of a page, without deleted ones. Only an empty result ends a scan.
+    fn scan_keys(&self, kind: &str, scan: &KeyScan) -> impl Future<Output = Result<Vec<Key>, StoreError>> + Send {
+        let _ = (kind, scan);
+        ready(Err(unsupported("scan_keys")))
+    }
+
+    /// Examines a page of the stored and deleted keys, and returns the last one. Forgets each deleted key whose epoch is
+    /// below the version of its shard row. Within its epoch, a deletion must still reject late writes.
+    fn remove_tombstones(
+        &self,
+        kind: &str,
+        scan: &KeyScan,
+    ) -> impl Future<Output = Result<Option<Key>, StoreError>> + Send {
+        let _ = (kind, scan);
+        ready(Err(unsupported("remove_tombstones")))
+    }
+}
+
+fn unsupported(method: &str) -> StoreError {
+    StoreError::Unsupported(method.to_owned())
 }
 
 /// A row that describes a host or a shard.
@@ -133,32 +181,6 @@ pub(crate) fn shard_row(shard: u16) -> String {
     format!("{SHARD_PREFIX}{shard:04}")
 }
 
-impl<S: Store> Store for Arc<S> {
-    fn rows(&self, kind: &str, prefix: &str) -> impl Future<Output = Result<Vec<Row>, StoreError>> + Send {
-        <S as Store>::rows(self, kind, prefix)
-    }
-
-    fn swap(&self, kind: &str, changes: &[Change]) -> impl Future<Output = Result<Vec<bool>, StoreError>> + Send {
-        <S as Store>::swap(self, kind, changes)
-    }
-
-    fn load(&self, kind: &str, keys: &[Key]) -> impl Future<Output = Result<Vec<Option<Bytes>>, StoreError>> + Send {
-        <S as Store>::load(self, kind, keys)
-    }
-
-    fn save(&self, kind: &str, writes: &[Write]) -> impl Future<Output = Result<Vec<bool>, StoreError>> + Send {
-        <S as Store>::save(self, kind, writes)
-    }
-
-    fn save_checked(
-        &self,
-        kind: &str,
-        writes: &[CheckedWrite],
-    ) -> impl Future<Output = Result<Vec<SaveOutcome>, StoreError>> + Send {
-        <S as Store>::save_checked(self, kind, writes)
-    }
-}
-
 pub(crate) type StoreFuture<'a, T> = BoxFuture<'a, Result<Vec<T>, StoreError>>;
 
 /// A boxed future that stays `Sync`, because callers see the auto traits of an `async fn`.
@@ -170,16 +192,20 @@ type SyncFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + Sync 
 macro_rules! impl_store {
     ($store:ty, $future:ident) => {
         impl Store for $store {
-            impl_store!($store, $future, rows = read_rows(str) -> Row);
-            impl_store!($store, $future, swap = swap_rows([Change]) -> bool);
-            impl_store!($store, $future, load = load_states([Key]) -> Option<Bytes>);
-            impl_store!($store, $future, save = save_states([Write]) -> bool);
-            impl_store!($store, $future, save_checked = replace_states([CheckedWrite]) -> SaveOutcome);
+            impl_store!($store, $future, rows = read_rows(str) -> Vec<Row>);
+            impl_store!($store, $future, swap = swap_rows([Change]) -> Vec<bool>);
+            impl_store!($store, $future, load = load_states([Key]) -> Vec<Option<Bytes>>);
+            impl_store!($store, $future, save = save_states([Write]) -> Vec<bool>);
+            impl_store!($store, $future, save_checked = replace_states([CheckedWrite]) -> Vec<SaveOutcome>);
+            impl_store!($store, $future, load_timed = load_timed_states([Key]) -> Vec<TimedState>);
+            impl_store!($store, $future, scan_timers = read_timers(TimerScan) -> Vec<(u64, Key)>);
+            impl_store!($store, $future, scan_keys = read_keys(KeyScan) -> Vec<Key>);
+            impl_store!($store, $future, remove_tombstones = delete_tombstones(KeyScan) -> Option<Key>);
         }
     };
-    ($store:ty, $future:ident, $name:ident = $method:ident($input:ty) -> $item:ty) => {
-        async fn $name(&self, kind: &str, input: &$input) -> Result<Vec<$item>, StoreError> {
-            type Output = Result<Vec<$item>, StoreError>;
+    ($store:ty, $future:ident, $name:ident = $method:ident($input:ty) -> $output:ty) => {
+        async fn $name(&self, kind: &str, input: &$input) -> Result<$output, StoreError> {
+            type Output = Result<$output, StoreError>;
             fn boxed<'a>(store: &'a $store, kind: &'a str, input: &'a $input) -> $future<'a, Output> {
                 Box::pin(store.$method(kind, input))
             }
@@ -189,35 +215,38 @@ macro_rules! impl_store {
 }
 use impl_store;
 
-/// A [`Store`] behind a pointer.
-pub(crate) trait DynStore: Send + Sync {
-    fn dyn_rows<'a>(&'a self, kind: &'a str, prefix: &'a str) -> StoreFuture<'a, Row>;
-    fn dyn_swap<'a>(&'a self, kind: &'a str, changes: &'a [Change]) -> StoreFuture<'a, bool>;
-    fn dyn_load<'a>(&'a self, kind: &'a str, keys: &'a [Key]) -> StoreFuture<'a, Option<Bytes>>;
-    fn dyn_save<'a>(&'a self, kind: &'a str, writes: &'a [Write]) -> StoreFuture<'a, bool>;
-    fn dyn_save_checked<'a>(&'a self, kind: &'a str, writes: &'a [CheckedWrite]) -> StoreFuture<'a, SaveOutcome>;
+/// Forwards each method of [`Store`] from `Arc` and from [`DynStore`].
+macro_rules! forward {
+    ($($boxed:ident = $name:ident($input:ty) -> $output:ty;)*) => {
+        impl<S: Store> Store for Arc<S> {$(
+            fn $name(&self, kind: &str, input: &$input) -> impl Future<Output = Result<$output, StoreError>> + Send {
+                <S as Store>::$name(self, kind, input)
+            }
+        )*}
+
+        /// A [`Store`] behind a pointer.
+        pub(crate) trait DynStore: Send + Sync {$(
+            fn $boxed<'a>(&'a self, kind: &'a str, input: &'a $input) -> BoxFuture<'a, Result<$output, StoreError>>;
+        )*}
+
+        impl<S: Store> DynStore for S {$(
+            fn $boxed<'a>(&'a self, kind: &'a str, input: &'a $input) -> BoxFuture<'a, Result<$output, StoreError>> {
+                Box::pin(self.$name(kind, input))
+            }
+        )*}
+    };
 }
 
-impl<S: Store> DynStore for S {
-    fn dyn_rows<'a>(&'a self, kind: &'a str, prefix: &'a str) -> StoreFuture<'a, Row> {
-        Box::pin(self.rows(kind, prefix))
-    }
-
-    fn dyn_swap<'a>(&'a self, kind: &'a str, changes: &'a [Change]) -> StoreFuture<'a, bool> {
-        Box::pin(self.swap(kind, changes))
-    }
-
-    fn dyn_load<'a>(&'a self, kind: &'a str, keys: &'a [Key]) -> StoreFuture<'a, Option<Bytes>> {
-        Box::pin(self.load(kind, keys))
-    }
-
-    fn dyn_save<'a>(&'a self, kind: &'a str, writes: &'a [Write]) -> StoreFuture<'a, bool> {
-        Box::pin(self.save(kind, writes))
-    }
-
-    fn dyn_save_checked<'a>(&'a self, kind: &'a str, writes: &'a [CheckedWrite]) -> StoreFuture<'a, SaveOutcome> {
-        Box::pin(self.save_checked(kind, writes))
-    }
+forward! {
+    dyn_rows = rows(str) -> Vec<Row>;
+    dyn_swap = swap([Change]) -> Vec<bool>;
+    dyn_load = load([Key]) -> Vec<Option<Bytes>>;
+    dyn_save = save([Write]) -> Vec<bool>;
+    dyn_save_checked = save_checked([CheckedWrite]) -> Vec<SaveOutcome>;
+    dyn_load_timed = load_timed([Key]) -> Vec<TimedState>;
+    dyn_scan_timers = scan_timers(TimerScan) -> Vec<(u64, Key)>;
+    dyn_scan_keys = scan_keys(KeyScan) -> Vec<Key>;
+    dyn_remove_tombstones = remove_tombstones(KeyScan) -> Option<Key>;
 }
 
 /// Loads the states of keys one by one, until they fill a batch.

@@ -4,7 +4,7 @@ use distribute::Message;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::Write;
+use super::{TimerChange, Write};
 
 pub(crate) type Digest = [u8; 16];
 
@@ -21,6 +21,8 @@ pub struct CheckedWrite {
     pub write: Write,
     /// First 16 bytes of the SHA-256 of the state that it replaces, or `None` for a missing or deleted state.
     pub expected: Option<[u8; 16]>,
+    /// Is made atomically with the write, if that is saved. A store without timers only gets [`TimerChange::Keep`].
+    pub timer: TimerChange,
 }
 
 impl CheckedWrite {
@@ -46,6 +48,10 @@ pub enum SaveOutcome {
     Fenced,
     /// The key has another state than the write expects. That state is unchanged.
     Conflict,
+}
+
+pub(super) fn has_timers(writes: &[CheckedWrite]) -> bool {
+    writes.iter().any(|checked| checked.timer != TimerChange::Keep)
 }
 
 pub(super) fn without_checks(writes: &[CheckedWrite]) -> Vec<Write> {

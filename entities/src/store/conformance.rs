@@ -11,12 +11,15 @@
 //! # }
 //! ```
 
+mod scans;
+
 use std::sync::Arc;
 
 use distribute::Bytes;
 use tokio::task::JoinSet;
 
-use super::{BATCH_SIZE, Change, CheckedWrite, Row, SaveOutcome, Store, Write, digest, shard_row};
+pub use self::scans::{check_keys, check_timers};
+use super::{BATCH_SIZE, Change, CheckedWrite, Row, SaveOutcome, Store, TimerChange, Write, digest, shard_row};
 use crate::key::{Key, SHARDS};
 
 /// Checks the four required methods through two handles of one store, which should have separate connections. It cannot
@@ -66,7 +69,7 @@ async fn state(store: &impl Store, kind: &str, key: &str) -> Option<Bytes> {
 }
 
 fn checked(write: Write, expected: Option<impl AsRef<[u8]>>) -> CheckedWrite {
-    CheckedWrite { write, expected: expected.map(|state| digest(state.as_ref())) }
+    CheckedWrite { write, expected: expected.map(|state| digest(state.as_ref())), timer: TimerChange::Keep }
 }
 
 async fn rows_change_only_with_their_version(store: &impl Store) {

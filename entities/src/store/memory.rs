@@ -1,8 +1,9 @@
 //! A store in memory, with injected faults.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::fmt;
+use std::ops::Bound;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -10,7 +11,10 @@ use distribute::Bytes;
 use tokio::time::sleep;
 
 use super::checked::without_checks;
-use super::{Change, CheckedWrite, Row, SaveOutcome, Store, SyncFuture, Write, impl_store, load_batch};
+use super::{
+    Change, CheckedWrite, KeyScan, Row, SaveOutcome, Store, SyncFuture, TimedState, TimerChange, TimerScan, Write,
+    impl_store, load_batch,
+};
 use crate::error::StoreError;
 use crate::key::Key;
 use crate::lock;
@@ -44,10 +48,12 @@ pub enum StoreOperation<'a> {
     Rows(&'a str),
     /// [`Store::swap`].
     Swap(&'a [Change]),
-    /// [`Store::load`].
+    /// [`Store::load`] or [`Store::load_timed`].
     Load(&'a [Key]),
     /// [`Store::save`] or [`Store::save_checked`].
     Save(&'a [Write]),
+    /// [`Store::scan_timers`], [`Store::scan_keys`] or [`Store::remove_tombstones`].
+    Scan,
 }
 
 /// A fault of one operation of a [`MemoryStore`]. Times follow tokio's clock.
@@ -71,7 +77,9 @@ pub enum Fault {
 #[derive(Default)]
 struct Content {
     rows: BTreeMap<String, (u64, Bytes)>,
-    states: HashMap<Key, Write>,
+    states: BTreeMap<Key, Write>,
+    due: HashMap<Key, u64>,
+    timers: BTreeSet<(u64, Key)>,
 }
 
 impl MemoryStore {
@@ -163,8 +171,42 @@ impl Content {
         if !checked.may_replace(self.states.get(&checked.write.key)) {
             return SaveOutcome::Conflict;
         }
+        self.change_timer(&checked.write.key, checked.timer);
         self.states.insert(checked.write.key.clone(), checked.write);
         SaveOutcome::Saved
+    }
+
+    fn change_timer(&mut self, key: &Key, change: TimerChange) {
+        if change != TimerChange::Keep
+            && let Some(earlier) = self.due.remove(key)
+        {
+            self.timers.remove(&(earlier, key.clone()));
+        }
+        if let TimerChange::Set(due) = change {
+            self.due.insert(key.clone(), due);
+            self.timers.insert((due, key.clone()));
+        }
+    }
+
+    fn load(&self, keys: &[Key]) -> Vec<Option<Bytes>> {
+        let state = |key: &Key| Ok::<_, Infallible>(self.states.get(key).and_then(|write| write.state.clone()));
+        let Ok(states) = load_batch(keys, state);
+        states
+    }
+
+    fn scan(&self, scan: &KeyScan) -> impl Iterator<Item = &Write> {
+        let writes = self.states.range(Key::from(&*scan.start)..).map(|(_, write)| write);
+        writes.take_while(|write| write.key.starts_with(&scan.prefix))
+    }
+
+    fn remove_tombstones(&mut self, scan: &KeyScan) -> Option<Key> {
+        let mut page: Vec<_> = self.scan(scan).take(scan.limit.into()).cloned().collect();
+        for write in &page {
+            if write.state.is_none() && Some(write.epoch) < self.version(&write.shard_row()) {
+                self.states.remove(&write.key);
+            }
+        }
+        page.pop().map(|last| last.key)
     }
 }
 
@@ -189,12 +231,40 @@ impl MemoryStore {
 
     async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let owned = keys.to_vec();
+        self.run(kind, StoreOperation::Load(keys), move |content| content.load(&owned)).await
+    }
+
+    async fn load_timed_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
+        let owned = keys.to_vec();
         let load = move |content: &mut Content| {
-            let state = |key: &Key| Ok::<_, Infallible>(content.states.get(key).and_then(|write| write.state.clone()));
-            let Ok(states) = load_batch(&owned, state);
-            states
+            let states = content.load(&owned).into_iter().zip(&owned);
+            states.map(|(state, key)| TimedState { state, due: content.due.get(key).copied() }).collect()
         };
         self.run(kind, StoreOperation::Load(keys), load).await
+    }
+
+    async fn read_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
+        let TimerScan { shards, after, until, limit } = scan.clone();
+        let read = move |content: &mut Content| {
+            let later = content.timers.range((Bound::Excluded(after), Bound::Unbounded));
+            let due = later.take_while(|(due, _)| *due <= until);
+            due.filter(|(_, key)| shards.binary_search(&key.shard()).is_ok()).take(limit.into()).cloned().collect()
+        };
+        self.run(kind, StoreOperation::Scan, read).await
+    }
+
+    async fn read_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
+        let scan = scan.clone();
+        let read = move |content: &mut Content| {
+            let stored = content.scan(&scan).filter(|write| write.state.is_some());
+            stored.take(scan.limit.into()).map(|write| write.key.clone()).collect()
+        };
+        self.run(kind, StoreOperation::Scan, read).await
+    }
+
+    async fn delete_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
+        let scan = scan.clone();
+        self.run(kind, StoreOperation::Scan, move |content| content.remove_tombstones(&scan)).await
     }
 
     async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {

@@ -3,6 +3,7 @@
 mod connection;
 mod connector;
 mod pool;
+mod scans;
 mod sql;
 mod tls;
 mod transaction;
@@ -22,7 +23,11 @@ use tokio_postgres::{Config, Socket};
 use self::connector::Connector;
 use self::pool::Pool;
 use self::transaction::Argument;
-use super::{BATCH_SIZE, Change, CheckedWrite, Row, SaveOutcome, Store, Write, check_format, impl_store};
+use super::checked::has_timers;
+use super::{
+    BATCH_SIZE, Change, CheckedWrite, KeyScan, Row, SaveOutcome, Store, TimedState, TimerScan, Write, check_format,
+    impl_store,
+};
 use crate::BoxFuture;
 use crate::error::{StoreError, explain};
 use crate::key::Key;
@@ -31,7 +36,7 @@ const DEFAULT_CONNECTIONS: usize = 10;
 
 /// A store in a database of PostgreSQL. It needs version 12 or later, and is tested with 15. Cheap to clone.
 ///
-/// Its three tables start with `distribute_entities_`, and are created in the first schema of the search path. It keeps
+/// Its tables start with `distribute_entities_`, and are created in the first schema of the search path. It keeps
 /// no state in a session, so it also works through a pooler in transaction mode. Each commit waits for the disk and for
 /// the synchronous standbys, with any `synchronous_commit` of the server.
 ///
@@ -178,11 +183,7 @@ impl PostgresStore {
 
     async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let _turn = self.0.turn_of_states().await;
-        let arguments = || {
-            let keys = array(keys.iter().map(|key| key.as_bytes().to_vec()), Type::BYTEA_ARRAY);
-            vec![text(kind), keys, (Box::new(BATCH_SIZE as i64), Type::INT8)]
-        };
-        let rows = self.0.read(sql::LOAD, arguments).await?;
+        let rows = self.0.read(sql::LOAD, || load_arguments(kind, keys)).await?;
         Ok(column::<Option<Vec<u8>>>(&rows)?.into_iter().map(|state| state.map(Bytes::from)).collect())
     }
 
@@ -197,7 +198,11 @@ impl PostgresStore {
         let _turn = self.0.turn_of_states().await;
         let mut arguments = write_arguments(kind, writes.iter().map(|checked| &checked.write));
         arguments.push(array(writes.iter().map(|checked| checked.expected.map(Vec::from)), Type::BYTEA_ARRAY));
-        let rows = self.0.run(sql::SAVE_CHECKED, arguments).await?;
+        let rows = if has_timers(writes) {
+            self.save_with_timers(writes, arguments).await?
+        } else {
+            self.0.run(sql::SAVE_CHECKED, arguments).await?
+        };
         let row = rows.first().ok_or_else(|| StoreError::Unavailable("the save has no result".to_owned()))?;
         let mut outcomes = vec![SaveOutcome::Fenced; writes.len()];
         for (column, outcome) in [SaveOutcome::Conflict, SaveOutcome::Saved].into_iter().enumerate() {
@@ -217,6 +222,11 @@ fn text(text: &str) -> Argument {
 
 fn array<T: ToSql + Send + Sync + 'static>(values: impl Iterator<Item = T>, kind: Type) -> Argument {
     (Box::new(Vec::from_iter(values)), kind)
+}
+
+fn load_arguments(kind: &str, keys: &[Key]) -> Vec<Argument> {
+    let keys = array(keys.iter().map(|key| key.as_bytes().to_vec()), Type::BYTEA_ARRAY);
+    vec![text(kind), keys, (Box::new(BATCH_SIZE as i64), Type::INT8)]
 }
 
 fn write_arguments<'a>(kind: &str, writes: impl Iterator<Item = &'a Write> + Clone) -> Vec<Argument> {

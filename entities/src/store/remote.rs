@@ -11,8 +11,11 @@ use distribute::rpc::{Call, ServiceHandle};
 use distribute::{Bytes, Node, NodeId, NodeName};
 
 use self::users::Users;
-use super::checked::{outcomes, without_checks};
-use super::{Change, CheckedWrite, DynStore, Row, SaveOutcome, Store, Write, impl_store};
+use super::checked::{has_timers, outcomes, without_checks};
+use super::{
+    Change, CheckedWrite, DynStore, KeyScan, Row, SaveOutcome, Store, TimedState, TimerScan, Write, impl_store,
+    unsupported,
+};
 use crate::error::{StoreError, explain};
 use crate::key::Key;
 use crate::{BoxFuture, lock};
@@ -27,6 +30,10 @@ trait Served {
     async fn load(&self, kind: String, keys: Vec<Key>) -> Result<Vec<Option<Bytes>>, StoreError>;
     async fn save(&self, kind: String, writes: Vec<Write>) -> Result<Vec<bool>, StoreError>;
     async fn save_checked(&self, kind: String, writes: Vec<CheckedWrite>) -> Result<Vec<SaveOutcome>, StoreError>;
+    async fn load_timed(&self, kind: String, keys: Vec<Key>) -> Result<Vec<TimedState>, StoreError>;
+    async fn scan_timers(&self, kind: String, scan: TimerScan) -> Result<Vec<(u64, Key)>, StoreError>;
+    async fn scan_keys(&self, kind: String, scan: KeyScan) -> Result<Vec<Key>, StoreError>;
+    async fn remove_tombstones(&self, kind: String, scan: KeyScan) -> Result<Option<Key>, StoreError>;
 }
 
 struct Server {
@@ -54,6 +61,22 @@ impl Served for Server {
 
     async fn save_checked(&self, kind: String, writes: Vec<CheckedWrite>) -> Result<Vec<SaveOutcome>, StoreError> {
         self.store.dyn_save_checked(&kind, &writes).await
+    }
+
+    async fn load_timed(&self, kind: String, keys: Vec<Key>) -> Result<Vec<TimedState>, StoreError> {
+        self.store.dyn_load_timed(&kind, &keys).await
+    }
+
+    async fn scan_timers(&self, kind: String, scan: TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
+        self.store.dyn_scan_timers(&kind, &scan).await
+    }
+
+    async fn scan_keys(&self, kind: String, scan: KeyScan) -> Result<Vec<Key>, StoreError> {
+        self.store.dyn_scan_keys(&kind, &scan).await
+    }
+
+    async fn remove_tombstones(&self, kind: String, scan: KeyScan) -> Result<Option<Key>, StoreError> {
+        self.store.dyn_remove_tombstones(&kind, &scan).await
     }
 }
 
@@ -119,6 +142,31 @@ impl RemoteStore {
         call.timeout(TIMEOUT).await.map_err(|error| self.store_error(error))?
     }
 
+    /// Makes a call for `len` items, and for fewer if the response is too large.
+    async fn call_for_some<Q: Send + 'static, T: Send + 'static>(
+        &self,
+        kind: &str,
+        mut len: usize,
+        call: impl Fn(usize) -> Call<Q, Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
+        let mut has_started = false;
+        loop {
+            match call(len).timeout(TIMEOUT).await {
+                Err(CallError::ResponseTooLarge) if len > 1 => len /= 2,
+                Err(CallError::ResponseTooLarge) => {
+                    return Err(StoreError::Denied("the state is larger than `max_message_size`".to_owned()));
+                }
+                Err(CallError::NoSuchMethod(method)) if has_started => return Err(unsupported(&method)),
+                // A server that has just started may have had no methods at all.
+                Err(CallError::NoSuchMethod(_)) => {
+                    self.save_states(kind, &[]).await?;
+                    has_started = true;
+                }
+                result => return result.map_err(|error| self.store_error(error))?,
+            }
+        }
+    }
+
     fn store_error(&self, error: CallError) -> StoreError {
         match error {
             CallError::NoSuchMethod(_) => StoreError::Unavailable(format!("{} serves no store", self.server)),
@@ -141,16 +189,26 @@ impl RemoteStore {
         self.call(self.client.swap(kind.to_owned(), changes.to_vec())).await
     }
 
-    async fn load_states(&self, kind: &str, mut keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        loop {
-            match self.client.load(kind.to_owned(), keys.to_vec()).timeout(TIMEOUT).await {
-                Err(CallError::ResponseTooLarge) if keys.len() > 1 => keys = &keys[..keys.len() / 2],
-                Err(CallError::ResponseTooLarge) => {
-                    return Err(StoreError::Denied("the state is larger than `max_message_size`".to_owned()));
-                }
-                result => return result.map_err(|error| self.store_error(error))?,
-            }
-        }
+    async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.call_for_some(kind, keys.len(), |len| self.client.load(kind.to_owned(), keys[..len].to_vec())).await
+    }
+
+    async fn load_timed_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
+        self.call_for_some(kind, keys.len(), |len| self.client.load_timed(kind.to_owned(), keys[..len].to_vec())).await
+    }
+
+    async fn read_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
+        let call = |len| self.client.scan_timers(kind.to_owned(), TimerScan { limit: len as u16, ..scan.clone() });
+        self.call_for_some(kind, scan.limit.into(), call).await
+    }
+
+    async fn read_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
+        let call = |len| self.client.scan_keys(kind.to_owned(), KeyScan { limit: len as u16, ..scan.clone() });
+        self.call_for_some(kind, scan.limit.into(), call).await
+    }
+
+    async fn delete_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
+        self.call_for_some(kind, 1, |_| self.client.remove_tombstones(kind.to_owned(), scan.clone())).await
     }
 
     async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
@@ -160,16 +218,13 @@ impl RemoteStore {
     async fn replace_states(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
         let generation = self.membership.member(&self.server).map(|member| member.id);
         if generation.is_none() || *lock(&self.unchecked_server) != generation {
-            match self.client.save_checked(kind.to_owned(), writes.to_vec()).timeout(TIMEOUT).await {
-                Err(CallError::NoSuchMethod(_)) => {}
-                result => return result.map_err(|error| self.store_error(error))?,
+            match self.call_for_some(kind, 1, |_| self.client.save_checked(kind.to_owned(), writes.to_vec())).await {
+                Err(StoreError::Unsupported(_)) => *lock(&self.unchecked_server) = generation,
+                result => return result,
             }
-            // A server that has just started may have had no methods at all.
-            self.save_states(kind, &[]).await?;
-            match self.client.save_checked(kind.to_owned(), Vec::new()).timeout(TIMEOUT).await {
-                Err(CallError::NoSuchMethod(_)) => *lock(&self.unchecked_server) = generation,
-                _ => return Err(StoreError::Unavailable(format!("{} is starting", self.server))),
-            }
+        }
+        if has_timers(writes) {
+            return Err(unsupported("save_checked"));
         }
         self.save_states(kind, &without_checks(writes)).await.map(outcomes)
     }

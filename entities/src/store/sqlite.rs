@@ -1,6 +1,8 @@
 //! A store in a file of SQLite.
 
 mod files;
+mod keys;
+mod timers;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +15,11 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use self::files::Files;
-use super::{Change, CheckedWrite, Row, SaveOutcome, Store, SyncFuture, Write, check_format, impl_store, load_batch};
+use super::checked::has_timers;
+use super::{
+    Change, CheckedWrite, KeyScan, Row, SaveOutcome, Store, SyncFuture, TimedState, TimerScan, Write, check_format,
+    impl_store, load_batch,
+};
 use crate::error::StoreError;
 use crate::host::TARGET;
 use crate::key::Key;
@@ -290,14 +296,36 @@ impl SqliteStore {
 
     async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let (kind, keys) = (kind.to_owned(), keys.to_vec());
+        self.run(TransactionBehavior::Deferred, move |connection| load(connection, &kind, &keys)).await
+    }
+
+    async fn load_timed_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
+        let kind = kind.to_owned();
+        let keys = keys.to_vec();
         let load = move |connection: &Connection| {
-            let mut statement = connection.prepare(LOAD)?;
-            load_batch(&keys, |key| {
-                let state = statement.query_row(params![kind, key.as_bytes()], |row| row.get::<_, Option<Vec<u8>>>(0));
-                Ok(state.optional()?.flatten().map(Bytes::from))
-            })
+            let states = load(connection, &kind, &keys)?;
+            timers::add_to_states(connection, &kind, &keys, states)
         };
         self.run(TransactionBehavior::Deferred, load).await
+    }
+
+    async fn read_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
+        let kind = kind.to_owned();
+        let scan = scan.clone();
+        self.run(TransactionBehavior::Deferred, move |connection| timers::scan(connection, &kind, &scan)).await
+    }
+
+    async fn read_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
+        let kind = kind.to_owned();
+        let scan = scan.clone();
+        self.run(TransactionBehavior::Deferred, move |connection| keys::scan(connection, &kind, &scan)).await
+    }
+
+    async fn delete_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
+        let kind = kind.to_owned();
+        let scan = scan.clone();
+        let remove = move |connection: &Connection| keys::remove_tombstones(connection, &kind, &scan);
+        self.run(TransactionBehavior::Immediate, remove).await
     }
 
     async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
@@ -313,10 +341,22 @@ impl SqliteStore {
         let (kind, writes) = (kind.to_owned(), writes.to_vec());
         let save = move |connection: &Connection| {
             let mut states = States::new(connection, &kind)?;
-            writes.iter().map(|write| states.replace(write)).collect()
+            let outcomes = writes.iter().map(|write| states.replace(write)).collect::<Result<Vec<_>, _>>()?;
+            if has_timers(&writes) {
+                timers::change(connection, &kind, &writes, &outcomes)?;
+            }
+            Ok(outcomes)
         };
         self.run(TransactionBehavior::Immediate, save).await
     }
+}
+
+fn load(connection: &Connection, kind: &str, keys: &[Key]) -> rusqlite::Result<Vec<Option<Bytes>>> {
+    let mut statement = connection.prepare(LOAD)?;
+    load_batch(keys, |key| {
+        let state = statement.query_row(params![kind, key.as_bytes()], |row| row.get::<_, Option<Vec<u8>>>(0));
+        Ok(state.optional()?.flatten().map(Bytes::from))
+    })
 }
 
 /// The statements for the writes of one kind.

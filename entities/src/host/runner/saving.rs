@@ -15,7 +15,7 @@ use crate::host::activations::{Phase, Reply};
 use crate::host::kind::{State, Value, catch_panic};
 use crate::host::{TARGET, batcher};
 use crate::protocol::Rejection;
-use crate::store::{CheckedWrite, Digest, SaveOutcome, Write, digest};
+use crate::store::{CheckedWrite, Digest, SaveOutcome, TimerChange, Write, digest};
 
 /// Bounds of the time between two attempts to save.
 const MIN_SAVE_DELAY: Duration = Duration::from_millis(20);
@@ -125,7 +125,7 @@ impl Runner<'_> {
         };
         tokio::select! {
             biased;
-            saved = self.repeat(CheckedWrite { write, expected }, is_answered) => saved,
+            saved = self.repeat(CheckedWrite { write, expected, timer: TimerChange::Keep }, is_answered) => saved,
             () = self.activation.reached(Phase::Ended) => Err(self.host.moved_away()),
             never = watch_queue => never,
         }

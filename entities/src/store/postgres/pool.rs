@@ -4,6 +4,7 @@
 //! the server of the last commit, or has committed a write itself.
 
 use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -35,6 +36,8 @@ pub(super) struct Pool {
     states: Semaphore,
     watchdog: Watchdog,
     primary: Mutex<Primary>,
+    /// Whether the table of timers is known to exist.
+    pub(super) has_timer_table: AtomicBool,
 }
 
 struct Manager {
@@ -105,6 +108,7 @@ impl Pool {
             places: builder.max_size(size).queue_mode(QueueMode::Lifo).build().expect("it has no timeouts"),
             states: Semaphore::new((size - ROW_CONNECTIONS).max(1)),
             watchdog: Watchdog::default(),
+            has_timer_table: AtomicBool::new(false),
             primary: Mutex::new(Primary { server: String::new(), changed_at: Instant::now(), is_certain: false }),
         }
     }

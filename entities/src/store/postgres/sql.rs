@@ -41,14 +41,23 @@ pub(super) const SWAP: &str = r#"
     )
     SELECT name FROM locked UNION ALL SELECT name FROM created"#;
 
-pub(super) const LOAD: &str = "
-    SELECT state FROM (
-        SELECT at, state, sum(octet_length(state)) OVER (ORDER BY at) - coalesce(octet_length(state), 0) AS earlier
+macro_rules! load {
+    ($columns:literal) => {
+        concat!("SELECT ", $columns, "
+    FROM (
+        SELECT at, key, state, sum(octet_length(state)) OVER (ORDER BY at) - coalesce(octet_length(state), 0) AS earlier
         FROM unnest($2) WITH ORDINALITY AS wanted (key, at)
         LEFT JOIN LATERAL (
             SELECT state FROM distribute_entities_states s WHERE s.kind = $1 AND s.key = wanted.key LIMIT 1
         ) found ON true
-    ) states WHERE coalesce(earlier, 0) < $3 ORDER BY at";
+    ) states WHERE coalesce(earlier, 0) < $3 ORDER BY at")
+    };
+}
+
+pub(super) const LOAD: &str = load!("state");
+
+pub(super) const LOAD_TIMED: &str =
+    load!("state, (SELECT due FROM distribute_entities_timers t WHERE t.kind = $1 AND t.key = states.key)");
 
 /// `FOR SHARE` makes a claim wait for this write, and this write for a claim. With a weaker lock, the new owner could
 /// load the state before the write commits.
@@ -70,7 +79,9 @@ pub(super) const SAVE: &str = "
 /// Like [`SAVE`], with the rule of `CheckedWrite::may_replace`. The kind is a column of `passed`, because the
 /// planner would read all keys of a constant kind that its statistics lack. Returns the positions of the writes that are
 /// not fenced, and of the saved ones.
-pub(super) const SAVE_CHECKED: &str = "
+macro_rules! save_checked {
+    ($further_changes:literal) => {
+        concat!("
     WITH owned AS MATERIALIZED (
         SELECT name, version AS epoch FROM distribute_entities_rows WHERE kind = $1 AND name = ANY ($2)
         ORDER BY name FOR SHARE
@@ -91,7 +102,58 @@ pub(super) const SAVE_CHECKED: &str = "
         WHERE CASE WHEN s.epoch = excluded.epoch AND s.sequence >= excluded.sequence THEN s.sequence = excluded.sequence
                    ELSE s.state IS NULL END
         RETURNING key
-    )
-    SELECT ARRAY (SELECT at FROM passed), ARRAY (
+    ), saved AS (
         TABLE replaced UNION ALL SELECT at FROM passed WHERE expected IS NULL AND (key IN (TABLE created)) IS TRUE
-    )";
+    )", $further_changes, " SELECT ARRAY (SELECT at FROM passed), ARRAY (TABLE saved)")
+    };
+}
+
+pub(super) const SAVE_CHECKED: &str = save_checked!("");
+
+/// `$9` has the time of each write. 0 removes it, and -1 keeps it.
+pub(super) const SAVE_TIMED: &str = save_checked!(
+    ", timers AS MATERIALIZED (
+        SELECT kind, key, shard, ($9)[at] AS due FROM passed WHERE (at IN (TABLE saved)) IS TRUE
+    ), scheduled AS (
+        INSERT INTO distribute_entities_timers AS t SELECT * FROM timers WHERE due > 0
+        ON CONFLICT (key, kind) DO UPDATE SET due = excluded.due WHERE t.due <> excluded.due
+    ), removed AS (
+        DELETE FROM distribute_entities_timers WHERE kind = $1 AND key = ANY (ARRAY (SELECT key FROM timers WHERE due = 0))
+    )"
+);
+
+/// No index starts with the kind, so that each statement has only one cheap plan, even without statistics.
+pub(super) const TIMER_TABLE: &str = r#"DO $$ BEGIN
+    PERFORM pg_advisory_xact_lock(7235442280523134005);
+    CREATE TABLE IF NOT EXISTS distribute_entities_timers (
+        kind text COLLATE "C", key bytea, shard integer NOT NULL, due bigint NOT NULL,
+        PRIMARY KEY (key, kind)
+    );
+    CREATE INDEX IF NOT EXISTS distribute_entities_timers_by_time ON distribute_entities_timers (due, key);
+    END $$"#;
+
+pub(super) const HAS_TIMER_TABLE: &str = "SELECT to_regclass('distribute_entities_timers') IS NOT NULL";
+
+pub(super) const TIMERS: &str = "
+    SELECT key, due FROM distribute_entities_timers
+    WHERE (kind = $1 AND shard = ANY ($2)) IS TRUE AND (due, key) > ($3, $4) AND due <= $5 ORDER BY due, key LIMIT $6";
+
+pub(super) const KEYS: &str = "
+    SELECT key FROM distribute_entities_states WHERE kind = $1 AND key >= $2 AND key < $3 AND state IS NOT NULL
+    ORDER BY key LIMIT $4";
+
+/// A key that a save has locked stays. The lock checks the conditions again if a save has just changed the key.
+pub(super) const REMOVE_TOMBSTONES: &str = "
+    WITH last AS MATERIALIZED (
+        SELECT key FROM (
+            SELECT key FROM distribute_entities_states WHERE kind = $1 AND key >= $2 AND key < $3 ORDER BY key LIMIT $4
+        ) page ORDER BY key DESC LIMIT 1
+    ), locked AS MATERIALIZED (
+        SELECT ctid FROM distribute_entities_states
+        WHERE kind = $1 AND key BETWEEN $2 AND (TABLE last) AND state IS NULL AND epoch < (
+            SELECT version FROM distribute_entities_rows WHERE kind = $1 AND name = 'shard/' || lpad(shard::text, 4, '0')
+        ) FOR UPDATE SKIP LOCKED
+    ), removed AS (
+        DELETE FROM distribute_entities_states WHERE ctid = ANY (ARRAY (TABLE locked))
+    )
+    TABLE last";

@@ -1,0 +1,97 @@
+//! Scans of the keys, and the index of timers. The first write of a kind with timers creates its table.
+
+use std::sync::atomic::Ordering;
+
+use distribute::Bytes;
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use super::transaction::Argument;
+use super::{PostgresStore, array, column, load_arguments, sql, text, value};
+use crate::error::StoreError;
+use crate::key::Key;
+use crate::store::{CheckedWrite, KeyScan, TimedState, TimerChange, TimerScan};
+
+impl PostgresStore {
+    async fn has_timer_table(&self) -> Result<bool, StoreError> {
+        let is_known = &self.0.has_timer_table;
+        if !is_known.load(Ordering::Relaxed) {
+            let rows = self.0.read(sql::HAS_TIMER_TABLE, Vec::new).await?;
+            is_known.fetch_or(column::<bool>(&rows)? == [true], Ordering::Relaxed);
+        }
+        Ok(is_known.load(Ordering::Relaxed))
+    }
+
+    pub(super) async fn save_with_timers(
+        &self,
+        writes: &[CheckedWrite],
+        mut arguments: Vec<Argument>,
+    ) -> Result<Vec<Row>, StoreError> {
+        if !self.has_timer_table().await? {
+            self.0.run(sql::TIMER_TABLE, Vec::new()).await?;
+        }
+        let times = writes.iter().map(|checked| match checked.timer {
+            TimerChange::Keep => -1,
+            TimerChange::Remove => 0,
+            TimerChange::Set(due) => due.cast_signed(),
+        });
+        arguments.push(array(times, Type::INT8_ARRAY));
+        self.0.run(sql::SAVE_TIMED, arguments).await
+    }
+
+    pub(super) async fn load_timed_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
+        if !self.has_timer_table().await? {
+            return Ok(self.load_states(kind, keys).await?.into_iter().map(TimedState::without_timer).collect());
+        }
+        let _turn = self.0.turn_of_states().await;
+        let rows = self.0.read(sql::LOAD_TIMED, || load_arguments(kind, keys)).await?;
+        let timed = |row| {
+            let state = value::<Option<Vec<u8>>>(row, 0)?.map(Bytes::from);
+            let due = value::<Option<i64>>(row, 1)?.map(i64::cast_unsigned);
+            Ok(TimedState { state, due })
+        };
+        rows.iter().map(timed).collect()
+    }
+
+    pub(super) async fn read_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
+        if !self.has_timer_table().await? {
+            return Ok(Vec::new());
+        }
+        let arguments = || {
+            let TimerScan { shards, after, until, limit } = scan;
+            let shards = array(shards.iter().copied().map(i32::from), Type::INT4_ARRAY);
+            vec![text(kind), shards, number(after.0), bytes(after.1.as_bytes()), number(*until), number(*limit)]
+        };
+        let _turn = self.0.turn_of_states().await;
+        let rows = self.0.read(sql::TIMERS, arguments).await?;
+        rows.iter().map(|row| Ok((value::<i64>(row, 1)?.cast_unsigned(), key(row)?))).collect()
+    }
+
+    pub(super) async fn read_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
+        let _turn = self.0.turn_of_states().await;
+        self.0.read(sql::KEYS, || scan_arguments(kind, scan)).await?.iter().map(key).collect()
+    }
+
+    pub(super) async fn delete_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
+        let _turn = self.0.turn_of_states().await;
+        self.0.run(sql::REMOVE_TOMBSTONES, scan_arguments(kind, scan)).await?.first().map(key).transpose()
+    }
+}
+
+fn scan_arguments(kind: &str, scan: &KeyScan) -> Vec<Argument> {
+    vec![text(kind), bytes(scan.start.as_bytes()), bytes(&scan.end()), number(scan.limit)]
+}
+
+fn bytes(bytes: &[u8]) -> Argument {
+    (Box::new(bytes.to_vec()), Type::BYTEA)
+}
+
+fn number(number: impl Into<u64>) -> Argument {
+    (Box::new(number.into().cast_signed()), Type::INT8)
+}
+
+/// Reads the first column.
+fn key(row: &Row) -> Result<Key, StoreError> {
+    let text = str::from_utf8(value(row, 0)?);
+    text.map(Key::from).map_err(|error| StoreError::InvalidContent(format!("a key is no text: {error}")))
+}
