@@ -4,6 +4,7 @@ use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::SystemTime;
 
 use distribute::Node;
 use tokio::sync::watch;
@@ -11,8 +12,19 @@ use tokio::sync::watch;
 use crate::host::Phase;
 use crate::key::Key;
 
-/// Values that all entities of a host share, each of another type.
-pub(crate) type SharedValues = Arc<[Box<dyn Any + Send + Sync>]>;
+/// Values that all entities of a host share.
+#[derive(Clone)]
+pub(crate) struct Environment {
+    /// A later value replaces an earlier one of its type.
+    pub(crate) values: Vec<Arc<dyn Any + Send + Sync>>,
+    pub(crate) clock: Arc<dyn Fn() -> SystemTime + Send + Sync>,
+}
+
+impl Default for Environment {
+    fn default() -> Self {
+        Self { values: Vec::new(), clock: Arc::new(SystemTime::now) }
+    }
+}
 
 /// The surroundings of an entity. A method gets it as its first argument: `context: &EntityContext`.
 ///
@@ -21,13 +33,13 @@ pub struct EntityContext {
     key: Key,
     node: Node,
     epoch: u64,
-    shared: SharedValues,
+    environment: Arc<Environment>,
     is_deleted: AtomicBool,
 }
 
 impl EntityContext {
-    pub(crate) fn new(key: Key, node: Node, epoch: u64, shared: SharedValues) -> Self {
-        Self { key, node, epoch, shared, is_deleted: AtomicBool::new(false) }
+    pub(crate) fn new(key: Key, node: Node, epoch: u64, environment: Arc<Environment>) -> Self {
+        Self { key, node, epoch, environment, is_deleted: AtomicBool::new(false) }
     }
 
     /// Returns the key of this entity.
@@ -49,7 +61,12 @@ impl EntityContext {
 
     /// Returns the value of this type that was passed to [`Hosting::shared`](crate::Hosting::shared).
     pub fn shared<T: Any>(&self) -> Option<&T> {
-        self.shared.iter().rev().find_map(|value| value.downcast_ref())
+        self.environment.values.iter().rev().find_map(|value| value.downcast_ref())
+    }
+
+    /// Returns the time by which this host runs timers: that of the system, or of [`Hosting::clock`](crate::Hosting::clock).
+    pub fn now(&self) -> SystemTime {
+        (self.environment.clock)()
     }
 
     /// Deletes the state when this method returns, before its response. The next call finds the `Default`. Has no effect

@@ -2,6 +2,7 @@
 #![allow(missing_docs, reason = "only `Entity` is not hidden")]
 
 use std::fmt::Display;
+use std::time::SystemTime;
 
 use distribute::message::Shapes;
 use distribute::{Message, Method};
@@ -29,7 +30,23 @@ pub trait Entity: Message + Default {
     /// Runs the hook `activated`.
     #[doc(hidden)]
     fn __activate(state: &mut Self, context: &EntityContext) -> impl Future<Output = Result<(), String>> + Send;
+
+    #[doc(hidden)]
+    const __HAS_TIMERS: bool = false;
+
+    #[doc(hidden)]
+    fn __times(_: &Self) -> Times {
+        Times::new()
+    }
+
+    #[doc(hidden)]
+    fn __run_timer(_: &mut Self, _name: &str, _: &EntityContext) -> impl Future<Output = Result<(), String>> + Send {
+        std::future::ready(Ok(()))
+    }
 }
+
+/// Names and times of the timers that are set.
+pub type Times = Vec<(&'static str, SystemTime)>;
 
 /// The arguments of a method of an entity.
 pub trait Operation: Message + Sync {
@@ -97,9 +114,9 @@ pub fn add_shapes<E: Entity>(shapes: Shapes) -> Shapes {
     collector.0
 }
 
-/// Result of the hook `activated`.
+/// Result of the hook `activated`, or of a timer.
 #[diagnostic::on_unimplemented(
-    message = "`activated` returns nothing, or `Result<(), E>` where `E` implements `Display`"
+    message = "`activated` or a timer returns nothing, or `Result<(), E>` where `E` implements `Display`"
 )]
 pub trait HookResult {
     fn into_result(self) -> Result<(), String>;

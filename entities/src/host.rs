@@ -6,6 +6,7 @@
 //! | runner, for each busy entity | `runner` | loads the state, runs the methods, saves, and responds |
 //! | loads, saves | `batcher` | combine the operations of many runners |
 //! | driver | `driver` | runs the state machine of ownership, and opens and closes the shards in `activations` |
+//! | timers | `timers` | reads the index of timers, and queues a job for each key that is due |
 //! | for each shard that moves away | `closing` | waits for its methods and saves |
 
 mod activations;
@@ -17,30 +18,32 @@ mod kind;
 mod other_stores;
 pub(crate) mod rows;
 mod runner;
+mod timers;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use distribute::CallContext;
 use distribute::node::{LeaseClock, WeakNode};
-use distribute::{Bytes, CallContext};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
 pub(crate) use self::activations::Phase;
-use self::activations::{Activation, Activations, Job, Loaded, Rest, Run};
+use self::activations::{Access, Activation, Activations, Job, Loaded, Rest, Run};
 use self::batcher::Batcher;
 use self::closing::WaitingMethods;
 pub use self::hosting::Hosting;
 use self::hosting::Settings;
 use self::kind::{Kind, State, Value};
-use crate::context::SharedValues;
+use self::timers::Timers;
+use crate::context::Environment;
 use crate::entity::Operation;
 use crate::error::StoreError;
 use crate::key::Key;
 use crate::protocol::{Rejection, Request, Table, TableRequest};
 use crate::stats::{HostCounters, HostStats};
-use crate::store::{CheckedWrite, DynStore, SaveOutcome};
+use crate::store::{CheckedWrite, DynStore, SaveOutcome, TimedState};
 use crate::{LONGEST, lock};
 
 /// Target of the log events.
@@ -54,7 +57,8 @@ const MAX_UNREADABLE: usize = 1000;
 pub(crate) struct Host {
     kind: Kind,
     settings: Settings,
-    shared: SharedValues,
+    environment: Arc<Environment>,
+    timers: Timers,
     node: WeakNode,
     store: Arc<dyn DynStore>,
     clock: LeaseClock,
@@ -68,7 +72,7 @@ pub(crate) struct Host {
     sequence: AtomicU64,
     /// Size up to which items are added to a batch, in bytes.
     batch_size: usize,
-    loads: Batcher<Key, Option<Bytes>>,
+    loads: Batcher<Key, TimedState>,
     saves: Batcher<CheckedWrite, SaveOutcome>,
     /// Asks the entities with deferred saves to save, so that they can be passivated.
     needs_room: Notify,
@@ -92,7 +96,7 @@ struct Report {
     stats: HostStats,
     store_error: Option<(Duration, StoreError)>,
     /// Time from which each subject may be logged again.
-    next_warnings: [Duration; 3],
+    next_warnings: [Duration; 4],
 }
 
 #[derive(Clone, Copy)]
@@ -100,6 +104,7 @@ enum Warning {
     Store,
     Activation,
     Abort,
+    Timer,
 }
 
 impl Host {
@@ -116,7 +121,8 @@ impl Host {
         let run: Run = Box::new(move |state, context| {
             Box::pin(async move { Box::new(O::run(arguments, kind::of_mut(state), context).await) as Value })
         });
-        let response = self.submit(key, O::IS_MUTABLE, run).await?;
+        let access = if O::IS_MUTABLE { Access::Write } else { Access::Read };
+        let response = self.submit(key, access, run).await?;
         Ok(*response.downcast().expect("the job returns the response of its method"))
     }
 
@@ -128,15 +134,16 @@ impl Host {
     }
 
     /// Queues a call, and waits for its result.
-    async fn submit(self: &Arc<Self>, key: Key, is_mutable: bool, run: Run) -> Result<Value, Rejection> {
+    async fn submit(self: &Arc<Self>, key: Key, access: Access, run: Run) -> Result<Value, Rejection> {
         key.check().map_err(|reason| Rejection::Refused { reason, is_permanent: true })?;
+        let is_call = access != Access::Timer;
         let overloaded = |rejection| {
-            self.count(|counters| counters.overloaded_calls += 1);
+            self.count(|counters| counters.overloaded_calls += u64::from(is_call));
             rejection
         };
-        let _waiting = self.waiting.try_acquire().map_err(|_| overloaded(Rejection::Overloaded))?;
+        let _waiting = self.waiting.try_acquire_many(is_call.into()).map_err(|_| overloaded(Rejection::Overloaded))?;
         let (reply, response) = oneshot::channel();
-        let job = Job { run, is_mutable, call: CallContext::current(), reply };
+        let job = Job { run, access, call: CallContext::current(), reply };
         let (shard, now) = (key.shard(), self.clock.now());
         if !self.has_lease_at(now) {
             return Err(if lock(&self.activations).is_open(shard) { self.no_lease() } else { Rejection::Moved });
@@ -167,6 +174,11 @@ impl Host {
         if has_calls {
             runner::spawn(self.clone(), activation, rest.into_state(), Duration::ZERO);
         }
+    }
+
+    /// Returns the time for timers.
+    fn now(&self) -> SystemTime {
+        (self.environment.clock)()
     }
 
     fn has_lease(&self) -> bool {
@@ -255,8 +267,10 @@ impl Host {
 
     pub(crate) fn stats(&self) -> HostStats {
         let (shards, active) = lock(&self.activations).counts();
+        let timers = self.kind.has_timers.then(|| self.timers.stats(self.now()));
         let report = lock(&self.report);
         HostStats {
+            timers,
             lease: self.lease(),
             shards: shards as u64,
             active: active as u64,

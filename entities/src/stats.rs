@@ -50,6 +50,20 @@ pub struct HostStats {
     /// Hosts of this kind and cluster that use another store. They serve the same keys, so the data is split. Hosts of
     /// version 0.1.1 report `None`.
     pub other_stores: Option<Vec<NodeId>>,
+    /// Present if the kind has timers.
+    pub timers: Option<TimerStats>,
+}
+
+/// The timers of one host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TimerStats {
+    /// Runs since the start of the host.
+    pub runs: u64,
+    /// Runs that must be repeated, because they have failed or have left their time unchanged.
+    pub failures: u64,
+    /// Key and delay of the oldest timer that is due and has not completed.
+    pub oldest_overdue: Option<(String, Duration)>,
 }
 
 impl HostStats {

@@ -9,6 +9,7 @@ use syn::spanned::Spanned;
 use syn::{Attribute, Error, ImplItem, ImplItemFn, ItemImpl, Path, ReceiverKind, Result, Type, Visibility};
 
 use crate::signature::{self, Argument};
+use crate::timer::{self, Timer};
 
 /// Name of the method that runs after the state is loaded.
 const HOOK: &str = "activated";
@@ -40,11 +41,18 @@ pub(crate) fn expand(options: TokenStream, item: TokenStream) -> Result<TokenStr
     let mut block: ItemImpl = syn::parse2(item)?;
     let name = entity_name(&block)?;
     let mut functions = Vec::new();
+    let mut timers = Vec::new();
     for item in &mut block.items {
         let ImplItem::Fn(function) = item else {
             let message = "an entity block contains only methods; move this to another `impl` block";
             return Err(Error::new_spanned(item, message));
         };
+        if let Some(timer) = Timer::take(function)? {
+            let method = method((function, false))?;
+            timer::check_arguments(&method.arguments)?;
+            timers.push((timer, method));
+            continue;
+        }
         let is_idempotent = signature::take_idempotent(&mut function.attrs)?;
         functions.push((&*function, is_idempotent));
     }
@@ -57,7 +65,7 @@ pub(crate) fn expand(options: TokenStream, item: TokenStream) -> Result<TokenStr
     if methods.is_empty() {
         return Err(Error::new_spanned(&block.self_ty, "an entity has at least one method for its clients"));
     }
-    let generated = generated(&name, &methods, &hooks, &krate);
+    let generated = generated(&name, &methods, &hooks, &timers, &krate);
     Ok(quote!(#block #generated))
 }
 
@@ -182,7 +190,53 @@ impl Method<'_> {
     }
 }
 
-fn generated(name: &Ident, methods: &[Method<'_>], hooks: &[Method<'_>], krate: &Path) -> TokenStream {
+/// Returns the items of `Entity` for the timers. Without any, its defaults apply.
+fn timer_items(entity: &Ident, timers: &[(Timer, Method<'_>)], krate: &Path) -> TokenStream {
+    if timers.is_empty() {
+        return TokenStream::new();
+    }
+    let [state, context, name, times] = ["state", "context", "name", "times"].map(signature::variable);
+    let reads = timers.iter().map(|(Timer { getter, .. }, method)| {
+        let cfgs = &method.cfgs;
+        let text = method.name.unraw().to_string();
+        quote!(#(#cfgs)* #times.extend(::core::option::Option::Some(#text).zip(#state.#getter()));)
+    });
+    let arms = timers.iter().map(|(_, method)| {
+        let cfgs = &method.cfgs;
+        let text = method.name.unraw().to_string();
+        let invocation = method.invocation(entity);
+        let convert = quote_spanned!(method.output.span()=> #krate::__private::HookResult::into_result);
+        quote!(#(#cfgs)* #text => #convert(#invocation),)
+    });
+    quote! {
+        const __HAS_TIMERS: bool = true;
+
+        fn __times(#state: &Self) -> #krate::__private::Times {
+            let mut #times = ::std::vec::Vec::new();
+            #(#reads)*
+            #times
+        }
+
+        async fn __run_timer(
+            #state: &mut Self,
+            #name: &str,
+            #context: &#krate::EntityContext,
+        ) -> ::core::result::Result<(), ::std::string::String> {
+            match #name {
+                #(#arms)*
+                _ => ::core::unreachable!("the name is from `__times`"),
+            }
+        }
+    }
+}
+
+fn generated(
+    name: &Ident,
+    methods: &[Method<'_>],
+    hooks: &[Method<'_>],
+    timers: &[(Timer, Method<'_>)],
+    krate: &Path,
+) -> TokenStream {
     let (private, client) = (quote!(#krate::__private), format_ident!("{name}Client"));
     let visibility = signature::most_visible(methods.iter().map(|method| method.visibility));
     let [state, context, visitor, inner] = ["state", "context", "visitor", "inner"].map(signature::variable);
@@ -207,6 +261,11 @@ fn generated(name: &Ident, methods: &[Method<'_>], hooks: &[Method<'_>], krate: 
         let convert = quote_spanned!(hook.output.span()=> #private::HookResult::into_result);
         quote!(#(#cfgs)* #convert(#invocation)?;)
     });
+    let getters = timers.iter().map(|(timer, Method { cfgs, .. })| {
+        let getter = timer.getter_item(&quote!(::std::time::SystemTime));
+        quote!(#(#cfgs)* impl #name { #getter })
+    });
+    let timer_items = timer_items(name, timers, krate);
     let default_tag = format!(".{}", name.unraw());
     let check_tag = quote_spanned! {name.span()=>
         const _: () = #private::check_kind(
@@ -224,11 +283,14 @@ fn generated(name: &Ident, methods: &[Method<'_>], hooks: &[Method<'_>], krate: 
         const _: () = {
             #check_tag
             #(#items)*
+            #(#getters)*
 
             impl #client { #(#calls)* }
 
             impl #krate::Entity for #name {
                 type Client = #client;
+
+                #timer_items
 
                 fn __client(#inner: #private::Client) -> #client {
                     #client(#inner)

@@ -10,6 +10,10 @@ use super::finding::Finding;
 use super::finding::Severity::{Note, Problem, Warning};
 use crate::cluster::Cluster;
 use crate::entities::collect;
+use crate::output::duration;
+
+/// Delay that a crash of a host does not explain.
+const MAX_TIMER_DELAY: Duration = Duration::from_secs(10);
 
 /// Time within which all hosts read the store again, with the default lease.
 const READ_INTERVAL: Duration = Duration::from_millis(1500);
@@ -82,6 +86,14 @@ fn of_host(host: &HostStats, all: &[HostStats]) -> Vec<Finding> {
         let severity = if has_unreadable || counters.activations == 0 { Problem } else { Warning };
         add(severity, "entities-activation-failed", own, text, advice);
     }
+    if let Some(timers) = &host.timers
+        && let Some((key, delay)) = timers.oldest_overdue.as_ref().filter(|(_, delay)| *delay > MAX_TIMER_DELAY)
+    {
+        let text = format!("a timer of {key:?} is {} overdue (failed runs: {})", duration(*delay), timers.failures);
+        let advice =
+            "A timer must change its time. Look for `timer failed` and `call aborted` in the log, or add hosts.";
+        add(Warning, "entities-timer-overdue", own, text, advice);
+    }
     if counters.overloaded_calls > 0 {
         let text =
             format!("it has rejected calls because of a limit ({} times since its start)", counters.overloaded_calls);
@@ -129,6 +141,15 @@ mod tests {
         };
         assert_eq!([severity(Some(1), 5), severity(None, 5), severity(Some(0), 0)], [Problem; 3]);
         assert_eq!(severity(Some(0), 5), Warning);
+    }
+
+    #[test]
+    fn timer_is_reported_when_it_is_long_overdue() {
+        for (seconds, findings) in [(10, 0), (11, 1)] {
+            let mut host = healthy();
+            host.timers.get_or_insert_default().oldest_overdue = Some(("a".to_owned(), Duration::from_secs(seconds)));
+            assert_eq!(of_host(&host, &[]).len(), findings);
+        }
     }
 
     #[test]

@@ -24,10 +24,18 @@ pub(super) type Run = Box<dyn for<'a> FnOnce(&'a mut State, &'a EntityContext) -
 
 pub(super) type Reply = oneshot::Sender<Result<Value, Rejection>>;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    Read,
+    Write,
+    /// Always writes the index of timers. An entity has one such job at a time, which needs no room in the queue.
+    Timer,
+}
+
 /// A call that waits for its entity.
 pub(super) struct Job {
     pub(super) run: Run,
-    pub(super) is_mutable: bool,
+    pub(super) access: Access,
     pub(super) call: Option<CallContext>,
     /// Is closed when the call is cancelled or expires.
     pub(super) reply: Reply,
@@ -154,7 +162,11 @@ impl Activations {
 
     /// Returns the numbers of open shards and of entities.
     pub(super) fn counts(&self) -> (usize, usize) {
-        ((0..SHARDS).filter(|shard| self.is_open(*shard)).count(), self.entries.len())
+        (self.open_shards().count(), self.entries.len())
+    }
+
+    pub(super) fn open_shards(&self) -> impl Iterator<Item = u16> {
+        (0..SHARDS).filter(|shard| self.is_open(*shard))
     }
 
     pub(super) fn is_open(&self, shard: u16) -> bool {
@@ -231,7 +243,7 @@ impl Activations {
                 if queue.len() >= max_queue_len || queue.front().is_some_and(|first| first.reply.is_closed()) {
                     queue.retain(|job| !job.reply.is_closed());
                 }
-                if queue.len() >= max_queue_len {
+                if queue.len() >= max_queue_len && job.access != Access::Timer {
                     return Err((Rejection::Overloaded, job));
                 }
                 queue.push_back(job);

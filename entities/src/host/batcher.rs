@@ -14,7 +14,7 @@ use super::Host;
 use crate::error::StoreError;
 use crate::key::Key;
 use crate::lock;
-use crate::store::{CheckedWrite, SaveOutcome, StoreFuture};
+use crate::store::{CheckedWrite, SaveOutcome, StoreFuture, TimedState};
 
 const CONCURRENT_BATCHES: usize = 4;
 const MAX_BATCH_LEN: usize = 256;
@@ -26,7 +26,7 @@ const MIN_SPLIT_LEN: usize = 128;
 const MAX_FUTILE_DIVISIONS: usize = 6;
 
 /// Size of an encoded write without its key and state, in bytes.
-const WRITE_OVERHEAD: usize = 48;
+const WRITE_OVERHEAD: usize = 58;
 
 /// The key of a load, or a write.
 pub(super) trait Item: Send + Sync + Sized + 'static {
@@ -41,7 +41,7 @@ pub(super) trait Item: Send + Sync + Sized + 'static {
 }
 
 impl Item for Key {
-    type Output = Option<Bytes>;
+    type Output = TimedState;
 
     fn batcher(host: &Host) -> &Batcher<Self, Self::Output> {
         &host.loads
@@ -52,7 +52,13 @@ impl Item for Key {
     }
 
     fn run<'a>(host: &'a Host, keys: &'a [Self]) -> StoreFuture<'a, Self::Output> {
-        host.store.dyn_load(host.kind.name, keys)
+        if host.kind.has_timers {
+            return host.store.dyn_load_timed(host.kind.name, keys);
+        }
+        Box::pin(async move {
+            let states = host.store.dyn_load(host.kind.name, keys).await?;
+            Ok(states.into_iter().map(TimedState::without_timer).collect())
+        })
     }
 }
 

@@ -9,13 +9,14 @@ use std::time::{Duration, SystemTime};
 use distribute::membership::Membership;
 use distribute::{Mailbox, Node, NodeId};
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::closing::{Closing, discard};
 use super::kind::drop_all;
 use super::other_stores::watch_stores;
 use super::rows::{Nodes, Rows};
-use super::{Host, TARGET};
+use super::{Host, TARGET, timers};
 use crate::error::{HostError, StoreError};
 use crate::key::SHARDS;
 use crate::ownership::{HostId, Input, Observed, Output, Ownership, Params, Response, Status};
@@ -83,6 +84,11 @@ impl Driver {
         };
         let (host, id, membership) = (host.clone(), node.id(), node.membership());
         tokio::spawn(async move {
+            // In a task of its own, because a backlog must not delay the renewals.
+            let mut tasks = JoinSet::new();
+            if host.kind.has_timers {
+                tasks.spawn(timers::run(host.clone()));
+            }
             tokio::select! {
                 biased;
                 () = driver.run(&id, &membership) => {}
@@ -233,6 +239,7 @@ impl Driver {
             match output {
                 Output::Open { shard, epoch } => {
                     lock(&host.activations).open(shard, epoch);
+                    host.timers.read_again();
                     host.count(|counters| counters.shards_gained += 1);
                 }
                 Output::Close { shard, epoch } => {
@@ -257,9 +264,13 @@ impl Driver {
 
     fn publish_lease(&mut self) {
         let host = &self.host;
-        let has_expired = self.had_lease && !host.has_lease();
+        let lacked_lease = !host.has_lease();
+        let has_expired = self.had_lease && lacked_lease;
         host.lease_end.store(self.machine.lease_end().as_nanos() as u64, Ordering::Release);
         self.had_lease = host.has_lease();
+        if lacked_lease && self.had_lease {
+            host.timers.read_again();
+        }
         if has_expired {
             host.count(|counters| counters.expired_leases += 1);
             tracing::warn!(target: TARGET, kind = host.kind.name, "lease expired");

@@ -18,7 +18,9 @@ use super::batcher::Batcher;
 use super::driver::Driver;
 use super::kind::Kind;
 use super::other_stores::check_store;
+use super::timers::{self, Timers};
 use super::{Host, Report};
+use crate::context::Environment;
 use crate::entity::{Entity, Operation, Visitor};
 use crate::error::HostError;
 use crate::stats::{HostCounters, HostStats, HostStatus};
@@ -86,7 +88,7 @@ impl Settings {
 ///
 /// # Errors
 /// [`HostError`] if a setting is invalid, if the node already hosts the kind or is draining, if a running host has
-/// another store, or if the store fails. An unavailable store is tried for the duration of a lease.
+/// another store, or if the store fails or lacks the timers of the kind. An unavailable store is tried for the duration of a lease.
 ///
 /// # Cancel safety
 /// If the future is dropped, the node gives back the shards that it has taken, and is no host.
@@ -97,7 +99,7 @@ pub struct Hosting {
     kind: Kind,
     serve_methods: fn(&mut Served<'_>),
     settings: Settings,
-    shared: Vec<Box<dyn Any + Send + Sync>>,
+    environment: Environment,
     /// Receives the host.
     slot: Arc<Mutex<Option<Arc<Host>>>>,
 }
@@ -109,13 +111,28 @@ impl Hosting {
         slot: Arc<Mutex<Option<Arc<Host>>>>,
     ) -> Self {
         let (kind, settings) = (Kind::of::<E>(), Settings::default());
-        Self { node, store, kind, serve_methods: |served| E::__visit(served), settings, shared: Vec::new(), slot }
+        Self {
+            node,
+            store,
+            kind,
+            serve_methods: |served| E::__visit(served),
+            settings,
+            environment: Environment::default(),
+            slot,
+        }
     }
 
     /// Adds a value that methods get from [`EntityContext::shared`](crate::EntityContext::shared), such as the client of
     /// another service. It replaces an earlier value of the same type. A `Node` in it keeps the node running.
     pub fn shared(mut self, value: impl Any + Send + Sync) -> Self {
-        self.shared.push(Box::new(value));
+        self.environment.values.push(Arc::new(value));
+        self
+    }
+
+    /// Sets the clock of timers and of [`EntityContext::now`](crate::EntityContext::now), for tests in virtual time. The
+    /// default is `SystemTime::now`. The host reads it at least once per second, so it may jump. Leases do not use it.
+    pub fn clock(mut self, now: impl Fn() -> SystemTime + Send + Sync + 'static) -> Self {
+        self.environment.clock = Arc::new(now);
         self
     }
 
@@ -211,11 +228,11 @@ impl Hosting {
     }
 
     async fn start(self) -> Result<(), HostError> {
-        let Self { node, store, kind, serve_methods, settings, shared, slot } = self;
+        let Self { node, store, kind, serve_methods, settings, environment, slot } = self;
         settings.validate()?;
         let stopped = || HostError::Node(RegistryError::Shutdown);
         let node = node.upgrade().ok_or_else(stopped)?;
-        let host = Arc::new(Host::new(&node, store, kind, settings, shared));
+        let host = Arc::new(Host::new(&node, store, kind, settings, environment));
 
         // Callers may arrive as soon as the host has a row.
         let mut served = Served { node: &node, host: &host, handles: Vec::new(), error: None, has_started: false };
@@ -228,6 +245,7 @@ impl Hosting {
             });
         }
         check_store(&host, &node).await?;
+        timers::check_support(&host).await?;
         let draining = Arc::downgrade(&host);
         let hook = node.before_drain(async move |_| {
             if let Some(host) = draining.upgrade() {
@@ -244,13 +262,7 @@ impl Hosting {
 }
 
 impl Host {
-    fn new(
-        node: &Node,
-        store: Arc<dyn DynStore>,
-        kind: Kind,
-        settings: Settings,
-        shared: Vec<Box<dyn Any + Send + Sync>>,
-    ) -> Self {
+    fn new(node: &Node, store: Arc<dyn DynStore>, kind: Kind, settings: Settings, environment: Environment) -> Self {
         let stats = HostStats {
             kind: kind.name.to_owned(),
             node: node.id(),
@@ -265,6 +277,7 @@ impl Host {
             store_error: None,
             activation_error: None,
             unreadable: None,
+            timers: None,
             hosts: Vec::new(),
             unowned_shards: 0,
             other_stores: Some(Vec::new()),
@@ -274,7 +287,8 @@ impl Host {
         Self {
             kind,
             settings,
-            shared: shared.into(),
+            environment: Arc::new(environment),
+            timers: Timers::default(),
             node: node.downgrade(),
             store,
             clock: node.lease_clock(),

@@ -11,7 +11,7 @@ use distribute::message::Envelope;
 use super::TARGET;
 use crate::BoxFuture;
 use crate::context::EntityContext;
-use crate::entity::Entity;
+use crate::entity::{Entity, Times};
 
 /// A value of the entity type.
 pub(super) type State = Box<dyn Any + Send>;
@@ -19,13 +19,18 @@ pub(super) type State = Box<dyn Any + Send>;
 /// The response of a method.
 pub(super) type Value = Box<dyn Any + Send>;
 
+type Hook<'a> = BoxFuture<'a, Result<(), String>>;
+
 pub(super) struct Kind {
     pub(super) name: &'static str,
     pub(super) version: u32,
     pub(super) create: fn() -> State,
     pub(super) encode: fn(&State, &Node) -> Result<Envelope, CodecError>,
     pub(super) decode: fn(&Envelope, &Node) -> Result<State, CodecError>,
-    pub(super) activate: for<'a> fn(&'a mut State, &'a EntityContext) -> BoxFuture<'a, Result<(), String>>,
+    pub(super) activate: for<'a> fn(&'a mut State, &'a EntityContext) -> Hook<'a>,
+    pub(super) has_timers: bool,
+    pub(super) times: fn(&State) -> Times,
+    pub(super) run_timer: for<'a> fn(&'a mut State, &'a str, &'a EntityContext) -> Hook<'a>,
 }
 
 impl Kind {
@@ -40,6 +45,9 @@ impl Kind {
             encode: |state, node| as_stored(|| Envelope::with_shape_on(of::<E>(state), node)),
             decode: |envelope, node| Ok(Box::new(as_stored(|| envelope.decode_on::<E>(node))?)),
             activate: |state, context| Box::pin(E::__activate(of_mut(state), context)),
+            has_timers: E::__HAS_TIMERS,
+            times: |state| E::__times(of(state)),
+            run_timer: |state, name, context| Box::pin(E::__run_timer(of_mut(state), name, context)),
         }
     }
 }

@@ -3,6 +3,7 @@
 //! The state is encoded after each change. If a method fails, the runner saves the encoding before it, and the entity is
 //! loaded again.
 
+mod loading;
 mod saving;
 
 use std::future::poll_fn;
@@ -11,27 +12,19 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use distribute::Bytes;
-use distribute::error::CodecError;
-use distribute::message::Envelope;
 use tokio::time::{sleep, sleep_until};
 
-use self::saving::{Deferral, Unsaved};
-use super::activations::{Activation, Failure, Job, Loaded, Phase, Reply, Rest, reject};
-use super::kind::{State, catch_panic};
-use super::{Host, TARGET, Warning, batcher};
+use self::saving::{Deferral, Snapshot, Unsaved, not_saved};
+use super::activations::{Access, Activation, Job, Loaded, Phase, Reply, Rest, reject};
+use super::kind::catch_panic;
+use super::{Host, TARGET, Warning};
 use crate::context::{EntityContext, RUNNING, Running};
-use crate::error::{StoreError, explain};
 use crate::protocol::Rejection;
-use crate::store::{Digest, digest};
+use crate::store::Digest;
 use crate::{BoxFuture, lock};
 
 /// Maximum number of calls whose responses wait for one save.
 const MAX_REPLIES: usize = 256;
-
-/// Bounds of the time between two activations that fail.
-const MIN_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Time between the checks of the queue while the store does not respond.
 const QUEUE_INTERVAL: Duration = Duration::from_millis(250);
@@ -64,17 +57,18 @@ struct Invalid;
 
 impl Runner<'_> {
     async fn run(self, state: Option<Loaded>, backoff: Duration) -> Rest {
+        let mut unsaved = Unsaved::default();
         let mut state = match state {
             Some(state) => state,
-            None => match Box::pin(self.activate(backoff)).await {
+            None => match Box::pin(self.activate(backoff, &mut unsaved)).await {
                 Ok(state) => state,
                 Err(rest) => return rest,
             },
         };
-        let (mut unsaved, mut outcome) = (Unsaved::default(), Ok(()));
+        let mut outcome = Ok(());
         while outcome.is_ok()
             && unsaved.replies.len() < MAX_REPLIES
-            && let Some(job) = self.next_job(unsaved.deferral.as_ref()).await
+            && let Some(job) = self.next_job(unsaved.deferral.as_ref().filter(|_| unsaved.replies.is_empty())).await
         {
             outcome = self.execute(job, &mut state, &mut unsaved).await;
         }
@@ -141,83 +135,18 @@ impl Runner<'_> {
 
     fn context(self) -> Option<EntityContext> {
         let (Activation { key, epoch, .. }, node) = (self.activation, self.host.node.upgrade()?);
-        Some(EntityContext::new(key.clone(), node, *epoch, self.host.shared.clone()))
-    }
-
-    /// Loads the state, and runs the hook.
-    async fn activate(self, backoff: Duration) -> Result<Loaded, Rest> {
-        let unavailable = |rejection| {
-            self.reject_queue(&rejection);
-            Rest::Unloaded
-        };
-        let failed = |reason, is_permanent| self.failed(reason, is_permanent, backoff);
-        let stored = tokio::select! {
-            biased;
-            () = self.activation.reached(Phase::Stopped) => return Err(Rest::Unloaded),
-            stored = batcher::submit(self.host, self.activation.key.clone()) => stored,
-            () = async { while self.watch_queue().await {} } => return Err(Rest::Unloaded),
-        };
-        if let Err(StoreError::InvalidContent(_)) = stored {
-            self.host.set_readable(&self.activation.key, false);
-        }
-        let stored = stored.map_err(|error| match format!("cannot load the state: {error}") {
-            reason if error.is_permanent() => failed(reason, false),
-            reason => unavailable(Rejection::Unavailable(reason)),
-        })?;
-        if self.activation.phase() != Phase::Open && !self.is_awaited() {
-            return Err(Rest::Unloaded);
-        }
-        let context = self.context().ok_or_else(|| unavailable(Rejection::Moved))?;
-        let digest = stored.as_deref().map(digest);
-        let read = || stored.map_or_else(|| Ok((self.host.kind.create)()), |stored| self.decode(stored, &context));
-        let state = catch_panic(read).and_then(|state| state);
-        self.host.set_readable(&self.activation.key, state.is_ok());
-        let mut state = state.map_err(|reason| failed(format!("cannot read the stored state: {reason}"), true))?;
-        match self.supervise((self.host.kind.activate)(&mut state, &context)).await {
-            Ok(Ok(())) => {
-                self.host.count(|counters| counters.activations += 1);
-                Ok(Loaded { state, stored: digest })
-            }
-            Ok(Err(reason)) => Err(failed(format!("`activated` has failed: {reason}"), false)),
-            Err(Stop::Panic(reason) | Stop::Timeout(reason)) => Err(failed(format!("`activated` {reason}"), false)),
-            Err(Stop::Lost(_)) => Err(unavailable(self.host.no_lease())),
-        }
-    }
-
-    fn decode(self, stored: Bytes, context: &EntityContext) -> Result<State, String> {
-        let envelope = Envelope::from_bytes(stored).map_err(|error| explain(&error))?;
-        let (found, own) = (envelope.version(), self.host.kind.version);
-        if found > own && !self.host.settings.accepts_newer_state {
-            return Err(format!("it has version {found}, and this host has {own}; see `accept_newer_state`"));
-        }
-        (self.host.kind.decode)(&envelope, context.node()).map_err(|error| match error {
-            CodecError::Mismatch { ref reason, .. } if !reason.contains("#[serde") => format!(
-                "{error} (a new field needs `#[serde(default)]`, a new name `#[serde(alias)]`, and other edits a new version)"
-            ),
-            _ => explain(&error),
-        })
-    }
-
-    fn failed(self, reason: String, is_permanent: bool, backoff: Duration) -> Rest {
-        let (host, key) = (self.host, &self.activation.key);
-        host.count(|counters| counters.failed_activations += 1);
-        lock(&host.report).stats.activation_error = Some(format!("{key:?}: {reason}"));
-        if host.may_warn(Warning::Activation) {
-            tracing::warn!(target: TARGET, kind = host.kind.name, ?key, reason, "activation failed");
-        }
-        let (rejection, backoff) =
-            (Rejection::Refused { reason, is_permanent }, (2 * backoff).clamp(MIN_BACKOFF, MAX_BACKOFF));
-        Rest::Failed(Box::new(Failure { rejection, backoff, retry_at: host.clock.now() + backoff }))
+        Some(EntityContext::new(key.clone(), node, *epoch, self.host.environment.clone()))
     }
 
     /// Runs a method, and responds to it or adds it to the unsaved change.
     async fn execute(self, job: Job, entity: &mut Loaded, unsaved: &mut Unsaved) -> Result<(), Invalid> {
         let Loaded { state, stored } = entity;
-        let Job { run, is_mutable, call, reply } = job;
+        let Job { run, access, call, reply } = job;
         let Some(context) = self.context() else {
             let _ = reply.send(Err(Rejection::Moved));
             return Ok(());
         };
+        let times = self.times(state);
         let (outcome, earlier) = {
             let method = self.supervise(run(state, &context));
             let mut method = pin!(async {
@@ -228,7 +157,7 @@ impl Runner<'_> {
             });
             match poll_fn(|task| Poll::Ready(method.as_mut().poll(task))).await {
                 Poll::Ready(outcome) => (outcome, Ok(())),
-                Poll::Pending if unsaved.state.is_none() => (method.await, Ok(())),
+                Poll::Pending if unsaved.snapshot.is_none() => (method.await, Ok(())),
                 Poll::Pending => Box::pin(self.save_beside(method, unsaved, stored)).await,
             }
         };
@@ -237,10 +166,11 @@ impl Runner<'_> {
             (Err(Stop::Timeout(reason)), _) => Err(Rejection::Aborted(format!("the method {reason}"))),
             (Err(Stop::Lost(rejection)), _) => Err(rejection),
             (Ok(_), Err(Invalid)) => Err(Rejection::Aborted("the change of an earlier call was not saved".to_owned())),
-            (Ok(value), Ok(())) if context.is_deleted() => Ok((value, Some(None))),
-            (Ok(value), Ok(())) if is_mutable => {
-                self.encode(state, &context).map(|encoded| (value, Some(Some(encoded))))
-            }
+            (Ok(value), Ok(())) if context.is_deleted() => Ok((value, Some(Snapshot::default()))),
+            (Ok(value), Ok(())) if access != Access::Read => match self.snapshot(state, &context) {
+                Ok(snapshot) => Ok((value, Some(snapshot))),
+                Err(reason) => Err(not_saved(&reason)),
+            },
             (Ok(value), Ok(())) => Ok((value, None)),
         };
         let (value, change) = match outcome {
@@ -248,8 +178,12 @@ impl Runner<'_> {
             Err(rejection) => return self.abort([reply], &rejection),
         };
         let is_changed = change.is_some();
-        let deferral = self.defer().filter(|_| !context.is_deleted() && unsaved.replies.is_empty());
-        if deferral.is_none() && (is_changed || unsaved.state.is_some()) {
+        if let Some(snapshot) = &change {
+            unsaved.changes_timers |= access == Access::Timer || times.as_ref() != Ok(&snapshot.times);
+        }
+        let may_defer = !context.is_deleted() && !unsaved.changes_timers && unsaved.replies.is_empty();
+        let deferral = self.defer().filter(|_| may_defer);
+        if deferral.is_none() && (is_changed || unsaved.snapshot.is_some()) {
             unsaved.replies.push((reply, value));
         } else if let Err(rejection) = self.host.check_ownership(self.activation, self.host.clock.now()) {
             return self.abort([reply], &rejection);
@@ -260,7 +194,7 @@ impl Runner<'_> {
             }
         }
         if is_changed {
-            unsaved.state = change;
+            unsaved.snapshot = change;
         }
         if context.is_deleted() { Err(Invalid) } else { Ok(()) }
     }

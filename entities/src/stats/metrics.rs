@@ -2,7 +2,7 @@
 
 use metrics::{Label, Unit};
 
-use super::{HostCounters, HostStats};
+use super::{HostCounters, HostStats, TimerStats};
 
 impl HostStats {
     /// Publishes the metrics `distribute_entities_*` to the recorder of the `metrics` facade, with the labels `node` and
@@ -29,6 +29,9 @@ impl HostStats {
             metrics::describe_gauge!(name.clone(), unit, help);
             metrics::gauge!(name, labels.clone()).set(value);
         }
+        if let Some(timers) = &self.timers {
+            timers.record(&labels);
+        }
         macro_rules! counters {
             ($($field:ident: $help:literal,)*) => {
                 let HostCounters { $($field),* } = self.counters;
@@ -54,6 +57,23 @@ impl HostStats {
             shards_released: "Shards that the host has given away",
             expired_leases: "Times that the lease has expired",
             evictions: "Other hosts that the host has evicted",
+        }
+    }
+}
+
+impl TimerStats {
+    fn record(&self, labels: &[Label]) {
+        let name = "distribute_entities_timer_delay_seconds";
+        let delay = self.oldest_overdue.as_ref().map_or(0.0, |(_, delay)| delay.as_secs_f64());
+        metrics::describe_gauge!(name, Unit::Seconds, "Delay of the oldest overdue timer");
+        metrics::gauge!(name, labels.to_vec()).set(delay);
+        let counters = [
+            ("distribute_entities_timer_runs_total", "Runs of timers", self.runs),
+            ("distribute_entities_timer_failures_total", "Runs of timers that must be repeated", self.failures),
+        ];
+        for (name, help, value) in counters {
+            metrics::describe_counter!(name, Unit::Count, help);
+            metrics::counter!(name, labels.to_vec()).absolute(value);
         }
     }
 }

@@ -3,19 +3,20 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use distribute::Effect;
 use distribute::message::Envelope;
-use distribute::{Bytes, Effect};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::{Invalid, Runner};
 use crate::context::EntityContext;
+use crate::entity::Times;
 use crate::error::explain;
 use crate::host::activations::{Phase, Reply};
 use crate::host::kind::{State, Value, catch_panic};
 use crate::host::{TARGET, batcher};
 use crate::protocol::Rejection;
-use crate::store::{CheckedWrite, Digest, SaveOutcome, TimerChange, Write, digest};
+use crate::store::{CheckedWrite, Digest, SaveOutcome, TimedState, TimerChange, Write, digest};
 
 /// Bounds of the time between two attempts to save.
 const MIN_SAVE_DELAY: Duration = Duration::from_millis(20);
@@ -24,12 +25,20 @@ const MAX_SAVE_DELAY: Duration = Duration::from_millis(500);
 /// A change that is not saved yet.
 #[derive(Default)]
 pub(super) struct Unsaved {
-    /// The last encoding, or `Some(None)` after a deletion.
-    pub(super) state: Option<Option<Envelope>>,
+    pub(super) snapshot: Option<Snapshot>,
+    /// Whether the index of timers must be written, even if the encoded state is unchanged.
+    pub(super) changes_timers: bool,
     /// Responses that depend on it.
     pub(super) replies: Vec<(Reply, Value)>,
     /// Present if calls have already been answered.
     pub(super) deferral: Option<Deferral>,
+}
+
+/// An entity after a method. The default is a deleted one.
+#[derive(Default)]
+pub(super) struct Snapshot {
+    state: Option<Envelope>,
+    pub(super) times: Times,
 }
 
 /// The permission to save later.
@@ -57,7 +66,15 @@ impl Runner<'_> {
         is_allowed.then(|| Deferral { due: Instant::now() + interval, defers_from })
     }
 
-    pub(super) fn encode(self, state: &State, context: &EntityContext) -> Result<Envelope, Rejection> {
+    pub(super) fn times(self, state: &State) -> Result<Times, String> {
+        catch_panic(|| (self.host.kind.times)(state)).map_err(|reason| format!("the expression of a timer {reason}"))
+    }
+
+    pub(super) fn snapshot(self, state: &State, context: &EntityContext) -> Result<Snapshot, String> {
+        Ok(Snapshot { state: Some(self.encode(state, context)?), times: self.times(state)? })
+    }
+
+    fn encode(self, state: &State, context: &EntityContext) -> Result<Envelope, String> {
         let encoded = catch_panic(|| (self.host.kind.encode)(state, context.node()).map_err(|error| explain(&error)));
         let max = self.host.settings.max_state_size;
         let reason = match encoded.and_then(|encoded| encoded) {
@@ -69,29 +86,34 @@ impl Runner<'_> {
             Ok(envelope) => format!("state has {} bytes, at most {max} are allowed", envelope.body_len()),
             Err(reason) => format!("cannot encode the state: {reason}"),
         };
-        Err(not_saved(&reason))
+        Err(reason)
     }
 
     /// The type may reject a value that it has written. Such a state would be lost at its next load.
-    fn check_readable(self, state: &Envelope) -> Result<(), Rejection> {
+    fn check_readable(self, state: &Envelope) -> Result<(), String> {
         let Some(node) = self.host.node.upgrade() else { return Ok(()) };
         let decode = || (self.host.kind.decode)(state, &node).map(drop).map_err(|error| explain(&error));
         (catch_panic(decode).and_then(|decoded| decoded))
-            .map_err(|reason| not_saved(&format!("the state could not be read again: {reason}")))
+            .map_err(|reason| format!("the state could not be read again: {reason}"))
     }
 
     /// Saves a change, and responds to the calls that depend on it.
     pub(super) async fn save(self, unsaved: Unsaved, stored: &mut Option<Digest>) -> Result<(), Invalid> {
-        let Unsaved { state: Some(state), replies, deferral } = unsaved else { return Ok(()) };
+        let Unsaved { snapshot, changes_timers, replies, deferral } = unsaved;
+        let Some(Snapshot { mut state, times }) = snapshot else { return Ok(()) };
+        let due = self.host.timers.due(&self.activation.key, &times);
+        if stored.is_none() && due.is_none() && state == self.fresh_default() {
+            state = None;
+        }
         let bytes = state.as_ref().map(Envelope::to_bytes);
         let new = bytes.as_deref().map(digest);
-        let is_unchanged = new == *stored || stored.is_none() && state == self.fresh_default();
-        let saved = if is_unchanged {
+        let is_unchanged = new == *stored;
+        let saved = if is_unchanged && !changes_timers {
             self.host.check_ownership(self.activation, self.host.clock.now())
-        } else if let Err(rejection) = state.map_or(Ok(()), |state| self.check_readable(&state)) {
-            Err(rejection)
+        } else if let Err(reason) = state.map_or(Ok(()), |state| self.check_readable(&state)) {
+            Err(not_saved(&reason))
         } else {
-            self.write(bytes, *stored, deferral.is_some()).await.map(|()| *stored = new)
+            self.write(TimedState { state: bytes, due }, *stored, deferral.is_some()).await.map(|()| *stored = new)
         };
         if let Err(rejection) = saved {
             if deferral.is_some() && !is_unchanged {
@@ -99,6 +121,9 @@ impl Runner<'_> {
                 tracing::error!(target: TARGET, kind, ?key, reason = ?rejection, "deferred changes lost");
             }
             return self.abort(replies.into_iter().map(|(reply, _)| reply), &rejection);
+        }
+        if self.host.kind.has_timers {
+            self.host.timers.on_saved(&self.activation.key, &times);
         }
         replies.into_iter().for_each(|(reply, value)| drop(reply.send(Ok(value))));
         Ok(())
@@ -111,7 +136,18 @@ impl Runner<'_> {
         catch_panic(|| (kind.encode)(&(kind.create)(), &node)).ok()?.ok()
     }
 
-    async fn write(self, state: Option<Bytes>, expected: Option<Digest>, is_answered: bool) -> Result<(), Rejection> {
+    pub(super) async fn write(
+        self,
+        new: TimedState,
+        expected: Option<Digest>,
+        is_answered: bool,
+    ) -> Result<(), Rejection> {
+        let TimedState { state, due } = new;
+        let timer = match due {
+            Some(due) => TimerChange::Set(due),
+            None if self.host.kind.has_timers => TimerChange::Remove,
+            None => TimerChange::Keep,
+        };
         let write = Write {
             key: self.activation.key.clone(),
             epoch: self.activation.epoch,
@@ -125,7 +161,7 @@ impl Runner<'_> {
         };
         tokio::select! {
             biased;
-            saved = self.repeat(CheckedWrite { write, expected, timer: TimerChange::Keep }, is_answered) => saved,
+            saved = self.repeat(CheckedWrite { write, expected, timer }, is_answered) => saved,
             () = self.activation.reached(Phase::Ended) => Err(self.host.moved_away()),
             never = watch_queue => never,
         }
@@ -157,6 +193,6 @@ impl Runner<'_> {
     }
 }
 
-fn not_saved(reason: &str) -> Rejection {
+pub(super) fn not_saved(reason: &str) -> Rejection {
     Rejection::Aborted(format!("the change was not saved: {reason}"))
 }

@@ -1,0 +1,126 @@
+//! Activation of an entity from its stored state.
+
+use std::time::Duration;
+
+use distribute::Bytes;
+use distribute::error::CodecError;
+use distribute::message::Envelope;
+
+use super::saving::Unsaved;
+use super::{Runner, Stop};
+use crate::context::EntityContext;
+use crate::error::{StoreError, explain};
+use crate::host::activations::{Access, Failure, Job, Loaded, Phase, Rest};
+use crate::host::kind::{State, catch_panic};
+use crate::host::{TARGET, Warning, batcher};
+use crate::lock;
+use crate::protocol::Rejection;
+use crate::store::{TimedState, digest};
+
+/// Bounds of the time between two activations that fail.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
+
+impl Runner<'_> {
+    /// Loads the state, and runs the hook. Adds to `unsaved` if the index of timers is outdated.
+    pub(super) async fn activate(self, backoff: Duration, unsaved: &mut Unsaved) -> Result<Loaded, Rest> {
+        let stored = self.load(backoff).await?;
+        if self.activation.phase() != Phase::Open && !self.is_awaited() {
+            return Err(Rest::Unloaded);
+        }
+        // An old page of the index must not create a deleted entity again.
+        if self.host.kind.has_timers && stored == TimedState::default() && self.has_only_timers() {
+            return Err(self.unavailable(Rejection::Moved));
+        }
+        let digest = stored.state.as_deref().map(digest);
+        let state = self.prepare(&stored, backoff, unsaved).await;
+        if matches!(state, Err(Rest::Failed(_)))
+            && let Some(due) = stored.due
+            && let Some(later) = self.host.timers.postpone(&self.activation.key, due, self.host.now())
+        {
+            // The same bytes with a later time, so that failing keys do not fill the first pages of the index.
+            let _ = self.write(TimedState { due: Some(later), ..stored }, digest, false).await;
+        }
+        Ok(Loaded { state: state?, stored: digest })
+    }
+
+    fn has_only_timers(self) -> bool {
+        let is_timer = |job: &Job| job.access == Access::Timer;
+        lock(&self.host.activations).queue(self.activation).is_some_and(|(jobs, _)| jobs.iter().all(is_timer))
+    }
+
+    async fn load(self, backoff: Duration) -> Result<TimedState, Rest> {
+        let stored = tokio::select! {
+            biased;
+            () = self.activation.reached(Phase::Stopped) => return Err(Rest::Unloaded),
+            stored = batcher::submit(self.host, self.activation.key.clone()) => stored,
+            () = async { while self.watch_queue().await {} } => return Err(Rest::Unloaded),
+        };
+        if let Err(StoreError::InvalidContent(_)) = stored {
+            self.host.set_readable(&self.activation.key, false);
+        }
+        stored.map_err(|error| match format!("cannot load the state: {error}") {
+            reason if error.is_permanent() => self.failed(reason, false, backoff),
+            reason => self.unavailable(Rejection::Unavailable(reason)),
+        })
+    }
+
+    async fn prepare(self, stored: &TimedState, backoff: Duration, unsaved: &mut Unsaved) -> Result<State, Rest> {
+        let key = &self.activation.key;
+        let failed = |reason| self.failed(reason, false, backoff);
+        let context = self.context().ok_or_else(|| self.unavailable(Rejection::Moved))?;
+        let read = || match &stored.state {
+            Some(bytes) => self.decode(bytes.clone(), &context),
+            None => Ok((self.host.kind.create)()),
+        };
+        let state = catch_panic(read).and_then(|state| state);
+        self.host.set_readable(key, state.is_ok());
+        let mut state =
+            state.map_err(|reason| self.failed(format!("cannot read the stored state: {reason}"), true, backoff))?;
+        let before = self.times(&state);
+        match self.supervise((self.host.kind.activate)(&mut state, &context)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(reason)) => return Err(failed(format!("`activated` has failed: {reason}"))),
+            Err(Stop::Panic(reason) | Stop::Timeout(reason)) => return Err(failed(format!("`activated` {reason}"))),
+            Err(Stop::Lost(_)) => return Err(self.unavailable(self.host.no_lease())),
+        }
+        let times = self.times(&state).map_err(failed)?;
+        unsaved.changes_timers = self.host.timers.due(key, &times) != stored.due || before != Ok(times);
+        if unsaved.changes_timers {
+            unsaved.snapshot = Some(self.snapshot(&state, &context).map_err(failed)?);
+        }
+        self.host.count(|counters| counters.activations += 1);
+        Ok(state)
+    }
+
+    fn unavailable(self, rejection: Rejection) -> Rest {
+        self.reject_queue(&rejection);
+        Rest::Unloaded
+    }
+
+    fn decode(self, stored: Bytes, context: &EntityContext) -> Result<State, String> {
+        let envelope = Envelope::from_bytes(stored).map_err(|error| explain(&error))?;
+        let (found, own) = (envelope.version(), self.host.kind.version);
+        if found > own && !self.host.settings.accepts_newer_state {
+            return Err(format!("it has version {found}, and this host has {own}; see `accept_newer_state`"));
+        }
+        (self.host.kind.decode)(&envelope, context.node()).map_err(|error| match error {
+            CodecError::Mismatch { ref reason, .. } if !reason.contains("#[serde") => format!(
+                "{error} (a new field needs `#[serde(default)]`, a new name `#[serde(alias)]`, and other edits a new version)"
+            ),
+            _ => explain(&error),
+        })
+    }
+
+    fn failed(self, reason: String, is_permanent: bool, backoff: Duration) -> Rest {
+        let (host, key) = (self.host, &self.activation.key);
+        host.count(|counters| counters.failed_activations += 1);
+        lock(&host.report).stats.activation_error = Some(format!("{key:?}: {reason}"));
+        if host.may_warn(Warning::Activation) {
+            tracing::warn!(target: TARGET, kind = host.kind.name, ?key, reason, "activation failed");
+        }
+        let (rejection, backoff) =
+            (Rejection::Refused { reason, is_permanent }, (2 * backoff).clamp(MIN_BACKOFF, MAX_BACKOFF));
+        Rest::Failed(Box::new(Failure { rejection, backoff, retry_at: host.clock.now() + backoff }))
+    }
+}

@@ -1,0 +1,228 @@
+//! Durable timers. Each save writes the earliest time of its entity to an index in the store. The index only activates
+//! the entity, and the state decides whether a timer runs.
+
+mod backoffs;
+mod schedule;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, SystemTime};
+
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use self::backoffs::Backoffs;
+use self::schedule::{Millis, Schedule};
+use super::activations::{Access, Run};
+use super::kind::{State, Value};
+use super::{Host, TARGET, Warning};
+use crate::context::EntityContext;
+use crate::entity::Times;
+use crate::error::StoreError;
+use crate::key::Key;
+use crate::lock;
+use crate::protocol::Rejection;
+use crate::stats::TimerStats;
+use crate::store::{CheckedWrite, TimerChange, TimerScan, Write};
+
+/// Longest time between two readings of the clock, which can jump.
+const MAX_SLEEP: Duration = Duration::from_secs(1);
+
+/// Time after a failure of the store, or while the host has no room for an entity.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Name of the backoff of a key that cannot be activated.
+const ACTIVATION: &str = "";
+
+#[derive(Default)]
+pub(super) struct Timers {
+    schedule: Mutex<Schedule>,
+    backoffs: Mutex<Backoffs>,
+    changed: Notify,
+    runs: AtomicU64,
+    failures: AtomicU64,
+}
+
+/// Converts a time for the index. It is rounded up, so that no key starts early.
+fn indexed(time: SystemTime) -> Millis {
+    let nanos = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_nanos();
+    nanos.div_ceil(1_000_000).clamp(1, i64::MAX as u128) as Millis
+}
+
+fn millis(now: SystemTime) -> Millis {
+    now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis().min(1 << 62) as Millis
+}
+
+/// Converts a time of the index, unless it is in the future.
+fn overdue(time: Millis, now: SystemTime) -> Option<SystemTime> {
+    (time <= millis(now)).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(time))
+}
+
+impl Timers {
+    pub(super) fn read_again(&self) {
+        lock(&self.schedule).read_again();
+        self.changed.notify_one();
+    }
+
+    /// Returns the time that the index should have for a key.
+    pub(super) fn due(&self, key: &Key, times: &Times) -> Option<u64> {
+        if times.is_empty() {
+            return None;
+        }
+        lock(&self.backoffs).next(key, times).map(|(time, _)| indexed(time))
+    }
+
+    pub(super) fn on_saved(&self, key: &Key, times: &Times) {
+        lock(&self.backoffs).on_saved(key, times);
+        self.set(key, self.due(key, times));
+    }
+
+    /// Returns a later time for a key that is due, and cannot be activated.
+    pub(super) fn postpone(&self, key: &Key, due: u64, now: SystemTime) -> Option<u64> {
+        let retry_at = indexed(lock(&self.backoffs).on_failure(key, ACTIVATION, overdue(due, now)?, now));
+        self.set(key, Some(retry_at));
+        Some(retry_at)
+    }
+
+    fn set(&self, key: &Key, time: Option<Millis>) {
+        let mut schedule = lock(&self.schedule);
+        schedule.set(key, time);
+        if time.is_some() && schedule.poll_timeout() == time {
+            self.changed.notify_one();
+        }
+    }
+
+    pub(super) fn stats(&self, now: SystemTime) -> TimerStats {
+        let failing = lock(&self.backoffs).oldest().map(|(time, key)| (time, key.clone()));
+        let scheduled = lock(&self.schedule).oldest().and_then(|(time, key)| Some((overdue(time, now)?, key.clone())));
+        let oldest = failing.into_iter().chain(scheduled).min();
+        TimerStats {
+            runs: self.runs.load(Ordering::Relaxed),
+            failures: self.failures.load(Ordering::Relaxed),
+            oldest_overdue: oldest.and_then(|(time, key)| Some((key.to_string(), now.duration_since(time).ok()?))),
+        }
+    }
+}
+
+/// Fails if the kind has timers, and the store cannot keep them.
+pub(super) async fn check_support(host: &Host) -> Result<(), StoreError> {
+    if !host.kind.has_timers {
+        return Ok(());
+    }
+    let lease = host.settings.lease_duration;
+    let deadline = Instant::now() + lease;
+    loop {
+        match host.ask_store(lease, try_each_method(host)).await {
+            Err(StoreError::Unavailable(_)) if Instant::now() < deadline => sleep(lease / 25).await,
+            result => return result,
+        }
+    }
+}
+
+async fn try_each_method(host: &Host) -> Result<(), StoreError> {
+    let kind = host.kind.name;
+    host.store.dyn_scan_timers(kind, &TimerScan::new(Vec::new(), 0)).await?;
+    host.store.dyn_load_timed(kind, &["".into()]).await?;
+    // No shard has this epoch, so the write is fenced.
+    let write = Write { key: "".into(), epoch: 0, sequence: 0, state: None };
+    host.store.dyn_save_checked(kind, &[CheckedWrite { write, expected: None, timer: TimerChange::Remove }]).await?;
+    Ok(())
+}
+
+/// Reads the index, and starts the keys that are due.
+pub(super) async fn run(host: Arc<Host>) {
+    let mut reading = JoinSet::new();
+    let mut running = JoinSet::new();
+    loop {
+        let mut delay = MAX_SLEEP;
+        if host.has_lease() {
+            let now = millis(host.now());
+            let mut schedule = lock(&host.timers.schedule);
+            while let Some(key) = schedule.poll_start(now) {
+                running.spawn(run_key(host.clone(), key));
+            }
+            if reading.is_empty()
+                && let Some((after, until)) = schedule.poll_page(now)
+            {
+                reading.spawn(read_page(host.clone(), after, until));
+            }
+            if let Some(next) = schedule.poll_timeout() {
+                delay = delay.min(Duration::from_millis(next - now));
+            }
+        }
+        tokio::select! {
+            biased;
+            Some(read) = reading.join_next() => {
+                if read.is_err() {
+                    // The store has panicked.
+                    reading.spawn(sleep(RETRY_DELAY));
+                }
+            }
+            Some(_) = running.join_next() => while running.try_join_next().is_some() {},
+            () = host.timers.changed.notified() => {}
+            () = sleep(delay) => {}
+        }
+    }
+}
+
+async fn read_page(host: Arc<Host>, after: (Millis, Key), until: Millis) {
+    let shards: Vec<_> = lock(&host.activations).open_shards().collect();
+    lock(&host.timers.backoffs).keep_shards(&shards);
+    let scan = TimerScan { after, ..TimerScan::new(shards, until) };
+    match host.ask_store(host.settings.lease_duration, host.store.dyn_scan_timers(host.kind.name, &scan)).await {
+        Ok(page) => lock(&host.timers.schedule).on_page(page),
+        Err(_) => sleep(RETRY_DELAY).await,
+    }
+}
+
+async fn run_key(host: Arc<Host>, key: Key) {
+    let retry_at = match run_and_save(&host, &key).await {
+        Ok(()) | Err(Rejection::Moved) => None,
+        // Other timers usually make room soon.
+        Err(Rejection::NoRoom) => Some(indexed(host.now() + RETRY_DELAY / 10)),
+        Err(_) => Some(indexed(host.now() + RETRY_DELAY)),
+    };
+    lock(&host.timers.schedule).on_finished(&key, retry_at);
+}
+
+/// Name and time of the timer that a job has started. It outlasts a panic or a timeout of the job.
+type Started = Arc<OnceLock<(&'static str, SystemTime)>>;
+
+/// Runs the next timer of a key, and leaves the time of the following one in the index.
+async fn run_and_save(host: &Arc<Host>, key: &Key) -> Result<(), Rejection> {
+    let started = Started::default();
+    let job: Run = {
+        let host = host.clone();
+        let started = started.clone();
+        Box::new(|state, context| {
+            Box::pin(async move { Box::new(run_next(&host, &started, state, context).await) as Value })
+        })
+    };
+    let result = host.submit(key.clone(), Access::Timer, job).await;
+    let Some(&(name, due)) = started.get() else { return result.map(drop) };
+    if result.is_ok_and(|is_done| is_done.downcast_ref() == Some(&true)) {
+        return Ok(());
+    }
+    host.timers.failures.fetch_add(1, Ordering::Relaxed);
+    let now = host.now();
+    lock(&host.timers.backoffs).on_failure(key, name, due, now);
+    let only_save: Run = Box::new(|_, _| Box::pin(async { Box::new(()) as Value }));
+    host.submit(key.clone(), Access::Timer, only_save).await.map(drop)
+}
+
+/// Runs the earliest timer that is due. Returns false if its time is unchanged.
+async fn run_next(host: &Host, started: &Started, state: &mut State, context: &EntityContext) -> bool {
+    let times = (host.kind.times)(state);
+    let next = lock(&host.timers.backoffs).next(&context.key().into(), &times);
+    let Some((_, at)) = next.filter(|(time, _)| *time <= context.now()) else { return true };
+    let &(timer, _) = started.get_or_init(|| times[at]);
+    host.timers.runs.fetch_add(1, Ordering::Relaxed);
+    let result = (host.kind.run_timer)(state, timer, context).await;
+    let is_done = context.is_deleted() || !(host.kind.times)(state).contains(&times[at]);
+    if (result.is_err() || !is_done) && host.may_warn(Warning::Timer) {
+        let reason = result.err().unwrap_or_else(|| "it has not changed its time".to_owned());
+        tracing::warn!(target: TARGET, kind = host.kind.name, key = context.key(), timer, reason, "timer failed");
+    }
+    is_done
+}
