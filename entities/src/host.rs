@@ -7,6 +7,7 @@
 //! | loads, saves | `batcher` | combine the operations of many runners |
 //! | driver | `driver` | runs the state machine of ownership, and opens and closes the shards in `activations` |
 //! | timers | `timers` | reads the index of timers, and queues a job for each key that is due |
+//! | on the owner of shard 0 | `tombstones` | removes the rows of deleted keys |
 //! | for each shard that moves away | `closing` | waits for its methods and saves |
 
 mod activations;
@@ -19,6 +20,7 @@ mod other_stores;
 pub(crate) mod rows;
 mod runner;
 mod timers;
+mod tombstones;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};

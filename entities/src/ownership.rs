@@ -122,6 +122,8 @@ pub(crate) enum Input {
     Hint,
     /// The store has returned to an earlier content. New epochs let the entities load their states again.
     Restored,
+    /// Gives an open shard a new epoch, so that its tombstones can be removed.
+    EndEpoch { shard: u16 },
     /// Gives all shards away, and deletes the row of this host.
     Drain,
     /// Whether methods on this node may still call entities. If so, a draining host stays, and takes the shards that
@@ -338,6 +340,12 @@ impl Ownership {
             Input::Restored => {
                 self.outdated = Outdated::All;
                 self.close(usize::MAX);
+            }
+            Input::EndEpoch { shard } => {
+                if let Some((epoch, tenure @ Tenure::Open)) = self.held.get_mut(&shard) {
+                    *tenure = Tenure::Closing;
+                    self.outputs.push_back(Output::Close { shard, epoch: *epoch });
+                }
             }
             Input::Linger(is_lingering) => self.is_lingering = is_lingering,
             Input::Drain => {

@@ -141,6 +141,8 @@ struct Shard {
     entries: Option<HashTable<u32>>,
     /// Present while the shard is closing.
     admissions: Option<Box<Admissions>>,
+    /// Tombstones that this epoch has written.
+    deletions: u64,
 }
 
 pub(super) struct Activations {
@@ -174,9 +176,26 @@ impl Activations {
     }
 
     pub(super) fn open(&mut self, shard: u16, epoch: u64) {
-        let opened =
-            Shard { epoch, phase: watch::Sender::new(Phase::Open), entries: Some(HashTable::new()), admissions: None };
+        let opened = Shard {
+            epoch,
+            phase: watch::Sender::new(Phase::Open),
+            entries: Some(HashTable::new()),
+            admissions: None,
+            deletions: 0,
+        };
         self.shards[usize::from(shard)] = Some(opened);
+    }
+
+    pub(super) fn count_deletion(&mut self, shard: u16) {
+        if let Some(shard) = &mut self.shards[usize::from(shard)] {
+            shard.deletions += 1;
+        }
+    }
+
+    /// Returns an open shard with at least this many deletions, and without a busy entity.
+    pub(super) fn idle_shard_with(&self, deletions: u64) -> Option<u16> {
+        let fits = |shard: &Shard| shard.deletions >= deletions && shard.phase.receiver_count() == 0;
+        self.open_shards().find(|shard| self.shards[usize::from(*shard)].as_ref().is_some_and(fits))
     }
 
     /// Lets an open shard accept only admitted calls. Returns its queued calls, and the sender of its phase.

@@ -16,7 +16,7 @@ use super::closing::{Closing, discard};
 use super::kind::drop_all;
 use super::other_stores::watch_stores;
 use super::rows::{Nodes, Rows};
-use super::{Host, TARGET, timers};
+use super::{Host, TARGET, timers, tombstones};
 use crate::error::{HostError, StoreError};
 use crate::key::SHARDS;
 use crate::ownership::{HostId, Input, Observed, Output, Ownership, Params, Response, Status};
@@ -84,8 +84,9 @@ impl Driver {
         };
         let (host, id, membership) = (host.clone(), node.id(), node.membership());
         tokio::spawn(async move {
-            // In a task of its own, because a backlog must not delay the renewals.
+            // In tasks of their own, because a backlog must not delay the renewals.
             let mut tasks = JoinSet::new();
+            tasks.spawn(tombstones::remove(host.clone()));
             if host.kind.has_timers {
                 tasks.spawn(timers::run(host.clone()));
             }
@@ -136,6 +137,9 @@ impl Driver {
             }
             while let Ok(idle) = self.idle.1.try_recv() {
                 self.machine.handle(idle, now);
+            }
+            if is_read && let Some(shard) = tombstones::shard_to_renew(&host) {
+                self.machine.handle(Input::EndEpoch { shard }, now);
             }
             self.apply_outputs();
             self.publish_lease();

@@ -15,6 +15,7 @@ use crate::error::explain;
 use crate::host::activations::{Phase, Reply};
 use crate::host::kind::{State, Value, catch_panic};
 use crate::host::{TARGET, batcher};
+use crate::lock;
 use crate::protocol::Rejection;
 use crate::store::{CheckedWrite, Digest, SaveOutcome, TimedState, TimerChange, Write, digest};
 
@@ -121,6 +122,9 @@ impl Runner<'_> {
                 tracing::error!(target: TARGET, kind, ?key, reason = ?rejection, "deferred changes lost");
             }
             return self.abort(replies.into_iter().map(|(reply, _)| reply), &rejection);
+        }
+        if new.is_none() && !is_unchanged {
+            lock(&self.host.activations).count_deletion(self.activation.key.shard());
         }
         if self.host.kind.has_timers {
             self.host.timers.on_saved(&self.activation.key, &times);
