@@ -87,6 +87,43 @@ impl HostError {
     }
 }
 
+/// An [export](crate::store::export) or an [import](crate::store::import) has failed. Both can be repeated.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum TransferError {
+    /// The store has failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The reader or the writer has failed.
+    #[error("cannot read or write the export: {0}")]
+    Io(String),
+    /// The input is no complete export of the kind.
+    #[error("invalid export: {0}")]
+    InvalidExport(String),
+    /// The store of an export has never had the kind, or only an unfinished import of it.
+    #[error("store has no kind {0:?}, or only an unfinished import")]
+    UnknownKind(String),
+    /// The store of an import already has keys or hosts of the kind, or another import has started.
+    #[error("an import needs an unused kind, but {0}")]
+    InUse(&'static str),
+}
+
+impl TransferError {
+    /// Returns `Unknown`, because a part of the keys may have been written.
+    pub fn effect(&self) -> Effect {
+        Effect::Unknown
+    }
+
+    /// Returns whether a retry would fail for the same reason.
+    pub fn is_permanent(&self) -> bool {
+        match self {
+            Self::Store(error) => error.is_permanent(),
+            Self::Io(_) => false,
+            Self::InvalidExport(_) | Self::UnknownKind(_) | Self::InUse(_) => true,
+        }
+    }
+}
+
 macro_rules! conversions {
     ($($error:ident)*) => {$(
         impl Retryable for $error {
@@ -107,7 +144,7 @@ macro_rules! conversions {
     )*};
 }
 
-conversions!(StoreError HostError);
+conversions!(StoreError HostError TransferError);
 
 /// Returns the text of an error with its causes.
 pub(crate) fn explain(error: &dyn std::error::Error) -> String {

@@ -11,6 +11,7 @@
 
 mod checked;
 pub mod conformance;
+mod keys;
 mod memory;
 #[cfg(feature = "postgres")]
 mod postgres;
@@ -18,6 +19,7 @@ mod remote;
 mod scans;
 #[cfg(feature = "sqlite")]
 mod sqlite;
+mod transfer;
 
 use std::future::ready;
 use std::sync::Arc;
@@ -27,6 +29,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::checked::{CheckedWrite, SaveOutcome};
 pub(crate) use self::checked::{Digest, digest};
+pub use self::keys::{Keys, keys};
 pub use self::memory::{Fault, MemoryStore, StoreOperation};
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresStore;
@@ -34,8 +37,10 @@ pub use self::remote::RemoteStore;
 pub use self::scans::{KeyScan, TimedState, TimerChange, TimerScan};
 #[cfg(feature = "sqlite")]
 pub use self::sqlite::SqliteStore;
+pub use self::transfer::{export, import};
 use crate::BoxFuture;
 use crate::error::StoreError;
+pub use crate::error::TransferError;
 use crate::key::Key;
 
 /// Size of the states in one load or save, in bytes, from which no more are added.
@@ -174,6 +179,11 @@ impl Write {
         shard_row(self.key.shard())
     }
 }
+
+pub(crate) const HOST_PREFIX: &str = "host/";
+
+/// Row of an unfinished import. Hosts of all versions refuse to start, because it is no valid row of a host.
+pub(crate) const IMPORT_ROW: &str = "host/import";
 
 pub(crate) const SHARD_PREFIX: &str = "shard/";
 

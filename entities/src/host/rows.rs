@@ -19,9 +19,7 @@ use crate::error::StoreError;
 use crate::key::SHARDS;
 use crate::ownership::{HostId, HostRow, ListedHost, Request, Response, ShardRow, Status};
 use crate::stats::HostStatus;
-use crate::store::{Change, DynStore, Row, SHARD_PREFIX, shard_row};
-
-const HOST_PREFIX: &str = "host/";
+use crate::store::{Change, DynStore, HOST_PREFIX, IMPORT_ROW, Row, SHARD_PREFIX, shard_row};
 
 #[derive(Serialize, Deserialize, Message)]
 #[message(tag = "distribute.entities.host")]
@@ -88,6 +86,11 @@ impl Rows<'_> {
                 let shard = number.parse().ok().and_then(|shard: usize| shards.get_mut(shard));
                 let (shard, row) = shard.zip(shard_value(&value)).ok_or_else(invalid)?;
                 *shard = Some((version, row));
+            } else if name == IMPORT_ROW {
+                return Err(StoreError::InvalidContent(format!(
+                    "the import of {:?} is unfinished; repeat it",
+                    self.kind
+                )));
             } else if let Some(id) = name.strip_prefix(HOST_PREFIX) {
                 let id = HostId::from_str_radix(id, 16).map_err(|_| invalid())?;
                 let StoredHost { node, status, lease_ms, state_version, epochs } =

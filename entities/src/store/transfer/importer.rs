@@ -1,0 +1,148 @@
+//! The changes of a store during an import. Its row keeps hosts away, and its epochs fence earlier imports.
+
+use std::collections::BTreeMap;
+
+use distribute::Bytes;
+
+use super::load_some;
+use crate::error::TransferError;
+use crate::key::{Key, SHARDS};
+use crate::store::keys::next_page;
+use crate::store::scans::PAGE_LEN;
+use crate::store::{
+    Change, CheckedWrite, DynStore, HOST_PREFIX, IMPORT_ROW, KeyScan, Row, SaveOutcome, TimedState, TimerChange, Write,
+    digest, shard_row,
+};
+
+/// Values of the row of an import. Only after the check are all keys certainly its own.
+const CHECKING: Bytes = Bytes::from_static(b"checking");
+const WRITING: Bytes = Bytes::from_static(b"writing");
+
+/// Value of a shard row with an owner that does not exist.
+const UNOWNED: Bytes = Bytes::from_static(&[0; 12]);
+
+/// Size of the keys and states from which a batch is saved, in bytes.
+const FULL_BATCH_SIZE: usize = 512 << 10;
+
+const DISPLACED: TransferError = TransferError::InUse("another import has started");
+
+type Result<T> = std::result::Result<T, TransferError>;
+
+pub(super) struct Importer<'a> {
+    store: &'a dyn DynStore,
+    kind: &'a str,
+    /// Versions of the rows, by name.
+    versions: BTreeMap<String, u64>,
+    batch: Vec<CheckedWrite>,
+    batch_size: usize,
+}
+
+impl<'a> Importer<'a> {
+    pub(super) async fn start(store: &'a dyn DynStore, kind: &'a str) -> Result<Self> {
+        let rows = store.dyn_rows(kind, "").await?;
+        let is_repeated = rows.iter().any(|row| row.name == IMPORT_ROW && row.value == WRITING);
+        let versions = rows.into_iter().map(|row| (row.name, row.version)).collect();
+        let mut importer = Self { store, kind, versions, batch: Vec::new(), batch_size: 0 };
+        if !is_repeated {
+            importer.reserve().await?;
+        }
+        importer.mark(Some(WRITING)).await?;
+        importer.swap((0..SHARDS).map(|shard| (shard_row(shard), Some(UNOWNED))).collect()).await?;
+        importer.clear().await?;
+        Ok(importer)
+    }
+
+    async fn reserve(&mut self) -> Result<()> {
+        if !self.versions.contains_key(IMPORT_ROW) {
+            // Also before the row exists, because it would interrupt running hosts.
+            self.check_unused().await?;
+        }
+        self.mark(Some(CHECKING)).await?;
+        let checked = self.check_unused().await;
+        if checked.is_err() {
+            self.mark(None).await?;
+        }
+        checked
+    }
+
+    async fn check_unused(&self) -> Result<()> {
+        let hosts = self.store.dyn_rows(self.kind, HOST_PREFIX).await?;
+        if !self.store.dyn_scan_keys(self.kind, &KeyScan::new("")).await?.is_empty() {
+            return Err(TransferError::InUse("it has keys"));
+        }
+        if hosts.iter().any(|row| row.name != IMPORT_ROW) {
+            return Err(TransferError::InUse("it has a host; if that has crashed, start one and shut it down"));
+        }
+        Ok(())
+    }
+
+    /// Deletes the keys of an unfinished import, whose input may have been another or a damaged one.
+    async fn clear(&mut self) -> Result<()> {
+        let mut scan = KeyScan::new("");
+        while let Some(mut keys) = next_page(self.store, self.kind, &mut scan).await? {
+            while !keys.is_empty() {
+                for (key, TimedState { state, due }) in load_some(self.store, self.kind, &mut keys).await? {
+                    let write = Write { epoch: self.epoch(&key), key, sequence: 0, state: None };
+                    let timer = if due.is_some() { TimerChange::Remove } else { TimerChange::Keep };
+                    self.batch.push(CheckedWrite { write, expected: state.as_deref().map(digest), timer });
+                }
+            }
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Adds an entity to the batch, and returns whether that is full.
+    pub(super) fn add(&mut self, key: Key, TimedState { state, due }: TimedState) -> bool {
+        self.batch_size += key.len() + state.as_ref().map_or(0, Bytes::len);
+        let write = Write { epoch: self.epoch(&key), key, sequence: 1, state };
+        self.batch.push(CheckedWrite { write, expected: None, timer: due.map_or(TimerChange::Keep, TimerChange::Set) });
+        self.batch.len() >= PAGE_LEN.into() || self.batch_size >= FULL_BATCH_SIZE
+    }
+
+    pub(super) async fn flush(&mut self) -> Result<()> {
+        let batch = std::mem::take(&mut self.batch);
+        self.batch_size = 0;
+        let outcomes = self.store.dyn_save_checked(self.kind, &batch).await?;
+        if outcomes == vec![SaveOutcome::Saved; batch.len()] { Ok(()) } else { Err(DISPLACED) }
+    }
+
+    /// Raises the epochs to at least those of the export, and admits hosts.
+    pub(super) async fn finish(mut self, mut shards: Vec<Row>) -> Result<()> {
+        self.flush().await?;
+        while !shards.is_empty() {
+            self.swap(shards.iter().map(|shard| (shard.name.clone(), Some(shard.value.clone()))).collect()).await?;
+            shards.retain(|shard| self.versions[&shard.name] < shard.version);
+        }
+        let removed = self.mark(None).await;
+        // Without its row, the import is complete and cannot be repeated.
+        if matches!(removed, Err(TransferError::Store(_)))
+            && self.store.dyn_rows(self.kind, IMPORT_ROW).await?.is_empty()
+        {
+            return Ok(());
+        }
+        removed
+    }
+
+    fn epoch(&self, key: &Key) -> u64 {
+        self.versions[&shard_row(key.shard())]
+    }
+
+    async fn mark(&mut self, value: Option<Bytes>) -> Result<()> {
+        self.swap(vec![(IMPORT_ROW.to_owned(), value)]).await
+    }
+
+    async fn swap(&mut self, rows: Vec<(String, Option<Bytes>)>) -> Result<()> {
+        let mut changes = Vec::new();
+        for (name, value) in rows {
+            let version = self.versions.entry(name.clone()).or_default();
+            changes.push(Change { name, version: *version, value });
+            *version += 1;
+        }
+        if self.store.dyn_swap(self.kind, &changes).await? == vec![true; changes.len()] {
+            Ok(())
+        } else {
+            Err(DISPLACED)
+        }
+    }
+}
