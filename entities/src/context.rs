@@ -2,8 +2,8 @@
 
 use std::any::Any;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use distribute::Node;
@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use crate::host::Phase;
 use crate::key::Key;
+use crate::lock;
 
 /// Values that all entities of a host share.
 #[derive(Clone)]
@@ -31,15 +32,38 @@ impl Default for Environment {
 /// [`CallContext::current`](distribute::CallContext::current) returns the caller, the deadline and the trace context.
 pub struct EntityContext {
     key: Key,
-    node: Node,
+    /// `None` in a unit test.
+    node: Option<Node>,
     epoch: u64,
     environment: Arc<Environment>,
     is_deleted: AtomicBool,
+    after_save: Mutex<Vec<AfterSave>>,
 }
 
+pub(crate) type AfterSave = Box<dyn FnOnce() + Send>;
+
 impl EntityContext {
-    pub(crate) fn new(key: Key, node: Node, epoch: u64, environment: Arc<Environment>) -> Self {
-        Self { key, node, epoch, environment, is_deleted: AtomicBool::new(false) }
+    pub(crate) fn new(key: Key, node: Option<Node>, epoch: u64, environment: Arc<Environment>) -> Self {
+        Self { key, node, epoch, environment, is_deleted: AtomicBool::new(false), after_save: Mutex::default() }
+    }
+
+    /// Returns a context for a unit test that calls methods directly. It has the epoch 1, no node, and never saves.
+    pub fn for_test(key: impl fmt::Display) -> Self {
+        Self::new(Key::format(&key), None, 1, Arc::default())
+    }
+
+    /// Adds a value for [`shared`](Self::shared) to the context of a test.
+    #[must_use]
+    pub fn with_shared(mut self, value: impl Any + Send + Sync) -> Self {
+        Arc::make_mut(&mut self.environment).values.push(Arc::new(value));
+        self
+    }
+
+    /// Sets the result of [`now`](Self::now) in the context of a test.
+    #[must_use]
+    pub fn with_now(mut self, now: SystemTime) -> Self {
+        Arc::make_mut(&mut self.environment).clock = Arc::new(move || now);
+        self
     }
 
     /// Returns the key of this entity.
@@ -48,8 +72,11 @@ impl EntityContext {
     }
 
     /// Returns the node that hosts this entity.
+    ///
+    /// # Panics
+    /// Panics in a context [for a test](Self::for_test).
     pub fn node(&self) -> &Node {
-        &self.node
+        self.node.as_ref().expect("the context of a unit test has no node; host the entity with a `MemoryStore`")
     }
 
     /// Returns the fencing token of this entity, which increases each time its shard gets an owner.
@@ -75,8 +102,21 @@ impl EntityContext {
         self.is_deleted.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_deleted(&self) -> bool {
+    /// Returns whether [`delete`](Self::delete) was called.
+    pub fn is_deleted(&self) -> bool {
         self.is_deleted.load(Ordering::Relaxed)
+    }
+
+    /// Runs a function once the state after this method is saved, also with [`save_every`](crate::Hosting::save_every). It is
+    /// dropped if the method or the save fails. A crash can lose it, so use a timer for an effect that must happen.
+    ///
+    /// The functions of an entity run in their order. They must not block, and may spawn tasks.
+    pub fn after_save(&self, effect: impl FnOnce() + Send + 'static) {
+        lock(&self.after_save).push(Box::new(effect));
+    }
+
+    pub(crate) fn take_after_save(&self) -> Vec<AfterSave> {
+        std::mem::take(&mut lock(&self.after_save))
     }
 }
 

@@ -23,7 +23,7 @@ use crate::protocol::Rejection;
 use crate::store::Digest;
 use crate::{BoxFuture, lock};
 
-/// Maximum number of calls whose responses wait for one save.
+/// Maximum number of calls whose responses or effects wait for one save.
 const MAX_REPLIES: usize = 256;
 
 /// Time between the checks of the queue while the store does not respond.
@@ -67,7 +67,7 @@ impl Runner<'_> {
         };
         let mut outcome = Ok(());
         while outcome.is_ok()
-            && unsaved.replies.len() < MAX_REPLIES
+            && unsaved.replies.len().max(unsaved.after_save.len()) < MAX_REPLIES
             && let Some(job) = self.next_job(unsaved.deferral.as_ref().filter(|_| unsaved.replies.is_empty())).await
         {
             outcome = self.execute(job, &mut state, &mut unsaved).await;
@@ -135,7 +135,7 @@ impl Runner<'_> {
 
     fn context(self) -> Option<EntityContext> {
         let (Activation { key, epoch, .. }, node) = (self.activation, self.host.node.upgrade()?);
-        Some(EntityContext::new(key.clone(), node, *epoch, self.host.environment.clone()))
+        Some(EntityContext::new(key.clone(), Some(node), *epoch, self.host.environment.clone()))
     }
 
     /// Runs a method, and responds to it or adds it to the unsaved change.
@@ -195,6 +195,10 @@ impl Runner<'_> {
         }
         if is_changed {
             unsaved.snapshot = change;
+        }
+        match unsaved.snapshot {
+            Some(_) => unsaved.after_save.extend(context.take_after_save()),
+            None => self.run_effects(context.take_after_save()),
         }
         if context.is_deleted() { Err(Invalid) } else { Ok(()) }
     }

@@ -86,7 +86,8 @@ impl Runner<'_> {
         }
         let times = self.times(&state).map_err(failed)?;
         unsaved.changes_timers = self.host.timers.due(key, &times) != stored.due || before != Ok(times);
-        if unsaved.changes_timers {
+        unsaved.after_save = context.take_after_save();
+        if unsaved.changes_timers || !unsaved.after_save.is_empty() {
             unsaved.snapshot = Some(self.snapshot(&state, &context).map_err(failed)?);
         }
         self.host.count(|counters| counters.activations += 1);

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::{Invalid, Runner};
-use crate::context::EntityContext;
+use crate::context::{AfterSave, EntityContext};
 use crate::entity::Times;
 use crate::error::explain;
 use crate::host::activations::{Phase, Reply};
@@ -31,6 +31,7 @@ pub(super) struct Unsaved {
     pub(super) changes_timers: bool,
     /// Responses that depend on it.
     pub(super) replies: Vec<(Reply, Value)>,
+    pub(super) after_save: Vec<AfterSave>,
     /// Present if calls have already been answered.
     pub(super) deferral: Option<Deferral>,
 }
@@ -100,7 +101,7 @@ impl Runner<'_> {
 
     /// Saves a change, and responds to the calls that depend on it.
     pub(super) async fn save(self, unsaved: Unsaved, stored: &mut Option<Digest>) -> Result<(), Invalid> {
-        let Unsaved { snapshot, changes_timers, replies, deferral } = unsaved;
+        let Unsaved { snapshot, changes_timers, replies, after_save, deferral } = unsaved;
         let Some(Snapshot { mut state, times }) = snapshot else { return Ok(()) };
         let due = self.host.timers.due(&self.activation.key, &times);
         if stored.is_none() && due.is_none() && state == self.fresh_default() {
@@ -129,8 +130,17 @@ impl Runner<'_> {
         if self.host.kind.has_timers {
             self.host.timers.on_saved(&self.activation.key, &times);
         }
+        self.run_effects(after_save);
         replies.into_iter().for_each(|(reply, value)| drop(reply.send(Ok(value))));
         Ok(())
+    }
+
+    pub(super) fn run_effects(self, effects: Vec<AfterSave>) {
+        for effect in effects {
+            if catch_panic(effect).is_err() {
+                self.host.count(|counters| counters.panics += 1);
+            }
+        }
     }
 
     /// Encodes a new `Default`. If that is random, it differs from the one with which the entity has started.
