@@ -1,5 +1,9 @@
 //! Calls to entities.
 
+mod feed;
+mod view;
+mod watch;
+
 use std::any::Any;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,6 +14,8 @@ use distribute::error::{CallError, CodecError, SendError};
 use distribute::{CallContext, Effect, Node, NodeId, Retry};
 use tokio::time::Instant;
 
+pub use self::view::{Equality, NoEquality, View};
+pub use self::watch::Watch;
 use crate::context::RUNNING;
 use crate::entity::Operation;
 use crate::error::explain;
@@ -37,7 +43,13 @@ impl Client {
     /// Prepares a call with these arguments.
     pub fn call<O: Operation>(&self, arguments: O) -> EntityCall<O::Output> {
         let options = Options { timeout: self.router.call_timeout, retry: None, is_idempotent: O::IS_IDEMPOTENT };
-        EntityCall { client: self.clone(), arguments: Arc::new(arguments), start: Self::start::<O>, options }
+        EntityCall {
+            client: self.clone(),
+            arguments: Arc::new(arguments),
+            start: Self::start::<O>,
+            view: O::VIEW,
+            options,
+        }
     }
 
     fn start<O: Operation>(self, arguments: Arguments, options: Options) -> CallFuture<O::Output> {
@@ -297,6 +309,7 @@ pub struct EntityCall<R> {
     client: Client,
     arguments: Arguments,
     start: fn(Client, Arguments, Options) -> CallFuture<R>,
+    view: Option<View<R>>,
     options: Options,
 }
 

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use distribute::message::Shapes;
 use distribute::{Message, Method};
 
-use crate::client::Client;
+use crate::client::{Client, View};
 use crate::context::EntityContext;
 use crate::protocol::{Rejection, Request};
 
@@ -59,6 +59,9 @@ pub trait Operation: Message + Sync {
     const IS_IDEMPOTENT: bool;
     /// The method, if it only reads the state, without waiting and without the context.
     const READ: Option<Read<Self>>;
+
+    /// Present for a method with `&self`.
+    const VIEW: Option<View<Self::Output>>;
 
     fn method() -> &'static EntityMethod<Self>;
 

@@ -12,6 +12,7 @@
 
 mod activations;
 mod batcher;
+mod changes;
 mod closing;
 mod driver;
 mod hosting;
@@ -34,6 +35,7 @@ use tokio::sync::{Notify, Semaphore, oneshot, watch};
 pub(crate) use self::activations::Phase;
 use self::activations::{Access, Activation, Activations, Job, Loaded, Rest, Run};
 use self::batcher::Batcher;
+use self::changes::Watched;
 use self::closing::WaitingMethods;
 pub use self::hosting::Hosting;
 use self::hosting::Settings;
@@ -61,6 +63,7 @@ pub(crate) struct Host {
     settings: Settings,
     environment: Arc<Environment>,
     timers: Timers,
+    watched: Watched,
     node: WeakNode,
     store: Arc<dyn DynStore>,
     clock: LeaseClock,

@@ -125,3 +125,9 @@ pub(crate) struct NestedCall {
 pub(crate) fn admit_method(kind: &str) -> Method<NestedCall, bool> {
     Method::parse(format!("{GROUP_PREFIX}{kind}/admit")).expect("kinds are checked at compile time")
 }
+
+/// Streams one item at its start, and one after each write of a key. It ends when the host stops serving the shard.
+/// Version 0.1.1 lacks this method.
+pub(crate) fn changes_method(kind: &str) -> Method<String, ()> {
+    Method::parse(format!("{GROUP_PREFIX}{kind}/changes")).expect("kinds are checked at compile time")
+}

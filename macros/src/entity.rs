@@ -155,6 +155,15 @@ impl Method<'_> {
         } else {
             quote!(::core::option::Option::Some(|#call, #state| #response(#invocation)))
         };
+        let view = if self.is_mutable {
+            quote!(::core::option::Option::None)
+        } else {
+            quote!({
+                #[allow(unused_imports)]
+                use #private::NoEquality as _;
+                ::core::option::Option::Some(#private::View::of::<Self>(#private::Equality::<#output>::is_equal))
+            })
+        };
         quote! {
             #of_operation
             struct #operation { #(#fields),* }
@@ -171,6 +180,7 @@ impl Method<'_> {
                 const IS_MUTABLE: bool = #is_mutable;
                 const IS_IDEMPOTENT: bool = #is_idempotent;
                 const READ: ::core::option::Option<fn(Self, &#entity) -> #response> = #read;
+                const VIEW: ::core::option::Option<#private::View<#output>> = #view;
 
                 fn method() -> &'static #private::EntityMethod<Self> {
                     static METHOD: ::std::sync::OnceLock<#private::EntityMethod<#operation>> =

@@ -86,6 +86,7 @@ impl Closing {
         let deadline = host.clock.now() + host.settings.move_timeout;
         let admissions = Admissions { calls: Vec::new(), open_until: deadline, deadline };
         let (jobs, phase) = lock(&host.activations).close(shard, admissions).expect("only an open shard is closed");
+        host.watched.end(shard);
         drop_all(jobs.into_iter().map(|job| {
             let _ = job.reply.send(Err(Rejection::Moved));
             job.run
@@ -129,6 +130,7 @@ impl Closing {
 pub(super) fn discard(host: &Host, shard: u16) {
     let slots = lock(&host.activations).stop(shard, Phase::Ended);
     clear(slots);
+    host.watched.end(shard);
     host.forget_unreadable(shard);
 }
 

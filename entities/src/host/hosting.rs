@@ -15,6 +15,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 
 use super::activations::Activations;
 use super::batcher::Batcher;
+use super::changes::Watched;
 use super::driver::Driver;
 use super::kind::Kind;
 use super::other_stores::check_store;
@@ -289,6 +290,7 @@ impl Host {
             settings,
             environment: Arc::new(environment),
             timers: Timers::default(),
+            watched: Watched::default(),
             node: node.downgrade(),
             store,
             clock: node.lease_clock(),
@@ -343,6 +345,9 @@ impl Served<'_> {
         let host = self.host.clone();
         let method = protocol::flush_method(kind).expect("kinds are checked at compile time");
         self.add(self.node.handle(method, move |stops_within| host.clone().flush(stops_within)));
+        let host = self.host.clone();
+        let handler = move |key: String, stream| host.clone().stream_changes(key.into(), stream);
+        self.add(self.node.handle_stream(protocol::changes_method(kind), handler));
         if self.node.config().inspection {
             let (host, method) =
                 (self.host.clone(), HostStats::method(kind).expect("kinds are checked at compile time"));

@@ -117,6 +117,10 @@ impl Runner<'_> {
         } else {
             self.write(TimedState { state: bytes, due }, *stored, deferral.is_some()).await.map(|()| *stored = new)
         };
+        // A watcher may have read a deferred change that is lost or undone. After a conflict, the store has another state.
+        if !is_unchanged || deferral.is_some() {
+            self.host.watched.notify(&self.activation.key);
+        }
         if let Err(rejection) = saved {
             if deferral.is_some() && !is_unchanged {
                 let (kind, key) = (self.host.kind.name, &self.activation.key);

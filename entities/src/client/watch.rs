@@ -1,0 +1,123 @@
+//! Live views: the results of a method as a stream.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Mutex;
+use std::task::{Context, Poll};
+
+use distribute::__private::Sendable;
+use distribute::error::{CallError, SendError};
+use distribute::message::Envelope;
+use distribute::{Message, Node};
+use futures_util::{Stream, StreamExt, stream};
+use serde::{Deserialize, Serialize};
+
+use super::feed::{FeedId, Source, Watcher};
+use super::{CallFuture, EntityCall, Options};
+use crate::lock;
+
+impl<R: Sendable> EntityCall<R> {
+    /// Watches a method with `&self`. The stream returns its present result, and then each different one after a save.
+    ///
+    /// A slow watcher skips to the latest result, and never delays the entity. The stream continues through moves, crashes
+    /// and outages. Each result is that of a call, so it is saved and never older than the one before, unless the hosts use
+    /// [`save_every`](crate::Hosting::save_every).
+    ///
+    /// Equal watches of a node share one stream from the host, and one call after each change. The
+    /// [`timeout`](Self::timeout) applies to each of these calls. A result with a `HashMap` or `HashSet` needs `PartialEq`
+    /// to be recognized as unchanged.
+    pub fn watch(self) -> Watch<R> {
+        let results = stream::try_unfold(Stage::New(self), |stage| async move {
+            let mut watcher = match stage {
+                Stage::New(call) => call.join().await?,
+                Stage::Joined(watcher) => watcher,
+            };
+            let (result, node) = watcher.next().await?;
+            Ok(Some((decode(&result, &node)?, Stage::Joined(watcher))))
+        });
+        Watch(Mutex::new(Box::pin(results.fuse())))
+    }
+
+    async fn join(self) -> Result<Watcher, CallError> {
+        let Some(view) = &self.view else {
+            let reason = "only a method with `&self` can be watched".to_owned();
+            return Err(CallError::Refused { method: self.client.router.kind.to_owned(), reason, is_permanent: true });
+        };
+        let arguments = (view.encode_arguments)(&self.arguments).map_err(SendError::from)?.to_bytes();
+        let id =
+            FeedId { method: (view.method)(), key: self.client.key.clone(), arguments, timeout: self.options.timeout };
+        Watcher::join(id, self.client.clone(), Box::new(self)).await
+    }
+}
+
+enum Stage<R> {
+    New(EntityCall<R>),
+    Joined(Watcher),
+}
+
+/// Watchers share a result in its encoded form, because it need not be `Clone`.
+#[derive(Serialize, Deserialize)]
+struct Shared<R>(R);
+
+impl<R: Sendable> Message for Shared<R> {
+    const TAG: &'static str = "output";
+    const VERSION: u32 = 1;
+    const HAS_SHAPE: bool = true;
+}
+
+fn decode<R: Sendable>(result: &Envelope, node: &Node) -> Result<R, CallError> {
+    Ok(result.decode_on::<Shared<R>>(node).map_err(SendError::from)?.0)
+}
+
+impl<R: Sendable> Source for EntityCall<R> {
+    fn read(&self) -> CallFuture<Envelope> {
+        let options = Options { timeout: self.options.timeout, retry: None, is_idempotent: true };
+        let call = (self.start)(self.client.clone(), self.arguments.clone(), options);
+        Box::pin(async move { Ok(Envelope::new(&Shared(call.await?)).map_err(SendError::from)?) })
+    }
+
+    fn is_equal(&self, one: &Envelope, other: &Envelope, node: &Node) -> bool {
+        let (Some(view), Ok(one), Ok(other)) = (&self.view, decode(one, node), decode(other, node)) else {
+            return false;
+        };
+        (view.is_equal)(&one, &other)
+    }
+}
+
+type Results<R> = Pin<Box<dyn Stream<Item = Result<R, CallError>> + Send>>;
+
+/// The results of a [watched](EntityCall::watch) method. Also a [`Stream`]. It starts with its first read, which needs a tokio
+/// runtime, and does not keep the node running.
+#[must_use = "a watch starts when it is read"]
+pub struct Watch<R>(
+    /// The mutex only makes the type `Sync`.
+    Mutex<Results<R>>,
+);
+
+impl<R> Watch<R> {
+    /// Waits for the next result. Returns `None` only after an error.
+    ///
+    /// # Errors
+    /// The error of the [call](EntityCall#errors) if it is permanent, if the method panics, if the node has stopped, or if
+    /// there is no first result within 30 s. `Refused` for a method with `&mut self`, which does not run.
+    ///
+    /// # Cancel safety
+    /// No result is lost if the future is dropped.
+    pub async fn next(&mut self) -> Option<Result<R, CallError>> {
+        StreamExt::next(self).await
+    }
+}
+
+impl<R> Stream for Watch<R> {
+    type Item = Result<R, CallError>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        lock(&self.0).as_mut().poll_next(context)
+    }
+}
+
+impl<R> fmt::Debug for Watch<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watch").finish_non_exhaustive()
+    }
+}
