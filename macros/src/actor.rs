@@ -1,12 +1,14 @@
 //! `#[distribute::actor]`
 
 use proc_macro2::{Ident, TokenStream};
-use quote::{format_ident, quote};
+use quote::{format_ident, quote, quote_spanned};
+use syn::spanned::Spanned;
 use syn::{Attribute, Error, ImplItem, ImplItemFn, ItemImpl, ReceiverKind, Result, Type, Visibility};
 
 use crate::layout;
 use crate::message::Options;
 use crate::signature::{self, Argument};
+use crate::timer::{self, Timer};
 
 /// Methods of the trait `Actor` that may stand in the block.
 const HOOKS: [&str; 3] = ["started", "stopping", "undecodable"];
@@ -45,9 +47,16 @@ pub(crate) fn expand(options: TokenStream, item: TokenStream) -> Result<TokenStr
         }
     }
     let mut functions = Vec::new();
+    let mut timers = Vec::new();
     for item in &mut block.items {
         match item {
             ImplItem::Fn(function) => {
+                if let Some(timer) = Timer::take(function)? {
+                    let method = method((function, false))?;
+                    timer::check_arguments(&method.arguments)?;
+                    timers.push((timer, method));
+                    continue;
+                }
                 let is_idempotent = signature::take_idempotent(&mut function.attrs)?;
                 functions.push((&*function, is_idempotent));
             }
@@ -63,7 +72,7 @@ pub(crate) fn expand(options: TokenStream, item: TokenStream) -> Result<TokenStr
     if methods.is_empty() {
         return Err(Error::new_spanned(&block.self_ty, "an actor has at least one method, which is its first message"));
     }
-    let generated = generated(&name, &methods, &hooks, &message)?;
+    let generated = generated(&name, &methods, &hooks, &timers, &message)?;
     Ok(quote!(#block #generated))
 }
 
@@ -120,7 +129,48 @@ fn is_context(ty: &Type) -> bool {
     matches!(ty, Type::Reference(reference) if signature::parameter_of(&reference.elem, "ActorContext").is_some())
 }
 
-fn generated(name: &Ident, methods: &[Method<'_>], hooks: &[ImplItem], options: &Options) -> Result<TokenStream> {
+/// Returns the items of `Actor` for the timers. Without any, its defaults apply.
+fn timer_items(timers: &[(Timer, Method<'_>)], krate: &syn::Path) -> TokenStream {
+    if timers.is_empty() {
+        return TokenStream::new();
+    }
+    let [context, name, times] = ["_context", "name", "times"].map(signature::variable);
+    let reads = timers.iter().map(|(Timer { getter, .. }, Method { cfgs, name, .. })| {
+        let text = name.to_string();
+        quote!(#(#cfgs)* #times.extend(::core::option::Option::Some(#text).zip(self.#getter()));)
+    });
+    let arms = timers.iter().map(|(_, Method { cfgs, name, is_async, takes_context, response, .. })| {
+        let text = name.to_string();
+        let context = takes_context.then_some(&context);
+        let wait = is_async.then(|| quote!(.await));
+        let nothing = quote_spanned!(response.span()=> ());
+        quote!(#(#cfgs)* #text => { let #nothing = Self::#name(self, #context) #wait; })
+    });
+    quote! {
+        const __HAS_TIMERS: bool = true;
+
+        fn __times(&self) -> ::std::vec::Vec<(&'static str, #krate::__private::Due)> {
+            let mut #times = ::std::vec::Vec::new();
+            #(#reads)*
+            #times
+        }
+
+        async fn __run_timer(&mut self, #name: &str, #context: &#krate::ActorContext<Self::Message>) {
+            match #name {
+                #(#arms)*
+                _ => ::core::unreachable!("the name is from `__times`"),
+            }
+        }
+    }
+}
+
+fn generated(
+    name: &Ident,
+    methods: &[Method<'_>],
+    hooks: &[ImplItem],
+    timers: &[(Timer, Method<'_>)],
+    options: &Options,
+) -> Result<TokenStream> {
     let krate = options.krate();
     let (message, client) = (format_ident!("{name}Message"), format_ident!("{name}Client"));
     let visibility = signature::most_visible(methods.iter().map(|method| method.visibility));
@@ -175,6 +225,11 @@ fn generated(name: &Ident, methods: &[Method<'_>], hooks: &[ImplItem], options: 
         let (name, coder) = (name.to_string(), layout::response(&krate, response));
         quote!(#(#cfgs)* let #shapes = #shapes.reply::<#message, _>(#name, #coder);)
     });
+    let getters = timers.iter().map(|(timer, Method { cfgs, .. })| {
+        let getter = timer.getter_item(&quote!(#krate::__private::Due));
+        quote!(#(#cfgs)* impl #name { #getter })
+    });
+    let timer_items = timer_items(timers, &krate);
     let message_doc = format!("Messages of the actor [`{name}`].");
     let client_doc = format!("Calls the actor [`{name}`]. Cheap to clone.");
     Ok(quote! {
@@ -204,7 +259,10 @@ fn generated(name: &Ident, methods: &[Method<'_>], hooks: &[ImplItem], options: 
                 match message { #(#arms)* }
             }
             #(#hooks)*
+            #timer_items
         }
+
+        #(#getters)*
 
         #[doc = #client_doc]
         #[derive(Clone, Debug)]

@@ -8,6 +8,7 @@ mod resource;
 mod restart;
 mod run;
 mod spawn;
+mod timers;
 
 use std::fmt;
 use std::future::Future;
@@ -19,6 +20,7 @@ pub use self::pool::{ActorPool, SpawnPool};
 pub use self::resource::Resource;
 pub use self::restart::{MAX_RESTARTS, Restart};
 pub use self::spawn::Spawn;
+pub use self::timers::Due;
 #[cfg(doc)]
 use crate::api::message::mailbox::Address;
 #[cfg(doc)]
@@ -84,6 +86,20 @@ pub trait Actor: Send + Sized + 'static {
     /// cleanup that must always run.
     fn stopping(&mut self, context: &ActorContext<Self::Message>) -> impl Future<Output = ()> + Send {
         let _ = context;
+        std::future::ready(())
+    }
+
+    #[doc(hidden)]
+    const __HAS_TIMERS: bool = false;
+
+    /// Returns the names and times of the timers that are set.
+    #[doc(hidden)]
+    fn __times(&self) -> Vec<(&'static str, Due)> {
+        Vec::new()
+    }
+
+    #[doc(hidden)]
+    fn __run_timer(&mut self, _name: &str, _: &ActorContext<Self::Message>) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
 }

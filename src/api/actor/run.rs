@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use super::exit::{Ended, Status};
 use super::overload::{Admission, Overload, has_waited};
 use super::restart::Restarts;
+use super::timers::Timers;
 use super::{Actor, ActorContext, Exit};
 use crate::api::collect::within_actor_call;
 use crate::api::message::mailbox::{Mailbox, Received};
@@ -182,9 +183,21 @@ async fn handle_messages<A: Actor>(
     context.take_end();
     actor.started(context).await;
     let mut overload = Overload::new();
+    let mut timers = A::__HAS_TIMERS.then(Timers::new);
     loop {
         if let Some(ended) = context.take_end() {
             return ended;
+        }
+        // Timers and messages take turns.
+        if A::__HAS_TIMERS
+            && let Some(timers) = &mut timers
+            && let Some(timer) = timers.next(&actor.__times())
+        {
+            actor.__run_timer(timer.0, context).await;
+            if let Some(ended) = context.take_end() {
+                return ended;
+            }
+            timers.on_finished(context.id(), timer, &actor.__times());
         }
         progress.between_messages();
         // Yields to other tasks even if the mailbox is never empty.
@@ -194,6 +207,7 @@ async fn handle_messages<A: Actor>(
             () = stop_requested(&mut stop) => return Ended::Requested,
             () = sleep_until(context.stop_at()) => return Ended::Requested,
             received = next_message(mailbox, progress) => received,
+            () = Timers::wait(&mut timers), if A::__HAS_TIMERS => continue,
         };
         let call = mailbox.take_call();
         progress.set_current_call(call.as_ref());
