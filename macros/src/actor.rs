@@ -83,7 +83,7 @@ fn actor_name(block: &ItemImpl) -> Result<Ident> {
     if let Some(parameter) = block.generics.params.first() {
         return Err(Error::new_spanned(parameter, "for a generic actor, implement the trait `Actor`"));
     }
-    match &*block.self_ty {
+    match signature::ungrouped(&block.self_ty) {
         Type::Path(path) if path.path.get_ident().is_some() => Ok(path.path.segments[0].ident.clone()),
         other => Err(Error::new_spanned(other, "write the block in the module of the type, as `impl Type`")),
     }
@@ -100,12 +100,13 @@ fn method((function, is_idempotent): (&ImplItemFn, bool)) -> Result<Method<'_>> 
                        move other functions to another `impl` block";
         return Err(Error::new_spanned(signature, message));
     }
-    let mut arguments = signature::arguments(signature)?;
+    let mut arguments = signature::arguments(signature).map_err(signature::or_helper)?;
+    signature::check_sent(&signature::output(signature)).map_err(signature::or_helper)?;
     let takes_context = arguments.first().is_some_and(|first| is_context(&first.ty));
     if takes_context {
         arguments.remove(0);
     }
-    arguments.iter().try_for_each(|argument| signature::check_sent(&argument.ty))?;
+    arguments.iter().try_for_each(|argument| signature::check_sent(&argument.ty)).map_err(signature::or_helper)?;
     let mut reply_to = format_ident!("reply_to");
     while arguments.iter().any(|argument| argument.name == reply_to) {
         reply_to = format_ident!("{reply_to}_");

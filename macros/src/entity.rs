@@ -62,6 +62,7 @@ pub(crate) fn expand(options: TokenStream, item: TokenStream) -> Result<TokenStr
         let message = "`activated` is not called by clients, so it is not `idempotent`, and takes only the context";
         return Err(Error::new_spanned(hook.name, message));
     }
+    methods.iter().try_for_each(|method| signature::check_sent(&method.output)).map_err(signature::or_helper)?;
     if methods.is_empty() {
         return Err(Error::new_spanned(&block.self_ty, "an entity has at least one method for its clients"));
     }
@@ -89,7 +90,7 @@ fn method((function, is_idempotent): (&ImplItemFn, bool)) -> Result<Method<'_>> 
                        move other functions to another `impl` block";
         return Err(Error::new_spanned(signature, message));
     };
-    let mut arguments = signature::arguments(signature)?;
+    let mut arguments = signature::arguments(signature).map_err(signature::or_helper)?;
     let takes_context = arguments.first().is_some_and(|first| is_context(&first.ty));
     if takes_context {
         arguments.remove(0);
@@ -97,7 +98,7 @@ fn method((function, is_idempotent): (&ImplItemFn, bool)) -> Result<Method<'_>> 
     if let Some(misplaced) = arguments.iter().find(|argument| is_context(&argument.ty)) {
         return Err(Error::new_spanned(&misplaced.ty, "the context is the first argument after `self`"));
     }
-    arguments.iter().try_for_each(|argument| signature::check_sent(&argument.ty))?;
+    arguments.iter().try_for_each(|argument| signature::check_sent(&argument.ty)).map_err(signature::or_helper)?;
     Ok(Method {
         client_attributes: signature::client_attributes(&function.attrs),
         cfgs: signature::named(&function.attrs, &["cfg"]),
@@ -164,7 +165,13 @@ impl Method<'_> {
                 ::core::option::Option::Some(#private::View::of::<Self>(#private::Equality::<#output>::is_equal))
             })
         };
+        // The errors of serde's derives do not say what to write.
+        let check = format_ident!("__Sendable_{}", name.unraw());
+        let sent = self.arguments.iter().map(|argument| &argument.ty).chain([output]);
         quote! {
+            #(#cfgs)*
+            struct #check where #(#sent: #private::distribute::__private::Sendable),*;
+
             #of_operation
             struct #operation { #(#fields),* }
 

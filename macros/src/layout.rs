@@ -40,7 +40,7 @@ pub(crate) fn nested<'a>(krate: &Path, types: impl IntoIterator<Item = (TokenStr
     quote!(|| ::std::vec![#(#probes),*])
 }
 
-fn inner_types(ty: &Type) -> Vec<&Type> {
+pub(crate) fn inner_types(ty: &Type) -> Vec<&Type> {
     match ty {
         Type::Array(array) => vec![&array.elem],
         Type::Slice(slice) => vec![&slice.elem],

@@ -102,6 +102,7 @@ fn method((function, is_idempotent): &(TraitItemFn, bool)) -> Result<Method<'_>>
         }
     }
     let mut arguments = signature::arguments(signature)?;
+    signature::check_sent(&signature::output(signature))?;
     let item = arguments.last().and_then(|last| signature::parameter_of(&last.ty, "StreamSender")).cloned();
     let response = match &item {
         None => signature::output(signature),

@@ -7,6 +7,8 @@ use syn::{
     Visibility,
 };
 
+use crate::layout::inner_types;
+
 /// Maximum number of arguments: that of the tuples that serde supports.
 pub(crate) const MAX_ARGUMENTS: usize = 16;
 
@@ -25,9 +27,6 @@ pub(crate) fn arguments(signature: &Signature) -> Result<Vec<Argument>> {
     }
     if signature.ident == "new" {
         return Err(Error::new_spanned(&signature.ident, "`new` is the constructor of the client; rename this method"));
-    }
-    if let ReturnType::Type(_, ty) = &signature.output {
-        check_sent(ty)?;
     }
     signature.inputs.iter().filter_map(argument).collect()
 }
@@ -51,9 +50,26 @@ pub(crate) fn check_sent(ty: &Type) -> Result<()> {
         Type::Reference(_) => "this value is sent to another node, so it must own its data; use `String` or `Vec`",
         Type::ImplTrait(_) => "this value is sent to another node; use a concrete type",
         _ if contains_self(ty.to_token_stream()) => "`Self` is another type in the client; write the name of the type",
-        _ => return Ok(()),
+        Type::Path(path) if is_dynamic_error(&path.path) => {
+            "this error cannot be sent to another node; return `Result<T, String>`, or an error type of your own that derives \
+             `Serialize` and `Deserialize`"
+        }
+        _ => return inner_types(ty).into_iter().try_for_each(check_sent),
     };
     Err(Error::new_spanned(ty, message))
+}
+
+fn is_dynamic_error(path: &syn::Path) -> bool {
+    let (Some(first), Some(last)) = (path.segments.first(), path.segments.last()) else { return false };
+    // These aliases of `Result` also take another error.
+    let has_own_error = matches!(&last.arguments, PathArguments::AngleBracketed(types) if types.args.len() > 1);
+    ["anyhow", "eyre"].iter().any(|name| first.ident == name) && !has_own_error
+}
+
+/// Adds the other remedy to an error about a method of an `impl` block.
+pub(crate) fn or_helper(error: Error) -> Error {
+    let message = format!("{error}. Clients call each method of this block; move a helper to another `impl` block");
+    Error::new_spanned(error.into_compile_error(), message)
 }
 
 fn contains_self(tokens: TokenStream) -> bool {

@@ -42,4 +42,39 @@ impl Room {
     fn activated(&mut self, argument: u8) {}
 }
 
+#[distribute::entity]
+impl Room {
+    fn borrows_inside(&self, line: Option<&str>) {}
+}
+
+#[distribute::entity]
+impl Room {
+    fn dynamic_error(&self) -> anyhow::Result<u8> {
+        Ok(0)
+    }
+}
+
+#[distribute::entity]
+impl Room {
+    fn helper(&self) -> Option<&u8> {
+        None
+    }
+}
+
+#[distribute::entity]
+impl Room {
+    #[timer(self.expires)]
+    fn without_at(&mut self) {}
+}
+
+#[distribute::entity]
+impl Room {
+    #[timer(at = None)]
+    fn timer_with_argument(&mut self, line: String) {}
+}
+
+mod anyhow {
+    pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+}
+
 fn main() {}

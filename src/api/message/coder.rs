@@ -172,7 +172,9 @@ fn untagged(key: TypeId, layout: Describe) -> TypeInfo {
 #[doc(hidden)]
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be sent between nodes",
-    note = "for a type of your own, use `#[derive(Serialize, Deserialize, distribute::Message)]`"
+    note = "for a type of your own, use `#[derive(Serialize, Deserialize, distribute::Message)]`",
+    note = "in place of `anyhow::Error` or `Box<dyn Error>`, use `String` or such a type, which may contain a `CallError`",
+    note = "in an actor or an entity, move a helper to another `impl` block"
 )]
 pub trait Sendable: Serialize + DeserializeOwned + Send + 'static {}
 
