@@ -13,11 +13,14 @@ pub(crate) mod budgets;
 mod check;
 mod cluster;
 mod connections;
+mod duration;
 #[cfg(test)]
 mod tests;
 mod traffic;
 
 use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
 
 pub(crate) use self::check::LONGEST;
 use self::check::{check, check_count, check_time};
@@ -32,6 +35,9 @@ use crate::error::ConfigError;
 /// groups, one for each subject. Limits apply to one node and may differ between nodes. [`Config::validate`] is called
 /// when the node starts.
 ///
+/// It can be read from a file through serde. Missing settings have the default, unknown ones are errors, and durations are
+/// text such as `"5s"` or `"1min 30s"`.
+///
 /// There are three presets for membership timing: [`Config::lan`] (the default), [`Config::wan`] and [`Config::local`].
 /// Use the same preset on all nodes of a cluster. A node with shorter suspicion timeouts declares members dead that the
 /// other nodes still only suspect.
@@ -45,21 +51,26 @@ use crate::error::ConfigError;
 /// config.membership.indirect_probes = 5;
 /// assert!(config.validate().is_ok());
 /// ```
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Config {
     /// Time limit for connecting to a node, from the first packet until both sides are ready. Default 5 s.
     ///
     /// A send, a call or a `connect` to a node without a session waits at most this long. If the value is too short,
     /// busy peers and debug builds cannot be reached. If it is too long, callers hang on a host that is down.
+    #[serde(with = "duration")]
     pub connect_timeout: Duration,
     /// Timeout of calls, broadcasts and gathers, unless they set another one. Default 5 s.
+    #[serde(with = "duration")]
     pub call_timeout: Duration,
     /// Maximum time that `shutdown` waits for running handlers and for accepted messages to be flushed. Default 5 s.
     /// [Drain hooks](crate::Node::before_drain) get the same time before that.
+    #[serde(with = "duration")]
     pub shutdown_timeout: Duration,
     /// Idle connections are closed after this time. Default 60 s. The session stays open, and the next message
     /// reconnects. Connections between a node that cannot be dialled and its relays are kept open.
+    #[serde(with = "duration")]
     pub idle_timeout: Duration,
     /// Maximum size of the body of a message, request or response, in bytes, for sending and receiving. Default 16 MiB.
     pub max_message_size: usize,
@@ -105,6 +116,7 @@ pub struct Config {
     /// [`SendError::TooLarge`](crate::error::SendError::TooLarge). Calls, replies and broadcasts are always encoded.
     pub encode_local: bool,
     /// Set by the builder.
+    #[serde(skip)]
     pub(crate) strict_names: bool,
     /// Serves the [inspection](crate::inspect) of this node to the other nodes, for tools and dashboards. Default true.
     /// While it is not used, it only costs the memory of the latest 512 events.

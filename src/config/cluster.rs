@@ -2,12 +2,16 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::check::{KIB, LONGEST, check, check_count, check_time};
+use super::duration;
 use crate::error::ConfigError;
 
 /// Parameters of the membership protocol (SWIM with Lifeguard) and of gossip. Names and defaults follow memberlist
 /// where it has the setting.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct MembershipConfig {
     /// Interval between probes. Each probe checks one member, and all members are probed in turn. With more than 32
@@ -20,16 +24,19 @@ pub struct MembershipConfig {
     /// Four times per interval, a node on Linux also checks whether the host of one member reports a closed port, as it
     /// does after its process was killed. A member with a closed port is declared dead if it does not respond within
     /// `probe_timeout` or half an interval, whichever is longer.
+    #[serde(with = "duration")]
     pub probe_interval: Duration,
     /// Time within which a member must respond to a probe before other members are asked to probe it. Default 500 ms,
     /// as in memberlist.
     ///
     /// It must be below `probe_interval`, because the indirect probes use the rest of the interval. It should be longer
     /// than the round trip between the most distant members, or every probe becomes indirect.
+    #[serde(with = "duration")]
     pub probe_timeout: Duration,
     /// Additional timeout of a probe that has to connect first. Default 1 s, the time of the first retransmission of a
     /// lost handshake packet (RFC 9002, section 6.2.2). If it is too short, members without a connection are suspected
     /// when a packet is lost.
+    #[serde(with = "duration")]
     pub dial_allowance: Duration,
     /// Number of members that are asked for an indirect probe. Default 3, as in the analysis of the SWIM paper and in
     /// memberlist; at most 32. With 0, every lost packet causes a suspicion. With a high number, a failed switch causes
@@ -66,27 +73,32 @@ pub struct MembershipConfig {
     pub retransmit_multiplier: u32,
     /// Interval at which a node sends updates to other members, in addition to the updates on probes. Default 200 ms,
     /// as in memberlist. An update reaches a thousand members within a second. Without updates, nothing is sent.
+    #[serde(with = "duration")]
     pub gossip_interval: Duration,
     /// Number of members that receive updates in each gossip interval. Default 3, as in memberlist; between 1 and 32.
     pub gossip_fanout: usize,
     /// Time for which dead members still receive updates. Default 30 s, as in memberlist; not above `dead_retention`.
     /// This is how a member that was falsely declared dead learns of it and refutes it. After this time, only
     /// `reconnect_interval` finds the member again.
+    #[serde(with = "duration")]
     pub gossip_to_dead_time: Duration,
     /// Interval at which a node syncs its complete membership state with another member. Default 30 s, as in
     /// memberlist. A sync repairs what gossip missed. It costs one packet if there is no difference.
+    #[serde(with = "duration")]
     pub sync_interval: Duration,
     /// Interval at which dead members are dialled, in case they were only disconnected. Default 10 s (Serf uses 30 s).
     ///
     /// About three live members dial each dead one per interval. A node that sees no other member also tries its seeds
     /// and discovery at this interval (see [`NodeBuilder::join`](crate::node::NodeBuilder::join)). After a partition,
     /// all members see each other after about this time, and at most 15 s later with the default settings.
+    #[serde(with = "duration")]
     pub reconnect_interval: Duration,
     /// Time for which dead members and members that left are remembered. Default 10 min.
     ///
     /// If it is too short, an old update makes a dead member appear alive again. It must therefore be at least the
     /// longest suspicion timeout in a cluster of `max_members`, plus two `sync_interval`. Up to 256 forgotten dead
     /// members are still dialled, eight per `reconnect_interval`, so that longer partitions heal too.
+    #[serde(with = "duration")]
     pub dead_retention: Duration,
     /// Number of members to which a node that cannot be dialled keeps connections open, its relays. Default 3, between 1
     /// and 64. All members can tell which ones these are, and reach the node through them.
@@ -185,7 +197,8 @@ impl MembershipConfig {
 }
 
 /// Settings of names, groups and monitors.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct RegistryConfig {
     /// Maximum number of group memberships of this node's mailboxes. Repeated joins of a mailbox count once. Default
@@ -194,10 +207,12 @@ pub struct RegistryConfig {
     /// Timeout for registering, unregistering, replacing or updating a name. Default 10 s. It should be several times
     /// [`arbiter_timeout`](Self::arbiter_timeout), the time after which an unresponsive arbiter is replaced. Otherwise
     /// operations fail when an arbiter dies at the wrong moment.
+    #[serde(with = "duration")]
     pub timeout: Duration,
     /// Time within which an arbiter or the current owner of a name must respond before the claim continues without it.
     /// Default 1 s; less than [`timeout`](Self::timeout). If it is too short, busy arbiters are skipped. If it is long,
     /// each claim that meets a dead arbiter is delayed by this time.
+    #[serde(with = "duration")]
     pub arbiter_timeout: Duration,
     /// Maximum time that a new arbiter waits until all arbiters know the same arbiters and have reported their votes,
     /// which takes a few round trips. Default 2 s.
@@ -206,13 +221,16 @@ pub struct RegistryConfig {
     /// unresponsive, the wait lasts up to [`grant_timeout`](Self::grant_timeout). Claims wait for it if two of the
     /// three arbiters of the name are new. With a shorter time, a name may be granted twice while members join and
     /// leave, and one of the grants is then revoked.
+    #[serde(with = "duration")]
     pub handover_timeout: Duration,
     /// Time for which an unused grant reserves a name for its claimant. Default 10 s; not below
     /// [`timeout`](Self::timeout), or the name may be granted to another node while a slow claimant is still
     /// registering it.
+    #[serde(with = "duration")]
     pub grant_timeout: Duration,
     /// Timeout of a [`ConflictResolver`](crate::registry::ConflictResolver). Default 1 s. After the timeout, the older
     /// claim keeps the name, which is logged and counted.
+    #[serde(with = "duration")]
     pub resolver_timeout: Duration,
     /// Maximum number of names of this node's mailboxes, in all scopes. Default 131,072. Further registrations fail
     /// with [`LimitReached`](crate::error::RegistryError::LimitReached). Not above
@@ -245,6 +263,7 @@ pub struct RegistryConfig {
     /// Interval at which a node syncs its names and memberships with another node. Default 1 s. A sync costs one small
     /// frame if there is no difference. With more than 32 members, each pause without a change is twice as long as the
     /// previous one.
+    #[serde(with = "duration")]
     pub sync_interval: Duration,
     /// Maximum number of mailboxes of this node that one peer may monitor. Default 131,072. More monitors are a
     /// protocol violation, which ends the session. All peers together may have eight times as many. Beyond that, the
@@ -311,11 +330,13 @@ impl RegistryConfig {
 }
 
 /// Timing and limits of elections.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ElectionConfig {
     /// Interval between the heartbeats of a leader. Default 250 ms. Six heartbeats fit in a lease, so a lost packet
     /// does not end it. A shorter interval costs more packets.
+    #[serde(with = "duration")]
     pub heartbeat_interval: Duration,
     /// Duration of a leader's lease. Default 1.5 s; at least three `heartbeat_interval` and two round trips.
     ///
@@ -323,6 +344,7 @@ pub struct ElectionConfig {
     /// lease replaces a dead leader sooner, but also replaces slow ones. All voters of an election must have the same
     /// `lease_duration` and `max_clock_drift_ppm`, because votes with other values do not count. Stop all voters before
     /// you change it.
+    #[serde(with = "duration")]
     pub lease_duration: Duration,
     /// Maximum difference in speed between the clocks of two voters, in parts per million. Default 10,000, which is one
     /// per cent; at most 200,000.

@@ -2,39 +2,52 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::check::{KIB, MIB, check, check_count, check_time};
+use super::duration;
 use crate::error::ConfigError;
 
 /// Settings of connections: dialling, liveness and limits for slow peers.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ConnectionConfig {
     /// Time limit for the TLS handshake of an incoming connection. Default 5 s. It bounds how long unauthenticated
     /// peers can hold resources.
+    #[serde(with = "duration")]
     pub handshake_timeout: Duration,
     /// Time limit for the HELLO exchange after the TLS handshake, on both sides. Default 5 s.
+    #[serde(with = "duration")]
     pub hello_timeout: Duration,
     /// Delay after the first failed connection attempt. Default 100 ms. The delay doubles with each further failure,
     /// and is reduced at random by up to half.
+    #[serde(with = "duration")]
     pub min_backoff: Duration,
     /// Maximum delay between connection attempts to one peer. Default 5 s.
+    #[serde(with = "duration")]
     pub max_backoff: Duration,
     /// Time without data from the peer after which a ping is sent, while something is outstanding on the connection.
     /// Default 3 s. An unanswered ping is repeated at a sixth of this interval.
+    #[serde(with = "duration")]
     pub ping_interval: Duration,
     /// Interval of pings between a node that cannot be dialled and its relays. Default 20 s. The node closes its other
     /// connections after the same time without use, and they are reopened when they are needed.
     /// This is below the common mapping timeouts of NATs (RFC 4787 requires two minutes, many use 30 s).
+    #[serde(with = "duration")]
     pub keep_alive_interval: Duration,
     /// Time without any response after which a connection with outstanding data counts as lost. Default 10 s. A shorter
     /// time detects a dead peer sooner, but also ends sessions after shorter network interruptions.
+    #[serde(with = "duration")]
     pub liveness_timeout: Duration,
     /// Time within which the older generation of a node name must respond before a new node with that name replaces it.
     /// Default 1 s. If its connection closes gracefully during the check, it is dialled and gets this time again.
+    #[serde(with = "duration")]
     pub generation_check_timeout: Duration,
     /// Interval at which the certificates of all connections are checked again for expiry and trust. Default 1 h. A
     /// connection may outlive the certificate of its peer by this time. A change of the trust settings triggers the
     /// check at once.
+    #[serde(with = "duration")]
     pub trust_recheck_interval: Duration,
     /// Number of peers whose session counters are remembered. Default 32768; at least `max_sessions`.
     pub max_known_peers: usize,
@@ -43,8 +56,10 @@ pub struct ConnectionConfig {
     /// connection.
     ///
     /// For frames and new streams, the time starts again if the connection has delivered 64 KiB on other streams.
+    #[serde(with = "duration")]
     pub frame_timeout: Duration,
     /// Time within which a new stream must send its type. Default 10 s.
+    #[serde(with = "duration")]
     pub stream_timeout: Duration,
 }
 
@@ -99,7 +114,8 @@ impl ConnectionConfig {
 }
 
 /// Limits for incoming connections whose peers are not authenticated yet.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct AdmissionConfig {
     /// Maximum number of concurrent incoming handshakes. Further connections are rejected. Default 128, which takes
@@ -161,7 +177,8 @@ impl AdmissionConfig {
 /// A relay learns which nodes communicate, when, and how much. The traffic is encrypted between the two nodes. If a
 /// cookie is the only authentication, a malicious relay can nevertheless read and change it, because each member can
 /// create a certificate for any name. Certificates of a PKI prevent this.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct RelayConfig {
     /// Maximum number of bytes per second that this node forwards for one member. Default 4 MiB. Packets beyond the
@@ -197,7 +214,8 @@ impl RelayConfig {
 }
 
 /// Algorithm that adapts the rate of a connection to its path. It applies to the data that this node sends.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum CongestionControl {
     /// CUBIC that keeps its rate while a path loses up to 2 % of the packets and has no standing queue. This is the
@@ -212,7 +230,8 @@ pub enum CongestionControl {
 }
 
 /// Parameters of the QUIC transport.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct QuicConfig {
     /// Number of message streams per connection. Small messages are distributed over them by mailbox. Default 8, at
@@ -228,6 +247,7 @@ pub struct QuicConfig {
     /// number in flight follows the path.
     pub large_message_streams: usize,
     /// Idle timeout of QUIC, a fallback for the liveness checks of this library. Default 90 s.
+    #[serde(with = "duration")]
     pub idle_timeout: Duration,
     /// Number of concurrent streams that a peer may open after its HELLO. Default 64. Each takes about 66 bytes per
     /// connection from the start. A connection whose receive window has grown allows one stream for each 64 KiB of

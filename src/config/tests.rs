@@ -186,3 +186,24 @@ fn zero_and_unlimited_buffers_are_rejected() {
     });
     assert!(config.validate().is_err());
 }
+
+#[test]
+fn settings_are_read_through_serde() {
+    let read = |text: &str| serde_json::from_str::<Config>(text).map_err(|error| error.to_string());
+    let expected = Config::with(|config| {
+        config.call_timeout = Duration::from_millis(1500);
+        config.quic.idle_timeout = Duration::from_secs(150);
+        config.quic.congestion_control = CongestionControl::Cubic;
+    });
+    let text = r#"{"call_timeout": " 1.5 s", "quic": {"idle_timeout": "2m 30s", "congestion_control": "cubic"}}"#;
+    assert_eq!(read(text), Ok(expected));
+    let written = serde_json::to_string(&Config::wan()).unwrap();
+    assert!(!written.contains("nanos"), "{written}");
+    assert_eq!(read(&written), Ok(Config::wan()));
+    for text in [r#"{"timeuot": 1}"#, r#"{"rpc": {"timeuot": 1}}"#] {
+        assert!(read(text).unwrap_err().starts_with("unknown field `timeuot`"));
+    }
+    for value in ["5", r#""5""#, r#""-5s""#, r#""5M""#, r#""1,5s""#, r#""""#] {
+        assert!(read(&format!(r#"{{"call_timeout": {value}}}"#)).unwrap_err().contains("a duration with a unit"));
+    }
+}
