@@ -1,8 +1,10 @@
 //! Errors of calls.
 
+mod sent;
+
 use std::time::Duration;
 
-use crate::error::{CodecError, SendError};
+use crate::error::{CodecError, Effect, SendError};
 use crate::id::{MailboxId, NodeId, NodeName};
 
 /// A call to a method or a mailbox has no response.
@@ -145,6 +147,18 @@ pub enum CallError {
         /// The cause.
         reason: String,
     },
+    /// An error that was read through serde, usually as a part of a response, and whose variant is not kept. These are kept:
+    /// all without data, `NoSuchMethod`, `PermissionDenied`, `Timeout`, `Disconnected`, `Refused` and `Aborted`.
+    #[error("{reason}")]
+    #[non_exhaustive]
+    Forwarded {
+        /// Text of the error with its causes.
+        reason: String,
+        /// Its effect.
+        effect: Effect,
+        /// Whether it is permanent.
+        is_permanent: bool,
+    },
 }
 
 /// The streamed requests of a call are incomplete. Effect: `Unknown`.
@@ -169,14 +183,19 @@ retryable!(CallError {
         | Self::Cancelled
         | Self::NoReply
         | Self::Aborted { .. }
+        | Self::Forwarded { effect: Effect::Unknown, .. }
         | Self::StreamInterrupted { .. },
-    done: Self::BadResponse { .. } | Self::ResponseTooLarge | Self::UnencodableResponse { .. },
+    done: Self::BadResponse { .. }
+        | Self::ResponseTooLarge
+        | Self::UnencodableResponse { .. }
+        | Self::Forwarded { effect: Effect::Done, .. },
     permanent: Self::TypeMismatch { .. }
         | Self::Incompatible { .. }
         | Self::StreamMismatch(_)
         | Self::RequestStreamUnsupported(_)
         | Self::BadRequest
         | Self::Refused { is_permanent: true, .. }
+        | Self::Forwarded { is_permanent: true, .. }
         | Self::PermissionDenied(_),
     Self::NotSent(error) if error.is_permanent()
 });

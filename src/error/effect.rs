@@ -3,7 +3,7 @@
 /// Whether a failed operation took effect.
 ///
 /// Only operations with [`Effect::NotDone`] are safe to retry in any case.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub enum Effect {
     /// The operation did not take effect, and will not.
