@@ -182,7 +182,7 @@ impl ByteWriter {
     fn poll_item(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<(), SendError>> {
         let State::Idle(sender) = &self.state else { return Poll::Ready(Err(SendError::StreamClosed)) };
         let writer = match &**sender {
-            Sender::Requests(sender) => Some(&sender.raw.writer),
+            Sender::Requests(sender) => Some(&*sender.raw.writer),
             Sender::Responses(sender) => sender.writer(),
         };
         if let Some(writer) = writer {

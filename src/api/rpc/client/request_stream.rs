@@ -1,13 +1,14 @@
 //! Calls whose caller streams requests.
 
 use std::fmt;
-use std::future::{Future, IntoFuture};
+use std::future::{Future, IntoFuture, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_core::Stream;
+use futures_sink::Sink;
 use tokio::time::{Instant, timeout_at};
 
 use super::responses::{Callee, Requests};
@@ -153,7 +154,7 @@ pub struct RequestSender<I> {
 /// Sends encoded requests.
 pub(in crate::api::rpc) struct RawRequestSender {
     pub(in crate::api::rpc) shared: Arc<Shared>,
-    pub(in crate::api::rpc) writer: ItemWriter,
+    pub(in crate::api::rpc) writer: Arc<ItemWriter>,
     responses: ItemReader,
     callee: Callee,
     pub(in crate::api::rpc) deadline: Instant,
@@ -161,11 +162,23 @@ pub(in crate::api::rpc) struct RawRequestSender {
     /// Error of the last request, if it was not sent.
     failure: Option<SendError>,
     is_finished: bool,
+    /// A request that the `Sink` has taken, and has not sent yet.
+    buffered: Option<Outlined<'static, Result<(), SendError>>>,
 }
 
 impl RawRequestSender {
     fn new(Requests { shared, writer, responses, callee, deadline, total_timeout }: Requests) -> Box<Self> {
-        Box::new(Self { shared, writer, responses, callee, deadline, total_timeout, failure: None, is_finished: false })
+        Box::new(Self {
+            shared,
+            writer: Arc::new(writer),
+            responses,
+            callee,
+            deadline,
+            total_timeout,
+            failure: None,
+            is_finished: false,
+            buffered: None,
+        })
     }
 
     pub(in crate::api::rpc) fn max_size(&self) -> usize {
@@ -184,22 +197,54 @@ impl RawRequestSender {
 
     fn send(&mut self, value: Result<EncodedValue, CodecError>) -> Outlined<'_, Result<(), SendError>> {
         outline(async move {
-            tokio::task::consume_budget().await;
-            let value = value.map_err(SendError::from);
-            let value = value.and_then(|value| self.check(&value).map(|()| value));
-            let value = value.inspect_err(|error| self.failure = Some(error.clone()))?;
-            let sent = self.shared.in_runtime(|| timeout_at(self.deadline, self.writer.send(value))).await;
-            self.failure = None;
-            match sent {
-                Ok(true) => Ok(()),
-                Ok(false) => Err(SendError::StreamClosed),
-                Err(_) => Err(self.failure.insert(SendError::Timeout(self.total_timeout)).clone()),
-            }
+            poll_fn(|context| self.poll_flush(context)).await?;
+            let result = self.sending(value).await;
+            self.on_sent(result)
         })
     }
 
+    fn sending(&self, value: Result<EncodedValue, CodecError>) -> impl Future<Output = Result<(), SendError>> + use<> {
+        let value = value.map_err(SendError::from);
+        let value = value.and_then(|value| self.check(&value).map(|()| value));
+        let shared = self.shared.clone();
+        let writer = self.writer.clone();
+        let Self { deadline, total_timeout, .. } = *self;
+        async move {
+            tokio::task::consume_budget().await;
+            let value = value?;
+            match shared.in_runtime(|| timeout_at(deadline, writer.send(value))).await {
+                Ok(true) => Ok(()),
+                Ok(false) => Err(SendError::StreamClosed),
+                Err(_) => Err(SendError::Timeout(total_timeout)),
+            }
+        }
+    }
+
+    fn on_sent(&mut self, result: Result<(), SendError>) -> Result<(), SendError> {
+        self.failure = result.clone().err().filter(|error| *error != SendError::StreamClosed);
+        result
+    }
+
+    fn start_send(&mut self, value: Result<EncodedValue, CodecError>) {
+        assert!(self.buffered.is_none(), "`poll_ready` must succeed before `start_send`");
+        self.buffered = Some(outline(self.sending(value)));
+    }
+
+    fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<Result<(), SendError>> {
+        let Some(sending) = &mut self.buffered else { return Poll::Ready(Ok(())) };
+        let result = ready!(sending.as_mut().poll(context));
+        self.buffered = None;
+        Poll::Ready(self.on_sent(result))
+    }
+
     fn finish(&mut self) -> Result<(), SendError> {
-        if let Some(error) = self.failure.take() {
+        if self.is_finished {
+            return Ok(());
+        }
+        if self.buffered.is_some() {
+            return Err(SendError::Full);
+        }
+        if let Some(error) = self.failure.clone() {
             return Err(error);
         }
         self.writer.finish();
@@ -235,6 +280,30 @@ impl<I> RequestSender<I> {
     /// incomplete, so the call is cancelled.
     pub fn finish(mut self) -> Result<(), SendError> {
         self.raw.finish()
+    }
+}
+
+/// Buffers one request. Closing flushes and [finishes](RequestSender::finish). Before a flush, `finish` fails with `Full`.
+impl<I> Sink<I> for RequestSender<I> {
+    type Error = SendError;
+
+    fn poll_ready(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<(), SendError>> {
+        self.poll_flush(context)
+    }
+
+    fn start_send(mut self: Pin<&mut Self>, item: I) -> Result<(), SendError> {
+        let value = self.coder.encode(item);
+        self.raw.start_send(value);
+        Ok(())
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<(), SendError>> {
+        self.raw.poll_flush(context)
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<(), SendError>> {
+        ready!(self.raw.poll_flush(context))?;
+        Poll::Ready(self.raw.finish())
     }
 }
 

@@ -1,7 +1,12 @@
 //! The streamed responses of a handler.
 
 use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use futures_sink::Sink;
 
 use super::handler::unencodable;
 use super::streamed_call::StreamedCall;
@@ -15,32 +20,56 @@ use crate::sync::lock;
 use crate::wire::CallStatus;
 
 /// Interrupts the call if a panic drops it. The handler may have passed its sender to another task.
-struct CallHandle(Arc<StreamedCall>);
+struct CallHandle {
+    call: Arc<StreamedCall>,
+    /// A response that the `Sink` has taken, and has not sent yet.
+    buffered: Option<Outlined<'static, Result<(), SendError>>>,
+}
 
 impl CallHandle {
-    fn send(&self, value: Result<EncodedValue, CodecError>) -> Outlined<'_, Result<(), SendError>> {
+    fn send(&mut self, value: Result<EncodedValue, CodecError>) -> Outlined<'_, Result<(), SendError>> {
         outline(async move {
-            tokio::task::consume_budget().await;
-            let StreamedCall { reply, state, faults, .. } = &*self.0;
-            let fail = |status, explanation| lock(faults).last_response = Some((status, explanation));
-            let value = value.and_then(|value| reply.check_codec(value));
-            let value = value
-                .inspect_err(|error| fail(CallStatus::Panicked, Some(unencodable(reply, &state.caller, error))))?;
-            SendError::check_size(value.body.len(), reply.max_size())
-                .inspect_err(|_| fail(CallStatus::ResponseTooLarge, None))?;
-            if !reply.item(value).await {
-                return Err(SendError::StreamClosed);
-            }
-            lock(faults).last_response = None;
-            Ok(())
+            poll_fn(|context| self.poll_flush(context)).await?;
+            send(&self.call, value).await
         })
     }
+
+    fn start_send(&mut self, value: Result<EncodedValue, CodecError>) {
+        assert!(self.buffered.is_none(), "`poll_ready` must succeed before `start_send`");
+        let call = self.call.clone();
+        self.buffered = Some(outline(async move { send(&call, value).await }));
+    }
+
+    fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<Result<(), SendError>> {
+        let Some(sending) = &mut self.buffered else { return Poll::Ready(Ok(())) };
+        let result = ready!(sending.as_mut().poll(context));
+        self.buffered = None;
+        Poll::Ready(result)
+    }
+}
+
+async fn send(call: &StreamedCall, value: Result<EncodedValue, CodecError>) -> Result<(), SendError> {
+    tokio::task::consume_budget().await;
+    let StreamedCall { reply, state, faults, .. } = call;
+    let fail = |status, explanation| lock(faults).last_response = Some((status, explanation));
+    let value = value.and_then(|value| reply.check_codec(value));
+    let value =
+        value.inspect_err(|error| fail(CallStatus::Panicked, Some(unencodable(reply, &state.caller, error))))?;
+    SendError::check_size(value.body.len(), reply.max_size())
+        .inspect_err(|_| fail(CallStatus::ResponseTooLarge, None))?;
+    if !reply.item(value).await {
+        return Err(SendError::StreamClosed);
+    }
+    lock(faults).last_response = None;
+    Ok(())
 }
 
 impl Drop for CallHandle {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.interrupt("task of the handler panicked");
+            self.call.interrupt("task of the handler panicked");
+        } else if self.buffered.is_some() {
+            self.call.interrupt("handler did not flush its sink");
         }
     }
 }
@@ -50,13 +79,13 @@ impl Drop for CallHandle {
 /// The stream ends when its handler returns. If the sender is moved to another task and outlives the handler, it still
 /// counts as a running handler.
 pub struct StreamSender<R> {
-    call: CallHandle,
+    handle: CallHandle,
     coder: Coder<R>,
 }
 
 impl<R> StreamSender<R> {
     pub(super) fn new(call: Arc<StreamedCall>, coder: Coder<R>) -> Self {
-        Self { call: CallHandle(call), coder }
+        Self { handle: CallHandle { call, buffered: None }, coder }
     }
 
     /// Sends a response. Waits while the caller has a full window of unread responses, and for buffer space.
@@ -73,7 +102,7 @@ impl<R> StreamSender<R> {
     /// # Cancel safety
     /// If the future is dropped, the response is not sent.
     pub async fn send(&mut self, item: R) -> Result<(), SendError> {
-        self.call.send(self.coder.encode(item)).await
+        self.handle.send(self.coder.encode(item)).await
     }
 
     /// Declares the stream as incomplete, for example because its source has failed.
@@ -82,34 +111,57 @@ impl<R> StreamSender<R> {
     /// [`CallError::StreamInterrupted`](crate::error::CallError::StreamInterrupted) with the first 900 bytes of the
     /// reason. A caller of version 0.1.0 gets [`CallError::Cancelled`](crate::error::CallError::Cancelled).
     pub fn abort(self, reason: impl fmt::Display) {
-        self.call.0.interrupt(&reason.to_string());
+        self.handle.call.interrupt(&reason.to_string());
     }
 
     /// Returns `None` for a cast, whose responses are discarded.
     pub(in crate::api::rpc) fn writer(&self) -> Option<&ItemWriter> {
-        self.call.0.reply.responses()
+        self.handle.call.reply.responses()
     }
 
     pub(in crate::api::rpc) fn shared(&self) -> &Arc<Shared> {
-        self.call.0.reply.shared()
+        self.handle.call.reply.shared()
     }
 
     pub(in crate::api::rpc) fn max_size(&self) -> usize {
-        self.call.0.reply.max_size()
+        self.handle.call.reply.max_size()
     }
 
     pub(in crate::api::rpc) fn open_writer(&self) {
-        lock(&self.call.0.faults).has_open_writer = true;
+        lock(&self.handle.call.faults).has_open_writer = true;
     }
 
     pub(in crate::api::rpc) fn close_writer(&self) {
-        let mut faults = lock(&self.call.0.faults);
+        let mut faults = lock(&self.handle.call.faults);
         faults.has_open_writer = false;
         let is_complete = faults.interruption.is_none() && faults.last_response.is_none();
         drop(faults);
         if is_complete {
-            self.call.0.reply.end_responses_early();
+            self.handle.call.reply.end_responses_early();
         }
+    }
+}
+
+/// Buffers one response. Closing only flushes, because the stream ends when the handler returns. Without a flush, it breaks off.
+impl<R> Sink<R> for StreamSender<R> {
+    type Error = SendError;
+
+    fn poll_ready(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<(), SendError>> {
+        self.poll_flush(context)
+    }
+
+    fn start_send(mut self: Pin<&mut Self>, item: R) -> Result<(), SendError> {
+        let value = self.coder.encode(item);
+        self.handle.start_send(value);
+        Ok(())
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<(), SendError>> {
+        self.handle.poll_flush(context)
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<(), SendError>> {
+        self.handle.poll_flush(context)
     }
 }
 
