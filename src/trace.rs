@@ -1,5 +1,8 @@
 //! W3C trace context, which travels with calls and messages.
 
+#[cfg(feature = "opentelemetry")]
+pub(crate) mod otel;
+
 use std::fmt;
 use std::str::FromStr;
 
@@ -63,10 +66,8 @@ use crate::random::fill_random;
 /// `SpanContext::new(TraceId::from_bytes(trace.trace_id().to_bytes()), SpanId::from_bytes(trace.parent_id()),
 /// TraceFlags::new(trace.flags()), true, TraceState::NONE)`.
 ///
-/// The library opens a `tracing` span named `call` around each handler, without a parent. With `tracing-opentelemetry`,
-/// the parent of an entered span cannot change. A handler therefore creates a span of its own, and passes the converted
-/// context to `set_parent`. Then it runs further calls in the trace context of that span, with [`scope`](Self::scope) or
-/// [`Call::trace`](crate::rpc::Call::trace). The example `gateway` does this in `telemetry.rs`.
+/// The library opens a `tracing` span named `call` around each handler. With the Cargo feature `opentelemetry`, it makes
+/// these conversions itself: the current span of the caller becomes the parent of that span.
 ///
 /// [trace context]: https://www.w3.org/TR/trace-context/#traceparent-header
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]

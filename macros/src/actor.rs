@@ -222,6 +222,10 @@ fn generated(
         let text = variant.to_string();
         quote!(#(#cfgs)* Self::#variant { .. } => f.debug_struct(#text).finish_non_exhaustive())
     });
+    let name_arms = methods.iter().map(|Method { cfgs, variant, name: function, .. }| {
+        let text = format!("{name}.{function}");
+        quote!(#(#cfgs)* #message::#variant { .. } => #text)
+    });
     let add_replies = methods.iter().map(|Method { cfgs, name, response, .. }| {
         let (name, coder) = (name.to_string(), layout::response(&krate, response));
         quote!(#(#cfgs)* let #shapes = #shapes.reply::<#message, _>(#name, #coder);)
@@ -253,6 +257,10 @@ fn generated(
             type Message = #message;
 
             const SKIPS_LATE_CALLS: bool = true;
+
+            fn __method(message: &#message) -> &'static str {
+                match *message { #(#name_arms),* }
+            }
 
             #[allow(deprecated)]
             async fn handle(&mut self, message: #message, #context: &#krate::ActorContext<#message>) {

@@ -89,6 +89,12 @@ pub trait Actor: Send + Sized + 'static {
         std::future::ready(())
     }
 
+    /// Returns the name of the span of a message.
+    #[doc(hidden)]
+    fn __method(_: &Self::Message) -> &'static str {
+        Self::Message::TAG
+    }
+
     #[doc(hidden)]
     const __HAS_TIMERS: bool = false;
 

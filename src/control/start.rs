@@ -178,6 +178,8 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         tasks: JoinSet::new(),
     };
     let span = tracing::info_span!(target: target::NODE, parent: None, "node", node = %shared.id().name());
+    #[cfg(feature = "opentelemetry")]
+    crate::trace::otel::hide(&span);
     tokio::spawn(tracing::Instrument::instrument(node.run(inbox, packets), span));
     shared
 }

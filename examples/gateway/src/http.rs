@@ -14,10 +14,11 @@ use distribute::error::CallError;
 use distribute::trace::TraceId;
 use distribute::{Effect, Node};
 use metrics_exporter_prometheus::PrometheusHandle;
+use tracing::Instrument;
 use tracing::field::Empty;
 
 use crate::prices::{PRICES, Price, PricesClient};
-use crate::telemetry::in_span;
+use crate::telemetry::continue_trace;
 
 /// Time limit for requests without a shorter one.
 const TIME_LIMIT: Duration = Duration::from_secs(2);
@@ -64,7 +65,6 @@ fn time_limit(headers: &HeaderMap) -> Duration {
 
 /// Runs a request in the trace of its client, or in a new one. All calls of the handler continue this trace.
 async fn with_trace(route: MatchedPath, request: Request, next: Next) -> Response {
-    let header = request.headers().get("traceparent").and_then(|value| value.to_str().ok()?.parse().ok());
     let name = format!("{} {}", request.method(), route.as_str());
     let span = tracing::info_span!(
         "request",
@@ -73,7 +73,10 @@ async fn with_trace(route: MatchedPath, request: Request, next: Next) -> Respons
         otel.status_code = Empty,
         http.response.status_code = Empty,
     );
-    let response = in_span(span.clone(), header, next.run(request)).await;
+    if let Some(header) = request.headers().get("traceparent").and_then(|header| header.to_str().ok()) {
+        continue_trace(&span, header);
+    }
+    let response = next.run(request).instrument(span.clone()).await;
     span.record("http.response.status_code", i64::from(response.status().as_u16()));
     if response.status().is_server_error() {
         span.record("otel.status_code", "error");

@@ -1,10 +1,7 @@
 //! The service that the nodes offer to each other.
 
-use distribute::trace::TraceContext;
 use distribute::{Group, Message, Node, NodeName};
 use serde::{Deserialize, Serialize};
-
-use crate::telemetry::in_span;
 
 /// The nodes that serve [`Prices`].
 pub(crate) const PRICES: Group<()> = Group::new("prices");
@@ -35,18 +32,14 @@ impl PriceList {
 
 impl Prices for PriceList {
     async fn price(&self, item: String) -> Option<Price> {
-        let span = tracing::info_span!("Prices.price", otel.kind = "server", node = %self.node);
-        in_span(span, TraceContext::current(), async {
-            // This log event has the trace id of the HTTP request, because it is in the span of the call.
-            tracing::info!(item, "price requested");
-            let cents = match &*item {
-                "tea" => 300,
-                "cake" => 450,
-                _ => return None,
-            };
-            // Calls to other services from here have the deadline and the trace context of this call.
-            Some(Price { item, cents, node: self.node.clone() })
-        })
-        .await
+        // This log event has the trace id of the HTTP request, because it is in the span of the call.
+        tracing::info!(item, "price requested");
+        let cents = match &*item {
+            "tea" => 300,
+            "cake" => 450,
+            _ => return None,
+        };
+        // Calls to other services from here have the deadline and the trace context of this call.
+        Some(Price { item, cents, node: self.node.clone() })
     }
 }

@@ -259,14 +259,34 @@ async fn handle<A: Actor>(
         admitted = Some((method, call, rtt, now));
     }
     context.set_sender(from);
+    #[cfg(feature = "opentelemetry")]
+    let method = A::__method(&message);
     let future = within_actor_call(call.clone(), actor.handle(message, context));
     match trace {
+        #[cfg(feature = "opentelemetry")]
+        Some(trace) => tracing::Instrument::instrument(trace.scope(future), span(method, context.id(), trace)).await,
+        #[cfg(not(feature = "opentelemetry"))]
         Some(trace) => trace.scope(future).await,
         None => future.await,
     }
     if let Some((method, call, rtt, start)) = admitted {
         overload.handled(method, call, rtt, start);
     }
+}
+
+#[cfg(feature = "opentelemetry")]
+fn span(method: &str, actor: &crate::id::MailboxId, parent: crate::trace::TraceContext) -> tracing::Span {
+    let span = tracing::info_span!(
+        target: target::CALL,
+        parent: None,
+        "message",
+        %actor,
+        trace_id = %parent.trace_id(),
+        otel.name = method,
+        otel.kind = "server",
+    );
+    crate::trace::otel::start_handler(&span, method, Some(parent));
+    span
 }
 
 /// Polls a future as the handler of a mailbox. A panic is returned as an error with its text.

@@ -165,10 +165,14 @@ impl TraceContext {
     }
 
     /// Returns the trace context of the current task: that of the call it handles, or of the enclosing
-    /// [`scope`](Self::scope).
+    /// [`scope`](Self::scope). With the feature `opentelemetry` it is that of the current span, unless these have another
+    /// trace id.
     #[inline]
     pub fn current() -> Option<Self> {
-        SCOPE.try_with(|scope| scope.trace).ok().flatten()
+        let trace = SCOPE.try_with(|scope| scope.trace).ok().flatten();
+        #[cfg(feature = "opentelemetry")]
+        let trace = crate::trace::otel::current(trace);
+        trace
     }
 }
 

@@ -25,6 +25,8 @@ use crate::session::schemas::TypeInfo;
 use crate::shared::method_stats::Verdict;
 use crate::shared::methods::{HandlerFuture, HandlerRequest, MethodHandler, Responder, catch_panic, supervise};
 use crate::shared::{Shared, with_decoding_node};
+#[cfg(feature = "opentelemetry")]
+use crate::trace::otel;
 use crate::wire::{CallSchema, CallStatus, Cause, Explanation};
 
 /// Handle to a served method or service. Dropping it does not stop the service; use [`ServiceHandle::stop`].
@@ -309,6 +311,10 @@ fn check_encoded(
     content: Result<EncodedValue, CodecError>,
     verdict: Verdict,
 ) -> Responded {
+    #[cfg(feature = "opentelemetry")]
+    if verdict == Verdict::Failure || content.is_err() {
+        otel::set_error(&Span::current(), &format_args!("Err"));
+    }
     let content = content.and_then(|content| reply.check_codec(content));
     content.map(|content| (content, verdict)).map_err(|error| {
         // Callers of version 0.1.0 know no better status.
@@ -329,7 +335,20 @@ pub(super) fn span(request: &HandlerRequest) -> Span {
     let HandlerRequest { call, signature, .. } = request;
     let (method, caller) = (signature.method.as_str(), &call.caller);
     let trace_id = call.trace.map(|trace| tracing::field::display(trace.trace_id()));
-    tracing::info_span!(target: target::CALL, parent: None, "call", method, %caller, trace_id, outcome = Empty)
+    let span = tracing::info_span!(
+        target: target::CALL,
+        parent: None,
+        "call",
+        method,
+        %caller,
+        trace_id,
+        outcome = Empty,
+        otel.name = cfg!(feature = "opentelemetry").then_some(method),
+        otel.kind = cfg!(feature = "opentelemetry").then_some("server"),
+    );
+    #[cfg(feature = "opentelemetry")]
+    otel::start_handler(&span, method, call.trace);
+    span
 }
 
 /// Ends a call after its handler has completed, and records the outcome.
@@ -337,6 +356,13 @@ pub(super) fn end(reply: &Responder, span: &Span, outcome: Result<(), CallStatus
     let status = outcome.err().unwrap_or(CallStatus::Ok);
     if !span.is_disabled() {
         span.record("outcome", tracing::field::debug(status));
+        #[cfg(feature = "opentelemetry")]
+        {
+            otel::set_outcome(span, &status);
+            if !matches!(status, CallStatus::Ok | CallStatus::Cancelled) {
+                otel::set_error(span, &status);
+            }
+        }
     }
     if status == CallStatus::Panicked {
         span.in_scope(|| reply.shared().event_log.handler_panicked());
