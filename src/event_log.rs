@@ -233,7 +233,7 @@ impl EventLog {
     }
 
     /// Remembers an event. Only rare events belong here, because they are formatted.
-    fn remember(&self, warning: bool, message: &str, subject: &dyn Display, detail: &dyn Display) {
+    pub(crate) fn remember(&self, warning: bool, message: &str, subject: &dyn Display, detail: &dyn Display) {
         if self.capacity == 0 {
             return;
         }

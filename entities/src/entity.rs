@@ -4,6 +4,7 @@
 use std::fmt::Display;
 use std::time::SystemTime;
 
+use distribute::__private::{Coder, Sendable};
 use distribute::message::Shapes;
 use distribute::{Message, Method};
 
@@ -63,6 +64,11 @@ pub trait Operation: Message + Sync {
     /// Present for a method with `&self`.
     const VIEW: Option<View<Self::Output>>;
 
+    /// The arguments and the output, for people.
+    const TYPE_NAMES: [&'static str; 2];
+
+    fn is_error(response: &Self::Response) -> bool;
+
     fn method() -> &'static EntityMethod<Self>;
 
     fn run(
@@ -85,8 +91,13 @@ pub trait Visitor {
 /// Returns the method `<kind>.<name>`.
 pub fn method<O: Operation>(name: &str) -> EntityMethod<O> {
     // A static name is cloned without counting references. Each method is created once.
-    Method::new(format!("{}.{name}", O::Entity::TAG).leak())
+    Method::new(format!("{}.{name}", O::Entity::TAG).leak()).with_coders(|| {
+        let is_failure = |response: &Result<O::Response, Rejection>| response.as_ref().map_or(true, O::is_error);
+        (Coder::of(), Coder::of().with_failures(Some(is_failure)))
+    })
 }
+
+pub const fn check_sendable<T: Sendable>() {}
 
 /// Rejects a tag at compile time.
 pub const fn check_kind(tag: &str, default: &str) {

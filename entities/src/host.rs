@@ -24,13 +24,16 @@ mod timers;
 mod tombstones;
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use distribute::__private::remember_warning;
 use distribute::CallContext;
 use distribute::node::{LeaseClock, WeakNode};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
+use tracing::Span;
 
 pub(crate) use self::activations::Phase;
 use self::activations::{Access, Activation, Activations, Job, Loaded, Rest, Run};
@@ -44,7 +47,7 @@ use self::timers::Timers;
 use crate::context::Environment;
 use crate::entity::Operation;
 use crate::error::StoreError;
-use crate::key::Key;
+use crate::key::{Key, MAX_KEY_LEN};
 use crate::protocol::{Rejection, Request, Table, TableRequest};
 use crate::stats::{HostCounters, HostStats};
 use crate::store::{CheckedWrite, DynStore, SaveOutcome, TimedState};
@@ -116,6 +119,7 @@ impl Host {
     /// Handles a call to a method.
     async fn handle<O: Operation>(self: Arc<Self>, request: Request<O>) -> Result<O::Response, Rejection> {
         let Request { key, arguments } = request;
+        record_key(&key);
         let arguments = Arc::into_inner(arguments.0).expect("a decoded request is not shared");
         if let Some(read) = O::READ
             && let Some(loan) = self.borrow(&key)
@@ -148,7 +152,7 @@ impl Host {
         };
         let _waiting = self.waiting.try_acquire_many(is_call.into()).map_err(|_| overloaded(Rejection::Overloaded))?;
         let (reply, response) = oneshot::channel();
-        let job = Job { run, access, call: CallContext::current(), reply };
+        let job = Job { run, access, call: CallContext::current(), span: Span::current(), reply };
         let (shard, now) = (key.shard(), self.clock.now());
         if !self.has_lease_at(now) {
             return Err(if lock(&self.activations).is_open(shard) { self.no_lease() } else { Rejection::Moved });
@@ -241,9 +245,18 @@ impl Host {
             lock(&self.report).store_error = Some((self.clock.now(), error.clone()));
             if self.may_warn(Warning::Store) {
                 tracing::warn!(target: TARGET, kind = self.kind.name, %error, "store operation failed");
+                self.remember("store operation failed", None, error);
             }
         }
         result
+    }
+
+    /// Adds a logged warning to the events of the node.
+    fn remember(&self, message: &str, key: Option<&str>, detail: impl Display) {
+        let Some(node) = self.node.upgrade() else { return };
+        let kind = self.kind.name;
+        let subject = key.map_or_else(|| kind.to_owned(), |key| format!("{kind} {key:?}"));
+        remember_warning(&node, message, &subject, &detail.to_string());
     }
 
     fn may_warn(&self, subject: Warning) -> bool {
@@ -311,6 +324,11 @@ impl Host {
         drop(report);
         Ok((request.known != Some(table.digest)).then(|| Table::clone(&table)))
     }
+}
+
+/// Adds the key to the span of the call.
+fn record_key(key: &Key) {
+    Span::current().record("key", (key.len() <= MAX_KEY_LEN).then_some(&**key));
 }
 
 /// The state of an entity, while a handler reads it.

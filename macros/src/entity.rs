@@ -113,6 +113,10 @@ fn method((function, is_idempotent): (&ImplItemFn, bool)) -> Result<Method<'_>> 
     })
 }
 
+fn source_text(ty: &Type) -> String {
+    quote!(#ty).to_string().split_whitespace().collect::<String>().replace(',', ", ")
+}
+
 fn is_context(ty: &Type) -> bool {
     let Type::Reference(reference) = ty else { return false };
     let Type::Path(path) = signature::ungrouped(&reference.elem) else { return false };
@@ -156,6 +160,9 @@ impl Method<'_> {
         } else {
             quote!(::core::option::Option::Some(|#call, #state| #response(#invocation)))
         };
+        let arguments: Vec<_> =
+            self.arguments.iter().map(|it| format!("{}: {}", it.name.unraw(), source_text(&it.ty))).collect();
+        let type_names = [format!("({})", arguments.join(", ")), source_text(output)];
         let view = if self.is_mutable {
             quote!(::core::option::Option::None)
         } else {
@@ -166,11 +173,10 @@ impl Method<'_> {
             })
         };
         // The errors of serde's derives do not say what to write.
-        let check = format_ident!("__Sendable_{}", name.unraw());
         let sent = self.arguments.iter().map(|argument| &argument.ty).chain([output]);
         quote! {
             #(#cfgs)*
-            struct #check where #(#sent: #private::distribute::__private::Sendable),*;
+            const _: () = { #(#private::check_sendable::<#sent>();)* };
 
             #of_operation
             struct #operation { #(#fields),* }
@@ -188,6 +194,13 @@ impl Method<'_> {
                 const IS_IDEMPOTENT: bool = #is_idempotent;
                 const READ: ::core::option::Option<fn(Self, &#entity) -> #response> = #read;
                 const VIEW: ::core::option::Option<#private::View<#output>> = #view;
+                const TYPE_NAMES: [&'static str; 2] = [#(#type_names),*];
+
+                fn is_error(#call: &#response) -> bool {
+                    #[allow(unused_imports)]
+                    use #private::distribute::__private::Fallback as _;
+                    <#private::distribute::__private::Probe<#output>>::is_error().is_some_and(|check| check(&#call.0))
+                }
 
                 fn method() -> &'static #private::EntityMethod<Self> {
                     static METHOD: ::std::sync::OnceLock<#private::EntityMethod<#operation>> =

@@ -21,7 +21,7 @@ const MAX_STOPPED_METHODS: usize = 256;
 pub struct MethodStats {
     /// Name of the method, such as `Greeter.hello`.
     pub name: String,
-    /// Tag of the request type.
+    /// Tag of the request type. For an entity, the arguments as its source code has them.
     pub request: String,
     /// Tag of the response type.
     pub response: String,

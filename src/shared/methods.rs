@@ -85,6 +85,8 @@ struct Served {
     handler: Arc<dyn MethodHandler>,
     /// Types of the request and of the response.
     types: [TypeInfo; 2],
+    /// Replace their tags in the statistics.
+    type_names: Option<[&'static str; 2]>,
     counters: Arc<MethodCounters>,
 }
 
@@ -131,8 +133,17 @@ impl Methods {
             return None;
         }
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        served.insert(name.to_owned(), Served { id, handler, types, counters: lock(&self.stopped).take(name) });
+        served.insert(
+            name.to_owned(),
+            Served { id, handler, types, type_names: None, counters: lock(&self.stopped).take(name) },
+        );
         Some(id)
+    }
+
+    pub(crate) fn set_type_names(&self, method: &str, names: [&'static str; 2]) {
+        if let Some(served) = self.served.write().unwrap_or_else(PoisonError::into_inner).get_mut(method) {
+            served.type_names = Some(names);
+        }
     }
 
     /// Stops serving a method, if `id` is still the number of its handler.
@@ -166,7 +177,7 @@ impl Methods {
         let stats = |(name, method): (&String, &Served)| {
             method.counters.stats(
                 name,
-                method.types.map(|info| info.schema.tag.clone()),
+                method.type_names.unwrap_or_else(|| method.types.map(|info| &*info.schema.tag)).map(str::to_owned),
                 method.handler.kind().streams_responses(),
             )
         };

@@ -11,6 +11,7 @@ use distribute::CallContext;
 use hashbrown::HashTable;
 use slab::Slab;
 use tokio::sync::{oneshot, watch};
+use tracing::Span;
 
 use super::closing::Admissions;
 use super::kind::{State, Value};
@@ -37,6 +38,8 @@ pub(super) struct Job {
     pub(super) run: Run,
     pub(super) access: Access,
     pub(super) call: Option<CallContext>,
+    /// Span of the call or timer, with its method and key.
+    pub(super) span: Span,
     /// Is closed when the call is cancelled or expires.
     pub(super) reply: Reply,
 }

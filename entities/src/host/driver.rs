@@ -260,6 +260,7 @@ impl Driver {
                     host.count(|counters| counters.evictions += 1);
                     let evicted = self.nodes.get(&id).map(tracing::field::display);
                     tracing::warn!(target: TARGET, kind, host = evicted, "host evicted");
+                    host.remember("host evicted", None, self.nodes.get(&id).map_or("", |node| node.name().as_str()));
                 }
                 Output::WasEvicted => tracing::warn!(target: TARGET, kind, "evicted by another host; joining again"),
             }
@@ -278,6 +279,7 @@ impl Driver {
         if has_expired {
             host.count(|counters| counters.expired_leases += 1);
             tracing::warn!(target: TARGET, kind = host.kind.name, "lease expired");
+            host.remember("lease expired", None, "");
         }
         let status = self.machine.status();
         let earlier = std::mem::replace(&mut lock(&host.report).stats.status, status.into());

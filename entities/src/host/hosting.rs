@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use distribute::__private::set_type_names;
 use distribute::Node;
 use distribute::error::RegistryError;
 use distribute::node::WeakNode;
@@ -360,6 +361,7 @@ impl Visitor for Served<'_> {
     fn visit<O: Operation>(&mut self) {
         let host = self.host.clone();
         self.add(self.node.handle(O::method().clone(), move |request| host.clone().handle::<O>(request)));
+        set_type_names(self.node, O::method().name(), O::TYPE_NAMES);
     }
 }
 

@@ -13,6 +13,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use tokio::time::{sleep, sleep_until};
+use tracing::{Instrument, Span};
 
 use self::saving::{Deferral, Snapshot, Unsaved, not_saved};
 use super::activations::{Access, Activation, Job, Loaded, Phase, Reply, Rest, reject};
@@ -60,7 +61,7 @@ impl Runner<'_> {
         let mut unsaved = Unsaved::default();
         let mut state = match state {
             Some(state) => state,
-            None => match Box::pin(self.activate(backoff, &mut unsaved)).await {
+            None => match Box::pin(self.activate(backoff, &mut unsaved).instrument(self.span_of_first_job())).await {
                 Ok(state) => state,
                 Err(rest) => return rest,
             },
@@ -70,12 +71,19 @@ impl Runner<'_> {
             && unsaved.replies.len().max(unsaved.after_save.len()) < MAX_REPLIES
             && let Some(job) = self.next_job(unsaved.deferral.as_ref().filter(|_| unsaved.replies.is_empty())).await
         {
-            outcome = self.execute(job, &mut state, &mut unsaved).await;
+            let span = job.span.clone();
+            outcome = self.execute(job, &mut state, &mut unsaved).instrument(span).await;
         }
         match self.save(unsaved, &mut state.stored).await.and(outcome) {
             Ok(()) => Rest::Idle(state),
             Err(Invalid) => Rest::Unloaded,
         }
+    }
+
+    fn span_of_first_job(self) -> Span {
+        let mut activations = lock(&self.host.activations);
+        let first = activations.queue(self.activation).and_then(|(jobs, _)| jobs.front());
+        first.map_or_else(Span::none, |job| job.span.clone())
     }
 
     /// Returns the next call, or `None` if it is time to save or to rest.
@@ -141,7 +149,7 @@ impl Runner<'_> {
     /// Runs a method, and responds to it or adds it to the unsaved change.
     async fn execute(self, job: Job, entity: &mut Loaded, unsaved: &mut Unsaved) -> Result<(), Invalid> {
         let Loaded { state, stored } = entity;
-        let Job { run, access, call, reply } = job;
+        let Job { run, access, call, reply, .. } = job;
         let Some(context) = self.context() else {
             let _ = reply.send(Err(Rejection::Moved));
             return Ok(());
@@ -266,6 +274,7 @@ impl Runner<'_> {
         }
         if host.may_warn(Warning::Abort) {
             tracing::warn!(target: TARGET, kind = host.kind.name, ?key, reason = ?rejection, "call aborted");
+            host.remember("call aborted", Some(key), format_args!("{rejection:?}"));
         }
         Err(Invalid)
     }

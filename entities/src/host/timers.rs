@@ -11,6 +11,8 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+use tracing::field::Empty;
+use tracing::{Instrument, Span};
 
 use self::backoffs::Backoffs;
 use self::schedule::{Millis, Schedule};
@@ -177,7 +179,9 @@ async fn read_page(host: Arc<Host>, after: (Millis, Key), until: Millis) {
 }
 
 async fn run_key(host: Arc<Host>, key: Key) {
-    let retry_at = match run_and_save(&host, &key).await {
+    let span =
+        tracing::info_span!(target: TARGET, parent: None, "timer", kind = host.kind.name, key = &*key, method = Empty);
+    let retry_at = match run_and_save(&host, &key).instrument(span).await {
         Ok(()) | Err(Rejection::Moved) => None,
         // Other timers usually make room soon.
         Err(Rejection::NoRoom) => Some(indexed(host.now() + RETRY_DELAY / 10)),
@@ -217,12 +221,14 @@ async fn run_next(host: &Host, started: &Started, state: &mut State, context: &E
     let next = lock(&host.timers.backoffs).next(&context.key().into(), &times);
     let Some((_, at)) = next.filter(|(time, _)| *time <= context.now()) else { return true };
     let &(timer, _) = started.get_or_init(|| times[at]);
+    Span::current().record("method", timer);
     host.timers.runs.fetch_add(1, Ordering::Relaxed);
     let result = (host.kind.run_timer)(state, timer, context).await;
     let is_done = context.is_deleted() || !(host.kind.times)(state).contains(&times[at]);
     if (result.is_err() || !is_done) && host.may_warn(Warning::Timer) {
         let reason = result.err().unwrap_or_else(|| "it has not changed its time".to_owned());
         tracing::warn!(target: TARGET, kind = host.kind.name, key = context.key(), timer, reason, "timer failed");
+        host.remember("timer failed", Some(context.key()), format_args!("{timer}: {reason}"));
     }
     is_done
 }

@@ -36,7 +36,7 @@ type IsFailure<T> = fn(&T) -> bool;
 pub(crate) type NamedArgument = (&'static str, Cow<'static, str>, Describe);
 
 impl<M: Message> Coder<M> {
-    pub(crate) fn of() -> Self {
+    pub fn of() -> Self {
         Self { kind: type_info::<M>(), encode: M::into_body, decode: decoders(), is_failure: M::is_failure }
     }
 }

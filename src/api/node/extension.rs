@@ -69,3 +69,15 @@ impl LeaseClock {
         self.0.now()
     }
 }
+
+/// Adds a warning of another crate to the events that inspection shows.
+#[doc(hidden)]
+pub fn remember_warning(node: &Node, message: &str, subject: &str, detail: &str) {
+    node.shared().event_log.remember(true, message, &subject, &detail);
+}
+
+/// Sets the names that the statistics of a served method have for its request and its response.
+#[doc(hidden)]
+pub fn set_type_names(node: &Node, method: &str, names: [&'static str; 2]) {
+    node.shared().methods.set_type_names(method, names);
+}

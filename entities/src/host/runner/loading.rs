@@ -119,6 +119,7 @@ impl Runner<'_> {
         lock(&host.report).stats.activation_error = Some(format!("{key:?}: {reason}"));
         if host.may_warn(Warning::Activation) {
             tracing::warn!(target: TARGET, kind = host.kind.name, ?key, reason, "activation failed");
+            host.remember("activation failed", Some(key), &reason);
         }
         let (rejection, backoff) =
             (Rejection::Refused { reason, is_permanent }, (2 * backoff).clamp(MIN_BACKOFF, MAX_BACKOFF));

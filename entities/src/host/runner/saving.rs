@@ -125,6 +125,7 @@ impl Runner<'_> {
             if deferral.is_some() && !is_unchanged {
                 let (kind, key) = (self.host.kind.name, &self.activation.key);
                 tracing::error!(target: TARGET, kind, ?key, reason = ?rejection, "deferred changes lost");
+                self.host.remember("deferred changes lost", Some(key), format_args!("{rejection:?}"));
             }
             return self.abort(replies.into_iter().map(|(reply, _)| reply), &rejection);
         }

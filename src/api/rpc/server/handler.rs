@@ -342,6 +342,7 @@ pub(super) fn span(request: &HandlerRequest) -> Span {
         method,
         %caller,
         trace_id,
+        key = Empty,
         outcome = Empty,
         otel.name = cfg!(feature = "opentelemetry").then_some(method),
         otel.kind = cfg!(feature = "opentelemetry").then_some("server"),
