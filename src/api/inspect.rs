@@ -2,6 +2,7 @@
 
 pub(crate) mod page;
 pub(crate) mod types;
+pub(crate) mod untyped;
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -11,6 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use self::page::{Page, PageRequest, Selection};
 use self::types::{Activity, ElectionInfo, GroupInfo, LimitUsage, MailboxInfo, NameInfo, NodeInfo, SessionInfo};
+use self::untyped::Signature;
 use crate::api::membership::health::health;
 use crate::api::message::envelope::Envelope;
 use crate::api::node::handle::{Node, WeakNode};
@@ -116,6 +118,8 @@ pub trait Inspection {
 
 // Not in the trait, because programs may implement it.
 impl InspectionClient {
+    const SIGNATURES: Method<PageRequest, Page<Signature>> = Signature::LIST;
+
     /// The method `distribute.inspection.methods`. A node serves it beside [`Inspection`].
     pub const METHODS: Method<PageRequest, Page<MethodStats>> = Method::new("distribute.inspection.methods");
 
@@ -146,6 +150,8 @@ pub(crate) async fn serve(node: &Node) {
     // Fails only if the methods are already served, and a new node serves none.
     let _ = node.serve(InspectionServer::from_arc(inspector.clone())).await;
     let other = inspector.clone();
+    let _ = node.handle(Signature::LIST, move |request| ready(other.signatures(&request)));
+    let other = inspector.clone();
     let _ = node.handle(InspectionClient::METHODS, move |request| ready(inspector.methods(&request)));
     let _ = node.handle(InspectionClient::SCOPES, move |()| ready(other.begin_call().names.scopes()));
 }
@@ -166,6 +172,16 @@ impl Inspector {
     fn begin_call(&self) -> Arc<Shared> {
         self.handled.fetch_add(1, Ordering::Relaxed);
         self.shared.upgrade().expect("a running handler keeps the state of its node")
+    }
+
+    fn signatures(&self, request: &PageRequest) -> Page<Signature> {
+        let mut signatures = Selection::new(request, request.after.clone());
+        for (name, kind, types) in self.begin_call().methods.signatures() {
+            if name.starts_with(&request.prefix) && !name.starts_with("distribute.") {
+                signatures.add(&name, || Signature::new(name.clone(), kind, types));
+            }
+        }
+        signatures.into_page(String::clone)
     }
 
     fn methods(&self, request: &PageRequest) -> Page<MethodStats> {
@@ -357,7 +373,7 @@ impl Inspection for Inspector {
             )*};
         }
         forward!(NODE, METRICS, ACTIVITY, MEMBERS, SESSIONS, NAMES, GROUPS, MAILBOXES, ELECTIONS, EVENTS, PING);
-        forward!(METHODS, SCOPES);
+        forward!(METHODS, SCOPES, SIGNATURES);
         Err("method cannot be forwarded".to_owned())
     }
 }

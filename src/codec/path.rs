@@ -23,6 +23,8 @@ pub(super) enum Step<'a> {
     Message(&'a str),
     Member(&'a str),
     Element,
+    /// An element of the outermost list, which may be the arguments of a method.
+    Position(usize),
 }
 
 /// Returns the path of a part, given the steps from there to the whole value.
@@ -37,6 +39,7 @@ pub(super) fn path(outwards: &[Step<'_>]) -> String {
     texts.extend(steps.filter_map(|step| match step {
         Step::Member(name) if !name.is_empty() => Some(format!(".{}", label(name))),
         Step::Element => Some("[]".to_owned()),
+        Step::Position(at) => Some(format!("[{at}]")),
         _ => None,
     }));
     if texts.len() > 2 * STEPS_SHOWN {

@@ -13,6 +13,8 @@ mod body;
 mod build;
 mod declaration;
 mod faults;
+#[cfg(feature = "macros")]
+pub(crate) mod form;
 mod named;
 mod notes;
 mod plan;

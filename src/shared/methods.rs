@@ -14,6 +14,7 @@ use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
+use crate::codec::WantsNames;
 use crate::config::{Config, LONGEST};
 use crate::error::CodecError;
 use crate::session::Session;
@@ -140,6 +141,13 @@ impl Methods {
         Some(id)
     }
 
+    /// Returns the name, the kind and the types of each method.
+    #[cfg(feature = "macros")]
+    pub(crate) fn signatures(&self) -> Vec<(String, CallKind, [TypeInfo; 2])> {
+        let served = self.served.read().unwrap_or_else(PoisonError::into_inner);
+        served.iter().map(|(name, method)| (name.clone(), method.handler.kind(), method.types)).collect()
+    }
+
     pub(crate) fn set_type_names(&self, method: &str, names: [&'static str; 2]) {
         if let Some(served) = self.served.write().unwrap_or_else(PoisonError::into_inner).get_mut(method) {
             served.type_names = Some(names);
@@ -220,6 +228,7 @@ pub(crate) struct Responder {
     counters: Arc<MethodCounters>,
     arrived: Instant,
     is_counted: AtomicBool,
+    wants_names: bool,
 }
 
 #[derive(Debug)]
@@ -281,7 +290,17 @@ impl Responder {
             shared.methods.local_calls.fetch_add(1, Ordering::Relaxed);
         }
         let (is_over, is_counted) = (AtomicBool::new(false), AtomicBool::new(false));
-        let reply = Self { shared: shared.clone(), to, class, bytes, is_over, counters, arrived, is_counted };
+        let reply = Self {
+            shared: shared.clone(),
+            to,
+            class,
+            bytes,
+            is_over,
+            counters,
+            arrived,
+            is_counted,
+            wants_names: false,
+        };
         // Checked again after the reservation: once the node is stopping and has no running handlers, none may start.
         if shared.is_stopping() {
             reply.is_over.store(true, Ordering::Relaxed);
@@ -292,6 +311,11 @@ impl Responder {
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {
         &self.shared
+    }
+
+    /// Selects the format of the response that is encoded next, until the result is dropped.
+    pub(crate) fn select_format(&self) -> Option<WantsNames> {
+        self.wants_names.then(WantsNames::new)
     }
 
     /// Returns the maximum size of a response in bytes.
@@ -527,7 +551,7 @@ fn prepare(
     let class = Class::of(&request.signature.method, to.streams().is_some());
     let placed = handler
         .and_then(|(handler, counters)| Ok((handler, Responder::new(shared, to, class, bytes, counters, arrived)?)));
-    let (method, reply) = placed.inspect_err(|status| {
+    let (method, mut reply) = placed.inspect_err(|status| {
         let (caller, method) = (&request.call.caller, request.signature.method.as_str());
         shared.counters.rejected(*status);
         if is_cast {
@@ -536,6 +560,7 @@ fn prepare(
             shared.event_log.call_rejected(caller, method, *status);
         }
     })?;
+    reply.wants_names = request.signature.wants_names();
     shared.counters.served();
     Ok(Handler { method, request, reply })
 }

@@ -85,6 +85,12 @@ impl Schema {
 }
 
 impl CallSchema {
+    /// Returns whether the caller lacks the types, and needs named bodies. Only the command-line tool asks for them, after
+    /// the callee has described the method.
+    pub(crate) fn wants_names(&self) -> bool {
+        self.response.as_ref().is_some_and(|response| response.kind.codec == NAMED)
+    }
+
     /// Returns the schema of requests without an expected response, or of responses if `method` is empty.
     pub(crate) fn new(method: &str, schema: Schema) -> Self {
         Self { method: method.to_owned(), schema, response: None }

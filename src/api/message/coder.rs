@@ -24,7 +24,7 @@ use crate::wire::Schema;
 #[doc(hidden)]
 pub struct Coder<T> {
     pub(crate) kind: TypeInfo,
-    encode: fn(T) -> Result<Encoded, CodecError>,
+    pub(crate) encode: fn(T) -> Result<Encoded, CodecError>,
     pub(crate) decode: Decoders<T>,
     pub(crate) is_failure: IsFailure<T>,
 }

@@ -11,8 +11,8 @@ use crate::wire::{ExpectedResponse, Schema};
 
 /// The two decoders of a type. Both get the version of the body.
 pub(crate) struct Decoders<T> {
-    pub(super) hot: fn(Bytes, u32) -> Result<T, CodecError>,
-    pub(super) cold: fn(&mut Cold<'_, '_>, u32) -> Result<T, Stop>,
+    pub(crate) hot: fn(Bytes, u32) -> Result<T, CodecError>,
+    pub(crate) cold: fn(&mut Cold<'_, '_>, u32) -> Result<T, Stop>,
 }
 
 impl<T> Clone for Decoders<T> {

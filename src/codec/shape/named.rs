@@ -315,6 +315,9 @@ impl<'a> Body<'a> for Named<'a> {
 
     fn place(&self) -> Place<'a> {
         let mut steps: Vec<_> = self.open.iter().flat_map(|open| [Step::Message(open.message), open.step]).collect();
+        if let Some(Open { op: None, step: Step::Element, is_map: false, count: count @ 1.., .. }) = self.open.first() {
+            steps[1] = Step::Position(count - 1);
+        }
         steps.extend([Step::Message(self.message), Step::Member(self.refused)]);
         let fields = match self.open.last() {
             Some(Open { op: Some(Op::Fields(fields)), is_in_body: false, .. }) => Some(&**fields),

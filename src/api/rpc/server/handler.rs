@@ -302,6 +302,7 @@ fn run_inline(
 /// Encodes a response, and returns whether it is a failure.
 pub(super) fn encoded<R>(reply: &Responder, call: &CallState, coder: &Coder<R>, response: R) -> Responded {
     let verdict = if (coder.is_failure)(&response) { Verdict::Failure } else { Verdict::Success };
+    let _format = reply.select_format();
     check_encoded(reply, call, coder.encode(response), verdict)
 }
 
@@ -433,6 +434,9 @@ fn reject_request(
         }
         Refusal::Incompatible(reason) => {
             reply.explain(CallStatus::BadRequest, Explanation::new(Cause::Incompatible, &reason))
+        }
+        Refusal::Malformed if signature.wants_names() => {
+            reply.explain(CallStatus::BadRequest, Explanation::new(Cause::Incompatible, &error.to_string()))
         }
         Refusal::Malformed => {}
     }

@@ -265,7 +265,16 @@ impl Client {
     }
 
     pub fn call_stream<Q, R>(&self, method: Method<Q, R>, request: Q) -> StreamingCall<Q, R> {
-        StreamingCall::new(CallParts::new(&self.shared, method.generated_coders(), method, request), self.to.clone())
+        self.call_stream_with(method.generated_coders(), method, request)
+    }
+
+    pub(crate) fn call_stream_with<Q, R>(
+        &self,
+        coders: Coders<Q, R>,
+        method: Method<Q, R>,
+        request: Q,
+    ) -> StreamingCall<Q, R> {
+        StreamingCall::new(CallParts::new(&self.shared, coders, method, request), self.to.clone())
     }
 
     pub fn call_client_stream<Q, I, R>(

@@ -88,6 +88,11 @@ impl<R> StreamSender<R> {
         Self { handle: CallHandle { call, buffered: None }, coder }
     }
 
+    fn encode(&self, item: R) -> Result<EncodedValue, CodecError> {
+        let _format = self.handle.call.reply.select_format();
+        self.coder.encode(item)
+    }
+
     /// Sends a response. Waits while the caller has a full window of unread responses, and for buffer space.
     ///
     /// Responses arrive in order and without gaps, as long as the session with the caller lasts. This function returns
@@ -102,7 +107,7 @@ impl<R> StreamSender<R> {
     /// # Cancel safety
     /// If the future is dropped, the response is not sent.
     pub async fn send(&mut self, item: R) -> Result<(), SendError> {
-        self.handle.send(self.coder.encode(item)).await
+        self.handle.send(self.encode(item)).await
     }
 
     /// Declares the stream as incomplete, for example because its source has failed.
@@ -151,7 +156,7 @@ impl<R> Sink<R> for StreamSender<R> {
     }
 
     fn start_send(mut self: Pin<&mut Self>, item: R) -> Result<(), SendError> {
-        let value = self.coder.encode(item);
+        let value = self.encode(item);
         self.handle.start_send(value);
         Ok(())
     }
