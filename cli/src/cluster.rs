@@ -261,6 +261,16 @@ impl Cluster {
         Err(Unanswered::TooLong)
     }
 
+    /// Returns the nodes that have a member of a group, in the view of the contact.
+    pub(crate) async fn group(&self, name: &str) -> Result<Vec<NodeName>, Failure> {
+        self.members().await?;
+        let mut request = PageRequest::default();
+        request.prefix = name.to_owned();
+        let groups = self.list(&self.contact(), InspectionClient::GROUPS, request).await;
+        let groups = groups.map_err(|error| Failure::Failed(FAILED, format!("{} {error}", self.contact())))?;
+        Ok(groups.iter().filter(|group| group.name == name).map(|group| group.node.name().clone()).collect())
+    }
+
     /// Returns the members in the view of the contact, ordered by name. If the contact fails, a member of its last
     /// answer replaces it.
     pub(crate) async fn members(&self) -> Result<Vec<Member>, Failure> {

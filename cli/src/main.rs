@@ -8,6 +8,7 @@ mod cluster;
 mod contact;
 mod doctor;
 mod entities;
+mod keys;
 mod output;
 mod remove;
 mod services;
@@ -86,6 +87,22 @@ enum Command {
         /// Lists only the kinds that begin with this text.
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
+    },
+    /// Lists the stored keys of a kind of entity, one per line.
+    Keys {
+        /// The kind, such as `chat.room`.
+        kind: String,
+        /// Lists only the keys that begin with this text.
+        #[arg(default_value = "", hide_default_value = true)]
+        prefix: String,
+    },
+    /// Prints the host of one entity as JSON, and its stored state if the host has `show_state`.
+    Entity {
+        /// The kind, such as `chat.room`.
+        kind: String,
+        /// The key.
+        #[arg(value_name = "KEY")]
+        entity: String,
     },
     /// Prints the counters and gauges of nodes.
     Stats {
@@ -194,6 +211,8 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
             Command::Services(options) => services::run(&cluster, &options, output).await,
             Command::Elections => show::elections(&cluster, output).await,
             Command::Entities { prefix } => entities::run(&cluster, &prefix, output).await,
+            Command::Keys { kind, prefix } => keys::list(&cluster, &kind, prefix, output).await,
+            Command::Entity { kind, entity } => keys::show(&cluster, &kind, &entity, output).await,
             Command::Stats { nodes, filter } => show::stats(&cluster, &nodes, &filter, output).await,
             Command::Events { nodes, follow, warnings } => {
                 show::events(&cluster, &nodes, follow, warnings, output).await

@@ -93,7 +93,7 @@ impl Output {
         row: impl Fn(&T) -> [String; N],
     ) -> Result<(), Failure> {
         if self.json {
-            return self.text(&format!("{:#}\n", plain(json!(items))));
+            return self.json_text(&format!("{:#}", plain(json!(items))));
         }
         let rows: Vec<_> = [headings.map(str::to_owned)].into_iter().chain(items.iter().map(row)).collect();
         self.text(&table(&rows))
@@ -101,8 +101,23 @@ impl Output {
 
     /// Prints one item of an endless list: a line of JSON, or a line of text.
     pub(crate) fn line<T: Serialize>(&self, item: &T, text: impl FnOnce(&T) -> String) -> Result<(), Failure> {
-        let line = if self.json { plain(json!(item)).to_string() } else { printable(&text(item)) };
-        self.text(&format!("{line}\n"))
+        match self.json {
+            true => self.json_text(&plain(json!(item)).to_string()),
+            false => self.text(&format!("{}\n", printable(&text(item)))),
+        }
+    }
+
+    /// Prints JSON and a line end. serde_json escapes only the control characters below the space.
+    pub(crate) fn json_text(&self, json: &str) -> Result<(), Failure> {
+        let mut text = String::with_capacity(json.len() + 1);
+        for letter in json.chars() {
+            match letter {
+                '\u{7f}'..='\u{9f}' => text.push_str(&format!("\\u{:04x}", u32::from(letter))),
+                letter => text.push(letter),
+            }
+        }
+        text.push('\n');
+        self.text(&text)
     }
 }
 

@@ -16,6 +16,7 @@ mod changes;
 mod closing;
 mod driver;
 mod hosting;
+pub(crate) mod inspection;
 mod kind;
 mod other_stores;
 pub(crate) mod rows;

@@ -18,6 +18,7 @@ use super::activations::Activations;
 use super::batcher::Batcher;
 use super::changes::Watched;
 use super::driver::Driver;
+use super::inspection::{KeyRequest, KeysRequest};
 use super::kind::Kind;
 use super::other_stores::check_store;
 use super::timers::{self, Timers};
@@ -40,6 +41,7 @@ pub(super) struct Settings {
     pub(super) max_waiting_per_entity: usize,
     pub(super) save_interval: Option<Duration>,
     pub(super) accepts_newer_state: bool,
+    pub(super) shows_state: bool,
     pub(super) lease_duration: Duration,
     pub(super) balance_delay: Duration,
     pub(super) max_moves: usize,
@@ -57,6 +59,7 @@ impl Default for Settings {
             max_waiting_per_entity: 256,
             save_interval: None,
             accepts_newer_state: false,
+            shows_state: false,
             lease_duration: Duration::from_secs(5),
             balance_delay: Duration::from_secs(10),
             max_moves: 16,
@@ -203,6 +206,13 @@ impl Hosting {
     /// fields that this build lacks. By default, such state is refused.
     pub fn accept_newer_state(mut self) -> Self {
         self.settings.accepts_newer_state = true;
+        self
+    }
+
+    /// Lets `distribute entity` print the stored state of a key. Every holder of the cookie can then read it. By default,
+    /// [inspection](distribute::Config::inspection) shows only keys and their hosts.
+    pub fn show_state(mut self) -> Self {
+        self.settings.shows_state = true;
         self
     }
 
@@ -353,6 +363,12 @@ impl Served<'_> {
             let (host, method) =
                 (self.host.clone(), HostStats::method(kind).expect("kinds are checked at compile time"));
             self.add(self.node.handle_inline(method, move |()| host.stats()));
+            let host = self.host.clone();
+            let method = KeysRequest::method(kind).expect("kinds are checked at compile time");
+            self.add(self.node.handle(method, move |request| host.clone().list_keys(request)));
+            let host = self.host.clone();
+            let method = KeyRequest::method(kind).expect("kinds are checked at compile time");
+            self.add(self.node.handle(method, move |request| host.clone().inspect_key(request)));
         }
     }
 }
