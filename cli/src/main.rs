@@ -3,9 +3,11 @@
 //! It connects as a hidden node, which the members do not list and which decides on nothing.
 
 mod access;
+mod call;
 mod change;
 mod cluster;
 mod contact;
+mod describe;
 mod doctor;
 mod entities;
 mod keys;
@@ -32,6 +34,8 @@ Examples:
   distribute sessions shop desk         connections of two nodes
   distribute names user/                names that begin with `user/`
   distribute services                   methods, their calls and latencies
+  distribute describe Shop              methods with their types
+  distribute call Shop.stock 7          calls a method with JSON
   distribute entities                   hosts of entities, their shards and leases
   distribute events --follow            events of all members as they happen
   distribute top                        live view of the cluster
@@ -80,6 +84,14 @@ enum Command {
     },
     /// Lists the methods that nodes serve, with their types, calls, failures and latencies.
     Services(services::Options),
+    /// Lists methods with the types of their arguments and results, in the layout of their JSON.
+    Describe {
+        /// Lists only the methods that begin with this text, such as the name of a service.
+        #[arg(default_value = "", hide_default_value = true)]
+        prefix: String,
+    },
+    /// Calls a method, and prints each response as a line of JSON. Exits with 1 if one is an `Err`.
+    Call(call::Options),
     /// Lists the elections of all members and their leaders.
     Elections,
     /// Lists the hosts of entities, with their leases, shards, active entities and moves.
@@ -209,6 +221,8 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
             Command::Groups(selected) => show::groups(&cluster, &selected, output).await,
             Command::Mailboxes { nodes } => show::mailboxes(&cluster, &nodes, output).await,
             Command::Services(options) => services::run(&cluster, &options, output).await,
+            Command::Describe { prefix } => describe::run(&cluster, &prefix, output).await,
+            Command::Call(options) => call::run(&cluster, &options, output).await,
             Command::Elections => show::elections(&cluster, output).await,
             Command::Entities { prefix } => entities::run(&cluster, &prefix, output).await,
             Command::Keys { kind, prefix } => keys::list(&cluster, &kind, prefix, output).await,

@@ -58,6 +58,7 @@ async fn hosts_are_listed_and_their_faults_explained() {
         "entities-activation-failed",
         "\"broken\": `activated` has failed: no licence"
     ));
+    assert!(cluster.run("events --warnings").1.contains("activation failed test.counter \"broken\""));
     stores[1].set_faults(|_| Some(Fault::Fail(StoreError::Full("no space".to_owned()))));
     cluster.until("doctor", |findings| has_finding(findings, "entities-no-lease", "store is full: no space"));
     let (_, out, error) = cluster.run("entities");

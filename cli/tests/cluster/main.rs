@@ -20,6 +20,7 @@ use crate::firewall::Firewall;
 use crate::terminal::Terminal;
 
 mod addresses;
+mod calls;
 mod entities;
 mod firewall;
 mod maintenance;

@@ -35,7 +35,7 @@ pub struct Signature {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServedType {
-    tag: String,
+    pub tag: String,
     version: u32,
     codec: u8,
     /// Is empty if the type has none.

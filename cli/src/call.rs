@@ -1,0 +1,195 @@
+//! Calls with JSON.
+
+mod request;
+
+use std::time::Duration;
+
+use clap::Args;
+use distribute::error::CallError;
+use distribute::{Effect, NodeName};
+use distribute_entities::__private::Rejection;
+use futures_util::{StreamExt, stream};
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::Cluster;
+use crate::describe::{Described, as_result};
+use crate::keys::Hosts;
+use crate::output::{FAILED, Failure, Output, USAGE, explain};
+
+/// Number of members that are asked for the method at the same time.
+const CONCURRENT_QUERIES: usize = 8;
+
+/// Time between two attempts while the shard of an entity moves.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Options of `distribute call`.
+#[derive(Args)]
+pub(crate) struct Options {
+    /// The method, such as `Shop.place`. `distribute describe` lists them.
+    method: String,
+    /// A JSON object with the arguments by name, or the value of the only one. `-` reads the standard input.
+    #[arg(allow_hyphen_values = true)]
+    arguments: Option<String>,
+    /// Calls this node. The default is any member that serves the method.
+    #[arg(long, value_name = "NODE", group = "callee")]
+    to: Option<String>,
+    /// Calls a member of this group.
+    #[arg(long, group = "callee")]
+    group: Option<String>,
+    /// Calls the entity with this key.
+    #[arg(long, value_name = "KEY", group = "callee")]
+    entity: Option<String>,
+}
+
+/// End of an attempt without a complete response.
+enum Stop {
+    /// The method has not run, and may run elsewhere or later.
+    NotDone(String),
+    Final(Failure),
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Self {
+        Self::Final(failure)
+    }
+}
+
+struct Caller<'a> {
+    cluster: &'a Cluster,
+    options: &'a Options,
+    json: Option<Value>,
+    output: &'a Output,
+}
+
+pub(crate) async fn run(cluster: &Cluster, options: &Options, output: &Output) -> Result<(), Failure> {
+    // Reading the input may take long, and the node must keep running.
+    let text = options.arguments.clone();
+    let (parsed, json) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || parsed.send(text.as_deref().map(request::parse).transpose()));
+    let json = json.await.expect("the thread sends its result").map_err(|error| Failure::Failed(USAGE, error))?;
+    let caller = Caller { cluster, options, json, output };
+    let done = match options {
+        Options { entity: Some(key), .. } => caller.call_entity(key).await,
+        Options { group: Some(group), .. } => match cluster.group(group).await? {
+            nodes if nodes.is_empty() => Err(Stop::NotDone(format!("group {group:?} has no members"))),
+            nodes => caller.call_any(nodes).await,
+        },
+        Options { to, .. } => caller.call_any(cluster.find_or_live(to.as_slice()).await?).await,
+    };
+    done.map_err(|stop| match stop {
+        Stop::NotDone(reason) => failed(&reason, Effect::NotDone),
+        Stop::Final(failure) => failure,
+    })
+}
+
+fn failed(reason: &str, effect: Effect) -> Failure {
+    let effect = match effect {
+        Effect::NotDone => "has not run",
+        Effect::Done => "has run",
+        _ => "may have run",
+    };
+    Failure::Failed(FAILED, format!("{reason}\nThe method {effect}."))
+}
+
+impl Caller<'_> {
+    async fn call_entity(&self, key: &str) -> Result<(), Stop> {
+        let method = &self.options.method;
+        let mut hosts = Hosts::find(self.cluster, method.rsplit_once('.').map_or(method, |(kind, _)| kind)).await?;
+        let deadline = Instant::now() + self.cluster.timeout;
+        loop {
+            let done = match hosts.owner(key).await? {
+                Some(owner) => self.call_any(vec![owner]).await,
+                None => Err(Stop::NotDone("the shard of the key has no owner".to_owned())),
+            };
+            match done {
+                Err(Stop::NotDone(_)) if Instant::now() < deadline => sleep(RETRY_DELAY).await,
+                done => return done,
+            }
+        }
+    }
+
+    /// Calls the first node that describes the method, and the next one if the call was not done.
+    async fn call_any(&self, nodes: Vec<NodeName>) -> Result<(), Stop> {
+        let name = &self.options.method;
+        let describe = async |node| (node, Described::of_node(self.cluster, node, name).await);
+        let mut answers = stream::iter(&nodes).map(describe).buffer_unordered(CONCURRENT_QUERIES);
+        let mut reasons = Vec::new();
+        while let Some((node, methods)) = answers.next().await {
+            match methods.map(|methods| methods.into_iter().find(|method| method.signature.name == *name)) {
+                Err(error) => reasons.push(format!("{node} {error}")),
+                Ok(None) => {}
+                Ok(Some(method)) => match self.call(node, &method).await {
+                    Err(Stop::NotDone(reason)) => reasons.push(format!("{node}: {reason}")),
+                    done => return done,
+                },
+            }
+        }
+        if reasons.is_empty() {
+            return Err(Failure::Failed(
+                FAILED,
+                format!("no selected node serves {name:?}; see `distribute describe`"),
+            )
+            .into());
+        }
+        Err(Stop::NotDone(format!("no node has taken the call to {name:?}\n{}", reasons.join("\n"))))
+    }
+
+    async fn call(&self, node: &NodeName, method: &Described) -> Result<(), Stop> {
+        let Described { signature, arguments, .. } = method;
+        let Cluster { node: own, timeout, .. } = self.cluster;
+        if signature.streams_requests {
+            return Err(usage(method, "the tool cannot send a stream of requests"));
+        }
+        let request = request::build(arguments, self.options.entity.as_deref(), self.json.as_ref());
+        let request = request.map_err(|reason| usage(method, &reason))?;
+        let invalid_name = |error| usage(method, &explain(&error));
+        let stop = |error| on_error(method, error);
+        let mut has_error = false;
+        if signature.streams_responses {
+            let call = signature.call_stream(own, node, request).map_err(invalid_name)?;
+            let mut responses = call.timeout(*timeout).idle_timeout(None).await.map_err(stop)?;
+            while let Some(response) = responses.next().await {
+                has_error |= self.print(method, &response.map_err(stop)?)?;
+            }
+        } else {
+            let call = signature.call(own, node, request).map_err(invalid_name)?;
+            let response = call.timeout(*timeout).await.map_err(stop)?;
+            let response = if self.options.entity.is_some() { output_of_entity(&response)? } else { &response };
+            has_error = self.print(method, response)?;
+        }
+        if has_error { Err(Failure::Reported.into()) } else { Ok(()) }
+    }
+
+    /// Returns whether the response is an `Err`.
+    fn print(&self, method: &Described, response: &Value) -> Result<bool, Failure> {
+        self.output.json_text(&response.to_string())?;
+        Ok(as_result(&method.result).is_some() && response.get("Err").is_some())
+    }
+}
+
+fn usage(method: &Described, reason: &str) -> Stop {
+    Failure::Failed(USAGE, format!("{reason}\nThe method is {}({}).", method.signature.name, method.arguments_text()))
+        .into()
+}
+
+fn on_error(method: &Described, error: CallError) -> Stop {
+    match error {
+        CallError::Incompatible { reason, .. } => usage(method, &request::explain(&method.arguments, &reason)),
+        error if error.effect() == Effect::NotDone && !error.is_permanent() => Stop::NotDone(explain(&error)),
+        error => failed(&explain(&error), error.effect()).into(),
+    }
+}
+
+fn output_of_entity(response: &Value) -> Result<&Value, Stop> {
+    response.get("Ok").ok_or_else(|| match Rejection::deserialize(&response["Err"]) {
+        Ok(Rejection::Moved) => Stop::NotDone("the shard of the key is moving".to_owned()),
+        Ok(Rejection::Unavailable(reason)) => Stop::NotDone(reason),
+        Ok(Rejection::NoRoom | Rejection::Overloaded) => Stop::NotDone("the host is overloaded".to_owned()),
+        Ok(Rejection::Refused { reason, .. }) => failed(&reason, Effect::NotDone).into(),
+        Ok(Rejection::Interrupted(reason) | Rejection::Aborted(reason)) => failed(&reason, Effect::Unknown).into(),
+        Ok(Rejection::Panicked) => failed("handler panicked", Effect::Unknown).into(),
+        Err(_) => failed(&response.to_string(), Effect::Unknown).into(),
+    })
+}
