@@ -1,5 +1,6 @@
 //! Tests of whole nodes: on the in-memory network in virtual time, and as processes.
 
+mod alarm;
 mod calls;
 mod cluster;
 mod format;
@@ -14,5 +15,6 @@ mod saves;
 mod scenarios;
 mod sqlite;
 mod stores;
+mod timers;
 mod types;
 mod versions;

@@ -18,7 +18,7 @@ pub(crate) fn write(key: &str, epoch: u64, sequence: u64, state: Option<impl Int
 pub(crate) async fn claim(store: &impl Store, kind: &str, key: &str) -> u64 {
     let name = write(key, 0, 0, Some("")).shard_row();
     let epoch = store.rows(kind, &name).await.unwrap().first().map_or(0, |row| row.version);
-    assert_eq!(store.swap(kind, &[change(&name, epoch, Some("owner"))]).await, Ok(vec![true]));
+    assert_eq!(store.swap(kind, &[change(&name, epoch, Some("twelve bytes"))]).await, Ok(vec![true]));
     epoch + 1
 }
 
@@ -35,6 +35,7 @@ pub(crate) async fn conforms<S: Store + Clone>(store: S, other: S) {
     let large = write("a", claim(&store, "batch", "a").await, 1, Some(vec![7; BATCH_SIZE / 2]));
     assert_eq!(store.save("batch", &[large]).await, Ok(vec![true]));
     assert_eq!(store.load("batch", &["missing", "a", "missing", "a", "a"].map(Into::into)).await.unwrap().len(), 4);
+    crate::timers::timer_survives_a_restart(store.clone()).await;
     crate::types::any_state_survives_edits(store, other).await;
 }
 
