@@ -18,3 +18,4 @@ mod stores;
 mod timers;
 mod types;
 mod versions;
+mod watches;

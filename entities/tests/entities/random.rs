@@ -1,6 +1,8 @@
-//! Histories of calls under random crashes, restarts, pauses, partitions and faults of the store.
+//! Histories of calls, timers and watches under random crashes, restarts, pauses, partitions and faults of the store.
 //!
 //! `SEEDS=n` sets the number of runs, and `SEED=n` repeats one.
+
+mod alarms;
 
 use std::collections::BTreeMap;
 
@@ -12,6 +14,7 @@ use fastrand::Rng;
 use kit::{ip, millis, secs, until};
 use tokio::time::sleep;
 
+use self::alarms::Alarms;
 use crate::cluster::{Cluster, SEED};
 use crate::history::Load;
 
@@ -49,6 +52,10 @@ async fn run(seed: u64, counts: &mut Counts) {
     load.method_time = millis(100);
     for logs in hosts.iter().map(|host| &host.logs).chain([&cluster.logs; 2]) {
         load.add_caller(logs, random.u64(..));
+    }
+    let alarms = Alarms::start(&cluster, seed);
+    for host in &hosts {
+        alarms.add_host(&cluster, host).await;
     }
     let mut count = |event, number| *counts.entry(event).or_default() += number;
     let mut next_number = 4;
@@ -88,6 +95,7 @@ async fn run(seed: u64, counts: &mut Counts) {
         if hosts.len() < 3 {
             hosts.push(cluster.host(next_number).await);
             load.add_caller(&hosts[2].logs, random.u64(..));
+            alarms.add_host(&cluster, &hosts[2]).await;
             next_number += 1;
         }
         sleep(millis(random.u64(..3000))).await;
@@ -100,6 +108,7 @@ async fn run(seed: u64, counts: &mut Counts) {
     })
     .await;
     let summary = load.check(&cluster.logs).await;
+    count("timers", alarms.check(&cluster).await);
     let not_done = summary.failures.iter().filter(|error| error.effect() == Effect::NotDone).count();
     count("acknowledged changes", summary.acknowledged as u64);
     count("reads", summary.reads as u64);
@@ -122,8 +131,8 @@ fn histories_under_random_faults_are_linearizable() {
         assert!(std::panic::catch_unwind(run).is_ok(), "failed with SEED={seed}");
     }
     println!("seeds {seeds:?}: {counts:?}");
-    assert!(counts["acknowledged changes"] > 0 && counts["reads"] > 0);
+    assert!(counts["acknowledged changes"] > 0 && counts["reads"] > 0 && counts["timers"] > 0);
     if seeds.count() >= 100 {
-        assert!(counts.len() == 13 && counts.values().all(|count| *count > 0), "an event never occurred: {counts:?}");
+        assert!(counts.len() == 14 && counts.values().all(|count| *count > 0), "an event never occurred: {counts:?}");
     }
 }
