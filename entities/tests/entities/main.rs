@@ -16,6 +16,7 @@ mod scenarios;
 mod sqlite;
 mod stores;
 mod timers;
+mod transfers;
 mod types;
 mod versions;
 mod watches;

@@ -224,3 +224,10 @@ async fn wrong_url_is_named_without_its_password() {
         assert!(error.contains(cause) && !error.contains("secret"), "{url}: {error}");
     }
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn application_moves_from_sqlite() {
+    let store = PostgresStore::connect(&schema("moved").await.0).await.unwrap();
+    crate::transfers::application_moves_from_sqlite(store).await;
+}
