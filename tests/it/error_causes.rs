@@ -149,3 +149,19 @@ async fn interrupted_transfer_reports_the_time_that_it_waited() {
     let Err(ElectionError::TransferTimeout { after, .. }) = transferred else { panic!("{transferred:?}") };
     assert!(after <= started.elapsed(), "{after:?}, {:?}", started.elapsed());
 }
+
+#[test]
+fn error_of_a_call_can_be_part_of_a_message() {
+    #[derive(serde::Serialize, serde::Deserialize, distribute::Message)]
+    struct Failed(CallError);
+    let sent = |error| distribute::message::Envelope::with_shape(&Failed(error)).unwrap().decode::<Failed>().unwrap().0;
+    for error in [CallError::Overloaded, CallError::Timeout(secs(1))] {
+        assert_eq!(sent(error.clone()), error);
+    }
+    let source = CodecError::TooDeep;
+    for error in [CallError::from(source.clone()), CallError::BadResponse { method: "m".into(), source }] {
+        let forwarded = sent(sent(error.clone()));
+        assert_eq!((forwarded.effect(), forwarded.is_permanent()), (error.effect(), error.is_permanent()));
+        assert!(forwarded.to_string().contains("128 levels"), "{forwarded}");
+    }
+}

@@ -2,6 +2,7 @@
 
 mod actor_calls;
 mod actor_shutdown;
+mod actor_timers;
 mod actors;
 mod admission;
 mod call_faults;
@@ -43,6 +44,7 @@ mod services;
 mod sessions;
 mod shapes;
 mod shutdown;
+mod sinks;
 mod stats;
 mod stream_ends;
 mod streams;
