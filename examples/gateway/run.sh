@@ -7,7 +7,7 @@
 cd "$(dirname "$0")/../.."
 . examples/common/cluster.sh
 
-# With `--workspace`, Cargo uses the library that `cargo test` has built.
+# All builds with `--workspace` share one library.
 cargo build --quiet --locked --workspace --bin gateway --bin node
 began=$SECONDS
 
