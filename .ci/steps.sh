@@ -25,6 +25,15 @@ skippable() {
     echo "== SKIPPED: $*" | tee -a "$work/skipped"
 }
 
+# provide PROGRAM PACKAGE..: installs Debian's packages if a program is missing.
+provide() {
+    local sudo
+    ! command -v "$1" >/dev/null || return 0
+    sudo=$([ "$(id -u)" = 0 ] || echo sudo)
+    $sudo apt-get update &&
+        $sudo env DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends "${@:2}"
+}
+
 # begin NAME: starts a step in the background, in a process group of its own.
 begin() {
     set -m

@@ -1,0 +1,198 @@
+#!/usr/bin/env python3
+"""Checks the auction site with real processes on loopback. Needs Unix.
+
+    examples/auction/check.py PROGRAM load                restarts and kills hosts while bids arrive
+    examples/auction/check.py PROGRAM browser [PICTURE]   bids in headless Chromium; exits with 77 without `chromedriver`
+"""
+
+import base64, concurrent.futures, contextlib, http.client, itertools, json, os, pathlib, random, shutil, signal
+import subprocess, sys, tempfile, threading, time, urllib.request, uuid
+
+TIMEOUT = 90
+DISCONNECTED = (OSError, http.client.HTTPException)
+
+without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+cleanup = contextlib.ExitStack()
+
+
+def request(method, url, body=None):
+    data = None if body is None else json.dumps(body).encode()
+    sent = urllib.request.Request(url, data, {"content-type": "application/json"}, method=method)
+    with without_proxy.open(sent, timeout=TIMEOUT) as response:
+        return json.loads(response.read() or "null")
+
+
+def until(what, condition):
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline, f"not in time: {what}"
+        time.sleep(0.05)
+
+
+def start(*command):
+    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    cleanup.callback(process.wait)
+    cleanup.callback(process.kill)
+    return process
+
+
+class Host:
+    def __init__(self, site, others):
+        join = ["--join", others[-1].name] if others else []
+        self.process = start(*site, "--name", "host@127.0.0.1:0", *join)
+        self.name, _, self.url = self.process.stdout.readline().split()
+
+
+class Load:
+    """Opens short auctions, and bids on each one and watches it until it closes."""
+
+    def __init__(self, hosts):
+        self.hosts = hosts
+        self.acknowledged = []
+        self.seen = []
+        self.last_status = {}
+        self.is_ending = threading.Event()
+
+    def url(self, auction):
+        return f"{random.choice(self.hosts).url}/auctions/{auction}"
+
+    def run_auctions(self):
+        while not self.is_ending.is_set():
+            auction = str(uuid.uuid4())
+            try:
+                request("PUT", self.url(auction), {"title": "Teapot", "seconds": random.randint(1, 8), "details": [1.5]})
+            except DISCONNECTED:
+                continue
+            bidder = threading.Thread(target=self.bid, args=[auction], daemon=True)
+            bidder.start()
+            until("the auction closes", lambda: self.watch(auction))
+            bidder.join()
+
+    def bid(self, auction):
+        for number in itertools.takewhile(lambda _: auction not in self.last_status, itertools.count(1)):
+            bid = {"id": str(uuid.uuid4()), "bidder": "bidder", "amount": f"{number}.10"}
+            with contextlib.suppress(*DISCONNECTED):
+                request("POST", f"{self.url(auction)}/bids", bid)
+                self.acknowledged.append((auction, bid))
+            time.sleep(0.1)
+
+    def watch(self, auction):
+        """Returns whether the auction has closed before the end of the connection."""
+        highest = 0
+        with contextlib.suppress(*DISCONNECTED), without_proxy.open(f"{self.url(auction)}/events", timeout=TIMEOUT) as lines:
+            for status in (json.loads(line[5:]) for line in lines if line.startswith(b"data:") and line.endswith(b"\n")):
+                amount = float(status["best"]["amount"]) if status["best"] else 0
+                assert amount >= highest, f"{status} follows {highest}"
+                highest = amount
+                self.seen += [(auction, status["best"])] if status["best"] else []
+                if status["phase"] == "closed":
+                    self.last_status[auction] = status
+                    return True
+        return False
+
+    def progress(self):
+        wanted = len(self.acknowledged) + 100
+        until("bids are acknowledged", lambda: len(self.acknowledged) >= wanted)
+
+
+def check_load(site):
+    hosts = []
+    for _ in range(3):
+        hosts.append(Host(site, hosts))
+    load = Load(hosts)
+    cleanup.callback(load.is_ending.set)
+    threads = concurrent.futures.ThreadPoolExecutor(12)
+    runs = [threads.submit(load.run_auctions) for _ in range(12)]
+    for at, stop in zip(itertools.cycle(range(3)), [signal.SIGTERM] * 3 + [signal.SIGKILL] * 2):
+        load.progress()
+        hosts[at].process.send_signal(stop)
+        assert hosts[at].process.wait(TIMEOUT) == (0 if stop == signal.SIGTERM else -stop)
+        hosts[at] = Host(site, hosts[:at] + hosts[at + 1:])
+        print(f"replaced a host after {stop.name}", flush=True)
+    load.progress()
+    load.is_ending.set()
+    for run in runs:
+        run.result(TIMEOUT)
+
+    listed = lambda: request("GET", f"{hosts[0].url}/auctions")
+    until("all auctions close", lambda: all(status["phase"] == "closed" for status in listed().values()))
+    assert load.last_status.items() <= listed().items()
+    stored = {auction: request("GET", f"{load.url(auction)}/bids") for auction in load.last_status}
+    for auction, bid in load.acknowledged + load.seen:
+        assert stored[auction].count(bid) == 1, f"{bid} is not stored once"
+    assert load.seen
+    print(f"{len(stored)} auctions have closed, with all {len(load.acknowledged)} acknowledged and {len(load.seen)} seen bids")
+
+
+class Browser:
+    def __init__(self, driver, url):
+        flags = ["--headless", "--disable-gpu", "--disable-background-networking", "--disable-component-update"]
+        flags += ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+        flags += ["--disable-dev-shm-usage", "--window-size=940,600", *["--no-sandbox"] * (os.geteuid() == 0)]
+        wanted = {"goog:chromeOptions": {"args": flags}, "timeouts": {"implicit": 1000 * TIMEOUT}}
+        session = request("POST", f"{driver}/session", {"capabilities": {"alwaysMatch": wanted}})
+        self.session = f"{driver}/session/{session['value']['sessionId']}"
+        cleanup.callback(request, "DELETE", self.session)
+        request("POST", f"{self.session}/url", {"url": url})
+
+    def find(self, selector):
+        [found] = request("POST", f"{self.session}/element", {"using": "css selector", "value": selector})["value"].values()
+        return f"{self.session}/element/{found}"
+
+    def click(self, selector):
+        request("POST", f"{self.find(selector)}/click", {})
+
+    def submit(self, form, **fields):
+        for name, text in fields.items():
+            field = self.find(f"{form} [name={name}]")
+            request("POST", f"{field}/clear", {})
+            request("POST", f"{field}/value", {"text": text})
+        self.click(f"{form} button")
+
+    def shows(self, selector, text):
+        until(f"{selector} shows {text}", lambda: request("GET", f"{self.find(selector)}/text")["value"] == text)
+
+
+def check_browser(site, picture=None):
+    if not shutil.which("chromedriver"):
+        sys.exit(77)
+    started = next(line for line in start("chromedriver", "--port=0").stdout if "started successfully" in line)
+    driver = f"http://127.0.0.1:{started.split()[-1].rstrip('.')}"
+    launcher = start(*site)
+    urls = [launcher.stdout.readline().split()[2] for _ in range(3)]
+
+    markup = "<b>Teapot</b> & cups"
+    seller = Browser(driver, urls[1])
+    seller.submit("#open", title=markup, seconds="3600", description=markup)
+    seller.shows("#description", markup)
+    buyer = Browser(driver, urls[2])
+    buyer.shows("#list", markup)
+    buyer.click("#list a")
+    buyer.shows("#title", markup)
+    buyer.submit("#bid", bidder=markup, amount="12.50")
+    seller.shows("#best", f"12.50 by {markup}")
+    seller.submit("#bid", bidder="seller", amount="3")
+    seller.shows("#error", "Bid more than 12.50.")
+    seller.submit("#open", title="Desk lamp", seconds="1")
+    seller.shows("#phase", "Closed")
+    if picture:
+        seller.submit("#open", title="Touring bicycle", description="Steel frame, 21 gears")
+        seller.shows("#best", "No bids")
+        seller.submit("#bid", bidder="bidder 7", amount="140.50")
+        seller.shows("#best", "140.50 by bidder 7")
+        pathlib.Path(picture).write_bytes(base64.b64decode(request("GET", f"{seller.session}/screenshot")["value"]))
+    launcher.terminate()
+    assert launcher.wait(TIMEOUT) == 0
+    print("a bid on one node appears on another, and markup stays text")
+
+
+def main():
+    checks = {"load": check_load, "browser": check_browser}
+    if len(sys.argv) < 3 or sys.argv[2] not in checks:
+        sys.exit(__doc__)
+    with tempfile.TemporaryDirectory() as data, cleanup:
+        checks[sys.argv[2]]([sys.argv[1], "--data", data, "--port", "0"], *sys.argv[3:])
+
+
+if __name__ == "__main__":
+    main()

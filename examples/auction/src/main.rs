@@ -1,0 +1,125 @@
+//! An auction site with live bids. `cargo run -p auction` starts three processes on one SQLite file, and prints their
+//! addresses. `docs/guide/auction.md` explains the code.
+
+mod auction;
+mod http;
+
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::process::{ExitCode, Stdio};
+
+use axum::BoxError;
+use distribute::{Cookie, Node, NodeName};
+use distribute_entities::{Entities, SqliteStore};
+use futures_util::FutureExt;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::net::TcpListener;
+use tokio::process::Command;
+use tracing_subscriber::filter::LevelFilter;
+
+const HELP: &str = "options:
+  --data DIRECTORY  place of the store and the cookie; default auction-data
+  --port PORT       first port for HTTP on 127.0.0.1, or 0 for any; default 8081
+  --name NAME       runs one node, such as a@127.0.0.1:4370, until SIGTERM or the end of its input
+  --join NAME       a running node";
+
+struct Options {
+    data: PathBuf,
+    port: u16,
+    name: Option<String>,
+    join: Option<NodeName>,
+}
+
+#[tokio::main]
+async fn main() -> ExitCode {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
+    let Err(error) = run().await else { return ExitCode::SUCCESS };
+    eprintln!("error: {error}");
+    ExitCode::FAILURE
+}
+
+async fn run() -> Result<(), BoxError> {
+    let mut arguments = pico_args::Arguments::from_env();
+    if arguments.contains("--help") {
+        println!("{HELP}");
+        return Ok(());
+    }
+    let options = Options {
+        data: arguments.opt_value_from_str("--data")?.unwrap_or_else(|| "auction-data".into()),
+        port: arguments.opt_value_from_str("--port")?.unwrap_or(8081),
+        name: arguments.opt_value_from_str("--name")?,
+        join: arguments.opt_value_from_str("--join")?,
+    };
+    if let Some(unknown) = arguments.finish().first() {
+        return Err(format!("unknown argument {unknown:?}\n{HELP}").into());
+    }
+    std::fs::create_dir_all(&options.data)?;
+    match &options.name {
+        Some(name) => serve(name, &options).await,
+        None => start_three(&options).await,
+    }
+}
+
+async fn serve(name: &str, options: &Options) -> Result<(), BoxError> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, options.port)).await;
+    let listener = listener.map_err(|error| format!("cannot listen on port {}: {error}", options.port))?;
+    let store = SqliteStore::open(options.data.join("auctions.db")).await?;
+    let mut builder = Node::builder(name).strict_names().cookie(Cookie::load_or_generate(options.data.join("cookie"))?);
+    if let Some(seed) = &options.join {
+        builder = builder.join(seed);
+    }
+    let node = builder.start().await?;
+    node.ready().await?;
+    let auctions = Entities::new(&node);
+    auctions.host(store.clone()).show_state().await?;
+
+    let stop = futures_util::future::select(stop_signal()?.boxed(), end_of_input().boxed()).map(drop).boxed().shared();
+    println!("{} serves http://{}", node.name(), listener.local_addr()?);
+    let router = http::router(http::Site { auctions, store, stop: stop.clone() });
+    axum::serve(listener, router).with_graceful_shutdown(stop).await?;
+    node.shutdown().await; // moves the auctions to the other hosts
+    Ok(())
+}
+
+async fn start_three(options: &Options) -> Result<(), BoxError> {
+    let stop = stop_signal()?;
+    let mut join = Vec::new();
+    let mut children = Vec::new();
+    for (name, number) in ["a", "b", "c"].into_iter().zip(0..) {
+        let port = if options.port == 0 { 0 } else { options.port.saturating_add(number) };
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["--name", &format!("{name}@127.0.0.1:0"), "--port", &port.to_string()]);
+        command.arg("--data").arg(&options.data).args(&join);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let mut output = BufReader::new(child.stdout.take().expect("it is a pipe")).lines();
+        let line = output.next_line().await?.ok_or("a node has not started")?;
+        println!("{line} in process {}", child.id().unwrap_or_default());
+        join = vec!["--join".to_owned(), line.split(' ').take(1).collect()];
+        children.push(child);
+    }
+    stop.await;
+    for mut child in children {
+        child.wait().await?; // also ends its input
+    }
+    Ok(())
+}
+
+fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
+    #[cfg(unix)]
+    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    #[cfg(not(unix))]
+    let mut terminate = tokio::signal::windows::ctrl_close()?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = tokio::signal::ctrl_c() => {}
+        }
+    })
+}
+
+/// Reads in a thread, because the runtime would wait for a read of its own.
+async fn end_of_input() {
+    let (report, ended) = tokio::sync::oneshot::channel();
+    std::thread::spawn(|| report.send(std::io::copy(&mut std::io::stdin(), &mut std::io::sink())));
+    let _ = ended.await;
+}
