@@ -1,12 +1,16 @@
-//! Rates of calls to entities as ratios to their baselines, and the time and memory of many idle entities.
+//! Rates of calls to entities as ratios to their baselines, and the costs of idle entities, timers, watches and scans.
 //!
-//! `cargo bench --bench entities [reads] [saves] [idle]`. The part `saves` needs a database in `POSTGRES_URL`, in which it
-//! creates and drops the schema `distribute_bench`. `.ci/entities cargo bench --bench entities` starts one.
+//! `cargo bench --bench entities [reads] [saves] [idle] [timers] [watches] [scans]`. The part `saves` needs a database in
+//! `POSTGRES_URL`, in which it creates and drops the schema `distribute_bench`. `.ci/entities cargo bench --bench entities`
+//! starts one.
 //!
 //! The caller and the host are nodes on loopback, each with a thread of its own.
 
-#[path = "../../benches/measure/mod.rs"]
+#[path = "../../../benches/measure/mod.rs"]
 mod measure;
+mod scans;
+mod timers;
+mod watches;
 
 use std::process::Command;
 use std::sync::Arc;
@@ -54,6 +58,9 @@ fn main() {
     if let Ok(count) = std::env::var("IDLE_ENTITIES") {
         return runtime().block_on(activate(count.parse().unwrap()));
     }
+    if let Ok(path) = std::env::var(scans::STORE_VARIABLE) {
+        return runtime().block_on(scans::measure(&path));
+    }
     let parts: Vec<_> = std::env::args().skip(1).filter(|argument| !argument.starts_with('-')).collect();
     let is_selected = |part: &str| parts.is_empty() || parts.iter().any(|selected| selected == part);
     if is_selected("reads") {
@@ -69,12 +76,22 @@ fn main() {
     if is_selected("idle") {
         idle();
     }
+    if is_selected("timers") {
+        runtime().block_on(timers::run());
+    }
+    if is_selected("watches") {
+        runtime().block_on(watches::run());
+    }
+    if is_selected("scans") {
+        runtime().block_on(scans::run());
+    }
 }
 
 /// A caller in this thread, and a host in another one.
 struct Pair {
     caller: Node,
     host: Node,
+    cookie: Cookie,
     _stop: oneshot::Sender<()>,
 }
 
@@ -91,9 +108,10 @@ impl Pair {
             })
         });
         let host = host.await.unwrap();
-        let caller = Node::builder("caller@127.0.0.1:0").cookie(cookie).join(host.name()).start().await.unwrap();
+        let caller =
+            Node::builder("caller@127.0.0.1:0").cookie(cookie.clone()).join(host.name()).start().await.unwrap();
         caller.ready().await.unwrap();
-        Self { caller, host, _stop: stop }
+        Self { caller, host, cookie, _stop: stop }
     }
 
     /// Returns the calls per second of callers that go through all keys.
