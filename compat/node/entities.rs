@@ -78,6 +78,14 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
             let earlier = journals.get("annotated").annotate(details.parse().ok()).timeout(LONG).await;
             return Ok(json!(earlier.unwrap_or_else(|error| error.to_string())));
         }
+        #[cfg(feature = "since-0-1-2")]
+        ["watch"] => {
+            let journal = journals.get("watched");
+            let mut watch = journal.read().watch();
+            watch.next().await.ok_or("no result")??;
+            journal.append("seen".to_owned()).timeout(LONG).await?;
+            return Ok(json!(watch.next().await.ok_or("no change")??.1));
+        }
         ["delete"] => {
             let calls = (0..KEYS).map(|key| journals.get(key).delete().timeout(LONG).into_future());
             for result in JoinSet::from_iter(calls).join_all().await {

@@ -17,6 +17,8 @@ mod request_streams;
 mod shapes;
 mod stored;
 mod streams;
+#[cfg(feature = "since-0-1-2")]
+mod timers;
 mod traffic;
 mod types;
 
@@ -145,6 +147,8 @@ impl Program {
             ["entities", ref words @ ..] => return entities::run(node, words).await,
             #[cfg(feature = "since-0-1-1")]
             ["shapes", ref words @ ..] => return shapes::run(node, words).await,
+            #[cfg(feature = "since-0-1-2")]
+            ["timers", ref words @ ..] => return timers::run(node, words).await,
             ["name", ref words @ ..] => return self.names.run(words).await,
             ["load", ref words @ ..] => return self.load.run(words).await,
             ["stored", ref words @ ..] => return stored::run(words),

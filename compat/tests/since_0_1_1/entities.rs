@@ -51,6 +51,20 @@ fn rollback_refuses_named_state_and_keeps_it() {
     assert_eq!(on_host(Build::Current, "entities annotate 7"), "[7]");
 }
 
+#[test]
+#[ignore = "run compat/check.sh"]
+fn released_host_is_watched_and_shares_a_store_with_timers() {
+    let cluster = Cluster::new();
+    let released = cluster.start(Build::Released, "released", "");
+    released.run("entities serve");
+    let current = cluster.join(Build::Current, "current", &released, "");
+    let refusal = current.run(format!("timers {released}")).to_string();
+    assert!(refusal.contains("needs version 0.1.2"), "{refusal}");
+    assert_eq!(current.run("timers"), "rung");
+    released.run("entities host sqlite");
+    assert_eq!(current.run("entities watch"), json!(["seen"]));
+}
+
 /// The build `from` creates the store. `store` returns the words with which a host opens it.
 fn update_and_roll_back(from: Build, to: Build, store: impl FnOnce(&Process) -> String) {
     let cluster = Cluster::new();
