@@ -286,7 +286,7 @@ impl Host {
 
     pub(crate) fn stats(&self) -> HostStats {
         let (shards, active) = lock(&self.activations).counts();
-        let timers = self.kind.has_timers.then(|| self.timers.stats(self.now()));
+        let timers = self.kind.has_timers.then(|| self.timers.stats(self.now(), shards > 0));
         let report = lock(&self.report);
         HostStats {
             timers,

@@ -188,6 +188,9 @@ impl Runner<'_> {
         let is_changed = change.is_some();
         if let Some(snapshot) = &change {
             unsaved.changes_timers |= access == Access::Timer || times.as_ref() != Ok(&snapshot.times);
+            if let (Access::Write, Ok(before)) = (access, &times) {
+                self.host.timers.on_call(&self.activation.key, before, &snapshot.times);
+            }
         }
         let may_defer = !context.is_deleted() && !unsaved.changes_timers && unsaved.replies.is_empty();
         let deferral = self.defer().filter(|_| may_defer);

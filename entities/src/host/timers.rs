@@ -75,8 +75,15 @@ impl Timers {
         lock(&self.backoffs).next(key, times).map(|(time, _)| indexed(time))
     }
 
-    pub(super) fn on_saved(&self, key: &Key, times: &Times) {
-        lock(&self.backoffs).on_saved(key, times);
+    /// Ends the backoffs of the timers that a call has set.
+    pub(super) fn on_call(&self, key: &Key, before: &Times, after: &Times) {
+        for (name, _) in after.iter().filter(|timer| !before.contains(timer)) {
+            lock(&self.backoffs).end(key, name);
+        }
+    }
+
+    pub(super) fn on_saved(&self, key: &Key, times: &Times, now: SystemTime) {
+        lock(&self.backoffs).on_saved(key, times, now);
         self.set(key, self.due(key, times));
     }
 
@@ -95,10 +102,10 @@ impl Timers {
         }
     }
 
-    pub(super) fn stats(&self, now: SystemTime) -> TimerStats {
+    pub(super) fn stats(&self, now: SystemTime, has_shards: bool) -> TimerStats {
         let failing = lock(&self.backoffs).oldest().map(|(time, key)| (time, key.clone()));
         let scheduled = lock(&self.schedule).oldest().and_then(|(time, key)| Some((overdue(time, now)?, key.clone())));
-        let oldest = failing.into_iter().chain(scheduled).min();
+        let oldest = failing.into_iter().chain(scheduled).min().filter(|_| has_shards);
         TimerStats {
             runs: self.runs.load(Ordering::Relaxed),
             failures: self.failures.load(Ordering::Relaxed),
@@ -171,6 +178,9 @@ pub(super) async fn run(host: Arc<Host>) {
 async fn read_page(host: Arc<Host>, after: (Millis, Key), until: Millis) {
     let shards: Vec<_> = lock(&host.activations).open_shards().collect();
     lock(&host.timers.backoffs).keep_shards(&shards);
+    let now = host.now();
+    let prolonged = lock(&host.timers.backoffs).end_prolonged(now);
+    prolonged.iter().for_each(|key| host.timers.set(key, Some(indexed(now))));
     let scan = TimerScan { after, ..TimerScan::new(shards, until) };
     match host.ask_store(host.settings.lease_duration, host.store.dyn_scan_timers(host.kind.name, &scan)).await {
         Ok(page) => lock(&host.timers.schedule).on_page(page),
@@ -206,6 +216,7 @@ async fn run_and_save(host: &Arc<Host>, key: &Key) -> Result<(), Rejection> {
     let result = host.submit(key.clone(), Access::Timer, job).await;
     let Some(&(name, due)) = started.get() else { return result.map(drop) };
     if result.is_ok_and(|is_done| is_done.downcast_ref() == Some(&true)) {
+        lock(&host.timers.backoffs).end(key, name);
         return Ok(());
     }
     host.timers.failures.fetch_add(1, Ordering::Relaxed);

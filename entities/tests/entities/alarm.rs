@@ -30,6 +30,9 @@ pub(crate) enum Flaw {
 #[entity]
 impl Alarm {
     fn activated(&mut self, context: &EntityContext) {
+        if context.key() == "restless" {
+            self.flaw = Some((Flaw::Panics, context.now()));
+        }
         if context.key() == "session" {
             self.expires.get_or_insert_with(|| context.now() + Duration::from_secs(100));
         }

@@ -109,6 +109,9 @@ async fn failing_timer_backs_off_while_the_others_continue() {
         assert_eq!(site.world.runs("ring"), [100]);
         assert_eq!(site.stored("a").await.due.unwrap() / 1000, 1_800_001_111);
         assert_eq!(site.oldest_overdue(), Some(("a".to_owned(), 819)));
+        site.alarms.get("a").set_flaw(Some(flaw)).await.unwrap();
+        site.until_second(822).await;
+        assert!(site.world.runs("flawed").ends_with(&[820, 821]));
         site.alarms.get("a").set_flaw(None).await.unwrap();
         assert_eq!(site.oldest_overdue(), None);
     }
@@ -216,6 +219,27 @@ async fn unreadable_state_is_kept_and_postponed() {
     // Eight attempts, which also wait for the backoff of activations.
     assert!((1_800_000_265..1_800_000_275).contains(&(stored.due.unwrap() / 1000)));
     assert_eq!(site.oldest_overdue(), Some(("a".to_owned(), 189)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn backoff_outlasts_new_times_from_the_hook() {
+    let site = Site::new(|hosting| hosting).await;
+    site.alarms.get("restless").rung().await.unwrap();
+    site.until_second(20).await;
+    assert_eq!(site.world.runs("flawed"), [0, 1, 3, 7, 15]);
+    site.host.shutdown().await;
+    assert_eq!(site.oldest_overdue(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failure_while_the_clock_is_ahead_does_not_strand_a_timer() {
+    let site = Site::new(|hosting| hosting).await;
+    site.alarms.get("a").set_flaw(Some(Flaw::Fails)).await.unwrap();
+    *site.world.origin.lock().unwrap() += secs(86_400);
+    site.until_second(5).await;
+    *site.world.origin.lock().unwrap() -= secs(86_400);
+    site.until_second(10).await;
+    assert!(site.world.runs("flawed").pop() >= Some(5));
 }
 
 /// Has only the required methods.

@@ -133,7 +133,7 @@ impl Runner<'_> {
             lock(&self.host.activations).count_deletion(self.activation.key.shard());
         }
         if self.host.kind.has_timers {
-            self.host.timers.on_saved(&self.activation.key, &times);
+            self.host.timers.on_saved(&self.activation.key, &times, self.host.now());
         }
         self.run_effects(after_save);
         replies.into_iter().for_each(|(reply, value)| drop(reply.send(Ok(value))));
