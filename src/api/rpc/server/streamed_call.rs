@@ -57,6 +57,8 @@ impl StreamedCall {
         let Faults { interruption, last_response, .. } = std::mem::take(&mut *lock(&self.faults));
         let interruption = interruption.map(|explanation| (CallStatus::Cancelled, Some(explanation)));
         let Some((status, explanation)) = interruption.or(last_response) else { return Ok(()) };
+        #[cfg(feature = "opentelemetry")]
+        crate::trace::otel::set_error(&tracing::Span::current(), &Cause::Interrupted);
         self.reply.explain(status, explanation);
         Err(CallStatus::Cancelled)
     }
