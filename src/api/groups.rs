@@ -16,7 +16,7 @@ use crate::api::node::handle::Node;
 use crate::error::RegistryError;
 use crate::id::{MailboxId, NodeId};
 use crate::names::Group;
-use crate::proto::balance::{Balancer, MethodKey, Standing, pick_map};
+use crate::proto::balance::{Balancer, Kind, MethodKey, Standing, pick_map};
 use crate::shared::Shared;
 use crate::shared::commands::ServiceCommand;
 use crate::sync::lock;
@@ -225,7 +225,7 @@ impl Groups {
         group: &str,
         tag: &str,
         balancer: &Balancer<MailboxId>,
-        method: Option<MethodKey>,
+        method: Option<(MethodKey, Kind)>,
         excluded: &[MailboxId],
     ) -> Option<(MailboxId, usize)> {
         let view = self.view(group)?;
@@ -235,7 +235,7 @@ impl Groups {
             &view.members,
             |member| (*member.tag == *tag && !excluded.contains(&member.mailbox_id)).then_some(&member.mailbox_id),
             // The calls to the methods of its node are no load of a mailbox.
-            |mailbox| Standing { load: 0, ..self.shared.standing(mailbox.node(), now) },
+            |mailbox| Standing { load: 0, streams: 0, ..self.shared.standing(mailbox.node(), now) },
             method,
             now,
             &mut |below| rng.usize(..below),

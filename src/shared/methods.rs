@@ -102,6 +102,8 @@ pub(crate) struct Methods {
     pub(crate) load: HandlerLimits,
     /// Running handlers whose caller is this node.
     local_calls: AtomicUsize,
+    /// Streaming calls among them.
+    local_streams: AtomicUsize,
     /// Running handlers of casts, so that the end of the node also stops them.
     casts: Mutex<BTreeMap<u64, Arc<CallState>>>,
     /// Has a receiver for each call of this node whose handler continues after the end of its responses.
@@ -122,6 +124,7 @@ impl Methods {
             next: AtomicU64::new(0),
             load: HandlerLimits::of_node(config),
             local_calls: AtomicUsize::new(0),
+            local_streams: AtomicUsize::new(0),
             casts: Mutex::default(),
             half_closed: watch::Sender::new(()),
         }
@@ -204,8 +207,9 @@ impl Methods {
         casts.into_values().for_each(|call| call.end());
     }
 
-    pub(crate) fn local_calls(&self) -> usize {
-        self.local_calls.load(Ordering::Relaxed)
+    /// Returns the number of this node's calls to itself, and of the streams among them.
+    pub(crate) fn local_calls(&self) -> (usize, usize) {
+        (self.local_calls.load(Ordering::Relaxed), self.local_streams.load(Ordering::Relaxed))
     }
 
     /// Returns the number of running handlers, and the memory of their requests in bytes.
@@ -288,6 +292,7 @@ impl Responder {
         }
         if peer.is_none() {
             shared.methods.local_calls.fetch_add(1, Ordering::Relaxed);
+            shared.methods.local_streams.fetch_add(to.streams().is_some().into(), Ordering::Relaxed);
         }
         let (is_over, is_counted) = (AtomicBool::new(false), AtomicBool::new(false));
         let reply = Self {
@@ -487,6 +492,7 @@ impl Drop for Responder {
             session.calls().handlers().give(self.class, self.bytes);
         } else {
             self.shared.methods.local_calls.fetch_sub(1, Ordering::Relaxed);
+            self.shared.methods.local_streams.fetch_sub(self.to.streams().is_some().into(), Ordering::Relaxed);
         }
         self.shared.methods.load.give(self.class, self.bytes);
     }

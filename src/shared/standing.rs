@@ -22,11 +22,15 @@ impl Shared {
     pub(crate) fn standing(&self, node: &NodeId, now: std::time::Instant) -> Standing {
         let is_suspected = self.members.is_suspected(node.name());
         let Some(session) = self.session(node.name()) else {
-            let load = if self.is_own(node) { self.methods.local_calls() } else { 0 };
-            return Standing { is_doubtful: is_suspected, load };
+            let (load, streams) = if self.is_own(node) { self.methods.local_calls() } else { (0, 0) };
+            return Standing { is_doubtful: is_suspected, load, streams };
         };
         let is_stalled = || session.connection().is_some_and(|it| it.transport().delivery(now) == Delivery::Stalled);
-        Standing { is_doubtful: is_suspected || is_stalled(), load: session.calls().waiting() }
+        Standing {
+            is_doubtful: is_suspected || is_stalled(),
+            load: session.calls().waiting(),
+            streams: session.calls().streams(),
+        }
     }
 
     /// Returns whether a request to a node would leave at once. If `is_wary`, the node must also have just sent data.

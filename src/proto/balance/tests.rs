@@ -7,7 +7,11 @@ const fn millis(millis: u64) -> Duration {
 
 fn select(balancer: &Balancer<char>, members: &[char], method: &str, now: Instant, random: &mut fastrand::Rng) -> char {
     let method = Some(MethodKey::of(method));
-    *balancer.select(members, Some, |_| Standing::default(), method, now, &mut |below| random.usize(..below)).unwrap()
+    *balancer
+        .select(members, Some, |_| Standing::default(), method.zip(Some(Kind::Unary)), now, &mut |below| {
+            random.usize(..below)
+        })
+        .unwrap()
 }
 
 /// Makes a call that ends at once.
@@ -271,7 +275,8 @@ fn doubtful_and_loaded_members_lose() {
         let standing = |member: &char| if *member == 'a' { of_a } else { Standing::default() };
         balancer.select(members, Some, standing, None, now, &mut |_| 0).copied()
     };
-    let (doubtful, loaded) = (Standing { is_doubtful: true, load: 0 }, Standing { is_doubtful: false, load: 1 });
+    let (doubtful, loaded) =
+        (Standing { is_doubtful: true, load: 0, streams: 0 }, Standing { is_doubtful: false, load: 1, streams: 0 });
     assert_eq!(
         [Standing::default(), doubtful, loaded].map(|of_a| select(&['a', 'b'], of_a)),
         ['a', 'b', 'b'].map(Some)

@@ -69,6 +69,23 @@ async fn dropped_subscriptions_eject_no_replica() {
     assert!(started.iter().all(|count| (95..=105).contains(count)), "{started:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn quiet_streams_keep_no_calls_from_their_replica() {
+    for is_local in [false, true] {
+        let mut cluster = Cluster::start(3, 1).await;
+        if is_local {
+            cluster.callers = vec![cluster.replicas[0].clone()];
+        }
+        cluster.serve(0, millis(50));
+        let _started = serve_quiet_streams(&cluster);
+        let mut streams = Vec::new();
+        for _ in 0..20 {
+            streams.push(cluster.callers[0].call_stream(cluster.replicas[0].name(), FOLLOW, ()).await.unwrap());
+        }
+        assert!(cluster.calls(millis(20), secs(4), WORK).await.percent(Some(0)) > 25.0);
+    }
+}
+
 /// The first replica is at the limit for a while, and must get its share as soon as it is not.
 #[tokio::test(start_paused = true)]
 async fn limit_of_the_caller_ejects_no_replica() {

@@ -251,7 +251,7 @@ impl<'a, C: Callees> Attempts<'a, C> {
         let Self { shared, plan, .. } = *self;
         let excluded = [&self.tried, reaching].concat();
         let mut balancer = lock(C::balancer(shared));
-        let (callee, count) = self.callees.select(shared, &balancer, plan.method, &excluded, now)?;
+        let (callee, count) = self.callees.select(shared, &balancer, (plan.method, plan.kind), &excluded, now)?;
         let remaining = self.start_by.saturating_duration_since(now);
         if reason == RetryReason::Slow && !balancer.is_worth_hedging(&callee, plan.method, remaining) {
             return None;

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::api::groups::Groups;
 use crate::api::rpc::destination::Route;
 use crate::id::{MailboxId, NodeId};
-use crate::proto::balance::{Balancer, MethodKey};
+use crate::proto::balance::{Balancer, Kind, MethodKey};
 use crate::shared::Shared;
 
 /// Nodes or mailboxes of which one gets a call.
@@ -26,7 +26,7 @@ pub(super) trait Callees {
         &self,
         shared: &Shared,
         balancer: &Balancer<Self::Key>,
-        method: MethodKey,
+        method: (MethodKey, Kind),
         tried: &[Self::Key],
         now: Instant,
     ) -> Option<(Self::Key, usize)>;
@@ -51,7 +51,7 @@ impl Callees for Route {
         &self,
         shared: &Shared,
         balancer: &Balancer<NodeId>,
-        method: MethodKey,
+        method: (MethodKey, Kind),
         tried: &[NodeId],
         now: Instant,
     ) -> Option<(NodeId, usize)> {
@@ -104,7 +104,7 @@ impl Callees for Members<'_> {
         &self,
         _shared: &Shared,
         balancer: &Balancer<MailboxId>,
-        method: MethodKey,
+        method: (MethodKey, Kind),
         tried: &[MailboxId],
         _now: Instant,
     ) -> Option<(MailboxId, usize)> {
