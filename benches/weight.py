@@ -12,7 +12,8 @@ differ, so that LLVM cannot merge their code. Figures are slopes between a small
 
 import argparse, json, pathlib, random, resource, subprocess, sys, tempfile
 
-MAX_INSTRUCTIONS = {"service": 0, "stream": 0, "duplex": 0, "mailbox": 0, "actor": 0, "entity": 0}
+# About a tenth above the counts with Rust 1.95.
+MAX_INSTRUCTIONS = {"service": 9_800, "stream": 12_100, "duplex": 11_800, "mailbox": 7_900, "actor": 12_100, "entity": 19_300}
 
 FIELDS = ["u64", "String", "u32", "f64", "Vec<String>", "Option<String>", "bool", "i32"]
 
