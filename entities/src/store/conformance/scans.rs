@@ -13,6 +13,18 @@ const DELETED: Option<&str> = None;
 pub async fn check_keys(store: impl Store) {
     keys_are_listed_in_order(&store).await;
     tombstones_stay_within_their_epoch(&store).await;
+    key_survives_a_concurrent_removal(&store).await;
+}
+
+async fn key_survives_a_concurrent_removal(store: &impl Store) {
+    const RULE: &str = "a key that is created again is not forgotten";
+    let scan = KeyScan::new("");
+    for _ in 0..20 {
+        store.save("revived", &[write("a", claim(store, "revived", "a").await, 1, DELETED)]).await.unwrap();
+        let revival = [checked(write("a", claim(store, "revived", "a").await, 1, Some("new")), DELETED)];
+        tokio::try_join!(store.save_checked("revived", &revival), store.remove_tombstones("revived", &scan)).unwrap();
+        assert_eq!(state(store, "revived", "a").await, Some("new".into()), "{RULE}");
+    }
 }
 
 async fn keys_are_listed_in_order(store: &impl Store) {
