@@ -96,6 +96,21 @@ async fn watch_survives_a_move_a_pause_a_crash_and_a_time_without_hosts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn watches_of_many_keys_count_as_streams() {
+    let cluster = Cluster::new().await;
+    let host = cluster.host(1).await;
+    let mut watches = Vec::new();
+    for key in 0..host.node.config().rpc.max_handlers_per_peer + 10 {
+        let mut watch = cluster.logs.get(key).numbers().watch();
+        assert_eq!(watch.next().await, Some(Ok(vec![])));
+        watches.push(watch);
+    }
+    sleep(secs(5)).await;
+    assert!(host.node.stats().calls.handlers >= watches.len());
+    assert_eq!(host.node.stats().calls.overloaded, 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn watch_that_cannot_start_names_the_cause() {
     let cluster = Cluster::new().await;
     let mut watch = cluster.logs.get("a").numbers().watch();
