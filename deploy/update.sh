@@ -11,7 +11,7 @@ skip() { echo "SKIPPED: $*" >&2; exit 77; }
 
 if [ "${1-}" != --inside ]; then
     for tool in curl ip unshare; do command -v "$tool" >/dev/null || skip "there is no $tool"; done
-    # With `--workspace`, Cargo uses the library that `cargo test` has built.
+    # All builds with `--workspace` share one library.
     cargo build --quiet --locked --workspace --bin gateway || exit
     # All processes and devices end with these namespaces.
     own=(--net --mount --pid --fork --kill-child)

@@ -97,7 +97,7 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// Like [`load`](Self::load), with the time of each key in the index of timers, from the same snapshot. The default
-    /// fails with [`StoreError::Unsupported`], like those of the following methods.
+    /// fails with [`StoreError::Unsupported`], as do the following defaults.
     fn load_timed(&self, kind: &str, keys: &[Key]) -> impl Future<Output = Result<Vec<TimedState>, StoreError>> + Send {
         let _ = (kind, keys);
         ready(Err(unsupported("load_timed")))

@@ -16,7 +16,7 @@ const DELETIONS_PER_EPOCH: u64 = 1000;
 /// Minimum time between two passes over the keys, and the time after a failure.
 const PASS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Time between two pages, in multiples of the time that the first one took.
+/// Pause after a page, in multiples of the time that the page took.
 const PAUSE_FACTOR: u32 = 20;
 
 /// Only an idle shard qualifies, because a move drops the methods that take long.

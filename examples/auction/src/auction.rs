@@ -1,4 +1,4 @@
-//! One auction. Its types are also those of the JSON API.
+//! One auction. The JSON API uses the same types.
 
 use std::time::{Duration, SystemTime};
 

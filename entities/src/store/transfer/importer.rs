@@ -107,7 +107,7 @@ impl<'a> Importer<'a> {
         if outcomes == vec![SaveOutcome::Saved; batch.len()] { Ok(()) } else { Err(DISPLACED) }
     }
 
-    /// Raises the epochs to at least those of the export, and admits hosts.
+    /// Raises each epoch to at least its exported value, and admits hosts.
     pub(super) async fn finish(mut self, mut shards: Vec<Row>) -> Result<()> {
         self.flush().await?;
         while !shards.is_empty() {

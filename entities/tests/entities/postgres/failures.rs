@@ -82,7 +82,7 @@ async fn connection_that_falls_silent_in_its_handshake_is_replaced() {
     proxy.limit_next(100);
     assert_eq!(load_concurrently(&store).await.len(), 32);
 
-    // The next connection is the one that asks the server about the silent ones.
+    // The watchdog opens the next connection.
     proxy.silence();
     proxy.limit_next(100);
     assert!(within(LEASE, store.load("kind", &["a".into()])).await.is_err());
