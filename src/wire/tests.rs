@@ -868,7 +868,7 @@ fn any_frame() -> impl Strategy<Value = Any> {
 }
 
 fn control() -> impl Strategy<Value = ControlFrame> {
-    (0..20u8, number(), number(), number(), any::<(u32, bool)>()).prop_map(|(kind, mailbox, seq, limit, (code, on))| {
+    (0..25u8, number(), number(), number(), any::<(u32, bool)>()).prop_map(|(kind, mailbox, seq, limit, (code, on))| {
         let (from, to) = (ShortId(mailbox), ShortId(seq));
         let address = SocketAddr::from((code.to_be_bytes(), limit as u16));
         match kind {
@@ -891,6 +891,13 @@ fn control() -> impl Strategy<Value = ControlFrame> {
             16 => ControlFrame::Candidates { is_hard_nat: on, addresses: vec![address; code as usize % 9] },
             17 => ControlFrame::Sync,
             18 => ControlFrame::AddressChanged { from, to, address },
+            19 => ControlFrame::MailboxFull { mailbox, seq, on },
+            20 => ControlFrame::Promised { mailbox, limit, is_closing: on },
+            21 => ControlFrame::PauseStream { stream: seq, on },
+            22 => ControlFrame::DialBack,
+            23 => ControlFrame::DialBackResponse {
+                status: DialBackStatus::ALL[code as usize % DialBackStatus::ALL.len()],
+            },
             _ => ControlFrame::GoAwayAck,
         }
     })
