@@ -938,6 +938,23 @@ fn call() -> impl Strategy<Value = CallFrame> {
         }),
         (number(), schema_ref()).prop_map(|(id, call_schema)| CallHeader::TypeMismatch { id, call_schema }),
         number().prop_map(|id| CallHeader::Cancel { id }),
+        (number(), number(), schema_ref()).prop_map(|(id, number, call_schema)| CallHeader::RequestItem {
+            id,
+            number,
+            call_schema
+        }),
+        (0..10u8, number(), number(), number()).prop_map(|(kind, id, number, size)| match kind {
+            0 => CallHeader::RequestEnd { id, items: number },
+            1 => CallHeader::MaxRequestData { id, limit: size },
+            2 => CallHeader::RequestBlocked { id, number, size },
+            3 => CallHeader::RequestAwaited { id, number, size },
+            4 => CallHeader::RequestWithdrawn { id, number, size },
+            5 => CallHeader::StopRequests { id },
+            6 => CallHeader::ResponseEnd { id, items: number },
+            7 => CallHeader::ResponseCreditReturned { id, bytes: size },
+            8 => CallHeader::RequestCreditReturned { id, bytes: size },
+            _ => CallHeader::MailboxCallsDrained,
+        }),
         (number(), number()).prop_map(|(id, limit)| CallHeader::MaxStreamData { id, limit }),
         (number(), any::<[u8; 8]>(), schema_ref()).prop_map(|(serial, secret, call_schema)| CallHeader::Reply {
             serial,
