@@ -22,6 +22,9 @@ pub(crate) struct Baseline {
     value: f64,
     cpu_us: f64,
     pub(crate) ratio: f64,
+    /// Lowest and highest ratio of a round.
+    lowest: f64,
+    highest: f64,
     /// Name of the other library, or `None` for this one under other conditions.
     pub(crate) library: Option<&'static str>,
 }
@@ -42,6 +45,8 @@ impl Outcome {
         let baseline = (!best.is_empty()).then(|| Baseline {
             value: medians(&best, &value),
             cpu_us: medians(&best, &cpu_us),
+            lowest: ratios.iter().copied().fold(f64::INFINITY, f64::min),
+            highest: ratios.iter().copied().fold(0.0, f64::max),
             ratio: median(ratios),
             library: LIBRARIES
                 .into_iter()
@@ -87,13 +92,17 @@ fn best_of<'a>(round: &'a [Sample], among: &[usize], quantity: Quantity) -> Opti
 pub(crate) fn print(conditions: &str, outcomes: &[Outcome], notes: &[String]) {
     println!("{conditions}\n");
     println!(
-        "{:<36}{:<11}{:>12}{:>12}{:>8}  {:<12}{:>5}{:>11}{:>11}",
-        "", "beside", "baseline", "distribute", "ratio", "target", "", "base CPU", "our CPU"
+        "{:<36}{:<11}{:>12}{:>12}{:>8}{:>16}  {:<12}{:>5}{:>11}{:>11}",
+        "", "beside", "baseline", "distribute", "ratio", "range", "target", "", "base CPU", "our CPU"
     );
-    outcomes.iter().for_each(|outcome| println!("{}", line(outcome)));
+    for outcome in outcomes {
+        println!("{}", line(outcome));
+    }
     if !notes.is_empty() {
         println!();
-        notes.iter().for_each(|note| println!("{note}"));
+        for note in notes {
+            println!("{note}");
+        }
     }
 }
 
@@ -102,14 +111,18 @@ fn line(outcome: &Outcome) -> String {
     let baseline = outcome.baseline.as_ref();
     let value = baseline.map_or_else(String::new, |baseline| show(outcome.quantity, baseline.value));
     let ratio = baseline.map_or_else(String::new, |baseline| format!("{:.2}", baseline.ratio));
+    let range =
+        baseline.map_or_else(String::new, |baseline| format!("{:.2} to {:.2}", baseline.lowest, baseline.highest));
     let verdict = outcome.is_met().map_or("", |met| if met { "met" } else { "MISS" });
     // The CPU time is per call, so it does not describe the traffic beside the calls.
     let cpu = |us| if outcome.quantity == Quantity::BesideMibPerSecond { String::new() } else { micros(us) };
     let base_cpu = baseline.map_or_else(String::new, |baseline| cpu(baseline.cpu_us));
-    let (target, our_cpu) = (outcome.target_text(), cpu(outcome.ours_cpu_us));
-    let (what, library) = (&outcome.what, baseline.and_then(|baseline| baseline.library).unwrap_or_default());
+    let target = outcome.target_text();
+    let our_cpu = cpu(outcome.ours_cpu_us);
+    let what = &outcome.what;
+    let library = baseline.and_then(|baseline| baseline.library).unwrap_or_default();
     format!(
-        "{what:<36}{library:<11}{value:>12}{ours:>12}{ratio:>8}  {target:<12}{verdict:>5}{base_cpu:>11}{our_cpu:>11}"
+        "{what:<36}{library:<11}{value:>12}{ours:>12}{ratio:>8}{range:>16}  {target:<12}{verdict:>5}{base_cpu:>11}{our_cpu:>11}"
     )
 }
 
