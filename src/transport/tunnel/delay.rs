@@ -8,12 +8,16 @@ use std::collections::BTreeMap;
 
 use crate::wire::tunnel::{ChannelId, Packets};
 
-/// Range of the delay above the minimum from which there is a queue. Within it, the target is the round trip of the tunnel.
+/// Range of the delay above the minimum from which there is a queue. Within it, the target is half the round trip of the
+/// tunnel, because a call may wait in both directions.
 const MIN_TARGET: u32 = 10;
 const MAX_TARGET: u32 = 50;
 
-/// Time for which a queue must stand before each drop, as a multiple of the target.
-const INTERVAL_TARGETS: u32 = 8;
+/// Time for which a queue must stand before each drop, in round trips, and its range. With a shorter one, the
+/// retransmissions of TCP count as queues.
+const INTERVAL_ROUND_TRIPS: u32 = 8;
+const MIN_INTERVAL: u32 = 80;
+const MAX_INTERVAL: u32 = 400;
 
 /// The minimum delay covers the current and the previous period, because clocks drift and routes change.
 const PERIOD: u32 = 30_000;
@@ -59,7 +63,8 @@ fn difference(a: u32, b: u32) -> i32 {
 impl Delays {
     /// Records a message, and returns whether one of its packets must be dropped.
     pub(crate) fn on_message(&mut self, message: &Packets, rtt: u32, now: u32) -> bool {
-        let target = rtt.clamp(MIN_TARGET, MAX_TARGET);
+        let target = (rtt / 2).clamp(MIN_TARGET, MAX_TARGET);
+        let interval = rtt.saturating_mul(INTERVAL_ROUND_TRIPS).clamp(MIN_INTERVAL, MAX_INTERVAL);
         let queue_time = self.queue_time(now.wrapping_sub(message.time), now);
         if queue_time < target.cast_signed() {
             self.queues.remove(&message.channel);
@@ -71,7 +76,7 @@ impl Delays {
         let queue = self.queues.entry(message.channel).or_insert(Queue { since: now, bytes: 0 });
         queue.bytes = queue.bytes.saturating_add(message.bytes.len());
         let haste = if queue_time >= LONG_QUEUE { LONG_QUEUE_HASTE } else { 1 };
-        let has_lasted = now.wrapping_sub(queue.since) >= INTERVAL_TARGETS * target / haste;
+        let has_lasted = now.wrapping_sub(queue.since) >= interval / haste;
         let is_standing = has_lasted && queue.bytes >= MIN_BYTES_PER_DROP / haste as usize;
         let must_drop = is_standing && message.size >= MIN_DROPPED_SIZE;
         if must_drop {
@@ -97,7 +102,8 @@ impl Delays {
 mod tests {
     use super::*;
 
-    const TARGET: i32 = 40;
+    const RTT: u32 = 40;
+    const TARGET: i32 = 20;
     const INTERVAL: u32 = 320;
 
     /// Returns the times of the drops, with one message per millisecond. The clock of the sender wraps after 100 ms.
@@ -107,7 +113,7 @@ mod tests {
             let time = now.wrapping_sub(100 + delay_at(*now));
             delays.on_message(
                 &Packets { channel: 1, time, size, bytes: bytes::Bytes::from_static(&[0; 1000]) },
-                TARGET.cast_unsigned(),
+                RTT,
                 *now,
             )
         };

@@ -238,6 +238,12 @@ fn mixed_traffic_passes_through_a_tunnel() {
     search(true);
 }
 
+#[tokio::test(start_paused = true)]
+async fn small_traffic_stays_fast_in_a_tunnel_that_is_full_in_both_directions() {
+    // This seed draws 4 MiB in each direction, on a path with 10 Mbit/s and 20 ms.
+    run(124, true).await;
+}
+
 fn search(has_tunnel: bool) {
     let mut failed = Vec::new();
     for seed in kit::test_env::seeds(0..12) {
