@@ -19,6 +19,50 @@ fn encoding_matches_golden_bytes_and_round_trips() {
 }
 
 #[test]
+fn unread_elements_do_not_become_the_next_value() {
+    use serde::de::{Deserializer, MapAccess, SeqAccess, Visitor};
+
+    /// The first element of a list, a map or a tuple of any length.
+    #[derive(Debug, PartialEq)]
+    struct First<const KIND: char>(Option<u8>);
+    impl<'de, const KIND: char> Visitor<'de> for First<KIND> {
+        type Value = Self;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("a collection")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self, A::Error> {
+            elements.next_element().map(Self)
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self, A::Error> {
+            Ok(Self(entries.next_entry()?.map(|(key, ())| key)))
+        }
+    }
+    impl<'de, const KIND: char> Deserialize<'de> for First<KIND> {
+        fn deserialize<D: Deserializer<'de>>(format: D) -> Result<Self, D::Error> {
+            match KIND {
+                'l' => format.deserialize_seq(Self(None)),
+                'm' => format.deserialize_map(Self(None)),
+                _ => format.deserialize_tuple(100, Self(None)),
+            }
+        }
+    }
+    fn check<const KIND: char>() {
+        let read = |first: Vec<u8>| decode::<(First<KIND>, Vec<u8>)>(&encoded(&(first, vec![9u8])), true);
+        assert_eq!(read(vec![]), Ok((First(None), vec![9])));
+        assert_eq!(read(vec![7]), Ok((First(Some(7)), vec![9])));
+        // The unread 2 is a valid length for the remaining bytes.
+        let error = read(vec![7, 2]).unwrap_err();
+        assert!(error.to_string().contains("does not read all elements"), "{error}");
+    }
+    check::<'l'>();
+    check::<'m'>();
+    assert_eq!(decode::<(First<'t'>, u8)>(&[7, 9], true), Ok((First(Some(7)), 9)));
+}
+
+#[test]
 fn trailing_bytes_are_rejected_unless_allowed() {
     assert_eq!(decode::<u8>(&[1, 2], true), Err(CodecError::TrailingBytes(1)));
     assert_eq!(decode::<u8>(&[1, 2], false), Ok(1));
