@@ -5,6 +5,7 @@ mod actor_shutdown;
 mod actor_timers;
 mod actors;
 mod admission;
+mod busy;
 mod call_faults;
 mod call_outcomes;
 mod calls;

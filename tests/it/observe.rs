@@ -149,6 +149,33 @@ async fn handler_logs_within_the_span_of_its_call() {
     assert_eq!(b.stats().events.handler_panics, 1);
 }
 
+#[tokio::test(start_paused = true)]
+async fn cancelled_handler_is_dropped_within_its_span() {
+    const STREAM: Method<u64, u64> = Method::new("stream");
+    struct Cleanup;
+    impl Drop for Cleanup {
+        fn drop(&mut self) {
+            tracing::info!(target: "distribute::test", "cleanup");
+        }
+    }
+    async fn hang<T>(_held: impl Sized) -> T {
+        let _cleanup = Cleanup;
+        std::future::pending().await
+    }
+    let world = World::new(2);
+    let (log, _guard) = Log::capture(Level::INFO);
+    let (a, b) = world.pair_without_probes().await;
+    b.handle(NEVER, hang).unwrap();
+    b.handle_stream(STREAM, |_, responses| hang(responses)).unwrap();
+    a.call(b.name(), NEVER, 0).await.unwrap_err();
+    let first_response = async { a.call_stream(b.name(), STREAM, 0).await.unwrap().next().await };
+    timeout(secs(1), first_response).await.unwrap_err();
+    kit::until("both are dropped", || log.with_message("cleanup").len() == 2).await;
+    let spans = log.with_message("cleanup").into_iter().flat_map(|line| line.spans);
+    let methods: Vec<_> = spans.map(|(_, span)| span["method"].clone()).collect();
+    assert_eq!(methods, ["never", "stream"]);
+}
+
 /// Each end of a connection has a span that names both nodes and the dialling side. The span of a claim records its
 /// outcome.
 #[tokio::test(start_paused = true)]

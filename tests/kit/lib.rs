@@ -5,6 +5,7 @@
 
 #![allow(missing_docs, missing_debug_implementations, reason = "only tests use this crate")]
 
+pub mod busy;
 pub mod ca;
 pub mod log;
 mod messages;

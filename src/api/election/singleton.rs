@@ -4,6 +4,8 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::task::unconstrained;
+
 use super::{Election, Lease};
 use crate::api::message::mailbox::{Address, Mailbox};
 use crate::api::message::types::Message;
@@ -93,7 +95,8 @@ impl Election {
                 tokio::select! {
                     biased;
                     outcome = task => outcome,
-                    () = named => pending().await,
+                    // The task may use up tokio's budget in each poll.
+                    () = unconstrained(named) => pending().await,
                 }
             }
         })

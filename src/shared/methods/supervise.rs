@@ -6,23 +6,21 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::task::Poll;
 
+use tokio::task::unconstrained;
+use tokio::time::sleep_until;
+
 use crate::session::handlers::CallState;
 use crate::wire::CallStatus;
 
-/// Runs a handler until it returns, is cancelled or reaches its deadline. Panics are caught. Each poll of the handler
-/// runs inside `within`.
+/// Runs a handler until it returns, is cancelled or reaches its deadline. Panics are caught.
 pub(crate) async fn supervise<T, F: Future<Output = Result<T, CallStatus>>>(
     mut work: Pin<&mut F>,
     call: &CallState,
-    within: impl Fn(&mut dyn FnMut() -> Poll<F::Output>) -> Poll<F::Output>,
 ) -> Result<T, CallStatus> {
     let mut work = poll_fn(|context| {
         // Unwind safe, because the future is not polled again after a panic.
-        let mut poll = || {
-            catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(context)))
-                .unwrap_or_else(|panic| Poll::Ready(panicked(panic)))
-        };
-        within(&mut poll)
+        catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(context)))
+            .unwrap_or_else(|panic| Poll::Ready(panicked(panic)))
     });
     // Most handlers return on the first poll. They need neither a timer nor a notification.
     if let Poll::Ready(outcome) = poll_fn(|context| Poll::Ready(Pin::new(&mut work).poll(context))).await {
@@ -34,7 +32,8 @@ pub(crate) async fn supervise<T, F: Future<Output = Result<T, CallStatus>>>(
             biased;
             () = call.over() => Err(CallStatus::Cancelled),
             outcome = &mut work => outcome,
-            () = tokio::time::sleep_until(call.deadline) => Err(CallStatus::DeadlineExceeded),
+            // The handler may use up the budget of the task in each poll.
+            () = unconstrained(sleep_until(call.deadline)) => Err(CallStatus::DeadlineExceeded),
         }
     });
     waiting.await

@@ -5,8 +5,8 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tracing::Span;
 use tracing::field::Empty;
+use tracing::{Instrument, Span};
 
 use super::context::EndGuard;
 use crate::api::message::coder::Coder;
@@ -236,11 +236,11 @@ impl MethodHandler for RawUnary {
             let mut response = Err(CallStatus::Cancelled);
             let outcome = {
                 let HandlerRequest { call, call_schema, body, .. } = request;
-                let work = pin!(CallScope::of(call).run(async {
+                let work = CallScope::of(call).run(async {
                     response = self.0.respond(&reply, &over.0, &call_schema, body)?.await;
                     Ok(())
-                }));
-                supervise(work, &over.0, |poll| span.in_scope(poll)).await
+                });
+                supervise(pin!(work.instrument(span.clone())), &over.0).await
             };
             if let Err(status) = outcome {
                 response = Err(status);
@@ -279,11 +279,11 @@ fn send_result(reply: Responder, over: EndGuard, span: Span, response: Responded
 
 fn send_later(reply: Responder, over: EndGuard, span: Span, response: EncodedValue) -> HandlerFuture {
     Box::pin(async move {
-        let sending = pin!(async {
+        let sending = async {
             reply.send(response).await;
             Ok(())
-        });
-        let outcome = supervise(sending, &over.0, |poll| span.in_scope(poll)).await;
+        };
+        let outcome = supervise(pin!(sending.instrument(span.clone())), &over.0).await;
         end(&reply, &span, outcome);
     })
 }

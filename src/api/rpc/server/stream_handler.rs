@@ -1,9 +1,10 @@
 //! Handlers of methods that stream their requests or responses.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use tracing::Instrument;
 
 use super::context::EndGuard;
 use super::handler::{Responded, decode_request, encoded, end, register, span, types};
@@ -280,13 +281,13 @@ impl MethodHandler for Streaming {
             let ending = Ending(Arc::new(StreamedCall { reply, state, call_schema, faults: Mutex::default() }));
             let call = &ending.0;
             let outcome = {
-                let work = std::pin::pin!(CallScope::of(call.state.clone()).run(async {
+                let work = CallScope::of(call.state.clone()).run(async {
                     let accept =
                         || items.as_ref().zip(self.items).map_or(Ok(()), |(sent, own)| call.accept_requests(sent, own));
                     let running = (self.start)(call, body, &accept)?;
                     running.finish(call).await
-                }));
-                supervise(work, &over.0, |poll| span.in_scope(poll)).await
+                });
+                supervise(pin!(work.instrument(span.clone())), &over.0).await
             };
             end(&call.reply, &span, outcome);
         }))

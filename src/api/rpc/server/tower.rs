@@ -230,7 +230,7 @@ where
                 poll_fn(|context| service.poll_ready(context)).await.map_err(status)?;
                 service.call(call).await.map_err(status)
             }));
-            let outcome = supervise(work, &state.0, |poll| poll()).await;
+            let outcome = supervise(work, &state.0).await;
             let rejected = lock(&responder).take();
             if let Some(responder) = rejected {
                 responder.end(outcome.err().unwrap_or(CallStatus::Cancelled));
