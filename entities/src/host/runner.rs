@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use tokio::task::unconstrained;
 use tokio::time::{sleep, sleep_until};
 use tracing::{Instrument, Span};
 
@@ -227,7 +228,8 @@ impl Runner<'_> {
             tokio::select! {
                 biased;
                 outcome = &mut method => return (outcome, Ok(())),
-                () = deferral.revoked() => {}
+                // The method may use up the budget of the task in each poll.
+                () = unconstrained(deferral.revoked()) => {}
             }
         }
         tokio::join!(method, self.save(std::mem::take(unsaved), stored))
@@ -253,7 +255,8 @@ impl Runner<'_> {
                 () = expiry => Stop::Lost(Rejection::Interrupted(host.no_lease_reason())),
             }
         };
-        let mut watch_limits = Some(watch_limits());
+        // They are polled after the method, which may use up the budget of the task.
+        let mut watch_limits = Some(unconstrained(watch_limits()));
         let supervised = poll_fn(move |task| {
             // After a pause of the process, the method may be woken before the timer of the lease.
             host.check_ownership(self.activation, host.clock.now()).map_err(Stop::Lost)?;

@@ -1,6 +1,7 @@
 //! Tests of whole nodes: on the in-memory network in virtual time, and as processes.
 
 mod alarm;
+mod busy;
 mod calls;
 mod cluster;
 mod format;
