@@ -94,13 +94,13 @@ jobs:
           components: clippy
       - run: .ci/ring
 
-  # `.ci/run` checks the library with the oldest supported Rust. This job adds the tool, `ring`, the examples
-  # and the databases of entities.
+  # The oldest supported Rust: the library, the tool, `ring`, the examples and the databases of entities.
   msrv:
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
+      - run: .ci/platforms
       - run: .ci/platforms --package distribute-cli
       - run: .ci/platforms --package distribute --no-default-features --features ring,sim
       - run: .ci/platforms --package distribute-examples

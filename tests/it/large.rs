@@ -187,7 +187,7 @@ async fn members_behind_nats_receive_all_changes_and_are_probed() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "takes long; `.ci/searches` runs it"]
+#[ignore = "takes long; `.ci/long` runs it"]
 async fn nodes_find_each_other_in_a_scope_without_arbiters() {
     for seed in seeds(5..6) {
         let world = World::new(seed);
@@ -275,7 +275,7 @@ async fn shut_down_together(seed: u64, staying: usize, period: Duration, has_nat
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "takes long; `.ci/searches` runs it"]
+#[ignore = "takes long; `.ci/long` runs it"]
 async fn members_that_shut_down_together_are_not_declared_dead() {
     let cases = [(6, 0, false), (6, 100, false), (8, 0, true), (14, 0, false), (6, 2000, false), (8, 100, true)];
     for seed in seeds(0..6) {
