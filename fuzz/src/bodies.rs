@@ -133,12 +133,16 @@ fn encode<M: Message>(value: &M) -> Vec<u8> {
 fn check_type<M: Message>(change: u8, body: &[u8]) {
     let version = M::VERSION.wrapping_add_signed(change.cast_signed().into());
     let Ok(value) = decode::<M>(body, version) else { return };
-    let encoded = encode(&value);
+    let mut encoded = Vec::new();
+    let sent = value.encode(&mut encoded);
     drop(value);
-    match decode::<M>(&encoded, M::VERSION) {
-        Ok(again) => assert_eq!(encode(&again), encoded),
+    match sent {
+        Ok(()) => {
+            let again = decode::<M>(&encoded, M::VERSION).expect("the receiver reads what the sender accepts");
+            assert_eq!(encode(&again), encoded);
+        }
         // The shortest encoding has a smaller budget.
-        Err(CodecError::TooLarge { .. }) if encoded.len() < body.len() => {}
+        Err(CodecError::TooLarge { body: shortest, .. }) if shortest < body.len() => {}
         Err(error) => panic!("{error}"),
     }
     if change == 0 && !["bytes", "envelope"].contains(&M::TAG) {
