@@ -1,4 +1,4 @@
-//! Time to decode a message of another build, compared with one of the same build.
+//! Time to decode a message of another build, compared with one of the same build, and the cost of named bodies.
 //!
 //! `cargo bench --bench shapes`. `benches/fifty_types.sh` measures the compile time and the program size.
 
@@ -6,7 +6,9 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use distribute::internals::read_as;
+use distribute::message::Envelope;
 use distribute::{Bytes, Message};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 macro_rules! messages {
@@ -32,6 +34,8 @@ messages! {
         customer: String, id: u64, item: String, count: u64, extra: Option<u8>, price: f64, tags: Vec<u16>,
         state: Inserted, span: Swapped, note: Option<String>, is_paid: bool,
     }
+    "flat" struct Flattened { #[serde(flatten)] order: Order }
+    "noted" struct Noted { #[serde(skip_serializing_if = "Option::is_none")] note: Option<String>, order: Order }
 }
 
 /// Returns the time of one run, in nanoseconds.
@@ -44,18 +48,43 @@ fn time(mut work: impl FnMut()) -> f64 {
     start.elapsed().as_nanos() as f64 / f64::from(runs)
 }
 
-/// Prints the best times of alternating rounds.
+/// Returns the best time of each work, in nanoseconds. The works take turns.
+fn best_times<const N: usize>(works: [&dyn Fn(); N]) -> [f64; N] {
+    let mut times = [f64::MAX; N];
+    for _ in 0..60 {
+        for (best, work) in times.iter_mut().zip(works) {
+            *best = best.min(time(work));
+        }
+    }
+    times
+}
+
+/// Prints the times to decode a `W` as itself and as an `R`.
 fn compare<W: Message, R: Message>(subject: &str, value: W) {
     let mut body = Vec::new();
     value.encode(&mut body).unwrap();
     let body = Bytes::from(body);
-    let (same, other) = (read_as::<W, W>(), read_as::<W, R>());
-    let (mut plain, mut edited) = (f64::MAX, f64::MAX);
-    for _ in 0..60 {
-        plain = plain.min(time(|| drop(black_box(same(body.clone())))));
-        edited = edited.min(time(|| drop(black_box(other(body.clone())))));
-    }
+    let same = read_as::<W, W>();
+    let other = read_as::<W, R>();
+    let decode_same = || drop(black_box(same(body.clone())));
+    let decode_other = || drop(black_box(other(body.clone())));
+    let [plain, edited] = best_times([&decode_same, &decode_other]);
     println!("| {subject} | {} | {plain:.0} ns | {edited:.0} ns | {:.1} |", body.len(), edited / plain);
+}
+
+/// Prints the times to encode and decode a value in an envelope, and their ratios to serde_json.
+fn compare_with_json<M: Message + Serialize + DeserializeOwned>(subject: &str, value: M) {
+    let envelope = Envelope::new(&value).unwrap();
+    let json = serde_json::to_vec(&value).unwrap();
+    let [encode, encode_json, decode, decode_json] = best_times([
+        &|| drop(black_box(Envelope::new(&value).unwrap())),
+        &|| drop(black_box(serde_json::to_vec(&value).unwrap())),
+        &|| drop(black_box(envelope.decode::<M>().unwrap())),
+        &|| drop(black_box(serde_json::from_slice::<M>(&json).unwrap())),
+    ]);
+    let cells = |ours: f64, json: f64| format!("{ours:.0} ns | {:.1}", ours / json);
+    let bytes = envelope.body_len();
+    println!("| {subject} | {bytes} | {} | {} |", cells(encode, encode_json), cells(decode, decode_json));
 }
 
 fn main() {
@@ -74,9 +103,15 @@ fn main() {
     };
     println!("| message | bytes | same shape | other shape | ratio |\n|---|---:|---:|---:|---:|");
     compare::<_, Edited>("an order with five edits", order.clone());
-    compare::<_, Vec<Edited>>("1,000 of them", vec![order; 1000]);
+    compare::<_, Vec<Edited>>("1,000 of them", vec![order.clone(); 1000]);
     compare::<_, Swapped>("two numbers, swapped", span.clone());
     compare::<_, Vec<Swapped>>("1,000 of them", vec![span.clone(); 1000]);
     compare::<_, Vec<Extended>>("1,000 of them with a new field", vec![span.clone(); 1000]);
     compare::<_, Vec<Renamed>>("1,000 of them with a renamed field", vec![span; 1000]);
+
+    println!("\n| message | bytes | encode | ratio to serde_json | decode | ratio to serde_json |");
+    println!("|---|---:|---:|---:|---:|---:|");
+    compare_with_json("an order (bincode)", order.clone());
+    compare_with_json("beside a skipped field (named body)", Noted { note: None, order: order.clone() });
+    compare_with_json("flattened (named body)", Flattened { order });
 }
