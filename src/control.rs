@@ -37,7 +37,6 @@ use self::sessions::PendingConnects;
 use self::shutdown::LeaveProgress;
 pub(crate) use self::start::{NodeParts, start};
 use self::trust::TrustState;
-use crate::clock::{now, sleep_until};
 use crate::connection::ConnectionDriver;
 use crate::error::{ConnectError, RegistryError};
 use crate::event_log::target;
@@ -53,7 +52,8 @@ use crate::shared::Shared;
 use crate::shared::commands::{Command, ConnectionCommand, EstablishedConnection};
 use crate::shared::lifecycle::Phase;
 use crate::shared::node_queue::IncomingPacket;
-use crate::sync::lock;
+use crate::util::clock::{now, sleep_until};
+use crate::util::sync::lock;
 use crate::views::sessions::SessionChange;
 
 /// State of the node task.

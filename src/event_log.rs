@@ -19,7 +19,7 @@ use crate::id::{FencingToken, MailboxId, NodeId};
 use crate::proto::election::StepDownReason;
 use crate::proto::membership::MemberChange;
 use crate::proto::sessions::ConnectionId;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::{CallStatus, CloseCode};
 
 /// Targets of the log. Their names are stable.

@@ -56,7 +56,7 @@ use crate::identity::Cookie;
 use crate::session::Session;
 use crate::shared::ResourceCount;
 use crate::sim::Network;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::views::sessions::{SessionChange, SessionEvent};
 use crate::views::subscription::{Event, Subscription};
 

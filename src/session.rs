@@ -35,7 +35,6 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, Semaphore};
 
-use crate::budget::MemoryShare;
 use crate::codec::NAMED;
 use crate::config::Config;
 use crate::error::CodecError;
@@ -58,8 +57,9 @@ use crate::session::outbox::Outbox;
 use crate::session::reorder::ReorderBuffer;
 use crate::session::schemas::SentSchemas;
 use crate::session::traffic::{BlockedMeter, QueueStats, TrafficStats};
-use crate::sync::lock;
 use crate::transport::Connection;
+use crate::util::budget::MemoryShare;
+use crate::util::sync::lock;
 use crate::wire::directory::DirectoryFrame;
 use crate::wire::{
     CallStatus, Capabilities, Capability, CloseCode, DecodeFailure, MAX_OVERHEAD, NodeFlags, Purpose, Schema,

@@ -7,7 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use crate::error::ParseError;
-use crate::random::fill_random;
+use crate::util::random::fill_random;
 
 /// A W3C [trace context]: the trace and the parent span of a call or message.
 ///

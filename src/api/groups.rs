@@ -20,7 +20,7 @@ use crate::proto::balance::zone::ByZone;
 use crate::proto::balance::{Balancer, Kind, MethodKey, Standing, pick_map};
 use crate::shared::Shared;
 use crate::shared::commands::DirectoryCommand;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::views::groups::{GroupEvent, GroupMember, GroupSnapshot, NearestMembers, NotJoined, SnapshotMember};
 use crate::views::subscription::{Queue, Subscription};
 
@@ -231,7 +231,7 @@ impl Groups {
         excluded: &[MailboxId],
     ) -> Option<(MailboxId, usize)> {
         let view = self.view(group)?;
-        let now = crate::clock::now();
+        let now = crate::util::clock::now();
         let mut rng = self.shared.choices.fork();
         let local = self.shared.groups.in_own_zone(&view);
         let member = balancer.select_by_zone(
@@ -248,7 +248,7 @@ impl Groups {
 
     /// Returns a random one of the nearest members with this tag.
     fn nearest<'a>(&self, view: &'a GroupSnapshot, tag: &str) -> Option<&'a SnapshotMember> {
-        let now = crate::clock::now();
+        let now = crate::util::clock::now();
         let mut nearest = lock(&view.nearest);
         if nearest.get(tag).is_none_or(|nearest| nearest.expires <= now) {
             let with_tag = |range: &Range<usize>| range.clone().filter(|at| *view.members[*at].tag == *tag);

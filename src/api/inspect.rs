@@ -26,7 +26,7 @@ use crate::session::Session;
 use crate::session::handlers::Class;
 use crate::shared::Shared;
 use crate::shared::method_stats::MethodStats;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::views::names::SHARDS;
 use crate::wire::directory::Text;
 

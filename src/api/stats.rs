@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::rpc::{self, CallStats};
-use crate::clock::now;
 use crate::event_log::EventStats;
 use crate::id::{NodeId, NodeName};
 use crate::proto::admission::AdmissionStats;
@@ -21,7 +20,8 @@ use crate::session::Session;
 use crate::session::traffic::{ProtocolStats, QueueStats, TrafficStats, TunnelStats};
 use crate::shared::Shared;
 use crate::shared::method_stats::MethodStats;
-use crate::sync::lock;
+use crate::util::clock::now;
+use crate::util::sync::lock;
 use crate::wire::{Capability, DecodeFailure};
 
 /// Statistics of a node since its start, from [`Node::stats`](crate::Node::stats).

@@ -5,7 +5,6 @@ use std::task::Waker;
 
 use bytes::Bytes;
 
-use crate::handoff::wake_all;
 use crate::proto::flow::{self, MESSAGE_OVERHEAD};
 use crate::session::Session;
 use crate::session::batch::{MessageBatch, cost, detach};
@@ -15,7 +14,8 @@ use crate::session::outbox::MAX_SCHEMAS;
 use crate::session::traffic::MessageStats;
 use crate::shared::Shared;
 use crate::shared::mailboxes::MailboxSink;
-use crate::sync::lock;
+use crate::util::handoff::wake_all;
+use crate::util::sync::lock;
 use crate::wire::{
     BroadcastFrame, BroadcastHeader, CloseCode, MessageFrame, MessageHeader, MessageStreamFrame, ReplyFailure,
 };

@@ -8,8 +8,8 @@ use tokio::time::sleep;
 
 use super::ConnectionDriver;
 use super::pauses::pause;
-use crate::budget::MemoryShare;
 use crate::transport::connection::Receiver;
+use crate::util::budget::MemoryShare;
 use crate::wire::{Capability, CloseCode};
 
 /// Largest frame that uses the budget for small frames, in bytes. It waits while many hosts fill that budget. If the host

@@ -10,8 +10,8 @@ use tracing::Instrument;
 use super::ConnectionDriver;
 use crate::session::calls::items::{Batch, NewStream};
 use crate::session::lane::{Lane, Take};
-use crate::sync::lock;
 use crate::transport::connection::{MAX_LIGHT_WRITE, Sender, StreamError};
+use crate::util::sync::lock;
 use crate::wire::StreamKind;
 
 /// Opens a stream for each call that has items, and starts its writer.

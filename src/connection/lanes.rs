@@ -9,8 +9,8 @@ use tokio::sync::Notify;
 use crate::config::QuicConfig;
 use crate::proto::flow::SizeClass;
 use crate::session::lane::{Lane, Large};
-use crate::sync::lock;
 use crate::transport::connection::Share;
+use crate::util::sync::lock;
 use crate::wire::StreamKind;
 
 pub(super) fn stream_kind(lane: Lane) -> StreamKind {

@@ -11,8 +11,8 @@ use crate::proto::flow::SizeClass;
 use crate::session::Session;
 use crate::session::calls::classes::Member;
 use crate::session::lane::{Lane, Large, LargeFrame, Take};
-use crate::sync::lock;
 use crate::transport::connection::{Sender, StreamError};
+use crate::util::sync::lock;
 
 /// Writes the large frames of one kind, on up to `quic.large_message_streams` streams at a time for each
 /// size class. The next frame starts when QUIC has accepted an earlier one, so its send buffer limits the frames in flight.

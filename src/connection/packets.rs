@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 use crate::proto::membership::PacketPriority;
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Maximum numbers of queued datagrams per connection.
 const MAX_PROBES: usize = 32;

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use super::ConnectionDriver;
-use crate::sync::lock;
 use crate::transport::connection::{Sender, StreamError};
+use crate::util::sync::lock;
 use crate::wire::{CloseCode, ControlFrame, MAX_CONTROL};
 
 /// Maximum number of streams that a peer may pause. Each one has at least 64 KiB in its windows or in its frame budget.

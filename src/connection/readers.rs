@@ -13,16 +13,16 @@ use tracing::Instrument;
 
 use super::calls::CallReader;
 use super::{ConnectionDriver, frame_memory};
-use crate::clock::now;
 use crate::config::LONGEST;
 use crate::connection::delivery::DeliveryPass;
 use crate::connection::frame_memory::{FrameMemory, MAX_SMALL_FRAME, Unread};
 use crate::event_log::target;
-use crate::handoff::Handoff;
 use crate::session::calls::readers::{Holder, ReaderSlot};
 use crate::session::outbox::Outbox;
-use crate::sync::lock;
 use crate::transport::connection::{Receiver, StreamError};
+use crate::util::clock::now;
+use crate::util::handoff::Handoff;
+use crate::util::sync::lock;
 use crate::wire::directory::{MAX_NUMBERED, is_background, numbered};
 use crate::wire::{
     Capability, CloseCode, ControlFrame, Frame, FrameReader, MAX_CONTROL, MAX_DECLARATION, MAX_OVERHEAD,

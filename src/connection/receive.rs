@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{ConnectionDriver, USER_PINGS};
-use crate::clock::now;
 use crate::id::is_virtual;
 use crate::proto::flow::{CreditLimit, CreditScarcity, Fullness};
 use crate::proto::streams::{LargeItem, Notice};
@@ -17,7 +16,8 @@ use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
 use crate::shared::commands::PingAnswer;
 use crate::shared::pending_replies::{PendingReplies, ReplyOutcome, ReplyTicket};
-use crate::sync::lock;
+use crate::util::clock::now;
+use crate::util::sync::lock;
 use crate::wire::directory::DirectoryFrame;
 use crate::wire::{CallFrame, CallHeader, Capability, CloseCode, ControlFrame, Frame, MAX_CONTROL, ReplyFailure};
 

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use tokio::sync::{Notify, mpsc};
 
-use crate::clock::now;
 use crate::error::ConnectError;
 use crate::id::{NodeId, NodeName};
 use crate::proto::sessions::ConnectionId;
 use crate::shared::Shared;
 use crate::shared::commands::{ConnectionCommand, EstablishedConnection, RelayCommand};
-use crate::sync::lock;
 use crate::transport::Connection;
 use crate::transport::connection::DatagramError;
+use crate::util::clock::now;
+use crate::util::sync::lock;
 use crate::wire::CloseCode;
 use crate::wire::membership::ShortId;
 use crate::wire::relay::{RelayDatagram, encode};

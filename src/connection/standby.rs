@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
 
 use crate::shared::methods::HandlerFuture;
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Up to two idle tasks of one reader. They end with it.
 #[derive(Default)]

@@ -4,12 +4,12 @@ use std::ops::ControlFlow;
 
 use super::ConnectionDriver;
 use super::lanes::stream_kind;
-use crate::buffers;
 use crate::event_log::target;
 use crate::session::Session;
 use crate::session::lane::{BUFFER_KEPT, Lane, Take};
 use crate::session::outbox::FULL_BUFFER;
 use crate::transport::connection::{Sender, StreamError};
+use crate::util::buffers;
 use crate::wire::StreamKind;
 
 /// Maximum number of bytes of small frames that are passed to QUIC at once. QUIC copies them, and large copies would be

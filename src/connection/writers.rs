@@ -11,11 +11,11 @@ use super::items::write_items;
 use super::lanes::Phase;
 use super::large::write_large;
 use super::stream::LaneStream;
-use crate::handoff::Handoff;
 use crate::proto::membership::{PacketPriority, Transport};
 use crate::session::lane::Lane;
-use crate::sync::lock;
 use crate::transport::connection::{DatagramError, Sender, StreamError};
+use crate::util::handoff::Handoff;
+use crate::util::sync::lock;
 use crate::wire::{CloseCode, put_packet};
 
 /// Maximum number of bytes written to the membership stream at once. It limits the delay of a probe.

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 
 use super::{ConnectionEntry, NodeTask};
-use crate::clock::now;
 use crate::config::Config;
 use crate::connection::establish;
 use crate::error::ConnectError;
@@ -14,6 +13,7 @@ use crate::proto::admission::{Admission, AdmissionDecision, AdmissionStats, Hand
 use crate::proto::membership::{Member, MemberChange, MemberState};
 use crate::shared::commands::SetupFailure;
 use crate::transport::Incoming;
+use crate::util::clock::now;
 
 /// Decides which incoming connections may start a handshake.
 #[derive(Debug)]

@@ -9,7 +9,6 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::{ConnectionEntry, NodeTask};
-use crate::clock::now;
 use crate::connection::establish::{dial, dial_candidates, has_restarted, is_generation_alive};
 use crate::connection::{ConnectionDriver, membership_path};
 use crate::error::{AuthError, ConnectError};
@@ -24,6 +23,7 @@ use crate::session::Session;
 use crate::shared::Shared;
 use crate::shared::commands::{ConnectionCommand, EstablishedConnection, PingAnswer, SetupFailure};
 use crate::transport::connection::CloseReason;
+use crate::util::clock::now;
 use crate::wire::membership::ShortId;
 use crate::wire::{CloseCode, Purpose};
 

@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
 use super::NodeTask;
-use crate::clock::now;
 use crate::config::Config;
 use crate::error::RegistryError;
 use crate::event_log::{DisconnectCause, target};
@@ -22,6 +21,7 @@ use crate::session::Session;
 use crate::shared::Shared;
 use crate::shared::commands::DirectoryCommand;
 use crate::shared::resolvers::Resolvers;
+use crate::util::clock::now;
 use crate::wire::directory::monitor::MailboxEnd;
 use crate::wire::directory::{DirectoryFrame, Text};
 use crate::wire::{CloseCode, NodeFlags};

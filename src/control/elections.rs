@@ -12,13 +12,13 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::NodeTask;
-use crate::clock::{Clock, now};
 use crate::event_log::target;
 use crate::id::{NodeId, NodeName};
 use crate::proto::election::{Election as Machine, Input, Output, Vote};
 use crate::proto::membership::MemberChange;
 use crate::proto::node;
 use crate::shared::commands::ElectionCommand;
+use crate::util::clock::{Clock, now};
 use crate::views::elections::{ElectionState, ElectionView};
 use crate::wire::directory::{DirectoryFrame, Text, elections};
 use crate::wire::election::{ElectionFrame as Frame, ElectionMessage};

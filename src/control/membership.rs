@@ -3,7 +3,6 @@
 use tokio::sync::oneshot;
 
 use super::NodeTask;
-use crate::clock::now;
 use crate::error::ConnectError;
 use crate::event_log::target;
 use crate::id::NodeId;
@@ -12,6 +11,7 @@ use crate::proto::node::{self, Input, nat};
 use crate::proto::sessions;
 use crate::shared::commands::{Command, MemberCommand};
 use crate::shared::node_queue::{Content, IncomingPacket};
+use crate::util::clock::now;
 use crate::views::sessions::SessionChange;
 use crate::wire::ControlFrame;
 use crate::wire::directory::is_elections;

@@ -3,15 +3,15 @@
 use tokio::sync::mpsc;
 
 use super::NodeTask;
-use crate::clock::now;
 use crate::connection::{ConnectionDriver, UNTRACKED_PING};
 use crate::id::{NodeId, NodeName};
 use crate::identity::HandshakeRole;
 use crate::proto::node;
 use crate::proto::node::nat::{Input, Output};
 use crate::session::Session;
-use crate::sync::lock;
 use crate::transport::relayed::detour::PathState;
+use crate::util::clock::now;
+use crate::util::sync::lock;
 use crate::wire::membership::ShortId;
 use crate::wire::{CloseCode, ControlFrame};
 

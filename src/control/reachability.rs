@@ -9,13 +9,13 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::NodeTask;
-use crate::clock::now;
 use crate::connection::dial_back::{dial_back, is_same_address};
 use crate::event_log::target;
 use crate::id::{HostName, NodeId};
 use crate::session::Session;
 use crate::shared::Shared;
 use crate::shared::commands::MemberCommand;
+use crate::util::clock::now;
 use crate::views::members::Unreachable;
 use crate::wire::{ControlFrame, DialBackStatus};
 

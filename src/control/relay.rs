@@ -9,7 +9,6 @@ use tokio::sync::{Notify, mpsc};
 
 use super::NodeTask;
 use super::connections::idle;
-use crate::clock::now;
 use crate::connection::{ConnectionDriver, establish, relay};
 use crate::error::{AuthError, ConnectError};
 use crate::event_log::{End, connection_span, target};
@@ -17,8 +16,9 @@ use crate::id::{NodeId, NodeName};
 use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
 use crate::proto::sessions::ConnectionId;
 use crate::shared::commands::{EstablishedConnection, RelayCommand, SetupFailure};
-use crate::sync::lock;
 use crate::transport::Connection;
+use crate::util::clock::now;
+use crate::util::sync::lock;
 use crate::wire::membership::ShortId;
 use crate::wire::{CloseCode, ControlFrame, RelayStatus};
 

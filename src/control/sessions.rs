@@ -7,7 +7,6 @@ use std::time::Instant;
 use tokio::sync::oneshot;
 
 use super::{ConnectionEntry, NodeTask};
-use crate::clock::now;
 use crate::error::{ConnectError, DisconnectReason};
 use crate::event_log::DisconnectCause;
 use crate::id::{NodeId, NodeName, is_virtual};
@@ -18,6 +17,7 @@ use crate::proto::sessions::{self, ConnectionId, SessionId};
 use crate::session::Session;
 use crate::session::inbox::Gap;
 use crate::shared::commands::{PingAnswer, SessionCommand};
+use crate::util::clock::now;
 use crate::views::sessions::SessionChange;
 use crate::wire::{CloseCode, Purpose};
 

@@ -25,13 +25,13 @@ use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
 use super::{ConnectionEntry, NodeTask};
-use crate::clock::now;
 use crate::event_log::target;
 use crate::proto::node::directory::Input;
 use crate::proto::{node, sessions};
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::shared::Shared;
 use crate::shared::commands::{Command, DirectoryCommand};
+use crate::util::clock::now;
 
 /// Time limit for notifying the other members that this node leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);

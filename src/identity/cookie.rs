@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 use super::{SecretKey, with_clean_stack};
 use crate::error::IdentityError;
 use crate::id::ClusterName;
-use crate::random::fill_random;
+use crate::util::random::fill_random;
 
 /// Maximum length of a cookie, in bytes.
 pub const MAX_COOKIE_LEN: usize = 1024;

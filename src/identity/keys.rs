@@ -109,7 +109,7 @@ impl ResetKey {
     /// Generates a key that is valid only for this process.
     pub(crate) fn random() -> Self {
         let mut key = SecretKey::default();
-        crate::random::fill_random(&mut key[..]);
+        crate::util::random::fill_random(&mut key[..]);
         Self(Arc::new(key))
     }
 

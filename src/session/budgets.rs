@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-use crate::budget::MemoryBudget;
 use crate::config::Config;
 use crate::config::budgets::{FRAME_OVERHEAD, Pool};
 use crate::id::Source;
 use crate::proto::flow::CreditPool;
 use crate::proto::sessions::SessionId;
 use crate::transport::connection::WindowMemory;
+use crate::util::budget::MemoryBudget;
 use crate::wire::{MAX_DECLARATION, MAX_OVERHEAD};
 
 /// Memory that each session may use for queued directory frames, and for messages that wait for an earlier one, in bytes.
@@ -64,7 +64,7 @@ impl NodeBudgets {
     /// Returns the bytes that are taken from a pool.
     #[cfg(feature = "internals")]
     pub(crate) fn used(&self, pool: Pool) -> usize {
-        let (windows, large_messages) = crate::sync::lock(&self.credit).granted();
+        let (windows, large_messages) = crate::util::sync::lock(&self.credit).granted();
         match pool {
             Pool::MailboxWindows => windows as usize,
             Pool::LargeMessages => large_messages as usize,

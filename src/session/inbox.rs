@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::budget::MemoryShare;
 use crate::config::Config;
 use crate::proto::flow::{FlowReceiver, InboundLimits};
 use crate::proto::monitor::{DownReason, MonitorId};
@@ -11,6 +10,7 @@ use crate::proto::sessions::SessionId;
 use crate::session::batch::MessageBatch;
 use crate::session::reorder::ReorderBuffer;
 use crate::session::traffic::MessageStats;
+use crate::util::budget::MemoryShare;
 use crate::wire::Schema;
 
 /// Received messages that wait for earlier ones, and the credit of the peer.
@@ -153,7 +153,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::budget::MemoryBudget;
+    use crate::util::budget::MemoryBudget;
     use crate::wire::Frame;
 
     fn inbox() -> Inbox {

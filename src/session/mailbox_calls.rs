@@ -17,7 +17,7 @@ use crate::config::LONGEST;
 use crate::id::BySerial;
 use crate::session::Session;
 use crate::session::schemas::TypeInfo;
-use crate::sync::{LazyNotify, lock};
+use crate::util::sync::{LazyNotify, lock};
 use crate::wire::{AttemptId, CallHeader, Capability, Explanation, MailboxCallHeader, ReplyFailure};
 
 /// A call whose message is about to be sent to one mailbox.

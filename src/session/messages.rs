@@ -16,7 +16,7 @@ use crate::session::inbox::Inbox;
 use crate::session::mailbox_calls::OutgoingCall;
 use crate::session::outbox::broadcast::BroadcastResult;
 use crate::session::outbox::{Body, OutgoingMessage, Sent, StartedWait};
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::{Capability, CloseCode, DecodeFailure, Schema, TraceContext};
 
 /// Maximum number of queued `MailboxClosed` frames that the peer has not read.

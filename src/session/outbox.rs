@@ -13,8 +13,6 @@ use tokio::sync::oneshot;
 
 use self::directory::DirectoryBuffer;
 use self::held::{Charge, HeldBroadcast, HeldMemory, Released};
-use crate::budget::MemoryShare;
-use crate::buffers;
 use crate::config::Config;
 use crate::proto::flow::{
     self, AcceptedSend, BlockedSendId, Buffer, CreditLimit, CreditScarcity, FlowSender, MESSAGE_OVERHEAD, SendRequest,
@@ -26,6 +24,8 @@ use crate::session::control_frames::ControlFrames;
 use crate::session::lane::{BUFFER_KEPT, Lane, Large, LargeFrame, move_frames};
 use crate::session::mailbox_calls::OutgoingCall;
 use crate::session::traffic::MessageStats;
+use crate::util::budget::MemoryShare;
+use crate::util::buffers;
 use crate::wire::batch::{MAX_BATCH_SIZE, MessageWriter};
 use crate::wire::{
     Capability, ControlFrame, MessageHeader, Schema, TraceContext, put_call_message_head, put_message_head, put_schema,

@@ -17,7 +17,7 @@ use crate::proto::node::directory::RegistryStats;
 use crate::proto::sessions::SessionId;
 use crate::session::Session;
 use crate::session::lane::Direction;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::CallStatus;
 
 /// Counters that only increase.

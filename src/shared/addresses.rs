@@ -6,7 +6,7 @@ use std::sync::Mutex;
 
 use super::Shared;
 use crate::id::{HostName, NodeName};
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Maximum number of addresses of one name that a dial tries.
 pub(crate) const MAX_ADDRESSES: usize = 8;

@@ -8,13 +8,13 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::clock::{Clock, generation_now};
 use crate::error::ElectionError;
 use crate::id::{FencingToken, NodeName};
 use crate::proto::election::{Election as Machine, Params, StepDownReason, Voters};
 use crate::shared::Shared;
 use crate::shared::commands::ElectionCommand;
-use crate::sync::lock;
+use crate::util::clock::{Clock, generation_now};
+use crate::util::sync::lock;
 use crate::views::elections::{ElectionState, ElectionStatus, LeadershipStatus};
 use crate::vote_store::VoteDir;
 use crate::wire::directory::Text;

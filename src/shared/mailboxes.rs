@@ -16,7 +16,7 @@ use crate::proto::sessions::SessionId;
 use crate::session::Session;
 use crate::session::batch::MessageBatch;
 use crate::shared::current::{self, ActorKey};
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::directory::Text;
 
 /// A message that its mailbox could not decode, as passed to

@@ -22,7 +22,7 @@ use crate::session::handlers::{CallState, HandlerLimits};
 use crate::session::schemas::TypeInfo;
 use crate::shared::Shared;
 use crate::shared::method_stats::{MethodCounters, MethodStats, StoppedMethods};
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::{CallSchema, CallStatus};
 
 /// Request as its handler receives it.

@@ -15,7 +15,7 @@ use crate::proto::node::directory::Input;
 use crate::session::Session;
 use crate::shared::Shared;
 use crate::shared::commands::DirectoryCommand;
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// The active monitors of a node.
 #[derive(Debug, Default)]

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use crate::id::{MailboxId, NodeId};
 use crate::proto::sessions::SessionId;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::{AttemptId, CallSchema, Explanation, ReplyFailure};
 
 /// The pending requests of a node.
@@ -80,7 +80,7 @@ impl PendingReplies {
     /// Creates the ticket of a request. Serials start at 1.
     pub(crate) fn issue(&self) -> ReplyTicket {
         let mut secret = [0; 8];
-        crate::random::fill_random(&mut secret);
+        crate::util::random::fill_random(&mut secret);
         ReplyTicket { serial: self.last.fetch_add(1, Ordering::Relaxed) + 1, secret }
     }
 

@@ -17,7 +17,7 @@ use crate::proto::sessions::SessionId;
 use crate::session::budgets::{NodeBudgets, PoolChange};
 use crate::session::traffic::SessionTotals;
 use crate::session::{Session, SessionNode};
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Sessions by peer, their counters, and the memory budgets that they share.
 #[derive(Debug)]

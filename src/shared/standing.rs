@@ -37,7 +37,7 @@ impl Shared {
     pub(crate) fn is_reached(&self, node: &NodeId, is_wary: bool) -> bool {
         let Some(session) = self.session(node.name()) else { return self.with_id(|own| own.name() == node.name()) };
         let last_received = || session.connection()?.last_received();
-        let is_recent = |received| crate::clock::now() < received + MIN_STALL / 2;
+        let is_recent = |received| crate::util::clock::now() < received + MIN_STALL / 2;
         session.is_connected() && (!is_wary || last_received().is_some_and(is_recent))
     }
 

@@ -10,10 +10,10 @@ use super::Shared;
 use crate::error::ConnectError;
 use crate::id::NodeName;
 use crate::session::traffic::TunnelStats;
-use crate::sync::lock;
 use crate::transport::tunnel::listener::{Upgrade, respond, text_response};
 use crate::transport::tunnel::routes::Routes;
 use crate::transport::{Connection, Incoming};
+use crate::util::sync::lock;
 use crate::wire::Purpose;
 
 #[derive(Debug)]

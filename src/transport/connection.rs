@@ -16,14 +16,14 @@ pub(crate) use super::streams::{Receiver, Sender, StreamError};
 use super::tls::{self, Credentials, PeerCertificate, Tls};
 use super::window::receive::{Growth, Limits, MIN_WINDOW, ReceiveWindow};
 pub(crate) use super::window::schedule::{MAX_LIGHT_WRITE, Share};
-use crate::budget::MemoryShare;
-use crate::clock::now;
 use crate::config::QuicConfig;
 use crate::error::{AuthError, ConnectError};
 use crate::id::{ClusterName, NodeName, is_relayed};
 use crate::identity::HelloKey;
 use crate::proto::peer::Rejection;
-use crate::sync::lock;
+use crate::util::budget::MemoryShare;
+use crate::util::clock::now;
+use crate::util::sync::lock;
 use crate::wire::{CloseCode, StreamKind};
 
 /// Receive window of a connection until the HELLO exchange is complete, in bytes.

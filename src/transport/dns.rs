@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{Kind, Network};
 use crate::error::ConnectError;
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Time without a result after which a lookup is started again, in parallel.
 const REPEAT_DELAY: Duration = Duration::from_secs(1);

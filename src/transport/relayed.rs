@@ -25,9 +25,9 @@ use tokio::sync::Notify;
 
 use self::detour::Detours;
 use super::Connection;
-use crate::clock::now;
 use crate::id::{NodeName, relayed_address};
-use crate::sync::lock;
+use crate::util::clock::now;
+use crate::util::sync::lock;
 use crate::wire::membership::ShortId;
 use crate::wire::relay::{DetourPacket, Part, RelayDatagram, encode};
 

@@ -14,7 +14,7 @@ use super::OpenSocket;
 use super::socket::batches::Batching;
 #[cfg(target_os = "linux")]
 use super::socket::ports::Reports;
-use crate::handoff::{Handoff, then_poll_woken};
+use crate::util::handoff::{Handoff, then_poll_woken};
 
 /// Runtime for the tasks of quinn, which own the socket.
 ///

@@ -18,8 +18,8 @@ use super::window::reassembly::Reassembly;
 use super::window::receive::{Early, Limits, ReceiveWindow};
 use super::window::schedule::{History, Rank, Share};
 use super::window::send::SendWindow;
-use crate::clock::now;
-use crate::sync::lock;
+use crate::util::clock::now;
+use crate::util::sync::lock;
 use crate::wire::{CloseCode, StreamKind};
 
 /// Maximum number of chunks per read. A chunk is the content of one packet: 1.4 KB with the MTU of Ethernet.

@@ -8,9 +8,9 @@ use tokio::time::sleep;
 
 use super::connection::{StreamError, WindowMemory};
 use super::*;
-use crate::budget::MemoryBudget;
 use crate::identity::Cookie;
 use crate::sim::Conditions;
+use crate::util::budget::MemoryBudget;
 use crate::wire::{CloseCode, StreamKind};
 
 const MIB: usize = 1024 * 1024;

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::clock::Clock;
 use crate::id::{FencingToken, NodeName};
 use crate::proto::election::{Counters, StepDownReason, Voters};
-use crate::sync::lock;
+use crate::util::clock::Clock;
+use crate::util::sync::lock;
 use crate::views::subscription::{Event, Subscribers, Subscription};
 use crate::vote_store::VoteDir;
 use crate::wire::directory::Text;

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use crate::id::{NodeId, NodeName};
 use crate::proto::membership::{Member, MemberChange, MemberState};
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::views::subscription::{Event, Subscribers, Subscription};
 
 /// Event of a subscription to the membership. The snapshot contains all known members, sorted by name, including this
@@ -108,7 +108,7 @@ impl MemberView {
         {
             HAS_RAISED.store(true, Ordering::Relaxed);
         }
-        let now = crate::clock::now();
+        let now = crate::util::clock::now();
         let mut state = lock(&self.state);
         if state.is_closed || !state.apply(&event, now) {
             return;
@@ -185,7 +185,7 @@ impl MemberView {
 
     /// Returns the current problems. Members that died longer ago than `max_age` are not included.
     pub(crate) fn health_check(&self, max_age: Duration) -> HealthCheck {
-        let now = crate::clock::now();
+        let now = crate::util::clock::now();
         let state = lock(&self.state);
         let live = state.live.iter().filter_map(|name| state.members.get(name));
         let suspected = live.filter(|member| member.state == MemberState::Suspect).map(|member| member.id.clone());
@@ -196,14 +196,14 @@ impl MemberView {
 
     /// Records that a node found no room in a membership list. Returns whether this is new.
     pub(crate) fn record_overflow(&self) -> bool {
-        let now = crate::clock::now();
+        let now = crate::util::clock::now();
         lock(&self.state).overflowed.replace(now).is_none_or(|last| last + OVERFLOW_GAP <= now)
     }
 
     /// Returns whether a node has recently found no room in this list, or whether a full list keeps this node alone.
     pub(crate) fn lacks_room(&self, max_members: usize) -> bool {
         let state = lock(&self.state);
-        let is_recent = state.overflowed.is_some_and(|at| crate::clock::now() < at + OVERFLOW_GAP);
+        let is_recent = state.overflowed.is_some_and(|at| crate::util::clock::now() < at + OVERFLOW_GAP);
         is_recent && (state.live.len() >= max_members || state.live.len() == 1)
     }
 

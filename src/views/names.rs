@@ -20,7 +20,7 @@ use crate::names::SEPARATOR;
 use crate::proto::node::directory::RegistryStats;
 use crate::proto::node::directory::RegistryStatus;
 use crate::proto::registry::{NameChangeReason, NameOwner};
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::views::subscription::{Event, Queue, Subscribers, Subscription};
 use crate::wire::directory::Text;
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use crate::id::NodeId;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::views::subscription::{Queue, Subscribers};
 use crate::wire::membership::Published;
 

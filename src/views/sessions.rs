@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use crate::error::DisconnectReason;
 use crate::id::NodeId;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::views::subscription::{Event, Subscribers, Subscription};
 
 /// Event of a subscription to the sessions of a node. The snapshot contains the nodes with a session, sorted by name.

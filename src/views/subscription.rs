@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Waker, ready};
 
 use tokio::task::coop::poll_proceed;
 
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Item of a [`Subscription`] to state: a snapshot, then every change.
 ///

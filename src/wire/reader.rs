@@ -4,7 +4,7 @@ use bytes::{Buf, Bytes};
 
 use super::primitives::peek_varint;
 use super::{Frame, WireError};
-use crate::buffers;
+use crate::util::buffers;
 
 /// Splits the chunks of a stream into frames.
 ///

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::{env, fs};
 
-const HANDOFF: &str = "src/handoff.rs";
-const LAZY_NOTIFY: &str = "src/sync/lazy_notify.rs";
+const HANDOFF: &str = "src/util/handoff.rs";
+const LAZY_NOTIFY: &str = "src/util/sync/lazy_notify.rs";
 const SEND_WINDOW: &str = "src/transport/window/send.rs";
 const SCHEDULE: &str = "src/transport/window/schedule.rs";
 
@@ -14,8 +14,8 @@ const IMPORTS: &[(&str, &str)] = &[
     ("tokio::sync::", "crate::doubles::"),
     ("tokio::time::", "crate::doubles::"),
     ("quinn::", "crate::doubles::"),
-    ("crate::sync::", "crate::doubles::"),
-    ("crate::budget::", "crate::doubles::"),
+    ("crate::util::sync::", "crate::doubles::"),
+    ("crate::util::budget::", "crate::doubles::"),
     ("crate::wire::", "crate::doubles::"),
     ("crate::transport::path::congestion::", "crate::doubles::"),
     ("super::schedule::", "crate::schedule::"),

@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 /// Layers from the bottom up. Each string is a unit: a file with its folder, or several of them. A file imports only
 /// from its own unit and from lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["id names config identity trace error clock random sync handoff budget buffers"],
+    &["id names config identity trace error util"],
     &["codec"],
     &["wire"],
     &["proto/deadlines", "proto/peer", "proto/rendezvous"],
@@ -67,10 +67,10 @@ const NOT_IN_PROTO: &[&str] = &[
     "SystemTime",
     "Instant::now",
     "std::time::Instant::now",
-    "crate::random",
-    "crate::sync",
-    "crate::clock::now",
-    "crate::clock::Clock",
+    "crate::util::random",
+    "crate::util::sync",
+    "crate::util::clock::now",
+    "crate::util::clock::Clock",
 ];
 
 /// Exception to `std::sync`: `Arc` is allowed for immutable data.
@@ -89,11 +89,11 @@ const HIDDEN_STATE: &[&str] = &[
     "src/codec/stop.rs",
     // Work that is collected during one poll.
     "src/connection/calls.rs",
-    "src/handoff.rs",
+    "src/util/handoff.rs",
     "src/transport/socket/batches.rs",
     // Caches.
     "src/api/message/types.rs",
-    "src/buffers.rs",
+    "src/util/buffers.rs",
 ];
 
 /// Every file imports from its own unit and from lower layers only.
@@ -239,12 +239,13 @@ fn misplaced_items_are_reported() {
     assert_eq!(misplaced("id.rs", &words.join("\n")), none);
 }
 
-/// `ARCHITECTURE.md` is short and names every unit.
+/// `ARCHITECTURE.md` is short, and its index of the code names every unit.
 #[test]
 fn architecture_names_every_unit() {
     let root = repository();
     let text = fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap();
     assert!(text.lines().count() <= 200, "ARCHITECTURE.md has {} lines", text.lines().count());
+    let text = fs::read_to_string(root.join("docs/code.md")).unwrap();
     let units = LAYERS.iter().copied().flatten().flat_map(|unit| unit.split(' '));
     let is_missing = |unit: &&str| !["`", ".rs", "/"].iter().any(|end| text.contains(&format!("`{unit}{end}")));
     assert_eq!(units.filter(is_missing).collect::<Vec<_>>(), [""; 0]);

@@ -15,7 +15,7 @@ use crate::config::LONGEST;
 use crate::id::{MailboxId, NodeId};
 use crate::shared::Shared;
 use crate::shared::mailboxes::Queue;
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Context of an actor, which is passed to its handler. It gives access to the node and the mailbox, and controls the
 /// actor.

@@ -21,13 +21,13 @@ use super::timers::Timers;
 use super::{Actor, ActorContext, Exit};
 use crate::api::message::mailbox::{Mailbox, Received};
 use crate::api::message::types::Message;
-use crate::clock::sleep_until;
 use crate::event_log::target;
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::shared::Shared;
 use crate::shared::current::within_actor_call;
 use crate::shared::mailboxes::actors::ActorProgress;
 use crate::shared::mailboxes::{CloseCause, Mailboxes, UndecodableMessage};
+use crate::util::clock::sleep_until;
 use crate::wire::ReplyFailure;
 use crate::wire::directory::monitor::reason;
 

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::id::NodeId;
 use crate::session::mailbox_calls::ReceivedCall;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::{Explanation, ReplyFailure};
 
 /// State that the clones of a `ReplyTo` share on the node of the called mailbox. The call fails when the last clone is

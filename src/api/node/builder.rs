@@ -15,7 +15,6 @@ use crate::api::registry::{ConflictPolicy, NameFilter};
 use crate::api::stats;
 #[cfg(feature = "macros")]
 use crate::api::{inspect, manage};
-use crate::clock::Clock;
 use crate::config::Config;
 use crate::control;
 use crate::control::directory::RegistryOptions;
@@ -25,12 +24,13 @@ use crate::id::{ClusterName, DEFAULT_PORT, HostName, IntoNodeName, NO_PORT, Node
 use crate::identity::{AllowList, Cookie, Identity, MAX_ALLOW_LIST_LEN};
 use crate::names::Label;
 use crate::proto::bootstrap::BootstrapPlan;
-use crate::random::Choices;
 use crate::shared::commands::DirectoryCommand;
 use crate::shared::mailboxes::{UndecodableHook, UndecodableMessage};
 use crate::shared::resolvers::Resolvers;
 use crate::transport::tls::Tls;
 use crate::transport::{Endpoint, Network};
+use crate::util::clock::Clock;
+use crate::util::random::Choices;
 use crate::vote_store::VoteDir;
 use crate::wire::{NodeFlags, Purpose};
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::node::handle::Node;
-use crate::clock::Clock;
 use crate::config::Config;
-use crate::sync::lock;
+use crate::util::clock::Clock;
+use crate::util::sync::lock;
 
 impl Node {
     /// Returns the settings with which the node was started.

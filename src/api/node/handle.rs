@@ -11,11 +11,11 @@ use crate::api::discovery::Joins;
 use crate::api::node::hooks::DrainHooks;
 use crate::api::node::operation::Operation;
 use crate::api::outline::outline;
-use crate::clock::now;
 use crate::error::RegistryError;
 use crate::id::{NodeId, NodeName};
 use crate::shared::Shared;
 use crate::shared::commands::Command;
+use crate::util::clock::now;
 
 /// A running node of a cluster, with its own QUIC endpoint. Cheap to clone.
 ///

@@ -8,10 +8,10 @@ use std::time::Instant;
 use tokio::sync::watch;
 use tokio::time::timeout_at;
 
-use crate::clock::now;
 use crate::event_log::target;
 use crate::shared::{Shared, current};
-use crate::sync::lock;
+use crate::util::clock::now;
+use crate::util::sync::lock;
 
 /// A hook, which starts at its first poll.
 pub(super) type Hook = Pin<Box<dyn Future<Output = ()> + Send>>;

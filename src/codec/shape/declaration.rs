@@ -6,9 +6,9 @@ use std::sync::{Arc, OnceLock};
 use sha2::{Digest, Sha256};
 
 use super::{MAX_SHAPE_SIZE, Plan, Shape};
-use crate::budget::{MemoryBudget, MemoryShare};
 use crate::error::CodecError;
 use crate::id::Source;
+use crate::util::budget::{MemoryBudget, MemoryShare};
 
 /// First byte of the hash that replaces a large shape. No shape starts with it, because it has at least one part.
 const DIGEST: u8 = 0;

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use serde::de::DeserializeOwned;
 
 use super::*;
-use crate::budget::MemoryBudget;
 use crate::codec::Format;
 use crate::codec::guard::MAX_LEVELS;
+use crate::util::budget::MemoryBudget;
 
 macro_rules! types {
     ($($item:item)*) => { $(#[derive(Debug, PartialEq, Serialize, Deserialize)] $item)* };

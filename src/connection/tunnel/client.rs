@@ -19,11 +19,11 @@ use crate::proto::membership::MemberState;
 use crate::shared::Shared;
 use crate::shared::commands::{SessionCommand, SetupFailure};
 use crate::shared::tunnels::TunnelCommand;
-use crate::sync::lock;
 use crate::transport::connection::Sender;
 use crate::transport::tunnel::channels::Channels;
 use crate::transport::tunnel::dial::{Dialler, Turn, failure};
 use crate::transport::tunnel::url::TunnelUrl;
+use crate::util::sync::lock;
 use crate::wire::tunnel::{CONTROL_CHANNEL, ChannelFailure, TunnelFrame};
 
 /// Range of the delay between attempts. Within it, the delay is an eighth of the outage, so that sessions survive a short

@@ -16,11 +16,11 @@ use crate::error::ConnectError;
 use crate::event_log::target;
 use crate::id::NodeName;
 use crate::shared::Shared;
-use crate::sync::lock;
 use crate::transport::Connection;
 use crate::transport::connection::Progress;
 use crate::transport::tunnel::channels::Channels;
 use crate::transport::tunnel::routes::Route;
+use crate::util::sync::lock;
 use crate::wire::tunnel::{ChannelId, TunnelFrame};
 use crate::wire::{CloseCode, Purpose};
 

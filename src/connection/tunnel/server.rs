@@ -20,9 +20,9 @@ use crate::id::NodeId;
 use crate::proto::peer::VerifiedPeer;
 use crate::shared::Shared;
 use crate::shared::tunnels::TunnelCommand;
-use crate::sync::lock;
 use crate::transport::Incoming;
 use crate::transport::tunnel::listener::{Listener, Upgrade};
+use crate::util::sync::lock;
 use crate::wire::CloseCode;
 use crate::wire::tunnel::CONTROL_CHANNEL;
 

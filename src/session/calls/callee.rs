@@ -10,7 +10,7 @@ use super::outgoing::RequestError;
 use super::{Calls, Delivery, EncodedValue, Written};
 use crate::session::handlers::CallState;
 use crate::session::schemas::{TypeInfo, Usage};
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::{CallHeader, CallStatus, Capability, Cause, CloseCode, Explanation};
 
 /// Maximum number of rejections that a peer may leave unread.

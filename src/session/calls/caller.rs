@@ -15,7 +15,7 @@ use super::{Calls, Delivery, OutgoingRequest, Written};
 use crate::session::Session;
 use crate::session::handlers::Class;
 use crate::session::schemas::Usage;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::{CallHeader, Capability, CloseCode, RequestOptions, ResponseMode};
 
 /// Future of a response. Dropping it cancels the call.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 
 use crate::proto::flow::SizeClass;
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 #[derive(Debug, Default)]
 pub(crate) struct Classes(Mutex<BTreeMap<SizeClass, Arc<Class>>>);

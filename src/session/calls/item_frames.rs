@@ -7,7 +7,7 @@ use super::items::{CallEnd, CallerItems, Item, ReceivedItems};
 use super::outgoing::PendingCall;
 use crate::proto::streams::{LargeItem, Notice, Unused};
 use crate::session::lane::Direction;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::{CallHeader, CallStatus, CloseCode};
 
 impl Calls<'_> {

@@ -6,12 +6,12 @@ use std::task::{Poll, Waker};
 use bytes::Bytes;
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
 
-use crate::budget::MemoryShare;
-use crate::buffers;
 use crate::proto::streams::{ItemReceiver, ItemSender, LargeItem, NextItem, Notice, Unused, Violation, WindowTuner};
 use crate::session::calls::readers::{Holder, ReaderSlot, Readers};
 use crate::session::outbox::Body;
-use crate::sync::{LazyNotify, lock};
+use crate::util::budget::MemoryShare;
+use crate::util::buffers;
+use crate::util::sync::{LazyNotify, lock};
 use crate::wire::{CallHeader, CallSchema, CallStatus, Explanation};
 
 /// Size from which a [`Batch`] is full, and from which a body is not copied into it, in bytes. Seven writes of

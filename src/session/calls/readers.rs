@@ -5,9 +5,9 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::budget::MemoryShare;
 use crate::config::budgets::READER_COST;
-use crate::sync::lock;
+use crate::util::budget::MemoryShare;
+use crate::util::sync::lock;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Holder {

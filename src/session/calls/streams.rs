@@ -7,7 +7,6 @@ use std::task::{Poll, Waker};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::clock::now;
 use crate::codec::Format;
 use crate::proto::streams::{ItemReceiver, ItemSender, LargeItem, Notice, WindowTuner};
 use crate::session::Session;
@@ -18,6 +17,7 @@ use crate::session::calls::items::{
 use crate::session::lane::Direction;
 use crate::session::outbox::Body;
 use crate::session::schemas::{TypeInfo, Usage};
+use crate::util::clock::now;
 use crate::wire::{CallHeader, CallSchemaRef, CallStatus, Capability};
 
 /// Initial window of the streamed requests of a peer, in bytes. It is small, because the peer decides how many streams

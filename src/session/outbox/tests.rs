@@ -1,9 +1,9 @@
 use std::net::IpAddr;
 
 use super::*;
-use crate::budget::MemoryBudget;
 use crate::id::{NodeId, NodeName};
 use crate::proto::peer::SessionCounters;
+use crate::util::budget::MemoryBudget;
 use crate::wire::{Capabilities, FrameReader, MessageStreamFrame, NodeFlags, Purpose};
 
 const MAILBOX: u64 = 1;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use super::MailboxSink;
 use crate::id::BySerial;
 use crate::session::mailbox_calls::ReceivedCall;
-use crate::sync::{LazyNotify, lock};
+use crate::util::sync::{LazyNotify, lock};
 
 /// Running actors by the serial of their mailbox. An actor stays here while it drains its closed mailbox.
 #[derive(Default)]

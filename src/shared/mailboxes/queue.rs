@@ -13,8 +13,8 @@ use crate::config::Config;
 use crate::session::batch::MessageBatch;
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::session::schemas::TypeInfo;
-use crate::sync::lock;
 use crate::trace::TraceContext;
+use crate::util::sync::lock;
 
 /// A mailbox as sessions see it.
 pub(crate) trait MailboxSink: Any + Send + Sync {

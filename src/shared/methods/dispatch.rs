@@ -18,7 +18,7 @@ use crate::session::handlers::CallState;
 use crate::session::lane::Direction;
 use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::{CallFrame, CallHeader, CallStatus, CloseCode, RequestOptions, ResponseMode};
 
 /// Handles a request of a peer: passes the method's handler to `run`, or rejects the call. Never waits.

@@ -20,7 +20,7 @@ use crate::session::handlers::Class;
 use crate::session::schemas::{TypeInfo, Usage};
 use crate::shared::Shared;
 use crate::shared::method_stats::{MethodCounters, Verdict};
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::{CallHeader, CallStatus, Capability, Explanation};
 
 /// Sends the result of a handler to the caller, and counts towards the handler limits until it is dropped. If it is

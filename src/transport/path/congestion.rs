@@ -20,9 +20,9 @@ use quinn_proto::RttEstimator;
 use self::floor::{Floor, RoundEnd};
 use super::acks::{Ack, Acks};
 use super::mtu::{ETHERNET_MTU, MAX_MTU, MtuRecorder};
-use crate::budget::MemoryShare;
 use crate::config::CongestionControl;
-use crate::sync::lock;
+use crate::util::budget::MemoryShare;
+use crate::util::sync::lock;
 
 /// Limit of the window within one machine, in bytes. It trades the rate of a transfer for the latency of calls.
 const LOCAL_LIMIT: u64 = 320 * 1024;

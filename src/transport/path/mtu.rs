@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use quinn::MtuDiscoveryConfig;
 
-use crate::clock::now;
-use crate::sync::lock;
+use crate::util::clock::now;
+use crate::util::sync::lock;
 
 /// MTU that each path of QUIC must carry, and with which a connection starts.
 const MIN_MTU: u16 = 1200;

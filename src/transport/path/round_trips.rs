@@ -9,8 +9,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use crate::id::NodeId;
-use crate::sync::lock;
 use crate::transport::packets::canonical;
+use crate::util::sync::lock;
 
 /// Lowest estimate. A handshake also takes the CPU time of the peer.
 const MIN_ESTIMATE: Duration = Duration::from_millis(20);

@@ -21,9 +21,9 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
 use super::{MAX_ARRIVED, RelayedSocket, is_recent};
-use crate::clock::now;
-use crate::sync::lock;
 use crate::transport::packets::{canonical, for_socket, is_established};
+use crate::util::clock::now;
+use crate::util::sync::lock;
 use crate::wire::membership::ShortId;
 use crate::wire::relay::DetourPacket;
 

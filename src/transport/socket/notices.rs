@@ -25,7 +25,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use super::batches;
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 const MAGIC: [u8; 7] = [0xd1, 0x57, 0x9e, 0x0b, 0x6c, 0xa3, 0x25];
 

@@ -19,7 +19,7 @@ use quinn::AsyncUdpSocket;
 use quinn::udp::Transmit;
 use tokio::sync::Notify;
 
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Size of a check, in bytes: a zero and a secret. Nodes drop it without a response, because it is too short for QUIC.
 pub(crate) const CHECK_LEN: usize = 5;

@@ -12,8 +12,8 @@ use quinn_proto::{ConnectionId, ConnectionIdGenerator, InvalidCid};
 
 use super::notices::Notice;
 use crate::identity::ResetKey;
-use crate::random::fill_random;
 use crate::transport::tls::Tls;
+use crate::util::random::fill_random;
 
 /// Minimum time between two resets of an endpoint. With quinn's default of 20 ms, a few stray packets would delay the
 /// resets of a restarted node.

@@ -15,9 +15,9 @@ use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use tokio::io::Interest;
 
 use super::ports::Reports;
-use crate::handoff;
-use crate::sync::lock;
 use crate::transport::packets::MAX_DIRECT_DATAGRAM;
+use crate::util::handoff;
+use crate::util::sync::lock;
 
 /// Maximum number of attempts to send a datagram. An ICMP message about any earlier datagram fails one attempt.
 const SEND_ATTEMPTS: usize = 4;

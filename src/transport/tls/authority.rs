@@ -15,7 +15,7 @@ use super::{Leaf, provider};
 use crate::error::IdentityError;
 use crate::id::{ClusterName, NodeName};
 use crate::identity::certificate_name;
-use crate::random::fill_random;
+use crate::util::random::fill_random;
 
 pub(super) struct Authority {
     pub(super) params: CertificateParams,

@@ -11,9 +11,9 @@ use bytes::Bytes;
 use quinn::AsyncUdpSocket;
 use tokio::sync::Notify;
 
-use crate::budget::MemoryShare;
-use crate::clock::now;
-use crate::sync::lock;
+use crate::util::budget::MemoryShare;
+use crate::util::clock::now;
+use crate::util::sync::lock;
 use crate::wire::tunnel::{CONTROL_CHANNEL, ChannelId, MAX_PACKET, Packets};
 
 /// Maximum memory for the queue of one channel, in bytes.
@@ -183,7 +183,7 @@ impl Channels {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::budget::MemoryBudget;
+    use crate::util::budget::MemoryBudget;
 
     fn tunnel(budget: &Arc<MemoryBudget>, number: u8) -> Arc<Channels> {
         let address = SocketAddr::from(([0, 0, 0, number], 1));

@@ -11,9 +11,9 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime};
 
 use super::channels::{Channels, Target};
-use crate::sync::lock;
 use crate::transport::packets::{canonical, for_socket};
 use crate::transport::{Endpoint, Kind, bind_udp};
+use crate::util::sync::lock;
 use crate::wire::tunnel::{ChannelId, Packets};
 
 /// Like a NAT, it accepts packets only from the addresses to which it has a channel. Dropping it removes the channels.

@@ -14,11 +14,11 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::mpsc;
 
 use super::channels::{Channels, Target};
-use crate::budget::MemoryBudget;
-use crate::handoff;
 use crate::id::is_tunnelled;
-use crate::sync::lock;
 use crate::transport::packets::{MAX_DIRECT_DATAGRAM, canonical, for_socket, is_established};
+use crate::util::budget::MemoryBudget;
+use crate::util::handoff;
+use crate::util::sync::lock;
 use crate::wire::tunnel::{CONTROL_CHANNEL, ChannelId, Packets};
 
 /// Memory for the queues of all tunnels of a node, in bytes.

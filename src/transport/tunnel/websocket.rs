@@ -19,7 +19,7 @@ use super::delay::Delays;
 use super::exit;
 use super::routes::Routes;
 use super::tcp::{Meter, Stream};
-use crate::handoff::Handoff;
+use crate::util::handoff::Handoff;
 use crate::wire::tunnel::{MAX_MESSAGE, Packets};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);

@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::budget::MemoryShare;
+use crate::util::budget::MemoryShare;
 
 /// Window that each connection of a session has without a budget, in bytes.
 pub(crate) const MIN_WINDOW: u64 = 64 * 1024;
@@ -210,7 +210,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::budget::MemoryBudget;
+    use crate::util::budget::MemoryBudget;
 
     const MIB: u64 = 1024 * 1024;
     const START: u64 = MIN_WINDOW + HEAD_START as u64;

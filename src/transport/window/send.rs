@@ -17,9 +17,9 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::schedule::{History, Rank, Schedule, Share, Ticket};
-use crate::budget::MemoryShare;
-use crate::sync::lock;
 use crate::transport::path::congestion::{Congestion, UNMETERED_BUFFER};
+use crate::util::budget::MemoryShare;
+use crate::util::sync::lock;
 
 /// Minimum size of the buffer, in bytes.
 const MIN_BUFFER: u64 = 64 * 1024;

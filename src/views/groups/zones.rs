@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::{GroupSnapshot, GroupView};
 use crate::id::{MailboxId, NodeId};
 use crate::proto::node::directory::Input;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::directory::Text;
 
 const GROUP_PREFIX: &str = "distribute.zone/";

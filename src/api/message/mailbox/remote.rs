@@ -15,8 +15,8 @@ use crate::session::Session;
 use crate::session::blocked::{SendOutcome, SendRejection};
 use crate::session::outbox::Body;
 use crate::shared::Shared;
-use crate::sync::lock;
 use crate::trace::TraceContext;
+use crate::util::sync::lock;
 
 impl RawAddress {
     /// Handles the common case of a send: a small message, in the session of the last one, that need not wait.

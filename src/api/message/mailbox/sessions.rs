@@ -10,8 +10,8 @@ use crate::session::blocked::{SendOutcome, SendRejection};
 use crate::session::mailbox_calls::OutgoingCall;
 use crate::session::outbox::Body;
 use crate::session::schemas::TypeInfo;
-use crate::sync::lock;
 use crate::trace::TraceContext;
+use crate::util::sync::lock;
 
 /// Sessions in which an address has sent.
 #[derive(Default)]

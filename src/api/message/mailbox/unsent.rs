@@ -5,11 +5,11 @@ use std::any::{Any, TypeId, type_name};
 use bytes::Bytes;
 
 use crate::api::message::types::{Message, decode_own, named};
-use crate::buffers::{self, MAX_SCRATCH};
 use crate::codec::{self, Encoded, Format};
 use crate::error::{CodecError, SendError};
 use crate::session::outbox::Body;
 use crate::shared::mailboxes::{LocalDelivery, Queue};
+use crate::util::buffers::{self, MAX_SCRATCH};
 
 /// Returns the memory that a message takes in a mailbox of its own node, in bytes.
 pub(crate) fn footprint<M: Message>(message: &M) -> usize {

@@ -19,8 +19,8 @@ use crate::proto::balance::budget::Prospect;
 use crate::proto::balance::{Kind, MethodKey, Outcome, Ticket};
 use crate::shared::Shared;
 use crate::shared::method_stats::Verdict;
-use crate::sync::lock;
 use crate::transport::path::acks::MIN_STALL;
+use crate::util::sync::lock;
 
 /// Number of callees that may execute one idempotent call. It limits the harm of a request that breaks its callee.
 const MAX_EXECUTIONS: usize = 3;
@@ -375,7 +375,7 @@ impl<C: Callees> Attempt<'_, C> {
 
 impl<C: Callees> Drop for Attempt<'_, C> {
     fn drop(&mut self) {
-        lock(C::balancer(self.shared)).end(&self.callee, self.ticket, self.outcome, crate::clock::now());
+        lock(C::balancer(self.shared)).end(&self.callee, self.ticket, self.outcome, crate::util::clock::now());
         match (self.outcome, self.prospect) {
             (Outcome::Succeeded | Outcome::Erred, None) => {
                 // Calls do not wait for each other only to add a fraction of a token.

@@ -17,7 +17,7 @@ use crate::session::schemas::TypeInfo;
 use crate::session::traffic::CallCounters;
 use crate::shared::method_stats::Verdict;
 use crate::shared::{Shared, with_decoding_node};
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::{self, CallSchema, CallStatus, Explanation, Schema};
 
 /// Future of the part of a call that has no type parameters. An `async fn` would be compiled in each crate that awaits it.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Number of steps in a timeout.
 const STEPS: u32 = 8;

@@ -7,7 +7,7 @@ use crate::api::retry::Retry;
 use crate::error::{CallError, CodecError, Effect, SendError};
 use crate::proto::balance::budget::Prospect;
 use crate::shared::Shared;
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Reason to repeat a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +94,8 @@ pub(super) async fn with_retries<R, F: Future<Output = Result<R, CallError>>>(
         loop {
             let Some(delay) = delays.next() else { return Err(error) };
             sleep(delay).await;
-            if prospect.is_none_or(|prospect| lock(&shared.retry_budget).try_start(prospect, crate::clock::now())) {
+            if prospect.is_none_or(|prospect| lock(&shared.retry_budget).try_start(prospect, crate::util::clock::now()))
+            {
                 break;
             }
         }

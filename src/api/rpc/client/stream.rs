@@ -21,8 +21,8 @@ use crate::config::LONGEST;
 use crate::error::CallError;
 use crate::session::calls::items::CallKind;
 use crate::session::schemas::TypeInfo;
-use crate::sync::lock;
 use crate::trace::TraceContext;
+use crate::util::sync::lock;
 
 /// A streaming call, created by [`Node::call_stream`](crate::Node::call_stream). It is made when it is awaited, and
 /// returns a [`ResponseStream`].

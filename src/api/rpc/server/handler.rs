@@ -18,7 +18,6 @@ use crate::api::rpc::method::Coders;
 use crate::connection::calls::is_in_batch;
 use crate::error::{CodecError, RegistryError};
 use crate::event_log::target;
-use crate::handoff;
 use crate::id::NodeId;
 use crate::session::calls::EncodedValue;
 use crate::session::handlers::CallState;
@@ -29,6 +28,7 @@ use crate::shared::methods::{HandlerFuture, HandlerRequest, MethodHandler, Respo
 use crate::shared::{Shared, with_decoding_node};
 #[cfg(feature = "opentelemetry")]
 use crate::trace::otel;
+use crate::util::handoff;
 use crate::wire::{CallSchema, CallStatus, Cause, Explanation};
 
 /// Handle to a served method or service. Dropping it does not stop the service; use [`ServiceHandle::stop`].

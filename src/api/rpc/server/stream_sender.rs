@@ -16,7 +16,7 @@ use crate::error::{CodecError, SendError};
 use crate::session::calls::EncodedValue;
 use crate::session::calls::streams::ItemWriter;
 use crate::shared::Shared;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::CallStatus;
 
 /// Interrupts the call if a panic drops it. The handler may have passed its sender to another task.

@@ -7,7 +7,7 @@ use crate::session::calls::items::CallEnd;
 use crate::session::handlers::CallState;
 use crate::session::schemas::TypeInfo;
 use crate::shared::methods::Responder;
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::{CallSchema, CallStatus, Cause, Explanation};
 
 /// State that a handler shares with its streams.

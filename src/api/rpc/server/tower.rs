@@ -19,7 +19,7 @@ use crate::error::CallError;
 use crate::session::calls::items::CallKind;
 use crate::shared::current::CallScope;
 use crate::shared::methods::{HandlerFuture, HandlerRequest, MethodHandler, Responder, supervise};
-use crate::sync::lock;
+use crate::util::sync::lock;
 use crate::wire::CallStatus;
 
 /// Error of a middleware, of any type.

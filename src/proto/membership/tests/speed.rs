@@ -1,7 +1,7 @@
 //! Cost of an update in small and large clusters.
 
 use super::*;
-use crate::clock::thread_cpu_time;
+use crate::util::clock::thread_cpu_time;
 
 fn packet(frame: &SwimFrame) -> Input {
     Input::Packet { from: id("a"), transport: Transport::Datagram, path: PATH, packet: encode_all([frame]) }

@@ -1,7 +1,7 @@
 //! Replication of a large log.
 
 use super::*;
-use crate::clock::thread_cpu_time;
+use crate::util::clock::thread_cpu_time;
 
 /// A new peer receives 50,000 names in frames of at most 48 KiB, and in linear time.
 #[test]

@@ -8,7 +8,7 @@ use std::sync::Mutex;
 
 use tokio::sync::oneshot;
 
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 #[derive(Debug)]
 pub(crate) struct Gate {

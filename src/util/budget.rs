@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 
 use crate::id::Source;
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Memory budget of one node, in bytes.
 #[derive(Debug)]

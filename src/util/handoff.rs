@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Maximum number of woken futures that a task polls before it returns to the scheduler. A response and the next
 /// request need four polls, and the limit lets other tasks run if futures keep waking each other.

@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Fills a buffer with random bytes that are suitable for secrets.
 pub(crate) fn fill_random(buffer: &mut [u8]) {

@@ -10,7 +10,7 @@ use std::sync::Mutex;
 
 use bytes::Bytes;
 
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Maximum total capacity of the unused buffers, in bytes.
 const MAX_UNUSED: usize = 8 * 1024 * 1024;

@@ -1,0 +1,8 @@
+//! Helpers that all layers use. They have no public type and no log event.
+
+pub(crate) mod budget;
+pub(crate) mod buffers;
+pub(crate) mod clock;
+pub(crate) mod handoff;
+pub(crate) mod random;
+pub(crate) mod sync;
