@@ -1,6 +1,6 @@
 //! Time to decode a message of another build, compared with one of the same build, and the cost of named bodies.
 //!
-//! `cargo bench --bench shapes`. `benches/fifty_types.sh` measures the compile time and the program size.
+//! `cargo bench --bench shapes`. `benches/weight.py` measures the compile time and the program size.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
