@@ -20,7 +20,8 @@ use crate::wire::{CloseCode, ControlFrame, MAX_CONTROL};
 const MAX_PAUSED: usize = 16 * 1024;
 
 /// Time within which the peer obeys a pause, even after lost packets: round trips, and a fixed part.
-const PAUSE_DELAY: (u32, Duration) = (4, Duration::from_millis(100));
+const PAUSE_ROUND_TRIPS: u32 = 4;
+const PAUSE_MARGIN: Duration = Duration::from_millis(100);
 
 /// Ids of the streams that the peer has paused.
 #[derive(Debug, Default)]
@@ -68,7 +69,7 @@ pub(super) async fn pause(driver: &ConnectionDriver, stream: u64) -> Infallible 
     }
     driver.push_control(ControlFrame::PauseStream { stream, on: true });
     let _resume = Resume(driver, stream);
-    tokio::time::sleep(driver.connection.path().rtt * PAUSE_DELAY.0 + PAUSE_DELAY.1).await;
+    tokio::time::sleep(driver.connection.path().rtt * PAUSE_ROUND_TRIPS + PAUSE_MARGIN).await;
     let _overdraft = driver.connection.overdraw();
     std::future::pending().await
 }

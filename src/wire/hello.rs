@@ -21,12 +21,13 @@ pub(crate) const MINOR: u16 = 1;
 const FRAME_BUDGET_SHIFT: u32 = 56;
 
 /// Range of that exponent, and its value for nodes that send zero.
-const FRAME_BUDGET_BITS: (u64, u64) = (16, 30);
+const MIN_FRAME_BUDGET_BITS: u64 = 16;
+const MAX_FRAME_BUDGET_BITS: u64 = 30;
 const DEFAULT_FRAME_BUDGET_BITS: u64 = 25;
 
 /// Returns the capability that announces memory for incomplete frames. It is rounded down to a power of two.
 pub(crate) fn frame_budget_capability(bytes: usize) -> u64 {
-    u64::from(bytes.max(1).ilog2()).clamp(FRAME_BUDGET_BITS.0, FRAME_BUDGET_BITS.1) << FRAME_BUDGET_SHIFT
+    u64::from(bytes.max(1).ilog2()).clamp(MIN_FRAME_BUDGET_BITS, MAX_FRAME_BUDGET_BITS) << FRAME_BUDGET_SHIFT
 }
 
 codes! {
@@ -112,7 +113,7 @@ impl Hello {
     pub(crate) fn frame_budget(&self) -> usize {
         match self.capabilities >> FRAME_BUDGET_SHIFT {
             0 => 1 << DEFAULT_FRAME_BUDGET_BITS,
-            bits => 1 << bits.clamp(FRAME_BUDGET_BITS.0, FRAME_BUDGET_BITS.1),
+            bits => 1 << bits.clamp(MIN_FRAME_BUDGET_BITS, MAX_FRAME_BUDGET_BITS),
         }
     }
 

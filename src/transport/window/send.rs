@@ -29,7 +29,8 @@ const MIN_BUFFER: u64 = 64 * 1024;
 const MIN_PIECE: usize = 2048;
 
 /// Range of the time for which a refused write waits for quinn. Within it, the time is an eighth of the round trip.
-const PATIENCE: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
+const MIN_PATIENCE: Duration = Duration::from_millis(2);
+const MAX_PATIENCE: Duration = Duration::from_millis(100);
 
 /// Number of bytes that QUIC has accepted.
 type Written = Result<usize, quinn::WriteError>;
@@ -183,7 +184,7 @@ impl SendWindow {
 
     /// Waits after QUIC has refused a write. quinn does not tell whether the connection or only the stream is blocked.
     async fn wait_for_space(&self, place: &Place, rank: Rank) {
-        let patience = (self.connection.rtt() / 8).clamp(PATIENCE.0, PATIENCE.1);
+        let patience = (self.connection.rtt() / 8).clamp(MIN_PATIENCE, MAX_PATIENCE);
         // In turn, the usual cause is the full buffer. Waking each writer for an attempt would take quadratic time.
         if rank != Rank::InTurn {
             place.park();
