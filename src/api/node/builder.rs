@@ -1,37 +1,23 @@
-//! Configuration and start of a node.
+//! The builder of a node.
 
-use std::collections::BTreeSet;
+mod start;
+
 use std::fmt;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-use crate::api::discovery::{self, Discovery, Joins, Seed, SeedSource, Seeds};
+use crate::api::discovery::{Discovery, Seed, SeedSource};
 use crate::api::node::handle::Node;
 use crate::api::registry::{ConflictPolicy, NameFilter};
-#[cfg(feature = "metrics")]
-use crate::api::stats;
-#[cfg(feature = "macros")]
-use crate::api::{inspect, manage};
 use crate::config::Config;
-use crate::control;
-use crate::control::directory::RegistryOptions;
 use crate::error::{ParseError, StartError};
-use crate::event_log::target;
-use crate::id::{ClusterName, DEFAULT_PORT, HostName, IntoNodeName, NO_PORT, NodeId, NodeName, is_dialable};
-use crate::identity::{AllowList, Cookie, Identity, MAX_ALLOW_LIST_LEN};
+use crate::id::{ClusterName, HostName, IntoNodeName, NO_PORT, NodeName};
+use crate::identity::{AllowList, Cookie, Identity};
 use crate::names::Label;
-use crate::proto::bootstrap::BootstrapPlan;
-use crate::shared::commands::DirectoryCommand;
 use crate::shared::mailboxes::{UndecodableHook, UndecodableMessage};
-use crate::shared::resolvers::Resolvers;
-use crate::transport::tls::Tls;
-use crate::transport::{Endpoint, Network};
-use crate::util::clock::Clock;
-use crate::util::random::Choices;
-use crate::vote_store::VoteDir;
+use crate::transport::Network;
 use crate::wire::{NodeFlags, Purpose};
 
 impl Node {
@@ -168,7 +154,8 @@ impl NodeBuilder {
     /// members.
     ///
     /// The seed is the name of a node, such as `shop@10.0.0.2:4370`, or only its host and port, such as `10.0.0.2:4370`.
-    /// Without the name, any node of the cluster is accepted there. The default port is [`DEFAULT_PORT`]. For a DNS name
+    /// Without the name, any node of the cluster is accepted there. The default port is
+    /// [`DEFAULT_PORT`](crate::node::DEFAULT_PORT). For a DNS name
     /// of several nodes, use [`discover`](Self::discover). Invalid text fails the start with [`StartError::InvalidName`].
     ///
     /// The start does not wait for the seeds: see [`Node::join_report`] and
@@ -481,216 +468,10 @@ impl NodeBuilder {
 
     /// Keeps the code of the start and of the built-in services [in the library](crate::api::outline).
     fn start_boxed(self) -> Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>> {
-        Box::pin(self.bind_and_spawn())
-    }
-
-    async fn bind_and_spawn(self) -> Result<Node, StartError> {
-        tokio::task::consume_budget().await;
-        let Self {
-            name,
-            identity,
-            allow_list,
-            cluster,
-            seeds,
-            discoveries,
-            bootstrap_expect,
-            scopes,
-            zone,
-            conflict_policy,
-            name_policies,
-            bind,
-            advertise,
-            network,
-            flags,
-            purpose,
-            on_undecodable,
-            generation,
-            vote_dir,
-            #[cfg(feature = "tunnel")]
-            tunnels,
-            config,
-        } = self;
-        let name = name?;
-        let cluster = cluster?;
-        let scopes = scopes.into_iter().collect::<Result<BTreeSet<_>, _>>()?;
-        let zone = zone.transpose()?;
-        if scopes.len() > MAX_SCOPES {
-            return Err(StartError::LimitReached { what: "scopes", max: MAX_SCOPES });
-        }
-        let seeds = Seeds::new(seeds.into_iter().collect::<Result<_, _>>()?, discoveries);
-        config.validate()?;
-        let config = config.with_scaled_budgets();
-        if let Some(address) = known_addresses(&name, &seeds, &advertise).find(|address| !is_dialable(*address)) {
-            return Err(StartError::InvalidAddress(address));
-        }
-        let identity = identity.ok_or(StartError::NoIdentity)?;
-        let reset_key = identity.reset_key(&cluster, &name);
-        let Identity { cookie, pem } = identity;
-        if allow_list.as_ref().is_some_and(|list| list.len() > MAX_ALLOW_LIST_LEN) {
-            return Err(StartError::LimitReached { what: "allowed nodes", max: MAX_ALLOW_LIST_LEN });
-        }
-        let keys = match cookie {
-            Some(cookie) => Some(control::trust::derive(&cookie, &cluster, network.allows_blocking()).await?),
-            None => None,
-        };
-        let clock = if network.allows_blocking() { Clock::System } else { Clock::tokio() };
-        let identify = |name: &NodeName| Tls::new(&cluster, name, keys, pem, allow_list);
-        // With port 0 the full name, which certificates contain, is not known yet. Otherwise certificates are checked
-        // before the socket is bound.
-        let (identify, identified) =
-            if name.port() == 0 { (Some(identify), None) } else { (None, Some(identify(&name)?)) };
-        #[cfg(feature = "tunnel")]
-        let tunnel_role = tunnels.into_role(&network, flags)?;
-        let address = bind.unwrap_or_else(|| default_bind(&name, &network));
-        let endpoint = Endpoint::bind(network.clone(), address, reset_key, &config);
-        let endpoint = endpoint.map_err(|source| StartError::Bind { address, source })?;
-        let prepare = || {
-            let bound = endpoint.local_addr().map_err(|source| StartError::Bind { address, source })?;
-            let port = if name.port() == 0 { bound.port() } else { name.port() };
-            let name = name.with_port(port).map_err(|source| invalid_name((name.to_string(), source)))?;
-            let votes = vote_dir.map(|(path, is_existing)| {
-                let open = if is_existing { VoteDir::open_existing } else { VoteDir::open };
-                open(&path, cluster.clone(), name.clone())
-            });
-            let votes = votes.transpose()?;
-            let tls = match (identified, identify) {
-                (Some(tls), _) => tls,
-                (None, Some(identify)) => identify(&name)?,
-                (None, None) => unreachable!("TLS is set up either before or after binding"),
-            };
-            Ok((bound, name, votes, tls))
-        };
-        let (bound, name, votes, tls) = match prepare() {
-            Ok(prepared) => prepared,
-            Err(error) => {
-                endpoint.close(Duration::from_secs(1)).await;
-                return Err(error);
-            }
-        };
-        endpoint.identify(&tls, &config);
-        let id = NodeId::new(name.clone(), generation.unwrap_or_else(|| network.new_generation()));
-        tracing::info!(target: target::NODE, node = %id, %cluster, address = %bound, "node started");
-        let addresses = advertise.into_iter().take(MAX_ADVERTISED_ADDRESSES).collect();
-        let (rule, default) = conflict_policy.into_parts();
-        let (rules, by_name) = crate::api::registry::by_name(name_policies);
-        let resolvers = Resolvers { default, by_name };
-        let scopes = scopes.iter().map(Label::to_text).collect();
-        let directory = RegistryOptions { scopes, plan: plan(&name, &seeds, bootstrap_expect), rule, rules, resolvers };
-        let needs_seed_names = matches!(directory.plan, BootstrapPlan::Unnamed(_));
-        let forwards_packets = config.relay.max_rate > 0;
-        let start = control::NodeParts {
-            config,
-            cluster,
-            id,
-            endpoint,
-            tls,
-            on_undecodable,
-            purpose,
-            addresses,
-            flags: NodeFlags { relay: !flags.not_dialable && !flags.client && forwards_packets, ..flags },
-            choices: Choices::new(network.new_seed()),
-            directory,
-            clock,
-            votes,
-            #[cfg(feature = "tunnel")]
-            tunnel_role,
-        };
-        let shared = control::start(start);
-        if let Some(zone) = zone {
-            shared.command(DirectoryCommand::Input(shared.groups.enter_zone(zone.as_str())));
-        }
-        let has_seeds = !seeds.is_empty();
-        let joins = Arc::new(Joins::new(has_seeds));
-        if needs_seed_names {
-            tokio::spawn(discovery::naming::name_seeds(shared.clone(), seeds.clone(), joins.clone()));
-        }
-        if has_seeds {
-            tokio::spawn(discovery::search(shared.clone(), seeds, shared.choices.seed(), joins.clone()));
-        }
-        #[cfg(feature = "metrics")]
-        tokio::spawn(stats::metrics::publish(shared.clone()));
-        let node = Node::new(shared, name, bound, joins);
-        #[cfg(feature = "macros")]
-        if node.shared().config.inspection {
-            inspect::serve(&node).await;
-        }
-        #[cfg(feature = "macros")]
-        if node.shared().config.management {
-            manage::serve(&node).await;
-        }
-        Ok(node)
-    }
-}
-
-/// Returns the dialable addresses of this node and its seeds, as far as they are known without DNS.
-fn known_addresses(own: &NodeName, seeds: &Seeds, advertised: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
-    // A node with port 0 gets its port when it is bound.
-    let own = (own.host_name(), if own.port() == 0 { DEFAULT_PORT } else { own.port() });
-    let unnamed = seeds.unnamed.iter().filter_map(|seed| match seed {
-        Seed::Address(address) => Some(*address),
-        _ => None,
-    });
-    let seeds = seeds.names.iter().map(|name| (name.host_name(), name.port()));
-    let named = [own].into_iter().chain(seeds).filter_map(|(host, port)| match host {
-        HostName::Ip(ip) => Some(SocketAddr::new(ip, port)),
-        HostName::Dns(_) => None,
-    });
-    // The interface (scope) of an IPv6 address is not sent to peers.
-    named.chain(unnamed).chain(advertised.iter().map(|address| SocketAddr::new(address.ip(), address.port())))
-}
-
-/// Determines how the cluster is bootstrapped.
-fn plan(own: &NodeName, seeds: &Seeds, expect: Option<usize>) -> BootstrapPlan {
-    if expect.is_none()
-        && let Some(seed) = seeds.unnamed.iter().find(|seed| !seed.is_address_of(own))
-    {
-        return BootstrapPlan::Unnamed(seed.to_string());
-    }
-    let others: Vec<_> = seeds.names.iter().filter(|name| *name != own).cloned().collect();
-    match expect {
-        Some(1) => BootstrapPlan::Found,
-        Some(nodes) => BootstrapPlan::Expect(nodes),
-        None if !others.is_empty() => BootstrapPlan::Seeds(others),
-        None if seeds.sources.is_empty() => BootstrapPlan::Found,
-        // The number of nodes is unknown, so this node never bootstraps and waits for a ready member.
-        None => BootstrapPlan::Expect(usize::MAX),
+        Box::pin(start::run(self))
     }
 }
 
 fn invalid_name((name, source): (String, ParseError)) -> StartError {
     StartError::InvalidName { name, source }
-}
-
-fn default_bind(name: &NodeName, network: &Network) -> SocketAddr {
-    let ip = match name.host_name() {
-        HostName::Ip(ip) => ip,
-        HostName::Dns(host) if host == "localhost" => Ipv4Addr::LOCALHOST.into(),
-        // The DNS name may lead to a load balancer or a forwarded port, so binding to its address could fail.
-        HostName::Dns(_) => network.all_addresses(),
-    };
-    (ip, name.port()).into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::api::discovery::Dns;
-
-    #[test]
-    fn bootstrap_plan_depends_on_seeds_and_expected_nodes() {
-        let name = |local: &str| NodeName::parse(&format!("{local}@10.0.0.1")).unwrap();
-        let planned = |names: &[&str], discovers: bool, expect| {
-            let source = || Arc::new(Dns::new("seeds.internal").unwrap()) as Arc<dyn SeedSource>;
-            let names = names.iter().map(|local| name(local)).collect();
-            let seeds = Seeds { names, unnamed: Vec::new(), sources: discovers.then(source).into_iter().collect() };
-            plan(&name("a"), &seeds, expect)
-        };
-        assert_eq!(planned(&[], false, None), BootstrapPlan::Found);
-        assert_eq!(planned(&["a"], false, None), BootstrapPlan::Found, "it names only itself");
-        assert_eq!(planned(&["a", "b"], true, None), BootstrapPlan::Seeds(vec![name("b")]));
-        assert_eq!(planned(&[], true, None), BootstrapPlan::Expect(usize::MAX));
-        assert_eq!(planned(&["b"], true, Some(3)), BootstrapPlan::Expect(3));
-        assert_eq!(planned(&["b"], true, Some(1)), BootstrapPlan::Found);
-        assert_eq!(Node::builder("a@h:1").bootstrap_expect(0).bootstrap_expect, Some(1));
-    }
 }

@@ -1,0 +1,314 @@
+//! Start of a node: checking its options, binding its sockets, and spawning its tasks.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{MAX_ADVERTISED_ADDRESSES, MAX_SCOPES, NodeBuilder, invalid_name};
+use crate::api::discovery::{self, Joins, Seed, Seeds};
+use crate::api::node::handle::Node;
+#[cfg(feature = "tunnel")]
+use crate::api::node::tunnel::TunnelOptions;
+use crate::api::registry::{self, ConflictPolicy, NameFilter};
+#[cfg(feature = "metrics")]
+use crate::api::stats;
+#[cfg(feature = "macros")]
+use crate::api::{inspect, manage};
+use crate::config::Config;
+#[cfg(feature = "tunnel")]
+use crate::connection::tunnel::TunnelRole;
+use crate::control;
+use crate::control::directory::RegistryOptions;
+use crate::error::StartError;
+use crate::event_log::target;
+use crate::id::{ClusterName, DEFAULT_PORT, HostName, NodeId, NodeName, is_dialable};
+use crate::identity::{AllowList, Identity, MAX_ALLOW_LIST_LEN};
+use crate::names::Label;
+use crate::proto::bootstrap::BootstrapPlan;
+use crate::shared::commands::DirectoryCommand;
+use crate::shared::mailboxes::UndecodableHook;
+use crate::shared::resolvers::Resolvers;
+use crate::transport::tls::Tls;
+use crate::transport::{Endpoint, Network};
+use crate::util::clock::Clock;
+use crate::util::random::Choices;
+use crate::vote_store::VoteDir;
+use crate::wire::{NodeFlags, Purpose};
+
+/// Checked options that [`bind`] consumes.
+struct BindOptions {
+    name: NodeName,
+    address: Option<SocketAddr>,
+    identity: Identity,
+    allow_list: Option<AllowList>,
+    vote_dir: Option<(PathBuf, bool)>,
+    #[cfg(feature = "tunnel")]
+    tunnels: TunnelOptions,
+}
+
+/// Checked options of the running node.
+struct RunOptions {
+    cluster: ClusterName,
+    seeds: Seeds,
+    bootstrap_expect: Option<usize>,
+    scopes: BTreeSet<Label>,
+    zone: Option<Label>,
+    conflict_policy: ConflictPolicy,
+    name_policies: Vec<(NameFilter, ConflictPolicy)>,
+    advertise: Vec<SocketAddr>,
+    network: Network,
+    flags: NodeFlags,
+    purpose: Purpose,
+    on_undecodable: Option<UndecodableHook>,
+    generation: Option<u64>,
+    config: Config,
+}
+
+/// Sockets, credentials and files of a node. With them, the start cannot fail.
+struct Resources {
+    /// Has the actual port.
+    name: NodeName,
+    address: SocketAddr,
+    endpoint: Endpoint,
+    tls: Tls,
+    votes: Option<VoteDir>,
+    #[cfg(feature = "tunnel")]
+    tunnel_role: TunnelRole,
+}
+
+pub(super) async fn run(builder: NodeBuilder) -> Result<Node, StartError> {
+    tokio::task::consume_budget().await;
+    let (bind_options, run_options) = check(builder)?;
+    let resources = bind(bind_options, &run_options).await?;
+    let node = spawn(resources, run_options);
+    #[cfg(feature = "macros")]
+    if node.shared().config.inspection {
+        inspect::serve(&node).await;
+    }
+    #[cfg(feature = "macros")]
+    if node.shared().config.management {
+        manage::serve(&node).await;
+    }
+    Ok(node)
+}
+
+/// Finds the errors that need no I/O.
+fn check(builder: NodeBuilder) -> Result<(BindOptions, RunOptions), StartError> {
+    let name = builder.name?;
+    let cluster = builder.cluster?;
+    let scopes = builder.scopes.into_iter().collect::<Result<BTreeSet<_>, _>>()?;
+    let zone = builder.zone.transpose()?;
+    if scopes.len() > MAX_SCOPES {
+        return Err(StartError::LimitReached { what: "scopes", max: MAX_SCOPES });
+    }
+    let seeds = Seeds::new(builder.seeds.into_iter().collect::<Result<_, _>>()?, builder.discoveries);
+    builder.config.validate()?;
+    if let Some(address) = known_addresses(&name, &seeds, &builder.advertise).find(|address| !is_dialable(*address)) {
+        return Err(StartError::InvalidAddress(address));
+    }
+    let identity = builder.identity.ok_or(StartError::NoIdentity)?;
+    if builder.allow_list.as_ref().is_some_and(|list| list.len() > MAX_ALLOW_LIST_LEN) {
+        return Err(StartError::LimitReached { what: "allowed nodes", max: MAX_ALLOW_LIST_LEN });
+    }
+    let bind_options = BindOptions {
+        name,
+        address: builder.bind,
+        identity,
+        allow_list: builder.allow_list,
+        vote_dir: builder.vote_dir,
+        #[cfg(feature = "tunnel")]
+        tunnels: builder.tunnels,
+    };
+    let run_options = RunOptions {
+        cluster,
+        seeds,
+        bootstrap_expect: builder.bootstrap_expect,
+        scopes,
+        zone,
+        conflict_policy: builder.conflict_policy,
+        name_policies: builder.name_policies,
+        advertise: builder.advertise,
+        network: builder.network,
+        flags: builder.flags,
+        purpose: builder.purpose,
+        on_undecodable: builder.on_undecodable,
+        generation: builder.generation,
+        config: builder.config.with_scaled_budgets(),
+    };
+    Ok((bind_options, run_options))
+}
+
+/// Derives the keys, binds the sockets, and opens the directory of votes. After an error, the sockets are closed.
+async fn bind(options: BindOptions, run_options: &RunOptions) -> Result<Resources, StartError> {
+    let RunOptions { cluster, network, config, .. } = run_options;
+    let name = options.name;
+    let reset_key = options.identity.reset_key(cluster, &name);
+    let Identity { cookie, pem } = options.identity;
+    let keys = match cookie {
+        Some(cookie) => Some(control::trust::derive(&cookie, cluster, network.allows_blocking()).await?),
+        None => None,
+    };
+    let identify = |name: &NodeName| Tls::new(cluster, name, keys, pem, options.allow_list);
+    // With port 0 the full name, which certificates contain, is not known yet. Otherwise certificates are checked
+    // before the socket is bound.
+    let tls = if name.port() == 0 { TlsSetup::Deferred(identify) } else { TlsSetup::Done(identify(&name)?) };
+    #[cfg(feature = "tunnel")]
+    let tunnel_role = options.tunnels.into_role(network, run_options.flags)?;
+    let address = options.address.unwrap_or_else(|| default_bind(&name, network));
+    let bind_error = |source| StartError::Bind { address, source };
+    let endpoint = Endpoint::bind(network.clone(), address, reset_key, config).map_err(bind_error)?;
+    let complete = || {
+        let bound = endpoint.local_addr().map_err(bind_error)?;
+        let port = if name.port() == 0 { bound.port() } else { name.port() };
+        let name = name.with_port(port).map_err(|source| invalid_name((name.to_string(), source)))?;
+        let votes = options.vote_dir.map(|(path, is_existing)| {
+            let open = if is_existing { VoteDir::open_existing } else { VoteDir::open };
+            open(&path, cluster.clone(), name.clone())
+        });
+        let votes = votes.transpose()?;
+        let tls = match tls {
+            TlsSetup::Done(tls) => tls,
+            TlsSetup::Deferred(identify) => identify(&name)?,
+        };
+        Ok((bound, name, votes, tls))
+    };
+    let (address, name, votes, tls) = match complete() {
+        Ok(completed) => completed,
+        Err(error) => {
+            endpoint.close(Duration::from_secs(1)).await;
+            return Err(error);
+        }
+    };
+    endpoint.identify(&tls, config);
+    Ok(Resources {
+        name,
+        address,
+        endpoint,
+        tls,
+        votes,
+        #[cfg(feature = "tunnel")]
+        tunnel_role,
+    })
+}
+
+enum TlsSetup<F> {
+    Done(Tls),
+    /// A function of the full name.
+    Deferred(F),
+}
+
+/// Starts the node task, and the tasks that look for seeds and publish metrics.
+fn spawn(resources: Resources, options: RunOptions) -> Node {
+    let Resources { name, address, .. } = resources;
+    let RunOptions { cluster, seeds, network, flags, config, .. } = options;
+    let id = NodeId::new(name.clone(), options.generation.unwrap_or_else(|| network.new_generation()));
+    tracing::info!(target: target::NODE, node = %id, %cluster, %address, "node started");
+    let (rule, default) = options.conflict_policy.into_parts();
+    let (rules, by_name) = registry::by_name(options.name_policies);
+    let scopes = options.scopes.iter().map(Label::to_text).collect();
+    let plan = plan(&name, &seeds, options.bootstrap_expect);
+    let needs_seed_names = matches!(plan, BootstrapPlan::Unnamed(_));
+    let is_relay = !flags.not_dialable && !flags.client && config.relay.max_rate > 0;
+    let shared = control::start(control::NodeParts {
+        config,
+        cluster,
+        id,
+        endpoint: resources.endpoint,
+        tls: resources.tls,
+        on_undecodable: options.on_undecodable,
+        purpose: options.purpose,
+        addresses: options.advertise.into_iter().take(MAX_ADVERTISED_ADDRESSES).collect(),
+        flags: NodeFlags { relay: is_relay, ..flags },
+        choices: Choices::new(network.new_seed()),
+        directory: RegistryOptions { scopes, plan, rule, rules, resolvers: Resolvers { default, by_name } },
+        clock: if network.allows_blocking() { Clock::System } else { Clock::tokio() },
+        votes: resources.votes,
+        #[cfg(feature = "tunnel")]
+        tunnel_role: resources.tunnel_role,
+    });
+    if let Some(zone) = options.zone {
+        shared.command(DirectoryCommand::Input(shared.groups.enter_zone(zone.as_str())));
+    }
+    let has_seeds = !seeds.is_empty();
+    let joins = Arc::new(Joins::new(has_seeds));
+    if needs_seed_names {
+        tokio::spawn(discovery::naming::name_seeds(shared.clone(), seeds.clone(), joins.clone()));
+    }
+    if has_seeds {
+        tokio::spawn(discovery::search(shared.clone(), seeds, shared.choices.seed(), joins.clone()));
+    }
+    #[cfg(feature = "metrics")]
+    tokio::spawn(stats::metrics::publish(shared.clone()));
+    Node::new(shared, name, address, joins)
+}
+
+/// Returns the dialable addresses of this node and its seeds, as far as they are known without DNS.
+fn known_addresses(own: &NodeName, seeds: &Seeds, advertised: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
+    // A node with port 0 gets its port when it is bound.
+    let own = (own.host_name(), if own.port() == 0 { DEFAULT_PORT } else { own.port() });
+    let unnamed = seeds.unnamed.iter().filter_map(|seed| match seed {
+        Seed::Address(address) => Some(*address),
+        _ => None,
+    });
+    let seeds = seeds.names.iter().map(|name| (name.host_name(), name.port()));
+    let named = [own].into_iter().chain(seeds).filter_map(|(host, port)| match host {
+        HostName::Ip(ip) => Some(SocketAddr::new(ip, port)),
+        HostName::Dns(_) => None,
+    });
+    // The interface (scope) of an IPv6 address is not sent to peers.
+    named.chain(unnamed).chain(advertised.iter().map(|address| SocketAddr::new(address.ip(), address.port())))
+}
+
+/// Determines how the cluster is bootstrapped.
+fn plan(own: &NodeName, seeds: &Seeds, expect: Option<usize>) -> BootstrapPlan {
+    if expect.is_none()
+        && let Some(seed) = seeds.unnamed.iter().find(|seed| !seed.is_address_of(own))
+    {
+        return BootstrapPlan::Unnamed(seed.to_string());
+    }
+    let others: Vec<_> = seeds.names.iter().filter(|name| *name != own).cloned().collect();
+    match expect {
+        Some(1) => BootstrapPlan::Found,
+        Some(nodes) => BootstrapPlan::Expect(nodes),
+        None if !others.is_empty() => BootstrapPlan::Seeds(others),
+        None if seeds.sources.is_empty() => BootstrapPlan::Found,
+        // The number of nodes is unknown, so this node never bootstraps and waits for a ready member.
+        None => BootstrapPlan::Expect(usize::MAX),
+    }
+}
+
+fn default_bind(name: &NodeName, network: &Network) -> SocketAddr {
+    let ip = match name.host_name() {
+        HostName::Ip(ip) => ip,
+        HostName::Dns(host) if host == "localhost" => Ipv4Addr::LOCALHOST.into(),
+        // The DNS name may lead to a load balancer or a forwarded port, so binding to its address could fail.
+        HostName::Dns(_) => network.all_addresses(),
+    };
+    (ip, name.port()).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::discovery::{Dns, SeedSource};
+
+    #[test]
+    fn bootstrap_plan_depends_on_seeds_and_expected_nodes() {
+        let name = |local: &str| NodeName::parse(&format!("{local}@10.0.0.1")).unwrap();
+        let planned = |names: &[&str], discovers: bool, expect| {
+            let source = || Arc::new(Dns::new("seeds.internal").unwrap()) as Arc<dyn SeedSource>;
+            let names = names.iter().map(|local| name(local)).collect();
+            let seeds = Seeds { names, unnamed: Vec::new(), sources: discovers.then(source).into_iter().collect() };
+            plan(&name("a"), &seeds, expect)
+        };
+        assert_eq!(planned(&[], false, None), BootstrapPlan::Found);
+        assert_eq!(planned(&["a"], false, None), BootstrapPlan::Found, "it names only itself");
+        assert_eq!(planned(&["a", "b"], true, None), BootstrapPlan::Seeds(vec![name("b")]));
+        assert_eq!(planned(&[], true, None), BootstrapPlan::Expect(usize::MAX));
+        assert_eq!(planned(&["b"], true, Some(3)), BootstrapPlan::Expect(3));
+        assert_eq!(planned(&["b"], true, Some(1)), BootstrapPlan::Found);
+        assert_eq!(Node::builder("a@h:1").bootstrap_expect(0).bootstrap_expect, Some(1));
+    }
+}
