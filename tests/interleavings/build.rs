@@ -5,6 +5,7 @@ use std::{env, fs};
 
 const HANDOFF: &str = "src/util/handoff.rs";
 const LAZY_NOTIFY: &str = "src/util/sync/lazy_notify.rs";
+const STANDBY: &str = "src/connection/standby.rs";
 const SEND_WINDOW: &str = "src/transport/window/send.rs";
 const SCHEDULE: &str = "src/transport/window/schedule.rs";
 
@@ -13,9 +14,11 @@ const IMPORTS: &[(&str, &str)] = &[
     ("std::sync::", "crate::doubles::"),
     ("tokio::sync::", "crate::doubles::"),
     ("tokio::time::", "crate::doubles::"),
+    ("tokio::spawn", "crate::doubles::spawn"),
     ("quinn::", "crate::doubles::"),
     ("crate::util::sync::", "crate::doubles::"),
     ("crate::util::budget::", "crate::doubles::"),
+    ("crate::shared::methods::", "crate::doubles::"),
     ("crate::wire::", "crate::doubles::"),
     ("crate::transport::path::congestion::", "crate::doubles::"),
     ("super::schedule::", "crate::schedule::"),
@@ -35,6 +38,8 @@ const BUGS: &[(&str, &str, &str, &str)] = &[
     ("leaving_writer_wakes_no_other", SEND_WINDOW, "let next = schedule.next_waker();", "let next = None::<Waker>;"),
     ("parked_writer_wakes_no_other", SEND_WINDOW, "schedule.next() != before", "before.is_none()"),
     ("early_space_is_forgotten", SEND_WINDOW, "self.has_space.notify_one();", "self.has_space.notify_waiters();"),
+    ("early_wake_up_is_forgotten", STANDBY, "*state = State::Woken;", "*state = State::Waiting;"),
+    ("woken_task_outlives_its_reader", STANDBY, "(*state, State::Waiting | State::Woken)", "(*state, State::Waiting)"),
 ];
 
 fn main() {
@@ -42,6 +47,7 @@ fn main() {
     write("real_lazy_notify", &read(LAZY_NOTIFY));
     write("real_send_window", &read(SEND_WINDOW));
     write("real_schedule", &read(SCHEDULE));
+    write("real_standby", &read(STANDBY));
     for (name, file, correct, faulty) in BUGS {
         let code = read(file);
         assert_eq!(code.matches(correct).count(), 1, "{file} must contain `{correct}` once; update BUGS");

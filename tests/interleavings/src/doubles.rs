@@ -1,16 +1,25 @@
 //! Replacements for the imports of the included files.
 
 use std::cell::{Cell, RefCell};
-pub use std::sync::{Arc, OnceLock};
+use std::pin::Pin;
+pub use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use shuttle::future::block_on;
 use shuttle::sync::MutexGuard;
 pub use shuttle::sync::{Mutex, atomic};
-use shuttle::thread::{LocalKey, yield_now};
+use shuttle::thread::{self, JoinHandle, LocalKey, yield_now};
 use tokio::sync::futures::Notified;
 
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap()
+}
+
+pub type HandlerFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Runs a task in a thread of its own. shuttle waits for all threads, so a task that never ends is a deadlock.
+pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    thread::spawn(|| block_on(task))
 }
 
 /// tokio's `Notify`, with a possible switch of threads before each operation.

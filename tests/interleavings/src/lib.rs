@@ -60,3 +60,7 @@ check!(real_send_window, "writers.rs": all_writers_get_space, blocked_stream_sto
 check_bug!(leaving_writer_wakes_no_other, "writers.rs": cancelled_write_stops_no_other);
 check_bug!(parked_writer_wakes_no_other, "writers.rs": blocked_stream_stops_no_other);
 check_bug!(early_space_is_forgotten, "writers.rs": all_writers_get_space);
+
+check!(real_standby, "standby.rs": all_handlers_end, idle_tasks_end_with_their_reader);
+check_bug!(early_wake_up_is_forgotten, "standby.rs": all_handlers_end);
+check_bug!(woken_task_outlives_its_reader, "standby.rs": idle_tasks_end_with_their_reader);
