@@ -12,6 +12,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use super::ConnectionDriver;
+use crate::event_log::target;
 use crate::transport::connection::{Sender, StreamError};
 use crate::util::sync::lock;
 use crate::wire::{CloseCode, ControlFrame, MAX_CONTROL};
@@ -60,6 +61,7 @@ pub(super) async fn pause(driver: &ConnectionDriver, stream: u64) -> Infallible 
     impl Drop for Resume<'_> {
         fn drop(&mut self) {
             self.0.push_control(ControlFrame::PauseStream { stream: self.1, on: false });
+            tracing::debug!(target: target::CONNECTION, stream = self.1, "frame resumed");
         }
     }
 
@@ -69,6 +71,7 @@ pub(super) async fn pause(driver: &ConnectionDriver, stream: u64) -> Infallible 
     }
     driver.push_control(ControlFrame::PauseStream { stream, on: true });
     let _resume = Resume(driver, stream);
+    tracing::debug!(target: target::CONNECTION, stream, "frame paused");
     tokio::time::sleep(driver.connection.path().rtt * PAUSE_ROUND_TRIPS + PAUSE_MARGIN).await;
     let _overdraft = driver.connection.overdraw();
     std::future::pending().await

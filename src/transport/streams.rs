@@ -65,6 +65,7 @@ impl Windows {
     pub(super) fn change_receive<T>(&self, change: impl FnOnce(&mut ReceiveWindow) -> T) -> T {
         let mut window = lock(&self.receive);
         let before = window.limits();
+        let size_before = window.size();
         let result = change(&mut window);
         let after = window.limits();
         if after.window != before.window {
@@ -73,6 +74,9 @@ impl Windows {
         if after.streams != before.streams {
             self.connection.set_max_concurrent_uni_streams(VarInt::from_u32(after.streams));
         }
+        let size = window.size();
+        drop(window);
+        super::window::log_change("receive", size_before, size);
         result
     }
 

@@ -21,6 +21,7 @@ const IMPORTS: &[(&str, &str)] = &[
     ("crate::shared::methods::", "crate::doubles::"),
     ("crate::wire::", "crate::doubles::"),
     ("crate::transport::path::congestion::", "crate::doubles::"),
+    ("super::log_change", "crate::doubles::log_change"),
     ("super::schedule::", "crate::schedule::"),
     ("thread_local!", "use crate::doubles::{LocalCell, LocalRefCell};\nshuttle::thread_local!"),
 ];

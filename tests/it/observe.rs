@@ -558,3 +558,32 @@ async fn child() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn failover_of_a_call_is_logged() {
+    const WORKERS: Group<()> = Group::new("workers");
+    let nodes = World::new(1).cluster(3).await;
+    let mailboxes = [nodes[1].mailbox(), nodes[2].mailbox()];
+    for (node, mailbox) in nodes[1..].iter().zip(&mailboxes) {
+        node.groups().join(WORKERS, mailbox).unwrap();
+    }
+    kit::until("the caller has the group", || nodes[0].groups().count(WORKERS) == 2).await;
+    let (log, _guard) = Log::capture(Level::DEBUG);
+    nodes[0].call(WORKERS, MISSING, 1).await.unwrap_err();
+    let line = log.only("call fails over");
+    assert_eq!([line.field("destination"), line.field("reason")], ["workers", "Rejected"]);
+    assert_ne!(line.field("from"), line.field("to"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_logs_few_changes_of_its_windows() {
+    const UPLOAD: Method<Vec<u8>, ()> = Method::new("upload");
+    let (a, b) = World::new(1).pair().await;
+    b.handle(UPLOAD, |_| async {}).unwrap();
+    let (log, _guard) = Log::capture(Level::DEBUG);
+    a.call(b.name(), UPLOAD, vec![0; 2 << 20]).await.unwrap();
+    for window in ["send", "receive"] {
+        let changes = log.with_message("window changed").iter().filter(|line| line.field("window") == window).count();
+        assert!((1..20).contains(&changes), "{}", log.text());
+    }
+}

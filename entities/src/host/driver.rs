@@ -249,11 +249,13 @@ impl Driver {
         while let Some(output) = self.machine.poll_output() {
             match output {
                 Output::Open { shard, epoch } => {
+                    tracing::debug!(target: TARGET, kind, shard, epoch, "shard opened");
                     lock(&host.activations).open(shard, epoch);
                     host.timers.read_again();
                     host.count(|counters| counters.shards_gained += 1);
                 }
                 Output::Close { shard, epoch } => {
+                    tracing::debug!(target: TARGET, kind, shard, epoch, "shard closing");
                     let closing = Closing::start(host, shard);
                     let has_successor = self.machine.has_successor();
                     let idle = self.idle.0.clone();
@@ -262,7 +264,10 @@ impl Driver {
                         let _ = idle.send(Input::Idle { shard, epoch });
                     });
                 }
-                Output::Discard { shard } => discard(host, shard),
+                Output::Discard { shard } => {
+                    tracing::debug!(target: TARGET, kind, shard, "shard discarded");
+                    discard(host, shard);
+                }
                 Output::Evicted(id) => {
                     host.count(|counters| counters.evictions += 1);
                     let evicted = self.nodes.get(&id).map(tracing::field::display);

@@ -195,3 +195,15 @@ async fn hosts_that_start_together_with_different_stores_report_it() {
     nodes[1].shutdown().await;
     until("the report ends", || others(0).is_empty()).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn moves_of_shards_are_logged() {
+    let cluster = Cluster::new().await;
+    let mut hosts = cluster.hosts(1).await;
+    let (log, _guard) = kit::log::Log::capture_target("distribute::entities", Level::DEBUG);
+    hosts.push(cluster.host(2).await);
+    balanced(&hosts).await;
+    let moved = hosts[1].stats().counters.shards_gained as usize;
+    assert!(moved > 0);
+    assert_eq!(["shard closing", "shard opened"].map(|message| log.with_message(message).len()), [moved; 2]);
+}

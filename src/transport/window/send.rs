@@ -214,7 +214,7 @@ impl SendWindow {
         let available = max.min(UNMETERED_BUFFER + memory);
         let is_full = self.queue.is_full.load(Ordering::Relaxed);
         let Limits { buffer, mark, limit } = Limits::new(rank, is_full, wanted, available);
-        lock(&self.queue.schedule).buffer = buffer;
+        let buffer_before = std::mem::replace(&mut lock(&self.queue.schedule).buffer, buffer);
         // Each change wakes the task of the connection.
         if limit != std::mem::replace(&mut *low_mark, mark) {
             self.connection.set_send_window(limit);
@@ -230,6 +230,8 @@ impl SendWindow {
         if written.is_ready() && rank == Rank::InTurn && memory > needed as u64 {
             self.change_memory(|memory| memory.shrink_to(needed));
         }
+        drop(low_mark);
+        super::log_change("send", buffer_before, buffer);
         written
     }
 

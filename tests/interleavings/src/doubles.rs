@@ -99,6 +99,8 @@ impl<T> LocalRefCell<T> for LocalKey<RefCell<T>> {
 pub const MAX_SHORT_BODY: usize = 4096;
 pub const UNMETERED_BUFFER: u64 = 1 << 20;
 
+pub fn log_change(_: &str, _: u64, _: u64) {}
+
 pub type WriteError = std::convert::Infallible;
 
 #[allow(dead_code, reason = "the schedule names all kinds")]

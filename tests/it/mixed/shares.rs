@@ -144,7 +144,11 @@ async fn transfers_share_slow_and_fast_paths() {
 /// Each peer may have an eighth of the budget in incomplete frames.
 #[tokio::test(start_paused = true)]
 async fn many_peers_share_the_memory_for_incomplete_frames() {
+    let (log, _guard) = kit::log::Log::capture(tracing::Level::DEBUG);
     send_from_many_peers(&[(4, Kind::Request, 70 * KIB), (4, Kind::Download, 70 * KIB)]).await;
+    let pauses = log.with_message("frame paused").len();
+    assert!(pauses > 0);
+    assert_eq!(log.with_message("frame resumed").len(), pauses);
     if is_long() {
         send_from_many_peers(
             &[Kind::Message, Kind::Request, Kind::Upload, Kind::Download].map(|kind| (2, kind, 250 * KIB)),

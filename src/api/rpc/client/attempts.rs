@@ -15,6 +15,7 @@ use super::outcome::{Failure, unsent};
 use super::retries::{RetryReason, combine};
 use crate::api::rpc::destination::{Route, Target};
 use crate::error::{CallError, ConnectError, Effect, SendError};
+use crate::event_log::target;
 use crate::proto::balance::budget::Prospect;
 use crate::proto::balance::{Kind, MethodKey, Outcome, Ticket};
 use crate::shared::Shared;
@@ -263,6 +264,10 @@ impl<'a, C: Callees> Attempts<'a, C> {
         }
         let ticket = balancer.start(&callee, plan.method, plan.kind, now.into_std());
         drop(balancer);
+        if let Some(from) = excluded.last().map(C::node) {
+            let destination = self.callees.name();
+            tracing::debug!(target: target::CALL, destination, %from, to = %C::node(&callee), ?reason, "call fails over");
+        }
         self.has_others = count > self.tried.len() + 1;
         Some(Attempt { shared, callee, half_time: self.half_time(now), ticket, outcome: Outcome::Cancelled, prospect })
     }
