@@ -1,7 +1,7 @@
 //! Tour of the library: three nodes in three processes count the words of a file, and an untrusted node is rejected.
 //!
 //! ```text
-//! cargo run --release --bin tour -- FILE
+//! cargo run -p tour -- FILE
 //!
 //!                      ┌─ words ──▶ counter-1
 //!  FILE ─▶ coordinator ┤                           one process per node, on loopback;
@@ -11,18 +11,18 @@
 //!
 //! Start with [`WordCount`] for a service, [`serve_claims`] for a contested name, and [`work`] for a member of a group.
 //! Then read [`stream`] for messages, [`collect`] for calls, [`register_names`] and [`contest_names`] for names,
-//! [`broadcast`] for groups, [`kill_counter`] for failure detection, `tour/leader.rs` for elections, and
-//! [`reject_outsider`] for authentication. The rest starts processes and prints results.
+//! [`broadcast`] for groups, [`kill_counter`] for failure detection, `leader.rs` for elections, and
+//! [`reject_outsider`] for authentication. The other files start processes and format results.
 //!
 //! Without FILE, the tour counts the words of README.md. Set `RUST_LOG=distribute=debug` to see the logs of the nodes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::Read;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::process::{ExitCode, Stdio};
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -35,14 +35,14 @@ use distribute::registry::NameFamily;
 use distribute::{
     Address, Config, Cookie, Event, Group, Mailbox, MailboxId, Message, Method, Name, Node, NodeName, ReplyTo,
 };
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
-use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
+
+use crate::output::{explain, grouped, heading, median, microseconds, milliseconds, slowest};
+use crate::process::{Process, launch, parent_is_done, report};
 
 type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
 
@@ -128,8 +128,9 @@ macro_rules! say {
     }};
 }
 
-#[path = "tour/leader.rs"]
 mod leader;
+mod output;
+mod process;
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -758,66 +759,6 @@ async fn reject_outsider(node: &Node) -> Result<()> {
     process.stop().await
 }
 
-// Processes.
-
-/// A child process that exits when its standard input ends.
-struct Process {
-    child: Child,
-    input: Option<ChildStdin>,
-    id: u32,
-}
-
-impl Process {
-    fn id(&self) -> u32 {
-        self.id
-    }
-
-    fn signal(&self, signal: &str) -> Result<()> {
-        let sent = std::process::Command::new("sh").args(["-c", &format!("kill -{signal} {}", self.id)]).status()?;
-        if sent.success() { Ok(()) } else { Err(format!("cannot send {signal} to process {}", self.id).into()) }
-    }
-
-    async fn kill(&mut self) -> Result<()> {
-        within("the end of a process", TIMEOUT, async { Ok(self.child.kill().await?) }).await
-    }
-
-    async fn stop(&mut self) -> Result<()> {
-        drop(self.input.take());
-        let status = within("the end of a process", TIMEOUT, async { Ok(self.child.wait().await?) }).await?;
-        if status.success() { Ok(()) } else { Err(format!("process {} ended with {status}", self.id).into()) }
-    }
-}
-
-/// Starts this program in another role, and reads the line that it prints.
-async fn launch<T: DeserializeOwned>(arguments: &[&str]) -> Result<(Process, T)> {
-    let mut child = Command::new(std::env::current_exe()?)
-        .args(arguments)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()?;
-    let (input, output) = (child.stdin.take(), child.stdout.take().ok_or("a child has no output")?);
-    let id = child.id().unwrap_or_default();
-    let mut line = String::new();
-    let mut output = BufReader::new(output);
-    within("starting a process", TIMEOUT, async { Ok(output.read_line(&mut line).await?) }).await?;
-    if line.is_empty() {
-        return Err(format!("process {id} ended before it was ready").into());
-    }
-    Ok((Process { child, input, id }, serde_json::from_str(&line)?))
-}
-
-/// Prints the line that [`launch`] reads.
-fn report(value: &impl Serialize) -> Result<()> {
-    let mut output = std::io::stdout();
-    writeln!(output, "{}", serde_json::to_string(value)?)?;
-    Ok(output.flush()?)
-}
-
-async fn parent_is_done() {
-    let _ = tokio::io::stdin().read_to_end(&mut Vec::new()).await;
-}
-
 async fn within<T>(what: &str, limit: Duration, wait: impl Future<Output = Result<T>>) -> Result<T> {
     let late = |_| format!("{what} took longer than {limit:?}");
     timeout(limit, wait).await.map_err(late)?
@@ -826,8 +767,9 @@ async fn within<T>(what: &str, limit: Duration, wait: impl Future<Output = Resul
 // Words.
 
 fn default_file() -> PathBuf {
-    let readme = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("README.md");
-    if readme.exists() { readme } else { "README.md".into() }
+    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2);
+    let readme = repository.map(|repository| repository.join("README.md"));
+    readme.filter(|readme| readme.exists()).unwrap_or_else(|| "README.md".into())
 }
 
 /// Reads the words of any file. Invalid UTF-8 separates words, and long words are truncated.
@@ -842,56 +784,4 @@ fn read_words(path: &Path) -> std::io::Result<Vec<String>> {
     let text = String::from_utf8_lossy(&bytes).to_lowercase();
     let words = text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
     Ok(words.map(|word| word.chars().take(MAX_WORD).collect()).collect())
-}
-
-// Output.
-
-fn heading(text: &str) {
-    say!("\n{text}\n{}", "-".repeat(text.len()));
-}
-
-/// Formats an error with its causes, because each error of this library prints only itself.
-fn explain(error: &(dyn Error + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text += &format!(": {error}");
-        cause = error.source();
-    }
-    text
-}
-
-fn milliseconds(time: Duration) -> String {
-    format!("{:.1} ms", time.as_secs_f64() * 1e3)
-}
-
-fn microseconds(time: Duration) -> String {
-    format!("{:.0} µs", time.as_secs_f64() * 1e6)
-}
-
-/// Formats the median of sorted durations.
-fn median(times: &[Duration]) -> String {
-    short(times.get(times.len() / 2))
-}
-
-fn slowest(times: &[Duration]) -> String {
-    short(times.last())
-}
-
-fn short(time: Option<&Duration>) -> String {
-    let time = time.copied().unwrap_or_default();
-    if time < Duration::from_millis(1) { microseconds(time) } else { milliseconds(time) }
-}
-
-/// Formats 1234567 as 1,234,567.
-fn grouped(number: impl ToString) -> String {
-    let digits = number.to_string();
-    let mut out = String::new();
-    for (n, digit) in digits.chars().enumerate() {
-        if n > 0 && (digits.len() - n).is_multiple_of(3) {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
 }
