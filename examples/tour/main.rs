@@ -52,19 +52,29 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Minimum duration of the streaming part, which always sends the whole file.
 const STREAM_FOR: Duration = Duration::from_secs(1);
 
-/// Time limit for the streaming part. A single pass over a file of the maximum size takes long.
-const STREAM_TIMEOUT: Duration = Duration::from_secs(120);
+/// Duration of the calls whose latency is measured, and of the calls before them.
+const CALL_FOR: Duration = Duration::from_secs(1);
+const WARM_UP_FOR: Duration = Duration::from_millis(100);
+
+/// Maximum duration of the registrations, of the lookups, and of the broadcasts. A slow build makes fewer of them.
+const REPEAT_FOR: Duration = Duration::from_secs(1);
 
 const MAX_FILE: u64 = 8 << 20;
 const MAX_WORD: usize = 100;
-const CALLS: usize = 5_000;
-const WARM_UP_CALLS: usize = 500;
 const PAGE: usize = 1_000;
-const REGISTRATIONS: usize = 100;
-const LOOKUPS: u32 = 200_000;
+const MAX_REGISTRATIONS: usize = 100;
+const MAX_LOOKUPS: u32 = 200_000;
+const LOOKUPS_PER_ROUND: u32 = 1_000;
 const CONTESTS: u32 = 20;
 const LINE_WORDS: usize = 10;
 const MAX_LINES: usize = 1_000;
+
+/// Printed beside the rates.
+const BUILD: &str = if cfg!(debug_assertions) {
+    "This is a debug build, which is many times slower. For real figures: cargo run --release -p tour"
+} else {
+    "This is a release build."
+};
 
 /// A word that is sent to a counter.
 #[derive(Serialize, Deserialize, Message)]
@@ -338,8 +348,7 @@ async fn tour(path: &Path, words: &[String]) -> Result<()> {
     say!("Starting the nodes and finding their mailboxes by name took {}.", milliseconds(began.elapsed()));
 
     heading("Messages");
-    let streaming = within("streaming the words", STREAM_TIMEOUT, stream(&node, &counters, words));
-    let (passes, took) = streaming.await?;
+    let (passes, took) = stream(&node, &counters, words).await?;
     let sent = passes * words.len() as u64;
     if sent == 0 {
         say!("There was nothing to send.");
@@ -348,11 +357,12 @@ async fn tour(path: &Path, words: &[String]) -> Result<()> {
         say!("alternately to one mailbox in each counter: {} messages in {:.2} s,", grouped(sent), took.as_secs_f64());
         say!("from the first send until both counters had counted the last word.");
         say!("That is {} messages per second, counting included.", grouped((sent as f64 / took.as_secs_f64()) as u64));
+        say!("{BUILD}");
     }
 
     heading("Counts, collected by calls");
     let began = Instant::now();
-    let counts = within("collecting the counts", TIMEOUT, collect(&node, &counters)).await?;
+    let counts = collect(&node, &counters).await?;
     say!("The counters answered with {} counts in {}.", grouped(counts.len()), milliseconds(began.elapsed()));
     let mut top: Vec<_> = counts.iter().collect();
     top.sort_by(|(a, m), (b, n)| n.cmp(m).then(a.cmp(b)));
@@ -366,11 +376,13 @@ async fn tour(path: &Path, words: &[String]) -> Result<()> {
     say!("All of them equal a local count: every message was delivered, and none twice.");
 
     heading("Call latency");
-    let mut latencies = within("calling", TIMEOUT, call_and_measure(&node, &counters)).await?;
+    call_and_measure(&node, &counters, WARM_UP_FOR).await?;
+    let mut latencies = call_and_measure(&node, &counters, CALL_FOR).await?;
     latencies.sort();
     let percentile = |percent: usize| microseconds(latencies[latencies.len() * percent / 100]);
-    say!("{} calls with one number each were made one after the other, alternately to", grouped(CALLS));
+    say!("{} calls with one number each were made one after the other, alternately to", grouped(latencies.len()));
     say!("both counters: median {}, 99th percentile {}.", percentile(50), percentile(99));
+    say!("{BUILD}");
 
     heading("Names");
     register_names(&node).await?;
@@ -432,11 +444,8 @@ async fn stream(node: &Node, counters: &[Counter], words: &[String]) -> Result<(
     let mut passes = 0;
     let mut sent = vec![0; counters.len()];
     while passes == 0 || (began.elapsed() < STREAM_FOR && !words.is_empty()) {
-        for (n, word) in words.iter().enumerate() {
-            let to = n % counters.len();
-            // Waits while the mailbox is full. This is the backpressure.
-            counters[to].words.send(Word(word.clone())).await?;
-            sent[to] += 1;
+        for page in words.chunks(PAGE) {
+            within("sending words", TIMEOUT, send_words(counters, page, &mut sent)).await?;
         }
         passes += 1;
     }
@@ -447,13 +456,24 @@ async fn stream(node: &Node, counters: &[Counter], words: &[String]) -> Result<(
     Ok((passes, began.elapsed()))
 }
 
+/// Sends words to the counters in turn, and counts them for each one.
+async fn send_words(counters: &[Counter], words: &[String], sent: &mut [u64]) -> Result<()> {
+    for (n, word) in words.iter().enumerate() {
+        let to = n % counters.len();
+        // Waits while the mailbox is full. This is the backpressure.
+        counters[to].words.send(Word(word.clone())).await?;
+        sent[to] += 1;
+    }
+    Ok(())
+}
+
 /// Fetches the counts of all counters, page by page, and adds them up.
 async fn collect(node: &Node, counters: &[Counter]) -> Result<HashMap<String, u64>> {
     let mut all = HashMap::new();
     for counter in counters {
         let mut last = String::new();
         loop {
-            let page = WordCountClient::new(node, &counter.node).page(last).await?;
+            let page = WordCountClient::new(node, &counter.node).page(last).timeout(TIMEOUT).await?;
             let Some((word, _)) = page.last() else { break };
             last = word.clone();
             for (word, count) in page {
@@ -464,18 +484,18 @@ async fn collect(node: &Node, counters: &[Counter]) -> Result<HashMap<String, u6
     Ok(all)
 }
 
-async fn call_and_measure(node: &Node, counters: &[Counter]) -> Result<Vec<Duration>> {
-    let mut latencies = Vec::with_capacity(CALLS);
-    for n in 0..WARM_UP_CALLS + CALLS {
-        let (number, callee) = (n as u64, &counters[n % counters.len()].node);
+/// Calls the counters in turn for a time, and at least once. Returns the latencies.
+async fn call_and_measure(node: &Node, counters: &[Counter], time: Duration) -> Result<Vec<Duration>> {
+    let end = Instant::now() + time;
+    let mut latencies = Vec::new();
+    while latencies.is_empty() || Instant::now() < end {
+        let number = latencies.len() as u64;
+        let callee = &counters[latencies.len() % counters.len()].node;
         let began = Instant::now();
-        let next = WordCountClient::new(node, callee).increment(number).await?;
-        let took = began.elapsed();
+        let next = WordCountClient::new(node, callee).increment(number).timeout(TIMEOUT).await?;
+        latencies.push(began.elapsed());
         if next != number + 1 {
             return Err(format!("{callee} returned {next} for {number}").into());
-        }
-        if n >= WARM_UP_CALLS {
-            latencies.push(took);
         }
     }
     Ok(latencies)
@@ -490,24 +510,30 @@ async fn register_names(node: &Node) -> Result<()> {
     say!("All nodes know the same names, here {}.", before.join(" and "));
     let mut times = Vec::new();
     let mut last = None;
-    for n in 0..REGISTRATIONS {
+    let end = Instant::now() + REPEAT_FOR;
+    for n in (0..MAX_REGISTRATIONS).take_while(|_| Instant::now() < end) {
         let began = Instant::now();
         last = Some(registry.register(ENTRIES.name(n)?, &mailbox).timeout(TIMEOUT).await?);
         times.push(began.elapsed());
     }
     times.sort();
-    say!("{REGISTRATIONS} names registered one after the other, each granted by a majority of its arbiters:");
+    let registered = times.len();
+    say!("{registered} names registered one after the other, each granted by a majority of its arbiters:");
     say!("median {}, maximum {}.", median(&times), slowest(&times));
 
     let name: Name<Word> = Name::parse(before[0].to_string())?;
     let began = Instant::now();
-    for _ in 0..LOOKUPS {
-        std::hint::black_box(registry.lookup(name.clone())?);
+    let mut lookups = 0;
+    while lookups == 0 || (lookups < MAX_LOOKUPS && began.elapsed() < REPEAT_FOR) {
+        for _ in 0..LOOKUPS_PER_ROUND {
+            std::hint::black_box(registry.lookup(name.clone())?);
+        }
+        lookups += LOOKUPS_PER_ROUND;
     }
     say!(
         "A lookup reads memory: {} of them took {} ns each.",
-        grouped(LOOKUPS),
-        (began.elapsed() / LOOKUPS).as_nanos()
+        grouped(lookups),
+        (began.elapsed() / lookups).as_nanos()
     );
 
     let Some(last) = last else { return Ok(()) };
@@ -524,7 +550,7 @@ async fn register_names(node: &Node) -> Result<()> {
         Ok(())
     })
     .await?;
-    say!("Their mailbox is dropped: all {REGISTRATIONS} names are removed {} later.", milliseconds(began.elapsed()));
+    say!("Their mailbox is dropped: all {registered} names are removed {} later.", milliseconds(began.elapsed()));
     Ok(())
 }
 
@@ -584,10 +610,11 @@ async fn broadcast(node: &Node, words: &[String]) -> Result<()> {
         Ok(())
     })
     .await?;
-    let lines: Vec<_> = words.chunks(LINE_WORDS).take(MAX_LINES).collect();
+    let mut lines = Vec::new();
     let (mut times, mut again) = (Vec::new(), 0);
     let began = Instant::now();
-    for line in &lines {
+    for line in words.chunks(LINE_WORDS).take(MAX_LINES).take_while(|_| began.elapsed() < REPEAT_FOR) {
+        lines.push(line);
         let (line, began) = (line.to_vec(), Instant::now());
         let report = groups.broadcast(WORKERS, &Work::Line(line.clone())).await?;
         times.push(began.elapsed());
