@@ -207,6 +207,35 @@ async fn next_till(voters: &mut [Option<Process>]) -> Result<(usize, FencingToke
     Ok((at, token?))
 }
 
+/// Stops the process of the leader until another voter runs the till. Returns the index and the token of that voter.
+async fn freeze(
+    voters: &mut [Option<Process>],
+    first: usize,
+    token: FencingToken,
+    ledger: &mut Process,
+) -> Result<(usize, FencingToken)> {
+    say!("\nThe leader is frozen, and another voter runs the till");
+    let frozen = voters[first].take().ok_or("no such voter")?;
+    frozen.signal("STOP")?;
+    let (second, later) = next_till(voters).await?;
+    let other = voters[second].as_mut().ok_or("no such voter")?;
+    other.type_line("pay for the cake").await?;
+    other.expect(&format!("paid with token {later}")).await?;
+
+    say!("\nThe frozen node resumes, and the ledger rejects its write");
+    frozen.signal("CONT")?;
+    let old = voters[first].insert(frozen);
+    old.type_line("force the cake, again").await?;
+    old.expect(&format!("rejected: {token} is older than {later}")).await?;
+    ledger.expect("* rejected").await?;
+    old.type_line("pay for the coffee").await?;
+    old.expect(&format!("paid with token {later}")).await?;
+    if later <= token {
+        return Err("the tokens do not increase".into());
+    }
+    Ok((second, later))
+}
+
 async fn demo() -> Result<()> {
     let mut cluster = LocalCluster::new()?;
     let votes = tempfile::tempdir()?;
@@ -226,30 +255,20 @@ async fn demo() -> Result<()> {
         voter.expect(&format!("paid with token {token}")).await?;
     }
 
-    say!("\nThe leader is frozen, and another voter runs the till");
-    let frozen = voters[first].take().ok_or("no such voter")?;
-    frozen.signal("STOP")?;
-    let (second, later) = next_till(&mut voters).await?;
-    let other = voters[second].as_mut().ok_or("no such voter")?;
-    other.type_line("pay for the cake").await?;
-    other.expect(&format!("paid with token {later}")).await?;
+    let (second, later) = if cfg!(unix) {
+        freeze(&mut voters, first, token, &mut ledger).await?
+    } else {
+        say!("\nThis system has no SIGSTOP, so no leader is frozen");
+        (first, token)
+    };
 
-    say!("\nThe frozen node resumes, and the ledger rejects its write");
-    frozen.signal("CONT")?;
-    let old = voters[first].insert(frozen);
-    old.type_line("force the cake, again").await?;
-    old.expect(&format!("rejected: {token} is older than {later}")).await?;
-    ledger.expect("* rejected").await?;
-    old.type_line("pay for the coffee").await?;
-    old.expect(&format!("paid with token {later}")).await?;
-
-    say!("\nThe second leader is killed");
+    say!("\nThe leader is killed");
     voters[second].take().ok_or("no such voter")?.kill().await?;
     let (third, last) = next_till(&mut voters).await?;
     let leader = voters[third].as_mut().ok_or("no such voter")?;
     leader.type_line("pay for the dinner").await?;
     leader.expect(&format!("paid with token {last}")).await?;
-    if !(token < later && later < last) {
+    if last <= later {
         return Err("the tokens do not increase".into());
     }
     for voter in voters.into_iter().flatten() {

@@ -86,22 +86,12 @@ pub(super) async fn fail_leaders(node: &Node, counters: &mut [Counter], cookie_f
     let (first, leader, at) = next_leader(&mut written, None).await?;
     say!("{} leads with token {first}, {} after all three had begun to vote.", leader.local(), seconds(at - began));
 
-    let at = index_of(counters, &leader)?;
-    counters[at].process.signal("STOP")?;
-    let began = Instant::now();
-    let (second, successor, elected) = next_leader(&mut written, Some(first)).await?;
-    say!(
-        "Its process is stopped (SIGSTOP): {} leads with token {second} after {}.",
-        successor.local(),
-        seconds(elected - began)
-    );
-    counters[at].process.signal("CONT")?;
-    within("the write of the first leader", TIMEOUT, async {
-        written.wait_for(|written| written.rejected.contains(&first)).await?;
-        Ok(())
-    })
-    .await?;
-    say!("The old leader resumes and writes. The coordinator has seen {second}, so it rejects {first}.");
+    let (second, successor) = if cfg!(unix) {
+        freeze(&counters[index_of(counters, &leader)?], first, &mut written).await?
+    } else {
+        say!("This system has no SIGSTOP, so no leader is frozen.");
+        (first, leader)
+    };
 
     let at = index_of(counters, &successor)?;
     let began = Instant::now();
@@ -126,6 +116,30 @@ pub(super) async fn fail_leaders(node: &Node, counters: &mut [Counter], cookie_f
     counter.words = node.registry().wait_for(name).timeout(TIMEOUT).await?;
     say!("It has restarted with its stored vote. Meanwhile, the other two voters were a majority.");
     Ok(())
+}
+
+/// Stops the process of the leader until it has a successor. Returns the token and the node of that one.
+async fn freeze(
+    leader: &Counter,
+    first: FencingToken,
+    written: &mut watch::Receiver<Written>,
+) -> Result<(FencingToken, NodeName)> {
+    leader.process.signal("STOP")?;
+    let began = Instant::now();
+    let (second, successor, elected) = next_leader(written, Some(first)).await?;
+    say!(
+        "Its process is stopped (SIGSTOP): {} leads with token {second} after {}.",
+        successor.local(),
+        seconds(elected - began)
+    );
+    leader.process.signal("CONT")?;
+    within("the write of the first leader", TIMEOUT, async {
+        written.wait_for(|written| written.rejected.contains(&first)).await?;
+        Ok(())
+    })
+    .await?;
+    say!("The old leader resumes and writes. The coordinator has seen {second}, so it rejects {first}.");
+    Ok((second, successor))
 }
 
 fn index_of(counters: &[Counter], node: &NodeName) -> Result<usize> {

@@ -37,7 +37,6 @@ use distribute::election::{Election, Lease, Voters};
 use distribute::{Config, Cookie, Node, NodeName};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::prices::{PRICES, PriceList, PricesServer};
 
@@ -52,7 +51,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let tracer = telemetry::start()?;
     let metrics = PrometheusBuilder::new().install_recorder()?;
     // Register the handlers first, because a signal without a handler ends the process at once.
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let signal = stop_signal()?;
 
     let (node, election) = start_node().await?;
     if let Some(election) = election.clone().filter(Election::is_voter) {
@@ -76,8 +75,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let mut sessions = node.subscribe();
     let stop = async move {
         tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
+            () = signal => {}
             // The events end if the node stops by itself, because another process has started under its name.
             () = async { while sessions.next().await.is_some() {} } => {}
         }
@@ -89,6 +87,23 @@ async fn run() -> Result<(), Box<dyn Error>> {
         tracing::warn!(%error, "last spans not exported");
     }
     Ok(())
+}
+
+/// Returns a future that ends at SIGTERM or SIGINT, and on Windows at Ctrl-C or when the console closes.
+fn stop_signal() -> io::Result<impl Future<Output = ()>> {
+    #[cfg(unix)]
+    let [mut terminate, mut interrupt] = {
+        use tokio::signal::unix::{SignalKind, signal};
+        [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?]
+    };
+    #[cfg(not(unix))]
+    let (mut terminate, mut interrupt) = (tokio::signal::windows::ctrl_close()?, tokio::signal::windows::ctrl_c()?);
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
 }
 
 /// Starts the node, and opens the election if there are voters.

@@ -21,6 +21,9 @@ use super::{DOUBLE, serve};
 /// Longer than any test, so that no timeout can pass for a limit.
 const LONG: Duration = secs(600);
 
+/// Below the default, because a test holds both ends of each connection, and macOS allows a process 256 open files.
+const MAX_HANDSHAKES: usize = 32;
+
 /// The key is the example of RFC 6455.
 const UPGRADE: &str = "GET / HTTP/1.1\r\nHost: h\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
     Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\
@@ -31,6 +34,7 @@ fn builder(name: &str, cookie: &Cookie) -> NodeBuilder {
     config.connect_timeout = secs(60);
     config.call_timeout = secs(60);
     config.connection.handshake_timeout = LONG;
+    config.admission.max_handshakes = MAX_HANDSHAKES;
     Node::builder(format!("{name}@127.0.0.1:0")).cookie(cookie.clone()).config(config)
 }
 
@@ -142,7 +146,7 @@ async fn thousand_silent_connections_keep_no_node_out() {
                 false => TcpStream::connect(address).await.unwrap(),
             };
             open.spawn(closed(stream));
-            if open.len() > Config::default().admission.max_handshakes {
+            if open.len() > MAX_HANDSHAKES {
                 within(secs(60), open.join_next()).await;
             }
         }
