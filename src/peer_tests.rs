@@ -295,7 +295,7 @@ async fn exchange_traffic(a: Node, b: Node, rounds: Arc<AtomicUsize>) {
 /// Runs one test in a process of its own, because other tests of this process use memory too.
 fn run_alone(test: &str, configure: impl FnOnce(&mut std::process::Command) -> &mut std::process::Command) {
     let mut command = std::process::Command::new(std::env::current_exe().unwrap());
-    let output = configure(command.args(["--exact", test, "--nocapture"])).output().unwrap();
+    let output = configure(command.args(["--exact", test, "--include-ignored", "--nocapture"])).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.contains("test result: ok. 1 passed"), "{text}\n{}", String::from_utf8_lossy(&output.stderr));
 }

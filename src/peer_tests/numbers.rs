@@ -85,6 +85,7 @@ impl Attack {
 /// A member that sends the largest numbers can only end its own session. No task of the node panics, and other nodes
 /// are not affected.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
 async fn largest_numbers_in_frames_cause_no_panic() {
     let panics = count_panics();
     let started = std::time::Instant::now();

@@ -34,6 +34,7 @@ async fn node_joins_seed_without_its_name() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn new_cluster_waits_for_all_seeds_without_names() {
     for seeds in [["10.0.0.1", "10.0.0.2", "10.0.0.3"], ["h1", "h2", "h3"], ["h1", "n@10.0.0.2", "10.0.0.3"]] {
         let world = World::new(1);

@@ -1,14 +1,22 @@
 //! Tests of complete nodes: over an in-memory network for faults, and over real sockets for normal operation.
+//!
+//! A test that takes more than half a CPU second without optimization needs the feature `slow`, which `cargo full`
+//! enables. Each feature of the library keeps a test without it.
+
+#![cfg_attr(not(feature = "slow"), allow(dead_code, unused_imports, reason = "the slow tests use them"))]
 
 mod actor_calls;
 mod actor_shutdown;
 mod actor_timers;
 mod actors;
+#[cfg(feature = "slow")]
 mod admission;
 mod busy;
 mod call_faults;
+#[cfg(feature = "slow")]
 mod call_outcomes;
 mod calls;
+#[cfg(feature = "slow")]
 mod churn;
 mod drain_hooks;
 mod election;
@@ -22,6 +30,7 @@ mod guide;
 mod idle_close;
 mod inspect;
 mod joining;
+#[cfg(feature = "slow")]
 mod large;
 mod lifecycle;
 mod loopback;
@@ -35,12 +44,14 @@ mod monitors;
 mod nat;
 mod observe;
 mod partial_results;
+#[cfg(feature = "slow")]
 mod partitions;
 mod paths;
 mod reachability;
 mod registry;
 mod repeat;
 mod retries;
+#[cfg(feature = "slow")]
 mod rolling;
 mod runtime;
 mod services;

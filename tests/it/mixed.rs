@@ -5,6 +5,8 @@
 
 mod flows;
 mod idle;
+#[cfg(feature = "slow")]
 mod search;
+#[cfg(feature = "slow")]
 mod shares;
 mod unwaiting;

@@ -54,6 +54,7 @@ async fn assert_fills(path: &Conditions, load: Load, times: [Duration; 2], max_c
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn transfer_fills_a_path_with_random_loss() {
     for load in [SMALL, Load::Messages(MIB / 4), Load::Stream] {
         assert_fills(&path(20, millis(40)).loss(0.01), load, [secs(2), secs(4)], 1.5).await;
@@ -61,6 +62,7 @@ async fn transfer_fills_a_path_with_random_loss() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn transfer_fills_a_path_that_reorders_packets() {
     assert_fills(&path(20, millis(40)).jitter(millis(5)), SMALL, [secs(1), secs(2)], 2.5).await;
 }
@@ -78,11 +80,13 @@ async fn assert_share_with_each_seed(path: &Conditions, seeds: Range<u64>, min_s
 
 /// With about half of the seeds, a reordered packet of the handshake ends the slow start of CUBIC.
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn rate_with_jitter_does_not_depend_on_the_seed() {
     assert_share_with_each_seed(&path(30, millis(40)).jitter(millis(10)), 1..5, 0.85).await;
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn transfer_fills_a_path_with_loss_jitter_and_late_packets() {
     assert_share_with_each_seed(&path(20, millis(40)).loss(0.01).jitter(millis(5)).reorder(0.05), 1..3, 0.8).await;
 }
@@ -90,6 +94,7 @@ async fn transfer_fills_a_path_with_loss_jitter_and_late_packets() {
 /// The path holds 7.5 MB. The measurement covers the losses at the end of slow start. A call whose packet is lost takes
 /// four round trips, so it lasts long enough for a median of five calls.
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn windows_grow_on_a_long_path() {
     let path = path(100, millis(600));
     for load in [SMALL, Load::Messages(MIB / 16), LARGE] {
@@ -101,6 +106,7 @@ async fn windows_grow_on_a_long_path() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn plain_cubic_slows_down_at_random_loss() {
     let path = path(20, millis(40)).loss(0.01);
     let world = world(&path);
@@ -110,6 +116,7 @@ async fn plain_cubic_slows_down_at_random_loss() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn congested_path_is_shared_with_plain_cubic() {
     let world = world(&path(10, millis(40)));
     let mut transfers = Vec::new();
@@ -126,6 +133,7 @@ async fn congested_path_is_shared_with_plain_cubic() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn each_window_setting_limits_a_transfer() {
     let changes: [fn(&mut Config); 4] = [
         |config| config.quic.stream_window = 100_000,
@@ -144,12 +152,14 @@ async fn each_window_setting_limits_a_transfer() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn peers_whose_transfers_have_ended_do_not_slow_down_the_next_one() {
     transfer_beside_idle_senders(|peer| peer).await;
 }
 
 /// Such members keep the connections to their relay open.
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn outbound_only_members_whose_transfers_have_ended_do_not_slow_down_the_next_one() {
     transfer_beside_idle_senders(NodeBuilder::outbound_only).await;
 }
@@ -218,6 +228,7 @@ async fn large_packets_are_found_and_only_the_first_search_is_expensive() {
 
 /// The search for large packets tries no size below 1281 bytes.
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn narrow_path_behind_a_jumbo_interface_is_remembered() {
     for path in [1200, 1252, 1280, 1281] {
         let [_, ethernet] = search_mtu(1472, path, |_| {}).await;
@@ -227,6 +238,7 @@ async fn narrow_path_behind_a_jumbo_interface_is_remembered() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn transfer_continues_when_the_path_stops_carrying_large_packets() {
     let path = path(20, millis(10));
     let world = world(&path.clone().mtu(8972));

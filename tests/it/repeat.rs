@@ -91,6 +91,7 @@ async fn run(seed: u64) -> Vec<String> {
 }
 
 #[test]
+#[cfg(feature = "slow")]
 fn same_seed_repeats_events_and_traffic() {
     let mut of_previous_seed = Vec::new();
     for seed in seeds(0..2) {

@@ -267,7 +267,7 @@ fn each_public_item_has_one_path() {
     assert!(twice.is_empty(), "exported twice: {twice:?}");
 }
 
-/// Every example is run by `.ci/run` and explained in the README beside it.
+/// Every example is run by `.ci/run` or `.ci/long`, and explained in the README beside it.
 #[test]
 fn every_example_is_run_and_explained() {
     let root = repository();
@@ -276,7 +276,8 @@ fn every_example_is_run_and_explained() {
     let mut examples: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     examples.retain(|name| !matches!(name.as_str(), "Cargo.toml" | "README.md" | "common"));
     assert!(examples.contains(&"node.rs".to_owned()) && examples.contains(&"two_nodes".to_owned()), "{examples:?}");
-    assert_eq!(unlisted_examples(&examples, &read("examples/README.md"), &read(".ci/run")), [""; 0]);
+    let scripts = read(".ci/run") + &read(".ci/long") + &read(".ci/entities");
+    assert_eq!(unlisted_examples(&examples, &read("examples/README.md"), &scripts), [""; 0]);
 
     let found = unlisted_examples(
         &["one.rs".into(), "two.sh".into(), "three".into()],
@@ -285,11 +286,7 @@ fn every_example_is_run_and_explained() {
     );
     assert_eq!(
         found,
-        [
-            "two.sh is not explained in examples/README.md",
-            "two.sh is not run by .ci/run",
-            "three is not run by .ci/run"
-        ]
+        ["two.sh is not explained in examples/README.md", "two.sh is not run by CI", "three is not run by CI"]
     );
 }
 
@@ -302,7 +299,7 @@ fn unlisted_examples(examples: &[String], explained: &str, run: &str) -> Vec<Str
         let name = example.split('.').next().unwrap_or_default();
         let explained =
             (!mentions(explained, name)).then(|| format!("{example} is not explained in examples/README.md"));
-        let run = (!mentions(&code, name)).then(|| format!("{example} is not run by .ci/run"));
+        let run = (!mentions(&code, name)).then(|| format!("{example} is not run by CI"));
         explained.into_iter().chain(run)
     });
     violations.collect()

@@ -3,6 +3,7 @@
 mod admission;
 mod faults;
 mod members;
+#[cfg(feature = "slow")]
 mod rates;
 mod sockets;
 

@@ -112,6 +112,7 @@ async fn wait_for_count<M: Message>(node: &Node, group: Group<M>, count: usize) 
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn calls_stay_in_one_of_three_equal_zones() {
     for (work, tasks) in [(20..=20, 1), (20..=20, 4), (0..=40, 1), (0..=40, 4)] {
         let cluster = Cluster::start(Some("0")).await;
@@ -125,6 +126,7 @@ async fn calls_stay_in_one_of_three_equal_zones() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn caller_without_members_in_its_zone_uses_all() {
     for zone in [None, Some("elsewhere")] {
         let cluster = Cluster::start(zone).await;
@@ -136,6 +138,7 @@ async fn caller_without_members_in_its_zone_uses_all() {
 
 /// The zone has 6 of the 18 workers, and all of the callers.
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn overloaded_zone_spills_over() {
     for tasks in [12, 18, 72] {
         let throughput = async |zone| {
@@ -153,6 +156,7 @@ async fn overloaded_zone_spills_over() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn calls_leave_slow_or_failing_zone_and_return() {
     for (fault, is_left) in [(Some(millis(38)), false), (Some(millis(50)), true), (None, true)] {
         let cluster = Cluster::start(Some("0")).await;
@@ -169,6 +173,7 @@ async fn calls_leave_slow_or_failing_zone_and_return() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn calls_stay_until_the_last_member_of_the_zone_is_lost() {
     let mut cluster = Cluster::start(Some("0")).await;
     cluster.serve(|_| Some(millis(20)));
@@ -190,6 +195,7 @@ async fn calls_stay_until_the_last_member_of_the_zone_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn casts_and_streams_stay_in_the_zone() {
     const FOLLOW: Method<(), u8> = Method::new("follow");
     let cluster = Cluster::start(Some("0")).await;
@@ -237,6 +243,7 @@ async fn mailbox_calls_stay_in_the_zone_in_any_scope() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
 async fn zones_are_not_listed_as_groups() {
     const LOOKALIKE: Group<()> = Group::new("distribute.zone/0");
     let cluster = Cluster::start(Some("0")).await;

@@ -1110,6 +1110,7 @@ proptest! {
     /// accepted messages once and in order, no rule is violated, and the buffered data stays within the limits of the
     /// session and the node. When everything has arrived and is read, nothing is blocked.
     #[test]
+    #[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
     fn messages_stay_ordered_and_bounded_in_any_interleaving(
         steps in proptest::collection::vec((0..SESSIONS, step()), 1..300)
     ) {
@@ -1123,6 +1124,7 @@ proptest! {
     /// A session that ends with credit, messages and requests in flight leaves nothing in the pool, and its credit lets
     /// the other session continue.
     #[test]
+    #[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
     fn ended_session_returns_all_credit_to_the_pool(
         before in proptest::collection::vec((0..SESSIONS, step()), 1..200),
         after in proptest::collection::vec(step(), 0..100),

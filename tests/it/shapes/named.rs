@@ -1,7 +1,5 @@
 //! Values that bincode cannot carry, in each kind of traffic.
 
-use std::process::Command;
-
 use distribute::error::CodecError;
 use distribute::message::Envelope;
 use distribute::rpc::{RequestStream, StreamSender};
@@ -28,12 +26,6 @@ fn events() -> impl Iterator<Item = Event> {
         let text = "x".repeat(if id == 20 { 100_000 } else { 1 });
         Event { id, data: (id % 2 == 0).then(|| json!({ "text": text })) }
     })
-}
-
-#[test]
-fn corpus_is_read_as_through_serde_json() {
-    let output = Command::new(env!("CARGO_BIN_EXE_oracle")).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
 }
 
 #[tokio::test(start_paused = true)]

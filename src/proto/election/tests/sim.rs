@@ -1,7 +1,7 @@
 //! Seeded simulation of many voters with a virtual clock. It checks that a leader is elected whenever that is possible,
 //! and after every event that there is at most one.
 //!
-//! `SEEDS=5000 cargo unit election::tests::sim -- --nocapture` runs the long search, `SEED=n` replays one seed,
+//! `SEEDS=5000 cargo full --lib election::tests::sim -- --nocapture` runs the long search, `SEED=n` replays one seed,
 //! and `TRACE=1` prints the events.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -389,6 +389,7 @@ fn quantile(times: &mut [Duration], of: f64) -> Duration {
 }
 
 #[test]
+#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
 fn leader_is_unique_and_is_elected_after_faults() {
     let (mut election_times, mut leaders, mut rejected, mut frozen) = (vec![], 0, 0, 0);
     let seeds = seeds(0..30);

@@ -1,7 +1,7 @@
 //! Compares the library with serde_json: each type of a corpus reads random values of each other one, as a node with
 //! `strict_names` writes them. `SEED` selects other values.
 //!
-//! This is a program, because tests cannot have `panic = "abort"`. `cargo test` runs it too.
+//! This is a program, because tests cannot have `panic = "abort"`. `cargo full` runs it too.
 
 mod corpus;
 
