@@ -5,10 +5,12 @@
 #   compat/check.sh                       all checks
 #   compat/check.sh programs              the released programs compile against this library
 #   compat/check.sh processes [FILTER]..  processes of two builds work together, and read each other's files
-#   compat/check.sh build                 the first half of `processes`
-#   compat/check.sh run [FILTER]..        its second half, which does not use Cargo's build directory
+#   compat/check.sh build                 builds only the processes of the releases
+#   compat/check.sh run [FILTER]..        `processes` without that build
+#   compat/check.sh save-files            lets a new release write its folder in `compat/files`
 #
-# `RELEASED=VERSION` or `RELEASED=COMMIT` selects one of the releases.
+# `RELEASED=VERSION` or `RELEASED=COMMIT` selects one of the releases. `PROGRAMS` is the result of `.ci/build`.
+# `RELEASED_PROFILE=dev` builds the releases sooner, but their nodes then cannot keep up with the load of `large::`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$PWD
@@ -16,7 +18,6 @@ root=$PWD
 # One target directory for all builds, so that they share the compiled dependencies.
 CARGO_TARGET_DIR=$(cargo metadata --no-deps --format-version 1 | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')
 export CARGO_TARGET_DIR
-current=$CARGO_TARGET_DIR/compat/current
 
 # for_releases FUNCTION ARGUMENT..: calls the function with `version`, `commit` and `work` of each selected release.
 for_releases() {
@@ -49,30 +50,25 @@ edit() {
 use_library() {
     local workspace=$1 library=$2 member members
     shift 2
-    members=$(printf '"%s", ' features "$@")
-    rm -rf "$workspace"/{src/lib.rs,macros,entities/src}
+    members=$(printf '"%s", ' "$@")
+    rm -rf "$workspace/macros"
+    echo '//! Empty.' >"$workspace/src/lib.rs"
+    [ ! -e "$workspace/entities" ] || echo '//! Empty.' >"$workspace/entities/src/lib.rs"
     edit "$workspace/Cargo.toml" -e "s|^members = .*|members = [$members]|" -e '/^default-members = /d'
     for member in "$@"; do
-        edit "$workspace/$member/Cargo.toml" -e '/^\[workspace\]/d' -e '/^\[profile\./,$d'
+        edit "$workspace/$member/Cargo.toml" -e '/^\[workspace\]/d'
     done
     for member in . "$@"; do
-        edit "$workspace/$member/Cargo.toml" -e '/^distribute-tests = /d' \
+        edit "$workspace/$member/Cargo.toml" -e '/^\[profile\./,/^$/d' \
             -e '/^\[package\]/,/^version/s|^name = "(distribute(-entities)?)"|name = "released-\1"|' \
             -e '/^distribute(-macros)? = /s|version = "=[^"]*", ||' \
-            -e "s|^(distribute-?([a-z]*) = .*path = )\"[^\"]*\"|\1\"$library/\2\"|"
+            -e "s#^(distribute-?(macros|entities)? = .*path = )\"[^\"]*\"#\1\"$library/\2\"#"
     done
-
-    # This member enables the features with which `cargo test` has compiled the dependencies. Cargo warns that the
-    # benchmarks are no library, and does not build them.
-    mkdir "$workspace/features"
-    touch "$workspace/features/lib.rs"
-    cat >"$workspace/features/Cargo.toml" <<MANIFEST
-package = { name = "features", edition = "2024" }
-lib = { path = "lib.rs", test = false }
-dependencies.distribute-benches.path = "$root/benches"
-MANIFEST
     cp Cargo.lock "$workspace"
 }
+
+# is_since VERSION: whether the selected release is this one or a later one.
+is_since() { printf '%s\n' "$1" "$version" | sort --check=quiet --version-sort; }
 
 # require_features MANIFEST PACKAGE: demands the features of a released manifest from the current package. Cargo rejects a
 # feature that refers to a missing one, even if it is off.
@@ -83,12 +79,16 @@ require_features() {
 }
 
 programs() {
-    local members=(cli examples examples/gateway examples/two_nodes)
+    local member members=()
     # With new modification times, because Cargo may have checked the files of another commit.
     extract "$work/programs" -m
     require_features "$work/programs/Cargo.toml" distribute
-    if [ "$version" != 0.1.0 ]; then
-        members+=(entities examples/rooms)
+    # Earlier releases already depend on themselves.
+    ! is_since 0.1.2 || edit "$work/programs/Cargo.toml" -e 's|^\[dev-dependencies\]|&\ndistribute = { path = "." }|'
+    for member in $(cd "$work/programs" && echo cli entities examples examples/* tests tests/{slow,srv,telemetry}); do
+        [ ! -e "$work/programs/$member/Cargo.toml" ] || members+=("$member")
+    done
+    if is_since 0.1.1; then
         require_features "$work/programs/entities/Cargo.toml" distribute-entities
         # Its tests use its optional dependencies directly.
         edit "$work/programs/entities/Cargo.toml" -e 's|^\[features\]|&\ndefault = ["metrics", "postgres", "sqlite"]|'
@@ -98,53 +98,51 @@ programs() {
     (cd "$work/programs" && cargo check --workspace --bins --examples --tests)
 }
 
-# build_programs WORKSPACE DIRECTORY OPTION..: builds the tool and the node program, and copies them to the directory.
-build_programs() {
-    (cd "$1" && cargo build --workspace --bin distribute --bin compat-node "${@:3}")
-    rm -rf "$2"
-    mkdir -p "$2"
-    cp "$CARGO_TARGET_DIR"/debug/{distribute,compat-node} "$2"
-}
-
-build_release() {
+# Builds the tool and the node program of a release.
+build() {
+    local manifest=$work/processes/compat/Cargo.toml profile=${RELEASED_PROFILE:-full}
     extract "$work/library"
     extract "$work/processes"
     rm -rf "$work/processes/compat"
     cp -pR compat "$work/processes"
-    edit "$work/processes/compat/Cargo.toml" -e "s|^default = .*|default = [\"since-${version//./-}\"]|"
-    if [[ $version = 0.1.[01] ]]; then
-        edit "$work/processes/compat/Cargo.toml" -e 's|, features = \["tunnel"\]||'
-    fi
-    if [ "$version" = 0.1.0 ]; then
-        edit "$work/processes/compat/Cargo.toml" -e '/^distribute-entities = /d'
-    fi
+    edit "$manifest" -e "s|^default = .*|default = [\"since-${version//./-}\"]|" -e '/^distribute-tests = /d'
+    is_since 0.1.2 || edit "$manifest" -e 's|, features = \["tunnel"\]||'
+    is_since 0.1.1 || edit "$manifest" -e '/^distribute-entities = /d'
+    edit "$work/processes/cli/Cargo.toml" -e '/^distribute-tests = /d'
     use_library "$work/processes" "$work/library" cli compat
-    build_programs "$work/processes" "$work/builds/released"
-    ln -sfn "$current" "$work/builds/current"
-}
-
-build() {
-    local built
-    for_releases build_release
-    build_programs "$root" "$current" --locked --test compat
-    built=$(cargo test --locked --workspace --test compat --no-run --message-format json)
-    cp "$(sed -n 's|.*"executable":"\([^"]*/compat-[0-9a-f]*\)".*|\1|p' <<<"$built")" "$current/tests"
+    # With the profile `full`, these programs would replace the current ones.
+    local target=$CARGO_TARGET_DIR
+    [ "$profile" = dev ] || target+=/compat/build
+    (cd "$work/processes" && cargo build --profile "$profile" --target-dir "$target" --workspace --bin distribute --bin compat-node)
+    rm -rf "$work/bin"
+    mkdir "$work/bin"
+    cp "$target/${profile/dev/debug}"/{distribute,compat-node} "$work/bin"
 }
 
 run() {
-    export COMPAT_RELEASE=$version COMPAT_BUILDS=$work/builds RUST_TEST_THREADS=${RUST_TEST_THREADS:-4}
-    if [ "$version" = 0.1.0 ]; then
-        "$current/tests" --ignored --skip since_0_1_1:: "$@"
-    else
-        .ci/entities "$current/tests" --ignored --skip only_0_1_0:: "$@"
-    fi
+    local other skips=()
+    while read -r other _; do
+        if is_since "$other"; then skips+=(--skip "before_${other//./_}::"); else skips+=(--skip "since_${other//./_}::"); fi
+    done <compat/releases
+    PROGRAMS=${PROGRAMS:-$(.ci/build)}
+    export PROGRAMS COMPAT_RELEASE=$version RELEASED_PROGRAMS=$work/bin RUST_TEST_THREADS=${RUST_TEST_THREADS:-4}
+    .ci/entities "$PROGRAMS/tests/compat" --ignored "${skips[@]}" "$@"
+}
+
+save_files() {
+    local files=$root/compat/files/$version
+    [ ! -e "$files" ] || return 0
+    build
+    rm -rf "$work/files"
+    COMPAT_SAVE_FILES=$work/files run new_files_of_the_release
+    rm -f "$work"/files/{cookie,*.log,*-shm}
+    mv "$work/files" "$files"
 }
 
 case ${1-} in
-    "") for_releases programs; build; for_releases run ;;
-    programs) for_releases programs ;;
-    processes) build; for_releases run "${@:2}" ;;
-    build) build ;;
-    run) for_releases run "${@:2}" ;;
-    *) echo "usage: $0 [programs | processes [FILTER].. | build | run [FILTER]..]" >&2; exit 2 ;;
+    "") for_releases programs; for_releases build; for_releases run ;;
+    programs | build | run) for_releases "$@" ;;
+    processes) for_releases build; for_releases run "${@:2}" ;;
+    save-files) for_releases save_files ;;
+    *) echo "usage: $0 [programs | processes [FILTER].. | build | run [FILTER].. | save-files]" >&2; exit 2 ;;
 esac

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use distribute::{Message, Node, NodeName};
-use distribute_entities::{Entities, EntityContext, PostgresStore, RemoteStore, SqliteStore, entity};
+#[cfg(feature = "since-0-1-2")]
+use distribute_entities::store::{export, import};
+use distribute_entities::{Entities, EntityContext, RemoteStore, SqliteStore, entity};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::own_store::FileStore;
+use crate::stores::with_store;
 use crate::{LONG, Result};
 
 /// With this many keys, each of two hosts has some.
@@ -58,13 +60,7 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
     match *words {
         ["serve"] => drop(RemoteStore::serve(node, SqliteStore::open("entities.db").await?).await?),
         ["host", ref store @ ..] => {
-            let hosting = match *store {
-                ["sqlite"] => journals.host(SqliteStore::open("entities.db").await?),
-                ["served", server] => journals.host(RemoteStore::new(node, &server.parse()?)),
-                ["postgres", url] => journals.host(PostgresStore::connect(url).await?),
-                ["own"] => journals.host(FileStore::default()),
-                _ => panic!("unknown store {store:?}"),
-            };
+            let hosting = with_store!(node, store, |store| journals.host(store));
             hosting.balance_delay(Duration::ZERO).max_moves(1024).await?;
         }
         ["shards"] => return Ok(json!(journals.stats().ok_or("no host")?.shards)),
@@ -86,6 +82,20 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
             journal.append("seen".to_owned()).timeout(LONG).await?;
             return Ok(json!(watch.next().await.ok_or("no change")??.1));
         }
+        #[cfg(feature = "since-0-1-2")]
+        ["export", kind, ref store @ ..] => {
+            let mut bytes = Vec::new();
+            let count = with_store!(node, store, |store| export(&store, kind, &mut bytes, |_| {}).await?);
+            std::fs::write(format!("{kind}.export"), bytes)?;
+            return Ok(json!(count));
+        }
+        #[cfg(feature = "since-0-1-2")]
+        ["import", kind, ref store @ ..] => {
+            let bytes = std::fs::read(format!("{kind}.export"))?;
+            return Ok(json!(with_store!(node, store, |store| import(&store, kind, &bytes[..], |_| {}).await?)));
+        }
+        #[cfg(feature = "since-0-1-2")]
+        ["check-complete-store"] => crate::own_store::complete::check().await,
         ["delete"] => {
             let calls = (0..KEYS).map(|key| journals.get(key).delete().timeout(LONG).into_future());
             for result in JoinSet::from_iter(calls).join_all().await {

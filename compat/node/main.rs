@@ -8,6 +8,8 @@ mod actors;
 #[cfg(feature = "since-0-1-1")]
 mod entities;
 mod load;
+#[cfg(feature = "since-0-1-2")]
+mod named;
 mod names;
 #[cfg(feature = "since-0-1-1")]
 mod own_store;
@@ -17,6 +19,8 @@ mod request_streams;
 #[cfg(feature = "since-0-1-1")]
 mod shapes;
 mod stored;
+#[cfg(feature = "since-0-1-1")]
+mod stores;
 mod streams;
 #[cfg(feature = "since-0-1-2")]
 mod timers;
@@ -81,6 +85,7 @@ async fn start(name: &str, options: &[String]) -> Result<Node> {
                 let identity = Identity::from_pem("ca.pem", format!("{stem}.pem"), format!("{stem}.key"))?;
                 builder.identity(identity.certificate_names(CertificateNames::Uri))
             }
+            ("bind", address) => builder.bind(address.parse()?),
             ("join", seed) => builder.join(seed),
             ("expect", nodes) => builder.bootstrap_expect(nodes.parse()?),
             ("votes", directory) => builder.vote_dir(directory),
@@ -96,6 +101,11 @@ async fn start(name: &str, options: &[String]) -> Result<Node> {
             ("tunnel", url) => builder.tunnel(url),
             #[cfg(feature = "since-0-1-2")]
             ("listen-for-tunnels", address) => builder.listen_for_tunnels(address.parse()?),
+            #[cfg(feature = "since-0-1-2")]
+            ("tunnel-only", _) => {
+                config.relay.tunnel_only = true;
+                builder
+            }
             ("wan", _) => {
                 config = Config::wan();
                 builder
@@ -162,6 +172,10 @@ impl Program {
             ["shapes", ref words @ ..] => return shapes::run(node, words).await,
             #[cfg(feature = "since-0-1-2")]
             ["timers", ref words @ ..] => return timers::run(node, words).await,
+            #[cfg(feature = "since-0-1-2")]
+            ["named", ref words @ ..] => return named::run(node, words).await,
+            #[cfg(feature = "since-0-1-2")]
+            ["tunnel-address"] => return Ok(json!(node.tunnel_addr())),
             ["name", ref words @ ..] => return self.names.run(words).await,
             ["load", ref words @ ..] => return self.load.run(words).await,
             ["pauses", ref words @ ..] => return self.pauses.run(words).await,

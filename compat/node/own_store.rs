@@ -1,5 +1,8 @@
 //! A store as a user writes it: with only the four methods of 0.1.1, and with literals of its structs.
 
+#[cfg(feature = "since-0-1-2")]
+pub(crate) mod complete;
+
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write as _};
@@ -17,8 +20,15 @@ pub(crate) struct FileStore(Mutex<HashMap<String, Content>>);
 
 #[derive(Serialize, Deserialize)]
 enum Entry {
-    Swap { name: String, version: u64, value: Option<Bytes> },
+    Swap {
+        name: String,
+        version: u64,
+        value: Option<Bytes>,
+    },
     Save(Write),
+    /// A write that has passed its checks, with the time of its timer.
+    Replace(Write, Option<u64>),
+    Forget(Key),
 }
 
 #[derive(Default)]
@@ -26,12 +36,17 @@ struct Content {
     /// Length of the replayed lines, in bytes.
     len: u64,
     rows: BTreeMap<String, Row>,
-    writes: HashMap<Key, Write>,
+    writes: BTreeMap<Key, Write>,
+    timers: HashMap<Key, u64>,
 }
 
 impl Content {
     fn version(&self, name: &str) -> u64 {
         self.rows.get(name).map_or(0, |row| row.version)
+    }
+
+    fn is_owner(&self, write: &Write) -> bool {
+        self.rows.get(&write.shard_row()).is_some_and(|row| row.version == write.epoch)
     }
 
     /// Returns whether the entry is accepted.
@@ -43,7 +58,7 @@ impl Content {
                 self.rows.insert(name.clone(), Row { name, version: version + 1, value });
                 true
             }
-            Entry::Save(write) if self.version(&write.shard_row()) != write.epoch => false,
+            Entry::Save(write) if !self.is_owner(&write) => false,
             Entry::Save(write) => {
                 let Write { key, epoch, sequence, state: _ } = &write;
                 if self.writes.get(key).is_none_or(|last| (last.epoch, last.sequence) < (*epoch, *sequence)) {
@@ -51,7 +66,23 @@ impl Content {
                 }
                 true
             }
+            Entry::Replace(write, due) => {
+                match due {
+                    Some(due) => self.timers.insert(write.key.clone(), due),
+                    None => self.timers.remove(&write.key),
+                };
+                self.writes.insert(write.key.clone(), write);
+                true
+            }
+            Entry::Forget(key) => self.writes.remove(&key).is_some(),
         }
+    }
+
+    fn append(&mut self, mut log: &File, entries: Vec<Entry>) -> Vec<bool> {
+        let lines: String = entries.iter().map(|entry| serde_json::to_string(entry).unwrap() + "\n").collect();
+        log.write_all(lines.as_bytes()).unwrap();
+        self.len += lines.len() as u64;
+        entries.into_iter().map(|entry| self.apply(entry)).collect()
     }
 }
 
@@ -78,12 +109,7 @@ impl FileStore {
     }
 
     fn append(&self, kind: &str, entries: Vec<Entry>) -> Vec<bool> {
-        let lines: String = entries.iter().map(|entry| serde_json::to_string(entry).unwrap() + "\n").collect();
-        self.with_log(kind, |content, mut file| {
-            file.write_all(lines.as_bytes()).unwrap();
-            content.len += lines.len() as u64;
-            entries.into_iter().map(|entry| content.apply(entry)).collect()
-        })
+        self.with_log(kind, |content, log| content.append(&log, entries))
     }
 }
 

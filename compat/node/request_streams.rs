@@ -51,7 +51,7 @@ async fn echo(mut requests: RequestStream<Bytes>, mut responses: StreamSender<By
 }
 
 pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
-    let [callee] = *words else {
+    let [callee, has_early_end] = *words else {
         node.serve(PipesServer::new(())).await?;
         return Ok(Value::Null);
     };
@@ -77,10 +77,14 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
     requests.finish()?;
     assert_eq!(responses.next().await, None);
 
-    // One of the nodes does not support an early end of the responses.
+    // The responses end before their handler only if both nodes support that.
     let (requests, mut responses) = pipes.close_first().await?;
     assert_eq!(responses.next().await, Some(Ok("bye".into())));
-    assert!(timeout(Duration::from_millis(200), responses.next()).await.is_err());
+    if has_early_end.parse()? {
+        assert_eq!(responses.next().await, None);
+    } else {
+        assert!(timeout(Duration::from_millis(200), responses.next()).await.is_err());
+    }
     requests.finish()?;
     assert_eq!(responses.next().await, None);
 

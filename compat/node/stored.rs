@@ -1,4 +1,4 @@
-//! Cookie files and envelopes.
+//! Cookie files, envelopes and files of `Config`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -23,6 +23,20 @@ pub(crate) fn run(words: &[&str]) -> Result {
         }
         ["write-envelopes"] => samples(&Files::Write)?,
         ["read-envelopes"] => samples(&Files::Read)?,
+        #[cfg(feature = "since-0-1-2")]
+        ["write-config"] => {
+            let mut config = distribute::Config::wan();
+            config.call_timeout = Duration::from_millis(90_500);
+            config.memory_budget = Some(256 << 20);
+            fs::write("config.json", serde_json::to_string_pretty(&config)? + "\n")?;
+        }
+        #[cfg(feature = "since-0-1-2")]
+        ["read-config"] => {
+            let config: distribute::Config = serde_json::from_slice(&fs::read("config.json")?)?;
+            config.validate()?;
+            assert_eq!(config.call_timeout, Duration::from_millis(90_500));
+            return Ok(json!(config));
+        }
         _ => panic!("unknown command {words:?}"),
     }
     Ok(Value::Null)

@@ -1,13 +1,21 @@
 //! A kind with a timer, on the store of the other entities.
 
-use std::time::SystemTime;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime};
 
 use distribute::{Message, Node};
-use distribute_entities::{Entities, RemoteStore, SqliteStore, entity};
+use distribute_entities::{Entities, entity};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
+use tokio::sync::Notify;
 
+use crate::stores::with_store;
 use crate::{LONG, Result};
+
+/// Whether this process leaves a due timer for the next host.
+static IS_MUTE: AtomicBool = AtomicBool::new(false);
+
+static HAS_RUNG: Notify = Notify::const_new();
 
 #[derive(Default, Serialize, Deserialize, Message)]
 #[message(tag = "compat.alarm")]
@@ -15,9 +23,10 @@ struct Alarm(Option<SystemTime>);
 
 #[entity]
 impl Alarm {
+    /// The time is fixed, so that a stored timer is due with any clock.
     #[idempotent]
     fn set(&mut self) {
-        self.0 = Some(SystemTime::now());
+        self.0 = Some(SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000));
     }
 
     fn is_set(&self) -> bool {
@@ -26,22 +35,30 @@ impl Alarm {
 
     #[timer(at = self.0)]
     fn ring(&mut self) {
-        self.0 = None;
+        if !IS_MUTE.load(Ordering::Relaxed) {
+            self.0 = None;
+            HAS_RUNG.notify_one();
+        }
     }
 }
 
-/// Runs a timer on the file, or on the store that a node serves. Returns the error of the start.
 pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
     let alarms = Entities::<Alarm>::new(node);
-    let hosting = match words.first() {
-        Some(server) => alarms.host(RemoteStore::new(node, &server.parse()?)),
-        None => alarms.host(SqliteStore::open("entities.db").await?),
-    };
-    if let Err(error) = hosting.await {
-        return Ok(json!(error.to_string()));
+    match *words {
+        // Returns the error of the start.
+        ["host", ref store @ ..] => {
+            let hosting = with_store!(node, store, |store| alarms.host(store));
+            return Ok(json!(hosting.await.err().map(|error| error.to_string())));
+        }
+        ["mute"] => IS_MUTE.store(true, Ordering::Relaxed),
+        ["set"] => alarms.get("a").set().timeout(LONG).await?,
+        // No call activates the entity before it rings, so the host must find the timer in its store.
+        ["wait"] => {
+            HAS_RUNG.notified().await;
+            let mut is_set = alarms.get("a").is_set().watch();
+            while is_set.next().await.ok_or("no result")?? {}
+        }
+        _ => panic!("unknown command {words:?}"),
     }
-    alarms.get("a").set().timeout(LONG).await?;
-    let mut is_set = alarms.get("a").is_set().watch();
-    while is_set.next().await.ok_or("no result")?? {}
-    Ok(json!("rung"))
+    Ok(Value::Null)
 }

@@ -61,14 +61,13 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
     let callee: NodeName = callee.parse()?;
     let (same, edited) = (BankClient::new(node, &callee), EditedClient::new(node, &callee));
     let short = node.call(&callee, Method::<_, u32>::new("Bank.start"), Short { from: 1 }).await;
-    // One of both builds lacks named bodies.
     let named = node.call(&callee, Method::<_, u32>::new("Bank.start"), Dynamic(json!(1))).await;
-    assert!(matches!(named, Err(CallError::NotSent(SendError::Codec(_)))), "{named:?}");
     Ok(json!({
         "same": same.pay("Ann".into(), "Bob".into()).await?,
         "arguments": edited.pay("Bob".into(), "Ann".into()).await?,
         "fields": edited.start(Swapped { to: 2, from: 1 }).await?,
         "short": short.err().map(variant),
+        "lacks_named_bodies": matches!(named, Err(CallError::NotSent(SendError::Codec(_)))),
         "dynamic": same.dynamic().await.err().map(variant),
     }))
 }

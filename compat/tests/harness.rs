@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
@@ -22,9 +23,34 @@ pub(crate) enum Build {
     Current,
 }
 
-/// Returns whether [`Build::Released`] is version 0.1.0 in this run.
-pub(crate) fn is_first_release() -> bool {
-    std::env::var("COMPAT_RELEASE").expect("compat/check.sh runs the tests") == "0.1.0"
+pub(crate) type Version = [u32; 3];
+
+pub(crate) fn parse_version(text: &str) -> Version {
+    let numbers: Vec<_> = text.split('.').map(|number| number.parse().unwrap()).collect();
+    numbers.try_into().unwrap()
+}
+
+/// Returns the version of [`Build::Released`] in this run.
+pub(crate) fn released() -> Version {
+    parse_version(&std::env::var("COMPAT_RELEASE").expect("compat/check.sh runs the tests"))
+}
+
+/// Creates an empty database in PostgreSQL, and returns its URL.
+pub(crate) fn new_database() -> String {
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    let url = std::env::var("POSTGRES_URL").expect("compat/check.sh starts a server");
+    let database = format!("compat_{}_{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+    output_of(Command::new("psql").args([&url, "--command", &format!("CREATE DATABASE {database}")]));
+    let (server, _) = url.rsplit_once('/').unwrap();
+    format!("{server}/{database}")
+}
+
+/// Runs a command that must succeed.
+#[track_caller]
+pub(crate) fn output_of(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 /// The working directory of all processes of a test, with their cookie.
@@ -51,8 +77,12 @@ impl Cluster {
 
     /// Returns a command for a program of a build, without the settings of the user.
     pub(crate) fn command(&self, build: Build, program: &str) -> Command {
-        let builds = PathBuf::from(std::env::var_os("COMPAT_BUILDS").expect("compat/check.sh runs the tests"));
-        let mut command = Command::new(builds.join(format!("{build:?}").to_lowercase()).join(program));
+        let variable = match build {
+            Build::Released => "RELEASED_PROGRAMS",
+            Build::Current => "PROGRAMS",
+        };
+        let programs = PathBuf::from(std::env::var_os(variable).expect("compat/check.sh runs the tests"));
+        let mut command = Command::new(programs.join(program));
         command.current_dir(self.path()).env_clear();
         command
     }

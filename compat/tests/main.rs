@@ -1,5 +1,5 @@
 //! Processes of a released build and of the current build together. `compat/check.sh` builds them, and runs these tests
-//! once for each release. It skips the modules whose names exclude that release.
+//! once for each release. It skips the modules `since_…` and `before_…` whose names exclude that release.
 //!
 //! A test is a function of two builds, and runs in both orders. To cover another feature, add a command to the program
 //! in `compat/node`, and a function here.
@@ -28,12 +28,14 @@ macro_rules! in_both_orders {
 }
 
 mod actors;
+mod before_0_1_1;
+mod before_0_1_2;
 mod cluster;
-mod forming;
+mod files;
 mod harness;
 mod large;
-mod only_0_1_0;
 mod rolling;
 mod since_0_1_1;
+mod since_0_1_2;
 mod stored;
 mod tool;

@@ -1,10 +1,11 @@
 //! Shapes, streamed requests, reports about calls to mailboxes, and entities.
 
-mod entities;
+mod before_0_1_2;
+pub(crate) mod entities;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Build, Cluster, call_between};
+use crate::harness::{Build, Cluster, call_between, released};
 
 in_both_orders! {
     calls_to_actors_end_with_reports,
@@ -14,7 +15,7 @@ in_both_orders! {
     stored_shapes_open,
 }
 
-fn edited_ticket() -> Value {
+pub(crate) fn edited_ticket() -> Value {
     json!({"note": null, "extras": {"tea": 101}, "class": {"Seated": {"row": 7}}, "seat": 300})
 }
 
@@ -33,12 +34,14 @@ fn calls_to_actors_end_with_reports(caller: Build, callee: Build) {
 fn edited_arguments_are_read_by_name(caller: Build, callee: Build) {
     call_between(caller, callee, |caller, callee| {
         callee.run("types");
+        let lacks_named_bodies = released() < [0, 1, 2];
         let expected = json!({
             "same": "Ann pays Bob",
             "arguments": "Ann pays Bob",
             "fields": 1,
             "short": "Incompatible",
-            "dynamic": "UnencodableResponse",
+            "lacks_named_bodies": lacks_named_bodies,
+            "dynamic": lacks_named_bodies.then_some("UnencodableResponse"),
         });
         assert_eq!(caller.run(format!("types {callee}")), expected);
     });
@@ -55,7 +58,8 @@ fn edited_messages_are_read_by_name(caller: Build, callee: Build) {
 fn requests_are_streamed(caller: Build, callee: Build) {
     call_between(caller, callee, |caller, callee| {
         callee.run("request-streams");
-        caller.run(format!("request-streams {callee}"));
+        let has_early_end = released() >= [0, 1, 2];
+        caller.run(format!("request-streams {callee} {has_early_end}"));
     });
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Build, Cluster, Process, is_first_release, lead, until, wait_until_members};
+use crate::harness::{Build, Cluster, Process, lead, released, until, wait_until_members};
 
 in_both_orders!(tool_inspects_nodes, tool_changes_nodes);
 
@@ -116,7 +116,7 @@ fn json_of_the_tool_keeps_its_fields() {
     let (a, _b) = start(&cluster, Build::Released);
     let mut commands =
         vec!["members", "sessions", "names", "groups", "mailboxes", "elections", "stats", "events", "ping"];
-    if !is_first_release() {
+    if released() >= [0, 1, 1] {
         a.run("entities host sqlite");
         commands.extend(["services", "entities"]);
     }
@@ -151,7 +151,7 @@ fn metrics_keep_their_names() {
     assert_kept(|build| shape(&cluster.start(build, "a", "").run("metrics"), ""));
 }
 
-/// Both releases report the version 0.1.0, but only the first one reads by position.
+/// The first two releases report the version 0.1.0, but only the first one reads by position.
 #[test]
 #[ignore = "run compat/check.sh"]
 fn doctor_names_the_members_that_read_by_position() {
@@ -161,7 +161,7 @@ fn doctor_names_the_members_that_read_by_position() {
     let old_home = cluster.join(Build::Released, "old-home", &old, "outbound-only");
     let new_home = cluster.join(Build::Current, "new-home", &old, "outbound-only");
     wait_until_members(&[&old, &new, &old_home, &new_home]);
-    let expected = if is_first_release() { vec![&*old_home.name, &old.name] } else { Vec::new() };
+    let expected = if released() < [0, 1, 1] { vec![&*old_home.name, &old.name] } else { Vec::new() };
     for contact in [&old, &new] {
         let findings = items(&cluster, Build::Current, contact, "doctor");
         let subjects = |cause: &str| -> Vec<_> {

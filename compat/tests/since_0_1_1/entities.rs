@@ -1,10 +1,8 @@
 //! Hosts of both builds on one store.
 
-use std::process::Command;
-
 use serde_json::json;
 
-use crate::harness::{Build, Cluster, Process, until};
+use crate::harness::{Build, Cluster, Process, new_database, until};
 
 in_both_orders!(hosts_share_sqlite, hosts_share_a_served_store, hosts_share_postgres, hosts_share_a_store_of_the_user);
 
@@ -20,53 +18,15 @@ fn hosts_share_a_served_store(from: Build, to: Build) {
 }
 
 fn hosts_share_postgres(from: Build, to: Build) {
-    let url = std::env::var("POSTGRES_URL").expect("compat/check.sh starts a server");
-    let database = format!("compat_{}_{from:?}", std::process::id()).to_lowercase();
-    let created =
-        Command::new("psql").args([&url, "--quiet", "--command", &format!("CREATE DATABASE {database}")]).status();
-    assert!(created.unwrap().success());
-    let (server, _) = url.rsplit_once('/').unwrap();
-    update_and_roll_back(from, to, |_| format!("postgres {server}/{database}"));
+    update_and_roll_back(from, to, |_| format!("postgres {}", new_database()));
 }
 
 fn hosts_share_a_store_of_the_user(from: Build, to: Build) {
     update_and_roll_back(from, to, |_| "own".to_owned());
 }
 
-#[test]
-#[ignore = "run compat/check.sh"]
-fn rollback_refuses_named_state_and_keeps_it() {
-    let cluster = Cluster::new();
-    let on_host = |build, command: &str| {
-        let host = cluster.start(build, "host", "strict-if-known");
-        host.run("entities host sqlite");
-        host.run("entities append other");
-        let result = host.run(command);
-        host.stop();
-        result
-    };
-    on_host(Build::Current, "entities annotate 7");
-    let refusal = on_host(Build::Released, "entities annotate none").to_string();
-    assert!(refusal.contains("unexpected codec or format 0x03"), "{refusal}");
-    assert_eq!(on_host(Build::Current, "entities annotate 7"), "[7]");
-}
-
-#[test]
-#[ignore = "run compat/check.sh"]
-fn released_host_is_watched_and_shares_a_store_with_timers() {
-    let cluster = Cluster::new();
-    let released = cluster.start(Build::Released, "released", "");
-    released.run("entities serve");
-    let current = cluster.join(Build::Current, "current", &released, "");
-    let refusal = current.run(format!("timers {released}")).to_string();
-    assert!(refusal.contains("needs version 0.1.2"), "{refusal}");
-    assert_eq!(current.run("timers"), "rung");
-    released.run("entities host sqlite");
-    assert_eq!(current.run("entities watch"), json!(["seen"]));
-}
-
 /// The build `from` creates the store. `store` returns the words with which a host opens it.
-fn update_and_roll_back(from: Build, to: Build, store: impl FnOnce(&Process) -> String) {
+pub(crate) fn update_and_roll_back(from: Build, to: Build, store: impl FnOnce(&Process) -> String) {
     let cluster = Cluster::new();
     let seed = cluster.start(from, "seed", "");
     let store = store(&seed);

@@ -53,6 +53,7 @@ fn edited_types_are_read_by_position(caller: Build, callee: Build) {
             "arguments": "Bob pays Ann",
             "fields": 2,
             "short": "BadRequest",
+            "lacks_named_bodies": true,
             "dynamic": "Panicked",
         });
         assert_eq!(caller.run(format!("types {callee}")), expected);
