@@ -3,7 +3,8 @@
 
     benches/weight.py [ITEM..]     stripped release builds; prints a table
       --rounds N                   builds of each program, of which the fastest counts; default 3
-      --check                      only counts the LLVM instructions of a debug build, and fails above `MAX_INSTRUCTIONS`
+      --check                      only counts the LLVM instructions of a debug build, and fails above `MAX_INSTRUCTIONS`;
+                                   also compares the library with `MAX_LIBRARY_SIZE`
       --keep DIRECTORY             keeps the programs
 
 Each method has a request of eight fields and a response of four. The program serves it and calls it once. All types
@@ -14,6 +15,9 @@ import argparse, json, pathlib, random, resource, subprocess, sys, tempfile
 
 # About a tenth above the counts with Rust 1.95.
 MAX_INSTRUCTIONS = {"service": 9_800, "stream": 12_100, "duplex": 11_800, "mailbox": 7_900, "actor": 12_100, "entity": 19_300}
+
+# Bytes of machine code of the library with the profile `full`, about a tenth above those on x86-64. Each user compiles them.
+MAX_LIBRARY_SIZE = 9_500_000
 
 FIELDS = ["u64", "String", "u32", "f64", "Vec<String>", "Option<String>", "bool", "i32"]
 
@@ -159,8 +163,18 @@ def count_instructions(rustc, source):
     return sum(line.startswith("  ") and line[2] != " " for line in code.read_text().splitlines())
 
 
+def check_library(rustc):
+    library = next(option for option in rustc if option.startswith("--extern=distribute=")).split("=", 2)[2]
+    sections = subprocess.check_output(["size", "-A", library], text=True).splitlines()
+    size = sum(int(line.split()[1]) for line in sections if line.startswith(".text"))
+    print(f"library: {size} bytes of machine code, limit {MAX_LIBRARY_SIZE}", flush=True)
+    if not 0 < size <= MAX_LIBRARY_SIZE:
+        sys.exit("the code of the library is beyond its limit; look for generic code with many instances")
+
+
 def check(directory, items):
-    rustc = build_dependencies(["--bin", "rooms"])
+    rustc = build_dependencies(["--workspace", "--profile", "full", "--test", "entities"])
+    check_library(rustc)
     excessive = []
     for item in items:
         small, large = (count_instructions(rustc, write_program(directory, item, methods)) for methods in (4, 8))
@@ -188,7 +202,8 @@ def build_program(rustc, source):
 
 
 def compare(directory, items, rounds):
-    rustc = build_dependencies(["--release", "--bench", "ordinary", "--bench", "entities"])
+    rustc = build_dependencies(["--release", "--package=distribute-benches", "--package=distribute-entities",
+                                "--bench", "ordinary", "--bench", "entities"])
     few, many = 2, 26
     builds = {(item, methods): [] for item in ["tarpc", *items] for methods in (few, many)}
     for number in range(rounds):

@@ -6,13 +6,13 @@
 #
 # Needs curl, `ip` (iproute2) and the right to create namespaces. Ends with 77 if the machine does not allow it.
 cd "$(dirname "$0")/.."
+. examples/common/programs.sh
 
 skip() { echo "SKIPPED: $*" >&2; exit 77; }
 
 if [ "${1-}" != --inside ]; then
     for tool in curl ip unshare; do command -v "$tool" >/dev/null || skip "there is no $tool"; done
-    # All builds with `--workspace` share one library.
-    cargo build --quiet --locked --workspace --bin gateway || exit
+    build_programs --package gateway
     # All processes and devices end with these namespaces.
     own=(--net --mount --pid --fork --kill-child)
     trial='mount -t tmpfs none /run && ip link add test type bridge && ip address add fd00::1/64 dev test'
@@ -26,7 +26,7 @@ if [ "${1-}" != --inside ]; then
 fi
 
 . examples/common/cluster.sh
-program=$(realpath "$(dirname "$(node_program)")/gateway")
+program=$PROGRAMS/gateway
 manifest=deploy/kubernetes.yaml
 pods=(gateway-0 gateway-1 gateway-2)
 service=$(sed -n 's/^  serviceName: //p' "$manifest")

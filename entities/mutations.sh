@@ -38,7 +38,7 @@ replace store/postgres.rs 'sql::SAVE, ' 'crate::without(crate::without(sql::SAVE
 replace store/postgres.rs 'sql::SAVE_CHECKED' 'crate::without(sql::SAVE_CHECKED, "state",
     "substr(sha256(s.state), 1, 16) = p.expected")'
 replace store/postgres/pool.rs 'self.is_certain && ' 'crate::lacks("proof") || self.is_certain && '
-tests=$(cd .. && cargo test --locked --test entities --no-run --message-format json |
+tests=$(cd .. && cargo full --locked --test entities --no-run --message-format json |
     sed -n 's|.*"executable":"\([^"]*/entities-[0-9a-f]*\)".*|\1|p')
 restore
 

@@ -9,10 +9,11 @@
 # it should be, and with 77, after saying why, where the machine does not allow it.
 cd "$(dirname "$0")/.."
 . examples/common/namespaces.sh
+. examples/common/programs.sh
 
 if [ "${1-}" != --inside ]; then
     require_namespaces bridges "ip link add test type bridge"
-    cargo build --quiet --locked --bin node --bin certs || exit
+    build_programs --bin node --bin certs
     isolate examples/hosts.sh --inside
 fi
 
@@ -46,7 +47,7 @@ impairments() {
 
 say "Three hosts: 10.77.0.1 to 10.77.0.3, with $(impairments)."
 # Each host has a certificate in the name of its node, and they share no cookie.
-"$(dirname "$(node_program)")/certs" --out "$work/pki" --node a@10.77.0.1 --node b@10.77.0.2 --node c@10.77.0.3 >/dev/null
+"$PROGRAMS/certs" --out "$work/pki" --node a@10.77.0.1 --node b@10.77.0.2 --node c@10.77.0.3 >/dev/null
 identity=(--pki "$work/pki")
 start a ip netns exec host1 -- --name a@10.77.0.1
 start b ip netns exec host2 -- --name b@10.77.0.2 --join a@10.77.0.1

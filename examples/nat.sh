@@ -9,12 +9,13 @@
 # 77 if the machine does not allow the test.
 cd "$(dirname "$0")/.."
 . examples/common/namespaces.sh
+. examples/common/programs.sh
 
 if [ "${1-}" != --inside ]; then
     require nft nftables
     rules='table ip nat { chain out { type nat hook postrouting priority 100; masquerade fully-random; }; }'
     require_namespaces NATs "echo '$rules' | nft -f -"
-    cargo build --quiet --locked --bin node || exit
+    build_programs --bin node
     isolate examples/nat.sh --inside
 fi
 

@@ -4,10 +4,9 @@
 #
 #   examples/three_nodes.sh
 cd "$(dirname "$0")/.."
+. examples/common/programs.sh
+build_programs --bin node
 . examples/common/cluster.sh
-
-cargo build --quiet --locked --bin node
-began=$SECONDS
 
 start a -- --name a@127.0.0.1:0 --preset local
 start b -- --name b@127.0.0.1:0 --preset local --join "${name[a]}"
@@ -54,7 +53,7 @@ within 10 "a sees that c left" answers a who "$(view a=alive b=alive c=left)"
 say "c left in good order. a: $(ask a who); $(ask a health)"
 
 commands='wait 3\nready\nregister pipe\nsend pipe hello\ncall %s hello\n'
-answers=$(printf "$commands" "${name[a]}" | timeout 60 "$(node_program)" --script "${identity[@]}" \
+answers=$(printf "$commands" "${name[a]}" | timeout 60 "$PROGRAMS/node" --script "${identity[@]}" \
     --name d@127.0.0.1:0 --preset local --join "${name[a]}" | grep -v '^\*')
 name[d]=$(sed -n 's/^node //p' <<<"$answers")
 expected=("node ${name[d]}" "wait ${name[a]} ${name[b]} ${name[d]}" ready "register pipe" "send pipe" "call HELLO" bye)

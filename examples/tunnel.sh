@@ -3,11 +3,11 @@
 #
 #   laptop ── tinyproxy ══ 20 Mbit/s, round trip 40 ms ══ nginx ── tunnel servers a, b ── UDP ── members c to g
 #
-# The members c to f are release 0.1.1, and g is 0.1.0. The laptop and each member call each other continuously, while the
+# The members c to g run the released versions. The laptop and each member call each other continuously, while the
 # proxy and the servers fail and UDP comes and goes. No call between live nodes may fail, and none of their sessions may
 # end. The script prints the longest wait of each scenario. It also checks the tool, the errors of tunnels, and IPv6.
 #
-#   examples/tunnel.sh [--no-build]
+#   examples/tunnel.sh [--no-build]    the option says that the releases are built; `RELEASED=VERSION` selects one
 #
 # Needs iproute2, nftables, nginx, tinyproxy, OpenSSL 3, Python, the history of the repository, and root or user
 # namespaces. Exits with 0 if all results are as expected, and with 77 if the machine does not allow the test.
@@ -17,17 +17,17 @@ cd "$(dirname "$0")/.."
 if [ "${1-}" != --inside ]; then
     require tinyproxy tinyproxy-bin
     require_office
-    if [ "${1-}" != --no-build ]; then
-        compat/check.sh build || exit
-        cargo build --quiet --locked --workspace --bin node || exit
-    fi
+    [ "${1-}" = --no-build ] || compat/check.sh build || exit
+    PROGRAMS=${PROGRAMS:-$(.ci/build)} || exit
+    export PROGRAMS
     isolate examples/tunnel.sh --inside
 fi
 
 . examples/common/cluster.sh
 
 builds=${CARGO_TARGET_DIR:-target}/compat
-tool=$builds/current/distribute
+releases=($(grep -F -- "${RELEASED-}" compat/releases | cut -d ' ' -f 1 | tac))
+tool=$PROGRAMS/distribute
 password=correct-horse-battery
 proxy=http://ann:$password@192.168.1.1:3128
 members=(a b c d e f g)
@@ -47,10 +47,10 @@ END
     within 20 "the proxy listens" is_listening office 3128
 }
 
-# launch WORD HOST BUILD NAME OPTION..: starts the program of compat/node, which exists for each release, and waits until
+# launch WORD HOST DIRECTORY NAME OPTION..: starts the program of compat/node, which exists for each release, and waits until
 # the node is ready.
 launch() {
-    local node=$1 host=$2 program=$builds/$3/compat-node
+    local node=$1 host=$2 program=$3/compat-node
     rm -f "$work/$node".{in,out}
     mkfifo "$work/$node".{in,out}
     exec {input[$node]}<>"$work/$node.in"
@@ -76,11 +76,11 @@ tell() {
     receive "$1" "${*:2}"
 }
 
-# launch_member WORD BUILD OPTION..
+# launch_member WORD DIRECTORY OPTION..
 launch_member() { launch "$1" "host-$1" "$2" "$1@$1.cluster.example" "${@:3}"; }
 
 # launch_server WORD OPTION..
-launch_server() { launch_member "$1" current listen-for-tunnels=0.0.0.0:4370 "${@:2}"; }
+launch_server() { launch_member "$1" "$PROGRAMS" listen-for-tunnels=0.0.0.0:4370 "${@:2}"; }
 
 # Waits until all callers have received new responses.
 await_responses() {
@@ -129,14 +129,18 @@ start_cluster() {
     "$tool" cookie new "$work/cookie" >/dev/null
     launch_server a
     launch_server b "join=${name[a]}"
-    for node in c d e f; do launch_member $node 0.1.1/builds/released "join=${name[a]}"; done
-    launch_member g 0.1.0/builds/released "join=${name[a]}"
+    # The releases take turns, from the newest one.
+    number=0
+    for node in c d e f g; do
+        launch_member $node "$builds/${releases[number % ${#releases[@]}]}/bin" "join=${name[a]}"
+        number=$((number + 1))
+    done
 }
 
 join_laptop() {
     local node start
     start=$(now_ms)
-    HTTPS_PROXY=$proxy launch laptop laptop current laptop@192.168.1.2 "tunnel=$ingress/tunnel"
+    HTTPS_PROXY=$proxy launch laptop laptop "$PROGRAMS" laptop@192.168.1.2 "tunnel=$ingress/tunnel"
     say "join through proxy and ingress: ready after $(($(now_ms) - start)) ms"
     for node in "${members[@]}"; do tell laptop pauses start calls "${name[$node]}"; done
     # Released members cannot reach an outbound-only node before it has connected to them or to its relays.

@@ -45,6 +45,10 @@ jobs:
         with:
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@stable
+      - name: Allow network namespaces
+        run: |
+          sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
+          sudo modprobe --all bridge tun veth nf_tables nft_chain_nat nft_ct nft_masq nft_nat
       - run: .ci/long
         env:
           FORBID_SKIPS: "1"
@@ -55,12 +59,12 @@ jobs:
       matrix:
         os: [ubuntu-latest, macos-latest, windows-latest]
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@stable
       - run: cargo test --locked --no-fail-fast
-      - run: cargo test --locked --no-fail-fast --package distribute-cli
+      - run: cargo full --locked --no-fail-fast
         if: ${{ !cancelled() }}
 
   semver:
@@ -86,7 +90,7 @@ jobs:
 
   ring:
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@stable

@@ -5,12 +5,10 @@
 
 set -euo pipefail
 
-node_program() { echo "${CARGO_TARGET_DIR:-$(dirname "${BASH_SOURCE[0]}")/../../target}/debug/node"; }
-
 declare -A name pid input
 work=$(mktemp -d)
 identity=(--cookie-file "$work/cookie") # or certificates
-node_command=("$(node_program)" --script)
+node_command=("${PROGRAMS-}/node" --script)
 began=$SECONDS
 
 say() { printf '%3d s  %s\n' $((SECONDS - began)) "$*"; }

@@ -5,14 +5,12 @@
 #
 #   examples/gateway/run.sh
 cd "$(dirname "$0")/../.."
+. examples/common/programs.sh
+build_programs --workspace --bin gateway --bin node
 . examples/common/cluster.sh
 
-# All builds with `--workspace` share one library.
-cargo build --quiet --locked --workspace --bin gateway --bin node
-began=$SECONDS
-
 # The entry point and the probes are taken from the deployment files.
-program=$(realpath "$(dirname "$(node_program)")/$(sed -n 's/^ENTRYPOINT \["\(.*\)"\]$/\1/p' deploy/Dockerfile)")
+program=$(realpath "$PROGRAMS/$(sed -n 's/^ENTRYPOINT \["\(.*\)"\]$/\1/p' deploy/Dockerfile)")
 probe() { grep -A 2 "$1:" deploy/kubernetes.yaml | sed -n 's/ *path: //p'; }
 liveness=$(probe livenessProbe)
 readiness=$(probe readinessProbe)

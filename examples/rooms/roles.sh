@@ -2,10 +2,12 @@
 # Runs `rooms` with a process for each role, as on separate machines: one serves a file, two are hosts, and one posts.
 # The host with the rooms is killed. Ends with 0 if every acknowledged message is stored once.
 #
-#   cargo build --bin rooms && examples/rooms/roles.sh
+#   examples/rooms/roles.sh
 cd "$(dirname "$0")/../.."
+. examples/common/programs.sh
+build_programs --package rooms
 . examples/common/cluster.sh
-node_command=("$(dirname "$(node_program)")/rooms")
+node_command=("$PROGRAMS/rooms")
 
 start store -- --name store@127.0.0.1:0 --serve "$work/rooms.db"
 within 20 "the file is served" grep -q '^ready' "$work/store.log"
