@@ -1,6 +1,5 @@
 //! Allow list of nodes.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -8,6 +7,7 @@ use data_encoding::HEXLOWER_PERMISSIVE;
 
 use crate::error::ParseError;
 use crate::id::NodeName;
+use crate::util::sorted::SortedSet;
 
 /// Maximum number of entries in an allow list.
 pub const MAX_ALLOW_LIST_LEN: usize = 16_384;
@@ -85,9 +85,9 @@ impl fmt::Debug for KeyFingerprint {
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AllowList {
-    names: BTreeSet<NodeName>,
-    keys: BTreeSet<KeyFingerprint>,
-    pairs: BTreeSet<(NodeName, KeyFingerprint)>,
+    names: SortedSet<NodeName>,
+    keys: SortedSet<KeyFingerprint>,
+    pairs: SortedSet<(NodeName, KeyFingerprint)>,
 }
 
 impl AllowList {

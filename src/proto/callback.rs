@@ -12,12 +12,13 @@
 //! between connected peers only, keeps no connection open for them, and limits the requests of each peer. An
 //! outbound-only node dials only live members, at the addresses that they advertise.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use crate::id::{NodeId, NodeName};
 use crate::proto::deadlines::Deadlines;
+use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::membership::ShortId;
 use crate::wire::{ControlFrame, RelayMode, RelayStatus};
 
@@ -95,18 +96,18 @@ pub(crate) struct CallBacks {
     own: ShortId,
     /// Whether other nodes can dial this one.
     is_dialable: bool,
-    connected: BTreeMap<ShortId, NodeId>,
-    requests: BTreeMap<NodeName, Request>,
+    connected: SortedMap<ShortId, NodeId>,
+    requests: SortedMap<NodeName, Request>,
     /// Time of the next step of each request.
     steps: Deadlines<NodeName>,
     /// End of the [`JOIN_TIME`] of new members, the earliest first.
     joining: VecDeque<(Instant, NodeName)>,
     /// Forwarded requests by requester, peer and mode. Changes of addresses have no mode.
-    forwarded: BTreeMap<(ShortId, ShortId, Option<u8>), Forwarded>,
+    forwarded: SortedMap<(ShortId, ShortId, Option<u8>), Forwarded>,
     /// Time at which expired requests were last removed.
     pruned: Option<Instant>,
     /// New addresses to be reported to peers, by the relay that is being dialled for them.
-    unreported: BTreeMap<NodeName, BTreeMap<ShortId, SocketAddr>>,
+    unreported: SortedMap<NodeName, SortedMap<ShortId, SocketAddr>>,
     outputs: VecDeque<Output>,
 }
 
@@ -119,9 +120,9 @@ struct Request {
     /// Relays that were not asked yet.
     rest: VecDeque<NodeId>,
     /// Relays that are being dialled.
-    dialled: BTreeSet<NodeName>,
+    dialled: SortedSet<NodeName>,
     /// Relays that have not responded.
-    asked: BTreeSet<NodeId>,
+    asked: SortedSet<NodeId>,
     /// The peer has accepted the request, and dials.
     is_accepted: bool,
     /// The peer has refused the request once. It may not have known this node yet.
@@ -146,13 +147,13 @@ impl CallBacks {
         Self {
             own: ShortId::of(own),
             is_dialable,
-            connected: BTreeMap::new(),
-            requests: BTreeMap::new(),
+            connected: SortedMap::new(),
+            requests: SortedMap::new(),
             steps: Deadlines::new(),
             joining: VecDeque::new(),
-            forwarded: BTreeMap::new(),
+            forwarded: SortedMap::new(),
             pruned: None,
-            unreported: BTreeMap::new(),
+            unreported: SortedMap::new(),
             outputs: VecDeque::new(),
         }
     }
@@ -245,8 +246,8 @@ impl CallBacks {
         let (mut relays, others): (Vec<_>, Vec<_>) =
             relays.into_iter().partition(|(relay, _)| self.connected.contains_key(&ShortId::of(relay)));
         relays.extend(others);
-        let dialled = BTreeSet::new();
-        let asked = BTreeSet::new();
+        let dialled = SortedSet::new();
+        let asked = SortedSet::new();
         let mode = if self.is_dialable { RelayMode::CallBack } else { RelayMode::Relay };
         let rest = VecDeque::new();
         let request = Request { peer, mode, relays, rest, dialled, asked, is_accepted: false, was_refused: false };

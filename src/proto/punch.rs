@@ -19,13 +19,14 @@
 //! A peer could name the addresses of others, so the number of attempts is limited, per peer and in total. Only
 //! the relays of this node determine its own public address.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use crate::id::{NodeName, is_dialable};
 use crate::proto::deadlines::Deadlines;
+use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::{ControlFrame, MAX_CANDIDATES};
 
 /// Time limit for the direct handshake, and for each step before it.
@@ -115,7 +116,7 @@ pub(crate) enum Report {
 pub(crate) struct PunchStats {
     pub(crate) succeeded: u64,
     pub(crate) failed: u64,
-    reasons: BTreeMap<NodeName, RelayReason>,
+    reasons: SortedMap<NodeName, RelayReason>,
 }
 
 impl PunchStats {
@@ -143,9 +144,9 @@ pub(crate) struct HolePunching {
     /// Addresses of this machine.
     local: Vec<SocketAddr>,
     /// Address of this node as seen by each directly connected peer.
-    observed: BTreeMap<NodeName, SocketAddr>,
+    observed: SortedMap<NodeName, SocketAddr>,
     relays: Vec<NodeName>,
-    peers: BTreeMap<NodeName, Peer>,
+    peers: SortedMap<NodeName, Peer>,
     /// Time of the next step for each peer.
     steps: Deadlines<NodeName>,
     /// Times from which peers without a relayed connection can be forgotten.
@@ -192,9 +193,9 @@ impl HolePunching {
             own,
             is_enabled,
             local: Vec::new(),
-            observed: BTreeMap::new(),
+            observed: SortedMap::new(),
             relays: Vec::new(),
-            peers: BTreeMap::new(),
+            peers: SortedMap::new(),
             steps: Deadlines::new(),
             expiries: Deadlines::new(),
             dials: VecDeque::new(),
@@ -372,7 +373,7 @@ impl HolePunching {
     fn send_candidates(&mut self, name: &NodeName, theirs: &[SocketAddr]) {
         let shares_nat = self.shares_nat(theirs);
         let local = self.local.iter().filter(|address| shares_nat || !is_private(address.ip()));
-        let addresses: BTreeSet<_> = self.public_addresses().chain(local).copied().collect();
+        let addresses: SortedSet<_> = self.public_addresses().chain(local).copied().collect();
         let addresses = addresses.into_iter().filter(|_| self.is_enabled).take(MAX_CANDIDATES).collect();
         let frame = ControlFrame::Candidates { is_hard_nat: self.is_hard_nat(), addresses };
         self.outputs.push_back(Output::Send { peer: name.clone(), frame });
@@ -385,7 +386,7 @@ impl HolePunching {
 
     /// Returns whether different relays see different ports of this node.
     fn is_hard_nat(&self) -> bool {
-        let mut ports = BTreeMap::new();
+        let mut ports = SortedMap::new();
         self.public_addresses()
             .any(|address| *ports.entry(address.ip()).or_insert_with(|| address.port()) != address.port())
     }

@@ -14,7 +14,7 @@ pub(crate) mod coordinator;
 pub(crate) mod owner;
 mod selection;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -30,6 +30,7 @@ use self::selection::Selection;
 use crate::error::RegistryError;
 use crate::id::{MailboxId, NodeId, NodeName, max_generation};
 use crate::names::ByName;
+use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::directory::Text;
 use crate::wire::directory::registry::{ClaimId, RegistryFrame as Frame, RegistryRequest, RegistryResponse};
 use crate::wire::directory::replication::EntryState;
@@ -364,7 +365,7 @@ pub(crate) struct Registry {
     id: NodeId,
     params: Params,
     rng: fastrand::Rng,
-    scopes: BTreeMap<Text, ScopeState>,
+    scopes: SortedMap<Text, ScopeState>,
     /// Lamport time (1978): at least the highest accepted timestamp.
     clock: u64,
     /// Time of the first input, which is about when this node started.
@@ -374,51 +375,51 @@ pub(crate) struct Registry {
     is_ready: bool,
     is_founder: bool,
     is_leaving: bool,
-    peers: BTreeSet<NodeId>,
-    live: BTreeSet<NodeId>,
+    peers: SortedSet<NodeId>,
+    live: SortedSet<NodeId>,
     /// Other live members that can be dialled and are not clients.
-    candidates: BTreeSet<NodeId>,
+    candidates: SortedSet<NodeId>,
     is_outbound_only: bool,
     is_large: bool,
     has_standbys: bool,
     /// Live members that were dialled because they are or may be arbiters, and whether the dial is still pending.
-    dialled: BTreeMap<NodeId, bool>,
+    dialled: SortedMap<NodeId, bool>,
     /// Other nodes that are in `live`, but neither in `peers` nor in `dialled`.
-    uncontacted: BTreeSet<NodeId>,
+    uncontacted: SortedSet<NodeId>,
     /// Names that this node owns, by the serial number of the mailbox.
-    own_names: BTreeMap<u64, BTreeSet<(Text, Text)>>,
+    own_names: SortedMap<u64, SortedSet<(Text, Text)>>,
     own_count: usize,
-    claims: BTreeMap<RequestId, PendingClaim>,
+    claims: SortedMap<RequestId, PendingClaim>,
     last_claim: u64,
-    rounds: BTreeMap<RoundId, ClaimRound>,
+    rounds: SortedMap<RoundId, ClaimRound>,
     last_round: u64,
     /// Claims that waited for another claim and can now continue.
     resumed: VecDeque<ReceivedClaim>,
     is_resuming: bool,
     /// Names that this node recently transferred to another node.
-    transfers: BTreeMap<(Text, Text), OwnTransfer>,
+    transfers: SortedMap<(Text, Text), OwnTransfer>,
     /// Pending writes and the steps that follow them, in the order of the writes.
     writes: VecDeque<(Text, Text, AfterWrite)>,
     /// Requests from handles that wait for an owner's response, or for a session with the owner.
-    owner_requests: BTreeMap<RequestId, owner::OwnerRequest>,
+    owner_requests: SortedMap<RequestId, owner::OwnerRequest>,
     /// Pending requests to other nodes, by number.
-    requests: BTreeMap<u64, PendingRequest>,
+    requests: SortedMap<u64, PendingRequest>,
     last_request: u64,
     /// Pending requests from nodes without a session, by node and number, and the third nodes that forward the
     /// responses.
-    routes: BTreeMap<(NodeId, u64), NodeId>,
+    routes: SortedMap<(NodeId, u64), NodeId>,
     /// Start of the current interval, and the number of frames forwarded for other nodes in it.
     forwards: (Option<Instant>, usize),
     /// Number of valid votes of this node, in all scopes.
     vote_count: usize,
     quotas: arbiters::Quotas,
     /// Names of this node for which the conflicting owner is challenged again later.
-    challenges: BTreeSet<(Text, Text)>,
-    conflicts: BTreeMap<ConflictId, conflicts::PendingConflict>,
+    challenges: SortedSet<(Text, Text)>,
+    conflicts: SortedMap<ConflictId, conflicts::PendingConflict>,
     /// Nodes with older claims that are being dialled, and the names in conflict.
-    rivals_dialled: BTreeSet<(NodeId, Text, Text)>,
+    rivals_dialled: SortedSet<(NodeId, Text, Text)>,
     last_conflict: u64,
-    timers: BTreeSet<(Instant, Timer)>,
+    timers: SortedSet<(Instant, Timer)>,
     outputs: VecDeque<Output>,
     counters: Counters,
 }
@@ -434,9 +435,9 @@ struct ScopeState {
     /// Names whose release is remembered, oldest first.
     released: VecDeque<Text>,
     /// Names for which this node holds votes.
-    voted: BTreeSet<Text>,
+    voted: SortedSet<Text>,
     /// Names that are being transferred from one owner to the next.
-    in_transfer: BTreeSet<Text>,
+    in_transfer: SortedSet<Text>,
 }
 
 /// A name that this node transferred to another node.
@@ -579,36 +580,36 @@ impl Registry {
             is_ready: false,
             is_founder: false,
             is_leaving: false,
-            peers: BTreeSet::new(),
-            live: BTreeSet::new(),
-            candidates: BTreeSet::new(),
+            peers: SortedSet::new(),
+            live: SortedSet::new(),
+            candidates: SortedSet::new(),
             is_outbound_only: false,
             is_large: false,
             has_standbys: false,
-            dialled: BTreeMap::new(),
-            uncontacted: BTreeSet::new(),
-            own_names: BTreeMap::new(),
+            dialled: SortedMap::new(),
+            uncontacted: SortedSet::new(),
+            own_names: SortedMap::new(),
             own_count: 0,
-            claims: BTreeMap::new(),
+            claims: SortedMap::new(),
             last_claim: 0,
-            rounds: BTreeMap::new(),
+            rounds: SortedMap::new(),
             last_round: 0,
             resumed: VecDeque::new(),
             is_resuming: false,
-            transfers: BTreeMap::new(),
+            transfers: SortedMap::new(),
             writes: VecDeque::new(),
-            owner_requests: BTreeMap::new(),
-            requests: BTreeMap::new(),
+            owner_requests: SortedMap::new(),
+            requests: SortedMap::new(),
             last_request: 0,
-            routes: BTreeMap::new(),
+            routes: SortedMap::new(),
             forwards: (None, 0),
             vote_count: 0,
             quotas: arbiters::Quotas::default(),
-            challenges: BTreeSet::new(),
-            conflicts: BTreeMap::new(),
-            rivals_dialled: BTreeSet::new(),
+            challenges: SortedSet::new(),
+            conflicts: SortedMap::new(),
+            rivals_dialled: SortedSet::new(),
             last_conflict: 0,
-            timers: BTreeSet::new(),
+            timers: SortedSet::new(),
             outputs: VecDeque::new(),
             counters: Counters::default(),
         }

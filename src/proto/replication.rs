@@ -23,7 +23,7 @@ mod replica;
 mod spread;
 mod sync;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use self::fetch::LogFetch;
@@ -33,6 +33,7 @@ use self::peer::{PeerProgress, SendProgress, Sources};
 use self::replica::{ApplyResult, Batch, Liveness, Owners};
 use self::spread::Spread;
 use crate::id::{NodeId, NodeName, Source};
+use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::directory::Text;
 use crate::wire::directory::replication::{
     Entries, Entry, EntryKey, EntryState, OwnLogSummary, ReplicationFrame as Frame,
@@ -175,18 +176,18 @@ pub(crate) struct Replication {
     rng: fastrand::Rng,
     /// Scopes to which this node belongs.
     scopes: Vec<Text>,
-    own: BTreeMap<Text, Log>,
+    own: SortedMap<Text, Log>,
     owners: Owners,
-    peers: BTreeMap<NodeId, PeerProgress>,
+    peers: SortedMap<NodeId, PeerProgress>,
     /// Peers with a full sync in progress.
-    syncing: BTreeSet<NodeId>,
+    syncing: SortedSet<NodeId>,
     /// Peers that may have offers. `fetch_offers` removes the peers that have none.
-    offering: BTreeSet<NodeId>,
+    offering: SortedSet<NodeId>,
     /// Peers to which this node has not sent its `Status` yet: see `fetch`.
-    postponed: BTreeSet<NodeId>,
+    postponed: SortedSet<NodeId>,
     spread: Spread,
     /// Requested logs.
-    fetches: BTreeMap<(Text, NodeId), LogFetch>,
+    fetches: SortedMap<(Text, NodeId), LogFetch>,
     last_fetch: u64,
     /// Whether a full sync has received a part of a long log in this round.
     has_copied: bool,
@@ -211,12 +212,12 @@ impl Replication {
             scopes: scopes.to_vec(),
             own: scopes.iter().map(|scope| (scope.clone(), Log::default())).collect(),
             owners: Owners::default(),
-            peers: BTreeMap::new(),
-            syncing: BTreeSet::new(),
-            offering: BTreeSet::new(),
-            postponed: BTreeSet::new(),
+            peers: SortedMap::new(),
+            syncing: SortedSet::new(),
+            offering: SortedSet::new(),
+            postponed: SortedSet::new(),
             spread: Spread::default(),
-            fetches: BTreeMap::new(),
+            fetches: SortedMap::new(),
             last_fetch: 0,
             has_copied: false,
             is_copying: false,
@@ -489,7 +490,7 @@ impl Replication {
     /// Handles the versions that the peer reports, and sends the entries after them.
     fn on_status(&mut self, from: &NodeId, scopes: Vec<OwnLogSummary>) {
         let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.own.is_none()) else { return };
-        let mut logs = BTreeMap::new();
+        let mut logs = SortedMap::new();
         for OwnLogSummary { scope, version, digest } in scopes {
             let Some(own) = self.own.get(&scope) else { continue };
             let (cursor, is_valid) = own.cursor(version, digest);

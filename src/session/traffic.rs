@@ -2,7 +2,6 @@
 //!
 //! Sessions count under locks that they hold anyway. The counters of ended sessions are added to one sum.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,6 +16,7 @@ use crate::proto::node::directory::RegistryStats;
 use crate::proto::sessions::SessionId;
 use crate::session::Session;
 use crate::session::lane::Direction;
+use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 use crate::wire::CallStatus;
 
@@ -253,7 +253,7 @@ pub(crate) struct SessionTotals(Mutex<SessionTotalsState>);
 
 #[derive(Debug, Default)]
 struct SessionTotalsState {
-    live: BTreeMap<SessionId, Arc<Session>>,
+    live: SortedMap<SessionId, Arc<Session>>,
     ended: TrafficStats,
 }
 

@@ -3,7 +3,6 @@
 mod file;
 mod findings;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{ErrorKind, Write};
 use std::path::Path;
@@ -16,6 +15,7 @@ use crate::api::rpc::Method;
 use crate::codec::shape::text::InvalidLine;
 use crate::error::ShapesError;
 use crate::session::schemas::TypeInfo;
+use crate::util::sorted::{SortedMap, SortedSet};
 
 /// The shapes of messages, methods and actors, for a test that finds incompatible edits before they are deployed.
 ///
@@ -42,10 +42,10 @@ use crate::session::schemas::TypeInfo;
 #[derive(Clone, Default)]
 #[must_use = "shapes are compared by `check`"]
 pub struct Shapes {
-    entries: BTreeMap<(Kind, String), TypeInfo>,
+    entries: SortedMap<(Kind, String), TypeInfo>,
     /// Tags of the stored types.
-    stored: BTreeSet<String>,
-    allowed: BTreeSet<String>,
+    stored: SortedSet<String>,
+    allowed: SortedSet<String>,
     is_strict: bool,
 }
 

@@ -4,8 +4,7 @@
 //! cannot see them. The receiver therefore measures the delay, and drops a packet while it stays high, as CoDel does
 //! (RFC 8289). All times are wrapping milliseconds.
 
-use std::collections::BTreeMap;
-
+use crate::util::sorted::SortedMap;
 use crate::wire::tunnel::{ChannelId, Packets};
 
 /// Range of the delay above the minimum from which there is a queue. Within it, the target is half the round trip of the
@@ -39,7 +38,7 @@ const MAX_QUEUES: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct Delays {
     minimum: Option<Minimum>,
-    queues: BTreeMap<ChannelId, Queue>,
+    queues: SortedMap<ChannelId, Queue>,
 }
 
 /// The queue of a channel, since its start or its last drop.
