@@ -46,6 +46,9 @@ use crate::process::{Process, launch, parent_is_done, report};
 
 type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
 
+const USAGE: &str =
+    "usage: tour [FILE]    counts the words of FILE, by default README.md, in a cluster on this machine";
+
 /// Time limit for every wait of the tour. It is reached only if something is wrong.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -156,6 +159,10 @@ async fn main() -> ExitCode {
         // The tour starts its other processes with these arguments.
         ["--counter", name, cookie, join] => counter(name, cookie, join).await,
         ["--outsider", coordinator] => outsider(coordinator).await,
+        ["--help" | "-h"] => {
+            say!("{USAGE}");
+            Ok(())
+        }
         [] | [_] => {
             let path = arguments.first().map_or_else(default_file, PathBuf::from);
             match read_words(&path) {
@@ -167,7 +174,7 @@ async fn main() -> ExitCode {
             }
         }
         _ => {
-            eprintln!("usage: tour [FILE]");
+            eprintln!("{USAGE}");
             return ExitCode::from(2);
         }
     };
