@@ -98,6 +98,7 @@ impl<K, V> SortedMap<K, V> {
         Some(self.first_entry()?.remove_entry())
     }
 
+    #[cfg(any(test, feature = "macros"))]
     pub(crate) fn pop_last(&mut self) -> Option<(K, V)> {
         let end = self.runs.end();
         let last = Place { at: end.at.checked_sub(1)?, ..end };
