@@ -20,6 +20,7 @@ mod shutdown;
 mod start;
 pub(crate) mod trust;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -52,7 +53,6 @@ use crate::shared::commands::{Command, ConnectionCommand, EstablishedConnection}
 use crate::shared::lifecycle::Phase;
 use crate::shared::node_queue::IncomingPacket;
 use crate::util::clock::{now, sleep_until};
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::util::sync::lock;
 use crate::views::sessions::SessionChange;
 
@@ -64,13 +64,13 @@ pub(crate) struct NodeTask {
     leaving: LeaveProgress,
     /// Whether a check for another running generation of this node's name is in progress.
     is_checking_superseded: bool,
-    entries: SortedMap<ConnectionId, ConnectionEntry>,
+    entries: BTreeMap<ConnectionId, ConnectionEntry>,
     /// Index of the entries that have a session.
-    entries_by_session: SortedSet<(SessionId, ConnectionId)>,
-    sessions: SortedMap<SessionId, Arc<Session>>,
+    entries_by_session: BTreeSet<(SessionId, ConnectionId)>,
+    sessions: BTreeMap<SessionId, Arc<Session>>,
     connecting: PendingConnects,
     /// Callers that wait for the result of a request.
-    requests: SortedMap<RequestId, oneshot::Sender<Result<ClaimResult, RegistryError>>>,
+    requests: BTreeMap<RequestId, oneshot::Sender<Result<ClaimResult, RegistryError>>>,
     trust: TrustState,
     relays: RelayConnections,
     ports: PortChecks,

@@ -3,7 +3,7 @@
 //! The targets, messages and fields are documented in `docs/operations.md`. Payloads, metadata and secrets are never
 //! logged.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt::{Debug, Display};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
@@ -19,7 +19,6 @@ use crate::id::{FencingToken, MailboxId, NodeId};
 use crate::proto::election::StepDownReason;
 use crate::proto::membership::MemberChange;
 use crate::proto::sessions::ConnectionId;
-use crate::util::sorted::SortedSet;
 use crate::util::sync::lock;
 use crate::wire::{CallStatus, CloseCode};
 
@@ -149,7 +148,7 @@ pub(crate) struct EventLog {
     undecodable_publications: AtomicU64,
     guessed_values: AtomicU64,
     /// Hashes of the guesses that were logged.
-    guesses: Mutex<SortedSet<u64>>,
+    guesses: Mutex<BTreeSet<u64>>,
     handler_panics: AtomicU64,
     actor_panics: AtomicU64,
     actor_restarts: AtomicU64,

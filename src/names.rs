@@ -4,13 +4,13 @@
 //! run time is freed with its last clone; nothing is interned or leaked.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::marker::PhantomData;
 use std::sync::Arc;
 
 use crate::error::ParseError;
-use crate::util::sorted::SortedMap;
 
 /// Maximum length of the name of a mailbox, a group or a method, in bytes.
 pub const MAX_NAME_LEN: usize = 255;
@@ -302,14 +302,14 @@ pub(crate) const SEPARATOR: char = '/';
 /// Settings for names and name families.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ByName<T> {
-    names: SortedMap<Arc<str>, T>,
+    names: BTreeMap<Arc<str>, T>,
     /// Settings by the common prefix of a family.
-    families: SortedMap<Arc<str>, T>,
+    families: BTreeMap<Arc<str>, T>,
 }
 
 impl<T> Default for ByName<T> {
     fn default() -> Self {
-        Self { names: SortedMap::new(), families: SortedMap::new() }
+        Self { names: BTreeMap::new(), families: BTreeMap::new() }
     }
 }
 

@@ -5,5 +5,4 @@ pub(crate) mod buffers;
 pub(crate) mod clock;
 pub(crate) mod handoff;
 pub(crate) mod random;
-pub(crate) mod sorted;
 pub(crate) mod sync;

@@ -3,6 +3,7 @@
 mod leadership;
 mod singleton;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,6 @@ use crate::id::{IntoNodeName, NodeName};
 use crate::names::Label;
 use crate::proto::election::{self, StepDownReason};
 use crate::shared::Shared;
-use crate::util::sorted::SortedMap;
 use crate::views::elections::{
     ElectionState, ElectionStats, ElectionStatus, Leader, LeaderChange, LeaderEvent, LeadershipStatus,
 };
@@ -55,7 +55,7 @@ pub struct Voters {
     names: Vec<NodeName>,
     previous: Option<Vec<NodeName>>,
     epoch: Option<u64>,
-    priorities: SortedMap<NodeName, u8>,
+    priorities: BTreeMap<NodeName, u8>,
     /// Error for the first invalid name. [`Node::election`](crate::Node::election) returns it.
     invalid: Option<ElectionError>,
 }
@@ -69,7 +69,7 @@ impl Voters {
     pub fn new(version: u64, names: impl IntoIterator<Item = impl IntoNodeName>) -> Self {
         let previous = None;
         let epoch = None;
-        let priorities = SortedMap::new();
+        let priorities = BTreeMap::new();
         let mut voters = Self { version, names: Vec::new(), previous, epoch, priorities, invalid: None };
         voters.names = voters.parse(names);
         voters

@@ -26,6 +26,8 @@ pub(crate) mod text;
 mod trace;
 mod view;
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::build::{Describe, Migration, OwnShape, Upgrades};
@@ -41,7 +43,6 @@ pub(super) use self::view::View;
 use super::path;
 use super::token::Scalar;
 use crate::error::CodecError;
-use crate::util::sorted::SortedSet;
 
 /// Maximum size of an encoded shape, in bytes. A declaration with two shapes is still a small frame.
 pub(crate) const MAX_SHAPE_SIZE: usize = 30_000;
@@ -64,7 +65,7 @@ pub(crate) struct Shape {
     /// Present for the request of a service. The type is the only argument, or else a tuple of the arguments.
     arguments: Option<Vec<Argument>>,
     #[serde(skip)]
-    notes: SortedSet<(PartId, Note)>,
+    notes: BTreeSet<(PartId, Note)>,
 }
 
 /// Argument of a method.

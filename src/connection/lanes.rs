@@ -1,5 +1,6 @@
 //! Signals of the writers of one connection. The writer of a lane starts when the lane is first signalled.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -9,7 +10,6 @@ use crate::config::QuicConfig;
 use crate::proto::flow::SizeClass;
 use crate::session::lane::{Lane, Large};
 use crate::transport::connection::Share;
-use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 use crate::wire::StreamKind;
 
@@ -37,7 +37,7 @@ pub(super) struct Lanes {
     items: Signal,
     packets: Signal,
     /// Turns of the large frames.
-    pub(super) large_shares: Mutex<SortedMap<(Large, SizeClass), Arc<Share>>>,
+    pub(super) large_shares: Mutex<BTreeMap<(Large, SizeClass), Arc<Share>>>,
     pub(super) writers: Mutex<Writers>,
     /// Notified when `writers` has new lanes, or must finish.
     pub(super) changed: Notify,

@@ -4,6 +4,7 @@
 //! never end, and busy peers would wait for each other. The receiver therefore pauses the waiting frames, and then
 //! grants a little more credit, which only the others use.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -13,7 +14,6 @@ use tokio::sync::watch;
 use super::ConnectionDriver;
 use crate::event_log::target;
 use crate::transport::connection::{Sender, StreamError};
-use crate::util::sorted::SortedSet;
 use crate::util::sync::lock;
 use crate::wire::{CloseCode, ControlFrame, MAX_CONTROL};
 
@@ -26,7 +26,7 @@ const PAUSE_MARGIN: Duration = Duration::from_millis(100);
 
 /// Ids of the streams that the peer has paused.
 #[derive(Debug, Default)]
-pub(super) struct PausedStreams(watch::Sender<SortedSet<u64>>);
+pub(super) struct PausedStreams(watch::Sender<BTreeSet<u64>>);
 
 impl PausedStreams {
     pub(super) fn set(&self, stream: u64, is_paused: bool) -> Result<(), CloseCode> {
@@ -43,7 +43,7 @@ impl PausedStreams {
         loop {
             let has_started = unwritten(&chunks) < size;
             let must_wait =
-                |paused: &SortedSet<u64>| if has_started { paused.contains(&id) } else { !paused.is_empty() };
+                |paused: &BTreeSet<u64>| if has_started { paused.contains(&id) } else { !paused.is_empty() };
             let _ = paused.wait_for(|paused| !must_wait(paused)).await;
             tokio::select! {
                 biased;

@@ -1,6 +1,6 @@
 //! Admission of incoming connections, and the known addresses of members.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 
 use super::{ConnectionEntry, NodeTask};
@@ -14,7 +14,6 @@ use crate::proto::membership::{Member, MemberChange, MemberState};
 use crate::shared::commands::SetupFailure;
 use crate::transport::Incoming;
 use crate::util::clock::now;
-use crate::util::sorted::SortedMap;
 
 /// Decides which incoming connections may start a handshake.
 #[derive(Debug)]
@@ -22,7 +21,7 @@ pub(crate) struct AdmissionControl {
     admission: Admission,
     /// Address of the last connection of each member, because its name may not contain it. Bounded by the maximum
     /// number of members.
-    addresses: SortedMap<NodeName, IpAddr>,
+    addresses: BTreeMap<NodeName, IpAddr>,
     max_addresses: usize,
     /// Known addresses of members, or `None` if they must be computed again.
     members: Option<HashSet<IpAddr>>,
@@ -41,7 +40,7 @@ impl AdmissionControl {
         let limits = Limits { slots: config.admission.max_handshakes, reserved: config.admission.reserved_handshakes };
         Self {
             admission: Admission::new(limits),
-            addresses: SortedMap::new(),
+            addresses: BTreeMap::new(),
             max_addresses: config.membership.max_members,
             members: None,
         }
@@ -93,9 +92,9 @@ impl AdmissionControl {
 }
 
 /// Returns the possible addresses of all known members, including dead ones, because they may return.
-fn possible_addresses(members: Vec<Member>, seen: &mut SortedMap<NodeName, IpAddr>) -> HashSet<IpAddr> {
+fn possible_addresses(members: Vec<Member>, seen: &mut BTreeMap<NodeName, IpAddr>) -> HashSet<IpAddr> {
     let known = members.into_iter().filter(|member| member.state != MemberState::Left);
-    let known: SortedMap<_, _> = known.map(|member| (member.id.name().clone(), member.addresses)).collect();
+    let known: BTreeMap<_, _> = known.map(|member| (member.id.name().clone(), member.addresses)).collect();
     seen.retain(|name, _| known.contains_key(name));
     let named = known.keys().filter_map(|name| match name.host_name() {
         HostName::Ip(ip) => Some(ip),
@@ -164,7 +163,7 @@ mod tests {
             outbound_only: false,
             client: false,
         };
-        let addresses = |state| possible_addresses(vec![member(state)], &mut SortedMap::new());
+        let addresses = |state| possible_addresses(vec![member(state)], &mut BTreeMap::new());
         let mut admission = AdmissionControl::new(&Config::default());
         admission.members = Some(addresses(MemberState::Alive));
         for (event, state) in [

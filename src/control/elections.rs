@@ -4,6 +4,7 @@
 //! large messages nor names delay them. The next heartbeat makes up for a lost message. Messages that are sent only
 //! once also use a stream. Each packet holds all messages for one peer that result from one step.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,6 @@ use crate::proto::membership::MemberChange;
 use crate::proto::node;
 use crate::shared::commands::ElectionCommand;
 use crate::util::clock::{Clock, now};
-use crate::util::sorted::SortedMap;
 use crate::views::elections::{ElectionState, ElectionView};
 use crate::wire::directory::{DirectoryFrame, Text, elections};
 use crate::wire::election::{ElectionFrame as Frame, ElectionMessage};
@@ -26,10 +26,10 @@ use crate::wire::election::{ElectionFrame as Frame, ElectionMessage};
 /// The elections of one node.
 #[derive(Debug, Default)]
 pub(crate) struct Elections {
-    running: SortedMap<Text, RunningElection>,
+    running: BTreeMap<Text, RunningElection>,
     /// Time of the latest dial of each peer.
-    dialled: SortedMap<NodeName, Duration>,
-    outgoing: SortedMap<NodeName, Vec<Frame>>,
+    dialled: BTreeMap<NodeName, Duration>,
+    outgoing: BTreeMap<NodeName, Vec<Frame>>,
 }
 
 #[derive(Debug)]

@@ -4,6 +4,7 @@
 //! works only from outside. It therefore asks connected members in turn to dial it, as in AutoNAT of libp2p. Only their
 //! responses count, so a partition raises no alarm.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,6 @@ use crate::session::Session;
 use crate::shared::Shared;
 use crate::shared::commands::MemberCommand;
 use crate::util::clock::now;
-use crate::util::sorted::SortedMap;
 use crate::views::members::Unreachable;
 use crate::wire::{ControlFrame, DialBackStatus};
 
@@ -43,7 +43,7 @@ pub(super) struct Reachability {
     failures: u32,
     reached: Option<Instant>,
     /// Times of the recent requests of other members.
-    served: SortedMap<NodeId, Instant>,
+    served: BTreeMap<NodeId, Instant>,
 }
 
 impl Reachability {

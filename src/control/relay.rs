@@ -1,6 +1,7 @@
 //! Relay connections: to the relays of this node, and from members for which it forwards packets. The control
 //! connections of tunnels are kept with them, because changes of trust apply to both in the same way.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,6 @@ use crate::proto::sessions::ConnectionId;
 use crate::shared::commands::{EstablishedConnection, RelayCommand, SetupFailure};
 use crate::transport::Connection;
 use crate::util::clock::now;
-use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 use crate::wire::membership::ShortId;
 use crate::wire::{CloseCode, ControlFrame, RelayStatus};
@@ -28,9 +28,9 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 /// Relay connections of a node.
 #[derive(Debug, Default)]
 pub(super) struct RelayConnections {
-    open: SortedMap<ConnectionId, RelayConnection>,
+    open: BTreeMap<ConnectionId, RelayConnection>,
     /// Relays that are being dialled, with the callers that wait for them.
-    dialling: SortedMap<NodeName, Vec<PendingRelay>>,
+    dialling: BTreeMap<NodeName, Vec<PendingRelay>>,
 }
 
 #[derive(Debug)]

@@ -1,5 +1,6 @@
 //! Sessions: their start, idle time and end, and the callers that wait for one.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -17,7 +18,6 @@ use crate::session::Session;
 use crate::session::inbox::Gap;
 use crate::shared::commands::{PingAnswer, SessionCommand};
 use crate::util::clock::now;
-use crate::util::sorted::SortedMap;
 use crate::views::sessions::SessionChange;
 use crate::wire::{CloseCode, Purpose};
 
@@ -30,7 +30,7 @@ struct PendingConnect {
 
 /// Callers that wait for a session, by peer.
 #[derive(Debug, Default)]
-pub(super) struct PendingConnects(SortedMap<NodeName, Vec<PendingConnect>>);
+pub(super) struct PendingConnects(BTreeMap<NodeName, Vec<PendingConnect>>);
 
 impl PendingConnects {
     fn add(&mut self, peer: &NodeName, done: oneshot::Sender<Result<Arc<Session>, ConnectError>>) {

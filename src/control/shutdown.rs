@@ -17,6 +17,7 @@
 //!
 //! Steps 1 to 5 are [`Shared::drain`]; the node task does steps 6 to 8 when it receives [`Command::Stop`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,7 +32,6 @@ use crate::session::mailbox_calls::ReceivedCall;
 use crate::shared::Shared;
 use crate::shared::commands::{Command, DirectoryCommand};
 use crate::util::clock::now;
-use crate::util::sorted::SortedSet;
 
 /// Time limit for notifying the other members that this node leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -148,7 +148,7 @@ impl Shared {
     fn busy_actors(&self) -> usize {
         let backlogs = self.mailboxes.actors.backlogs().into_iter();
         let behind = backlogs.filter(|(_, actor, arrived)| actor.is_behind(*arrived)).map(|(mailbox, ..)| mailbox);
-        behind.chain(self.calls_to_actors().iter().map(|call| call.mailbox)).collect::<SortedSet<_>>().len()
+        behind.chain(self.calls_to_actors().iter().map(|call| call.mailbox)).collect::<BTreeSet<_>>().len()
     }
 
     /// Runs the whole shutdown, with a deadline for handlers and unwritten messages. `hooks` is its first step. If this

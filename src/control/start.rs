@@ -1,5 +1,6 @@
 //! Start of a node: creates the shared state and the node task.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, RwLock};
@@ -42,7 +43,6 @@ use crate::transport::Endpoint;
 use crate::transport::tls::Tls;
 use crate::util::clock::{Clock, now};
 use crate::util::random::Choices;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::views::elections::ElectionView;
 use crate::views::groups::GroupView;
 use crate::views::members::MemberView;
@@ -180,11 +180,11 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         elections: Elections::default(),
         leaving: LeaveProgress::default(),
         is_checking_superseded: false,
-        entries: SortedMap::new(),
-        entries_by_session: SortedSet::new(),
-        sessions: SortedMap::new(),
+        entries: BTreeMap::new(),
+        entries_by_session: BTreeSet::new(),
+        sessions: BTreeMap::new(),
         connecting: PendingConnects::default(),
-        requests: SortedMap::new(),
+        requests: BTreeMap::new(),
         trust: TrustState::new(&shared.tls),
         relays: RelayConnections::default(),
         ports,

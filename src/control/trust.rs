@@ -5,6 +5,7 @@
 //! of trust, and periodically.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -22,7 +23,6 @@ use crate::shared::Shared;
 use crate::shared::commands::{EstablishedConnection, TrustCommand};
 use crate::transport::Connection;
 use crate::transport::tls::{Credentials, Expiry, Tls};
-use crate::util::sorted::SortedSet;
 use crate::wire::CloseCode;
 
 /// Number of connections that are checked in one batch. Each takes some tenths of a millisecond.
@@ -76,7 +76,7 @@ pub(super) struct TrustState {
     /// Callers that wait until no connection uses outdated credentials.
     waiting: Vec<oneshot::Sender<()>>,
     /// Connections in their handshake for which these callers also wait, because their credentials were chosen earlier.
-    handshakes: SortedSet<ConnectionId>,
+    handshakes: BTreeSet<ConnectionId>,
     /// Connections that were outdated at the last search. The next search waits until all of them are gone.
     outdated: Vec<ConnectionId>,
     /// Credentials of this node at the last check of the connections.
@@ -85,7 +85,7 @@ pub(super) struct TrustState {
 
 impl TrustState {
     pub(super) fn new(tls: &Tls) -> Self {
-        Self { waiting: Vec::new(), handshakes: SortedSet::new(), outdated: Vec::new(), credentials: tls.current() }
+        Self { waiting: Vec::new(), handshakes: BTreeSet::new(), outdated: Vec::new(), credentials: tls.current() }
     }
 }
 
@@ -192,7 +192,7 @@ impl NodeTask {
             .filter(|session| !self.shared.tls.may_admit(session.peer.name()) && self.connection_of(session).is_none())
             .map(|session| session.peer.clone())
             .collect();
-        let mut closed = SortedSet::new();
+        let mut closed = BTreeSet::new();
         for node in unconnected {
             self.shared.event_log.untrusted_disconnect(&node, &AuthError::NotAllowed);
             closed.insert(node.name().clone());
@@ -223,7 +223,7 @@ impl NodeTask {
     pub(crate) fn outdated_peers(&self) -> Vec<NodeName> {
         let established = self.entries.values().filter_map(|entry| self.established(entry));
         let outdated = established.filter(|(connection, _)| connection.is_outdated(&self.shared.tls));
-        let peers: SortedSet<_> = outdated.map(|(_, peer)| peer.clone()).collect();
+        let peers: BTreeSet<_> = outdated.map(|(_, peer)| peer.clone()).collect();
         peers.into_iter().collect()
     }
 
@@ -279,10 +279,10 @@ struct ConnectionCheck {
 async fn check_connections(
     shared: Arc<Shared>,
     connections: Vec<ConnectionCheck>,
-    mut closed: SortedSet<NodeName>,
+    mut closed: BTreeSet<NodeName>,
     disconnected: Option<oneshot::Sender<Vec<NodeName>>>,
 ) {
-    let mut trusted = SortedSet::new();
+    let mut trusted = BTreeSet::new();
     let mut stopping = Vec::new();
     for (n, check) in connections.into_iter().enumerate() {
         if n % CHECKS_PER_BATCH == CHECKS_PER_BATCH - 1 {

@@ -1,5 +1,6 @@
 //! Allow list of nodes.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -7,7 +8,6 @@ use data_encoding::HEXLOWER_PERMISSIVE;
 
 use crate::error::ParseError;
 use crate::id::NodeName;
-use crate::util::sorted::SortedSet;
 
 /// Maximum number of entries in an allow list.
 pub const MAX_ALLOW_LIST_LEN: usize = 16_384;
@@ -85,9 +85,9 @@ impl fmt::Debug for KeyFingerprint {
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AllowList {
-    names: SortedSet<NodeName>,
-    keys: SortedSet<KeyFingerprint>,
-    pairs: SortedSet<(NodeName, KeyFingerprint)>,
+    names: BTreeSet<NodeName>,
+    keys: BTreeSet<KeyFingerprint>,
+    pairs: BTreeSet<(NodeName, KeyFingerprint)>,
 }
 
 impl AllowList {

@@ -15,12 +15,11 @@
 //! Addresses of members are never ignored, because an attacker that shares an address with members could otherwise lock
 //! them out. After too many failures, however, such an address cannot use the reserved slots.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crate::id::Source;
-use crate::util::sorted::SortedMap;
 
 /// Number of failed handshakes of one source within [`FAILURES_WINDOW`] after which it is ignored.
 pub(crate) const MAX_FAILURES: usize = 10;
@@ -219,15 +218,15 @@ impl Admission {
 /// Values for the most recently updated sources, at most [`MAX_SOURCES`].
 #[derive(Debug)]
 struct LruMap<T> {
-    entries: SortedMap<Source, (u64, T)>,
+    entries: BTreeMap<Source, (u64, T)>,
     /// Sources by the time of their last update, oldest first.
-    by_age: SortedMap<u64, Source>,
+    by_age: BTreeMap<u64, Source>,
     last: u64,
 }
 
 impl<T> Default for LruMap<T> {
     fn default() -> Self {
-        Self { entries: SortedMap::new(), by_age: SortedMap::new(), last: 0 }
+        Self { entries: BTreeMap::new(), by_age: BTreeMap::new(), last: 0 }
     }
 }
 

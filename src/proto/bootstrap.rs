@@ -3,13 +3,12 @@
 //! A node becomes ready when it has copied the names and groups of a ready peer, or when it founds the cluster. All
 //! ready nodes therefore go back to one founder. Two founders create two clusters, which merge when they meet.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::time::{Duration, Instant};
 
 use crate::id::{NodeId, NodeName};
 use crate::proto::rendezvous::MAX_SMALL_CLUSTER;
-use crate::util::sorted::{SortedMap, SortedSet};
 
 /// Maximum number of members that the founder of a large cluster dials per `settle_delay`.
 const MAX_DIALS: usize = 256;
@@ -113,8 +112,8 @@ pub(crate) struct Bootstrap {
     max_small_cluster: usize,
     is_ready: bool,
     /// Peers with a session, and whether they are ready.
-    peers: SortedMap<NodeId, bool>,
-    live: SortedSet<NodeId>,
+    peers: BTreeMap<NodeId, bool>,
+    live: BTreeSet<NodeId>,
     /// Peer from which names and groups are being fetched.
     source: Option<NodeId>,
     due: Option<Instant>,
@@ -125,8 +124,8 @@ pub(crate) struct Bootstrap {
 
 impl Bootstrap {
     pub(crate) fn new(id: NodeId, plan: BootstrapPlan, settle_delay: Duration, now: Instant) -> Self {
-        let peers = SortedMap::new();
-        let live = SortedSet::new();
+        let peers = BTreeMap::new();
+        let live = BTreeSet::new();
         let outputs = VecDeque::new();
         let mut this = Self {
             id,
@@ -263,7 +262,7 @@ impl Bootstrap {
                 names.iter().find(|name| !is_up(name)).cloned().map(Obstacle::MissingSeed)
             }
             BootstrapPlan::Expect(expected) => {
-                let up = others().collect::<SortedSet<_>>().len() + 1;
+                let up = others().collect::<BTreeSet<_>>().len() + 1;
                 (up < *expected).then_some(Obstacle::TooFewNodes { up, expected: *expected })
             }
         };

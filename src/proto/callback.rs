@@ -12,13 +12,12 @@
 //! between connected peers only, keeps no connection open for them, and limits the requests of each peer. An
 //! outbound-only node dials only live members, at the addresses that they advertise.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use crate::id::{NodeId, NodeName};
 use crate::proto::deadlines::Deadlines;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::membership::ShortId;
 use crate::wire::{ControlFrame, RelayMode, RelayStatus};
 
@@ -96,18 +95,18 @@ pub(crate) struct CallBacks {
     own: ShortId,
     /// Whether other nodes can dial this one.
     is_dialable: bool,
-    connected: SortedMap<ShortId, NodeId>,
-    requests: SortedMap<NodeName, Request>,
+    connected: BTreeMap<ShortId, NodeId>,
+    requests: BTreeMap<NodeName, Request>,
     /// Time of the next step of each request.
     steps: Deadlines<NodeName>,
     /// End of the [`JOIN_TIME`] of new members, the earliest first.
     joining: VecDeque<(Instant, NodeName)>,
     /// Forwarded requests by requester, peer and mode. Changes of addresses have no mode.
-    forwarded: SortedMap<(ShortId, ShortId, Option<u8>), Forwarded>,
+    forwarded: BTreeMap<(ShortId, ShortId, Option<u8>), Forwarded>,
     /// Time at which expired requests were last removed.
     pruned: Option<Instant>,
     /// New addresses to be reported to peers, by the relay that is being dialled for them.
-    unreported: SortedMap<NodeName, SortedMap<ShortId, SocketAddr>>,
+    unreported: BTreeMap<NodeName, BTreeMap<ShortId, SocketAddr>>,
     outputs: VecDeque<Output>,
 }
 
@@ -120,9 +119,9 @@ struct Request {
     /// Relays that were not asked yet.
     rest: VecDeque<NodeId>,
     /// Relays that are being dialled.
-    dialled: SortedSet<NodeName>,
+    dialled: BTreeSet<NodeName>,
     /// Relays that have not responded.
-    asked: SortedSet<NodeId>,
+    asked: BTreeSet<NodeId>,
     /// The peer has accepted the request, and dials.
     is_accepted: bool,
     /// The peer has refused the request once. It may not have known this node yet.
@@ -147,13 +146,13 @@ impl CallBacks {
         Self {
             own: ShortId::of(own),
             is_dialable,
-            connected: SortedMap::new(),
-            requests: SortedMap::new(),
+            connected: BTreeMap::new(),
+            requests: BTreeMap::new(),
             steps: Deadlines::new(),
             joining: VecDeque::new(),
-            forwarded: SortedMap::new(),
+            forwarded: BTreeMap::new(),
             pruned: None,
-            unreported: SortedMap::new(),
+            unreported: BTreeMap::new(),
             outputs: VecDeque::new(),
         }
     }
@@ -246,8 +245,8 @@ impl CallBacks {
         let (mut relays, others): (Vec<_>, Vec<_>) =
             relays.into_iter().partition(|(relay, _)| self.connected.contains_key(&ShortId::of(relay)));
         relays.extend(others);
-        let dialled = SortedSet::new();
-        let asked = SortedSet::new();
+        let dialled = BTreeSet::new();
+        let asked = BTreeSet::new();
         let mode = if self.is_dialable { RelayMode::CallBack } else { RelayMode::Relay };
         let rest = VecDeque::new();
         let request = Request { peer, mode, relays, rest, dialled, asked, is_accepted: false, was_refused: false };

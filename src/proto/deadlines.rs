@@ -1,19 +1,18 @@
 //! Deadlines by key. The node task asks for the earliest deadline after every event, so this must not need a scan.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
-
-use crate::util::sorted::{SortedMap, SortedSet};
 
 /// At most one deadline for each key.
 #[derive(Debug)]
 pub(crate) struct Deadlines<K> {
-    by_key: SortedMap<K, Instant>,
-    by_time: SortedSet<(Instant, K)>,
+    by_key: BTreeMap<K, Instant>,
+    by_time: BTreeSet<(Instant, K)>,
 }
 
 impl<K: Clone + Ord> Deadlines<K> {
     pub(crate) fn new() -> Self {
-        Self { by_key: SortedMap::new(), by_time: SortedSet::new() }
+        Self { by_key: BTreeMap::new(), by_time: BTreeSet::new() }
     }
 
     /// Replaces the deadline of a key. `None` removes it.

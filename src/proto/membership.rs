@@ -34,7 +34,7 @@ mod suspicion;
 mod sync;
 mod table;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -57,7 +57,6 @@ use self::table::{MemberIdentity, Record, Slot, Table};
 use crate::config::Config;
 use crate::id::{NodeId, NodeName};
 use crate::proto::rendezvous::MAX_SMALL_CLUSTER;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::NodeFlags;
 use crate::wire::membership::Published;
 pub(crate) use crate::wire::membership::{MAX_MEMBER_METADATA_SIZE, MAX_PUBLICATION_SIZE, MAX_TOPIC_LEN};
@@ -297,16 +296,16 @@ pub(crate) struct Membership {
     ranked_relays: Vec<NodeId>,
     ranked_at: Option<u64>,
     /// Members that this outbound-only node has failed to dial in the current `reconnect_interval`.
-    unreachable: SortedSet<Slot>,
+    unreachable: BTreeSet<Slot>,
     seq: u32,
     score: u32,
     suspicions: Suspicions,
     ports: Ports,
     updates: UpdateQueue,
     /// Dead and departed members, with the time of their death or departure.
-    removed: SortedMap<Slot, Instant>,
+    removed: BTreeMap<Slot, Instant>,
     /// The same members, by the time at which they are forgotten.
-    forget_at: SortedSet<(Instant, Slot)>,
+    forget_at: BTreeSet<(Instant, Slot)>,
     /// Names of members that were forgotten while dead, because a partition may last longer than `dead_retention`.
     forgotten_dead: Vec<NodeName>,
     publications: HashMap<Slot, SeenNumbers>,
@@ -327,12 +326,12 @@ pub(crate) struct Membership {
     /// Earliest time at which the departure of a peer starts another search for members.
     next_search: Instant,
     /// Members with a session, connected or not.
-    with_session: SortedSet<Slot>,
+    with_session: BTreeSet<Slot>,
     /// Unknown nodes with which a peer has a session, in the current `reconnect_interval`.
-    introduced: SortedSet<ShortId>,
+    introduced: BTreeSet<ShortId>,
     /// Unconfirmed reports that a live member has left or was superseded. They are accepted if the member does not
     /// respond.
-    disputed_members: SortedMap<Slot, DisputedReport>,
+    disputed_members: BTreeMap<Slot, DisputedReport>,
     /// Whether the current packet reports this node as suspect, dead or left.
     is_refutation_due: bool,
     has_left: bool,
@@ -422,14 +421,14 @@ impl Membership {
             own_relays: Vec::new(),
             ranked_relays: Vec::new(),
             ranked_at: None,
-            unreachable: SortedSet::new(),
+            unreachable: BTreeSet::new(),
             seq: 0,
             score: 0,
             suspicions: Suspicions::default(),
             ports: Ports::default(),
             updates: UpdateQueue::default(),
-            removed: SortedMap::new(),
-            forget_at: SortedSet::new(),
+            removed: BTreeMap::new(),
+            forget_at: BTreeSet::new(),
             forgotten_dead: Vec::new(),
             publications: HashMap::new(),
             publication_number: 0,
@@ -444,9 +443,9 @@ impl Membership {
             next_sync,
             next_reconnect,
             next_search: now,
-            with_session: SortedSet::new(),
-            introduced: SortedSet::new(),
-            disputed_members: SortedMap::new(),
+            with_session: BTreeSet::new(),
+            introduced: BTreeSet::new(),
+            disputed_members: BTreeMap::new(),
             is_refutation_due: false,
             has_left: false,
             departure: None,

@@ -13,12 +13,11 @@
 //! A monitor that continues without a session is transferred to the next session. Its node is redialled as long as it
 //! is a live member.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::id::{MailboxId, NodeId, NodeName};
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::directory::Text;
 use crate::wire::directory::monitor::{DeliveryPoint, MailboxEnd, MonitorFrame as Frame};
 
@@ -161,24 +160,24 @@ pub(crate) struct Monitors {
     id: NodeId,
     /// Maximum number of monitors that one peer may have on this node.
     max_monitors: usize,
-    monitors: SortedMap<MonitorId, MonitorEntry>,
+    monitors: BTreeMap<MonitorId, MonitorEntry>,
     /// Monitors by the node generation of their targets.
-    nodes: SortedMap<NodeId, NodeMonitors>,
+    nodes: BTreeMap<NodeId, NodeMonitors>,
     /// Mailboxes of this node that peers monitor.
-    peers: SortedMap<NodeId, PeerMonitors>,
+    peers: BTreeMap<NodeId, PeerMonitors>,
     /// Total number of monitors of all peers.
     peer_monitor_count: usize,
     /// Nodes that monitor each mailbox of this node. This node's own id stands for all of its local monitors.
-    observers: SortedMap<u64, SortedSet<NodeId>>,
-    sessions: SortedMap<NodeName, NodeId>,
+    observers: BTreeMap<u64, BTreeSet<NodeId>>,
+    sessions: BTreeMap<NodeName, NodeId>,
     /// Live members.
-    live: SortedMap<NodeName, NodeId>,
+    live: BTreeMap<NodeName, NodeId>,
     ended: EndedNodes,
     /// Pending dials.
-    dialling: SortedSet<NodeName>,
+    dialling: BTreeSet<NodeName>,
     redial: Option<Instant>,
     /// Peers whose number of monitors has changed since it was last reported.
-    changed: SortedSet<NodeId>,
+    changed: BTreeSet<NodeId>,
     outputs: VecDeque<Output>,
 }
 
@@ -202,8 +201,8 @@ impl MonitorEntry {
 #[derive(Debug, Default)]
 struct NodeMonitors {
     count: usize,
-    of_node: SortedSet<MonitorId>,
-    mailboxes: SortedMap<u64, MonitoredMailbox>,
+    of_node: BTreeSet<MonitorId>,
+    mailboxes: BTreeMap<u64, MonitoredMailbox>,
 }
 
 /// This node's monitors of one mailbox.
@@ -214,7 +213,7 @@ struct MonitoredMailbox {
     /// Reason of the failure, which arrives before the notification that the mailbox is gone.
     failure: Option<Text>,
     /// Monitors by the mailbox that receives the notification. The peer receives one request for each.
-    monitors: SortedMap<Option<u64>, SortedSet<MonitorId>>,
+    monitors: BTreeMap<Option<u64>, BTreeSet<MonitorId>>,
 }
 
 /// Monitors of one peer.
@@ -222,13 +221,13 @@ struct MonitoredMailbox {
 struct PeerMonitors {
     count: usize,
     /// Monitored mailboxes, and the peer's mailboxes that receive the notification.
-    mailboxes: SortedMap<u64, SortedSet<Option<u64>>>,
+    mailboxes: BTreeMap<u64, BTreeSet<Option<u64>>>,
 }
 
 /// Reasons why the most recently ended generations are down.
 #[derive(Debug, Default)]
 struct EndedNodes {
-    reasons: SortedMap<NodeId, DownReason>,
+    reasons: BTreeMap<NodeId, DownReason>,
     order: VecDeque<NodeId>,
 }
 
@@ -269,17 +268,17 @@ impl Monitors {
         Self {
             id,
             max_monitors,
-            monitors: SortedMap::new(),
-            nodes: SortedMap::new(),
-            peers: SortedMap::new(),
+            monitors: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            peers: BTreeMap::new(),
             peer_monitor_count: 0,
-            observers: SortedMap::new(),
-            sessions: SortedMap::new(),
-            live: SortedMap::new(),
+            observers: BTreeMap::new(),
+            sessions: BTreeMap::new(),
+            live: BTreeMap::new(),
             ended: EndedNodes::default(),
-            dialling: SortedSet::new(),
+            dialling: BTreeSet::new(),
             redial: None,
-            changed: SortedSet::new(),
+            changed: BTreeSet::new(),
             outputs: VecDeque::new(),
         }
     }
@@ -298,7 +297,7 @@ impl Monitors {
         }
         self.redial = None;
         let waiting = self.nodes.keys().map(NodeId::name).filter(|name| !self.sessions.contains_key(*name));
-        let waiting: SortedSet<_> = waiting.filter(|name| *name != self.id.name()).cloned().collect();
+        let waiting: BTreeSet<_> = waiting.filter(|name| *name != self.id.name()).cloned().collect();
         for name in waiting {
             self.dial(name);
         }

@@ -35,7 +35,7 @@
 pub(crate) mod directory;
 pub(crate) mod nat;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -53,7 +53,6 @@ use crate::proto::callback::{self, CallBacks};
 use crate::proto::peer::{Rejection, VerifiedPeer};
 use crate::proto::punch::HolePunching;
 use crate::proto::sessions::{self, ConnectionId, Limits, ReportedGeneration, SessionId, Sessions};
-use crate::util::sorted::SortedSet;
 use crate::wire::membership::Published;
 use crate::wire::{Capability, CloseCode, NodeFlags, Purpose};
 
@@ -156,11 +155,11 @@ pub(crate) struct Node {
     /// Peer of each open session.
     peers: HashMap<SessionId, ConnectedPeer>,
     /// Peers of sessions for messages and calls only, because one of the two nodes is hidden.
-    hidden: SortedSet<NodeId>,
+    hidden: BTreeSet<NodeId>,
     /// Peers of the handshakes for which room in the membership list is reserved.
     joining: HashMap<ConnectionId, NodeName>,
     /// Sessions that have a connection.
-    connected: SortedSet<SessionId>,
+    connected: BTreeSet<SessionId>,
     /// Members have changed since this node selected its relays.
     has_stale_relays: bool,
     /// Path of the most recent connection.
@@ -206,9 +205,9 @@ impl Node {
             nat: NatPaths::default(),
             directory,
             peers: HashMap::new(),
-            hidden: SortedSet::new(),
+            hidden: BTreeSet::new(),
             joining: HashMap::new(),
-            connected: SortedSet::new(),
+            connected: BTreeSet::new(),
             has_stale_relays: false,
             path,
             outputs: VecDeque::new(),

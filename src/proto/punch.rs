@@ -19,14 +19,13 @@
 //! A peer could name the addresses of others, so the number of attempts is limited, per peer and in total. Only
 //! the relays of this node determine its own public address.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use crate::id::{NodeName, is_dialable};
 use crate::proto::deadlines::Deadlines;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::{ControlFrame, MAX_CANDIDATES};
 
 /// Time limit for the direct handshake, and for each step before it.
@@ -116,7 +115,7 @@ pub(crate) enum Report {
 pub(crate) struct PunchStats {
     pub(crate) succeeded: u64,
     pub(crate) failed: u64,
-    reasons: SortedMap<NodeName, RelayReason>,
+    reasons: BTreeMap<NodeName, RelayReason>,
 }
 
 impl PunchStats {
@@ -144,9 +143,9 @@ pub(crate) struct HolePunching {
     /// Addresses of this machine.
     local: Vec<SocketAddr>,
     /// Address of this node as seen by each directly connected peer.
-    observed: SortedMap<NodeName, SocketAddr>,
+    observed: BTreeMap<NodeName, SocketAddr>,
     relays: Vec<NodeName>,
-    peers: SortedMap<NodeName, Peer>,
+    peers: BTreeMap<NodeName, Peer>,
     /// Time of the next step for each peer.
     steps: Deadlines<NodeName>,
     /// Times from which peers without a relayed connection can be forgotten.
@@ -193,9 +192,9 @@ impl HolePunching {
             own,
             is_enabled,
             local: Vec::new(),
-            observed: SortedMap::new(),
+            observed: BTreeMap::new(),
             relays: Vec::new(),
-            peers: SortedMap::new(),
+            peers: BTreeMap::new(),
             steps: Deadlines::new(),
             expiries: Deadlines::new(),
             dials: VecDeque::new(),
@@ -373,7 +372,7 @@ impl HolePunching {
     fn send_candidates(&mut self, name: &NodeName, theirs: &[SocketAddr]) {
         let shares_nat = self.shares_nat(theirs);
         let local = self.local.iter().filter(|address| shares_nat || !is_private(address.ip()));
-        let addresses: SortedSet<_> = self.public_addresses().chain(local).copied().collect();
+        let addresses: BTreeSet<_> = self.public_addresses().chain(local).copied().collect();
         let addresses = addresses.into_iter().filter(|_| self.is_enabled).take(MAX_CANDIDATES).collect();
         let frame = ControlFrame::Candidates { is_hard_nat: self.is_hard_nat(), addresses };
         self.outputs.push_back(Output::Send { peer: name.clone(), frame });
@@ -386,7 +385,7 @@ impl HolePunching {
 
     /// Returns whether different relays see different ports of this node.
     fn is_hard_nat(&self) -> bool {
-        let mut ports = SortedMap::new();
+        let mut ports = BTreeMap::new();
         self.public_addresses()
             .any(|address| *ports.entry(address.ip()).or_insert_with(|| address.port()) != address.port())
     }

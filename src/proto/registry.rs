@@ -14,7 +14,7 @@ pub(crate) mod coordinator;
 pub(crate) mod owner;
 mod selection;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -30,7 +30,6 @@ use self::selection::Selection;
 use crate::error::RegistryError;
 use crate::id::{MailboxId, NodeId, NodeName, max_generation};
 use crate::names::ByName;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::directory::Text;
 use crate::wire::directory::registry::{ClaimId, RegistryFrame as Frame, RegistryRequest, RegistryResponse};
 use crate::wire::directory::replication::EntryState;
@@ -365,7 +364,7 @@ pub(crate) struct Registry {
     id: NodeId,
     params: Params,
     rng: fastrand::Rng,
-    scopes: SortedMap<Text, ScopeState>,
+    scopes: BTreeMap<Text, ScopeState>,
     /// Lamport time (1978): at least the highest accepted timestamp.
     clock: u64,
     /// Time of the first input, which is about when this node started.
@@ -375,51 +374,51 @@ pub(crate) struct Registry {
     is_ready: bool,
     is_founder: bool,
     is_leaving: bool,
-    peers: SortedSet<NodeId>,
-    live: SortedSet<NodeId>,
+    peers: BTreeSet<NodeId>,
+    live: BTreeSet<NodeId>,
     /// Other live members that can be dialled and are not clients.
-    candidates: SortedSet<NodeId>,
+    candidates: BTreeSet<NodeId>,
     is_outbound_only: bool,
     is_large: bool,
     has_standbys: bool,
     /// Live members that were dialled because they are or may be arbiters, and whether the dial is still pending.
-    dialled: SortedMap<NodeId, bool>,
+    dialled: BTreeMap<NodeId, bool>,
     /// Other nodes that are in `live`, but neither in `peers` nor in `dialled`.
-    uncontacted: SortedSet<NodeId>,
+    uncontacted: BTreeSet<NodeId>,
     /// Names that this node owns, by the serial number of the mailbox.
-    own_names: SortedMap<u64, SortedSet<(Text, Text)>>,
+    own_names: BTreeMap<u64, BTreeSet<(Text, Text)>>,
     own_count: usize,
-    claims: SortedMap<RequestId, PendingClaim>,
+    claims: BTreeMap<RequestId, PendingClaim>,
     last_claim: u64,
-    rounds: SortedMap<RoundId, ClaimRound>,
+    rounds: BTreeMap<RoundId, ClaimRound>,
     last_round: u64,
     /// Claims that waited for another claim and can now continue.
     resumed: VecDeque<ReceivedClaim>,
     is_resuming: bool,
     /// Names that this node recently transferred to another node.
-    transfers: SortedMap<(Text, Text), OwnTransfer>,
+    transfers: BTreeMap<(Text, Text), OwnTransfer>,
     /// Pending writes and the steps that follow them, in the order of the writes.
     writes: VecDeque<(Text, Text, AfterWrite)>,
     /// Requests from handles that wait for an owner's response, or for a session with the owner.
-    owner_requests: SortedMap<RequestId, owner::OwnerRequest>,
+    owner_requests: BTreeMap<RequestId, owner::OwnerRequest>,
     /// Pending requests to other nodes, by number.
-    requests: SortedMap<u64, PendingRequest>,
+    requests: BTreeMap<u64, PendingRequest>,
     last_request: u64,
     /// Pending requests from nodes without a session, by node and number, and the third nodes that forward the
     /// responses.
-    routes: SortedMap<(NodeId, u64), NodeId>,
+    routes: BTreeMap<(NodeId, u64), NodeId>,
     /// Start of the current interval, and the number of frames forwarded for other nodes in it.
     forwards: (Option<Instant>, usize),
     /// Number of valid votes of this node, in all scopes.
     vote_count: usize,
     quotas: arbiters::Quotas,
     /// Names of this node for which the conflicting owner is challenged again later.
-    challenges: SortedSet<(Text, Text)>,
-    conflicts: SortedMap<ConflictId, conflicts::PendingConflict>,
+    challenges: BTreeSet<(Text, Text)>,
+    conflicts: BTreeMap<ConflictId, conflicts::PendingConflict>,
     /// Nodes with older claims that are being dialled, and the names in conflict.
-    rivals_dialled: SortedSet<(NodeId, Text, Text)>,
+    rivals_dialled: BTreeSet<(NodeId, Text, Text)>,
     last_conflict: u64,
-    timers: SortedSet<(Instant, Timer)>,
+    timers: BTreeSet<(Instant, Timer)>,
     outputs: VecDeque<Output>,
     counters: Counters,
 }
@@ -435,9 +434,9 @@ struct ScopeState {
     /// Names whose release is remembered, oldest first.
     released: VecDeque<Text>,
     /// Names for which this node holds votes.
-    voted: SortedSet<Text>,
+    voted: BTreeSet<Text>,
     /// Names that are being transferred from one owner to the next.
-    in_transfer: SortedSet<Text>,
+    in_transfer: BTreeSet<Text>,
 }
 
 /// A name that this node transferred to another node.
@@ -580,36 +579,36 @@ impl Registry {
             is_ready: false,
             is_founder: false,
             is_leaving: false,
-            peers: SortedSet::new(),
-            live: SortedSet::new(),
-            candidates: SortedSet::new(),
+            peers: BTreeSet::new(),
+            live: BTreeSet::new(),
+            candidates: BTreeSet::new(),
             is_outbound_only: false,
             is_large: false,
             has_standbys: false,
-            dialled: SortedMap::new(),
-            uncontacted: SortedSet::new(),
-            own_names: SortedMap::new(),
+            dialled: BTreeMap::new(),
+            uncontacted: BTreeSet::new(),
+            own_names: BTreeMap::new(),
             own_count: 0,
-            claims: SortedMap::new(),
+            claims: BTreeMap::new(),
             last_claim: 0,
-            rounds: SortedMap::new(),
+            rounds: BTreeMap::new(),
             last_round: 0,
             resumed: VecDeque::new(),
             is_resuming: false,
-            transfers: SortedMap::new(),
+            transfers: BTreeMap::new(),
             writes: VecDeque::new(),
-            owner_requests: SortedMap::new(),
-            requests: SortedMap::new(),
+            owner_requests: BTreeMap::new(),
+            requests: BTreeMap::new(),
             last_request: 0,
-            routes: SortedMap::new(),
+            routes: BTreeMap::new(),
             forwards: (None, 0),
             vote_count: 0,
             quotas: arbiters::Quotas::default(),
-            challenges: SortedSet::new(),
-            conflicts: SortedMap::new(),
-            rivals_dialled: SortedSet::new(),
+            challenges: BTreeSet::new(),
+            conflicts: BTreeMap::new(),
+            rivals_dialled: BTreeSet::new(),
             last_conflict: 0,
-            timers: SortedSet::new(),
+            timers: BTreeSet::new(),
             outputs: VecDeque::new(),
             counters: Counters::default(),
         }

@@ -9,12 +9,11 @@
 //!
 //! Connections, rate and queues are divided by [`Source`] first, because one host can use many names.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use crate::config::RelayConfig;
 use crate::id::Source;
-use crate::util::sorted::SortedMap;
 use crate::wire::membership::ShortId;
 use crate::wire::relay::RelayDatagram;
 
@@ -70,9 +69,9 @@ pub struct RelayStats {
 pub(crate) struct Relay<H> {
     limits: Limits,
     rate: Rate,
-    members: SortedMap<ShortId, Member<H>>,
+    members: BTreeMap<ShortId, Member<H>>,
     /// Number of members of each source.
-    sources: SortedMap<Source, u64>,
+    sources: BTreeMap<Source, u64>,
     stats: RelayStats,
 }
 
@@ -93,8 +92,8 @@ impl<H> Relay<H> {
         Self {
             limits,
             rate: Rate(now),
-            members: SortedMap::new(),
-            sources: SortedMap::new(),
+            members: BTreeMap::new(),
+            sources: BTreeMap::new(),
             stats: RelayStats::default(),
         }
     }
@@ -221,7 +220,7 @@ impl Rate {
 #[derive(Debug, Default)]
 struct FairQueue {
     /// Packets by source. No entry is empty.
-    waiting: SortedMap<Source, VecDeque<RelayDatagram>>,
+    waiting: BTreeMap<Source, VecDeque<RelayDatagram>>,
     /// Sources with packets, in the order of their turns.
     turns: VecDeque<Source>,
     len: usize,
@@ -242,7 +241,7 @@ impl FairQueue {
         }
         self.len -= 1;
         let Some((&from, packets)) = self.waiting.iter_mut().max_by_key(|(_, packets)| packets.len()) else { return 0 };
-        let mut counts = SortedMap::new();
+        let mut counts = BTreeMap::new();
         let count = |at: &usize| *counts.entry(packets[*at].peer).and_modify(|count| *count += 1).or_insert(1);
         let dropped = (0..packets.len()).max_by_key(count).and_then(|at| packets.remove(at));
         if packets.is_empty() {

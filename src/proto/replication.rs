@@ -23,7 +23,7 @@ mod replica;
 mod spread;
 mod sync;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use self::fetch::LogFetch;
@@ -33,7 +33,6 @@ use self::peer::{PeerProgress, SendProgress, Sources};
 use self::replica::{ApplyResult, Batch, Liveness, Owners};
 use self::spread::Spread;
 use crate::id::{NodeId, NodeName, Source};
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::directory::Text;
 use crate::wire::directory::replication::{
     Entries, Entry, EntryKey, EntryState, OwnLogSummary, ReplicationFrame as Frame,
@@ -176,18 +175,18 @@ pub(crate) struct Replication {
     rng: fastrand::Rng,
     /// Scopes to which this node belongs.
     scopes: Vec<Text>,
-    own: SortedMap<Text, Log>,
+    own: BTreeMap<Text, Log>,
     owners: Owners,
-    peers: SortedMap<NodeId, PeerProgress>,
+    peers: BTreeMap<NodeId, PeerProgress>,
     /// Peers with a full sync in progress.
-    syncing: SortedSet<NodeId>,
+    syncing: BTreeSet<NodeId>,
     /// Peers that may have offers. `fetch_offers` removes the peers that have none.
-    offering: SortedSet<NodeId>,
+    offering: BTreeSet<NodeId>,
     /// Peers to which this node has not sent its `Status` yet: see `fetch`.
-    postponed: SortedSet<NodeId>,
+    postponed: BTreeSet<NodeId>,
     spread: Spread,
     /// Requested logs.
-    fetches: SortedMap<(Text, NodeId), LogFetch>,
+    fetches: BTreeMap<(Text, NodeId), LogFetch>,
     last_fetch: u64,
     /// Whether a full sync has received a part of a long log in this round.
     has_copied: bool,
@@ -212,12 +211,12 @@ impl Replication {
             scopes: scopes.to_vec(),
             own: scopes.iter().map(|scope| (scope.clone(), Log::default())).collect(),
             owners: Owners::default(),
-            peers: SortedMap::new(),
-            syncing: SortedSet::new(),
-            offering: SortedSet::new(),
-            postponed: SortedSet::new(),
+            peers: BTreeMap::new(),
+            syncing: BTreeSet::new(),
+            offering: BTreeSet::new(),
+            postponed: BTreeSet::new(),
             spread: Spread::default(),
-            fetches: SortedMap::new(),
+            fetches: BTreeMap::new(),
             last_fetch: 0,
             has_copied: false,
             is_copying: false,
@@ -490,7 +489,7 @@ impl Replication {
     /// Handles the versions that the peer reports, and sends the entries after them.
     fn on_status(&mut self, from: &NodeId, scopes: Vec<OwnLogSummary>) {
         let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.own.is_none()) else { return };
-        let mut logs = SortedMap::new();
+        let mut logs = BTreeMap::new();
         for OwnLogSummary { scope, version, digest } in scopes {
             let Some(own) = self.own.get(&scope) else { continue };
             let (cursor, is_valid) = own.cursor(version, digest);

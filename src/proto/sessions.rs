@@ -19,7 +19,7 @@
 
 mod eviction;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,6 @@ use crate::error::DisconnectReason;
 use crate::id::{NodeId, NodeName, Source};
 use crate::identity::HandshakeRole;
 use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::CloseCode;
 
 /// One connection, dialled or accepted. Ids are never reused.
@@ -222,15 +221,15 @@ pub(crate) struct Sessions {
     fingerprint: [u8; 32],
     limits: Limits,
     rng: fastrand::Rng,
-    peers: SortedMap<NodeName, PeerRecord>,
-    connections: SortedMap<ConnectionId, NodeName>,
-    checks: SortedMap<LivenessCheckId, NodeName>,
+    peers: BTreeMap<NodeName, PeerRecord>,
+    connections: BTreeMap<ConnectionId, NodeName>,
+    checks: BTreeMap<LivenessCheckId, NodeName>,
     /// Names of the peers without a session.
-    without_session: SortedSet<NodeName>,
+    without_session: BTreeSet<NodeName>,
     eviction_order: EvictionOrder,
     /// See [`Input::Unused`].
     unused: Option<(NodeName, SessionId)>,
-    dials_due: SortedSet<(Instant, NodeName)>,
+    dials_due: BTreeSet<(Instant, NodeName)>,
     /// Highest number of sessions that this node ended with any one peer.
     max_ended: u64,
     last_id: u64,
@@ -366,13 +365,13 @@ impl Sessions {
             fingerprint,
             limits,
             rng: fastrand::Rng::with_seed(seed),
-            peers: SortedMap::new(),
-            connections: SortedMap::new(),
-            checks: SortedMap::new(),
-            without_session: SortedSet::new(),
+            peers: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            checks: BTreeMap::new(),
+            without_session: BTreeSet::new(),
             eviction_order: EvictionOrder::default(),
             unused: None,
-            dials_due: SortedSet::new(),
+            dials_due: BTreeSet::new(),
             max_ended: 0,
             last_id: 1,
             closed_count: 0,

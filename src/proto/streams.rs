@@ -12,10 +12,8 @@
 //!
 //! A limit never falls. An idle sender returns credit by counting it as sent, so that no limit in flight becomes wrong.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
-
-use crate::util::sorted::SortedMap;
 
 /// Cost of an item in addition to its body, in bytes: about the size of its queue entry. It bounds the number of small
 /// items.
@@ -224,7 +222,7 @@ pub(crate) struct ItemReceiver<T, E> {
     /// Number of the item that follows the ones in `ready`.
     next: u64,
     ready: VecDeque<(u64, T)>,
-    reordered: SortedMap<u64, (u64, T)>,
+    reordered: BTreeMap<u64, (u64, T)>,
     end: Option<(u64, E)>,
     /// Whether this side has ended the stream, which the sender does not know yet.
     is_aborted: bool,
@@ -244,7 +242,7 @@ impl<T, E> ItemReceiver<T, E> {
             consumed: 0,
             next: 0,
             ready: VecDeque::new(),
-            reordered: SortedMap::new(),
+            reordered: BTreeMap::new(),
             end: None,
             is_aborted: false,
         }

@@ -1,5 +1,6 @@
 //! Sends that wait for credit or buffer space.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -8,7 +9,6 @@ use tokio::sync::oneshot;
 use crate::proto::flow::BlockedSendId;
 use crate::session::Session;
 use crate::session::traffic::BlockedGuard;
-use crate::util::sorted::SortedMap;
 
 /// Reason why a message was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +63,7 @@ impl Drop for BlockedSend {
 /// Sends that wait for credit or buffer space.
 #[derive(Default)]
 pub(crate) struct BlockedSends {
-    by_ticket: SortedMap<BlockedSendId, oneshot::Sender<Result<(), SendRejection>>>,
+    by_ticket: BTreeMap<BlockedSendId, oneshot::Sender<Result<(), SendRejection>>>,
     /// Number of waiting sends, readable without the lock.
     pub(crate) count: Arc<AtomicUsize>,
 }

@@ -1,5 +1,6 @@
 //! Memory that all sessions of a node share.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use crate::config::Config;
@@ -9,7 +10,6 @@ use crate::proto::flow::CreditPool;
 use crate::proto::sessions::SessionId;
 use crate::transport::connection::WindowMemory;
 use crate::util::budget::MemoryBudget;
-use crate::util::sorted::SortedSet;
 use crate::wire::{MAX_DECLARATION, MAX_OVERHEAD};
 
 /// Memory that each session may use for queued directory frames, and for messages that wait for an earlier one, in bytes.
@@ -93,7 +93,7 @@ impl NodeBudgets {
 /// Changes of the credit pool that affect other sessions.
 #[derive(Debug, Default)]
 pub(crate) struct PoolChange {
-    affected: SortedSet<u64>,
+    affected: BTreeSet<u64>,
 }
 
 impl PoolChange {

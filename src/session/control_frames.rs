@@ -1,20 +1,21 @@
 //! Control frames of a session that no connection has taken yet.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::proto::flow::{CreditLimit, CreditScarcity, Fullness};
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::{ControlFrame, DecodeFailure};
 
 /// Queued control frames of the session. Newer values replace older ones.
 #[derive(Debug, Default)]
 pub(crate) struct ControlFrames {
     /// `MaxData`, `Blocked` and `CreditReturned`, by mailbox.
-    max_data: SortedMap<u64, CreditLimit>,
-    pub(super) blocked: SortedMap<u64, ControlFrame>,
-    pub(super) returned: SortedMap<u64, ControlFrame>,
+    max_data: BTreeMap<u64, CreditLimit>,
+    pub(super) blocked: BTreeMap<u64, ControlFrame>,
+    pub(super) returned: BTreeMap<u64, ControlFrame>,
     /// `Promised` and `MailboxFull`, by mailbox.
-    pub(super) promised: SortedMap<u64, ControlFrame>,
-    fullness: SortedMap<u64, Fullness>,
-    closed_mailboxes: SortedSet<u64>,
+    pub(super) promised: BTreeMap<u64, ControlFrame>,
+    fullness: BTreeMap<u64, Fullness>,
+    closed_mailboxes: BTreeSet<u64>,
     credit_scarce: Option<CreditScarcity>,
     reclaims_credit: bool,
     /// Numbers of undecodable messages from the peer, by reason.

@@ -1,5 +1,6 @@
 //! Received messages that wait for earlier ones, and the credit of the peer.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::config::Config;
@@ -10,7 +11,6 @@ use crate::session::batch::MessageBatch;
 use crate::session::reorder::ReorderBuffer;
 use crate::session::traffic::MessageStats;
 use crate::util::budget::MemoryShare;
-use crate::util::sorted::SortedMap;
 use crate::wire::Schema;
 
 /// Received messages that wait for earlier ones, and the credit of the peer.
@@ -27,7 +27,7 @@ pub(crate) struct Inbox {
     pub(super) early_memory: MemoryShare,
     /// Down notifications that wait for earlier messages. The key is the mailbox and the message number that must be
     /// next in its flow, or already passed.
-    deferred_downs: SortedMap<(u64, u64), Vec<(MonitorId, DownReason)>>,
+    deferred_downs: BTreeMap<(u64, u64), Vec<(MonitorId, DownReason)>>,
     /// Number of messages and directory frames delivered when the last connection ended with a gap.
     gap_at: Option<u64>,
     has_ended: bool,
@@ -58,7 +58,7 @@ impl Inbox {
             schemas: Vec::new(),
             ready: Vec::new(),
             early_memory,
-            deferred_downs: SortedMap::new(),
+            deferred_downs: BTreeMap::new(),
             gap_at: None,
             has_ended: false,
         }

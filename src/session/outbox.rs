@@ -4,7 +4,7 @@ pub(crate) mod broadcast;
 mod directory;
 pub(crate) mod held;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
@@ -26,7 +26,6 @@ use crate::session::mailbox_calls::OutgoingCall;
 use crate::session::traffic::MessageStats;
 use crate::util::budget::MemoryShare;
 use crate::util::buffers;
-use crate::util::sorted::SortedMap;
 use crate::wire::batch::{MAX_BATCH_SIZE, MessageWriter};
 use crate::wire::{
     Capability, ControlFrame, MessageHeader, Schema, TraceContext, put_call_message_head, put_message_head, put_schema,
@@ -190,7 +189,7 @@ pub(crate) struct Outbox {
     directory_memory: MemoryShare,
     held: HeldMemory,
     /// By the ids of their broadcasts.
-    released: SortedMap<u64, Released>,
+    released: BTreeMap<u64, Released>,
     /// Whether the session is closing and still has held messages.
     is_flushing: bool,
     blocked: BlockedSends,
@@ -243,7 +242,7 @@ impl Outbox {
             directory: DirectoryBuffer::default(),
             directory_memory,
             held: HeldMemory::new(held),
-            released: SortedMap::new(),
+            released: BTreeMap::new(),
             is_flushing: false,
             blocked: BlockedSends::default(),
             is_closing: false,

@@ -3,9 +3,10 @@
 //! A session may have two connections for a moment, so a frame may arrive before earlier ones. It waits here for them,
 //! within limits. Each peer numbers its frames from 0, and sends each number once.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
-use crate::util::sorted::SortedMap;
 use crate::wire::{CloseCode, Frame};
 
 /// Maximum number and size in bytes of the frames that wait for an earlier one.
@@ -16,7 +17,7 @@ const MAX_EARLY_BYTES: usize = 4 * 1024 * 1024;
 #[derive(Debug, Default)]
 pub(crate) struct ReorderBuffer {
     next: u64,
-    waiting: SortedMap<u64, Frame>,
+    waiting: BTreeMap<u64, Frame>,
     bytes: usize,
 }
 

@@ -1,5 +1,6 @@
 //! Schemas and methods that calls refer to by number.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
@@ -7,7 +8,6 @@ use crate::codec::shape::OwnShape;
 use crate::codec::{Format, NAMED};
 use crate::id::BySerial;
 use crate::session::lane::Direction;
-use crate::util::sorted::SortedMap;
 use crate::wire::{CallHeader, CallSchema, CallSchemaRef, CloseCode, ExpectedResponse, Schema};
 
 /// Maximum number of call schemas that each side may declare in one session. Further calls carry their schema in full,
@@ -88,13 +88,13 @@ pub(crate) struct SentSchemas {
     is_strict: bool,
     list: Vec<CallSchema>,
     /// Numbers of the schemas of requests, by method.
-    requests: SortedMap<String, Vec<(RequestKey, u64)>>,
-    responses: SortedMap<usize, u64>,
+    requests: BTreeMap<String, Vec<(RequestKey, u64)>>,
+    responses: BTreeMap<usize, u64>,
 }
 
 impl SentSchemas {
     pub(crate) fn new(accepts_shapes: bool, is_strict: bool) -> Self {
-        Self { accepts_shapes, is_strict, list: Vec::new(), requests: SortedMap::new(), responses: SortedMap::new() }
+        Self { accepts_shapes, is_strict, list: Vec::new(), requests: BTreeMap::new(), responses: BTreeMap::new() }
     }
 
     /// Returns the reference to the schema of a type.

@@ -2,6 +2,7 @@
 //!
 //! Sessions count under locks that they hold anyway. The counters of ended sessions are added to one sum.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,7 +17,6 @@ use crate::proto::node::directory::RegistryStats;
 use crate::proto::sessions::SessionId;
 use crate::session::Session;
 use crate::session::lane::Direction;
-use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 use crate::wire::CallStatus;
 
@@ -253,7 +253,7 @@ pub(crate) struct SessionTotals(Mutex<SessionTotalsState>);
 
 #[derive(Debug, Default)]
 struct SessionTotalsState {
-    live: SortedMap<SessionId, Arc<Session>>,
+    live: BTreeMap<SessionId, Arc<Session>>,
     ended: TrafficStats,
 }
 

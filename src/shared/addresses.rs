@@ -1,11 +1,11 @@
 //! Addresses of other nodes.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Mutex;
 
 use super::Shared;
 use crate::id::{HostName, NodeName};
-use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 
 /// Maximum number of addresses of one name that a dial tries.
@@ -16,9 +16,9 @@ pub(crate) const MAX_ADDRESSES: usize = 8;
 pub(crate) struct KnownAddresses {
     /// Addresses that nodes advertise, or at which they were identified. The names without addresses also count as
     /// known peers.
-    advertised: Mutex<SortedMap<NodeName, Vec<SocketAddr>>>,
+    advertised: Mutex<BTreeMap<NodeName, Vec<SocketAddr>>>,
     /// Address of the last connection of each node with a DNS name.
-    last: Mutex<SortedMap<NodeName, SocketAddr>>,
+    last: Mutex<BTreeMap<NodeName, SocketAddr>>,
 }
 
 impl Shared {

@@ -3,6 +3,7 @@
 pub(crate) mod actors;
 mod queue;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 
@@ -15,7 +16,6 @@ use crate::proto::sessions::SessionId;
 use crate::session::Session;
 use crate::session::batch::MessageBatch;
 use crate::shared::current::{self, ActorKey};
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::util::sync::lock;
 use crate::wire::directory::Text;
 
@@ -69,7 +69,7 @@ pub(crate) enum CloseCause {
 pub(crate) struct Mailboxes {
     open: RwLock<BySerial<Open>>,
     /// Closed mailboxes that the node task tracks and has not processed yet.
-    closing: Mutex<SortedSet<u64>>,
+    closing: Mutex<BTreeSet<u64>>,
     last: AtomicU64,
     /// Messages between mailboxes of this node, for mailboxes that are closed now.
     local: AtomicU64,
@@ -94,7 +94,7 @@ struct Open {
     /// Whether the node task must be notified when the mailbox closes.
     is_tracked: bool,
     /// Sessions with a flow to the mailbox.
-    senders: Mutex<SortedMap<SessionId, Weak<Session>>>,
+    senders: Mutex<BTreeMap<SessionId, Weak<Session>>>,
 }
 
 impl std::fmt::Debug for Mailboxes {

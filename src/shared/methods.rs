@@ -4,6 +4,7 @@ mod dispatch;
 mod responder;
 mod supervise;
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -21,7 +22,6 @@ use crate::session::handlers::{CallState, HandlerLimits};
 use crate::session::schemas::TypeInfo;
 use crate::shared::Shared;
 use crate::shared::method_stats::{MethodCounters, MethodStats, StoppedMethods};
-use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 use crate::wire::{CallSchema, CallStatus};
 
@@ -90,7 +90,7 @@ type Found = (Arc<dyn MethodHandler>, Arc<MethodCounters>);
 
 /// Methods of a node, by name.
 pub(crate) struct Methods {
-    served: RwLock<SortedMap<String, Served>>,
+    served: RwLock<BTreeMap<String, Served>>,
     stopped: Mutex<StoppedMethods>,
     next: AtomicU64,
     pub(crate) load: HandlerLimits,
@@ -99,7 +99,7 @@ pub(crate) struct Methods {
     /// Streaming calls among them.
     local_streams: AtomicUsize,
     /// Running handlers of casts, so that the end of the node also stops them.
-    casts: Mutex<SortedMap<u64, Arc<CallState>>>,
+    casts: Mutex<BTreeMap<u64, Arc<CallState>>>,
     /// Has a receiver for each call of this node whose handler continues after the end of its responses.
     pub(crate) half_closed: watch::Sender<()>,
 }

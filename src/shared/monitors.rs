@@ -3,6 +3,7 @@
 //! An immediate down notification goes directly to the waiting task. An in-band one goes to a mailbox, after all
 //! messages that the target's node sent before it. The session keeps it until they are delivered.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
@@ -14,7 +15,6 @@ use crate::proto::node::directory::Input;
 use crate::session::Session;
 use crate::shared::Shared;
 use crate::shared::commands::DirectoryCommand;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::util::sync::lock;
 
 /// The active monitors of a node.
@@ -26,9 +26,9 @@ pub(crate) struct PendingMonitors {
 
 #[derive(Debug, Default)]
 struct State {
-    waiting: SortedMap<MonitorId, Waiter>,
+    waiting: BTreeMap<MonitorId, Waiter>,
     /// Monitors whose notifications go to a mailbox of this node.
-    by_mailbox: SortedMap<u64, SortedSet<MonitorId>>,
+    by_mailbox: BTreeMap<u64, BTreeSet<MonitorId>>,
     is_closed: bool,
 }
 

@@ -4,6 +4,7 @@
 //! has a number on this node, and a secret that only the message contains. A request has one attempt for each
 //! mailbox to which it is sent.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -13,7 +14,6 @@ use tokio::sync::oneshot;
 
 use crate::id::{MailboxId, NodeId};
 use crate::proto::sessions::SessionId;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::util::sync::lock;
 use crate::wire::{AttemptId, CallSchema, Explanation, ReplyFailure};
 
@@ -27,8 +27,8 @@ pub(crate) struct PendingReplies {
 
 #[derive(Debug, Default)]
 struct State {
-    waiting: SortedMap<AttemptId, PendingReply>,
-    by_target: SortedSet<(MailboxId, AttemptId)>,
+    waiting: BTreeMap<AttemptId, PendingReply>,
+    by_target: BTreeSet<(MailboxId, AttemptId)>,
 }
 
 #[derive(Debug)]

@@ -3,6 +3,7 @@
 //! The resolver of the system repeats a lost query only after 5 s, which is as long as a dial may take. A lookup is
 //! therefore started again after [`REPEAT_DELAY`], and a result that comes too late is kept for the next caller.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex};
@@ -13,7 +14,6 @@ use tokio::time::{Instant, timeout};
 
 use super::{Kind, Network};
 use crate::error::ConnectError;
-use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 
 /// Time without a result after which a lookup is started again, in parallel.
@@ -32,7 +32,7 @@ const MAX_LATE: usize = 1024;
 const MAX_LOOKUPS: usize = 512;
 
 /// Results that no caller has received, by host and port, with the time of their arrival.
-type LateResults = SortedMap<(String, u16), (Instant, Vec<SocketAddr>)>;
+type LateResults = BTreeMap<(String, u16), (Instant, Vec<SocketAddr>)>;
 
 /// Resolver of one node. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -10,7 +10,7 @@
 pub(crate) mod detour;
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -27,7 +27,6 @@ use self::detour::Detours;
 use super::Connection;
 use crate::id::{NodeName, relayed_address};
 use crate::util::clock::now;
-use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 use crate::wire::membership::ShortId;
 use crate::wire::relay::{DetourPacket, Part, RelayDatagram, encode};
@@ -65,7 +64,7 @@ pub(crate) struct RelayedSocket {
 
 #[derive(Debug, Default)]
 struct State {
-    relays: SortedMap<NodeName, Relay>,
+    relays: BTreeMap<NodeName, Relay>,
     /// Names of the relays through which each peer can be reached, in ascending order. An index of `Relay::peers`.
     relays_by_peer: HashMap<ShortId, Vec<NodeName>>,
     /// Peers with an established connection.

@@ -4,6 +4,7 @@
 //! a time. When a leadership must end, its holder is notified first, and the lease continues until the holder has
 //! released it. No other node can lead before the holder's work has ended.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,7 +14,6 @@ use tokio::sync::watch;
 use crate::id::{FencingToken, NodeName};
 use crate::proto::election::{Counters, StepDownReason, Voters};
 use crate::util::clock::Clock;
-use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 use crate::views::subscription::{Event, Subscribers, Subscription};
 use crate::vote_store::VoteDir;
@@ -81,7 +81,7 @@ pub(crate) struct ElectionView {
     pub(crate) clock: Clock,
     /// `None` once the node has stopped, so that the directory is unlocked even if handles still exist.
     votes: Mutex<Option<Arc<VoteDir>>>,
-    pub(crate) elections: Mutex<SortedMap<Text, Arc<ElectionState>>>,
+    pub(crate) elections: Mutex<BTreeMap<Text, Arc<ElectionState>>>,
     /// Locked while an election is opened.
     pub(crate) opening: tokio::sync::Mutex<()>,
     pub(crate) is_closed: AtomicBool,

@@ -5,6 +5,7 @@
 
 mod zones;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -14,7 +15,6 @@ use self::zones::{LocalMembers, Zones};
 use crate::id::{BySerial, MailboxId, NodeId};
 use crate::proto::node::directory::Input;
 use crate::proto::replication::ChangeCause;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::views::subscription::{Event, Queue, Subscribers};
 use crate::wire::directory::Text;
 
@@ -87,7 +87,7 @@ pub(crate) struct GroupSnapshot {
     /// Nodes, with the positions of their members.
     pub(crate) nodes: Vec<(NodeId, Range<usize>)>,
     /// Cached result of `Pick::Nearest` for each message tag.
-    pub(crate) nearest: Mutex<SortedMap<Text, NearestMembers>>,
+    pub(crate) nearest: Mutex<BTreeMap<Text, NearestMembers>>,
     /// Cached result of [`GroupView::in_own_zone`].
     local: Mutex<Option<LocalMembers>>,
 }
@@ -123,10 +123,10 @@ pub(crate) struct GroupView {
 #[derive(Debug)]
 struct State {
     own: NodeId,
-    scopes: SortedMap<Text, GroupScope>,
+    scopes: BTreeMap<Text, GroupScope>,
     zones: Zones,
     /// Groups in which this node's own mailboxes are members.
-    joined: BySerial<SortedSet<(Text, Text)>>,
+    joined: BySerial<BTreeSet<(Text, Text)>>,
     /// This node is leaving, so none of its mailboxes is a member any more.
     is_withdrawn: bool,
     is_closed: bool,
@@ -134,17 +134,17 @@ struct State {
 
 #[derive(Debug, Default)]
 struct GroupScope {
-    groups: SortedMap<Text, GroupEntry>,
+    groups: BTreeMap<Text, GroupEntry>,
     /// Subscribers to all groups.
     scope_subscribers: Subscribers<GroupEvent>,
     /// Subscribers to single groups. Each removes itself when it is dropped.
-    group_subscribers: SortedMap<Text, Subscribers<GroupEvent>>,
+    group_subscribers: BTreeMap<Text, Subscribers<GroupEvent>>,
 }
 
 /// Members of one group; never empty.
 #[derive(Debug, Default)]
 struct GroupEntry {
-    members: SortedMap<MailboxId, Joined>,
+    members: BTreeMap<MailboxId, Joined>,
     /// Created on the first read after a change.
     snapshot: OnceLock<Arc<GroupSnapshot>>,
 }
@@ -158,7 +158,7 @@ struct Joined {
 impl GroupView {
     /// Creates an empty table, with a limit on the unread events of each subscriber.
     pub(crate) fn new(own: NodeId, event_capacity: usize, max_memberships: usize) -> Self {
-        let scopes = SortedMap::new();
+        let scopes = BTreeMap::new();
         let joined = BySerial::default();
         let state = State { own, scopes, zones: Zones::default(), joined, is_withdrawn: false, is_closed: false };
         Self {
@@ -424,7 +424,7 @@ impl GroupScope {
 }
 
 impl GroupSnapshot {
-    fn new(members: &SortedMap<MailboxId, Joined>) -> Self {
+    fn new(members: &BTreeMap<MailboxId, Joined>) -> Self {
         let members = members.iter().map(|(mailbox_id, Joined { tag, count })| SnapshotMember {
             mailbox_id: mailbox_id.clone(),
             tag: tag.clone(),
@@ -454,7 +454,7 @@ impl GroupSnapshot {
     }
 }
 
-fn snapshot(groups: &SortedMap<Text, GroupEntry>, selected: Option<&Text>) -> Vec<GroupMember> {
+fn snapshot(groups: &BTreeMap<Text, GroupEntry>, selected: Option<&Text>) -> Vec<GroupMember> {
     let member = |group: &Text, (mailbox_id, joined): (&MailboxId, &Joined)| GroupMember {
         group: group.clone(),
         mailbox: mailbox_id.clone(),

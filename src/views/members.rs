@@ -1,5 +1,6 @@
 //! Membership as handles and subscribers see it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -8,7 +9,6 @@ use tokio::sync::watch;
 
 use crate::id::{NodeId, NodeName};
 use crate::proto::membership::{Member, MemberChange, MemberState};
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::util::sync::lock;
 use crate::views::subscription::{Event, Subscribers, Subscription};
 
@@ -40,13 +40,13 @@ pub(crate) struct MemberView {
 
 #[derive(Debug)]
 struct State {
-    members: SortedMap<NodeName, Member>,
-    live: SortedSet<NodeName>,
+    members: BTreeMap<NodeName, Member>,
+    live: BTreeSet<NodeName>,
     own: NodeName,
     /// The other live members that accept connections.
-    dialable: SortedSet<NodeName>,
+    dialable: BTreeSet<NodeName>,
     /// Times at which the dead members were declared dead.
-    died: SortedMap<NodeName, Instant>,
+    died: BTreeMap<NodeName, Instant>,
     /// Time at which a node last found no room, in this list or in that of a peer.
     overflowed: Option<Instant>,
     unreachable: Option<Unreachable>,
@@ -76,11 +76,11 @@ impl MemberView {
     pub(crate) fn new(event_capacity: usize, own: Member) -> Self {
         let name = own.id.name().clone();
         let state = State {
-            members: SortedMap::from([(name.clone(), own)]),
-            live: SortedSet::from([name.clone()]),
+            members: BTreeMap::from([(name.clone(), own)]),
+            live: BTreeSet::from([name.clone()]),
             own: name,
-            dialable: SortedSet::new(),
-            died: SortedMap::new(),
+            dialable: BTreeSet::new(),
+            died: BTreeMap::new(),
             overflowed: None,
             unreachable: None,
             subscribers: Subscribers::default(),

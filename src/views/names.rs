@@ -4,7 +4,7 @@
 //! [`NameTable`], which is sharded so that lookups rarely contend with writes. Subscribers are indexed by name and
 //! family, so a change costs time only for its own subscribers.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -20,7 +20,6 @@ use crate::names::SEPARATOR;
 use crate::proto::node::directory::RegistryStats;
 use crate::proto::node::directory::RegistryStatus;
 use crate::proto::registry::{NameChangeReason, NameOwner};
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::util::sync::lock;
 use crate::views::subscription::{Event, Queue, Subscribers, Subscription};
 use crate::wire::directory::Text;
@@ -70,7 +69,7 @@ type QueuedNameEvent = Event<Option<Vec<NameEntry>>, Arc<NameChange>>;
 #[derive(Debug)]
 pub(crate) struct NameView {
     /// Tables by scope. The default scope always exists; its name is empty.
-    tables: SortedMap<Text, Arc<NameTable>>,
+    tables: BTreeMap<Text, Arc<NameTable>>,
     readiness: watch::Sender<Readiness>,
     status: Mutex<RegistryStatus>,
     counters: NameCounters,
@@ -237,7 +236,7 @@ pub(crate) struct NameTable {
     scope: Text,
     event_capacity: usize,
     /// Tags that many names share. Lookups compare the tag, and a shared one is likely to be in the processor's cache.
-    tags: Mutex<SortedSet<Text>>,
+    tags: Mutex<BTreeSet<Text>>,
     /// Names come from peers, so they are hashed with a random key to prevent deliberate collisions.
     hasher: RandomState,
     shards: Box<[RwLock<HashMap<Text, NameOwner, RandomState>>]>,
@@ -245,7 +244,7 @@ pub(crate) struct NameTable {
     /// Locked during each change, so that a snapshot never contains half of one.
     subscribers: Mutex<NameSubscribers>,
     /// Registrations of this node, by mailbox and name.
-    registrations: Mutex<SortedMap<(u64, Text), Arc<LocalRegistration>>>,
+    registrations: Mutex<BTreeMap<(u64, Text), Arc<LocalRegistration>>>,
 }
 
 impl NameTable {

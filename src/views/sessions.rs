@@ -1,10 +1,10 @@
 //! Sessions of a node, as subscribers see them.
 
+use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use crate::error::DisconnectReason;
 use crate::id::NodeId;
-use crate::util::sorted::SortedSet;
 use crate::util::sync::lock;
 use crate::views::subscription::{Event, Subscribers, Subscription};
 
@@ -49,7 +49,7 @@ pub(crate) struct SessionView {
 
 #[derive(Debug, Default)]
 struct State {
-    up: SortedSet<NodeId>,
+    up: BTreeSet<NodeId>,
     subscribers: Subscribers<SessionEvent>,
     is_closed: bool,
 }

@@ -17,7 +17,6 @@ const IMPORTS: &[(&str, &str)] = &[
     ("tokio::spawn", "crate::doubles::spawn"),
     ("quinn::", "crate::doubles::"),
     ("crate::util::sync::", "crate::doubles::"),
-    ("crate::util::sorted::", "crate::doubles::"),
     ("crate::util::budget::", "crate::doubles::"),
     ("crate::shared::methods::", "crate::doubles::"),
     ("crate::wire::", "crate::doubles::"),

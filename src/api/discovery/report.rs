@@ -1,5 +1,6 @@
 //! Report on the seeds of a node.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -8,7 +9,6 @@ use tokio::time::Instant;
 use super::Seed;
 use crate::error::ConnectError;
 use crate::id::NodeName;
-use crate::util::sorted::SortedMap;
 
 /// Results of the connection attempts to a node's seeds, from [`Node::join_report`](crate::Node::join_report).
 ///
@@ -77,7 +77,7 @@ pub(crate) struct Joins {
 
 #[derive(Debug, Default)]
 struct State {
-    seeds: SortedMap<Seed, JoinResult>,
+    seeds: BTreeMap<Seed, JoinResult>,
     /// Whether all seeds of the first round were tried. Also true for a node without seeds.
     is_tried: bool,
 }

@@ -1,6 +1,7 @@
 //! Pages of long lists.
 
 use std::borrow::{Borrow, Cow};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,6 @@ use crate::api::message::types::Message;
 use crate::codec;
 use crate::error::CodecError;
 use crate::id::NodeName;
-use crate::util::sorted::SortedMap;
 
 /// Maximum number of items of a page.
 pub const MAX_PAGE_LEN: usize = 1000;
@@ -76,13 +76,13 @@ impl<T: Message> Message for Page<T> {
 pub(super) struct Selection<K, T> {
     after: Option<K>,
     limit: usize,
-    items: SortedMap<K, T>,
+    items: BTreeMap<K, T>,
     has_more: bool,
 }
 
 impl<K: Ord, T> Selection<K, T> {
     pub(super) fn new(request: &PageRequest, after: Option<K>) -> Self {
-        Self { after, limit: request.limit(), items: SortedMap::new(), has_more: false }
+        Self { after, limit: request.limit(), items: BTreeMap::new(), has_more: false }
     }
 
     /// Returns whether the page is full and others follow it.

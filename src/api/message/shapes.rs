@@ -3,6 +3,7 @@
 mod file;
 mod findings;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{ErrorKind, Write};
 use std::path::Path;
@@ -15,7 +16,6 @@ use crate::api::rpc::Method;
 use crate::codec::shape::text::InvalidLine;
 use crate::error::ShapesError;
 use crate::session::schemas::TypeInfo;
-use crate::util::sorted::{SortedMap, SortedSet};
 
 /// The shapes of messages, methods and actors, for a test that finds incompatible edits before they are deployed.
 ///
@@ -42,10 +42,10 @@ use crate::util::sorted::{SortedMap, SortedSet};
 #[derive(Clone, Default)]
 #[must_use = "shapes are compared by `check`"]
 pub struct Shapes {
-    entries: SortedMap<(Kind, String), TypeInfo>,
+    entries: BTreeMap<(Kind, String), TypeInfo>,
     /// Tags of the stored types.
-    stored: SortedSet<String>,
-    allowed: SortedSet<String>,
+    stored: BTreeSet<String>,
+    allowed: BTreeSet<String>,
     is_strict: bool,
 }
 

@@ -3,14 +3,13 @@
 mod site;
 
 use std::any::TypeId;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use self::site::Site;
 use super::notes::Note;
 use super::trace::{Author, Samples, Step, Trace};
 use super::{Argument, MAX_DEPTH, MAX_SHAPE_SIZE, Member, Part, PartId, Shape, Versions};
 use crate::codec::cold::{Convert, Names, Request, Want};
-use crate::util::sorted::SortedSet;
 
 /// Maximum length of a traced tuple. Longer ones are holes.
 const MAX_TUPLE: usize = 1024;
@@ -112,7 +111,7 @@ impl OwnShape {
         for_fields: Samples,
     ) -> (Self, Shape) {
         let mut builder = Builder {
-            shape: Shape { parts: Vec::new(), arguments: arguments.clone(), notes: SortedSet::new() },
+            shape: Shape { parts: Vec::new(), arguments: arguments.clone(), notes: BTreeSet::new() },
             samples,
             for_fields,
             traced: HashMap::new(),

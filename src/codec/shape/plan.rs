@@ -1,12 +1,12 @@
 //! Operations with which one type reads the bodies of another.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::notes::Presence;
 use super::{PartId, Shape};
 use crate::codec::cold::Convert;
 use crate::codec::token::Scalar;
-use crate::util::sorted::{SortedMap, SortedSet};
 
 /// Position in [`Plan::ops`].
 pub(super) type OpId = usize;
@@ -98,7 +98,7 @@ pub(super) enum Access {
 pub(super) struct Links {
     pub(super) all: Vec<Link>,
     /// Positions by the writer's names and aliases.
-    pub(super) by_name: SortedMap<String, usize>,
+    pub(super) by_name: BTreeMap<String, usize>,
 }
 
 #[derive(Debug)]
@@ -158,7 +158,7 @@ pub(crate) struct Plan {
 }
 
 /// Stands in for the plan of a body that has the reader's own shape, or none.
-pub(super) static NO_PLAN: Plan = Plan::empty(Shape { parts: Vec::new(), arguments: None, notes: SortedSet::new() });
+pub(super) static NO_PLAN: Plan = Plan::empty(Shape { parts: Vec::new(), arguments: None, notes: BTreeSet::new() });
 
 /// Returns for each node of a graph whether it leads to a marked one.
 pub(super) fn leads_to<I: Iterator<Item = usize>>(

@@ -180,7 +180,7 @@ fn encoding_matches_golden_bytes() {
         Part::Hole,
     ];
     let shape =
-        Shape { parts, arguments: Some(vec![Argument { name: "x".into(), tag: "t".into() }]), notes: SortedSet::new() };
+        Shape { parts, arguments: Some(vec![Argument { name: "x".into(), tag: "t".into() }]), notes: BTreeSet::new() };
     let bytes =
         b"\x08\x07\x01M\x03\x02\x01\x01\x01\x05\x01\x01\x01a\x02\x06\x01\x01\x01B\x03\x01\x00\x04\x04\x04\x05\x06\x07\
                   \x02\x06\x03\x07\x01\x10\x00\x01\x01\x01x\x01t";
@@ -245,7 +245,7 @@ fn deep_values_are_translated_on_a_small_stack() {
 fn skipping(parts: impl IntoIterator<Item = Part>, body: &[u8]) -> CodecError {
     let field = |name: &str, part| Member { names: vec![name.into()], part };
     let start = [Part::Struct(vec![field("x", 2), field("from", 1), field("to", 1)]), Part::Scalar(Scalar::U32)];
-    let writer = Shape { parts: start.into_iter().chain(parts).collect(), arguments: None, notes: SortedSet::new() };
+    let writer = Shape { parts: start.into_iter().chain(parts).collect(), arguments: None, notes: BTreeSet::new() };
     let start = Instant::now();
     let error = plan(writer, &traced::<Span>()).and_then(|plan| viewed::<Span>(&plan, body)).unwrap_err();
     // Without the limits, these cases would take years.
@@ -284,7 +284,7 @@ fn few_bytes_cannot_become_many_values() {
     let read = |len| {
         let field = Member { names: vec!["x".repeat(len)], part: 2 };
         let parts = vec![Part::List(1), Part::Struct(vec![field]), Part::Scalar(Scalar::U64)];
-        let plan = plan(Shape { parts, arguments: None, notes: SortedSet::new() }, &traced::<serde_json::Value>())?;
+        let plan = plan(Shape { parts, arguments: None, notes: BTreeSet::new() }, &traced::<serde_json::Value>())?;
         viewed::<serde_json::Value>(&plan, &encoded(&vec![0u8; 10_000])).map(drop)
     };
     assert_eq!(read(50), Ok(()));
@@ -296,7 +296,7 @@ fn large_shape_is_declared_as_a_hash() {
     let large = |name: &str| Shape {
         parts: vec![Part::Struct(vec![Member { names: vec![name.repeat(MAX_SHAPE_SIZE)], part: 0 }])],
         arguments: None,
-        notes: SortedSet::new(),
+        notes: BTreeSet::new(),
     };
     let (one, other) = (Declaration::of(&large("a")), Declaration::of(&large("b")));
     assert!(one == Declaration::of(&large("a")) && one != other && one.bytes().len() == 33);
@@ -323,7 +323,7 @@ fn names_of_a_peer_are_shortened_and_printable() {
         Part::Enum { variants: vec![Member { names: vec![name], part: 1 }], other: None },
         Part::Scalar(Scalar::F32),
     ];
-    let plan = plan(Shape { parts, arguments: None, notes: SortedSet::new() }, &traced::<Result<u8, u8>>()).unwrap();
+    let plan = plan(Shape { parts, arguments: None, notes: BTreeSet::new() }, &traced::<Result<u8, u8>>()).unwrap();
     let expected = format!("value: expected a variant that the reader has, found `?{}`", "x".repeat(47));
     assert_eq!(viewed::<Result<u8, u8>>(&plan, &[0; 5]).unwrap_err().to_string(), expected);
 }

@@ -1,5 +1,6 @@
 //! The tunnel of a node: it stays open, and has a channel for each member that the node uses.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -22,7 +23,6 @@ use crate::transport::connection::Sender;
 use crate::transport::tunnel::channels::Channels;
 use crate::transport::tunnel::dial::{Dialler, Turn, failure};
 use crate::transport::tunnel::url::TunnelUrl;
-use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 use crate::wire::tunnel::{CONTROL_CHANNEL, ChannelFailure, TunnelFrame};
 
@@ -45,7 +45,7 @@ struct Client {
     shared: Arc<Shared>,
     dialler: Dialler,
     channels: Arc<Channels>,
-    paths: Mutex<SortedMap<NodeName, Arc<MemberPath>>>,
+    paths: Mutex<BTreeMap<NodeName, Arc<MemberPath>>>,
     /// Notified when a path needs a request for its channel.
     has_requests: Notify,
     /// The server, or the reason why all URLs have failed. `None` until there is a result.

@@ -3,6 +3,7 @@
 //! A channel leads only to an address at which the server itself has authenticated the member. Otherwise a member could
 //! advertise the address of any UDP service in the network of the server, and reach it through a tunnel.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -21,7 +22,6 @@ use crate::transport::connection::Sender;
 use crate::transport::tunnel::channels::Channels;
 use crate::transport::tunnel::exit::Exit;
 use crate::transport::tunnel::routes::Route;
-use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 use crate::views::members::MemberView;
 use crate::wire::tunnel::{CONTROL_CHANNEL, ChannelFailure, ChannelId, TunnelFrame};
@@ -42,7 +42,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The recent handshakes of a server with members.
 #[derive(Default)]
-pub(super) struct MemberAddresses(Mutex<SortedMap<NodeId, Arc<Handshake>>>);
+pub(super) struct MemberAddresses(Mutex<BTreeMap<NodeId, Arc<Handshake>>>);
 
 struct Handshake {
     started: Instant,
@@ -95,9 +95,9 @@ pub(super) struct Forwarder {
     exit: Arc<Exit>,
     /// The channel to this node, which needs no UDP.
     own: Option<(ChannelId, Route)>,
-    others: SortedMap<NodeName, Channel>,
+    others: BTreeMap<NodeName, Channel>,
     /// The latest lookup for each member. An earlier one may end later, with an outdated result.
-    latest: SortedMap<NodeName, tokio::task::Id>,
+    latest: BTreeMap<NodeName, tokio::task::Id>,
     lookups: JoinSet<Lookup>,
 }
 
@@ -116,8 +116,8 @@ impl Forwarder {
     ) -> io::Result<Self> {
         let endpoint = shared.endpoint().ok_or(io::ErrorKind::NotConnected)?;
         let exit = Arc::new(Exit::bind(&endpoint, channels.clone())?);
-        let others = SortedMap::new();
-        let latest = SortedMap::new();
+        let others = BTreeMap::new();
+        let latest = BTreeMap::new();
         Ok(Self { shared, addresses, ip, channels, exit, own: None, others, latest, lookups: JoinSet::new() })
     }
 

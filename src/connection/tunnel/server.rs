@@ -2,7 +2,7 @@
 //!
 //! No limit depends on the address of a peer, because all peers behind an ingress have the same one.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -22,7 +22,6 @@ use crate::shared::Shared;
 use crate::shared::tunnels::TunnelCommand;
 use crate::transport::Incoming;
 use crate::transport::tunnel::listener::{Listener, Upgrade};
-use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 use crate::wire::CloseCode;
 use crate::wire::tunnel::CONTROL_CHANNEL;
@@ -44,7 +43,7 @@ struct Server {
 struct Slots {
     /// The oldest one is first.
     unauthenticated: VecDeque<Unauthenticated>,
-    authenticated: SortedMap<Ipv4Addr, Authenticated>,
+    authenticated: BTreeMap<Ipv4Addr, Authenticated>,
 }
 
 struct Unauthenticated {

@@ -16,7 +16,7 @@ fn name(text: &str) -> NodeName {
 /// Four nodes. Frames arrive at once, and the other outputs are collected.
 struct World {
     now: Instant,
-    nodes: SortedMap<NodeId, CallBacks>,
+    nodes: BTreeMap<NodeId, CallBacks>,
     outputs: Vec<(NodeId, Output)>,
     /// Number of frames sent.
     frames: usize,

@@ -1,17 +1,18 @@
 //! Candidates: first a PreVote, then a request for votes in a new term.
 
+use std::collections::BTreeSet;
+
 #[cfg(test)]
 use super::Mutation;
 use super::recovery::{Responses, consistent_quorum};
 use super::vote::VotedFor;
 use super::{Election, Role, Time};
-use crate::util::sorted::SortedSet;
 use crate::wire::election::{ElectionMessage, LeaseRelease, MAX_NUMBER};
 
 /// Voters that would vote for this node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct PreVoteRound {
-    granted: SortedSet<usize>,
+    granted: BTreeSet<usize>,
     /// Time at which the request is repeated.
     pub(super) retry_at: Time,
 }
@@ -134,7 +135,7 @@ impl Election {
     /// Repeats the request to the voters that have not responded.
     pub(super) fn repeat_request(&mut self, now: Time) {
         let next = now + self.context.params.heartbeat;
-        let (message, granted): (_, SortedSet<usize>) = match &mut self.role {
+        let (message, granted): (_, BTreeSet<usize>) = match &mut self.role {
             Role::PreCandidate(round) if round.retry_at <= now => {
                 round.retry_at = next;
                 (ElectionMessage::PreVote { round: self.round }, round.granted.clone())

@@ -5,13 +5,14 @@
 //! the generations that the voter knows, so a candidate does not count the vote of a generation that has ended
 //! according to another vote.
 
+use std::collections::BTreeMap;
+
 use super::vote::VotedFor;
 use super::{Election, Time};
-use crate::util::sorted::SortedMap;
 use crate::wire::election::{ElectionMessage, MAX_NUMBER};
 
 /// Responses by voter: the generation that responded, and the generations of all voters that it knew.
-pub(super) type Responses = SortedMap<usize, (u64, Vec<u64>)>;
+pub(super) type Responses = BTreeMap<usize, (u64, Vec<u64>)>;
 
 /// Responses that a recovering voter has received.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -20,7 +21,7 @@ pub(super) struct Recovery {
     /// Highest term in the responses.
     term: u64,
     /// Voters that are recovering too, and their generations.
-    also_recovering: SortedMap<usize, u64>,
+    also_recovering: BTreeMap<usize, u64>,
     pub(super) retry_at: Time,
 }
 
@@ -55,7 +56,7 @@ pub(super) fn consistent_quorum(responses: &Responses, is_quorum: &dyn Fn(&[usiz
 
 impl Recovery {
     pub(super) fn new(now: Time) -> Self {
-        Self { responses: Responses::new(), term: 0, also_recovering: SortedMap::new(), retry_at: now }
+        Self { responses: Responses::new(), term: 0, also_recovering: BTreeMap::new(), retry_at: now }
     }
 }
 

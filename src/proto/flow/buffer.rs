@@ -1,6 +1,6 @@
 //! Space between the acceptance of a message and QUIC. Flows that wait for it get equal numbers of bytes.
 
-use crate::util::sorted::SortedSet;
+use std::collections::BTreeSet;
 
 /// Number of bytes by which a waiting flow may be ahead of the others, and still get space together with them.
 const MAX_LEAD: u64 = 16 * 1024;
@@ -54,14 +54,14 @@ pub(super) struct SendBuffer {
     /// Share that each waiting flow has got.
     clock: u64,
     /// Turns and mailboxes of the flows whose first blocked message has credit.
-    waiting: SortedSet<(u64, u64)>,
+    waiting: BTreeSet<(u64, u64)>,
     /// The class of each large frame.
     classes: Vec<SizeClass>,
 }
 
 impl SendBuffer {
     pub(super) fn new(max: u64) -> Self {
-        Self { used: 0, max, written: 0, clock: 0, waiting: SortedSet::new(), classes: Vec::new() }
+        Self { used: 0, max, written: 0, clock: 0, waiting: BTreeSet::new(), classes: Vec::new() }
     }
 
     /// Returns whether a message may be added. The last one may exceed the limit, so a message of any size fits an

@@ -2,12 +2,11 @@
 
 mod backlog;
 
-use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::{CreditLimit, CreditScarcity, Fullness, MESSAGE_OVERHEAD, RecentSet, Violation};
 use crate::id::BySerial;
-use crate::util::sorted::{SortedMap, SortedSet};
 
 /// Number of closed mailboxes for which this side remembers that it notified the peer. It must be lower than the number
 /// that the peer remembers. Otherwise the peer could forget a closed mailbox, send to it again and receive no response.
@@ -71,10 +70,10 @@ pub(crate) struct CreditPool {
     pub(super) windows: CreditBudget,
     large_message_credit: CreditBudget,
     /// Sessions with a flow that waits for large-message credit of the pool.
-    waiting: SortedSet<u64>,
+    waiting: BTreeSet<u64>,
     /// Sessions that hold credit or whose last report says that credit is scarce. No other session has a change of
     /// scarcity to report.
-    reporting: SortedSet<u64>,
+    reporting: BTreeSet<u64>,
     is_scarce: bool,
     /// Whether large-message credit was released since the last search for unblocked sessions.
     has_released: bool,
@@ -96,8 +95,8 @@ impl CreditPool {
         Self {
             windows: CreditBudget::new(max_windows),
             large_message_credit: CreditBudget::new(max_large),
-            waiting: SortedSet::new(),
-            reporting: SortedSet::new(),
+            waiting: BTreeSet::new(),
+            reporting: BTreeSet::new(),
             is_scarce: false,
             has_released: false,
             reclaim: (0, Reclaim::Done),
@@ -105,21 +104,21 @@ impl CreditPool {
     }
 
     /// Returns the sessions that may request large-message credit again, because some was released.
-    pub(crate) fn take_unblocked_sessions(&mut self) -> SortedSet<u64> {
+    pub(crate) fn take_unblocked_sessions(&mut self) -> BTreeSet<u64> {
         // A flow's own credit does not count against it, so a release may unblock it although the pool is exceeded.
         if std::mem::take(&mut self.has_released) || self.large_message_credit.used <= self.large_message_credit.max {
             std::mem::take(&mut self.waiting)
         } else {
-            SortedSet::new()
+            BTreeSet::new()
         }
     }
 
     /// Returns the sessions that may have to notify their peers, because credit has become scarce or is no longer
     /// scarce since the last call, or because another session needs their idle credit.
-    pub(crate) fn take_sessions_to_report(&mut self) -> SortedSet<u64> {
+    pub(crate) fn take_sessions_to_report(&mut self) -> BTreeSet<u64> {
         let is_scarce = !self.waiting.is_empty();
         let has_changed = std::mem::replace(&mut self.is_scarce, is_scarce) != is_scarce;
-        let mut sessions = if has_changed { self.reporting.clone() } else { SortedSet::new() };
+        let mut sessions = if has_changed { self.reporting.clone() } else { BTreeSet::new() };
         if let (session, progress @ Reclaim::Selected) = &mut self.reclaim {
             *progress = Reclaim::Notified;
             sessions.insert(*session);
@@ -174,7 +173,7 @@ pub(crate) struct FlowReceiver<T> {
     /// Cost of the reordered messages of all flows, in bytes.
     reordered: u64,
     /// Mailboxes whose senders have asked for credit, until they have caught up or were reported as full.
-    watched: SortedSet<u64>,
+    watched: BTreeSet<u64>,
     fullness_reports: Vec<(u64, Fullness)>,
 }
 
@@ -183,7 +182,7 @@ struct ReceiveFlow<T> {
     next_number: u64,
     /// Batches that arrived before an earlier message, by their first number. The values are the number of messages,
     /// their cost and the payload.
-    reordered: SortedMap<u64, (u64, u64, T)>,
+    reordered: BTreeMap<u64, (u64, u64, T)>,
     received: u64,
     consumed: u64,
     limit: u64,
@@ -216,7 +215,7 @@ struct ReceiveFlow<T> {
 
 impl<T> ReceiveFlow<T> {
     fn new(window: u64) -> Self {
-        let reordered = SortedMap::new();
+        let reordered = BTreeMap::new();
         Self {
             next_number: 0,
             reordered,
@@ -303,7 +302,7 @@ impl<T> FlowReceiver<T> {
             rejected: RecentSet::new(MAX_REJECTED_MAILBOXES),
             delivered: 0,
             reordered: 0,
-            watched: SortedSet::new(),
+            watched: BTreeSet::new(),
             fullness_reports: Vec::new(),
         }
     }

@@ -1,11 +1,11 @@
 //! Sending side of flows: accepts and numbers messages while there is credit and buffer space.
 
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::buffer::{Buffer, SendBuffer, SizeClass, Usage};
 use super::{CreditLimit, CreditScarcity, Fullness, MESSAGE_OVERHEAD, RecentSet};
 use crate::id::BySerial;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::MAX_SHORT_BODY;
 
 /// Number of closed mailboxes of the peer that are remembered, so that a send to them fails at once. A message to a
@@ -101,7 +101,7 @@ pub(crate) struct FlowSender<T> {
     /// Indexed by [`Buffer`].
     buffers: [SendBuffer; 3],
     /// Flows that may have unused credit beyond the initial window.
-    with_idle_credit: SortedSet<u64>,
+    with_idle_credit: BTreeSet<u64>,
     /// Mailbox at which the next search for idle credit starts.
     reclaim_cursor: u64,
     /// Last report of the peer on whether its credit is scarce.
@@ -122,7 +122,7 @@ struct SendFlow<T> {
     /// Sequence number of the last return of credit.
     last_return_seq: u64,
     /// Blocked messages by their ascending ids.
-    waiting: SortedMap<BlockedSendId, (SendRequest, T)>,
+    waiting: BTreeMap<BlockedSendId, (SendRequest, T)>,
     /// Cost of these messages, in bytes.
     waiting_cost: u64,
     /// Indexed by [`Buffer`].
@@ -155,7 +155,7 @@ impl<T> FlowSender<T> {
             flows: BySerial::default(),
             closed: RecentSet::new(MAX_CLOSED_MAILBOXES),
             buffers: [max_small, max_large, 0].map(SendBuffer::new),
-            with_idle_credit: SortedSet::new(),
+            with_idle_credit: BTreeSet::new(),
             reclaim_cursor: 0,
             scarcity: CreditScarcity::default(),
             next_ticket: 0,
@@ -264,7 +264,7 @@ impl<T> FlowSender<T> {
     }
 
     /// Returns the mailboxes with blocked messages, in ascending order.
-    pub(crate) fn blocked_mailboxes(&self) -> SortedSet<u64> {
+    pub(crate) fn blocked_mailboxes(&self) -> BTreeSet<u64> {
         self.flows.iter().filter(|(_, flow)| !flow.waiting.is_empty()).map(|(mailbox, _)| *mailbox).collect()
     }
 
@@ -441,7 +441,7 @@ impl<T> FlowSender<T> {
 
 impl<T> SendFlow<T> {
     fn new(limit: u64) -> Self {
-        let waiting = SortedMap::new();
+        let waiting = BTreeMap::new();
         Self {
             next_number: 0,
             sent: 0,

@@ -1,9 +1,10 @@
+use std::collections::{BTreeMap, BTreeSet};
+
 use proptest::prelude::*;
 
 use super::*;
 use crate::proto::flow::receiver::CreditPool;
 use crate::test_env::seeds;
-use crate::util::sorted::{SortedMap, SortedSet};
 
 const LIMITS: InboundLimits = InboundLimits {
     window: 1000,
@@ -587,7 +588,7 @@ fn credit_pool_is_shared_between_sessions() {
     assert_eq!(one.take_scarcity_report(&mut pool), None);
     assert_eq!(two.on_blocked(7, 1, 0, large, &mut pool, &mut grants), Ok(()));
     assert_eq!(grants, []);
-    assert_eq!(pool.take_sessions_to_report(), SortedSet::from([1]));
+    assert_eq!(pool.take_sessions_to_report(), BTreeSet::from([1]));
     assert!(
         one.take_scarcity_report(&mut pool).is_some_and(|scarcity| scarcity.on),
         "the peer with credit is notified"
@@ -597,9 +598,9 @@ fn credit_pool_is_shared_between_sessions() {
         None,
         "a peer without credit is not notified"
     );
-    assert_eq!(pool.take_unblocked_sessions(), SortedSet::new());
+    assert_eq!(pool.take_unblocked_sessions(), BTreeSet::new());
     one.end(&mut pool);
-    assert_eq!(pool.take_unblocked_sessions(), SortedSet::from([2]));
+    assert_eq!(pool.take_unblocked_sessions(), BTreeSet::from([2]));
     two.grant_blocked(&mut pool, &mut grants);
     assert_eq!(grants, [CreditLimit { mailbox: 7, seq: 1, limit: large }]);
     two.end(&mut pool);
@@ -632,7 +633,7 @@ fn session_with_partial_credit_is_unblocked_while_pool_is_exceeded() {
     }
     assert_eq!(std::mem::take(&mut grants).len(), 3, "the last request waits");
     sessions[1].end(&mut pool);
-    assert_eq!(pool.take_unblocked_sessions(), SortedSet::from([0]));
+    assert_eq!(pool.take_unblocked_sessions(), BTreeSet::from([0]));
     sessions[0].grant_blocked(&mut pool, &mut grants);
     assert_eq!(grants, [CreditLimit { mailbox: 7, seq: 2, limit: 5000 }]);
 }
@@ -679,12 +680,12 @@ struct Pair {
     receiver: FlowReceiver<(u64, u64)>,
     streams: Vec<VecDeque<Frame>>,
     connection: usize,
-    bodies: SortedMap<u64, usize>,
-    accepted: SortedMap<u64, Vec<u64>>,
-    delivered: SortedMap<u64, Vec<u64>>,
-    queues: SortedMap<u64, VecDeque<usize>>,
+    bodies: BTreeMap<u64, usize>,
+    accepted: BTreeMap<u64, Vec<u64>>,
+    delivered: BTreeMap<u64, Vec<u64>>,
+    queues: BTreeMap<u64, VecDeque<usize>>,
     waiting: Vec<(u64, BlockedSendId, u64)>,
-    closed_mailboxes: SortedSet<u64>,
+    closed_mailboxes: BTreeSet<u64>,
     next: u64,
 }
 
@@ -774,12 +775,12 @@ impl Pair {
             receiver: FlowReceiver::new(session, LIMITS),
             streams: (0..2 * STREAMS).map(|_| VecDeque::new()).collect(),
             connection: 0,
-            bodies: SortedMap::new(),
-            accepted: SortedMap::new(),
-            delivered: SortedMap::new(),
-            queues: SortedMap::new(),
+            bodies: BTreeMap::new(),
+            accepted: BTreeMap::new(),
+            delivered: BTreeMap::new(),
+            queues: BTreeMap::new(),
             waiting: Vec::new(),
-            closed_mailboxes: SortedSet::new(),
+            closed_mailboxes: BTreeSet::new(),
             next: 0,
         }
     }
@@ -988,20 +989,20 @@ impl Number {
 /// The receiving side of a session with such a peer.
 struct Victim {
     flows: FlowReceiver<(u64, u64)>,
-    next: SortedMap<u64, u64>,
-    limits: SortedMap<u64, u64>,
-    queues: SortedMap<u64, VecDeque<u64>>,
-    closed_mailboxes: SortedSet<u64>,
+    next: BTreeMap<u64, u64>,
+    limits: BTreeMap<u64, u64>,
+    queues: BTreeMap<u64, VecDeque<u64>>,
+    closed_mailboxes: BTreeSet<u64>,
 }
 
 impl Victim {
     fn new(session: u64) -> Self {
         Self {
             flows: FlowReceiver::new(session, LIMITS),
-            next: SortedMap::new(),
-            limits: SortedMap::new(),
-            queues: SortedMap::new(),
-            closed_mailboxes: SortedSet::new(),
+            next: BTreeMap::new(),
+            limits: BTreeMap::new(),
+            queues: BTreeMap::new(),
+            closed_mailboxes: BTreeSet::new(),
         }
     }
 
@@ -1139,7 +1140,7 @@ proptest! {
         world.drain_and_check(1..SESSIONS);
         world.end(1);
         prop_assert_eq!(world.pool.used(), 0);
-        prop_assert_eq!(world.pool.take_unblocked_sessions(), SortedSet::new());
+        prop_assert_eq!(world.pool.take_unblocked_sessions(), BTreeSet::new());
     }
 
     /// Any input of a peer, with any numbers and in any order, is either a violation or handled. The accounts of its

@@ -4,14 +4,13 @@
 //! the least sent first. A newer update about the same subject replaces the older one. Publications are sent in the
 //! same way, after the updates.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
 use super::table::Slot;
 use super::{Membership, Output, PacketPriority, Transport, sync};
-use crate::util::sorted::SortedSet;
 use crate::wire::membership::{MemberState, SwimFrame};
 
 /// Subject of an update. The queue holds one update per subject.
@@ -25,7 +24,7 @@ pub(super) enum Subject {
 /// Updates that are still to be sent.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UpdateQueue {
-    queue: SortedSet<SendOrder>,
+    queue: BTreeSet<SendOrder>,
     updates: HashMap<Subject, Update>,
     publications: usize,
     own_publications: usize,

@@ -4,11 +4,11 @@
 //! gossip spreads it, but all neighbours may be leaving too. The node therefore waits for the acks of a few members that
 //! stay, and dials further members if necessary. It also hands over the departures that it may not have spread yet.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::table::Slot;
 use super::{MemberChange, MemberState, Membership, Output, PacketPriority, Transport};
-use crate::util::sorted::SortedSet;
 use crate::wire::membership::SwimFrame;
 
 /// Number of peers that receive the leave message on a stream in a small cluster, and that must acknowledge it in a
@@ -36,10 +36,10 @@ pub(super) struct Departure {
     /// Sequence number of the ping that follows the leave message.
     seq: u32,
     /// Members that were notified or dialled.
-    contacted: SortedSet<Slot>,
+    contacted: BTreeSet<Slot>,
     /// Contacted members whose ack may still arrive.
-    pending: SortedSet<Slot>,
-    acked: SortedSet<Slot>,
+    pending: BTreeSet<Slot>,
+    acked: BTreeSet<Slot>,
     next_round: Instant,
     deadline: Instant,
 }
@@ -86,7 +86,7 @@ impl Membership {
     /// Looks for the remaining members if almost all peers have left. Most others may be gone too, and dialling them one
     /// after the other would take a timeout each.
     pub(super) fn on_peer_left(&mut self, now: Instant) {
-        let peers: SortedSet<_> = self.peers.iter().map(|peer| peer.slot).filter(|slot| self.is_live(*slot)).collect();
+        let peers: BTreeSet<_> = self.peers.iter().map(|peer| peer.slot).filter(|slot| self.is_live(*slot)).collect();
         if self.has_left || peers.len() >= MIN_PEERS || now < self.next_search || !self.was_recently_large(now) {
             return;
         }
@@ -111,9 +111,9 @@ impl Membership {
     fn leave_large_cluster(&mut self, now: Instant) {
         self.departure = Some(Departure {
             seq: self.next_seq(),
-            contacted: SortedSet::new(),
-            pending: SortedSet::new(),
-            acked: SortedSet::new(),
+            contacted: BTreeSet::new(),
+            pending: BTreeSet::new(),
+            acked: BTreeSet::new(),
             next_round: now + ROUND_TIMEOUT,
             deadline: now + ACK_TIMEOUT,
         });
@@ -173,7 +173,7 @@ impl Membership {
     }
 
     /// Returns up to `count` other live members that can be dialled.
-    fn random_members_except(&mut self, excluded: &SortedSet<Slot>, count: usize) -> Vec<Slot> {
+    fn random_members_except(&mut self, excluded: &BTreeSet<Slot>, count: usize) -> Vec<Slot> {
         let live =
             self.table.iter().filter(|(slot, record)| *slot != self.own && record.is_live()).map(|(slot, _)| slot);
         let mut members: Vec<_> = live.filter(|slot| self.is_dialable(*slot) && !excluded.contains(slot)).collect();

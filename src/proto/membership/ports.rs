@@ -8,6 +8,7 @@
 //! Without a direct or an indirect response, the subject is dead, with no time to refute. The other members wait for two
 //! reports of the death, because their handshakes could overload a live node.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,6 @@ use super::dissemination::max_transmissions;
 use super::table::Slot;
 use super::{Membership, Output, PacketPriority, Transport};
 use crate::id::NodeId;
-use crate::util::sorted::SortedMap;
 use crate::wire::membership::{ShortId, SwimFrame};
 
 /// Maximum number of reports that one peer can cause per `reconnect_interval`. Each costs probes and packets on all
@@ -58,9 +58,9 @@ impl Port {
 #[derive(Debug, Default)]
 pub(super) struct Ports {
     /// The ring: members at whose port this node has had a connection.
-    open: SortedMap<ShortId, Port>,
+    open: BTreeMap<ShortId, Port>,
     /// Members whose port was reported as closed within the last `reconnect_interval`.
-    closed: SortedMap<ShortId, ClosedPort>,
+    closed: BTreeMap<ShortId, ClosedPort>,
     /// Successor at the last probe.
     successor: Option<ShortId>,
 }

@@ -5,13 +5,13 @@
 //! that do not relay packets come last, because they can only forward requests.
 
 use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use super::table::Slot;
 use super::{Membership, Output};
 use crate::id::{NodeId, NodeName};
 use crate::proto::rendezvous;
-use crate::util::sorted::SortedSet;
 use crate::wire::membership::ShortId;
 
 /// Maximum number of members that an outbound-only node has failed to dial before it waits for the next
@@ -81,8 +81,8 @@ impl Membership {
     }
 
     /// Returns the members that have this node among their relays. A few hashes rule out most members.
-    pub(super) fn relayed_by_this_node(&self, members: Vec<Slot>) -> SortedSet<Slot> {
-        let Some(own) = self.table.get(self.own).filter(|_| !members.is_empty()) else { return SortedSet::new() };
+    pub(super) fn relayed_by_this_node(&self, members: Vec<Slot>) -> BTreeSet<Slot> {
+        let Some(own) = self.table.get(self.own).filter(|_| !members.is_empty()) else { return BTreeSet::new() };
         let records = self.relay_candidates().into_iter().filter_map(|slot| self.table.get(slot));
         let (equal, others): (Vec<_>, Vec<_>) =
             records.partition(|record| record.identity.profile.flags.relay == own.identity.profile.flags.relay);

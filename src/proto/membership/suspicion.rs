@@ -3,12 +3,11 @@
 //! Lifeguard's local health aware suspicion (section 4.2 of the paper): the timeout starts long and shrinks with each
 //! confirmation. A single slow reporter therefore does not cause a death, and several reporters agree quickly.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use super::Membership;
 use super::table::Slot;
-use crate::util::sorted::SortedSet;
 use crate::wire::membership::ShortId;
 
 /// A running suspicion.
@@ -76,7 +75,7 @@ fn timeout(confirmations: usize, confirmations_needed: usize, min: Duration, max
 #[derive(Debug, Default)]
 pub(super) struct Suspicions {
     pub(super) running: HashMap<Slot, Suspicion>,
-    pub(super) deadlines: SortedSet<(Instant, Slot)>,
+    pub(super) deadlines: BTreeSet<(Instant, Slot)>,
 }
 
 impl Suspicions {

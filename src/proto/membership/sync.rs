@@ -11,11 +11,11 @@
 //!
 //! Each packet is applied on its own, so an interrupted sync keeps all received data.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::table::{self, BUCKETS, Record, Slot, key};
 use super::{Membership, PacketPriority, Transport};
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::membership::{MemberInfo, MemberState, ShortId, Summary, SwimFrame};
 
 /// A sync that this node started.
@@ -52,9 +52,9 @@ impl SyncBudget {
     }
 
     /// Returns the finest buckets within `of` that still get a response, and marks them as used.
-    fn take_buckets(&mut self, of: &[u32], buckets: usize) -> SortedSet<usize> {
+    fn take_buckets(&mut self, of: &[u32], buckets: usize) -> BTreeSet<usize> {
         let finest = of.iter().flat_map(|bucket| (*bucket as usize..BUCKETS).step_by(buckets));
-        let finest: SortedSet<_> = finest.filter(|n| self.open_buckets[n / 64] & (1 << (n % 64)) != 0).collect();
+        let finest: BTreeSet<_> = finest.filter(|n| self.open_buckets[n / 64] & (1 << (n % 64)) != 0).collect();
         for n in &finest {
             self.open_buckets[n / 64] &= !(1 << (n % 64));
         }
@@ -215,7 +215,7 @@ impl Membership {
         // A peer with few members uses few buckets, which may have to be divided further here.
         let buckets = buckets.max(bucket_count(self.table.len()));
         let differ = (0..buckets).filter(differs).map(|bucket| (bucket as u32, Vec::new()));
-        let mut summaries: SortedMap<u32, Vec<Summary>> = differ.collect();
+        let mut summaries: BTreeMap<u32, Vec<Summary>> = differ.collect();
         for (_, record) in self.table.iter() {
             if let Some(bucket) = summaries.get_mut(&(table::bucket(record.identity.short, buckets) as u32)) {
                 bucket.push(summary(record));
@@ -246,7 +246,7 @@ impl Membership {
             self.counters.malformed += 1;
             return;
         }
-        let theirs: SortedMap<ShortId, &Summary> = summaries.iter().map(|summary| (summary.subject, summary)).collect();
+        let theirs: BTreeMap<ShortId, &Summary> = summaries.iter().map(|summary| (summary.subject, summary)).collect();
         let of = self.peer_mut(from).map(|peer| peer.sync_budget.take_buckets(of, buckets)).unwrap_or_default();
         let mut lacking = Vec::new();
         for (slot, record) in self.table.iter().take_while(|_| !of.is_empty()) {
@@ -314,7 +314,7 @@ impl Membership {
 
     /// Sends the requests that [`Membership::request_member_info`] has collected.
     pub(super) fn send_info_requests(&mut self) {
-        let mut by_peer: SortedMap<Slot, Vec<ShortId>> = SortedMap::new();
+        let mut by_peer: BTreeMap<Slot, Vec<ShortId>> = BTreeMap::new();
         for (peer, subject) in std::mem::take(&mut self.unsent_info_requests) {
             by_peer.entry(peer).or_default().push(subject);
         }
@@ -324,7 +324,7 @@ impl Membership {
     }
 
     pub(super) fn on_who_is(&mut self, from: Slot, subjects: &[ShortId], now: Instant) {
-        let known: SortedSet<_> = subjects.iter().filter_map(|short| self.table.by_short(*short)).collect();
+        let known: BTreeSet<_> = subjects.iter().filter_map(|short| self.table.by_short(*short)).collect();
         let count = self.take_member_budget(from, known.len(), now);
         let known: Vec<_> = known.into_iter().take(count).collect();
         self.send_member_info(from, &known);

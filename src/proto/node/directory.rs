@@ -2,7 +2,7 @@
 
 mod roles;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use self::roles::Roles;
@@ -13,7 +13,6 @@ use crate::proto::deadlines::Deadlines;
 use crate::proto::monitor::{self, DownReason, Monitors};
 use crate::proto::registry::{self, ClaimResult, Registry, RequestId};
 use crate::proto::replication::{self, Change, ChangeCause, Replication};
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::directory::monitor::MailboxEnd;
 use crate::wire::directory::registry::RegistryRequest;
 use crate::wire::directory::replication::{EndReason, EntryKey, EntryState, GroupMembership, ReplicationFrame};
@@ -213,23 +212,23 @@ pub(crate) struct Directory {
     is_client: bool,
     is_withdrawn: bool,
     /// Live members that cannot be dialled, and clients.
-    outbound_only: SortedSet<NodeId>,
-    fallback_arbiters: SortedMap<Text, FallbackArbiters>,
+    outbound_only: BTreeSet<NodeId>,
+    fallback_arbiters: BTreeMap<Text, FallbackArbiters>,
     roles: Roles,
     scopes: Vec<Text>,
     replication: Replication,
     registry: Registry,
     monitors: Monitors,
     bootstrap: Bootstrap,
-    live: SortedSet<NodeId>,
+    live: BTreeSet<NodeId>,
     /// Peers that are clients and decide on no names.
-    clients: SortedSet<NodeId>,
+    clients: BTreeSet<NodeId>,
     /// Dead members that may return. They are removed when membership forgets them.
-    dead: SortedMap<NodeName, NodeId>,
+    dead: BTreeMap<NodeName, NodeId>,
     /// Version of each log up to which the registry knows this node's own entries.
-    written: SortedMap<Text, u64>,
+    written: BTreeMap<Text, u64>,
     /// Requests that wait until every live member has this node's log up to a version.
-    replication_waits: SortedMap<RequestId, ReplicationWait>,
+    replication_waits: BTreeMap<RequestId, ReplicationWait>,
     replication_deadlines: Deadlines<RequestId>,
     outputs: VecDeque<Output>,
 }
@@ -237,7 +236,7 @@ pub(crate) struct Directory {
 /// Outbound-only nodes that have declared themselves arbiters of a scope.
 #[derive(Debug, Default)]
 struct FallbackArbiters {
-    nodes: SortedSet<NodeId>,
+    nodes: BTreeSet<NodeId>,
     /// Whether the registry counts them.
     is_needed: bool,
 }
@@ -263,7 +262,7 @@ impl Directory {
             is_client,
             is_withdrawn: false,
             outbound_only: is_outbound_only.then(|| id.clone()).into_iter().collect(),
-            fallback_arbiters: SortedMap::new(),
+            fallback_arbiters: BTreeMap::new(),
             roles: Roles::default(),
             replication: Replication::new(id.clone(), &scopes, replication, rng.u64(..), now),
             registry: Registry::new(id.clone(), &scopes, registry, rng.u64(..)).with_outbound_only(is_outbound_only),
@@ -271,11 +270,11 @@ impl Directory {
             bootstrap: Bootstrap::new(id.clone(), plan, settle, now).with_max_small_cluster(max_small_cluster),
             id,
             scopes,
-            live: SortedSet::new(),
-            clients: SortedSet::new(),
-            dead: SortedMap::new(),
-            written: SortedMap::new(),
-            replication_waits: SortedMap::new(),
+            live: BTreeSet::new(),
+            clients: BTreeSet::new(),
+            dead: BTreeMap::new(),
+            written: BTreeMap::new(),
+            replication_waits: BTreeMap::new(),
             replication_deadlines: Deadlines::new(),
             outputs: VecDeque::new(),
         };
@@ -564,7 +563,7 @@ impl Directory {
     /// Completes requests that wait for every live member, and dials members that lack entries.
     fn check_replication_waits(&mut self) {
         let mut done = Vec::new();
-        let mut dialled = SortedSet::new();
+        let mut dialled = BTreeSet::new();
         for (id, ReplicationWait { scope, version, lagging, .. }) in &mut self.replication_waits {
             let is_lagging = |node: &NodeId| {
                 let is_in_scope = self.replication.shares_scope(node, scope) != Some(false);

@@ -3,6 +3,7 @@
 //! This module connects [`callback`] and [`punch`] to the sessions and to membership. Only the node task can measure a
 //! path, so each check is an output, and a result that needs an action comes back as an input.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,6 @@ use crate::id::{NodeId, NodeName};
 use crate::identity::HandshakeRole;
 use crate::proto::sessions::{self, Candidates};
 use crate::proto::{callback, punch};
-use crate::util::sorted::SortedMap;
 use crate::wire::membership::ShortId;
 use crate::wire::{ControlFrame, RelayMode};
 
@@ -75,7 +75,7 @@ pub(crate) enum Output {
 /// The relayed and punched connections of a node.
 #[derive(Debug, Default)]
 pub(super) struct NatPaths {
-    paths: SortedMap<NodeName, Path>,
+    paths: BTreeMap<NodeName, Path>,
     pub(super) next_check: Option<Instant>,
     /// Number of checks. The relays take turns.
     checks: usize,

@@ -23,6 +23,7 @@
 //! applies this rule to all declarations. A request for votes is a declaration too. If the rule excludes its sender,
 //! the response contains the votes, but a set without the sender, so the handover of the sender continues.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use super::selection::Witnesses;
@@ -32,7 +33,6 @@ use crate::proto::registry::bindings::NodeBinding;
 use crate::proto::registry::claimant::RETRY_DELAY;
 use crate::proto::registry::claims::{ClaimVote, ReceivedClaim, RoundId};
 use crate::proto::rendezvous;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::directory::registry::{
     ClaimId, ExpiredClaim, PendingGrant, RegistryFrame as Frame, RegistryRequest, RegistryResponse,
 };
@@ -46,13 +46,13 @@ const QUOTA_DIVISOR: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct Arbiters {
     /// Nodes that have declared themselves arbiters in a session with this node.
-    declared: SortedSet<NodeId>,
+    declared: BTreeSet<NodeId>,
     /// The live members among them, and this node if it is an arbiter.
-    current: SortedSet<NodeId>,
+    current: BTreeSet<NodeId>,
     /// Sum of the hashes of `current`. Nodes with the same set of arbiters have the same digest.
     digest: u64,
     /// Like `current`, but without the changes for which this node has not completed a handover.
-    settled: SortedSet<NodeId>,
+    settled: BTreeSet<NodeId>,
     /// The handover in progress.
     handover: Option<Handover>,
     /// Number of the latest handover. Timers and responses of earlier ones do not advance it.
@@ -70,9 +70,9 @@ struct Handover {
     /// Start of the first handover, if the loss of an arbiter has restarted it.
     first_started: Instant,
     /// Arbiters that have not yet reported the same set of arbiters as this node.
-    waiting: SortedSet<NodeId>,
+    waiting: BTreeSet<NodeId>,
     /// Peers with a pending request.
-    requested: SortedSet<NodeId>,
+    requested: BTreeSet<NodeId>,
     /// Whether an arbiter has reported the same set.
     has_agreement: bool,
     witnesses: Witnesses,
@@ -138,7 +138,7 @@ impl Arbiters {
 /// Number of pending requests and of votes without a binding, by requesting node.
 #[derive(Debug, Default)]
 pub(super) struct Quotas {
-    nodes: SortedMap<NodeId, usize>,
+    nodes: BTreeMap<NodeId, usize>,
     /// Claims that are being decided, and requests that wait for another claim or for a handover.
     requests: usize,
 }
@@ -184,7 +184,7 @@ impl Quotas {
     }
 }
 
-fn select_arbiters(nodes: &SortedSet<NodeId>, name: &Text) -> Vec<NodeId> {
+fn select_arbiters(nodes: &BTreeSet<NodeId>, name: &Text) -> Vec<NodeId> {
     rendezvous::first(nodes, name, ARBITERS).into_iter().cloned().collect()
 }
 
@@ -283,7 +283,7 @@ impl Registry {
     fn start_handover(&mut self, scope: &Text, now: Instant) {
         let Some(scope_state) = self.scopes.get_mut(scope) else { return };
         let arbiters = &mut scope_state.arbiters;
-        let waiting: SortedSet<NodeId> = arbiters.current.iter().filter(|node| **node != self.id).cloned().collect();
+        let waiting: BTreeSet<NodeId> = arbiters.current.iter().filter(|node| **node != self.id).cloned().collect();
         let is_scheduled = arbiters.requested_all_at > Some(now);
         if let Some(handover) = arbiters.handover.as_mut().filter(|_| is_scheduled) {
             // The requests are already scheduled.
@@ -303,7 +303,7 @@ impl Registry {
             started: now,
             first_started,
             waiting: waiting.clone(),
-            requested: SortedSet::new(),
+            requested: BTreeSet::new(),
             has_agreement: false,
             witnesses,
         });
@@ -375,7 +375,7 @@ impl Registry {
     }
 
     /// Returns the live members that have no session with this node and have not been dialled to find arbiters.
-    fn uncontacted_members(&self) -> &SortedSet<NodeId> {
+    fn uncontacted_members(&self) -> &BTreeSet<NodeId> {
         debug_assert!(self.live.iter().filter(|node| self.is_uncontacted(node)).eq(&self.uncontacted));
         &self.uncontacted
     }
@@ -560,7 +560,7 @@ impl Registry {
         // Votes without a binding come first, because nothing else protects their claims.
         for (name, is_bound) in names.iter().map(|name| (*name, false)).chain(names.iter().map(|name| (*name, true))) {
             let Some(entry) = scope_state.names.get_mut(name) else { continue };
-            let mut claim_ids = SortedSet::new();
+            let mut claim_ids = BTreeSet::new();
             for vote in entry.votes_mut().iter_mut().filter(|vote| vote.is_bound == is_bound) {
                 vote.reported.insert(from.clone());
                 if !claim_ids.insert(vote.claim_id.clone()) {
@@ -779,7 +779,7 @@ mod tests {
     use super::*;
     use crate::id::NodeName;
 
-    fn nodes(count: u64) -> SortedSet<NodeId> {
+    fn nodes(count: u64) -> BTreeSet<NodeId> {
         (0..count).map(|n| NodeId::new(NodeName::parse(&format!("n{n}@h:1")).unwrap(), 1)).collect()
     }
 
@@ -787,8 +787,8 @@ mod tests {
     #[test]
     fn names_are_spread_evenly_and_move_only_to_new_nodes() {
         let (ten, eleven) = (nodes(10), nodes(11));
-        let newcomer = eleven.iter().find(|node| !ten.contains(*node)).unwrap();
-        let mut share: SortedMap<NodeId, u32> = SortedMap::new();
+        let newcomer = eleven.difference(&ten).next().unwrap();
+        let mut share: BTreeMap<NodeId, u32> = BTreeMap::new();
         for n in 0..10_000 {
             let name: Text = format!("name/{n}").into();
             let (before, after) = (select_arbiters(&ten, &name), select_arbiters(&eleven, &name));

@@ -1,10 +1,10 @@
 //! Claims and votes, as an arbiter sees them.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use super::{RequestId, Timer};
 use crate::id::{MailboxId, NodeId};
-use crate::util::sorted::SortedSet;
 use crate::wire::directory::Text;
 use crate::wire::directory::registry::{Claim, ClaimId, ExpiredClaim};
 
@@ -54,7 +54,7 @@ pub(super) struct ClaimVote {
     /// Time at which the vote expires.
     pub(super) due: Instant,
     /// New arbiters to which this node has reported the vote.
-    pub(super) reported: SortedSet<NodeId>,
+    pub(super) reported: BTreeSet<NodeId>,
     /// Whether the binding has arrived here. The vote is then kept only to be reported to new arbiters.
     pub(super) is_bound: bool,
 }

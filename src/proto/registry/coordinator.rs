@@ -8,6 +8,7 @@
 //! claimant ◀── Granted ──────┘
 //! ```
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use super::arbiters::DeferredRequest;
@@ -15,7 +16,6 @@ use super::claims::{Claimant, ReceivedClaim, RoundId};
 use super::{AfterWrite, NameChangeReason, Output, Registry, RequestPurpose, Timer};
 use crate::id::{MailboxId, NodeId};
 use crate::proto::registry::bindings::NameRecord;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::directory::registry::{
     Claim, ExpiredClaim, RegistryFrame as Frame, RegistryRequest, RegistryResponse,
 };
@@ -36,9 +36,9 @@ pub(super) struct ClaimRound {
     after: Option<ReleaseProof>,
     expired: Option<ExpiredClaim>,
     /// Votes of the arbiters that received a request; `None` until they respond.
-    votes: SortedMap<NodeId, Option<bool>>,
+    votes: BTreeMap<NodeId, Option<bool>>,
     /// Arbiters that are being dialled.
-    dialled: SortedSet<NodeId>,
+    dialled: BTreeSet<NodeId>,
     /// Owner that must confirm whether it owns the name.
     confirming: Option<MailboxId>,
     owner_checks: u32,
@@ -87,7 +87,7 @@ impl Registry {
         self.last_round += 1;
         let id = RoundId(self.last_round);
         let claimed_at = self.tick(now);
-        let mut votes = SortedMap::new();
+        let mut votes = BTreeMap::new();
         if *has_voted && arbiters.contains(&claim_id.node) {
             votes.insert(claim_id.node.clone(), Some(true));
         }
@@ -99,7 +99,7 @@ impl Registry {
             after,
             expired: None,
             votes,
-            dialled: SortedSet::new(),
+            dialled: BTreeSet::new(),
             confirming: None,
             owner_checks: 0,
             is_releasing: false,

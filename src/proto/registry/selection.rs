@@ -20,12 +20,12 @@
 //!
 //! A node that waits for witnesses delays its own response to a handover, so the other node gets their votes too.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::{ARBITERS, MAX_DIALS, Output, Registry, Timer};
 use crate::id::{NodeId, NodeName};
 use crate::proto::rendezvous::{self, MAX_SMALL_CLUSTER};
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::directory::Text;
 use crate::wire::directory::registry::MAX_NAMED_ARBITERS;
 
@@ -48,7 +48,7 @@ impl Default for ArbiterCounts {
 #[derive(Debug, Default)]
 pub(super) struct Selection {
     /// Other live nodes that are listed.
-    listed: SortedSet<NodeId>,
+    listed: BTreeSet<NodeId>,
     /// The last arbiter that ended without a handover, and the time at which its votes expire.
     last_loss: Option<(NodeId, Instant)>,
     /// Time until which the next handover must ask all members.
@@ -63,16 +63,16 @@ pub(super) struct Selection {
 /// Nodes other than the arbiters whose response a handover awaits.
 #[derive(Debug, Default)]
 pub(super) struct Witnesses {
-    unasked: SortedSet<NodeId>,
-    asked: SortedSet<NodeId>,
+    unasked: BTreeSet<NodeId>,
+    asked: BTreeSet<NodeId>,
     /// The handover waits for these only until its time limit.
-    unreachable: SortedSet<NodeId>,
+    unreachable: BTreeSet<NodeId>,
     /// Witnesses that were arbiters.
-    retired: SortedSet<NodeId>,
+    retired: BTreeSet<NodeId>,
     /// Whether this node knew no other arbiter. The entry of one may still be on its way.
     awaits_listing: bool,
     /// Numbers of the requests for votes whose responses wait for the witnesses.
-    delayed: SortedMap<NodeId, u64>,
+    delayed: BTreeMap<NodeId, u64>,
 }
 
 impl Witnesses {
@@ -110,7 +110,7 @@ impl Witnesses {
         self.awaits_listing = false;
     }
 
-    pub(super) fn take_delayed(&mut self) -> SortedMap<NodeId, u64> {
+    pub(super) fn take_delayed(&mut self) -> BTreeMap<NodeId, u64> {
         std::mem::take(&mut self.delayed)
     }
 }

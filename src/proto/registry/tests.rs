@@ -333,7 +333,7 @@ fn votes_are_withdrawn_after_claim_is_denied() {
     let confirm = requests(a.receive_response("c", to_c, RegistryResponse::No { rival: mailbox_id("d", 6) }));
     let sent = a.receive_response("d", confirm[0].1, RegistryResponse::Owns);
     let withdrawn = sent.iter().filter(|(_, frame)| matches!(frame, Frame::Withdraw { .. })).map(|(to, _)| to.clone());
-    assert_eq!(withdrawn.collect::<SortedSet<_>>(), [node("b"), node("c")].into());
+    assert_eq!(withdrawn.collect::<BTreeSet<_>>(), [node("b"), node("c")].into());
     assert_eq!(
         responses(sent),
         [(node("e"), RegistryResponse::Taken { owner: mailbox_id("d", 6), is_confirmed: true })]

@@ -7,10 +7,11 @@
 //! A long log that a full sync is receiving keeps its source when the owner connects: the entries in flight would be
 //! wasted, and the new connection starts with small windows. The owner sends nothing until it gets the `Status` frame.
 
+use std::collections::BTreeSet;
+
 use super::Replication;
 use super::peer::NewerLog;
 use crate::id::NodeId;
-use crate::util::sorted::SortedSet;
 use crate::wire::directory::Text;
 use crate::wire::directory::replication::ReplicationFrame as Frame;
 
@@ -73,8 +74,8 @@ impl Replication {
 
     /// Counts the silence of the peers with requests, and starts a comparison with each that was quiet for a round.
     pub(super) fn check_fetches(&mut self) {
-        let mut awaited = SortedSet::new();
-        let mut quiet = SortedSet::new();
+        let mut awaited = BTreeSet::new();
+        let mut quiet = BTreeSet::new();
         for ((scope, _), fetch) in &mut self.fetches {
             awaited.insert(fetch.peer.clone());
             if fetch.state == FetchState::Quiet {

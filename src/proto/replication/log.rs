@@ -1,17 +1,18 @@
 //! Log of one node: entries by key and by version, their digest, and cursors for sending them.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::id::NodeId;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::directory::Text;
 use crate::wire::directory::replication::{Entry, EntryKey, EntryState, LogSummary};
 
 /// The log of one node in one scope, or a replica of it.
 #[derive(Debug, Default)]
 pub(super) struct Log {
-    entries: SortedMap<EntryKey, (u64, EntryState)>,
-    keys: SortedMap<u64, EntryKey>,
+    entries: BTreeMap<EntryKey, (u64, EntryState)>,
+    keys: BTreeMap<u64, EntryKey>,
     /// The versions of tombstones.
-    tombstones: SortedSet<u64>,
+    tombstones: BTreeSet<u64>,
     /// Sum of the [`size`] of all entries.
     size: usize,
     digest: u64,

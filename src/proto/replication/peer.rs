@@ -1,6 +1,6 @@
 //! Replication state of one session: progress of each log, entries in flight, and requested logs.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use super::log::{Cursor, Log};
@@ -8,7 +8,6 @@ use super::pace::{Silence, Window};
 use super::replica::Owners;
 use super::{Counters, Limits, Output};
 use crate::id::{NodeId, Source};
-use crate::util::sorted::SortedMap;
 use crate::wire::directory::Text;
 use crate::wire::directory::replication::{Entries, ReplicationFrame as Frame};
 
@@ -42,9 +41,9 @@ pub(super) struct PeerProgress {
     /// While the peer is overdue, the replicas of other peers count, and other peers may take over its requests.
     pub(super) silence: Silence,
     /// The newest versions of its own log that other peers hold, where this node has less.
-    pub(super) seen_by_others: SortedMap<Text, u64>,
+    pub(super) seen_by_others: BTreeMap<Text, u64>,
     /// This node's own log in each shared scope, once the peer has reported its scopes.
-    pub(super) own: Option<SortedMap<Text, SendProgress>>,
+    pub(super) own: Option<BTreeMap<Text, SendProgress>>,
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
     window: Window,
@@ -53,11 +52,11 @@ pub(super) struct PeerProgress {
     /// Number of requests of the peer in this interval.
     pub(super) request_count: usize,
     /// Number of pending requests for the peer's versions, per scope.
-    pub(super) pending_vectors: SortedMap<Text, usize>,
+    pub(super) pending_vectors: BTreeMap<Text, usize>,
     /// Logs of other nodes of which the peer has newer versions.
-    pub(super) offers: SortedMap<(Text, NodeId), NewerLog>,
+    pub(super) offers: BTreeMap<(Text, NodeId), NewerLog>,
     /// The same for owners that are not members yet, with the number of rounds since the offer.
-    pub(super) early_offers: SortedMap<(Text, NodeId), (NewerLog, u32)>,
+    pub(super) early_offers: BTreeMap<(Text, NodeId), (NewerLog, u32)>,
     pub(super) syncing: Option<FullSync>,
 }
 
@@ -73,16 +72,16 @@ pub(super) struct NewerLog {
 #[derive(Debug, Default)]
 pub(super) struct FullSync {
     /// Number of pending responses of the peer in each scope; `None` until the peer has reported its scopes.
-    pub(super) pending: Option<SortedMap<Text, usize>>,
+    pub(super) pending: Option<BTreeMap<Text, usize>>,
     /// Missing logs, and the version that each must reach.
-    pub(super) missing: SortedMap<(Text, NodeId), u64>,
+    pub(super) missing: BTreeMap<(Text, NodeId), u64>,
     /// Number of repeated requests since the owner of a missing log last became a member.
     pub(super) retries: u32,
     /// Number of other nodes in the last response for the default scope, and in the response that is arriving.
     pub(super) owners: usize,
     pub(super) owners_so_far: usize,
     /// The missing logs at the time of a repeated request.
-    pub(super) missed_before: Option<SortedMap<(Text, NodeId), u64>>,
+    pub(super) missed_before: Option<BTreeMap<(Text, NodeId), u64>>,
 }
 
 impl FullSync {
@@ -132,7 +131,7 @@ struct LogRequest {
 /// The logs to read from.
 #[derive(Clone, Copy)]
 pub(super) struct Sources<'a> {
-    pub(super) own: &'a SortedMap<Text, Log>,
+    pub(super) own: &'a BTreeMap<Text, Log>,
     pub(super) owners: &'a Owners,
 }
 
@@ -168,7 +167,7 @@ impl PeerProgress {
 
     /// Counts a request, and returns whether the limit allows it.
     pub(super) fn count_request(&mut self) -> bool {
-        let scopes = self.own.as_ref().map_or(0, SortedMap::len);
+        let scopes = self.own.as_ref().map_or(0, BTreeMap::len);
         self.request_count += 1;
         self.request_count <= MAX_REQUESTS * scopes
     }

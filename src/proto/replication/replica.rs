@@ -1,12 +1,11 @@
 //! Replicas of other nodes' logs, and the application of received entries.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
 use super::log::{Log, hash_log, is_tombstone, is_valid_state, size};
 use super::{Change, ChangeCause, Limits, Output, ProtocolViolation};
 use crate::id::{NodeId, Source};
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::directory::Text;
 use crate::wire::directory::replication::{Entry, EntryKey, EntryState};
 
@@ -20,16 +19,16 @@ pub(super) const RELAYED_RETENTION: u32 = 16;
 /// Other nodes that are alive or whose logs are replicated here.
 #[derive(Debug, Default)]
 pub(super) struct Owners {
-    pub(super) nodes: SortedMap<NodeId, Owner>,
+    pub(super) nodes: BTreeMap<NodeId, Owner>,
     /// Total size of the entries of all owners.
     pub(super) size: usize,
     /// Size of the entries by the host of the owner.
-    by_source: SortedMap<Option<Source>, usize>,
+    by_source: BTreeMap<Option<Source>, usize>,
     /// Owners of which a snapshot may be in progress. `cancel_snapshots` removes the owners that have none.
-    in_transfer: SortedSet<NodeId>,
+    in_transfer: BTreeSet<NodeId>,
     /// Sum of the replicas' hashes in each scope. [`Owner::update_digests`] must follow each change of a log or of the
     /// liveness of its owner.
-    digests: SortedMap<Text, u64>,
+    digests: BTreeMap<Text, u64>,
 }
 
 #[derive(Debug, Default)]
@@ -40,7 +39,7 @@ pub(super) struct Owner {
     /// Host of the owner, once it has sent entries itself. A peer can invent other owners.
     pub(super) source: Option<Source>,
     /// Boxed, because a map has room for eleven values even if it holds one.
-    pub(super) replicas: SortedMap<Text, Box<Replica>>,
+    pub(super) replicas: BTreeMap<Text, Box<Replica>>,
 }
 
 /// Status of a node in the membership list.
@@ -359,7 +358,7 @@ impl Owners {
 
 impl Owner {
     /// Replaces the contributions of this owner's logs to the digests of their scopes.
-    fn update_digests(&mut self, node: &NodeId, digests: &mut SortedMap<Text, u64>) {
+    fn update_digests(&mut self, node: &NodeId, digests: &mut BTreeMap<Text, u64>) {
         for (scope, replica) in &mut self.replicas {
             let is_counted = self.liveness == Liveness::Live && !replica.log.is_empty();
             let hash = if is_counted { hash_log(node, &replica.log) } else { 0 };
@@ -473,7 +472,7 @@ impl Replica {
     ) -> ApplyResult {
         let is_from_owner = batch.is_from_owner();
         let Some(mut snapshot) = self.snapshot.take() else { return ApplyResult::Gap };
-        let sent: SortedSet<u64> = batch.entries.iter().map(|entry| entry.version).collect();
+        let sent: BTreeSet<u64> = batch.entries.iter().map(|entry| entry.version).collect();
         snapshot.stale.extend(self.log.versions(batch.since, batch.upto).filter(|version| !sent.contains(version)));
         self.partial_upto = self.partial_upto.max(batch.upto);
         for entry in batch.entries {

@@ -8,13 +8,13 @@
 //! connection to one of its arbiters, the *hub*. If no arbiter can be dialled, the hub is a client or an outbound-only
 //! node.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::log::hash_log;
 use super::{Output, ProtocolViolation, Replication};
 use crate::id::NodeId;
 use crate::proto::rendezvous;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::directory::Text;
 use crate::wire::directory::replication::{LOG_BUCKETS, LogSummary, ReplicationFrame as Frame};
 
@@ -33,10 +33,10 @@ const HUB_ROUNDS: u64 = 15;
 #[derive(Debug, Default)]
 pub(super) struct Spread {
     /// Empty in a small cluster.
-    neighbours: SortedSet<NodeId>,
-    hubs: SortedMap<Text, NodeId>,
+    neighbours: BTreeSet<NodeId>,
+    hubs: BTreeMap<Text, NodeId>,
     /// Logs that have advanced since the last announcement, by scope, each with the peer that sent it.
-    advanced: SortedMap<Text, SortedMap<NodeId, NodeId>>,
+    advanced: BTreeMap<Text, BTreeMap<NodeId, NodeId>>,
     /// Earliest time of the next announcement.
     next_announcement: Option<Instant>,
     round: u64,

@@ -8,6 +8,7 @@
 //!  |<-- requests, entries ---------------->|   for the logs of which the other has newer versions
 //! ```
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use super::fetch::MAX_FETCHES;
@@ -16,7 +17,6 @@ use super::peer::{FullSync, NewerLog, PeerProgress, Sources};
 use super::replica::Liveness;
 use super::{Output, ProtocolViolation, Replication};
 use crate::id::NodeId;
-use crate::util::sorted::SortedMap;
 use crate::wire::directory::Text;
 use crate::wire::directory::replication::{LogSummary, ReplicationFrame as Frame};
 
@@ -168,13 +168,8 @@ impl Replication {
         let is_retry = is_retry && !syncing.is_too_large(&self.limits);
         let missed_before = is_retry.then(|| std::mem::take(&mut syncing.missing));
         let retries = if is_retry { syncing.retries.saturating_add(1) } else { 0 };
-        *syncing = FullSync {
-            pending: Some(pending.collect()),
-            missing: SortedMap::new(),
-            retries,
-            missed_before,
-            ..*syncing
-        };
+        *syncing =
+            FullSync { pending: Some(pending.collect()), missing: BTreeMap::new(), retries, missed_before, ..*syncing };
         for scope in scopes {
             self.send_vector_request(peer, &scope);
         }
@@ -190,7 +185,7 @@ impl Replication {
 
     /// Handles the last part of a response.
     fn on_vector_complete(&mut self, from: &NodeId, scope: &Text) {
-        let count_down = |pending: &mut SortedMap<Text, usize>| {
+        let count_down = |pending: &mut BTreeMap<Text, usize>| {
             if let Some(count) = pending.get_mut(scope) {
                 *count -= 1;
                 if *count == 0 {
@@ -419,7 +414,7 @@ impl Replication {
         self.remove_missing(|missing| missing.retain(|(_, owner), _| owner != node));
     }
 
-    fn remove_missing(&mut self, remove: impl Fn(&mut SortedMap<(Text, NodeId), u64>)) {
+    fn remove_missing(&mut self, remove: impl Fn(&mut BTreeMap<(Text, NodeId), u64>)) {
         for peer in self.syncing.clone() {
             if let Some(syncing) = self.peers.get_mut(&peer).and_then(|state| state.syncing.as_mut()) {
                 remove(&mut syncing.missing);
@@ -429,9 +424,8 @@ impl Replication {
     }
 
     fn check_synced(&mut self, peer: &NodeId) {
-        let is_done = |syncing: &FullSync| {
-            syncing.pending.as_ref().is_some_and(SortedMap::is_empty) && syncing.missing.is_empty()
-        };
+        let is_done =
+            |syncing: &FullSync| syncing.pending.as_ref().is_some_and(BTreeMap::is_empty) && syncing.missing.is_empty();
         if let Some(state) = self.peers.get_mut(peer)
             && state.syncing.as_ref().is_some_and(|syncing| is_done(syncing) && !syncing.is_too_large(&self.limits))
         {

@@ -9,7 +9,7 @@ mod slow;
 mod speed;
 mod sync;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, btree_map};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -220,7 +220,7 @@ fn size(frame: &Frame) -> usize {
 
 /// The state that a subscriber derives from the changes of a node.
 #[derive(Debug, Default)]
-struct View(SortedMap<(Text, NodeId, EntryKey), (u64, EntryState)>);
+struct View(BTreeMap<(Text, NodeId, EntryKey), (u64, EntryState)>);
 
 impl View {
     fn apply(&mut self, change: &Change) {
@@ -236,12 +236,12 @@ impl View {
 struct Net {
     now: Instant,
     rng: fastrand::Rng,
-    nodes: SortedMap<NodeId, (Replication, View)>,
+    nodes: BTreeMap<NodeId, (Replication, View)>,
     /// Sessions, with the lower id first, and whether they are connected.
-    sessions: SortedMap<(NodeId, NodeId), bool>,
+    sessions: BTreeMap<(NodeId, NodeId), bool>,
     /// Directions in which no frame arrives, although the session is connected.
     cut: BTreeSet<(NodeId, NodeId)>,
-    channels: SortedMap<(NodeId, NodeId), VecDeque<Frame>>,
+    channels: BTreeMap<(NodeId, NodeId), VecDeque<Frame>>,
     changes: Vec<(NodeId, Change)>,
     synced: Vec<(NodeId, NodeId)>,
     dialled: Vec<(NodeId, NodeName)>,
@@ -261,10 +261,10 @@ impl Net {
         let mut net = Self {
             now: Instant::now(),
             rng: fastrand::Rng::with_seed(seed),
-            nodes: SortedMap::new(),
-            sessions: SortedMap::new(),
+            nodes: BTreeMap::new(),
+            sessions: BTreeMap::new(),
             cut: BTreeSet::new(),
-            channels: SortedMap::new(),
+            channels: BTreeMap::new(),
             changes: Vec::new(),
             synced: Vec::new(),
             dialled: Vec::new(),
@@ -322,7 +322,7 @@ impl Net {
     }
 
     fn connect(&mut self, a: &NodeId, b: &NodeId) {
-        if let crate::util::sorted::Entry::Vacant(vacant) = self.sessions.entry(pair(a, b)) {
+        if let btree_map::Entry::Vacant(vacant) = self.sessions.entry(pair(a, b)) {
             vacant.insert(true);
             for (at, peer) in [(a, b), (b, a)] {
                 self.handle(at, up(peer));
@@ -395,14 +395,14 @@ impl Net {
     }
 
     /// Returns the owner's entries that are visible at a node, and checks that its changes lead to the same state.
-    fn visible_entries(&self, at: &NodeId, scope: &str, owner: &NodeId) -> SortedMap<EntryKey, (u64, EntryState)> {
+    fn visible_entries(&self, at: &NodeId, scope: &str, owner: &NodeId) -> BTreeMap<EntryKey, (u64, EntryState)> {
         let (node, view) = &self.nodes[at];
         let visible = node.visible(scope, owner);
-        let visible: SortedMap<_, _> =
+        let visible: BTreeMap<_, _> =
             visible.map(|(key, version, state)| (key.clone(), (version, state.clone()))).collect();
         let changes =
             view.0.iter().filter(|((log_scope, log_owner, _), _)| **log_scope == *scope && log_owner == owner);
-        let changes: SortedMap<_, _> = changes.map(|((_, _, key), seen)| (key.clone(), seen.clone())).collect();
+        let changes: BTreeMap<_, _> = changes.map(|((_, _, key), seen)| (key.clone(), seen.clone())).collect();
         assert_eq!(visible, changes, "the entries of {owner} at {at} differ from the reported changes");
         visible
     }

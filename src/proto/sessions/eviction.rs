@@ -1,23 +1,23 @@
 //! Order in which sessions end at the limit. A handshake visits the sessions in this order, up to the first unused one.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{SessionId, SessionRecord};
 use crate::id::{NodeName, Source};
-use crate::util::sorted::{SortedMap, SortedSet};
 
 /// Index of the established sessions. Remove a session before its source or `idle_since` changes, and insert it again.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(PartialEq))]
 pub(super) struct EvictionOrder {
-    sessions: SortedMap<(Source, SessionId), NodeName>,
+    sessions: BTreeMap<(Source, SessionId), NodeName>,
     /// Sessions without a connection, by their source and `idle_since`.
-    idle: SortedMap<(Source, u64), NodeName>,
+    idle: BTreeMap<(Source, u64), NodeName>,
     /// Number of sessions of each source.
-    counts: SortedMap<Source, usize>,
-    by_count: SortedSet<(Reverse<usize>, Source)>,
+    counts: BTreeMap<Source, usize>,
+    by_count: BTreeSet<(Reverse<usize>, Source)>,
     /// Sources with idle sessions, by their number of sessions and their earliest `idle_since`.
-    with_idle: SortedSet<(Reverse<usize>, u64, Source)>,
+    with_idle: BTreeSet<(Reverse<usize>, u64, Source)>,
 }
 
 impl EvictionOrder {

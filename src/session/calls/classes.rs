@@ -1,17 +1,17 @@
 //! Large call frames by size class. Each class has spare space beside the send buffer, so that its frames do not wait
 //! for those of other sizes.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::Semaphore;
 
 use crate::proto::flow::SizeClass;
-use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 
 #[derive(Debug, Default)]
-pub(crate) struct Classes(Mutex<SortedMap<SizeClass, Arc<Class>>>);
+pub(crate) struct Classes(Mutex<BTreeMap<SizeClass, Arc<Class>>>);
 
 /// Has one more reference for each [`Member`].
 #[derive(Debug)]

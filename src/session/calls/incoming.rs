@@ -1,11 +1,12 @@
 //! Calls of the peer whose handlers run on this node.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use super::items::{CallEnd, CalleeItems};
 use crate::proto::streams::EarlyCancels;
 use crate::session::handlers::CallState;
-use crate::util::sorted::{Entry, SortedMap};
 
 /// Number of cancels of unknown calls that are remembered, because a cancel may overtake a large request.
 const CANCELS_REMEMBERED: usize = 1024;
@@ -13,14 +14,14 @@ const CANCELS_REMEMBERED: usize = 1024;
 #[derive(Debug)]
 pub(super) struct IncomingCalls {
     last: u64,
-    pub(super) running: SortedMap<u64, Running>,
+    pub(super) running: BTreeMap<u64, Running>,
     cancelled: EarlyCancels,
     has_ended: bool,
 }
 
 impl IncomingCalls {
     pub(super) fn new() -> Self {
-        Self { last: 0, running: SortedMap::new(), cancelled: EarlyCancels::new(CANCELS_REMEMBERED), has_ended: false }
+        Self { last: 0, running: BTreeMap::new(), cancelled: EarlyCancels::new(CANCELS_REMEMBERED), has_ended: false }
     }
 
     /// Adds a call, unless the session has ended, the id is in use, or the call was cancelled before it arrived.
@@ -54,7 +55,7 @@ impl IncomingCalls {
     }
 
     /// Ends all calls, and returns them.
-    pub(super) fn end(&mut self) -> SortedMap<u64, Running> {
+    pub(super) fn end(&mut self) -> BTreeMap<u64, Running> {
         self.has_ended = true;
         std::mem::take(&mut self.running)
     }

@@ -1,6 +1,6 @@
 //! Call frames that no connection has taken yet. A request among them can be withdrawn, and was certainly not executed.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use super::buffer::Size;
@@ -9,7 +9,6 @@ use crate::id::BySerial;
 use crate::proto::flow::SizeClass;
 use crate::session::lane::{BUFFER_KEPT, Lane, Large, LargeFrame, move_frames};
 use crate::session::schemas::SentSchemas;
-use crate::util::sorted::SortedMap;
 
 /// Capacity that the list of requests keeps after a burst.
 const REQUESTS_KEPT: usize = 1024;
@@ -19,7 +18,7 @@ pub(crate) struct CallQueue {
     pub(super) schemas: SentSchemas,
     lanes: Vec<SmallFrames>,
     /// Large frames in the order in which they were queued, each with the id of its call if it is a request.
-    pub(super) large: SortedMap<u64, (LargeFrame, Option<u64>)>,
+    pub(super) large: BTreeMap<u64, (LargeFrame, Option<u64>)>,
     /// Keys of the requests in `large`, by the id of their call.
     large_requests: BySerial<u64>,
     /// Frames of [`Lane::Items`].
@@ -89,7 +88,7 @@ impl CallQueue {
     /// Creates a queue with `lanes` lanes for short frames, and one for medium ones.
     pub(crate) fn new(lanes: usize, schemas: SentSchemas) -> Self {
         let lanes = (0..=lanes).map(|_| SmallFrames::default()).collect();
-        Self { schemas, lanes, large: SortedMap::new(), large_requests: BySerial::default(), streams: VecDeque::new() }
+        Self { schemas, lanes, large: BTreeMap::new(), large_requests: BySerial::default(), streams: VecDeque::new() }
     }
 
     /// Returns the number of the lane for a call. Frames with the same key and size keep their order on one

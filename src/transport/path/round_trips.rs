@@ -3,13 +3,13 @@
 //! Without an estimate, QUIC repeats a lost handshake packet after 1 s and after 3 s (RFC 9002, section 6.2.2). A few
 //! lost packets then exceed `connect_timeout`, and the failed dial ends a session that an open connection would have kept.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use crate::id::NodeId;
 use crate::transport::packets::canonical;
-use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 
 /// Lowest estimate. A handshake also takes the CPU time of the peer.
@@ -22,7 +22,7 @@ const MAX_ESTIMATE: Duration = Duration::from_millis(100);
 const MAX_ADDRESSES: usize = 16 * 1024;
 
 #[derive(Debug, Default)]
-pub(crate) struct RoundTrips(Mutex<SortedMap<SocketAddr, (NodeId, Duration)>>);
+pub(crate) struct RoundTrips(Mutex<BTreeMap<SocketAddr, (NodeId, Duration)>>);
 
 impl RoundTrips {
     pub(crate) fn record(&self, peer: &NodeId, address: SocketAddr, rtt: Duration) {

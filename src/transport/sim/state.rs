@@ -1,7 +1,7 @@
 //! State of the networks: hosts, sockets and datagrams in flight.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::io::{self, IoSliceMut};
 use std::mem;
 use std::net::{IpAddr, SocketAddr};
@@ -17,7 +17,6 @@ use super::NetworkStats;
 use super::conditions::{Conditions, Direction};
 use super::nat::{Nat, Translator, free_port};
 use crate::transport::socket::ports::{CHECK_LEN, QUOTE_LEN};
-use crate::util::sorted::SortedMap;
 
 /// Buffer size in bytes, for received datagrams of a socket and for sent datagrams of a frozen host.
 pub(super) const SOCKET_BUFFER: usize = 4 << 20;
@@ -57,14 +56,14 @@ pub(super) struct State {
     pub(super) first_start: Option<Instant>,
     pub(super) last_generation: u64,
     pub(super) networks: Vec<Segment>,
-    pub(super) hosts: SortedMap<(usize, IpAddr), HostState>,
+    pub(super) hosts: BTreeMap<(usize, IpAddr), HostState>,
     /// Bound sockets.
-    pub(super) ports: SortedMap<Place, Port>,
+    pub(super) ports: BTreeMap<Place, Port>,
     /// Datagrams in flight to dropped sockets. A socket that is bound to the address before they arrive receives them.
-    orphans: SortedMap<Place, Flights>,
+    orphans: BTreeMap<Place, Flights>,
     /// Directions between two addresses of a network.
-    links: SortedMap<(usize, IpAddr, IpAddr), Direction>,
-    pub(super) names: SortedMap<String, Vec<IpAddr>>,
+    links: BTreeMap<(usize, IpAddr, IpAddr), Direction>,
+    pub(super) names: BTreeMap<String, Vec<IpAddr>>,
     /// Replaces `names`.
     #[cfg(test)]
     pub(super) resolver: Option<super::Resolver>,
@@ -99,12 +98,12 @@ pub(super) struct HostState {
     pub(super) kills: u64,
     /// TCP ports, and the tasks of the streams.
     #[cfg(feature = "tunnel")]
-    pub(super) listeners: SortedMap<u16, tokio::sync::mpsc::UnboundedSender<tokio::io::DuplexStream>>,
+    pub(super) listeners: BTreeMap<u16, tokio::sync::mpsc::UnboundedSender<tokio::io::DuplexStream>>,
     pub(super) streams: Vec<tokio::task::AbortHandle>,
     /// Number of further checks that draw a report although their port is open. Only tests set it.
     pub(super) rejected_checks: usize,
     /// Time at which each other host can draw a whole burst of reports again.
-    next_bursts: SortedMap<IpAddr, Instant>,
+    next_bursts: BTreeMap<IpAddr, Instant>,
     held: VecDeque<FrozenDatagram>,
     held_bytes: usize,
     next_ephemeral: u16,
@@ -127,10 +126,10 @@ impl Default for HostState {
             blocks_udp: false,
             kills: 0,
             #[cfg(feature = "tunnel")]
-            listeners: SortedMap::new(),
+            listeners: BTreeMap::new(),
             streams: Vec::new(),
             rejected_checks: 0,
-            next_bursts: SortedMap::new(),
+            next_bursts: BTreeMap::new(),
             held: VecDeque::new(),
             held_bytes: 0,
             next_ephemeral: *EPHEMERAL.start(),
@@ -193,11 +192,11 @@ impl State {
             first_start: None,
             last_generation: 0,
             networks: vec![Segment::default()],
-            hosts: SortedMap::new(),
-            ports: SortedMap::new(),
-            orphans: SortedMap::new(),
-            links: SortedMap::new(),
-            names: SortedMap::new(),
+            hosts: BTreeMap::new(),
+            ports: BTreeMap::new(),
+            orphans: BTreeMap::new(),
+            links: BTreeMap::new(),
+            names: BTreeMap::new(),
             #[cfg(test)]
             resolver: None,
             stats: NetworkStats::default(),

@@ -1,6 +1,6 @@
 //! Trust policy: which certificates are accepted.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::slice;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -15,7 +15,6 @@ use super::pki::{Pki, Usages, error_for};
 use crate::error::AuthError;
 use crate::id::{ClusterName, NodeName};
 use crate::identity::{AllowList, CertificateNames, HelloKey, KeyFingerprint, certificate_name};
-use crate::util::sorted::SortedSet;
 
 /// Maximum number of cookies that a node trusts at the same time. A rotation needs two, and each one makes handshakes
 /// slower.
@@ -26,7 +25,7 @@ pub(super) struct TrustPolicy {
     roots: Roots,
     algorithms: WebPkiSupportedAlgorithms,
     allowed: Option<Arc<AllowList>>,
-    blocked: Arc<SortedSet<KeyFingerprint>>,
+    blocked: Arc<BTreeSet<KeyFingerprint>>,
     /// Recently accepted chains. Each chain is checked by TLS and again in the HELLO exchange. A change of the trust
     /// creates a new `TrustPolicy` with an empty cache.
     accepted: Mutex<VecDeque<Accepted>>,
@@ -58,7 +57,7 @@ const MAX_ACCEPTED: usize = 128;
 const ACCEPTED_FOR: u64 = 5;
 
 impl TrustPolicy {
-    pub(super) fn new(roots: Roots, allowed: Option<Arc<AllowList>>, blocked: Arc<SortedSet<KeyFingerprint>>) -> Self {
+    pub(super) fn new(roots: Roots, allowed: Option<Arc<AllowList>>, blocked: Arc<BTreeSet<KeyFingerprint>>) -> Self {
         let algorithms = match &roots {
             Roots::Cookies(epochs) => {
                 assert!((1..=MAX_EPOCHS).contains(&epochs.len()), "a node trusts one to four epochs");
@@ -77,7 +76,7 @@ impl TrustPolicy {
         Self::new(self.roots.clone(), allowed, self.blocked.clone())
     }
 
-    pub(super) fn with_blocked(&self, blocked: Arc<SortedSet<KeyFingerprint>>) -> Self {
+    pub(super) fn with_blocked(&self, blocked: Arc<BTreeSet<KeyFingerprint>>) -> Self {
         Self::new(self.roots.clone(), self.allowed.clone(), blocked)
     }
 
@@ -93,7 +92,7 @@ impl TrustPolicy {
         self.allowed.as_deref()
     }
 
-    pub(super) fn blocked(&self) -> &SortedSet<KeyFingerprint> {
+    pub(super) fn blocked(&self) -> &BTreeSet<KeyFingerprint> {
         &self.blocked
     }
 

@@ -1,6 +1,6 @@
 //! The channels of one end of a tunnel, with their outgoing messages.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,6 @@ use tokio::sync::Notify;
 
 use crate::util::budget::MemoryShare;
 use crate::util::clock::now;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::util::sync::lock;
 use crate::wire::tunnel::{CONTROL_CHANNEL, ChannelId, MAX_PACKET, Packets};
 
@@ -48,9 +47,9 @@ pub(crate) struct Channels {
 
 #[derive(Debug)]
 struct State {
-    channels: SortedMap<ChannelId, Channel>,
+    channels: BTreeMap<ChannelId, Channel>,
     /// The open channels that have messages.
-    ready: SortedSet<ChannelId>,
+    ready: BTreeSet<ChannelId>,
     last_turn: ChannelId,
     /// Sum of the sizes of the channels.
     size: usize,
@@ -99,7 +98,7 @@ impl State {
 
 impl Channels {
     pub(super) fn new(memory: MemoryShare, packets_dropped: Arc<AtomicU64>) -> Arc<Self> {
-        let state = State { channels: SortedMap::new(), ready: SortedSet::new(), last_turn: 0, size: 0, memory };
+        let state = State { channels: BTreeMap::new(), ready: BTreeSet::new(), last_turn: 0, size: 0, memory };
         Arc::new(Self { state: Mutex::new(state), filled: Notify::new(), started: now(), packets_dropped })
     }
 

@@ -4,7 +4,8 @@
 //! cannot see them. The receiver therefore measures the delay, and drops a packet while it stays high, as CoDel does
 //! (RFC 8289). All times are wrapping milliseconds.
 
-use crate::util::sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use crate::wire::tunnel::{ChannelId, Packets};
 
 /// Range of the delay above the minimum from which there is a queue. Within it, the target is half the round trip of the
@@ -38,7 +39,7 @@ const MAX_QUEUES: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct Delays {
     minimum: Option<Minimum>,
-    queues: SortedMap<ChannelId, Queue>,
+    queues: BTreeMap<ChannelId, Queue>,
 }
 
 /// The queue of a channel, since its start or its last drop.

@@ -3,10 +3,11 @@
 //! quinn closes a connection if one stream has more than 1,024 gaps, which a burst of losses causes in a large window.
 //! A stream with a gap is therefore read out of order, and its early data waits here.
 
+use std::collections::BTreeMap;
+
 use bytes::{Buf, Bytes};
 
 use super::receive::Early;
-use crate::util::sorted::SortedMap;
 
 /// Size from which a run does not grow further, in bytes.
 const MAX_RUN: usize = 64 * 1024;
@@ -18,7 +19,7 @@ const MAX_JOINED: usize = 8 * 1024;
 #[derive(Debug, Default)]
 pub(crate) struct Reassembly {
     /// Contiguous data by its offset. It is copied, because a chunk keeps its whole receive buffer in memory.
-    runs: SortedMap<u64, Vec<u8>>,
+    runs: BTreeMap<u64, Vec<u8>>,
     bytes: u64,
 }
 

@@ -4,10 +4,10 @@
 //! Scheme for Broadband Applications", INFOCOM 1994). A round of many transfers takes seconds, so some writes go ahead of
 //! their turn. They pay for it from an allowance that only the progress of the overtaken writes refills.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Waker;
 
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::{MAX_SHORT_BODY, StreamKind};
 
 /// Maximum size of a light write, in bytes: a short body and its header.
@@ -123,11 +123,11 @@ pub(crate) struct Schedule {
     /// Bytes that may go ahead. The last write can leave a debt.
     light_allowance: i64,
     shared_allowance: i64,
-    waiting: SortedMap<Ticket, Waker>,
+    waiting: BTreeMap<Ticket, Waker>,
     /// The waiting writes with a claim to each [`Rank`], by their serials.
-    claims: [SortedSet<(u64, Ticket)>; 4],
+    claims: [BTreeSet<(u64, Ticket)>; 4],
     /// Writes that QUIC has refused. They keep their turns, but the others do not wait for them.
-    parked: SortedMap<Ticket, Waker>,
+    parked: BTreeMap<Ticket, Waker>,
 }
 
 impl Schedule {

@@ -3,11 +3,11 @@
 //! With tokio's semaphore, each user would get the same number of turns, so a flow of small values would be slow beside
 //! flows of large ones.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use tokio::sync::oneshot;
 
-use crate::util::sorted::SortedMap;
 use crate::util::sync::lock;
 
 #[derive(Debug)]
@@ -24,7 +24,7 @@ struct State {
     /// Bytes that each user would have got with equal shares.
     clock: u64,
     last_serial: u64,
-    waiting: SortedMap<Key, (usize, oneshot::Sender<()>)>,
+    waiting: BTreeMap<Key, (usize, oneshot::Sender<()>)>,
 }
 
 /// Value of the clock at which a user is due, and its serial.

@@ -3,12 +3,12 @@
 //! A node declares its zone as a membership in a group of the default scope, which nodes of all versions replicate. No
 //! mailbox has the serial of that membership, so it is distinct from the memberships of users.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{GroupSnapshot, GroupView};
 use crate::id::{MailboxId, NodeId};
 use crate::proto::node::directory::Input;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::util::sync::lock;
 use crate::wire::directory::Text;
 
@@ -22,7 +22,7 @@ const SERIAL: u64 = 0;
 #[derive(Debug, Default)]
 pub(super) struct Zones {
     /// Nodes by the group of their zone.
-    nodes: SortedMap<Text, SortedSet<NodeId>>,
+    nodes: BTreeMap<Text, BTreeSet<NodeId>>,
     /// Number of changes.
     version: u64,
 }

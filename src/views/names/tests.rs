@@ -46,7 +46,7 @@ fn read(subscription: &mut Subscription<NameEvent>) -> (Vec<NameEvent>, bool) {
 }
 
 /// The names according to the events of a subscriber.
-fn replay(events: Vec<NameEvent>, replayed: &mut SortedMap<Arc<str>, NameEntry>) {
+fn replay(events: Vec<NameEvent>, replayed: &mut BTreeMap<Arc<str>, NameEntry>) {
     for event in events {
         match event {
             NameEvent::Snapshot(entries) => {
@@ -196,7 +196,7 @@ fn lagging_subscriber_ends_with_the_current_names() {
         let table = names.default_scope().clone();
         let mut subscription = table.subscribe(NameSelector::All);
         let reader = std::thread::spawn(move || {
-            let mut replayed = SortedMap::new();
+            let mut replayed = BTreeMap::new();
             loop {
                 let (events, has_ended) = read(&mut subscription);
                 replay(events, &mut replayed);

@@ -1,7 +1,6 @@
 //! Replacements for the imports of the included files.
 
 use std::cell::{Cell, RefCell};
-pub use std::collections::{BTreeMap as SortedMap, BTreeSet as SortedSet};
 use std::pin::Pin;
 pub use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;

@@ -1,5 +1,6 @@
 //! Start of a node: checking its options, binding its sockets, and spawning its tasks.
 
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,7 +34,6 @@ use crate::transport::tls::Tls;
 use crate::transport::{Endpoint, Network};
 use crate::util::clock::Clock;
 use crate::util::random::Choices;
-use crate::util::sorted::SortedSet;
 use crate::vote_store::VoteDir;
 use crate::wire::{NodeFlags, Purpose};
 
@@ -53,7 +53,7 @@ struct RunOptions {
     cluster: ClusterName,
     seeds: Seeds,
     bootstrap_expect: Option<usize>,
-    scopes: SortedSet<Label>,
+    scopes: BTreeSet<Label>,
     zone: Option<Label>,
     conflict_policy: ConflictPolicy,
     name_policies: Vec<(NameFilter, ConflictPolicy)>,
@@ -98,7 +98,7 @@ pub(super) async fn run(builder: NodeBuilder) -> Result<Node, StartError> {
 fn check(builder: NodeBuilder) -> Result<(BindOptions, RunOptions), StartError> {
     let name = builder.name?;
     let cluster = builder.cluster?;
-    let scopes = builder.scopes.into_iter().collect::<Result<SortedSet<_>, _>>()?;
+    let scopes = builder.scopes.into_iter().collect::<Result<BTreeSet<_>, _>>()?;
     let zone = builder.zone.transpose()?;
     if scopes.len() > MAX_SCOPES {
         return Err(StartError::LimitReached { what: "scopes", max: MAX_SCOPES });

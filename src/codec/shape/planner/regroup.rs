@@ -1,6 +1,6 @@
 //! Finds values that have only moved into or out of structs and tuples, so that their bincode is the same.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::alike::{Leaf, Leaves, folded, is_group, times};
 use super::{Planner, Tail};
@@ -10,7 +10,6 @@ use crate::codec::shape::plan::{Access, Fields, Link, Links, Op, OpId};
 use crate::codec::shape::{Part, PartId, Shape};
 use crate::codec::token::Scalar;
 use crate::error::CodecError;
-use crate::util::sorted::SortedSet;
 
 /// Names that regrouped fields may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,7 +104,7 @@ impl Planner<'_> {
     fn has_replaced_field(&mut self, written: &Leaves<'_>, read: &Leaves<'_>) -> Result<bool, CodecError> {
         let ends: HashMap<_, _> =
             written.fields.iter().map(|(name, leaves)| ((folded(name), leaves.start), leaves.end)).collect();
-        let mut moved = SortedSet::new();
+        let mut moved = BTreeSet::new();
         for (name, leaves) in &read.fields {
             let end = ends.get(&(folded(name), leaves.start)).map_or(leaves.end, |end| read.all.len().min(*end));
             self.work(end.abs_diff(leaves.end))?;

@@ -110,7 +110,7 @@ fn shape(ty: &Type) -> Shape {
     }
     let mut parts = Vec::new();
     add(&mut parts, ty);
-    Shape { parts, arguments: None, notes: SortedSet::new() }
+    Shape { parts, arguments: None, notes: BTreeSet::new() }
 }
 
 /// Appends the encoding of a random value.

@@ -61,7 +61,7 @@ fn unresponsive_member_with_closed_port_dies_after_the_probe_timeout() {
     let mut fixture = fixture();
     fixture.close_port("x");
     let notified = fixture.sent().into_iter().filter(|(.., frame)| *frame == port_closed("x")).map(|(to, ..)| to);
-    assert_eq!(notified.collect::<SortedSet<_>>(), [id("a"), id("b")].into());
+    assert_eq!(notified.collect::<BTreeSet<_>>(), [id("a"), id("b")].into());
     fixture.run(millis(499));
     assert_eq!(fixture.events(), []);
     fixture.run(millis(1));
@@ -255,7 +255,7 @@ fn false_report_of_a_peer_does_not_hide_an_own_one() {
 fn each_member_is_watched_by_one_other_member() {
     let names = ["a", "b", "c", "d", "e"];
     let mut cluster = Cluster::new(&names);
-    let mut watched = SortedSet::new();
+    let mut watched = BTreeSet::new();
     for node in cluster.nodes.values_mut() {
         for name in names.into_iter().filter(|name| id(name) != *node.id()).collect::<Vec<_>>() {
             node.handle(Input::Port(PortEvent::Open(id(name), address_of(name))), cluster.now);

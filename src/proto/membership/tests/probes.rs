@@ -200,7 +200,7 @@ fn helper_sends_nack_without_a_response() {
 fn each_member_of_a_small_cluster_is_probed_within_two_rounds() {
     let mut fixture = Fixture::connected_to(&["a", "b", "c", "d", "e"]);
     fixture.node.next_probe = fixture.now;
-    let mut last_probed: SortedMap<String, usize> = SortedMap::new();
+    let mut last_probed: BTreeMap<String, usize> = BTreeMap::new();
     for turn in 0..600 {
         // One member joins every 23 probes, at any position of a round, up to 32 members.
         if turn % 23 == 7 {
@@ -231,7 +231,7 @@ fn each_member_of_a_large_cluster_is_probed_once_per_interval() {
     let names: Vec<_> = (0..40).map(|number| format!("n{number}")).chain(["m".into()]).collect();
     let names: Vec<_> = names.iter().map(String::as_str).collect();
     let template = Fixture::connected_to(&names[..40]);
-    let mut probed = vec![SortedSet::new(); 20];
+    let mut probed = vec![BTreeSet::new(); 20];
     for name in &names {
         let mut node = template.node.fork(&id(name), 1, template.now);
         for (interval, probed) in probed.iter_mut().enumerate() {

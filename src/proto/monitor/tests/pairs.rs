@@ -56,8 +56,8 @@ struct Pair {
     /// Frames in flight to each node.
     channels: [VecDeque<Frame>; 2],
     has_session: bool,
-    open: [SortedSet<u64>; 2],
-    tracked: [SortedSet<u64>; 2],
+    open: [BTreeSet<u64>; 2],
+    tracked: [BTreeSet<u64>; 2],
     dialled: [bool; 2],
     monitors: Vec<Observed>,
 }

@@ -12,6 +12,7 @@
 //! The members of a scope find each other through the entries of its arbiters. While none is listed, each client
 //! *advertises* the scope with the same entry. It has no other effect, because no node counts a client as an arbiter.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use super::{Directory, Output};
@@ -19,7 +20,6 @@ use crate::id::NodeId;
 use crate::proto::registry::{self, Listing};
 use crate::proto::rendezvous;
 use crate::proto::replication::ChangeCause;
-use crate::util::sorted::{SortedMap, SortedSet};
 use crate::wire::directory::replication::{EndReason, EntryKey, EntryState};
 use crate::wire::directory::{DirectoryFrame, RegistryFrame, Text};
 
@@ -29,17 +29,17 @@ const STANDS_BY: EntryState = EntryState::Gone(EndReason::Closed);
 #[derive(Debug, Default)]
 pub(super) struct Roles {
     /// Scopes in which this node stands by, with the time at which it becomes an arbiter if too few remain.
-    standby: SortedMap<Text, Option<Instant>>,
+    standby: BTreeMap<Text, Option<Instant>>,
     /// Scopes in which a peer stands by, according to its session.
-    peers_standing_by: SortedMap<NodeId, SortedSet<Text>>,
+    peers_standing_by: BTreeMap<NodeId, BTreeSet<Text>>,
     /// Legacy peers with a session.
-    legacy: SortedMap<NodeId, Readiness>,
+    legacy: BTreeMap<NodeId, Readiness>,
     /// Legacy peers to which this ready node has sent no `Ready` frame.
-    uninformed: SortedSet<NodeId>,
+    uninformed: BTreeSet<NodeId>,
     /// Legacy nodes that count this node as an arbiter.
-    bound_to: SortedSet<NodeId>,
+    bound_to: BTreeSet<NodeId>,
     /// Scopes that this client advertises.
-    advertised: SortedSet<Text>,
+    advertised: BTreeSet<Text>,
 }
 
 /// Readiness of a legacy peer. A ready node sends `Ready` before its first entries.

@@ -481,7 +481,7 @@ fn node_joining_during_claims_grants_no_name_twice() {
             let name = format!("name/{n}");
             claims.push((joined, mailbox, world.register(joined, &name, mailbox), name));
         }
-        let mut owners: SortedMap<String, Vec<MailboxId>> = SortedMap::new();
+        let mut owners: BTreeMap<String, Vec<MailboxId>> = BTreeMap::new();
         for (node, mailbox, id, name) in claims {
             if world.result(node, id).is_ok() {
                 owners.entry(name).or_default().push(world.mailbox_id(node, mailbox));

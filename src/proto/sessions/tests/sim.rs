@@ -32,12 +32,12 @@ struct Node {
     certificate: u8,
     limits: Limits,
     machine: Sessions,
-    sessions: SortedMap<NodeName, SimSession>,
+    sessions: BTreeMap<NodeName, SimSession>,
     /// Time at which each label ended at this node.
-    ended: SortedMap<Label, u64>,
+    ended: BTreeMap<Label, u64>,
     /// Peers for which an operation waits until there is a session or the dial has failed.
-    waiting: SortedSet<NodeName>,
-    ends: SortedMap<ConnectionId, (usize, usize)>,
+    waiting: BTreeSet<NodeName>,
+    ends: BTreeMap<ConnectionId, (usize, usize)>,
     checks: Vec<(LivenessCheckId, NodeId, Option<ConnectionId>)>,
 }
 
@@ -144,10 +144,10 @@ impl Sim {
             fingerprint,
             certificate: 1,
             limits,
-            sessions: SortedMap::new(),
-            ended: SortedMap::new(),
-            waiting: SortedSet::new(),
-            ends: SortedMap::new(),
+            sessions: BTreeMap::new(),
+            ended: BTreeMap::new(),
+            waiting: BTreeSet::new(),
+            ends: BTreeMap::new(),
             checks: Vec::new(),
         }
     }
@@ -679,7 +679,7 @@ impl Sim {
         self.settle();
         self.check_certificates();
         for node in &self.nodes {
-            assert_eq!(node.waiting, SortedSet::new(), "operations of {} still wait", node.id);
+            assert_eq!(node.waiting, BTreeSet::new(), "operations of {} still wait", node.id);
             assert!(node.ended.is_empty(), "{} lost a session", node.id);
         }
     }
@@ -699,7 +699,7 @@ impl Sim {
         self.note("failures stop".to_owned());
         self.settle();
         for node in &self.nodes {
-            assert_eq!(node.waiting, SortedSet::new(), "operations of {} still wait", node.id);
+            assert_eq!(node.waiting, BTreeSet::new(), "operations of {} still wait", node.id);
         }
         self.check_certificates();
         for (n, m) in [(0, 1), (0, 2), (1, 2)] {

@@ -37,9 +37,9 @@ fn standbys(world: &World) -> Vec<usize> {
 /// Asserts that each arbiter counts exactly the arbiters, and returns their number.
 fn agreed_arbiters(world: &World, scope: &str) -> usize {
     let arbiters = arbiters_in(world, scope);
-    let ids: SortedSet<_> = arbiters.iter().map(|node| &world.process(*node).id).collect();
+    let ids: BTreeSet<_> = arbiters.iter().map(|node| &world.process(*node).id).collect();
     for node in &arbiters {
-        let counted: SortedSet<_> = world.process(*node).directory.registry.arbiters(scope).collect();
+        let counted: BTreeSet<_> = world.process(*node).directory.registry.arbiters(scope).collect();
         assert_eq!(counted, ids, "seed {}: node {node}", world.seed);
     }
     arbiters.len()
@@ -356,7 +356,7 @@ fn claim_while_arbiters_change(seed: u64) {
         }
     };
     // A node that paused twice might be declared dead.
-    let mut paused = SortedSet::new();
+    let mut paused = BTreeSet::new();
     for round in 0..=seed % 3 {
         let ready = running(&world).into_iter().filter(|node| world.process(*node).is_ready && !paused.contains(node));
         let ready: Vec<_> = ready.collect();
@@ -379,7 +379,7 @@ fn claim_while_arbiters_change(seed: u64) {
         assert!(world.all().all(|process| process.lost.is_empty()), "seed {seed}: a name had two owners");
     }
     world.run_for(secs(16));
-    let mut owners = SortedSet::new();
+    let mut owners = BTreeSet::new();
     for Claim { name, node, process, id } in claims {
         let process = world.nodes[node].as_ref().filter(|running| running.id == process);
         let is_owner = process.is_some_and(|process| process.done[&id].is_ok());
