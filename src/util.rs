@@ -3,6 +3,8 @@
 pub(crate) mod budget;
 pub(crate) mod buffers;
 pub(crate) mod clock;
+pub(crate) mod coop;
 pub(crate) mod handoff;
+pub(crate) mod line;
 pub(crate) mod random;
 pub(crate) mod sync;
