@@ -202,7 +202,7 @@ impl MembershipConfig {
 #[non_exhaustive]
 pub struct RegistryConfig {
     /// Maximum number of group memberships of this node's mailboxes. Repeated joins of a mailbox count once. Default
-    /// 65536, which takes about 20 MiB on each node of the cluster. Further joins fail.
+    /// 131,000. Each one takes about 320 bytes on each node of the cluster. Further joins fail.
     pub max_group_memberships: usize,
     /// Timeout for registering, unregistering, replacing or updating a name. Default 10 s. It should be several times
     /// [`arbiter_timeout`](Self::arbiter_timeout), the time after which an unresponsive arbiter is replaced. Otherwise
@@ -236,7 +236,7 @@ pub struct RegistryConfig {
     /// with [`LimitReached`](crate::error::RegistryError::LimitReached). Not above
     /// [`max_entries_per_peer`](Self::max_entries_per_peer), the number of entries that other nodes accept.
     pub max_names: usize,
-    /// Maximum number of claims of other nodes that this node handles as an arbiter. Default 65,536. Further claims are
+    /// Maximum number of claims of other nodes that this node handles as an arbiter. Default 131,072. Further claims are
     /// deferred. When more than half are in use, the claims of a node that has more than a sixteenth are deferred too.
     pub max_claims: usize,
     /// Maximum number of names and group memberships that are accepted from one other node. Default 2^18; not above
@@ -274,14 +274,15 @@ pub struct RegistryConfig {
 impl Default for RegistryConfig {
     fn default() -> Self {
         Self {
-            max_group_memberships: 1 << 16,
+            // With the names and the entry for a zone, it stays within `max_entries_per_peer`.
+            max_group_memberships: 131_000,
             timeout: Duration::from_secs(10),
             arbiter_timeout: Duration::from_secs(1),
             handover_timeout: Duration::from_secs(2),
             grant_timeout: Duration::from_secs(10),
             resolver_timeout: Duration::from_secs(1),
             max_names: 128 * 1024,
-            max_claims: 64 * 1024,
+            max_claims: 128 * 1024,
             max_entries_per_peer: 1 << 18,
             max_entries: 1 << 20,
             max_tombstones: 4096,
