@@ -78,11 +78,11 @@ pub struct Config {
     /// [`flow_control`](Self::flow_control) size them, to 3.3 GiB in total. Nothing is allocated in advance.
     ///
     /// The sum must be at least 52 MiB, and 41 MiB more than six times [`max_message_size`](Self::max_message_size):
-    /// 137 MiB with its default. It also lowers `flow_control.window_budget_per_peer`,
+    /// 137 MiB with its default. It also lowers `flow_control.window_budget_per_peer` for peers before version 0.1.3,
     /// `flow_control.large_message_budget_per_peer` and `quic.send_window`. Each budget setting that differs from its
     /// default overrides the sum for its own budgets.
     ///
-    /// It is no limit for the process. Initial windows, send buffers and the requests of running handlers have their own
+    /// It is no limit for the process. Initial credit, send buffers and the requests of running handlers have their own
     /// settings. With 128 MiB and messages of up to 4 MiB, one host can send on about 1,200 streams, and have
     /// 2.5 MB in flight.
     pub memory_budget: Option<usize>,
@@ -95,7 +95,7 @@ pub struct Config {
     /// more than the address of the new peer. Otherwise the new peer is rejected with
     /// [`ConnectError::PeerOverloaded`](crate::error::ConnectError::PeerOverloaded), and a dial of this node fails with
     /// [`ConnectError::Overloaded`](crate::error::ConnectError::Overloaded). An address is an IPv4 address or a
-    /// /64 network of IPv6. An idle session takes about 3 KiB.
+    /// /64 network of IPv6. An idle session takes about 4 KiB.
     pub max_sessions: usize,
     /// Maximum number of concurrent handlers. Default 4096. At the limit, calls fail with `Overloaded` and casts are
     /// dropped.
@@ -103,7 +103,8 @@ pub struct Config {
     /// Streaming calls have a [limit of their own](RpcConfig::max_streams). So have the methods whose names start with
     /// `distribute.`, such as the inspection: theirs is this one or its default, if that is higher.
     pub max_handlers: usize,
-    /// Capacity of a mailbox for messages from its own node. Default 1024. `send` waits while the mailbox is full.
+    /// Capacity of a mailbox for the messages of one node. Default 1024. `send` waits while the mailbox is full. Another node
+    /// may exceed it within its [window](FlowControlConfig::initial_window).
     pub mailbox_capacity: usize,
     /// Number of unread events after which a subscriber loses events and receives `Lagged`, and of unread publications
     /// after which the oldest are dropped. Default 1024.

@@ -109,13 +109,13 @@ impl Flows {
         let mut outputs = Vec::new();
         let mut ready = Vec::new();
         let mut grants = Vec::new();
-        let offer = SendRequest { mailbox, body, buffer: Buffer::Small, wait: false, is_shared: false };
+        let offer = SendRequest::new(mailbox, body, Buffer::Small, false);
         let SendResult::Accepted(number) = self.sender.offer(offer, || (), &mut outputs) else {
             unreachable!("credit comes back at once")
         };
         let cost = body as u64 + MESSAGE_OVERHEAD;
         self.sender.written(cost, Buffer::Small, &mut outputs);
-        let arrived = ReceivedMessages { mailbox, number, messages: 1, cost, item: () };
+        let arrived = ReceivedMessages { mailbox, number, messages: 1, cost, body: None, item: () };
         self.receiver.receive(arrived, &mut ready).expect("the sender obeys the limits");
         self.receiver.consumed(mailbox, cost, &mut self.pool, &mut grants);
         for grant in grants {

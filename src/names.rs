@@ -357,6 +357,12 @@ pub struct Group<M> {
 
 typed_name!(Group<M>, MAX_NAME_LEN);
 
+impl<M> Group<M> {
+    pub(crate) fn untyped(self) -> Group<()> {
+        Group { name: self.name, types: PhantomData }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::{BTreeSet, HashSet};

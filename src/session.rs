@@ -18,6 +18,7 @@ pub(crate) mod blocked;
 pub(crate) mod budgets;
 pub(crate) mod calls;
 mod control_frames;
+pub(crate) mod fates;
 pub(crate) mod handlers;
 pub(crate) mod inbox;
 pub(crate) mod lane;
@@ -37,9 +38,9 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::codec::NAMED;
 use crate::config::Config;
-use crate::error::CodecError;
+use crate::error::{CodecError, DisconnectReason};
 use crate::id::{NodeId, NodeName, Source};
-use crate::proto::flow::SizeClass;
+use crate::proto::flow::{NoticeRequest, SizeClass};
 use crate::proto::monitor::{DownReason, MonitorId};
 use crate::proto::peer::VerifiedPeer;
 use crate::proto::sessions::{ConnectionId, SessionId};
@@ -54,6 +55,7 @@ use crate::session::lane::{Direction, Lane, Large, LargeFrame, Take};
 use crate::session::mailbox_calls::MailboxCalls;
 use crate::session::messages::Messages;
 use crate::session::outbox::Outbox;
+use crate::session::outbox::skips::Leftover;
 use crate::session::reorder::ReorderBuffer;
 use crate::session::schemas::SentSchemas;
 use crate::session::traffic::{BlockedMeter, QueueStats, TrafficStats};
@@ -75,6 +77,9 @@ pub(crate) trait SessionNode: Send + Sync {
 
     /// Handles a change of the credit pool. Sessions that wait for credit try again.
     fn pool_changed(&self, change: PoolChange);
+
+    /// Asks mailboxes to tell a session when they next read or wait.
+    fn request_notices(&self, session: SessionId, requests: &[NoticeRequest]);
 }
 
 /// Connection on which a session sends.
@@ -140,6 +145,8 @@ pub(crate) struct Session {
     sending: Mutex<Sending>,
     /// Number of blocked sends.
     sends_waiting: Arc<AtomicUsize>,
+    /// Number of broadcasts that wait for space.
+    broadcasts_waiting: AtomicUsize,
     /// Size of the held messages, in bytes.
     held_bytes: Arc<AtomicUsize>,
     pub(crate) inbox: Mutex<Inbox>,
@@ -203,7 +210,7 @@ impl Session {
         budgets: &Arc<NodeBudgets>,
         node: Weak<dyn SessionNode>,
     ) -> Arc<Self> {
-        let outbox = Outbox::new(config, peer, budgets.directory.empty_share(peer.source));
+        let outbox = Outbox::new(config, peer, budgets);
         let calls = CallQueue::new(
             config.quic.call_streams,
             SentSchemas::new(peer.capabilities.has(Capability::Shapes), config.strict_names),
@@ -220,9 +227,10 @@ impl Session {
             node,
             budgets: budgets.clone(),
             sends_waiting: outbox.blocked_count(),
+            broadcasts_waiting: AtomicUsize::new(0),
             held_bytes: outbox.held_bytes(),
             sending: Mutex::new(Sending { outbox, calls, connection: None, is_requested: false }),
-            inbox: Mutex::new(Inbox::new(id, config, budgets.small_frames.empty_share(peer.source))),
+            inbox: Mutex::new(Inbox::new(id, config, peer.capabilities, budgets.small_frames.empty_share(peer.source))),
             watching: Notify::new(),
             calls: SessionCalls::new(config, &blocked_meter),
             capabilities: peer.capabilities,
@@ -342,6 +350,8 @@ impl Session {
         }
         let old = sending.connection.replace(connection.clone());
         sending.is_requested = false;
+        sending.outbox.set_connected(true);
+        sending.outbox.woken.clear();
         sending
             .outbox
             .filled()
@@ -363,6 +373,7 @@ impl Session {
             sending.outbox.close();
         } else if sending.is_on(connection) {
             sending.connection = None;
+            sending.outbox.set_connected(false);
         }
         self.unlock(sending);
     }
@@ -376,7 +387,10 @@ impl Session {
     /// end of the peer.
     pub(crate) fn outstanding(&self) -> usize {
         let sends = self.sends_waiting.load(Ordering::Acquire) + self.held_bytes.load(Ordering::Relaxed).min(1);
-        self.calls.open() + sends + self.monitors.load(Ordering::Acquire)
+        self.calls.open()
+            + sends
+            + self.broadcasts_waiting.load(Ordering::Acquire)
+            + self.monitors.load(Ordering::Acquire)
     }
 
     /// Returns whether the session needs a connection.
@@ -421,7 +435,7 @@ impl Session {
     }
 
     /// Ends the receiving side, which delivers no more messages. Returns the down notifications that waited for earlier
-    /// messages, and the mailboxes with flows. [`end`](Self::end) must follow.
+    /// messages, and the mailboxes with flows. [`end_messages`](Self::end_messages) must follow.
     pub(crate) fn end_receiving(&self) -> (Vec<(MonitorId, DownReason)>, Vec<u64>) {
         // Under the lock that deliveries hold, so no delivery is in progress.
         let mut inbox = lock(&self.inbox);
@@ -437,13 +451,16 @@ impl Session {
         (downs, mailboxes)
     }
 
-    /// Ends the session after its receiving side. Blocked sends and pending calls fail.
-    pub(crate) fn end(&self) {
+    /// Ends the sending side, after the receiving side. Blocked sends fail. [`end_calls`](Self::end_calls) must follow.
+    pub(crate) fn end_messages(&self, reason: DisconnectReason) -> Leftover {
         let mut sending = lock(&self.sending);
         sending.connection = None;
-        sending.outbox.end();
-        let (unsent, _large_frames) = sending.calls.end();
-        drop(sending);
+        sending.outbox.end(reason)
+    }
+
+    /// Fails the pending calls.
+    pub(crate) fn end_calls(&self) {
+        let (unsent, _large_frames) = lock(&self.sending).calls.end();
         let is_drained = self.is_drained.load(Ordering::Acquire);
         self.calls.end(&unsent, || {
             if is_drained { CallEnd::Status(CallStatus::ShuttingDown) } else { CallEnd::SessionEnded }
@@ -604,10 +621,11 @@ impl Session {
         let sending = lock(&self.sending);
         let mut sent = sending.outbox.sent;
         let full = sending.outbox.full;
+        let skipped = sending.outbox.skipped;
         drop(sending);
         self.calls.sent_items.add_to(&mut sent);
         let rejected = self.refusals.total();
-        TrafficStats { sent, received, full, undeliverable, rejected, blocked, blocked_time }
+        TrafficStats { sent, received, full, skipped, undeliverable, rejected, blocked, blocked_time }
     }
 
     pub(crate) fn queues(&self) -> QueueStats {

@@ -4,6 +4,7 @@ pub(crate) mod addresses;
 pub(crate) mod commands;
 pub(crate) mod current;
 mod decoding;
+pub(crate) mod dials;
 pub(crate) mod elections;
 pub(crate) mod latencies;
 pub(crate) mod lifecycle;
@@ -37,9 +38,11 @@ use crate::proto::hello::LocalHello;
 use crate::proto::node;
 use crate::proto::punch::PunchStats;
 use crate::proto::relay::Relay;
+use crate::session::inbox::mailbox_limits;
 use crate::session::traffic::{CallCounters, ProtocolStats};
 use crate::shared::addresses::KnownAddresses;
 use crate::shared::commands::{Command, DirectoryCommand};
+use crate::shared::dials::DialQueues;
 use crate::shared::lifecycle::Lifecycle;
 use crate::shared::mailboxes::{CloseCause, Mailboxes, UndecodableHook};
 use crate::shared::methods::Methods;
@@ -92,6 +95,7 @@ pub(crate) struct Shared {
     pub(crate) endpoint: Mutex<Option<Endpoint>>,
     pub(crate) tls: Tls,
     pub(crate) sessions: SessionTable,
+    pub(crate) dials: DialQueues,
     pub(crate) addresses_of_peers: KnownAddresses,
     /// Members for which this node forwards packets. The handles notify the tasks that write to their connections.
     pub(crate) relay: Mutex<Relay<Arc<Notify>>>,
@@ -177,6 +181,7 @@ impl Shared {
             flags: self.flags,
             initial_window: self.config.flow_control.initial_window as u32,
             max_flows: self.config.flow_control.max_mailboxes_per_peer as u32,
+            mailbox_limits: mailbox_limits(&self.config),
             frame_budget: self.config.flow_control.large_message_budget_per_peer,
             purpose: self.purpose,
         }

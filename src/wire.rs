@@ -10,6 +10,7 @@
 mod calls;
 mod capabilities;
 mod control;
+pub(crate) mod credit;
 pub(crate) mod directory;
 pub(crate) mod election;
 mod hello;
@@ -35,7 +36,7 @@ pub(crate) use self::control::{ControlFrame, DecodeFailure, DialBackStatus, MAX_
 pub(crate) use self::hello::{Hello, MINOR, Mode, NodeFlags, Purpose, frame_budget_capability};
 pub(crate) use self::messages::{
     AttemptId, BroadcastFrame, BroadcastHeader, MailboxCallHeader, MessageFrame, MessageHeader, MessageStreamFrame,
-    batch, put_call_message_head, put_message_head, put_schema,
+    batch, gaps, put_call_message_head, put_message_head, put_schema,
 };
 pub(crate) use self::primitives::put_varint;
 use self::primitives::{put_frame, skip};

@@ -2,7 +2,9 @@
 
 mod broadcast;
 mod call;
+mod fanout;
 pub(crate) mod gather;
+mod send_all;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,6 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 pub use self::broadcast::{Broadcast, BroadcastReport, Delivery};
+pub use self::send_all::{SendAll, SendAllReport};
 use crate::api::message::mailbox::{Address, Mailbox};
 use crate::api::message::types::{Message, schema};
 use crate::api::node::handle::Node;
@@ -52,8 +55,7 @@ use crate::views::subscription::{Queue, Subscription};
 /// node.groups().join(WORKERS, &two)?;
 /// assert_eq!(node.groups().members(WORKERS), [one.address(), two.address()]);
 ///
-/// let report = node.groups().broadcast(WORKERS, &7).await?;
-/// assert!(report.is_complete());
+/// node.groups().send_all(WORKERS, &7).await?;
 /// assert_eq!((one.recv().await, two.recv().await), (Some(7), Some(7)));
 ///
 /// if let Some(worker) = node.groups().pick(WORKERS, Pick::Nearest) {

@@ -70,6 +70,7 @@ use crate::wire::{Capability, DecodeFailure};
 /// | `distribute_body_bytes_received_total` | counter | Bytes of payloads received |
 /// | `distribute_messages_local_total` | counter | Messages within the node |
 /// | `distribute_messages_full_total` | counter | Messages rejected because a mailbox or send buffer was full |
+/// | `distribute_broadcasts_skipped_total` | counter | Broadcast messages that members have missed |
 /// | `distribute_messages_undeliverable_total` | counter | Messages received for closed mailboxes |
 /// | `distribute_messages_undecodable_total` | counter | Messages that could not be decoded |
 /// | `distribute_publications_undecodable_total` | counter | Publications that could not be decoded |

@@ -16,9 +16,9 @@ const MIN_PART: usize = 2 * MIB;
 /// A memory budget that all peers of a node share. Uses that can wait for each other have separate ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pool {
-    /// Growth of the windows of mailboxes. Without it, they stay small.
+    /// Unread messages and their credit. Without it, only mailboxes that are being read get more.
     MailboxWindows,
-    /// Messages that exceed their window. Without it, they wait.
+    /// Reserves for those mailboxes, and messages of older peers that exceed their window. Without it, they wait.
     LargeMessages,
     /// Growth of the windows of streams up to `rpc.stream_window`. Without it, they stay small.
     StreamWindows,
@@ -36,7 +36,7 @@ pub(crate) enum Pool {
     WaitingData,
     /// Growth of the receive windows of connections. Without it, idle connections are replaced.
     ReceiveWindows,
-    /// Unacknowledged data beyond 8 MiB per connection. Without it, transfers are slower.
+    /// Unacknowledged data beyond 8 MiB per connection, and held messages. Without it, transfers are slower.
     SentData,
     /// Types and methods that peers have declared. Without it, the session ends.
     Declarations,
@@ -121,8 +121,7 @@ impl Config {
         }
         let defaults = FlowControlConfig::default();
         let scale = |value: usize, default: usize, pool: Pool| {
-            let peers = pool.setting(&defaults) / default;
-            if value == default { default.min(self.pool_size(pool) / peers) } else { value }
+            if value == default { self.scaled(default, pool) } else { value }
         };
         let flow = &self.flow_control;
         let windows = scale(flow.window_budget_per_peer, defaults.window_budget_per_peer, Pool::MailboxWindows);
@@ -136,6 +135,28 @@ impl Config {
             self.quic.send_window = quic.max(MIB) as u32;
         }
         self
+    }
+
+    /// Returns the limit of a peer with shared credit, in bytes. [`Config::memory_budget`] does not lower it, because such
+    /// credit has reserves for the mailboxes that are read.
+    pub(crate) fn shared_credit_per_peer(&self) -> usize {
+        let default = FlowControlConfig::default().window_budget_per_peer;
+        let value = self.flow_control.window_budget_per_peer;
+        let is_scaled = self.memory_budget.is_some() && value == self.scaled(default, Pool::MailboxWindows);
+        if is_scaled { default } else { value }
+    }
+
+    /// Returns whether another broadcast without a waiting sender may wait for a dial, behind these numbers of bytes.
+    pub(crate) fn may_queue_for_dial(&self, of_peer: usize, of_node: usize) -> bool {
+        let flow = &self.flow_control;
+        of_peer / 2 < flow.send_buffer_size
+            || of_peer < flow.mailbox_capacity_bytes && of_node < self.pool_size(Pool::SentData)
+    }
+
+    /// Returns the usual share of one peer in a pool, for a setting with this default.
+    fn scaled(&self, default: usize, pool: Pool) -> usize {
+        let peers = pool.setting(&FlowControlConfig::default()) / default;
+        default.min(self.pool_size(pool) / peers)
     }
 
     pub(super) fn validate_memory_budget(&self) -> Result<(), ConfigError> {

@@ -1,13 +1,14 @@
 //! Delivery of received messages to mailboxes.
 
+use std::num::NonZeroU64;
 use std::sync::{Arc, MutexGuard};
 use std::task::Waker;
 
 use bytes::Bytes;
 
-use crate::proto::flow::{self, MESSAGE_OVERHEAD};
+use crate::proto::flow::{self, BodyCredit, MESSAGE_OVERHEAD};
 use crate::session::Session;
-use crate::session::batch::{MessageBatch, cost, detach};
+use crate::session::batch::{MessageBatch, detach};
 use crate::session::inbox::Inbox;
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::session::outbox::MAX_SCHEMAS;
@@ -16,6 +17,8 @@ use crate::shared::Shared;
 use crate::shared::mailboxes::MailboxSink;
 use crate::util::handoff::wake_all;
 use crate::util::sync::lock;
+use crate::wire::batch::LENGTH_SIZE;
+use crate::wire::gaps::Gap;
 use crate::wire::{
     BroadcastFrame, BroadcastHeader, CloseCode, MessageFrame, MessageHeader, MessageStreamFrame, ReplyFailure,
 };
@@ -33,6 +36,9 @@ pub(crate) struct DeliveryPass<'a> {
     closes: Vec<u64>,
     /// Received broadcast frames, each with its mailboxes that do not exist.
     delivered: Vec<(u64, Vec<u64>)>,
+    /// Gaps before the current frame.
+    gaps: Vec<Gap>,
+    was_watching: bool,
 }
 
 impl<'a> DeliveryPass<'a> {
@@ -43,7 +49,17 @@ impl<'a> DeliveryPass<'a> {
             // The connection is closed by the code that ended the session.
             return Err(CloseCode::STALE_SESSION);
         }
-        Ok(Self { session, shared, inbox, to: None, readers: Vec::new(), closes: Vec::new(), delivered: Vec::new() })
+        Ok(Self {
+            was_watching: inbox.flows.watched() > 0,
+            gaps: Vec::new(),
+            session,
+            shared,
+            inbox,
+            to: None,
+            readers: Vec::new(),
+            closes: Vec::new(),
+            delivered: Vec::new(),
+        })
     }
 
     pub(crate) fn frame(&mut self, frame: MessageStreamFrame) -> Result<(), CloseCode> {
@@ -79,7 +95,14 @@ impl<'a> DeliveryPass<'a> {
             MessageStreamFrame::Batch(batch) => {
                 self.messages(batch.head, None, batch.size(), batch.bodies, Some(batch.messages))
             }
-            MessageStreamFrame::Broadcast(BroadcastFrame { head, body }) => self.broadcast(head, body),
+            MessageStreamFrame::Broadcast(frame) => self.broadcast(frame, None),
+            MessageStreamFrame::BroadcastBatch(frame, messages) => self.broadcast(frame, Some(messages)),
+            MessageStreamFrame::AfterGaps(gaps, frame) => {
+                self.gaps = gaps;
+                let result = self.frame(*frame);
+                self.gaps = Vec::new();
+                result
+            }
         }
     }
 
@@ -96,30 +119,67 @@ impl<'a> DeliveryPass<'a> {
             return Err(CloseCode::FRAME_TOO_LARGE);
         }
         let messages = batch_len.unwrap_or(1) as u64;
-        let is_taken =
-            self.receive(head, call, size as u64 + messages * MESSAGE_OVERHEAD, detach(bodies), batch_len)?;
+        let batch = self.batch(&head, call, detach(bodies), batch_len)?;
+        let is_taken = self.receive(head, batch, size, None)?;
         self.count(is_taken, messages, |received| received.message(messages, size));
         Ok(())
     }
 
-    /// Receives one message for several mailboxes, which share its body.
-    fn broadcast(&mut self, head: BroadcastHeader, body: Bytes) -> Result<(), CloseCode> {
-        if body.len() > self.shared.config.max_message_size {
+    /// Receives one message, or a batch of `batch_len` messages, for several mailboxes. They share the bodies.
+    fn broadcast(&mut self, frame: BroadcastFrame, batch_len: Option<usize>) -> Result<(), CloseCode> {
+        let size = frame.body.len() - batch_len.unwrap_or(0) * LENGTH_SIZE;
+        if size > self.shared.config.max_message_size {
             return Err(CloseCode::FRAME_TOO_LARGE);
         }
-        let body = detach(body);
-        let BroadcastHeader { id, schema, trace, to } = head;
+        let credit = self.inbox.flows.start_broadcast(size as u64);
+        let credit = credit.map_err(|violation| self.session.messages().on_flow_violation(violation))?;
+        let result = self.recipients(frame, batch_len, size, credit.as_ref());
+        self.inbox.flows.end_broadcast(credit);
+        result
+    }
+
+    fn recipients(
+        &mut self,
+        frame: BroadcastFrame,
+        batch_len: Option<usize>,
+        size: usize,
+        credit: Option<&BodyCredit>,
+    ) -> Result<(), CloseCode> {
+        let bodies = detach(frame.body);
+        let BroadcastHeader { id, schema, trace, to } = frame.head;
+        let messages = batch_len.unwrap_or(1) as u64;
         let mut closed = Vec::new();
-        for (mailbox, number) in to {
+        for &(mailbox, number) in &to {
             let head = MessageHeader { mailbox, number, schema, trace };
-            let is_taken = self.receive(head, None, cost(body.len()), body.clone(), None)?;
-            self.count(is_taken, 1, |received| received.copy(body.len()));
+            let mut batch = self.batch(&head, None, bodies.clone(), batch_len)?;
+            batch.is_broadcast = true;
+            let is_taken = self.receive(head, batch, size, credit.cloned())?;
+            self.count(is_taken, messages, |received| received.copies(messages, size as u64));
             if !is_taken {
                 closed.push(mailbox);
             }
         }
-        self.delivered.push((id, closed));
+        self.inbox.broadcasts += messages * to.len() as u64;
+        if id != BroadcastHeader::NO_ACK || !self.inbox.flows.shares_credit() {
+            self.delivered.push((id, closed));
+        }
         Ok(())
+    }
+
+    fn batch(
+        &self,
+        head: &MessageHeader,
+        call: Option<Arc<ReceivedCall>>,
+        bodies: Bytes,
+        batch_len: Option<usize>,
+    ) -> Result<MessageBatch, CloseCode> {
+        let known = usize::try_from(head.schema).ok().and_then(|id| self.inbox.schemas.get(id)?.as_ref());
+        let schema = known.ok_or(CloseCode::PROTOCOL_VIOLATION)?.clone();
+        let mut batch = MessageBatch::new(schema, head.trace, self.session.clone(), call, bodies, batch_len);
+        if let Ok(at) = self.gaps.binary_search_by_key(&head.mailbox, |gap| gap.mailbox) {
+            batch.position = NonZeroU64::new(self.gaps[at].position);
+        }
+        Ok(batch)
     }
 
     fn count(&mut self, is_taken: bool, messages: u64, received: impl FnOnce(&mut MessageStats)) {
@@ -130,19 +190,19 @@ impl<'a> DeliveryPass<'a> {
         }
     }
 
-    /// Receives messages. Returns false if their mailbox does not exist.
+    /// Receives messages whose bodies have `size` bytes. Returns false if their mailbox does not exist.
     fn receive(
         &mut self,
         head: MessageHeader,
-        call: Option<Arc<ReceivedCall>>,
-        cost: u64,
-        bodies: Bytes,
-        batch_len: Option<usize>,
+        batch: MessageBatch,
+        size: usize,
+        body: Option<BodyCredit>,
     ) -> Result<bool, CloseCode> {
-        let MessageHeader { mailbox, number, schema, trace } = head;
+        let MessageHeader { mailbox, number, .. } = head;
+        let messages = batch.unread();
+        let cost = size as u64 + messages * MESSAGE_OVERHEAD;
         let inbox = &mut *self.inbox;
-        let known = usize::try_from(schema).ok().and_then(|id| inbox.schemas.get(id)?.as_ref());
-        let schema = known.ok_or(CloseCode::PROTOCOL_VIOLATION)?.clone();
+        let violated = |violation| self.session.messages().on_flow_violation(violation);
         if self.to.as_ref().is_none_or(|(open, _)| *open != mailbox) {
             if let Some((_, sink)) = self.to.take() {
                 self.readers.extend(sink.deliver(&mut inbox.ready));
@@ -154,13 +214,11 @@ impl<'a> DeliveryPass<'a> {
             if inbox.flows.reject(mailbox) {
                 self.closes.push(mailbox);
             }
+            inbox.flows.discard(messages, cost, body).map_err(violated)?;
             return Ok(false);
         }
-        let from = self.session.clone();
-        let batch = MessageBatch::new(schema, trace, from, call, bodies, batch_len);
-        let arrived = flow::ReceivedMessages { mailbox, number, messages: batch.unread(), cost, item: batch };
-        let received = inbox.flows.receive(arrived, &mut inbox.ready);
-        received.map_err(|violation| self.session.messages().on_flow_violation(violation))?;
+        let arrived = flow::ReceivedMessages { mailbox, number, messages, cost, body, item: batch };
+        inbox.flows.receive(arrived, &mut inbox.ready).map_err(violated)?;
         self.session.messages().reserve_for_reordered(inbox)?;
         Ok(true)
     }
@@ -171,8 +229,8 @@ impl<'a> DeliveryPass<'a> {
             self.readers.extend(sink.deliver(&mut self.inbox.ready));
         }
         let due = self.inbox.take_due_downs();
-        let Self { session, shared, inbox, readers, closes, delivered, .. } = self;
-        drop(inbox);
+        let Self { session, shared, inbox, readers, closes, delivered, was_watching, .. } = self;
+        session.messages().after_delivery(inbox, was_watching);
         wake_all(readers, Waker::wake);
         for (monitor, reason) in due {
             shared.monitors.deliver(monitor, reason);

@@ -396,7 +396,7 @@ impl Reader {
             }
         }
         // After all credit of this read, so that the recipients of a broadcast share a frame.
-        self.driver.session.with_outbox(Outbox::send_released_broadcasts);
+        self.driver.session.with_outbox(Outbox::settle);
         Ok(())
     }
 

@@ -150,6 +150,9 @@ impl ConnectionDriver {
 
     pub(super) fn handle_control(&self, frame: ControlFrame) -> Result<(), CloseCode> {
         let session = &self.session;
+        if !frame.suits(session.capabilities.has(Capability::SharedCredit)) {
+            return Err(CloseCode::PROTOCOL_VIOLATION);
+        }
         match frame {
             // HELLO_ACK is part of the handshake, and only the dialler sends it.
             ControlFrame::HelloAck => return Err(CloseCode::PROTOCOL_VIOLATION),
@@ -167,6 +170,15 @@ impl ConnectionDriver {
                 session.messages().on_promised(mailbox, limit, is_closing, |flows| {
                     shared.mailboxes.inbox_for(mailbox, session, flows).is_some()
                 })?;
+            }
+            ControlFrame::SharedCredit { grant } => session.with_outbox(|outbox| outbox.on_grant(grant, now())),
+            ControlFrame::SharedCreditWanted { demand } => session.messages().on_demand(demand)?,
+            ControlFrame::SharedCreditReturned { total } => session.messages().on_shared_credit_returned(total)?,
+            ControlFrame::MailboxRead { mailbox, report } => {
+                session.with_outbox(|outbox| outbox.on_report(mailbox, report, now()))
+            }
+            ControlFrame::BroadcastsReceived { total } => {
+                session.with_outbox(|outbox| outbox.on_broadcasts_received(total))
             }
             ControlFrame::PauseStream { stream, on } => self.paused.set(stream, on)?,
             ControlFrame::MailboxFull { mailbox, seq, on } => {

@@ -186,7 +186,7 @@ impl NodeTask {
         let new_session = self.shared.new_session(session, peer);
         let replaced = self.sessions.insert(session, new_session.clone());
         debug_assert!(replaced.is_none(), "session ids are not reused");
-        self.shared.sessions.insert(new_session);
+        self.shared.start_session(&new_session);
         self.shared.events.publish(SessionChange::Up(self.shared.members.raise(peer.id.clone())));
     }
 
@@ -229,8 +229,7 @@ impl NodeTask {
         if let Some(endpoint) = self.shared.endpoint() {
             endpoint.round_trips().forget(&ended.peer);
         }
-        self.shared.sessions.remove(&ended);
-        self.shared.end_session(&ended);
+        self.shared.end_session(&ended, reason);
         self.shared.pending_replies.session_ended(&ended.peer, session);
         self.shared.events.publish(SessionChange::Down { node: self.shared.members.raise(peer.clone()), reason });
         // Callers that requested a connection while this session was closing need the next session.
@@ -290,12 +289,11 @@ impl NodeTask {
     pub(super) fn end_sessions(&mut self) {
         for session in std::mem::take(&mut self.sessions).into_values() {
             self.shared.event_log.session_ended(&session.peer, session.is_hidden, DisconnectReason::Shutdown);
-            self.shared.end_session(&session);
+            self.shared.end_session(&session, DisconnectReason::Shutdown);
             let node = session.peer.clone();
             let reason = DisconnectReason::Shutdown;
             self.shared.events.publish(SessionChange::Down { node, reason });
         }
-        self.shared.sessions.clear();
         self.shared.methods.end();
         self.shared.pending_replies.end_all();
         for waiter in self.connecting.take_all() {

@@ -9,7 +9,8 @@
 //! 4. New calls to methods, and calls of other nodes to actors, are rejected with
 //!    [`CallError::ShuttingDown`](crate::error::CallError::ShuttingDown). Messages are still accepted.
 //! 5. The node waits until the deadline: for running handlers, and then for actors to handle the messages that have
-//!    arrived. They may call other nodes. The deadline moves if steps 1 and 2 have left them too little time.
+//!    arrived. They may call other nodes. The deadline moves if steps 1 and 2 have left them too little time. A shutdown
+//!    then waits for the dials of accepted broadcasts.
 //! 6. The node notifies the other members that it leaves, so that they do not declare it dead.
 //! 7. Unread calls to mailboxes are rejected. Connections close gracefully: accepted messages are written, until the
 //!    deadline.
@@ -162,6 +163,7 @@ impl Shared {
         }
         let stop = StopOnDrop(self, deadline);
         self.drain_for(hooks, deadline, true).await;
+        let _ = self.in_runtime(|| timeout_at(deadline.into(), self.dials_finished())).await;
         drop(stop);
         self.stopped().await;
     }

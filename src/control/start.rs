@@ -31,6 +31,7 @@ use crate::proto::relay::Relay;
 use crate::proto::sessions::Limits;
 use crate::session::traffic::CallCounters;
 use crate::shared::addresses::KnownAddresses;
+use crate::shared::dials::DialQueues;
 use crate::shared::lifecycle::Lifecycle;
 use crate::shared::mailboxes::{Mailboxes, UndecodableHook};
 use crate::shared::methods::Methods;
@@ -125,6 +126,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
     let (tunnels, tunnel_commands) = tunnel_role.new_state(&endpoint);
     let shared = Arc::new(Shared {
         sessions: SessionTable::new(&config),
+        dials: DialQueues::default(),
         mailboxes: Mailboxes::default(),
         methods: Methods::new(&config),
         pending_replies: PendingReplies::new(config.rpc.max_pending_calls),

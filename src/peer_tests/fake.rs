@@ -84,6 +84,7 @@ impl Fake {
             peer_sessions_ended: 0,
             initial_window: 64 << 10,
             max_mailboxes: 16 << 10,
+            mailbox_limits: Default::default(),
             mode: Mode::Cookie,
             proof: [0; 32],
             observed_address: Some(connection.address()),

@@ -6,11 +6,12 @@ use serde::{Deserialize, Serialize};
 use super::fake::{Frames, Joined, broadcast_frame, next_stream, number_schema, schema_frame};
 use super::*;
 use crate::api::groups::{BroadcastReport, Delivery};
-use crate::api::message::types::{Message, schema};
+use crate::api::message::types::{Message, schema, type_info};
 use crate::id::MailboxId;
 use crate::names::Group;
 use crate::proto::replication::ChangeCause;
-use crate::session::outbox::broadcast::{MAX_PENDING_BROADCASTS, Offered};
+use crate::session::fates::Fate;
+use crate::session::outbox::broadcast::{GroupMessage, MAX_PENDING_BROADCASTS, Mode};
 use crate::wire::{BroadcastFrame, CloseCode, ControlFrame, MessageStreamFrame, StreamKind};
 
 const NUMBERS: Group<u64> = Group::new("numbers");
@@ -123,7 +124,7 @@ async fn broadcasts_and_sends_arrive_in_sending_order() {
     }
 }
 
-/// A member that does not read is skipped once its credit is used up, and its unread messages never exceed the credit.
+/// A member that does not read is skipped once its mailbox is full.
 /// The others receive every message.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
@@ -132,7 +133,7 @@ async fn blocked_member_does_not_delay_others() {
     let (mut stuck, mut reader) = (b.mailbox::<u64>(), b.mailbox::<u64>());
     add_remote_members(&a, &NUMBERS, [stuck.id(), reader.id()]);
     let mut delivered = 0;
-    for number in 0..1000 {
+    for number in 0..1200 {
         let report = broadcast(&a, number).await;
         assert_eq!(report.get(&reader.id()), Some(Delivery::Delivered));
         match report.get(&stuck.id()) {
@@ -141,7 +142,7 @@ async fn blocked_member_does_not_delay_others() {
         }
         assert_eq!(reader.recv().await, Some(number));
     }
-    assert!((200..=(32 << 10) / 128).contains(&delivered), "{delivered} messages");
+    assert_eq!(delivered, Config::default().mailbox_capacity as u64);
     for number in 0..delivered {
         assert_eq!(stuck.try_recv(), Ok(number));
     }
@@ -309,16 +310,22 @@ async fn unacknowledged_broadcasts_are_bounded() {
         while frames.next().await.is_some() {}
     });
     let session = world.a.shared().session(fake.name()).unwrap();
-    let schema = session.messages().declare(&number_schema()).unwrap();
-    let offer = |mailbox| session.messages().broadcast(&[mailbox], schema, None, &Bytes::new(), 0).offered[0];
+    let schema = &type_info::<u64>().schema;
+    let message =
+        GroupMessage { schema, trace: None, body: Bytes::new(), stream: 0, mode: Mode::Confirmed, is_admitted: false };
+    let offer = |mailbox| {
+        let mut fates = None;
+        assert!(session.messages().broadcast(&message, &[mailbox], &mut fates));
+        fates.unwrap().list()[0].1
+    };
     for mailbox in 1..=MAX_PENDING_BROADCASTS as u64 {
-        while offer(mailbox % 1000) != Offered::Sent {
+        while offer(mailbox % 1000) != Fate::Sent {
             // The send buffer to the peer must be emptied.
             sleep(Duration::from_millis(10)).await;
         }
     }
     sleep(secs(1)).await;
-    assert_eq!(offer(1001), Offered::Rejected(crate::session::blocked::SendRejection::Full));
+    assert_eq!(offer(1001), Fate::Full);
     reading.abort();
 }
 

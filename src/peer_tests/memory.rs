@@ -45,6 +45,7 @@ fn peer(n: u64) -> VerifiedPeer {
         max_message: 16 << 20,
         initial_window: 32 << 10,
         max_flows: 8 << 10,
+        mailbox_limits: Default::default(),
         capabilities: Capabilities::OWN,
         accepts_named: true,
         frame_budget: 1 << 20,
@@ -54,10 +55,14 @@ fn peer(n: u64) -> VerifiedPeer {
 }
 
 async fn nodes(count: usize) -> Vec<Node> {
+    nodes_with(count, Config::default()).await
+}
+
+async fn nodes_with(count: usize, config: Config) -> Vec<Node> {
     let (network, cookie) = (Network::new(7), Cookie::generate());
     let mut nodes = Vec::new();
     for n in 1..=count {
-        nodes.push(node(&network, &cookie, &format!("n{n}@10.0.0.{n}:4370"), Config::default()).await);
+        nodes.push(node(&network, &cookie, &format!("n{n}@10.0.0.{n}:4370"), config.clone()).await);
     }
     let _ = nodes[0].handle(MEASURE, |bytes| async move { bytes.len() as u64 });
     for node in &nodes[1..] {
@@ -125,13 +130,17 @@ async fn unread_mailboxes() {
     }
     let nodes = nodes(2).await;
     let [b, a] = &nodes[..] else { unreachable!() };
-    let window = b.shared().config.flow_control.initial_window;
+    let config = &b.shared().config;
     let before = resident_kib();
     for (size, total) in [(MIB, 5_000_000_000), (64 * KIB, 5_000_000_000), (1000, 100_000_000)] {
         let mut inbox = b.mailbox::<Bytes>();
         let remote = inbox.address().bind(a);
         let body = Bytes::from(vec![7; size]);
-        let mut accepted = offer(&remote, &body, total / 10).await;
+        let mut accepted = 0;
+        for _ in 0..2 {
+            accepted += offer(&remote, &body, total / 20).await;
+            sleep(secs(1)).await;
+        }
         let early = resident_kib();
         accepted += offer(&remote, &body, total - total / 10).await;
         let late = resident_kib();
@@ -139,11 +148,11 @@ async fn unread_mailboxes() {
             "{total} bytes offered in messages of {size}: {accepted} accepted; resident {before} KiB before, {early} KiB \
              after a tenth, {late} KiB after all"
         );
-        // The sender holds a third of twice its buffer, until it learns that the mailbox is full.
-        let held = (2 * a.shared().config.flow_control.send_buffer_size / 3).div_ceil(size);
-        assert!((1..=window / size + 1 + held).contains(&accepted), "{accepted}");
+        // The sender holds as many again, until it learns that the mailbox is full.
+        let capacity = config.mailbox_capacity.min(config.flow_control.mailbox_capacity_bytes / size);
+        assert!((capacity..=2 * capacity).contains(&accepted), "{accepted}");
         assert!(late < early + 2 * 1024, "memory grows with the rejected messages");
-        assert!(late < before + 16 * 1024, "more than a window and a message is buffered");
+        assert!(late < before + (32 + 16) * 1024, "more than the accepted messages is buffered");
 
         let waiting = Bytes::from(vec![8; size]);
         let mut sends = tokio::task::JoinSet::new();
@@ -194,7 +203,12 @@ async fn full_mailboxes() {
         return;
     }
     const MAILBOXES: usize = 1000;
-    let nodes = nodes(4).await;
+    const BUDGET: usize = 32 * MIB;
+    let config = Config::with(|config| {
+        config.flow_control.window_budget_per_peer = BUDGET;
+        config.flow_control.send_buffer_size = 1000 * KIB;
+    });
+    let nodes = nodes_with(4, config).await;
     let [target, peers @ ..] = &nodes[..] else { unreachable!() };
     // The first exchange warms up one-time allocations.
     time_traffic(&peers[0], target).await;
@@ -230,19 +244,19 @@ async fn full_mailboxes() {
         assert_eq!(fill().await, 0);
     }
     let late = resident_kib();
-    let bound = (flows.len() * target.shared().config.flow_control.initial_window / KIB) as u64;
+    let bound = (peers.len() * BUDGET / KIB) as u64;
     println!(
         "{} flows accepted {accepted} messages of {} bytes; resident {before} KiB before, {filled} KiB when full, \
-         {late} KiB after as many offers again; the windows are {bound} KiB",
+         {late} KiB after as many offers again; the budgets are {bound} KiB",
         flows.len(),
         body.len()
     );
     let config = &target.shared().config.flow_control;
-    let in_windows = flows.len() * (config.initial_window / (body.len() + 128));
-    // Beyond the windows, each peer holds some messages itself, and has moved some into their mailboxes.
-    let promised = 2 * config.send_buffer_size + config.large_message_budget_per_peer / 8;
-    assert!((in_windows..=in_windows + peers.len() * promised / body.len()).contains(&accepted));
-    assert!(filled < before + bound + bound / 4, "the flows hold more than their windows");
+    let in_budgets = peers.len() * BUDGET / (body.len() + 128);
+    // Each peer also holds some messages itself.
+    let promised = 2 * config.send_buffer_size;
+    assert!((in_budgets..=in_budgets + peers.len() * promised / body.len()).contains(&accepted));
+    assert!(filled < before + bound + bound / 4, "the flows hold more than their budgets");
     assert!(late < filled + 2 * 1024, "memory grows with the rejected messages");
 
     for peer in peers {

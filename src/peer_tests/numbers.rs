@@ -10,8 +10,11 @@ use super::*;
 use crate::api::message::mailbox::Address;
 use crate::id::MailboxId;
 use crate::transport::connection::Sender;
+use crate::wire::credit::MailboxLimits;
 use crate::wire::tests::greatest_numbers;
-use crate::wire::{CallHeader, CallSchema, CloseCode, ControlFrame, DecodeFailure, StreamKind, put_packet, put_varint};
+use crate::wire::{
+    CallHeader, CallSchema, Capability, CloseCode, ControlFrame, DecodeFailure, StreamKind, put_packet, put_varint,
+};
 
 /// Counts the panics of this thread and of the tasks that it runs from now on.
 fn count_panics() -> Arc<AtomicUsize> {
@@ -33,8 +36,8 @@ struct Attack {
 
 impl Attack {
     /// Starts a session, and sends the declarations that the frames refer to.
-    async fn start(attacker: &Fake, node: &Node) -> Self {
-        let joined = attacker.join(node).await;
+    async fn start(attacker: &Fake, node: &Node, capabilities: u64) -> Self {
+        let joined = attacker.join_as(node, |hello| hello.capabilities = capabilities).await.unwrap();
         let mut attack = Self { joined, streams: HashMap::new(), directory: 0 };
         attack.write(StreamKind::Messages, &schema_frame(3, &number_schema())).await;
         let call_schema = CallSchema { method: DOUBLE.name().to_owned(), schema: number_schema(), response: None };
@@ -87,6 +90,11 @@ impl Attack {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
 async fn largest_numbers_in_frames_cause_no_panic() {
+    send_largest_numbers(0).await;
+    send_largest_numbers(Capability::SharedCredit.bit()).await;
+}
+
+async fn send_largest_numbers(capabilities: u64) {
     let panics = count_panics();
     let started = std::time::Instant::now();
     let world = World::new().await;
@@ -94,7 +102,7 @@ async fn largest_numbers_in_frames_cause_no_panic() {
     let (mut attack, mut frames, mut sessions) = (None, 0, 0);
     for (kind, frame) in greatest_numbers(&world.a.id()) {
         if attack.is_none() {
-            attack = Some(Attack::start(&attacker, &world.a).await);
+            attack = Some(Attack::start(&attacker, &world.a, capabilities).await);
             sessions += 1;
         }
         let is_open = attack.as_mut().unwrap().send(kind, &frame).await;
@@ -119,6 +127,8 @@ async fn extreme_numbers_in_hello_cause_no_panic() {
         let attacker = world.member(&format!("x{n}@10.0.0.9:{}", 5000 + n));
         let joined = attacker.join_as(&world.a, |hello| {
             (hello.max_message, hello.initial_window, hello.max_mailboxes) = (limit, limit, limit);
+            let large = u64::from(limit) << 30;
+            hello.mailbox_limits = MailboxLimits { messages: large, bytes: large, flows: limit };
             (hello.capabilities, hello.known_generation) = (u64::MAX, u64::MAX);
             (hello.sessions_ended, hello.peer_sessions_ended) = ((1 << 62) - 1, (1 << 62) - 1);
         });

@@ -7,7 +7,7 @@ use super::fake::{
     number_schema, open, schema_frame,
 };
 use super::*;
-use crate::session::outbox::Body;
+use crate::session::outbox::{Body, OutgoingMessage};
 use crate::transport::connection::Sender;
 use crate::wire::{
     CallFrame, CallHeader, CallSchema, CallSchemaRef, CallStatus, Capability, CloseCode, ControlFrame, MAX_CONTROL,
@@ -612,7 +612,15 @@ async fn close_reason_of_peer_is_reported() {
         let session = world.a.shared().session(fake.name()).unwrap();
         let number = session.messages().declare(&number_schema());
         for mailbox in 0..400 {
-            let _ = session.messages().offer(mailbox, number.unwrap(), None, Body::Borrowed(&[0; 60_000]), false, None);
+            let _ = session.messages().offer(OutgoingMessage {
+                mailbox,
+                schema: number.unwrap(),
+                trace: None,
+                body: Body::Borrowed(&[0; 60_000]),
+                wait: false,
+                needs_connection: false,
+                call: None,
+            });
             sleep(Duration::from_millis(20)).await;
         }
         joined.connection.close_as(code.0.into(), b"");

@@ -23,6 +23,7 @@ use bytes::Bytes;
 use crate::id::{ClusterName, NodeId, NodeName, is_virtual, max_generation};
 use crate::identity::{HandshakeRole, HelloKey, ProofInput};
 use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
+use crate::wire::credit::MailboxLimits;
 use crate::wire::{
     Capabilities, CloseCode, Frame, Hello, MINOR, Mode, NodeFlags, Purpose, WireError, frame_budget_capability,
 };
@@ -65,6 +66,7 @@ pub(crate) struct LocalHello {
     pub(crate) flags: NodeFlags,
     pub(crate) initial_window: u32,
     pub(crate) max_flows: u32,
+    pub(crate) mailbox_limits: MailboxLimits,
     /// Memory for the incomplete frames of one session, in bytes.
     pub(crate) frame_budget: usize,
     /// Use of the connection. The responder repeats the purpose of the dialler.
@@ -186,8 +188,18 @@ impl Handshake {
     }
 
     fn hello(&self, counters: SessionCounters) -> Bytes {
-        let LocalHello { id, cluster, max_message, addresses, flags, initial_window, max_flows, frame_budget, purpose } =
-            &self.local;
+        let LocalHello {
+            id,
+            cluster,
+            max_message,
+            addresses,
+            flags,
+            initial_window,
+            max_flows,
+            mailbox_limits,
+            frame_budget,
+            purpose,
+        } = &self.local;
         let input = ProofInput {
             exporter: &self.tls.exporter,
             role: self.role,
@@ -213,6 +225,7 @@ impl Handshake {
             peer_sessions_ended: counters.seen_ended,
             initial_window: *initial_window,
             max_mailboxes: *max_flows,
+            mailbox_limits: *mailbox_limits,
             mode: self.tls.mode,
             proof,
             observed_address: Some(self.tls.peer_address).filter(|address| !is_virtual(address.ip())),
@@ -298,6 +311,7 @@ impl Handshake {
             max_message: hello.max_message,
             initial_window: hello.initial_window,
             max_flows: hello.max_mailboxes,
+            mailbox_limits: hello.mailbox_limits,
             capabilities: Capabilities::from_bits(hello.capabilities),
             accepts_named: hello.codecs.contains(&crate::codec::NAMED),
             observed_address: hello.observed_address,
@@ -765,6 +779,7 @@ mod tests {
             flags: NodeFlags::default(),
             initial_window: 100,
             max_flows: 7,
+            mailbox_limits: Default::default(),
             frame_budget: 1 << 20,
             purpose: Purpose::Session,
         }

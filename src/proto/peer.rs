@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::id::{NodeId, Source};
+use crate::wire::credit::MailboxLimits;
 use crate::wire::{Capabilities, CloseCode, NodeFlags, Purpose};
 
 /// A peer that has been authenticated.
@@ -22,6 +23,7 @@ pub(crate) struct VerifiedPeer {
     pub(crate) max_message: u32,
     pub(crate) initial_window: u32,
     pub(crate) max_flows: u32,
+    pub(crate) mailbox_limits: MailboxLimits,
     /// Memory for the incomplete frames of one session, in bytes.
     pub(crate) frame_budget: usize,
     pub(crate) capabilities: Capabilities,

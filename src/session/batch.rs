@@ -1,5 +1,6 @@
 //! Received messages on their way to a mailbox.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,6 +23,9 @@ pub(crate) struct MessageBatch {
     pub(crate) from: Arc<Session>,
     /// The call to which a single message belongs.
     pub(crate) call: Option<Arc<ReceivedCall>>,
+    pub(crate) is_broadcast: bool,
+    /// The [position](crate::wire::gaps::Gap::position) of the first message, if it follows a gap.
+    pub(crate) position: Option<NonZeroU64>,
     /// A single body, or the bodies of a [`BatchFrame`](crate::wire::batch::BatchFrame).
     bodies: Bytes,
     /// Offset of the next message in a batch frame. `None` for a single body.
@@ -42,7 +46,17 @@ impl MessageBatch {
     ) -> Self {
         let offset = batch_len.map(|_| 0);
         let unread = batch_len.unwrap_or(1) as u32;
-        Self { schema, trace: trace.map(Box::new), from, call, bodies, offset, unread }
+        Self {
+            schema,
+            trace: trace.map(Box::new),
+            from,
+            call,
+            is_broadcast: false,
+            position: None,
+            bodies,
+            offset,
+            unread,
+        }
     }
 
     /// Returns the next body, or `None` after the last one. Small messages share one buffer, from which the body is

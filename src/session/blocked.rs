@@ -60,6 +60,30 @@ impl Drop for BlockedSend {
     }
 }
 
+/// A broadcast that waits for space in a session. Meanwhile the connection stays open, and the peer must respond to pings.
+#[derive(Debug)]
+pub(crate) struct WaitingBroadcast {
+    session: Arc<Session>,
+    _blocked: BlockedGuard,
+}
+
+impl WaitingBroadcast {
+    pub(crate) fn new(session: &Arc<Session>) -> Self {
+        if session.broadcasts_waiting.fetch_add(1, Ordering::AcqRel) == 0
+            && let Some(connection) = session.connection()
+        {
+            connection.on_operation_started();
+        }
+        Self { session: session.clone(), _blocked: session.blocked_meter.enter() }
+    }
+}
+
+impl Drop for WaitingBroadcast {
+    fn drop(&mut self) {
+        self.session.broadcasts_waiting.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
 /// Sends that wait for credit or buffer space.
 #[derive(Default)]
 pub(crate) struct BlockedSends {

@@ -32,7 +32,7 @@ pub(crate) struct NodeBudgets {
     pub(crate) small_frames: Arc<MemoryBudget>,
     pub(crate) unread: Arc<MemoryBudget>,
     pub(crate) windows: Arc<MemoryBudget>,
-    sent: Arc<MemoryBudget>,
+    pub(crate) sent: Arc<MemoryBudget>,
     pub(crate) schemas: Arc<MemoryBudget>,
     pub(crate) directory: Arc<MemoryBudget>,
     /// Receive window of a QUIC stream, in bytes.
@@ -44,8 +44,9 @@ impl NodeBudgets {
         let max_frame = config.max_message_size + MAX_OVERHEAD;
         let credit = |pool| config.pool_size(pool) as u64;
         let budget = |pool, largest| MemoryBudget::new(config.pool_size(pool), largest);
+        let pool = CreditPool::new(credit(Pool::MailboxWindows), credit(Pool::LargeMessages));
         Arc::new(Self {
-            credit: Mutex::new(CreditPool::new(credit(Pool::MailboxWindows), credit(Pool::LargeMessages))),
+            credit: Mutex::new(pool.with_space_for(max_frame as u64)),
             stream_windows: budget(Pool::StreamWindows, 0),
             large_stream_windows: budget(Pool::LargeStreamWindows, 0),
             large_requests: budget(Pool::LargeRequests, config.max_message_size),
@@ -100,6 +101,7 @@ impl PoolChange {
     pub(crate) fn of(pool: &mut CreditPool) -> Self {
         let mut affected = pool.take_unblocked_sessions();
         affected.extend(pool.take_sessions_to_report());
+        affected.extend(pool.admitted_sessions());
         Self { affected }
     }
 

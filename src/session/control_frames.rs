@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::proto::flow::{CreditLimit, CreditScarcity, Fullness};
+use crate::wire::credit::{CreditDemand, CreditGrant, ReadReport};
 use crate::wire::{ControlFrame, DecodeFailure};
 
 /// Queued control frames of the session. Newer values replace older ones.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub(crate) struct ControlFrames {
     /// `MaxData`, `Blocked` and `CreditReturned`, by mailbox.
     max_data: BTreeMap<u64, CreditLimit>,
@@ -15,6 +16,11 @@ pub(crate) struct ControlFrames {
     /// `Promised` and `MailboxFull`, by mailbox.
     pub(super) promised: BTreeMap<u64, ControlFrame>,
     fullness: BTreeMap<u64, Fullness>,
+    /// Frames of shared credit, by tier or by mailbox.
+    grants: [Option<CreditGrant>; 3],
+    pub(super) demands: [Option<CreditDemand>; 3],
+    reports: BTreeMap<u64, ReadReport>,
+    pub(super) broadcasts_received: Option<u64>,
     closed_mailboxes: BTreeSet<u64>,
     credit_scarce: Option<CreditScarcity>,
     reclaims_credit: bool,
@@ -51,6 +57,19 @@ impl ControlFrames {
         }
     }
 
+    /// Adds grants and reports of shared credit, unless newer ones are queued.
+    pub(crate) fn add_shared(&mut self, grants: [Option<CreditGrant>; 3], reports: &[(u64, ReadReport)]) {
+        for (queued, grant) in self.grants.iter_mut().zip(grants) {
+            *queued = queued.iter().copied().chain(grant).max_by_key(|grant| (grant.seq, grant.is_served, grant.limit));
+        }
+        for (mailbox, report) in reports {
+            let newest = self.reports.entry(*mailbox).or_default();
+            if report.seq > newest.seq {
+                *newest = *report;
+            }
+        }
+    }
+
     pub(crate) fn reclaim_idle_credit(&mut self) {
         self.reclaims_credit = true;
     }
@@ -61,6 +80,7 @@ impl ControlFrames {
             self.closed_mailboxes.insert(*mailbox);
             self.max_data.remove(mailbox);
             self.fullness.remove(mailbox);
+            self.reports.remove(mailbox);
         }
         self.closed_mailboxes.len()
     }
@@ -78,14 +98,16 @@ impl ControlFrames {
         self.broadcast_acks.len()
     }
 
-    /// Returns whether frames need a connection. Reports of undecodable messages and the reclaim of credit wait for the
-    /// next one.
+    /// Returns whether frames need a connection. Counts of messages and the reclaim of credit wait for the next one.
     pub(super) fn is_pending(&self) -> bool {
         !self.max_data.is_empty()
             || !self.blocked.is_empty()
             || !self.returned.is_empty()
             || !self.promised.is_empty()
             || !self.fullness.is_empty()
+            || !self.reports.is_empty()
+            || self.grants.iter().any(Option::is_some)
+            || self.demands.iter().any(Option::is_some)
             || !self.closed_mailboxes.is_empty()
             || !self.broadcast_acks.is_empty()
             || self.credit_scarce.is_some()
@@ -95,6 +117,19 @@ impl ControlFrames {
     pub(super) fn take(&mut self, bytes: &mut Vec<u8>) {
         for CreditLimit { mailbox, seq, limit } in std::mem::take(&mut self.max_data).into_values() {
             ControlFrame::MaxData { mailbox, seq, limit }.encode(bytes);
+        }
+        // Reports first, so that a grant finds all recipients of a broadcast ready.
+        for (mailbox, report) in std::mem::take(&mut self.reports) {
+            ControlFrame::MailboxRead { mailbox, report }.encode(bytes);
+        }
+        for grant in self.grants.iter_mut().filter_map(Option::take) {
+            ControlFrame::SharedCredit { grant }.encode(bytes);
+        }
+        for demand in self.demands.iter_mut().filter_map(Option::take) {
+            ControlFrame::SharedCreditWanted { demand }.encode(bytes);
+        }
+        if let Some(total) = self.broadcasts_received.take() {
+            ControlFrame::BroadcastsReceived { total }.encode(bytes);
         }
         // A flow may return credit and then need it again, so `Blocked` follows `CreditReturned`.
         let returned = std::mem::take(&mut self.returned);

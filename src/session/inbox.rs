@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::config::Config;
+use crate::config::{Config, FlowControlConfig};
 use crate::proto::flow::{FlowReceiver, InboundLimits};
 use crate::proto::monitor::{DownReason, MonitorId};
 use crate::proto::sessions::SessionId;
@@ -11,7 +11,22 @@ use crate::session::batch::MessageBatch;
 use crate::session::reorder::ReorderBuffer;
 use crate::session::traffic::MessageStats;
 use crate::util::budget::MemoryShare;
-use crate::wire::Schema;
+use crate::wire::credit::MailboxLimits;
+use crate::wire::{Capabilities, Capability, Schema};
+
+/// Default number of mailboxes to which a session with shared credit may send. No node has more group memberships.
+const MAX_SHARED_FLOWS: usize = 1 << 20;
+
+/// Returns the limits for peers with shared credit. A lowered window and a changed number of mailboxes keep their meaning.
+pub(crate) fn mailbox_limits(config: &Config) -> MailboxLimits {
+    let flow = &config.flow_control;
+    let defaults = FlowControlConfig::default();
+    let messages = if flow.initial_window < defaults.initial_window { 0 } else { config.mailbox_capacity };
+    let has_default_flows = flow.max_mailboxes_per_peer == defaults.max_mailboxes_per_peer;
+    let flows = if has_default_flows { MAX_SHARED_FLOWS } else { flow.max_mailboxes_per_peer };
+    let bytes = flow.mailbox_capacity_bytes.min(flow.max_window);
+    MailboxLimits { messages: messages as u64, bytes: bytes as u64, flows: flows as u32 }
+}
 
 /// Received messages that wait for earlier ones, and the credit of the peer.
 pub(crate) struct Inbox {
@@ -20,6 +35,9 @@ pub(crate) struct Inbox {
     pub(crate) received: MessageStats,
     /// Messages and broadcast messages for closed mailboxes.
     pub(crate) undeliverable: u64,
+    /// Number of broadcast messages to open and closed mailboxes, and its last value that the peer has got.
+    pub(crate) broadcasts: u64,
+    pub(super) reported: u64,
     /// Schemas by their numbers, which the peer assigns in ascending order.
     pub(crate) schemas: Vec<Option<Arc<Schema>>>,
     pub(crate) ready: Vec<MessageBatch>,
@@ -42,17 +60,26 @@ pub(crate) enum Gap {
 }
 
 impl Inbox {
-    pub(crate) fn new(id: SessionId, config: &Config, early_memory: MemoryShare) -> Self {
+    pub(crate) fn new(id: SessionId, config: &Config, peer: Capabilities, early_memory: MemoryShare) -> Self {
+        let shares_credit = peer.has(Capability::SharedCredit);
+        let max_windows =
+            if shares_credit { config.shared_credit_per_peer() } else { config.flow_control.window_budget_per_peer };
         let limits = InboundLimits {
             window: config.flow_control.initial_window as u64,
             max_window: config.flow_control.max_window as u64,
             max_flows: config.flow_control.max_mailboxes_per_peer,
             max_message: config.max_message_size as u64,
-            max_windows: config.flow_control.window_budget_per_peer as u64,
+            max_windows: max_windows as u64,
             max_large: config.flow_control.large_message_budget_per_peer as u64,
         };
+        let mut flows = FlowReceiver::new(id.0, limits);
+        if shares_credit {
+            flows.share_credit(mailbox_limits(config));
+        }
         Self {
-            flows: FlowReceiver::new(id.0, limits),
+            flows,
+            broadcasts: 0,
+            reported: 0,
             received: MessageStats::default(),
             undeliverable: 0,
             schemas: Vec::new(),
@@ -158,7 +185,7 @@ mod tests {
 
     fn inbox() -> Inbox {
         let memory = MemoryBudget::new(1 << 20, 0).empty_share(IpAddr::from([10, 0, 0, 1]).into());
-        Inbox::new(SessionId(1), &Config::default(), memory)
+        Inbox::new(SessionId(1), &Config::default(), Capabilities::OWN, memory)
     }
 
     fn defer(inbox: &mut Inbox, number: u64, monitor: u64) -> Option<DownReason> {

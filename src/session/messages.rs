@@ -1,26 +1,31 @@
 //! Messages of one session, in both directions.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-
-use bytes::Bytes;
+use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
 
 use crate::event_log::target;
-use crate::proto::flow::{BlockedSendId, CreditLimit, CreditPool, FlowReceiver, Violation};
+use crate::proto::flow::{BlockedSendId, CreditLimit, CreditPool, FlowReceiver, SharedOutputs, Violation};
 use crate::session::Session;
 use crate::session::batch::MessageBatch;
 use crate::session::blocked::{BlockedSend, SendOutcome, SendRejection};
 use crate::session::budgets::{BUDGET_STEP, PoolChange};
 use crate::session::control_frames::ControlFrames;
+use crate::session::fates::{Fate, LazyFates, Whereabouts};
 use crate::session::inbox::Inbox;
-use crate::session::mailbox_calls::OutgoingCall;
-use crate::session::outbox::broadcast::BroadcastResult;
-use crate::session::outbox::{Body, OutgoingMessage, Sent, StartedWait};
+use crate::session::outbox::broadcast::GroupMessage;
+use crate::session::outbox::{OutgoingMessage, Sent, StartedWait};
+use crate::util::clock::now;
 use crate::util::sync::lock;
+use crate::wire::credit::CreditDemand;
 use crate::wire::{Capability, CloseCode, DecodeFailure, Schema, TraceContext};
 
-/// Maximum number of queued `MailboxClosed` frames that the peer has not read.
-const MAX_CLOSES: usize = 64 * 1024;
+/// Time between two checks of the mailboxes whose senders need to know whether they keep up.
+pub(crate) const MAILBOX_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Maximum number of queued `MailboxClosed` frames that the peer has not read. All members of a large group may close
+/// at once.
+const MAX_CLOSES: usize = 256 * 1024;
 
 /// Maximum size of queued broadcast acks that the peer has not read, in bytes.
 const MAX_UNREAD_ACKS: usize = 1 << 20;
@@ -41,19 +46,20 @@ impl Messages<'_> {
         self,
         change: impl FnOnce(&mut FlowReceiver<MessageBatch>, &mut CreditPool, &mut Vec<CreditLimit>) -> R,
     ) -> Option<R> {
-        let (result, pool) = self.change_flows(change)?;
+        let inbox = lock(&self.0.inbox);
+        if inbox.has_ended() {
+            return None;
+        }
+        let (result, pool) = self.change_flows(inbox, change);
         self.0.notify_other_sessions(pool);
         Some(result)
     }
 
     fn change_flows<R>(
         self,
+        mut inbox: MutexGuard<'_, Inbox>,
         change: impl FnOnce(&mut FlowReceiver<MessageBatch>, &mut CreditPool, &mut Vec<CreditLimit>) -> R,
-    ) -> Option<(R, PoolChange)> {
-        let mut inbox = lock(&self.0.inbox);
-        if inbox.has_ended() {
-            return None;
-        }
+    ) -> (R, PoolChange) {
         let mut limits = Vec::new();
         let mut pool = lock(&self.0.budgets.credit);
         let was_watching = inbox.flows.watched() > 0;
@@ -67,6 +73,7 @@ impl Messages<'_> {
         }
         let scarcity = inbox.flows.take_scarcity_report(&mut pool);
         let reclaims = inbox.flows.take_reclaim_request();
+        let shared = inbox.flows.settle(&mut pool);
         let change = PoolChange::of(&mut pool);
         drop(pool);
         drop(inbox);
@@ -80,7 +87,19 @@ impl Messages<'_> {
                 }
             });
         }
-        Some((result, change))
+        self.apply_shared(shared);
+        (result, change)
+    }
+
+    fn apply_shared(self, SharedOutputs { grants, reports, notices }: SharedOutputs) {
+        if grants.iter().any(Option::is_some) || !reports.is_empty() {
+            self.push_control(|control| control.add_shared(grants, &reports));
+        }
+        if !notices.is_empty()
+            && let Some(node) = self.0.node.upgrade()
+        {
+            node.request_notices(self.0.id, &notices);
+        }
     }
 
     // Used by handles.
@@ -91,17 +110,9 @@ impl Messages<'_> {
     }
 
     /// Sends a message to a mailbox of the peer. Messages are written in the order in which they were accepted.
-    pub(crate) fn offer(
-        self,
-        mailbox: u64,
-        schema: u64,
-        trace: Option<&TraceContext>,
-        body: Body<'_>,
-        wait: bool,
-        call: Option<&OutgoingCall>,
-    ) -> Result<SendOutcome, SendRejection> {
-        let call = call.filter(|_| self.0.capabilities.has(Capability::MailboxCalls));
-        let message = OutgoingMessage { mailbox, schema, trace, body, wait, call };
+    pub(crate) fn offer(self, mut message: OutgoingMessage<'_>) -> Result<SendOutcome, SendRejection> {
+        message.call = message.call.filter(|_| self.0.capabilities.has(Capability::MailboxCalls));
+        let mailbox = message.mailbox;
         match self.0.with_outbox(|outbox| outbox.send(&message))? {
             Sent::Accepted => Ok(SendOutcome::Accepted),
             Sent::Blocked(blocked) => {
@@ -122,16 +133,29 @@ impl Messages<'_> {
             && self.0.with_outbox(|outbox| outbox.try_send_small(mailbox, schema, trace, body))
     }
 
-    /// Sends one message to several mailboxes of the peer: see `Outbox::broadcast`.
-    pub(crate) fn broadcast(
-        self,
-        mailboxes: &[u64],
-        schema: u64,
-        trace: Option<TraceContext>,
-        body: &Bytes,
-        stream: u64,
-    ) -> BroadcastResult {
-        self.0.with_outbox(|outbox| outbox.broadcast(mailboxes, schema, trace, body, stream))
+    /// Offers one message to several mailboxes of the peer. Returns false, and changes nothing, if the session is closing.
+    pub(crate) fn broadcast(self, message: &GroupMessage, mailboxes: &[u64], fates: &mut LazyFates) -> bool {
+        let is_acceptable = self.accepts(message.schema, message.body.len());
+        self.0.with_outbox(|outbox| {
+            if outbox.is_closing() {
+                return false;
+            }
+            if !is_acceptable {
+                outbox.miss(mailboxes, Fate::Rejected, fates);
+            } else if message.mode.patience().is_some() && outbox.skipped_until.is_some_and(|until| now() < until) {
+                outbox.miss(mailboxes, Fate::NotConnected, fates);
+            } else if let Some(ticket) = outbox.broadcast(message, mailboxes, fates)
+                && let Some(fates) = fates
+            {
+                fates.move_to(Whereabouts::Session(Arc::downgrade(self.0), ticket));
+            }
+            true
+        })
+    }
+
+    /// Returns whether the peer accepts the codec of a schema, and a body of this size in bytes.
+    pub(crate) fn accepts(self, schema: &Schema, body: usize) -> bool {
+        body <= self.0.max_message && self.0.check_codec(schema).is_ok()
     }
 
     /// Cancels a blocked send. Returns false if the message has already been accepted or rejected.
@@ -139,9 +163,12 @@ impl Messages<'_> {
         self.0.with_outbox(|outbox| outbox.cancel_blocked(mailbox, ticket))
     }
 
-    /// Releases the credit of messages that their mailbox has read or discarded.
-    pub(crate) fn consumed(self, mailbox: u64, cost: u64) {
-        self.with_flows(|flows, pool, limits| flows.consumed(mailbox, cost, pool, limits));
+    /// Releases the credit of messages that their mailbox has read or discarded, also after the end of the session.
+    pub(crate) fn consumed(self, mailbox: u64, messages: u64, cost: u64) {
+        let inbox = lock(&self.0.inbox);
+        let ((), pool) =
+            self.change_flows(inbox, |flows, pool, limits| flows.read(mailbox, messages, cost, pool, limits));
+        self.0.notify_other_sessions(pool);
     }
 
     /// Reports to the peer that a mailbox could not decode a message.
@@ -152,16 +179,17 @@ impl Messages<'_> {
 
     /// Reports to the peer that a mailbox of this node has closed.
     pub(crate) fn close_mailbox(self, mailbox: u64) {
-        let is_known = self.with_flows(|flows, pool, limits| flows.close(mailbox, pool, limits));
-        if is_known == Some(true) {
+        let inbox = lock(&self.0.inbox);
+        let (is_known, pool) = self.change_flows(inbox, |flows, pool, limits| flows.close(mailbox, pool, limits));
+        self.0.notify_other_sessions(pool);
+        if is_known {
             self.push_control(|control| control.close_mailboxes(&[mailbox]));
         }
     }
 
     /// Gives credit to blocked flows after a change of the node's pool.
     pub(crate) fn pool_changed(self) -> PoolChange {
-        let change = self.change_flows(|flows, pool, limits| flows.grant_blocked(pool, limits));
-        change.map(|(_, change)| change).unwrap_or_default()
+        self.change_flows(lock(&self.0.inbox), |flows, pool, limits| flows.grant_blocked(pool, limits)).1
     }
 
     // Used by connections.
@@ -216,7 +244,8 @@ impl Messages<'_> {
             // Looked up under the lock of the flows, because a closing mailbox is removed from the open ones before its
             // flow is closed.
             if !is_open(flows) {
-                return Ok(flows.reject(mailbox));
+                // After many closes, the sender may have forgotten the first report.
+                return Ok(flows.reject(mailbox) || flows.shares_credit());
             }
             flows.on_blocked(mailbox, seq, sent, limit, pool, limits).map(|()| false)
         });
@@ -256,6 +285,48 @@ impl Messages<'_> {
             }
             started.await;
         }
+    }
+
+    /// Applies the consequences of a delivery. `was_watching` is the state before it.
+    pub(crate) fn after_delivery(self, inbox: MutexGuard<'_, Inbox>, was_watching: bool) {
+        let starts_watching = !was_watching && inbox.flows.watched() > 0;
+        let has_freed_credit = inbox.flows.has_freed_credit();
+        drop(inbox);
+        if starts_watching {
+            self.0.watching.notify_waiters();
+        }
+        if has_freed_credit {
+            self.with_flows(|_, _, _| {});
+        }
+    }
+
+    /// See [`FlowReceiver::check_readers`]. Also tells the peer how many broadcasts have arrived.
+    pub(crate) fn check_readers(self, flows: usize, reads: impl Fn(u64) -> u64) {
+        let mut inbox = lock(&self.0.inbox);
+        inbox.flows.check_readers(flows, reads);
+        // Messages that wait for an earlier one would end with the session.
+        let total = if inbox.flows.has_early_messages() { inbox.reported } else { inbox.broadcasts };
+        let is_news = std::mem::replace(&mut inbox.reported, total) != total;
+        drop(inbox);
+        self.with_flows(|_, _, _| {});
+        if is_news {
+            self.push_control(|control| control.broadcasts_received = control.broadcasts_received.max(Some(total)));
+        }
+    }
+
+    /// See [`FlowReceiver::on_reader`].
+    pub(crate) fn on_reader(self, mailbox: u64, is_waiting: bool) {
+        self.with_flows(|flows, _, _| flows.on_reader(mailbox, is_waiting));
+    }
+
+    pub(crate) fn on_demand(self, demand: CreditDemand) -> Result<(), CloseCode> {
+        let result = self.with_flows(|flows, _, _| flows.on_demand(demand));
+        result.unwrap_or(Ok(())).map_err(|violation| self.on_flow_violation(violation))
+    }
+
+    pub(crate) fn on_shared_credit_returned(self, total: u64) -> Result<(), CloseCode> {
+        let result = self.with_flows(|flows, _, _| flows.on_shared_credit_returned(total));
+        result.unwrap_or(Ok(())).map_err(|violation| self.on_flow_violation(violation))
     }
 
     /// See [`FlowReceiver::check_mailboxes`].

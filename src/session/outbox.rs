@@ -1,25 +1,31 @@
 //! Messages, directory frames and control frames that are not written yet, with the flow control of the messages.
 
 pub(crate) mod broadcast;
+mod credit;
 mod directory;
 pub(crate) mod held;
+pub(crate) mod skips;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::time::Instant;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use self::broadcast::{BlockedBroadcast, Broadcasts};
 use self::directory::DirectoryBuffer;
-use self::held::{Charge, HeldBroadcast, HeldMemory, Released};
-use crate::config::Config;
+use self::held::{Charge, HeldMemory};
+use self::skips::Leftover;
+use crate::config::{Config, FlowControlConfig};
+use crate::error::DisconnectReason;
 use crate::proto::flow::{
-    self, AcceptedSend, BlockedSendId, Buffer, CreditLimit, CreditScarcity, FlowSender, MESSAGE_OVERHEAD, SendRequest,
-    SendResult, SizeClass,
+    self, BlockedSendId, Buffer, FlowSender, MESSAGE_OVERHEAD, SendRequest, SendResult, SizeClass,
 };
 use crate::proto::peer::VerifiedPeer;
 use crate::session::blocked::{BlockedSends, SendRejection, refuse_all};
+use crate::session::budgets::NodeBudgets;
 use crate::session::control_frames::ControlFrames;
 use crate::session::lane::{BUFFER_KEPT, Lane, Large, LargeFrame, move_frames};
 use crate::session::mailbox_calls::OutgoingCall;
@@ -28,7 +34,7 @@ use crate::util::budget::MemoryShare;
 use crate::util::buffers;
 use crate::wire::batch::{MAX_BATCH_SIZE, MessageWriter};
 use crate::wire::{
-    Capability, ControlFrame, MessageHeader, Schema, TraceContext, put_call_message_head, put_message_head, put_schema,
+    Capability, MessageHeader, Schema, TraceContext, gaps, put_call_message_head, put_message_head, put_schema,
 };
 
 /// Maximum number of schemas that each side may declare in one session.
@@ -78,6 +84,8 @@ pub(crate) struct OutgoingMessage<'a> {
     pub(crate) body: Body<'a>,
     /// Whether the message may wait for credit and buffer space.
     pub(crate) wait: bool,
+    /// Whether it also waits for a connection, because it has a deadline.
+    pub(crate) needs_connection: bool,
     pub(crate) call: Option<&'a OutgoingCall>,
 }
 
@@ -101,20 +109,34 @@ pub(crate) struct StartedWait {
 /// Message of a flow that waits for credit or buffer space. It has no number yet.
 #[derive(Debug)]
 struct QueuedMessage {
-    schema: u64,
-    trace: Option<TraceContext>,
-    body: Bytes,
-    call: Option<Box<OutgoingCall>>,
+    content: Content,
     /// Present if the message is [held], and no sender waits for it.
     charge: Option<Charge>,
-    broadcast: Option<Arc<HeldBroadcast>>,
     is_promised: bool,
 }
 
-impl QueuedMessage {
-    fn new(schema: u64, trace: Option<TraceContext>, body: Bytes) -> Self {
-        Self { schema, trace, body, call: None, charge: None, broadcast: None, is_promised: false }
+#[derive(Debug)]
+enum Content {
+    Message(Box<BlockedMessage>),
+    Broadcast(Arc<BlockedBroadcast>),
+}
+
+impl Content {
+    /// Returns the size of the body in bytes.
+    fn size(&self) -> usize {
+        match self {
+            Self::Message(message) => message.body.len(),
+            Self::Broadcast(broadcast) => broadcast.message.body.len(),
+        }
     }
+}
+
+#[derive(Debug)]
+struct BlockedMessage {
+    schema: u64,
+    trace: Option<TraceContext>,
+    body: Bytes,
+    call: Option<OutgoingCall>,
 }
 
 /// Frame that is sent on its own stream.
@@ -126,17 +148,6 @@ struct LargeMessage {
     body: Bytes,
     /// Size in the send buffer.
     cost: u64,
-}
-
-impl LargeMessage {
-    fn message(head: &MessageHeader, call: Option<&OutgoingCall>, body: Bytes) -> Self {
-        let mut bytes = Vec::new();
-        match call {
-            Some(call) => put_call_message_head(&mut bytes, &call.header(), head, body.len()),
-            None => put_message_head(&mut bytes, head, body.len()),
-        }
-        Self { schema: head.schema, head: bytes, cost: body.len() as u64 + MESSAGE_OVERHEAD, body }
-    }
 }
 
 /// Frames of one [`Lane::Messages`].
@@ -171,6 +182,10 @@ pub(crate) struct Outbox {
     pub(crate) sent: MessageStats,
     /// Messages and broadcast messages that were rejected because a buffer was full.
     pub(crate) full: u64,
+    /// Broadcast messages that were not sent, or may have been lost.
+    pub(crate) skipped: u64,
+    /// End of the time in which patient broadcasts skip the peer, because its dial has taken too long.
+    pub(crate) skipped_until: Option<Instant>,
     accepts_shapes: bool,
     is_strict: bool,
     /// Schemas as the peer accepts them.
@@ -181,15 +196,12 @@ pub(crate) struct Outbox {
     /// Their frames. Empty in an idle session.
     lanes: Vec<MessageBuffer>,
     large_messages: VecDeque<LargeMessage>,
-    /// Broadcast frames without an ack, by id.
-    broadcasts: HashMap<u64, oneshot::Sender<Vec<u64>>>,
-    last_broadcast: u64,
-    control: ControlFrames,
+    /// Both are created on demand, because most sessions of a large cluster are idle.
+    broadcasts: Option<Box<Broadcasts>>,
+    control: Option<Box<ControlFrames>>,
     directory: DirectoryBuffer,
     directory_memory: MemoryShare,
     held: HeldMemory,
-    /// By the ids of their broadcasts.
-    released: BTreeMap<u64, Released>,
     /// Whether the session is closing and still has held messages.
     is_flushing: bool,
     blocked: BlockedSends,
@@ -201,7 +213,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    pub(crate) fn new(config: &Config, peer: &VerifiedPeer, directory_memory: MemoryShare) -> Self {
+    pub(crate) fn new(config: &Config, peer: &VerifiedPeer, budgets: &NodeBudgets) -> Self {
         let mut flows = FlowSender::new(
             peer.initial_window.into(),
             peer.max_flows as usize,
@@ -211,12 +223,16 @@ impl Outbox {
         if config.quic.message_streams > 1 {
             flows.allow_express();
         }
+        if peer.capabilities.has(Capability::SharedCredit) {
+            flows.share_credit(peer.mailbox_limits);
+        }
         // Without reports of the peer, a full mailbox would keep each broadcast waiting until its timeout.
         let held = if peer.capabilities.has(Capability::FlowReports) {
             config.flow_control.send_buffer_size.saturating_mul(2)
         } else {
             0
         };
+        let may_hold_more = config.flow_control.send_buffer_size >= FlowControlConfig::default().send_buffer_size;
         Self {
             large_from: config.flow_control.large_message_size,
             max_batch: if peer.capabilities.has(Capability::Batches) {
@@ -229,6 +245,8 @@ impl Outbox {
             flow_outputs: Vec::new(),
             sent: MessageStats::default(),
             full: 0,
+            skipped: 0,
+            skipped_until: None,
             accepts_shapes: peer.capabilities.has(Capability::Shapes),
             is_strict: config.strict_names,
             schemas: Vec::new(),
@@ -236,13 +254,11 @@ impl Outbox {
             lane_count: config.quic.message_streams,
             lanes: Vec::new(),
             large_messages: VecDeque::new(),
-            broadcasts: HashMap::new(),
-            last_broadcast: 0,
-            control: ControlFrames::default(),
+            broadcasts: None,
+            control: None,
             directory: DirectoryBuffer::default(),
-            directory_memory,
-            held: HeldMemory::new(held),
-            released: BTreeMap::new(),
+            directory_memory: budgets.directory.empty_share(peer.source),
+            held: HeldMemory::new(held, may_hold_more.then(|| budgets.sent.empty_share(peer.source))),
             is_flushing: false,
             blocked: BlockedSends::default(),
             is_closing: false,
@@ -278,7 +294,10 @@ impl Outbox {
     pub(crate) fn is_pending(&self) -> bool {
         // Digests have no cost. They wait for the next connection, because otherwise each idle close would cause
         // another dial.
-        self.filled().any(|lane| lane != Lane::Directory) || self.directory.cost > 0 || self.control.is_pending()
+        self.filled().any(|lane| lane != Lane::Directory)
+            || self.directory.cost > 0
+            || self.control.as_ref().is_some_and(|control| control.is_pending())
+            || self.flows.needs_connection()
     }
 
     /// Returns the sizes of the queued small and large messages, in bytes.
@@ -296,8 +315,10 @@ impl Outbox {
             buffer.bytes.shrink_to_fit();
         }
         self.large_messages.shrink_to_fit();
-        self.broadcasts.shrink_to_fit();
-        self.control.broadcast_acks.shrink_to_fit();
+        if let Some(broadcasts) = &mut self.broadcasts {
+            broadcasts.shrink();
+        }
+        self.control.take_if(|control| **control == ControlFrames::default());
         self.directory.bytes.shrink_to_fit();
         self.flow_outputs.shrink_to_fit();
     }
@@ -307,7 +328,8 @@ impl Outbox {
     pub(crate) fn capacity(&self) -> usize {
         let digests = if self.directory.cost == 0 { self.directory.bytes.len() } else { 0 };
         let messages: usize = self.lanes.iter().map(|buffer| buffer.bytes.capacity()).sum();
-        self.control.broadcast_acks.capacity() + messages + self.directory.bytes.capacity() - digests
+        let acks = self.control.as_ref().map_or(0, |control| control.broadcast_acks.capacity());
+        acks + messages + self.directory.bytes.capacity() - digests
     }
 
     // Messages.
@@ -350,17 +372,18 @@ impl Outbox {
 
     /// Sends a message to a mailbox of the peer. Messages are written in the order in which they were accepted.
     pub(crate) fn send(&mut self, message: &OutgoingMessage<'_>) -> Result<Sent, SendRejection> {
-        let &OutgoingMessage { mailbox, schema, trace, body, wait, call } = message;
+        let &OutgoingMessage { mailbox, schema, trace, body, wait, needs_connection, call } = message;
         if self.is_closing {
             return Err(SendRejection::SessionEnded);
         }
         let size = body.len();
         let buffer = self.buffer_of(mailbox, size);
-        let may_hold = || self.flows.backlog(mailbox).is_some_and(|backlog| backlog < self.held.max_backlog());
-        let request = SendRequest { mailbox, body: size, buffer, wait: wait || may_hold(), is_shared: false };
-        let item = || QueuedMessage {
-            call: call.copied().map(Box::new),
-            ..QueuedMessage::new(schema, trace.copied(), body.into_owned())
+        let mut request = SendRequest { needs_connection, ..SendRequest::new(mailbox, size, buffer, wait) };
+        request.wait = wait || self.may_hold(&request, self.held.used());
+        let item = || {
+            let message =
+                BlockedMessage { schema, trace: trace.copied(), body: body.into_owned(), call: call.copied() };
+            QueuedMessage { content: Content::Message(Box::new(message)), charge: None, is_promised: false }
         };
         let sent = match self.flows.offer(request, item, &mut self.flow_outputs) {
             SendResult::Accepted(number) => {
@@ -386,7 +409,7 @@ impl Outbox {
             SendResult::Closed => Err(SendRejection::MailboxClosed),
             SendResult::TooManyFlows => Err(SendRejection::TooManyMailboxes),
         };
-        self.apply_flow_outputs();
+        self.settle();
         sent
     }
 
@@ -414,7 +437,7 @@ impl Outbox {
         let was_blocked = self.blocked.remove(&ticket).is_some();
         if was_blocked {
             let _ = self.flows.cancel(mailbox, ticket, &mut self.flow_outputs);
-            self.apply_flow_outputs();
+            self.settle();
         }
         was_blocked
     }
@@ -422,14 +445,28 @@ impl Outbox {
     /// Queues the frame of a message that its flow has accepted.
     #[inline]
     fn push_accepted(&mut self, head: &MessageHeader, call: Option<&OutgoingCall>, body: Body<'_>, buffer: Buffer) {
-        if buffer == Buffer::Large {
-            return self.push_large(LargeMessage::message(head, call, body.into_owned()));
+        let gaps = self.flows.take_gaps(&[(head.mailbox, head.number)]);
+        if buffer != Buffer::Large && call.is_none() && gaps.is_empty() {
+            return self.push_message(head, body.bytes(), buffer);
         }
-        let Some(call) = call else { return self.push_message(head, body.bytes(), buffer) };
-        let buffer = self.lane_for(head.mailbox, buffer, body.len() as u64 + MESSAGE_OVERHEAD);
-        buffer.messages = MessageWriter::default();
-        put_call_message_head(&mut buffer.bytes, &call.header(), head, body.len());
-        buffer.bytes.extend_from_slice(body.bytes());
+        let put_head = |out: &mut Vec<u8>| {
+            let start = out.len();
+            match call {
+                Some(call) => put_call_message_head(out, &call.header(), head, body.len()),
+                None => put_message_head(out, head, body.len()),
+            }
+            gaps::wrap(out, start, &gaps, body.len());
+        };
+        let cost = body.len() as u64 + MESSAGE_OVERHEAD;
+        if buffer == Buffer::Large {
+            let mut bytes = Vec::new();
+            put_head(&mut bytes);
+            return self.push_large(LargeMessage { schema: head.schema, head: bytes, body: body.into_owned(), cost });
+        }
+        let lane = self.lane_for(head.mailbox, buffer, cost);
+        lane.messages = MessageWriter::default();
+        put_head(&mut lane.bytes);
+        lane.bytes.extend_from_slice(body.bytes());
     }
 
     fn push_large(&mut self, message: LargeMessage) {
@@ -464,48 +501,6 @@ impl Outbox {
         buffer
     }
 
-    /// Applies the outputs of the flows.
-    fn apply_flow_outputs(&mut self) {
-        if !self.flow_outputs.is_empty() {
-            self.apply_all_but_broadcasts();
-            self.send_released_broadcasts();
-        }
-    }
-
-    fn apply_all_but_broadcasts(&mut self) {
-        for output in std::mem::take(&mut self.flow_outputs) {
-            match output {
-                flow::Output::Write(AcceptedSend { ticket, mailbox, number, buffer, mut item }) => {
-                    if let Some(broadcast) = item.broadcast.take() {
-                        let entry = self.released.entry(broadcast.id);
-                        let released = entry.or_insert(Released { broadcast, message: item, buffer, to: Vec::new() });
-                        released.to.push((mailbox, number));
-                        continue;
-                    }
-                    let QueuedMessage { schema, trace, body, call, .. } = item;
-                    if let Some(done) = self.blocked.remove(&ticket) {
-                        let _ = done.send(Ok(()));
-                    }
-                    self.sent.message(1, body.len());
-                    let head = MessageHeader { mailbox, number, schema, trace };
-                    self.push_accepted(&head, call.as_deref(), Body::Shared(&body), buffer);
-                }
-                flow::Output::ReturnCredit { mailbox, seq, limit } => {
-                    self.control().returned.insert(mailbox, ControlFrame::CreditReturned { mailbox, seq, limit });
-                }
-                flow::Output::RequestCredit { mailbox, seq, sent, limit } => {
-                    self.control().blocked.insert(mailbox, ControlFrame::Blocked { mailbox, seq, sent, limit });
-                }
-                flow::Output::Rejected { mailbox, ticket, item } => {
-                    item.reject(mailbox, SendRejection::MailboxClosed);
-                    if let Some(done) = self.blocked.remove(&ticket) {
-                        let _ = done.send(Err(SendRejection::MailboxClosed));
-                    }
-                }
-            }
-        }
-    }
-
     // Control frames.
 
     /// Returns the queued control frames, to add one.
@@ -513,35 +508,14 @@ impl Outbox {
         if self.woken.last() != Some(&Lane::Control) {
             self.woken.push(Lane::Control);
         }
-        &mut self.control
+        self.control.get_or_insert_default()
     }
 
     /// Appends the control frames to `bytes`, and removes them.
     pub(crate) fn take_control(&mut self, bytes: &mut Vec<u8>) {
-        self.control.take(bytes);
-    }
-
-    /// Handles new credit. [`send_released_broadcasts`](Self::send_released_broadcasts) must follow.
-    pub(crate) fn on_max_data(&mut self, limit: CreditLimit) {
-        self.flows.on_max_data(limit, &mut self.flow_outputs);
-        self.apply_all_but_broadcasts();
-    }
-
-    pub(crate) fn on_mailbox_closed(&mut self, mailbox: u64) {
-        self.control.blocked.remove(&mailbox);
-        self.control.promised.remove(&mailbox);
-        self.flows.on_mailbox_closed(mailbox, &mut self.flow_outputs);
-        self.apply_flow_outputs();
-    }
-
-    pub(crate) fn on_credit_scarce(&mut self, scarcity: CreditScarcity) {
-        self.flows.on_credit_scarce(scarcity, &mut self.flow_outputs);
-        self.apply_flow_outputs();
-    }
-
-    pub(crate) fn on_reclaim_idle_credit(&mut self) {
-        self.flows.reclaim_idle_credit(&mut self.flow_outputs);
-        self.apply_flow_outputs();
+        if let Some(control) = &mut self.control {
+            control.take(bytes);
+        }
     }
 
     // Writing.
@@ -573,7 +547,7 @@ impl Outbox {
     /// Records that messages have been passed to QUIC, which frees their buffer space.
     pub(crate) fn messages_written(&mut self, lane: Lane, cost: u64) {
         self.flows.written(cost, self.buffer_of_lane(lane), &mut self.flow_outputs);
-        self.apply_flow_outputs();
+        self.settle();
     }
 
     pub(crate) fn take_large(&mut self, skipped: &[SizeClass]) -> Option<LargeFrame> {
@@ -595,17 +569,16 @@ impl Outbox {
     }
 
     /// Drops all frames.
-    pub(crate) fn end(&mut self) {
+    pub(crate) fn end(&mut self, reason: DisconnectReason) -> Leftover {
         self.has_ended = true;
-        self.flows.drain_waiting();
-        self.released.clear();
+        let leftover = self.end_blocked(reason);
         self.close();
         self.directory_memory.shrink_to(0);
         self.lanes.clear();
         self.directory = DirectoryBuffer::default();
         self.large_messages.clear();
-        self.broadcasts.clear();
-        self.control.broadcast_acks.clear();
+        self.control = None;
+        leftover
     }
 }
 

@@ -96,9 +96,9 @@ impl MessageStats {
         self.message_bytes += bytes as u64;
     }
 
-    pub(crate) fn copy(&mut self, bytes: usize) {
-        self.broadcasts += 1;
-        self.broadcast_bytes += bytes as u64;
+    pub(crate) fn copies(&mut self, messages: u64, bytes: u64) {
+        self.broadcasts += messages;
+        self.broadcast_bytes += bytes;
     }
 
     pub(crate) fn calls(&mut self, direction: Direction, values: u64, bytes: u64) {
@@ -133,6 +133,10 @@ pub struct TrafficStats {
     /// Messages that were rejected because the mailbox or send buffer was full, by
     /// [`try_send`](crate::Address::try_send) or a broadcast.
     pub full: u64,
+    /// Broadcast messages that open mailboxes have missed, one for each mailbox: it was full, its node was not reached, or the
+    /// message was withdrawn. When a session fails, the messages that may have been on their way count too.
+    /// The sum of a node includes its own mailboxes.
+    pub skipped: u64,
     /// Messages received for a closed mailbox. They are not included in `received`.
     pub undeliverable: u64,
     /// Sent messages that their mailboxes could not decode, as reported by the peers.
@@ -150,6 +154,7 @@ impl TrafficStats {
         self.sent.add(&other.sent);
         self.received.add(&other.received);
         self.full += other.full;
+        self.skipped += other.skipped;
         self.undeliverable += other.undeliverable;
         self.rejected += other.rejected;
         self.blocked += other.blocked;
@@ -265,6 +270,11 @@ impl SessionTotals {
     /// Returns a session that has not ended.
     pub(crate) fn session(&self, id: SessionId) -> Option<Arc<Session>> {
         lock(&self.0).live.get(&id).cloned()
+    }
+
+    /// Counts broadcast messages that were skipped outside of a session.
+    pub(crate) fn count_skipped(&self, messages: usize) {
+        lock(&self.0).ended.skipped += messages as u64;
     }
 
     /// Adds the counters of an ended session to the sum.

@@ -2,16 +2,18 @@
 
 pub(crate) mod actors;
 mod queue;
+pub(crate) mod senders;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 
 use self::actors::{ActorProgress, Actors, AwaitingDrain};
-pub(crate) use self::queue::{LazyMessage, LocalDelivery, MailboxSink, Queue, QueueCore, QueuedEntry};
+pub(crate) use self::queue::{LazyMessage, MailboxSink, Queue, QueueCore, QueuedEntry};
+pub(crate) use self::senders::LocalDelivery;
 use crate::error::CodecError;
 use crate::id::{BySerial, MailboxId, NodeId};
-use crate::proto::flow::FlowReceiver;
+use crate::proto::flow::{FlowReceiver, NoticeRequest};
 use crate::proto::sessions::SessionId;
 use crate::session::Session;
 use crate::session::batch::MessageBatch;
@@ -94,7 +96,12 @@ struct Open {
     /// Whether the node task must be notified when the mailbox closes.
     is_tracked: bool,
     /// Sessions with a flow to the mailbox.
-    senders: Mutex<BTreeMap<SessionId, Weak<Session>>>,
+    senders: Mutex<BTreeMap<SessionId, Sender>>,
+}
+
+struct Sender {
+    session: Weak<Session>,
+    wants_notice: bool,
 }
 
 impl std::fmt::Debug for Mailboxes {
@@ -184,9 +191,45 @@ impl Mailboxes {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
         let open = open.get(&serial)?;
         if flows.opens_flow(serial) {
-            lock(&open.senders).insert(session.id, Arc::downgrade(session));
+            lock(&open.senders).insert(session.id, Sender { session: Arc::downgrade(session), wants_notice: false });
         }
         Some(open.inbox.clone())
+    }
+
+    /// Asks mailboxes to tell a session when they next read or wait.
+    pub(crate) fn request_notices(&self, session: SessionId, requests: &[NoticeRequest]) {
+        let mut readers = Vec::new();
+        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        for request in requests {
+            let Some(open) = open.get(&request.mailbox) else { continue };
+            if let Some(sender) = lock(&open.senders).get_mut(&session) {
+                sender.wants_notice = true;
+            }
+            open.inbox.core().owes_notice.store(true, Ordering::Release);
+            if request.wakes_reader {
+                readers.extend(open.inbox.waiting_reader());
+            }
+        }
+        drop(open);
+        for reader in readers {
+            reader.wake();
+        }
+    }
+
+    /// Tells the sessions that have asked for it that a mailbox has read a message, or waits for one.
+    #[cold]
+    pub(crate) fn give_notice(&self, serial: u64, is_waiting: bool) {
+        let mut sessions = Vec::new();
+        if let Some(open) = self.open.read().unwrap_or_else(PoisonError::into_inner).get(&serial) {
+            for sender in lock(&open.senders).values_mut() {
+                if std::mem::take(&mut sender.wants_notice) {
+                    sessions.extend(sender.session.upgrade());
+                }
+            }
+        }
+        for session in sessions {
+            session.messages().on_reader(serial, is_waiting);
+        }
     }
 
     /// Removes the flows of an ended session.
@@ -211,7 +254,7 @@ impl Mailboxes {
         }
         drop(open);
         let senders = removed.map(|open| std::mem::take(&mut *lock(&open.senders))).unwrap_or_default();
-        (is_tracked, senders.into_values().filter_map(|session| session.upgrade()).collect())
+        (is_tracked, senders.into_values().filter_map(|sender| sender.session.upgrade()).collect())
     }
 
     /// Returns whether the node task still has to process the end of this mailbox.

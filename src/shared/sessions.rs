@@ -10,8 +10,9 @@ use tokio::time::{Instant, timeout};
 use super::Shared;
 use super::commands::{PingAnswer, SessionCommand};
 use crate::config::Config;
-use crate::error::ConnectError;
+use crate::error::{ConnectError, DisconnectReason};
 use crate::id::NodeName;
+use crate::proto::flow::NoticeRequest;
 use crate::proto::peer::VerifiedPeer;
 use crate::proto::sessions::SessionId;
 use crate::session::budgets::{NodeBudgets, PoolChange};
@@ -53,10 +54,6 @@ impl SessionTable {
         }
     }
 
-    pub(crate) fn clear(&self) {
-        self.by_peer.write().unwrap_or_else(PoisonError::into_inner).clear();
-    }
-
     /// Called when the node task handles a requested connection. Later sends request the next one.
     pub(crate) fn connection_requested(&self, peer: &NodeName) {
         lock(&self.requested).remove(peer);
@@ -93,13 +90,14 @@ impl Shared {
     }
 
     /// Ends a session, and notifies monitors and mailboxes.
-    pub(crate) fn end_session(&self, session: &Session) {
+    pub(crate) fn end_session(self: &Arc<Self>, session: &Session, reason: DisconnectReason) {
         let (downs, flows) = session.end_receiving();
+        self.retire_session(session, reason);
         for (monitor, reason) in downs {
             self.monitors.deliver(monitor, reason);
         }
         self.mailboxes.session_ended(session.id, &flows);
-        session.end();
+        session.end_calls();
         self.sessions.totals.close(session.id);
     }
 
@@ -182,5 +180,9 @@ impl SessionNode for Shared {
 
     fn pool_changed(&self, change: PoolChange) {
         self.pool_changed(change);
+    }
+
+    fn request_notices(&self, session: SessionId, requests: &[NoticeRequest]) {
+        self.mailboxes.request_notices(session, requests);
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep_until};
 use super::Shared;
 use super::commands::SessionCommand;
 use crate::error::{ConnectError, SendError};
-use crate::id::NodeId;
+use crate::id::{NodeId, NodeName};
 use crate::proto::balance::Standing;
 use crate::transport::path::acks::{Delivery, MIN_STALL};
 
@@ -56,6 +56,11 @@ impl Shared {
         }
     }
 
+    /// Sends a ping on the present connection, whose acknowledgement shows that the path works.
+    pub(crate) fn ping_once(&self, peer: &NodeName) {
+        self.command(SessionCommand::Ping { peer: peer.clone(), done: oneshot::channel().0 });
+    }
+
     /// Waits until the path to a node is stalled, and returns `true`. Returns `false` at the limit. Takes at least
     /// [`MIN_STALL`].
     ///
@@ -77,7 +82,7 @@ impl Shared {
                     Delivery::Stalled => return true,
                     Delivery::WorksUntil(until) if next == now + MIN_STALL => next = until.into(),
                     Delivery::Quiet if connection.transport().claim_ping(now.into_std()) => {
-                        self.command(SessionCommand::Ping { peer: node.name().clone(), done: oneshot::channel().0 });
+                        self.ping_once(node.name());
                     }
                     Delivery::WorksUntil(_) | Delivery::Quiet => {}
                 },

@@ -121,6 +121,11 @@ impl Connection {
         lock(&self.congestion.acks).delivery(now)
     }
 
+    /// Returns the time since which a write to a stream waits, and the peer has acknowledged nothing.
+    pub(crate) fn silent_since(&self) -> Option<Instant> {
+        lock(&self.congestion.acks).silent_since()
+    }
+
     /// Unlike [`delivery`](Self::delivery), this covers datagrams and the pings of QUIC.
     #[cfg(feature = "tunnel")]
     pub(crate) fn progress(&self) -> Progress {

@@ -5,6 +5,7 @@
 
 mod zones;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -86,6 +87,8 @@ pub(crate) struct GroupSnapshot {
     pub(crate) members: Vec<SnapshotMember>,
     /// Nodes, with the positions of their members.
     pub(crate) nodes: Vec<(NodeId, Range<usize>)>,
+    /// Serials of the members, if all have the same tag.
+    serials: Option<Vec<u64>>,
     /// Cached result of `Pick::Nearest` for each message tag.
     pub(crate) nearest: Mutex<BTreeMap<Text, NearestMembers>>,
     /// Cached result of [`GroupView::in_own_zone`].
@@ -440,7 +443,23 @@ impl GroupSnapshot {
             at += run.len();
             (run[0].mailbox_id.node().clone(), at - run.len()..at)
         });
-        Self { nodes: nodes.collect(), members, nearest: Mutex::default(), local: Mutex::default() }
+        let has_one_tag = members.iter().all(|member| member.tag == members[0].tag);
+        let serials = has_one_tag.then(|| members.iter().map(|member| member.mailbox_id.serial()).collect());
+        Self { nodes: nodes.collect(), serials, members, nearest: Mutex::default(), local: Mutex::default() }
+    }
+
+    /// Returns the serials of the members with a tag on the node at this position. `except` is sorted.
+    pub(crate) fn recipients(&self, node: usize, tag: &str, except: &[MailboxId]) -> Cow<'_, [u64]> {
+        let (node, range) = &self.nodes[node];
+        let members = &self.members[range.clone()];
+        if let Some(serials) = &self.serials
+            && *members[0].tag == *tag
+            && except.binary_search_by(|member| member.node().cmp(node)).is_err()
+        {
+            return Cow::Borrowed(&serials[range.clone()]);
+        }
+        let selected = members.iter().filter(|it| *it.tag == *tag && except.binary_search(&it.mailbox_id).is_err());
+        selected.map(|member| member.mailbox_id.serial()).collect()
     }
 
     /// Returns the members on one node.

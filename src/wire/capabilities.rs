@@ -22,6 +22,10 @@ pub(crate) enum Capability {
     /// end before its handler. Without it, a broadcast or `try_send` that lacks credit is `Full`, idle streams keep their
     /// credit, and responses end with their handler.
     FlowReports = 5,
+    /// [Credit](super::credit) that the mailboxes of a session share, reports of their readers, broadcasts without acks,
+    /// and [gaps](super::gaps). Without it, each flow has credit of its own, and a receiver does not learn of missed
+    /// broadcasts.
+    SharedCredit = 6,
 }
 
 impl Capability {
@@ -42,7 +46,8 @@ impl Capabilities {
             | Capability::Shapes.bit()
             | Capability::Streams.bit()
             | Capability::Announcements.bit()
-            | Capability::FlowReports.bit(),
+            | Capability::FlowReports.bit()
+            | Capability::SharedCredit.bit(),
     );
 
     /// Reads the field of a HELLO. Unknown bits are ignored.
@@ -67,7 +72,15 @@ mod tests {
 
     #[test]
     fn bits_of_capabilities_are_unchanged() {
-        let bits = [(Batches, 1), (MailboxCalls, 2), (Shapes, 4), (Streams, 8), (Announcements, 16), (FlowReports, 32)];
+        let bits = [
+            (Batches, 1),
+            (MailboxCalls, 2),
+            (Shapes, 4),
+            (Streams, 8),
+            (Announcements, 16),
+            (FlowReports, 32),
+            (SharedCredit, 64),
+        ];
         for (capability, bit) in bits {
             assert!(Capabilities::from_bits(bit).has(capability), "{capability:?}");
             assert!(!Capabilities::from_bits(!bit).has(capability), "{capability:?}");

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
+use super::credit::{CreditDemand, CreditGrant, ReadReport};
 use super::layout::{FirstOf, Form, Variants, Wire, codes, layouts};
 use super::membership::ShortId;
 use super::primitives::{Fields, take_varint};
@@ -18,7 +19,8 @@ layouts! {
         /// the last received request of the flow.
         0x03 = MaxData { mailbox: u64, seq: u64, limit: u64 },
         /// The sender has sent `sent` bytes and needs credit up to `limit`. The request with the highest `seq` of a
-        /// flow is valid.
+        /// flow is valid. With shared credit, it asks for the next `MailboxRead`, and `limit - sent` is the window that the
+        /// flow needs.
         0x04 = Blocked { mailbox: u64, seq: u64, sent: u64, limit: u64 },
         /// The mailbox does not exist or is closed.
         0x05 = MailboxClosed { mailbox: u64 },
@@ -69,6 +71,14 @@ layouts! {
         /// A large frame on this QUIC stream waits for memory, or has got it. Meanwhile its sender writes no more of it,
         /// and starts no other.
         0x3c = PauseStream { stream: u64, on: bool },
+        /// This frame and the next four are only sent to peers with [`Capability::SharedCredit`](super::Capability::SharedCredit).
+        0x30 = SharedCredit { grant: CreditGrant },
+        0x31 = SharedCreditWanted { demand: CreditDemand },
+        /// Sum of the shared credit that the sender has given back in this session.
+        0x32 = SharedCreditReturned { total: u64 },
+        0x33 = MailboxRead { mailbox: u64, report: ReadReport },
+        /// Number of the received broadcast messages in this session, counted for each mailbox.
+        0x34 = BroadcastsReceived { total: u64 },
         /// Asks the receiver to check that the name of the sender, or an address that it advertises, leads to it. A
         /// receiver that is busy or has an older version does not respond.
         0x51 = DialBack,
@@ -117,6 +127,24 @@ codes! {
 impl ControlFrame {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         self.put_frame(out);
+    }
+
+    /// Returns false for a frame that belongs to the other kind of credit.
+    pub(crate) fn suits(&self, shares_credit: bool) -> bool {
+        match self {
+            Self::MaxData { .. }
+            | Self::CreditReturned { .. }
+            | Self::CreditScarce { .. }
+            | Self::ReclaimIdleCredit
+            | Self::MailboxFull { .. }
+            | Self::Promised { .. } => !shares_credit,
+            Self::SharedCredit { .. }
+            | Self::SharedCreditWanted { .. }
+            | Self::SharedCreditReturned { .. }
+            | Self::MailboxRead { .. }
+            | Self::BroadcastsReceived { .. } => shares_credit,
+            _ => true,
+        }
     }
 
     /// Decodes a frame. Returns `None` if it can be skipped.

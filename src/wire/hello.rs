@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
+use super::credit::MailboxLimits;
 use super::layout::{Wire, codes, put_list, take_list};
 use super::primitives::{
     Fields, finished, put_frame, put_text, take_array, take_be32, take_be64, take_node_name, take_text, take_u8,
@@ -14,7 +15,7 @@ use crate::id::NodeName;
 const HELLO_MAGIC: &[u8; 4] = b"DSTB";
 
 /// Minor version of this wire format. Peers with a higher one also support this one.
-pub(crate) const MINOR: u16 = 1;
+pub(crate) const MINOR: u16 = 2;
 
 /// Position of the byte in [`Hello::capabilities`] that has the memory for the incomplete frames of one peer, as a power
 /// of two.
@@ -81,6 +82,7 @@ pub(crate) struct Hello {
     /// Address of the receiver as seen by the sender. `None` on relayed connections.
     pub(crate) observed_address: Option<SocketAddr>,
     pub(crate) purpose: Purpose,
+    pub(crate) mailbox_limits: MailboxLimits,
 }
 
 /// Role of a node in the cluster.
@@ -141,6 +143,9 @@ impl Hello {
             self.observed_address.put(&mut body);
             self.purpose.put(&mut body);
         }
+        if self.minor >= 2 {
+            self.mailbox_limits.put(&mut body);
+        }
         put_frame(out, HELLO, body.len(), |out| out.extend_from_slice(&body));
     }
 
@@ -183,10 +188,14 @@ impl Hello {
             proof: take_array(&mut body)?,
             observed_address: None,
             purpose: Purpose::Session,
+            mailbox_limits: MailboxLimits::default(),
         };
         if minor >= 1 {
             hello.observed_address = Wire::take(&mut body)?;
             hello.purpose = Purpose::take(&mut body)?;
+        }
+        if minor >= 2 {
+            hello.mailbox_limits = Wire::take(&mut body)?;
         }
         if minor <= MINOR {
             finished(&body)?;

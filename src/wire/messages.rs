@@ -1,10 +1,12 @@
 //! Frames of messages and broadcasts.
 
 pub(crate) mod batch;
+pub(crate) mod gaps;
 
 use bytes::{Buf, Bytes};
 
 use self::batch::BatchFrame;
+use self::gaps::Gap;
 use super::layout::{Form, Wire, layouts, size};
 use super::primitives::{Count, Fields, finished, put_frame, skip, take_array, take_varint, varint_len};
 use super::schema::WithShapes;
@@ -23,6 +25,10 @@ pub(crate) enum MessageStreamFrame {
     Call(MailboxCallHeader, MessageFrame),
     Batch(BatchFrame),
     Broadcast(BroadcastFrame),
+    /// This number of consecutive broadcasts, with their bodies as in a [batch]. This frame and the next one are only sent
+    /// to peers with [`Capability::SharedCredit`](super::Capability::SharedCredit).
+    BroadcastBatch(BroadcastFrame, usize),
+    AfterGaps(Vec<Gap>, Box<Self>),
 }
 
 /// A broadcast message to several mailboxes.
@@ -35,7 +41,7 @@ pub(crate) struct BroadcastFrame {
 /// Header of a [`BroadcastFrame`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BroadcastHeader {
-    /// Id for the acknowledgement, counted per session.
+    /// Id for the acknowledgement, counted per session, or [`NO_ACK`](Self::NO_ACK).
     pub(crate) id: u64,
     pub(crate) schema: u64,
     pub(crate) trace: Option<TraceContext>,
@@ -96,6 +102,8 @@ const TRACED_BROADCAST: u8 = 0x14;
 pub(super) const BATCH: u8 = 0x15;
 const CALL_MESSAGE: u8 = 0x16;
 const TRACED_CALL_MESSAGE: u8 = 0x17;
+pub(crate) const BROADCAST_BATCH: u8 = 0x18;
+const AFTER_GAPS: u8 = 0x19;
 
 pub(crate) fn put_schema(out: &mut Vec<u8>, id: u64, schema: &Schema) {
     let mut body = Vec::new();
@@ -134,6 +142,9 @@ pub(crate) fn put_call_message_head(out: &mut Vec<u8>, call: &MailboxCallHeader,
 }
 
 impl BroadcastHeader {
+    /// Id of a frame that a peer with shared credit does not acknowledge.
+    pub(crate) const NO_ACK: u64 = 0;
+
     fn put_fields(&self, out: &mut impl Fields) {
         let Self { id, schema, trace, to } = self;
         out.number(*id);
@@ -203,6 +214,16 @@ impl MessageStreamFrame {
             BROADCAST | TRACED_BROADCAST => {
                 let head = BroadcastHeader::take(&mut body, frame.kind == TRACED_BROADCAST)?;
                 Ok(Some(Self::Broadcast(BroadcastFrame { head, body })))
+            }
+            BROADCAST_BATCH => {
+                let head = BroadcastHeader::take(&mut body, false)?;
+                let messages = batch::count_bodies(&body)?;
+                Ok(Some(Self::BroadcastBatch(BroadcastFrame { head, body }, messages)))
+            }
+            AFTER_GAPS => {
+                let (gaps, frame) = gaps::unwrap(body)?;
+                let unknown = WireError::UnknownFrame(frame.kind);
+                Ok(Some(Self::AfterGaps(gaps, Box::new(Self::decode(frame)?.ok_or(unknown)?))))
             }
             kind => skip(kind),
         }

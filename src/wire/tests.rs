@@ -6,7 +6,9 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::batch::BatchFrame;
+use super::credit::{CreditDemand, CreditGrant, MailboxLimits, ReadReport, ReaderState, Tier};
 use super::directory::DirectoryFrame;
+use super::gaps::Gap;
 use super::hello::MAX_CODECS;
 use super::membership::ShortId;
 use super::messages::{BATCH, BROADCAST};
@@ -106,7 +108,12 @@ fn frame_with_trailing_bytes_is_rejected() {
             ) => {}
             Any::Call(call) if call.head.has_body() => {}
             // The byte starts the length of another message.
-            Any::Messages(MessageStreamFrame::Batch(_)) => assert_eq!(frame.decoded(longer), Err(WireError::Truncated)),
+            Any::Messages(MessageStreamFrame::Batch(_) | MessageStreamFrame::BroadcastBatch(..)) => {
+                assert_eq!(frame.decoded(longer), Err(WireError::Truncated))
+            }
+            Any::Messages(MessageStreamFrame::AfterGaps(..)) => {
+                assert_eq!(frame.decoded(longer), Err(WireError::Value("frame after gaps")))
+            }
             // The byte starts the shapes.
             Any::Messages(MessageStreamFrame::Schema { schema: Schema { shape: None, .. }, .. })
             | Any::Call(CallFrame {
@@ -176,7 +183,7 @@ fn broadcast_frame_with_invalid_recipient_count_is_rejected() {
 fn hello_of_a_later_minor_version_is_accepted() {
     let hello = Hello { minor: MINOR + 1, capabilities: u64::MAX, codecs: vec![1, 99], ..full_hello() };
     let mut body = split_one(&Any::Hello(hello.clone()).encoded()).body.to_vec();
-    let flags_at = body.len() - 9 - 32 - 1 - 8 - 24 - 1;
+    let flags_at = body.len() - 3 - 9 - 32 - 1 - 8 - 24 - 1;
     assert_eq!(body[flags_at], 0b111);
     body[flags_at] = 0xff;
     body.extend_from_slice(b"fields of a later version");
@@ -484,6 +491,15 @@ impl Any {
                 body.extend_from_slice(bodies);
                 put_frame(&mut out, BATCH, body.len(), |out| out.extend_from_slice(&body));
             }
+            Self::Messages(MessageStreamFrame::BroadcastBatch(BroadcastFrame { head, body }, _)) => {
+                head.put(&mut out, body.len());
+                out[0] = batch::BROADCAST_BATCH;
+                out.extend_from_slice(body);
+            }
+            Self::Messages(MessageStreamFrame::AfterGaps(gaps, frame)) => {
+                out = Self::Messages((**frame).clone()).encoded();
+                gaps::wrap(&mut out, 0, gaps, 0);
+            }
             Self::Call(CallFrame { head, body }) => {
                 head.put(&mut out, body.len());
                 out.extend_from_slice(body);
@@ -530,6 +546,13 @@ fn golden() -> Vec<(&'static str, Any)> {
     let end = |status| bare(CallHeader::End { id: 9, status, items: 0 });
     let (from, to) = (ShortId(0x0102_0304_0506_0708), ShortId(9));
     let request = |mode| ControlFrame::RelayRequest { from, to, mode };
+    let head = BroadcastHeader { id: 0, schema: 3, trace: None, to: vec![(5, 6)] };
+    let batched = BroadcastFrame { head, body: Bytes::from_static(&[0, 1, 7]) };
+    let gap = Gap { mailbox: 5, position: 2 };
+    let after_gap = Box::new(MessageStreamFrame::Message(message.with(body.clone())));
+    let grant = CreditGrant { tier: Tier::Reading, seq: 2, is_served: true, limit: 9 };
+    let demand = CreditDemand { tier: Tier::Awaited, seq: 3, first: 4, total: 5 };
+    let report = ReadReport { seq: 1, messages: 2, cost: 3, window: 6, share: 7, reader: ReaderState::Stopped };
     let response = |status| ControlFrame::RelayResponse { from, to, status };
     vec![
         (
@@ -545,6 +568,23 @@ fn golden() -> Vec<(&'static str, Any)> {
              01010101010101010101010101010101010002",
             Any::Hello(bare_hello()),
         ),
+        (
+            "014076445354420002020102030405060708000000000000000001000000000470726f640b6140686f73743a3433373000\
+             00000000000000000600000000000000070000000000000008000100000000100003010101010101010101010101010101\
+             0101010101010101010101010101010101000244000203",
+            Any::Hello(Hello {
+                minor: 2,
+                mailbox_limits: MailboxLimits { messages: 1024, bytes: 2, flows: 3 },
+                ..bare_hello()
+            }),
+        ),
+        ("300401020109", Any::Control(ControlFrame::SharedCredit { grant })),
+        ("310402030405", Any::Control(ControlFrame::SharedCreditWanted { demand })),
+        ("320107", Any::Control(ControlFrame::SharedCreditReturned { total: 7 })),
+        ("330705010203060704", Any::Control(ControlFrame::MailboxRead { mailbox: 5, report })),
+        ("340108", Any::Control(ControlFrame::BroadcastsReceived { total: 8 })),
+        ("18080003010506000107", Any::Messages(MessageStreamFrame::BroadcastBatch(batched, 1))),
+        ("190f010502110a058001117003626f6479", Any::Messages(MessageStreamFrame::AfterGaps(vec![gap], after_gap))),
         ("0200", Any::Control(ControlFrame::HelloAck)),
         ("0306050280100000", Any::Control(ControlFrame::MaxData { mailbox: 5, seq: 2, limit: 1 << 20 })),
         ("04050502324064", Any::Control(ControlFrame::Blocked { mailbox: 5, seq: 2, sent: 50, limit: 100 })),
@@ -795,7 +835,7 @@ fn with_greatest_numbers(body: &[u8], is_accepted: impl Fn(&[u8]) -> bool) -> Ve
 
 fn full_hello() -> Hello {
     Hello {
-        minor: MINOR,
+        minor: 1,
         role: 1,
         generation: 0x0102_0304_0506_0708,
         capabilities: 0,
@@ -810,6 +850,7 @@ fn full_hello() -> Hello {
         peer_sessions_ended: 8,
         initial_window: 65_536,
         max_mailboxes: 4_096,
+        mailbox_limits: Default::default(),
         mode: Mode::Cookie,
         proof: [1; 32],
         observed_address: Some("10.0.0.3:8080".parse().expect("an address")),
@@ -868,9 +909,10 @@ fn any_frame() -> impl Strategy<Value = Any> {
 }
 
 fn control() -> impl Strategy<Value = ControlFrame> {
-    (0..25u8, number(), number(), number(), any::<(u32, bool)>()).prop_map(|(kind, mailbox, seq, limit, (code, on))| {
+    (0..30u8, number(), number(), number(), any::<(u32, bool)>()).prop_map(|(kind, mailbox, seq, limit, (code, on))| {
         let (from, to) = (ShortId(mailbox), ShortId(seq));
         let address = SocketAddr::from((code.to_be_bytes(), limit as u16));
+        let tier = Tier::ALL[code as usize % 3];
         match kind {
             0 => ControlFrame::HelloAck,
             1 => ControlFrame::MaxData { mailbox, seq, limit },
@@ -898,6 +940,16 @@ fn control() -> impl Strategy<Value = ControlFrame> {
             23 => ControlFrame::DialBackResponse {
                 status: DialBackStatus::ALL[code as usize % DialBackStatus::ALL.len()],
             },
+            24 => ControlFrame::SharedCredit { grant: CreditGrant { tier, seq, is_served: on, limit } },
+            25 => ControlFrame::SharedCreditWanted { demand: CreditDemand { tier, seq, first: mailbox, total: limit } },
+            26 => ControlFrame::SharedCreditReturned { total: limit },
+            27 => {
+                let reader = ReaderState::ALL[code as usize % ReaderState::ALL.len()];
+                let report =
+                    ReadReport { seq, messages: limit / 2, cost: limit, window: seq / 2, share: seq / 3, reader };
+                ControlFrame::MailboxRead { mailbox, report }
+            }
+            28 => ControlFrame::BroadcastsReceived { total: limit },
             _ => ControlFrame::GoAwayAck,
         }
     })
@@ -994,6 +1046,7 @@ fn hello() -> impl Strategy<Value = Hello> {
             peer_sessions_ended: longs[4],
             initial_window: ints[1],
             max_mailboxes: ints[2],
+            mailbox_limits: Default::default(),
             mode: [Mode::Cookie, Mode::Pki, Mode::Both][mode],
             proof,
         })

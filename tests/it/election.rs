@@ -652,7 +652,11 @@ async fn heartbeats_are_not_delayed_by_bulk_traffic() {
         let registry = nodes[0].registry().clone();
         let name = Name::<Bytes>::parse(format!("bulk/{}", to.name())).unwrap();
         to.registry().register(name.clone(), &mailbox).await.unwrap();
-        tokio::spawn(async move { while mailbox.recv().await.is_some() {} });
+        bulk.push(tokio::spawn(async move {
+            for _ in 0..4 {
+                mailbox.recv().await.unwrap();
+            }
+        }));
         bulk.push(tokio::spawn(async move {
             let address = registry.wait_for(name).await.unwrap();
             for _ in 0..4 {

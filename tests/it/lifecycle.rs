@@ -436,7 +436,7 @@ async fn each_session_end_is_reported_to_a_shared_address() {
     let inbox = b.mailbox::<Vec<u8>>();
     let remote = inbox.address().bind(&a);
     let ended = Err(SendError::SessionEnded(b.id()));
-    remote.send(vec![0; 20_000]).await.unwrap();
+    kit::send_all(&remote, vec![vec![0]; distribute::Config::default().mailbox_capacity]).await.unwrap();
     let mut early = Box::pin(remote.send(vec![0; 20_000]));
     let mut late = Box::pin(remote.send(vec![0; 20_000]));
     assert!(tokio::time::timeout(millis(100), &mut early).await.is_err(), "no credit");

@@ -350,10 +350,13 @@ async fn waiting_sends_fail_when_connection_is_lost() {
 #[tokio::test(start_paused = true)]
 async fn send_beyond_mailbox_limit_fails_until_one_closes() {
     let world = World::new(209);
-    let (a, b) = world.pair_without_probes().await;
+    let limit = 8000;
+    let mut config = config_without_probes();
+    config.flow_control.max_mailboxes_per_peer = limit as usize;
+    let a = world.node_without_probes("a", 1).await;
+    let b = world.builder("b", 2).config(config).start().await.unwrap();
     let c = world.node_without_probes("c", 3).await;
     let mut events = Sessions::of(&a);
-    let limit = Config::default().flow_control.max_mailboxes_per_peer as u64;
     let mut mailboxes: Vec<_> = (0..limit + 10).map(|_| b.mailbox::<u64>()).collect();
     let addresses: Vec<_> = mailboxes.iter().map(|inbox| inbox.address().bind(&a)).collect();
     let too_many = SendError::TooManyMailboxes(b.name().clone());

@@ -314,12 +314,13 @@ async fn down_notification_arrives_after_all_messages() {
         let plain = a.monitor(&target);
         let addresses: [Address<Event>; 2] = [inbox.address().bind(sender), inbox.address().bind(sender)];
         let sending = tokio::spawn(async move {
-            for n in 0..1000 {
+            // They exceed the mailbox, so the monitors arrive before the last one leaves.
+            for n in 0..5000 {
                 addresses[n as usize % 2].send(Event::Number(n)).await.unwrap();
             }
             drop(target);
         });
-        expect_numbers(&mut inbox, 0..1000).await;
+        expect_numbers(&mut inbox, 0..5000).await;
         assert_eq!(recv_down_reason(&mut inbox).await, DownReason::Closed);
         sending.await.unwrap();
         assert_eq!(down_reason(plain).await, DownReason::Closed);

@@ -1,6 +1,7 @@
 //! Context of an actor.
 
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -73,6 +74,7 @@ pub struct ActorContext<M: Message> {
     queue: Weak<Queue<M>>,
     end: Mutex<RequestedEnd>,
     sender: NodeId,
+    missed: AtomicU64,
 }
 
 /// How and when an actor has asked to end.
@@ -91,6 +93,7 @@ impl<M: Message> ActorContext<M> {
             queue: Arc::downgrade(mailbox.queue()),
             end: Mutex::default(),
             sender: mailbox.shared().id(),
+            missed: AtomicU64::new(0),
         }
     }
 
@@ -114,6 +117,17 @@ impl<M: Message> ActorContext<M> {
     /// Returns the node that sent the current message. Before the first message, this is the actor's own node.
     pub fn sender(&self) -> &NodeId {
         &self.sender
+    }
+
+    /// Returns the number of broadcasts that the actor has missed since the last call, up to the current message. See
+    /// [`Mailbox::take_missed`].
+    pub fn take_missed(&self) -> u64 {
+        self.missed.swap(0, Ordering::Relaxed)
+    }
+
+    pub(super) fn add_missed(&mut self, missed: u64) {
+        let sum = self.missed.get_mut();
+        *sum = sum.saturating_add(missed);
     }
 
     pub(super) fn set_sender(&mut self, sender: NodeId) {

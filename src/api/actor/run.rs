@@ -211,6 +211,7 @@ async fn handle_messages<A: Actor>(
             received = next_message(mailbox, progress) => received,
             () = Timers::wait(&mut timers), if A::__HAS_TIMERS => continue,
         };
+        context.add_missed(mailbox.take_missed());
         let call = mailbox.take_call();
         progress.set_current_call(call.as_ref());
         match (received, call.filter(|_| A::SKIPS_LATE_CALLS)) {

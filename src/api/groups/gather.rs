@@ -7,7 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::task::coop::cooperative;
+use tokio::task::coop::consume_budget;
 
 use super::{Group, Groups};
 use crate::api::message::mailbox::Address;
@@ -105,7 +105,7 @@ impl<M: Message, R: Message> IntoFuture for Gather<M, R> {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(cooperative(self.run()))
+        Box::pin(self.run())
     }
 }
 
@@ -128,6 +128,7 @@ impl<M: Message, R: Message> Gather<M, R> {
                 }
             }
         }
+        consume_budget().await;
         while let Some(ended) = waiting.join_next().await {
             match ended {
                 Ok((at, result)) => results[at].1 = result,

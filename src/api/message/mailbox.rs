@@ -4,6 +4,7 @@
 
 pub(crate) mod address;
 mod local;
+mod missed;
 mod reader;
 mod remote;
 mod send;
@@ -32,6 +33,7 @@ use crate::codec;
 use crate::error::{SendError, TryRecvError, TrySendError};
 use crate::id::{MailboxId, NodeId};
 use crate::session::mailbox_calls::ReceivedCall;
+use crate::shared::mailboxes::senders::Place;
 use crate::shared::mailboxes::{CloseCause, LocalDelivery, MailboxSink, Queue, QueuedEntry, UndecodableMessage};
 use crate::shared::{Shared, decoding_node};
 use crate::trace::TraceContext;
@@ -167,6 +169,7 @@ impl<M: Message> Mailbox<M> {
                 return Err(TryRecvError::Closed);
             }
             if self.taken.is_empty() {
+                self.reader.on_empty(self.queue.core());
                 return Err(TryRecvError::Empty);
             }
         }
@@ -175,6 +178,19 @@ impl<M: Message> Mailbox<M> {
     /// Returns the number of messages that this mailbox has skipped because they could not be decoded.
     pub fn undecodable(&self) -> u64 {
         self.reader.undecodable
+    }
+
+    /// Returns the number of broadcasts that this mailbox has missed since the last call.
+    ///
+    /// A gap counts when the next message of its sending node is read. After each receive, the result is thus the number
+    /// of that node's broadcasts that are missing directly before the message. They were
+    /// [skipped](crate::groups::SendAll#slow-members), or lost with a session.
+    ///
+    /// Broadcasts do not count while their sender does not list the mailbox as a member, for example because it considers
+    /// this node dead. Nodes before version 0.1.3 report no gaps.
+    #[doc(alias = "lagged")]
+    pub fn take_missed(&mut self) -> u64 {
+        self.reader.missed.take()
     }
 
     /// Closes the mailbox like dropping it, but reports a failure to its monitors:
@@ -211,7 +227,11 @@ impl<M: Message> Mailbox<M> {
             if let Some(message) = self.read(open) {
                 return Poll::Ready(Some(message));
             }
-            if !std::task::ready!(self.queue.poll_take(&mut self.taken, context)) {
+            let Poll::Ready(is_open) = self.queue.poll_take(&mut self.taken, context) else {
+                self.reader.on_empty(self.queue.core());
+                return Poll::Pending;
+            };
+            if !is_open {
                 return Poll::Ready(None);
             }
         }
@@ -230,14 +250,14 @@ impl<M: Message> Mailbox<M> {
                         self.reader.start_batch(batch, core, self.taken.is_empty());
                         continue;
                     }
-                    QueuedEntry::Local(message, LocalDelivery { trace, room, call }) => {
-                        if !self.reader.start_local(room, call, core, self.taken.is_empty()) {
+                    QueuedEntry::Local(message, LocalDelivery { trace, place, call }) => {
+                        if !self.reader.start_local(place, call, core, self.taken.is_empty()) {
                             continue;
                         }
                         Opened::Local(message, trace)
                     }
                     QueuedEntry::Notification(notice) => {
-                        self.reader.start_local(0, None, core, self.taken.is_empty());
+                        self.reader.start_local(Place::default(), None, core, self.taken.is_empty());
                         let Some(message) = notice.into_message() else { continue };
                         Opened::Local(message, None)
                     }
@@ -348,17 +368,21 @@ impl<M: Message> Drop for Mailbox<M> {
     fn drop(&mut self) {
         self.reader.close();
         let queued = self.queue.abandon();
-        reject_unread(std::mem::take(&mut self.taken));
-        reject_unread(queued);
+        reject_unread(&mut self.reader, std::mem::take(&mut self.taken));
+        reject_unread(&mut self.reader, queued);
     }
 }
 
 #[inline(never)]
-fn reject_unread<M: Message>(mut entries: VecDeque<QueuedEntry<M>>) {
+fn reject_unread<M: Message>(reader: &mut Reader, mut entries: VecDeque<QueuedEntry<M>>) {
     while let Some(entry) = entries.pop_front() {
-        // Calls of other nodes notify their caller when they are dropped.
-        if let QueuedEntry::Local(message, LocalDelivery { call: Some(call), .. }) = entry {
-            call.reject(ReplyFailure::NotRead, Box::new(message));
+        match entry {
+            QueuedEntry::Local(message, LocalDelivery { call: Some(call), .. }) => {
+                call.reject(ReplyFailure::NotRead, Box::new(message));
+            }
+            // Calls of other nodes notify their caller when they are dropped.
+            QueuedEntry::Remote(batch) => reader.discard(batch),
+            _ => {}
         }
     }
 }
@@ -462,7 +486,7 @@ impl<M: Message> Address<M> {
     /// - The message cannot leave at once, and the other node has reported that the mailbox does not keep up.
     /// - Too many messages wait. The messages to one peer may take twice
     ///   [`send_buffer_size`](crate::config::FlowControlConfig::send_buffer_size), of which one mailbox gets a third, and
-    ///   a message of any size at most a quarter.
+    ///   a message of any size at most a quarter. While this node has memory, as many may wait as their mailbox takes.
     /// - The message cannot leave at once, and the other node has a version before 0.1.2. A later attempt may succeed.
     ///
     /// Without a session, this function starts to connect and returns [`SendError::NotConnected`].

@@ -1,6 +1,6 @@
 //! Sends and calls to the mailbox with a name.
 
-use tokio::task::coop::cooperative;
+use tokio::task::coop::consume_budget;
 
 use crate::api::message::coder::Coder;
 use crate::api::message::reply::ReplyTo;
@@ -31,7 +31,15 @@ impl Registry {
         message: M,
     ) -> impl Future<Output = Result<(), SendError>> + Send + 'static + use<M> {
         let registry = self.clone();
-        cooperative(async move { registry.find_for_send::<M>(name.name())?.send(message).await })
+        async move {
+            match registry.find_for_send::<M>(name.name()) {
+                Ok(address) => address.send(message).await,
+                Err(error) => {
+                    consume_budget().await;
+                    Err(error)
+                }
+            }
+        }
     }
 
     /// Calls the mailbox with this name. Equivalent to a [`lookup`](Self::lookup) followed by

@@ -25,6 +25,7 @@ pub(super) static METRICS: &[Metric] = &[
     ("distribute_body_bytes_received_total", "Bytes of payloads received", Counter(|s| s.traffic.received.bytes())),
     ("distribute_messages_local_total", "Messages within the node", Counter(|s| s.local_messages)),
     ("distribute_messages_full_total", "Messages rejected because a mailbox or send buffer was full", Counter(|s| s.traffic.full)),
+    ("distribute_broadcasts_skipped_total", "Broadcast messages that members have missed", Counter(|s| s.traffic.skipped)),
     ("distribute_messages_undeliverable_total", "Messages received for closed mailboxes", Counter(|s| s.traffic.undeliverable)),
     ("distribute_messages_undecodable_total", "Messages that could not be decoded", Counter(|s| s.events.undecodable_messages)),
     ("distribute_publications_undecodable_total", "Publications that could not be decoded", Counter(|s| s.events.undecodable_publications)),

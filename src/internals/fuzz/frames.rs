@@ -113,6 +113,8 @@ fn check_frame(frame: &Frame) {
     });
     match MessageStreamFrame::decode(frame.clone()) {
         Ok(Some(MessageStreamFrame::Batch(batch))) => check_batch(&batch),
+        // The writer wraps no batch, whose encoding it decides itself.
+        Ok(Some(MessageStreamFrame::AfterGaps(_, inner))) if matches!(*inner, MessageStreamFrame::Batch(_)) => {}
         _ => round_trip(frame, MessageStreamFrame::decode, encode_message),
     }
     if let Ok(Some(directory)) = DirectoryFrame::decode(frame.clone()) {
@@ -165,6 +167,17 @@ fn encode_message(frame: &MessageStreamFrame, out: &mut Vec<u8>) {
         MessageStreamFrame::Broadcast(broadcast) => {
             broadcast.head.put(out, broadcast.body.len());
             &broadcast.body
+        }
+        MessageStreamFrame::BroadcastBatch(broadcast, _) => {
+            let start = out.len();
+            broadcast.head.put(out, broadcast.body.len());
+            out[start] = batch::BROADCAST_BATCH;
+            &broadcast.body
+        }
+        MessageStreamFrame::AfterGaps(gaps, inner) => {
+            let start = out.len();
+            encode_message(inner, out);
+            return wire::gaps::wrap(out, start, gaps, 0);
         }
         MessageStreamFrame::Batch(_) => unreachable!("the writer decides which messages share a batch"),
     };

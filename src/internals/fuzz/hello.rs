@@ -93,6 +93,7 @@ fn local(own: &str) -> LocalHello {
         flags: NodeFlags::default(),
         initial_window: 100,
         max_flows: 7,
+        mailbox_limits: Default::default(),
         frame_budget: 1 << 20,
         purpose: Purpose::Session,
     }

@@ -1,19 +1,24 @@
 //! Receiving side of flows: delivers messages in order, and grants credit out of its budgets.
 
+mod account;
 mod backlog;
+mod pool;
+mod shared;
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+pub(crate) use self::pool::CreditPool;
+use self::pool::{CreditBudget, Reclaim, SHARE_DIVISOR};
+use self::shared::{BatchCredit, Progress, SharedState};
+pub(crate) use self::shared::{BodyCredit, NoticeRequest, SharedOutputs};
 use super::{CreditLimit, CreditScarcity, Fullness, MESSAGE_OVERHEAD, RecentSet, Violation};
 use crate::id::BySerial;
+use crate::wire::credit::MailboxLimits;
 
 /// Number of closed mailboxes for which this side remembers that it notified the peer. It must be lower than the number
 /// that the peer remembers. Otherwise the peer could forget a closed mailbox, send to it again and receive no response.
 const MAX_REJECTED_MAILBOXES: usize = 1024;
-
-/// Of the second half of a budget, one flow gets at most the free credit divided by this number.
-const SHARE_DIVISOR: u64 = 8;
 
 /// The limit of a flow rises by half of its window at a time, so that many small messages need few `MAX_DATA` frames.
 /// Above this step in bytes, it rises by an eighth, so that most of the window can be in flight.
@@ -42,118 +47,6 @@ pub(crate) struct InboundLimits {
     pub(crate) max_large: u64,
 }
 
-/// Credit that is shared by several flows or sessions, in bytes.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct CreditBudget {
-    pub(super) used: u64,
-    max: u64,
-}
-
-impl CreditBudget {
-    fn new(max: u64) -> Self {
-        Self { used: 0, max }
-    }
-
-    /// Returns the most credit that a flow may have, which has `own` bytes of it.
-    fn share(&self, own: u64) -> u64 {
-        (self.max / 2).saturating_sub(self.used - own).max(self.max.saturating_sub(self.used) / SHARE_DIVISOR)
-    }
-
-    fn replace(&mut self, before: u64, after: u64) {
-        self.used = self.used - before + after;
-    }
-}
-
-/// Credit that all sessions of a node share beyond the initial windows.
-#[derive(Debug)]
-pub(crate) struct CreditPool {
-    pub(super) windows: CreditBudget,
-    large_message_credit: CreditBudget,
-    /// Sessions with a flow that waits for large-message credit of the pool.
-    waiting: BTreeSet<u64>,
-    /// Sessions that hold credit or whose last report says that credit is scarce. No other session has a change of
-    /// scarcity to report.
-    reporting: BTreeSet<u64>,
-    is_scarce: bool,
-    /// Whether large-message credit was released since the last search for unblocked sessions.
-    has_released: bool,
-    /// Session that was last selected to ask its peer for idle credit, and the progress of that request.
-    reclaim: (u64, Reclaim),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reclaim {
-    Selected,
-    Notified,
-    Done,
-}
-
-impl CreditPool {
-    /// Creates a pool with `max_windows` bytes for windows and `max_large` bytes for messages that are larger than
-    /// their window. One such message may exceed the limit.
-    pub(crate) fn new(max_windows: u64, max_large: u64) -> Self {
-        Self {
-            windows: CreditBudget::new(max_windows),
-            large_message_credit: CreditBudget::new(max_large),
-            waiting: BTreeSet::new(),
-            reporting: BTreeSet::new(),
-            is_scarce: false,
-            has_released: false,
-            reclaim: (0, Reclaim::Done),
-        }
-    }
-
-    /// Returns the sessions that may request large-message credit again, because some was released.
-    pub(crate) fn take_unblocked_sessions(&mut self) -> BTreeSet<u64> {
-        // A flow's own credit does not count against it, so a release may unblock it although the pool is exceeded.
-        if std::mem::take(&mut self.has_released) || self.large_message_credit.used <= self.large_message_credit.max {
-            std::mem::take(&mut self.waiting)
-        } else {
-            BTreeSet::new()
-        }
-    }
-
-    /// Returns the sessions that may have to notify their peers, because credit has become scarce or is no longer
-    /// scarce since the last call, or because another session needs their idle credit.
-    pub(crate) fn take_sessions_to_report(&mut self) -> BTreeSet<u64> {
-        let is_scarce = !self.waiting.is_empty();
-        let has_changed = std::mem::replace(&mut self.is_scarce, is_scarce) != is_scarce;
-        let mut sessions = if has_changed { self.reporting.clone() } else { BTreeSet::new() };
-        if let (session, progress @ Reclaim::Selected) = &mut self.reclaim {
-            *progress = Reclaim::Notified;
-            sessions.insert(*session);
-        }
-        sessions
-    }
-
-    /// Selects the next session that holds credit, to ask its peer for the idle part.
-    fn reclaim_from_next(&mut self) {
-        let last = self.reclaim.0;
-        if let Some(next) = self.reporting.range(last.saturating_add(1)..).chain(&self.reporting).next() {
-            self.reclaim = (*next, Reclaim::Selected);
-        }
-    }
-
-    /// Returns the credit for windows, and for messages that exceed their window, in bytes.
-    #[cfg(feature = "internals")]
-    pub(crate) fn granted(&self) -> (u64, u64) {
-        (self.windows.used, self.large_message_credit.used)
-    }
-
-    /// Returns the credit granted beyond the initial windows, in bytes.
-    #[cfg(test)]
-    pub(crate) fn used(&self) -> u64 {
-        self.windows.used + self.large_message_credit.used
-    }
-
-    /// Checks that the pool lists exactly the sessions that can report a change of scarcity.
-    #[cfg(test)]
-    pub(super) fn check_reporting<'a, T: 'a>(&self, sessions: impl Iterator<Item = &'a FlowReceiver<T>>) {
-        let reporting = sessions.filter(|flows| flows.used() > 0 || flows.last_reported.on);
-        assert_eq!(self.reporting, reporting.map(|flows| flows.session).collect());
-    }
-}
-
 /// Receiving side of all flows of a session.
 #[derive(Debug)]
 pub(crate) struct FlowReceiver<T> {
@@ -175,14 +68,26 @@ pub(crate) struct FlowReceiver<T> {
     /// Mailboxes whose senders have asked for credit, until they have caught up or were reported as full.
     watched: BTreeSet<u64>,
     fullness_reports: Vec<(u64, Fullness)>,
+    /// `None` if each flow has its own credit.
+    capacity: Option<MailboxLimits>,
+    /// State of shared credit, from its first use.
+    shared: Option<Box<SharedState>>,
+}
+
+/// Messages that arrived before an earlier one.
+#[derive(Debug)]
+struct EarlyBatch<T> {
+    messages: u64,
+    cost: u64,
+    credit: BatchCredit,
+    item: T,
 }
 
 #[derive(Debug)]
 struct ReceiveFlow<T> {
     next_number: u64,
-    /// Batches that arrived before an earlier message, by their first number. The values are the number of messages,
-    /// their cost and the payload.
-    reordered: BTreeMap<u64, (u64, u64, T)>,
+    /// By their first numbers. They are boxed, because a map allocates space for eleven values.
+    reordered: BTreeMap<u64, Box<EarlyBatch<T>>>,
     received: u64,
     consumed: u64,
     limit: u64,
@@ -194,7 +99,7 @@ struct ReceiveFlow<T> {
     /// Value of `sent` in a request for credit, until it is known whether the window was too small.
     blocked_at: Option<u64>,
     /// Cost of the message of the last request, but at most that of all earlier messages: a single large message needs
-    /// no window.
+    /// no window. With shared credit, the window that the request needed.
     blocked_cost: u64,
     /// Limit before the window last grew. A sender that was blocked up to here did not know the current window.
     grown_at: u64,
@@ -211,6 +116,7 @@ struct ReceiveFlow<T> {
     checked_at: u64,
     is_awaited: bool,
     fullness: Fullness,
+    progress: Progress,
 }
 
 impl<T> ReceiveFlow<T> {
@@ -236,6 +142,7 @@ impl<T> ReceiveFlow<T> {
             checked_at: 0,
             is_awaited: false,
             fullness: Fullness::default(),
+            progress: Progress::default(),
         }
     }
 
@@ -254,6 +161,11 @@ impl<T> ReceiveFlow<T> {
         } else if self.consumed >= read_at + self.window {
             self.blocked_at = None;
         }
+    }
+
+    /// Returns the number of read bytes after which the sender gets more of its window.
+    fn step(&self) -> u64 {
+        (self.window / 8).max(LARGE_STEP).min(self.window / 2)
     }
 
     fn keeps_up(&self) -> bool {
@@ -281,6 +193,8 @@ pub(crate) struct ReceivedMessages<T> {
     pub(crate) messages: u64,
     /// Cost of all messages in bytes: their bodies, and [`MESSAGE_OVERHEAD`] for each.
     pub(crate) cost: u64,
+    /// Present for a broadcast with shared credit.
+    pub(crate) body: Option<BodyCredit>,
     pub(crate) item: T,
 }
 
@@ -304,6 +218,8 @@ impl<T> FlowReceiver<T> {
             reordered: 0,
             watched: BTreeSet::new(),
             fullness_reports: Vec::new(),
+            capacity: None,
+            shared: None,
         }
     }
 
@@ -312,7 +228,8 @@ impl<T> FlowReceiver<T> {
     /// # Errors
     /// A [`Violation`] ends the session.
     pub(crate) fn receive(&mut self, batch: ReceivedMessages<T>, ready: &mut Vec<T>) -> Result<(), Violation> {
-        let ReceivedMessages { mailbox, number, messages, cost, item } = batch;
+        let ReceivedMessages { mailbox, number, messages, cost, body, item } = batch;
+        self.open_account();
         let is_full = self.flows.len() >= self.limits.max_flows;
         let flow = match self.flows.entry(mailbox) {
             Entry::Occupied(flow) => flow.into_mut(),
@@ -320,27 +237,37 @@ impl<T> FlowReceiver<T> {
             Entry::Vacant(entry) => entry.insert(ReceiveFlow::new(self.limits.window)),
         };
         let received = flow.received + cost;
-        if received > flow.limit {
+        if received > flow.limit && self.shared.is_none() {
             return Err(Violation::CreditExceeded);
         }
         let end = number + messages;
         let before = flow.reordered.range(..end).next_back();
-        if number < flow.next_number || before.is_some_and(|(first, (messages, ..))| first + messages > number) {
+        if number < flow.next_number || before.is_some_and(|(first, early)| first + early.messages > number) {
             return Err(Violation::Duplicate);
+        }
+        let credit = BatchCredit::new(number, messages, cost, body);
+        if let Some(shared) = &mut self.shared {
+            shared.receive(mailbox, &mut flow.progress, &credit)?;
         }
         flow.received = received;
         if number > flow.next_number {
-            flow.reordered.insert(number, (messages, cost, item));
+            flow.reordered.insert(number, Box::new(EarlyBatch { messages, cost, credit, item }));
             self.reordered += cost;
             return Ok(());
         }
         let before = flow.next_number;
         flow.next_number = end;
-        ready.push(item);
-        while let Some((messages, cost, item)) = flow.reordered.remove(&flow.next_number) {
-            self.reordered -= cost;
-            flow.next_number += messages;
+        let mut deliver = |item, credit| {
             ready.push(item);
+            if self.shared.is_some() {
+                flow.progress.unread.push_back(credit);
+            }
+        };
+        deliver(item, credit);
+        while let Some(early) = flow.reordered.remove(&flow.next_number) {
+            self.reordered -= early.cost;
+            flow.next_number += early.messages;
+            deliver(early.item, early.credit);
         }
         self.delivered += flow.next_number - before;
         Ok(())
@@ -369,7 +296,15 @@ impl<T> FlowReceiver<T> {
     /// Returns the cost of the messages that wait for an earlier one, in bytes, as far as it exceeds the credit
     /// from the budgets.
     pub(crate) fn reordered(&self) -> u64 {
+        if self.shares_credit() {
+            return 0;
+        }
         self.reordered.saturating_sub(self.windows.used + self.large_message_credit.used)
+    }
+
+    /// Returns whether a message waits for an earlier one.
+    pub(crate) fn has_early_messages(&self) -> bool {
+        self.reordered > 0
     }
 
     /// Returns the number of delivered messages.
@@ -390,12 +325,17 @@ impl<T> FlowReceiver<T> {
         pool: &mut CreditPool,
         grants: &mut Vec<CreditLimit>,
     ) -> Result<(), Violation> {
+        self.open_account();
         let is_full = self.flows.len() >= self.limits.max_flows;
         let flow = match self.flows.entry(mailbox) {
             Entry::Occupied(flow) => flow.into_mut(),
             Entry::Vacant(_) if is_full => return Err(Violation::TooManyFlows),
             Entry::Vacant(entry) => entry.insert(ReceiveFlow::new(self.limits.window)),
         };
+        if self.shared.is_some() {
+            self.on_report_requested(mailbox, sent, limit.checked_sub(sent).ok_or(Violation::TooLarge)?);
+            return Ok(());
+        }
         if limit > flow.limit + self.limits.max_message + MESSAGE_OVERHEAD || sent > limit {
             return Err(Violation::TooLarge);
         }
@@ -467,10 +407,9 @@ impl<T> FlowReceiver<T> {
         flow.grow(self.limits.max_window);
         flow.shrink(self.limits.window.max(self.limits.max_window / SHRINK_DIVISOR));
         let large_credit = flow.large_message_credit;
-        let step = (flow.window / 8).max(LARGE_STEP).min(flow.window / 2);
         if flow.requested_limit > flow.limit {
             grants.extend(self.grant_credit(mailbox, pool));
-        } else if flow.limit + step < flow.consumed + flow.window {
+        } else if flow.limit + flow.step() < flow.consumed + flow.window {
             grants.extend(self.grant_window(mailbox, pool));
         }
         self.grant_released_credit(mailbox, large_credit, pool, grants);
@@ -553,8 +492,11 @@ impl<T> FlowReceiver<T> {
     /// notified, because it has a flow to this mailbox.
     pub(crate) fn close(&mut self, mailbox: u64, pool: &mut CreditPool, grants: &mut Vec<CreditLimit>) -> bool {
         self.reserve_credit(mailbox, 0, 0, pool);
-        let Some(flow) = self.flows.remove(&mailbox) else { return false };
-        self.reordered -= flow.reordered.values().map(|(_, cost, _)| cost).sum::<u64>();
+        let Some(mut flow) = self.flows.remove(&mailbox) else { return false };
+        self.reordered -= flow.reordered.values().map(|early| early.cost).sum::<u64>();
+        if let Some(shared) = &mut self.shared {
+            shared.close(&mut flow);
+        }
         self.blocked_flows.retain(|waiting| *waiting != mailbox);
         self.grant_blocked(pool, grants);
         self.rejected.insert(mailbox)
@@ -562,6 +504,9 @@ impl<T> FlowReceiver<T> {
 
     /// Returns all credit of the session to the pool, because the session has ended.
     pub(crate) fn end(&mut self, pool: &mut CreditPool) {
+        if self.shares_credit() {
+            return self.end_shared(pool);
+        }
         pool.windows.replace(self.windows.used, 0);
         pool.large_message_credit.replace(self.large_message_credit.used, 0);
         pool.has_released |= self.large_message_credit.used > 0;
@@ -657,7 +602,7 @@ impl<T> FlowReceiver<T> {
         let others = self.large_message_credit.used - flow.large_message_credit;
         let is_session_exhausted = others > self.large_message_credit.max && !may_borrow;
         let is_pool_exhausted =
-            pool.large_message_credit.used - flow.large_message_credit > pool.large_message_credit.max;
+            pool.large_message_credit.used - flow.large_message_credit > pool.large_message_credit.max && !may_borrow;
         if is_session_exhausted || is_pool_exhausted {
             if is_pool_exhausted {
                 pool.waiting.insert(self.session);
@@ -714,5 +659,14 @@ impl<T> FlowReceiver<T> {
             );
             assert!(flow.received - flow.consumed <= self.limits.max_window + max_cost, "a flow holds too much");
         }
+    }
+}
+
+#[cfg(test)]
+impl CreditPool {
+    /// Checks that the pool lists exactly the sessions that can report a change of scarcity.
+    pub(super) fn check_reporting<'a, T: 'a>(&self, sessions: impl Iterator<Item = &'a FlowReceiver<T>>) {
+        let reporting = sessions.filter(|flows| flows.used() > 0 || flows.last_reported.on);
+        assert_eq!(self.reporting, reporting.map(|flows| flows.session).collect());
     }
 }

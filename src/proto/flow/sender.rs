@@ -1,10 +1,18 @@
 //! Sending side of flows: accepts and numbers messages while there is credit and buffer space.
 
+mod balance;
+mod broadcasts;
+mod flow;
+mod requests;
+mod shared;
+
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::flow::{Commons, Obstacle, SendFlow, Waiting};
+pub(crate) use self::requests::{AcceptedSend, Backlog, BlockedSendId, Output, SendRequest, SendResult, SharedBody};
 use super::buffer::{Buffer, SendBuffer, SizeClass, Usage};
-use super::{CreditLimit, CreditScarcity, Fullness, MESSAGE_OVERHEAD, RecentSet};
+use super::{BroadcastCounts, CreditLimit, CreditScarcity, Fullness, RecentSet};
 use crate::id::BySerial;
 use crate::wire::MAX_SHORT_BODY;
 
@@ -18,88 +26,16 @@ const MAX_RECLAIM_BATCH: usize = 64;
 /// [`Buffer::Express`] has this part of the size of [`Buffer::Small`], and is used from a backlog of the same size.
 const EXPRESS_DIVISOR: u64 = 64;
 
-/// Id of a message that waits for credit or buffer space.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct BlockedSendId(u64);
-
-#[cfg(test)]
-impl BlockedSendId {
-    /// Id for messages that did not wait.
-    pub(super) const NONE: Self = Self(u64::MAX);
-}
-
-/// A message that was blocked and is now accepted. It must be written at once.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct AcceptedSend<T> {
-    pub(crate) ticket: BlockedSendId,
-    pub(crate) mailbox: u64,
-    pub(crate) number: u64,
-    pub(crate) buffer: Buffer,
-    pub(crate) item: T,
-}
-
-/// Result of a send request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SendResult {
-    /// The message is accepted with this number and must be written at once.
-    Accepted(u64),
-    /// The message waits. [`FlowSender::cancel`] removes it.
-    Blocked(BlockedSendId),
-    /// There is no credit or no buffer space, and the request does not wait.
-    Full,
-    /// The mailbox is closed.
-    Closed,
-    /// The session already has the maximum number of flows that the peer accepts.
-    TooManyFlows,
-}
-
-/// A request to send a message.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SendRequest {
-    pub(crate) mailbox: u64,
-    /// Size of the body in bytes.
-    pub(crate) body: usize,
-    pub(crate) buffer: Buffer,
-    /// Whether to wait for credit and buffer space.
-    pub(crate) wait: bool,
-    /// Whether several messages share the frame. [`FlowSender::add_shared_frame`] then counts its buffer space.
-    pub(crate) is_shared: bool,
-}
-
-/// Action for the caller.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Output<T> {
-    Write(AcceptedSend<T>),
-    /// Send `BLOCKED`: `sent` bytes were sent, and credit up to `limit` is needed.
-    RequestCredit {
-        mailbox: u64,
-        seq: u64,
-        sent: u64,
-        limit: u64,
-    },
-    /// Return unused credit, because other flows wait for it.
-    ReturnCredit {
-        mailbox: u64,
-        seq: u64,
-        limit: u64,
-    },
-    /// The mailbox is closed, so this blocked message cannot be sent.
-    Rejected {
-        mailbox: u64,
-        ticket: BlockedSendId,
-        item: T,
-    },
-}
-
-/// Sending side of all flows of a session.
+/// Sending side of all flows of a session. [`settle`](Self::settle) must follow each series of changes.
 #[derive(Debug)]
 pub(crate) struct FlowSender<T> {
     initial_window: u64,
     max_flows: usize,
     flows: BySerial<SendFlow<T>>,
     closed: RecentSet,
-    /// Indexed by [`Buffer`].
-    buffers: [SendBuffer; 3],
+    commons: Commons,
+    /// Earlier broadcasts to the mailboxes without a flow.
+    missed: BroadcastCounts,
     /// Flows that may have unused credit beyond the initial window.
     with_idle_credit: BTreeSet<u64>,
     /// Mailbox at which the next search for idle credit starts.
@@ -107,34 +43,6 @@ pub(crate) struct FlowSender<T> {
     /// Last report of the peer on whether its credit is scarce.
     scarcity: CreditScarcity,
     next_ticket: u64,
-}
-
-#[derive(Debug)]
-struct SendFlow<T> {
-    next_number: u64,
-    sent: u64,
-    limit: u64,
-    requested_limit: u64,
-    /// Whether anything was sent since the last search for idle credit.
-    is_active: bool,
-    /// Sequence number of the last request or return of credit.
-    seq: u64,
-    /// Sequence number of the last return of credit.
-    last_return_seq: u64,
-    /// Blocked messages by their ascending ids.
-    waiting: BTreeMap<BlockedSendId, (SendRequest, T)>,
-    /// Cost of these messages, in bytes.
-    waiting_cost: u64,
-    /// Indexed by [`Buffer`].
-    usage: [Usage; 3],
-    last_class: SizeClass,
-    fullness: Fullness,
-}
-
-impl SendRequest {
-    fn cost(&self) -> u64 {
-        self.body as u64 + MESSAGE_OVERHEAD
-    }
 }
 
 /// Returns the buffer for a message that is not large. `usage` is the flow's use of [`Buffer::Small`].
@@ -154,7 +62,15 @@ impl<T> FlowSender<T> {
             max_flows,
             flows: BySerial::default(),
             closed: RecentSet::new(MAX_CLOSED_MAILBOXES),
-            buffers: [max_small, max_large, 0].map(SendBuffer::new),
+            commons: Commons {
+                buffers: [max_small, max_large, 0].map(SendBuffer::new),
+                balance: None,
+                is_connected: false,
+                unconnected: BTreeSet::new(),
+                late: Vec::new(),
+                gaps: BTreeMap::new(),
+            },
+            missed: BroadcastCounts::default(),
             with_idle_credit: BTreeSet::new(),
             reclaim_cursor: 0,
             scarcity: CreditScarcity::default(),
@@ -164,13 +80,14 @@ impl<T> FlowSender<T> {
 
     /// Lets short messages use [`Buffer::Express`].
     pub(crate) fn allow_express(&mut self) {
-        self.buffers[Buffer::Express as usize].max = self.buffers[Buffer::Small as usize].max / EXPRESS_DIVISOR;
+        self.commons.buffers[Buffer::Express as usize].max =
+            self.commons.buffers[Buffer::Small as usize].max / EXPRESS_DIVISOR;
     }
 
     /// Returns the buffer for a message that is not large.
     pub(crate) fn small_buffer(&self, mailbox: u64, body: usize) -> Buffer {
         let usage = self.flows.get(&mailbox).map(|flow| flow.usage[Buffer::Small as usize]);
-        small_buffer(&self.buffers, usage.unwrap_or_default(), body)
+        small_buffer(&self.commons.buffers, usage.unwrap_or_default(), body)
     }
 
     /// Accepts a small message if its flow exists and it need not wait, and returns its number and its buffer. This is
@@ -178,9 +95,11 @@ impl<T> FlowSender<T> {
     #[inline]
     pub(crate) fn try_accept(&mut self, mailbox: u64, body: usize) -> Option<(u64, Buffer)> {
         let flow = self.flows.get_mut(&mailbox)?;
-        let buffer = small_buffer(&self.buffers, flow.usage[Buffer::Small as usize], body);
-        let request = SendRequest { mailbox, body, buffer, wait: false, is_shared: false };
-        flow.can_accept(&self.buffers, request).then(|| (flow.accept(&mut self.buffers, request), buffer))
+        let buffer = small_buffer(&self.commons.buffers, flow.usage[Buffer::Small as usize], body);
+        let request = SendRequest::new(mailbox, body, buffer, false);
+        let position = flow.addressed;
+        let is_usual = position == flow.announced && flow.can_accept(&self.commons, &request);
+        is_usual.then(|| (flow.accept(&mut self.commons, &request, position), buffer))
     }
 
     /// Requests to send a message. The messages to one mailbox keep the order of the calls. `item` is called only if
@@ -196,57 +115,83 @@ impl<T> FlowSender<T> {
         let flow = match self.flows.entry(mailbox) {
             Entry::Occupied(flow) => flow.into_mut(),
             Entry::Vacant(_) if self.closed.contains(mailbox) => return SendResult::Closed,
-            Entry::Vacant(_) if flows >= self.max_flows => return SendResult::TooManyFlows,
-            Entry::Vacant(entry) => entry.insert(SendFlow::new(self.initial_window)),
+            Entry::Vacant(_) if flows >= self.max_flows => {
+                self.missed.add(mailbox, request.shared.is_some().into());
+                return SendResult::TooManyFlows;
+            }
+            Entry::Vacant(entry) => entry.insert(SendFlow::new(self.initial_window, self.missed.take(mailbox))),
         };
-        if flow.can_accept(&self.buffers, request) {
-            return SendResult::Accepted(flow.accept(&mut self.buffers, request));
-        }
-        let cost = request.cost();
-        let has_credit = flow.sent + cost <= flow.limit;
+        let position = flow.address(&request);
         let is_first = flow.waiting.is_empty();
-        // Credit is requested even if the caller does not wait. Otherwise a message larger than the initial window
-        // could never be sent.
-        if is_first && !has_credit {
-            flow.request_credit(mailbox, cost, outputs);
+        let obstacle = flow.obstacle(&self.commons, &request).filter(|_| is_first);
+        if is_first && obstacle.is_none() {
+            return SendResult::Accepted(flow.accept(&mut self.commons, &request, position));
         }
         if !wait {
+            // Credit is requested even if the caller does not wait. Otherwise a message larger than the initial window
+            // could never be sent.
+            if obstacle == Some(Obstacle::Window) {
+                flow.request_window(&self.commons, &request, outputs);
+            }
             self.remove_if_unused(mailbox);
             return SendResult::Full;
         }
-        let ticket = BlockedSendId(self.next_ticket);
+        let ticket = request.shared.map_or(BlockedSendId(self.next_ticket), |shared| shared.ticket);
         self.next_ticket += 1;
         // Only a lack of credit makes an express message wait, and then its flow is not light.
         let buffer = if request.buffer == Buffer::Express { Buffer::Small } else { request.buffer };
-        flow.waiting.insert(ticket, (SendRequest { buffer, ..request }, item()));
-        flow.waiting_cost += cost;
-        if is_first && has_credit {
-            self.buffers[buffer as usize].start_waiting(mailbox, &mut flow.usage[buffer as usize]);
+        flow.waiting.push(ticket.0, Waiting { request: SendRequest { buffer, ..request }, position, item: item() });
+        flow.waiting_cost += request.cost();
+        if let Some(obstacle) = obstacle {
+            flow.start_waiting(&mut self.commons, obstacle, outputs);
         }
         SendResult::Blocked(ticket)
     }
 
-    /// Counts the buffer space of a frame that several accepted messages share.
-    pub(crate) fn add_shared_frame(&mut self, cost: u64, buffer: Buffer) {
-        self.buffers[buffer as usize].add_frame(cost, buffer);
+    /// Records whether the session has a connection.
+    pub(crate) fn set_connected(&mut self, is_connected: bool, outputs: &mut Vec<Output<T>>) {
+        self.commons.is_connected = is_connected;
+        for mailbox in std::mem::take(&mut self.commons.unconnected) {
+            self.send_waiting(mailbox, outputs);
+        }
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        self.commons.is_connected
+    }
+
+    /// Returns whether a blocked message waits for a connection, or credit that arrived during the close of the last one.
+    pub(crate) fn needs_connection(&self) -> bool {
+        let has_surplus = self.commons.balance.as_ref().is_some_and(|balance| balance.surplus() > 0);
+        !self.commons.is_connected && (has_surplus || !self.commons.unconnected.is_empty())
     }
 
     /// Returns the number of flows that have messages in a buffer or wait for it, in linear time.
     pub(crate) fn flows_in(&self, buffer: Buffer) -> usize {
         let at = buffer as usize;
-        self.flows.iter().filter(|(mailbox, flow)| self.buffers[at].is_used_by(**mailbox, flow.usage[at])).count()
+        self.flows
+            .iter()
+            .filter(|(mailbox, flow)| self.commons.buffers[at].is_used_by(**mailbox, flow.usage[at]))
+            .count()
     }
 
     /// Like [`flows_in`](Self::flows_in), for one class of large messages.
     pub(crate) fn large_flows(&self, class: SizeClass) -> usize {
         let at = Buffer::Large as usize;
-        let users = self.flows.iter().filter(|(mailbox, flow)| self.buffers[at].is_used_by(**mailbox, flow.usage[at]));
+        let users =
+            self.flows.iter().filter(|(mailbox, flow)| self.commons.buffers[at].is_used_by(**mailbox, flow.usage[at]));
         users.filter(|(_, flow)| flow.class() == class).count()
     }
 
-    /// Returns the cost of the blocked messages to a mailbox, or `None` if the peer has reported it as full.
-    pub(crate) fn backlog(&self, mailbox: u64) -> Option<u64> {
-        self.flows.get(&mailbox).map_or(Some(0), |flow| (!flow.fullness.on).then_some(flow.waiting_cost))
+    /// Returns the messages behind which a new one would wait, or `None` if its mailbox is full.
+    pub(crate) fn backlog(&self, request: &SendRequest) -> Option<Backlog> {
+        let (messages, cost) = match self.flows.get(&request.mailbox) {
+            Some(flow) if flow.is_full(&self.commons, &flow.first_request().unwrap_or(*request)) => return None,
+            Some(flow) => (flow.waiting.len() as u64, flow.waiting_cost),
+            None => (0, 0),
+        };
+        let capacity = self.commons.balance.as_ref().map(|balance| balance.capacity).unwrap_or_default();
+        Some(Backlog { cost, fits_mailbox: messages < capacity.messages && cost < capacity.bytes })
     }
 
     /// Handles a report of the peer. Returns whether the mailbox has become full.
@@ -259,8 +204,12 @@ impl<T> FlowSender<T> {
 
     /// Returns the blocked messages to a mailbox, oldest first.
     pub(crate) fn waiting(&mut self, mailbox: u64) -> impl DoubleEndedIterator<Item = (BlockedSendId, &mut T)> {
-        let waiting = self.flows.get_mut(&mailbox).into_iter().flat_map(|flow| &mut flow.waiting);
-        waiting.map(|(ticket, (_, item))| (*ticket, item))
+        let waiting = self.flows.get_mut(&mailbox).into_iter().flat_map(|flow| flow.waiting.iter_mut());
+        waiting.map(|(ticket, waiting)| (BlockedSendId(ticket), &mut waiting.item))
+    }
+
+    pub(crate) fn waiting_item(&mut self, mailbox: u64, ticket: BlockedSendId) -> Option<&T> {
+        Some(&self.flows.get_mut(&mailbox)?.waiting.get_mut(ticket.0)?.item)
     }
 
     /// Returns the mailboxes with blocked messages, in ascending order.
@@ -271,25 +220,26 @@ impl<T> FlowSender<T> {
     /// Returns the limit that the first blocked messages to a mailbox need, unless the flow has it.
     pub(crate) fn needed_limit(&self, mailbox: u64, is_included: impl Fn(&T) -> bool) -> Option<u64> {
         let flow = self.flows.get(&mailbox)?;
-        let included = flow.waiting.values().take_while(|(_, item)| is_included(item));
-        let cost: u64 = included.map(|(request, _)| request.cost()).sum();
-        Some(flow.sent + cost).filter(|needed| *needed > flow.limit)
+        let included = flow.waiting.iter().take_while(|(_, waiting)| is_included(&waiting.item));
+        let cost: u64 = included.map(|(_, waiting)| waiting.request.cost()).sum();
+        Some(flow.sent + cost).filter(|needed| cost > 0 && *needed > flow.limit)
     }
 
     /// Returns the size of the accepted messages that are not written to the socket yet, in bytes: small messages, then
     /// large messages.
     pub(crate) fn buffered(&self) -> (u64, u64) {
-        let [small, large, express] = &self.buffers;
+        let [small, large, express] = &self.commons.buffers;
         (small.used + express.used, large.used)
     }
 
     /// Cancels a blocked message. Returns `None` if it was accepted before.
     pub(crate) fn cancel(&mut self, mailbox: u64, ticket: BlockedSendId, outputs: &mut Vec<Output<T>>) -> Option<T> {
         let flow = self.flows.get_mut(&mailbox)?;
-        let is_first = flow.waiting.keys().next() == Some(&ticket);
-        let (request, item) = flow.waiting.remove(&ticket)?;
+        let is_first = flow.waiting.first()?.0 == ticket.0;
+        let Waiting { request, item, .. } = flow.waiting.remove(ticket.0)?;
         flow.waiting_cost -= request.cost();
         if is_first {
+            self.commons.unconnected.remove(&mailbox);
             self.send_waiting(mailbox, outputs);
         }
         self.remove_if_unused(mailbox);
@@ -301,7 +251,7 @@ impl<T> FlowSender<T> {
         if let Entry::Occupied(flow) = self.flows.entry(mailbox)
             && flow.get().is_unused()
         {
-            flow.remove();
+            self.missed.add(mailbox, flow.remove().addressed);
             self.with_idle_credit.remove(&mailbox);
         }
     }
@@ -319,6 +269,7 @@ impl<T> FlowSender<T> {
         // A limit from before the last return of credit is ignored, because it may include the returned credit.
         if limit > flow.limit && seq >= flow.last_return_seq {
             flow.limit = limit;
+            flow.progress_at = None;
             self.send_waiting(mailbox, outputs);
         }
     }
@@ -375,11 +326,11 @@ impl<T> FlowSender<T> {
     pub(crate) fn on_mailbox_closed(&mut self, mailbox: u64, outputs: &mut Vec<Output<T>>) {
         self.closed.insert(mailbox);
         self.with_idle_credit.remove(&mailbox);
-        if let Some(flow) = self.flows.remove(&mailbox) {
-            flow.stop_waiting(mailbox, &mut self.buffers);
-            outputs.extend(flow.waiting.into_iter().map(|(ticket, (_, item))| Output::Rejected {
+        if let Some(mut flow) = self.flows.remove(&mailbox) {
+            flow.stop_waiting(mailbox, &mut self.commons);
+            outputs.extend(flow.waiting.drain().map(|(ticket, Waiting { item, .. })| Output::Rejected {
                 mailbox,
-                ticket,
+                ticket: BlockedSendId(ticket),
                 item,
             }));
         }
@@ -387,11 +338,11 @@ impl<T> FlowSender<T> {
 
     /// Records that messages of this cost were written to the socket.
     pub(crate) fn written(&mut self, cost: u64, buffer: Buffer, outputs: &mut Vec<Output<T>>) {
-        self.buffers[buffer as usize].on_written(cost);
-        while let Some(mailbox) = self.buffers[buffer as usize].take_due() {
+        self.commons.buffers[buffer as usize].on_written(cost);
+        while let Some(mailbox) = self.commons.buffers[buffer as usize].take_due() {
             self.send_waiting(mailbox, outputs);
         }
-        let buffer = &self.buffers[buffer as usize];
+        let buffer = &self.commons.buffers[buffer as usize];
         if buffer.has_spare_for(cost) {
             let successor = buffer.waiting().find(|mailbox| self.flows[mailbox].class() == SizeClass::of(cost));
             if let Some(mailbox) = successor {
@@ -400,107 +351,47 @@ impl<T> FlowSender<T> {
         }
     }
 
-    /// Removes all blocked messages and returns their ids, because the session has ended.
-    pub(crate) fn drain_waiting(&mut self) -> Vec<BlockedSendId> {
-        let mut tickets = Vec::new();
-        for flow in self.flows.values_mut() {
+    /// Removes all blocked messages and returns them with their mailboxes, because the session has ended.
+    pub(crate) fn drain_waiting(&mut self) -> Vec<(BlockedSendId, u64, T)> {
+        let mut items = Vec::new();
+        for (mailbox, flow) in &mut self.flows {
+            flow.stop_waiting(*mailbox, &mut self.commons);
             flow.waiting_cost = 0;
-            tickets.extend(std::mem::take(&mut flow.waiting).into_keys());
+            items.extend(flow.waiting.drain().map(|(ticket, waiting)| (BlockedSendId(ticket), *mailbox, waiting.item)));
         }
-        tickets
+        items
     }
 
     fn send_waiting(&mut self, mailbox: u64, outputs: &mut Vec<Output<T>>) {
-        let Some(flow) = self.flows.get_mut(&mailbox) else { return };
-        flow.stop_waiting(mailbox, &mut self.buffers);
-        while let Some(first) = flow.waiting.first_entry() {
-            let request = first.get().0;
-            let cost = request.cost();
-            let buffer = &mut self.buffers[request.buffer as usize];
-            if flow.sent + cost > flow.limit {
-                flow.request_credit(mailbox, cost, outputs);
-                break;
-            }
-            if !buffer.admits(cost) {
-                buffer.start_waiting(mailbox, &mut flow.usage[request.buffer as usize]);
-                break;
-            }
-            let (ticket, (_, item)) = first.remove_entry();
-            flow.waiting_cost -= cost;
-            let number = flow.accept(&mut self.buffers, request);
-            outputs.push(Output::Write(AcceptedSend { ticket, mailbox, number, buffer: request.buffer, item }));
+        self.accept_waiting(mailbox, false, outputs);
+        if self.commons.balance.is_some() {
+            return;
         }
-        if flow.limit > flow.sent + self.initial_window {
+        if self.flows.get(&mailbox).is_some_and(|flow| flow.limit > flow.sent + self.initial_window) {
             self.with_idle_credit.insert(mailbox);
         }
         if self.scarcity.on {
             self.return_credit(mailbox, outputs);
         }
     }
-}
 
-impl<T> SendFlow<T> {
-    fn new(limit: u64) -> Self {
-        let waiting = BTreeMap::new();
-        Self {
-            next_number: 0,
-            sent: 0,
-            limit,
-            requested_limit: limit,
-            is_active: true,
-            seq: 0,
-            last_return_seq: 0,
-            waiting,
-            waiting_cost: 0,
-            usage: Default::default(),
-            last_class: SizeClass::default(),
-            fullness: Fullness::default(),
-        }
-    }
-
-    /// Returns the class of the first blocked message, or else that of the last accepted one.
-    fn class(&self) -> SizeClass {
-        self.waiting.values().next().map_or(self.last_class, |(request, _)| SizeClass::of(request.cost()))
-    }
-
-    /// Returns whether nothing was sent or requested, and no message waits.
-    fn is_unused(&self) -> bool {
-        self.next_number == 0 && self.seq == 0 && self.waiting.is_empty()
-    }
-
-    fn stop_waiting(&self, mailbox: u64, buffers: &mut [SendBuffer; 3]) {
-        for (buffer, usage) in buffers.iter_mut().zip(self.usage) {
-            buffer.stop_waiting(mailbox, usage);
-        }
-    }
-
-    #[inline]
-    fn can_accept(&self, buffers: &[SendBuffer; 3], request: SendRequest) -> bool {
-        let has_credit = self.sent + request.cost() <= self.limit;
-        self.waiting.is_empty() && has_credit && buffers[request.buffer as usize].admits(request.cost())
-    }
-
-    #[inline]
-    fn accept(&mut self, buffers: &mut [SendBuffer; 3], request: SendRequest) -> u64 {
-        let cost = request.cost();
-        let buffer = &mut buffers[request.buffer as usize];
-        buffer.charge(&mut self.usage[request.buffer as usize], cost);
-        if !request.is_shared {
-            buffer.add_frame(cost, request.buffer);
-        }
-        self.last_class = SizeClass::of(cost);
-        self.sent += cost;
-        self.is_active = true;
-        self.next_number += 1;
-        self.next_number - 1
-    }
-
-    fn request_credit(&mut self, mailbox: u64, cost: u64, outputs: &mut Vec<Output<T>>) {
-        let limit = self.sent + cost;
-        if limit > self.limit && limit > self.requested_limit {
-            self.requested_limit = limit;
-            self.seq += 1;
-            outputs.push(Output::RequestCredit { mailbox, seq: self.seq, sent: self.sent, limit });
+    /// Accepts the blocked messages of a flow up to the first obstacle. A broadcast takes shared credit only when the flow
+    /// `has_turn`, so that its recipients pay for one body.
+    fn accept_waiting(&mut self, mailbox: u64, mut has_turn: bool, outputs: &mut Vec<Output<T>>) {
+        let Some(flow) = self.flows.get_mut(&mailbox) else { return };
+        flow.stop_waiting(mailbox, &mut self.commons);
+        while let Some((ticket, &Waiting { request, position, .. })) = flow.waiting.first() {
+            let lacks_turn = request.shared.is_some() && self.commons.balance.is_some() && !has_turn;
+            let turn = lacks_turn.then_some(Obstacle::SharedCredit);
+            if let Some(obstacle) = flow.obstacle(&self.commons, &request).or(turn) {
+                return flow.start_waiting(&mut self.commons, obstacle, outputs);
+            }
+            has_turn = false;
+            let Waiting { item, .. } = flow.waiting.pop().expect("the line has a first message");
+            flow.waiting_cost -= request.cost();
+            let number = flow.accept(&mut self.commons, &request, position);
+            let ticket = BlockedSendId(ticket);
+            outputs.push(Output::Write(AcceptedSend { ticket, mailbox, number, buffer: request.buffer, item }));
         }
     }
 }

@@ -16,7 +16,7 @@ const LIMITS: InboundLimits = InboundLimits {
 };
 
 fn request(mailbox: u64, body: usize, wait: bool) -> SendRequest {
-    SendRequest { mailbox, body, buffer: Buffer::Small, wait, is_shared: false }
+    SendRequest::new(mailbox, body, Buffer::Small, wait)
 }
 
 /// The sending side under test. A message is represented by its size.
@@ -30,11 +30,12 @@ impl Sender {
         buffer: Buffer,
         out: &mut Vec<Output<usize>>,
     ) -> Vec<SendResult> {
-        let request = |mailbox| SendRequest { mailbox, body, buffer, wait: false, is_shared: true };
+        let shared = Some(self.start_broadcast(u16::MAX));
+        let request = |mailbox| SendRequest { shared, ..SendRequest::new(mailbox, body, buffer, false) };
         let results: Vec<_> = to.iter().map(|mailbox| self.offer(request(*mailbox), out)).collect();
         let accepted = results.iter().filter(|result| matches!(result, SendResult::Accepted(_))).count();
         if accepted > 0 {
-            self.add_shared_frame(broadcast_cost(body, accepted), buffer);
+            self.add_shared_frame(body, accepted, buffer);
         }
         results
     }
@@ -276,7 +277,8 @@ impl Receiver {
     /// Receives `messages` consecutive messages with bodies of `body` bytes each.
     fn receive_batch(&mut self, mailbox: u64, number: u64, messages: u64, body: usize) -> Result<(), Violation> {
         let cost = messages * (body as u64 + MESSAGE_OVERHEAD);
-        self.flows.receive(ReceivedMessages { mailbox, number, messages, cost, item: body }, &mut self.ready)
+        self.flows
+            .receive(ReceivedMessages { mailbox, number, messages, cost, body: None, item: body }, &mut self.ready)
     }
 
     /// Requests credit after all sent messages have arrived.
@@ -821,11 +823,7 @@ impl Pair {
                 let is_large = is_large(body, 1000);
                 let item = (mailbox, id);
                 let buffer = if is_large { Buffer::Large } else { Buffer::Small };
-                match self.sender.offer(
-                    SendRequest { mailbox, body, buffer, wait, is_shared: false },
-                    || item,
-                    &mut out,
-                ) {
+                match self.sender.offer(SendRequest::new(mailbox, body, buffer, wait), || item, &mut out) {
                     SendResult::Accepted(number) => {
                         out.push(Output::Write(AcceptedSend {
                             ticket: BlockedSendId::NONE,
@@ -926,7 +924,9 @@ impl Pair {
                 let mut ready = Vec::new();
                 let AcceptedSend { mailbox, number, item, .. } = message;
                 let cost = body as u64 + MESSAGE_OVERHEAD;
-                receiver.receive(ReceivedMessages { mailbox, number, messages: 1, cost, item }, &mut ready).unwrap();
+                receiver
+                    .receive(ReceivedMessages { mailbox, number, messages: 1, cost, body: None, item }, &mut ready)
+                    .unwrap();
                 for (mailbox, id) in ready {
                     self.delivered.entry(mailbox).or_default().push(id);
                     self.queues.entry(mailbox).or_default().push_back(self.bodies[&id]);
@@ -1021,7 +1021,8 @@ impl Victim {
                 let mut ready = Vec::new();
                 let cost = body as u64 + MESSAGE_OVERHEAD;
                 let item = (mailbox, body as u64);
-                self.flows.receive(ReceivedMessages { mailbox, number, messages: 1, cost, item }, &mut ready)?;
+                self.flows
+                    .receive(ReceivedMessages { mailbox, number, messages: 1, cost, body: None, item }, &mut ready)?;
                 *next += ready.len() as u64;
                 for (mailbox, body) in ready {
                     self.queues.entry(mailbox).or_default().push_back(body);

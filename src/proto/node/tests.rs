@@ -397,6 +397,7 @@ impl Side {
             max_message: 1,
             initial_window: 1,
             max_flows: 1,
+            mailbox_limits: Default::default(),
             capabilities: Capabilities::OWN,
             accepts_named: true,
             frame_budget: 1 << 20,

@@ -1060,6 +1060,7 @@ fn peer(id: &NodeId, key: u8, counters: SessionCounters) -> Box<VerifiedPeer> {
         max_message: 1,
         initial_window: 1,
         max_flows: 1,
+        mailbox_limits: Default::default(),
         capabilities: Capabilities::OWN,
         accepts_named: true,
         frame_budget: 1 << 20,

@@ -9,21 +9,25 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use tokio::sync::{mpsc, oneshot};
-
-use super::{Outbox, QueuedMessage};
-use crate::proto::flow::{Buffer, Fullness, MESSAGE_OVERHEAD};
-use crate::session::blocked::SendRejection;
+use super::{Content, Outbox, QueuedMessage};
+use crate::proto::flow::{Backlog, Fullness, MESSAGE_OVERHEAD, SendRequest};
+use crate::session::fates::Fate;
 use crate::session::lane::{Lane, Large};
+use crate::util::budget::MemoryShare;
 use crate::wire::ControlFrame;
 
 /// A message counts as at most this part of the capacity, so that one large message leaves space for others.
 const MAX_CHARGE_DIVISOR: usize = 4;
 
+/// Maximum memory from the budget of the node, in bytes. A third of it exceeds the default capacity of a mailbox.
+const MAX_EXTRA: usize = 64 * 1024 * 1024;
+
 /// Memory for the held messages of a session, in bytes.
 #[derive(Debug)]
 pub(super) struct HeldMemory {
     capacity: usize,
+    /// Addition from the budget of the node. A lowered `send_buffer_size` gets none.
+    extra: Option<MemoryShare>,
     used: Arc<AtomicUsize>,
 }
 
@@ -35,14 +39,21 @@ pub(super) struct Charge {
 }
 
 impl HeldMemory {
-    pub(super) fn new(capacity: usize) -> Self {
-        Self { capacity, used: Arc::default() }
+    pub(super) fn new(capacity: usize, extra: Option<MemoryShare>) -> Self {
+        Self { capacity, extra, used: Arc::default() }
     }
 
-    /// Returns the cost of blocked messages from which a flow holds no more. It is half of the free memory, so mailboxes
-    /// that are not read leave a part for others.
-    pub(super) fn max_backlog(&self) -> u64 {
-        self.capacity.saturating_sub(self.used.load(Ordering::Relaxed)) as u64 / 2
+    pub(super) fn used(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a flow may hold another message. It may have half of the free memory, so mailboxes that are not read
+    /// leave a part for others. The memory grows for messages that their mailbox would take.
+    fn admits(&mut self, backlog: Backlog, used: usize) -> bool {
+        let needed = used.saturating_add(2 * (backlog.cost as usize + 1));
+        let lacking = needed.saturating_sub(self.capacity);
+        let extra = self.extra.as_mut().filter(|_| backlog.fits_mailbox && lacking <= MAX_EXTRA);
+        lacking == 0 || extra.is_some_and(|extra| lacking <= extra.bytes() || extra.try_resize(lacking))
     }
 
     pub(super) fn charge(&self, body: usize) -> Charge {
@@ -59,37 +70,10 @@ impl Drop for Charge {
     }
 }
 
-/// Values that the held messages of one broadcast share.
-#[derive(Debug)]
-pub(super) struct HeldBroadcast {
-    pub(super) id: u64,
-    pub(super) stream: u64,
-    pub(super) outcomes: mpsc::UnboundedSender<HeldOutcome>,
-    pub(super) _body: Charge,
-}
-
-#[derive(Debug)]
-pub(crate) enum HeldOutcome {
-    /// The mailboxes of a frame, and its ack.
-    Sent(Vec<u64>, oneshot::Receiver<Vec<u64>>),
-    Rejected(u64, SendRejection),
-}
-
-/// Held messages of one broadcast that have their numbers, but no frame yet.
-#[derive(Debug)]
-pub(super) struct Released {
-    pub(super) broadcast: Arc<HeldBroadcast>,
-    pub(super) message: QueuedMessage,
-    pub(super) buffer: Buffer,
-    pub(super) to: Vec<(u64, u64)>,
-}
-
 impl QueuedMessage {
-    /// Tells a broadcast that its message to a mailbox is not sent.
-    pub(super) fn reject(self, mailbox: u64, rejection: SendRejection) {
-        if let Some(broadcast) = self.broadcast {
-            let _ = broadcast.outcomes.send(HeldOutcome::Rejected(mailbox, rejection));
-        }
+    /// Returns whether it belongs to a broadcast that does not wait for a full mailbox.
+    fn is_droppable(&self) -> bool {
+        self.charge.is_some() && !self.is_promised
     }
 }
 
@@ -104,63 +88,85 @@ impl Outbox {
         self.is_closing && !self.is_flushing
     }
 
-    /// Promises all blocked messages to a mailbox, and completes the sends among them.
+    /// Returns whether a message without credit may be held, while held messages have `used` bytes.
+    pub(super) fn may_hold(&mut self, request: &SendRequest, used: usize) -> bool {
+        self.flows.backlog(request).is_some_and(|backlog| self.held.admits(backlog, used))
+    }
+
+    /// Promises all blocked messages to a mailbox, and completes the operations that wait only for their acceptance.
     pub(super) fn promise(&mut self, mailbox: u64) {
         for (ticket, message) in self.flows.waiting(mailbox).rev().take_while(|(_, message)| !message.is_promised) {
             message.is_promised = true;
-            message.charge.get_or_insert_with(|| self.held.charge(message.body.len()));
+            message.charge.get_or_insert_with(|| self.held.charge(message.content.size()));
             if let Some(done) = self.blocked.remove(&ticket) {
                 let _ = done.send(Ok(()));
+            }
+            if let Content::Broadcast(broadcast) = &message.content
+                && broadcast.message.mode.patience().is_some()
+            {
+                broadcast.fates.set(&[mailbox], Fate::Done);
             }
         }
     }
 
+    /// Returns the number of promised messages to a mailbox.
+    pub(super) fn promised(&mut self, mailbox: u64) -> u64 {
+        self.flows.waiting(mailbox).take_while(|(_, message)| message.is_promised).count() as u64
+    }
+
     pub(crate) fn on_mailbox_full(&mut self, mailbox: u64, report: Fullness) {
-        if !self.flows.on_fullness(mailbox, report) {
-            return;
+        if self.flows.on_fullness(mailbox, report) {
+            self.on_full(mailbox);
+            self.settle();
         }
-        let unpromised = self.flows.waiting(mailbox).rev().take_while(|(_, message)| !message.is_promised);
-        let broadcasts = unpromised.filter(|(_, message)| message.broadcast.is_some());
-        for ticket in broadcasts.map(|(ticket, _)| ticket).collect::<Vec<_>>() {
-            if let Some(message) = self.flows.cancel(mailbox, ticket, &mut self.flow_outputs) {
-                self.full += 1;
-                message.reject(mailbox, SendRejection::Full);
-            }
+    }
+
+    /// Handles a mailbox whose blocked messages wait for a reader that does not keep up.
+    pub(super) fn on_full(&mut self, mailbox: u64) {
+        if self.is_closing && self.flows.shares_credit() {
+            // Only the memory of the peer can stop the messages of a closing session.
+            return self.reject_all(mailbox, Fate::Full, |_| true);
         }
+        self.reject_all(mailbox, Fate::Full, QueuedMessage::is_droppable);
         // In the mailbox, they survive this node and leave its memory to other flows.
         self.request_for_held(mailbox);
-        self.apply_flow_outputs();
     }
 
     /// Asks for the credit of the held messages at the front of a flow.
     fn request_for_held(&mut self, mailbox: u64) {
-        if let Some(limit) = self.flows.needed_limit(mailbox, |message| message.charge.is_some()) {
+        let Some(limit) = self.flows.needed_limit(mailbox, |message| message.charge.is_some()) else { return };
+        if self.flows.shares_credit() {
+            self.flows.overfill(mailbox, limit, &mut self.flow_outputs);
+        } else if self.held.capacity > 0 {
             let frame = ControlFrame::Promised { mailbox, limit, is_closing: self.is_closing };
             self.control().promised.insert(mailbox, frame);
+        } else {
+            // This peer has no such frame. The messages have waited for its connection.
+            self.reject_all(mailbox, Fate::Full, |_| true);
         }
     }
 
     /// Removes the blocked sends of a closing session, and asks for the credit of its held messages.
     pub(super) fn flush_held(&mut self) {
         for mailbox in self.flows.blocked_mailboxes() {
-            // The last one first, so that no removal lets another one through.
-            let sends = self.flows.waiting(mailbox).rev().filter(|(_, message)| message.charge.is_none());
-            for ticket in sends.map(|(ticket, _)| ticket).collect::<Vec<_>>() {
-                self.flows.cancel(mailbox, ticket, &mut self.flow_outputs);
-            }
+            self.reject_all(mailbox, Fate::NotConnected, |message| message.charge.is_none());
             self.request_for_held(mailbox);
         }
-        self.apply_flow_outputs();
-        self.is_flushing = self.held.used.load(Ordering::Relaxed) > 0;
+        self.settle();
+        self.is_flushing = self.held.used() > 0;
         if self.is_flushing {
             // A closing connection starts no writers later.
             self.wake_message_lanes();
         }
     }
 
-    /// Lets the writers of a closing session end after its last held message.
-    pub(super) fn finish_if_nothing_is_held(&mut self) {
-        if self.is_flushing && self.held.used.load(Ordering::Relaxed) == 0 {
+    /// Returns unused memory, and lets the writers of a closing session end after its last held message.
+    pub(super) fn settle_held(&mut self) {
+        let used = self.held.used();
+        if let Some(extra) = &mut self.held.extra {
+            extra.shrink_to(used.saturating_mul(3));
+        }
+        if self.is_flushing && self.held.used() == 0 {
             self.is_flushing = false;
             self.wake_message_lanes();
         }

@@ -2,8 +2,8 @@ use std::net::IpAddr;
 
 use super::*;
 use crate::id::{NodeId, NodeName};
+use crate::proto::flow::CreditLimit;
 use crate::proto::peer::SessionCounters;
-use crate::util::budget::MemoryBudget;
 use crate::wire::{Capabilities, FrameReader, MessageStreamFrame, NodeFlags, Purpose};
 
 const MAILBOX: u64 = 1;
@@ -23,6 +23,7 @@ fn outbox(capabilities: u64) -> Outbox {
         max_message: 16 << 20,
         initial_window: COST as u32,
         max_flows: 8 << 10,
+        mailbox_limits: Default::default(),
         capabilities: Capabilities::from_bits(capabilities),
         accepts_named: true,
         frame_budget: 1 << 20,
@@ -30,12 +31,20 @@ fn outbox(capabilities: u64) -> Outbox {
         purpose: Purpose::Session,
     };
     let config = Config::with(|config| config.quic.message_streams = 1);
-    Outbox::new(&config, &peer, MemoryBudget::new(1 << 20, 0).empty_share(peer.source))
+    Outbox::new(&config, &peer, &NodeBudgets::new(&config))
 }
 
 fn send(outbox: &mut Outbox, mark: u8, wait: bool) -> Result<Sent, SendRejection> {
     let body = Body::Borrowed(&[mark; (COST - MESSAGE_OVERHEAD) as usize]);
-    outbox.send(&OutgoingMessage { mailbox: MAILBOX, schema: 0, trace: None, body, wait, call: None })
+    outbox.send(&OutgoingMessage {
+        mailbox: MAILBOX,
+        schema: 0,
+        trace: None,
+        body,
+        wait,
+        needs_connection: false,
+        call: None,
+    })
 }
 
 fn send_blocked(outbox: &mut Outbox, mark: u8) -> StartedWait {

@@ -2,18 +2,16 @@
 
 use std::any::Any;
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
 
-use tokio::sync::{Semaphore, TryAcquireError};
 use tokio::task::coop::poll_proceed;
 
+use super::senders::{LocalDelivery, LocalSenders};
 use crate::config::Config;
 use crate::session::batch::MessageBatch;
-use crate::session::mailbox_calls::ReceivedCall;
 use crate::session::schemas::TypeInfo;
-use crate::trace::TraceContext;
 use crate::util::sync::lock;
 
 /// A mailbox as sessions see it.
@@ -32,8 +30,8 @@ pub(crate) trait MailboxSink: Any + Send + Sync {
     fn read(&self) -> u64 {
         self.core().read.0.load(Ordering::Relaxed)
     }
-    /// Returns whether the reader waits for a message.
-    fn is_awaited(&self) -> bool;
+    /// Returns the waker of a reader that has waited since the last message arrived.
+    fn waiting_reader(&self) -> Option<Waker>;
     /// Returns the tag of the messages.
     fn tag(&self) -> String {
         (self.core().kind)().schema.tag.clone()
@@ -50,11 +48,8 @@ pub(crate) struct Queue<T> {
 /// The part of a queue that does not depend on the type of its messages.
 #[derive(Debug)]
 pub(crate) struct QueueCore {
-    /// Limit in bytes for senders on this node. Remote senders are limited by credit.
-    room: Semaphore,
-    bytes: usize,
-    /// Minimum size that a message counts for, which also limits the number of messages.
-    least: usize,
+    pub(crate) senders: LocalSenders,
+    pub(super) owes_notice: AtomicBool,
     pub(crate) kind: fn() -> TypeInfo,
     /// Number of messages that were read. Only the reader writes it.
     read: CachePadded<AtomicU64>,
@@ -108,55 +103,26 @@ impl<T> std::fmt::Debug for LazyMessage<T> {
     }
 }
 
-/// Data that accompanies a message from this node.
-#[derive(Debug)]
-pub(crate) struct LocalDelivery {
-    pub(crate) trace: Option<Box<TraceContext>>,
-    /// Space that is reserved for the message, in bytes.
-    pub(crate) room: u32,
-    pub(crate) call: Option<Arc<ReceivedCall>>,
-}
-
 impl QueueCore {
     fn new(kind: fn() -> TypeInfo, config: &Config) -> Self {
-        let bytes = config.flow_control.mailbox_capacity_bytes;
         Self {
-            room: Semaphore::new(bytes),
-            bytes,
-            least: bytes / config.mailbox_capacity,
+            senders: LocalSenders::new(config),
             kind,
+            owes_notice: AtomicBool::new(false),
             read: CachePadded::default(),
         }
     }
 
-    /// Waits for space for a value, which must then be enqueued with [`Queue::push`]. Returns `None` if the queue is
-    /// closed.
-    pub(crate) async fn reserve(&self, size: usize) -> Option<u32> {
-        let room = self.room_for(size);
-        self.room.acquire_many(room).await.ok()?.forget();
-        Some(room)
-    }
-
-    pub(crate) fn try_reserve(&self, size: usize) -> Result<u32, TryAcquireError> {
-        let room = self.room_for(size);
-        self.room.try_acquire_many(room)?.forget();
-        Ok(room)
-    }
-
-    /// A message larger than the limit takes all of the space.
-    fn room_for(&self, size: usize) -> u32 {
-        size.clamp(self.least, self.bytes) as u32
+    /// Returns true once after a session has asked for a notice of the reader.
+    #[inline]
+    pub(crate) fn take_owed_notice(&self) -> bool {
+        self.owes_notice.load(Ordering::Relaxed) && self.owes_notice.swap(false, Ordering::AcqRel)
     }
 
     /// Called after each message or notification that is read. There is only one reader.
     pub(crate) fn count_read(&self) {
         let read = &self.read.0;
         read.store(read.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
-    }
-
-    /// Releases the space of messages from this node that were read.
-    pub(crate) fn make_room(&self, room: usize) {
-        self.room.add_permits(room);
     }
 }
 
@@ -224,7 +190,7 @@ impl<T: Send + 'static> Queue<T> {
 
     /// Called when the reader is gone. Returns the remaining messages.
     pub(crate) fn abandon(&self) -> VecDeque<QueuedEntry<T>> {
-        self.core.room.close();
+        self.core.senders.close();
         let mut state = lock(&self.state);
         state.is_closed = true;
         std::mem::take(&mut state.entries)
@@ -248,12 +214,12 @@ impl<T: Send + 'static> MailboxSink for Queue<T> {
         lock(&self.state).arrived
     }
 
-    fn is_awaited(&self) -> bool {
-        lock(&self.state).reader.is_some()
+    fn waiting_reader(&self) -> Option<Waker> {
+        lock(&self.state).reader.clone()
     }
 
     fn close(&self) {
-        self.core.room.close();
+        self.core.senders.close();
         let mut state = lock(&self.state);
         state.is_closed = true;
         let reader = state.reader.take();

@@ -73,6 +73,12 @@ impl Acks {
         }
     }
 
+    /// Returns the time since which a write waits, and nothing was acknowledged.
+    pub(crate) fn silent_since(&self) -> Option<Instant> {
+        let (first, _) = self.unacknowledged?;
+        Some(self.newest.map_or(first, |ack| first.max(ack.received)))
+    }
+
     /// Returns `true` once in [`MIN_STALL`], so that all waiting calls together send one ping.
     pub(crate) fn claim_ping(&mut self, now: Instant) -> bool {
         let is_due = self.pinged.is_none_or(|pinged| pinged + MIN_STALL <= now);

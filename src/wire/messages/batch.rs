@@ -1,11 +1,12 @@
-//! Batches: frames with consecutive small messages of one type to one mailbox.
+//! Batches: frames with consecutive small messages of one type to the same mailboxes.
 //!
 //! A batch has the header of its first message, without a trace context. Each body is prefixed with its length, which
 //! takes two bytes in big-endian order.
 
 use bytes::Bytes;
 
-use super::{BATCH, MessageHeader, put_message_head};
+pub(crate) use super::BROADCAST_BATCH;
+use super::{BATCH, BroadcastHeader, MessageHeader, put_message_head};
 use crate::wire::{WireError, put_varint};
 
 /// Maximum size of a batch in bytes. The receiver keeps the whole batch until its last message is read.
@@ -32,12 +33,7 @@ impl BatchFrame {
             return Err(WireError::TooLong(bodies.len() as u64));
         }
         let head = MessageHeader::take(&mut bodies)?;
-        let mut rest = &bodies[..];
-        let mut messages = 0;
-        while messages == 0 || !rest.is_empty() {
-            (_, rest) = split_body(rest).ok_or(WireError::Truncated)?;
-            messages += 1;
-        }
+        let messages = count_bodies(&bodies)?;
         Ok(Self { head, messages, bodies })
     }
 
@@ -45,6 +41,19 @@ impl BatchFrame {
     pub(crate) fn size(&self) -> usize {
         self.bodies.len() - self.messages * LENGTH_SIZE
     }
+}
+
+/// Returns the number of bodies in a batch, which is at least one.
+pub(super) fn count_bodies(mut rest: &[u8]) -> Result<usize, WireError> {
+    if rest.len() > MAX_BATCH_SIZE {
+        return Err(WireError::TooLong(rest.len() as u64));
+    }
+    let mut messages = 0;
+    while messages == 0 || !rest.is_empty() {
+        (_, rest) = split_body(rest).ok_or(WireError::Truncated)?;
+        messages += 1;
+    }
+    Ok(messages)
 }
 
 /// Returns the first body of a batch, and the rest.
@@ -63,6 +72,36 @@ pub(crate) struct MessageWriter {
     next: Option<(u64, u64, u64)>,
     /// Offset of the header of the last frame, if that frame is a batch.
     batch: Option<usize>,
+    /// The last frame, if it is a batch of broadcasts.
+    broadcasts: Option<OpenBroadcasts>,
+}
+
+#[derive(Debug)]
+struct OpenBroadcasts {
+    head: BroadcastHeader,
+    messages: u64,
+    /// Offsets of the header and of the first body.
+    start: usize,
+    bodies: usize,
+}
+
+impl OpenBroadcasts {
+    /// Size of the length of the frame, in bytes.
+    const LENGTH_SIZE: usize = 4;
+
+    fn start(out: &mut Vec<u8>, schema: u64, to: &[(u64, u64)]) -> Self {
+        let head = BroadcastHeader { id: BroadcastHeader::NO_ACK, schema, trace: None, to: to.to_vec() };
+        out.push(BROADCAST_BATCH);
+        out.extend_from_slice(&[0; Self::LENGTH_SIZE]);
+        let start = out.len();
+        head.put_fields(out);
+        Self { head, messages: 0, start, bodies: out.len() }
+    }
+
+    fn is_followed_by(&self, schema: u64, to: &[(u64, u64)]) -> bool {
+        let next = self.head.to.iter().map(|(mailbox, number)| (*mailbox, number + self.messages));
+        self.head.schema == schema && next.eq(to.iter().copied())
+    }
 }
 
 impl MessageWriter {
@@ -80,8 +119,25 @@ impl MessageWriter {
         }
     }
 
+    /// Appends a broadcast without an ack or a trace context. The body and its length must fit [`MAX_BATCH_SIZE`].
+    pub(crate) fn put_broadcast(&mut self, out: &mut Vec<u8>, schema: u64, to: &[(u64, u64)], body: &[u8]) {
+        self.next = None;
+        let end = out.len() + LENGTH_SIZE + body.len();
+        let open = match &mut self.broadcasts {
+            Some(open) if end - open.bodies <= MAX_BATCH_SIZE && open.is_followed_by(schema, to) => open,
+            last => last.insert(OpenBroadcasts::start(out, schema, to)),
+        };
+        open.messages += 1;
+        out.extend_from_slice(&(body.len() as u16).to_be_bytes());
+        out.extend_from_slice(body);
+        // A varint of four bytes.
+        let length = 0x8000_0000 | (out.len() - open.start) as u32;
+        out[open.start - OpenBroadcasts::LENGTH_SIZE..open.start].copy_from_slice(&length.to_be_bytes());
+    }
+
     #[inline(never)]
     fn put_frame(&mut self, out: &mut Vec<u8>, head: &MessageHeader, body: &[u8], is_batch: bool) {
+        self.broadcasts = None;
         if is_batch {
             out.extend_from_slice(&[BATCH, 0, 0]);
             let start = *self.batch.insert(out.len());

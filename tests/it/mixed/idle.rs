@@ -114,9 +114,11 @@ async fn stream_continues_after_it_has_returned_its_credit() {
 
 #[tokio::test(start_paused = true)]
 async fn unread_large_messages_do_not_block_a_mailbox_that_is_read() {
-    let mut traffic = traffic(small_budgets()).await;
+    let mut config = small_budgets();
+    config.flow_control.window_budget_per_peer = 256 * KIB;
+    let mut traffic = traffic(config).await;
     traffic.start_many(10, plan(Kind::Message, Reader::Stuck, 256 * KIB, 0));
-    until("the budget of the peer is exhausted", || used(&traffic.nodes[1], "LargeMessages") > 256 * KIB).await;
+    until("the budget of the peer is exhausted", || used(&traffic.nodes[1], "MailboxWindows") > 256 * KIB).await;
     for kind in [Kind::Message, Kind::Broadcast, Kind::Actor] {
         complete(&mut traffic, 3, plan(kind, Reader::Fast, 200 * KIB, 2)).await;
     }

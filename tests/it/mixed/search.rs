@@ -1,6 +1,7 @@
 //! A seeded search. Each seed draws a path, settings and two rounds of flows. The flows of the first round become idle,
 //! and stay open beside the second one.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,7 +37,7 @@ struct Search {
     unread: usize,
 }
 
-fn pick<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
+pub(super) fn pick<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
     values[rng.usize(..values.len())]
 }
 
@@ -230,12 +231,12 @@ async fn run(seed: u64, has_tunnel: bool) {
 
 #[test]
 fn mixed_traffic_makes_progress_and_returns_its_memory() {
-    search(false);
+    for_each_seed(0..12, |seed| run(seed, false));
 }
 
 #[test]
 fn mixed_traffic_passes_through_a_tunnel() {
-    search(true);
+    for_each_seed(0..12, |seed| run(seed, true));
 }
 
 #[tokio::test(start_paused = true)]
@@ -244,12 +245,13 @@ async fn small_traffic_stays_fast_in_a_tunnel_that_is_full_in_both_directions() 
     run(124, true).await;
 }
 
-fn search(has_tunnel: bool) {
+/// Runs each seed in a runtime of its own, with a paused clock.
+pub(super) fn for_each_seed<F: Future<Output = ()>>(default: Range<u64>, run: fn(u64) -> F) {
     let mut failed = Vec::new();
-    for seed in kit::test_env::seeds(0..12) {
+    for seed in kit::test_env::seeds(default) {
         let outcome = std::panic::catch_unwind(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
-            runtime.unwrap().block_on(run(seed, has_tunnel));
+            runtime.unwrap().block_on(run(seed));
         });
         if outcome.is_err() {
             failed.push(seed);

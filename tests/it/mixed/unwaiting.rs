@@ -11,7 +11,13 @@ use super::flows::{Kind, Plan, Traffic};
 const ROOM: Group<Bytes> = Group::new("room");
 
 async fn traffic() -> Traffic {
-    Traffic::new(1, 100, millis(20), &[Config::default(), Config::default()]).await
+    traffic_with_capacity(Config::default().mailbox_capacity).await
+}
+
+async fn traffic_with_capacity(messages: usize) -> Traffic {
+    let mut config = Config::default();
+    config.mailbox_capacity = messages;
+    Traffic::new(1, 100, millis(20), &[config.clone(), config]).await
 }
 
 /// Returns the sender, and members on the other node.
@@ -66,6 +72,19 @@ async fn burst_keeps_its_order() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn burst_of_try_send_fills_a_remote_mailbox_like_a_local_one() {
+    let traffic = traffic().await;
+    let (from, mut members) = room(&traffic, 1).await;
+    let address = members[0].address().bind(from);
+    let capacity = Config::default().mailbox_capacity;
+    let accepted = (0..).take_while(|number| address.try_send(value(*number, 2000)).is_ok()).count();
+    assert!((capacity..capacity + 100).contains(&accepted), "{accepted}");
+    for number in 0..accepted {
+        assert_eq!(within(secs(1), members[0].recv()).await, Some(value(number, 2000)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn members_that_wait_for_credit_share_the_body() {
     let traffic = traffic().await;
     let (from, _members) = room(&traffic, 200).await;
@@ -77,7 +96,7 @@ async fn members_that_wait_for_credit_share_the_body() {
 #[tokio::test(start_paused = true)]
 async fn mailbox_is_full_from_a_long_pause_of_its_reader_until_it_has_caught_up() {
     for (pause, expected) in [(millis(40), Delivery::Delivered), (millis(150), Delivery::Full)] {
-        let traffic = traffic().await;
+        let traffic = traffic_with_capacity(1).await;
         let (from, mut members) = room(&traffic, 1).await;
         let id = members[0].id();
         let broadcast = async |size| from.groups().broadcast(ROOM, &value(0, size)).await.unwrap().get(&id).unwrap();
@@ -95,7 +114,7 @@ async fn mailbox_is_full_from_a_long_pause_of_its_reader_until_it_has_caught_up(
 
 #[tokio::test(start_paused = true)]
 async fn full_mailbox_delays_only_one_broadcast() {
-    let traffic = traffic().await;
+    let traffic = traffic_with_capacity(8).await;
     let (from, members) = room(&traffic, 1).await;
     let message = value(0, 33_000);
     while from.groups().broadcast(ROOM, &message).await.unwrap().is_complete() {}
@@ -107,8 +126,8 @@ async fn full_mailbox_delays_only_one_broadcast() {
 
 #[tokio::test(start_paused = true)]
 async fn accepted_messages_reach_an_unread_mailbox_before_their_session_closes() {
-    for (size, expected, is_shutdown) in [(1000, 649, true), (1000, 649, false), (100_000, 7, true)] {
-        let traffic = traffic().await;
+    for (size, expected, is_shutdown) in [(1000, 649, true), (1000, 649, false), (100_000, 8, true)] {
+        let traffic = traffic_with_capacity(1).await;
         let (from, mut members) = room(&traffic, 1).await;
         let address = members[0].address().bind(from);
         let accepted = (0..).take_while(|number| address.try_send(value(*number, size)).is_ok()).count();

@@ -1,10 +1,12 @@
 //! Sends to a mailbox of this node.
 
 use std::any::Any;
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Waker;
 
 use tokio::sync::TryAcquireError;
-use tokio::task::coop::consume_budget;
+use tokio::task::coop::{consume_budget, has_budget_remaining};
 use tokio::time::Instant;
 
 use super::address::{RawAddress, until};
@@ -13,9 +15,11 @@ use crate::api::deadlock::drain_deadlock;
 use crate::api::message::reply_guard::ReplyGuard;
 use crate::error::SendError;
 use crate::session::mailbox_calls::ReceivedCall;
+use crate::shared::mailboxes::senders::Waiter;
 use crate::shared::mailboxes::{LocalDelivery, MailboxSink};
 use crate::shared::{Shared, with_decoding_node};
 use crate::trace::TraceContext;
+use crate::util::coop::use_budget;
 
 type Call<'a> = Option<&'a Arc<ReceivedCall>>;
 
@@ -28,29 +32,40 @@ impl RawAddress {
         deadline: Option<Instant>,
         call: Call<'_>,
     ) -> Result<Option<()>, SendError> {
-        consume_budget().await;
         let queue = self.queue(shared, unsent)?;
         if shared.config.encode_local || unsent.footprint().is_none() {
             recode(shared, unsent, call)?;
         }
-        match self.try_push(shared, &*queue, unsent, call) {
-            Err(SendError::Full) => {}
-            pushed => return pushed.map(Some),
-        }
-        if shared.mailboxes.is_own_actor(self.id.serial()) {
-            return Err(SendError::Deadlock(self.id.clone()));
-        }
-        let size = size_of_value(unsent);
-        // Boxed to keep the future of other sends small.
-        let room = Box::pin(until(shared, deadline, async {
-            tokio::select! {
-                biased;
-                room = queue.core().reserve(size) => room.ok_or_else(|| self.closed(shared)),
-                () = drain_deadlock(shared, self.id.serial()) => Err(SendError::Deadlock(self.id.clone())),
+        let is_own_actor = shared.mailboxes.is_own_actor(self.id.serial());
+        // A task without budget yields in the line, where its message keeps its place.
+        if has_budget_remaining() || is_own_actor {
+            use_budget();
+            match self.try_push(shared, &*queue, unsent, call) {
+                Err(SendError::Full) if is_own_actor => return Err(SendError::Deadlock(self.id.clone())),
+                Err(SendError::Full) => {}
+                pushed => return pushed.map(Some),
             }
-        }));
-        let Some(room) = room.await else { return Ok(None) };
-        self.push(shared, &*queue, unsent, room?, call).map(Some)
+        }
+        let mut in_line = InLine::join(&*queue, unsent, call);
+        let ticket = in_line.ticket;
+        // Boxed to keep the future of other sends small.
+        let failure = Box::pin(async {
+            consume_budget().await;
+            let turn = poll_fn(|context| queue.core().senders.poll_turn(&*queue, ticket, context));
+            let ended = async {
+                tokio::select! {
+                    biased;
+                    () = turn => self.closed(shared),
+                    () = drain_deadlock(shared, self.id.serial()) => SendError::Deadlock(self.id.clone()),
+                }
+            };
+            until(shared, deadline, ended).await
+        });
+        let failure = failure.await;
+        if !in_line.withdraw() {
+            return Ok(Some(()));
+        }
+        failure.map_or(Ok(None), Err)
     }
 
     /// Sends a value, which stays in `unsent` after an error.
@@ -81,28 +96,53 @@ impl RawAddress {
         unsent: &mut dyn AnyUnsent,
         call: Call<'_>,
     ) -> Result<(), SendError> {
-        match queue.core().try_reserve(size_of_value(unsent)) {
-            Ok(room) => self.push(shared, queue, unsent, room, call),
+        match queue.core().senders.try_reserve(queue, size_of_value(unsent)) {
+            Ok(place) if unsent.push(queue, LocalDelivery { place, ..delivery(call) }) => Ok(()),
             Err(TryAcquireError::NoPermits) => Err(SendError::Full),
-            Err(TryAcquireError::Closed) => Err(self.closed(shared)),
+            Ok(_) | Err(TryAcquireError::Closed) => Err(self.closed(shared)),
         }
-    }
-
-    fn push(
-        &self,
-        shared: &Shared,
-        queue: &dyn MailboxSink,
-        unsent: &mut dyn AnyUnsent,
-        room: u32,
-        call: Call<'_>,
-    ) -> Result<(), SendError> {
-        let delivery = LocalDelivery { trace: TraceContext::current().map(Box::new), room, call: call.cloned() };
-        if unsent.push(queue, delivery) { Ok(()) } else { Err(self.closed(shared)) }
     }
 
     fn closed(&self, shared: &Shared) -> SendError {
         if shared.is_closing() { SendError::Shutdown } else { SendError::MailboxClosed(self.id.clone()) }
     }
+}
+
+/// A message that waits for space. If the send fails or is dropped, the value returns to `unsent`.
+struct InLine<'a> {
+    queue: &'a dyn MailboxSink,
+    unsent: &'a mut dyn AnyUnsent,
+    ticket: u64,
+}
+
+impl<'a> InLine<'a> {
+    fn join(queue: &'a dyn MailboxSink, unsent: &'a mut dyn AnyUnsent, call: Call<'_>) -> Self {
+        let size = size_of_value(unsent);
+        let mut message = unsent.empty();
+        unsent.swap(&mut *message);
+        let waiter = Waiter::Send(Waker::noop().clone());
+        let ticket = queue.core().senders.join(queue, Box::new(message), size, delivery(call), waiter);
+        Self { queue, unsent, ticket }
+    }
+
+    /// Returns false if the message is in the mailbox.
+    fn withdraw(&mut self) -> bool {
+        let Some(message) = self.queue.core().senders.withdraw(self.queue, self.ticket) else { return false };
+        let message: Box<dyn Any> = message;
+        let mut message = message.downcast::<Box<dyn AnyUnsent>>().expect("the ticket belongs to this message");
+        self.unsent.swap(&mut **message);
+        true
+    }
+}
+
+impl Drop for InLine<'_> {
+    fn drop(&mut self) {
+        self.withdraw();
+    }
+}
+
+fn delivery(call: Call<'_>) -> LocalDelivery {
+    LocalDelivery { trace: TraceContext::current().map(Box::new), call: call.cloned(), ..LocalDelivery::default() }
 }
 
 fn size_of_value(unsent: &dyn AnyUnsent) -> usize {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::missed::MissedBroadcasts;
 use crate::api::message::reading::{Reading, Refusal, Slot};
 use crate::api::message::reply_guard::{ReadCalls, ReplyGuard};
 use crate::error::CodecError;
@@ -12,6 +13,7 @@ use crate::session::Session;
 use crate::session::batch::{MessageBatch, cost};
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::session::schemas::TypeInfo;
+use crate::shared::mailboxes::senders::Place;
 use crate::shared::mailboxes::{CloseCause, MailboxSink, QueueCore, UndecodableHook, UndecodableMessage};
 use crate::shared::{Shared, with_decoding_node};
 use crate::trace::TraceContext;
@@ -26,6 +28,7 @@ const RETURN_THRESHOLD: u64 = 16 * 1024;
 /// taken no further entry from its queue.
 pub(in crate::api::message) struct Reader {
     serial: u64,
+    queue: Arc<dyn MailboxSink>,
     pub(super) shared: Arc<Shared>,
     kind: fn() -> TypeInfo,
     /// Whether the messages are raw bytes.
@@ -37,6 +40,7 @@ pub(in crate::api::message) struct Reader {
     unreturned: UnreturnedCredit,
     pub(super) calls: ReadCalls,
     pub(super) undecodable: u64,
+    pub(super) missed: MissedBroadcasts,
     pub(in crate::api::message) on_undecodable: Option<UndecodableHook>,
     /// Reason that monitors receive when the mailbox is dropped.
     pub(super) ending: CloseCause,
@@ -47,7 +51,8 @@ pub(in crate::api::message) struct Reader {
 struct UnreturnedCredit {
     /// Bytes of messages from this node.
     room: usize,
-    /// Bytes of messages from the session `to`.
+    /// Number and bytes of messages from the session `to`.
+    messages: u64,
     cost: u64,
     to: Option<Arc<Session>>,
 }
@@ -56,7 +61,8 @@ impl Reader {
     pub(super) fn open(shared: &Arc<Shared>, queue: Arc<dyn MailboxSink>, is_raw: bool) -> Box<Self> {
         Box::new(Self {
             kind: queue.core().kind,
-            serial: shared.mailboxes.open(queue),
+            serial: shared.mailboxes.open(queue.clone()),
+            queue,
             shared: shared.clone(),
             is_raw,
             batch: None,
@@ -64,6 +70,7 @@ impl Reader {
             unreturned: UnreturnedCredit::default(),
             calls: ReadCalls::default(),
             undecodable: 0,
+            missed: MissedBroadcasts::default(),
             on_undecodable: None,
             ending: CloseCause::Closed,
         })
@@ -77,12 +84,41 @@ impl Reader {
         self.shared.cancel_monitors(self.serial);
         self.shared.close_mailbox(self.serial, std::mem::take(&mut self.ending));
         self.calls.fail_all();
+        if let Some(session) = &self.unreturned.to {
+            session.messages().close_mailbox(self.serial);
+        }
+        if let Some(batch) = self.batch.take() {
+            self.discard(batch);
+        }
+    }
+
+    /// Drops unread messages of a closed mailbox. Only they still lead to an ended session that counts their memory.
+    pub(super) fn discard(&mut self, batch: MessageBatch) {
+        if self.unreturned.to.as_ref().is_none_or(|last| !Arc::ptr_eq(last, &batch.from)) {
+            batch.from.messages().close_mailbox(self.serial);
+            self.unreturned.to = Some(batch.from);
+        }
+    }
+
+    /// Tells the senders that have asked for it that the mailbox waits for a message.
+    pub(super) fn on_empty(&self, queue: &QueueCore) {
+        if queue.take_owed_notice() {
+            self.shared.mailboxes.give_notice(self.serial, true);
+        }
+    }
+
+    #[inline]
+    fn count_read(&self, queue: &QueueCore) {
+        queue.count_read();
+        if queue.take_owed_notice() {
+            self.shared.mailboxes.give_notice(self.serial, false);
+        }
     }
 
     /// Counts a message of this node as read. Returns false if its caller has withdrawn it.
     pub(super) fn start_local(
         &mut self,
-        room: u32,
+        place: Place,
         call: Option<Arc<ReceivedCall>>,
         queue: &QueueCore,
         is_last_entry: bool,
@@ -93,8 +129,9 @@ impl Reader {
             Some(call) => is_withdrawn = call.is_withdrawn(),
             None => {}
         }
-        queue.count_read();
-        self.unreturned.room += room as usize;
+        self.count_read(queue);
+        self.missed.add(place.missed.into());
+        self.unreturned.room += place.room as usize;
         let capacity = self.shared.config.flow_control.mailbox_capacity_bytes;
         if is_last_entry || self.unreturned.room >= capacity / RETURN_FRACTION {
             self.return_credit(queue);
@@ -105,6 +142,7 @@ impl Reader {
     /// Makes a batch the current one, unless it is a call that has ended.
     pub(super) fn start_batch(&mut self, batch: MessageBatch, queue: &QueueCore, is_last_entry: bool) {
         let is_rejected = batch.call.as_ref().is_some_and(|call| !call.start_reading());
+        self.missed.on_batch(&batch, &self.shared);
         self.batch = Some(batch);
         if is_rejected {
             self.next_body(queue, is_last_entry);
@@ -134,13 +172,14 @@ impl Reader {
             self.batch = None;
             return None;
         };
-        queue.count_read();
         let is_last = batch.is_read() && is_last_entry;
         if self.unreturned.to.as_ref().is_none_or(|to| !Arc::ptr_eq(to, &batch.from)) {
             let from = batch.from.clone();
             self.return_credit(queue);
             self.unreturned.to = Some(from);
         }
+        self.count_read(queue);
+        self.unreturned.messages += 1;
         self.unreturned.cost += cost(body.len());
         if is_last || self.unreturned.cost >= RETURN_THRESHOLD {
             self.return_credit(queue);
@@ -149,12 +188,12 @@ impl Reader {
     }
 
     fn return_credit(&mut self, queue: &QueueCore) {
-        let UnreturnedCredit { room, cost, to } = std::mem::take(&mut self.unreturned);
+        let UnreturnedCredit { room, messages, cost, to } = std::mem::take(&mut self.unreturned);
         if room > 0 {
-            queue.make_room(room);
+            queue.senders.make_room(&*self.queue, room);
         }
         if let Some(session) = to {
-            session.messages().consumed(self.serial, cost);
+            session.messages().consumed(self.serial, messages, cost);
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::address::{RawAddress, until};
@@ -15,6 +16,7 @@ use crate::session::Session;
 use crate::session::blocked::{SendOutcome, SendRejection};
 use crate::session::outbox::Body;
 use crate::shared::Shared;
+use crate::shared::dials::{DialledMessage, Offered};
 use crate::trace::TraceContext;
 use crate::util::sync::lock;
 
@@ -40,7 +42,7 @@ impl RawAddress {
     pub(super) fn try_send_remotely(&self, shared: &Shared, unsent: &dyn AnyUnsent) -> Result<(), SendError> {
         let outcome = unsent.with_body(|body, format| {
             SendError::check_size(body.len(), shared.config.max_message_size)?;
-            self.offer(shared, Offer { body, format, wait: false, call: None })
+            self.offer(shared, Offer { body, format, wait: false, needs_connection: false, call: None })
         })?;
         if outcome.is_none() {
             shared.request_connection(self.node().name());
@@ -58,9 +60,15 @@ impl RawAddress {
         deadline: Option<Instant>,
         call: Option<&RemoteCall>,
     ) -> Result<Option<()>, SendError> {
+        if deadline.is_some() && self.is_outdated(shared) {
+            // The error of the dial says more than the end of a session, and an idle session may have a successor.
+            let reached = Box::pin(until(shared, deadline, shared.reach(self.node().clone(), false))).await;
+            let Some(()) = reached.transpose()? else { return Ok(None) };
+        }
         let (taken, body) = unsent.with_body(|body, format| {
             SendError::check_size(body.len(), shared.config.max_message_size)?;
-            let taken = self.offer(shared, Offer { body, format, wait: true, call })?;
+            let taken =
+                self.offer(shared, Offer { body, format, wait: true, needs_connection: deadline.is_some(), call })?;
             let is_needed = call.is_some() || !matches!(taken, Some(SendOutcome::Accepted));
             Ok((taken, Encoded { format, bytes: if is_needed { body.into_owned() } else { Bytes::new() } }))
         })?;
@@ -92,6 +100,17 @@ impl RawAddress {
                 Some(SendOutcome::Accepted) => return Ok(Some(())),
                 Some(SendOutcome::Blocked(mut waiting)) => {
                     let has_sent = self.has_sent_in(waiting.session());
+                    if deadline.is_some()
+                        && !waiting.session().is_connected()
+                        && let Some(Err(error)) =
+                            until(shared, deadline, shared.connect(self.node().name(), false)).await
+                    {
+                        if waiting.cancel_send() || waiting.accepted().await.is_err() {
+                            return Err(self.not_connected(error));
+                        }
+                        self.accepted(waiting.session());
+                        return Ok(Some(()));
+                    }
                     let outcome = match until(shared, deadline, waiting.accepted()).await {
                         Some(outcome) => outcome,
                         None if waiting.cancel_send() => return Ok(None),
@@ -107,13 +126,51 @@ impl RawAddress {
                 }
                 None => {}
             }
-            let connecting = until(shared, deadline, shared.connect(self.node().name(), false));
-            let Some(session) = connecting.await else { return Ok(None) };
-            let session = session.map_err(|error| self.not_connected(error))?;
-            taken = self.offer_first(
-                session,
-                Offer { body: Body::Shared(&body.bytes), format: body.format, wait: true, call },
-            )?;
+            let needs_connection = deadline.is_some();
+            let offer =
+                Offer { body: Body::Shared(&body.bytes), format: body.format, wait: true, needs_connection, call };
+            let (done, mut offered) = oneshot::channel();
+            let ticket = match shared.queue_for_dial(self.node(), self.dialled(offer, done)) {
+                Ok(ticket) => ticket,
+                Err(session) => {
+                    taken = self.offer_first(session, offer)?;
+                    continue;
+                }
+            };
+            let connected = until(shared, deadline, shared.connect(self.node().name(), false)).await;
+            drop(ticket);
+            taken = match (offered.try_recv(), connected) {
+                (Ok((session, result)), _) => {
+                    if let Some(call) = call {
+                        call.offer_to(&session);
+                    }
+                    self.remember(session, |_| Ok(result))?
+                }
+                // The session has not taken the message, and this offer finds the reason.
+                (Err(_), Some(Ok(session))) => self.offer_first(session, offer)?,
+                (Err(_), Some(Err(error))) => return Err(self.not_connected(error)),
+                (Err(_), None) => return Ok(None),
+            };
+        }
+    }
+
+    fn dialled(&self, offer: Offer<'_>, done: oneshot::Sender<Offered>) -> DialledMessage {
+        DialledMessage {
+            mailbox: self.id.serial(),
+            schema: &(self.kind)().in_format(offer.format).schema,
+            trace: TraceContext::current(),
+            body: offer.body.into_owned(),
+            call: offer.call.map(|remote| remote.call),
+            needs_connection: offer.needs_connection,
+            done,
+        }
+    }
+
+    /// Returns whether an offer would fail because of an ended session, or one with another generation.
+    fn is_outdated(&self, shared: &Shared) -> bool {
+        match &*lock(&self.sent_in().last) {
+            Some(last) => last.has_sent && last.session.is_closing(),
+            None => shared.session(self.node().name()).is_some_and(|session| session.peer != *self.node()),
         }
     }
 
@@ -151,11 +208,20 @@ impl RawAddress {
         if session.peer != *self.node() {
             return Err(SendError::other_generation(self.node(), &session.peer));
         }
+        self.remember(session, |sent_in| sent_in.offer(self.id.serial(), self.kind, offer))
+    }
+
+    /// Makes a session the current one of this address, if it takes the offer. Returns `None` if it is closing.
+    fn remember(
+        &self,
+        session: Arc<Session>,
+        offer: impl FnOnce(&SentIn) -> Result<Result<SendOutcome, SendRejection>, SendError>,
+    ) -> Result<Option<SendOutcome>, SendError> {
         let schema = session.messages().declare(&(self.kind)().schema).ok_or(SendError::TooManyTypes)?;
         // Locked until the session is stored, before another task can send with this address.
         let mut cached = lock(&self.sent_in().last);
         let mut sent_in = SentIn { schema, session, has_sent: false };
-        match sent_in.offer(self.id.serial(), self.kind, offer)? {
+        match offer(&sent_in)? {
             Ok(taken) => {
                 sent_in.has_sent = matches!(taken, SendOutcome::Accepted);
                 match &mut *cached {

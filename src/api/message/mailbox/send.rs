@@ -1,14 +1,15 @@
 //! The steps of `Address::send` and `Address::try_send`, for a mailbox of any node.
 
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::{Mutex, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 
 use tokio::task::coop::{consume_budget, has_budget_remaining};
 
 use super::address::RawAddress;
 use super::unsent::AnyUnsent;
 use crate::error::SendError;
+use crate::util::coop::use_budget;
 
 type Sent = Result<(), SendError>;
 
@@ -26,11 +27,11 @@ impl Future for Sending<'_> {
 impl RawAddress {
     /// Sends a value in the common cases that need no future. Returns whether it was sent.
     pub(super) fn send_at_once(&self, unsent: &mut dyn AnyUnsent) -> Result<bool, SendError> {
-        if !has_budget_remaining() {
-            return Ok(false);
-        }
         // The credit limits a loop of successful sends to another node. Other loops use the cooperative budget.
         if self.sent_in.get().is_none() {
+            if !has_budget_remaining() {
+                return Ok(false);
+            }
             use_budget();
         }
         match (self.sent_in.get(), &self.shared) {
@@ -47,17 +48,13 @@ impl RawAddress {
     /// Continues after [`send_at_once`](Self::send_at_once). An error uses a part of the cooperative budget.
     pub(super) fn finish_send(&self, unsent: Result<Box<dyn AnyUnsent>, SendError>) -> Sending<'_> {
         Sending(Mutex::new(Box::pin(async move {
-            // A task yields only here, before the state of the address changes. Otherwise, a `SessionEnded` error could
-            // be lost if the future is dropped.
-            if !has_budget_remaining() {
-                consume_budget().await;
-            }
             let sent = match unsent {
                 Ok(mut unsent) => self.send(&mut *unsent).await,
                 Err(error) => Err(error),
             };
-            if sent.is_err() {
-                use_budget();
+            // The end of a session is reported only once, so it must not be lost with a dropped future.
+            if !matches!(sent, Ok(()) | Err(SendError::SessionEnded(_))) {
+                consume_budget().await;
             }
             sent
         })))
@@ -83,9 +80,4 @@ impl RawAddress {
             self.try_send_remotely(shared, unsent)
         }
     }
-}
-
-/// Uses a part of the cooperative budget of the task, without yielding.
-fn use_budget() {
-    let _ = pin!(consume_budget()).poll(&mut Context::from_waker(Waker::noop()));
 }

@@ -8,7 +8,7 @@ use crate::error::SendError;
 use crate::session::Session;
 use crate::session::blocked::{SendOutcome, SendRejection};
 use crate::session::mailbox_calls::OutgoingCall;
-use crate::session::outbox::Body;
+use crate::session::outbox::{Body, OutgoingMessage};
 use crate::session::schemas::TypeInfo;
 use crate::trace::TraceContext;
 use crate::util::sync::lock;
@@ -62,7 +62,7 @@ impl SentIn {
         kind: fn() -> TypeInfo,
         offer: Offer<'_>,
     ) -> Result<Result<SendOutcome, SendRejection>, SendError> {
-        let Offer { body, format, wait, call } = offer;
+        let Offer { body, format, wait, needs_connection, call } = offer;
         SendError::check_size(body.len(), self.session.max_message)?;
         let schema = match format {
             Format::Compact => self.schema,
@@ -72,11 +72,17 @@ impl SentIn {
                 self.session.messages().declare(schema).ok_or(SendError::TooManyTypes)?
             }
         };
-        let call = call.map(|RemoteCall { call, session }| {
-            *lock(session) = Some(self.session.clone());
-            call
-        });
-        Ok(self.session.messages().offer(mailbox, schema, TraceContext::current().as_ref(), body, wait, call))
+        let call = call.map(|call| call.offer_to(&self.session));
+        let trace = TraceContext::current();
+        Ok(self.session.messages().offer(OutgoingMessage {
+            mailbox,
+            schema,
+            trace: trace.as_ref(),
+            body,
+            wait,
+            needs_connection,
+            call,
+        }))
     }
 }
 
@@ -87,18 +93,25 @@ pub(super) struct Offer<'a> {
     pub(super) format: Format,
     /// Whether the message may wait for credit and buffer space.
     pub(super) wait: bool,
+    /// Whether it also waits for a connection. An accepted message could outlast its deadline, and cannot be withdrawn.
+    pub(super) needs_connection: bool,
     pub(super) call: Option<&'a RemoteCall>,
 }
 
 /// A call whose message is being sent to another node.
 pub(crate) struct RemoteCall {
-    call: OutgoingCall,
+    pub(super) call: OutgoingCall,
     session: Mutex<Option<Arc<Session>>>,
 }
 
 impl RemoteCall {
     pub(crate) fn new(call: OutgoingCall) -> Self {
         Self { call, session: Mutex::new(None) }
+    }
+
+    pub(super) fn offer_to(&self, session: &Arc<Session>) -> &OutgoingCall {
+        *lock(&self.session) = Some(session.clone());
+        &self.call
     }
 
     /// Returns the session to which the message was offered last.

@@ -8,11 +8,12 @@ use crate::api::message::types::{Message, decode_own, named};
 use crate::codec::{self, Encoded, Format};
 use crate::error::{CodecError, SendError};
 use crate::session::outbox::Body;
+use crate::shared::mailboxes::senders::LocalMessage;
 use crate::shared::mailboxes::{LocalDelivery, Queue};
 use crate::util::buffers::{self, MAX_SCRATCH};
 
 /// Returns the memory that a message takes in a mailbox of its own node, in bytes.
-pub(crate) fn footprint<M: Message>(message: &M) -> usize {
+fn footprint<M: Message>(message: &M) -> usize {
     size_of::<M>() + message.heap_size()
 }
 
@@ -24,7 +25,7 @@ pub(crate) enum Unsent<M> {
 }
 
 /// An [`Unsent`] message of any type.
-pub(crate) trait AnyUnsent: Send + 'static {
+pub(crate) trait AnyUnsent: Any + Send {
     /// Returns the body if the message needs no encoder.
     fn body(&self) -> Option<(&Bytes, Format)>;
 
@@ -38,6 +39,9 @@ pub(crate) trait AnyUnsent: Send + 'static {
 
     /// Returns a place for another message of the same type.
     fn empty(&self) -> Box<dyn AnyUnsent>;
+
+    /// Exchanges the message with another one of the same type.
+    fn swap(&mut self, other: &mut dyn Any);
 
     /// Returns the [`footprint`] of a value, or `None` if the message is encoded.
     fn footprint(&self) -> Option<usize>;
@@ -88,7 +92,11 @@ impl<M: Message> AnyUnsent for Unsent<M> {
     }
 
     fn empty(&self) -> Box<dyn AnyUnsent> {
-        Box::new(Self::EMPTY)
+        empty::<M>()
+    }
+
+    fn swap(&mut self, other: &mut dyn Any) {
+        std::mem::swap(self, other.downcast_mut().expect("both have the same type"));
     }
 
     fn footprint(&self) -> Option<usize> {
@@ -108,6 +116,17 @@ impl<M: Message> AnyUnsent for Unsent<M> {
         let Err(message) = queue.push(message, delivery) else { return true };
         self.set(Self::Value(message));
         false
+    }
+}
+
+/// Returns a place for a message.
+pub(crate) fn empty<M: Message>() -> Box<dyn AnyUnsent> {
+    Box::new(Unsent::<M>::EMPTY)
+}
+
+impl LocalMessage for Box<dyn AnyUnsent> {
+    fn push_to(&mut self, queue: &dyn Any, delivery: LocalDelivery) -> bool {
+        self.push(queue, delivery)
     }
 }
 

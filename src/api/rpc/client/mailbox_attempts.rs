@@ -295,8 +295,7 @@ pub(super) fn cast<'a>(
     }
 }
 
-/// Sends a message once there is a connection. A session without one could keep the message beyond its deadline, and
-/// messages cannot be withdrawn.
+/// Sends a message, unless it finds no connection or no space in time.
 async fn send(
     shared: &Arc<Shared>,
     to: &MailboxId,
@@ -306,8 +305,5 @@ async fn send(
     timeout: Duration,
 ) -> Result<(), SendError> {
     let not_sent = || unsent(shared, to.node().name(), timeout);
-    if matches!(via, Via::Remote(_)) && !shared.is_reached(to.node(), false) {
-        Box::pin(until(shared, Some(by), shared.reach(to.node().clone(), false))).await.ok_or_else(not_sent)??;
-    }
     message.send(shared, to, via, by).await?.ok_or_else(not_sent)
 }

@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::coop::cooperative;
+use tokio::task::coop::consume_budget;
 
 use super::letter::TypedLetter;
 use super::mailbox_attempts::{MailboxAttempts, Recipient, cast};
@@ -180,13 +180,18 @@ impl<M: Message, R: Send + 'static> MailboxCall<M, R> {
     /// If the future is dropped, the message was either not sent or already accepted.
     pub async fn cast(self) -> Result<(), SendError> {
         let Self { to, message, method, timeout, .. } = self;
-        cooperative(async {
+        let sending = async {
             let shared = to.shared()?;
             let (recipient, address) = to.resolve(method)?;
             let mut letter = TypedLetter::new(message(ReplyTo::discard(shared)), address);
             cast(shared, &recipient, &mut letter, timeout).await
-        })
-        .await
+        };
+        let sent = sending.await;
+        // The task yields last, because the first poll fixes the order of the message.
+        if sent.is_err() {
+            consume_budget().await;
+        }
+        sent
     }
 
     async fn run(self) -> Result<R, CallError> {
@@ -232,6 +237,12 @@ impl<M: Message, R: Send + 'static> IntoFuture for MailboxCall<M, R> {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(cooperative(self.run()))
+        Box::pin(async {
+            let result = self.run().await;
+            if result.is_err() {
+                consume_budget().await;
+            }
+            result
+        })
     }
 }

@@ -14,9 +14,10 @@ impl<T> ReceiveFlow<T> {
 }
 
 impl<T> FlowReceiver<T> {
-    /// Returns the number of mailboxes that need [`check_mailboxes`](Self::check_mailboxes).
+    /// Returns the number of mailboxes that need [`check_mailboxes`](Self::check_mailboxes), or with shared credit
+    /// [`check_readers`](Self::check_readers).
     pub(crate) fn watched(&self) -> usize {
-        self.watched.len()
+        self.shared.as_ref().map_or(self.watched.len(), |shared| shared.watched.len())
     }
 
     pub(crate) fn take_fullness_reports(&mut self) -> Vec<(u64, Fullness)> {
@@ -51,12 +52,16 @@ impl<T> FlowReceiver<T> {
         }
     }
 
-    /// Returns whether a flow may exceed the session's budget for large messages. Unread mailboxes must not block one
+    /// Returns whether a flow may exceed the budgets for large messages. Unread mailboxes must not block one
     /// whose reader waits, and that one returns the credit when its message arrives.
     pub(super) fn may_borrow(&self, mailbox: u64, pool: &CreditPool) -> bool {
         let is_awaited = self.flows.get(&mailbox).is_some_and(|flow| flow.is_awaited);
         let pool = &pool.large_message_credit;
-        is_awaited && pool.used <= pool.max && self.large_message_credit.used <= pool.max / 2
+        // Unread mailboxes can exceed each budget by one message.
+        let excess = self.limits.max_message + MESSAGE_OVERHEAD;
+        is_awaited
+            && pool.used.saturating_sub(excess) <= pool.max
+            && self.large_message_credit.used.saturating_sub(excess) <= pool.max / 2
     }
 
     pub(super) fn report_fullness(&mut self, mailbox: u64, on: bool) {

@@ -1,0 +1,72 @@
+//! Finds the broadcasts that a mailbox has missed, by counting those of each sender.
+
+use std::num::NonZeroU64;
+use std::sync::{Arc, Weak};
+
+use crate::id::NodeId;
+use crate::session::Session;
+use crate::session::batch::MessageBatch;
+use crate::shared::Shared;
+
+/// Number of senders from which departed ones are removed.
+const MIN_PRUNED: usize = 4;
+
+#[derive(Default)]
+pub(super) struct MissedBroadcasts {
+    /// Number of missed broadcasts that the application has not taken.
+    count: u64,
+    /// Sorted by node. Most mailboxes have few senders, and the limits on members and sessions bound the others.
+    senders: Vec<Sender>,
+}
+
+struct Sender {
+    node: NodeId,
+    /// Its unread messages keep the session in memory, even after the node has left.
+    session: Weak<Session>,
+    /// Number of its broadcasts that were received, or found to be missing.
+    position: u64,
+}
+
+impl MissedBroadcasts {
+    pub(super) fn take(&mut self) -> u64 {
+        std::mem::take(&mut self.count)
+    }
+
+    pub(super) fn add(&mut self, missed: u64) {
+        self.count = self.count.saturating_add(missed);
+    }
+
+    #[inline]
+    pub(super) fn on_batch(&mut self, batch: &MessageBatch, shared: &Shared) {
+        if !batch.is_broadcast && batch.position.is_none() {
+            return;
+        }
+        let sender = self.sender(batch, shared);
+        let is_same_session = sender.session.as_ptr() == Arc::as_ptr(&batch.from);
+        if !is_same_session {
+            sender.session = Arc::downgrade(&batch.from);
+        }
+        // A new session states its position, unless the sender counts from zero again.
+        let expected = if is_same_session { sender.position } else { 0 };
+        let position = batch.position.map_or(expected, NonZeroU64::get);
+        let missed = position.checked_sub(sender.position).unwrap_or(position);
+        sender.position = position + if batch.is_broadcast { batch.unread() } else { 0 };
+        self.add(missed);
+    }
+
+    fn sender(&mut self, batch: &MessageBatch, shared: &Shared) -> &mut Sender {
+        let node = &batch.from.peer;
+        if let Ok(at) = self.senders.binary_search_by(|sender| sender.node.cmp(node)) {
+            return &mut self.senders[at];
+        }
+        if self.senders.len() == self.senders.capacity() {
+            if self.senders.len() >= MIN_PRUNED {
+                self.senders.retain(|sender| sender.session.strong_count() > 0 || shared.may_return(&sender.node));
+            }
+            self.senders.reserve_exact(self.senders.len().max(1));
+        }
+        let at = self.senders.partition_point(|sender| sender.node < *node);
+        self.senders.insert(at, Sender { node: node.clone(), session: Arc::downgrade(&batch.from), position: 0 });
+        &mut self.senders[at]
+    }
+}
