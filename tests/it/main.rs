@@ -54,6 +54,7 @@ mod retries;
 #[cfg(feature = "slow")]
 mod rolling;
 mod runtime;
+mod send_all;
 mod services;
 mod sessions;
 mod shapes;

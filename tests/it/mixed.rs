@@ -3,6 +3,8 @@
 //! - Each flow whose receiver reads makes progress, and the load of a node never ends a session.
 //! - An idle flow holds nothing that other flows need.
 
+#[cfg(feature = "slow")]
+mod fanout;
 mod flows;
 mod idle;
 #[cfg(feature = "slow")]
