@@ -131,12 +131,13 @@ struct News(String);
 pub(crate) struct Traffic {
     node: Node,
     news: Subscription<Publication<News>>,
+    unread: Option<Mailbox<Note>>,
 }
 
 impl Traffic {
     pub(crate) async fn serve(node: &Node) -> Result<Self> {
         node.serve(PeerServer::new(Server { node: node.clone(), cancelled: Semaphore::new(0) })).await?;
-        Ok(Self { node: node.clone(), news: node.gossip().subscribe(NEWS) })
+        Ok(Self { node: node.clone(), news: node.gossip().subscribe(NEWS), unread: None })
     }
 
     pub(crate) async fn run(&mut self, words: &[&str]) -> Result {
@@ -161,6 +162,23 @@ impl Traffic {
             ["broadcast", number] => {
                 let note = Note::Payload(number.parse()?, payload(100));
                 return Ok(json!(groups.broadcast(SINKS, &note).await?.delivered()));
+            }
+            // Sends the payloads from zero to a number. Returns the number of skipped messages.
+            #[cfg(feature = "since-0-1-3")]
+            ["send-all", count] => {
+                let mut skipped = 0;
+                for number in 0..count.parse()? {
+                    let size = if number % 1000 == 999 { 200_000 } else { 100 };
+                    let sending = groups.send_all(SINKS, &Note::Payload(number, payload(size)));
+                    skipped += sending.patience(Duration::from_secs(5)).await?.skipped().len();
+                }
+                return Ok(json!(skipped));
+            }
+            ["join-unread"] => groups.join(SINKS, self.unread.insert(node.mailbox()))?,
+            // Closes that mailbox, and returns the number of its messages.
+            ["close-unread"] => {
+                let mut mailbox = self.unread.take().ok_or("no mailbox")?;
+                return Ok(json!(std::iter::from_fn(|| mailbox.try_recv().ok()).count()));
             }
             ["gather"] => {
                 let counts = groups.gather(SINKS, Note::Count).await.into_iter().map(|(_, count)| count);

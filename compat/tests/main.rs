@@ -30,6 +30,7 @@ macro_rules! in_both_orders {
 mod actors;
 mod before_0_1_1;
 mod before_0_1_2;
+mod broadcasts;
 mod cluster;
 mod files;
 mod harness;
