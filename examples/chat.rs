@@ -18,7 +18,7 @@ use std::process::ExitCode;
 use distribute::groups::{GroupChange, GroupMember, LeaveReason};
 use distribute::node::NodeBuilder;
 use distribute::registry::NameFamily;
-use distribute::{Event, Group, MailboxId, Message, Node};
+use distribute::{Event, Group, Mailbox, MailboxId, Message, Node};
 use serde::{Deserialize, Serialize};
 
 use crate::common::{LocalCluster, Result, explain, say};
@@ -48,7 +48,7 @@ async fn chat(builder: NodeBuilder, nick: String) -> Result<()> {
     say!("node {}", node.name());
     // A ready node has all names and groups.
     node.ready().await?;
-    let mut inbox = node.mailbox::<Line>();
+    let inbox = node.mailbox::<Line>();
     if let Err(error) = node.registry().register(NICKS.name(&nick)?, &inbox).await {
         node.shutdown().await;
         return Err(format!("cannot register the nick {nick}: {}", explain(&error)).into());
@@ -56,17 +56,18 @@ async fn chat(builder: NodeBuilder, nick: String) -> Result<()> {
     let mut changes = node.groups().subscribe(ROOM);
     node.groups().join(ROOM, &inbox)?;
 
+    // A task of its own reads, so that two members never wait for each other.
+    let own = inbox.id();
+    tokio::spawn(print_lines(inbox));
+
     let mut present = HashMap::<MailboxId, String>::new();
     let mut input = common::input();
     loop {
         tokio::select! {
             input = input.recv() => match input {
-                Some(text) => send(&node, &nick, &text, &inbox.id()).await,
+                Some(text) => send(&node, &nick, &text, &own).await,
                 None => break,
             },
-            Some(Line { nick, text, is_private }) = inbox.recv() => {
-                if is_private { say!("{nick} to you: {text}") } else { say!("{nick}: {text}") }
-            }
             Some(change) = changes.next() => match change {
                 Event::Snapshot(members) => present.extend(members.iter().map(|member| nick_of(&node, member))),
                 Event::Change(GroupChange::Joined { member, .. }) => {
@@ -87,12 +88,22 @@ async fn chat(builder: NodeBuilder, nick: String) -> Result<()> {
     Ok(())
 }
 
+async fn print_lines(mut inbox: Mailbox<Line>) {
+    while let Some(Line { nick, text, is_private }) = inbox.recv().await {
+        let missed = inbox.take_missed();
+        if missed > 0 {
+            say!("* {missed} lines of {nick} are missing");
+        }
+        if is_private { say!("{nick} to you: {text}") } else { say!("{nick}: {text}") }
+    }
+}
+
 async fn send(node: &Node, nick: &str, input: &str, own: &MailboxId) {
     let line = |text: &str, is_private| Line { nick: nick.to_owned(), text: text.to_owned(), is_private };
     let Some((other, text)) = input.strip_prefix("/to ").and_then(|rest| rest.split_once(' ')) else {
-        match node.groups().broadcast(ROOM, &line(input, false)).except(own).await {
-            Ok(report) if report.is_complete() => {}
-            Ok(report) => say!("* {} of {} members received the message", report.delivered(), report.len()),
+        match node.groups().send_all(ROOM, &line(input, false)).except(own).await {
+            Ok(report) if report.skipped().is_empty() => {}
+            Ok(report) => say!("* {} members miss the message", report.skipped().len()),
             Err(error) => say!("* not sent: {}", explain(&error)),
         }
         return;

@@ -27,7 +27,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use distribute::error::{AuthError, ConnectError, RegistryError, TryRecvError};
-use distribute::groups::Delivery;
 use distribute::membership::MemberChange;
 use distribute::monitor::{Down, DownReason};
 use distribute::node::{DisconnectReason, SessionChange};
@@ -618,25 +617,16 @@ async fn broadcast(node: &Node, words: &[String]) -> Result<()> {
     })
     .await?;
     let mut lines = Vec::new();
-    let (mut times, mut again) = (Vec::new(), 0);
     let began = Instant::now();
     for line in words.chunks(LINE_WORDS).take(MAX_LINES).take_while(|_| began.elapsed() < REPEAT_FOR) {
         lines.push(line);
-        let (line, began) = (line.to_vec(), Instant::now());
-        let report = groups.broadcast(WORKERS, &Work::Line(line.clone())).await?;
-        times.push(began.elapsed());
-        for member in groups.members(WORKERS) {
-            match report.get(member.id()) {
-                Some(Delivery::Delivered) => {}
-                // A broadcast does not wait for slow members. A send does.
-                Some(Delivery::Full) => member.send(Work::Line(line.clone())).await?,
-                other => return Err(format!("a broadcast to {} ended with {other:?}", member.id()).into()),
-            }
-            again += usize::from(report.get(member.id()) == Some(Delivery::Full));
+        let report = groups.send_all(WORKERS, &Work::Line(line.to_vec())).patience(TIMEOUT).await?;
+        if let [(member, reason), ..] = report.skipped() {
+            return Err(format!("a broadcast has skipped {member}: {reason:?}").into());
         }
     }
-    let took = began.elapsed();
     let totals = groups.gather(WORKERS, Work::Total).timeout(TIMEOUT).await;
+    let took = began.elapsed();
     let expected = lines.iter().map(|line| line.len() as u64).sum::<u64>();
     if totals.len() != 3 || totals.iter().any(|(_, total)| *total != Ok(expected)) {
         return Err(format!("each of three workers should have counted {expected} words: {totals:?}").into());
@@ -646,10 +636,7 @@ async fn broadcast(node: &Node, words: &[String]) -> Result<()> {
         WORKERS.name(),
         grouped(lines.len())
     );
-    say!("by as many broadcasts in {}, each awaited until all three nodes had confirmed it;", milliseconds(took));
-    say!("{} deliveries found a full mailbox, and were repeated.", grouped(again));
-    times.sort();
-    say!("Half took at most {}, the slowest {}.", median(&times), slowest(&times));
+    say!("by as many broadcasts in {}. Each one waited only for space in the mailboxes.", milliseconds(took));
     say!("A gather returned {} words for each of the three, which equals a local count.", grouped(expected));
     Ok(())
 }
