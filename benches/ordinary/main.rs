@@ -12,6 +12,8 @@
 //! Each library has one calling process and three replicas, each with two workers. They use mutual TLS, on a link with
 //! an MTU of 1500. The peers call their replicas in turn. Ratios are medians of the rounds, with their quartiles.
 
+#[path = "../measure/child.rs"]
+mod child;
 #[path = "../traffic/hosts.rs"]
 mod hosts;
 mod load;
@@ -21,6 +23,8 @@ mod machine;
 mod ours;
 mod process;
 mod quic;
+#[path = "../measure/ratios.rs"]
+mod ratios;
 #[path = "../raw/mod.rs"]
 mod raw;
 mod report;
@@ -66,7 +70,7 @@ fn options() -> Option<Options> {
 }
 
 fn main() {
-    if std::env::args().any(|argument| argument == process::CHILD) {
+    if std::env::args().any(|argument| argument == child::CHILD) {
         return process::run_child();
     }
     let options = options().expect("the arguments are listed in benches/ordinary/main.rs");

@@ -1,20 +1,17 @@
-//! The processes of one library. They answer lines of JSON, and end with their input.
+//! The processes of one library.
 
-use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use distribute::Cookie;
 use futures_util::future::join_all;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::child::{Process, answer, read};
 use crate::load::{self, Client, Sample, Workload};
 use crate::raw::{Identity, Raw};
 use crate::{MTU, hosts, machine, ours, quic, tcp};
-
-pub(crate) const CHILD: &str = "--child";
 
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Library {
@@ -53,27 +50,6 @@ enum Request {
     Run(Workload),
 }
 
-struct Process(Child, BufReader<ChildStdout>);
-
-impl Process {
-    fn start(mut command: Command) -> Self {
-        let mut child = command.arg(CHILD).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let output = BufReader::new(child.stdout.take().unwrap());
-        Self(child, output)
-    }
-
-    fn ask<T: DeserializeOwned>(&mut self, request: &impl Serialize) -> T {
-        writeln!(self.0.stdin.as_mut().unwrap(), "{}", serde_json::to_string(request).unwrap()).unwrap();
-        read(&mut self.1).expect("a process has failed")
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.wait();
-    }
-}
-
 pub(crate) struct Team {
     pub(crate) library: Library,
     pub(crate) name: String,
@@ -104,14 +80,6 @@ impl Team {
         let sample = self.caller.ask(&Request::Run(workload));
         Sample { cpu: self.cpu().saturating_sub(before), ..sample }
     }
-}
-
-fn read<T: DeserializeOwned>(input: impl BufRead) -> Option<T> {
-    serde_json::from_str(&input.lines().next()?.ok()?).ok()
-}
-
-fn answer(value: impl Serialize) {
-    println!("{}", serde_json::to_string(&value).unwrap());
 }
 
 /// The main thread is no worker, so it may block on its input.

@@ -20,6 +20,12 @@ pub(crate) fn own_address() -> IpAddr {
     std::env::var(OWN_ADDRESS).map_or_else(|_| Ipv4Addr::LOCALHOST.into(), |address| address.parse().unwrap())
 }
 
+/// Returns the address of the far end.
+#[allow(dead_code, reason = "only a server that is no child of a benchmark needs it")]
+pub(crate) fn far_address() -> IpAddr {
+    if own_address().is_loopback() { own_address() } else { FAR.parse().unwrap() }
+}
+
 /// Runs this program again in a namespace that has a virtual Ethernet link to a second one, unless it is in one.
 /// Both disappear with the program.
 pub(crate) fn enter(mtu: u16) -> std::io::Result<()> {

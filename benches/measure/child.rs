@@ -1,0 +1,39 @@
+//! Child processes that answer lines of JSON, and end with their input.
+
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// The argument of a child.
+pub(crate) const CHILD: &str = "--child";
+
+pub(crate) struct Process(Child, BufReader<ChildStdout>);
+
+impl Process {
+    pub(crate) fn start(mut command: Command) -> Self {
+        let mut child = command.arg(CHILD).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let output = BufReader::new(child.stdout.take().unwrap());
+        Self(child, output)
+    }
+
+    pub(crate) fn ask<T: DeserializeOwned>(&mut self, request: &impl Serialize) -> T {
+        writeln!(self.0.stdin.as_mut().unwrap(), "{}", serde_json::to_string(request).unwrap()).unwrap();
+        read(&mut self.1).expect("a process has failed")
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.wait();
+    }
+}
+
+pub(crate) fn read<T: DeserializeOwned>(input: impl BufRead) -> Option<T> {
+    serde_json::from_str(&input.lines().next()?.ok()?).ok()
+}
+
+pub(crate) fn answer(value: impl Serialize) {
+    println!("{}", serde_json::to_string(&value).unwrap());
+}

@@ -1,0 +1,141 @@
+//! Messages, broadcasts and requests of an ordinary program, compared with NATS. Needs Linux and `nats-server`.
+//!
+//! ```text
+//! cargo bench --bench messages              all workloads, about three minutes
+//! cargo bench --bench messages -- send_all  the workloads whose names contain this text
+//!   --rounds N     rounds of about 0.4 s in which the libraries take turns; default 11
+//!   --loopback     without the two network namespaces, which need `unshare`, `nsenter` and `ip`
+//!   --plot FILE    draws the ratios as SVG
+//! ```
+//!
+//! Each library has one sending process and three receiving ones, each with two workers. The link between them has an MTU of
+//! 1500. The server of NATS uses TLS, and runs beside the receivers. A round ends when each receiver has decoded its last
+//! message. Ratios are medians of the rounds, with their quartiles.
+
+#[path = "../measure/child.rs"]
+mod child;
+#[path = "../traffic/hosts.rs"]
+mod hosts;
+mod load;
+#[allow(dead_code, reason = "only a part is used")]
+#[path = "../traffic/machine.rs"]
+mod machine;
+mod nats;
+mod ours;
+#[path = "../measure/ratios.rs"]
+mod ratios;
+mod team;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use crate::load::{Pattern, Workload};
+use crate::ratios::{Bars, quartiles};
+use crate::team::{Sample, Team};
+
+const MTU: u16 = 1500;
+
+/// Time of a round in seconds, and the number of earlier rounds that find its number of messages.
+const ROUND_TIME: f64 = 0.4;
+const WARM_UP_ROUNDS: usize = 3;
+
+const HEADER: &str = "\
+| workload | deliveries per second | NATS | ratio (quartiles) | lost (NATS) |
+|---|---:|---:|---:|---:|";
+
+#[derive(Default)]
+struct Options {
+    filter: String,
+    rounds: usize,
+    is_loopback: bool,
+    plot: Option<PathBuf>,
+}
+
+fn options() -> Option<Options> {
+    let mut options = Options { rounds: 11, ..Options::default() };
+    let mut arguments = std::env::args().skip(1);
+    while let Some(argument) = arguments.next() {
+        match &argument[..] {
+            "--bench" => {}
+            "--rounds" => options.rounds = arguments.next()?.parse().ok().filter(|rounds| *rounds > 0)?,
+            "--loopback" => options.is_loopback = true,
+            "--plot" => options.plot = Some(arguments.next()?.into()),
+            unknown if unknown.starts_with('-') => return None,
+            _ => options.filter = argument,
+        }
+    }
+    Some(options)
+}
+
+fn main() -> ExitCode {
+    if std::env::args().any(|argument| argument == child::CHILD) {
+        team::run_child();
+        return ExitCode::SUCCESS;
+    }
+    let Some(options) = options() else {
+        eprintln!("usage: cargo bench --bench messages -- [FILTER] [--rounds N] [--loopback] [--plot FILE]");
+        return ExitCode::FAILURE;
+    };
+    let Some((program, version)) = nats::find_server() else {
+        // No failure, so that `cargo bench` continues with the other benchmarks.
+        eprintln!("skipped: nats-server is missing; on Debian and Ubuntu, run `sudo apt-get install nats-server`");
+        return ExitCode::SUCCESS;
+    };
+    if !options.is_loopback {
+        hosts::enter(MTU).expect("cannot run `unshare`; try --loopback");
+    }
+    let server = nats::Server::start(program);
+    let mut teams = [Team::start(None), Team::start(Some(server.access.clone()))];
+
+    let network = if options.is_loopback { "loopback".to_owned() } else { format!("MTU {MTU}") };
+    let conditions = format!("{}, {network}, {version}, {} rounds", machine::describe(), options.rounds);
+    println!("{conditions}\n\n{HEADER}");
+    let mut chart: Vec<Bars> = Vec::new();
+    for workload in Workload::all().filter(|workload| workload.to_string().contains(&options.filter)) {
+        let ratios = print_row(workload, &measure(&mut teams, workload, options.rounds));
+        let (label, variant) = workload.names();
+        match chart.last_mut() {
+            _ if matches!(workload.pattern, Pattern::SendEach | Pattern::Broadcast { .. }) => {}
+            Some(last) if last.label == label => last.bars.push((variant, ratios)),
+            _ => chart.push(Bars { label, bars: vec![(variant, ratios)] }),
+        }
+    }
+    if let Some(path) = options.plot {
+        std::fs::write(path, ratios::draw("Deliveries per second", "NATS", &conditions, &chart)).unwrap();
+    }
+    ExitCode::SUCCESS
+}
+
+/// Returns the rounds of each team.
+fn measure(teams: &mut [Team; 2], workload: Workload, rounds: usize) -> [Vec<Sample>; 2] {
+    let counts = teams.each_mut().map(|team| {
+        team.prepare(workload);
+        let mut count = 256;
+        for _ in 0..WARM_UP_ROUNDS {
+            count = (count as f64 * ROUND_TIME / team.run(workload, count).seconds).ceil() as u64;
+        }
+        count
+    });
+    let mut samples = [Vec::new(), Vec::new()];
+    for round in 0..rounds {
+        for at in [round % 2, 1 - round % 2] {
+            samples[at].push(teams[at].run(workload, counts[at]));
+        }
+    }
+    samples
+}
+
+/// Returns the quartiles of the ratio.
+fn print_row(workload: Workload, [ours, nats]: &[Vec<Sample>; 2]) -> [f64; 3] {
+    let rate = |samples: &[Sample]| quartiles(samples.iter().map(Sample::rate))[1];
+    let lost = |samples: &[Sample]| samples.iter().map(|sample| sample.lost).sum::<u64>();
+    let [low, ratio, high] = quartiles(ours.iter().zip(nats).map(|(ours, nats)| ours.rate() / nats.rate()));
+    println!(
+        "| {workload} | {:.0} | {:.0} | {ratio:.2} ({low:.2} to {high:.2}) | {} ({}) |",
+        rate(ours),
+        rate(nats),
+        lost(ours),
+        lost(nats)
+    );
+    [low, ratio, high]
+}
