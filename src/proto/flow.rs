@@ -37,8 +37,6 @@ mod buffer;
 pub(crate) mod receiver;
 pub(crate) mod sender;
 #[cfg(test)]
-mod shared_tests;
-#[cfg(test)]
 mod tests;
 
 use std::collections::{HashSet, VecDeque};

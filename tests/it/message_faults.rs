@@ -247,6 +247,7 @@ async fn frozen_peer_with_full_buffers_blocks_only_sends() {
     // With small buffers and a single message stream, the buffers are full before the mailboxes run out of credit.
     (config.quic.message_streams, config.quic.stream_window, config.flow_control.send_buffer_size) =
         (1, 64 << 10, 64 << 10);
+    config.flow_control.initial_window = 64 << 10;
     let world = World::new(206);
     let a = world.builder("a", 1).config(config.clone()).start().await.unwrap();
     let b = world.builder("b", 2).config(config).start().await.unwrap();

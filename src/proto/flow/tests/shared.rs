@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use fastrand::Rng;
 
-use super::*;
+use crate::proto::flow::*;
 use crate::test_env::seeds;
 use crate::wire::credit::{CreditDemand, CreditGrant, MailboxLimits, ReadReport};
 
