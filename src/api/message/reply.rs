@@ -68,6 +68,13 @@ impl<R> ReplyTo<R> {
         Self::new(shared.id(), ReplyTicket::NONE, Some(shared.clone()), None)
     }
 
+    /// Creates a `ReplyTo` whose replies succeed, but are not sent. `node` is the sender of its message.
+    ///
+    /// A [broadcast](crate::groups::Groups::send_all) to actors needs it, because each generated message has a `ReplyTo`.
+    pub fn none(node: &crate::Node) -> Self {
+        Self::discard(node.shared())
+    }
+
     /// Returns the node of the caller.
     pub fn node(&self) -> &NodeId {
         &self.raw.node
