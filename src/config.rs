@@ -78,9 +78,9 @@ pub struct Config {
     /// [`flow_control`](Self::flow_control) size them, to 3.3 GiB in total. Nothing is allocated in advance.
     ///
     /// The sum must be at least 52 MiB, and 41 MiB more than six times [`max_message_size`](Self::max_message_size):
-    /// 137 MiB with its default. It also lowers `flow_control.window_budget_per_peer` for peers before version 0.1.3,
-    /// `flow_control.large_message_budget_per_peer` and `quic.send_window`. Each budget setting that differs from its
-    /// default overrides the sum for its own budgets.
+    /// 137 MiB with its default. It also lowers `quic.send_window`, `flow_control.window_budget_per_peer` and
+    /// `flow_control.large_message_budget_per_peer`, except for the mailbox credit of peers from version 0.1.3 on. Each
+    /// budget setting that differs from its default overrides the sum for its own budgets.
     ///
     /// It is no limit for the process. Initial credit, send buffers and the requests of running handlers have their own
     /// settings. With 128 MiB and messages of up to 4 MiB, one host can send on about 1,200 streams, and have

@@ -104,6 +104,8 @@ pub(crate) struct Shared {
 
     // Messages and calls.
     pub(crate) mailboxes: Mailboxes,
+    /// Each broadcast that waits for space has a clone.
+    pub(crate) waiting_broadcasts: Arc<()>,
     pub(crate) on_undecodable: Option<UndecodableHook>,
     pub(crate) monitors: PendingMonitors,
     pub(crate) methods: Methods,

@@ -36,7 +36,7 @@ pub(crate) enum Pool {
     WaitingData,
     /// Growth of the receive windows of connections. Without it, idle connections are replaced.
     ReceiveWindows,
-    /// Unacknowledged data beyond 8 MiB per connection, and held messages. Without it, transfers are slower.
+    /// Unacknowledged data beyond 8 MiB per connection. Without it, transfers are slower.
     SentData,
     /// Types and methods that peers have declared. Without it, the session ends.
     Declarations,
@@ -137,20 +137,31 @@ impl Config {
         self
     }
 
-    /// Returns the limit of a peer with shared credit, in bytes. [`Config::memory_budget`] does not lower it, because such
-    /// credit has reserves for the mailboxes that are read.
-    pub(crate) fn shared_credit_per_peer(&self) -> usize {
-        let default = FlowControlConfig::default().window_budget_per_peer;
-        let value = self.flow_control.window_budget_per_peer;
-        let is_scaled = self.memory_budget.is_some() && value == self.scaled(default, Pool::MailboxWindows);
-        if is_scaled { default } else { value }
+    /// Returns `window_budget_per_peer` and `large_message_budget_per_peer` for the messages of a peer.
+    /// [`Config::memory_budget`] does not lower them for shared credit, which has a reserve for readers that wait.
+    pub(crate) fn credit_per_peer(&self, is_shared: bool) -> (usize, usize) {
+        let limit = |value: usize, default: usize, pool: Pool| {
+            let is_scaled = self.memory_budget.is_some() && value == self.scaled(default, pool);
+            if is_shared && is_scaled { default } else { value }
+        };
+        let flow = &self.flow_control;
+        let defaults = FlowControlConfig::default();
+        let windows = limit(flow.window_budget_per_peer, defaults.window_budget_per_peer, Pool::MailboxWindows);
+        let large =
+            limit(flow.large_message_budget_per_peer, defaults.large_message_budget_per_peer, Pool::LargeMessages);
+        (windows, large)
+    }
+
+    /// Returns the memory for this node's own bursts of messages that wait for credit, in bytes. Dials have
+    /// the same amount. Like send buffers, it is no part of [`Config::memory_budget`].
+    pub(crate) fn burst_memory(&self) -> usize {
+        self.pool_size(Pool::SentData).max(64 * MIB)
     }
 
     /// Returns whether another broadcast without a waiting sender may wait for a dial, behind these numbers of bytes.
     pub(crate) fn may_queue_for_dial(&self, of_peer: usize, of_node: usize) -> bool {
         let flow = &self.flow_control;
-        of_peer / 2 < flow.send_buffer_size
-            || of_peer < flow.mailbox_capacity_bytes && of_node < self.pool_size(Pool::SentData)
+        of_peer / 2 < flow.send_buffer_size || of_peer < flow.mailbox_capacity_bytes && of_node < self.burst_memory()
     }
 
     /// Returns the usual share of one peer in a pool, for a setting with this default.

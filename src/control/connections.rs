@@ -211,6 +211,11 @@ impl NodeTask {
         let code = code
             .map(|code| if code.keeps_session() && !is_goaway_complete { CloseCode::PROTOCOL_VIOLATION } else { code });
         let closed_gracefully = driver.filter(|_| is_goaway_complete).cloned();
+        if let Some(driver) = &closed_gracefully
+            && self.entries_of(driver.session.id).count() == 1
+        {
+            driver.session.with_outbox(|outbox| outbox.on_flushed());
+        }
         self.node.handle(Input::Closed { connection, code }, now());
         self.drain_outputs();
         // This comes after the outputs, so that the callers see whether the session has ended.

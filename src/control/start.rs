@@ -128,6 +128,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         sessions: SessionTable::new(&config),
         dials: DialQueues::default(),
         mailboxes: Mailboxes::default(),
+        waiting_broadcasts: Arc::default(),
         methods: Methods::new(&config),
         pending_replies: PendingReplies::new(config.rpc.max_pending_calls),
         counters: CallCounters::default(),

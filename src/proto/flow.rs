@@ -11,8 +11,8 @@
 //! # Shared credit
 //!
 //! All flows of a session pay from one account, and the body of a broadcast is paid once per frame. The account has three
-//! limits, one for each [`Tier`]. When unread messages have taken the memory of the first tier, only mailboxes that keep up
-//! get more, and after that only single messages for readers that wait.
+//! limits, one for each [`Tier`]. When unread messages have taken the memory of the first tier, only mailboxes that are being
+//! read get more, and after that only single messages for readers that wait.
 //!
 //! The sender divides the credit. It learns from [reports](crate::wire::credit::ReadReport) how much a mailbox has read,
 //! and stops at the capacity of the mailbox or at the window of the flow, whichever is larger. Neither reserves memory, so

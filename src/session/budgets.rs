@@ -32,7 +32,9 @@ pub(crate) struct NodeBudgets {
     pub(crate) small_frames: Arc<MemoryBudget>,
     pub(crate) unread: Arc<MemoryBudget>,
     pub(crate) windows: Arc<MemoryBudget>,
-    pub(crate) sent: Arc<MemoryBudget>,
+    sent: Arc<MemoryBudget>,
+    /// See [`Config::burst_memory`].
+    pub(crate) bursts: Arc<MemoryBudget>,
     pub(crate) schemas: Arc<MemoryBudget>,
     pub(crate) directory: Arc<MemoryBudget>,
     /// Receive window of a QUIC stream, in bytes.
@@ -56,6 +58,7 @@ impl NodeBudgets {
             unread: budget(Pool::WaitingData, max_frame.min(config.quic.stream_window as usize)),
             windows: budget(Pool::ReceiveWindows, 0),
             sent: budget(Pool::SentData, 0),
+            bursts: MemoryBudget::new(config.burst_memory(), 0),
             schemas: budget(Pool::Declarations, MAX_DECLARATION),
             directory: budget(Pool::DirectoryFrames, BUDGET_STEP),
             stream_window: config.quic.stream_window,

@@ -62,15 +62,14 @@ pub(crate) enum Gap {
 impl Inbox {
     pub(crate) fn new(id: SessionId, config: &Config, peer: Capabilities, early_memory: MemoryShare) -> Self {
         let shares_credit = peer.has(Capability::SharedCredit);
-        let max_windows =
-            if shares_credit { config.shared_credit_per_peer() } else { config.flow_control.window_budget_per_peer };
+        let (max_windows, max_large) = config.credit_per_peer(shares_credit);
         let limits = InboundLimits {
             window: config.flow_control.initial_window as u64,
             max_window: config.flow_control.max_window as u64,
             max_flows: config.flow_control.max_mailboxes_per_peer,
             max_message: config.max_message_size as u64,
             max_windows: max_windows as u64,
-            max_large: config.flow_control.large_message_budget_per_peer as u64,
+            max_large: max_large as u64,
         };
         let mut flows = FlowReceiver::new(id.0, limits);
         if shares_credit {

@@ -53,6 +53,8 @@ pub(crate) struct LargeFrame {
     pub(crate) head: Vec<u8>,
     pub(crate) body: Bytes,
     pub(crate) class: SizeClass,
+    /// The receiver of a message, or the first recipient of a broadcast.
+    pub(crate) mailbox: Option<u64>,
     /// Present for the frame of a call.
     pub(crate) member: Option<Box<Member>>,
     /// Size in the send buffer, in bytes.

@@ -290,12 +290,12 @@ impl Messages<'_> {
     /// Applies the consequences of a delivery. `was_watching` is the state before it.
     pub(crate) fn after_delivery(self, inbox: MutexGuard<'_, Inbox>, was_watching: bool) {
         let starts_watching = !was_watching && inbox.flows.watched() > 0;
-        let has_freed_credit = inbox.flows.has_freed_credit();
+        let is_unsettled = inbox.flows.is_unsettled();
         drop(inbox);
         if starts_watching {
             self.0.watching.notify_waiters();
         }
-        if has_freed_credit {
+        if is_unsettled {
             self.with_flows(|_, _, _| {});
         }
     }
@@ -308,7 +308,7 @@ impl Messages<'_> {
         let total = if inbox.flows.has_early_messages() { inbox.reported } else { inbox.broadcasts };
         let is_news = std::mem::replace(&mut inbox.reported, total) != total;
         drop(inbox);
-        self.with_flows(|_, _, _| {});
+        self.with_flows(|flows, pool, _| flows.reassure(pool));
         if is_news {
             self.push_control(|control| control.broadcasts_received = control.broadcasts_received.max(Some(total)));
         }

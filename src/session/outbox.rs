@@ -142,6 +142,7 @@ struct BlockedMessage {
 /// Frame that is sent on its own stream.
 #[derive(Debug)]
 struct LargeMessage {
+    mailbox: u64,
     schema: u64,
     /// The frame without its body.
     head: Vec<u8>,
@@ -258,7 +259,7 @@ impl Outbox {
             control: None,
             directory: DirectoryBuffer::default(),
             directory_memory: budgets.directory.empty_share(peer.source),
-            held: HeldMemory::new(held, may_hold_more.then(|| budgets.sent.empty_share(peer.source))),
+            held: HeldMemory::new(held, may_hold_more.then(|| budgets.bursts.empty_share(peer.source))),
             is_flushing: false,
             blocked: BlockedSends::default(),
             is_closing: false,
@@ -461,7 +462,13 @@ impl Outbox {
         if buffer == Buffer::Large {
             let mut bytes = Vec::new();
             put_head(&mut bytes);
-            return self.push_large(LargeMessage { schema: head.schema, head: bytes, body: body.into_owned(), cost });
+            return self.push_large(LargeMessage {
+                mailbox: head.mailbox,
+                schema: head.schema,
+                head: bytes,
+                body: body.into_owned(),
+                cost,
+            });
         }
         let lane = self.lane_for(head.mailbox, buffer, cost);
         lane.messages = MessageWriter::default();
@@ -552,11 +559,19 @@ impl Outbox {
 
     pub(crate) fn take_large(&mut self, skipped: &[SizeClass]) -> Option<LargeFrame> {
         let at = self.large_messages.iter().position(|message| !skipped.contains(&SizeClass::of(message.cost)))?;
-        let LargeMessage { schema, head: rest, body, cost } = self.large_messages.remove(at)?;
+        let LargeMessage { mailbox, schema, head: rest, body, cost } = self.large_messages.remove(at)?;
         let mut head = Vec::new();
         put_schema(&mut head, schema, &self.schemas[schema as usize]);
         head.extend_from_slice(&rest);
-        Some(LargeFrame { head, body, class: SizeClass::of(cost), member: None, cost, on_written: None })
+        Some(LargeFrame {
+            head,
+            body,
+            class: SizeClass::of(cost),
+            mailbox: Some(mailbox),
+            member: None,
+            cost,
+            on_written: None,
+        })
     }
 
     // End.

@@ -7,7 +7,7 @@ codes! {
     #[derive(PartialOrd, Ord)]
     pub(crate) enum Tier: "tier" {
         Any = 0,
-        /// Messages to a mailbox that keeps up, within its [share](ReadReport::share).
+        /// Messages to a mailbox that is being read, within its [share](ReadReport::share).
         Reading = 1,
         /// One message to an empty mailbox whose reader waits.
         Awaited = 2,

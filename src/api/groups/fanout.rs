@@ -30,6 +30,10 @@ const SAMPLES: u32 = 8;
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Above this number of waiting broadcasts, each one pauses for a quarter of its age. A long line for a slow member would
+/// otherwise take quadratic time.
+const MANY_WAITING: usize = 1024;
+
 /// A broadcast before its first poll.
 pub(super) struct Request {
     pub(super) groups: Groups,
@@ -63,7 +67,7 @@ impl Request {
             return Err(SendError::Shutdown);
         }
         let view = groups.view(group.name());
-        let mut fanout = Fanout { shared: groups.shared, mode, parts: Vec::new() };
+        let mut fanout = Fanout { shared: groups.shared, mode, parts: Vec::new(), has_used_credit: false };
         let Some(view) = view else { return Ok(fanout) };
         let shared = &fanout.shared;
         let stream = group.name().bytes().fold(0_u64, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
@@ -84,6 +88,7 @@ impl Request {
                 Wait::Local(LocalWaits::start(shared, &message, format, empty, &mailboxes, &mut fates))
             } else {
                 shared.broadcast_to(node, &message, &mailboxes, &mut fates);
+                fanout.has_used_credit |= fates.is_none();
                 Wait::Remote(RemoteWait::default())
             };
             fanout.parts.extend(fates.map(|fates| Part { node: node.clone(), fates, wait }));
@@ -109,6 +114,8 @@ pub(super) struct Fanout {
     shared: Arc<Shared>,
     mode: Mode,
     parts: Vec<Part>,
+    /// Whether all members on some other node have taken the message at once.
+    pub(super) has_used_credit: bool,
 }
 
 impl Fanout {
@@ -132,6 +139,11 @@ impl Fanout {
 
     /// Waits until each member has taken the message or is skipped.
     pub(super) async fn wait_for_space(&mut self, patience: Duration) {
+        if self.is_settled() {
+            return;
+        }
+        let started = now();
+        let waiting = self.shared.waiting_broadcasts.clone();
         while !self.is_settled() {
             let now = now();
             let mut next = now + (patience / SAMPLES).clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL);
@@ -141,6 +153,9 @@ impl Fanout {
                     Wait::Remote(wait) => wait.skip_stopped(&self.shared, node, fates, patience, now),
                 };
                 next = deadline.map_or(next, |deadline| deadline.min(next));
+            }
+            if Arc::strong_count(&waiting) > MANY_WAITING {
+                next = next.max(now + (now - started) / 4);
             }
             self.wait_until(next).await;
         }

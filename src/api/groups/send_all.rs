@@ -5,6 +5,8 @@ use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::time::Duration;
 
+use tokio::task::coop::consume_budget;
+
 use super::broadcast::Delivery;
 use super::fanout::Request;
 use super::{Group, Groups};
@@ -107,6 +109,10 @@ impl SendAll {
         if mode.waits() {
             fanout.wait_for_space(self.patience).await;
         }
+        // Like a loop of sends, this one yields when its credit ends. More yields would shorten the writes.
+        if !(mode.waits() && fanout.has_used_credit) {
+            consume_budget().await;
+        }
         let others = fanout.finish().into_iter().map(|(member, fate)| (member, Delivery::of(fate)));
         let skipped: Vec<_> = others.filter(|(_, outcome)| *outcome != Delivery::Unconfirmed).collect();
         Ok(SendAllReport { accepted: addressed - skipped.len(), skipped })
@@ -126,8 +132,9 @@ impl IntoFuture for SendAll {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async {
             let report = self.run().await;
-            // Budget is consumed last, because the first poll must fix the order.
-            tokio::task::consume_budget().await;
+            if report.is_err() {
+                consume_budget().await;
+            }
             report
         })
     }

@@ -290,7 +290,9 @@ impl<T> FlowReceiver<T> {
 
     /// Returns the cost of all messages that were received but not read, in bytes.
     pub(crate) fn unread_bytes(&self) -> u64 {
-        self.flows.values().map(|flow| flow.received - flow.consumed).sum()
+        let of_flows: u64 = self.flows.values().map(|flow| flow.received - flow.consumed).sum();
+        // Only the account counts the body of a broadcast once.
+        self.shared.as_ref().map_or(of_flows, |shared| shared.account.in_use().min(of_flows))
     }
 
     /// Returns the cost of the messages that wait for an earlier one, in bytes, as far as it exceeds the credit

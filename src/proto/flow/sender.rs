@@ -2,6 +2,7 @@
 
 mod balance;
 mod broadcasts;
+mod convoys;
 mod flow;
 mod requests;
 mod shared;
@@ -9,6 +10,7 @@ mod shared;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::convoys::Convoys;
 use self::flow::{Commons, Obstacle, SendFlow, Waiting};
 pub(crate) use self::requests::{AcceptedSend, Backlog, BlockedSendId, Output, SendRequest, SendResult, SharedBody};
 use super::buffer::{Buffer, SendBuffer, SizeClass, Usage};
@@ -34,6 +36,7 @@ pub(crate) struct FlowSender<T> {
     flows: BySerial<SendFlow<T>>,
     closed: RecentSet,
     commons: Commons,
+    convoys: Convoys,
     /// Earlier broadcasts to the mailboxes without a flow.
     missed: BroadcastCounts,
     /// Flows that may have unused credit beyond the initial window.
@@ -70,6 +73,7 @@ impl<T> FlowSender<T> {
                 late: Vec::new(),
                 gaps: BTreeMap::new(),
             },
+            convoys: Convoys::default(),
             missed: BroadcastCounts::default(),
             with_idle_credit: BTreeSet::new(),
             reclaim_cursor: 0,
@@ -238,6 +242,7 @@ impl<T> FlowSender<T> {
         let is_first = flow.waiting.first()?.0 == ticket.0;
         let Waiting { request, item, .. } = flow.waiting.remove(ticket.0)?;
         flow.waiting_cost -= request.cost();
+        self.convoys.arrive(ticket.0, mailbox);
         if is_first {
             self.commons.unconnected.remove(&mailbox);
             self.send_waiting(mailbox, outputs);
@@ -328,6 +333,9 @@ impl<T> FlowSender<T> {
         self.with_idle_credit.remove(&mailbox);
         if let Some(mut flow) = self.flows.remove(&mailbox) {
             flow.stop_waiting(mailbox, &mut self.commons);
+            for (ticket, _) in flow.waiting.iter() {
+                self.convoys.arrive(ticket, mailbox);
+            }
             outputs.extend(flow.waiting.drain().map(|(ticket, Waiting { item, .. })| Output::Rejected {
                 mailbox,
                 ticket: BlockedSendId(ticket),
@@ -381,6 +389,9 @@ impl<T> FlowSender<T> {
         let Some(flow) = self.flows.get_mut(&mailbox) else { return };
         flow.stop_waiting(mailbox, &mut self.commons);
         while let Some((ticket, &Waiting { request, position, .. })) = flow.waiting.first() {
+            if self.convoys.contains(ticket) && !flow.lacks_space(&self.commons, &request) {
+                return self.convoys.arrive(ticket, mailbox);
+            }
             let lacks_turn = request.shared.is_some() && self.commons.balance.is_some() && !has_turn;
             let turn = lacks_turn.then_some(Obstacle::SharedCredit);
             if let Some(obstacle) = flow.obstacle(&self.commons, &request).or(turn) {

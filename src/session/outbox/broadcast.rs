@@ -22,6 +22,9 @@ pub(crate) const MAX_PENDING_BROADCASTS: usize = 16 * 1024;
 /// Upper bound for the header of a broadcast frame without its recipients, in bytes.
 const MAX_BROADCAST_HEADER: usize = 128;
 
+/// Size of a body from which its blocked recipients wait for each other, in bytes.
+const MIN_CONVOY_BODY: usize = 16 * 1024;
+
 /// The events for which the sender of a broadcast waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
@@ -175,6 +178,9 @@ impl Outbox {
         self.flows.end_frames();
         to.clear();
         self.broadcasts().recipients = to;
+        if let Some(fates) = fates.as_ref().filter(|_| body >= MIN_CONVOY_BODY && message.mode.waits_for_space()) {
+            self.flows.start_convoy(shared.ticket, &fates.waiting(), &mut self.flow_outputs);
+        }
         if !others.is_empty() {
             self.settle();
         }
@@ -313,7 +319,7 @@ impl Outbox {
         if buffer == Buffer::Large {
             let mut head = Vec::new();
             put_head(&mut head);
-            return self.push_large(LargeMessage { schema, head, body: body.clone(), cost });
+            return self.push_large(LargeMessage { mailbox: to[0].0, schema, head, body: body.clone(), cost });
         }
         let is_plain = id == BroadcastHeader::NO_ACK && trace.is_none() && gaps.is_empty();
         let fits_batch =
@@ -352,6 +358,13 @@ impl Outbox {
 
     pub(crate) fn on_broadcasts_received(&mut self, total: u64) {
         self.broadcasts().received = self.broadcasts().received.max(total);
+    }
+
+    /// Handles the end of a graceful close, after which the peer sends no further count.
+    pub(crate) fn on_flushed(&mut self) {
+        if let Some(broadcasts) = self.broadcasts.as_mut().filter(|_| self.is_closing) {
+            broadcasts.received = broadcasts.sent;
+        }
     }
 }
 

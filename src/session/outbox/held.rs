@@ -95,6 +95,7 @@ impl Outbox {
 
     /// Promises all blocked messages to a mailbox, and completes the operations that wait only for their acceptance.
     pub(super) fn promise(&mut self, mailbox: u64) {
+        let mut broadcasts = Vec::new();
         for (ticket, message) in self.flows.waiting(mailbox).rev().take_while(|(_, message)| !message.is_promised) {
             message.is_promised = true;
             message.charge.get_or_insert_with(|| self.held.charge(message.content.size()));
@@ -105,7 +106,12 @@ impl Outbox {
                 && broadcast.message.mode.patience().is_some()
             {
                 broadcast.fates.set(&[mailbox], Fate::Done);
+                broadcasts.push(ticket);
             }
+        }
+        // Their futures may end now, and with them the time limits of their convoys.
+        for ticket in broadcasts {
+            self.flows.end_convoy(ticket);
         }
     }
 

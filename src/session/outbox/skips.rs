@@ -27,6 +27,8 @@ pub(crate) struct Patience {
     pub(crate) total: Duration,
     /// Time since which the peer has acknowledged no data.
     pub(crate) stalled_since: Option<Instant>,
+    /// Whether members with space have waited long enough for the others.
+    pub(crate) ends_convoy: bool,
 }
 
 impl Outbox {
@@ -82,6 +84,9 @@ impl Outbox {
             true => Fate::Full,
             false => Fate::NotConnected,
         };
+        // Members that wait only for other members still get the message.
+        self.flows.end_convoy(ticket);
+        self.settle();
         for mailbox in fates.waiting() {
             self.withdraw_one(mailbox, ticket, fate);
         }
@@ -96,6 +101,9 @@ impl Outbox {
         patience: Patience,
         now: Instant,
     ) -> Option<Instant> {
+        if patience.ends_convoy {
+            self.flows.end_convoy(ticket);
+        }
         let mut next = None;
         for mailbox in fates.waiting() {
             let since = self.flows.stopped_since(mailbox, now).into_iter().chain(patience.stalled_since).min();
@@ -136,12 +144,8 @@ impl Outbox {
                 _ => self.reject(mailbox, message, Fate::NotConnected),
             }
         }
-        let is_graceful =
-            matches!(reason, DisconnectReason::Left | DisconnectReason::Shutdown | DisconnectReason::Disconnected);
         let broadcasts = self.broadcasts.take().unwrap_or_default();
-        if !is_graceful {
-            self.skipped += broadcasts.in_flight();
-        }
+        self.skipped += broadcasts.in_flight();
         broadcasts.end();
         Leftover { counts: self.flows.take_counts(), unsent: unsent.into_values().collect() }
     }

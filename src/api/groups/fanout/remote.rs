@@ -14,11 +14,15 @@ use crate::transport::path::acks::Delivery;
 /// Number of round trips in addition to the patience. They let QUIC repeat a lost report.
 const ROUND_TRIPS: u32 = 4;
 
+/// Time for which members that have got space wait for the others on their node, in order to share a long body.
+const MAX_CONVOY_TIME: Duration = Duration::from_secs(1);
+
 #[derive(Default)]
 pub(super) struct RemoteWait {
     /// Time limit of the current dial.
     dial_deadline: Option<Instant>,
     waiting: Option<WaitingBroadcast>,
+    convoy_deadline: Option<Instant>,
 }
 
 impl RemoteWait {
@@ -48,7 +52,8 @@ impl RemoteWait {
             }
             // Acknowledgements may be delayed, whatever the patience is.
             let total = patience.max(MAILBOX_INTERVAL) + ROUND_TRIPS * transport.path().rtt;
-            let patience = Patience { selected: patience, total, stalled_since: transport.silent_since() };
+            let ends_convoy = *self.convoy_deadline.get_or_insert(now + MAX_CONVOY_TIME) <= now;
+            let patience = Patience { ends_convoy, selected: patience, total, stalled_since: transport.silent_since() };
             return session.with_outbox(|outbox| outbox.skip_stopped(ticket, fates, patience, now));
         }
         let deadline = *self.dial_deadline.get_or_insert(now + shared.config.connect_timeout);

@@ -37,13 +37,26 @@ pub(super) struct Account {
     freed: u64,
     /// Credit that the sender should have in advance.
     advance: u64,
+    /// Whether the session counts in [`CreditPool::transfers`].
+    has_transfer: bool,
 }
 
 impl Account {
     pub(super) fn new(session: u64, limits: InboundLimits, capacity: MailboxLimits) -> Self {
         let tiers =
             Tier::ALL.map(|tier| TierState { announced: free_credit(tier, limits.window), ..TierState::default() });
-        Self { session, limits, capacity, tiers, spent: 0, returned: 0, released: 0, freed: 0, advance: 0 }
+        Self {
+            session,
+            limits,
+            capacity,
+            tiers,
+            spent: 0,
+            returned: 0,
+            released: 0,
+            freed: 0,
+            advance: 0,
+            has_transfer: false,
+        }
     }
 
     fn limit(&self, tier: Tier) -> u64 {
@@ -65,8 +78,28 @@ impl Account {
         debug_assert!(self.released + self.freed <= self.spent, "only charged credit is freed");
     }
 
-    pub(super) fn has_freed(&self) -> bool {
-        self.freed > 0
+    /// Returns the credit of the messages that still take memory.
+    pub(super) fn in_use(&self) -> u64 {
+        self.spent - self.released - self.freed
+    }
+
+    pub(super) fn is_unsettled(&self) -> bool {
+        self.freed > 0 || self.has_transfer
+    }
+
+    /// Returns whether a reader waits for a message for which there is no memory.
+    pub(super) fn is_starved(&self) -> bool {
+        self.tiers[Tier::Awaited as usize].demand.is_some()
+    }
+
+    /// Repeats the refusal for such a reader, if its memory will be free when other messages have arrived.
+    pub(super) fn reassure(&mut self, pool: &CreditPool) {
+        self.tiers[Tier::Awaited as usize].needs_answer |= self.is_starved() && pool.transfers > 0;
+    }
+
+    fn set_transfer(&mut self, has_transfer: bool, pool: &mut CreditPool) {
+        pool.transfers += usize::from(has_transfer);
+        pool.transfers -= usize::from(std::mem::replace(&mut self.has_transfer, has_transfer));
     }
 
     /// Returns whether the lowest tier does not suffice.
@@ -137,6 +170,8 @@ impl Account {
         if self.advance > 0 && !self.top_up(Tier::Any, pool) {
             self.top_up(Tier::Reading, pool);
         }
+        let has_credit = self.limit(Tier::Awaited) > self.spent + free_credit(Tier::Awaited, self.limits.window);
+        self.set_transfer(has_credit && self.tiers[Tier::Awaited as usize].held > 0, pool);
         Tier::ALL.map(|tier| self.announce(tier))
     }
 
@@ -208,6 +243,7 @@ impl Account {
     pub(super) fn end(&mut self, pool: &mut CreditPool) {
         self.release(pool);
         self.advance = 0;
+        self.set_transfer(false, pool);
         let mut unread = self.spent - self.released;
         for tier in Tier::ALL {
             self.tiers[tier as usize].demand = None;

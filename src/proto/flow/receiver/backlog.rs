@@ -17,7 +17,9 @@ impl<T> FlowReceiver<T> {
     /// Returns the number of mailboxes that need [`check_mailboxes`](Self::check_mailboxes), or with shared credit
     /// [`check_readers`](Self::check_readers).
     pub(crate) fn watched(&self) -> usize {
-        self.shared.as_ref().map_or(self.watched.len(), |shared| shared.watched.len())
+        self.shared
+            .as_ref()
+            .map_or(self.watched.len(), |shared| shared.watched.len().max(shared.account.is_starved().into()))
     }
 
     pub(crate) fn take_fullness_reports(&mut self) -> Vec<(u64, Fullness)> {

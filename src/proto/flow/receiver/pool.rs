@@ -42,6 +42,8 @@ pub(crate) struct CreditPool {
     pub(in crate::proto::flow) windows: CreditBudget,
     pub(super) large_message_credit: CreditBudget,
     awaited: CreditBudget,
+    /// Number of sessions with credit from that budget whose message is still on its way.
+    pub(super) transfers: usize,
     /// For each tier, the sessions that wait for shared credit and the memory that they require, oldest first.
     demands: [Vec<(u64, u64)>; 3],
     /// Sessions with a flow that waits for large-message credit of the pool.
@@ -71,6 +73,7 @@ impl CreditPool {
             windows: CreditBudget::new(max_windows),
             large_message_credit: CreditBudget::new(max_large),
             awaited: CreditBudget::new(max_large / AWAITED_DIVISOR),
+            transfers: 0,
             demands: Default::default(),
             waiting: BTreeSet::new(),
             reporting: BTreeSet::new(),

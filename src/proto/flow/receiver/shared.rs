@@ -82,7 +82,7 @@ pub(crate) struct SharedOutputs {
 
 #[derive(Debug)]
 pub(super) struct SharedState {
-    account: Account,
+    pub(super) account: Account,
     /// Mailboxes in the order of their next checks.
     pub(super) watched: VecDeque<u64>,
     outputs: SharedOutputs,
@@ -190,9 +190,9 @@ impl<T> FlowReceiver<T> {
         self.capacity.is_some()
     }
 
-    /// Returns whether a delivery has freed credit, so that [`settle`](Self::settle) must follow.
-    pub(crate) fn has_freed_credit(&self) -> bool {
-        self.shared.as_ref().is_some_and(|shared| shared.account.has_freed())
+    /// Returns whether a delivery concerns the pool, so that [`settle`](Self::settle) must follow.
+    pub(crate) fn is_unsettled(&self) -> bool {
+        self.shared.as_ref().is_some_and(|shared| shared.account.is_unsettled())
     }
 
     /// Applies the changes since the last call to the pool.
@@ -309,6 +309,13 @@ impl<T> FlowReceiver<T> {
             if flow.progress.is_watched {
                 shared.watched.push_back(mailbox);
             }
+        }
+    }
+
+    /// Tells a sender that waits for memory whether other transfers will free it. It belongs to each periodic check.
+    pub(crate) fn reassure(&mut self, pool: &CreditPool) {
+        if let Some(shared) = &mut self.shared {
+            shared.account.reassure(pool);
         }
     }
 

@@ -170,17 +170,18 @@ impl Balance {
 
     /// Returns whether the peer has just run out of memory for the tier.
     pub(super) fn on_grant(&mut self, grant: CreditGrant, now: Instant) -> bool {
+        let is_repeated = grant.limit == self.tiers[grant.tier as usize].limit;
         for (state, steps) in self.tiers[grant.tier as usize..].iter_mut().zip(0..) {
             state.limit = state.limit.max(grant.limit + steps * self.initial_window);
         }
         let state = &mut self.tiers[grant.tier as usize];
         state.answer = state.answer.max((grant.seq.min(state.demanded), grant.is_served));
         let before = state.refused_at;
-        state.refused_at = if state.answer.1 { None } else { before.or(Some(now)) };
+        state.refused_at = if state.answer.1 { None } else { before.filter(|_| !is_repeated).or(Some(now)) };
         before.is_none() && state.refused_at.is_some()
     }
 
-    /// Returns the time since which the peer has no memory for a tier.
+    /// Returns the time since which the peer has no memory for a tier, and has not shown progress by repeating that.
     pub(super) fn refused_at(&self, tier: Tier) -> Option<Instant> {
         self.tiers[tier as usize].refused_at
     }

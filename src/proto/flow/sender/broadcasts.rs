@@ -26,6 +26,22 @@ impl<T> FlowSender<T> {
         Some(flow.accept(&mut self.commons, request, position))
     }
 
+    /// Lets the blocked messages of a broadcast [wait for each other](super::convoys), until all of them have space, or until
+    /// [`end_convoy`](Self::end_convoy).
+    pub(crate) fn start_convoy(&mut self, ticket: BlockedSendId, mailboxes: &[u64], outputs: &mut Vec<Output<T>>) {
+        // Credit per flow could be exhausted by the members that wait.
+        if mailboxes.len() > 1 && self.shares_credit() && self.is_connected() {
+            self.convoys.start(ticket.0, mailboxes);
+            for mailbox in mailboxes {
+                self.send_waiting(*mailbox, outputs);
+            }
+        }
+    }
+
+    pub(crate) fn end_convoy(&mut self, ticket: BlockedSendId) {
+        self.convoys.end(ticket.0);
+    }
+
     /// Counts a frame that several accepted messages share, and returns its buffer space.
     pub(crate) fn add_shared_frame(&mut self, body: usize, recipients: usize, buffer: Buffer) -> u64 {
         let cost = broadcast_cost(body, recipients);

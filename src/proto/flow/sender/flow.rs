@@ -142,7 +142,9 @@ impl<T> SendFlow<T> {
         let unread = self.unread();
         let tier = match self.report.reader {
             ReaderState::Waiting if unread == 0 => Tier::Awaited,
-            ReaderState::Waiting | ReaderState::Reading if unread + request.cost() <= self.report.share => {
+            ReaderState::Waiting | ReaderState::Reading | ReaderState::Behind
+                if unread + request.cost() <= self.report.share =>
+            {
                 Tier::Reading
             }
             _ => Tier::Any,

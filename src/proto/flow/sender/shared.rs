@@ -19,7 +19,11 @@ impl<T> FlowSender<T> {
 
     /// Gives shared credit to the waiting flows, and demands more for the rest.
     pub(crate) fn settle(&mut self, outputs: &mut Vec<Output<T>>) {
-        while let Some(mailbox) = self.commons.balance.as_ref().and_then(Balance::next_mailbox) {
+        loop {
+            while let Some(mailbox) = self.convoys.released.pop() {
+                self.send_waiting(mailbox, outputs);
+            }
+            let Some(mailbox) = self.commons.balance.as_ref().and_then(Balance::next_mailbox) else { break };
             self.accept_waiting(mailbox, true, outputs);
         }
         let Some(balance) = &mut self.commons.balance else { return };
