@@ -254,7 +254,7 @@ pub struct QuicConfig {
     pub call_streams: usize,
     /// Number of large messages that are passed to QUIC concurrently on one connection. The same number applies to
     /// large requests and responses. Default 4, at most 8. It applies to the sizes between two powers of two. The
-    /// number in flight follows the path.
+    /// number in flight follows the path. Messages of such sizes to one mailbox are passed one after the other.
     pub large_message_streams: usize,
     /// Idle timeout of QUIC, a fallback for the liveness checks of this library. Default 90 s.
     #[serde(with = "duration")]

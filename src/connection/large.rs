@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
@@ -23,6 +24,7 @@ pub(super) async fn write_large(driver: &Arc<ConnectionDriver>, kind: Large) -> 
     let mut opened = None;
     // The class of each `Buffered` frame.
     let mut classes = Vec::new();
+    let mut turns = Turns::default();
     let (on_accepted, mut accepted) = mpsc::unbounded_channel::<SizeClass>();
     loop {
         while let Ok(class) = accepted.try_recv() {
@@ -50,6 +52,7 @@ pub(super) async fn write_large(driver: &Arc<ConnectionDriver>, kind: Large) -> 
                     lane,
                     cost: frame.cost,
                     class: frame.class,
+                    turn: frame.mailbox.map(|mailbox| turns.next((mailbox, frame.class))),
                     _member: frame.member.take(),
                     on_accepted: on_accepted.clone(),
                 };
@@ -68,12 +71,38 @@ pub(super) async fn write_large(driver: &Arc<ConnectionDriver>, kind: Large) -> 
     Ok(())
 }
 
+/// Orders the frames to each mailbox. If they shared the path, the first one would arrive as late as the last.
+/// Each class has its own order, so that no stream of a class waits for a much larger frame.
+#[derive(Default)]
+struct Turns {
+    /// Each mailbox with a `Buffered` frame, and the end of its last turn.
+    last: Vec<((u64, SizeClass), oneshot::Receiver<()>)>,
+}
+
+/// Ends when it is dropped.
+struct Turn {
+    previous: Option<oneshot::Receiver<()>>,
+    _end: oneshot::Sender<()>,
+}
+
+impl Turns {
+    fn next(&mut self, key: (u64, SizeClass)) -> Turn {
+        self.last.retain_mut(|(_, ended)| ended.try_recv() == Err(TryRecvError::Empty));
+        let at = self.last.iter().position(|(other, _)| *other == key);
+        let previous = at.map(|at| self.last.swap_remove(at).1);
+        let (_end, ended) = oneshot::channel();
+        self.last.push((key, ended));
+        Turn { previous, _end }
+    }
+}
+
 /// A frame that QUIC has not accepted yet. Dropping it frees its space in the send buffer.
 struct Buffered {
     session: Arc<Session>,
     lane: Lane,
     cost: u64,
     class: SizeClass,
+    turn: Option<Turn>,
     _member: Option<Box<Member>>,
     on_accepted: mpsc::UnboundedSender<SizeClass>,
 }
@@ -90,10 +119,13 @@ async fn write_frame(
     driver: Arc<ConnectionDriver>,
     mut stream: Sender,
     frame: LargeFrame,
-    buffered: Buffered,
+    mut buffered: Buffered,
 ) -> Result<(), StreamError> {
     let LargeFrame { head, body, mut on_written, .. } = frame;
     let writing = async {
+        if let Some(Turn { previous: Some(ended), .. }) = &mut buffered.turn {
+            let _ = ended.await;
+        }
         let flows = stream.share.flows().div_ceil(driver.large_streams);
         let pass = driver.large_frames.enter_for(flows, head.len() + body.len()).await;
         driver.paused.write(&mut stream, [head.into(), body]).await?;

@@ -368,6 +368,7 @@ async fn broadcast_reaches_100_000_unread_members_within_a_small_budget() {
     let mut members = room.join_many(1, 100_000).await;
     let report = room.nodes[0].groups().broadcast(ROOM, &value(0, 1000)).await.unwrap();
     assert_eq!(report.delivered(), 100_000);
+    assert!(room.nodes[1].stats().peers[0].queues.unread < 13_000_000);
     for member in &mut members {
         assert_eq!(member.try_recv(), Ok(value(0, 1000)));
     }
@@ -380,4 +381,106 @@ async fn broadcast_reaches_100_000_unread_members_within_a_small_budget() {
     drop(members);
     room.send(2, 1000).await;
     assert!(kit::no_event_within(&mut events, secs(10)).await);
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn members_with_different_speeds_share_a_long_body() {
+    let mut config = Config::default();
+    config.mailbox_capacity = 2;
+    let room = Room::new(2, config).await;
+    let members = room.join_many(1, 100).await.into_iter().zip(0..);
+    let readers: Vec<_> = members.map(|(member, at)| spawn_reader(member, 10, millis(500 + 4 * at))).collect();
+    assert_eq!(room.send_many(0..10, 200_000).await, 0);
+    for reader in readers {
+        reader.await.unwrap();
+    }
+    let sent = room.nodes[0].stats().peers.remove(0).connection.unwrap().bytes_sent;
+    assert!(sent < 3 * 10 * 200_000, "{sent}");
+}
+
+#[cfg(feature = "slow")]
+fn smallest_budget() -> Config {
+    let mut config = Config::default();
+    config.memory_budget = Some(137 << 20);
+    config
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn waiting_reader_is_not_skipped_while_other_transfers_hold_the_memory() {
+    let room = Room::new(6, smallest_budget()).await;
+    let mut member = room.join(5).await;
+    until("the member is known", || room.nodes.iter().all(|node| node.groups().count(ROOM) == 1)).await;
+    room.world.network.set_conditions(kit::transfer::path(16, RTT));
+    for node in &room.nodes[..5] {
+        tokio::spawn(node.groups().send_all(ROOM, &value(0, 8_000_000)).into_future());
+    }
+    for _ in 0..5 {
+        assert_eq!(next(&mut member).await, (0, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn silent_member_leaves_a_window_for_the_others_within_a_small_budget() {
+    let room = Room::new(2, smallest_budget()).await;
+    let _silent = room.join(1).await;
+    let healthy = spawn_reader(room.join(1).await, 200, Duration::ZERO);
+    within(100 * RTT, room.send_many(0..200, 100_000)).await;
+    healthy.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn burst_reaches_2000_waiting_readers_within_a_small_budget() {
+    let room = Room::new(2, smallest_budget()).await;
+    let members = room.join_many(1, 2000).await.into_iter();
+    let readers: Vec<_> = members.map(|member| spawn_reader(member, 50, Duration::ZERO)).collect();
+    for number in 0..50 {
+        room.nodes[0].groups().broadcast(ROOM, &value(number, SIZE)).timeout(Duration::ZERO).await.unwrap();
+    }
+    for reader in readers {
+        reader.await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_counts_only_the_broadcasts_that_it_could_not_deliver() {
+    for lost in [0, 10] {
+        let room = Room::new(2, Config::default()).await;
+        let _member = room.join(1).await;
+        if lost > 0 {
+            room.world.network.cut(ip(1), ip(2));
+        }
+        room.send_many(0..10, SIZE).await;
+        room.nodes[0].shutdown().await;
+        assert_eq!(room.skipped(), lost);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_message_is_not_delayed_by_the_later_ones_to_its_mailbox() {
+    const BYTES_PER_SECOND: usize = 200_000;
+    for is_broadcast in [false, true] {
+        let room = Room::new(2, config_without_probes()).await;
+        let mut member = room.join(1).await;
+        let line = Conditions::default().latency(RTT / 2).bandwidth(BYTES_PER_SECOND as u64).queue(20_000);
+        room.world.network.set_conditions(line);
+        let sender = room.nodes[0].clone();
+        let address = member.address().bind(&sender);
+        tokio::spawn(async move {
+            for number in 0..6 {
+                let value = value(number, 3 * BYTES_PER_SECOND);
+                if is_broadcast {
+                    sender.groups().send_all(ROOM, &value).await.unwrap();
+                } else {
+                    address.send(value).await.unwrap();
+                }
+            }
+        });
+        for number in 0..6 {
+            assert_eq!(within(secs(5), next(&mut member)).await, (number, 0));
+        }
+    }
 }
