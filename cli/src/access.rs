@@ -21,7 +21,7 @@ pub(crate) struct Access {
     /// Of several nodes, the first one that responds is used. With a URL such as `ws://localhost:4370`, the tool
     /// reaches all members through a tunnel, and needs no UDP.
     #[arg(long = "node", short = 'n', global = true, env = "DISTRIBUTE_NODE", value_delimiter = ',')]
-    #[arg(value_name = "NODE", value_parser = contact)]
+    #[arg(value_name = "NODE", value_parser = contact, hide_env_values = true)]
     pub(crate) contacts: Vec<Contact>,
     /// File with the cookie of the cluster.
     ///

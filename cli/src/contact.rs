@@ -83,8 +83,12 @@ impl fmt::Display for Contact {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Node(name) => name.fmt(f),
-            // The query may contain a token.
-            Self::Tunnel(url) => f.write_str(url.split('?').next().unwrap_or_default()),
+            // Without the credentials, and without the query, which may contain a token.
+            Self::Tunnel(url) => {
+                let public = url.split('?').next().unwrap_or_default();
+                let (scheme, rest) = public.split_once("://").unwrap_or_default();
+                write!(f, "{scheme}://{}", rest.rsplit('@').next().unwrap_or_default())
+            }
             Self::Address(host, port) if host.contains(':') => write!(f, "[{host}]:{port}"),
             Self::Address(host, port) => write!(f, "{host}:{port}"),
         }

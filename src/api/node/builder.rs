@@ -336,6 +336,7 @@ impl NodeBuilder {
     /// The URL is `ws://host:port/path` or `wss://host:port/path`, and leads to any member with
     /// [`listen_for_tunnels`](Self::listen_for_tunnels) or [`Node::serve_tunnel`]. That member is a seed, and forwards the
     /// encrypted packets of this node to the others. Further calls add URLs, of which the node uses one at a time.
+    /// `user:password@` before the host is sent as Basic authentication, for an ingress.
     ///
     /// The node becomes [outbound-only](Self::outbound_only). It uses UDP for each member that it can reach, and moves
     /// between UDP and the tunnel without ending a session. A [hidden](Self::hidden) node uses only the tunnel.

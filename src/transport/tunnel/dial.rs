@@ -13,17 +13,16 @@ use rustls::pki_types::ServerName;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
-use tokio_tungstenite::tungstenite::{self, ClientRequestBuilder};
 
 use super::proxy::Proxy;
 use super::tcp::{self, Meter, Metered, Stream};
+use super::trust::{describe_tls, tls_connector};
+use super::upgrade::upgrade;
 use super::url::{Origin, TunnelUrl};
-use super::websocket::{self, WebSocket};
+use super::websocket::WebSocket;
 use crate::error::{ConnectError, TunnelStep};
 use crate::transport::dns::Resolver;
-use crate::transport::tls::crypto;
 use crate::transport::{Endpoint, Kind, Network};
-use crate::wire::tunnel::SUBPROTOCOL;
 
 /// Head start of an address of a host, as recommended by RFC 8305, section 8.
 const ADDRESS_DELAY: Duration = Duration::from_millis(250);
@@ -102,17 +101,9 @@ impl Dialler {
         let stream = within(deadline, self.secure(stream, server))
             .await
             .map_err(|error| failure(url, TunnelStep::Tls, describe_tls(&error)))?;
-        let request = ClientRequestBuilder::new(url.uri.clone())
-            .with_sub_protocol(SUBPROTOCOL)
-            // Some firewalls reject requests without it.
-            .with_header("User-Agent", "distribute");
-        let upgrading = tokio_tungstenite::client_async_with_config(request, stream, Some(websocket::config()));
-        match timeout_at(deadline, upgrading).await {
-            Ok(Ok((stream, _))) => Ok(WebSocket { stream, meter }),
-            Ok(Err(tungstenite::Error::Http(response))) => {
-                let status = response.status();
-                Err(failure(url, TunnelStep::HttpStatus(status.as_u16()), describe_status(status)))
-            }
+        match timeout_at(deadline, upgrade(url, stream)).await {
+            Ok(Ok(Ok(stream))) => Ok(WebSocket { stream, meter }),
+            Ok(Ok(Err(status))) => Err(failure(url, TunnelStep::HttpStatus(status.as_u16()), describe_status(status))),
             Ok(Err(error)) => Err(failure(url, TunnelStep::WebSocket, format!("no WebSocket of a node: {error}"))),
             Err(_) => Err(failure(url, TunnelStep::WebSocket, "no response to the request for a WebSocket")),
         }
@@ -151,38 +142,11 @@ impl Dialler {
     }
 }
 
-/// Trusts the authorities of the system, which include the authority of a company's proxy. TLS 1.2 is enough, because
-/// the packets inside have their own encryption.
-fn tls_connector() -> io::Result<TlsConnector> {
-    let found = rustls_native_certs::load_native_certs();
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(found.certs);
-    if roots.is_empty() {
-        let cause = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
-        let hint = "install the package ca-certificates, or set SSL_CERT_FILE";
-        return Err(io::Error::other(format!("no certificate of an authority was found{cause}; {hint}")));
-    }
-    let builder = rustls::ClientConfig::builder_with_provider(crypto()).with_safe_default_protocol_versions();
-    let mut config = builder.map_err(io::Error::other)?.with_root_certificates(roots).with_no_client_auth();
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Arc::new(config).into())
-}
-
-fn describe_tls(error: &io::Error) -> String {
-    let hint = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-        Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
-            "; add its authority to the system, or set SSL_CERT_FILE"
-        }
-        Some(rustls::Error::InvalidMessage(_)) => "; a port without TLS needs ws://",
-        _ => "",
-    };
-    format!("TLS failed: {error}{hint}")
-}
-
 fn describe_status(status: StatusCode) -> String {
     let hint = match status.as_u16() {
         200..300 | 404 => "; the URL leads to no tunnel server",
-        300..400 => "; redirects are not followed, so use the final URL",
+        300..=399 => "; redirects are not followed, so use the final URL",
+        401 => "; the URL needs the right `user:password@`",
         426 => "; the ingress must use HTTP/1.1, and pass on the headers Upgrade and Connection",
         _ => "",
     };

@@ -4,19 +4,17 @@
 
 use std::io;
 
-use http::{HeaderValue, StatusCode, Uri};
+use http::Uri;
 use hyper_util::client::proxy::matcher::Matcher;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 
+use super::response::Response;
 use super::tcp::Stream;
-use super::url::{Origin, trimmed};
-
-/// Maximum size of the head of a response, in bytes.
-const MAX_RESPONSE_SIZE: usize = 16 * 1024;
+use super::url::{Credentials, Origin, trimmed};
 
 pub(super) struct Proxy {
     pub(super) origin: Origin,
-    credentials: Option<HeaderValue>,
+    credentials: Option<Credentials>,
 }
 
 impl Proxy {
@@ -41,10 +39,10 @@ impl Proxy {
         if server.is_loopback() || is_exception || exceptions == "*" {
             return Ok(None);
         }
-        Self::parse(&value, &destination).map(Some).map_err(|reason| format!("{name} is invalid: {reason}"))
+        Self::parse(&value).map(Some).map_err(|reason| format!("{name} is invalid: {reason}"))
     }
 
-    fn parse(value: &str, destination: &Uri) -> Result<Self, &'static str> {
+    fn parse(value: &str) -> Result<Self, &'static str> {
         let (scheme, rest) = value.split_once("://").unwrap_or(("http", value));
         let has_tls = match &*scheme.to_ascii_lowercase() {
             "http" => false,
@@ -52,24 +50,22 @@ impl Proxy {
             _ => return Err("only http:// and https:// are supported, not SOCKS"),
         };
         let malformed = "it must be http://user:password@host:port, with percent-encoded special characters";
-        // A part of the password would be taken for the host.
-        if rest.rsplit_once('@').is_some_and(|(credentials, _)| credentials.contains(['@', '/', '?', '#'])) {
-            return Err(malformed);
-        }
-        let proxy = Matcher::builder().all(format!("http://{rest}")).build().intercept(destination).ok_or(malformed)?;
-        Ok(Self { origin: Origin::of(proxy.uri(), has_tls)?, credentials: proxy.basic_auth().cloned() })
+        let (credentials, rest) = Credentials::split(rest)?;
+        let uri = format!("http://{rest}").parse().map_err(|_| malformed)?;
+        Ok(Self { origin: Origin::of(&uri, has_tls)?, credentials })
     }
 
     /// Asks the proxy at the other end of a stream to connect it to a server. The proxy looks up the host.
     pub(super) async fn connect(&self, stream: &mut Stream, server: &Origin) -> io::Result<()> {
         let mut request = format!("CONNECT {server} HTTP/1.1\r\nHost: {server}\r\n").into_bytes();
         if let Some(credentials) = &self.credentials {
-            request.extend([b"Proxy-Authorization: ", credentials.as_bytes(), b"\r\n"].concat());
+            request.extend([b"Proxy-Authorization: ", credentials.header().as_bytes(), b"\r\n"].concat());
         }
         request.extend(b"\r\n");
         stream.write_all(&request).await?;
         stream.flush().await?;
-        let status = read_status(stream).await?;
+        // No data follows the head, because the server waits for the first request.
+        let status = Response::read(stream).await?.status;
         let hint = match status.as_u16() {
             200..300 => return Ok(()),
             401 | 407 if self.credentials.is_some() => "; it rejects the password, or needs another method than Basic",
@@ -92,25 +88,10 @@ fn plain_exceptions(list: &str, port: u16) -> String {
     entries.filter(|entry| !entry.is_empty()).collect::<Vec<_>>().join(",")
 }
 
-/// Reads the head of a response. No data follows it, because the server waits for the first request.
-async fn read_status(stream: &mut Stream) -> io::Result<StatusCode> {
-    let malformed = || io::Error::other("the response is not HTTP");
-    let mut head = Vec::with_capacity(MAX_RESPONSE_SIZE);
-    while head.len() < MAX_RESPONSE_SIZE {
-        if stream.read_buf(&mut head).await? == 0 {
-            return Err(io::Error::other("the connection was closed without a response"));
-        }
-        let mut headers = [httparse::EMPTY_HEADER; 100];
-        let mut response = httparse::Response::new(&mut headers);
-        if response.parse(&head).map_err(|_| malformed())?.is_complete() {
-            return StatusCode::from_u16(response.code.unwrap_or(0)).map_err(|_| malformed());
-        }
-    }
-    Err(malformed())
-}
-
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncReadExt;
+
     use super::*;
     use crate::transport::tunnel::url::TunnelUrl;
 
@@ -130,6 +111,7 @@ mod tests {
             ("ws://a.example", "HTTP_PROXY=p:1;HTTPS_PROXY=q:2", Some("p:1")),
             ("ws://a.example", "HTTPS_PROXY=;https_proxy=\"https://q\"\r", Some("q:443")),
             ("wss://a.example", "all_proxy=u:p@[::1]:3", Some("[::1]:3")),
+            ("wss://a.example", r"HTTPS_PROXY=http://CORP\ann:p@q:2", Some("q:2")),
             ("wss://a.example", "HTTP_PROXY=p:1", None),
             ("wss://a.example", "ALL_PROXY=socks5://p;no_proxy=b, .example", None),
             ("wss://10.0.0.1", "ALL_PROXY=p;NO_PROXY=10.0.0.0/8", None),
@@ -161,6 +143,7 @@ mod tests {
         for (response, error) in [
             ("HTTP/1.0 200 Connected\n\n", None),
             ("HTTP/1.1 407 dTpwQA==\r\n\r\n", Some("HTTP status 407 Proxy Authentication Required; it rejects")),
+            ("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n\r\n", None),
             ("SSH-2.0\r\n", Some("the response is not HTTP")),
         ] {
             let (near, mut far) = tokio::io::duplex(1024);

@@ -47,11 +47,37 @@ pub(super) fn trimmed(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '"' | '\''))
 }
 
-/// URL of a tunnel server. Its text omits the query, which may contain a token for an ingress.
+/// User and password for Basic authentication (RFC 7617). They have no `Debug`, so that they reach no log.
+#[derive(Clone)]
+pub(super) struct Credentials(Vec<u8>);
+
+impl Credentials {
+    /// Splits `user:password@` from the rest of a URL. Both parts may be percent-encoded, and the password may be missing.
+    pub(super) fn split(text: &str) -> Result<(Option<Self>, &str), &'static str> {
+        let Some((credentials, rest)) = text.rsplit_once('@') else { return Ok((None, text)) };
+        // Other programs would take a part of the password for the host.
+        if credentials.contains(|it: char| "@/?#".contains(it) || it.is_whitespace()) {
+            return Err("special characters of its user and password must be percent-encoded");
+        }
+        let mut decoded: Vec<u8> = percent_encoding::percent_decode_str(credentials).collect();
+        if !credentials.contains(':') {
+            decoded.push(b':');
+        }
+        Ok((Some(Self(decoded)), rest))
+    }
+
+    /// Returns the value of an HTTP header.
+    pub(super) fn header(&self) -> String {
+        format!("Basic {}", data_encoding::BASE64.encode(&self.0))
+    }
+}
+
+/// URL of a tunnel server. Its text omits the credentials, and the query, which may contain a token for an ingress.
 #[derive(Clone)]
 pub(crate) struct TunnelUrl {
     pub(super) uri: Uri,
     pub(super) origin: Origin,
+    pub(super) credentials: Option<Credentials>,
 }
 
 impl TunnelUrl {
@@ -63,12 +89,10 @@ impl TunnelUrl {
             return Err("it must begin with ws:// or wss://");
         }
         let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-        if authority.contains('@') {
-            return Err("it must have no user, password or node name");
-        }
+        let (credentials, authority) = Credentials::split(authority)?;
         let path = path.strip_prefix('/').unwrap_or(path);
         let uri: Uri = format!("{scheme}://{authority}/{path}").parse().map_err(|_| "it is malformed")?;
-        Ok(Self { origin: Origin::of(&uri, scheme == "wss")?, uri })
+        Ok(Self { origin: Origin::of(&uri, scheme == "wss")?, uri, credentials })
     }
 }
 
@@ -87,6 +111,7 @@ mod tests {
     fn text_has_the_port_and_no_query() {
         for (text, shown) in [
             ("ws://h", "ws://h:80/"),
+            ("ws://u:p@h/a@b", "ws://h:80/a@b"),
             ("\u{feff}\"WSS://H/a/b?token=1\"\r\n", "wss://h:443/a/b"),
             ("ws://[::1]:65535?token=1", "ws://[::1]:65535/"),
         ] {
@@ -94,9 +119,18 @@ mod tests {
         }
     }
 
+    /// The headers are those of curl 7.88.
+    #[test]
+    fn credentials_are_decoded_like_in_curl() {
+        for (text, header) in [(r"CORP\ann:p%40%ff:@h", "Basic Q09SUFxhbm46cED/Og=="), ("token@h", "Basic dG9rZW46")] {
+            assert_eq!(Credentials::split(text).unwrap().0.unwrap().header(), header);
+        }
+    }
+
     #[test]
     fn invalid_urls_are_rejected() {
-        for text in ["", "h:1", "http://h", "ws://", "ws://:1", "ws://h:0", "ws://h:65536", "ws://u:p@h", "ws://a b"] {
+        for text in ["", "h:1", "http://h", "ws://", "ws://:1", "ws://h:0", "ws://h:65536", "ws://u:p@q@h", "ws://a b"]
+        {
             assert!(TunnelUrl::parse(text).is_err(), "{text}");
         }
     }

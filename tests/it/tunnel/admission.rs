@@ -91,7 +91,7 @@ async fn invalid_settings_fail_the_start() {
     let site = Site::new(3).await;
     assert_eq!(site.members[2].tunnel_addr(), None);
     let builder = || site.world.builder_at("x", (ip(1), 1).into());
-    for invalid in [builder().tunnel("ws://user:secret@h"), builder().tunnel(URL).listen_for_tunnels(port_80())] {
+    for invalid in [builder().tunnel("ws://user:secret@h:0"), builder().tunnel(URL).listen_for_tunnels(port_80())] {
         let error = invalid.start().await.unwrap_err();
         assert!(matches!(error, StartError::InvalidTunnel { .. }) && !format!("{error:?}").contains("secret"));
     }

@@ -60,11 +60,16 @@ async fn http_server(router: Router) -> SocketAddr {
 async fn request(address: SocketAddr, request: &str) -> (TcpStream, String) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
+    let head = read_head(&mut stream).await;
+    (stream, head)
+}
+
+async fn read_head(stream: &mut TcpStream) -> String {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         head.push(stream.read_u8().await.unwrap().into());
     }
-    (stream, head)
+    head
 }
 
 async fn closed(mut stream: TcpStream) {
@@ -115,6 +120,51 @@ async fn errors_name_the_failed_step() {
         assert!(matches!(error, ConnectError::Tunnel { step, .. } if step == expected), "{error:?}");
         assert!(error.to_string().contains(text) && !error.to_string().contains("secret"), "{error}");
     }
+}
+
+/// Starts an ingress that demands the password of RFC 7617, and changes the responses of a server.
+async fn ingress(server: SocketAddr, change: fn(String) -> String) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let head = read_head(&mut client).await;
+                if !head.contains("\r\nAuthorization: Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ==\r\n") {
+                    return client.write_all(b"HTTP/1.0 401 Unauthorized\r\n\r\n").await;
+                }
+                let (mut server, response) = request(server, &head).await;
+                client.write_all(change(response).as_bytes()).await?;
+                tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
+            });
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn tunnel_passes_an_ingress_with_a_password_and_unusual_responses() {
+    let (log, _capture) = kit::log::Log::capture(tracing::Level::TRACE);
+    let cookie = Cookie::generate();
+    let (server, address) = server(&cookie).await;
+    let unusual = ingress(address, |head| {
+        assert!(head.contains("connection: "), "{head}");
+        format!("HTTP/1.1 100 Continue\r\n\r\n{}", head.replace("connection: ", "Connection: keep-alive, "))
+    });
+    let unusual = unusual.await;
+    let client = tool(&cookie, format!("ws://Aladdin:open%20sesame@{unusual}")).await;
+    assert_eq!(client.call(server.name(), DOUBLE, 1).await, Ok(2));
+
+    let forging = ingress(address, |head| head.replace("accept: ", "accept: x")).await;
+    for (url, expected) in [
+        (format!("ws://Aladdin:sesame@{unusual}"), TunnelStep::HttpStatus(401)),
+        (format!("ws://Aladdin:open%20sesame@{forging}"), TunnelStep::WebSocket),
+    ] {
+        let error = tool(&cookie, url).await.identify(Seed::Tunnel).await.unwrap_err();
+        assert!(matches!(error, ConnectError::Tunnel { step, .. } if step == expected), "{error:?}");
+        assert!(!format!("{error:?}").contains("sesame"), "{error:?}");
+    }
+    assert!(!log.text().contains("sesame") && !log.text().contains("QWxhZGRpbj"));
 }
 
 #[tokio::test]
