@@ -85,6 +85,41 @@ impl DnsServer {
     }
 }
 
+/// Returns the type that a query asks for. It follows the header and the name.
+fn query_type(query: &[u8]) -> u8 {
+    query[12..].iter().copied().skip_while(|byte| *byte != 0).nth(2).unwrap()
+}
+
+#[tokio::test]
+async fn unanswered_queries_for_ipv6_leave_the_other_addresses() {
+    const AAAA: u8 = 28;
+    let dns = DnsServer::start(0).await;
+    dns.add_srv(SERVICE, HOST, 1).await;
+    let filter = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let srv = Srv::new(SERVICE).unwrap().name_server(filter.local_addr().unwrap());
+    tokio::spawn(async move {
+        let mut packet = [0; 1500];
+        while let Ok((size, client)) = filter.recv_from(&mut packet).await {
+            if query_type(&packet) != AAAA {
+                upstream.send_to(&packet[..size], dns.address).await.unwrap();
+                let size = upstream.recv(&mut packet).await.unwrap();
+                filter.send_to(&packet[..size], client).await.unwrap();
+            }
+        }
+    });
+    assert_eq!(srv.seeds().await.unwrap(), [loopback(1)]);
+}
+
+/// Responds to each query at once that its name does not exist.
+async fn deny_all_names(socket: UdpSocket) {
+    let mut packet = [0; 1500];
+    while let Ok((size, client)) = socket.recv_from(&mut packet).await {
+        packet[2..4].copy_from_slice(&[0x81, 0x83]);
+        socket.send_to(&packet[..size], client).await.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn nodes_with_dynamic_ports_form_a_cluster() {
     let dns = DnsServer::start(0).await;
@@ -151,13 +186,17 @@ async fn servers_and_search_list_of_the_system_are_the_default() {
     const RESOLV_CONF: &str = "DISTRIBUTE_TEST_RESOLV_CONF";
     if std::env::var_os(RESOLV_CONF).is_some() {
         let dns = DnsServer::start(53).await;
+        tokio::spawn(deny_all_names(UdpSocket::bind("127.0.0.2:53").await.unwrap()));
         let srv = Srv::new("shop").unwrap();
         dns.form_cluster(&srv).await;
+        for _ in 0..20 {
+            srv.seeds().await.expect("the second server does not hide the records of the first");
+        }
         let seeds = srv.seeds().await.unwrap();
         return assert!(matches!(&seeds[..], [Seed::Dns { host, .. }, _, _] if host == HOST), "{seeds:?}");
     }
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, "nameserver 127.0.0.1\nsearch cluster.internal\n").unwrap();
+    std::fs::write(&file, "nameserver 127.0.0.1\nnameserver 127.0.0.2\nsearch cluster.internal\n").unwrap();
     // The empty `/run` hides the sockets of the host's resolver services.
     let setup = format!(
         r#"ip link set lo up && mount --bind "${RESOLV_CONF}" /etc/resolv.conf && mount -t tmpfs none /run &&

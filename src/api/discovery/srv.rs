@@ -5,10 +5,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use hickory_resolver::TokioResolver;
-use hickory_resolver::config::{LookupIpStrategy, NameServerConfig, ResolveHosts, ResolverConfig};
+use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig};
 use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::proto::rr::{Name, RData, Record};
+use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
+use hickory_resolver::system_conf::read_system_conf;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -70,12 +71,18 @@ impl Srv {
     fn resolver(&self) -> Result<TokioResolver, NetError> {
         let mut builder = match self.name_server {
             Some(address) => TokioResolver::builder_with_config(config_for(address), TokioRuntimeProvider::default()),
-            None => TokioResolver::builder_tokio()?,
+            None => {
+                let (mut config, options) = read_system_conf()?;
+                // The servers are asked at the same time, and a general one may deny a private name first.
+                for server in &mut config.name_servers {
+                    server.trust_negative_responses = false;
+                }
+                TokioResolver::builder_with_config(config, TokioRuntimeProvider::default()).with_options(options)
+            }
         };
         let options = builder.options_mut();
         options.cache_size = 0;
         options.timeout = QUERY_TIMEOUT;
-        options.ip_strategy = LookupIpStrategy::Ipv4AndIpv6;
         options.use_hosts_file = ResolveHosts::Never;
         builder.build()
     }
@@ -116,13 +123,18 @@ async fn resolve_targets(resolver: &TokioResolver, mut targets: Vec<Seed>) -> Ve
     let mut lookups = JoinSet::new();
     for target in targets.into_iter().take(MAX_SEEDS) {
         let Seed::Dns { host, port } = target else { continue };
-        let resolver = resolver.clone();
-        lookups.spawn(async move {
-            match timeout(QUERY_TIMEOUT, resolver.lookup_ip(host)).await {
-                Ok(Ok(ips)) => ips.iter().map(|ip| Seed::Address((ip, port).into())).collect(),
-                _ => Vec::new(),
-            }
-        });
+        // Separate lookups, because some servers never respond to one of the two types.
+        for kind in [RecordType::A, RecordType::AAAA] {
+            let resolver = resolver.clone();
+            let host = host.clone();
+            lookups.spawn(async move {
+                let Ok(Ok(found)) = timeout(QUERY_TIMEOUT, resolver.lookup(host, kind)).await else {
+                    return Vec::new();
+                };
+                let ips = found.answers().iter().filter_map(|record| record.data.ip_addr());
+                ips.map(|ip| Seed::Address((ip, port).into())).collect()
+            });
+        }
     }
     lookups.join_all().await.concat()
 }
