@@ -220,35 +220,46 @@ impl Network {
 
     /// Drops all datagrams from and to a host, as a firewall does, or lets them pass again. They count as
     /// [`cut`](NetworkStats::cut). Tunnels continue: their TCP connections have the latency and bandwidth of the path, and
-    /// each loss delays them by a round trip.
+    /// each loss delays them by a round trip. Hosts behind a blocked NAT still reach each other.
     pub fn block_udp(&self, ip: IpAddr, is_blocked: bool) {
         let mut state = self.lock();
         state.settle_all(Instant::now());
         state.hosts.entry((self.index, ip.to_canonical())).or_default().blocks_udp = is_blocked;
     }
 
-    /// Stops the network of a host.
+    /// Stops the network of a host, or of all present hosts behind a NAT.
     ///
     /// Datagrams from and to the host are held, as in the buffers of a stopped process: 4 MiB of sent datagrams, and 4
     /// MiB of received ones for each socket. Datagrams that do not fit are dropped. The tasks and timers of the host
     /// continue, because a runtime cannot stop some of its tasks.
     pub fn freeze(&self, ip: IpAddr) {
-        self.lock().hosts.entry((self.index, ip.to_canonical())).or_default().frozen = true;
+        for host in self.site(ip) {
+            self.lock().hosts.entry(host).or_default().frozen = true;
+        }
     }
 
     /// Restarts the network of a frozen host. Held datagrams are delivered in order.
     pub fn thaw(&self, ip: IpAddr) {
-        let wakers = self.lock().thaw(self.index, ip.to_canonical(), Instant::now());
-        wake(wakers);
+        for (network, ip) in self.site(ip) {
+            let wakers = self.lock().thaw(network, ip, Instant::now());
+            wake(wakers);
+        }
     }
 
     /// Closes all sockets of a host, as if its processes had been killed. Their peers are not notified.
     ///
-    /// The ports are free for new nodes. The tasks of the old nodes continue, but reach no other node.
+    /// The ports are free for new nodes. The tasks of the old nodes continue, but reach no other node. The address of a NAT
+    /// selects all hosts behind it.
     pub fn kill(&self, ip: IpAddr) {
-        let ports = self.lock().kill(self.index, ip.to_canonical());
-        // Their wakers may own sockets, so they are dropped without the lock.
-        drop(ports);
+        for (network, ip) in self.site(ip) {
+            let ports = self.lock().kill(network, ip);
+            // Their wakers may own sockets, so they are dropped without the lock.
+            drop(ports);
+        }
+    }
+
+    fn site(&self, ip: IpAddr) -> Vec<(usize, IpAddr)> {
+        self.lock().site(self.index, ip.to_canonical())
     }
 
     /// Lets hosts report closed ports, as real hosts do with ICMP. Members then declare a [killed](Self::kill) node dead

@@ -228,6 +228,17 @@ impl State {
         gateway.map(|gateway| gateway.translator.rebind()).is_some()
     }
 
+    /// Returns a host, and all hosts behind it if it is a NAT.
+    pub(super) fn site(&mut self, network: usize, ip: IpAddr) -> Vec<(usize, IpAddr)> {
+        let inside = self.hosts.entry((network, ip)).or_default().inside;
+        let behind: Vec<_> = self.hosts.keys().filter(|(network, _)| Some(*network) == inside).copied().collect();
+        let mut site = vec![(network, ip)];
+        for (network, ip) in behind {
+            site.extend(self.site(network, ip));
+        }
+        site
+    }
+
     pub(super) fn link(&mut self, network: usize, from: IpAddr, to: IpAddr) -> &mut Direction {
         self.links.entry((network, from, to)).or_insert_with(|| Direction::new(self.seed, network, from, to))
     }
@@ -402,7 +413,7 @@ impl State {
             self.settle_gateways(at.network, now);
             let is_cut = self.is_cut(at.network, at.addr.ip(), to.ip());
             let Some(gateway) = &mut self.networks[at.network].gateway else { break };
-            if is_cut {
+            if is_cut || self.hosts[&(gateway.outside, gateway.ip)].blocks_udp {
                 self.stats.cut += 1;
                 return None;
             }
@@ -427,7 +438,8 @@ impl State {
             && let Some(Reverse(mut flight)) = pop_due(&mut gateway.flights, now)
         {
             let from = flight.from;
-            if self.links.get(&(outside, from.ip(), ip)).is_some_and(|link| link.cut) {
+            let is_cut = self.links.get(&(outside, from.ip(), ip)).is_some_and(|link| link.cut);
+            if is_cut || self.hosts[&(outside, ip)].blocks_udp {
                 self.stats.cut += 1;
                 continue;
             }

@@ -45,10 +45,10 @@ impl Listener {
 }
 
 impl Network {
-    /// Breaks the TCP connections of the tunnels from and to a host, as the restart of a proxy does.
+    /// Breaks the TCP connections of the tunnels from and to a host or NAT, as the restart of a proxy does.
     pub fn reset_streams(&self, ip: IpAddr) {
-        if let Some(host) = self.lock().hosts.get_mut(&(self.index, ip.to_canonical())) {
-            host.reset_streams();
+        for host in self.site(ip) {
+            self.lock().hosts.entry(host).or_default().reset_streams();
         }
     }
 }

@@ -301,3 +301,42 @@ async fn host_with_forwarded_port_accepts_connections_after_rebind() {
     let after = client.connect(addr(9, 4370), "node").unwrap().await.unwrap();
     echo(&after, b"new connections are accepted").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn blocked_nat_drops_only_the_datagrams_that_pass_it() {
+    let (network, b, _) = two(1);
+    let (inside, a) = behind(&network, 9, Nat::easy());
+    let neighbour = inside.host(private(3)).bind(1).unwrap();
+    let mapping = source(&a, &b).await;
+    network.block_udp(ip(9), true);
+    send(&a, addr(1, 1), b"out");
+    send(&b, mapping, b"in");
+    send(&neighbour, a.local_addr().unwrap(), b"inside");
+    assert_eq!(texts(&a).await, ["inside"]);
+    assert!(texts(&b).await.is_empty());
+    assert_eq!(network.stats().cut, 2);
+
+    network.block_udp(ip(9), false);
+    assert_eq!(source(&a, &b).await, mapping);
+}
+
+#[tokio::test(start_paused = true)]
+async fn faults_of_a_nat_apply_to_the_hosts_behind_it() {
+    let (network, b, _) = two(1);
+    let (carrier, _) = behind(&network, 9, Nat::easy());
+    let (home, a) = behind(&carrier, 8, Nat::easy());
+    let mapping = source(&a, &b).await;
+    network.freeze(ip(9));
+    send(&a, addr(1, 1), b"out");
+    send(&b, mapping, b"in");
+    assert!(texts(&a).await.is_empty());
+    assert!(texts(&b).await.is_empty());
+
+    network.thaw(ip(9));
+    assert_eq!(texts(&a).await, ["in"]);
+    assert_eq!(texts(&b).await, ["out"]);
+
+    assert!(home.host(private(2)).bind(1).is_err());
+    network.kill(ip(9));
+    assert!(home.host(private(2)).bind(1).is_ok());
+}
