@@ -20,6 +20,9 @@ const REFRESH_AGE: Duration = Duration::from_secs(1);
 /// Age at which calls wait for a fetch of the table. A call to a host that has failed would have an unknown effect.
 const MAX_AGE: Duration = Duration::from_secs(3);
 
+/// Number of round trips for a step on a long path. They suffice for a dial, or for a repeated packet.
+const STEP_ROUND_TRIPS: u32 = 4;
+
 /// Minimum time between two fetches.
 const FETCH_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -38,6 +41,8 @@ struct Known {
     routes: Option<(Arc<Routes>, Instant)>,
     /// Reason why the last fetch has failed.
     failure: Option<Obstacle>,
+    /// Time that the path to the hosts adds to each limit, since a fetch was slow.
+    path_time: Duration,
 }
 
 /// Reason why a call cannot be sent at the moment.
@@ -77,8 +82,8 @@ pub(crate) struct Router {
     pub(crate) kind: &'static str,
     pub(crate) node: WeakNode,
     pub(crate) call_timeout: Duration,
-    /// Time limit for a fetch, and for connecting to a host. A dial continues after it.
-    step_timeout: Duration,
+    /// Time limit for a fetch, and for connecting to a host, on a short path. A dial continues after it.
+    short_step_timeout: Duration,
     membership: Membership,
     group: Group<()>,
     method: TableMethod,
@@ -94,7 +99,7 @@ impl Router {
             kind,
             node: node.downgrade(),
             call_timeout: node.config().call_timeout,
-            step_timeout: node.config().connect_timeout / 5,
+            short_step_timeout: node.config().connect_timeout / 5,
             membership: node.membership(),
             group: protocol::group(kind),
             method: protocol::table_method(kind),
@@ -102,6 +107,32 @@ impl Router {
             is_fetching: AtomicBool::new(false),
             turn: AtomicUsize::new(node.id().generation() as usize),
         }
+    }
+
+    pub(crate) fn path_time(&self) -> Duration {
+        self.known.borrow().path_time
+    }
+
+    fn step_timeout(&self) -> Duration {
+        self.short_step_timeout + self.path_time()
+    }
+
+    /// Adapts the limits to the path, after a fetch of this duration. A frozen host on a short path does not raise them.
+    fn adapt_to_path(&self, fetch_time: Duration) {
+        let mut round_trip = Duration::ZERO;
+        // The statistics take too long for each fetch.
+        if fetch_time >= self.short_step_timeout / 2
+            && let Some(node) = self.node.upgrade()
+        {
+            let hosts = node.groups().entries(self.group.clone());
+            let peers =
+                node.stats().peers.into_iter().filter(|peer| hosts.iter().any(|it| *it.mailbox.node() == peer.id));
+            round_trip = peers.filter_map(|peer| Some(peer.connection?.rtt)).max().unwrap_or_default();
+        }
+        self.known.send_if_modified(|known| {
+            known.path_time = STEP_ROUND_TRIPS * round_trip;
+            false
+        });
     }
 
     /// Returns the digest of the table, unless it is too old for calls or was fetched after a time.
@@ -139,7 +170,7 @@ impl Router {
 
     /// Connects to a host for a part of the time. The call itself would wait for a dead one until its deadline.
     pub(crate) async fn connect(&self, route: &Route, deadline: Instant) -> Result<(), Obstacle> {
-        let timeout = self.step_timeout.min(deadline.saturating_duration_since(Instant::now()));
+        let timeout = self.step_timeout().min(deadline.saturating_duration_since(Instant::now()));
         let connecting = self.node.upgrade().ok_or(Obstacle::Shutdown)?.connect(route.node().name());
         connecting.timeout(timeout).await.map_err(|error| match error {
             ConnectError::Shutdown => Obstacle::Shutdown,
@@ -150,7 +181,7 @@ impl Router {
     }
 
     pub(crate) async fn admit(&self, route: &Route, call: NestedCall, deadline: Instant) -> bool {
-        let timeout = self.step_timeout.min(deadline.saturating_duration_since(Instant::now()));
+        let timeout = self.step_timeout().min(deadline.saturating_duration_since(Instant::now()));
         let call = self.node.upgrade().map(|node| node.call(route.node(), protocol::admit_method(self.kind), call));
         let Some(call) = call else { return false };
         call.timeout(timeout).await == Ok(true)
@@ -222,7 +253,10 @@ impl Router {
             (node, Some(host)) => node.call(host, self.method.clone(), request),
             (node, None) => node.call(&self.group, self.method.clone(), request),
         };
-        match call.timeout(self.step_timeout).await {
+        let started = Instant::now();
+        let result = call.timeout(self.step_timeout()).await;
+        self.adapt_to_path(started.elapsed());
+        match result {
             Ok(response) => response.map_err(Obstacle::Wait),
             Err(_) if self.membership.alive().is_empty() => Err(Obstacle::Shutdown),
             Err(CallError::NotSent(SendError::NotFound(_))) => {

@@ -203,7 +203,7 @@ impl Task {
         let Client { router, key } = &self.client;
         let host = self.owner()?;
         let call = router.node.upgrade()?.call_stream(&host, protocol::changes_method(router.kind), key.to_string());
-        Some((host, call.idle_timeout(None).timeout(INTERVAL).await.ok()?))
+        Some((host, call.idle_timeout(None).timeout(INTERVAL + router.path_time()).await.ok()?))
     }
 
     /// Waits until a host is no longer the working owner. A paused one cannot end its streams.
