@@ -8,6 +8,7 @@ mod format;
 mod history;
 mod lifecycle;
 mod log;
+mod poor_links;
 mod postgres;
 #[cfg(unix)]
 mod processes;
