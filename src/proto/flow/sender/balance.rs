@@ -38,9 +38,8 @@ pub(super) struct Place {
     mailbox: u64,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 struct TierState {
-    limit: u64,
     /// `seq` and `first` of the last demand.
     demanded: u64,
     first: u64,
@@ -51,11 +50,19 @@ struct TierState {
     waiting: u64,
 }
 
+impl Default for TierState {
+    fn default() -> Self {
+        Self { demanded: 0, first: 0, answer: (0, true), refused_at: None, waiting: 0 }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Balance {
     pub(super) capacity: MailboxLimits,
     pub(super) initial_window: u64,
-    tiers: [TierState; 3],
+    limits: [u64; 3],
+    /// Created on demand, because most sessions never lack credit.
+    tiers: Option<Box<[TierState; 3]>>,
     /// Credit that was used or returned, now and at the last search for idle credit.
     spent: u64,
     spent_before: u64,
@@ -69,12 +76,11 @@ pub(super) struct Balance {
 
 impl Balance {
     pub(super) fn new(capacity: MailboxLimits, initial_window: u64) -> Self {
-        let tier =
-            |tier| TierState { limit: free_credit(tier, initial_window), answer: (0, true), ..TierState::default() };
         Self {
             capacity,
             initial_window,
-            tiers: Tier::ALL.map(tier),
+            limits: Tier::ALL.map(|tier| free_credit(tier, initial_window)),
+            tiers: None,
             spent: 0,
             spent_before: 0,
             returned: 0,
@@ -84,17 +90,21 @@ impl Balance {
         }
     }
 
+    fn tier_mut(&mut self, tier: Tier) -> &mut TierState {
+        &mut self.tiers.get_or_insert_default()[tier as usize]
+    }
+
     #[inline]
     pub(super) fn can_pay(&self, claim: &Claim) -> bool {
         let has_frame = self.open_frame.is_some_and(|(ticket, space)| claim.broadcast == Some(ticket) && space > 0);
         let need = claim.need() - if has_frame { claim.body } else { 0 };
-        self.spent + self.earmarked + need <= self.tiers[claim.tier as usize].limit
+        self.spent + self.earmarked + need <= self.limits[claim.tier as usize]
     }
 
     #[inline]
     pub(super) fn pay(&mut self, cost: u64) {
         self.spent += cost;
-        debug_assert!(self.spent <= self.tiers[Tier::Awaited as usize].limit, "only available credit is spent");
+        debug_assert!(self.spent <= self.limits[Tier::Awaited as usize], "only available credit is spent");
     }
 
     /// Pays for one recipient of a broadcast. Its body is paid with the frame, which may join several earmarked ones.
@@ -118,13 +128,13 @@ impl Balance {
     pub(super) fn start_waiting(&mut self, mailbox: u64, ticket: u64, claim: Claim) -> Place {
         let place = Place { tier: claim.tier, class: SizeClass::of(claim.need()), ticket, mailbox };
         self.waiting.insert(place, claim);
-        self.tiers[claim.tier as usize].waiting += claim.weight();
+        self.tier_mut(claim.tier).waiting += claim.weight();
         place
     }
 
     pub(super) fn stop_waiting(&mut self, place: Place) {
         let claim = self.waiting.remove(&place).expect("a flow leaves its place once");
-        self.tiers[claim.tier as usize].waiting -= claim.weight();
+        self.tier_mut(claim.tier).waiting -= claim.weight();
     }
 
     /// Returns the oldest message of each tier and size.
@@ -148,7 +158,7 @@ impl Balance {
 
     /// Returns the next demand of a tier, if the last one has its answer.
     pub(super) fn demand(&mut self, tier: Tier) -> Option<CreditDemand> {
-        let state = &self.tiers[tier as usize];
+        let state = self.tiers.as_ref()?[tier as usize];
         let (answered, is_served) = state.answer;
         if answered < state.demanded || is_served && state.waiting == 0 {
             return None;
@@ -162,7 +172,7 @@ impl Balance {
             drop(fronts);
             Some(smallest).filter(|smallest| *smallest < state.first)?
         };
-        let state = &mut self.tiers[tier as usize];
+        let state = self.tier_mut(tier);
         state.demanded += 1;
         state.first = first;
         Some(CreditDemand { tier, seq: state.demanded, first, total: state.waiting })
@@ -170,11 +180,11 @@ impl Balance {
 
     /// Returns whether the peer has just run out of memory for the tier.
     pub(super) fn on_grant(&mut self, grant: CreditGrant, now: Instant) -> bool {
-        let is_repeated = grant.limit == self.tiers[grant.tier as usize].limit;
-        for (state, steps) in self.tiers[grant.tier as usize..].iter_mut().zip(0..) {
-            state.limit = state.limit.max(grant.limit + steps * self.initial_window);
+        let is_repeated = grant.limit == self.limits[grant.tier as usize];
+        for (limit, steps) in self.limits[grant.tier as usize..].iter_mut().zip(0..) {
+            *limit = (*limit).max(grant.limit + steps * self.initial_window);
         }
-        let state = &mut self.tiers[grant.tier as usize];
+        let state = self.tier_mut(grant.tier);
         state.answer = state.answer.max((grant.seq.min(state.demanded), grant.is_served));
         let before = state.refused_at;
         state.refused_at = if state.answer.1 { None } else { before.filter(|_| !is_repeated).or(Some(now)) };
@@ -183,13 +193,13 @@ impl Balance {
 
     /// Returns the time since which the peer has no memory for a tier, and has not shown progress by repeating that.
     pub(super) fn refused_at(&self, tier: Tier) -> Option<Instant> {
-        self.tiers[tier as usize].refused_at
+        self.tiers.as_ref()?[tier as usize].refused_at
     }
 
     /// Returns the unused credit beyond the free part. It takes memory from the budgets of the peer.
     pub(super) fn surplus(&self) -> u64 {
         let needed = self.spent + self.earmarked + free_credit(Tier::Awaited, self.initial_window);
-        self.tiers[Tier::Awaited as usize].limit.saturating_sub(needed)
+        self.limits[Tier::Awaited as usize].saturating_sub(needed)
     }
 
     /// Gives back the credit from the budgets, and returns the sum of all such credit. If the session `is_active`, it
