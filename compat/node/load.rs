@@ -93,9 +93,11 @@ impl Load {
             ["stop"] => {
                 context.stop.send_replace(true);
                 std::mem::take(&mut self.tasks).join_all().await;
-                // `conflicts` also counts a grant of the lock that overtakes the news of its release. The file and the lists
-                // of tickets show whether there were two owners.
-                assert_eq!(node.stats().registry.lost, 0, "names had two owners");
+                let registry = node.stats().registry;
+                assert_eq!(registry.lost, 0, "names had two owners");
+                // Earlier versions also count a grant of the lock that overtakes the news of its release.
+                #[cfg(feature = "since-0-1-3")]
+                assert_eq!(registry.conflicts, 0, "a handover counts as a conflict");
                 return Ok(json!(*context.progress.borrow()));
             }
             ["journal"] => return Ok(json!(*self.journal.0.lock().unwrap())),

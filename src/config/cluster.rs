@@ -212,6 +212,9 @@ pub struct RegistryConfig {
     /// Time within which an arbiter or the current owner of a name must respond before the claim continues without it.
     /// Default 1 s; less than [`timeout`](Self::timeout). If it is too short, busy arbiters are skipped. If it is long,
     /// each claim that meets a dead arbiter is delayed by this time.
+    ///
+    /// A peer whose responses take more than a quarter of this time gets three response times in addition, up to
+    /// [`grant_timeout`](Self::grant_timeout) in total.
     #[serde(with = "duration")]
     pub arbiter_timeout: Duration,
     /// Maximum time that a new arbiter waits until all arbiters know the same arbiters and have reported their votes,

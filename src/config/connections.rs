@@ -41,7 +41,8 @@ pub struct ConnectionConfig {
     #[serde(with = "duration")]
     pub liveness_timeout: Duration,
     /// Time within which the older generation of a node name must respond before a new node with that name replaces it.
-    /// Default 1 s. If its connection closes gracefully during the check, it is dialled and gets this time again.
+    /// Default 1 s. On a long path it gets 1.5 round trips, up to half of [`hello_timeout`](Self::hello_timeout). If its
+    /// connection closes gracefully during the check, it is dialled and gets this time again.
     #[serde(with = "duration")]
     pub generation_check_timeout: Duration,
     /// Interval at which the certificates of all connections are checked again for expiry and trust. Default 1 h. A

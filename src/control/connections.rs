@@ -337,10 +337,14 @@ impl NodeTask {
         counters: SessionCounters,
     ) {
         tracing::debug!(target: target::CONFLICT, node = %old, "checking previous generation");
-        let ping = connection.and_then(|connection| self.driver(connection)).map(|driver| driver.ping());
+        let driver = connection.and_then(|connection| self.driver(connection));
+        let rtt = driver.as_ref().map_or(Duration::ZERO, |driver| driver.path().rtt);
+        let ping = driver.map(|driver| driver.ping());
         let shared = self.shared.clone();
         self.tasks.spawn(async move {
-            let limit = shared.config.connection.generation_check_timeout;
+            let config = &shared.config.connection;
+            // The new generation waits for the result within its handshake.
+            let limit = config.generation_check_timeout.max((rtt * 3 / 2).min(config.hello_timeout / 2));
             let answer = match ping {
                 Some(answer) => tokio::time::timeout(limit, answer).await.ok().and_then(Result::ok),
                 None => Some(PingAnswer::Closed),

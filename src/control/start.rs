@@ -106,6 +106,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         profile: Profile { addresses: addresses.clone(), flags, metadata: Bytes::new() },
         params: (&config).into(),
         directory: directory::setup(&config, &directory, flags),
+        connect_timeout: config.connect_timeout,
         hole_punching: config.relay.hole_punching && !(config.has_tunnel && config.relay.tunnel_only),
         seed: choices.seed(),
     };

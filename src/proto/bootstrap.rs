@@ -13,6 +13,10 @@ use crate::proto::rendezvous::MAX_SMALL_CLUSTER;
 /// Maximum number of members that the founder of a large cluster dials per `settle_delay`.
 const MAX_DIALS: usize = 256;
 
+/// Time for a new peer to announce that it is ready, in round trips and at most. It covers a lost packet.
+const ANNOUNCEMENT_ROUND_TRIPS: u32 = 5;
+const MAX_ANNOUNCEMENT_TIME: Duration = Duration::from_secs(20);
+
 /// Rule that selects the founder of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum BootstrapPlan {
@@ -32,6 +36,8 @@ pub(crate) enum BootstrapPlan {
 pub(crate) enum Input {
     /// A session with the peer started.
     Up { peer: NodeId },
+    /// A new connection has this round trip.
+    RoundTrip(Duration),
     /// The session with the peer ended.
     Down { peer: NodeId },
     /// The peer announced that it is ready.
@@ -117,6 +123,8 @@ pub(crate) struct Bootstrap {
     /// Peer from which names and groups are being fetched.
     source: Option<NodeId>,
     due: Option<Instant>,
+    /// Time by which the peers of new connections have announced whether they are ready.
+    announced_by: Instant,
     /// Time of the next dials. A founder needs a session with each member, and probes reach only its neighbours.
     next_dials: Option<Instant>,
     outputs: VecDeque<Output>,
@@ -137,6 +145,7 @@ impl Bootstrap {
             live,
             source: None,
             due: None,
+            announced_by: now,
             next_dials: None,
             outputs,
         };
@@ -170,6 +179,10 @@ impl Bootstrap {
                     self.outputs.push_back(Output::SendReady { peer: peer.clone() });
                 }
                 self.peers.insert(peer, false);
+            }
+            Input::RoundTrip(round_trip) => {
+                let wait = round_trip.saturating_mul(ANNOUNCEMENT_ROUND_TRIPS).min(MAX_ANNOUNCEMENT_TIME);
+                self.announced_by = self.announced_by.max(now + wait);
             }
             Input::Down { peer } => {
                 self.peers.remove(&peer);
@@ -230,8 +243,8 @@ impl Bootstrap {
         self.next_dials = must_dial.then(|| self.next_dials.unwrap_or(now + self.settle_delay));
         if !self.should_found_cluster() {
             self.due = None;
-        } else if self.due.is_none() {
-            self.due = Some(now + self.settle_delay);
+        } else {
+            self.due = Some(self.due.unwrap_or(now + self.settle_delay).max(self.announced_by));
         }
     }
 

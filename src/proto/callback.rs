@@ -24,14 +24,13 @@ use crate::wire::{ControlFrame, RelayMode, RelayStatus};
 /// Time without a response after which the next relay is asked too.
 const NEXT_RELAY_AFTER: Duration = Duration::from_secs(1);
 
-/// Time limit for the last response, and for the connection that follows it.
-const LAST_STEP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Least value of [`CallBacks::step_timeout`].
+const MIN_STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Minimum interval between two requests of one node for the same peer.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time that a new member may need to connect to its relays, and the interval at which they are asked meanwhile.
-const JOIN_TIME: Duration = Duration::from_secs(3);
+/// Interval at which the relays of a new member are asked, while it may still be connecting to them.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time for which a relay forwards the response to a request.
@@ -95,11 +94,13 @@ pub(crate) struct CallBacks {
     own: ShortId,
     /// Whether other nodes can dial this one.
     is_dialable: bool,
+    /// Time limit for the last response, for the connection that follows it, and for a new member to reach its relays.
+    step_timeout: Duration,
     connected: BTreeMap<ShortId, NodeId>,
     requests: BTreeMap<NodeName, Request>,
     /// Time of the next step of each request.
     steps: Deadlines<NodeName>,
-    /// End of the [`JOIN_TIME`] of new members, the earliest first.
+    /// Times by which new members have connected to their relays, the earliest first.
     joining: VecDeque<(Instant, NodeName)>,
     /// Forwarded requests by requester, peer and mode. Changes of addresses have no mode.
     forwarded: BTreeMap<(ShortId, ShortId, Option<u8>), Forwarded>,
@@ -146,6 +147,7 @@ impl CallBacks {
         Self {
             own: ShortId::of(own),
             is_dialable,
+            step_timeout: MIN_STEP_TIMEOUT,
             connected: BTreeMap::new(),
             requests: BTreeMap::new(),
             steps: Deadlines::new(),
@@ -155,6 +157,11 @@ impl CallBacks {
             unreported: BTreeMap::new(),
             outputs: VecDeque::new(),
         }
+    }
+
+    /// Gives the steps more time on a node that allows long dials.
+    pub(crate) fn with_connect_timeout(self, timeout: Duration) -> Self {
+        Self { step_timeout: MIN_STEP_TIMEOUT.max(timeout * 3 / 5), ..self }
     }
 
     /// Returns whether a request for a connection to this peer is in progress.
@@ -197,7 +204,7 @@ impl CallBacks {
                 if self.joining.len() == MAX_JOINING {
                     self.joining.pop_front();
                 }
-                self.joining.push_back((now + JOIN_TIME, peer));
+                self.joining.push_back((now + self.step_timeout, peer));
             }
             Input::Connected { peer } => {
                 self.report_addresses(&peer);
@@ -277,7 +284,7 @@ impl CallBacks {
             }
             return self.next_mode(name, now);
         };
-        self.steps.set(name, Some(now + if request.rest.is_empty() { LAST_STEP_TIMEOUT } else { NEXT_RELAY_AFTER }));
+        self.steps.set(name, Some(now + if request.rest.is_empty() { self.step_timeout } else { NEXT_RELAY_AFTER }));
         if self.connected.contains_key(&ShortId::of(&relay)) {
             return self.ask(name, relay);
         }
@@ -327,7 +334,7 @@ impl CallBacks {
             (RelayStatus::Accepted, RelayMode::CallBack) => {
                 request.is_accepted = true;
                 request.rest.clear();
-                self.steps.set(peer.name(), Some(now + LAST_STEP_TIMEOUT));
+                self.steps.set(peer.name(), Some(now + self.step_timeout));
             }
             (RelayStatus::Accepted, RelayMode::Relay) => {
                 let relay = relay.name().clone();

@@ -66,6 +66,7 @@ pub(crate) struct Setup {
     pub(crate) params: Params,
     pub(crate) directory: directory::DirectorySetup,
     pub(crate) hole_punching: bool,
+    pub(crate) connect_timeout: Duration,
     /// Seed of the random number generator.
     pub(crate) seed: u64,
 }
@@ -187,12 +188,12 @@ impl ConnectedPeer {
 
 impl Node {
     pub(crate) fn new(setup: Setup, now: Instant) -> Self {
-        let Setup { id, fingerprint, limits, profile, params, directory, hole_punching, seed } = setup;
+        let Setup { id, fingerprint, limits, profile, params, directory, hole_punching, connect_timeout, seed } = setup;
         let mut rng = fastrand::Rng::with_seed(seed);
         let name = id.name().clone();
         let sessions = Sessions::new(id.clone(), fingerprint, limits, rng.u64(..));
         let directory = Directory::new(id.clone(), directory, rng.u64(..), now);
-        let call_backs = CallBacks::new(&id, !profile.flags.not_dialable);
+        let call_backs = CallBacks::new(&id, !profile.flags.not_dialable).with_connect_timeout(connect_timeout);
         let punching = HolePunching::new(name.clone(), hole_punching);
         let membership = Membership::new(id, profile, params, rng.u64(..), now);
         let path = PathInfo { rtt: Duration::ZERO, max_datagram: 0 };
@@ -419,6 +420,10 @@ impl Node {
             sessions::Output::Activate { session, .. } => {
                 self.connected.insert(*session);
                 let peer = self.peers.get(session);
+                if let Some(peer) = peer {
+                    let input = directory::Input::RoundTrip { peer: peer.id.clone(), round_trip: self.path.rtt };
+                    self.directory.handle(input, now);
+                }
                 let connected = peer.map(|peer| directory::Input::Connected { peer: peer.id.clone() });
                 (peer.map(|peer| peer.connected_input(self.path)), connected)
             }

@@ -11,6 +11,7 @@ pub(crate) mod claimant;
 mod claims;
 mod conflicts;
 pub(crate) mod coordinator;
+mod delays;
 pub(crate) mod owner;
 mod selection;
 
@@ -25,6 +26,7 @@ pub(crate) use self::claimant::ClaimRequest;
 use self::claimant::PendingClaim;
 use self::claims::{Claimant, ReceivedClaim, RoundId};
 use self::coordinator::ClaimRound;
+use self::delays::Delays;
 pub(crate) use self::selection::ArbiterCounts;
 use self::selection::Selection;
 use crate::error::RegistryError;
@@ -182,6 +184,11 @@ pub(crate) enum Input {
     /// A session with the peer started.
     SessionUp {
         peer: NodeId,
+    },
+    /// A peer with a session has a new connection.
+    Connected {
+        peer: NodeId,
+        round_trip: Duration,
     },
     SessionDown {
         peer: NodeId,
@@ -404,6 +411,7 @@ pub(crate) struct Registry {
     /// Pending requests to other nodes, by number.
     requests: BTreeMap<u64, PendingRequest>,
     last_request: u64,
+    delays: Delays,
     /// Pending requests from nodes without a session, by node and number, and the third nodes that forward the
     /// responses.
     routes: BTreeMap<(NodeId, u64), NodeId>,
@@ -454,6 +462,7 @@ struct PendingRequest {
     /// Third node that forwards the request if there is no session.
     via: Option<NodeId>,
     purpose: RequestPurpose,
+    sent: Instant,
     due: Instant,
 }
 
@@ -551,6 +560,11 @@ enum Timer {
         name: Text,
         version: u64,
     },
+    /// End of the time for which the visible owner stays although another binding would win.
+    Rival {
+        scope: Text,
+        name: Text,
+    },
     /// End of the time for which the loser of a conflict stays visible.
     Winner {
         scope: Text,
@@ -570,6 +584,7 @@ impl Registry {
     pub(crate) fn new(id: NodeId, scopes: &[Text], params: Params, seed: u64) -> Self {
         Self {
             id,
+            delays: Delays::new(params.arbiter_timeout, params.grant_timeout),
             params,
             rng: fastrand::Rng::with_seed(seed),
             scopes: scopes.iter().map(|scope| (scope.clone(), ScopeState::default())).collect(),
@@ -661,6 +676,7 @@ impl Registry {
                 self.on_listing(&scope, &node, listing == Listing::Listed, now);
             }
             Input::SessionUp { peer } => self.on_session_start(peer, now),
+            Input::Connected { peer, round_trip } => self.delays.on_connection(&peer, round_trip),
             Input::SessionDown { peer } => self.on_session_end(&peer, now),
             Input::DialFailed { peer } => self.on_dial_failed(&peer, now),
             Input::Live { node, may_be_arbiter } => {
@@ -720,6 +736,7 @@ impl Registry {
                     self.check_for_older_claim(&scope, &name, now);
                 }
                 Timer::Transfer { scope, name, version } => self.on_transfer_end(&scope, &name, version),
+                Timer::Rival { scope, name } => self.on_rival_timeout(&scope, &name),
                 Timer::Winner { scope, name, version } => self.on_winner_timeout(&scope, &name, version),
             }
         }
@@ -739,6 +756,7 @@ impl Registry {
 
     fn on_session_end(&mut self, peer: &NodeId, now: Instant) {
         self.peers.remove(peer);
+        self.delays.on_session_end(peer);
         self.update_uncontacted(peer);
         self.time_out_requests(|request| request.to == *peer || request.via.as_ref() == Some(peer), now);
         self.forget_requests_of(peer, now);
@@ -798,14 +816,19 @@ impl Registry {
             }
             Frame::Response { number, clock, response } => {
                 self.advance_clock(clock, now);
-                // Late responses are ignored.
-                let Some(request) = self.requests.remove(&number) else { return };
+                let Some(request) = self.requests.remove(&number) else {
+                    return self.delays.on_late_response(&from, number, now);
+                };
                 if request.to != from {
                     self.requests.insert(number, request);
                     self.counters.malformed += 1;
                     return self.outputs.push_back(Output::Violation { peer: from });
                 }
                 self.timers.remove(&(request.due, Timer::ResponseTimeout(number)));
+                // A request for votes may wait for a handover.
+                if self.peers.contains(&from) && !matches!(request.purpose, RequestPurpose::PendingGrants { .. }) {
+                    self.delays.on_response(&from, request.sent, now);
+                }
                 self.handle_response(request, response, clock, now);
             }
             Frame::Withdraw { scope, name, claim_id, clock } => {
@@ -859,8 +882,11 @@ impl Registry {
 
     /// Handles a request without a response: the timeout expired or the session ended.
     fn on_request_timeout(&mut self, number: u64, now: Instant) {
-        let Some(PendingRequest { to, purpose, due, .. }) = self.requests.remove(&number) else { return };
+        let Some(PendingRequest { to, purpose, sent, due, .. }) = self.requests.remove(&number) else { return };
         self.timers.remove(&(due, Timer::ResponseTimeout(number)));
+        if self.peers.contains(&to) {
+            self.delays.on_timeout(&to, number, sent);
+        }
         match purpose {
             RequestPurpose::Claim(id) => self.next_coordinator(id, Some(to), now),
             RequestPurpose::Vote(round) => self.on_vote_response(round, to, None, now),
@@ -908,13 +934,22 @@ impl Registry {
         }
     }
 
-    fn send_request(&mut self, to: &NodeId, purpose: RequestPurpose, request: RegistryRequest, due: Instant) -> u64 {
+    /// Sends a request, and returns its number. A slow peer gets more time than `timeout`.
+    fn send_request(
+        &mut self,
+        to: &NodeId,
+        purpose: RequestPurpose,
+        request: RegistryRequest,
+        timeout: Duration,
+        now: Instant,
+    ) -> u64 {
+        let due = now + timeout + self.delays.allowance(to, now);
         self.last_request += 1;
         let number = self.last_request;
         let via = if self.peers.contains(to) { None } else { self.pick_forwarder(to) };
         let frame = Frame::Request { number, clock: self.clock, request };
         self.send(to, via.as_ref(), frame);
-        self.requests.insert(number, PendingRequest { to: to.clone(), via, purpose, due });
+        self.requests.insert(number, PendingRequest { to: to.clone(), via, purpose, sent: now, due });
         self.timers.insert((due, Timer::ResponseTimeout(number)));
         number
     }

@@ -157,7 +157,7 @@ fn relays_of_a_new_member_are_asked_until_it_had_time_to_connect() {
         world.connect(A, R);
         world.connect(A, S);
         world.handle(A, Input::Joined { peer: name(HIDDEN) });
-        let last_retry = world.now + JOIN_TIME - JOIN_RETRY_INTERVAL;
+        let last_retry = world.now + MIN_STEP_TIMEOUT - JOIN_RETRY_INTERVAL;
         world.request();
         while world.now < last_retry {
             world.wait();

@@ -38,6 +38,11 @@ pub(crate) struct DirectorySetup {
 
 #[derive(Clone, Debug)]
 pub(crate) enum Input {
+    /// The round trip of a new connection.
+    RoundTrip {
+        peer: NodeId,
+        round_trip: Duration,
+    },
     // Events of connections and members.
     SessionUp {
         peer: NodeId,
@@ -326,6 +331,10 @@ impl Directory {
                 self.monitors.handle(monitor::Input::SessionUp { peer }, now);
             }
             Input::Connected { peer } => self.replication.handle(replication::Input::Connected { peer }, now),
+            Input::RoundTrip { peer, round_trip } => {
+                self.bootstrap.handle(bootstrap::Input::RoundTrip(round_trip), now);
+                self.registry.handle(registry::Input::Connected { peer, round_trip }, now);
+            }
             Input::Idle { peer } => self.replication.handle(replication::Input::Disconnected { peer }, now),
             Input::SessionDown { peer, reason } => self.on_session_down(peer, reason, now),
             Input::DialFailed { peer } => {

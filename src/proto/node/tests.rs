@@ -489,8 +489,17 @@ fn side_with(change: impl FnOnce(&mut Setup)) -> Side {
     let limits = Limits { min_backoff: second / 10, max_backoff: 5 * second, max_peers: 10, max_remembered: 100 };
     let id = id("a@h:1", 1);
     let (profile, directory) = (Profile::default(), directory());
-    let mut setup =
-        Setup { id, fingerprint: [1; 32], limits, profile, params, directory, hole_punching: true, seed: 1 };
+    let mut setup = Setup {
+        id,
+        fingerprint: [1; 32],
+        limits,
+        profile,
+        params,
+        directory,
+        hole_punching: true,
+        connect_timeout: Duration::from_secs(5),
+        seed: 1,
+    };
     change(&mut setup);
     // An arbitrary start time; only differences matter.
     let now = Instant::now();

@@ -331,7 +331,8 @@ impl Registry {
                 node,
                 purpose,
                 RegistryRequest::PendingGrants { scope: scope.clone() },
-                now + self.params.grant_timeout,
+                self.params.grant_timeout,
+                now,
             );
         }
     }

@@ -50,6 +50,8 @@ struct RareFields {
     transfer: Option<Transfer>,
     /// Time at which a rival of the remaining bindings ended. If they lose soon afterwards, it was the winner.
     rival_ended: Option<Instant>,
+    /// Time until which the visible owner stays, if it keeps its binding.
+    held_until: Option<Instant>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,8 +65,13 @@ struct Transfer {
 
 impl RareFields {
     fn is_empty(&self) -> bool {
-        let Self { released, confirmed, votes, transfer, rival_ended } = self;
-        released.is_none() && confirmed.is_empty() && votes.is_empty() && transfer.is_none() && rival_ended.is_none()
+        let Self { released, confirmed, votes, transfer, rival_ended, held_until } = self;
+        released.is_none()
+            && confirmed.is_empty()
+            && votes.is_empty()
+            && transfer.is_none()
+            && rival_ended.is_none()
+            && held_until.is_none()
     }
 }
 
@@ -161,6 +168,15 @@ impl NameRecord {
         let valid = self.valid_bindings().filter(|bound| after.is_none_or(|after| !bound.is_released_by(after)));
         valid.reduce(|one, other| if rule.wins_over(other, one) { other } else { one })
     }
+
+    /// Returns the binding to show instead of the winner, which may be that of an earlier owner.
+    fn held_binding(&self, winner: &NodeBinding, own: &NodeId) -> Option<&NodeBinding> {
+        self.rare.as_ref()?.held_until?;
+        let visible = self.visible_owner.as_ref()?;
+        let held = self.valid_bindings().find(|bound| bound.owner == visible.owner)?;
+        let is_replaced = winner.binding.after.as_ref().is_some_and(|after| held.is_released_by(after));
+        (winner.owner != *own && !is_replaced).then_some(held)
+    }
 }
 
 impl ClaimOrder {
@@ -256,6 +272,9 @@ impl Registry {
         if let Some(old) = old.as_ref().filter(|_| !is_bound) {
             let is_last = entry.bindings.is_empty();
             let rare = entry.rare_mut();
+            if let Some(due) = rare.held_until.take_if(|_| is_last) {
+                self.timers.remove(&(due, Timer::Rival { scope: scope.clone(), name: name.clone() }));
+            }
             // The loser stays visible until the binding of the winner arrives.
             let has_winner_ended = rare.rival_ended.is_some_and(|at| now < at + self.params.grant_timeout);
             let awaits_winner = is_lost && is_last && !is_own && !has_winner_ended && rare.transfer.is_none();
@@ -308,6 +327,9 @@ impl Registry {
         if !is_bound || self.vote_count > self.params.max_claims / 2 {
             self.drop_votes(scope, name, |vote| vote.is_bound && vote.claim_id.node == owner);
         }
+        if is_bound && old.is_none() && !is_own {
+            self.await_release(scope, name, &owner, cause, now);
+        }
         if is_own {
             self.index_own(scope, name, old.as_ref());
             if let Some(serial) = old.map(|old| old.binding.serial).filter(|_| !is_lost) {
@@ -316,6 +338,31 @@ impl Registry {
         }
         self.update_visible_owner(scope, name, reason);
         self.check_for_older_claim(scope, name, now);
+    }
+
+    /// Keeps the visible owner for a while after a second binding has arrived. The logs of two nodes arrive in any order,
+    /// so its release may follow. In a conflict, the loser releases its binding sooner.
+    fn await_release(&mut self, scope: &Text, name: &Text, rival: &NodeId, cause: ChangeCause, now: Instant) {
+        let entry = self.scopes.get_mut(scope).and_then(|scope_state| scope_state.names.get_mut(name));
+        let Some(entry) = entry.filter(|entry| entry.bindings.len() > 1) else { return };
+        if cause != ChangeCause::Written && entry.bindings.iter().all(|bound| bound.binding.after.is_none()) {
+            return;
+        }
+        let timer = Timer::Rival { scope: scope.clone(), name: name.clone() };
+        let due = now + self.params.arbiter_timeout + self.delays.allowance(rival, now);
+        if let Some(earlier) = entry.rare_mut().held_until.replace(due) {
+            self.timers.remove(&(earlier, timer.clone()));
+        }
+        self.timers.insert((due, timer));
+    }
+
+    pub(super) fn on_rival_timeout(&mut self, scope: &Text, name: &Text) {
+        let Some(entry) = self.scopes.get_mut(scope).and_then(|scope_state| scope_state.names.get_mut(name)) else {
+            return;
+        };
+        entry.rare_mut().held_until = None;
+        entry.shrink();
+        self.update_visible_owner(scope, name, NameChangeReason::Conflict);
     }
 
     /// Notifies the mailbox that had the name, unless it still has it. This node's binding may differ from the visible
@@ -359,7 +406,8 @@ impl Registry {
     pub(super) fn update_visible_owner(&mut self, scope: &Text, name: &Text, reason: NameChangeReason) {
         let Some(scope_state) = self.scopes.get_mut(scope) else { return };
         let Some(entry) = scope_state.names.get_mut(name) else { return };
-        let winner = entry.winner(self.params.rules.of(name).unwrap_or(&self.params.rule), &self.id).cloned();
+        let winner = entry.winner(self.params.rules.of(name).unwrap_or(&self.params.rule), &self.id);
+        let winner = winner.map(|winner| entry.held_binding(winner, &self.id).unwrap_or(winner).clone());
         let transfer = entry.rare.as_ref().and_then(|rare| rare.transfer.as_ref());
         let transferred = transfer.map(|transfer| NodeBinding {
             owner: transfer.from.clone(),
@@ -387,7 +435,7 @@ impl Registry {
                 NameChangeReason::Updated
             }
             (Some(old_owner), Some(new_owner)) => {
-                let is_rival = entry.binding_of(&old_owner.owner).is_some();
+                let is_rival = entry.valid_bindings().any(|bound| bound.owner == old_owner.owner);
                 let after = bound.as_ref().and_then(|bound| bound.binding.after.as_ref());
                 // The old owner may have claimed the name again after the release that this claim follows. That is a
                 // conflict.

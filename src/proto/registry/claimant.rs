@@ -155,8 +155,7 @@ impl Registry {
         // With this node's vote and the coordinator's, two of three arbiters agree without another request.
         request.has_voted = can_decide && self.vote_for_own(id, now);
         let request = RegistryRequest::Claim(request);
-        let due = now + self.params.arbiter_timeout;
-        let number = self.send_request(&target, RequestPurpose::Claim(id), request, due);
+        let number = self.send_request(&target, RequestPurpose::Claim(id), request, self.params.arbiter_timeout, now);
         self.set_stage(id, ClaimStage::Sent(Some(number)));
     }
 
@@ -197,7 +196,7 @@ impl Registry {
         for id in waiting {
             self.attempt(id, now);
         }
-        self.send_owner_requests(peer);
+        self.send_owner_requests(peer, now);
         self.resume_rounds(peer, now);
         self.on_arbiter_session(peer, now);
     }

@@ -7,7 +7,8 @@
 use std::time::Instant;
 
 use super::{
-    AfterWrite, ClaimOrder, ConflictId, ConflictRequest, Event, Output, Registry, RequestPurpose, Resolution, Timer,
+    AfterWrite, ClaimOrder, ConflictId, ConflictRequest, Event, NameChangeReason, Output, Registry, RequestPurpose,
+    Resolution, Timer,
 };
 use crate::id::{MailboxId, NodeId};
 use crate::proto::registry::bindings::NodeBinding;
@@ -75,9 +76,9 @@ impl Registry {
             claimed_at: own.binding.claimed_at,
         };
         // A resolver may need longer than other requests.
-        let due = now + CHALLENGE_TIMEOUT_FACTOR * self.params.arbiter_timeout;
+        let timeout = CHALLENGE_TIMEOUT_FACTOR * self.params.arbiter_timeout;
         let purpose = RequestPurpose::Challenge { scope, name, serial: rival.binding.serial };
-        self.send_request(&rival.owner, purpose, request, due);
+        self.send_request(&rival.owner, purpose, request, timeout, now);
     }
 
     /// Continues the challenges that waited for a session with this peer.
@@ -173,7 +174,9 @@ impl Registry {
                 if let Some(scope_state) = self.scopes.get_mut(scope) {
                     scope_state.entry(name).confirm_release(ReleaseProof { owner: rival.node().clone(), version });
                 }
-                self.update_visible_owner(scope, name, super::NameChangeReason::Conflict);
+                let is_free = matches!(response, RegistryResponse::Free { .. });
+                let reason = if is_free { NameChangeReason::Unregistered } else { NameChangeReason::Conflict };
+                self.update_visible_owner(scope, name, reason);
                 if self.older_rival(scope, name).is_some_and(|(_, older)| older.mailbox_id() == rival) {
                     // The release is older than the visible binding of that node.
                     self.challenge_later(scope, name, now);

@@ -24,7 +24,7 @@ use crate::wire::directory::replication::{EndReason, EntryState, ReleaseProof};
 /// Maximum number of times that a round asks owners whether they still own the name.
 const MAX_OWNER_CHECKS: u32 = 8;
 
-/// Maximum duration of a round, as a share of `arbiter_timeout`, so that the claimant receives the response in time.
+/// Maximum duration of a round, as a share of the limit of a request, so that the claimant receives the response in time.
 const ROUND_TIMEOUT_SHARE: f64 = 0.75;
 
 /// Decision on one claim.
@@ -91,7 +91,10 @@ impl Registry {
         if *has_voted && arbiters.contains(&claim_id.node) {
             votes.insert(claim_id.node.clone(), Some(true));
         }
-        let due = now + self.params.arbiter_timeout.mul_f64(ROUND_TIMEOUT_SHARE);
+        // The vote of one other arbiter makes a majority.
+        let others = arbiters.iter().filter(|node| **node != self.id);
+        let allowance = others.map(|node| self.delays.allowance(node, now)).min().unwrap_or_default();
+        let due = now + (self.params.arbiter_timeout + allowance).mul_f64(ROUND_TIMEOUT_SHARE);
         let round = ClaimRound {
             received,
             arbiters,
@@ -164,7 +167,7 @@ impl Registry {
         let released = round.after.clone();
         let expired = round.expired.clone();
         let request = RegistryRequest::Vote { scope, name, claim_id, serial, claimed_at, replacing, released, expired };
-        self.send_request(node, RequestPurpose::Vote(id), request, now + self.params.arbiter_timeout);
+        self.send_request(node, RequestPurpose::Vote(id), request, self.params.arbiter_timeout, now);
     }
 
     /// Continues the rounds that waited for a session with this arbiter.
@@ -285,7 +288,7 @@ impl Registry {
             return self.outputs.push_back(Output::Dial { peer: old.node().name().clone() });
         }
         let request = RegistryRequest::Release { scope, name, serial: old.serial(), successor: Some(successor) };
-        self.send_request(old.node(), RequestPurpose::Release(id), request, now + self.params.arbiter_timeout);
+        self.send_request(old.node(), RequestPurpose::Release(id), request, self.params.arbiter_timeout, now);
     }
 
     /// Ends a replacement whose old owner no longer has the name or cannot be reached.
@@ -342,7 +345,7 @@ impl Registry {
             return self.outputs.push_back(Output::Dial { peer: rival.node().name().clone() });
         }
         let request = RegistryRequest::Confirm { scope, name, serial: rival.serial() };
-        self.send_request(rival.node(), RequestPurpose::Confirm(id), request, now + self.params.arbiter_timeout);
+        self.send_request(rival.node(), RequestPurpose::Confirm(id), request, self.params.arbiter_timeout, now);
     }
 
     /// Handles the response of the apparent owner. `time` is its Lamport time.

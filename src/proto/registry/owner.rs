@@ -57,7 +57,7 @@ impl Registry {
             OwnerRequest { owner: owner.clone(), request, is_waiting: true, is_in_doubt: false, timeout, deadline };
         self.owner_requests.insert(id, pending);
         if has_session {
-            self.send_owner_requests(owner);
+            self.send_owner_requests(owner, now);
         } else {
             self.outputs.push_back(Output::Dial { peer: owner.name().clone() });
             self.timers.insert((now + self.params.arbiter_timeout, Timer::OwnerDial(id)));
@@ -85,7 +85,7 @@ impl Registry {
     }
 
     /// Sends the waiting requests after a session with the owner started.
-    pub(super) fn send_owner_requests(&mut self, owner: &NodeId) {
+    pub(super) fn send_owner_requests(&mut self, owner: &NodeId, now: Instant) {
         let mut waiting = Vec::new();
         for (id, pending) in &mut self.owner_requests {
             if pending.owner == *owner && pending.is_waiting {
@@ -94,7 +94,7 @@ impl Registry {
             }
         }
         for (id, request, deadline) in waiting {
-            self.send_request(owner, RequestPurpose::Owner(id), request, deadline);
+            self.send_request(owner, RequestPurpose::Owner(id), request, deadline.saturating_duration_since(now), now);
         }
     }
 

@@ -872,6 +872,7 @@ fn mailbox_is_notified_when_its_hidden_name_is_released() {
     a.sent();
     let sent = a.changed("x", "d", 1, bound(7, 10, None));
     assert!(requests(sent).iter().any(|(_, _, request)| matches!(request, RegistryRequest::Challenge { .. })));
+    a.advance(secs(1));
     assert_eq!(a.registry.visible_owner(&scope, &name), Some(mailbox_id("d", 7)));
     let (serial, version, metadata) = (1, a.version, "more".into());
     let update = RegistryRequest::Update { scope: scope.clone(), name: name.clone(), serial, version, metadata };
@@ -895,6 +896,12 @@ fn granted_claim_conflicts_with_later_claim_of_old_owner() {
         a.changed("x", "d", 2, EntryState::Gone(EndReason::Closed));
         a.changed("x", "d", 3, bound(2, 30, None));
         a.changed("x", "e", 1, bound(7, 20, Some(ReleaseProof { owner: node("d"), version })));
+        if reason == NameChangeReason::Conflict {
+            // The release of the older binding may still follow.
+            a.advance(Duration::from_millis(999));
+            assert_eq!(a.registry.visible_owner(&"".into(), &"x".into()), Some(mailbox_id("d", 2)));
+            a.advance(Duration::from_millis(1));
+        }
         assert_eq!(a.registry.visible_owner(&"".into(), &"x".into()), Some(mailbox_id("e", 7)));
         assert_eq!(a.reason, Some(reason), "after version {version}");
     }
