@@ -10,6 +10,7 @@
 //! | `probe`, `probe_order` | failure detection; order of probes |
 //! | `neighbours` | the members that a node of a large cluster probes and gossips to |
 //! | `suspicion` | time to refute a suspicion |
+//! | `servers` | failure detection while clients vanish |
 //! | `ports` | members whose host reports a closed port |
 //! | `merge` | precedence of reports about members |
 //! | `dissemination`, `publications` | queue of updates to send; values of applications |
@@ -30,6 +31,7 @@ mod probe;
 pub(crate) mod probe_order;
 pub(crate) mod publications;
 mod relays;
+mod servers;
 mod suspicion;
 mod sync;
 mod table;
@@ -504,6 +506,7 @@ impl Membership {
         if self.next_probe <= now {
             self.next_probe = now + self.params.probe_interval * self.scale();
             self.probe_next(now);
+            self.probe_server(now);
         }
         if self.next_gossip.is_some_and(|due| due <= now) {
             self.gossip(now);

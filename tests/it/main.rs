@@ -27,6 +27,8 @@ mod faults;
 mod forming;
 mod groups;
 mod guide;
+#[cfg(feature = "slow")]
+mod handovers;
 mod idle_close;
 mod inspect;
 mod joining;
@@ -66,5 +68,7 @@ mod streams;
 mod tidy;
 mod trust;
 mod tunnel;
+#[cfg(feature = "slow")]
+mod vanishing;
 mod yields;
 mod zones;

@@ -154,7 +154,7 @@ impl Membership {
             if self.suspicions.confirm(slot, reporter) {
                 self.queue_frame(slot, &SwimFrame::Suspect { subject, incarnation, reporter });
             }
-            return;
+            return self.count_server_report(slot, incarnation, reporter, now);
         }
         let min =
             suspicion::min_timeout(self.params.suspicion_multiplier, self.table.live(), self.params.probe_interval);
@@ -167,7 +167,9 @@ impl Membership {
             record.incarnation = incarnation;
             record.state = MemberState::Suspect;
         });
-        self.suspicions.start(slot, Suspicion::new(reporter, confirmations_needed, min, max, now));
+        let mut suspicion = Suspicion::new(reporter, confirmations_needed, min, max, now);
+        suspicion.is_of_client = !self.is_server(slot);
+        self.suspicions.start(slot, suspicion);
         self.counters.suspicions += 1;
         let by = self.reporter_id(reporter, self.own);
         self.emit(slot, |member| MemberChange::Suspected { member, by });
@@ -175,6 +177,7 @@ impl Membership {
         if reporter != self.own_short_id() {
             self.check_suspected_ward(slot, now);
         }
+        self.count_server_report(slot, incarnation, reporter, now);
     }
 
     /// Applies a report that a member is dead.
@@ -210,7 +213,11 @@ impl Membership {
     fn has_had_time_to_refute(&self, slot: Slot, incarnation: u64, now: Instant) -> bool {
         let is_suspected =
             self.table.get(slot).is_some_and(|record| record.key() == key(incarnation, MemberState::Suspect));
-        is_suspected && self.suspicions.get(slot).is_some_and(|suspicion| suspicion.has_had_time_to_refute(now))
+        is_suspected
+            && self
+                .suspicions
+                .get(slot)
+                .is_some_and(|suspicion| suspicion.has_had_time_to_refute(self.server_timeout(slot), now))
     }
 
     pub(super) fn declare_dead(&mut self, slot: Slot, incarnation: u64, by: NodeId, now: Instant) {

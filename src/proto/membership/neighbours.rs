@@ -132,8 +132,7 @@ impl Membership {
             return self.probe_relay(now);
         }
         // A node with a high health score probes less often, and would skip the same neighbours in each round.
-        let by_clock = u128::from(self.time_of_day(now)) * 1000 / self.params.probe_interval.as_nanos().max(1);
-        let turn = if self.scale() == 1 { by_clock } else { self.neighbours.last_turn as u128 + 1 };
+        let turn = if self.scale() == 1 { self.turn_by_clock(now) } else { self.neighbours.last_turn as u128 + 1 };
         self.neighbours.last_turn = (turn % (2 * RINGS) as u128) as usize;
         let Turn { nearest, unsuspected } = self.neighbours.turns[self.neighbours.last_turn];
         self.probe_periodically(nearest, now);
@@ -142,7 +141,12 @@ impl Membership {
         true
     }
 
-    fn probe_periodically(&mut self, slot: Slot, now: Instant) {
+    /// Returns the number of probe intervals since 1970.
+    pub(super) fn turn_by_clock(&self, now: Instant) -> u128 {
+        u128::from(self.time_of_day(now)) * 1000 / self.params.probe_interval.as_nanos().max(1)
+    }
+
+    pub(super) fn probe_periodically(&mut self, slot: Slot, now: Instant) {
         if slot != self.own && !self.is_probed(slot) {
             self.start_probe(slot, now);
         }

@@ -417,8 +417,11 @@ impl Membership {
         let mut chosen = if self.is_dialable(target) { Vec::new() } else { self.connected_relays(target) };
         chosen.truncate(self.params.indirect_probes);
         helpers.retain(|slot| !chosen.contains(slot));
-        while chosen.len() < self.params.indirect_probes && !helpers.is_empty() {
-            chosen.push(helpers.swap_remove(self.rng.usize(..helpers.len())));
+        let (servers, clients): (Vec<_>, Vec<_>) = helpers.into_iter().partition(|slot| self.is_server(*slot));
+        for mut helpers in [servers, clients] {
+            while chosen.len() < self.params.indirect_probes && !helpers.is_empty() {
+                chosen.push(helpers.swap_remove(self.rng.usize(..helpers.len())));
+            }
         }
         for slot in &chosen {
             self.send(*slot, Transport::Datagram, PacketPriority::Probe, &[SwimFrame::PingReq { seq, target: short }]);
@@ -476,9 +479,7 @@ impl Membership {
         }
         self.counters.failures += 1;
         if probe.was_sent && probe.final_timeout.is_none() {
-            // Helpers that send neither ack nor nack indicate a fault of this node.
-            let unresponsive = probe.helpers.iter().filter(|helper| !helper.has_responded).count();
-            self.change_score(if probe.helpers.is_empty() { 1 } else { unresponsive as i64 });
+            self.change_score(self.score_change(&probe));
         }
         if self.accept_disputed_report(probe.target, now) {
             return;
@@ -494,6 +495,18 @@ impl Membership {
                 self.send(probe.target, Transport::Stream, PacketPriority::Probe, &[report]);
             }
         }
+    }
+
+    /// Returns the change of the health score for a failed probe. Helpers without an ack or a nack indicate a fault of this node.
+    fn score_change(&self, probe: &Probe) -> i64 {
+        let mut involved = probe.helpers.iter().map(|helper| helper.slot).chain([probe.target]);
+        let unresponsive = probe.helpers.iter().filter(|helper| !helper.has_responded).count();
+        if !involved.all(|slot| self.is_server(slot)) {
+            // Clients vanish at any time, so the response of any member shows that this node works.
+            let has_active_peer = self.peers.iter().any(|peer| peer.last_active >= probe.started);
+            return if unresponsive < probe.helpers.len() { -1 } else { i64::from(!has_active_peer) };
+        }
+        if probe.helpers.is_empty() { 1 } else { unresponsive as i64 }
     }
 
     /// Cancels all probes after a pause of this process, because their failure would not be the members' fault.

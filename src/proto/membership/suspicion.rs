@@ -19,6 +19,10 @@ pub(super) struct Suspicion {
     /// Number of confirmations that shorten the timeout to its minimum.
     confirmations_needed: usize,
     reporters: Vec<ShortId>,
+    /// The [servers](super::servers) that have reported a server.
+    server_reporters: Vec<ShortId>,
+    /// Whether the subject is a client or outbound-only.
+    pub(super) is_of_client: bool,
     /// Extension because the member was active or this node was paused.
     pub(super) extension: Duration,
 }
@@ -36,7 +40,16 @@ impl Suspicion {
         max: Duration,
         now: Instant,
     ) -> Self {
-        Self { started: now, min, max, confirmations_needed, reporters: vec![reporter], extension: Duration::ZERO }
+        Self {
+            started: now,
+            min,
+            max,
+            confirmations_needed,
+            reporters: vec![reporter],
+            server_reporters: Vec::new(),
+            is_of_client: false,
+            extension: Duration::ZERO,
+        }
     }
 
     /// Adds a reporter. Returns true if it was new and counted, in which case the confirmation is forwarded.
@@ -57,8 +70,8 @@ impl Suspicion {
     }
 
     /// Returns whether half of the minimum timeout has passed, which is enough time to refute the suspicion.
-    pub(super) fn has_had_time_to_refute(&self, now: Instant) -> bool {
-        now >= self.started + self.min / 2
+    pub(super) fn has_had_time_to_refute(&self, server_timeout: Option<Duration>, now: Instant) -> bool {
+        now >= self.started + server_timeout.unwrap_or(self.min) / 2
     }
 }
 
@@ -76,6 +89,8 @@ fn timeout(confirmations: usize, confirmations_needed: usize, min: Duration, max
 pub(super) struct Suspicions {
     pub(super) running: HashMap<Slot, Suspicion>,
     pub(super) deadlines: BTreeSet<(Instant, Slot)>,
+    /// Number of suspicions with [`Suspicion::is_of_client`].
+    pub(super) of_clients: usize,
 }
 
 impl Suspicions {
@@ -85,12 +100,14 @@ impl Suspicions {
 
     pub(super) fn start(&mut self, slot: Slot, suspicion: Suspicion) {
         self.end(slot);
+        self.of_clients += usize::from(suspicion.is_of_client);
         self.deadlines.insert((suspicion.deadline(), slot));
         self.running.insert(slot, suspicion);
     }
 
     pub(super) fn end(&mut self, slot: Slot) {
         if let Some(suspicion) = self.running.remove(&slot) {
+            self.of_clients -= usize::from(suspicion.is_of_client);
             self.deadlines.remove(&(suspicion.deadline(), slot));
         }
     }
@@ -98,6 +115,29 @@ impl Suspicions {
     /// Returns true if the reporter was new and counted.
     pub(super) fn confirm(&mut self, slot: Slot, reporter: ShortId) -> bool {
         self.change(slot, |suspicion| suspicion.confirm(reporter)).unwrap_or(false)
+    }
+
+    /// Shortens the timeout when `needed` servers have reported. Returns their number if the reporter was new and counted.
+    pub(super) fn confirm_by_server(
+        &mut self,
+        slot: Slot,
+        reporter: ShortId,
+        needed: usize,
+        timeout: Duration,
+    ) -> Option<usize> {
+        let confirm = |suspicion: &mut Suspicion| {
+            let reporters = &mut suspicion.server_reporters;
+            let counts = reporters.len() < needed && !reporters.contains(&reporter);
+            if counts {
+                reporters.push(reporter);
+            }
+            if reporters.len() >= needed {
+                suspicion.min = suspicion.min.min(timeout);
+                suspicion.max = suspicion.min;
+            }
+            counts.then_some(reporters.len())
+        };
+        self.change(slot, confirm)?
     }
 
     pub(super) fn extend(&mut self, slot: Slot, by: Duration) {
@@ -126,6 +166,7 @@ impl Membership {
             let by = self.id.clone();
             self.suspicions.end(slot);
             self.declare_dead(slot, incarnation, by, now);
+            self.announce_server(slot);
         }
     }
 
