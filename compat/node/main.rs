@@ -5,6 +5,7 @@
 //! if it sees a wrong result. Commands wait without a time limit, because the tests have one.
 
 mod actors;
+mod casts;
 #[cfg(feature = "since-0-1-1")]
 mod entities;
 mod load;
@@ -162,6 +163,8 @@ impl Program {
         match *words {
             ["traffic", ref words @ ..] => return self.traffic.run(words).await,
             ["actors", ref words @ ..] => return actors::run(node, words).await,
+            ["casts", "serve"] => casts::serve(node)?,
+            ["casts", "pile-up", callee] => return Ok(json!(casts::pile_up(node, &callee.parse()?).await?)),
             ["types", ref words @ ..] => return types::run(node, words).await,
             ["streams", ref words @ ..] => return streams::run(node, words).await,
             #[cfg(feature = "since-0-1-1")]

@@ -318,3 +318,14 @@ fn leader_is_elected_and_succeeded(one: Build, other: Build) {
         stop([a, b, c]);
     }
 }
+
+#[test]
+#[ignore = "run compat/check.sh"]
+fn released_caller_skips_the_report_that_casts_pile_up() {
+    let cluster = Cluster::new();
+    let callee = cluster.start(Build::Current, "callee", "zone=a");
+    let caller = cluster.join(Build::Released, "caller", &callee, "");
+    callee.run("casts serve");
+    assert_eq!(caller.run(format!("casts pile-up {}", callee.name)), 0);
+    stop([caller, callee]);
+}

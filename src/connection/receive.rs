@@ -231,6 +231,11 @@ impl ConnectionDriver {
                 let outputs = lock(&self.clock).on_goaway(code, streams, now());
                 self.apply(outputs);
             }
+            ControlFrame::CastsPileUp => {
+                if let Some(shared) = self.shared.upgrade() {
+                    lock(&shared.node_balancer).on_casts_piled_up(&session.peer, now());
+                }
+            }
             ControlFrame::CallsDrained => self.is_drained.store(true, Ordering::Release),
             // If the node task is busy, the peer asks another relay, or repeats hole punching.
             frame @ (ControlFrame::RelayRequest { .. }

@@ -24,6 +24,7 @@ pub(crate) struct ControlFrames {
     closed_mailboxes: BTreeSet<u64>,
     credit_scarce: Option<CreditScarcity>,
     reclaims_credit: bool,
+    pub(crate) casts_pile_up: bool,
     /// Numbers of undecodable messages from the peer, by reason.
     undecodable: [u64; DecodeFailure::ALL.len()],
     /// Encoded acks for the peer's broadcast frames.
@@ -146,6 +147,9 @@ impl ControlFrames {
         }
         if std::mem::take(&mut self.reclaims_credit) {
             ControlFrame::ReclaimIdleCredit.encode(bytes);
+        }
+        if std::mem::take(&mut self.casts_pile_up) {
+            ControlFrame::CastsPileUp.encode(bytes);
         }
         for (reason, messages) in DecodeFailure::ALL.into_iter().zip(std::mem::take(&mut self.undecodable)) {
             if messages > 0 {

@@ -36,7 +36,7 @@ pub(crate) struct Messages<'a>(pub(super) &'a Arc<Session>);
 
 impl Messages<'_> {
     /// Queues control frames, unless the session has ended.
-    fn push_control<R: Default>(self, push: impl FnOnce(&mut ControlFrames) -> R) -> R {
+    pub(crate) fn push_control<R: Default>(self, push: impl FnOnce(&mut ControlFrames) -> R) -> R {
         self.0.with_outbox(|outbox| if outbox.has_ended() { R::default() } else { push(outbox.control()) })
     }
 

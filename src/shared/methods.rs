@@ -1,5 +1,6 @@
 //! Methods that a node serves, and their running handlers.
 
+mod casts;
 mod dispatch;
 mod responder;
 mod supervise;
@@ -13,6 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use bytes::Bytes;
 use tokio::sync::watch;
 
+use self::casts::Casts;
 pub(crate) use self::dispatch::{call_local, cast_local, serve, stream_local};
 pub(crate) use self::responder::Responder;
 pub(crate) use self::supervise::{catch_panic, supervise};
@@ -99,7 +101,7 @@ pub(crate) struct Methods {
     /// Streaming calls among them.
     local_streams: AtomicUsize,
     /// Running handlers of casts, so that the end of the node also stops them.
-    casts: Mutex<BTreeMap<u64, Arc<CallState>>>,
+    casts: Mutex<Casts>,
     /// Has a receiver for each call of this node whose handler continues after the end of its responses.
     pub(crate) half_closed: watch::Sender<()>,
 }
@@ -197,8 +199,8 @@ impl Methods {
 
     /// Stops the handlers of casts when the node ends.
     pub(crate) fn end(&self) {
-        let casts = std::mem::take(&mut *lock(&self.casts));
-        casts.into_values().for_each(|call| call.end());
+        let casts = std::mem::take(&mut lock(&self.casts).running);
+        casts.into_values().for_each(|cast| cast.call.end());
     }
 
     /// Returns the number of this node's calls to itself, and of the streams among them.

@@ -84,6 +84,8 @@ layouts! {
         0x51 = DialBack,
         /// Response to `DialBack`.
         0x52 = DialBackResponse { status: DialBackStatus },
+        /// The sender has a zone, and receives casts faster than it completes them. Nodes up to 0.1.2 skip this frame.
+        0x53 = CastsPileUp,
     }
 }
 

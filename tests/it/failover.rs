@@ -2,6 +2,8 @@
 
 #[cfg(feature = "slow")]
 mod healthy;
+#[cfg(feature = "slow")]
+mod undecodable;
 
 use std::future::pending;
 use std::sync::Arc;
@@ -400,4 +402,24 @@ async fn idempotent_methods_of_a_service_leave_a_silent_replica() {
         assert_eq!((calls.percent(Some(1)), calls.slower_than(millis(250))), (100.0, 0));
         assert!(calls.slower_than(millis(75)) > 0, "no call went to the silent replica");
     }
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn quiet_idempotent_stream_moves_to_a_replica_that_has_joined_since() {
+    const FOLLOW: Method<(), ()> = Method::new("follow").idempotent();
+    let cluster = Cluster::start(1, 2).await;
+    let [caller, late] = &cluster.callers[..] else { unreachable!() };
+    let stay_quiet = |(), responses| async move {
+        let _responses = responses;
+        pending().await
+    };
+    cluster.replicas[0].handle_stream(FOLLOW, stay_quiet).unwrap();
+    late.handle_stream(FOLLOW, |(), mut responses| async move { responses.send(()).await.unwrap() }).unwrap();
+    let mut stream = caller.call_stream(REPLICAS, FOLLOW, ()).idle_timeout(None).await.unwrap();
+    let member = late.mailbox();
+    late.groups().join(REPLICAS, &member).unwrap();
+    assert!(timeout(secs(10), stream.next()).await.is_err());
+    cluster.world.network.freeze(ip(1));
+    assert_eq!(within(secs(1), stream.next()).await, Some(Ok(())));
 }

@@ -1,5 +1,8 @@
 //! Calls to groups from nodes with zones.
 
+#[cfg(feature = "slow")]
+mod small;
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

@@ -233,8 +233,8 @@ impl NodeBuilder {
     /// members while those are suspected or stalled, fail, return more errors, or respond more than twice as slowly as
     /// the others. For a member with at least two more pending calls of this node, the limit is 1.1 times.
     ///
-    /// Up to one call in 32 leaves a healthy zone, to measure the others. The latency of casts and streams is not
-    /// measured, so slowness does not move them. Broadcasts and gathers reach all zones.
+    /// Up to one call in 32 leaves a healthy zone, to measure the others. Work of any kind also spills over while
+    /// it piles up on a member. Broadcasts and gathers reach all zones.
     ///
     /// Names are compared exactly. They have 1 to 64 bytes, without white space, quotes and control characters.
     /// Otherwise the start fails with

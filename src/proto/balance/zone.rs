@@ -4,7 +4,7 @@
 //! worse than the second one. A strict preference would overload a zone with few members.
 
 use std::hash::Hash;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::{Balancer, Candidate, EQUAL_ERRORS, EQUAL_LATENCY, Kind, MethodKey, Rank, Standing};
 
@@ -16,6 +16,11 @@ const QUEUE_LOAD: usize = 2;
 
 /// Callers that wait for their responses lose throughput by this factor, so [`EQUAL_LATENCY`] would be too high.
 const QUEUE_LATENCY: f64 = 1.1;
+
+/// Time and number of casts for which a member is not preferred, after it has reported that casts pile up. Both must pass,
+/// because a caller with few casts gets few reports.
+pub(crate) const CAST_RELIEF: Duration = Duration::from_secs(1);
+const RELIEF_CASTS: u8 = 16;
 
 /// The members of a group, as one caller sees them.
 pub(crate) struct ByZone<'a, T> {
@@ -45,7 +50,32 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
         let is_measured = matches!(method, Some((_, Kind::Unary)));
         let needs_sample = other.needs_sample || other.latency.is_none();
         let is_sample = is_measured && needs_sample && random(CALLS_PER_SAMPLE) == 0;
-        Some(if is_sample || preferred.is_clearly_worse(&other) { any } else { local })
+        let has_backlog =
+            method.is_some_and(|method| self.has_backlog([(local, preferred), (any, other)], method, now));
+        Some(if is_sample || has_backlog || preferred.is_clearly_worse(&other) { any } else { local })
+    }
+
+    /// Records the report of a member that it receives casts faster than it completes them.
+    pub(crate) fn on_casts_piled_up(&mut self, member: &K, now: Instant) {
+        if let Some(member) = self.members.get_mut(member) {
+            member.cast_relief.set(Some((now + CAST_RELIEF, RELIEF_CASTS)));
+        }
+    }
+
+    /// Returns whether the first member has more unfinished work than its throughput explains, and than the second one.
+    fn has_backlog(&self, members: [(&K, Candidate); 2], (method, kind): (MethodKey, Kind), now: Instant) -> bool {
+        if kind == Kind::Cast {
+            let Some(member) = self.members.get(members[0].0) else { return false };
+            let relief = member.cast_relief.get().filter(|(end, casts)| now < *end || *casts > 0);
+            member.cast_relief.set(relief.map(|(end, casts)| (end, casts.saturating_sub(1))));
+            return relief.is_some();
+        }
+        let [(own_load, own), (other_load, other)] = members.map(|(key, candidate)| {
+            let method = self.members.get(key).and_then(|member| member.methods.iter().find(|it| it.key == method));
+            let (waiting, throughput) = method.map(|method| (method.waiting, method.throughput)).unwrap_or_default();
+            (if kind == Kind::Stream { candidate.load } else { waiting }, throughput)
+        });
+        own_load >= other_load + QUEUE_LOAD + own.capacity(&other, now)
     }
 }
 
@@ -65,8 +95,6 @@ impl Candidate {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

@@ -18,6 +18,7 @@ use crate::session::handlers::CallState;
 use crate::session::lane::Direction;
 use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
+use crate::util::clock::now;
 use crate::util::sync::lock;
 use crate::wire::{CallFrame, CallHeader, CallStatus, CloseCode, RequestOptions, ResponseMode};
 
@@ -76,11 +77,18 @@ impl Methods {
         from: Option<Arc<Session>>,
         start: impl FnOnce(ResponseTarget) -> Result<(), CallStatus>,
     ) {
+        let max_running = shared.config.rpc.max_handlers_per_peer.min(shared.config.max_handlers);
+        if shared.groups.has_zone() && lock(&self.casts).needs_report(&call.caller, max_running, now()) {
+            match &from {
+                Some(session) => session.messages().push_control(|control| control.casts_pile_up = true),
+                None => lock(&shared.node_balancer).on_casts_piled_up(&call.caller, now()),
+            }
+        }
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         // The call is added first, because its handler may end immediately.
-        lock(&self.casts).insert(id, call);
+        lock(&self.casts).start(id, call, now());
         if start(ResponseTarget::Cast { id, from }).is_err() {
-            lock(&self.casts).remove(&id);
+            lock(&self.casts).running.remove(&id);
             shared.counters.cast_failed();
         }
     }

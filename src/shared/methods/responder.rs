@@ -252,7 +252,7 @@ impl Responder {
                 _ = self.end_locally(explanation.map_or(CallEnd::Status(status), CallEnd::Explained))
             }
             ResponseTarget::Cast { id, .. } => {
-                let call = lock(&self.shared.methods.casts).remove(id);
+                let call = lock(&self.shared.methods.casts).complete(*id, crate::util::clock::now());
                 if status != CallStatus::Ok {
                     if let Some(call) = call {
                         self.shared.event_log.cast_failed(&call.caller, None, status);

@@ -61,6 +61,10 @@ impl GroupView {
         Input::Join { scope: "".into(), group: group.clone(), serial: SERIAL, tag: TAG.into(), count: 1 }
     }
 
+    pub(crate) fn has_zone(&self) -> bool {
+        self.own_zone.get().is_some()
+    }
+
     /// Returns the members of a group that are in the zone of this node, or `None` if it has no zone.
     pub(crate) fn in_own_zone(&self, group: &GroupSnapshot) -> Option<Arc<GroupSnapshot>> {
         let zone = self.own_zone.get()?;

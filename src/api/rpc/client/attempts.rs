@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::callees::Callees;
 use super::outcome::{Failure, unsent};
@@ -31,6 +31,9 @@ const DIAL_PATIENCE: Duration = Duration::from_millis(250);
 
 /// Least time between two dials of a call whose deadline is near.
 const MIN_PATIENCE: Duration = Duration::from_millis(10);
+
+/// Time between the checks whether an idempotent call to the last callee has got an alternative.
+const NEWCOMER_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Properties of a call that all of its attempts have.
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +82,8 @@ fn outcome(error: &CallError) -> Outcome {
             Outcome::Unavailable
         }
         CallError::ResponseTooLarge => Outcome::Erred,
-        CallError::Panicked => Outcome::Panicked,
+        CallError::BadRequest | CallError::Incompatible { .. } => Outcome::Undecodable,
+        CallError::Panicked | CallError::UnencodableResponse { .. } => Outcome::Panicked,
         CallError::Timeout(_) => Outcome::TimedOut,
         _ => Outcome::Failed,
     }
@@ -105,6 +109,8 @@ pub(super) struct Attempts<'a, C: Callees> {
     /// End of the current search for a callee.
     start_by: Instant,
     tried: Vec<C::Key>,
+    /// The attempts whose callees could not decode the request.
+    undecodable: Vec<(C::Key, Ticket)>,
     /// Number of requests that were sent and may be executed.
     executions: usize,
     has_others: bool,
@@ -126,6 +132,7 @@ impl<'a, C: Callees> Attempts<'a, C> {
             plan,
             start_by,
             tried: Vec::new(),
+            undecodable: Vec::new(),
             executions: 0,
             has_others: false,
             is_wary: false,
@@ -151,7 +158,7 @@ impl<'a, C: Callees> Attempts<'a, C> {
             let Some(attempt) = self.next(reason).await else { return Err(self.error()) };
             match Box::pin(call(attempt.callee.clone(), attempt.half_time)).await {
                 Ok((response, verdict)) => {
-                    attempt.succeed(verdict);
+                    self.succeed(attempt, verdict);
                     return Ok(response);
                 }
                 Err(failure) => reason = self.record(attempt, failure).ok_or_else(|| self.error())?,
@@ -192,7 +199,7 @@ impl<'a, C: Callees> Attempts<'a, C> {
                     };
                     match later.iter_mut().position(has_reply) {
                         Some(at) => later[at].0.outcome = Outcome::Ignored,
-                        None => attempt.succeed(verdict),
+                        None => self.succeed(attempt, verdict),
                     }
                     return Ok(response);
                 }
@@ -216,7 +223,10 @@ impl<'a, C: Callees> Attempts<'a, C> {
     ) -> Option<Attempt<'a, C>> {
         let reason = match (reason, last) {
             (Some(reason), _) => reason,
-            (None, Some((callee, half_time))) if self.has_others && self.executions < MAX_EXECUTIONS => {
+            (None, Some((callee, half_time))) if self.executions < MAX_EXECUTIONS => {
+                if !self.has_others {
+                    Box::pin(self.wait_for_other(&callee)).await;
+                }
                 let slow_at = (self.plan.kind == Kind::Unary).then_some(half_time);
                 let is_stalled = Box::pin(self.shared.stalled(C::node(&callee), slow_at)).await;
                 self.exclude(&callee);
@@ -225,6 +235,18 @@ impl<'a, C: Callees> Attempts<'a, C> {
             (None, _) => pending().await,
         };
         self.next(reason).await
+    }
+
+    /// Waits until there is another callee. Until then a stall has no remedy, so the path needs no pings.
+    async fn wait_for_other(&mut self, callee: &C::Key) {
+        let Self { shared, plan, .. } = *self;
+        while !self.has_others {
+            shared.in_runtime(|| sleep(NEWCOMER_INTERVAL)).await;
+            self.exclude(callee);
+            let balancer = lock(C::balancer(shared));
+            let other = self.callees.select(shared, &balancer, (plan.method, plan.kind), &self.tried, Instant::now());
+            self.has_others = other.is_some();
+        }
     }
 
     /// Returns an attempt that has reached its callee, if there is time, a callee and budget for it.
@@ -320,6 +342,16 @@ impl<'a, C: Callees> Attempts<'a, C> {
         }
     }
 
+    fn succeed(&self, mut attempt: Attempt<'a, C>, verdict: Verdict) {
+        attempt.outcome = match verdict {
+            Verdict::Success => Outcome::Succeeded,
+            Verdict::Failure => Outcome::Erred,
+        };
+        for (callee, ticket) in &self.undecodable {
+            lock(C::balancer(self.shared)).blame(callee, *ticket, crate::util::clock::now());
+        }
+    }
+
     /// Records a failure. Returns `None` if no other attempt may follow.
     fn record(&mut self, mut attempt: Attempt<'a, C>, failure: Failure) -> Option<RetryReason> {
         let (outcome, reason) = match &failure {
@@ -330,6 +362,9 @@ impl<'a, C: Callees> Attempts<'a, C> {
             Failure::NodeLimit => (Outcome::Ignored, None),
         };
         attempt.outcome = outcome;
+        if outcome == Outcome::Undecodable {
+            self.undecodable.push((attempt.callee.clone(), attempt.ticket));
+        }
         self.exclude(&attempt.callee);
         self.error = Some(Box::new(combine(self.error.take().map(|earlier| *earlier), failure.into_error())));
         reason
@@ -360,13 +395,6 @@ struct Attempt<'a, C: Callees> {
 }
 
 impl<C: Callees> Attempt<'_, C> {
-    fn succeed(mut self, verdict: Verdict) {
-        self.outcome = match verdict {
-            Verdict::Success => Outcome::Succeeded,
-            Verdict::Failure => Outcome::Erred,
-        };
-    }
-
     /// Returns the time to reach the callee before another one is tried too.
     fn patience(&self, plan: Plan) -> Duration {
         match self.shared.session(C::node(&self.callee).name()).filter(|session| session.is_connected()) {
@@ -388,7 +416,11 @@ impl<C: Callees> Drop for Attempt<'_, C> {
                     budget.on_success(None);
                 }
             }
-            (Outcome::Succeeded | Outcome::Erred, prospect) => lock(&self.shared.retry_budget).on_success(prospect),
+            // A request that no handler has seen gets its token back.
+            (Outcome::Succeeded | Outcome::Erred, prospect)
+            | (Outcome::Undecodable, prospect @ Some(Prospect::Poor)) => {
+                lock(&self.shared.retry_budget).on_success(prospect)
+            }
             (_, Some(prospect)) => lock(&self.shared.retry_budget).on_failure(prospect),
             (_, None) => {}
         }
