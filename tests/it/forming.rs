@@ -3,6 +3,7 @@
 use distribute::discovery::{Dns, Seed};
 use distribute::error::{ConnectError, StartError};
 use distribute::node::NodeBuilder;
+use distribute::sim::Nat;
 use distribute::{Cookie, Node};
 use kit::log::Log;
 use kit::{World, ip, secs, within};
@@ -68,6 +69,25 @@ async fn own_address_as_only_seed_founds_cluster_unless_node_discovers() {
         node.shutdown().await;
         let node = world.builder("a", 1).join(seed).discover(Dns::new("others").unwrap()).start().await.unwrap();
         assert!(timeout(secs(30), node.ready()).await.is_err(), "{seed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn balancer_that_leads_to_the_node_itself_is_tried_again() {
+    for has_cluster in [true, false] {
+        let world = World::new(1);
+        let other = world.node("z", 1).await;
+        let balancer = Nat::easy().hairpinning(true).forward(4370, ([192, 168, 0, 2], 4370).into());
+        let host = world.network.nat(ip(9), balancer).host([192, 168, 0, 2]);
+        world.network.set_dns("balancer", &[ip(9)]);
+        let node = world.builder_on(&host, "a").join("balancer").start().await.unwrap();
+        assert!(timeout(secs(9), node.ready()).await.is_err());
+        if has_cluster {
+            world.network.set_dns("balancer", &[ip(1)]);
+        }
+        within(secs(5), node.ready()).await.unwrap();
+        assert_eq!(node.membership().member(other.name()).is_some(), has_cluster);
     }
 }
 

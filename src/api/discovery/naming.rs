@@ -1,5 +1,6 @@
 //! Names of the nodes at the addresses of seeds.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,10 @@ use crate::proto::node::directory::Input;
 use crate::shared::Shared;
 use crate::shared::addresses::MAX_ADDRESSES;
 use crate::shared::commands::DirectoryCommand;
+
+/// Time for which a seed must lead only to this node, unless it is an address of its name, and the time between two dials.
+const BALANCER_TIMEOUT: Duration = Duration::from_secs(10);
+const BALANCER_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the name of the first node that responds at the addresses of a seed.
 pub(super) async fn identify(shared: Arc<Shared>, seed: Seed, timeout: Duration) -> Result<NodeName, ConnectError> {
@@ -116,8 +121,50 @@ async fn name_of(shared: &Arc<Shared>, seed: &Seed) -> Option<NodeName> {
     if let Some(member) = shared.members.live().iter().find(|member| seed.is_address_of(member.name())) {
         return Some(member.name().clone());
     }
+    let own = shared.id().name().clone();
     match identify(shared.clone(), seed.clone(), shared.config.connect_timeout).await {
-        Err(ConnectError::ToSelf) => Some(shared.id().name().clone()),
-        identified => identified.ok(),
+        Ok(name) if name != own => Some(name),
+        Ok(_) | Err(ConnectError::ToSelf) => Some(other_node_at(shared, seed).await.unwrap_or(own)),
+        Err(_) => None,
+    }
+}
+
+/// Looks for another node at a seed that has led to this one, and connects to it. The seed may be a load balancer, or a
+/// name with several addresses.
+async fn other_node_at(shared: &Arc<Shared>, seed: &Seed) -> Option<NodeName> {
+    let own = shared.id().name().clone();
+    let own_addresses = addresses_of(shared, &Seed::address_of(&own)).await.unwrap_or_default();
+    let is_own = |address: &SocketAddr| {
+        own_addresses.contains(address) || address.ip().is_loopback() && address.port() == own.port()
+    };
+    let deadline = Instant::now() + BALANCER_TIMEOUT;
+    let mut attempts = JoinSet::new();
+    while Instant::now() < deadline {
+        let addresses = addresses_of(shared, seed).await;
+        if addresses.as_ref().is_some_and(|addresses| addresses.iter().all(is_own)) {
+            return None;
+        }
+        for address in addresses.into_iter().flatten().filter(|address| !is_own(address)).take(MAX_ADDRESSES) {
+            attempts.spawn(identify(shared.clone(), Seed::Address(address), shared.config.connect_timeout));
+        }
+        sleep(BALANCER_INTERVAL).await;
+        let mut names = std::iter::from_fn(|| attempts.try_join_next()).flatten().flatten();
+        if let Some(name) = names.find(|name| *name != own) {
+            // After a failure, the plan waits for this node.
+            let _ = shared.connect(&name, true).await;
+            return Some(name);
+        }
+    }
+    None
+}
+
+async fn addresses_of(shared: &Shared, seed: &Seed) -> Option<Vec<SocketAddr>> {
+    match seed {
+        Seed::Address(address) => Some(vec![*address]),
+        Seed::Dns { host, port } => {
+            let resolver = shared.endpoint()?.resolver().clone();
+            resolver.resolve(host, *port, shared.config.connect_timeout).await.ok()
+        }
+        Seed::Node(_) | Seed::Tunnel => None,
     }
 }
