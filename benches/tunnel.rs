@@ -1,5 +1,7 @@
 //! The nodes of `benches/tunnel.sh`, which creates their network. The arguments are a cookie file and a role.
 
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use distribute::node::NodeBuilder;
@@ -17,6 +19,7 @@ mod measure;
 const SERVER: &str = "server@203.0.113.1:4370";
 const MEMBER: &str = "member@203.0.113.1:4371";
 const LISTENER: &str = "203.0.113.1:4370";
+const PLAIN_LISTENER: &str = "203.0.113.1:4372";
 
 /// Returns the requested number of bytes.
 const FETCH: Method<u64, Bytes> = Method::new("fetch");
@@ -52,6 +55,8 @@ async fn main() {
         }
         ("download", []) => download(builder("laptop@192.168.1.2").outbound_only().join(SERVER)).await,
         ("download", &[url]) => download(builder("laptop@192.168.1.2").tunnel(url)).await,
+        ("tcp-server", []) => serve_tcp(),
+        ("tcp", []) => download_by_tcp(),
         _ => panic!("unknown arguments {arguments:?}"),
     }
 }
@@ -143,7 +148,7 @@ async fn download(builder: NodeBuilder) {
     for member in members() {
         suspicions += node.call(&member, SUSPICIONS, ()).await.unwrap();
     }
-    println!("| {rate:.1} | {:.0} ms | {longest:.0} ms | {suspicions} |", median(calls));
+    println!("| {rate:.2} | {:.0} ms | {longest:.0} ms | {suspicions} |", median(calls));
 }
 
 /// Downloads at once, and returns the rate after `start`.
@@ -170,4 +175,23 @@ async fn call_millis(node: &Node, peer: &NodeName, start: Instant) -> Vec<f64> {
         sleep(CALL_INTERVAL).await;
     }
     durations
+}
+
+fn serve_tcp() {
+    let (mut stream, _) = TcpListener::bind(PLAIN_LISTENER).unwrap().accept().unwrap();
+    while stream.write_all(&PAYLOAD).is_ok() {}
+}
+
+/// Prints the rest of a row for a plain TCP stream.
+fn download_by_tcp() {
+    let mut stream = TcpStream::connect(PLAIN_LISTENER).unwrap();
+    let start = Instant::now() + WARM_UP;
+    let mut bytes = 0;
+    while start.elapsed() < DOWNLOAD_TIME {
+        let size = stream.read(&mut [0; CHUNK_SIZE]).unwrap();
+        if Instant::now() >= start {
+            bytes += size;
+        }
+    }
+    println!("| {:.2} | | | |", bytes as f64 * 8e-6 / start.elapsed().as_secs_f64());
 }

@@ -37,7 +37,8 @@ part_cpu() {
     crash member server
 }
 
-# download MBIT RTT_MS LOSS_PERCENT TRANSPORT: prints a row. The transport is `udp`, or a congestion control of TCP.
+# download MBIT RTT_MS LOSS_PERCENT TRANSPORT: prints a row. The transport is `udp`, the congestion control of a
+# tunnel, or `tcp` for a plain stream with CUBIC.
 download() {
     local transport=$4 measure=(ip netns exec laptop timeout 100 "$PROGRAM" "${identity[@]}" download)
     start_path "$1" "$2" "$3"
@@ -45,6 +46,12 @@ download() {
     printf '| %s Mbit/s, %s ms, %s %% loss | %s ' "$@"
     if [ "$transport" = udp ]; then
         "${measure[@]}"
+    elif [ "$transport" = tcp ]; then
+        ip -n cloud route change 192.168.1.0/24 dev far congctl cubic
+        ip netns exec cloud timeout 30 "$PROGRAM" "${identity[@]}" tcp-server &
+        within 20 "the TCP server listens" is_listening cloud 4372
+        ip netns exec laptop timeout 100 "$PROGRAM" "${identity[@]}" tcp
+        wait $! || true
     elif ip -n cloud route change 192.168.1.0/24 dev far congctl "$transport" 2>/dev/null; then
         ip -n laptop route change default via 192.168.1.1 congctl "$transport"
         block udp
@@ -63,6 +70,7 @@ part_download() {
     download 20 40 0 cubic
     download 20 150 0 cubic
     download 100 40 0 cubic
+    download 1 40 0 tcp
     download 1 40 0 udp
     download 1 40 0 cubic
     download 20 40 1 udp

@@ -39,6 +39,7 @@ const MAX_QUEUES: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct Delays {
     minimum: Option<Minimum>,
+    last_arrival: u32,
     queues: BTreeMap<ChannelId, Queue>,
 }
 
@@ -65,7 +66,9 @@ impl Delays {
     pub(crate) fn on_message(&mut self, message: &Packets, rtt: u32, now: u32) -> bool {
         let target = (rtt / 2).clamp(MIN_TARGET, MAX_TARGET);
         let interval = rtt.saturating_mul(INTERVAL_ROUND_TRIPS).clamp(MIN_INTERVAL, MAX_INTERVAL);
-        let queue_time = self.queue_time(now.wrapping_sub(message.time), now);
+        // The time since the last message is the transmission of this one. On a slow path, it alone exceeds the target.
+        let transmission = difference(now, std::mem::replace(&mut self.last_arrival, now)).max(0);
+        let queue_time = self.queue_time(now.wrapping_sub(message.time), now).saturating_sub(transmission);
         if queue_time < target.cast_signed() {
             self.queues.remove(&message.channel);
             return false;
@@ -126,22 +129,27 @@ mod tests {
 
     #[test]
     fn standing_queue_loses_one_large_packet_per_interval() {
-        assert_eq!(drops(MIN_DROPPED_SIZE, 3 * INTERVAL, step(TARGET)), [10 + INTERVAL, 10 + 2 * INTERVAL]);
-        assert!(drops(MIN_DROPPED_SIZE, 3 * INTERVAL, step(TARGET - 1)).is_empty());
-        assert!(drops(MIN_DROPPED_SIZE - 1, 3 * INTERVAL, step(TARGET)).is_empty());
+        assert_eq!(drops(MIN_DROPPED_SIZE, 3 * INTERVAL, step(TARGET + 1)), [10 + INTERVAL, 10 + 2 * INTERVAL]);
+        assert!(drops(MIN_DROPPED_SIZE, 3 * INTERVAL, step(TARGET)).is_empty());
+        assert!(drops(MIN_DROPPED_SIZE - 1, 3 * INTERVAL, step(TARGET + 1)).is_empty());
     }
 
     #[test]
     fn slow_path_loses_few_packets() {
-        for (delay, first_drop) in [(LONG_QUEUE - 1, 32), (LONG_QUEUE, 8)] {
+        for (delay, first_drop) in [(0, None), (LONG_QUEUE - 1, Some(32)), (LONG_QUEUE, Some(8))] {
             let mut delays = Delays::default();
             let is_dropped = |number: &u32| {
+                // Each message takes 300 ms to transmit, after its wait.
                 let now = 300 * number;
-                let message =
-                    Packets { channel: 1, time: now - step(delay)(now), size: 1024, bytes: vec![0; 1024].into() };
+                let message = Packets {
+                    channel: 1,
+                    time: now.wrapping_sub(step(300 + delay)(now)),
+                    size: 1024,
+                    bytes: vec![0; 1024].into(),
+                };
                 delays.on_message(&message, 40, now)
             };
-            assert_eq!((0..70).find(is_dropped), Some(first_drop));
+            assert_eq!((0..70).find(is_dropped), first_drop);
         }
     }
 

@@ -10,7 +10,7 @@ use super::{OFFICE, Site};
 async fn download_fills_the_path_but_not_its_buffers() {
     // The path in Mbit/s, milliseconds and as a probability; then the least rate, and the longest median call.
     for (mbit, rtt, loss, least_mbit, longest) in
-        [(20, 40, 0.0, 17.0, 120), (20, 150, 0.0, 15.0, 250), (1, 40, 0.0, 0.4, 300), (20, 40, 0.01, 2.5, 200)]
+        [(20, 40, 0.0, 17.0, 120), (20, 150, 0.0, 15.0, 250), (1, 40, 0.0, 0.8, 300), (20, 40, 0.01, 2.5, 200)]
     {
         let site = Site::new(3).await;
         let builder = site.distant(OFFICE).tunnel(super::URL);
