@@ -185,7 +185,10 @@ impl NodeTask {
         let now = now();
         // Application data does not pass through this task, but it also proves that a peer is alive.
         for peer in self.node.probes_about_to_fail(now) {
-            if let Some(at) = self.connection_to(&peer).and_then(|driver| driver.last_received()) {
+            let Some(driver) = self.connection_to(&peer) else { continue };
+            // So do the acknowledgements of a queue that holds up the probe.
+            let acknowledged = driver.connection.last_delayed_ack(self.shared.config.membership.probe_timeout);
+            if let Some(at) = driver.last_received().max(acknowledged) {
                 self.node.handle(Input::Member(crate::proto::membership::Input::PeerActive { peer, at }), now);
             }
         }

@@ -126,6 +126,16 @@ impl Connection {
         lock(&self.congestion.acks).silent_since()
     }
 
+    /// Returns the last time at which the path has worked in both directions.
+    pub(crate) fn last_ack(&self) -> Option<Instant> {
+        lock(&self.congestion.acks).last_due()
+    }
+
+    /// Returns the arrival of the last acknowledgement, if its packet has taken at least this time.
+    pub(crate) fn last_delayed_ack(&self, delay: Duration) -> Option<Instant> {
+        lock(&self.congestion.acks).last_delayed(delay)
+    }
+
     /// Unlike [`delivery`](Self::delivery), this covers datagrams and the pings of QUIC.
     #[cfg(feature = "tunnel")]
     pub(crate) fn progress(&self) -> Progress {
@@ -133,7 +143,7 @@ impl Connection {
         let sent = stats.frame_tx;
         // After a loss, quinn probes the path with IMMEDIATE_ACK.
         let frames_sent = sent.stream + sent.datagram + sent.ping + sent.immediate_ack;
-        Progress { frames_sent, last_ack: lock(&self.congestion.acks).last_due(), rtt: stats.path.rtt }
+        Progress { frames_sent, last_ack: self.last_ack(), rtt: stats.path.rtt }
     }
 
     /// Waits until the peer has completed the handshake too, or the connection has ended. Until then the peer drops packets

@@ -33,6 +33,18 @@ async fn start(world: &World, host: u8, change: impl FnOnce(&mut Config)) -> Nod
     world.builder("n", host).config(config).start().await.unwrap()
 }
 
+type Flow = (Transfer, Node, Node);
+
+/// Starts a transfer between two new nodes. All flows share one bottleneck.
+async fn start_flow(world: &World, port: u16, control: CongestionControl, load: Load) -> Flow {
+    let mut config = Config::default();
+    config.quic.congestion_control = control;
+    let node = |host| world.builder_at("n", (ip(host), port).into()).config(config.clone()).start();
+    let from = node(1).await.unwrap();
+    let to = node(2).await.unwrap();
+    (Transfer::start(&from, &to, load), from, to)
+}
+
 /// Returns the share of the path that a transfer has after `warm_up`, and the median of calls beside it in round trips.
 async fn measure(from: &Node, to: &Node, path: &Conditions, load: Load, [warm_up, time]: [Duration; 2]) -> (f64, f64) {
     let mut transfer = Transfer::start(from, to, load);
@@ -121,15 +133,50 @@ async fn congested_path_is_shared_with_plain_cubic() {
     let world = world(&path(10, millis(40)));
     let mut transfers = Vec::new();
     for (port, control) in [(1, CongestionControl::LossTolerant), (2, CongestionControl::Cubic)] {
-        let mut config = Config::default();
-        config.quic.congestion_control = control;
-        let node = |host| world.builder_at("n", (ip(host), port).into()).config(config.clone()).start();
-        let (from, to) = (node(1).await.unwrap(), node(2).await.unwrap());
-        transfers.push((Transfer::start(&from, &to, SMALL), from, to));
+        transfers.push(start_flow(&world, port, control, SMALL).await);
     }
     sleep(secs(15)).await;
     let ratio = transfers[0].0.received() as f64 / transfers[1].0.received() as f64;
     assert!((0.5..2.0).contains(&ratio), "{ratio}");
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn transfers_empty_the_queue_of_a_path_that_has_slowed_down() {
+    let fast = path(50, millis(40));
+    for (load, connections) in [(SMALL, 1), (Load::Stream, 1), (Load::Messages(100_000), 1), (SMALL, 3)] {
+        let world = world(&fast);
+        let mut flows = Vec::new();
+        for port in 1..=connections {
+            flows.push(start_flow(&world, port, CongestionControl::LossTolerant, load).await);
+        }
+        sleep(secs(2)).await;
+        world.network.set_conditions(fast.clone().bandwidth(62_500));
+        sleep(secs(30)).await;
+        let received = |flows: &mut [Flow]| flows.iter_mut().map(|flow| flow.0.received()).sum::<u64>();
+        let before = received(&mut flows);
+        let calls = call_for(&flows[0].1, &flows[0].2, secs(120)).await;
+        let after = received(&mut flows);
+        let share = (after - before) as f64 / (120.0 * 62_500.0);
+        let median = calls[calls.len() / 2];
+        kit::print_measurement(format!("{connections} x {load:?}: {share:.2} of the path, calls take {median:?}"));
+        assert!(share > 0.85 && median <= secs(1) && calls.last() < Some(&secs(3)), "{:?}", calls.last());
+        world.network.set_conditions(fast.clone());
+        sleep(secs(3)).await;
+        assert!(received(&mut flows) - after > 6_250_000, "the rate does not recover");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn long_queue_of_plain_cubic_does_not_starve_a_transfer() {
+    let world = world(&path(1, millis(40)).queue(250_000));
+    let mut ours = start_flow(&world, 1, CongestionControl::LossTolerant, SMALL).await;
+    let mut cubic = start_flow(&world, 2, CongestionControl::Cubic, SMALL).await;
+    sleep(secs(400)).await;
+    let ratio = ours.0.received() as f64 / cubic.0.received() as f64;
+    kit::print_measurement(format!("ratio to CUBIC in a queue of 2 s: {ratio:.2}"));
+    assert!((0.4..2.0).contains(&ratio));
 }
 
 #[tokio::test(start_paused = true)]

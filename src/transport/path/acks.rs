@@ -79,6 +79,11 @@ impl Acks {
         Some(self.newest.map_or(first, |ack| first.max(ack.received)))
     }
 
+    /// Returns the arrival of the last acknowledgement, if its packet has taken at least this time.
+    pub(crate) fn last_delayed(&self, delay: Duration) -> Option<Instant> {
+        self.newest.filter(|ack| ack.sent + delay <= ack.received).map(|ack| ack.received)
+    }
+
     /// Returns `true` once in [`MIN_STALL`], so that all waiting calls together send one ping.
     pub(crate) fn claim_ping(&mut self, now: Instant) -> bool {
         let is_due = self.pinged.is_none_or(|pinged| pinged + MIN_STALL <= now);

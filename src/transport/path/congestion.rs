@@ -3,8 +3,10 @@
 //! quinn reports acknowledgements and the MTU only to the controller, so it also passes them on.
 //!
 //! A short path loses few packets, so CUBIC raises its window until megabytes wait in the queues of the receiver. A
-//! small call then waits behind them. The window therefore has a limit that depends on the delay of the path.
+//! small call then waits behind them. The window therefore has a limit that depends on the delay of the path. Another
+//! one [drains](drain) the long queue of a slow path.
 
+mod drain;
 mod floor;
 #[cfg(test)]
 mod tests;
@@ -17,6 +19,7 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::RttEstimator;
 
+use self::drain::{Drain, Sample};
 use self::floor::{Floor, RoundEnd};
 use super::acks::{Ack, Acks};
 use super::mtu::{ETHERNET_MTU, MAX_MTU, MtuRecorder};
@@ -102,6 +105,7 @@ impl ControllerFactory for Congestion {
 struct Cubic {
     cubic: Box<dyn Controller>,
     floor: Floor,
+    drain: Drain,
     mtu: u16,
     /// Limit for the delay of the path.
     limit: u64,
@@ -119,7 +123,7 @@ impl Cubic {
         let floor = Floor::new(cubic.initial_window(), mtu, now);
         let limit = LOCAL_LIMIT;
         let ceiling = u64::MAX;
-        Self { cubic, floor, mtu, limit, ceiling, delivered: 0, batch: None, shared }
+        Self { cubic, floor, drain: Drain::default(), mtu, limit, ceiling, delivered: 0, batch: None, shared }
     }
 
     fn has_floor(&self) -> bool {
@@ -137,7 +141,7 @@ impl Cubic {
 
     fn end_round(&mut self, now: Instant) {
         let cubic = self.cubic.window();
-        let RoundEnd { delivered, has_queue } = self.floor.end_round(now, cubic);
+        let RoundEnd { delivered, has_queue, least_rtt } = self.floor.end_round(now, cubic);
         self.delivered = delivered;
         if let Some(mtus) = &self.shared.mtus {
             mtus.on_round();
@@ -145,6 +149,9 @@ impl Cubic {
         if self.has_floor() {
             let mtu = u64::from(self.mtu);
             self.floor.limit_to(self.limit);
+            let min_rtt = self.batch.map_or(least_rtt, |(_, min_rtt)| min_rtt);
+            let window = cubic.max(self.floor());
+            self.drain.end_round(Sample { delivered, least_rtt, min_rtt, window, mtu }, now);
             // quinn also raises a window that flow control keeps the sender from using.
             self.ceiling = match has_queue {
                 true => (cubic + (cubic / QUEUE_GROWTH_DIVISOR).max(2 * mtu)).min(2 * delivered),
@@ -173,7 +180,7 @@ impl Controller for Cubic {
         // The window of CUBIC is in use if a sender has passed it, with the help of the floor.
         let is_unused = app_limited && !(self.has_floor() && self.delivered >= self.cubic.window());
         // A window that grew beyond the limit would not react to losses.
-        let is_limited = is_unused || self.cubic.window() >= self.limit.min(self.ceiling);
+        let is_limited = is_unused || self.cubic.window() >= self.limit.min(self.ceiling).min(self.drain.limit());
         self.cubic.on_ack(now, sent, bytes, is_limited, rtt);
         if self.floor.on_ack(now, sent, bytes) {
             self.end_round(now);
@@ -219,7 +226,7 @@ impl Controller for Cubic {
 
     fn window(&self) -> u64 {
         let minimum = if self.mtu > ETHERNET_MTU { MIN_LARGE_PACKETS * u64::from(self.mtu) } else { 0 };
-        self.cubic.window().max(self.floor()).max(minimum).min(self.limit)
+        self.cubic.window().max(self.floor()).min(self.drain.limit()).max(minimum).min(self.limit)
     }
 
     fn metrics(&self) -> ControllerMetrics {
