@@ -14,6 +14,7 @@ use distribute::error::{CallError, CodecError, SendError};
 use distribute::{CallContext, Effect, Node, NodeId, Retry};
 use tokio::time::Instant;
 
+pub use self::feed::WatchEvent;
 pub use self::view::{Equality, NoEquality, View};
 pub use self::watch::Watch;
 use crate::context::RUNNING;
@@ -94,6 +95,9 @@ impl Client {
                     Ok(Err(rejection)) => Ok(rejection),
                     Err(error) => Err(with_method_name(error, method)),
                 },
+                () = async { Box::pin(self.router.refuted(&route, self.key.shard())).await }, if route.is_guess => {
+                    Ok(Rejection::Interrupted(format!("host {} no longer serves the shard", route.node().name())))
+                }
                 () = self.router.evicted(route.node(), attempts.now) => {
                     Ok(Rejection::Interrupted(format!("host {} has lost its shards", route.node().name())))
                 }
@@ -195,7 +199,7 @@ impl<'a> Attempts<'a> {
         let router = &self.client.router;
         loop {
             let now = self.now;
-            let obstacle = match router.route(self.client.key.shard(), now) {
+            let obstacle = match router.route(self.client.key.shard(), self.is_idempotent, now) {
                 Ok(route) if route.is_connected() => return Ok(route),
                 Ok(route) => match Box::pin(router.connect(&route, self.last_start())).await {
                     Ok(()) => {

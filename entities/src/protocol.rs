@@ -131,3 +131,8 @@ pub(crate) fn admit_method(kind: &str) -> Method<NestedCall, bool> {
 pub(crate) fn changes_method(kind: &str) -> Method<String, ()> {
     Method::parse(format!("{GROUP_PREFIX}{kind}/changes")).expect("kinds are checked at compile time")
 }
+
+/// Like [`changes_method`], with the promise that the stream also ends with the lease. Version 0.1.2 lacks this method.
+pub(crate) fn follow_method(kind: &str) -> Method<String, ()> {
+    Method::parse(format!("{GROUP_PREFIX}{kind}/follow")).expect("kinds are checked at compile time")
+}

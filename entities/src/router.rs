@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use distribute::__private::{round_trip, silence};
 use distribute::error::{CallError, ConnectError, SendError};
 use distribute::membership::Membership;
 use distribute::node::WeakNode;
@@ -17,11 +18,14 @@ use crate::protocol::{self, NestedCall, Table, TableMethod, TableRequest};
 /// Age at which a call starts a fetch of the table, without waiting for it.
 const REFRESH_AGE: Duration = Duration::from_secs(1);
 
-/// Age at which calls wait for a fetch of the table. A call to a host that has failed would have an unknown effect.
+/// Age at which a table no longer shows that its hosts work. A call to a host that has failed has an unknown effect.
 const MAX_AGE: Duration = Duration::from_secs(3);
 
+/// Time for which a packet of a host shows that it works. A table notices the failure of a host no sooner.
+const MAX_SILENCE: Duration = Duration::from_secs(2);
+
 /// Number of round trips for a step on a long path. They suffice for a dial, or for a repeated packet.
-const STEP_ROUND_TRIPS: u32 = 4;
+pub(crate) const STEP_ROUND_TRIPS: u32 = 4;
 
 /// Minimum time between two fetches.
 const FETCH_INTERVAL: Duration = Duration::from_millis(5);
@@ -43,6 +47,8 @@ struct Known {
     failure: Option<Obstacle>,
     /// Time that the path to the hosts adds to each limit, since a fetch was slow.
     path_time: Duration,
+    /// Whether all hosts were clients when the table was fetched. It may then be from the wrong store.
+    is_from_clients: bool,
 }
 
 /// Reason why a call cannot be sent at the moment.
@@ -56,6 +62,8 @@ pub(crate) enum Obstacle {
 pub(crate) struct Route {
     routes: Arc<Routes>,
     host: usize,
+    /// Whether nothing shows that the host still works.
+    pub(crate) is_guess: bool,
 }
 
 impl Route {
@@ -119,18 +127,14 @@ impl Router {
 
     /// Adapts the limits to the path, after a fetch of this duration. A frozen host on a short path does not raise them.
     fn adapt_to_path(&self, fetch_time: Duration) {
-        let mut round_trip = Duration::ZERO;
-        // The statistics take too long for each fetch.
+        let mut longest = Duration::ZERO;
         if fetch_time >= self.short_step_timeout / 2
             && let Some(node) = self.node.upgrade()
         {
-            let hosts = node.groups().entries(self.group.clone());
-            let peers =
-                node.stats().peers.into_iter().filter(|peer| hosts.iter().any(|it| *it.mailbox.node() == peer.id));
-            round_trip = peers.filter_map(|peer| Some(peer.connection?.rtt)).max().unwrap_or_default();
+            longest = self.hosts().iter().map(|host| round_trip(&node, host)).max().unwrap_or_default();
         }
         self.known.send_if_modified(|known| {
-            known.path_time = STEP_ROUND_TRIPS * round_trip;
+            known.path_time = STEP_ROUND_TRIPS * longest;
             false
         });
     }
@@ -141,16 +145,53 @@ impl Router {
         known.digest().filter(|_| known.routes.as_ref().is_some_and(|(_, at)| *at <= time))
     }
 
-    /// Returns the host of a shard, if a call to it is likely to arrive.
-    pub(crate) fn route(self: &Arc<Self>, shard: u16, now: Instant) -> Result<Route, Obstacle> {
-        let (routes, at) = match &*self.known.borrow() {
-            Known { routes: Some((routes, at)), .. } if now < *at + MAX_AGE => (routes.clone(), *at),
-            Known { failure: Some(obstacle), .. } => return Err(obstacle.clone()),
-            _ => return Err(Obstacle::Wait("no host has sent the shard table".to_owned())),
-        };
-        if now >= at + REFRESH_AGE {
-            self.refresh(None, false);
+    /// Returns the host of a shard, if a call to it is likely to arrive. An idempotent call may try any former owner.
+    pub(crate) fn route(self: &Arc<Self>, shard: u16, is_idempotent: bool, now: Instant) -> Result<Route, Obstacle> {
+        let known = self.known.borrow().routes.clone();
+        let (routes, at) = known.ok_or_else(|| self.missing_table())?;
+        let route = self.route_in(routes, shard);
+        if now < at + REFRESH_AGE {
+            return route;
         }
+        self.refresh(None, false);
+        if self.has_better_source() {
+            return Err(self.missing_table());
+        }
+        if now < at + MAX_AGE {
+            return route;
+        }
+        let is_usable = |route: &Route| self.known.borrow().failure.is_none() && self.hosts().contains(route.node());
+        let route = route.ok().filter(is_usable).ok_or_else(|| self.missing_table())?;
+        let is_guess = !self.is_responsive(route.node(), MAX_SILENCE);
+        if is_guess && !is_idempotent { Err(self.missing_table()) } else { Ok(Route { is_guess, ..route }) }
+    }
+
+    fn missing_table(&self) -> Obstacle {
+        let failure = self.known.borrow().failure.clone();
+        failure.unwrap_or_else(|| Obstacle::Wait("no host has sent the shard table".to_owned()))
+    }
+
+    /// Returns whether a host has acknowledged a packet within this time.
+    pub(crate) fn is_responsive(&self, host: &NodeId, time: Duration) -> bool {
+        self.node.upgrade().and_then(|node| silence(&node, host)).is_some_and(|silence| silence < time)
+    }
+
+    /// Returns whether a host is the working owner of a shard according to the last table, however old that is.
+    pub(crate) fn is_owner(&self, host: &NodeId, shard: u16) -> bool {
+        let known = self.known.borrow().routes.clone();
+        let route = known.and_then(|(routes, _)| self.route_in(routes, shard).ok());
+        route.is_some_and(|route| route.node() == host) && !self.has_better_source()
+    }
+
+    /// Waits until a new table shows that a [guess](Route::is_guess) was wrong.
+    pub(crate) async fn refuted(&self, guess: &Route, shard: u16) {
+        let mut known = self.known.subscribe();
+        while self.is_owner(guess.node(), shard) {
+            known.changed().await.expect("the router has the sender");
+        }
+    }
+
+    fn route_in(&self, routes: Arc<Routes>, shard: u16) -> Result<Route, Obstacle> {
         let host = routes.table.owners.get(usize::from(shard)).map_or(usize::MAX, |host| (*host).into());
         let Some(owner) = routes.table.hosts.get(host) else {
             return Err(Obstacle::Wait("the shard of the key has no owner".to_owned()));
@@ -165,7 +206,7 @@ impl Router {
         if has_ended {
             return Err(Obstacle::Wait(format!("host {} is not a live member", owner.node.name())));
         }
-        Ok(Route { routes, host })
+        Ok(Route { routes, host, is_guess: false })
     }
 
     /// Connects to a host for a part of the time. The call itself would wait for a dead one until its deadline.
@@ -230,22 +271,46 @@ impl Router {
             let router = &fetching.0;
             let known = router.known.borrow().routes.as_ref().map(|(routes, _)| routes.table.digest);
             let request = TableRequest { known, has_failed: has_failed && known.is_some() };
+            let hosts = router.hosts();
+            let is_from_clients = hosts.iter().all(|host| is_client(&router.membership, host));
+            let (sources, doubtful): (Vec<_>, Vec<_>) =
+                hosts.into_iter().partition(|host| is_from_clients || router.is_trusted(host));
+            let from = match from.filter(|from| !doubtful.contains(from)) {
+                None if !doubtful.is_empty() => router.next_of(&sources),
+                from => from,
+            };
             let mut fetched = router.fetch(from, request).await;
             if fetched.is_err()
-                && let Some(other) = router.next_host()
+                && let Some(other) = router.next_of(&sources)
             {
                 // The balancer may prefer a host without a lease, because it responds fast.
                 fetched = router.fetch(Some(other), request).await;
             }
-            router.known.send_modify(|known| known.update(fetched));
+            router.known.send_modify(|known| known.update(fetched, is_from_clients && !sources.is_empty()));
             sleep(FETCH_INTERVAL).await;
         });
     }
 
-    fn next_host(&self) -> Option<NodeId> {
-        let hosts = self.node.upgrade()?.groups().entries(self.group.clone());
+    fn hosts(&self) -> Vec<NodeId> {
+        let entries = self.node.upgrade().map(|node| node.groups().entries(self.group.clone())).unwrap_or_default();
+        entries.iter().map(|entry| entry.mailbox.node().clone()).collect()
+    }
+
+    fn next_of(&self, hosts: &[NodeId]) -> Option<NodeId> {
         let at = self.turn.fetch_add(1, Ordering::Relaxed).checked_rem(hosts.len())?;
-        Some(hosts[at].mailbox.node().clone())
+        Some(hosts[at].clone())
+    }
+
+    /// Returns whether a host is no client, or is known to share the store of such hosts.
+    fn is_trusted(&self, host: &NodeId) -> bool {
+        let known = self.known.borrow();
+        let mut listed = known.routes.iter().flat_map(|(routes, _)| &routes.table.hosts);
+        !is_client(&self.membership, host) || !known.is_from_clients && listed.any(|listed| listed.node == *host)
+    }
+
+    fn has_better_source(&self) -> bool {
+        let is_from_clients = self.known.borrow().is_from_clients;
+        is_from_clients && self.hosts().iter().any(|host| !is_client(&self.membership, host))
     }
 
     async fn fetch(&self, from: Option<NodeId>, request: TableRequest) -> Result<Option<Table>, Obstacle> {
@@ -267,18 +332,31 @@ impl Router {
     }
 }
 
+pub(crate) fn is_client(membership: &Membership, node: &NodeId) -> bool {
+    membership.member(node.name()).is_some_and(|member| member.client)
+}
+
 impl Known {
     fn digest(&self) -> Option<u64> {
         self.routes.as_ref().filter(|(_, at)| at.elapsed() < MAX_AGE).map(|(routes, _)| routes.table.digest)
     }
 
-    fn update(&mut self, fetched: Result<Option<Table>, Obstacle>) {
+    fn update(&mut self, fetched: Result<Option<Table>, Obstacle>, is_from_clients: bool) {
         let now = Instant::now();
+        let is_better = self.is_from_clients && !is_from_clients;
+        let was_from_clients = self.is_from_clients;
+        if fetched.is_ok() {
+            self.is_from_clients = is_from_clients;
+        }
         self.failure = fetched.as_ref().err().cloned();
         match (fetched, &mut self.routes) {
             (Ok(None), Some((_, at))) => *at = now,
             // Epochs fall only if the store is replaced.
-            (Ok(Some(table)), Some((known, at))) if table.epochs < known.table.epochs && now < *at + MAX_AGE => {}
+            (Ok(Some(table)), Some((known, at)))
+                if table.epochs < known.table.epochs && now < *at + MAX_AGE && !is_better =>
+            {
+                self.is_from_clients = was_from_clients
+            }
             (Ok(Some(table)), routes) => {
                 let is_connected = table.hosts.iter().map(|_| AtomicBool::new(false)).collect();
                 *routes = Some((Arc::new(Routes { table, is_connected }), now));

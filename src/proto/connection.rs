@@ -137,6 +137,10 @@ impl ConnectionTimers {
     /// Records any packet from the peer.
     pub(crate) fn on_packet(&mut self, now: Instant) {
         self.last_packet = self.last_packet.max(now);
+        // Open calls alone need no pong, so any packet postpones the next ping.
+        if self.calls > 0 && !self.has_written_since_ping && !self.is_stopping() {
+            self.last_ping = self.last_ping.max(Some(now));
+        }
     }
 
     /// Sets the number of open calls of either side and of sends that wait for credit. While it is not zero, the

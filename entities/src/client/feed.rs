@@ -4,20 +4,21 @@
 //! saved and in order, also across hosts. Without a subscription, such as on a host of version 0.1.1, it calls each second.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use distribute::error::{CallError, SendError};
 use distribute::message::Envelope;
 use distribute::node::WeakNode;
-use distribute::rpc::ResponseStream;
-use distribute::{Bytes, Effect, Node, NodeId};
+use distribute::{Bytes, Effect, Method, Node, NodeId};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{CallFuture, Client, MIN_DELAY};
 use crate::key::Key;
+use crate::router::Obstacle;
 use crate::{lock, protocol};
 
 /// Time after which a watcher without a result gets the error of a call. It exceeds the recovery from a crash.
@@ -26,7 +27,19 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest time between two attempts, and the time between two checks of the owner.
 const INTERVAL: Duration = Duration::from_secs(1);
 
+/// Time without a packet after which a host may have failed. A quiet connection is pinged sooner, and a lease lasts longer.
+const MAX_SILENCE: Duration = Duration::from_millis(4500);
+
 const SHUTDOWN: CallError = CallError::NotSent(SendError::Shutdown);
+
+/// An item of [`watch_events`](crate::EntityCall::watch_events).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WatchEvent<R> {
+    /// The present result of the method.
+    Current(R),
+    /// The entity cannot be read for this reason, so the last result may be outdated. The watch keeps trying.
+    CutOff(CallError),
+}
 
 /// The part of a watch that depends on its method.
 pub(super) trait Source: Send + Sync {
@@ -60,10 +73,13 @@ struct Demand {
     /// Watchers that need a call which starts after them. The last result may lack a change that they have made.
     joiners: Mutex<Vec<Joiner>>,
     needs_call: Notify,
+    /// Reason why the last call has no result.
+    outage: watch::Sender<Option<CallError>>,
 }
 
 struct Joiner {
-    since: Instant,
+    /// Time from which any error ends the watch.
+    deadline: Option<Instant>,
     reply: oneshot::Sender<Result<watch::Receiver<Latest>, CallError>>,
 }
 
@@ -95,30 +111,59 @@ impl Drop for Feed {
 }
 
 pub(super) struct Watcher {
-    _feed: Arc<Feed>,
+    feed: Arc<Feed>,
     node: WeakNode,
-    latest: watch::Receiver<Latest>,
+    /// `None` until the first result, and after a reported outage.
+    latest: Option<watch::Receiver<Latest>>,
+    is_cut_off: bool,
 }
 
 impl Watcher {
-    pub(super) fn join(id: FeedId, client: Client, source: Box<dyn Source>) -> CallFuture<Self> {
-        Box::pin(async move {
-            let node = client.router.node.clone();
-            let feeds = node.upgrade().ok_or(SHUTDOWN)?.extension(Feeds::default);
-            let feed = Feed::find_or_start(&feeds, id, client, source);
-            let (reply, joined) = oneshot::channel();
-            lock(&feed.demand.joiners).push(Joiner { since: Instant::now(), reply });
-            feed.demand.needs_call.notify_one();
-            let mut latest = joined.await.map_err(|_| SHUTDOWN)??;
-            latest.mark_changed();
-            Ok(Self { _feed: feed, node, latest })
-        })
+    pub(super) fn new(id: FeedId, client: Client, source: Box<dyn Source>) -> Result<Self, CallError> {
+        let node = client.router.node.clone();
+        let feeds = node.upgrade().ok_or(SHUTDOWN)?.extension(Feeds::default);
+        Ok(Self { feed: Feed::find_or_start(&feeds, id, client, source), node, latest: None, is_cut_off: false })
     }
 
     pub(super) async fn next(&mut self) -> Result<(Arc<Envelope>, Node), CallError> {
-        self.latest.changed().await.map_err(|_| SHUTDOWN)?;
-        let result = self.latest.borrow_and_update().clone()?;
+        self.next_result(Some(Instant::now() + START_TIMEOUT)).await
+    }
+
+    pub(super) async fn next_event(&mut self) -> Result<WatchEvent<(Arc<Envelope>, Node)>, CallError> {
+        let mut outage = self.feed.demand.outage.subscribe();
+        let cause = async { outage.wait_for(Option::is_some).await.ok()?.clone() };
+        let was_cut_off = std::mem::take(&mut self.is_cut_off);
+        tokio::select! {
+            biased;
+            result = self.next_result(None) => result.map(WatchEvent::Current),
+            Some(cause) = cause, if !was_cut_off => {
+                self.is_cut_off = true;
+                self.latest = None;
+                Ok(WatchEvent::CutOff(cause))
+            }
+        }
+    }
+
+    async fn next_result(&mut self, deadline: Option<Instant>) -> Result<(Arc<Envelope>, Node), CallError> {
+        let latest = match &mut self.latest {
+            Some(latest) => latest,
+            None => self.latest.insert(self.feed.demand.join(deadline).await?),
+        };
+        latest.changed().await.map_err(|_| SHUTDOWN)?;
+        let result = latest.borrow_and_update().clone()?;
         Ok((result, self.node.upgrade().ok_or(SHUTDOWN)?))
+    }
+}
+
+impl Demand {
+    /// Returns the results from the next call on.
+    async fn join(&self, deadline: Option<Instant>) -> Result<watch::Receiver<Latest>, CallError> {
+        let (reply, joined) = oneshot::channel();
+        lock(&self.joiners).push(Joiner { deadline, reply });
+        self.needs_call.notify_one();
+        let mut latest = joined.await.map_err(|_| SHUTDOWN)??;
+        latest.mark_changed();
+        Ok(latest)
     }
 }
 
@@ -138,11 +183,17 @@ impl Task {
             joiners.append(&mut lock(&self.demand.joiners));
             // In a task, because the serde code of the result may panic.
             let mut call = tokio::task::JoinSet::from_iter([self.source.read()]);
-            let result = call.join_next().await.and_then(Result::ok).unwrap_or(Err(CallError::Panicked));
+            let result = tokio::select! {
+                biased;
+                ended = call.join_next() => ended.and_then(Result::ok).unwrap_or(Err(CallError::Panicked)),
+                never = self.report_missing_host() => match never {},
+            };
+            self.demand.outage.send_replace(result.as_ref().err().filter(|error| !is_final(error)).cloned());
             match result {
                 Err(error) if !is_final(&error) => {
-                    let is_over =
-                        |joiner: &mut Joiner| joiner.since.elapsed() >= START_TIMEOUT || joiner.reply.is_closed();
+                    let is_over = |joiner: &mut Joiner| {
+                        joiner.deadline.is_some_and(|it| it <= Instant::now()) || joiner.reply.is_closed()
+                    };
                     for joiner in joiners.extract_if(.., is_over) {
                         let _ = joiner.reply.send(Err(error.clone()));
                     }
@@ -175,17 +226,15 @@ impl Task {
     async fn follow_changes(&self) {
         let mut delay = MIN_DELAY;
         loop {
-            if let Some((host, mut changes)) = self.subscribe().await {
-                let forward = async {
-                    while let Some(Ok(())) = changes.next().await {
-                        self.demand.needs_call.notify_one();
-                        delay = MIN_DELAY;
-                    }
+            if let Ok(host) = self.owner() {
+                let mut on_change = || {
+                    self.demand.needs_call.notify_one();
+                    delay = MIN_DELAY;
                 };
-                tokio::select! {
-                    biased;
-                    () = forward => {}
-                    () = self.replaced(&host) => {}
+                let kind = self.client.router.kind;
+                let end = self.follow(&host, protocol::follow_method(kind), MAX_SILENCE, &mut on_change).await;
+                if matches!(end, Err(CallError::NoSuchMethod(_))) {
+                    let _ = self.follow(&host, protocol::changes_method(kind), Duration::ZERO, &mut on_change).await;
                 }
             }
             // The call also finds the new owner.
@@ -195,21 +244,45 @@ impl Task {
         }
     }
 
-    fn owner(&self) -> Option<NodeId> {
-        Some(self.client.router.route(self.client.key.shard(), Instant::now()).ok()?.node().clone())
+    fn owner(&self) -> Result<NodeId, Obstacle> {
+        Ok(self.client.router.route(self.client.key.shard(), false, Instant::now())?.node().clone())
     }
 
-    async fn subscribe(&self) -> Option<(NodeId, ResponseStream<()>)> {
+    /// Reads the changes while a host is the working owner. A paused one cannot end its streams, so the table is fetched
+    /// after `max_silence` without a packet.
+    async fn follow(
+        &self,
+        host: &NodeId,
+        method: Method<String, ()>,
+        max_silence: Duration,
+        on_change: &mut impl FnMut(),
+    ) -> Result<(), CallError> {
         let Client { router, key } = &self.client;
-        let host = self.owner()?;
-        let call = router.node.upgrade()?.call_stream(&host, protocol::changes_method(router.kind), key.to_string());
-        Some((host, call.idle_timeout(None).timeout(INTERVAL + router.path_time()).await.ok()?))
+        let call = router.node.upgrade().ok_or(SHUTDOWN)?.call_stream(host, method, key.to_string());
+        let mut changes = call.idle_timeout(None).timeout(INTERVAL + router.path_time()).await?;
+        loop {
+            match timeout(INTERVAL, changes.next()).await {
+                Ok(Some(change)) => change.map(|()| on_change())?,
+                Ok(None) => return Ok(()),
+                Err(_) if router.is_responsive(host, max_silence + router.path_time().min(max_silence)) => {}
+                Err(_) if self.owner().is_ok() => {}
+                Err(_) => return Ok(()),
+            }
+            if !router.is_owner(host, key.shard()) {
+                return Ok(());
+            }
+        }
     }
 
-    /// Waits until a host is no longer the working owner. A paused one cannot end its streams.
-    async fn replaced(&self, host: &NodeId) {
-        while self.owner().as_ref() == Some(host) {
-            sleep(INTERVAL).await;
+    /// Reports an outage while a call with a long timeout waits for a host.
+    async fn report_missing_host(&self) -> Infallible {
+        let router = &self.client.router;
+        loop {
+            sleep(router.call_timeout + router.path_time()).await;
+            if let Err(Obstacle::Wait(reason)) = self.owner() {
+                let cause = CallError::Refused { method: router.kind.to_owned(), reason, is_permanent: false };
+                self.demand.outage.send_replace(Some(cause));
+            }
         }
     }
 }

@@ -12,7 +12,7 @@ use distribute::{Message, Node};
 use futures_util::{Stream, StreamExt, stream};
 use serde::{Deserialize, Serialize};
 
-use super::feed::{FeedId, Source, Watcher};
+use super::feed::{FeedId, Source, WatchEvent, Watcher};
 use super::{CallFuture, EntityCall, Options};
 use crate::lock;
 
@@ -28,17 +28,31 @@ impl<R: Sendable> EntityCall<R> {
     /// to be recognized as unchanged.
     pub fn watch(self) -> Watch<R> {
         let results = stream::try_unfold(Stage::New(self), |stage| async move {
-            let mut watcher = match stage {
-                Stage::New(call) => call.join().await?,
-                Stage::Joined(watcher) => watcher,
-            };
+            let mut watcher = stage.into_watcher()?;
             let (result, node) = watcher.next().await?;
             Ok(Some((decode(&result, &node)?, Stage::Joined(watcher))))
         });
         Watch(Mutex::new(Box::pin(results.fuse())))
     }
 
-    async fn join(self) -> Result<Watcher, CallError> {
+    /// Like [`watch`](Self::watch), but also reports when the node is cut off from the entity, and waits for the first result
+    /// without a limit.
+    ///
+    /// With the default settings, [`CutOff`](WatchEvent::CutOff) follows about 10 s after the path or all hosts have failed.
+    /// The next event is the present result, also if that has not changed.
+    pub fn watch_events(self) -> Watch<WatchEvent<R>> {
+        let events = stream::try_unfold(Stage::New(self), |stage| async move {
+            let mut watcher = stage.into_watcher()?;
+            let event = match watcher.next_event().await? {
+                WatchEvent::Current((result, node)) => WatchEvent::Current(decode(&result, &node)?),
+                WatchEvent::CutOff(cause) => WatchEvent::CutOff(cause),
+            };
+            Ok(Some((event, Stage::Joined(watcher))))
+        });
+        Watch(Mutex::new(Box::pin(events.fuse())))
+    }
+
+    fn join(self) -> Result<Watcher, CallError> {
         let Some(view) = &self.view else {
             let reason = "only a method with `&self` can be watched".to_owned();
             return Err(CallError::Refused { method: self.client.router.kind.to_owned(), reason, is_permanent: true });
@@ -46,13 +60,22 @@ impl<R: Sendable> EntityCall<R> {
         let arguments = (view.encode_arguments)(&self.arguments).map_err(SendError::from)?.to_bytes();
         let id =
             FeedId { method: (view.method)(), key: self.client.key.clone(), arguments, timeout: self.options.timeout };
-        Watcher::join(id, self.client.clone(), Box::new(self)).await
+        Watcher::new(id, self.client.clone(), Box::new(self))
     }
 }
 
 enum Stage<R> {
     New(EntityCall<R>),
     Joined(Watcher),
+}
+
+impl<R: Sendable> Stage<R> {
+    fn into_watcher(self) -> Result<Watcher, CallError> {
+        match self {
+            Self::New(call) => call.join(),
+            Self::Joined(watcher) => Ok(watcher),
+        }
+    }
 }
 
 /// Watchers share a result in its encoded form, because it need not be `Clone`.
@@ -99,7 +122,7 @@ impl<R> Watch<R> {
     ///
     /// # Errors
     /// The error of the [call](EntityCall#errors) if it is permanent, if the method panics, if the node has stopped, or if
-    /// there is no first result within 30 s. `Refused` for a method with `&mut self`, which does not run.
+    /// [`watch`](EntityCall::watch) has no first result within 30 s. `Refused` for a method with `&mut self`, which does not run.
     ///
     /// # Cancel safety
     /// No result is lost if the future is dropped.

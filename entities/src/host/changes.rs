@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use distribute::rpc::StreamSender;
 use tokio::sync::watch;
+use tokio::time::sleep;
 
 use super::Host;
 use crate::key::Key;
@@ -46,6 +47,17 @@ impl Drop for Cleanup<'_> {
 }
 
 impl Host {
+    /// Ends the streams whenever the lease expires, because another host may then change the keys.
+    pub(super) async fn end_streams_without_lease(&self) {
+        loop {
+            while self.has_lease() {
+                sleep(self.lease()).await;
+            }
+            lock(&self.watched.0).clear();
+            sleep(self.settings.lease_duration / 5).await;
+        }
+    }
+
     pub(super) async fn stream_changes(self: Arc<Self>, key: Key, mut stream: StreamSender<()>) {
         if key.check().is_err() {
             return;
@@ -53,7 +65,7 @@ impl Host {
         let _cleanup = Cleanup(&self.watched, &key);
         let mut changes = self.watched.subscribe(&key);
         // After the subscription, so that the shard cannot close unnoticed.
-        if !lock(&self.activations).is_open(key.shard()) {
+        if !lock(&self.activations).is_open(key.shard()) || !self.has_lease() {
             return;
         }
         while stream.send(()).await.is_ok() && changes.changed().await.is_ok() {}

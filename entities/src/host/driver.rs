@@ -97,6 +97,7 @@ impl Driver {
                 biased;
                 () = driver.run(&id, &membership) => {}
                 () = passivate(&host) => {}
+                () = host.end_streams_without_lease() => {}
                 () = watch_stores(&host) => {}
                 () = publish_metrics(&host) => {}
             }

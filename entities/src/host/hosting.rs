@@ -360,7 +360,8 @@ impl Served<'_> {
         self.add(self.node.handle(method, move |stops_within| host.clone().flush(stops_within)));
         let host = self.host.clone();
         let handler = move |key: String, stream| host.clone().stream_changes(key.into(), stream);
-        self.add(self.node.handle_stream(protocol::changes_method(kind), handler));
+        self.add(self.node.handle_stream(protocol::changes_method(kind), handler.clone()));
+        self.add(self.node.handle_stream(protocol::follow_method(kind), handler));
         if self.node.config().inspection {
             let host = self.host.clone();
             let method = HostStats::method(kind).expect("kinds are checked at compile time");

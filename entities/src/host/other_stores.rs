@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use distribute::__private::round_trip;
 use distribute::{Node, NodeId};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -11,17 +12,31 @@ use super::Host;
 use super::rows::listed_hosts;
 use crate::error::HostError;
 use crate::protocol::{self, TableRequest};
+use crate::router::{STEP_ROUND_TRIPS, is_client};
+use crate::store::SHARD_PREFIX;
 use crate::{TARGET, lock};
 
 /// A host that leaves deletes its row, and ends its lease within this time.
 const DEPARTURE_TIME: Duration = Duration::from_millis(100);
 
-/// Fails if a running host uses another store. A host that starts at the same time is left to [`watch_stores`].
+/// Fails if a running host uses another store, unless that one is probably wrong. A host that starts at the same time is
+/// left to [`watch_stores`].
 pub(super) async fn check_store(host: &Arc<Host>, node: &Node) -> Result<(), HostError> {
-    match find(host, members(host, node)).await.first() {
-        Some(other) => Err(HostError::OtherStore(other.name().clone())),
-        None => Ok(()),
+    let members = members(host, node);
+    let others = find(host, members.clone()).await;
+    let Some(other) = others.first() else { return Ok(()) };
+    let limit = host.settings.lease_duration / 2;
+    let listed = host.ask_store(limit, listed_hosts(&*host.store, host.kind.name)).await?;
+    if listed.iter().any(|(listed, _)| members.contains(listed)) {
+        return Ok(());
     }
+    // The only server may restart, but one with an unused store must not take the callers from the clients.
+    let membership = node.membership();
+    let is_preferred = !is_client(&membership, &node.id()) && others.iter().all(|other| is_client(&membership, other));
+    if is_preferred && !host.ask_store(limit, host.store.dyn_rows(host.kind.name, SHARD_PREFIX)).await?.is_empty() {
+        return Ok(());
+    }
+    Err(HostError::OtherStore(other.name().clone()))
 }
 
 /// Reports the members of the group that use another store.
@@ -68,7 +83,8 @@ async fn with_lease(host: Arc<Host>, other: NodeId) -> Option<NodeId> {
     sleep(DEPARTURE_TIME).await;
     let request = TableRequest { known: None, has_failed: false };
     let call = host.node.upgrade()?.call(&other, protocol::table_method(host.kind.name), request);
-    let table = call.timeout(host.settings.lease_duration / 5).await.ok()?.ok()??;
+    let path_time = STEP_ROUND_TRIPS * round_trip(&host.node.upgrade()?, &other);
+    let table = call.timeout(host.settings.lease_duration / 5 + path_time).await.ok()?.ok()??;
     let own = lock(&host.report).stats.node.clone();
     table.hosts.iter().all(|listed| listed.node != own).then_some(other)
 }

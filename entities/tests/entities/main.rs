@@ -3,6 +3,7 @@
 mod alarm;
 mod busy;
 mod calls;
+mod clients;
 mod cluster;
 mod format;
 mod history;

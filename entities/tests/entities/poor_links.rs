@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
-use distribute::rpc::StreamSender;
+use distribute::election::Voters;
+use distribute::inspect::InspectionClient;
+use distribute::monitor::DownReason;
+use distribute::node::NodeBuilder;
+use distribute::rpc::{RequestStream, StreamSender};
 use distribute::sim::{Conditions, Nat};
-use distribute::{Bytes, Config, Group, Message, Name, Node, ReplyTo, Topic};
+use distribute::{Bytes, Config, Group, Message, Method, Name, Node, ReplyTo, Topic};
 use distribute_entities::store::Store;
-use distribute_entities::{Entities, MemoryStore, RemoteStore};
+use distribute_entities::{Entities, HostError, MemoryStore, RemoteStore};
 use kit::{World, ip, millis, secs, start_cluster};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -16,9 +20,11 @@ use crate::log::Log;
 
 const GENEROUS: Duration = secs(60);
 
-/// Hosts of the servers, and of the client.
+/// Hosts of the servers, and of the clients.
 const SERVERS: [u8; 3] = [1, 2, 3];
 const SHOP: u8 = 100;
+const NEIGHBOUR: u8 = 101;
+const TWIN: u8 = 102;
 
 const TILLS: Group<()> = Group::new("tills");
 const DESKS: Group<Question> = Group::new("desks");
@@ -32,11 +38,18 @@ struct Question(ReplyTo<u8>);
 trait Till {
     async fn double(&self, number: u64) -> u64;
     async fn count(&self, numbers: StreamSender<u64>);
+    async fn echo(&self, requests: RequestStream<Bytes>, responses: StreamSender<Bytes>);
 }
 
 struct Server;
 
 impl Till for Server {
+    async fn echo(&self, mut requests: RequestStream<Bytes>, mut responses: StreamSender<Bytes>) {
+        while let Some(Ok(bytes)) = requests.next().await {
+            responses.send(bytes).await.unwrap();
+        }
+    }
+
     async fn double(&self, number: u64) -> u64 {
         2 * number
     }
@@ -51,32 +64,26 @@ impl Till for Server {
 #[derive(Clone, Copy, PartialEq)]
 enum Link {
     LongRoundTrip,
+    /// Also between the servers.
+    LongRoundTrips,
     /// An upload fills 256 kbit/s.
     FullLine,
     HardNat,
     Tunnel,
+    LongTunnel,
     StartDuringOutage,
 }
 
-impl Link {
-    fn config(self) -> Config {
-        let mut config = Config::default();
-        // This limit does not follow the path.
-        if matches!(self, Self::LongRoundTrip | Self::FullLine) {
-            config.registry.arbiter_timeout = secs(8);
-        }
-        config
-    }
-}
-
 struct Chain {
+    world: World,
+    link: Link,
     servers: Vec<Node>,
     shop: Node,
 }
 
-async fn start_servers(world: &World, link: Link) -> Vec<Node> {
+async fn start_servers(world: &World) -> Vec<Node> {
     let builders = SERVERS.map(|host| world.builder("server", host).listen_for_tunnels(([0, 0, 0, 0], 80).into()));
-    let servers = start_cluster(builders.map(|builder| builder.config(link.config()))).await;
+    let servers = start_cluster(builders).await;
     let store = MemoryStore::new();
     RemoteStore::serve(&servers[0], store.connect()).await.unwrap();
     for server in &servers {
@@ -93,33 +100,40 @@ async fn start_servers(world: &World, link: Link) -> Vec<Node> {
     servers
 }
 
+/// Connects a host by a link, and returns the builder of its node.
+fn client(world: &World, link: Link, name: &str, host: u8) -> NodeBuilder {
+    let network = &world.network;
+    let path = match link {
+        Link::LongRoundTrip | Link::LongRoundTrips | Link::LongTunnel => Conditions::default().latency(millis(600)),
+        Link::FullLine => Conditions::default().latency(millis(40)).bandwidth(32_000).queue(64_000),
+        _ => Conditions::default().latency(millis(40)),
+    };
+    for other in SERVERS.into_iter().chain([SHOP]) {
+        network.set_conditions_between(ip(host), ip(other), path.clone());
+        network.set_conditions_between(ip(other), ip(host), path.clone());
+    }
+    let builder = match link {
+        Link::HardNat => world.builder_on(&network.nat(ip(host), Nat::hard()).host([192, 168, 0, 2]), name),
+        Link::Tunnel | Link::LongTunnel => {
+            network.block_udp(ip(host), true);
+            world.builder(name, host).tunnel(format!("ws://{}", ip(SERVERS[0])))
+        }
+        _ => world.builder(name, host),
+    };
+    builder.client().outbound_only().join(format!("server@{}", ip(SERVERS[0])))
+}
+
 impl Chain {
     async fn start(link: Link) -> Self {
-        let world = World::new(1);
+        let world = World::new(kit::test_env::seeds(1..2).start);
         let network = &world.network;
-        let servers = start_servers(&world, link).await;
-        let path = match link {
-            Link::LongRoundTrip => Conditions::default().latency(millis(600)),
-            Link::FullLine => Conditions::default().latency(millis(40)).bandwidth(32_000).queue(64_000),
-            _ => Conditions::default().latency(millis(40)),
-        };
-        for server in SERVERS {
-            network.set_conditions_between(ip(SHOP), ip(server), path.clone());
-            network.set_conditions_between(ip(server), ip(SHOP), path.clone());
-        }
-        let mut shop = world.builder("shop", SHOP);
         match link {
-            Link::HardNat => {
-                shop = world.builder_on(&network.nat(ip(SHOP), Nat::hard()).host([192, 168, 0, 2]), "shop")
-            }
-            Link::Tunnel => {
-                network.block_udp(ip(SHOP), true);
-                shop = shop.tunnel(format!("ws://{}", ip(SERVERS[0])));
-            }
+            Link::LongRoundTrips => network.set_conditions(Conditions::default().latency(millis(600))),
             Link::StartDuringOutage => network.partition(&[ip(SHOP)], &SERVERS.map(ip)),
-            Link::LongRoundTrip | Link::FullLine => {}
+            _ => {}
         }
-        let shop = shop.config(link.config()).client().outbound_only().join(servers[0].name()).start().await.unwrap();
+        let servers = start_servers(&world).await;
+        let shop = client(&world, link, "shop", SHOP).start().await.unwrap();
         if link == Link::StartDuringOutage {
             sleep(secs(120)).await;
             network.heal_all();
@@ -134,7 +148,7 @@ impl Chain {
             }
             sleep(secs(20)).await;
         }
-        Self { servers, shop }
+        Self { world, link, servers, shop }
     }
 
     async fn plain_calls(&self) -> Outcome {
@@ -178,7 +192,7 @@ impl Chain {
                 assert_eq!(inbox.recv().await, Some(number));
             }
             drop(inbox);
-            assert_eq!(monitor.await.reason, distribute::monitor::DownReason::Closed);
+            assert_eq!(monitor.await.reason, DownReason::Closed);
         }
         Ok(())
     }
@@ -220,6 +234,86 @@ impl Chain {
         Ok(())
     }
 
+    async fn streams_in_both_directions(&self) -> Outcome {
+        let bytes = Bytes::from(vec![1; 100_000]);
+        let (mut requests, mut responses) = TillClient::new(&self.shop, TILLS).echo().idle_timeout(GENEROUS).await?;
+        requests.send(bytes.clone()).await?;
+        requests.finish()?;
+        assert_eq!(responses.next().await.transpose()?, Some(bytes));
+        assert_eq!(responses.next().await.transpose()?, None);
+        Ok(())
+    }
+
+    async fn casts_and_multicalls(&self) -> Outcome {
+        const NOTE: Method<u8, ()> = Method::new("note");
+        let (notes, mut noted) = tokio::sync::mpsc::unbounded_channel();
+        let server = self.servers[1].name();
+        self.servers[1].handle_inline(NOTE, move |note| notes.send(note).unwrap())?;
+        self.shop.call(server, NOTE, 1).timeout(GENEROUS).cast().await?;
+        assert_eq!(noted.recv().await, Some(1));
+        for result in self.shop.multicall([server.clone()], NOTE, 2).timeout(GENEROUS).await {
+            result?;
+        }
+        assert_eq!(noted.recv().await, Some(2));
+        Ok(())
+    }
+
+    async fn inspection(&self) -> Outcome {
+        let inspection = InspectionClient::new(&self.shop, self.servers[2].name());
+        inspection.ping(self.shop.name().to_string()).timeout(GENEROUS).await??;
+        Ok(())
+    }
+
+    async fn elections(&self) -> Outcome {
+        const BILLING: Name<()> = Name::new("billing");
+        // The lease is too short for voters that are far from each other.
+        let voting = if self.link == Link::LongRoundTrips { &self.servers[..1] } else { &self.servers[..] };
+        let voters = Voters::new(1, voting.iter().map(Node::name)).in_memory(1);
+        for server in voting {
+            let election = server.election("billing", voters.clone()).await?;
+            tokio::spawn(
+                async move { election.singleton(BILLING, |_, mut inbox| async move { inbox.recv().await }).await },
+            );
+        }
+        let election = self.shop.election("billing", voters).await?;
+        election.wait_for_leader().timeout(GENEROUS).await.ok_or("no leader")?;
+        election.find_singleton(BILLING).timeout(GENEROUS).await?;
+        Ok(())
+    }
+
+    async fn other_store_is_noticed(&self) -> Outcome {
+        match Entities::<Log>::new(&self.shop).host(MemoryStore::new()).await {
+            Err(HostError::OtherStore(_)) => Ok(()),
+            other => Err(format!("{other:?}").into()),
+        }
+    }
+
+    async fn call_and_departure_of_a_neighbour(&self) -> Outcome {
+        self.shop.serve(TillServer::new(Server)).await?;
+        // The first dial through a relay takes at least ten round trips to it.
+        let mut config = Config::wan();
+        config.connect_timeout = secs(20);
+        let neighbour = client(&self.world, self.link, "neighbour", NEIGHBOUR).config(config).start().await?;
+        neighbour.ready().await?;
+        // Its name is lower than that of its seed, so it would found a cluster after too short a wait.
+        assert_eq!(neighbour.groups().count(TILLS), SERVERS.len());
+        assert_eq!(TillClient::new(&neighbour, self.shop.name()).double(1).timeout(GENEROUS).await?, 2);
+        let mut inbox = self.servers[0].mailbox();
+        let monitor = self.servers[0].monitor_until_dead(neighbour.id());
+        inbox.address().bind(&neighbour).send(1_u8).await?;
+        neighbour.shutdown().await;
+        assert_eq!(inbox.recv().await, Some(1));
+        assert_eq!(monitor.await.reason, DownReason::NodeLeft);
+        Ok(())
+    }
+
+    async fn name_of_the_node_is_defended(&self) -> Outcome {
+        let twin = self.world.builder_named(self.shop.name().as_str(), ip(TWIN)).bind((ip(TWIN), 4370).into());
+        let twin = twin.client().outbound_only().start().await?;
+        twin.connect(self.servers[0].name()).timeout(GENEROUS).await.err().ok_or("the twin has the name")?;
+        self.plain_calls().await
+    }
+
     async fn served_store(&self) -> Outcome {
         assert_eq!(RemoteStore::new(&self.shop, self.servers[0].name()).rows(KIND, "shard/").await?.len(), 1024);
         Ok(())
@@ -246,7 +340,14 @@ async fn check(link: Link) {
         membership_and_topics,
         entities,
         watches,
-        served_store
+        served_store,
+        streams_in_both_directions,
+        casts_and_multicalls,
+        inspection,
+        elections,
+        other_store_is_noticed,
+        call_and_departure_of_a_neighbour,
+        name_of_the_node_is_defended
     );
     assert_eq!(failures, [""; 0]);
 }
@@ -274,4 +375,14 @@ async fn operations_succeed_through_a_tunnel() {
 #[tokio::test(start_paused = true)]
 async fn operations_succeed_after_a_start_during_an_outage() {
     check(Link::StartDuringOutage).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn operations_succeed_if_the_servers_are_also_far_from_each_other() {
+    check(Link::LongRoundTrips).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn operations_succeed_through_a_tunnel_with_a_round_trip_of_1200_ms() {
+    check(Link::LongTunnel).await;
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use crate::api::node::handle::Node;
 use crate::config::Config;
-use crate::util::clock::Clock;
+use crate::id::NodeId;
+use crate::util::clock::{Clock, now};
 use crate::util::sync::lock;
 
 impl Node {
@@ -80,4 +81,20 @@ pub fn remember_warning(node: &Node, message: &str, subject: &str, detail: &str)
 #[doc(hidden)]
 pub fn set_type_names(node: &Node, method: &str, names: [&'static str; 2]) {
     node.shared().methods.set_type_names(method, names);
+}
+
+/// Returns the round-trip time to a peer, or zero without a connection.
+#[doc(hidden)]
+pub fn round_trip(node: &Node, peer: &NodeId) -> Duration {
+    node.shared().session(peer.name()).map_or(Duration::ZERO, |session| session.rtt())
+}
+
+/// Returns the time since a peer has last acknowledged a packet, or `None` without a connection.
+#[doc(hidden)]
+pub fn silence(node: &Node, peer: &NodeId) -> Option<Duration> {
+    if node.shared().is_own(peer) {
+        return Some(Duration::ZERO);
+    }
+    let session = node.shared().session(peer.name()).filter(|session| session.peer == *peer)?;
+    Some(now().saturating_duration_since(session.connection()?.transport().last_ack()?))
 }
