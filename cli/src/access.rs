@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use distribute::error::{AuthError, ConnectError, ParseError};
+use distribute::node::NodeBuilder;
 use distribute::trust::{AllowList, CertificateNames};
 use distribute::{Config, Cookie, Identity, Node, NodeName};
 
@@ -144,6 +145,24 @@ impl Access {
 
     /// Starts a node that is no member.
     pub(crate) async fn start_node(&self, cluster: &str) -> Result<Node, Failure> {
+        self.builder(cluster)?.hidden().start().await.map_err(invalid)
+    }
+
+    /// Replaces the hidden node by a client, because relays connect only members.
+    pub(crate) async fn join(&self, hidden: &Node, contact: &NodeName) -> Result<Node, Failure> {
+        let mut builder = self.builder(&self.cluster)?.client().outbound_only().join(contact);
+        for address in self.contacts.iter().filter(|given| matches!(given, Contact::Address(..))) {
+            builder = builder.join(address.to_string());
+        }
+        if let Some(allowed) = hidden.trust().allow_list() {
+            builder = builder.allow(allowed);
+        }
+        // With certificates, both have the same name.
+        hidden.shutdown().await;
+        builder.start().await.map_err(invalid)
+    }
+
+    fn builder(&self, cluster: &str) -> Result<NodeBuilder, Failure> {
         self.contacts()?;
         let mut config = Config::default();
         let connection = &mut config.connection;
@@ -153,7 +172,7 @@ impl Access {
         // A member on this host may use the port in the name of the tool. On `[::]`, a node also reaches IPv4.
         let ipv6 = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
         let address = if UdpSocket::bind(ipv6).is_ok() { ipv6 } else { (Ipv4Addr::UNSPECIFIED, 0).into() };
-        let mut builder = Node::builder(self.name()).hidden().bind(address).identity(self.identity()?);
+        let mut builder = Node::builder(self.name()).bind(address).identity(self.identity()?);
         if self.pki.cert_names == Names::Host && !self.is_cookie_given() {
             // The library requires a list for such certificates. `connect` and `Cluster::members` add the members.
             // Without any name, it would reject a certificate before the name of its node is known.
@@ -168,7 +187,7 @@ impl Access {
                 builder = builder.tunnel(url);
             }
         }
-        builder.cluster(cluster).config(config).start().await.map_err(invalid)
+        Ok(builder.cluster(cluster).config(config))
     }
 
     /// Connects to a node, and returns its name.

@@ -11,9 +11,10 @@ use distribute_entities::__private::Rejection;
 use futures_util::{StreamExt, stream};
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::Cluster;
+use crate::access::Access;
+use crate::cluster::{CONNECT_TIME, Cluster};
 use crate::describe::{Described, as_result};
 use crate::keys::Hosts;
 use crate::output::{FAILED, Failure, Output, USAGE, explain};
@@ -32,7 +33,7 @@ pub(crate) struct Options {
     /// A JSON object with the arguments by name, or the value of the only one. `-` reads the standard input.
     #[arg(allow_hyphen_values = true)]
     arguments: Option<String>,
-    /// Calls this node. The default is any member that serves the method.
+    /// Calls this node, or the node that has this registered name. The default is any member that serves the method.
     #[arg(long, value_name = "NODE", group = "callee")]
     to: Option<String>,
     /// Calls a member of this group.
@@ -47,6 +48,8 @@ pub(crate) struct Options {
 enum Stop {
     /// The method has not run, and may run elsewhere or later.
     NotDone(String),
+    /// The method has not run, and only outbound-only nodes remain.
+    NeedsRelay,
     Final(Failure),
 }
 
@@ -59,27 +62,39 @@ impl From<Failure> for Stop {
 struct Caller<'a> {
     cluster: &'a Cluster,
     options: &'a Options,
-    json: Option<Value>,
+    json: Option<&'a Value>,
+    is_member: bool,
     output: &'a Output,
 }
 
-pub(crate) async fn run(cluster: &Cluster, options: &Options, output: &Output) -> Result<(), Failure> {
+/// If the tool has to become a member, `joined` gets the node that replaces the one of `cluster`.
+pub(crate) async fn run(
+    access: &Access,
+    cluster: &Cluster,
+    joined: &mut Option<Cluster>,
+    options: &Options,
+    output: &Output,
+) -> Result<(), Failure> {
     // Reading the input may take long, and the node must keep running.
     let text = options.arguments.clone();
     let (parsed, json) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || parsed.send(text.as_deref().map(request::parse).transpose()));
     let json = json.await.expect("the thread sends its result").map_err(|error| Failure::Failed(USAGE, error))?;
-    let caller = Caller { cluster, options, json, output };
-    let done = match options {
-        Options { entity: Some(key), .. } => caller.call_entity(key).await,
-        Options { group: Some(group), .. } => match cluster.group(group).await? {
-            nodes if nodes.is_empty() => Err(Stop::NotDone(format!("group {group:?} has no members"))),
-            nodes => caller.call_any(nodes).await,
-        },
-        Options { to, .. } => caller.call_any(cluster.find_or_live(to.as_slice()).await?).await,
-    };
+    let mut done = Caller { cluster, options, json: json.as_ref(), output, is_member: false }.run().await;
+    if matches!(done, Err(Stop::NeedsRelay)) {
+        let node = access.join(&cluster.node, &cluster.contact()).await?;
+        let cluster = &*joined.insert(Cluster::new(node, cluster.contact(), cluster.timeout));
+        if !matches!(timeout(cluster.timeout + CONNECT_TIME, cluster.node.ready()).await, Ok(Ok(()))) {
+            return Err(failed(
+                "cannot join the cluster, which a call to an outbound-only node needs",
+                Effect::NotDone,
+            ));
+        }
+        done = Caller { cluster, options, json: json.as_ref(), output, is_member: true }.run().await;
+    }
     done.map_err(|stop| match stop {
         Stop::NotDone(reason) => failed(&reason, Effect::NotDone),
+        Stop::NeedsRelay => unreachable!("a member uses relays"),
         Stop::Final(failure) => failure,
     })
 }
@@ -94,6 +109,21 @@ fn failed(reason: &str, effect: Effect) -> Failure {
 }
 
 impl Caller<'_> {
+    async fn run(&self) -> Result<(), Stop> {
+        match self.options {
+            Options { entity: Some(key), .. } => self.call_entity(key).await,
+            Options { group: Some(group), .. } => match self.cluster.group(group).await? {
+                nodes if nodes.is_empty() => Err(Stop::NotDone(format!("group {group:?} has no members"))),
+                nodes => self.call_any(nodes).await,
+            },
+            Options { to: Some(to), .. } => match self.cluster.find(std::slice::from_ref(to)).await {
+                Ok(nodes) => self.call_any(nodes).await,
+                Err(failure) => self.call_any(vec![self.cluster.owner(to).await?.ok_or(failure)?]).await,
+            },
+            _ => self.call_any(self.cluster.live().await?).await,
+        }
+    }
+
     async fn call_entity(&self, key: &str) -> Result<(), Stop> {
         let method = &self.options.method;
         let mut hosts = Hosts::find(self.cluster, method.rsplit_once('.').map_or(method, |(kind, _)| kind)).await?;
@@ -116,15 +146,20 @@ impl Caller<'_> {
         let describe = async |node| (node, Described::of_node(self.cluster, node, name).await);
         let mut answers = stream::iter(&nodes).map(describe).buffer_unordered(CONCURRENT_QUERIES);
         let mut reasons = Vec::new();
+        let mut needs_relay = false;
         while let Some((node, methods)) = answers.next().await {
             match methods.map(|methods| methods.into_iter().find(|method| method.signature.name == *name)) {
                 Err(error) => reasons.push(format!("{node} {error}")),
                 Ok(None) => {}
+                Ok(Some(_)) if !self.is_member && self.cluster.forwarder(node).is_some() => needs_relay = true,
                 Ok(Some(method)) => match self.call(node, &method).await {
                     Err(Stop::NotDone(reason)) => reasons.push(format!("{node}: {reason}")),
                     done => return done,
                 },
             }
+        }
+        if needs_relay {
+            return Err(Stop::NeedsRelay);
         }
         if reasons.is_empty() {
             return Err(Failure::Failed(
@@ -142,7 +177,7 @@ impl Caller<'_> {
         if signature.streams_requests {
             return Err(usage(method, "the tool cannot send a stream of requests"));
         }
-        let request = request::build(arguments, self.options.entity.as_deref(), self.json.as_ref());
+        let request = request::build(arguments, self.options.entity.as_deref(), self.json);
         let request = request.map_err(|reason| usage(method, &reason))?;
         let invalid_name = |error| usage(method, &explain(&error));
         let stop = |error| on_error(method, error);

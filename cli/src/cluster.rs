@@ -279,6 +279,15 @@ impl Cluster {
         Ok(groups.iter().filter(|group| group.name == name).map(|group| group.node.name().clone()).collect())
     }
 
+    /// Returns the node that has a registered name, in the view of the contact.
+    pub(crate) async fn owner(&self, name: &str) -> Result<Option<NodeName>, Failure> {
+        let mut request = PageRequest::default();
+        request.prefix = name.to_owned();
+        let page = self.ask(&self.contact(), InspectionClient::NAMES, request).await;
+        let page = page.map_err(|error| Failure::Failed(FAILED, format!("{} {error}", self.contact())))?;
+        Ok(page.items.first().filter(|entry| entry.name == name).map(|entry| entry.owner.node().name().clone()))
+    }
+
     /// Returns the members in the view of the contact, ordered by name. If the contact fails, a member of its last
     /// answer replaces it.
     pub(crate) async fn members(&self) -> Result<Vec<Member>, Failure> {

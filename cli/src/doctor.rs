@@ -267,7 +267,7 @@ const SIGNS: [(&str, &str, &str, &str); 3] = [
         REJECTED,
         "connections-rejected",
         "it rejected connections of unauthenticated or slow peers",
-        "`distribute events --warnings` shows their addresses. Look for nodes with an old cookie.",
+        "`distribute events --warnings` shows their addresses and the reasons.",
     ),
 ];
 
@@ -311,7 +311,8 @@ fn condition(name: &NodeName, report: &Report) -> Vec<Finding> {
     }
     for (metric, cause, text, advice) in SIGNS {
         if let Some(count) = metrics.get(metric).filter(|count| **count > 0.0) {
-            add(Warning, cause, format!("{text} ({count} times since its start)"), advice);
+            let reasons = if metric == REJECTED { report.rejections.reasons() } else { String::new() };
+            add(Warning, cause, format!("{text} ({count} times since its start){reasons}"), advice);
         }
     }
     findings

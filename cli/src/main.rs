@@ -212,6 +212,7 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
         _ => {}
     }
     let cluster = Cluster::connect(&access).await?;
+    let mut joined = None;
     let is_endless = matches!(command, Command::Top(_) | Command::Events { follow: true, .. });
     let work = async {
         match command {
@@ -222,7 +223,7 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
             Command::Mailboxes { nodes } => show::mailboxes(&cluster, &nodes, output).await,
             Command::Services(options) => services::run(&cluster, &options, output).await,
             Command::Describe { prefix } => describe::run(&cluster, &prefix, output).await,
-            Command::Call(options) => call::run(&cluster, &options, output).await,
+            Command::Call(options) => call::run(&access, &cluster, &mut joined, &options, output).await,
             Command::Elections => show::elections(&cluster, output).await,
             Command::Entities { prefix } => entities::run(&cluster, &prefix, output).await,
             Command::Keys { kind, prefix } => keys::list(&cluster, &kind, prefix, output).await,
@@ -247,6 +248,6 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
         }
     };
     // Otherwise the members would report a lost session.
-    cluster.node.shutdown().await;
+    joined.unwrap_or(cluster).node.shutdown().await;
     done
 }

@@ -81,6 +81,12 @@ impl Rejections {
         }
         Self(rejections)
     }
+
+    /// Returns the different reasons, as the end of a sentence.
+    pub(super) fn reasons(&self) -> String {
+        let reasons: BTreeSet<_> = self.0.values().map(|(_, reason)| format!("; recently: {reason}")).collect();
+        reasons.into_iter().collect()
+    }
 }
 
 /// Dials the addresses that members reject, and reports the nodes that still run there. Nodes at the `connected`

@@ -38,6 +38,11 @@ pub(super) async fn unreachable(access: &Access, name: &Contact, error: &Connect
         ConnectError::Auth(AuthError::NotAllowed) => {
             problem("not-allowed", "its allow list does not contain this tool", "Pass a name of the list with --name.")
         }
+        ConnectError::Auth(error @ AuthError::Revoked) => problem(
+            "wrong-credentials",
+            &error.to_string(),
+            "If that is intended, stop the node. Otherwise unblock its key on the members, or give it a new certificate.",
+        ),
         ConnectError::Auth(error) => problem(
             "wrong-credentials",
             &error.to_string(),

@@ -11,8 +11,10 @@ use super::state::{Condition, Counts, Details, LogEvent, Request, Sample, Sessio
 use crate::cluster::{Cluster, Unanswered, each, is_finished_client};
 use crate::output::{Failure, event, natural};
 
-/// Time limit for one node, which is also the delay that a frozen node causes.
-const LIMIT: Duration = Duration::from_secs(2);
+/// Returns the time limit for one node, which is also the delay that a frozen node causes. It is 2 s by default.
+fn limit(cluster: &Cluster) -> Duration {
+    Duration::from_secs(2).max(cluster.timeout * 2 / 5)
+}
 
 /// Asks all members for their counters and methods, and the contact for the events after `last_event`.
 pub(super) async fn snapshot(cluster: &Cluster, last_event: Option<String>) -> Result<Snapshot, Failure> {
@@ -22,13 +24,13 @@ pub(super) async fn snapshot(cluster: &Cluster, last_event: Option<String>) -> R
     let at = Instant::now();
     let live = members.iter().filter(|member| member.state.is_live()).map(|member| member.id.name().clone());
     let activities = each(live, async |node| {
-        let activity = cluster.ask_within(LIMIT, node, InspectionClient::ACTIVITY, ());
+        let activity = cluster.ask_within(limit(cluster), node, InspectionClient::ACTIVITY, ());
         tokio::join!(activity, first_page(cluster, node, InspectionClient::METHODS))
     });
     let mut request = PageRequest::default();
     request.after = last_event.clone(); // A new contact ignores the position of the previous one.
     let (activities, events) =
-        tokio::join!(activities, cluster.ask_within(LIMIT, &contact, InspectionClient::EVENTS, request));
+        tokio::join!(activities, cluster.ask_within(limit(cluster), &contact, InspectionClient::EVENTS, request));
 
     let stats = cluster.node.stats();
     let rtts: HashMap<_, _> =
@@ -107,5 +109,5 @@ async fn first_page<T: Message>(
 ) -> Option<Vec<T>> {
     let mut request = PageRequest::default();
     request.owner = Some(node.clone());
-    Some(cluster.ask_within(LIMIT, node, method, request).await.ok()?.items)
+    Some(cluster.ask_within(limit(cluster), node, method, request).await.ok()?.items)
 }

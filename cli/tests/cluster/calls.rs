@@ -194,3 +194,23 @@ async fn entities_are_called_listed_and_shown_if_their_host_allows() {
     ];
     assert_prints(&cluster, &cases);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outbound_only_node_is_called_by_its_own_and_by_a_registered_name() {
+    let mut cluster = Cluster::new();
+    cluster.add("a@127.0.0.1:0", "");
+    let node = cluster.join(Node::builder("b@shop.invalid:0").bind(([127, 0, 0, 1], 0).into()).outbound_only()).await;
+    let placed = Arc::<AtomicU32>::default();
+    node.serve(ShopServer::new(Orders(placed.clone()))).await.unwrap();
+    let till = node.mailbox::<()>();
+    node.registry().register(distribute::Name::new("till/7"), &till).everywhere().await.unwrap();
+    let cases = [
+        (r#"call Shop.place {"item":"tea","count":2} --to b"#, 0, r#"{"Ok":0}"#),
+        (r#"call Shop.place {"item":"tea","count":2} --to till/7"#, 0, r#"{"Ok":2}"#),
+        ("call Shop.count 3", 0, "1\n2\n3\n"),
+        ("call Shop.open --to till/", 4, "knows no member"),
+    ];
+    assert_prints(&cluster, &cases);
+    assert_eq!(placed.load(SeqCst), 4);
+    assert!(!cluster.run("members").1.contains("cli-"));
+}

@@ -129,3 +129,16 @@ async fn doctor_finds_nodes_that_restart_outside_of_the_cluster() {
     let _without_seeds = Node::builder(&name).cookie(new).start().await.unwrap();
     assert_finds(&problems(), "not-joined", &name, "seed");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_names_a_blocked_key_and_no_cookie() {
+    let mut cluster = Cluster::new();
+    cluster.add("a@127.0.0.1:0", "");
+    let member = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let cookie = Cookie::load(cluster.file("cookie")).unwrap();
+    let blocked = Node::builder("c@127.0.0.1:0").cookie(cookie).start().await.unwrap();
+    member.trust().block_key(blocked.trust().fingerprint()).await.unwrap();
+    blocked.connect(member.name()).await.unwrap_err();
+    let (_, printed, _) = cluster.run("doctor");
+    assert!(printed.contains("its key is blocked") && !printed.contains("cookie"), "{printed}");
+}
