@@ -92,6 +92,26 @@ async fn balancer_that_leads_to_the_node_itself_is_tried_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn balancer_that_leads_to_another_new_node_is_tried_again() {
+    for has_cluster in [true, false] {
+        let world = World::new(1);
+        let running = world.node("z", 1).await;
+        let host = world.network.host(ip(2));
+        let balancer = Nat::easy().forward(4370, ([192, 168, 0, 2], 4370).into());
+        let behind = world.network.nat(ip(9), balancer).host([192, 168, 0, 2]);
+        let _new = world.builder_on(&behind, "b").join("a@10.0.0.2").start().await.unwrap();
+        world.network.set_dns("balancer", &[ip(9)]);
+        let node = world.builder_on(&host, "a").join("balancer").start().await.unwrap();
+        assert!(timeout(secs(9), node.ready()).await.is_err());
+        if has_cluster {
+            world.network.set_dns("balancer", &[ip(1)]);
+        }
+        within(secs(5), node.ready()).await.unwrap();
+        assert_eq!(node.membership().member(running.name()).is_some(), has_cluster);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn expected_number_of_nodes_replaces_missing_seed() {
     let world = World::new(1);
     let start = |host| world.builder("n", host).join("10.0.0.1").join("10.0.0.9").bootstrap_expect(2).start();

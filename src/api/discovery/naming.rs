@@ -18,7 +18,7 @@ use crate::shared::Shared;
 use crate::shared::addresses::MAX_ADDRESSES;
 use crate::shared::commands::DirectoryCommand;
 
-/// Time for which a seed must lead only to this node, unless it is an address of its name, and the time between two dials.
+/// Time for which a seed is dialled that may be a load balancer, and the time between two dials.
 const BALANCER_TIMEOUT: Duration = Duration::from_secs(10);
 const BALANCER_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -104,11 +104,17 @@ pub(crate) async fn name_seeds(shared: Arc<Shared>, seeds: Seeds, joins: Arc<Joi
 }
 
 async fn current_plan(shared: &Arc<Shared>, seeds: &Seeds) -> BootstrapPlan {
-    let mut names = seeds.names.clone();
+    let mut names = Vec::new();
+    let mut aliases = Vec::new();
     for seed in &seeds.unnamed {
         let Some(name) = name_of(shared, seed).await else { return BootstrapPlan::Unnamed(seed.to_string()) };
+        if !seed.is_address_of(&name) && !matches!(seed, Seed::Tunnel) {
+            aliases.push(seed);
+        }
         names.push(name);
     }
+    find_further_nodes(shared, &aliases, &mut names).await;
+    let mut names = [seeds.names.clone(), names].concat();
     names.retain(|name| name != shared.id().name());
     if names.is_empty() && !seeds.sources.is_empty() {
         // Only discoveries remain, so the number of nodes is unknown.
@@ -121,41 +127,52 @@ async fn name_of(shared: &Arc<Shared>, seed: &Seed) -> Option<NodeName> {
     if let Some(member) = shared.members.live().iter().find(|member| seed.is_address_of(member.name())) {
         return Some(member.name().clone());
     }
-    let own = shared.id().name().clone();
     match identify(shared.clone(), seed.clone(), shared.config.connect_timeout).await {
-        Ok(name) if name != own => Some(name),
-        Ok(_) | Err(ConnectError::ToSelf) => Some(other_node_at(shared, seed).await.unwrap_or(own)),
-        Err(_) => None,
+        Err(ConnectError::ToSelf) => Some(shared.id().name().clone()),
+        result => result.ok(),
     }
 }
 
-/// Looks for another node at a seed that has led to this one, and connects to it. The seed may be a load balancer, or a
-/// name with several addresses.
-async fn other_node_at(shared: &Arc<Shared>, seed: &Seed) -> Option<NodeName> {
-    let own = shared.id().name().clone();
-    let own_addresses = addresses_of(shared, &Seed::address_of(&own)).await.unwrap_or_default();
-    let is_own = |address: &SocketAddr| {
-        own_addresses.contains(address) || address.ip().is_loopback() && address.port() == own.port()
-    };
+/// Adds the other nodes at these seeds, and connects to all. An address that belongs to none of the names may be a load
+/// balancer, which has led only to new nodes so far.
+async fn find_further_nodes(shared: &Arc<Shared>, seeds: &[&Seed], names: &mut Vec<NodeName>) {
     let deadline = Instant::now() + BALANCER_TIMEOUT;
     let mut attempts = JoinSet::new();
-    while Instant::now() < deadline {
-        let addresses = addresses_of(shared, seed).await;
-        if addresses.as_ref().is_some_and(|addresses| addresses.iter().all(is_own)) {
-            return None;
+    let mut known = Vec::new();
+    let mut visited = 0;
+    while !seeds.is_empty() && Instant::now() < deadline {
+        for name in &names[visited..] {
+            // After a failure, the plan waits for this node.
+            let _ = shared.connect(name, true).await;
+            known.extend(addresses_of(shared, &Seed::address_of(name)).await.unwrap_or_default());
         }
-        for address in addresses.into_iter().flatten().filter(|address| !is_own(address)).take(MAX_ADDRESSES) {
-            attempts.spawn(identify(shared.clone(), Seed::Address(address), shared.config.connect_timeout));
+        visited = names.len();
+        let is_known = |address: &SocketAddr| {
+            known.contains(address) || address.ip().is_loopback() && names.iter().any(|it| it.port() == address.port())
+        };
+        let mut is_complete = true;
+        for seed in seeds {
+            let addresses = addresses_of(shared, seed).await;
+            is_complete &= addresses.as_ref().is_some_and(|addresses| addresses.iter().all(is_known));
+            for address in addresses.into_iter().flatten().filter(|address| !is_known(address)).take(MAX_ADDRESSES) {
+                attempts.spawn(identify(shared.clone(), Seed::Address(address), shared.config.connect_timeout));
+            }
+        }
+        if is_complete {
+            return;
         }
         sleep(BALANCER_INTERVAL).await;
-        let mut names = std::iter::from_fn(|| attempts.try_join_next()).flatten().flatten();
-        if let Some(name) = names.find(|name| *name != own) {
-            // After a failure, the plan waits for this node.
-            let _ = shared.connect(&name, true).await;
-            return Some(name);
+        while let Some(attempt) = attempts.try_join_next() {
+            let name = match attempt {
+                Ok(Ok(name)) => name,
+                Ok(Err(ConnectError::ToSelf)) => shared.id().name().clone(),
+                _ => continue,
+            };
+            if !names.contains(&name) {
+                names.push(name);
+            }
         }
     }
-    None
 }
 
 async fn addresses_of(shared: &Shared, seed: &Seed) -> Option<Vec<SocketAddr>> {
