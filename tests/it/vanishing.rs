@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use distribute::Node;
 use distribute::node::NodeBuilder;
+use distribute::sim::Conditions;
 use kit::{World, ip, millis, print_measurement, secs, until};
 use tokio::time::{Instant, sleep};
 
@@ -61,4 +62,29 @@ async fn frozen_server_is_detected_while_clients_vanish() {
 #[tokio::test(start_paused = true)]
 async fn frozen_server_is_detected_while_outbound_only_nodes_vanish() {
     assert_timely_detection(NodeBuilder::outbound_only).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn frozen_server_is_detected_beside_clients_on_poor_links() {
+    for seed in kit::test_env::seeds(1..4) {
+        let world = World::new(seed);
+        let servers = world.cluster(3).await;
+        let path = Conditions::default().latency(millis(700)).loss(0.3);
+        let mut clients = Vec::new();
+        for host in 100..108 {
+            clients.push(world.builder("client", host).outbound_only().join(servers[0].name()).start().await.unwrap());
+            sleep(secs(3)).await;
+            for server in 1..=3 {
+                world.network.set_conditions_between(ip(host), ip(server), path.clone());
+                world.network.set_conditions_between(ip(server), ip(host), path.clone());
+            }
+        }
+        sleep(secs(60)).await;
+        world.network.freeze(ip(3));
+        let start = Instant::now();
+        let is_dead = |node: &Node| !node.membership().member(servers[2].name()).unwrap().state.is_live();
+        until("the server is dead", || servers[..2].iter().all(is_dead)).await;
+        print_measurement(format!("beside clients on poor links: dead after {:?}", start.elapsed()));
+        assert!(start.elapsed() <= secs(10), "seed {seed}");
+    }
 }

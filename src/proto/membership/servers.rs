@@ -1,8 +1,8 @@
 //! Failure detection among *servers*, the members that can be dialled and are no clients.
 //!
 //! Other members often vanish without a notice. Until they are dead, they attract probes and gossip, confirm no
-//! suspicion, and lengthen its timeout. While one of them is suspected, the servers therefore also probe each other, and
-//! exchange their suspicions directly.
+//! suspicion, and lengthen its timeout. While one of them is suspected or has a slow path, the servers therefore also
+//! probe each other, and exchange their suspicions directly.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,12 @@ impl Membership {
 
     /// Returns whether the rules of this module apply to a member now.
     fn is_guarded(&self, slot: Slot) -> bool {
-        self.suspicions.of_clients > 0 && self.is_server(self.own) && self.is_server(slot)
+        self.is_server(self.own) && self.is_server(slot) && self.has_weak_clients()
+    }
+
+    fn has_weak_clients(&self) -> bool {
+        let mut distant = self.peers.iter().filter(|peer| peer.path.rtt > self.params.probe_timeout);
+        self.suspicions.of_clients > 0 || distant.any(|peer| !self.is_server(peer.slot))
     }
 
     /// Returns the other live servers, ordered by slot.
@@ -52,7 +57,7 @@ impl Membership {
 
     /// Returns the timeout of a suspicion that the servers have confirmed, if these rules apply to its subject.
     pub(super) fn server_timeout(&self, slot: Slot) -> Option<Duration> {
-        if self.suspicions.of_clients == 0 || !self.is_server(slot) {
+        if !self.is_server(slot) || !self.has_weak_clients() {
             return None;
         }
         let servers = self.other_servers().len() + usize::from(self.is_server(self.own));
