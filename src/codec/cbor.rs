@@ -8,6 +8,7 @@
 //! | unit, `None` | null |
 //! | newtype, `Some` | the content; a null gets the tag [`SOME`] for each `Some` around it |
 //! | integer beyond 64 bits | tag 2 or 3 with up to 16 bytes |
+//! | `RawValue` | map from [`RAW_VALUE`] to its text; elsewhere that name has a length of two bytes |
 //! | other scalars | the item of their kind; floats keep their width |
 //!
 //! Other items are malformed.
@@ -40,6 +41,9 @@ pub(super) const END: u8 = 0xff;
 
 /// The tag 53591, which is not registered.
 const SOME: [u8; 3] = [TAG | 25, 0xd1, 0x57];
+
+/// Name of the struct that a `RawValue` of serde_json writes, and of its only field.
+pub(super) const RAW_VALUE: &str = "$serde_json::private::RawValue";
 
 /// Lowest argument that does not fit into the first byte. It and the next three announce 1, 2, 4 and 8 bytes.
 const WIDE: u8 = 24;
@@ -83,6 +87,10 @@ struct Open {
 impl<'a> Writer<'a> {
     pub(super) fn new(out: &'a mut Vec<u8>, style: Style) -> Self {
         Self { out, open: Vec::new(), somes: 0, style, extras: Extras::default() }
+    }
+
+    pub(super) fn position(&self) -> usize {
+        self.out.len()
     }
 
     /// Returns the path of the current part, unless that is the whole value.
@@ -168,6 +176,10 @@ impl Sink for Writer<'_> {
             }
             Event::Scalar(_, Token::F32(number)) => self.item(F32, &number.to_be_bytes()),
             Event::Scalar(_, Token::F64(number)) => self.item(F64, &number.to_be_bytes()),
+            Event::Scalar(_, Token::Text(RAW_VALUE)) => {
+                self.item(TEXT | (WIDE + 1), &[0, RAW_VALUE.len() as u8]);
+                self.out.extend_from_slice(RAW_VALUE.as_bytes());
+            }
             Event::Scalar(_, Token::Text(text)) => self.string(TEXT, text.as_bytes()),
             Event::Scalar(_, Token::Bytes(bytes)) => self.string(BYTES, bytes),
             Event::Scalar(_, token) => unreachable!("a {} is no scalar", token.kind()),
@@ -208,6 +220,16 @@ impl<'a> Input<'a> {
     /// Returns whether the next value is a null, possibly within `Some`s.
     pub(super) fn is_at_null(&self) -> bool {
         self.0.starts_with(&[NULL]) || self.0.starts_with(&SOME)
+    }
+
+    /// Takes the next value if it is a `RawValue`, and returns its JSON.
+    #[inline]
+    pub(super) fn take_json(&mut self) -> Option<&'a str> {
+        let name = self.0.strip_prefix(&[MAP, TEXT | WIDE, RAW_VALUE.len() as u8])?;
+        let mut rest = Self(name.strip_prefix(RAW_VALUE.as_bytes())?);
+        let Ok(Token::Text(json)) = rest.token() else { return None };
+        self.0 = rest.0.strip_prefix(&[END])?;
+        Some(json)
     }
 
     pub(super) fn is_at_end(&self) -> bool {

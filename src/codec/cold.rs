@@ -5,6 +5,7 @@
 
 mod arena;
 mod de;
+mod raw;
 mod source;
 
 use std::fmt;
@@ -16,6 +17,7 @@ pub(crate) use self::source::Convert;
 use self::source::{ByteList, Key};
 pub(super) use self::source::{Names, Request, Source, Start, Type, TypeOf, Want, too_many_elements};
 use super::budget::{Budget, MIN_ELEMENT, Violation};
+use super::cbor::RAW_VALUE;
 use super::guard::{MAX_LEVELS, MAX_TUPLE, levels_of};
 use super::stop::{Fault, Stop};
 use super::token::{Scalar, Selector, Token};
@@ -325,11 +327,7 @@ impl<'a, 'de> Cold<'a, 'de> {
     }
 
     fn newtype(&mut self, request: &Request) -> Result<Token<'de>, Stop> {
-        // A `RawValue` writes a struct, asks for a newtype, and expects a map.
-        if request.name.starts_with("$serde_json::") {
-            return self.enter(&Request { want: Want::Any, ..*request });
-        }
-        self.enter(request)
+        if request.name == RAW_VALUE { self.raw_value(request) } else { self.enter(request) }
     }
 
     fn variant(&mut self, request: &Request) -> Result<Variant<'de>, Stop> {
@@ -380,6 +378,7 @@ impl<'a, 'de> Cold<'a, 'de> {
             Token::F64(number) if scalar == Scalar::F32 && number.is_finite() && (number as f32).is_infinite() => {
                 return Err(Stop::mismatch("expected f32, found a value of f64 that does not fit"));
             }
+            token if matches!(scalar, Scalar::F32 | Scalar::F64) => token.within_64_bits(),
             token => token,
         };
         match token {

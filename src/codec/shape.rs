@@ -37,7 +37,7 @@ pub(crate) use self::faults::{Remark, Scope};
 use self::notes::Note;
 pub(crate) use self::plan::Plan;
 pub(crate) use self::planner::Pairing;
-pub(crate) use self::reader::{Decode, read, replace};
+pub(crate) use self::reader::{Decode, locate, read, replace};
 pub use self::trace::Trace;
 pub(super) use self::view::View;
 use super::path;

@@ -90,6 +90,15 @@ impl Token<'_> {
         u128::try_from(number).map_or(Self::Negative(number), Self::Unsigned)
     }
 
+    /// Replaces an integer beyond 64 bits by a float, as serde_json does for most types.
+    pub(super) fn within_64_bits(self) -> Self {
+        match self {
+            Self::Unsigned(number) if number > u64::MAX.into() => Self::F64(number as f64),
+            Self::Negative(number) if number < i64::MIN.into() => Self::F64(number as f64),
+            token => token,
+        }
+    }
+
     /// Returns the word for this token in errors, which must not contain values.
     pub(super) fn kind(&self) -> &'static str {
         match self {

@@ -24,17 +24,17 @@ pub(super) enum Verdict {
     NeedsNames,
 }
 
-pub(super) fn compare(value: &dyn Value, body: &[u8]) -> Verdict {
+pub(super) fn compare(value: &dyn Value, body: &[u8]) -> Outcome {
     let mut record = Record(Vec::new());
     if value.write(&mut Out(&mut record)).is_err() {
-        return Verdict::Different;
+        return Outcome::new(Verdict::Different);
     }
     record.0.reverse();
     let has_variants = record.0.iter().any(|part| matches!(part, Written::Variant(_)));
     // A skipped variant shifts the numbers of the later ones, but only for the reader.
     let intended = if has_variants { Checker::run(value, body, record.0.clone(), true).variants } else { Vec::new() };
     let by_number = Checker::run(value, body, record.0, false);
-    if by_number.variants.starts_with(&intended) { by_number.verdict } else { Verdict::NeedsNames }
+    if by_number.variants.starts_with(&intended) { by_number } else { Outcome::new(Verdict::NeedsNames) }
 }
 
 /// An [`Event`] without its value.
@@ -87,10 +87,18 @@ struct Checker<'a> {
     outcome: Outcome,
 }
 
-struct Outcome {
-    verdict: Verdict,
+pub(super) struct Outcome {
+    pub(super) verdict: Verdict,
+    /// Plain values that the type reads as options, by their distance from the end of the body.
+    pub(super) options: Vec<usize>,
     /// Identities of the variants that the reader has selected.
     variants: Vec<u64>,
+}
+
+impl Outcome {
+    pub(super) fn new(verdict: Verdict) -> Self {
+        Self { verdict, options: Vec::new(), variants: Vec::new() }
+    }
 }
 
 impl Checker<'_> {
@@ -103,7 +111,7 @@ impl Checker<'_> {
             open: Vec::new(),
             selects_by_name,
             is_selecting: false,
-            outcome: Outcome { verdict: Verdict::Same, variants: Vec::new() },
+            outcome: Outcome::new(Verdict::Same),
         };
         let cold = Cold::new(&mut checker, &arena, &budget);
         match catch_unwind(AssertUnwindSafe(|| cold.run(&mut |cold| value.read(cold, &mut |_| ())))) {
@@ -144,6 +152,11 @@ impl Checker<'_> {
 impl<'a> Source<'a> for Checker<'a> {
     fn value(&mut self, request: &Request) -> Result<Token<'a>, Stop> {
         if request.want == Want::Newtype {
+            return Ok(Token::Some);
+        }
+        if request.want == Want::Option && self.written.last() != Some(&Written::Option) {
+            self.note(Verdict::Different);
+            self.outcome.options.push(self.view.input().0.len());
             return Ok(Token::Some);
         }
         let written = self.pop();

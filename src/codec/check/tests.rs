@@ -466,3 +466,70 @@ fn decoder_that_relies_on_the_forms_of_json_gets_them() {
     assert_named(&Request::Patch { note: Some(None) });
     assert_named(&Request::Keys(via([(0, 5), (1, 6)].into())));
 }
+
+#[test]
+fn result_of_a_check_holds_only_for_its_whole_path() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Money<T> {
+        cents: Option<T>,
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Line {
+        price: Money<u32>,
+        #[serde(deserialize_with = "signed")]
+        refund: Money<u32>,
+    }
+    fn signed<'de, D: serde::Deserializer<'de>>(format: D) -> Result<Money<u32>, D::Error> {
+        Ok(Money { cents: Money::<i64>::deserialize(format)?.cents.map(|cents| cents as u32) })
+    }
+    let bill = |cents| (vec![Line { price: Money { cents: Some(7) }, refund: Money { cents } }],);
+    assert_named(&bill(Some(100)));
+    assert_round_trip(bill(None));
+    assert_named(&bill(Some(100)));
+}
+
+#[test]
+fn zero_that_is_read_as_an_option_stays_bincode_and_is_not_none() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Count(#[serde(deserialize_with = "or_zero")] u32);
+    fn or_zero<'de, D: serde::Deserializer<'de>>(format: D) -> Result<u32, D::Error> {
+        Option::deserialize(format).map(Option::unwrap_or_default)
+    }
+    let mut body = Vec::new();
+    encode(&(Count(0), 7u8, Count(0)), &mut body).unwrap();
+    assert_eq!(decode(&body, true), Ok((Some(0u32), 7u8, Some(0u32))));
+    assert_round_trip(Count(0));
+    assert_eq!(decode(&[0], true), Ok(Count(0)), "as earlier versions have stored it");
+}
+
+#[test]
+fn iterator_may_announce_any_length() {
+    struct Endless<'a>(std::slice::Iter<'a, f64>);
+    impl<'a> Iterator for Endless<'a> {
+        type Item = &'a f64;
+
+        fn next(&mut self) -> Option<&'a f64> {
+            self.0.next()
+        }
+
+        fn size_hint(&self) -> (usize, Option<usize>) {
+            (usize::MAX, Some(usize::MAX))
+        }
+    }
+    fn endless<S: Serializer>(numbers: &[f64], format: S) -> Result<S::Ok, S::Error> {
+        format.collect_seq(Endless(numbers.iter()))
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Numbers(#[serde(serialize_with = "endless")] Vec<f64>);
+    assert_named(&Numbers(vec![1.0, 2.0]));
+}
+
+#[test]
+fn map_with_the_key_of_a_raw_value_stays_a_map() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Labels {
+        #[serde(flatten)]
+        all: BTreeMap<String, String>,
+    }
+    assert_named(&Labels { all: [(crate::codec::cbor::RAW_VALUE.into(), "{}".into())].into() });
+}

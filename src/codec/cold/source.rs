@@ -153,6 +153,11 @@ pub(in crate::codec) trait Source<'de> {
         Ok(None)
     }
 
+    /// Takes the next value if it is a `RawValue`, and returns its JSON.
+    fn take_json(&mut self) -> Option<&'de str> {
+        None
+    }
+
     /// Returns whether the value of the next entry is read without a key.
     fn skips_key(&mut self) -> bool {
         false

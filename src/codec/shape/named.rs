@@ -7,6 +7,7 @@ use super::body::{Body, Place};
 use super::plan::{Access, Link, Links, Missing, NO_PLAN, Op, OpId, Plan};
 use crate::codec::cbor::{self, Input, malformed};
 use crate::codec::cold::{Arena, Names, Request, Source, Start, TypeOf, Want, too_many_elements};
+use crate::codec::json;
 use crate::codec::path::Step;
 use crate::codec::stop::Stop;
 use crate::codec::token::{Scalar, Selector, Token};
@@ -21,12 +22,24 @@ const REGROUPED: &str = "its fields have moved into or out of a struct, which a 
 pub(super) struct Named<'a> {
     plan: &'a Plan,
     input: Input<'a>,
+    /// Present while `input` has the content of a `RawValue`.
+    json: Option<OpenJson<'a>>,
+    /// `None` for a body of the reader's own type.
+    arena: Option<&'a Arena>,
     open: Vec<Open<'a>>,
     next: Next<'a>,
     /// Name of the message that the next value is.
     message: &'a str,
     /// Field that the plan has refused.
     refused: &'a str,
+}
+
+struct OpenJson<'a> {
+    /// The body after the `RawValue`.
+    rest: Input<'a>,
+    /// Length of the converted content.
+    len: usize,
+    texts: json::Texts<'a>,
 }
 
 #[derive(Clone, Copy)]
@@ -70,18 +83,53 @@ fn find<'a>(links: &'a Links, known: Names, name: &'a str) -> (Option<&'a Link>,
 
 impl<'a> Named<'a> {
     pub(super) fn plain(body: &'a [u8]) -> Self {
-        Self { plan: &NO_PLAN, input: Input(body), open: Vec::new(), next: Next::Body(None), message: "", refused: "" }
+        Self {
+            plan: &NO_PLAN,
+            input: Input(body),
+            json: None,
+            arena: None,
+            open: Vec::new(),
+            next: Next::Body(None),
+            message: "",
+            refused: "",
+        }
     }
 
-    pub(super) fn new(plan: &'a Plan, body: &'a [u8], arena: &mut &'a Arena) -> Result<Self, Stop> {
+    pub(super) fn new(plan: &'a Plan, body: &'a [u8], mut arena: &'a Arena) -> Result<Self, Stop> {
         let mut named = Self { plan, next: Next::Body(plan.ops.first().map(|_| 0)), ..Self::plain(body) };
         if let Some(Op::Fields(fields)) = plan.ops.first().filter(|_| plan.has_arguments) {
-            named.input = Input(Arena::keep(arena, reorder_arguments(body, &fields.links.all, fields.len)?));
+            named.input = Input(Arena::keep(&mut arena, reorder_arguments(body, &fields.links.all, fields.len)?));
             if fields.access == Access::Bare {
                 named.next = Next::Body(fields.links.all.iter().find_map(|link| op_of(Some(link))));
             }
         }
+        named.arena = Some(arena);
         Ok(named)
+    }
+
+    /// Continues with the content of a `RawValue`, if that comes next.
+    #[inline]
+    fn open_json(&mut self, request: &Request) -> Result<(), Stop> {
+        let mut rest = self.input;
+        let Some(json) = rest.take_json() else { return Ok(()) };
+        let (Next::Body(_), Some(arena)) = (self.next, &mut self.arena) else { return Ok(()) };
+        // The content of an option may be a `RawValue`, which gets the exact text.
+        let is_raw = request.value.is_some_and(|value| value().name.ends_with("::RawValue>>"));
+        if request.want != Want::Option || json == "null" && !is_raw {
+            let (body, texts) = json::to_named(json)?;
+            self.json = Some(OpenJson { rest, len: body.len(), texts });
+            self.input = Input(Arena::keep(arena, body));
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn close_json(&mut self) {
+        if self.input.0.is_empty()
+            && let Some(json) = self.json.take()
+        {
+            self.input = json.rest;
+        }
     }
 
     fn push(&mut self, request: &Request, op: Option<&'a Op>, is_map: bool, is_in_body: bool) -> &mut Open<'a> {
@@ -124,6 +172,7 @@ impl<'a> Named<'a> {
 
     /// Returns an error if the reader has not asked for the last value, so that its bytes would be taken for the next one.
     fn end_value(&mut self) -> Result<(), Stop> {
+        self.close_json();
         self.message = "";
         if let Next::Body(_) = self.next { Err(Stop::mismatch("expected no value")) } else { Ok(()) }
     }
@@ -187,11 +236,13 @@ impl<'a> Source<'a> for Named<'a> {
         if let Want::Newtype = want {
             return Ok(Token::Some);
         }
+        self.open_json(request)?;
         let (token, op) = match std::mem::replace(&mut self.next, Next::Nothing) {
             Next::Nothing => return Err(malformed()),
             Next::Name(name) => return Ok(Token::Text(name)),
             Next::Null(op) => (Token::Null, op),
             Next::Body(op) if matches!(want, Want::Option) && !self.input.is_at_null() => (Token::Some, op),
+            Next::Body(op) if self.json.is_some() && want == Want::Any => (self.input.token()?.within_64_bits(), op),
             Next::Body(op) => (self.input.token()?, op),
         };
         let op = op.map(|id| &self.plan.ops[id]);
@@ -261,6 +312,20 @@ impl<'a> Source<'a> for Named<'a> {
         Ok(false)
     }
 
+    fn take_json(&mut self) -> Option<&'a str> {
+        let Next::Body(_) = self.next else { return None };
+        let json = match &self.json {
+            None => self.input.take_json()?,
+            Some(OpenJson { len, texts, .. }) => {
+                let at = texts.binary_search_by_key(&(len - self.input.0.len()), |(position, _)| *position).ok()?;
+                self.input.skip().ok()?;
+                texts[at].1
+            }
+        };
+        self.next = Next::Nothing;
+        Some(json)
+    }
+
     fn name(&self) -> Option<&'a str> {
         if let Next::Name(name) = self.next { Some(name) } else { None }
     }
@@ -310,6 +375,7 @@ impl Open<'_> {
 
 impl<'a> Body<'a> for Named<'a> {
     fn finish(&mut self) -> Result<usize, Stop> {
+        self.close_json();
         Ok(self.input.0.len())
     }
 

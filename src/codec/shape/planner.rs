@@ -328,6 +328,8 @@ impl<'a> Planner<'a> {
                 matches!(sent, F32 | F64) || sent.range().is_some() && *sent != Bool
             }
             (Part::Scalar(Char | String), Part::Scalar(Char | String) | Part::Enum { .. }) => true,
+            // They may be the compact form of a text.
+            (Part::Scalar(String), Part::Scalar(Bytes) | Part::Tuple(_)) => self.is_strict,
             // A shape does not show which name of a variant is written.
             (Part::Enum { variants, .. }, Part::Scalar(Char | String)) => variants.iter().all(|it| it.names.len() == 1),
             // A struct without required fields reads any variant as empty, so only a strict writer gets this rule.

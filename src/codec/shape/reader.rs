@@ -4,12 +4,12 @@ use std::sync::atomic::Ordering;
 
 use super::body::{Body, Place};
 use super::named::Named;
-use super::plan::{NO_PLAN, Plan};
+use super::plan::{NO_PLAN, Op, Plan};
 use super::view::View;
 use crate::codec::Format;
 use crate::codec::budget::Budget;
 use crate::codec::cold::{Arena, Cold};
-use crate::codec::path::{Step, path};
+use crate::codec::path::{Step, WHOLE_VALUE, path};
 use crate::codec::stop::{Fault, Stop};
 use crate::error::CodecError;
 
@@ -21,11 +21,31 @@ pub(crate) type Decode<'a> = &'a mut dyn FnMut(&mut Cold<'_, '_>) -> Result<(), 
 
 /// Decodes a body. Takes time and memory in proportion to its length.
 pub(crate) fn read(plan: Option<&Plan>, format: Format, body: &[u8], decode: Decode<'_>) -> Result<(), CodecError> {
-    let plan = plan.unwrap_or(&NO_PLAN);
+    read_or(plan.unwrap_or(&NO_PLAN), format, body, decode, error)
+}
+
+/// Returns the path of the part that a decoder rejects. The plan leaves only scalars and holes to the hot decoder, which
+/// knows no paths.
+pub(crate) fn locate(mut plan: Plan, format: Format, body: &[u8], decode: Decode<'_>) -> Option<String> {
+    plan.is_copy = plan.unchanged(|op| matches!(op, Op::Copy(_)));
+    let at_path = |_, place: Place<'_>| error(Fault::Mismatch(String::new()), place);
+    match read_or(&plan, format, body, decode, at_path) {
+        Err(CodecError::Mismatch { path, .. }) if path != WHOLE_VALUE => Some(path),
+        _ => None,
+    }
+}
+
+fn read_or(
+    plan: &Plan,
+    format: Format,
+    body: &[u8],
+    decode: Decode<'_>,
+    error: fn(Fault, Place<'_>) -> CodecError,
+) -> Result<(), CodecError> {
     let mut restarts = 0;
     loop {
         let arena = Arena::default();
-        let mut arena = &arena;
+        let source_arena = Arena::default();
         let budget = Budget::for_body(body.len());
         let (mut view, mut named);
         let source: &mut dyn Body<'_> = match format {
@@ -34,11 +54,11 @@ pub(crate) fn read(plan: Option<&Plan>, format: Format, body: &[u8], decode: Dec
                 &mut view
             }
             Format::Named => {
-                named = Named::new(plan, body, &mut arena).map_err(|stop| error(stop.fault(), Place::default()))?;
+                named = Named::new(plan, body, &source_arena).map_err(|stop| error(stop.fault(), Place::default()))?;
                 &mut named
             }
         };
-        let decoded = Cold::new(source, arena, &budget).run(decode);
+        let decoded = Cold::new(source, &arena, &budget).run(decode);
         let fault = match decoded.and_then(|()| source.finish().map_err(|stop| stop.fault())) {
             Ok(0) => return Ok(()),
             Ok(unread) => return Err(CodecError::TrailingBytes(unread)),

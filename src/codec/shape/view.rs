@@ -287,6 +287,11 @@ impl<'a> Source<'a> for View<'a> {
         }
     }
 
+    /// A type with a compact form, such as a `Uuid`, parses a string only in a readable format.
+    fn is_human_readable(&self) -> bool {
+        matches!(self.next, Next::Written(part) if self.plan.writer.parts[part] == Part::Scalar(Scalar::String))
+    }
+
     fn has_skipped(&mut self) -> bool {
         std::mem::take(&mut self.has_skipped)
     }

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
+use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use crate::Exception::{Alias, CompactForm, NumberKeys, Other};
@@ -57,6 +58,7 @@ types! {
     struct Touchy(String);
     struct Guarded { b: Touchy, #[serde(deserialize_with = "Option::deserialize")] c: Option<u8>, #[serde(default)] a: u32 }
     struct Id(u32);
+    struct NullAsDefault { #[serde(deserialize_with = "or_default")] a: u32, #[serde(deserialize_with = "or_default")] b: String }
 
     #[derive(PartialEq, Eq, PartialOrd, Ord)]
     enum Level { A, B }
@@ -75,6 +77,10 @@ types! {
     #[serde(untagged)]
     enum Untagged { Number(u32), Text(String), Struct(Plain), List(Vec<u32>), Nothing }
     enum Partly { A, B { a: u32 }, #[serde(untagged)] Text(String) }
+}
+
+fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(format: D) -> Result<T, D::Error> {
+    Option::deserialize(format).map(Option::unwrap_or_default)
 }
 
 fn seven() -> Option<u8> {
@@ -177,7 +183,7 @@ pub(crate) fn cases() -> Vec<Case> {
         case::<f32>("$f"),
         case::<f64>("$f"),
         case::<char>("$s"),
-        case::<String>("$s"),
+        case::<String>(r"$s | $s | $u | '::1' | '\u0001\t\''"),
         case::<Marker>("null"),
         case::<Option<u32>>("null | $n"),
         case::<Option<Option<u32>>>("null | $n"),
@@ -236,6 +242,11 @@ pub(crate) fn cases() -> Vec<Case> {
         case::<Adjacent>("{'type':'A'} | {'type':'B','a':$n} | {'type':'C','a':[$n,$s]} | {'type':'D','a':{'a':'B'}}"),
         case::<Untagged>(anything),
         case::<Value>(anything),
+        case::<Box<RawValue>>(anything),
+        case::<Box<RawValue>>(r"{ 'a' : $n , 'b' : '\ud83d\ude00\u00e9\n\b\\\'' } | [ ] | { } | -0 | 1e3 | $u"),
+        case::<(Box<RawValue>, Box<RawValue>)>("[$n,$s] | [$n,{'a':$n,'b':$s}]"),
+        case::<Box<RawValue>>("[ 1.10 , { 'a': [ 0.12345678901234567890123 ] } ] | 18446744073709551616"),
+        case::<NullAsDefault>("{'a':0,'b':''} | {'a':$n,'b':$s}"),
         case::<Vec<Option<Flat>>>("[] | [null] | [null,{'a':$n,'b':$s}]"),
         case::<IpAddr>("'::1' | '10.0.0.$n'").except(CompactForm),
         case::<Uuid>("$u").except(CompactForm),

@@ -4,6 +4,7 @@
 //! This is a program, because tests cannot have `panic = "abort"`. `cargo full` runs it too.
 
 mod corpus;
+mod sequences;
 
 use std::any::type_name;
 use std::borrow::Cow;
@@ -95,25 +96,25 @@ impl Case {
     fn except(self, exception: Exception) -> Self {
         Self { exception: Some(exception), ..self }
     }
+}
 
-    fn random_json(&self, random: &mut Rng) -> String {
-        let templates: Vec<_> = self.templates.split('|').collect();
-        let mut pieces = random.choice(templates).unwrap().split('$');
-        let mut json = pieces.next().unwrap().to_owned();
-        for piece in pieces {
-            let (placeholder, rest) = piece.split_at(1);
-            json += &match placeholder {
-                "n" if random.bool() => random.choice([0, 1, 101, 250, 251, 256]).unwrap().to_string(),
-                "n" => (random.i64(..) >> random.u32(..64)).to_string(),
-                "f" => format!("{}.{}", random.i8(..), random.u8(..)),
-                "s" => format!("'{}'", random.choice(["", "a", "A", "B", "7", "茶", "sixteen letters."]).unwrap()),
-                "u" => format!("'{}'", uuid::Uuid::from_bytes([(); 16].map(|()| random.u8(..128)))),
-                _ => panic!("unknown placeholder {placeholder}"),
-            };
-            json += rest;
-        }
-        json.replace('\'', "\"")
+fn random_json(templates: &str, random: &mut Rng) -> String {
+    let templates: Vec<_> = templates.split('|').collect();
+    let mut pieces = random.choice(templates).unwrap().split('$');
+    let mut json = pieces.next().unwrap().to_owned();
+    for piece in pieces {
+        let (placeholder, rest) = piece.split_at(1);
+        json += &match placeholder {
+            "n" if random.bool() => random.choice([0, 1, 101, 250, 251, 256]).unwrap().to_string(),
+            "n" => (random.i64(..) >> random.u32(..64)).to_string(),
+            "f" => format!("{}.{}", random.i8(..), random.u8(..)),
+            "s" => format!("'{}'", random.choice(["", "a", "A", "B", "7", "茶", "sixteen letters."]).unwrap()),
+            "u" => format!("'{}'", uuid::Uuid::from_bytes([(); 16].map(|()| random.u8(..128)))),
+            _ => panic!("unknown placeholder {placeholder}"),
+        };
+        json += rest;
     }
+    json.replace('\'', "\"")
 }
 
 /// Returns whether the guide lists a difference from serde_json.
@@ -121,7 +122,7 @@ fn is_exception(writer: &Case, reader: &Case, is_named: bool, expected: &Outcome
     let count = |exception| [writer, reader].iter().filter(|case| case.exception == Some(exception)).count();
     let are_maps = [writer, reader].iter().all(|case| case.name.contains("<uuid::Uuid,"));
     writer.name != reader.name
-        && (count(Exception::CompactForm) > 0 && !is_named && !are_maps
+        && (count(Exception::CompactForm) > 0 && !is_named && !are_maps && writer.name != type_name::<String>()
             || count(Exception::NumberKeys) > 0 && read.is_err()
             || writer.exception == Some(Exception::Alias)
             || reader.exception == Some(Exception::Other) && expected.is_err())
@@ -137,7 +138,7 @@ async fn main() {
     let mut counts = BTreeMap::<_, usize>::new();
     let mut differences = BTreeMap::new();
     for writer in &cases {
-        let attempts = (0..100 * VALUES).map(|_| (writer.random_json(random), random.bool()));
+        let attempts = (0..100 * VALUES).map(|_| (random_json(writer.templates, random), random.bool()));
         let write = |(json, is_named): (String, bool)| {
             Some(((writer.write)(&json, (!is_named).then_some(77), &node)?, is_named))
         };
@@ -164,4 +165,5 @@ async fn main() {
     }
     println!("{} types, SEED={seed}: {counts:?}", cases.len());
     assert!(differences.is_empty());
+    sequences::check(random);
 }
