@@ -3,6 +3,7 @@
 //! The targets, messages and fields are documented in `docs/operations.md`. Payloads, metadata and secrets are never
 //! logged.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::{Debug, Display};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -190,6 +191,9 @@ macro_rules! warn_limited {
         is_allowed
     }};
 }
+
+/// Finds the reason of an event. It runs only if the event is recorded, because a peer can make it slow.
+pub(crate) type Reason<'a> = &'a mut dyn FnMut() -> String;
 
 /// Formats a value with [`Debug`].
 struct AsDebug<T>(T);
@@ -462,17 +466,18 @@ impl EventLog {
     // Messages and calls.
 
     /// The error may quote the message, so only its kind is logged.
-    pub(crate) fn undecodable_message(&self, mailbox: u64, from: &NodeId, tag: &str, version: u32, reason: &str) {
+    pub(crate) fn undecodable_message(&self, mailbox: u64, from: &NodeId, tag: &str, version: u32, reason: Reason<'_>) {
+        let reason = LazyCell::new(reason);
         count(&self.undecodable_messages);
-        if warn_limited!(self.messages, target: target::MESSAGE, mailbox, %from, tag, version, %reason, "undecodable message")
+        if warn_limited!(self.messages, target: target::MESSAGE, mailbox, %from, tag, version, reason = %*reason, "undecodable message")
         {
-            self.remember(true, "undecodable message", from, &format_args!("{tag} version {version}: {reason}"));
+            self.remember(true, "undecodable message", from, &format_args!("{tag} version {version}: {}", *reason));
         }
     }
 
-    pub(crate) fn publication_undecodable(&self, from: &NodeId, topic: &str, reason: &str) {
+    pub(crate) fn publication_undecodable(&self, from: &NodeId, topic: &str, reason: Reason<'_>) {
         count(&self.undecodable_publications);
-        warn_limited!(self.messages, target: target::MESSAGE, topic, %from, reason, "undecodable publication");
+        warn_limited!(self.messages, target: target::MESSAGE, topic, %from, reason = reason(), "undecodable publication");
     }
 
     pub(crate) fn count_guessed_value(&self) {
@@ -497,9 +502,11 @@ impl EventLog {
     }
 
     /// Logs why a request cannot be decoded. `reason` must not quote the request.
-    pub(crate) fn undecodable_request(&self, caller: &NodeId, method: &str, reason: &str) {
-        if warn_limited!(self.requests, target: target::CALL, %caller, method, reason, "undecodable request") {
-            self.remember(true, "undecodable request", caller, &format_args!("{}: {reason}", method.escape_debug()));
+    pub(crate) fn undecodable_request(&self, caller: &NodeId, method: &str, reason: Reason<'_>) {
+        let reason = LazyCell::new(reason);
+        if warn_limited!(self.requests, target: target::CALL, %caller, method, reason = *reason, "undecodable request")
+        {
+            self.remember(true, "undecodable request", caller, &format_args!("{}: {}", method.escape_debug(), *reason));
         }
     }
 

@@ -67,7 +67,7 @@ use crate::util::random::fill_random;
 /// TraceFlags::new(trace.flags()), true, TraceState::NONE)`.
 ///
 /// The library opens a `tracing` span named `call` around each handler. With the Cargo feature `opentelemetry`, it makes
-/// these conversions itself: the current span of the caller becomes the parent of that span.
+/// these conversions itself, and adds a span for the call to the current span of the caller.
 ///
 /// [trace context]: https://www.w3.org/TR/trace-context/#traceparent-header
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -209,12 +209,16 @@ impl TraceId {
         self.0
     }
 
-    /// Returns a new trace context with this id, which is not sampled.
+    /// Returns a new trace context with this id.
     pub(crate) fn begin(self) -> TraceContext {
         let parent = fastrand::u64(1..).to_be_bytes();
         let mut bytes = [0; 25];
         bytes[..16].copy_from_slice(&self.0);
         bytes[16..24].copy_from_slice(&parent);
+        #[cfg(feature = "opentelemetry")]
+        {
+            bytes[24] = otel::flags_for(self);
+        }
         TraceContext(bytes)
     }
 }

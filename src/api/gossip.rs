@@ -7,16 +7,21 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use bytes::Bytes;
+
 use self::shapes::{KnownShapes, published};
-use crate::api::message::types::{Message, decode};
+use crate::api::message::reading::{Slot, Unread, read};
+use crate::api::message::types::{Message, decoders, type_info};
 use crate::error::{CodecError, ParseError, SendError};
 use crate::id::NodeId;
 use crate::names::{Label, typed_name};
 use crate::proto::membership;
+use crate::session::schemas::TypeInfo;
 use crate::shared::commands::MemberCommand;
 use crate::shared::{Shared, with_decoding_node};
 use crate::views::publications::QueuedPublication;
 use crate::views::subscription::{Queue, Subscription};
+use crate::wire::Schema;
 
 /// Maximum length of a topic name, in bytes.
 pub const MAX_TOPIC_LEN: usize = membership::MAX_TOPIC_LEN;
@@ -162,22 +167,34 @@ struct TopicSubscriber<T> {
     missed: u64,
 }
 
+/// Decodes a publication, and logs a failure.
+fn read_publication(
+    shared: &Arc<Shared>,
+    topic: &str,
+    from: &NodeId,
+    opened: Result<(Schema, Bytes), CodecError>,
+    own: TypeInfo,
+    slot: &mut dyn Slot,
+) -> Result<(), CodecError> {
+    let log = &shared.event_log;
+    let (sent, body) =
+        opened.inspect_err(|error| log.publication_undecodable(from, topic, &mut || error.to_string()))?;
+    let decoded = with_decoding_node(shared, || read(&sent, own, body.clone(), slot));
+    let mut unread = Unread { sent: &sent, own, body: &body, slot };
+    decoded.inspect_err(|error| log.publication_undecodable(from, topic, &mut || unread.cause(error)))
+}
+
 impl<T: Message> TopicSubscriber<T> {
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Publication<T>>> {
         while let Some(QueuedPublication { from, body, missed }) = ready!(self.queue.poll_next(context)) {
             self.missed += missed;
             let opened = self.shapes.open(&from, body);
-            let value = opened.and_then(|(schema, body)| with_decoding_node(&self.shared, || decode(&schema, body)));
-            match value {
-                Ok(value) => {
-                    let missed = std::mem::take(&mut self.missed);
-                    return Poll::Ready(Some(Publication { from, value, missed }));
-                }
-                // Other errors may quote the value.
-                Err(error @ (CodecError::Mismatch { .. } | CodecError::Version { .. })) => {
-                    self.shared.event_log.publication_undecodable(&from, self.topic.name(), &error.to_string());
-                }
-                Err(error) => self.shared.event_log.publication_undecodable(&from, self.topic.name(), error.kind()),
+            let read = |slot: &mut dyn Slot| {
+                read_publication(&self.shared, self.topic.name(), &from, opened, type_info::<T>(), slot)
+            };
+            if let Ok(value) = decoders().run(read) {
+                let missed = std::mem::take(&mut self.missed);
+                return Poll::Ready(Some(Publication { from, value, missed }));
             }
         }
         Poll::Ready(None)

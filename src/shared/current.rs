@@ -50,11 +50,15 @@ impl CallScope {
 
     /// Runs a future within this scope.
     pub(crate) fn run<F: Future>(self, future: F) -> impl Future<Output = F::Output> + use<F> {
+        #[cfg(feature = "opentelemetry")]
+        let future = crate::trace::otel::Attached { future, trace: self.trace };
         SCOPE.scope(self, future)
     }
 
     /// Runs a function within this scope.
     pub(crate) fn enter<T>(self, function: impl FnOnce() -> T) -> T {
+        #[cfg(feature = "opentelemetry")]
+        let _attached = crate::trace::otel::attach(self.trace);
         SCOPE.sync_scope(self, function)
     }
 }

@@ -165,3 +165,43 @@ fn error_of_a_call_can_be_part_of_a_message() {
         assert!(forwarded.to_string().contains("128 levels"), "{forwarded}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn log_names_the_field_that_a_conversion_refuses() {
+    #[derive(Clone, Debug, Serialize, Deserialize)]
+    #[serde(try_from = "String")]
+    struct Email(String);
+    impl TryFrom<String> for Email {
+        type Error = String;
+
+        fn try_from(text: String) -> Result<Self, String> {
+            if text.contains('@') { Ok(Self(text)) } else { Err(text) }
+        }
+    }
+    #[derive(Clone, Debug, Serialize, Deserialize, Message)]
+    struct Letter {
+        from: Email,
+        to: Vec<Email>,
+        pages: u8,
+    }
+    const POST: Method<Letter, ()> = Method::new("post");
+    const LETTERS: distribute::Topic<Letter> = distribute::Topic::new("letters");
+
+    let (log, _guard) = Log::capture(Level::DEBUG);
+    let [a, b] = World::new(1).cluster(2).await.try_into().unwrap();
+    let letter = |to: &str| Letter { from: Email("a@b".into()), to: vec![Email(to.into())], pages: 1 };
+    b.handle(POST, |_| async {}).unwrap();
+    assert_eq!(a.call(b.name(), POST, letter("confidential")).await, Err(CallError::BadRequest));
+    let mut mailbox = b.mailbox::<Letter>();
+    let mut letters = b.gossip().subscribe(LETTERS);
+    for to in ["confidential", "c@d"] {
+        retype(&mailbox.address(), &a).send(letter(to)).await.unwrap();
+        b.gossip().publish(LETTERS, &letter(to)).await.unwrap();
+    }
+    mailbox.recv().await.unwrap();
+    letters.next().await.unwrap();
+    for event in ["undecodable request", "undecodable message", "undecodable publication"] {
+        assert!(log.only(event).field("reason").contains("Letter.to[]: "), "{:?}", log.only(event));
+    }
+    assert!(!log.text().contains("confidential"));
+}

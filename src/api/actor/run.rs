@@ -289,7 +289,7 @@ fn span(method: &str, actor: &crate::id::MailboxId, parent: crate::trace::TraceC
         otel.name = method,
         otel.kind = "server",
     );
-    crate::trace::otel::start_handler(&span, method, Some(parent));
+    crate::trace::otel::start_call(&span, method, Some(parent));
     span
 }
 

@@ -141,6 +141,38 @@ pub(crate) fn read(sent: &Schema, own: TypeInfo, body: Bytes, slot: &mut dyn Slo
     Reading::of(sent, own)?.decode(body, slot)
 }
 
+/// A body that an own type has not read.
+pub(crate) struct Unread<'a> {
+    pub(crate) sent: &'a Schema,
+    pub(crate) own: TypeInfo,
+    pub(crate) body: &'a [u8],
+    pub(crate) slot: &'a mut dyn Slot,
+}
+
+impl Unread<'_> {
+    /// Returns the cause for a log, without values. It may decode the body again.
+    #[cold]
+    pub(crate) fn cause(&mut self, error: &CodecError) -> String {
+        let kind = error.kind();
+        match error {
+            CodecError::Malformed(_) => self.path().map_or_else(|| kind.to_owned(), |path| format!("{path}: {kind}")),
+            CodecError::Encode(_) | CodecError::Tag { .. } => kind.to_owned(),
+            error => error.to_string(),
+        }
+    }
+
+    fn path(&mut self) -> Option<String> {
+        let Self { sent, own, body, .. } = *self;
+        let Reading { format, version, .. } = Reading::of(sent, own).ok()?;
+        let reader = own.shape.as_ref()?;
+        let declaration =
+            sent.shape.as_ref().or_else(|| own.schema.shape.as_ref().filter(|_| sent.version == own.schema.version));
+        let writer = Shape::decode(declaration?.bytes());
+        let plan = compare((sent, writer), (&own.schema, Ok(&reader.shape)), &reader.upgrades).ok()?;
+        shape::locate(plan, format, body, &mut |cold| self.slot.cold(cold, version))
+    }
+}
+
 /// Decodes a body that this process has encoded.
 pub(super) fn read_own(own: TypeInfo, body: Encoded, slot: &mut dyn Slot) -> Result<(), CodecError> {
     read(&own.in_format(body.format).schema, own, body.bytes, slot)

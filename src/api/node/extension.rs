@@ -83,6 +83,12 @@ pub fn set_type_names(node: &Node, method: &str, names: [&'static str; 2]) {
     node.shared().methods.set_type_names(method, names);
 }
 
+/// Returns the size in bytes that both nodes accept, or `None` without a session.
+#[doc(hidden)]
+pub fn max_message_size(node: &Node, peer: &crate::id::NodeName) -> Option<usize> {
+    Some(node.shared().session(peer)?.max_message.min(node.config().max_message_size))
+}
+
 /// Returns the round-trip time to a peer, or zero without a connection.
 #[doc(hidden)]
 pub fn round_trip(node: &Node, peer: &NodeId) -> Duration {

@@ -22,5 +22,6 @@ pub(super) mod request_stream;
 mod responses;
 pub(crate) mod retries;
 pub(super) mod send;
+pub(crate) mod span;
 pub(super) mod stream;
 mod unary;

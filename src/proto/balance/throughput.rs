@@ -13,7 +13,7 @@ pub(super) struct Throughput {
     per_second: f64,
     updated: Option<Instant>,
     /// Moving average, or zero before the first response.
-    response_time: Duration,
+    pub(super) response_time: Duration,
 }
 
 impl Throughput {

@@ -6,7 +6,7 @@
 use std::hash::Hash;
 use std::time::{Duration, Instant};
 
-use super::{Balancer, Candidate, EQUAL_ERRORS, EQUAL_LATENCY, Kind, MethodKey, Rank, Standing};
+use super::{Balancer, Candidate, EQUAL_ERRORS, EQUAL_LATENCY, Kind, Method, MethodKey, Rank, Standing};
 
 /// At most one call of this number leaves a healthy zone, to measure the latency of a member elsewhere.
 const CALLS_PER_SAMPLE: usize = 32;
@@ -20,7 +20,12 @@ const QUEUE_LATENCY: f64 = 1.1;
 /// Time and number of casts for which a member is not preferred, after it has reported that casts pile up. Both must pass,
 /// because a caller with few casts gets few reports.
 pub(crate) const CAST_RELIEF: Duration = Duration::from_secs(1);
-const RELIEF_CASTS: u8 = 16;
+const RELIEF_CASTS: u8 = 32;
+
+/// A response is *late* after this part of its timeout, and counts for this number of selections. Many callers can overload a
+/// member although none of them has a backlog there.
+pub(crate) const LATE_DIVISOR: u32 = 3;
+const LATE_SELECTIONS: u8 = 64;
 
 /// The members of a group, as one caller sees them.
 pub(crate) struct ByZone<'a, T> {
@@ -62,7 +67,23 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
         }
     }
 
-    /// Returns whether the first member has more unfinished work than its throughput explains, and than the second one.
+    pub(crate) fn on_late_response(&self, member: &K, method: MethodKey) {
+        if let Some(method) = self.method_of(member, method) {
+            method.lateness.set(LATE_SELECTIONS);
+        }
+    }
+
+    fn method_of(&self, member: &K, method: MethodKey) -> Option<&Method> {
+        self.members.get(member)?.methods.iter().find(|it| it.key == method)
+    }
+
+    /// Counts a selection, and returns whether the member has responded late before it.
+    fn was_late(&self, member: &K, method: MethodKey) -> bool {
+        self.method_of(member, method).is_some_and(|it| it.lateness.replace(it.lateness.get().saturating_sub(1)) > 0)
+    }
+
+    /// Returns whether the first member responds late or has more unfinished work than its throughput explains, unlike the
+    /// second one.
     fn has_backlog(&self, members: [(&K, Candidate); 2], (method, kind): (MethodKey, Kind), now: Instant) -> bool {
         if kind == Kind::Cast {
             let Some(member) = self.members.get(members[0].0) else { return false };
@@ -70,12 +91,15 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
             member.cast_relief.set(relief.map(|(end, casts)| (end, casts.saturating_sub(1))));
             return relief.is_some();
         }
+
         let [(own_load, own), (other_load, other)] = members.map(|(key, candidate)| {
-            let method = self.members.get(key).and_then(|member| member.methods.iter().find(|it| it.key == method));
+            let method = self.method_of(key, method);
             let (waiting, throughput) = method.map(|method| (method.waiting, method.throughput)).unwrap_or_default();
             (if kind == Kind::Stream { candidate.load } else { waiting }, throughput)
         });
-        own_load >= other_load + QUEUE_LOAD + own.capacity(&other, now)
+        let is_slower = own.response_time > other.response_time.mul_f64(QUEUE_LATENCY);
+        let is_late = self.was_late(members[0].0, method) && (!self.was_late(members[1].0, method) || is_slower);
+        is_late || own_load >= other_load + QUEUE_LOAD + own.capacity(&other, now)
     }
 }
 

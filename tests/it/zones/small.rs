@@ -14,8 +14,6 @@ const JOB: Method<(), ()> = Method::new("job");
 /// The request says whether a response precedes the work.
 const REPORT: Method<bool, ()> = Method::new("report");
 
-const JOBS: u32 = 800;
-
 #[derive(Clone, Copy, Debug)]
 enum Work {
     Call,
@@ -65,7 +63,7 @@ fn serve(server: &Node, zone: usize, workers: u32, time: Duration, counts: Arc<M
 }
 
 /// `load` is in multiples of the capacity of one server.
-async fn run(work: Work, callers: u8, workers: u32, time: Duration, load: f64) -> Counts {
+async fn run(work: Work, callers: u8, workers: u32, time: Duration, load: f64, jobs: u32) -> Counts {
     let world = World::new(1);
     let zone = |host| usize::from((2..=6).contains(&host));
     let nodes =
@@ -81,13 +79,13 @@ async fn run(work: Work, callers: u8, workers: u32, time: Duration, load: f64) -
         wait_for_count(caller, SERVERS, 6).await;
     }
     let start = Instant::now();
-    for (number, caller) in (0..JOBS).zip(callers.iter().cycle()) {
+    for (number, caller) in (0..jobs).zip(callers.iter().cycle()) {
         sleep_until(start + (time * number / workers).div_f64(load)).await;
         tokio::spawn(work.submit(caller.clone()));
     }
     sleep(secs(6)).await;
     let zones = counts.lock().unwrap().zones;
-    let counts = Counts { zones, failed: JOBS - zones[0] - zones[1] };
+    let counts = Counts { zones, failed: jobs - zones[0] - zones[1] };
     print_measurement(format!("{work:?}, {} callers, {workers} x {time:?}, load {load}: {counts:?}", callers.len()));
     counts
 }
@@ -97,17 +95,26 @@ async fn no_work_fails_at_half_of_the_total_capacity() {
     let mut most_failed = 0;
     for work in [Work::Call, Work::Cast, Work::Stream, Work::StreamWithHeader] {
         for (callers, workers, time) in [(1, 4, 100), (1, 8, 1200), (3, 2, 1200)] {
-            most_failed = most_failed.max(run(work, callers, workers, millis(time), 3.0).await.failed);
+            most_failed = most_failed.max(run(work, callers, workers, millis(time), 3.0, 800).await.failed);
         }
     }
-    assert!(most_failed <= JOBS / 200);
+    assert!(most_failed <= 4);
 }
 
 #[tokio::test(start_paused = true)]
 async fn light_work_stays_in_the_zone() {
     let short = [Work::Call, Work::Cast, Work::Stream, Work::StreamWithHeader].map(|work| (work, 100));
     let long = [Work::Call, Work::Cast, Work::Stream].map(|work| (work, 1200));
-    for (work, time) in short.into_iter().chain(long) {
-        assert!(run(work, 1, 16, millis(time), 0.5).await.percent_local() >= 90.0);
+    for (work, time) in short.into_iter().chain(long).chain([(Work::Call, 3000)]) {
+        assert!(run(work, 1, 16, millis(time), 0.5, 800).await.percent_local() >= 90.0);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_callers_with_little_work_each_notice_the_overload() {
+    let mut most_failed = 0;
+    for work in [Work::Call, Work::Cast, Work::Stream, Work::StreamWithHeader] {
+        most_failed = most_failed.max(run(work, 12, 2, secs(1), 3.0, 2400).await.failed);
+    }
+    assert!(most_failed <= 12);
 }

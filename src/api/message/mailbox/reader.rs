@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::missed::MissedBroadcasts;
-use crate::api::message::reading::{Reading, Refusal, Slot};
+use crate::api::message::reading::{Reading, Refusal, Slot, Unread};
 use crate::api::message::reply_guard::{ReadCalls, ReplyGuard};
 use crate::error::CodecError;
 use crate::id::{MailboxId, NodeId};
@@ -238,12 +238,12 @@ impl Reader {
             Some((readable, version)) if Arc::ptr_eq(readable, schema) => *version,
             _ => return self.check_and_decode(body, slot),
         };
-        let decoded = match self.is_raw {
-            // Raw bodies contain no addresses.
-            true => slot.hot(body, version),
-            false => with_decoding_node(&self.shared, || slot.hot(body, version)),
-        };
-        decoded.map_err(|error| self.report_undecodable(error))
+        if self.is_raw {
+            // Raw bodies contain no addresses or fields.
+            return slot.hot(body, version).map_err(|error| self.report_undecodable(error, &[], slot));
+        }
+        let decoded = with_decoding_node(&self.shared, || slot.hot(body.clone(), version));
+        decoded.map_err(|error| self.report_undecodable(error, &body, slot))
     }
 
     #[inline(never)]
@@ -251,14 +251,14 @@ impl Reader {
         let schema = &current(&self.batch).schema;
         let decoded = Reading::of(schema, (self.kind)()).and_then(|reading| {
             self.readable = reading.hot_version().map(|version| (schema.clone(), version));
-            with_decoding_node(&self.shared, || reading.decode(body, slot))
+            with_decoding_node(&self.shared, || reading.decode(body.clone(), slot))
         });
-        decoded.map_err(|error| self.report_undecodable(error))
+        decoded.map_err(|error| self.report_undecodable(error, &body, slot))
     }
 
     /// Reports an undecodable message of the current batch to its sender, the log and the hooks.
     #[cold]
-    fn report_undecodable(&mut self, error: CodecError) -> Box<UndecodableMessage> {
+    fn report_undecodable(&mut self, error: CodecError, body: &[u8], slot: &mut dyn Slot) -> Box<UndecodableMessage> {
         let MessageBatch { schema, from, .. } = current(&self.batch);
         let schema = schema.clone();
         let from = from.clone();
@@ -269,9 +269,12 @@ impl Reader {
             _ => DecodeFailure::Malformed,
         };
         from.messages().refused(reason);
-        // Other errors may quote the message.
-        let reason = if let CodecError::Mismatch { .. } = error { error.to_string() } else { format!("{reason:?}") };
-        self.shared.event_log.undecodable_message(self.serial, &from.peer, &schema.tag, schema.version, &reason);
+        let mut unread = Unread { sent: &schema, own: (self.kind)(), body, slot };
+        let mut reason = || match reason {
+            DecodeFailure::Malformed => unread.cause(&error),
+            reason => format!("{reason:?}"),
+        };
+        self.shared.event_log.undecodable_message(self.serial, &from.peer, &schema.tag, schema.version, &mut reason);
         let refused = UndecodableMessage {
             mailbox: self.id(),
             from: from.peer.clone(),

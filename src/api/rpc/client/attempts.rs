@@ -17,6 +17,7 @@ use crate::api::rpc::destination::{Route, Target};
 use crate::error::{CallError, ConnectError, Effect, SendError};
 use crate::event_log::target;
 use crate::proto::balance::budget::Prospect;
+use crate::proto::balance::zone::LATE_DIVISOR;
 use crate::proto::balance::{Kind, MethodKey, Outcome, Ticket};
 use crate::shared::Shared;
 use crate::shared::method_stats::Verdict;
@@ -395,6 +396,11 @@ struct Attempt<'a, C: Callees> {
 }
 
 impl<C: Callees> Attempt<'_, C> {
+    fn is_late(&self, now: std::time::Instant) -> bool {
+        let timeout = self.half_time.into_std().saturating_duration_since(self.ticket.start).saturating_mul(2);
+        now.saturating_duration_since(self.ticket.start) > timeout / LATE_DIVISOR
+    }
+
     /// Returns the time to reach the callee before another one is tried too.
     fn patience(&self, plan: Plan) -> Duration {
         match self.shared.session(C::node(&self.callee).name()).filter(|session| session.is_connected()) {
@@ -408,7 +414,11 @@ impl<C: Callees> Attempt<'_, C> {
 
 impl<C: Callees> Drop for Attempt<'_, C> {
     fn drop(&mut self) {
-        lock(C::balancer(self.shared)).end(&self.callee, self.ticket, self.outcome, crate::util::clock::now());
+        let now = crate::util::clock::now();
+        lock(C::balancer(self.shared)).end(&self.callee, self.ticket, self.outcome, now);
+        if self.shared.groups.has_zone() && self.is_late(now) {
+            lock(C::balancer(self.shared)).on_late_response(&self.callee, self.ticket.method);
+        }
         match (self.outcome, self.prospect) {
             (Outcome::Succeeded | Outcome::Erred, None) => {
                 // Calls do not wait for each other only to add a fraction of a token.

@@ -14,6 +14,7 @@ use super::callees::Members;
 use super::letter::{Letter, Via};
 use super::outcome::{CallTally, Decoder, Failure, RawFuture, cast_error, explained, type_mismatch, unsent};
 use super::send::StartedCall;
+use super::span::ClientSpan;
 use crate::api::deadlock::{drain_deadlock, is_drain_deadlock};
 use crate::api::groups::Groups;
 use crate::api::message::mailbox::address::until;
@@ -27,6 +28,7 @@ use crate::session::mailbox_calls::{LocalFailure, OutgoingCall, ReceivedCall};
 use crate::shared::Shared;
 use crate::shared::method_stats::Verdict;
 use crate::shared::pending_replies::{ReplyOutcome, ReplyTicket};
+use crate::trace::TraceContext;
 use crate::wire::{AttemptId, ReplyFailure};
 
 /// Mailboxes of which one gets a message.
@@ -75,6 +77,7 @@ impl MailboxAttempts {
     /// Makes the call. After a success, the decoder has the reply.
     pub(super) fn run<'a>(
         &'a self,
+        name: &str,
         to: &'a Recipient<'a>,
         message: &'a mut dyn Letter,
         started: &'a StartedCall,
@@ -82,7 +85,9 @@ impl MailboxAttempts {
     ) -> RawFuture<'a, Result<(), CallError>> {
         let tally = CallTally::start(&*self.shared);
         let StartedCall { timeout, deadline, is_idempotent, .. } = *started;
-        match *to {
+        let mut trace = if cfg!(feature = "opentelemetry") { TraceContext::current() } else { None };
+        let span = ClientSpan::start(name, &mut trace);
+        let call: RawFuture<'a, _> = match *to {
             Recipient::Mailbox(ref to) => Box::pin(async move {
                 let result = self.exchange(to, message, started, deadline, decoder).await;
                 tally.end(result.map(drop).map_err(Failure::into_error))
@@ -105,7 +110,8 @@ impl MailboxAttempts {
                 };
                 tally.end(Attempts::new(&self.shared, &members, plan).run(attempt).await)
             }),
-        }
+        };
+        ClientSpan::around(span, call)
     }
 
     /// Sends the message, and waits for the reply. After an error with the effect `NotDone`, `message` can be sent to

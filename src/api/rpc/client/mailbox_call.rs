@@ -16,6 +16,7 @@ use super::letter::TypedLetter;
 use super::mailbox_attempts::{MailboxAttempts, Recipient, cast};
 use super::outcome::{CallTally, Response};
 use super::send::StartedCall;
+use super::span::trace_failure;
 use crate::api::groups::Groups;
 use crate::api::message::coder::Coder;
 use crate::api::message::mailbox::Address;
@@ -200,11 +201,15 @@ impl<M: Message, R: Send + 'static> MailboxCall<M, R> {
         let shared = to.shared()?;
         let (recipient, address) = match to.resolve(method) {
             Ok(resolved) => resolved,
-            Err(error) => return CallTally::start(&**shared).end(Err(error.into())),
+            Err(error) => {
+                return CallTally::start(&**shared)
+                    .end(Err(error.into()))
+                    .inspect_err(|error| trace_failure(M::TAG, error));
+            }
         };
         let (call, message) = MailboxAttempts::prepare(shared, message);
         let mut response = Response::new(coder);
-        call.run(&recipient, &mut TypedLetter::new(message, address), &started, &response).await?;
+        call.run(M::TAG, &recipient, &mut TypedLetter::new(message, address), &started, &response).await?;
         Ok(response.of_success())
     }
 }
@@ -220,7 +225,7 @@ pub(crate) fn call_member<M: Message, R: Message>(
     async move {
         let recipient = Recipient::Mailbox(member.id().clone());
         let mut response = Response::new(Coder::of());
-        call.run(&recipient, &mut TypedLetter::new(message, Some(member)), &started, &response).await?;
+        call.run(M::TAG, &recipient, &mut TypedLetter::new(message, Some(member)), &started, &response).await?;
         Ok(response.of_success())
     }
 }

@@ -10,6 +10,7 @@ use tokio::task::coop::cooperative;
 
 use super::call::encode_request;
 use super::outcome::Response;
+use super::span::ClientSpan;
 use super::unary::RawCall;
 use crate::api::message::types::Message;
 use crate::api::partial_timeout::collect_timeout;
@@ -105,9 +106,11 @@ impl<Q: Message, R: Message> Multicall<Q, R> {
                 retry: None,
             };
             let request = request.clone();
+            let mut started = started;
+            let span = ClientSpan::start(call.method.as_str(), &mut started.trace);
             let call = async move {
                 let mut response = Response::new(coders.1);
-                let result = call.call(request, started, &response).await;
+                let result = ClientSpan::around(span, call.call(request, started, &response)).await;
                 (position, result.map(|()| response.of_success()))
             };
             if shared.is_closing() {

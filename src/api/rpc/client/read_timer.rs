@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
+use crate::proto::balance::zone::LATE_DIVISOR;
 use crate::util::sync::lock;
 
 /// Number of steps in a timeout.
@@ -52,6 +53,10 @@ impl ReadTimer {
     pub(super) fn on_response(&mut self) {
         self.remaining = self.timeout;
         self.step = None;
+    }
+
+    pub(super) fn is_late(&self) -> bool {
+        self.timeout - self.remaining > self.timeout / LATE_DIVISOR
     }
 
     /// Returns the timeout when it has passed, or `None` at the deadline.

@@ -14,6 +14,7 @@ use super::attempts::{Plan, run_route};
 use super::outcome::{CallTally, Decoder, Failure, RawFuture, ended, unsent};
 use super::read_timer::{Pauses, ReadTimer};
 use super::send::{Request, Sent, StartedCall, millis_until};
+use super::span::ClientSpan;
 use crate::api::rpc::destination::{Route, Target};
 use crate::error::{CallError, CodecError};
 use crate::id::NodeId;
@@ -27,6 +28,7 @@ use crate::session::schemas::{TypeInfo, Usage};
 use crate::shared::Shared;
 use crate::shared::method_stats::Verdict;
 use crate::shared::methods::{HandlerRequest, stream_local};
+use crate::util::sync::lock;
 use crate::wire::CallStatus;
 
 /// Request of a streaming call.
@@ -43,6 +45,7 @@ pub(super) struct Opening {
     pub(super) start_timeout: Duration,
     pub(super) idle_timeout: Duration,
     pub(super) pauses: Pauses,
+    pub(super) span: Option<ClientSpan>,
 }
 
 /// Both directions of a call on the side of its caller.
@@ -55,10 +58,14 @@ impl Opening {
         F: Future<Output = Result<(Opened, Verdict), CallError>>,
     {
         let tally = CallTally::start(self.shared.clone());
+        let end = |tally: CallTally<_>, result: Result<Opened, CallError>| {
+            ClientSpan::end(self.span.clone(), result.as_ref().err());
+            tally.end(result)
+        };
         let timeout = self.start_timeout.min(self.started.timeout);
         let request = match self.request.clone() {
             Ok(value) => Request { shared: &self.shared, method: &self.method, value, timeout },
-            Err(error) => return tally.end(Err(error.into())),
+            Err(error) => return end(tally, Err(error.into())),
         };
         let is_idempotent = self.started.is_idempotent;
         let plan = Plan { method: MethodKey::of(&self.method), kind: Kind::Stream, is_idempotent, timeout, deadline };
@@ -71,9 +78,10 @@ impl Opening {
         match run_route(&self.shared, &self.to, plan, attempt).await {
             Ok((mut responses, requests)) if responses.source.is_some() => {
                 responses.tally = Some(tally);
+                responses.span = self.span.clone();
                 Ok((responses, requests))
             }
-            ended => tally.end(ended),
+            ended => end(tally, ended),
         }
     }
 
@@ -154,6 +162,7 @@ impl Opening {
             shared: shared.clone(),
             source: Some(source),
             tally: None,
+            span: None,
             callee,
             method: method.clone(),
             request: request.value.kind,
@@ -224,6 +233,7 @@ pub(super) struct Responses {
     source: Option<Source>,
     /// Present once this callee is the final one.
     tally: Option<CallTally<Arc<Shared>>>,
+    span: Option<ClientSpan>,
     pub(super) callee: NodeId,
     pub(super) method: String,
     request: TypeInfo,
@@ -259,7 +269,11 @@ impl Responses {
                 Err(end) => self.on_end(end).map(|()| None),
             });
         }
-        let timeout = ready!(self.timer.poll(context)).unwrap_or(self.total_timeout);
+        let expired = self.timer.poll(context);
+        if self.shared.groups.has_zone() && self.timer.is_late() {
+            lock(&self.shared.node_balancer).on_late_response(&self.callee, MethodKey::of(&self.method));
+        }
+        let timeout = ready!(expired).unwrap_or(self.total_timeout);
         Poll::Ready(Err(self.timed_out(timeout)))
     }
 
@@ -317,6 +331,7 @@ impl Responses {
     fn close(&mut self, result: Result<(), CallError>) {
         self.source = None;
         self.items.discard();
+        ClientSpan::end(self.span.take(), result.as_ref().err());
         if let Some(tally) = self.tally.take() {
             let _ = tally.end(result);
         }

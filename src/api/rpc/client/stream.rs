@@ -14,6 +14,7 @@ use super::call::encode_request;
 use super::outcome::{Response, decode_response};
 use super::read_timer::Pauses;
 use super::responses::{Opening, Requests, Responses};
+use super::span::ClientSpan;
 use crate::api::message::coder::Coder;
 use crate::api::rpc::destination::Route;
 use crate::api::rpc::{CallOptions, CallParts};
@@ -110,14 +111,16 @@ impl<Q: Send + 'static, R: Send + 'static> StreamingCall<Q, R> {
     fn prepare(self, kind: CallKind, items: Option<TypeInfo>) -> (Opening, Coder<R>) {
         let Self { parts: CallParts { shared, method, coders, request, options }, to, total_timeout, idle_timeout } =
             self;
+        let mut started = CallOptions { timeout: total_timeout, ..options }.start();
         let opening = Opening {
+            span: ClientSpan::start(method.name(), &mut started.trace),
             request: encode_request(&coders, request, to.is_group()),
             kind,
             items,
             shared,
             to,
             method: method.name().to_owned(),
-            started: CallOptions { timeout: total_timeout, ..options }.start(),
+            started,
             start_timeout: options.timeout,
             idle_timeout: idle_timeout.unwrap_or(options.timeout),
             pauses: Pauses::default(),

@@ -154,7 +154,8 @@ impl TraceId {
     /// [`TraceContext::scope`].
     ///
     /// If the current trace context has this id, it is continued. Otherwise a new one is started, whose `traceparent`
-    /// is marked as not sampled, because no span is recorded for it. Tasks that the future spawns do not inherit it.
+    /// is marked as not sampled. With the feature `opentelemetry`, it is sampled like the current span, or else like a new,
+    /// empty span named `scope`. Tasks that the future spawns do not inherit it.
     pub fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
         let current = TraceContext::current().filter(|trace| trace.trace_id() == self);
         current.unwrap_or_else(|| self.begin()).scope(future)

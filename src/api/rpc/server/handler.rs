@@ -10,7 +10,7 @@ use tracing::{Instrument, Span};
 
 use super::context::EndGuard;
 use crate::api::message::coder::Coder;
-use crate::api::message::reading::{Refusal, Rules, Slot, check_response, read};
+use crate::api::message::reading::{Refusal, Rules, Slot, Unread, check_response, read};
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
 use crate::api::rpc::Method;
@@ -358,6 +358,12 @@ pub(super) fn span(request: &HandlerRequest) -> Span {
     let HandlerRequest { call, call_schema, .. } = request;
     let method = call_schema.method.as_str();
     let caller = &call.caller;
+    #[cfg(feature = "opentelemetry")]
+    if call.trace.is_none() && method.starts_with("distribute.") {
+        let span = tracing::debug_span!(target: target::CALL, parent: None, "call", method, %caller, outcome = Empty);
+        otel::hide(&span);
+        return span;
+    }
     let trace_id = call.trace.map(|trace| tracing::field::display(trace.trace_id()));
     let span = tracing::info_span!(
         target: target::CALL,
@@ -372,7 +378,7 @@ pub(super) fn span(request: &HandlerRequest) -> Span {
         otel.kind = cfg!(feature = "opentelemetry").then_some("server"),
     );
     #[cfg(feature = "opentelemetry")]
-    otel::start_handler(&span, method, call.trace);
+    otel::start_call(&span, method, call.trace);
     span
 }
 
@@ -414,8 +420,9 @@ fn read_request(
     body: Bytes,
     slot: &mut dyn Slot,
 ) -> Result<(), CallStatus> {
-    let decoded = with_decoding_node(reply.shared(), || read(&call_schema.schema, request, body, slot));
-    decoded.map_err(|error| reject_request(reply, call, call_schema, request, &error))?;
+    let decoded = with_decoding_node(reply.shared(), || read(&call_schema.schema, request, body.clone(), slot));
+    let unread = Unread { sent: &call_schema.schema, own: request, body: &body, slot };
+    decoded.map_err(|error| reject_request(reply, call, call_schema, unread, &error))?;
     match call_schema.response.as_ref().map(|expected| check_response(expected, response, || rules(reply))) {
         Some(Err(error)) => Err(reject_response(reply, call, call_schema, &error)),
         _ => Ok(()),
@@ -436,20 +443,17 @@ fn reject_request(
     reply: &Responder,
     call: &CallState,
     call_schema: &CallSchema,
-    own: TypeInfo,
+    mut unread: Unread<'_>,
     error: &CodecError,
 ) -> CallStatus {
-    let sent = &call_schema.schema;
-    let cause = match error {
-        // These may quote the request.
-        CodecError::Encode(_) | CodecError::Malformed(_) | CodecError::Tag { .. } => error.kind().to_owned(),
-        error => error.to_string(),
-    };
-    let reason = format!(
-        "cannot read {:?} version {} as {:?} version {}: {cause}",
-        sent.tag, sent.version, own.schema.tag, own.schema.version
-    );
-    reply.shared().event_log.undecodable_request(&call.caller, &call_schema.method, &reason);
+    let Unread { sent, own, .. } = unread;
+    reply.shared().event_log.undecodable_request(&call.caller, &call_schema.method, &mut || {
+        let cause = unread.cause(error);
+        format!(
+            "cannot read {:?} version {} as {:?} version {}: {cause}",
+            sent.tag, sent.version, own.schema.tag, own.schema.version
+        )
+    });
     match Refusal::of(error, sent, own) {
         Refusal::OtherType => {
             reply.reject_type(own);
@@ -470,7 +474,7 @@ fn reject_request(
 #[cold]
 fn reject_response(reply: &Responder, call: &CallState, call_schema: &CallSchema, error: &CodecError) -> CallStatus {
     let explanation = Explanation::new(Cause::Incompatible, &format!("caller cannot read the response: {error}"));
-    reply.shared().event_log.undecodable_request(&call.caller, &call_schema.method, &explanation.reason);
+    reply.shared().event_log.undecodable_request(&call.caller, &call_schema.method, &mut || explanation.reason.clone());
     reply.explain(CallStatus::BadRequest, explanation);
     CallStatus::BadRequest
 }

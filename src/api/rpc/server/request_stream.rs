@@ -11,7 +11,7 @@ use tokio::task::coop::poll_proceed;
 
 use super::streamed_call::StreamedCall;
 use crate::api::message::coder::Coder;
-use crate::api::message::reading::{Slot, read};
+use crate::api::message::reading::{Slot, Unread, read};
 use crate::error::RequestStreamError;
 use crate::proto::streams::LargeItem;
 use crate::session::calls::items::{CallEnd, Item};
@@ -119,12 +119,14 @@ impl RawRequestStream {
         own: TypeInfo,
         slot: &mut dyn Slot,
     ) -> Result<(), RequestStreamError> {
-        let decoded = with_decoding_node(self.call.reply.shared(), || read(&call_schema.schema, own, body, slot));
+        let decoded =
+            with_decoding_node(self.call.reply.shared(), || read(&call_schema.schema, own, body.clone(), slot));
         let Err(error) = decoded else { return Ok(()) };
         if let Some(reader) = self.reader.take() {
             reader.stop();
         }
-        self.call.log_undecodable(&format!("cannot read a streamed request: {}", error.kind()));
+        let mut unread = Unread { sent: &call_schema.schema, own, body: &body, slot };
+        self.call.log_undecodable(&mut || format!("cannot read a streamed request: {}", unread.cause(&error)));
         self.call.interrupt(&format!("callee cannot decode a streamed request: {error}"));
         Err(RequestStreamError::Undecodable(error))
     }

@@ -33,7 +33,7 @@ impl StreamedCall {
     pub(super) fn accept_requests(&self, sent: &CallSchema, own: TypeInfo) -> Result<(), CallStatus> {
         if let Err(error) = check_items(&sent.schema, own) {
             let explanation = Explanation::new(Cause::Incompatible, &format!("streamed requests: {error}"));
-            self.log_undecodable(&explanation.reason);
+            self.log_undecodable(&mut || explanation.reason.clone());
             self.reply.explain(CallStatus::BadRequest, explanation);
             return Err(CallStatus::BadRequest);
         }
@@ -43,7 +43,7 @@ impl StreamedCall {
         Ok(())
     }
 
-    pub(super) fn log_undecodable(&self, reason: &str) {
+    pub(super) fn log_undecodable(&self, reason: crate::event_log::Reason<'_>) {
         self.reply.shared().event_log.undecodable_request(&self.state.caller, &self.call_schema.method, reason);
     }
 
