@@ -9,15 +9,14 @@ use distribute::error::CallError;
 use distribute::{Effect, NodeName};
 use distribute_entities::__private::Rejection;
 use futures_util::{StreamExt, stream};
-use serde::Deserialize;
-use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::access::Access;
 use crate::cluster::{CONNECT_TIME, Cluster};
 use crate::describe::{Described, as_result};
+use crate::json::Json;
 use crate::keys::Hosts;
-use crate::output::{FAILED, Failure, Output, USAGE, explain};
+use crate::output::{FAILED, Failure, NO_SUCH_NODE, Output, USAGE, explain};
 
 /// Number of members that are asked for the method at the same time.
 const CONCURRENT_QUERIES: usize = 8;
@@ -62,7 +61,7 @@ impl From<Failure> for Stop {
 struct Caller<'a> {
     cluster: &'a Cluster,
     options: &'a Options,
-    json: Option<&'a Value>,
+    json: Option<&'a Json>,
     is_member: bool,
     output: &'a Output,
 }
@@ -118,7 +117,14 @@ impl Caller<'_> {
             },
             Options { to: Some(to), .. } => match self.cluster.find(std::slice::from_ref(to)).await {
                 Ok(nodes) => self.call_any(nodes).await,
-                Err(failure) => self.call_any(vec![self.cluster.owner(to).await?.ok_or(failure)?]).await,
+                Err(Failure::Failed(NO_SUCH_NODE, text)) => {
+                    let unknown = Failure::Failed(
+                        NO_SUCH_NODE,
+                        format!("{text}\nIt is no registered name either: see `distribute names`."),
+                    );
+                    self.call_any(vec![self.cluster.owner(to).await?.ok_or(unknown)?]).await
+                }
+                Err(failure) => Err(failure.into()),
             },
             _ => self.call_any(self.cluster.live().await?).await,
         }
@@ -172,13 +178,17 @@ impl Caller<'_> {
     }
 
     async fn call(&self, node: &NodeName, method: &Described) -> Result<(), Stop> {
-        let Described { signature, arguments, .. } = method;
+        let signature = &method.signature;
         let Cluster { node: own, timeout, .. } = self.cluster;
         if signature.streams_requests {
             return Err(usage(method, "the tool cannot send a stream of requests"));
         }
-        let request = request::build(arguments, self.options.entity.as_deref(), self.json);
+        let request = request::build(method, self.options.entity.as_deref(), self.json);
         let request = request.map_err(|reason| usage(method, &reason))?;
+        if self.is_member {
+            // The callee refuses a new member until it has heard of it. The call reports a failure.
+            let _ = own.connect(node).timeout(CONNECT_TIME).await;
+        }
         let invalid_name = |error| usage(method, &explain(&error));
         let stop = |error| on_error(method, error);
         let mut has_error = false;
@@ -198,8 +208,8 @@ impl Caller<'_> {
     }
 
     /// Returns whether the response is an `Err`.
-    fn print(&self, method: &Described, response: &Value) -> Result<bool, Failure> {
-        self.output.json_text(&response.to_string())?;
+    fn print(&self, method: &Described, response: &Json) -> Result<bool, Failure> {
+        self.output.json_text(&response.to_text())?;
         Ok(as_result(&method.result).is_some() && response.get("Err").is_some())
     }
 }
@@ -217,14 +227,14 @@ fn on_error(method: &Described, error: CallError) -> Stop {
     }
 }
 
-fn output_of_entity(response: &Value) -> Result<&Value, Stop> {
-    response.get("Ok").ok_or_else(|| match Rejection::deserialize(&response["Err"]) {
+fn output_of_entity(response: &Json) -> Result<&Json, Stop> {
+    response.get("Ok").ok_or_else(|| match serde_json::from_str(&response.get("Err").unwrap_or(response).to_text()) {
         Ok(Rejection::Moved) => Stop::NotDone("the shard of the key is moving".to_owned()),
         Ok(Rejection::Unavailable(reason)) => Stop::NotDone(reason),
         Ok(Rejection::NoRoom | Rejection::Overloaded) => Stop::NotDone("the host is overloaded".to_owned()),
         Ok(Rejection::Refused { reason, .. }) => failed(&reason, Effect::NotDone).into(),
         Ok(Rejection::Interrupted(reason) | Rejection::Aborted(reason)) => failed(&reason, Effect::Unknown).into(),
         Ok(Rejection::Panicked) => failed("handler panicked", Effect::Unknown).into(),
-        Err(_) => failed(&response.to_string(), Effect::Unknown).into(),
+        Err(_) => failed(&response.to_text(), Effect::Unknown).into(),
     })
 }

@@ -6,9 +6,10 @@ use distribute::{Message, Method, NodeName};
 use distribute_entities::__private::{KeyRequest, KeysRequest};
 use distribute_entities::Key;
 use distribute_entities::stats::GROUP_PREFIX;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::cluster::Cluster;
+use crate::json::{Json, Object};
 use crate::output::{FAILED, Failure, Output, USAGE, explain, warn};
 
 /// The hosts of a kind. Any of them answers for all keys.
@@ -74,14 +75,16 @@ pub(crate) async fn show(cluster: &Cluster, kind: &str, key: &str, output: &Outp
     // The owner has the build that has written the state, and its setting decides.
     hosts.nodes.sort_by_key(|node| Some(node) != owner.as_ref());
     let info = hosts.ask(KeyRequest::method, &KeyRequest { key: key.into(), with_state: true }).await?;
-    let mut entity = json!({ "kind": kind, "key": key, "shard": Key::from(key).shard(), "host": owner });
-    let read = |body: distribute::Bytes| read_named::<Value>(&body).map_err(|error| explain(&error));
+    let fields =
+        [("kind", json!(kind)), ("key", json!(key)), ("shard", json!(Key::from(key).shard())), ("host", json!(owner))];
+    let mut entity = Object::from(fields.map(|(name, value)| (name.to_owned(), Json::Plain(value))));
+    let read = |body: distribute::Bytes| read_named::<Json>(&body).map_err(|error| explain(&error));
     let mut done = Ok(());
     match info.state.map(|state| state?.map(read).transpose()) {
         None => warn(format_args!("note: {} does not show state; see `Hosting::show_state`", hosts.nodes[0])),
-        Some(Ok(state)) => entity["state"] = state.into(),
+        Some(Ok(state)) => _ = entity.insert("state".to_owned(), state.unwrap_or_default()),
         Some(Err(error)) => done = Err(Failure::Failed(FAILED, format!("cannot read the state: {error}"))),
     }
-    output.json_text(&format!("{entity:#}"))?;
+    output.json_text(&serde_json::to_string_pretty(&entity).expect("all keys are text"))?;
     done
 }

@@ -10,6 +10,7 @@ mod contact;
 mod describe;
 mod doctor;
 mod entities;
+mod json;
 mod keys;
 mod output;
 mod remove;

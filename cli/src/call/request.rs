@@ -2,13 +2,13 @@
 
 use std::io::{Read, stdin};
 
-use distribute::__private::{Field, Form};
-use serde_json::{Map, Value, json};
+use distribute::__private::{Field, Form, ServedType};
 
-use crate::describe::Arguments;
+use crate::describe::{Arguments, Described};
+use crate::json::{Json, Object};
 
 /// Parses the text of the command line. `-` stands for the standard input.
-pub(super) fn parse(text: &str) -> Result<Value, String> {
+pub(super) fn parse(text: &str) -> Result<Json, String> {
     let mut input = String::new();
     match text {
         "-" => _ = stdin().read_to_string(&mut input).map_err(|error| format!("cannot read the input: {error}"))?,
@@ -18,45 +18,52 @@ pub(super) fn parse(text: &str) -> Result<Value, String> {
         .map_err(|error| format!("invalid JSON: {error}; names and text need double quotes"))
 }
 
-pub(super) fn build(arguments: &Arguments, key: Option<&str>, json: Option<&Value>) -> Result<Value, String> {
-    match (arguments, key) {
+pub(super) fn build(method: &Described, key: Option<&str>, json: Option<&Json>) -> Result<Json, String> {
+    let checker = Checker(&method.signature.request);
+    match (&method.arguments, key) {
         (Arguments::Entity(fields), Some(key)) => {
             let names = fields.iter().map(|field| field.name.clone());
-            Ok(json!({ "key": key, "arguments": names.zip(in_order(fields, json)?).collect::<Map<_, _>>() }))
+            let arguments = Json::Object(names.zip(in_order(checker, fields, json)?).collect());
+            Ok(Json::Object([("key".to_owned(), Json::Plain(key.into())), ("arguments".to_owned(), arguments)].into()))
         }
         (Arguments::Entity(_), None) => Err("it is a method of an entity; add `--entity KEY`".to_owned()),
         (_, Some(_)) => Err("it is no method of an entity; remove `--entity`".to_owned()),
-        (Arguments::Service(fields), None) => match in_order(fields, json)? {
-            mut values if values.len() <= 1 => Ok(values.pop().into()),
-            values => Ok(values.into()),
+        (Arguments::Service(fields), None) => match in_order(checker, fields, json)? {
+            mut values if values.len() <= 1 => Ok(values.pop().unwrap_or_default()),
+            values => Ok(Json::Array(values)),
         },
         (Arguments::Unnamed(form), None) => {
-            let value = json.cloned().unwrap_or_default();
-            check_names(form, &value, "value").map(|()| value)
+            let value = match (form, json) {
+                // Raw bytes have no shape, so the name of their argument is unknown.
+                (Form::Scalar("bytes"), Some(Json::Object(named))) if named.len() == 1 => named.values().next(),
+                _ => json,
+            };
+            let value = value.cloned().unwrap_or_default();
+            checker.value(form, &value, "value").map(|()| value)
         }
     }
 }
 
 /// Returns the value of each argument. An only argument needs no name.
-fn in_order(fields: &[Field], json: Option<&Value>) -> Result<Vec<Value>, String> {
+fn in_order(checker: Checker<'_>, fields: &[Field], json: Option<&Json>) -> Result<Vec<Json>, String> {
     let mut named = match (fields, json) {
-        (_, None) => Map::new(),
-        ([only], Some(value)) if !is_named(only, value) => Map::from_iter([(only.name.clone(), value.clone())]),
-        (_, Some(Value::Object(named))) => named.clone(),
+        (_, None) => Object::new(),
+        ([only], Some(value)) if !is_named(only, value) => Object::from([(only.name.clone(), value.clone())]),
+        (_, Some(Json::Object(named))) => named.clone(),
         _ => return Err("expected an object with the names of the arguments".to_owned()),
     };
-    check_fields(fields, &named, "")?;
+    checker.fields(fields, &named, "")?;
     let take = |field: &Field| match (named.remove(&field.name), &field.form) {
         (Some(value), _) => Ok(value),
-        (None, Form::Option(_)) => Ok(Value::Null),
+        (None, Form::Option(_)) => Ok(Json::Null),
         (None, _) => Err(format!("{}: it is missing", field.name)),
     };
     fields.iter().map(take).collect()
 }
 
 /// Returns whether the JSON is an object of the arguments, instead of the value of the only one.
-fn is_named(only: &Field, json: &Value) -> bool {
-    let Value::Object(named) = json else { return false };
+fn is_named(only: &Field, json: &Json) -> bool {
+    let Json::Object(named) = json else { return false };
     let content = named.get(&only.name).filter(|_| named.len() == 1);
     let form = match &only.form {
         Form::Option(_) if named.is_empty() => return true,
@@ -66,43 +73,72 @@ fn is_named(only: &Field, json: &Value) -> bool {
     match form {
         Form::Scalar(_) | Form::List(_) | Form::Tuple(_) => true,
         Form::Struct(fields) if fields.iter().any(|field| field.name == only.name) => {
-            content.is_some_and(Value::is_object)
+            content.is_some_and(Json::is_object)
         }
-        Form::Map(..) => content.is_some_and(Value::is_object),
+        Form::Map(..) => content.is_some_and(Json::is_object),
         _ => content.is_some(),
     }
 }
 
-/// Rejects unknown fields. serde would skip them, so a misspelled optional field would be lost.
-fn check_names(form: &Form, value: &Value, path: &str) -> Result<(), String> {
-    match (form, value) {
-        (Form::Option(content), value) => check_names(content, value, path),
-        (Form::Struct(fields), Value::Object(named)) => check_fields(fields, named, &format!("{path}.")),
-        (Form::Enum(variants), Value::Object(named)) => {
-            let mut known = variants.iter().filter_map(|variant| Some((variant, named.get(&variant.name)?)));
-            known
-                .try_for_each(|(variant, value)| check_names(&variant.form, value, &format!("{path}.{}", variant.name)))
+/// Rejects what the callee would not notice: a misspelled optional field, or lost digits.
+#[derive(Clone, Copy)]
+struct Checker<'a>(&'a ServedType);
+
+impl Checker<'_> {
+    fn value(self, form: &Form, value: &Json, path: &str) -> Result<(), String> {
+        match without_options(form) {
+            Form::Omitted(part) => self.content(without_options(&self.0.form_of(*part)), value, path),
+            form => self.content(form, value, path),
         }
-        (Form::Map(_, form), Value::Object(entries)) => {
-            entries.iter().try_for_each(|(key, value)| check_names(form, value, &format!("{path}.{key}")))
+    }
+
+    fn content(self, form: &Form, value: &Json, path: &str) -> Result<(), String> {
+        match (form, value) {
+            (Form::Scalar("f32" | "f64"), _) => Ok(()),
+            (_, Json::Rounded(number)) => {
+                Err(format!("{path}: the number would become {number}; put a decimal in quotes"))
+            }
+            (Form::Struct(fields), Json::Object(named)) => self.fields(fields, named, &format!("{path}.")),
+            (_, Json::Object(entries)) => entries.iter().try_for_each(|(key, value)| {
+                let form = match form {
+                    Form::Enum(variants) => form_named(variants, key),
+                    Form::Map(_, form) => Some(&**form),
+                    _ => None,
+                };
+                self.value(form.unwrap_or(&Form::Any), value, &format!("{path}.{key}"))
+            }),
+            (_, Json::Array(values)) => values.iter().enumerate().try_for_each(|(at, value)| {
+                let form = match form {
+                    Form::List(form) => Some(&**form),
+                    Form::Tuple(forms) => forms.get(at),
+                    Form::Struct(fields) => fields.get(at).map(|field| &field.form),
+                    _ => None,
+                };
+                self.value(form.unwrap_or(&Form::Any), value, &format!("{path}[{at}]"))
+            }),
+            _ => Ok(()),
         }
-        (Form::List(form), Value::Array(values)) => check_elements(std::iter::repeat(&**form), values, path),
-        (Form::Tuple(forms), Value::Array(values)) => check_elements(forms.iter(), values, path),
-        _ => Ok(()),
+    }
+
+    fn fields(self, fields: &[Field], named: &Object, prefix: &str) -> Result<(), String> {
+        for (name, value) in named {
+            let path = format!("{prefix}{name}");
+            self.value(
+                form_named(fields, name).ok_or_else(|| format!("{path}: there is no such field"))?,
+                value,
+                &path,
+            )?;
+        }
+        Ok(())
     }
 }
 
-fn check_elements<'a>(forms: impl Iterator<Item = &'a Form>, values: &[Value], path: &str) -> Result<(), String> {
-    forms.zip(values).enumerate().try_for_each(|(at, (form, value))| check_names(form, value, &format!("{path}[{at}]")))
+fn without_options(form: &Form) -> &Form {
+    if let Form::Option(content) = form { without_options(content) } else { form }
 }
 
-fn check_fields(fields: &[Field], named: &Map<String, Value>, prefix: &str) -> Result<(), String> {
-    for (name, value) in named {
-        let path = format!("{prefix}{name}");
-        let field = fields.iter().find(|field| field.names.contains(name));
-        check_names(&field.ok_or_else(|| format!("{path}: there is no such field"))?.form, value, &path)?;
-    }
-    Ok(())
+fn form_named<'a>(members: &'a [Field], name: &String) -> Option<&'a Form> {
+    members.iter().find(|member| member.names.contains(name)).map(|member| &member.form)
 }
 
 /// Lets the path in an error of the callee start at the name of the argument.

@@ -40,8 +40,17 @@ enum Payment {
     Card { number: u64 },
 }
 
+#[derive(Serialize, Deserialize)]
+struct Part {
+    count: u128,
+    price: Option<Value>,
+    weight: Option<f64>,
+    inner: Option<Box<Self>>,
+}
+
 #[distribute::service]
 trait Shop {
+    async fn stock(&self, part: Part) -> BTreeMap<(u8, String), u128>;
     async fn place(&self, item: String, count: u8, buyer: Option<Uuid>) -> Result<u32, String>;
     async fn echo(&self, order: Order) -> Order;
     async fn copy(&self, file: Bytes) -> Bytes;
@@ -53,6 +62,10 @@ trait Shop {
 struct Orders(Arc<AtomicU32>);
 
 impl Shop for Orders {
+    async fn stock(&self, part: Part) -> BTreeMap<(u8, String), u128> {
+        [((1, "a".to_owned()), part.count)].into()
+    }
+
     async fn place(&self, item: String, count: u8, _: Option<Uuid>) -> Result<u32, String> {
         if item == "tea" { Ok(self.0.fetch_add(count.into(), SeqCst)) } else { Err(item) }
     }
@@ -125,6 +138,15 @@ async fn service_is_described_and_called() {
         (&format!("call Shop.echo {}", order.replace("::1", "x")), 2, "error: Order.from: "),
         ("call Shop.copy [1,2]", 0, "[1,2]\n"),
         ("call Shop.count 3", 0, "1\n2\n3\n"),
+        (r#"call Shop.copy {"file":[1,2]}"#, 0, "[1,2]\n"),
+        (r#"call Shop.stock {"count":18446744073709551617}"#, 0, r#"{"[1,\"a\"]":18446744073709551617}"#),
+        (r#"call Shop.stock {"count":1,"price":19.90,"weight":0.1234567890123456789}"#, 0, ":1}"),
+        (r#"call Shop.stock {"count":1,"price":0.1234567890123456789}"#, 2, "part.price: the number would become"),
+        (
+            r#"call Shop.stock {"count":1,"inner":{"count":1,"inner":{"count":1,"prce":1}}}"#,
+            2,
+            "inner.inner.prce: there",
+        ),
         ("call Shop.count -3", 2, "error: up_to: expected u8"),
         ("call Shop.open", 0, "null\n"),
         ("call Shop.open --to a", 1, "no selected node serves"),

@@ -4,6 +4,8 @@
 //! any value, such as `serde_json::Value`.
 #![allow(missing_docs, reason = "the items are hidden")]
 
+use std::sync::Mutex;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +23,7 @@ use crate::error::{CodecError, ParseError};
 use crate::id::NodeName;
 use crate::session::calls::items::CallKind;
 use crate::session::schemas::{OwnType, TypeInfo};
+use crate::util::sync::lock;
 use crate::wire::Schema;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, distribute_macros::Message)]
@@ -57,7 +60,6 @@ impl Signature {
         }
     }
 
-    /// Each call leaks the descriptions of its two types.
     pub fn call<V: Sendable>(&self, node: &Node, to: &NodeName, request: V) -> Result<Call<V, V>, ParseError> {
         let coders = (self.request.coder(), self.response.coder());
         Ok(Client::new(node, to).call_with(coders, Method::parse(&self.name)?, request))
@@ -81,9 +83,14 @@ impl ServedType {
     }
 
     pub fn form(&self) -> Form {
+        self.form_of(0)
+    }
+
+    /// Returns the form of a part that another form of this type has omitted.
+    pub fn form_of(&self, part: usize) -> Form {
         match self.codec {
             RAW => Form::Scalar("bytes"),
-            _ => Shape::decode(&self.shape).map_or(Form::Any, |shape| shape.form()),
+            _ => Shape::decode(&self.shape).map_or(Form::Any, |shape| shape.form(part)),
         }
     }
 
@@ -98,12 +105,24 @@ impl ServedType {
         let codec = if is_raw { RAW } else { NAMED };
         let schema = Schema { tag: tag.clone(), version, readable_since: version, codec, shape: None };
         Coder {
-            kind: Box::leak(Box::new(OwnType::new(schema, None))),
+            kind: type_with(schema),
             encode: if is_raw { |value| convert(value).map(Encoded::compact) } else { to_named },
             decode: Decoders { hot: |bytes, _| convert(bytes), cold: |cold, _| cold.read() },
             is_failure: |_| false,
         }
     }
+}
+
+/// Sessions identify types by their addresses, so each schema has one for the life of the process.
+fn type_with(schema: Schema) -> TypeInfo {
+    static TYPES: Mutex<Vec<TypeInfo>> = Mutex::new(Vec::new());
+    let mut types = lock(&TYPES);
+    if let Some(known) = types.iter().find(|known| known.schema == schema) {
+        return known;
+    }
+    let new = &*Box::leak(Box::new(OwnType::new(schema, None)));
+    types.push(new);
+    new
 }
 
 fn to_named<V: Sendable>(value: V) -> Result<Encoded, CodecError> {
