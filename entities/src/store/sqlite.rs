@@ -3,6 +3,7 @@
 mod files;
 mod keys;
 mod timers;
+mod write_lock;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use self::files::Files;
+use self::write_lock::WriteLock;
 use super::checked::has_timers;
 use super::{
     Change, CheckedWrite, KeyScan, Row, SaveOutcome, Store, SyncFuture, TimedState, TimerScan, Write, check_format,
@@ -76,6 +78,7 @@ pub struct SqliteStore {
 #[derive(Debug)]
 struct Handle {
     connection: Connection,
+    lock: Option<WriteLock>,
     files: Arc<Files>,
 }
 
@@ -188,12 +191,14 @@ impl SqliteStore {
             tracing::warn!(target: TARGET, path = %path.display(), "no write-ahead log; loads and saves block each other");
         }
         let files = Arc::new(Files::of(path.clone())?);
+        let lock = WriteLock::of(&path, rusqlite::version_number())?;
         // A crash can leave a log without a header. SQLite ignores it, and the next commit starts it again.
         if files.has_damaged_log() {
+            let _held = lock.as_ref().map(WriteLock::take).transpose()?;
             writer.execute_batch("PRAGMA user_version = 0").map_err(failed)?;
         }
-        let handle = |connection| Arc::new(Mutex::new(Handle { connection, files: files.clone() }));
-        Ok(Self { reader: handle(reader), writer: handle(writer), files })
+        let handle = |connection, lock| Arc::new(Mutex::new(Handle { connection, lock, files: files.clone() }));
+        Ok(Self { reader: handle(reader, None), writer: handle(writer, lock), files })
     }
 
     /// Runs a transaction on a blocking thread.
@@ -205,9 +210,10 @@ impl SqliteStore {
         let handle = if matches!(behavior, TransactionBehavior::Deferred) { &self.reader } else { &self.writer };
         let mut handle = handle.clone().lock_owned().await;
         let done = spawn_blocking(move || {
-            let Handle { connection, files } = &mut *handle;
+            let Handle { connection, lock, files } = &mut *handle;
             let failed = |error| store_error(&files.path, &error);
             files.check().map_err(StoreError::InvalidLocation)?;
+            let _held = lock.as_ref().map(WriteLock::take).transpose()?;
             let transaction = connection.transaction_with_behavior(behavior).map_err(failed)?;
             let result = work(&transaction).map_err(failed)?;
             transaction.commit().map_err(failed)?;

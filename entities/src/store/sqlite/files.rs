@@ -98,7 +98,7 @@ pub(super) fn size_at_rest(path: &Path) -> Option<u64> {
     ["-wal", "-journal"].iter().all(|suffix| !with_suffix(&path, suffix).exists()).then_some(size)
 }
 
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     name.into()
@@ -116,7 +116,7 @@ fn file_id(_: &Metadata) -> FileId {
     (0, 0)
 }
 
-fn file_error(path: &Path, error: &io::Error) -> StoreError {
+pub(super) fn file_error(path: &Path, error: &io::Error) -> StoreError {
     let reason = format!("{}: {error}", path.display());
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StoreError::Full(reason),
