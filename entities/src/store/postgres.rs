@@ -3,9 +3,11 @@
 mod connection;
 mod connector;
 mod pool;
+mod reloading;
 mod scans;
 mod sql;
 mod tls;
+mod tls_files;
 mod transaction;
 mod url;
 mod watchdog;
@@ -36,8 +38,8 @@ const DEFAULT_CONNECTIONS: usize = 10;
 
 /// A store in a database of PostgreSQL. It needs version 12 or later, and is tested with 15. Cheap to clone.
 ///
-/// Its tables start with `distribute_entities_`, and are created in the first schema of the search path. It keeps
-/// no state in a session, so it also works through a pooler in transaction mode. Each commit waits for the disk and for
+/// Its tables start with `distribute_entities_`, and are created in the first schema of the search path, unless a later
+/// one has them. It keeps no state in a session, so it also works through a pooler in transaction mode. Each commit waits for the disk and for
 /// the synchronous standbys, with any `synchronous_commit` of the server.
 ///
 /// A failover to a replica that lacks commits loses acknowledged changes, so use synchronous replication. The former
@@ -57,17 +59,30 @@ impl PostgresStore {
     /// |---|---|
     /// | `sslmode` | `disable`, `allow`, `prefer` (default), `require`, `verify-ca` or `verify-full`, as in libpq. Only the last one checks the name of the server. |
     /// | `sslrootcert` | PEM file of the trusted CAs, or `system`. The default is `~/.postgresql/root.crt` if it exists, and otherwise `system` for `verify-full`. With a file, all modes check the CA. |
-    /// | `sslcert`, `sslkey` | PEM files of a client certificate and its unencrypted key |
+    /// | `sslcert`, `sslkey` | PEM files of a client certificate and its unencrypted key. The defaults are `postgresql.crt` and `postgresql.key` in the same directory. |
+    /// | `sslcrl` | PEM file that lists revoked certificates, by default `root.crl`. It applies if the CA is checked. |
     /// | `connection_limit` | [`max_connections`](Self::max_connections) |
     /// | `pgbouncer`, `pool_timeout`, `supa`, `schema=public`, `client_encoding`, `sslcompression` | ignored |
     ///
-    /// The files are read once. Variables such as `PGHOST` are not read.
+    /// The files are read for each connection. On Windows, their directory is `%APPDATA%\postgresql`.
+    /// Variables such as `PGHOST` are not read.
     ///
     /// # Errors
     /// [`StoreError`] if the URL is invalid, if the database cannot be reached within `connect_timeout` (default 5 s) or
     /// denies access, if its certificate is rejected, or if the tables have a newer format. The database is unchanged then.
     pub async fn connect(url: &str) -> Result<Self, StoreError> {
         let (connector, size) = Self::read_url(url)?;
+        Self::open(connector, size).await
+    }
+
+    /// Connects for [`keys`](super::keys) and [`export`](super::export), with the URL of [`connect`](Self::connect). The server
+    /// may be a replica, whose content can be outdated. All writes fail with [`StoreError::Denied`].
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidLocation`] if the tables are missing, and the errors of `connect`.
+    pub async fn connect_read_only(url: &str) -> Result<Self, StoreError> {
+        let (mut connector, size) = Self::read_url(url)?;
+        connector.is_read_only = true;
         Self::open(connector, size).await
     }
 
@@ -97,20 +112,24 @@ impl PostgresStore {
         let (mut config, extras) = url::parse(url).map_err(StoreError::InvalidLocation)?;
         let tls = tls::Tls::new(&extras).map_err(StoreError::InvalidLocation)?;
         config.ssl_mode(tls.mode);
-        Ok((
-            Connector::new(config, tls.fallback, tls.connector)?,
-            extras.connection_limit.unwrap_or(DEFAULT_CONNECTIONS),
-        ))
+        let size = extras.connection_limit.unwrap_or(DEFAULT_CONNECTIONS);
+        Ok((Connector::new(config, tls.fallback, reloading::Reloading::new(extras, tls.connector))?, size))
     }
 
     fn open(connector: Connector, size: usize) -> BoxFuture<'static, Result<Self, StoreError>> {
         Box::pin(async move {
             let pool = Arc::new(Pool::new(Arc::new(connector), size));
             let opening = async {
-                if column::<bool>(&pool.run(sql::HAS_TABLES, Vec::new()).await?)? != [true] {
+                if column::<bool>(&pool.query(sql::HAS_TABLES, Vec::new()).await?)? != [true] {
+                    if pool.connector().is_read_only {
+                        return Err(StoreError::InvalidLocation("the search path has no tables of a store".to_owned()));
+                    }
                     pool.run(sql::TABLES, Vec::new()).await?;
                 }
-                check_format(&column(&pool.run(sql::FORMAT, Vec::new()).await?)?)
+                if let [schema] = column::<&str>(&pool.query(sql::LATER_SCHEMA, Vec::new()).await?)?[..] {
+                    tracing::warn!(target: crate::TARGET, schema, "store is not in the first schema of the search path");
+                }
+                check_format(&column(&pool.query(sql::FORMAT, Vec::new()).await?)?)
             };
             let limit = pool.connector().timeout().saturating_mul(4);
             let late = |_| StoreError::Unavailable(format!("no response of PostgreSQL within {limit:?}"));

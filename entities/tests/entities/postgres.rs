@@ -2,6 +2,7 @@
 //!
 //! `POSTGRES_URL` names a superuser of the primary, and `POSTGRES_CONTROL` is the script `.ci/postgres`.
 
+mod access;
 mod failures;
 mod pooler;
 mod proxy;

@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -85,6 +85,8 @@ struct Server {
 }
 
 pub(super) struct Connector {
+    /// Whether a replica is accepted too.
+    pub(super) is_read_only: bool,
     config: Config,
     hosts: Vec<Host>,
     /// Mode for a second attempt, if TLS or its absence is the cause of a failure.
@@ -112,11 +114,15 @@ impl Connector {
             _ => 0,
         };
         let preferred = Mutex::new(Server { host, address: None });
-        Ok(Self { config, hosts, fallback, open, preferred, usual_time: Mutex::new(None) })
+        Ok(Self { is_read_only: false, config, hosts, fallback, open, preferred, usual_time: Mutex::new(None) })
     }
 
     pub(super) fn timeout(&self) -> Duration {
         self.config.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT)
+    }
+
+    pub(super) async fn plain(self: Arc<Self>) -> Result<Connection, Failure> {
+        self.connect(|connection| Box::pin(async { Ok(connection) })).await
     }
 
     /// Returns the result of the first server that accepts writes, and for which `examine` succeeds.
@@ -199,7 +205,11 @@ impl Connector {
         copy!(get_keepalives_interval => keepalives_interval, get_keepalives_retries => keepalives_retries);
         one.keepalives(all.get_keepalives()).keepalives_idle(all.get_keepalives_idle());
         one.ssl_negotiation(all.get_ssl_negotiation()).channel_binding(all.get_channel_binding());
-        one.target_session_attrs(TargetSessionAttrs::ReadWrite);
+        one.target_session_attrs(if self.is_read_only {
+            TargetSessionAttrs::Any
+        } else {
+            TargetSessionAttrs::ReadWrite
+        });
         match &self.hosts[server.host] {
             Host::Tcp(name) => one.host(name),
             #[cfg(unix)]

@@ -4,18 +4,18 @@
 //! the server of the last commit, or has committed a write itself.
 
 use std::hash::{BuildHasher, RandomState};
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use deadpool::managed::{self, Metrics, Object, PoolError, QueueMode, RecycleError, RecycleResult};
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 
 use super::connection::Connection;
-use super::connector::{Connector, Failure};
+use super::connector::{Attempt, Connector, Failure};
+use super::scans::Tables;
 use super::store_error;
 use super::transaction::{Argument, Committed, Transaction};
 use super::watchdog::Watchdog;
@@ -31,13 +31,15 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time for which a place stays empty after the server has refused its connection.
 const REFUSAL_TIME: Duration = Duration::from_secs(4);
 
+/// Time for which a transaction waits for a new connection, while others are open.
+const OPEN_PATIENCE: Duration = Duration::from_millis(100);
+
 pub(super) struct Pool {
     places: managed::Pool<Manager>,
     states: Semaphore,
     watchdog: Watchdog,
     primary: Mutex<Primary>,
-    /// Whether the table of timers is known to exist.
-    pub(super) has_timer_table: AtomicBool,
+    pub(super) tables: Tables,
 }
 
 struct Manager {
@@ -53,6 +55,37 @@ enum Place {
     },
     /// Keeps the pool at the size that the server allows, so that transactions queue for the open connections.
     Refused,
+    /// A full pooler lets a new connection wait. Its transaction takes the next free one instead.
+    Opening(Attempt<'static, Connection>),
+}
+
+impl Manager {
+    fn has_others(&self) -> bool {
+        Arc::strong_count(&self.open) > 1
+    }
+
+    fn place(&self, opened: Result<Connection, Failure>) -> Result<Place, StoreError> {
+        match opened {
+            Ok(connection) => Ok(Place::Open { connection, _counted: self.open.clone() }),
+            Err(Failure::Crowded(_)) if self.has_others() => Ok(Place::Refused),
+            Err(failure) => Err(failure.into()),
+        }
+    }
+}
+
+/// Keeps a place without a connection, until it has one or may try again.
+async fn settle(places: managed::Pool<Manager>, mut place: Object<Manager>) {
+    if let Place::Opening(opening) = &mut *place {
+        let opened = opening.await;
+        match places.manager().place(opened) {
+            Ok(settled) => *place = settled,
+            Err(_) => return drop(Object::take(place)),
+        }
+    }
+    if let Place::Refused = *place {
+        sleep(REFUSAL_TIME).await;
+        drop(Object::take(place));
+    }
 }
 
 impl managed::Manager for Manager {
@@ -60,10 +93,13 @@ impl managed::Manager for Manager {
     type Error = StoreError;
 
     async fn create(&self) -> Result<Place, StoreError> {
-        match self.connector.connect(|connection| Box::pin(async { Ok(connection) })).await {
-            Ok(connection) => Ok(Place::Open { connection, _counted: self.open.clone() }),
-            Err(Failure::Crowded(_)) if Arc::strong_count(&self.open) > 1 => Ok(Place::Refused),
-            Err(failure) => Err(failure.into()),
+        let mut opening: Attempt<'static, Connection> = Box::pin(self.connector.clone().plain());
+        loop {
+            match timeout(OPEN_PATIENCE, &mut opening).await {
+                Ok(opened) => return self.place(opened),
+                Err(_) if self.has_others() => return Ok(Place::Opening(opening)),
+                Err(_) => {}
+            }
         }
     }
 
@@ -108,7 +144,7 @@ impl Pool {
             places: builder.max_size(size).queue_mode(QueueMode::Lifo).build().expect("it has no timeouts"),
             states: Semaphore::new((size - ROW_CONNECTIONS).max(1)),
             watchdog: Watchdog::default(),
-            has_timer_table: AtomicBool::new(false),
+            tables: Tables::default(),
             primary: Mutex::new(Primary { server: String::new(), changed_at: Instant::now(), is_certain: false }),
         }
     }
@@ -126,6 +162,18 @@ impl Pool {
         statement: &'static str,
         arguments: Vec<Argument>,
     ) -> Result<Vec<Row>, StoreError> {
+        if self.connector().is_read_only {
+            return Err(StoreError::Denied("the store is read-only".to_owned()));
+        }
+        self.query(statement, arguments).await
+    }
+
+    /// Runs a statement on any server.
+    pub(super) async fn query(
+        self: &Arc<Self>,
+        statement: &'static str,
+        arguments: Vec<Argument>,
+    ) -> Result<Vec<Row>, StoreError> {
         Ok(self.commit(Transaction { statement, arguments, needs_proof: false }).await?.rows)
     }
 
@@ -136,10 +184,14 @@ impl Pool {
         arguments: impl Fn() -> Vec<Argument>,
     ) -> Result<Vec<Row>, StoreError> {
         let read = self.commit(Transaction { statement, arguments: arguments(), needs_proof: false }).await?;
-        if lock(&self.primary).is(&read.server) {
+        if self.connector().is_read_only || lock(&self.primary).is(&read.server) {
             return Ok(read.rows);
         }
-        Ok(self.commit(Transaction { statement, arguments: arguments(), needs_proof: true }).await?.rows)
+        match self.commit(Transaction { statement, arguments: arguments(), needs_proof: true }).await {
+            // A role that cannot lock the rows cannot be that of a host.
+            Err(StoreError::Denied(reason)) if reason.contains("distribute_entities_rows") => Ok(read.rows),
+            proven => Ok(proven?.rows),
+        }
     }
 
     /// The transaction has a task, so that it keeps its place until the server has ended it.
@@ -164,10 +216,7 @@ impl Pool {
                 self.places.retain(|_, metrics| metrics.last_used() < IDLE_TIMEOUT);
                 return Ok(place);
             }
-            tokio::spawn(async move {
-                sleep(REFUSAL_TIME).await;
-                drop(Object::take(place));
-            });
+            tokio::spawn(settle(self.places.clone(), place));
         }
     }
 

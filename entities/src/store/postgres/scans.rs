@@ -1,25 +1,50 @@
 //! Scans of the keys, and the index of timers. The first write of a kind with timers creates its table.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use distribute::Bytes;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
+use super::connector::Connector;
 use super::transaction::Argument;
-use super::{PostgresStore, array, column, load_arguments, sql, text, value};
+use super::{PostgresStore, array, column, load_arguments, sql, store_error, text, value};
 use crate::error::StoreError;
 use crate::key::Key;
 use crate::store::{CheckedWrite, KeyScan, TimedState, TimerChange, TimerScan};
 
+/// What is known to exist in the database.
+#[derive(Default)]
+pub(super) struct Tables {
+    has_timers: AtomicBool,
+    has_kind_index: AtomicBool,
+    has_tried_index: AtomicBool,
+}
+
 impl PostgresStore {
     async fn has_timer_table(&self) -> Result<bool, StoreError> {
-        let is_known = &self.0.has_timer_table;
+        let is_known = &self.0.tables.has_timers;
         if !is_known.load(Ordering::Relaxed) {
             let rows = self.0.read(sql::HAS_TIMER_TABLE, Vec::new).await?;
             is_known.fetch_or(column::<bool>(&rows)? == [true], Ordering::Relaxed);
         }
         Ok(is_known.load(Ordering::Relaxed))
+    }
+
+    /// Starts to create a missing index, once.
+    async fn has_kind_index(&self) -> Result<bool, StoreError> {
+        let Tables { has_kind_index, has_tried_index, .. } = &self.0.tables;
+        if has_kind_index.load(Ordering::Relaxed) {
+            return Ok(true);
+        }
+        match column::<bool>(&self.0.read(sql::HAS_KIND_INDEX, Vec::new).await?)?[..] {
+            [true] => has_kind_index.store(true, Ordering::Relaxed),
+            _ if self.0.connector().is_read_only || has_tried_index.swap(true, Ordering::Relaxed) => {}
+            [] => drop(tokio::spawn(create_kind_index(self.0.connector().clone()))),
+            _ => warn_of_index("it is incomplete; unless another host is creating it, drop it first"),
+        }
+        Ok(has_kind_index.load(Ordering::Relaxed))
     }
 
     pub(super) async fn save_with_timers(
@@ -57,13 +82,14 @@ impl PostgresStore {
         if !self.has_timer_table().await? {
             return Ok(Vec::new());
         }
+        let statement = if self.has_kind_index().await? { sql::TIMERS_OF_KIND } else { sql::TIMERS };
         let arguments = || {
             let TimerScan { shards, after, until, limit } = scan;
             let shards = array(shards.iter().copied().map(i32::from), Type::INT4_ARRAY);
             vec![text(kind), shards, number(after.0), bytes(after.1.as_bytes()), number(*until), number(*limit)]
         };
         let _turn = self.0.turn_of_states().await;
-        let rows = self.0.read(sql::TIMERS, arguments).await?;
+        let rows = self.0.read(statement, arguments).await?;
         rows.iter().map(|row| Ok((value::<i64>(row, 1)?.cast_unsigned(), key(row)?))).collect()
     }
 
@@ -76,6 +102,17 @@ impl PostgresStore {
         let _turn = self.0.turn_of_states().await;
         self.0.run(sql::REMOVE_TOMBSTONES, scan_arguments(kind, scan)).await?.first().map(key).transpose()
     }
+}
+
+async fn create_kind_index(connector: Arc<Connector>) {
+    let creating = async { connector.plain().await?.client.batch_execute(sql::KIND_INDEX).await.map_err(store_error) };
+    if let Err(error) = creating.await {
+        warn_of_index(&error.to_string());
+    }
+}
+
+fn warn_of_index(reason: &str) {
+    tracing::warn!(target: crate::TARGET, reason, statement = sql::KIND_INDEX, "timers lack their index by kind");
 }
 
 fn scan_arguments(kind: &str, scan: &KeyScan) -> Vec<Argument> {

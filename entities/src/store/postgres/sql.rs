@@ -18,6 +18,11 @@ pub(super) const TABLES: &str = r#"DO $$ BEGIN
 
 pub(super) const HAS_TABLES: &str = "SELECT to_regclass('distribute_entities_format') IS NOT NULL";
 
+/// Returns the schema of the tables, unless it is the first one of the search path.
+pub(super) const LATER_SCHEMA: &str = "
+    SELECT nspname::text FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE pg_class.oid = to_regclass('distribute_entities_format') AND nspname <> current_schema()";
+
 pub(super) const FORMAT: &str = "SELECT version FROM distribute_entities_format";
 
 pub(super) const ROWS: &str =
@@ -122,21 +127,39 @@ pub(super) const SAVE_TIMED: &str = save_checked!(
     )"
 );
 
-/// No index starts with the kind, so that each statement has only one cheap plan, even without statistics.
+/// Each statement has only one cheap plan, even without statistics: the index by kind has expressions that only
+/// [`TIMERS_OF_KIND`] uses. Hosts of version 0.1.2 need the index by time.
 pub(super) const TIMER_TABLE: &str = r#"DO $$ BEGIN
     PERFORM pg_advisory_xact_lock(7235442280523134005);
+    PERFORM set_config('search_path', relnamespace::regnamespace::text, true)
+        FROM pg_class WHERE oid = 'distribute_entities_format'::regclass;
     CREATE TABLE IF NOT EXISTS distribute_entities_timers (
         kind text COLLATE "C", key bytea, shard integer NOT NULL, due bigint NOT NULL,
         PRIMARY KEY (key, kind)
     );
     CREATE INDEX IF NOT EXISTS distribute_entities_timers_by_time ON distribute_entities_timers (due, key);
+    CREATE INDEX IF NOT EXISTS distribute_entities_timers_by_kind ON distribute_entities_timers ((kind || ''), (due + 0), key);
     END $$"#;
+
+/// For a table of version 0.1.2. It blocks no saves, and cannot run in a transaction.
+pub(super) const KIND_INDEX: &str = "CREATE INDEX CONCURRENTLY IF NOT EXISTS distribute_entities_timers_by_kind \
+    ON distribute_entities_timers ((kind || ''), (due + 0), key)";
+
+/// Has no row without the index, and false until it is complete.
+pub(super) const HAS_KIND_INDEX: &str = "
+    SELECT indisvalid FROM pg_index
+    WHERE indexrelid = to_regclass('distribute_entities_timers_by_kind') AND indrelid = to_regclass('distribute_entities_timers')";
 
 pub(super) const HAS_TIMER_TABLE: &str = "SELECT to_regclass('distribute_entities_timers') IS NOT NULL";
 
 pub(super) const TIMERS: &str = "
     SELECT key, due FROM distribute_entities_timers
     WHERE (kind = $1 AND shard = ANY ($2)) IS TRUE AND (due, key) > ($3, $4) AND due <= $5 ORDER BY due, key LIMIT $6";
+
+pub(super) const TIMERS_OF_KIND: &str = "
+    SELECT key, due FROM distribute_entities_timers
+    WHERE kind || '' = $1 AND (shard = ANY ($2)) IS TRUE AND (due + 0, key) > ($3, $4) AND due + 0 <= $5
+    ORDER BY due + 0, key LIMIT $6";
 
 pub(super) const KEYS: &str = "
     SELECT key FROM distribute_entities_states WHERE kind = $1 AND key >= $2 AND key < $3 AND state IS NOT NULL

@@ -1,7 +1,7 @@
 //! TLS by the rules of libpq (PostgreSQL manual, "SSL Support").
 
 use std::error::Error as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -21,6 +21,7 @@ use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{BasicConstraints, NameConstraints, SubjectAltName};
 use x509_cert::{Certificate, Version};
 
+use super::tls_files::{Paths, Revocations, read_pem};
 use super::url::Extras;
 
 const MODES: &str = "disable, allow, prefer, require, verify-ca or verify-full";
@@ -44,8 +45,14 @@ impl Tls {
             _ => return Err(format!("invalid value for option `sslmode`; use {MODES}")),
         };
         let provider = distribute::__private::crypto();
+        let paths = Paths::of(extras);
+        let revocations = match paths.revocations.as_deref().map(Revocations::read) {
+            Some(Err(reason)) if extras.revocation_file.is_some() => return Err(reason),
+            read => read.and_then(Result::ok).unwrap_or_default(),
+        };
         let verifier = Verifier {
-            roots: Roots::for_mode(name, extras.root_file.as_deref())?,
+            roots: Roots::for_mode(name, extras.root_file.as_deref(), paths.root.as_deref())?,
+            revocations,
             checks_name: name == "verify-full",
             algorithms: provider.signature_verification_algorithms,
         };
@@ -54,17 +61,11 @@ impl Tls {
             .expect("the default provider supports the default versions")
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match (&extras.certificate_file, &extras.key_file) {
-            (None, None) => builder.with_no_client_auth(),
-            (Some(chain), Some(path)) => {
-                let key = PrivateKeyDer::from_pem_slice(&read_pem(path.as_ref())?);
-                let key = key.map_err(|_| format!("{path}: no unencrypted private key in PEM format"))?;
-                let key = provider.key_provider.load_private_key(key).map_err(|error| format!("{path}: {error}"))?;
-                // `with_client_auth_cert` would reject a certificate of version 1.
-                let certified = CertifiedKey::new(read_certificates(chain.as_ref())?, key);
-                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
-            }
-            _ => return Err("`sslcert` and `sslkey` need each other".to_owned()),
+        let mut config = match read_identity(&paths) {
+            // `with_client_auth_cert` would reject a certificate of version 1.
+            Ok(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
+            Err(_) if extras.certificate_file.is_none() && extras.key_file.is_none() => builder.with_no_client_auth(),
+            Err(reason) => return Err(reason),
         };
         config.alpn_protocols = vec![b"postgresql".to_vec()];
         Ok(Self { mode, fallback, connector: MakeRustlsConnect::new(config) })
@@ -76,11 +77,15 @@ pub(super) fn is_rejected_certificate(error: &tokio_postgres::Error) -> bool {
     matches!(cause(), Some(Error::InvalidCertificate(_)))
 }
 
-/// Returns the text without a byte order mark, and without the spaces around its lines.
-fn read_pem(path: &Path) -> Result<Vec<u8>, String> {
-    let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    let text = String::from_utf8_lossy(&bytes).replace('\u{feff}', "");
-    Ok(text.lines().map(str::trim).collect::<Vec<_>>().join("\n").into())
+fn read_identity(paths: &Paths) -> Result<CertifiedKey, String> {
+    let (Some(chain), Some(path)) = (&paths.certificate, &paths.key) else {
+        return Err("`sslcert` and `sslkey` need each other".to_owned());
+    };
+    let key = PrivateKeyDer::from_pem_slice(&read_pem(path)?);
+    let path = path.display();
+    let key = key.map_err(|_| format!("{path}: no unencrypted private key in PEM format"))?;
+    let key = distribute::__private::crypto().key_provider.load_private_key(key);
+    Ok(CertifiedKey::new(read_certificates(chain)?, key.map_err(|error| format!("{path}: {error}"))?))
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
@@ -98,15 +103,13 @@ struct Roots {
 
 impl Roots {
     /// Returns `None` if the mode accepts any certificate.
-    fn for_mode(mode: &str, file: Option<&str>) -> Result<Option<Self>, String> {
-        let default =
-            || std::env::home_dir().map(|home| home.join(".postgresql/root.crt")).filter(|path| path.exists());
-        match (mode, file, file.map(PathBuf::from).or_else(default)) {
+    fn for_mode(mode: &str, file: Option<&str>, path: Option<&Path>) -> Result<Option<Self>, String> {
+        match (mode, file, path) {
             ("verify-full", Some("system"), _) | ("verify-full", _, None) => Self::of_system().map(Some),
             (_, Some("system"), _) => Err("`sslrootcert=system` needs `sslmode=verify-full`".to_owned()),
             ("verify-ca", _, None) => Err("`sslmode=verify-ca` needs the file of the CA in `sslrootcert`".to_owned()),
             ("disable", ..) | (.., None) => Ok(None),
-            (.., Some(path)) => Self::of_file(&path).map(Some),
+            (.., Some(path)) => Self::of_file(path).map(Some),
         }
     }
 
@@ -141,6 +144,7 @@ impl Roots {
 #[derive(Debug)]
 struct Verifier {
     roots: Option<Roots>,
+    revocations: Revocations,
     checks_name: bool,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -198,6 +202,10 @@ impl ServerCertVerifier for Verifier {
         } else {
             let parsed = ParsedCertificate::try_from(der)?;
             verify_server_cert_signed_by_trust_anchor(&parsed, &roots.store, intermediates, now, self.algorithms.all)?;
+        }
+        let mut chain = intermediates.iter().chain([der]).filter_map(|der| parse(der).ok());
+        if chain.any(|link| self.revocations.contains(&link)) {
+            return Err(CertificateError::Revoked.into());
         }
         if self.checks_name {
             let uses_common_name = !roots.private.is_empty()

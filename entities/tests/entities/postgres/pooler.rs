@@ -77,3 +77,11 @@ async fn wrong_settings_are_permanent_errors() {
         assert!(error.is_permanent(), "{option}: {error}");
     }
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn full_pooler_in_session_mode_fails_no_operation() {
+    let store = PostgresStore::connect(&database("sessions").await.1).await.unwrap();
+    let reads = std::iter::repeat_n(store, 100).map(|store| async move { store.rows("kind", "").await });
+    assert_eq!(reads.collect::<tokio::task::JoinSet<_>>().join_all().await, vec![Ok(Vec::new()); 100]);
+}

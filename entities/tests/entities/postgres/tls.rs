@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use distribute_entities::store::Store;
 use distribute_entities::{PostgresStore, StoreError};
 use tokio::process::Command;
 use tokio_postgres::Client;
@@ -91,4 +92,36 @@ async fn modes_follow_the_server_like_libpq() {
     assert_eq!(compare(&client, &url).await, None);
     let url = format!("{url}&sslcert={}&sslkey={}", file("client.crt"), file("leaf.key"));
     assert_eq!(compare(&client, &url).await, Some(true));
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn revocations_apply_like_in_libpq_and_are_read_again() {
+    let (url, client) = schema("revocations").await;
+    let url = format!("{url}&sslmode=verify-ca&sslrootcert={}&sslcrl={}", file("ca.crt"), file("current.crl"));
+    let install = |list| std::fs::copy(file(list), file("current.crl")).unwrap();
+    install("misnamed.crl");
+    let store = PostgresStore::connect(&url).await.unwrap();
+    for (list, is_valid) in [("named.crl", false), ("misnamed.crl", true)] {
+        install(list);
+        assert_eq!(compare(&client, &url).await.is_some(), is_valid);
+        assert_eq!(store.clone().max_connections(2).rows("kind", "").await.is_ok(), is_valid);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn parameters_replace_the_server_like_in_libpq() {
+    let (url, client) = schema("parameters").await;
+    let port = super::primary_port();
+    let (credentials, place) = url.split_once('@').unwrap();
+    let password = credentials.rsplit_once(':').unwrap().1;
+    for (url, connects) in [
+        (format!("postgres://{place}&application_name=a@b&user=test&password={password}"), true),
+        (format!("{url}&host={}", file("missing")), false),
+        (format!("{url}&host={},127.0.0.1", file("missing")), true),
+        (format!("{}&port={port}", super::with_ports(&url, &[super::standby_port()])), true),
+    ] {
+        assert_eq!(compare(&client, &url).await.is_some(), connects, "{url}");
+    }
 }
