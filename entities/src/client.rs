@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use distribute::__private::retry_call;
+use distribute::__private::{retry_call, trace_failure};
 use distribute::error::{CallError, CodecError, SendError};
 use distribute::{CallContext, Effect, Node, NodeId, Retry};
 use tokio::time::Instant;
@@ -22,7 +22,7 @@ use crate::entity::Operation;
 use crate::error::explain;
 use crate::key::Key;
 use crate::phase::Phase;
-use crate::protocol::{Kept, NestedCall, Rejection, Request};
+use crate::protocol::{Kept, NestedCall, Rejection, Request, refresh_of};
 use crate::router::{Obstacle, Route, Router};
 use crate::{BoxFuture, LONGEST};
 
@@ -43,7 +43,12 @@ pub struct Client {
 impl Client {
     /// Prepares a call with these arguments.
     pub fn call<O: Operation>(&self, arguments: O) -> EntityCall<O::Output> {
-        let options = Options { timeout: self.router.call_timeout, retry: None, is_idempotent: O::IS_IDEMPOTENT };
+        let options = Options {
+            timeout: self.router.call_timeout,
+            retry: None,
+            is_idempotent: O::IS_IDEMPOTENT,
+            is_refresh: false,
+        };
         EntityCall {
             client: self.clone(),
             arguments: Arc::new(arguments),
@@ -83,10 +88,11 @@ impl Client {
     async fn run(&self, method: &'static str, call: &dyn RawCall, options: Options) -> Result<(), CallError> {
         let mut attempts = Attempts::new(self, method, options)?;
         loop {
-            let route = attempts.route().await?;
+            let route = attempts.route().await.inspect_err(|error| trace_failure(method, error))?;
             let node = self.router.node.upgrade().ok_or_else(|| attempts.end(SendError::Shutdown.into()))?;
             let timeout = attempts.deadline.saturating_duration_since(attempts.now);
-            let call = call.send(&node, route.node(), self.key.clone(), timeout);
+            let key = if options.is_refresh { refresh_of(&self.key) } else { self.key.clone() };
+            let call = call.send(&node, route.node(), key, timeout);
             drop(node);
             let failure = tokio::select! {
                 biased;
@@ -153,6 +159,7 @@ struct Options {
     timeout: Duration,
     retry: Option<Retry>,
     is_idempotent: bool,
+    is_refresh: bool,
 }
 
 /// The attempts of one call, until its deadline.

@@ -98,7 +98,7 @@ pub enum TransferError {
     #[error("cannot read or write the export: {0}")]
     Io(String),
     /// The input is no complete export of the kind.
-    #[error("invalid export: {0}")]
+    #[error("invalid export: {0}; repeat the import, or call `store::abandon_import` to let hosts start without it")]
     InvalidExport(String),
     /// The store of an export has never had the kind, or only an unfinished import of it.
     #[error("store has no kind {0:?}, or only an unfinished import")]

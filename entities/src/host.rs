@@ -117,6 +117,7 @@ impl Host {
     /// Handles a call to a method.
     async fn handle<O: Operation>(self: Arc<Self>, request: Request<O>) -> Result<O::Response, Rejection> {
         let Request { key, arguments } = request;
+        let (key, access) = Access::of_request(key, O::IS_MUTABLE);
         record_key(&key);
         let arguments = Arc::into_inner(arguments.0).expect("a decoded request is not shared");
         if let Some(read) = O::READ
@@ -128,7 +129,6 @@ impl Host {
         let run: Run = Box::new(move |state, context| {
             Box::pin(async move { Box::new(O::run(arguments, kind::of_mut(state), context).await) as Value })
         });
-        let access = if O::IS_MUTABLE { Access::Write } else { Access::Read };
         let response = self.submit(key, access, run).await?;
         Ok(*response.downcast().expect("the job returns the response of its method"))
     }

@@ -7,7 +7,7 @@ use distribute::error::ParseError;
 use distribute::{Group, Message, Method, NodeId};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::key::Key;
+use crate::key::{Key, MAX_KEY_LEN};
 
 /// Start of the name of the group in which the hosts of a kind are. The kind follows it.
 pub const GROUP_PREFIX: &str = "distribute.entities/";
@@ -25,6 +25,19 @@ pub(crate) fn group(kind: &str) -> Group<()> {
 pub struct Request<O> {
     pub(crate) key: Key,
     pub(crate) arguments: Kept<O>,
+}
+
+/// Precedes the key in a *refresh*: a call with which a watch reads a kind with timers again. Hosts before 0.1.3 refuse such a
+/// long key. Another field would change the shape of all requests, and another method would bypass middleware.
+const REFRESH_MARK: [u8; MAX_KEY_LEN + 1] = [0; MAX_KEY_LEN + 1];
+
+pub(crate) fn refresh_of(key: &Key) -> Key {
+    format!("{}{key}", String::from_utf8_lossy(&REFRESH_MARK)).into()
+}
+
+/// Returns the key of the entity, if the key of a request is that of a refresh.
+pub(crate) fn refreshed(key: &Key) -> Option<Key> {
+    key.as_bytes().starts_with(&REFRESH_MARK).then(|| key[REFRESH_MARK.len()..].into())
 }
 
 /// A value that its sender keeps for another attempt.

@@ -325,7 +325,11 @@ impl Router {
             Ok(response) => response.map_err(Obstacle::Wait),
             Err(_) if self.membership.alive().is_empty() => Err(Obstacle::Shutdown),
             Err(CallError::NotSent(SendError::NotFound(_))) => {
-                Err(Obstacle::Wait(format!("no live member hosts the kind {:?}", self.kind)))
+                let cause = if self.membership.alive().len() == 1 { "; this node reaches no other member" } else { "" };
+                Err(Obstacle::Wait(format!("no live member hosts the kind {:?}{cause}", self.kind)))
+            }
+            Err(CallError::Timeout(_)) => {
+                Err(Obstacle::Wait("cannot get the shard table: no host responds".to_owned()))
             }
             Err(error) => Err(Obstacle::Wait(format!("cannot get the shard table: {}", explain(&error)))),
         }

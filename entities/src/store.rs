@@ -37,7 +37,7 @@ pub use self::remote::RemoteStore;
 pub use self::scans::{KeyScan, TimedState, TimerChange, TimerScan};
 #[cfg(feature = "sqlite")]
 pub use self::sqlite::SqliteStore;
-pub use self::transfer::{export, import};
+pub use self::transfer::{abandon_import, export, import};
 use crate::BoxFuture;
 use crate::error::StoreError;
 pub use crate::error::TransferError;
@@ -129,6 +129,12 @@ pub trait Store: Send + Sync + 'static {
         let _ = (kind, scan);
         ready(Err(unsupported("remove_tombstones")))
     }
+
+    /// Returns the maximum size of the keys and states in one save, in bytes. The default is unlimited. Hosts refuse a change
+    /// whose state does not fit, so a store that wraps another one should forward this method.
+    fn max_write_size(&self) -> usize {
+        usize::MAX
+    }
 }
 
 fn unsupported(method: &str) -> StoreError {
@@ -200,8 +206,9 @@ type SyncFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + Sync 
 ///
 /// An `async fn` is compiled in each crate that awaits it. Behind a plain function it is compiled once, in this crate.
 macro_rules! impl_store {
-    ($store:ty, $future:ident) => {
+    ($store:ty, $future:ident $(; $other:item)?) => {
         impl Store for $store {
+            $($other)?
             impl_store!($store, $future, rows = read_rows(str) -> Vec<Row>);
             impl_store!($store, $future, swap = swap_rows([Change]) -> Vec<bool>);
             impl_store!($store, $future, load = load_states([Key]) -> Vec<Option<Bytes>>);
@@ -228,22 +235,32 @@ use impl_store;
 /// Forwards each method of [`Store`] from `Arc` and from [`DynStore`].
 macro_rules! forward {
     ($($boxed:ident = $name:ident($input:ty) -> $output:ty;)*) => {
-        impl<S: Store> Store for Arc<S> {$(
-            fn $name(&self, kind: &str, input: &$input) -> impl Future<Output = Result<$output, StoreError>> + Send {
+        impl<S: Store> Store for Arc<S> {
+            $(fn $name(&self, kind: &str, input: &$input) -> impl Future<Output = Result<$output, StoreError>> + Send {
                 <S as Store>::$name(self, kind, input)
+            })*
+
+            fn max_write_size(&self) -> usize {
+                S::max_write_size(self)
             }
-        )*}
+        }
 
         /// A [`Store`] behind a pointer.
-        pub(crate) trait DynStore: Send + Sync {$(
-            fn $boxed<'a>(&'a self, kind: &'a str, input: &'a $input) -> BoxFuture<'a, Result<$output, StoreError>>;
-        )*}
+        pub(crate) trait DynStore: Send + Sync {
+            $(fn $boxed<'a>(&'a self, kind: &'a str, input: &'a $input) -> BoxFuture<'a, Result<$output, StoreError>>;)*
 
-        impl<S: Store> DynStore for S {$(
-            fn $boxed<'a>(&'a self, kind: &'a str, input: &'a $input) -> BoxFuture<'a, Result<$output, StoreError>> {
+            fn dyn_max_write_size(&self) -> usize;
+        }
+
+        impl<S: Store> DynStore for S {
+            $(fn $boxed<'a>(&'a self, kind: &'a str, input: &'a $input) -> BoxFuture<'a, Result<$output, StoreError>> {
                 Box::pin(self.$name(kind, input))
+            })*
+
+            fn dyn_max_write_size(&self) -> usize {
+                self.max_write_size()
             }
-        )*}
+        }
     };
 }
 

@@ -30,6 +30,11 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Time without a packet after which a host may have failed. A quiet connection is pinged sooner, and a lease lasts longer.
 const MAX_SILENCE: Duration = Duration::from_millis(4500);
 
+/// Factor by which the timeout grows after it has expired, and its limit. Many watches would otherwise fill a slow line with
+/// responses that are all too late.
+const TIMEOUT_GROWTH: u32 = 4;
+const MAX_TIMEOUT: Duration = Duration::from_secs(300);
+
 const SHUTDOWN: CallError = CallError::NotSent(SendError::Shutdown);
 
 /// An item of [`watch_events`](crate::EntityCall::watch_events).
@@ -43,7 +48,7 @@ pub enum WatchEvent<R> {
 
 /// The part of a watch that depends on its method.
 pub(super) trait Source: Send + Sync {
-    fn read(&self) -> CallFuture<Envelope>;
+    fn read(&self, timeout: Duration, is_first: bool) -> CallFuture<Envelope>;
 
     /// Compares with `PartialEq`. Returns false if the type lacks it.
     fn is_equal(&self, one: &Envelope, other: &Envelope, node: &Node) -> bool;
@@ -77,11 +82,7 @@ struct Demand {
     outage: watch::Sender<Option<CallError>>,
 }
 
-struct Joiner {
-    /// Time from which any error ends the watch.
-    deadline: Option<Instant>,
-    reply: oneshot::Sender<Result<watch::Receiver<Latest>, CallError>>,
-}
+type Joiner = oneshot::Sender<watch::Receiver<Latest>>;
 
 type Latest = Result<Arc<Envelope>, CallError>;
 
@@ -92,7 +93,7 @@ impl Feed {
             return feed;
         }
         let demand = Arc::<Demand>::default();
-        let task = Task { client, source, demand: demand.clone() };
+        let task = Task { client, source, demand: demand.clone(), timeout: id.timeout };
         let task = tokio::spawn(async move { tokio::join!(biased; task.follow_changes(), task.make_calls()) });
         let feed = Arc::new(Self { id: id.clone(), feeds: feeds.clone(), demand, task: task.abort_handle() });
         running.insert(id, Arc::downgrade(&feed));
@@ -126,16 +127,25 @@ impl Watcher {
     }
 
     pub(super) async fn next(&mut self) -> Result<(Arc<Envelope>, Node), CallError> {
-        self.next_result(Some(Instant::now() + START_TIMEOUT)).await
+        let is_first = self.latest.is_none();
+        let cause = self.feed.demand.next_outage();
+        let failure = async {
+            sleep(START_TIMEOUT).await;
+            cause.await
+        };
+        tokio::select! {
+            biased;
+            result = self.next_result() => result,
+            Some(cause) = failure, if is_first => Err(cause),
+        }
     }
 
     pub(super) async fn next_event(&mut self) -> Result<WatchEvent<(Arc<Envelope>, Node)>, CallError> {
-        let mut outage = self.feed.demand.outage.subscribe();
-        let cause = async { outage.wait_for(Option::is_some).await.ok()?.clone() };
+        let cause = self.feed.demand.next_outage();
         let was_cut_off = std::mem::take(&mut self.is_cut_off);
         tokio::select! {
             biased;
-            result = self.next_result(None) => result.map(WatchEvent::Current),
+            result = self.next_result() => result.map(WatchEvent::Current),
             Some(cause) = cause, if !was_cut_off => {
                 self.is_cut_off = true;
                 self.latest = None;
@@ -144,10 +154,10 @@ impl Watcher {
         }
     }
 
-    async fn next_result(&mut self, deadline: Option<Instant>) -> Result<(Arc<Envelope>, Node), CallError> {
+    async fn next_result(&mut self) -> Result<(Arc<Envelope>, Node), CallError> {
         let latest = match &mut self.latest {
             Some(latest) => latest,
-            None => self.latest.insert(self.feed.demand.join(deadline).await?),
+            None => self.latest.insert(self.feed.demand.join().await?),
         };
         latest.changed().await.map_err(|_| SHUTDOWN)?;
         let result = latest.borrow_and_update().clone()?;
@@ -156,12 +166,18 @@ impl Watcher {
 }
 
 impl Demand {
+    /// Returns the cause of the present or the next outage.
+    fn next_outage(&self) -> impl Future<Output = Option<CallError>> + use<> {
+        let mut outage = self.outage.subscribe();
+        async move { outage.wait_for(Option::is_some).await.ok()?.clone() }
+    }
+
     /// Returns the results from the next call on.
-    async fn join(&self, deadline: Option<Instant>) -> Result<watch::Receiver<Latest>, CallError> {
+    async fn join(&self) -> Result<watch::Receiver<Latest>, CallError> {
         let (reply, joined) = oneshot::channel();
-        lock(&self.joiners).push(Joiner { deadline, reply });
+        lock(&self.joiners).push(reply);
         self.needs_call.notify_one();
-        let mut latest = joined.await.map_err(|_| SHUTDOWN)??;
+        let mut latest = joined.await.map_err(|_| SHUTDOWN)?;
         latest.mark_changed();
         Ok(latest)
     }
@@ -171,32 +187,35 @@ struct Task {
     client: Client,
     source: Box<dyn Source>,
     demand: Arc<Demand>,
+    timeout: Duration,
 }
 
 impl Task {
     async fn make_calls(&self) {
         let latest = watch::Sender::<Latest>::new(Err(SHUTDOWN));
         let mut joiners = Vec::new();
+        let mut timeout = self.timeout;
         let mut delay = MIN_DELAY;
         loop {
             self.demand.needs_call.notified().await;
             joiners.append(&mut lock(&self.demand.joiners));
+            let started = Instant::now();
             // In a task, because the serde code of the result may panic.
-            let mut call = tokio::task::JoinSet::from_iter([self.source.read()]);
+            let mut call = tokio::task::JoinSet::from_iter([self.source.read(timeout, latest.borrow().is_err())]);
             let result = tokio::select! {
                 biased;
                 ended = call.join_next() => ended.and_then(Result::ok).unwrap_or(Err(CallError::Panicked)),
                 never = self.report_missing_host() => match never {},
             };
+            timeout = match result {
+                Err(CallError::Timeout(_)) => timeout.saturating_mul(TIMEOUT_GROWTH).min(MAX_TIMEOUT).max(self.timeout),
+                Ok(_) if started.elapsed() > self.timeout => timeout,
+                _ => self.timeout,
+            };
             self.demand.outage.send_replace(result.as_ref().err().filter(|error| !is_final(error)).cloned());
             match result {
                 Err(error) if !is_final(&error) => {
-                    let is_over = |joiner: &mut Joiner| {
-                        joiner.deadline.is_some_and(|it| it <= Instant::now()) || joiner.reply.is_closed()
-                    };
-                    for joiner in joiners.extract_if(.., is_over) {
-                        let _ = joiner.reply.send(Err(error.clone()));
-                    }
+                    joiners.retain(|joiner| !joiner.is_closed());
                     sleep(delay).await;
                     delay = INTERVAL.min(2 * delay);
                     self.demand.needs_call.notify_one();
@@ -207,7 +226,7 @@ impl Task {
                         let _ = latest.send_replace(result.map(Arc::new));
                     }
                     for joiner in joiners.drain(..) {
-                        let _ = joiner.reply.send(Ok(latest.subscribe()));
+                        let _ = joiner.send(latest.subscribe());
                     }
                     delay = MIN_DELAY;
                 }

@@ -7,12 +7,13 @@ use distribute::error::CodecError;
 use distribute::message::Envelope;
 
 use super::Arguments;
-use crate::entity::Operation;
+use crate::entity::{Entity, Operation};
 
 #[derive(Debug)]
 pub struct View<R> {
     pub(super) method: fn() -> &'static str,
     pub(super) encode_arguments: fn(&Arguments) -> Result<Envelope, CodecError>,
+    pub(super) has_timers: bool,
     pub(super) is_equal: fn(&R, &R) -> bool,
 }
 
@@ -21,6 +22,7 @@ impl<R> View<R> {
         Self {
             method: || O::method().name(),
             encode_arguments: |arguments| Envelope::new(arguments.downcast_ref::<O>().expect("they belong to it")),
+            has_timers: O::Entity::__HAS_TIMERS,
             is_equal,
         }
     }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Mutex;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use distribute::__private::Sendable;
 use distribute::error::{CallError, SendError};
@@ -24,8 +25,8 @@ impl<R: Sendable> EntityCall<R> {
     /// [`save_every`](crate::Hosting::save_every).
     ///
     /// Equal watches of a node share one stream from the host, and one call after each change. The
-    /// [`timeout`](Self::timeout) applies to each of these calls. A result with a `HashMap` or `HashSet` needs `PartialEq`
-    /// to be recognized as unchanged.
+    /// [`timeout`](Self::timeout) applies to each of these calls. If it expires, the next call gets four times as long, up to
+    /// 5 min. A result with a `HashMap` or `HashSet` needs `PartialEq` to be recognized as unchanged.
     pub fn watch(self) -> Watch<R> {
         let results = stream::try_unfold(Stage::New(self), |stage| async move {
             let mut watcher = stage.into_watcher()?;
@@ -39,7 +40,7 @@ impl<R: Sendable> EntityCall<R> {
     /// without a limit.
     ///
     /// With the default settings, [`CutOff`](WatchEvent::CutOff) follows about 10 s after the path or all hosts have failed.
-    /// The next event is the present result, also if that has not changed.
+    /// It may be the first event. The next one is the present result, also if that has not changed.
     pub fn watch_events(self) -> Watch<WatchEvent<R>> {
         let events = stream::try_unfold(Stage::New(self), |stage| async move {
             let mut watcher = stage.into_watcher()?;
@@ -93,10 +94,21 @@ fn decode<R: Sendable>(result: &Envelope, node: &Node) -> Result<R, CallError> {
 }
 
 impl<R: Sendable> Source for EntityCall<R> {
-    fn read(&self) -> CallFuture<Envelope> {
-        let options = Options { timeout: self.options.timeout, retry: None, is_idempotent: true };
-        let call = (self.start)(self.client.clone(), self.arguments.clone(), options);
-        Box::pin(async move { Ok(Envelope::new(&Shared(call.await?)).map_err(SendError::from)?) })
+    fn read(&self, timeout: Duration, is_first: bool) -> CallFuture<Envelope> {
+        let start = |is_refresh| {
+            let options = Options { timeout, retry: None, is_idempotent: true, is_refresh };
+            (self.start)(self.client.clone(), self.arguments.clone(), options)
+        };
+        let is_refresh = !is_first && self.view.as_ref().is_some_and(|view| view.has_timers);
+        let call = start(is_refresh);
+        let for_older_host = is_refresh.then(|| start(false));
+        Box::pin(async move {
+            let output = match (call.await, for_older_host) {
+                (Err(CallError::Refused { is_permanent: true, .. }), Some(call)) => call.await?,
+                (result, _) => result?,
+            };
+            Ok(Envelope::new(&Shared(output)).map_err(SendError::from)?)
+        })
     }
 
     fn is_equal(&self, one: &Envelope, other: &Envelope, node: &Node) -> bool {

@@ -18,7 +18,7 @@ use crate::BoxFuture;
 use crate::context::EntityContext;
 use crate::key::{Key, SHARDS};
 use crate::phase::Phase;
-use crate::protocol::Rejection;
+use crate::protocol::{self, Rejection};
 use crate::store::Digest;
 
 pub(super) type Run = Box<dyn for<'a> FnOnce(&'a mut State, &'a EntityContext) -> BoxFuture<'a, Value> + Send>;
@@ -31,6 +31,22 @@ pub(super) enum Access {
     Write,
     /// Always writes the index of timers. An entity has one such job at a time, which needs no room in the queue.
     Timer,
+    /// A later read of a watch. Its activation saves nothing.
+    Refresh,
+}
+
+impl Access {
+    pub(super) fn of_request(key: Key, is_mutable: bool) -> (Key, Self) {
+        match protocol::refreshed(&key) {
+            _ if is_mutable => (key, Self::Write),
+            Some(key) => (key, Self::Refresh),
+            None => (key, Self::Read),
+        }
+    }
+
+    pub(super) fn is_mutable(self) -> bool {
+        matches!(self, Self::Write | Self::Timer)
+    }
 }
 
 /// A call that waits for its entity.

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-use distribute::{Bytes, Effect};
+use distribute::Effect;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -24,9 +24,6 @@ const MIN_SPLIT_LEN: usize = 128;
 
 /// Divisions in a row whose halves both fail, after which the whole store counts as unavailable.
 const MAX_FUTILE_DIVISIONS: usize = 6;
-
-/// Size of an encoded write without its key and state, in bytes.
-const WRITE_OVERHEAD: usize = 58;
 
 /// The key of a load, or a write.
 pub(super) trait Item: Send + Sync + Sized + 'static {
@@ -70,7 +67,7 @@ impl Item for CheckedWrite {
     }
 
     fn size(&self) -> usize {
-        self.write.state.as_ref().map_or(0, Bytes::len) + self.write.key.len() + WRITE_OVERHEAD
+        self.encoded_size()
     }
 
     fn run<'a>(host: &'a Host, writes: &'a [Self]) -> StoreFuture<'a, Self::Output> {
@@ -140,13 +137,14 @@ struct Batch<I: Item> {
 
 /// Returns the next batch, or ends a worker.
 fn next_batch<I: Item>(host: &Host) -> Option<Batch<I>> {
+    let max_size = host.batch_size.min(host.store.dyn_max_write_size());
     let mut queue = lock(&I::batcher(host).0);
     let mut batch = Batch { items: Vec::new(), waiting: Vec::new() };
     let mut size = 0;
     // A share is left to the workers that can still start, so that the store and the entities work at the same time.
     let max_len = (queue.items.len() / (CONCURRENT_BATCHES + 1 - queue.workers)).clamp(MIN_SPLIT_LEN, MAX_BATCH_LEN);
     while batch.items.len() < max_len
-        && queue.items.front().is_some_and(|(item, _)| size == 0 || size + item.size() <= host.batch_size)
+        && queue.items.front().is_some_and(|(item, _)| size == 0 || size + item.size() <= max_size)
         && let Some((item, done)) = queue.items.pop_front()
     {
         if !done.is_closed() {

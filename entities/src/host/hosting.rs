@@ -301,7 +301,7 @@ impl Host {
             kind,
             settings,
             environment: Arc::new(environment),
-            timers: Timers::default(),
+            timers: Timers::new(settings.max_active),
             watched: Watched::default(),
             node: node.downgrade(),
             store,

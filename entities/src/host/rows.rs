@@ -89,7 +89,7 @@ impl Rows<'_> {
                 *shard = Some((version, row));
             } else if name == IMPORT_ROW {
                 return Err(StoreError::InvalidContent(format!(
-                    "the import of {:?} is unfinished; repeat it",
+                    "the import of {:?} is unfinished; repeat it, or call `store::abandon_import`",
                     self.kind
                 )));
             } else if let Some(id) = name.strip_prefix(HOST_PREFIX) {

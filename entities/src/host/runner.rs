@@ -68,6 +68,9 @@ impl Runner<'_> {
                 Err(rest) => return rest,
             },
         };
+        if unsaved.is_provisional {
+            return Box::pin(self.only_refresh(state)).await;
+        }
         let mut outcome = Ok(());
         while outcome.is_ok()
             && unsaved.replies.len().max(unsaved.after_save.len()) < MAX_REPLIES
@@ -80,6 +83,26 @@ impl Runner<'_> {
             Ok(()) => Rest::Idle(state),
             Err(Invalid) => Rest::Unloaded,
         }
+    }
+
+    /// Answers the first refreshes in the queue, and forgets the state.
+    async fn only_refresh(self, mut state: Loaded) -> Rest {
+        let next_refresh = || {
+            let mut activations = lock(&self.host.activations);
+            let (jobs, _) = activations.queue(self.activation)?;
+            if jobs.front()?.access == Access::Refresh { jobs.pop_front() } else { None }
+        };
+        let mut unsaved = Unsaved::default();
+        let mut outcome = Ok(());
+        while outcome.is_ok()
+            && let Some(job) = next_refresh()
+        {
+            let span = job.span.clone();
+            outcome = self.execute(job, &mut state, &mut unsaved).instrument(span).await;
+        }
+        // The method may have deleted the entity.
+        let _ = self.save(unsaved, &mut state.stored).await;
+        Rest::Unloaded
     }
 
     fn span_of_first_job(self) -> Span {
@@ -178,7 +201,7 @@ impl Runner<'_> {
             (Err(Stop::Lost(rejection)), _) => Err(rejection),
             (Ok(_), Err(Invalid)) => Err(Rejection::Aborted("the change of an earlier call was not saved".to_owned())),
             (Ok(value), Ok(())) if context.is_deleted() => Ok((value, Some(Snapshot::default()))),
-            (Ok(value), Ok(())) if access != Access::Read => match self.snapshot(state, &context) {
+            (Ok(value), Ok(())) if access.is_mutable() => match self.snapshot(state, &context) {
                 Ok(snapshot) => Ok((value, Some(snapshot))),
                 Err(reason) => Err(not_saved(&reason)),
             },
@@ -252,6 +275,7 @@ impl Runner<'_> {
                 biased;
                 () = sleep(timeout) => Stop::Timeout(format!("has not ended within {timeout:?}")),
                 () = self.activation.reached(Phase::Stopped) => Stop::Lost(host.moved_away()),
+                never = host.timers.report_slow(&self.activation.key), if host.kind.has_timers => match never {},
                 () = expiry => Stop::Lost(Rejection::Interrupted(host.no_lease_reason())),
             }
         };

@@ -4,10 +4,12 @@
 mod backoffs;
 mod schedule;
 
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime};
 
+use distribute::message::Envelope;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -33,6 +35,9 @@ const MAX_SLEEP: Duration = Duration::from_secs(1);
 
 /// Time after a failure of the store, or while the host has no room for an entity.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Time in code of the user after which a key is slow.
+const SLOW_TIME: Duration = Duration::from_millis(100);
 
 /// Name of the backoff of a key that cannot be activated.
 const ACTIVATION: &str = "";
@@ -62,6 +67,34 @@ fn overdue(time: Millis, now: SystemTime) -> Option<SystemTime> {
 }
 
 impl Timers {
+    pub(super) fn new(max_active: usize) -> Self {
+        Self { schedule: Mutex::new(Schedule::new(max_active)), ..Self::default() }
+    }
+
+    /// Runs beside code of the user. That may be a timer, or a method or hook for which a timer waits.
+    pub(super) async fn report_slow(&self, key: &Key) -> Infallible {
+        let mut delay = SLOW_TIME;
+        loop {
+            sleep(delay).await;
+            if lock(&self.schedule).on_slow(key) {
+                self.changed.notify_one();
+                delay = crate::LONGEST;
+            }
+        }
+    }
+
+    /// Keeps the timers due that `activated` has postponed. Returns whether there are any.
+    pub(super) fn force_postponed(&self, key: &Key, before: &Times, after: &Times, now: SystemTime) -> bool {
+        let mut has_any = false;
+        for &(name, due) in before {
+            if due <= now && after.iter().any(|(other, later)| *other == name && *later > now) {
+                lock(&self.backoffs).force(key, name, due, now);
+                has_any = true;
+            }
+        }
+        has_any
+    }
+
     pub(super) fn read_again(&self) {
         lock(&self.schedule).read_again();
         self.changed.notify_one();
@@ -149,6 +182,10 @@ pub(super) async fn run(host: Arc<Host>) {
             let now = millis(host.now());
             let mut schedule = lock(&host.timers.schedule);
             while let Some(key) = schedule.poll_start(now) {
+                if schedule.is_crowded() && lock(&host.timers.backoffs).has_failed(&key) {
+                    schedule.on_finished(&key, Some(now + RETRY_DELAY.as_millis() as Millis));
+                    continue;
+                }
                 running.spawn(run_key(host.clone(), key));
             }
             if reading.is_empty()
@@ -217,9 +254,13 @@ async fn run_and_save(host: &Arc<Host>, key: &Key) -> Result<(), Rejection> {
     };
     let result = host.submit(key.clone(), Access::Timer, job).await;
     let Some(&(name, due)) = started.get() else { return result.map(drop) };
-    if result.is_ok_and(|is_done| is_done.downcast_ref() == Some(&true)) {
-        lock(&host.timers.backoffs).end(key, name);
-        return Ok(());
+    match result.ok().and_then(|outcome| outcome.downcast_ref().copied()) {
+        Some(Outcome::Done) => {
+            lock(&host.timers.backoffs).end(key, name);
+            return Ok(());
+        }
+        Some(Outcome::Repeats) => return Ok(()),
+        Some(Outcome::Failed) | None => {}
     }
     host.timers.failures.fetch_add(1, Ordering::Relaxed);
     let now = host.now();
@@ -228,20 +269,44 @@ async fn run_and_save(host: &Arc<Host>, key: &Key) -> Result<(), Rejection> {
     host.submit(key.clone(), Access::Timer, only_save).await.map(drop)
 }
 
-/// Runs the earliest timer that is due. Returns false if its time is unchanged.
-async fn run_next(host: &Host, started: &Started, state: &mut State, context: &EntityContext) -> bool {
+#[derive(Clone, Copy, PartialEq)]
+enum Outcome {
+    Done,
+    /// The timer has made progress, and is still due.
+    Repeats,
+    Failed,
+}
+
+/// Runs the earliest timer that is due.
+async fn run_next(host: &Host, started: &Started, state: &mut State, context: &EntityContext) -> Outcome {
+    let key = &context.key().into();
     let times = (host.kind.times)(state);
-    let next = lock(&host.timers.backoffs).next(&context.key().into(), &times);
-    let Some((_, at)) = next.filter(|(time, _)| *time <= context.now()) else { return true };
-    let &(timer, _) = started.get_or_init(|| times[at]);
+    let next = lock(&host.timers.backoffs).next(key, &times);
+    let Some((_, at)) = next.filter(|(time, _)| *time <= context.now()) else { return Outcome::Done };
+    let &(timer, due) = started.get_or_init(|| times[at]);
+    let is_forced = due > context.now();
     Span::current().record("method", timer);
     host.timers.runs.fetch_add(1, Ordering::Relaxed);
+    let encode = |state: &State| (host.kind.encode)(state, context.node()).ok();
+    let before = encode(state);
     let result = (host.kind.run_timer)(state, timer, context).await;
     let is_done = context.is_deleted() || !(host.kind.times)(state).contains(&times[at]);
-    if (result.is_err() || !is_done) && host.may_warn(Warning::Timer) {
+    let may_repeat = |(before, after): (Envelope, Envelope)| {
+        // A state cannot shrink forever.
+        after.body_len() < before.body_len()
+            || after != before && lock(&host.timers.backoffs).may_repeat(key, timer, due, context.now())
+    };
+    let outcome = if is_done || is_forced && result.is_ok() {
+        Outcome::Done
+    } else if result.is_ok() && before.zip(encode(state)).is_some_and(may_repeat) {
+        Outcome::Repeats
+    } else {
+        Outcome::Failed
+    };
+    if (result.is_err() || outcome == Outcome::Failed) && host.may_warn(Warning::Timer) {
         let reason = result.err().unwrap_or_else(|| "it has not changed its time".to_owned());
         tracing::warn!(target: TARGET, kind = host.kind.name, key = context.key(), timer, reason, "timer failed");
         host.remember("timer failed", Some(context.key()), format_args!("{timer}: {reason}"));
     }
-    is_done
+    outcome
 }

@@ -25,7 +25,14 @@ pub struct CheckedWrite {
     pub timer: TimerChange,
 }
 
+/// Size of an encoded write without its key and state, in bytes.
+pub(super) const WRITE_OVERHEAD: usize = 58;
+
 impl CheckedWrite {
+    pub(crate) fn encoded_size(&self) -> usize {
+        self.write.state.as_ref().map_or(0, distribute::Bytes::len) + self.write.key.len() + WRITE_OVERHEAD
+    }
+
     /// Returns whether this write may replace `stored`, the last write of its key. That is the case if it repeats that
     /// write, or if it expects its state and is not older. The store must also check the shard row.
     pub fn may_replace(&self, stored: Option<&Write>) -> bool {

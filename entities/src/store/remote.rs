@@ -2,26 +2,33 @@
 
 mod users;
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use distribute::__private::max_message_size;
 use distribute::error::{CallError, RegistryError, SendError};
 use distribute::membership::Membership;
+use distribute::node::WeakNode;
 use distribute::rpc::{Call, ServiceHandle};
 use distribute::{Bytes, Node, NodeId, NodeName};
 
 use self::users::Users;
-use super::checked::{has_timers, outcomes, without_checks};
+use super::checked::{WRITE_OVERHEAD, has_timers, outcomes, without_checks};
 use super::{
     Change, CheckedWrite, DynStore, KeyScan, Row, SaveOutcome, Store, TimedState, TimerScan, Write, impl_store,
     unsupported,
 };
+use crate::entity::MAX_KIND_LEN;
 use crate::error::{StoreError, explain};
 use crate::key::Key;
 use crate::{BoxFuture, lock};
 
 /// Time limit for one operation. Hosts have shorter ones.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Size of a request with one write, without its key and state, in bytes.
+const REQUEST_OVERHEAD: usize = MAX_KIND_LEN + WRITE_OVERHEAD + 8;
 
 #[distribute::service(name = "distribute.entities.store")]
 trait Served {
@@ -89,6 +96,9 @@ pub struct RemoteStore {
     client: ServedClient,
     server: NodeName,
     membership: Membership,
+    node: WeakNode,
+    /// Limit for both directions at the last response.
+    max_message_size: Arc<AtomicUsize>,
     /// A generation of the server that lacks `save_checked`, because it has version 0.1.1.
     unchecked_server: Arc<Mutex<Option<NodeId>>>,
 }
@@ -130,6 +140,8 @@ impl RemoteStore {
             client: ServedClient::new(node, server),
             server: server.clone(),
             membership: node.membership(),
+            node: node.downgrade(),
+            max_message_size: Arc::new(node.config().max_message_size.into()),
             unchecked_server: Arc::default(),
         }
     }
@@ -139,7 +151,11 @@ impl RemoteStore {
         Q: Send + 'static,
         T: Send + 'static,
     {
-        call.timeout(TIMEOUT).await.map_err(|error| self.store_error(error))?
+        let response = call.timeout(TIMEOUT).await.map_err(|error| self.store_error(error))?;
+        if let Some(size) = self.node.upgrade().and_then(|node| max_message_size(&node, &self.server)) {
+            self.max_message_size.store(size, Ordering::Relaxed);
+        }
+        response
     }
 
     /// Makes a call for `len` items, and for fewer if the response is too large.
@@ -152,7 +168,9 @@ impl RemoteStore {
         let mut has_started = false;
         loop {
             match call(len).timeout(TIMEOUT).await {
-                Err(CallError::ResponseTooLarge) if len > 1 => len /= 2,
+                Err(CallError::ResponseTooLarge | CallError::NotSent(SendError::TooLarge { .. })) if len > 1 => {
+                    len /= 2
+                }
                 Err(CallError::ResponseTooLarge) => {
                     return Err(StoreError::Denied("the state is larger than `max_message_size`".to_owned()));
                 }
@@ -178,7 +196,9 @@ impl RemoteStore {
     }
 }
 
-impl_store!(RemoteStore, BoxFuture);
+impl_store!(RemoteStore, BoxFuture; fn max_write_size(&self) -> usize {
+    self.max_message_size.load(Ordering::Relaxed).saturating_sub(REQUEST_OVERHEAD)
+});
 
 impl RemoteStore {
     async fn read_rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {

@@ -84,7 +84,8 @@ async fn load_some(
 /// of another kind.
 ///
 /// # Cancel safety
-/// If an import fails or is dropped after its start, hosts refuse the kind until another one has replaced it.
+/// If an import fails or is dropped after its start, hosts refuse the kind until another one has replaced it, or until
+/// [`abandon_import`].
 pub async fn import(
     store: &impl Store,
     kind: &str,
@@ -101,7 +102,11 @@ fn import_boxed<'a>(
     progress: Progress<'a>,
 ) -> Transfer<'a> {
     Box::pin(async move {
-        file.start(kind).await?;
+        if let Err(error) = file.start(kind).await {
+            // A kind that is in use stays as it is.
+            let _ = Importer::block(store, kind).await;
+            return Err(error);
+        }
         let mut importer = Importer::start(store, kind).await?;
         while let Some((key, state)) = file.entity().await? {
             if importer.add(key, state) {
@@ -114,4 +119,16 @@ fn import_boxed<'a>(
         progress(file.count());
         Ok(file.count())
     })
+}
+
+/// Deletes the keys of an unfinished [`import`], so that hosts start with an empty kind. Returns false, and changes nothing,
+/// if the kind has no such import.
+///
+/// # Errors
+/// [`TransferError`] if the store fails, or if another import starts.
+///
+/// # Cancel safety
+/// If the future is dropped, hosts may still refuse the kind. It can be repeated.
+pub async fn abandon_import(store: &impl Store, kind: &str) -> Result<bool, TransferError> {
+    Importer::abandon(store, kind).await
 }

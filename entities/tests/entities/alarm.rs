@@ -33,6 +33,9 @@ impl Alarm {
         if context.key() == "restless" {
             self.flaw = Some((Flaw::Panics, context.now()));
         }
+        if context.key() == "sliding" {
+            self.expires = Some(context.now() + Duration::from_secs(100));
+        }
         if context.key() == "session" {
             self.expires.get_or_insert_with(|| context.now() + Duration::from_secs(100));
         }
@@ -40,6 +43,10 @@ impl Alarm {
 
     pub(crate) fn set(&mut self, context: &EntityContext, id: u64, delay: Duration) {
         self.set.insert(id, context.now() + delay);
+    }
+
+    pub(crate) fn set_many(&mut self, context: &EntityContext, count: u64) {
+        self.set.extend((0..count).zip(std::iter::repeat(context.now())));
     }
 
     /// Returns whether it was set.
@@ -60,6 +67,13 @@ impl Alarm {
     async fn ring(&mut self, context: &EntityContext) {
         let now = context.now();
         World::record(context, if self.set.values().any(|at| *at <= now) { "ring" } else { "early" });
+        if context.key() == "endless" {
+            return self.rung.push(0);
+        }
+        if context.key() == "one by one" {
+            self.rung.extend(self.set.pop_first().map(|(id, _)| id));
+            return;
+        }
         self.rung.extend(self.set.iter().filter(|(_, at)| **at <= now).map(|(id, _)| id));
         self.set.retain(|_, at| *at > now);
         tokio::time::sleep(Duration::from_millis(if context.key() == "slow" { 10_000 } else { 20 })).await;

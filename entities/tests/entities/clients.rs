@@ -178,3 +178,42 @@ async fn watch_events_report_each_outage_once_and_then_the_present_result() {
         assert!(within(secs(2), events.next()).await.unwrap().is_err());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn watches_catch_up_if_their_results_need_longer_than_the_timeout_together() {
+    let cluster = Cluster::new().await;
+    let host = cluster.host(1).await;
+    let shop = shop(&cluster).await;
+    let line = Conditions::default().latency(millis(50)).bandwidth(16_000).queue(8000);
+    cluster.network.set_conditions_between(host.ip, ip(SHOP), line);
+    Entities::<Page>::new(&host.node).host(MemoryStore::new()).await.unwrap();
+    let mut watches = Vec::new();
+    for key in 0..30 {
+        let mut watch = Entities::<Page>::new(&shop).get(key).text().watch();
+        assert_eq!(watch.next().await, Some(Ok(String::new())));
+        watches.push(watch);
+    }
+    let start = Instant::now();
+    for key in 0..30 {
+        Entities::<Page>::new(&host.node).get(key).write("x".repeat(10_000)).await.unwrap();
+    }
+    for mut watch in watches {
+        assert_eq!(within(secs(60), watch.next()).await.unwrap().unwrap().len(), 10_000);
+    }
+    assert!(start.elapsed() < secs(60), "the line needs 19 s");
+}
+
+#[derive(Default, serde::Serialize, serde::Deserialize, distribute::Message)]
+#[message(tag = "test.page")]
+struct Page(String);
+
+#[distribute_entities::entity]
+impl Page {
+    fn write(&mut self, text: String) {
+        self.0 = text;
+    }
+
+    fn text(&self) -> String {
+        self.0.clone()
+    }
+}

@@ -165,7 +165,7 @@ async fn damaged_rows_fail_only_their_keys() {
 
 #[tokio::test(start_paused = true)]
 async fn batches_fit_the_messages_of_the_host_and_of_the_server() {
-    for small_serves in [false, true] {
+    for (small_serves, defers) in [(false, false), (true, false), (false, true), (true, true)] {
         let cluster = Cluster::new().await;
         let mut config = Config::default();
         config.max_message_size = 128 * 1024;
@@ -174,13 +174,18 @@ async fn batches_fit_the_messages_of_the_host_and_of_the_server() {
         let (server, host) = if small_serves { (&small, &cluster.seed) } else { (&cluster.seed, &small) };
         RemoteStore::serve(server, cluster.store.clone()).await.unwrap();
         let lots = Entities::<Lot>::new(host);
-        lots.host(RemoteStore::new(host, server.name())).idle_timeout(secs(1)).await.unwrap();
+        let remote = RemoteStore::new(host, server.name());
+        let hosting = lots.host(remote.clone()).idle_timeout(secs(1));
+        if defers { hosting.save_every(secs(1)) } else { hosting }.await.unwrap();
         for (len, earlier) in [(20_000, 0), (130_000, 20_000), (1, 130_000)] {
             let calls: JoinSet<_> = (0..20).map(|key| lots.get(key).fill(len).into_future()).collect();
             assert_eq!(calls.join_all().await, vec![Ok(earlier); 20]);
             until("all are passivated", || lots.stats().unwrap().active == 0).await;
         }
+        lots.get(0).fill(7).await.unwrap();
         assert!(lots.get(0).fill(132_000).await.unwrap_err().to_string().contains("was not saved"));
+        assert_eq!(lots.get(0).fill(1).await, Ok(7));
+        crate::transfers::many_keys_are_imported(&remote).await;
     }
 }
 

@@ -242,6 +242,52 @@ async fn failure_while_the_clock_is_ahead_does_not_strand_a_timer() {
     assert!(site.world.runs("flawed").pop() >= Some(5));
 }
 
+#[tokio::test(start_paused = true)]
+async fn timer_that_makes_progress_repeats_at_once_up_to_a_limit() {
+    let site = Site::new(|hosting| hosting).await;
+    site.alarms.get("endless").set_many(1).await.unwrap();
+    site.until_second(10).await;
+    assert_eq!(site.world.runs("ring"), [vec![0; 129], vec![1, 3, 7]].concat());
+    site.alarms.get("one by one").set_many(300).await.unwrap();
+    site.until_second(11).await;
+    assert_eq!(site.world.runs("ring")[132..], [10; 300]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_neither_revives_a_key_nor_postpones_its_timer() {
+    for key in ["session", "sliding"] {
+        let site = Site::new(|hosting| hosting).await;
+        let mut watch = site.alarms.get(key).rung().watch();
+        assert_eq!(watch.next().await, Some(Ok(vec![])));
+        site.until_second(50).await;
+        let _successor = site.add_successor().await;
+        site.host.shutdown().await;
+        site.until_second(400).await;
+        assert_eq!(site.world.runs("expire"), [100], "{key}");
+        assert_eq!(site.stored(key).await, TimedState::default());
+
+        site.alarms.get(key).set(1, secs(0)).await.unwrap();
+        assert_eq!(watch.next().await, Some(Ok(vec![1])));
+        assert_eq!(watch.next().await, Some(Ok(vec![])));
+        assert_eq!(site.world.runs("expire"), [100, 500], "{key}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hanging_timers_leave_room_for_others() {
+    let site = Site::new(|hosting| hosting).await;
+    let local = Entities::<Alarm>::new(&site.host);
+    for key in 0..2600 {
+        local.get(key).set_flaw(Some(Flaw::Hangs)).await.unwrap();
+    }
+    let delays = [1, 20, 32, 64];
+    for delay in delays {
+        local.get("a").set(delay, secs(delay)).await.unwrap();
+    }
+    site.until_second(70).await;
+    assert_eq!(site.world.runs("ring"), delays);
+}
+
 /// Has only the required methods.
 struct Plain(MemoryStore);
 

@@ -1,7 +1,7 @@
 //! Listing, export and import of keys, and the removal of deleted ones.
 
 use distribute::{Cookie, Message, Node};
-use distribute_entities::store::{Fault, Store, StoreOperation, TransferError, export, import, keys};
+use distribute_entities::store::{Fault, Store, StoreOperation, TransferError, abandon_import, export, import, keys};
 use distribute_entities::{Entities, Key, MemoryStore, SqliteStore, StoreError};
 use kit::{secs, until};
 use tokio::time::sleep;
@@ -145,4 +145,33 @@ async fn shard_gets_a_new_epoch_after_a_thousand_deletions_and_forgets_them() {
         assert_eq!(rows(), remaining);
     }
     assert_eq!(kept.numbers().await, Ok(vec![1]));
+}
+
+pub(crate) async fn many_keys_are_imported(store: &impl Store) {
+    let keys: Vec<_> = (0..1000).map(|key| format!("{key:0250}")).collect();
+    let file = exported(&store_with(&keys).await, KIND).await;
+    assert!(matches!(import(store, KIND, &file[..file.len() - 1], drop).await, Err(TransferError::InvalidExport(_))));
+    assert_eq!(import(store, KIND, &file[..], drop).await, Ok(1000));
+    assert_eq!(export(store, KIND, Vec::new(), drop).await, Ok(1000));
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_import_blocks_hosts_until_it_is_abandoned() {
+    let used = store_with(&Vec::from_iter((0..1001).map(|key| key.to_string()))).await;
+    let file = exported(&used, KIND).await;
+    for len in [0, 5, file.len() - 1] {
+        let Cluster { store, logs, .. } = &Cluster::new().await;
+        assert!(import(store, KIND, &file[..len], drop).await.unwrap_err().to_string().contains("abandon_import"));
+        assert!(logs.host(store.clone()).await.unwrap_err().to_string().contains("abandon_import"));
+        sleep(secs(60)).await;
+        assert_eq!(abandon_import(store, KIND).await, Ok(true));
+        assert_eq!(store.rows(KIND, "host/").await, Ok(vec![]));
+        assert!(listed(store, KIND, "").await.is_empty());
+        logs.host(store.clone()).await.unwrap();
+        assert_eq!(logs.get(1).append(1).await, Ok(1));
+
+        import(&used, KIND, &file[..len], drop).await.unwrap_err();
+        assert_eq!(abandon_import(&used, KIND).await, Ok(false));
+        assert_eq!(exported(&used, KIND).await, file);
+    }
 }

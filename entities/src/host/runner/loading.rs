@@ -10,7 +10,7 @@ use super::saving::Unsaved;
 use super::{Runner, Stop};
 use crate::context::EntityContext;
 use crate::error::{StoreError, explain};
-use crate::host::activations::{Access, Failure, Job, Loaded, Rest};
+use crate::host::activations::{Access, Failure, Loaded, Rest};
 use crate::host::kind::{State, catch_panic};
 use crate::host::{Warning, batcher};
 use crate::phase::Phase;
@@ -30,7 +30,10 @@ impl Runner<'_> {
             return Err(Rest::Unloaded);
         }
         // An old page of the index must not create a deleted entity again.
-        if self.host.kind.has_timers && stored == TimedState::default() && self.has_only_timers() {
+        if self.host.kind.has_timers
+            && stored == TimedState::default()
+            && matches!(self.cause(), None | Some(Access::Timer))
+        {
             return Err(self.unavailable(Rejection::Moved));
         }
         let digest = stored.state.as_deref().map(digest);
@@ -45,9 +48,12 @@ impl Runner<'_> {
         Ok(Loaded { state: state?, stored: digest })
     }
 
-    fn has_only_timers(self) -> bool {
-        let is_timer = |job: &Job| job.access == Access::Timer;
-        lock(&self.host.activations).queue(self.activation).is_some_and(|(jobs, _)| jobs.iter().all(is_timer))
+    /// Returns the reason for the activation: any call of the user, or else the first job.
+    fn cause(self) -> Option<Access> {
+        let mut activations = lock(&self.host.activations);
+        let (jobs, _) = activations.queue(self.activation)?;
+        let call = jobs.iter().find(|job| matches!(job.access, Access::Read | Access::Write));
+        call.or_else(|| jobs.front()).map(|job| job.access)
     }
 
     async fn load(self, backoff: Duration) -> Result<TimedState, Rest> {
@@ -86,12 +92,22 @@ impl Runner<'_> {
             Err(Stop::Lost(_)) => return Err(self.unavailable(self.host.no_lease())),
         }
         let times = self.times(&state).map_err(failed)?;
-        unsaved.changes_timers = self.host.timers.due(key, &times) != stored.due || before != Ok(times);
+        self.host.count(|counters| counters.activations += 1);
+        let has_new_times = before.as_ref() != Ok(&times);
+        let is_forced = match (self.cause(), &before) {
+            (Some(Access::Refresh), _) if has_new_times || stored.state.is_none() => {
+                unsaved.is_provisional = true;
+                return Ok(state);
+            }
+            (Some(Access::Timer), Ok(before)) => self.host.timers.force_postponed(key, before, &times, context.now()),
+            _ => false,
+        };
+        // A forced timer must stay due in the store until it has run.
+        unsaved.changes_timers = !is_forced && (has_new_times || self.host.timers.due(key, &times) != stored.due);
         unsaved.after_save = context.take_after_save();
         if unsaved.changes_timers || !unsaved.after_save.is_empty() {
             unsaved.snapshot = Some(self.snapshot(&state, &context).map_err(failed)?);
         }
-        self.host.count(|counters| counters.activations += 1);
         Ok(state)
     }
 

@@ -24,12 +24,17 @@ use crate::{TARGET, lock};
 const MIN_SAVE_DELAY: Duration = Duration::from_millis(20);
 const MAX_SAVE_DELAY: Duration = Duration::from_millis(500);
 
+/// Upper bound for the tag and the shape of a state, in bytes.
+const MAX_HEADER_SIZE: usize = 32 << 10;
+
 /// A change that is not saved yet.
 #[derive(Default)]
 pub(super) struct Unsaved {
     pub(super) snapshot: Option<Snapshot>,
     /// Whether the index of timers must be written, even if the encoded state is unchanged.
     pub(super) changes_timers: bool,
+    /// Whether only a refresh has caused the activation, which would store the key or change its times.
+    pub(super) is_provisional: bool,
     /// Responses that depend on it.
     pub(super) replies: Vec<(Reply, Value)>,
     pub(super) after_save: Vec<AfterSave>,
@@ -82,6 +87,7 @@ impl Runner<'_> {
         let max = self.host.settings.max_state_size;
         let reason = match encoded.and_then(|encoded| encoded) {
             Ok(envelope) if envelope.body_len() <= max => {
+                self.check_write_size(&envelope)?;
                 // A deferred change is answered before its write.
                 let deferred = self.host.settings.save_interval.map(|_| &envelope);
                 return deferred.map_or(Ok(()), |state| self.check_readable(state)).map(|()| envelope);
@@ -90,6 +96,17 @@ impl Runner<'_> {
             Err(reason) => format!("cannot encode the state: {reason}"),
         };
         Err(reason)
+    }
+
+    fn check_write_size(self, state: &Envelope) -> Result<(), String> {
+        let max = self.host.store.dyn_max_write_size().saturating_sub(self.activation.key.len());
+        if state.body_len() + MAX_HEADER_SIZE <= max {
+            return Ok(());
+        }
+        match state.to_bytes().len() {
+            len if len > max => Err(format!("state has {len} bytes with its shape, and the store takes at most {max}")),
+            _ => Ok(()),
+        }
     }
 
     /// The type may reject a value that it has written. Such a state would be lost at its next load.
@@ -102,7 +119,7 @@ impl Runner<'_> {
 
     /// Saves a change, and responds to the calls that depend on it.
     pub(super) async fn save(self, unsaved: Unsaved, stored: &mut Option<Digest>) -> Result<(), Invalid> {
-        let Unsaved { snapshot, changes_timers, replies, after_save, deferral } = unsaved;
+        let Unsaved { snapshot, changes_timers, replies, after_save, deferral, .. } = unsaved;
         let Some(Snapshot { mut state, times }) = snapshot else { return Ok(()) };
         let due = self.host.timers.due(&self.activation.key, &times);
         if stored.is_none() && due.is_none() && state == self.fresh_default() {

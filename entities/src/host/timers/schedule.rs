@@ -12,8 +12,10 @@ pub(super) type Millis = u64;
 /// Time that a sweep looks ahead. The next one starts after half of it.
 const HORIZON: Millis = 60_000;
 
-/// Maximum number of keys whose timers run, so that a backlog cannot displace calls.
+/// Maximum number of keys whose timers run, so that a backlog cannot displace calls. *Slow* keys, which wait in code of the
+/// user, do not count.
 const MAX_RUNNING: usize = 256;
+const MAX_SLOW: usize = 8192;
 
 /// Maximum number of waiting keys. Beyond it, the later half is left to a new sweep.
 const MAX_WAITING: usize = 65_536;
@@ -28,6 +30,8 @@ pub(super) struct Schedule {
     /// The entries of `times` that are not running.
     waiting: BTreeSet<(Millis, Key)>,
     running: BTreeMap<Key, Millis>,
+    slow: BTreeSet<Key>,
+    max_slow: usize,
     /// Last time of the sweep.
     until: Millis,
     /// Last entry that the sweep has read. `None` after its end.
@@ -36,6 +40,21 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
+    /// Slow keys leave half of the entities in memory to calls.
+    pub(super) fn new(max_active: usize) -> Self {
+        Self { max_slow: (max_active / 2).saturating_sub(MAX_RUNNING).min(MAX_SLOW), ..Self::default() }
+    }
+
+    /// Returns whether this makes room for another key.
+    pub(super) fn on_slow(&mut self, key: &Key) -> bool {
+        self.running.contains_key(key) && self.slow.insert(key.clone())
+    }
+
+    /// Returns whether slow keys have half of all places. Those that have failed leave the rest to others.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.slow.len() >= (MAX_RUNNING + self.max_slow) / 2
+    }
+
     pub(super) fn read_again(&mut self) {
         self.needs_sweep = true;
     }
@@ -81,7 +100,8 @@ impl Schedule {
 
     /// Returns when the next key can start.
     pub(super) fn poll_timeout(&self) -> Option<Millis> {
-        self.waiting.first().filter(|_| self.running.len() < MAX_RUNNING).map(|(time, _)| *time)
+        let max_running = MAX_RUNNING + self.slow.len().min(self.max_slow);
+        self.waiting.first().filter(|_| self.running.len() < max_running).map(|(time, _)| *time)
     }
 
     /// Returns a key that is due. [`on_finished`](Self::on_finished) must follow.
@@ -96,6 +116,7 @@ impl Schedule {
     /// `retry_at` is present if the index may still have the old time.
     pub(super) fn on_finished(&mut self, key: &Key, retry_at: Option<Millis>) {
         self.running.remove(key).expect("the key has started");
+        self.slow.remove(key);
         self.set(key, self.times.get(key).copied().max(retry_at));
     }
 
@@ -128,6 +149,18 @@ mod tests {
         schedule.poll_start(1000).unwrap();
         assert_eq!(schedule.poll_page(1000).unwrap().0, entries(LOW_WATER + 1)[LOW_WATER]);
         assert_eq!(std::iter::from_fn(|| schedule.poll_start(1000)).count(), MAX_RUNNING - 1);
+    }
+
+    #[test]
+    fn slow_keys_make_room_up_to_a_limit() {
+        for (max_active, max_running) in [(512, 256), (514, 257), (100_000, MAX_RUNNING + MAX_SLOW)] {
+            let mut schedule = Schedule { max_slow: Schedule::new(max_active).max_slow, ..with_page(entries(9000)) };
+            while let Some(key) = schedule.poll_start(1000) {
+                assert!(schedule.on_slow(&key));
+                assert_eq!(schedule.is_crowded(), schedule.running.len() >= max_running / 2);
+            }
+            assert_eq!(schedule.running.len(), max_running);
+        }
     }
 
     #[test]

@@ -38,18 +38,60 @@ pub(super) struct Importer<'a> {
 }
 
 impl<'a> Importer<'a> {
-    pub(super) async fn start(store: &'a dyn DynStore, kind: &'a str) -> Result<Self> {
+    /// Also returns whether an unfinished import may have written keys.
+    async fn open(store: &'a dyn DynStore, kind: &'a str) -> Result<(Self, bool)> {
         let rows = store.dyn_rows(kind, "").await?;
-        let is_repeated = rows.iter().any(|row| row.name == IMPORT_ROW && row.value == WRITING);
+        let has_written = rows.iter().any(|row| row.name == IMPORT_ROW && row.value == WRITING);
         let versions = rows.into_iter().map(|row| (row.name, row.version)).collect();
-        let mut importer = Self { store, kind, versions, batch: Vec::new(), batch_size: 0 };
-        if !is_repeated {
+        Ok((Self { store, kind, versions, batch: Vec::new(), batch_size: 0 }, has_written))
+    }
+
+    pub(super) async fn start(store: &'a dyn DynStore, kind: &'a str) -> Result<Self> {
+        let (mut importer, has_written) = Self::open(store, kind).await?;
+        if !has_written {
             importer.reserve().await?;
         }
-        importer.mark(Some(WRITING)).await?;
-        importer.swap((0..SHARDS).map(|shard| (shard_row(shard), Some(UNOWNED))).collect()).await?;
-        importer.clear().await?;
+        importer.take_over().await?;
         Ok(importer)
+    }
+
+    /// Keeps hosts away from an unused kind. An import that is running continues.
+    pub(super) async fn block(store: &'a dyn DynStore, kind: &'a str) -> Result<()> {
+        let (mut importer, _) = Self::open(store, kind).await?;
+        if importer.versions.contains_key(IMPORT_ROW) {
+            return Ok(());
+        }
+        importer.reserve().await?;
+        importer.mark(Some(WRITING)).await
+    }
+
+    pub(super) async fn abandon(store: &'a dyn DynStore, kind: &'a str) -> Result<bool> {
+        let (mut importer, has_written) = Self::open(store, kind).await?;
+        if !importer.versions.contains_key(IMPORT_ROW) {
+            return Ok(false);
+        }
+        if has_written {
+            importer.take_over().await?;
+            importer.remove_refused_hosts().await?;
+        }
+        importer.mark(None).await?;
+        Ok(true)
+    }
+
+    async fn take_over(&mut self) -> Result<()> {
+        self.mark(Some(WRITING)).await?;
+        self.swap((0..SHARDS).map(|shard| (shard_row(shard), Some(UNOWNED))).collect()).await?;
+
+        self.clear().await
+    }
+
+    /// A host writes its row before it finds that of the import, and then cannot leave. It has no shards.
+    async fn remove_refused_hosts(&self) -> Result<()> {
+        let hosts = self.versions.iter().filter(|(name, _)| name.starts_with(HOST_PREFIX) && *name != IMPORT_ROW);
+        let changes: Vec<_> =
+            hosts.map(|(name, &version)| Change { name: name.clone(), version, value: None }).collect();
+        self.store.dyn_swap(self.kind, &changes).await?;
+        Ok(())
     }
 
     async fn reserve(&mut self) -> Result<()> {
@@ -103,8 +145,21 @@ impl<'a> Importer<'a> {
     pub(super) async fn flush(&mut self) -> Result<()> {
         let batch = std::mem::take(&mut self.batch);
         self.batch_size = 0;
-        let outcomes = self.store.dyn_save_checked(self.kind, &batch).await?;
-        if outcomes == vec![SaveOutcome::Saved; batch.len()] { Ok(()) } else { Err(DISPLACED) }
+        let max_size = self.store.dyn_max_write_size();
+        let mut rest = &batch[..];
+        while !rest.is_empty() {
+            let mut size = 0;
+            let fitting = rest.iter().take_while(|write| {
+                size += write.encoded_size();
+                size <= max_size
+            });
+            let (writes, later) = rest.split_at(fitting.count().max(1));
+            if self.store.dyn_save_checked(self.kind, writes).await? != vec![SaveOutcome::Saved; writes.len()] {
+                return Err(DISPLACED);
+            }
+            rest = later;
+        }
+        Ok(())
     }
 
     /// Raises each epoch to at least its exported value, and admits hosts.
