@@ -10,8 +10,8 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
     cargo build --locked --release --package gateway && cp target/release/gateway /usr/local/bin/
 
 FROM debian:trixie-slim
-# curl runs the health check.
-RUN apt-get update && apt-get install --yes --no-install-recommends curl && rm -rf /var/lib/apt/lists/*
+# curl runs the health check. Tunnels and PostgreSQL need the certificates for TLS.
+RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 10001 --create-home gateway
 # A new volume for the votes gets the owner of this directory.
 RUN install --directory --owner 10001 /var/lib/gateway

@@ -6,7 +6,7 @@ name: gateway
 
 x-node: &node
   build: { context: .., dockerfile: deploy/Dockerfile }
-  restart: on-failure
+  restart: unless-stopped
   stop_grace_period: 20s
   healthcheck:
     test: [CMD, curl, --fail, --silent, "http://localhost:8080/readyz"]
