@@ -393,6 +393,10 @@ impl Session {
             + self.monitors.load(Ordering::Acquire)
     }
 
+    pub(crate) fn has_open_calls(&self) -> bool {
+        self.calls.open() > 0
+    }
+
     /// Returns whether the session needs a connection.
     pub(crate) fn is_pending(&self) -> bool {
         lock(&self.sending).is_pending() || self.outstanding() > 0

@@ -137,8 +137,11 @@ impl ConnectionTimers {
     /// Records any packet from the peer.
     pub(crate) fn on_packet(&mut self, now: Instant) {
         self.last_packet = self.last_packet.max(now);
-        // Open calls alone need no pong, so any packet postpones the next ping.
-        if self.calls > 0 && !self.has_written_since_ping && !self.is_stopping() {
+    }
+
+    /// Lets a packet replace the next ping. Only for open calls: they need no pong, and the peer keeps the connection for them.
+    pub(crate) fn postpone_ping(&mut self, now: Instant) {
+        if !self.has_written_since_ping && !self.is_stopping() {
             self.last_ping = self.last_ping.max(Some(now));
         }
     }
