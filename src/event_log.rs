@@ -35,7 +35,7 @@ pub(crate) mod target {
     pub(crate) const ELECTION: &str = "distribute::election";
     pub(crate) const ACTOR: &str = "distribute::actor";
     pub(crate) const MESSAGE: &str = "distribute::message";
-    pub(crate) const CALL: &str = "distribute::call";
+    pub(crate) const CALL: &str = crate::trace::TARGET;
     pub(crate) const TRUST: &str = "distribute::trust";
 }
 

@@ -9,6 +9,9 @@ use std::str::FromStr;
 use crate::error::ParseError;
 use crate::util::random::fill_random;
 
+/// Target of the spans of calls.
+pub(crate) const TARGET: &str = "distribute::call";
+
 /// A W3C [trace context]: the trace and the parent span of a call or message.
 ///
 /// Calls carry it to their handlers, and handlers pass it on to everything that they call and send. The library starts

@@ -9,8 +9,7 @@ use opentelemetry::{Context, ContextGuard};
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-use super::{TraceContext, TraceId};
-use crate::event_log::target;
+use super::{TARGET, TraceContext, TraceId};
 
 /// Returns the context of the current span, unless the task is in the scope of another trace.
 pub(crate) fn current(scoped: Option<TraceContext>) -> Option<TraceContext> {
@@ -57,8 +56,7 @@ fn to_span_context(parent: TraceContext) -> SpanContext {
 /// Returns the decision of the sampler for a new trace: that of the current span, or else of an empty one.
 pub(super) fn flags_for(id: TraceId) -> u8 {
     // The level passes the usual filters.
-    let ask =
-        || of_context(&tracing::error_span!(target: target::CALL, parent: None, "scope", trace_id = %id).context());
+    let ask = || of_context(&tracing::error_span!(target: TARGET, parent: None, "scope", trace_id = %id).context());
     current(None).or_else(ask).map_or(0, |decided| decided.is_sampled().into())
 }
 
@@ -93,7 +91,7 @@ impl<F: Future> Future for Attached<F> {
 }
 
 pub(crate) fn start_client(method: &str, trace: &mut TraceContext) -> Option<Span> {
-    let span = tracing::info_span!(target: target::CALL, "request", otel.name = method, otel.kind = "client");
+    let span = tracing::info_span!(target: TARGET, "request", otel.name = method, otel.kind = "client");
     start_call(&span, method, Some(*trace));
     *trace = of_context(&span.context())?;
     Some(span)
