@@ -93,7 +93,7 @@ fn text(form: &Form) -> String {
     }
     match form {
         Form::Any => "any".to_owned(),
-        Form::Omitted(_) => "..".to_owned(),
+        Form::Omitted => "..".to_owned(),
         Form::Scalar("unit") => "null".to_owned(),
         Form::Scalar(name) => (*name).to_owned(),
         Form::Option(content) => format!("{} | null", text(content)),

@@ -52,6 +52,12 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
         }
         ["mute"] => IS_MUTE.store(true, Ordering::Relaxed),
         ["set"] => alarms.get("a").set().timeout(LONG).await?,
+        ["watch"] => {
+            let mut is_set = alarms.get("a").is_set().watch();
+            let before = is_set.next().await.ok_or("no result")??;
+            alarms.get("a").set().timeout(LONG).await?;
+            return Ok(json!([before, is_set.next().await.ok_or("no change")??]));
+        }
         // No call activates the entity before it rings, so the host must find the timer in its store.
         ["wait"] => {
             HAS_RUNG.notified().await;

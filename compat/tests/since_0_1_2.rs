@@ -173,3 +173,14 @@ fn tool_calls_methods_and_lists_keys(tool: Build, node: Build) {
     }
     node.stop();
 }
+
+#[test]
+#[ignore = "run compat/check.sh"]
+fn kind_with_timers_is_watched_on_a_released_host() {
+    let cluster = Cluster::new();
+    let host = cluster.start(Build::Released, "host", "");
+    host.run("timers mute");
+    assert_eq!(host.run("timers host sqlite"), Value::Null);
+    let watcher = cluster.join(Build::Current, "watcher", &host, "");
+    assert_eq!(watcher.run("timers watch").to_string(), "[false,true]");
+}

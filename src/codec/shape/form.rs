@@ -12,8 +12,8 @@ const MAX_SIZE: usize = 100_000;
 pub enum Form {
     /// The type has no shape, or reads any value.
     Any,
-    /// The type contains itself here, or is too large. Has the number of the part.
-    Omitted(usize),
+    /// The type contains itself here, or is too large.
+    Omitted,
     Scalar(&'static str),
     Option(Box<Self>),
     List(Box<Self>),
@@ -33,8 +33,8 @@ pub struct Field {
 }
 
 impl Shape {
-    pub(crate) fn form(&self, part: PartId) -> Form {
-        Builder { shape: self, open: Vec::new(), size: 0 }.form(part)
+    pub(crate) fn form(&self) -> Form {
+        Builder { shape: self, open: Vec::new(), size: 0 }.form(0)
     }
 
     /// Returns the arguments, if this is the request of a service.
@@ -56,7 +56,7 @@ impl Builder<'_> {
     fn form(&mut self, id: PartId) -> Form {
         self.size += 1;
         if self.size > MAX_SIZE || self.open.len() == MAX_DEPTH || self.open.contains(&id) {
-            return Form::Omitted(id);
+            return Form::Omitted;
         }
         self.open.push(id);
         let shape = self.shape;
