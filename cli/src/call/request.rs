@@ -19,19 +19,20 @@ pub(super) fn parse(text: &str) -> Result<Json, String> {
 }
 
 pub(super) fn build(method: &Described, key: Option<&str>, json: Option<&Json>) -> Result<Json, String> {
-    let checker = Checker(&method.signature.request);
+    let checker = Checker { request: &method.signature.request, positions: Vec::new() };
     match (&method.arguments, key) {
         (Arguments::Entity(fields), Some(key)) => {
             let names = fields.iter().map(|field| field.name.clone());
-            let arguments = Json::Object(names.zip(in_order(checker, fields, json)?).collect());
+            let arguments = Json::Object(names.zip(in_order(|at| checker.at(1).at(at), fields, json)?).collect());
             Ok(Json::Object([("key".to_owned(), Json::Plain(key.into())), ("arguments".to_owned(), arguments)].into()))
         }
         (Arguments::Entity(_), None) => Err("it is a method of an entity; add `--entity KEY`".to_owned()),
         (_, Some(_)) => Err("it is no method of an entity; remove `--entity`".to_owned()),
-        (Arguments::Service(fields), None) => match in_order(checker, fields, json)? {
-            mut values if values.len() <= 1 => Ok(values.pop().unwrap_or_default()),
-            values => Ok(Json::Array(values)),
-        },
+        (Arguments::Service(fields), None) if fields.len() <= 1 => {
+            Ok(in_order(|_| checker.clone(), fields, json)?.pop().unwrap_or_default())
+        }
+        (Arguments::Service(fields), None) => in_order(|at| checker.at(at), fields, json).map(Json::Array),
+
         (Arguments::Unnamed(form), None) => {
             let value = match (form, json) {
                 // Raw bytes have no shape, so the name of their argument is unknown.
@@ -45,14 +46,21 @@ pub(super) fn build(method: &Described, key: Option<&str>, json: Option<&Json>) 
 }
 
 /// Returns the value of each argument. An only argument needs no name.
-fn in_order(checker: Checker<'_>, fields: &[Field], json: Option<&Json>) -> Result<Vec<Json>, String> {
+fn in_order<'a>(
+    checker: impl Fn(usize) -> Checker<'a>,
+    fields: &[Field],
+    json: Option<&Json>,
+) -> Result<Vec<Json>, String> {
     let mut named = match (fields, json) {
         (_, None) => Object::new(),
         ([only], Some(value)) if !is_named(only, value) => Object::from([(only.name.clone(), value.clone())]),
         (_, Some(Json::Object(named))) => named.clone(),
         _ => return Err("expected an object with the names of the arguments".to_owned()),
     };
-    checker.fields(fields, &named, "")?;
+    for (name, value) in &named {
+        let (position, form) = member(fields, name, name)?;
+        checker(position).value(form, value, name)?;
+    }
     let take = |field: &Field| match (named.remove(&field.name), &field.form) {
         (Some(value), _) => Ok(value),
         (None, Form::Option(_)) => Ok(Json::Null),
@@ -80,56 +88,53 @@ fn is_named(only: &Field, json: &Json) -> bool {
     }
 }
 
-/// Rejects what the callee would not notice: a misspelled optional field, or lost digits.
-#[derive(Clone, Copy)]
-struct Checker<'a>(&'a ServedType);
+/// Rejects mistakes that the callee would not notice: a misspelled optional field, or lost digits.
+#[derive(Clone)]
+struct Checker<'a> {
+    request: &'a ServedType,
+    /// Way from the request to the checked part.
+    positions: Vec<usize>,
+}
 
 impl Checker<'_> {
-    fn value(self, form: &Form, value: &Json, path: &str) -> Result<(), String> {
+    fn at(&self, position: usize) -> Self {
+        Self { request: self.request, positions: [&self.positions[..], &[position]].concat() }
+    }
+
+    fn value(&self, form: &Form, value: &Json, path: &str) -> Result<(), String> {
         match without_options(form) {
-            Form::Omitted(part) => self.content(without_options(&self.0.form_of(*part)), value, path),
+            Form::Omitted => self.content(without_options(&self.request.form_at(&self.positions)), value, path),
             form => self.content(form, value, path),
         }
     }
 
-    fn content(self, form: &Form, value: &Json, path: &str) -> Result<(), String> {
+    fn content(&self, form: &Form, value: &Json, path: &str) -> Result<(), String> {
         match (form, value) {
             (Form::Scalar("f32" | "f64"), _) => Ok(()),
             (_, Json::Rounded(number)) => {
                 Err(format!("{path}: the number would become {number}; put a decimal in quotes"))
             }
-            (Form::Struct(fields), Json::Object(named)) => self.fields(fields, named, &format!("{path}.")),
             (_, Json::Object(entries)) => entries.iter().try_for_each(|(key, value)| {
-                let form = match form {
-                    Form::Enum(variants) => form_named(variants, key),
-                    Form::Map(_, form) => Some(&**form),
-                    _ => None,
+                let path = format!("{path}.{key}");
+                let (position, form) = match form {
+                    Form::Struct(fields) => member(fields, key, &path)?,
+                    Form::Enum(variants) => member(variants, key, &path).unwrap_or((0, &Form::Any)),
+                    Form::Map(_, form) => (0, &**form),
+                    _ => (0, &Form::Any),
                 };
-                self.value(form.unwrap_or(&Form::Any), value, &format!("{path}.{key}"))
+                self.at(position).value(form, value, &path)
             }),
             (_, Json::Array(values)) => values.iter().enumerate().try_for_each(|(at, value)| {
-                let form = match form {
-                    Form::List(form) => Some(&**form),
-                    Form::Tuple(forms) => forms.get(at),
-                    Form::Struct(fields) => fields.get(at).map(|field| &field.form),
-                    _ => None,
+                let (position, form) = match form {
+                    Form::List(form) => (0, &**form),
+                    Form::Tuple(forms) if at < forms.len() => (at, &forms[at]),
+                    Form::Struct(fields) if at < fields.len() => (at, &fields[at].form),
+                    _ => (0, &Form::Any),
                 };
-                self.value(form.unwrap_or(&Form::Any), value, &format!("{path}[{at}]"))
+                self.at(position).value(form, value, &format!("{path}[{at}]"))
             }),
             _ => Ok(()),
         }
-    }
-
-    fn fields(self, fields: &[Field], named: &Object, prefix: &str) -> Result<(), String> {
-        for (name, value) in named {
-            let path = format!("{prefix}{name}");
-            self.value(
-                form_named(fields, name).ok_or_else(|| format!("{path}: there is no such field"))?,
-                value,
-                &path,
-            )?;
-        }
-        Ok(())
     }
 }
 
@@ -137,8 +142,9 @@ fn without_options(form: &Form) -> &Form {
     if let Form::Option(content) = form { without_options(content) } else { form }
 }
 
-fn form_named<'a>(members: &'a [Field], name: &String) -> Option<&'a Form> {
-    members.iter().find(|member| member.names.contains(name)).map(|member| &member.form)
+fn member<'a>(members: &'a [Field], name: &String, path: &str) -> Result<(usize, &'a Form), String> {
+    let position = members.iter().position(|member| member.names.contains(name));
+    position.map(|at| (at, &members[at].form)).ok_or_else(|| format!("{path}: there is no such field"))
 }
 
 /// Lets the path in an error of the callee start at the name of the argument.

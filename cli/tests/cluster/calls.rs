@@ -147,6 +147,7 @@ async fn service_is_described_and_called() {
             2,
             "inner.inner.prce: there",
         ),
+        (r#"call Shop.stock {"count":1,"inner":{"count":1,"inner":{"count":1,"price":1}}}"#, 0, ":1}"),
         ("call Shop.count -3", 2, "error: up_to: expected u8"),
         ("call Shop.open", 0, "null\n"),
         ("call Shop.open --to a", 1, "no selected node serves"),

@@ -83,14 +83,14 @@ impl ServedType {
     }
 
     pub fn form(&self) -> Form {
-        self.form_of(0)
+        self.form_at(&[])
     }
 
-    /// Returns the form of a part that another form of this type has omitted.
-    pub fn form_of(&self, part: usize) -> Form {
+    /// Returns the form of an omitted part, given the positions of the members that lead to it.
+    pub fn form_at(&self, positions: &[usize]) -> Form {
         match self.codec {
             RAW => Form::Scalar("bytes"),
-            _ => Shape::decode(&self.shape).map_or(Form::Any, |shape| shape.form(part)),
+            _ => Shape::decode(&self.shape).map_or(Form::Any, |shape| shape.form_at(positions)),
         }
     }
 

@@ -33,8 +33,22 @@ pub struct Field {
 }
 
 impl Shape {
-    pub(crate) fn form(&self) -> Form {
-        Builder { shape: self, open: Vec::new(), size: 0 }.form(0)
+    /// Returns the form of a part. Each position selects a field, variant or element, or with 0 the values of a collection.
+    pub(crate) fn form_at(&self, positions: &[usize]) -> Form {
+        let part = positions.iter().try_fold(0, |id, position| self.child(id, *position));
+        part.map_or(Form::Any, |id| Builder { shape: self, open: Vec::new(), size: 0 }.form(id))
+    }
+
+    fn child(&self, mut id: PartId, position: usize) -> Option<PartId> {
+        for _ in 0..MAX_DEPTH {
+            match &self.parts[id] {
+                Part::Option(content) | Part::Message { content, .. } => id = *content,
+                Part::Tuple(parts) if parts.len() == 1 && self.has(id, Note::Boxed) => id = parts[0],
+                Part::List(entry) if self.is_map(id) => return self.parts[*entry].children().nth(1),
+                part => return part.children().nth(position),
+            }
+        }
+        None
     }
 
     /// Returns the arguments, if this is the request of a service.
