@@ -75,7 +75,7 @@ impl PostgresStore {
         Self::open(connector, size).await
     }
 
-    /// Connects for [`keys`](super::keys) and [`export`](super::export), with the URL of [`connect`](Self::connect). The server
+    /// Connects for [`keys`](super::keys()) and [`export`](super::export), with the URL of [`connect`](Self::connect). The server
     /// may be a replica, whose content can be outdated. All writes fail with [`StoreError::Denied`].
     ///
     /// # Errors

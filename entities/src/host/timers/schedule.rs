@@ -50,7 +50,7 @@ impl Schedule {
         self.running.contains_key(key) && self.slow.insert(key.clone())
     }
 
-    /// Returns whether slow keys have half of all places. Those that have failed leave the rest to others.
+    /// Returns whether slow keys have half of all places. Failed keys leave the rest to others.
     pub(super) fn is_crowded(&self) -> bool {
         self.slow.len() >= (MAX_RUNNING + self.max_slow) / 2
     }

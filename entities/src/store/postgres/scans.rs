@@ -14,7 +14,7 @@ use crate::error::StoreError;
 use crate::key::Key;
 use crate::store::{CheckedWrite, KeyScan, TimedState, TimerChange, TimerScan};
 
-/// What is known to exist in the database.
+/// Optional parts of the database that are known to exist.
 #[derive(Default)]
 pub(super) struct Tables {
     has_timers: AtomicBool,
