@@ -321,6 +321,9 @@ pub(crate) struct Membership {
     /// Requests for member info that the current input has caused, with the peer to ask.
     unsent_info_requests: Vec<(Slot, ShortId)>,
     next_probe: Instant,
+    /// Time of the last input without a pause, while clients fail. Their confirmed suspicions often move a deadline into the
+    /// past, and each apparent pause would cancel the probes of servers.
+    running_at: Instant,
     next_gossip: Option<Instant>,
     last_gossip: Instant,
     next_sync: Instant,
@@ -440,6 +443,7 @@ impl Membership {
             recent_info_requests: VecDeque::new(),
             unsent_info_requests: Vec::new(),
             next_probe,
+            running_at: now,
             next_gossip: None,
             last_gossip: now,
             next_sync,
@@ -458,6 +462,9 @@ impl Membership {
     }
 
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
+        if self.has_weak_clients() && !self.was_paused(now) {
+            self.running_at = now;
+        }
         match input {
             Input::Packet { from, transport, path, packet } => self.on_packet(&from, transport, path, packet, now),
             Input::Connected { peer, addresses, flags, path } => self.on_connected(peer, addresses, flags, path, now),
@@ -488,7 +495,7 @@ impl Membership {
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
-        if self.poll_timeout().is_some_and(|due| now > due + self.params.probe_interval.mul_f64(PAUSE_THRESHOLD)) {
+        if self.was_paused(now) {
             self.on_process_pause(now);
         }
         self.probe_timeouts(now);
@@ -568,6 +575,11 @@ impl Membership {
     #[cfg(any(test, feature = "internals"))]
     pub(crate) fn live(&self) -> usize {
         self.table.live()
+    }
+
+    fn was_paused(&self, now: Instant) -> bool {
+        let threshold = self.params.probe_interval.mul_f64(PAUSE_THRESHOLD);
+        self.poll_timeout().is_some_and(|due| now > due.max(self.running_at) + threshold)
     }
 
     /// Returns the health score of this node. 0 is healthy.

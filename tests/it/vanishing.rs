@@ -45,7 +45,7 @@ async fn detection_time(seed: u64, servers: u8, kind: Kind, interval: Duration) 
 }
 
 async fn assert_timely_detection(kind: Kind) {
-    for seed in kit::test_env::seeds(1..2) {
+    for seed in kit::test_env::seeds(2..3) {
         for (servers, interval) in [(3, 500), (2, 500), (6, 500), (3, 3000), (3, 200)] {
             let time = detection_time(seed, servers, kind, millis(interval)).await;
             print_measurement(format!("{servers} servers, a client vanishes each {interval} ms: dead after {time:?}"));

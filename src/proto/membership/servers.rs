@@ -22,7 +22,7 @@ impl Membership {
         self.is_server(self.own) && self.is_server(slot) && self.has_weak_clients()
     }
 
-    fn has_weak_clients(&self) -> bool {
+    pub(super) fn has_weak_clients(&self) -> bool {
         let mut distant = self.peers.iter().filter(|peer| peer.path.rtt > self.params.probe_timeout);
         self.suspicions.of_clients > 0 || distant.any(|peer| !self.is_server(peer.slot))
     }
