@@ -1,8 +1,10 @@
 //! A name that nodes release and claim in quick succession.
 
-use distribute::Name;
+use distribute::error::RegistryError;
 use distribute::sim::Conditions;
+use distribute::{Name, Node};
 use kit::{World, ip, millis, secs};
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 const LOCK: Name<()> = Name::new("lock");
@@ -23,5 +25,39 @@ async fn late_news_of_an_earlier_owner_is_no_conflict() {
         let conflicts: Vec<_> = nodes.iter().map(|node| node.stats().registry.conflicts).collect();
         assert_eq!(conflicts, [0; 4], "{owners} owners, node {observer} is {delay} ms late");
         assert!(nodes.iter().all(|node| node.registry().lookup(LOCK).is_err()));
+    }
+}
+
+/// A delayed claim is older than the bindings that have come and gone before its grant.
+#[tokio::test(start_paused = true)]
+async fn competing_claims_on_uneven_paths_are_no_conflict() {
+    for seed in kit::test_env::seeds(1..3) {
+        let world = World::new(seed);
+        let nodes = world.cluster(5).await;
+        let mut claimants = JoinSet::new();
+        for node in &nodes[2..] {
+            claimants.spawn(compete(node.clone()));
+        }
+        let mut rng = fastrand::Rng::with_seed(seed);
+        for _ in 0..200 {
+            let delay = Conditions::default().latency(millis([1, 1, 1, 20, 100][rng.usize(..5)]));
+            world.network.set_conditions_between(ip(rng.u8(1..=5)), ip(rng.u8(1..=5)), delay);
+            sleep(millis(50)).await;
+        }
+        assert!(claimants.try_join_next().is_none(), "seed {seed}");
+        let conflicts: Vec<_> = nodes.iter().map(|node| node.stats().registry.conflicts).collect();
+        assert_eq!(conflicts, [0; 5], "seed {seed}");
+    }
+}
+
+async fn compete(node: Node) {
+    loop {
+        let mailbox = node.mailbox();
+        match node.registry().register(LOCK, &mailbox).await {
+            Ok(_) => sleep(millis(10)).await,
+            Err(error) => assert!(matches!(error, RegistryError::Taken { .. }), "{error:?}"),
+        }
+        drop(mailbox);
+        sleep(millis(10)).await;
     }
 }

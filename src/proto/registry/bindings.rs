@@ -257,6 +257,9 @@ impl Registry {
         let old = entry.bindings.iter().position(|bound| bound.owner == owner);
         let old = old.map(|index| entry.bindings.remove(index));
         let is_bound = matches!(state, Some(EntryState::Bound(_)));
+        // A log that arrives late may omit the release between two claims.
+        let old_claim = old.as_ref().map(|old| old.binding.claimed_at);
+        let is_new_claim = matches!(&state, Some(EntryState::Bound(new)) if Some(new.claimed_at) != old_claim);
         let mut ends_conflict = false;
         if let Some(rare) = &mut entry.rare {
             let is_party = |transfer: &mut Transfer| {
@@ -327,7 +330,7 @@ impl Registry {
         if !is_bound || self.vote_count > self.params.max_claims / 2 {
             self.drop_votes(scope, name, |vote| vote.is_bound && vote.claim_id.node == owner);
         }
-        if is_bound && old.is_none() && !is_own {
+        if is_new_claim && !is_own {
             self.await_release(scope, name, &owner, cause, now);
         }
         if is_own {
@@ -435,7 +438,9 @@ impl Registry {
                 NameChangeReason::Updated
             }
             (Some(old_owner), Some(new_owner)) => {
-                let is_rival = entry.valid_bindings().any(|bound| bound.owner == old_owner.owner);
+                // The arbiters grant a claim after the release, which may not have arrived here.
+                let is_rival = reason != NameChangeReason::Registered
+                    && entry.valid_bindings().any(|bound| bound.owner == old_owner.owner);
                 let after = bound.as_ref().and_then(|bound| bound.binding.after.as_ref());
                 // The old owner may have claimed the name again after the release that this claim follows. That is a
                 // conflict.
