@@ -18,6 +18,10 @@ impl Process {
         Self(child, output)
     }
 
+    pub(crate) fn id(&self) -> u32 {
+        self.0.id()
+    }
+
     pub(crate) fn ask<T: DeserializeOwned>(&mut self, request: &impl Serialize) -> T {
         writeln!(self.0.stdin.as_mut().unwrap(), "{}", serde_json::to_string(request).unwrap()).unwrap();
         read(&mut self.1).expect("a process has failed")

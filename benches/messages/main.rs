@@ -2,9 +2,12 @@
 //!
 //! ```text
 //! cargo bench --bench messages              all workloads, about three minutes
+//! cargo bench --bench messages -- --check   fails if the instructions of a workload have risen; needs only `valgrind`
 //! cargo bench --bench messages -- send_all  the workloads whose names contain this text
 //!   --rounds N     rounds of about 0.4 s in which the libraries take turns; default 11
 //!   --loopback     without the two network namespaces, which need `unshare`, `nsenter` and `ip`
+//!   --count        prints instructions, packets, system calls and page faults per delivery; needs `valgrind`.
+//!                  The instructions of nats-server are not included
 //!   --plot FILE    draws the ratios as SVG
 //! ```
 //!
@@ -12,10 +15,15 @@
 //! 1500. The server of NATS uses TLS, and runs beside the receivers. A round ends when each receiver has decoded its last
 //! message. Ratios are medians of the rounds, with their quartiles.
 
+#[path = "../measure/callgrind.rs"]
+mod callgrind;
 #[path = "../measure/child.rs"]
 mod child;
+#[path = "../measure/counts.rs"]
+mod counts;
 #[path = "../traffic/hosts.rs"]
 mod hosts;
+mod limits;
 mod load;
 #[allow(dead_code, reason = "only a part is used")]
 #[path = "../traffic/machine.rs"]
@@ -29,6 +37,8 @@ mod team;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use crate::callgrind::Callgrind;
+use crate::counts::Counts;
 use crate::load::{Pattern, Workload};
 use crate::ratios::{Bars, quartiles};
 use crate::team::{Sample, Team};
@@ -48,6 +58,7 @@ struct Options {
     filter: String,
     rounds: usize,
     is_loopback: bool,
+    is_counting: bool,
     plot: Option<PathBuf>,
 }
 
@@ -58,6 +69,7 @@ fn options() -> Option<Options> {
         match &argument[..] {
             "--bench" => {}
             "--rounds" => options.rounds = arguments.next()?.parse().ok().filter(|rounds| *rounds > 0)?,
+            "--count" => options.is_counting = true,
             "--loopback" => options.is_loopback = true,
             "--plot" => options.plot = Some(arguments.next()?.into()),
             unknown if unknown.starts_with('-') => return None,
@@ -68,12 +80,19 @@ fn options() -> Option<Options> {
 }
 
 fn main() -> ExitCode {
-    if std::env::args().any(|argument| argument == child::CHILD) {
-        team::run_child();
+    let has = |flag| std::env::args().any(|argument| argument == flag);
+    if has(child::CHILD) {
+        match has(limits::CHECK) {
+            true => limits::run_child(),
+            false => team::run_child(),
+        }
         return ExitCode::SUCCESS;
     }
+    if has(limits::CHECK) {
+        return limits::check();
+    }
     let Some(options) = options() else {
-        eprintln!("usage: cargo bench --bench messages -- [FILTER] [--rounds N] [--loopback] [--plot FILE]");
+        eprintln!("usage: cargo bench --bench messages -- [FILTER] [--rounds N] [--loopback] [--count] [--plot FILE]");
         return ExitCode::FAILURE;
     };
     let Some((program, version)) = nats::find_server() else {
@@ -85,13 +104,23 @@ fn main() -> ExitCode {
         hosts::enter(MTU).expect("cannot run `unshare`; try --loopback");
     }
     let server = nats::Server::start(program);
-    let mut teams = [Team::start(None), Team::start(Some(server.access.clone()))];
+    let workloads = Workload::all().filter(|workload| workload.to_string().contains(&options.filter));
+    if options.is_counting {
+        println!("{}", counts::HEADER);
+        for workload in workloads {
+            count("distribute", None, workload);
+            count("NATS", Some(&server), workload);
+        }
+        return ExitCode::SUCCESS;
+    }
+    let own = std::env::current_exe().unwrap();
+    let mut teams = [Team::start(None, &own), Team::start(Some(&server), &own)];
 
     let network = if options.is_loopback { "loopback".to_owned() } else { format!("MTU {MTU}") };
     let conditions = format!("{}, {network}, {version}, {} rounds", machine::describe(), options.rounds);
     println!("{conditions}\n\n{HEADER}");
     let mut chart: Vec<Bars> = Vec::new();
-    for workload in Workload::all().filter(|workload| workload.to_string().contains(&options.filter)) {
+    for workload in workloads {
         let ratios = print_row(workload, &measure(&mut teams, workload, options.rounds));
         let (label, variant) = workload.names();
         match chart.last_mut() {
@@ -106,16 +135,35 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
+/// Prepares a workload, and returns its number of messages in a round.
+fn warm_up(team: &mut Team, workload: Workload) -> u64 {
+    team.prepare(workload);
+    let mut count = 256;
+    for _ in 0..WARM_UP_ROUNDS {
+        count = (count as f64 * ROUND_TIME / team.run(workload, count).seconds).ceil() as u64;
+    }
+    count
+}
+
+fn count(name: &str, server: Option<&nats::Server>, workload: Workload) {
+    let own = std::env::current_exe().unwrap();
+    let mut team = Team::start(server, &own);
+    let messages = warm_up(&mut team, workload);
+    let mut processes = team.processes();
+    processes.extend(server.map(nats::Server::id));
+    let counts = Counts::of(&processes, || team.run(workload, messages).delivered as f64);
+    drop(team);
+    let callgrind = Callgrind::new(&own);
+    let mut team = Team::start(server, &callgrind.program());
+    warm_up(&mut team, workload);
+    let instructions =
+        callgrind.count(&team.processes(), || team.run(workload, messages.div_ceil(10)).delivered as f64);
+    counts.print(&workload.to_string(), name, instructions);
+}
+
 /// Returns the rounds of each team.
 fn measure(teams: &mut [Team; 2], workload: Workload, rounds: usize) -> [Vec<Sample>; 2] {
-    let counts = teams.each_mut().map(|team| {
-        team.prepare(workload);
-        let mut count = 256;
-        for _ in 0..WARM_UP_ROUNDS {
-            count = (count as f64 * ROUND_TIME / team.run(workload, count).seconds).ceil() as u64;
-        }
-        count
-    });
+    let counts = teams.each_mut().map(|team| warm_up(team, workload));
     let mut samples = [Vec::new(), Vec::new()];
     for round in 0..rounds {
         for at in [round % 2, 1 - round % 2] {

@@ -40,6 +40,10 @@ pub(crate) struct Server {
 }
 
 impl Server {
+    pub(crate) fn id(&self) -> u32 {
+        self.process.id()
+    }
+
     pub(crate) fn start(program: &Path) -> Self {
         let host = hosts::far_address().to_string();
         let identity = rcgen::generate_simple_self_signed([host.clone()]).unwrap();

@@ -1,5 +1,6 @@
 //! The loops of the guide, with the default settings.
 
+use distribute::node::NodeBuilder;
 use distribute::{Cookie, Group, Mailbox, Message, Node, ReplyTo};
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +28,11 @@ impl Shop for Replica {
 
 pub(crate) async fn start(cookie: &str, seeds: &[String], is_replica: bool) -> Node {
     let builder = Node::builder(format!("shop@{}:0", hosts::own_address())).cookie(Cookie::from_text(cookie).unwrap());
-    let node = seeds.iter().fold(builder, |builder, seed| builder.join(&seed[..])).start().await.unwrap();
+    start_with(seeds.iter().fold(builder, |builder, seed| builder.join(&seed[..])), is_replica).await
+}
+
+pub(crate) async fn start_with(builder: NodeBuilder, is_replica: bool) -> Node {
+    let node = builder.start().await.unwrap();
     node.ready().await.unwrap();
     if !is_replica {
         wait_for_members(&node, &SHOPS, RECEIVERS).await;

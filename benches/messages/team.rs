@@ -1,5 +1,6 @@
 //! The processes of one library.
 
+use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
@@ -28,7 +29,7 @@ enum Request {
 
 pub(crate) struct Sample {
     pub(crate) seconds: f64,
-    delivered: u64,
+    pub(crate) delivered: u64,
     pub(crate) lost: u64,
 }
 
@@ -44,16 +45,20 @@ pub(crate) struct Team {
 }
 
 impl Team {
-    pub(crate) fn start(nats: Option<nats::Access>) -> Self {
-        let program = std::env::current_exe().unwrap();
+    pub(crate) fn start(server: Option<&nats::Server>, program: &Path) -> Self {
+        let nats = server.map(|server| server.access.clone());
         let mut setup = Setup { nats, cookie: Cookie::generate().reveal(), seeds: Vec::new() };
         let mut start = |command| {
             let mut process = Process::start(command);
             setup.seeds.push(process.ask(&setup));
             process
         };
-        let receivers = std::array::from_fn(|_| start(hosts::far_command(&program)));
-        Self { receivers, sender: start(Command::new(&program)) }
+        let receivers = std::array::from_fn(|_| start(hosts::far_command(program)));
+        Self { receivers, sender: start(Command::new(program)) }
+    }
+
+    pub(crate) fn processes(&self) -> Vec<u32> {
+        self.receivers.iter().chain([&self.sender]).map(Process::id).collect()
     }
 
     pub(crate) fn prepare(&mut self, workload: Workload) {

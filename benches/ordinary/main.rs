@@ -6,14 +6,20 @@
 //!   --rounds N       rounds of 0.4 s in which the libraries take turns; default 15
 //!   --loopback       without the two network namespaces, which need `unshare`, `nsenter` and `ip`
 //!   --with PROGRAM   also runs distribute in another build of this benchmark, in place of all peers but tarpc
+//!   --count          prints instructions, packets, system calls and page faults per call; needs `valgrind`
 //!   --plot FILE      draws the ratios as SVG
 //! ```
 //!
 //! Each library has one calling process and three replicas, each with two workers. They use mutual TLS, on a link with
 //! an MTU of 1500. The peers call their replicas in turn. Ratios are medians of the rounds, with their quartiles.
+//! Each workload has new processes, because the allocator adapts to earlier ones.
 
+#[path = "../measure/callgrind.rs"]
+mod callgrind;
 #[path = "../measure/child.rs"]
 mod child;
+#[path = "../measure/counts.rs"]
+mod counts;
 #[path = "../traffic/hosts.rs"]
 mod hosts;
 mod load;
@@ -30,10 +36,12 @@ mod raw;
 mod report;
 mod tcp;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use crate::callgrind::Callgrind;
+use crate::counts::Counts;
 use crate::load::{Content, Workload};
-use crate::process::{Library, Team};
+use crate::process::{Entrant, Library, Team};
 use crate::report::Row;
 
 const MTU: u16 = 1500;
@@ -46,6 +54,7 @@ struct Options {
     workloads: Vec<Workload>,
     rounds: usize,
     is_loopback: bool,
+    is_counting: bool,
     builds: Vec<PathBuf>,
     plot: Option<PathBuf>,
 }
@@ -57,6 +66,7 @@ fn options() -> Option<Options> {
         match &argument[..] {
             "--bench" => {}
             "--rounds" => options.rounds = arguments.next()?.parse().ok().filter(|rounds| *rounds > 0)?,
+            "--count" => options.is_counting = true,
             "--loopback" => options.is_loopback = true,
             "--with" => options.builds.push(arguments.next()?.into()),
             "--plot" => options.plot = Some(arguments.next()?.into()),
@@ -77,33 +87,68 @@ fn main() {
     if !options.is_loopback {
         hosts::enter(MTU).expect("cannot run `unshare`; try --loopback");
     }
-    let own = std::env::current_exe().unwrap();
-    let libraries = if options.builds.is_empty() { &Library::ALL[..] } else { &Library::ALL[..2] };
-    let mut teams: Vec<_> = libraries.iter().map(|(library, name)| Team::start(*library, name, &own)).collect();
-    teams.extend(options.builds.iter().map(|build| Team::start(Library::Distribute, &build.to_string_lossy(), build)));
-
+    if options.is_counting {
+        println!("{}", counts::HEADER);
+        return options.workloads.iter().for_each(|workload| count(&options, *workload));
+    }
     let network = if options.is_loopback { "loopback".to_owned() } else { format!("MTU {MTU}") };
     let conditions = format!("{}, {network}, {} rounds", machine::describe(), options.rounds);
     println!("{conditions}\n\n{}", report::HEADER);
-    let rows = options.workloads.iter().map(|workload| measure(&mut teams, *workload, options.rounds));
+    let rows = options.workloads.iter().map(|workload| measure(&options, *workload));
     let rows: Vec<_> = rows.inspect(Row::print).collect();
     if let Some(path) = options.plot {
         std::fs::write(path, report::draw(&conditions, &rows)).unwrap();
     }
 }
 
-fn measure(teams: &mut [Team], workload: Workload, rounds: usize) -> Row {
-    let applies = |team: &&mut Team| team.library != Library::TarpcWithBytes || workload.content == Content::Bytes;
-    let mut teams: Vec<_> = teams.iter_mut().filter(applies).collect();
-    let mut series: Vec<_> = teams.iter().map(|team| (team.name.clone(), Vec::new())).collect();
+fn entrants(options: &Options, workload: Workload) -> Vec<Entrant> {
+    let own = std::env::current_exe().unwrap();
+    let libraries =
+        if options.builds.is_empty() && !options.is_counting { &Library::ALL[..] } else { &Library::ALL[..2] };
+    let mut entrants = Vec::new();
+    for &(library, name) in libraries {
+        if library != Library::TarpcWithBytes || workload.content == Content::Bytes {
+            entrants.push(Entrant { library, name: name.to_owned(), program: own.clone() });
+        }
+    }
+    for build in &options.builds {
+        entrants.push(Entrant {
+            library: Library::Distribute,
+            name: build.display().to_string(),
+            program: build.clone(),
+        });
+    }
+    entrants
+}
+
+fn count(options: &Options, workload: Workload) {
+    for Entrant { library, name, program } in entrants(options, workload) {
+        let warm_up = |program: &Path| {
+            let mut team = Team::start(library, program);
+            team.run(workload);
+            team
+        };
+        let mut team = warm_up(&program);
+        let counts = Counts::of(&team.processes(), || (0..options.rounds).map(|_| team.run(workload).calls).sum());
+        let callgrind = Callgrind::new(&program);
+        let mut team = warm_up(&callgrind.program());
+        let instructions = callgrind.count(&team.processes(), || team.run(workload).calls);
+        counts.print(&workload.to_string(), &name, instructions);
+    }
+}
+
+fn measure(options: &Options, workload: Workload) -> Row {
+    let entrants = entrants(options, workload);
+    let mut teams: Vec<_> = entrants.iter().map(|entrant| Team::start(entrant.library, &entrant.program)).collect();
+    let mut series: Vec<_> = entrants.into_iter().map(|entrant| (entrant.name, Vec::new())).collect();
     let mut order: Vec<_> = (0..teams.len()).collect();
     // The first round warms up.
-    for round in 0..=rounds {
+    for round in 0..=options.rounds {
         fastrand::shuffle(&mut order);
         for &at in &order {
             let sample = teams[at].run(workload);
             series[at].1.extend((round > 0).then_some(sample));
         }
     }
-    Row { workload, series }
+    Row { workload, series, builds: options.builds.len() }
 }

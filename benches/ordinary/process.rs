@@ -1,6 +1,6 @@
 //! The processes of one library.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -50,15 +50,20 @@ enum Request {
     Run(Workload),
 }
 
-pub(crate) struct Team {
+/// A library in one build of this benchmark.
+pub(crate) struct Entrant {
     pub(crate) library: Library,
     pub(crate) name: String,
+    pub(crate) program: PathBuf,
+}
+
+pub(crate) struct Team {
     caller: Process,
     replicas: [Process; REPLICAS],
 }
 
 impl Team {
-    pub(crate) fn start(library: Library, name: &str, program: &Path) -> Self {
+    pub(crate) fn start(library: Library, program: &Path) -> Self {
         let cookie = Cookie::generate().reveal();
         let mut setup = Setup { library, identity: Identity::generate(), cookie, replicas: Vec::new() };
         let replicas = std::array::from_fn(|_| {
@@ -68,7 +73,11 @@ impl Team {
         });
         let mut caller = Process::start(Command::new(program));
         caller.ask::<()>(&setup);
-        Self { library, name: name.to_owned(), caller, replicas }
+        Self { caller, replicas }
+    }
+
+    pub(crate) fn processes(&self) -> Vec<u32> {
+        self.replicas.iter().chain([&self.caller]).map(Process::id).collect()
     }
 
     fn cpu(&mut self) -> Duration {

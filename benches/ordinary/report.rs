@@ -11,15 +11,21 @@ pub(crate) struct Row {
     pub(crate) workload: Workload,
     /// The rounds of each library, starting with tarpc and distribute.
     pub(crate) series: Vec<(String, Vec<Sample>)>,
+    /// Number of the last series, which are from other builds of distribute.
+    pub(crate) builds: usize,
 }
 
 fn rate(sample: &Sample) -> f64 {
     sample.calls / sample.elapsed.as_secs_f64()
 }
 
+fn ratios(samples: &[Sample], baseline: &[Sample]) -> [f64; 3] {
+    quartiles(samples.iter().zip(baseline).map(|(own, other)| rate(own) / rate(other)))
+}
+
 impl Row {
     fn ratios(&self, samples: &[Sample]) -> [f64; 3] {
-        quartiles(samples.iter().zip(&self.series[0].1).map(|(own, tarpc)| rate(own) / rate(tarpc)))
+        ratios(samples, &self.series[0].1)
     }
 
     pub(crate) fn print(&self) {
@@ -32,6 +38,13 @@ impl Row {
                 median(rate),
                 median(|sample| sample.p99.as_secs_f64() * 1e6),
                 median(|sample| sample.cpu.as_secs_f64() * 1e6 / sample.calls),
+            );
+        }
+        for (name, samples) in &self.series[self.series.len() - self.builds..] {
+            let [low, ratio, high] = ratios(&self.series[1].1, samples);
+            println!(
+                "| {} | distribute, as a ratio to {name} | | {ratio:.2} ({low:.2} to {high:.2}) | | |",
+                self.workload
             );
         }
     }

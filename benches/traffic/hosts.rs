@@ -40,7 +40,11 @@ pub(crate) fn enter(mtu: u16) -> std::io::Result<()> {
         exec \"$@\""
     );
     let mut unshare = Command::new("unshare");
-    unshare.args(["--user", "--map-root-user", "--net", "--mount", "sh", "-c", &setup, "sh"]);
+    // In a namespace of users, root could not count system calls.
+    if !Command::new("unshare").args(["--net", "--mount", "true"]).output()?.status.success() {
+        unshare.args(["--user", "--map-root-user"]);
+    }
+    unshare.args(["--net", "--mount", "sh", "-c", &setup, "sh"]);
     unshare.arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
     Err(unshare.env(OWN_ADDRESS, NEAR).env(FAR_COMMAND, "nsenter --net=/run/netns/far").exec())
 }

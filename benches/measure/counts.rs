@@ -1,0 +1,74 @@
+//! Counts per operation, which vary less than times.
+
+use std::fs;
+use std::io::Read;
+use std::process::{Child, Command, Stdio};
+
+pub(crate) const HEADER: &str = "\
+| workload | library | instructions | packets | system calls | page faults |
+|---|---|---:|---:|---:|---:|";
+
+/// Sums over several processes, which run at full speed.
+pub(crate) struct Counts {
+    /// In both directions. A batch for segmentation offload counts once.
+    packets: f64,
+    /// `None` without `perf`, or without the rights of root.
+    system_calls: Option<f64>,
+    page_faults: f64,
+}
+
+impl Counts {
+    /// `work` returns its number of operations.
+    pub(crate) fn of(processes: &[u32], work: impl FnOnce() -> f64) -> Self {
+        let perf = start_perf(processes);
+        let earlier_packets = packets();
+        let earlier_faults = page_faults(processes);
+        let operations = work();
+        Self {
+            packets: (packets() - earlier_packets) / operations,
+            page_faults: (page_faults(processes) - earlier_faults) / operations,
+            system_calls: perf.and_then(stop_perf).map(|calls| calls / operations),
+        }
+    }
+
+    pub(crate) fn print(&self, workload: &str, library: &str, instructions: f64) {
+        let Self { packets, system_calls, page_faults } = self;
+        let system_calls =
+            system_calls.map_or_else(|| "needs `perf` and root".to_owned(), |calls| format!("{calls:.3}"));
+        println!("| {workload} | {library} | {instructions:.0} | {packets:.3} | {system_calls} | {page_faults:.3} |");
+    }
+}
+
+fn column(line: &str, at: usize) -> f64 {
+    line.split_whitespace().nth(at).unwrap().parse().unwrap()
+}
+
+fn packets() -> f64 {
+    let table = fs::read_to_string("/proc/self/net/dev").unwrap();
+    let row = |name| table.lines().find_map(|line| line.trim().strip_prefix(name)).unwrap();
+    // The columns have the received and the sent packets, which are the same ones on loopback.
+    match crate::hosts::own_address().is_loopback() {
+        true => column(row("lo:"), 1),
+        false => column(row("eth0:"), 1) + column(row("eth0:"), 9),
+    }
+}
+
+fn page_faults(processes: &[u32]) -> f64 {
+    let states = processes.iter().map(|process| fs::read_to_string(format!("/proc/{process}/stat")).unwrap());
+    states.map(|state| column(state.rsplit_once(')').unwrap().1, 7)).sum()
+}
+
+/// Counts system calls until the input of the child ends.
+fn start_perf(processes: &[u32]) -> Option<Child> {
+    let processes: Vec<_> = processes.iter().map(u32::to_string).collect();
+    let mut command = Command::new("perf");
+    command.args(["stat", "-x,", "-e", "raw_syscalls:sys_enter", "-p", &processes.join(","), "sh", "-c", "echo; cat"]);
+    let mut perf = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().ok()?;
+    perf.stdout.as_mut()?.read_exact(&mut [0]).ok()?;
+    Some(perf)
+}
+
+fn stop_perf(perf: Child) -> Option<f64> {
+    let report = String::from_utf8(perf.wait_with_output().ok()?.stderr).ok()?;
+    report.split(',').next()?.parse().ok().filter(|calls| *calls > 0.0)
+}

@@ -1,0 +1,86 @@
+//! Limits for the instructions of each delivery, on all nodes together.
+//!
+//! The nodes run on one thread in virtual time, so a count does not depend on the load of the machine. It includes the
+//! simulated network in place of the sockets.
+
+use std::process::{Command, ExitCode};
+
+use distribute::Node;
+use kit::World;
+
+use crate::callgrind::Callgrind;
+use crate::child::{Process, answer, read};
+use crate::load::{Body, Event, Order, Pattern, RECEIVERS, Readers, Workload};
+use crate::ours;
+
+/// The argument of this mode.
+pub(crate) const CHECK: &str = "--check";
+
+/// Counts on x86-64 with Rust 1.95. Lower one when a change has saved instructions.
+const EXPECTED: [(Workload, f64); 7] = [
+    (Workload { pattern: Pattern::Service { callers: 1 }, is_named: false }, 114_900.0),
+    (Workload { pattern: Pattern::Service { callers: 64 }, is_named: false }, 33_300.0),
+    (Workload { pattern: Pattern::GroupCall { callers: 64 }, is_named: false }, 45_200.0),
+    (Workload { pattern: Pattern::Send, is_named: false }, 7_260.0),
+    (Workload { pattern: Pattern::Send, is_named: true }, 58_200.0),
+    (Workload { pattern: Pattern::SendAll { mailboxes: 1 }, is_named: false }, 7_630.0),
+    (Workload { pattern: Pattern::Broadcast { mailboxes: 1 }, is_named: false }, 95_000.0),
+];
+
+const MAX_RATIO: f64 = 1.05;
+
+const MESSAGES: u64 = 2000;
+
+pub(crate) fn check() -> ExitCode {
+    let callgrind = Callgrind::new(&std::env::current_exe().unwrap());
+    let mut command = Command::new(callgrind.program());
+    command.arg(CHECK);
+    let mut child = Process::start(command);
+    let mut status = ExitCode::SUCCESS;
+    println!("| workload | instructions | ratio to the expected ones |\n|---|---:|---:|");
+    for (workload, expected) in EXPECTED {
+        child.ask::<f64>(&workload);
+        let instructions = callgrind.count(&[child.id()], || child.ask(&()));
+        let ratio = instructions / expected;
+        println!("| {workload} | {instructions:.0} | {ratio:.3} |");
+        if ratio >= MAX_RATIO {
+            status = ExitCode::FAILURE;
+        }
+    }
+    if status == ExitCode::FAILURE {
+        eprintln!("a count has reached {MAX_RATIO} times its value in {}", file!());
+    }
+    status
+}
+
+#[tokio::main(flavor = "current_thread", start_paused = true)]
+pub(crate) async fn run_child() {
+    let world = World::new(1);
+    let mut nodes: Vec<Node> = Vec::new();
+    for index in 0..=RECEIVERS {
+        let builder =
+            nodes.iter().fold(world.builder("shop", index as u8 + 1), |builder, seed| builder.join(seed.name()));
+        nodes.push(ours::start_with(builder, index < RECEIVERS).await);
+    }
+    for workload in std::iter::from_fn(|| read::<Workload>(std::io::stdin().lock())) {
+        match workload.is_named {
+            true => run::<Event>(&nodes, workload).await,
+            false => run::<Order>(&nodes, workload).await,
+        }
+    }
+}
+
+/// Runs one round to warm up, and a second one on request.
+async fn run<B: Body>(nodes: &[Node], workload: Workload) {
+    let mut readers = Readers::new();
+    for (index, node) in nodes[..RECEIVERS].iter().enumerate() {
+        (0..workload.readers(index)).for_each(|_| readers.add(ours::subscribe::<B>(node, workload)));
+    }
+    let mut round = async || {
+        let responses = ours::send::<B>(nodes[RECEIVERS].clone(), workload, MESSAGES).await;
+        answer(responses + readers.collect().await);
+    };
+    round().await;
+    read::<()>(std::io::stdin().lock());
+    round().await;
+}
