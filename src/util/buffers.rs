@@ -5,8 +5,9 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
+use std::hint::black_box;
 use std::ops::RangeInclusive;
-use std::sync::Mutex;
+use std::sync::{Mutex, Once};
 
 use bytes::Bytes;
 
@@ -17,6 +18,9 @@ const MAX_UNUSED: usize = 8 * 1024 * 1024;
 
 /// Capacities of the buffers that are reused, in bytes.
 const CAPACITIES: RangeInclusive<usize> = 48 * 1024..=MAX_UNUSED / 2;
+
+/// Size of the block of [`prepare_allocator`], in bytes.
+const FREED_BLOCK: usize = 1024 * 1024;
 
 static POOL: Mutex<Pool> = Mutex::new(Pool::new());
 
@@ -41,8 +45,33 @@ pub(crate) fn keep_scratch(mut buffer: Vec<u8>) {
 
 /// Returns an empty buffer with this capacity, or with up to an eighth more.
 pub(crate) fn take(capacity: usize) -> Vec<u8> {
-    let unused = if CAPACITIES.contains(&capacity) { lock(&POOL).take(capacity) } else { None };
+    if !CAPACITIES.contains(&capacity) {
+        return Vec::with_capacity(capacity);
+    }
+    prepare_allocator();
+    let unused = lock(&POOL).take(capacity);
     unused.unwrap_or_else(|| Vec::with_capacity(capacity))
+}
+
+/// Lets glibc reuse the buffers that no pool can: those of quinn, and those of decoded values.
+///
+/// glibc keeps up to twice the size of the largest block that the process has freed, unless the user has set a limit
+/// (`M_MMAP_THRESHOLD` in mallopt(3)). This block is never written, so it takes no memory.
+fn prepare_allocator() {
+    static ONCE: Once = Once::new();
+    if cfg!(target_env = "gnu") {
+        ONCE.call_once(|| drop(black_box(Vec::<u8>::with_capacity(FREED_BLOCK))));
+    }
+}
+
+/// Like [`Vec::reserve`]. If most of the buffer is new, an unused one may replace it.
+pub(crate) fn reserve(buffer: &mut Vec<u8>, additional: usize) {
+    let capacity = buffer.len() + additional;
+    if !CAPACITIES.contains(&capacity) || capacity < 2 * buffer.capacity() {
+        return buffer.reserve(additional);
+    }
+    let small = std::mem::replace(buffer, take(capacity));
+    buffer.extend_from_slice(&small);
 }
 
 /// Keeps a buffer for [`take`], or frees it.

@@ -21,7 +21,7 @@ fn decoded<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn list<T, L: FromIterator<T>>(random: &mut fastrand::Rng, from_bits: fn(u64) -> T) -> L {
-    let len = random.choice([0, 1, 2, 3, 33, 250, 251]).unwrap();
+    let len = random.choice([0, 1, 2, 3, 15, 16, 31, 32, 33, 250, 251]).unwrap();
     (0..len).map(|_| from_bits(random.u64(..))).collect()
 }
 

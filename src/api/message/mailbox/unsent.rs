@@ -143,7 +143,7 @@ impl dyn AnyUnsent {
         let mut scratch = buffers::take_scratch();
         let format = self.encode(&mut scratch)?;
         if scratch.len() > MAX_SCRATCH {
-            return then(Body::Shared(&scratch.into()), format);
+            return then(Body::Shared(&buffers::share(scratch)), format);
         }
         let result = then(Body::Borrowed(&scratch), format);
         buffers::keep_scratch(scratch);
