@@ -17,7 +17,7 @@ use super::guard::MAX_LEVELS;
 use super::path::{Step, path};
 use super::sink::{Event, Sink};
 use super::stop::Stop;
-use super::token::Token;
+use super::token::{Simple, Token};
 use crate::error::CodecError;
 
 // Major types, in the upper three bits of the first byte.
@@ -100,6 +100,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Follows the keys and values of a map. Returns the text that replaces a key in this style.
+    #[inline(always)]
     fn key_as_text(&mut self, event: Event<'_>) -> Option<String> {
         let is_after_key = self.open.last_mut()?.is_after_key.as_mut()?;
         *is_after_key ^= !matches!(event, Event::Some);
@@ -114,10 +115,16 @@ impl<'a> Writer<'a> {
         (self.style == Style::Json).then(|| key.to_string())
     }
 
+    #[inline(always)]
     fn head(&mut self, major: u8, argument: u64) {
-        if argument < WIDE.into() {
-            return self.out.push(major | argument as u8);
+        match argument < WIDE.into() {
+            true => self.out.push(major | argument as u8),
+            false => self.wide_head(major, argument),
         }
+    }
+
+    #[inline(never)]
+    fn wide_head(&mut self, major: u8, argument: u64) {
         let width = (0..3).find(|width| argument >> (8 << width) == 0).unwrap_or(3);
         self.item(major | (WIDE + width), &argument.to_be_bytes()[8 - (1 << width)..]);
     }
@@ -132,6 +139,7 @@ impl<'a> Writer<'a> {
         self.out.extend_from_slice(bytes);
     }
 
+    #[inline]
     fn integer(&mut self, major: u8, large_tag: u8, number: u128) {
         if let Ok(small) = number.try_into() {
             return self.head(major, small);
@@ -151,6 +159,7 @@ impl Sink for Writer<'_> {
         true
     }
 
+    #[inline(always)]
     fn put(&mut self, event: Event<'_>) -> Result<(), Stop> {
         let somes = std::mem::take(&mut self.somes);
         if self.open.len() + somes > MAX_DEPTH {
@@ -270,6 +279,27 @@ impl<'a> Input<'a> {
             len @ ..=16 => self.number(len.into()),
             _ => Err(malformed()),
         }
+    }
+
+    /// Takes the next token if it is a valid text or unsigned number.
+    #[inline]
+    pub(super) fn take_simple(&mut self) -> Option<Simple<'a>> {
+        let (first, mut rest) = self.0.split_first()?;
+        let argument = match first & 0x1f {
+            small @ ..WIDE => small.into(),
+            width if width < WIDE + 4 => {
+                let bytes = rest.split_off(..1 << (width - WIDE))?;
+                bytes.iter().fold(0, |high, low| high << 8 | u64::from(*low))
+            }
+            _ => return None,
+        };
+        let simple = match first & 0xe0 {
+            TEXT => Simple::Text(str::from_utf8(rest.split_off(..usize::try_from(argument).ok()?)?).ok()?),
+            UNSIGNED => Simple::Unsigned(argument),
+            _ => return None,
+        };
+        self.0 = rest;
+        Some(simple)
     }
 
     pub(super) fn token(&mut self) -> Result<Token<'a>, Stop> {

@@ -13,14 +13,14 @@ use std::fmt;
 use bytes::Bytes;
 
 pub(super) use self::arena::Arena;
+use self::source::ByteList;
 pub(crate) use self::source::Convert;
-use self::source::{ByteList, Key};
-pub(super) use self::source::{Names, Request, Source, Start, Type, TypeOf, Want, too_many_elements};
+pub(super) use self::source::{Key, Names, Request, Source, Start, Type, TypeOf, Want, too_many_elements};
 use super::budget::{Budget, MIN_ELEMENT, Violation};
 use super::cbor::RAW_VALUE;
 use super::guard::{MAX_LEVELS, MAX_TUPLE, levels_of};
 use super::stop::{Fault, Stop};
-use super::token::{Scalar, Selector, Token};
+use super::token::{Scalar, Selector, Simple, Token};
 use crate::error::CodecError;
 
 /// Bytes by which conversions may exceed twice the length of a body, and still add to its budget.
@@ -217,7 +217,7 @@ impl<'a, 'de> Cold<'a, 'de> {
         if is_collection { self.account_element(min_size) } else { Ok(()) }
     }
 
-    #[inline(never)]
+    #[inline(always)]
     fn account_element(&mut self, min_size: usize) -> Result<(), Stop> {
         self.budget.take::<Stop>(1, self.place.max(min_size))?;
         self.descend(levels_of(self.place))
@@ -260,6 +260,10 @@ impl<'a, 'de> Cold<'a, 'de> {
                 self.name = Some(name);
                 self.levels = levels;
             }
+            (Key::Started, _) => {
+                self.account(ty, MIN_ELEMENT)?;
+                self.unchanged = None;
+            }
             _ => self.start_part(ty)?,
         }
         Ok(true)
@@ -281,6 +285,14 @@ impl<'a, 'de> Cold<'a, 'de> {
         self.ask(|source| source.close())
     }
 
+    /// Takes the next value if it needs no [`enter`](Self::enter), given the size of the reader's value.
+    fn take_simple(&mut self, size: usize) -> Option<Simple<'de>> {
+        if size > self.place || self.fault.is_some() || !self.inner.is_empty() {
+            return None;
+        }
+        self.source.take_simple()
+    }
+
     /// Returns the first token of a value that may have parts.
     fn enter(&mut self, request: &Request) -> Result<Token<'de>, Stop> {
         let mut token = self.ask(|source| source.value(request))?;
@@ -298,7 +310,7 @@ impl<'a, 'de> Cold<'a, 'de> {
                 self.budget.take::<Stop>(1, size)?;
                 self.descend(levels_of(size))?;
             }
-            self.descend((has_parts || token == Token::Some).into())?;
+            self.descend((has_parts || matches!(token, Token::Some)).into())?;
         }
         if has_parts {
             let is_fixed =

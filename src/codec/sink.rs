@@ -27,6 +27,24 @@ pub(super) trait Sink {
     fn put(&mut self, event: Event<'_>) -> Result<(), Stop>;
 
     fn is_human_readable(&self) -> bool;
+
+    // If a sink inlines `put`, each of these methods keeps only the code for its frequent event.
+
+    fn put_field(&mut self, name: &'static str) -> Result<(), Stop> {
+        self.put(Event::Field(name))
+    }
+
+    fn put_text(&mut self, text: &str) -> Result<(), Stop> {
+        self.put(Event::Scalar(Scalar::String, Token::Text(text)))
+    }
+
+    fn put_unsigned(&mut self, scalar: Scalar, number: u64) -> Result<(), Stop> {
+        self.put(Event::Scalar(scalar, Token::Unsigned(number.into())))
+    }
+
+    fn put_end(&mut self) -> Result<(), Stop> {
+        self.put(Event::End)
+    }
 }
 
 pub(super) struct Out<'a>(pub(super) &'a mut dyn Sink);
@@ -39,7 +57,7 @@ impl Out<'_> {
 
     #[inline(never)]
     fn close(&mut self, values: usize) -> Result<(), Stop> {
-        (0..values).try_for_each(|_| self.0.put(Event::End))
+        (0..values).try_for_each(|_| self.0.put_end())
     }
 }
 
@@ -48,6 +66,14 @@ macro_rules! scalars {
         #[inline(never)]
         fn $method(self, value: $type) -> Result<(), Stop> {
             self.0.put(Event::Scalar(Scalar::$scalar, Token::$token(value.into())))
+        }
+    )*};
+}
+
+macro_rules! unsigned {
+    ($($method:ident $type:ty: $scalar:ident,)*) => {$(
+        fn $method(self, value: $type) -> Result<(), Stop> {
+            self.0.put_unsigned(Scalar::$scalar, value.into())
         }
     )*};
 }
@@ -63,12 +89,15 @@ impl Serializer for &mut Out<'_> {
     type SerializeStruct = Self;
     type SerializeStructVariant = Self;
 
+    unsigned! {
+        serialize_u8 u8: U8,
+        serialize_u16 u16: U16,
+        serialize_u32 u32: U32,
+        serialize_u64 u64: U64,
+    }
+
     scalars! {
         serialize_bool bool: Bool Bool,
-        serialize_u8 u8: U8 Unsigned,
-        serialize_u16 u16: U16 Unsigned,
-        serialize_u32 u32: U32 Unsigned,
-        serialize_u64 u64: U64 Unsigned,
         serialize_u128 u128: U128 Unsigned,
         serialize_i8 i8: I8 signed,
         serialize_i16 i16: I16 signed,
@@ -77,12 +106,15 @@ impl Serializer for &mut Out<'_> {
         serialize_i128 i128: I128 signed,
         serialize_f32 f32: F32 F32,
         serialize_f64 f64: F64 F64,
-        serialize_str &str: String Text,
         serialize_bytes &[u8]: Bytes Bytes,
     }
 
     fn is_human_readable(&self) -> bool {
         self.0.is_human_readable()
+    }
+
+    fn serialize_str(self, value: &str) -> Result<(), Stop> {
+        self.0.put_text(value)
     }
 
     fn serialize_char(self, value: char) -> Result<(), Stop> {
@@ -162,7 +194,7 @@ macro_rules! parts {
             $(
                 #[inline(never)]
                 fn $method<T: Serialize + ?Sized>(&mut self, $($name: &'static str,)? value: &T) -> Result<(), Stop> {
-                    $(self.0.put(Event::Field($name))?;)?
+                    $(self.0.put_field($name)?;)?
                     value.serialize(&mut **self)
                 }
             )*

@@ -78,6 +78,13 @@ pub(super) enum Token<'a> {
     Variant(Selector<'a>),
 }
 
+/// The most frequent tokens. They are faster to pass on than a [`Token`].
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Simple<'a> {
+    Text(&'a str),
+    Unsigned(u64),
+}
+
 /// Identifies a variant.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Selector<'a> {

@@ -11,7 +11,7 @@ use super::source::{Names, Request, Want, type_of};
 use super::{Cold, Variant, widen};
 use crate::codec::guard;
 use crate::codec::stop::Stop;
-use crate::codec::token::{Scalar, Selector, Token};
+use crate::codec::token::{Scalar, Selector, Simple, Token};
 
 /// Closes a value after its visitor.
 macro_rules! closed {
@@ -181,7 +181,13 @@ impl<'de> Deserializer<'de> for &mut Cold<'_, 'de> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
-        match self.enter(&Request { value: Some(type_of::<V::Value>), ..Want::Any.into() })? {
+        match self.take_simple(size_of::<V::Value>()) {
+            Some(Simple::Text(text)) => return visitor.visit_borrowed_str(text),
+            Some(Simple::Unsigned(number)) => return visitor.visit_u64(number),
+            None => {}
+        }
+        let request = &const { Request { want: Want::Any, name: "", visitor: None, value: Some(type_of::<V::Value>) } };
+        match self.enter(request)? {
             Token::Null => visitor.visit_unit(),
             Token::Some => visitor.visit_some(self),
             Token::Text(text) => visitor.visit_borrowed_str(text),

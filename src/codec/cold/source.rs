@@ -5,7 +5,7 @@ use std::hash::DefaultHasher;
 
 use super::Cold;
 use crate::codec::stop::Stop;
-use crate::codec::token::{Scalar, Token};
+use crate::codec::token::{Scalar, Simple, Token};
 
 /// Names of fields or variants, with their aliases.
 pub(in crate::codec) type Names = &'static [&'static str];
@@ -95,6 +95,8 @@ pub(in crate::codec) enum Start<'de> {
 pub(in crate::codec) enum Key<'de> {
     End,
     Value,
+    /// A value that needs no call of `start`.
+    Started,
     Name(&'de str),
 }
 
@@ -111,6 +113,11 @@ pub(in crate::codec) trait Source<'de> {
 
     /// Returns [`Token::Some`] for a newtype, and for an option that has content.
     fn value(&mut self, request: &Request) -> Result<Token<'de>, Stop>;
+
+    /// May take the next value, in place of a call of `value` with [`Want::Any`].
+    fn take_simple(&mut self) -> Option<Simple<'de>> {
+        None
+    }
 
     /// Returns whether another element or entry follows.
     fn next(&mut self) -> Result<bool, Stop>;

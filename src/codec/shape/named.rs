@@ -6,11 +6,11 @@
 use super::body::{Body, Place};
 use super::plan::{Access, Link, Links, Missing, NO_PLAN, Op, OpId, Plan};
 use crate::codec::cbor::{self, Input, malformed};
-use crate::codec::cold::{Arena, Names, Request, Source, Start, TypeOf, Want, too_many_elements};
+use crate::codec::cold::{Arena, Key, Names, Request, Source, Start, TypeOf, Want, too_many_elements};
 use crate::codec::json;
 use crate::codec::path::Step;
 use crate::codec::stop::Stop;
-use crate::codec::token::{Scalar, Selector, Token};
+use crate::codec::token::{Scalar, Selector, Simple, Token};
 use crate::error::CodecError;
 
 /// Maximum number of messages, boxes and options directly around one value.
@@ -170,7 +170,93 @@ impl<'a> Named<'a> {
         Ok(Token::Variant(Selector::Name(name)))
     }
 
+    #[inline(never)]
+    fn skip_wrappers(&mut self) -> Result<Start<'a>, Stop> {
+        let Next::Body(Some(id)) = &mut self.next else { return Ok(Start::Tokens) };
+        for _ in 0..MAX_WRAPPERS {
+            match &self.plan.ops[*id] {
+                Op::Named(name, content) => {
+                    *id = *content;
+                    if self.message.is_empty() {
+                        self.message = name;
+                    }
+                }
+                Op::Unwrap { content, .. } => *id = *content,
+                &Op::Upgrade { content, version, convert } => {
+                    *id = content;
+                    return Ok(Start::Older { convert, version });
+                }
+                Op::Refuse { field, reason } => {
+                    self.refused = field;
+                    return Err(Stop::mismatch(reason));
+                }
+                Op::Fields(fields) if fields.is_regrouped => return Err(Stop::mismatch(REGROUPED)),
+                _ => return Ok(Start::Tokens),
+            }
+        }
+        Err(CodecError::TooDeep.into())
+    }
+
+    /// Starts the next element or entry if neither a plan nor the names of a struct apply to it.
+    #[inline(always)]
+    fn start_plain_part(&mut self) -> bool {
+        let Some(open @ Open { op: None, names: None, is_in_body: true, value: Next::Nothing, .. }) =
+            self.open.last_mut()
+        else {
+            return false;
+        };
+        if !matches!(self.next, Next::Nothing) || self.json.is_some() || self.input.is_at_end() {
+            return false;
+        }
+        self.message = "";
+        self.next = Next::Body(open.start_element(self.plan));
+        true
+    }
+
+    #[inline(never)]
+    fn start_any_part(&mut self) -> Result<bool, Stop> {
+        self.end_value()?;
+        let open = self.open.last_mut().ok_or_else(malformed)?;
+        // A visitor may ask for the next key without the value.
+        if let Next::Body(_) = open.value {
+            return Err(Stop::mismatch("expected no value"));
+        }
+        open.step = Step::Member("");
+        while open.is_in_body && !self.input.take_end() {
+            let Some(known) = open.names.filter(|_| open.is_map) else {
+                self.next = Next::Body(open.start_element(self.plan));
+                return Ok(true);
+            };
+            let Token::Text(mut name) = self.input.token()? else {
+                // No field has such a key.
+                return Err(Stop::mismatch("expected struct, found map"));
+            };
+            let mut link = None;
+            if let Some(Op::Fields(fields)) = open.op {
+                (link, name) = find(&fields.links, known, name);
+                if link.is_some_and(|link| link.to.is_none()) && !fields.is_closed {
+                    self.input.skip()?;
+                    continue;
+                }
+            }
+            self.next = Next::Name(name);
+            open.value = Next::Body(op_of(link));
+            open.step = Step::Member(name);
+            return Ok(true);
+        }
+        open.is_in_body = false;
+        while let Some(field) = open.missing.split_off_first() {
+            if field.is_supplied() {
+                self.next = Next::Name(&field.names[0]);
+                open.value = Next::Null(None);
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns an error if the reader has not asked for the last value, so that its bytes would be taken for the next one.
+    #[inline]
     fn end_value(&mut self) -> Result<(), Stop> {
         self.close_json();
         self.message = "";
@@ -206,29 +292,7 @@ impl<'a> Source<'a> for Named<'a> {
 
     #[inline]
     fn start(&mut self, _: Option<TypeOf>) -> Result<Start<'a>, Stop> {
-        let Next::Body(Some(id)) = &mut self.next else { return Ok(Start::Tokens) };
-        for _ in 0..MAX_WRAPPERS {
-            match &self.plan.ops[*id] {
-                Op::Named(name, content) => {
-                    *id = *content;
-                    if self.message.is_empty() {
-                        self.message = name;
-                    }
-                }
-                Op::Unwrap { content, .. } => *id = *content,
-                &Op::Upgrade { content, version, convert } => {
-                    *id = content;
-                    return Ok(Start::Older { convert, version });
-                }
-                Op::Refuse { field, reason } => {
-                    self.refused = field;
-                    return Err(Stop::mismatch(reason));
-                }
-                Op::Fields(fields) if fields.is_regrouped => return Err(Stop::mismatch(REGROUPED)),
-                _ => return Ok(Start::Tokens),
-            }
-        }
-        Err(CodecError::TooDeep.into())
+        if let Next::Body(Some(_)) = self.next { self.skip_wrappers() } else { Ok(Start::Tokens) }
     }
 
     fn value(&mut self, request: &Request) -> Result<Token<'a>, Stop> {
@@ -270,46 +334,23 @@ impl<'a> Source<'a> for Named<'a> {
         Ok(token)
     }
 
+    fn take_simple(&mut self) -> Option<Simple<'a>> {
+        let Next::Body(_) = self.next else { return None };
+        let simple = self.input.take_simple()?;
+        self.next = Next::Nothing;
+        Some(simple)
+    }
+
     #[inline]
     fn next(&mut self) -> Result<bool, Stop> {
-        self.end_value()?;
-        let open = self.open.last_mut().ok_or_else(malformed)?;
-        // A visitor may ask for the next key without the value.
-        if let Next::Body(_) = open.value {
-            return Err(Stop::mismatch("expected no value"));
+        Ok(self.start_plain_part() || self.start_any_part()?)
+    }
+
+    fn next_key(&mut self) -> Result<Key<'a>, Stop> {
+        if self.start_plain_part() {
+            return Ok(Key::Started);
         }
-        open.step = Step::Member("");
-        while open.is_in_body && !self.input.take_end() {
-            let Some(known) = open.names.filter(|_| open.is_map) else {
-                self.next = Next::Body(open.start_element(self.plan));
-                return Ok(true);
-            };
-            let Token::Text(mut name) = self.input.token()? else {
-                // No field has such a key.
-                return Err(Stop::mismatch("expected struct, found map"));
-            };
-            let mut link = None;
-            if let Some(Op::Fields(fields)) = open.op {
-                (link, name) = find(&fields.links, known, name);
-                if link.is_some_and(|link| link.to.is_none()) && !fields.is_closed {
-                    self.input.skip()?;
-                    continue;
-                }
-            }
-            self.next = Next::Name(name);
-            open.value = Next::Body(op_of(link));
-            open.step = Step::Member(name);
-            return Ok(true);
-        }
-        open.is_in_body = false;
-        while let Some(field) = open.missing.split_off_first() {
-            if field.is_supplied() {
-                self.next = Next::Name(&field.names[0]);
-                open.value = Next::Null(None);
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        Ok(if self.start_any_part()? { self.name().map_or(Key::Value, Key::Name) } else { Key::End })
     }
 
     fn take_json(&mut self) -> Option<&'a str> {
@@ -350,6 +391,7 @@ impl<'a> Source<'a> for Named<'a> {
 
 impl Open<'_> {
     /// Starts an element or an entry. Returns the operation of the element or the key.
+    #[inline(always)]
     fn start_element(&mut self, plan: &Plan) -> Option<OpId> {
         let at = self.count;
         self.count += 1;

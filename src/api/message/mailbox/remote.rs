@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::address::{RawAddress, until};
 use super::sessions::{Offer, RemoteCall, SentIn, UsedSessions};
 use super::unsent::AnyUnsent;
-use crate::codec::{Encoded, Format};
+use crate::codec::Encoded;
 use crate::error::{ConnectError, SendError};
 use crate::session::Session;
 use crate::session::blocked::{SendOutcome, SendRejection};
@@ -31,10 +31,10 @@ impl RawAddress {
     ) -> Result<Option<Encoded>, SendError> {
         unsent.with_body(|body, format| {
             let trace = TraceContext::current();
-            let is_sent = format == Format::Compact
-                && sent_in.try_send(|SentIn { session, schema, .. }| {
-                    session.messages().try_send_small(self.id.serial(), *schema, trace.as_ref(), body.bytes())
-                });
+            let is_sent = sent_in.try_send(|sent_in| {
+                let Ok(schema) = sent_in.schema_of(self.kind, format) else { return false };
+                sent_in.session.messages().try_send_small(self.id.serial(), schema, trace.as_ref(), body.bytes())
+            });
             Ok((!is_sent).then(|| Encoded { format, bytes: body.into_owned() }))
         })
     }

@@ -56,6 +56,17 @@ pub(super) struct SentIn {
 }
 
 impl SentIn {
+    /// Returns the number of the schema for a body in this format.
+    #[inline]
+    pub(super) fn schema_of(&self, kind: fn() -> TypeInfo, format: Format) -> Result<u64, SendError> {
+        if format == Format::Compact {
+            return Ok(self.schema);
+        }
+        let schema = &kind().in_format(format).schema;
+        self.session.check_codec(schema)?;
+        self.session.messages().declare(schema).ok_or(SendError::TooManyTypes)
+    }
+
     pub(super) fn offer(
         &self,
         mailbox: u64,
@@ -64,14 +75,7 @@ impl SentIn {
     ) -> Result<Result<SendOutcome, SendRejection>, SendError> {
         let Offer { body, format, wait, needs_connection, call } = offer;
         SendError::check_size(body.len(), self.session.max_message)?;
-        let schema = match format {
-            Format::Compact => self.schema,
-            Format::Named => {
-                let schema = &kind().in_format(format).schema;
-                self.session.check_codec(schema)?;
-                self.session.messages().declare(schema).ok_or(SendError::TooManyTypes)?
-            }
-        };
+        let schema = self.schema_of(kind, format)?;
         let call = call.map(|call| call.offer_to(&self.session));
         let trace = TraceContext::current();
         Ok(self.session.messages().offer(OutgoingMessage {
