@@ -1,5 +1,8 @@
 //! The tasks of quinn.
 
+mod timer;
+mod twice;
+
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,6 +13,8 @@ use quinn::AsyncUdpSocket;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use self::timer::LazyTimer;
+use self::twice::Twice;
 use super::OpenSocket;
 use super::socket::batches::Batching;
 #[cfg(target_os = "linux")]
@@ -56,17 +61,18 @@ impl Runtime {
 
 impl quinn::Runtime for Runtime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn quinn::AsyncTimer>> {
-        quinn::TokioRuntime.new_timer(at)
+        Box::pin(LazyTimer::new(at.into()))
     }
 
-    fn spawn(&self, mut task: Pin<Box<dyn Future<Output = ()> + Send>>) {
+    fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
         let mut tasks = self.tasks();
         while tasks.try_join_next().is_some() {}
         if self.has_endpoints.load(Ordering::Relaxed) {
             tasks.spawn(Handoff::new(Batching::new(task)));
         } else {
+            let mut task = Twice::new(task);
             // An endpoint that always polled its connections would keep all of them on one thread. Its socket decides.
-            tasks.spawn(std::future::poll_fn(move |context| then_poll_woken(|| task.as_mut().poll(context))));
+            tasks.spawn(std::future::poll_fn(move |context| then_poll_woken(|| Pin::new(&mut task).poll(context))));
         }
     }
 

@@ -11,8 +11,9 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, ready};
 
 use nix::errno::Errno;
-use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
+use quinn::udp::{BATCH_SIZE, RecvMeta, Transmit, UdpSocketState};
 use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
 use super::ports::Reports;
 use crate::transport::packets::MAX_DIRECT_DATAGRAM;
@@ -24,7 +25,8 @@ const SEND_ATTEMPTS: usize = 4;
 
 #[derive(Debug)]
 pub(crate) struct Socket {
-    reader: tokio::net::UdpSocket,
+    /// Registered only for reading. Otherwise each sent packet wakes a thread, when it leaves the send buffer.
+    reader: AsyncFd<UdpSocket>,
     state: UdpSocketState,
     /// Maximum number of packets in a batch. The limit of `state` falls to 1 after any `EINVAL`, which a single
     /// destination can cause, for example with a blackhole route.
@@ -32,8 +34,8 @@ pub(crate) struct Socket {
     reports: Arc<Reports>,
     /// Whether a send has failed because the buffer was full.
     is_full: AtomicBool,
-    /// Duplicate of the socket, which the waiting connections share. `reader` cannot wait for space: after an ICMP
-    /// message, tokio reports it as writable forever.
+    /// Duplicate of the socket, which the waiting connections share. One registration cannot serve all waits: after an
+    /// ICMP message, tokio reports it as writable forever.
     writer: Mutex<Weak<tokio::net::UdpSocket>>,
 }
 
@@ -42,15 +44,17 @@ impl Socket {
     pub(crate) fn new(socket: UdpSocket, reports: Arc<Reports>) -> io::Result<Self> {
         errors::enable(&socket);
         let state = UdpSocketState::new((&socket).into())?;
-        let reader = tokio::net::UdpSocket::from_std(socket)?;
+        #[allow(deprecated, reason = "it is sound, because the socket owns its descriptor and is never replaced")]
+        let reader = AsyncFd::with_interest(socket, Interest::READABLE)?;
         let max_segments = AtomicUsize::new(state.max_gso_segments());
         Ok(Self { reader, state, max_segments, reports, is_full: AtomicBool::new(false), writer: Mutex::default() })
     }
 
     /// Keeps the error queue empty. Its entries do not wake the reader of the socket.
     pub(crate) async fn watch_errors(&self) {
-        let read =
-            || if errors::read(&self.reader, &self.reports) { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) };
+        let read = |socket: &UdpSocket| {
+            if errors::read(socket, &self.reports) { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+        };
         while self.reader.async_io(Interest::ERROR, read).await.is_ok() {
             tokio::task::yield_now().await;
         }
@@ -130,18 +134,23 @@ impl quinn::AsyncUdpSocket for Socket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         loop {
-            ready!(self.reader.poll_recv_ready(context))?;
-            let receive = || self.state.recv((&self.reader).into(), buffers, meta);
+            let mut readiness = ready!(self.reader.poll_read_ready(context))?;
             // Errors concern earlier packets, and QUIC ignores them.
-            if let Ok(received) = self.reader.try_io(Interest::READABLE, receive) {
-                handoff::set_direct(matches!(&meta[..received], [only] if only.len <= MAX_DIRECT_DATAGRAM));
-                return Poll::Ready(Ok(received));
+            let Ok(Ok(received)) = readiness.try_io(|socket| self.state.recv(socket.into(), buffers, meta)) else {
+                continue;
+            };
+            // A batch ends early at an empty queue, or at an error that arrives during the call. That error and each
+            // later datagram cause a new event, which this does not clear.
+            if received < buffers.len().min(BATCH_SIZE) {
+                readiness.clear_ready();
             }
+            handoff::set_direct(matches!(&meta[..received], [only] if only.len <= MAX_DIRECT_DATAGRAM));
+            return Poll::Ready(Ok(received));
         }
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.reader.local_addr()
+        self.reader.get_ref().local_addr()
     }
 
     fn may_fragment(&self) -> bool {

@@ -116,6 +116,35 @@ async fn report_does_not_fail_a_receive() {
     receive(&socket).await;
 }
 
+/// Each burst starts only when the last one has arrived, so no later event makes up for a lost wake-up.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_wake_up_is_lost_beside_floods_errors_and_waiting_writers() {
+    let (socket, sender, closed) = (bind(), bind(), Arc::new(closed_port("127.0.0.1").unwrap()));
+    watch_errors(&socket);
+    let (mut bytes, mut meta) = ([[0; 64]; 32], [RecvMeta::default(); 32]);
+    let mut buffers = bytes.each_mut().map(|bytes| IoSliceMut::new(bytes));
+    let mut rng = fastrand::Rng::with_seed(1);
+    for _ in 0..1000 {
+        let (mut missing, errors) = (rng.usize(1..70), rng.usize(..8));
+        let (sender, address) = (sender.clone(), socket.local_addr().unwrap());
+        tokio::task::spawn_blocking(move || (0..missing).for_each(|_| send(&sender, address)));
+        let (writer, closed) = (socket.clone(), closed.clone());
+        let writing = tokio::spawn(async move {
+            let mut poller = writer.clone().create_io_poller();
+            for _ in 0..errors {
+                send_raw(&writer, &closed);
+                writer.is_full.store(true, Ordering::Relaxed);
+                poll_fn(|context| poller.as_mut().poll_writable(context)).await.unwrap();
+            }
+        });
+        while missing > 0 {
+            let received = poll_fn(|context| socket.poll_recv(context, &mut buffers, &mut meta));
+            missing -= timeout(LIMIT, received).await.unwrap().unwrap();
+        }
+        timeout(LIMIT, writing).await.unwrap().unwrap();
+    }
+}
+
 #[tokio::test]
 async fn reports_do_not_stay_in_the_receive_buffer() {
     let (socket, closed, healthy) = (bind(), closed_port("127.0.0.1").unwrap(), bind());
