@@ -26,7 +26,11 @@ impl Endpoint {
             crate::transport::connection::connect_error(&error, self.config.connection.handshake_timeout)
         });
         connected.map(|connection| {
-            Connection::new(connection, tls::tests::unrelated_credentials(), Congestion::new(Algorithm::Local, None))
+            Connection::new(
+                connection,
+                tls::tests::unrelated_credentials(),
+                Congestion::new(Algorithm::Local, None, None),
+            )
         })
     }
 

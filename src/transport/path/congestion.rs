@@ -49,6 +49,10 @@ const SMALL_WINDOW_PACKETS: u64 = 512;
 /// (<https://github.com/quinn-rs/quinn/issues/2785>).
 const MIN_LARGE_PACKETS: u64 = 4;
 
+/// Round trip up to which the window has space for the packets of one sparse acknowledgement. A smaller window waits for the
+/// timer of the peer in each round. On a slower path, that minimum would only fill a queue.
+const MAX_SPARSE_RTT: Duration = Duration::from_millis(10);
+
 /// Size of QUIC's send buffer, in windows. Data stays there until all earlier data of its stream is acknowledged,
 /// which takes several round trips if packets and their repetitions are lost.
 const BUFFER_WINDOWS: u64 = 3;
@@ -70,6 +74,8 @@ pub(crate) enum Algorithm {
 #[derive(Debug)]
 pub(crate) struct Congestion {
     algorithm: Algorithm,
+    /// `None` unless acknowledgements are sparse.
+    packets_per_ack: Option<u32>,
     mtus: Option<MtuRecorder>,
     pub(crate) acks: Mutex<Acks>,
     buffer_size: AtomicU64,
@@ -78,9 +84,9 @@ pub(crate) struct Congestion {
 }
 
 impl Congestion {
-    pub(crate) fn new(algorithm: Algorithm, mtus: Option<MtuRecorder>) -> Arc<Self> {
+    pub(crate) fn new(algorithm: Algorithm, packets_per_ack: Option<u32>, mtus: Option<MtuRecorder>) -> Arc<Self> {
         let (acks, buffer_size, buffer_memory) = Default::default();
-        Arc::new(Self { algorithm, mtus, acks, buffer_size, buffer_memory })
+        Arc::new(Self { algorithm, packets_per_ack, mtus, acks, buffer_size, buffer_memory })
     }
 
     /// Returns the size of the send buffer that keeps the path full, in bytes.
@@ -113,6 +119,8 @@ struct Cubic {
     ceiling: u64,
     /// Acknowledged in the last round.
     delivered: u64,
+    /// Smoothed round trip.
+    rtt: Duration,
     /// Last packet of the ACK frame that quinn is handling, and the minimum RTT.
     batch: Option<(Ack, Duration)>,
     shared: Arc<Congestion>,
@@ -123,7 +131,18 @@ impl Cubic {
         let floor = Floor::new(cubic.initial_window(), mtu, now);
         let limit = LOCAL_LIMIT;
         let ceiling = u64::MAX;
-        Self { cubic, floor, drain: Drain::default(), mtu, limit, ceiling, delivered: 0, batch: None, shared }
+        Self {
+            cubic,
+            floor,
+            drain: Drain::default(),
+            mtu,
+            limit,
+            ceiling,
+            delivered: 0,
+            rtt: Duration::ZERO,
+            batch: None,
+            shared,
+        }
     }
 
     fn has_floor(&self) -> bool {
@@ -132,6 +151,15 @@ impl Cubic {
 
     fn floor(&self) -> u64 {
         if self.has_floor() { self.floor.window() } else { 0 }
+    }
+
+    fn min_packets(&self) -> u64 {
+        match self.shared.packets_per_ack {
+            // quinn leaves the last packet of the window unused.
+            Some(packets) if self.rtt <= MAX_SPARSE_RTT => u64::from(packets) + 1,
+            _ if self.mtu > ETHERNET_MTU => MIN_LARGE_PACKETS,
+            _ => 0,
+        }
     }
 
     fn update_limit(&mut self, min_rtt: Duration) {
@@ -175,6 +203,7 @@ impl Controller for Cubic {
     }
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
+        self.rtt = rtt.get();
         let newest = self.batch.map_or(sent, |(ack, _)| ack.sent.max(sent));
         self.batch = Some((Ack { sent: newest, received: now, rtt: rtt.get() }, rtt.min()));
         // The window of CUBIC is in use if a sender has passed it, with the help of the floor.
@@ -225,7 +254,7 @@ impl Controller for Cubic {
     }
 
     fn window(&self) -> u64 {
-        let minimum = if self.mtu > ETHERNET_MTU { MIN_LARGE_PACKETS * u64::from(self.mtu) } else { 0 };
+        let minimum = self.min_packets() * u64::from(self.mtu);
         self.cubic.window().max(self.floor()).min(self.drain.limit()).max(minimum).min(self.limit)
     }
 

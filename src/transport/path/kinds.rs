@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::{TransportConfig, VarInt};
+use quinn::{AckFrequencyConfig, TransportConfig, VarInt};
 
+use super::acks::{AckRate, SPARSE_ACK_SIZE};
 use super::congestion::{Algorithm, Congestion};
 use super::mtu::MtuSearch;
-use crate::config::Config;
+use crate::config::{Config, CongestionControl};
 use crate::transport::connection::HANDSHAKE_WINDOW;
 use crate::transport::{MAX_RELAYED_PACKET, RELAY_BUFFER};
 
@@ -44,12 +45,16 @@ impl PathKind {
         config: &Config,
         search: MtuSearch,
         rtt: Option<Duration>,
+        acks: AckRate,
     ) -> (TransportConfig, Arc<Congestion>) {
         let algorithm = match self {
             Self::Local => Algorithm::Local,
             _ => Algorithm::Remote(config.quic.congestion_control),
         };
-        let congestion = Congestion::new(algorithm, search.recorder);
+        // Sparse acknowledgements need a larger minimum window than plain CUBIC has.
+        let is_sparse = acks == AckRate::Sparse && config.quic.congestion_control != CongestionControl::Cubic;
+        let packets_per_ack = is_sparse.then(|| (SPARSE_ACK_SIZE / u32::from(search.max_mtu)).max(2));
+        let congestion = Congestion::new(algorithm, packets_per_ack, search.recorder);
         let idle = VarInt::try_from(config.quic_idle_timeout().as_millis() as u64).unwrap_or(VarInt::MAX);
         let mut transport = TransportConfig::default();
         transport
@@ -69,6 +74,11 @@ impl PathKind {
             .mtu_discovery_config(Some(search.discovery));
         if let Some(rtt) = rtt {
             transport.initial_rtt(rtt);
+        }
+        if let Some(packets) = packets_per_ack {
+            let mut frequency = AckFrequencyConfig::default();
+            frequency.ack_eliciting_threshold((packets - 1).into()).reordering_threshold(VarInt::from_u32(1));
+            transport.ack_frequency_config(Some(frequency));
         }
         if self != Self::Local {
             transport.packet_threshold(REORDERED_PACKETS).time_threshold(REORDERED_ROUND_TRIPS);

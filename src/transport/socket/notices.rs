@@ -22,7 +22,7 @@ use std::time::Duration;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::batches;
 use crate::util::sync::lock;
@@ -185,14 +185,26 @@ impl DialNotices<'_> {
         let _ = self.received.clone().wait_for(|received| received.is_stopping).await;
     }
 
-    /// Tests whether the path carries small datagrams, but none of the size that QUIC needs. The probes start after a
-    /// quarter of `limit`, so most dials send none, and the result is known before `limit`.
-    pub(crate) async fn is_path_narrow(&self, mut addr: SocketAddr, limit: Duration) -> bool {
+    fn destination(&self, mut addr: SocketAddr) -> RecvMeta {
         let own = self.notices.socket.upgrade().and_then(|socket| socket.local_addr().ok());
         if let (SocketAddr::V4(peer), Some(SocketAddr::V6(_))) = (addr, own) {
             addr.set_ip(peer.ip().to_ipv6_mapped().into());
         }
-        let to = RecvMeta { addr, ..RecvMeta::default() };
+        RecvMeta { addr, ..RecvMeta::default() }
+    }
+
+    /// Tests whether a probe returns within this time.
+    pub(crate) async fn echoes_within(mut self, address: SocketAddr, limit: Duration) -> bool {
+        let deadline = Instant::now() + limit;
+        self.notices.send(Notice::Probe, self.nonce, SMALL, &self.destination(address));
+        let echo = timeout_at(deadline, self.received.wait_for(|received| received.small_echoes > 0)).await;
+        echo.is_ok() && Instant::now() <= deadline
+    }
+
+    /// Tests whether the path carries small datagrams, but none of the size that QUIC needs. The probes start after a
+    /// quarter of `limit`, so most dials send none, and the result is known before `limit`.
+    pub(crate) async fn is_path_narrow(&self, address: SocketAddr, limit: Duration) -> bool {
+        let to = self.destination(address);
         sleep(limit / 4).await;
         for round in 0..PROBES {
             let received = *self.received.borrow();
