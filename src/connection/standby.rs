@@ -1,4 +1,4 @@
-//! A task that stands by for the next handler that must wait.
+//! Tasks that stand by for the next handlers that must wait.
 //!
 //! A new task runs at once, only to register its waker, and that wakes another thread. A reader instead polls a handler
 //! with the waker of an idle task, which first runs when the handler can continue.
@@ -10,7 +10,10 @@ use std::task::{Context, Poll, Waker};
 use crate::shared::methods::HandlerFuture;
 use crate::util::sync::lock;
 
-/// Up to two idle tasks of one reader. They end with it.
+/// Maximum number of tasks that are offered to one reader.
+const MAX_OFFERED: usize = 64;
+
+/// The idle tasks of one reader. They end with it.
 #[derive(Default)]
 pub(super) struct Standby {
     /// The task for the next handler. It is kept here, so that handlers that do not wait take no lock.
@@ -18,8 +21,8 @@ pub(super) struct Standby {
     offered: Arc<Offered>,
 }
 
-/// A task whose handler has returned.
-type Offered = Mutex<Option<IdleTask>>;
+/// Tasks whose handlers have returned.
+type Offered = Mutex<Vec<IdleTask>>;
 
 /// Handle of a task without a handler. Dropping it ends the task, unless the task has received one.
 struct IdleTask {
@@ -40,7 +43,7 @@ impl Standby {
     pub(super) fn run(&mut self, mut handler: HandlerFuture) {
         let has_tasks = Arc::weak_count(&self.offered) > 0;
         if self.next.is_none() && has_tasks {
-            self.next = lock(&self.offered).take();
+            self.next = lock(&self.offered).pop();
         }
         let waker = self.next.as_ref().map_or(Waker::noop(), |task| &task.waker);
         if handler.as_mut().poll(&mut Context::from_waker(waker)).is_ready() {
@@ -97,11 +100,11 @@ async fn next_handler(offered: &Weak<Offered>) -> Option<HandlerFuture> {
 fn offer(offered: &Weak<Offered>, waker: &Waker) -> Option<Arc<Mutex<State>>> {
     let offered = offered.upgrade()?;
     let mut offered = lock(&offered);
-    if offered.is_some() {
+    if offered.len() >= MAX_OFFERED {
         return None;
     }
     let state = Arc::new(Mutex::new(State::Waiting));
-    *offered = Some(IdleTask { waker: waker.clone(), state: state.clone() });
+    offered.push(IdleTask { waker: waker.clone(), state: state.clone() });
     Some(state)
 }
 
@@ -139,17 +142,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_task_of_many_stays_until_its_reader_ends() {
+    async fn limited_number_of_tasks_stays_until_their_reader_ends() {
         let tasks = || Handle::current().metrics().num_alive_tasks();
         let mut standby = Standby::default();
         let mut ids = Vec::new();
-        for id in [(); 5].map(|()| run_waiting(&mut standby)) {
+        for id in [(); MAX_OFFERED + 1].map(|()| run_waiting(&mut standby)) {
             ids.push(id.await.unwrap());
         }
         assert!(ids.contains(&run_waiting(&mut standby).await.unwrap()));
-        assert_eq!(tasks(), 1);
+        assert_eq!(tasks(), MAX_OFFERED);
         drop(standby);
-        yield_now().await;
+        for _ in 0..MAX_OFFERED {
+            yield_now().await;
+        }
         assert_eq!(tasks(), 0);
     }
 
@@ -157,7 +162,7 @@ mod tests {
     async fn wake_up_before_the_assignment_is_not_lost() {
         let mut standby = Standby::default();
         run_waiting(&mut standby).await.unwrap();
-        let task = lock(&standby.offered).take().unwrap();
+        let task = lock(&standby.offered).pop().unwrap();
         task.waker.wake_by_ref();
         yield_now().await;
         let (report, has_run) = oneshot::channel();
