@@ -15,11 +15,32 @@ use crate::session::lane::Direction;
 use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
 use crate::shared::commands::PingAnswer;
-use crate::shared::pending_replies::{PendingReplies, ReplyOutcome, ReplyTicket};
+use crate::shared::pending_replies::{ArrivedReply, PendingReplies, ReplyOutcome, ReplyTicket};
 use crate::util::clock::now;
 use crate::util::sync::lock;
 use crate::wire::directory::DirectoryFrame;
 use crate::wire::{CallFrame, CallHeader, Capability, CloseCode, ControlFrame, Frame, MAX_CONTROL, ReplyFailure};
+
+/// A call whose outcome has not been passed to its caller yet.
+pub(super) enum Completed {
+    Method(CompletedCall),
+    Mailbox(ArrivedReply),
+}
+
+impl From<CompletedCall> for Completed {
+    fn from(call: CompletedCall) -> Self {
+        Self::Method(call)
+    }
+}
+
+impl Completed {
+    pub(super) fn wake_caller(self) {
+        match self {
+            Self::Method(call) => call.wake_caller(),
+            Self::Mailbox(reply) => reply.wake_caller(),
+        }
+    }
+}
 
 /// Handles a call frame that starts no call. Never waits. Calls whose callers must be woken are added to `completed`.
 ///
@@ -30,7 +51,7 @@ pub(super) fn receive_call(
     session: &Arc<Session>,
     schemas: &mut PeerSchemas,
     CallFrame { head, body }: CallFrame,
-    completed: &mut Vec<CompletedCall>,
+    completed: &mut Vec<Completed>,
 ) -> Result<(), CloseCode> {
     let calls = session.calls();
     let direction =
@@ -85,12 +106,13 @@ pub(super) fn receive_call(
             true
         }
         CallHeader::StopRequests { id } => calls.on_stop_requests(id).map(|()| true)?,
-        CallHeader::Reply { serial, secret, call_schema } => shared.pending_replies.replied(
-            &session.peer,
-            ReplyTicket { serial, secret },
-            schemas.read(call_schema)?,
-            body,
-        ),
+        CallHeader::Reply { serial, secret, call_schema } => {
+            let ticket = ReplyTicket { serial, secret };
+            let reply = shared.pending_replies.replied(&session.peer, ticket, schemas.read(call_schema)?, body);
+            let is_expected = reply.is_some();
+            completed.extend(reply.map(Completed::Mailbox));
+            is_expected
+        }
         CallHeader::NoReply { id, failure: failure @ (ReplyFailure::MailboxClosed | ReplyFailure::Untracked) } => {
             if shared.pending_replies.read(&session.peer, id, failure == ReplyFailure::MailboxClosed) {
                 let peer = session.peer.clone();

@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 use tracing::Instrument;
 
 use super::ConnectionDriver;
-use super::calls::write_calls;
+use super::calls::{gather_mailbox_calls, write_calls};
 use super::items::write_items;
 use super::lanes::Phase;
 use super::large::write_large;
@@ -64,6 +64,7 @@ async fn write_frames(driver: &ConnectionDriver, lane: Lane) -> Result<(), Strea
     let mut stream = LaneStream::new(lane);
     while stream.write(driver).await?.is_continue() {
         driver.lanes.notified(lane).await;
+        gather_mailbox_calls(driver).await;
     }
     Ok(())
 }

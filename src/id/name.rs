@@ -62,8 +62,12 @@ impl NodeName {
         let (written, port) = split_port(place)?;
         let host = parse_host(written.strip_suffix('.').unwrap_or(written))?;
         let is_absolute = written.ends_with('.');
+        // Each `ReplyTo` and `Address` in a message has a name, which is in its normal form already.
+        let has_normal_port = matches!(place.as_bytes().get(written.len()..), Some([b':', b'1'..=b'9', ..]));
         let name = match host {
             HostName::Ip(_) if is_absolute => return Err(HOST),
+            HostName::Ip(IpAddr::V4(_)) if has_normal_port => return Ok(Self(text.into())),
+            HostName::Dns(dns) if has_normal_port && dns == written => return Ok(Self(text.into())),
             HostName::Ip(IpAddr::V6(ip)) => format!("{local}@[{ip}]:{port}"),
             HostName::Ip(ip) => format!("{local}@{ip}:{port}"),
             HostName::Dns(dns) => format!("{local}@{dns}:{port}"),

@@ -6,7 +6,7 @@
 //! Lock order: the state of a call, then the outbox or the table of open calls.
 
 use std::any::Any;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -262,6 +262,8 @@ impl Drop for ReceivedCall {
 #[derive(Debug, Default)]
 pub(crate) struct MailboxCalls {
     table: Mutex<Table>,
+    /// Number of calls of this node that wait for their replies.
+    awaited: AtomicUsize,
     /// Whether a report was dropped, because the peer left too many unread.
     has_lost_reports: AtomicBool,
     /// Whether the peer has sent [`CallHeader::MailboxCallsDrained`].
@@ -277,7 +279,25 @@ struct Table {
     is_closed: bool,
 }
 
+/// Counts in [`Session::awaited_replies`] until it is dropped.
+pub(crate) struct AwaitedReply<'a>(&'a MailboxCalls);
+
+impl Drop for AwaitedReply<'_> {
+    fn drop(&mut self) {
+        self.0.awaited.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 impl Session {
+    pub(crate) fn await_reply(&self) -> AwaitedReply<'_> {
+        self.mailbox_calls.awaited.fetch_add(1, Ordering::Relaxed);
+        AwaitedReply(&self.mailbox_calls)
+    }
+
+    pub(crate) fn awaited_replies(&self) -> usize {
+        self.mailbox_calls.awaited.load(Ordering::Relaxed)
+    }
+
     /// Adds a call of the peer whose message has arrived.
     pub(crate) fn receive_mailbox_call(self: &Arc<Self>, mailbox: u64, header: MailboxCallHeader) -> Arc<ReceivedCall> {
         let MailboxCallHeader { id, timeout_us, remaining_us, has_copies } = header;

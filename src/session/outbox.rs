@@ -191,7 +191,7 @@ pub(crate) struct Outbox {
     is_strict: bool,
     /// Schemas as the peer accepts them.
     schemas: Vec<Schema>,
-    schema_ids: HashMap<Schema, u64>,
+    schema_ids: HashMap<Schema, u64, foldhash::fast::RandomState>,
     /// Number of the lanes. If there are several, the last one is for [`Buffer::Express`].
     lane_count: usize,
     /// Their frames. Empty in an idle session.
@@ -251,7 +251,7 @@ impl Outbox {
             accepts_shapes: peer.capabilities.has(Capability::Shapes),
             is_strict: config.strict_names,
             schemas: Vec::new(),
-            schema_ids: HashMap::new(),
+            schema_ids: HashMap::default(),
             lane_count: config.quic.message_streams,
             lanes: Vec::new(),
             large_messages: VecDeque::new(),

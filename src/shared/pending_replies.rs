@@ -5,8 +5,9 @@
 //! mailbox to which it is sent.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::hash::BuildHasher;
 use std::ops::RangeInclusive;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -17,10 +18,13 @@ use crate::proto::sessions::SessionId;
 use crate::util::sync::lock;
 use crate::wire::{AttemptId, CallSchema, Explanation, ReplyFailure};
 
+/// Number of secrets that one system call provides.
+const SECRETS_AT_ONCE: usize = 64;
+
 /// The pending requests of a node.
 #[derive(Debug)]
 pub(crate) struct PendingReplies {
-    last: AtomicU64,
+    tickets: Mutex<Tickets>,
     state: Mutex<State>,
     max: usize,
 }
@@ -28,7 +32,44 @@ pub(crate) struct PendingReplies {
 #[derive(Debug, Default)]
 struct State {
     waiting: BTreeMap<AttemptId, PendingReply>,
-    by_target: BTreeSet<(MailboxId, AttemptId)>,
+    /// Each attempt after the [`node_key`] and the serial of its mailbox.
+    by_target: BTreeSet<(u64, u64, AttemptId)>,
+}
+
+/// Returns a number that few nodes share, because names are slow to compare.
+fn node_key(node: &NodeId) -> u64 {
+    foldhash::fast::FixedState::default().hash_one(node)
+}
+
+#[derive(Default)]
+struct Tickets {
+    last: u64,
+    unused_secrets: Vec<[u8; 8]>,
+}
+
+impl fmt::Debug for Tickets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tickets").field("last", &self.last).finish_non_exhaustive()
+    }
+}
+
+/// A reply that has not been passed to its attempts yet.
+pub(crate) struct ArrivedReply {
+    first: oneshot::Sender<ReplyOutcome>,
+    later: Vec<oneshot::Sender<ReplyOutcome>>,
+    call_schema: Arc<CallSchema>,
+    body: Bytes,
+}
+
+impl ArrivedReply {
+    pub(crate) fn wake_caller(self) {
+        let Self { first, later, call_schema, body } = self;
+        // A caller that sees the reply to one attempt also sees it for the later ones.
+        for attempt in later.into_iter().rev() {
+            let _ = attempt.send(ReplyOutcome::Replied { call_schema: call_schema.clone(), body: body.clone() });
+        }
+        let _ = first.send(ReplyOutcome::Replied { call_schema, body });
+    }
 }
 
 #[derive(Debug)]
@@ -74,14 +115,18 @@ impl ReplyTicket {
 
 impl PendingReplies {
     pub(crate) fn new(max: usize) -> Self {
-        Self { last: AtomicU64::new(0), state: Mutex::default(), max }
+        Self { tickets: Mutex::default(), state: Mutex::default(), max }
     }
 
     /// Creates the ticket of a request. Serials start at 1.
     pub(crate) fn issue(&self) -> ReplyTicket {
-        let mut secret = [0; 8];
-        crate::util::random::fill_random(&mut secret);
-        ReplyTicket { serial: self.last.fetch_add(1, Ordering::Relaxed) + 1, secret }
+        let Tickets { last, unused_secrets } = &mut *lock(&self.tickets);
+        if unused_secrets.is_empty() {
+            unused_secrets.resize(SECRETS_AT_ONCE, [0; 8]);
+            crate::util::random::fill_random(unused_secrets.as_flattened_mut());
+        }
+        *last += 1;
+        ReplyTicket { serial: *last, secret: unused_secrets.pop().expect("the list was just filled") }
     }
 
     /// Registers an attempt that is about to be sent to a mailbox. Returns `None` if too many are pending.
@@ -96,7 +141,7 @@ impl PendingReplies {
             return None;
         }
         let (done, outcome) = oneshot::channel();
-        state.by_target.insert((target.clone(), id));
+        state.by_target.insert((node_key(target.node()), target.serial(), id));
         state.waiting.insert(
             id,
             PendingReply { secret, target: target.clone(), session: None, is_closing: false, was_read: false, done },
@@ -116,24 +161,25 @@ impl PendingReplies {
         lock(&self.state).remove(id);
     }
 
-    /// Delivers a reply to the attempts that went to the replying node, or to all attempts if the request was forwarded.
-    /// Returns whether there were any.
+    /// Ends the attempts that went to the replying node, or all attempts if the request was forwarded. Returns `None` if
+    /// there are none.
     pub(crate) fn replied(
         &self,
         from: &NodeId,
         ticket: ReplyTicket,
         call_schema: Arc<CallSchema>,
         body: Bytes,
-    ) -> bool {
+    ) -> Option<ArrivedReply> {
         let ReplyTicket { serial, secret } = ticket;
-        let select = |state: &State| {
-            let attempts =
-                state.waiting.range(AttemptId { serial, attempt: 0 }..=AttemptId { serial, attempt: u64::MAX });
-            let attempts = attempts.filter(|(_, pending)| pending.secret == secret);
-            let is_forwarded = attempts.clone().all(|(_, pending)| pending.target.node() != from);
-            attempts.filter(|(_, pending)| is_forwarded || pending.target.node() == from).map(|(id, _)| *id).collect()
-        };
-        self.end(select, |_| ReplyOutcome::Replied { call_schema: call_schema.clone(), body: body.clone() })
+        let mut state = lock(&self.state);
+        let attempts = state.waiting.range(AttemptId { serial, attempt: 0 }..=AttemptId { serial, attempt: u64::MAX });
+        let attempts = attempts.filter(|(_, pending)| pending.secret == secret);
+        let is_forwarded = attempts.clone().all(|(_, pending)| pending.target.node() != from);
+        let mut ids = attempts.filter(|(_, pending)| is_forwarded || pending.target.node() == from).map(|(id, _)| *id);
+        let first = ids.next()?;
+        let later: Vec<_> = ids.collect();
+        let mut remove = |id| state.remove(id).expect("it was just found").done;
+        Some(ArrivedReply { first: remove(first), later: later.into_iter().map(remove).collect(), call_schema, body })
     }
 
     /// Ends an attempt with the report of a node, if the attempt went to that node.
@@ -190,16 +236,13 @@ impl PendingReplies {
         self.end(|state| state.waiting.keys().copied().collect(), |was_read| ReplyOutcome::SessionEnded { was_read });
     }
 
-    /// Ends the selected attempts, and returns whether there were any. `outcome` receives whether the message was read.
-    fn end(&self, select: impl FnOnce(&State) -> Vec<AttemptId>, outcome: impl Fn(bool) -> ReplyOutcome) -> bool {
+    /// Ends the selected attempts. `outcome` receives whether the message was read.
+    fn end(&self, select: impl FnOnce(&State) -> Vec<AttemptId>, outcome: impl Fn(bool) -> ReplyOutcome) {
         let mut state = lock(&self.state);
         let ended = select(&state);
         let waiting: Vec<_> = ended.into_iter().filter_map(|id| state.remove(id)).collect();
         drop(state);
-        let has_any = !waiting.is_empty();
-        // A caller that sees the reply to one attempt also sees it for the later ones.
         waiting.into_iter().rev().for_each(|pending| drop(pending.done.send(outcome(pending.was_read))));
-        has_any
     }
 
     /// Returns whether an attempt to a mailbox of a node is pending.
@@ -218,9 +261,10 @@ impl State {
         if self.waiting.is_empty() {
             return Vec::new();
         }
-        let bound = |mailbox, id| (MailboxId::new(node.clone(), mailbox), AttemptId { serial: id, attempt: id });
+        let bound = |mailbox, id| (node_key(node), mailbox, AttemptId { serial: id, attempt: id });
         let range = bound(*mailboxes.start(), 0)..=bound(*mailboxes.end(), u64::MAX);
-        self.by_target.range(range).map(|(_, id)| *id).collect()
+        let ids = self.by_target.range(range).map(|(_, _, id)| *id);
+        ids.filter(|id| self.waiting[id].target.node() == node).collect()
     }
 
     fn sent_to(&mut self, node: &NodeId, id: AttemptId) -> Option<&mut PendingReply> {
@@ -229,7 +273,7 @@ impl State {
 
     fn remove(&mut self, id: AttemptId) -> Option<PendingReply> {
         let pending = self.waiting.remove(&id)?;
-        self.by_target.remove(&(pending.target.clone(), id));
+        self.by_target.remove(&(node_key(pending.target.node()), pending.target.serial(), id));
         Some(pending)
     }
 }

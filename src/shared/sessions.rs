@@ -23,7 +23,7 @@ use crate::util::sync::lock;
 /// Sessions by peer, their counters, and the memory budgets that they share.
 #[derive(Debug)]
 pub(crate) struct SessionTable {
-    by_peer: RwLock<HashMap<NodeName, Arc<Session>>>,
+    by_peer: RwLock<HashMap<NodeName, Arc<Session>, foldhash::fast::RandomState>>,
     pub(crate) totals: SessionTotals,
     pub(crate) budgets: Arc<NodeBudgets>,
     /// Peers for which [`Shared::request_connection`] has queued a command, so that repeated sends queue only one.

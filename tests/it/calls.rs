@@ -680,7 +680,7 @@ async fn one_peer_cannot_use_all_handlers() {
     assert_eq!(b.stats().calls.overloaded, 3);
 }
 
-/// Handlers run in the task that reads the requests. After a slow call, the next 64 calls of its method on the same
+/// Handlers run in the task that reads the requests. After two slow calls, the next 64 calls of its method on the same
 /// stream get their own tasks.
 #[tokio::test(start_paused = true)]
 async fn only_handlers_of_slow_methods_get_their_own_tasks() {
@@ -694,15 +694,35 @@ async fn only_handlers_of_slow_methods_get_their_own_tasks() {
     })
     .unwrap();
     let (mut fast, mut slow) = (HashSet::new(), Vec::new());
-    for _ in 0..66 {
+    for _ in 0..67 {
         slow.push(a.call(b.name(), SLOW, ()).await.unwrap());
         fast.insert(a.call(b.name(), FAST, ()).await.unwrap());
     }
     assert_eq!(fast.len(), 1);
-    assert!(fast.contains(&slow[0]) && fast.contains(&slow[65]));
-    let own: HashSet<_> = slow[1..65].iter().collect();
+    assert!([0, 1, 66].iter().all(|at| fast.contains(&slow[*at])));
+    let own: HashSet<_> = slow[2..66].iter().collect();
     assert_eq!(own.len(), 64);
     assert!(own.iter().all(|task| !fast.contains(*task)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_call_is_forgotten_after_sixteen_fast_ones() {
+    const WORK: Method<bool, String> = Method::new("work");
+    for (fast_calls, is_forgotten) in [(15, false), (16, true)] {
+        let (a, b) = pair().await;
+        b.handle(WORK, |is_slow| async move {
+            if is_slow {
+                tokio::time::advance(Duration::from_millis(2)).await;
+            }
+            tokio::task::id().to_string()
+        })
+        .unwrap();
+        let reader = a.call(b.name(), WORK, true).await.unwrap();
+        for call in 0..=fast_calls {
+            assert_eq!(a.call(b.name(), WORK, call == fast_calls).await.unwrap(), reader);
+        }
+        assert_eq!(a.call(b.name(), WORK, false).await.unwrap() == reader, is_forgotten);
+    }
 }
 
 /// The first handler takes 2 ms. The later ones arrive with it, so none of them may delay the reader again.

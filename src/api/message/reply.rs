@@ -206,8 +206,9 @@ impl RawReplyTo {
         SendError::check_size(content.body.len(), shared.config.max_message_size)?;
         if shared.is_own(&self.node) {
             let call_schema = content.kind.call_schema(Usage::Response);
-            if !shared.pending_replies.replied(&self.node, self.ticket, Arc::new(call_schema), content.body) {
-                shared.counters.late();
+            match shared.pending_replies.replied(&self.node, self.ticket, Arc::new(call_schema), content.body) {
+                Some(reply) => reply.wake_caller(),
+                None => shared.counters.late(),
             }
             return Ok(None);
         }

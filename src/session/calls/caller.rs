@@ -167,14 +167,14 @@ impl Calls<'_> {
         id: u64,
         items: u64,
         outcome: CallOutcome,
-        completed: &mut Vec<CompletedCall>,
+        completed: &mut Vec<impl From<CompletedCall>>,
     ) -> Result<bool, CloseCode> {
         let call = lock(&self.state.outgoing).complete(id);
         let handled = match (call, outcome) {
             (None, _) => return Ok(false),
             (Some(PendingCall::Unary(done)), outcome) => {
                 self.state.closed(1);
-                completed.push(CompletedCall { done, outcome });
+                completed.push(CompletedCall { done, outcome }.into());
                 Ok(())
             }
             (Some(PendingCall::Items(call)), CallOutcome::Ended(end)) => call.finish(items, end),

@@ -239,6 +239,7 @@ impl MailboxAttempts {
             return Ok(Some(early));
         }
         let session = remote.into_session().expect("a session has accepted the message");
+        let _awaited = session.await_reply();
         shared.pending_replies.sent_in(call.id, session.id);
         // The session may have ended before the call was assigned to it.
         if session.is_ended() {

@@ -70,8 +70,9 @@ impl Node {
     ///
     /// A handler must not block its thread; use [`tokio::task::spawn_blocking`]. It starts in the task that reads the
     /// calls of its caller, and moves to a task of its own when it first waits. Until then, it delays other calls of
-    /// the same node, and must not wait for a response from that node with `block_on`. When a handler takes more than
-    /// 100 µs, the next 64 calls of its method start in their own tasks. A single `yield_now` does not count as a wait.
+    /// the same node, and must not wait for a response from that node with `block_on`. When two of 17 handlers of a
+    /// method take more than 100 µs, its next 64 calls start in their own tasks.
+    /// A single `yield_now` does not count as a wait.
     ///
     /// The number of running handlers is limited by [`Config::max_handlers`](crate::Config::max_handlers), and per peer
     /// by [`RpcConfig::max_handlers_per_peer`](crate::config::RpcConfig::max_handlers_per_peer). Their requests can
