@@ -1,6 +1,6 @@
 //! Calls to entities.
 
-mod feed;
+mod shared_watch;
 mod view;
 mod watch;
 
@@ -14,7 +14,7 @@ use distribute::error::{CallError, CodecError, SendError};
 use distribute::{CallContext, Effect, Node, NodeId, Retry};
 use tokio::time::Instant;
 
-pub use self::feed::WatchEvent;
+pub use self::shared_watch::WatchEvent;
 pub use self::view::{Equality, NoEquality, View};
 pub use self::watch::Watch;
 use crate::context::RUNNING;

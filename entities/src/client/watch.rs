@@ -13,7 +13,7 @@ use distribute::{Message, Node};
 use futures_util::{Stream, StreamExt, stream};
 use serde::{Deserialize, Serialize};
 
-use super::feed::{FeedId, Source, WatchEvent, Watcher};
+use super::shared_watch::{Source, WatchEvent, WatchId, Watcher};
 use super::{CallFuture, EntityCall, Options};
 use crate::lock;
 
@@ -60,7 +60,7 @@ impl<R: Sendable> EntityCall<R> {
         };
         let arguments = (view.encode_arguments)(&self.arguments).map_err(SendError::from)?.to_bytes();
         let id =
-            FeedId { method: (view.method)(), key: self.client.key.clone(), arguments, timeout: self.options.timeout };
+            WatchId { method: (view.method)(), key: self.client.key.clone(), arguments, timeout: self.options.timeout };
         Watcher::new(id, self.client.clone(), Box::new(self))
     }
 }

@@ -55,7 +55,7 @@ pub(super) trait Source: Send + Sync {
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) struct FeedId {
+pub(super) struct WatchId {
     pub(super) method: &'static str,
     pub(super) key: Key,
     pub(super) arguments: Bytes,
@@ -63,12 +63,12 @@ pub(super) struct FeedId {
 }
 
 #[derive(Default)]
-struct Feeds(Mutex<HashMap<FeedId, Weak<Feed>>>);
+struct SharedWatches(Mutex<HashMap<WatchId, Weak<SharedWatch>>>);
 
 /// Stops its task when the last watcher drops it.
-struct Feed {
-    id: FeedId,
-    feeds: Arc<Feeds>,
+struct SharedWatch {
+    id: WatchId,
+    watches: Arc<SharedWatches>,
     demand: Arc<Demand>,
     task: AbortHandle,
 }
@@ -86,25 +86,25 @@ type Joiner = oneshot::Sender<watch::Receiver<Latest>>;
 
 type Latest = Result<Arc<Envelope>, CallError>;
 
-impl Feed {
-    fn find_or_start(feeds: &Arc<Feeds>, id: FeedId, client: Client, source: Box<dyn Source>) -> Arc<Self> {
-        let mut running = lock(&feeds.0);
-        if let Some(feed) = running.get(&id).and_then(Weak::upgrade) {
-            return feed;
+impl SharedWatch {
+    fn find_or_start(watches: &Arc<SharedWatches>, id: WatchId, client: Client, source: Box<dyn Source>) -> Arc<Self> {
+        let mut running = lock(&watches.0);
+        if let Some(shared) = running.get(&id).and_then(Weak::upgrade) {
+            return shared;
         }
         let demand = Arc::<Demand>::default();
         let task = Task { client, source, demand: demand.clone(), timeout: id.timeout };
         let task = tokio::spawn(async move { tokio::join!(biased; task.follow_changes(), task.make_calls()) });
-        let feed = Arc::new(Self { id: id.clone(), feeds: feeds.clone(), demand, task: task.abort_handle() });
-        running.insert(id, Arc::downgrade(&feed));
-        feed
+        let shared = Arc::new(Self { id: id.clone(), watches: watches.clone(), demand, task: task.abort_handle() });
+        running.insert(id, Arc::downgrade(&shared));
+        shared
     }
 }
 
-impl Drop for Feed {
+impl Drop for SharedWatch {
     fn drop(&mut self) {
         self.task.abort();
-        let mut running = lock(&self.feeds.0);
+        let mut running = lock(&self.watches.0);
         if running.get(&self.id).is_some_and(|listed| listed.strong_count() == 0) {
             running.remove(&self.id);
         }
@@ -112,7 +112,7 @@ impl Drop for Feed {
 }
 
 pub(super) struct Watcher {
-    feed: Arc<Feed>,
+    shared: Arc<SharedWatch>,
     node: WeakNode,
     /// `None` until the first result, and after a reported outage.
     latest: Option<watch::Receiver<Latest>>,
@@ -120,15 +120,20 @@ pub(super) struct Watcher {
 }
 
 impl Watcher {
-    pub(super) fn new(id: FeedId, client: Client, source: Box<dyn Source>) -> Result<Self, CallError> {
+    pub(super) fn new(id: WatchId, client: Client, source: Box<dyn Source>) -> Result<Self, CallError> {
         let node = client.router.node.clone();
-        let feeds = node.upgrade().ok_or(SHUTDOWN)?.extension(Feeds::default);
-        Ok(Self { feed: Feed::find_or_start(&feeds, id, client, source), node, latest: None, is_cut_off: false })
+        let watches = node.upgrade().ok_or(SHUTDOWN)?.extension(SharedWatches::default);
+        Ok(Self {
+            shared: SharedWatch::find_or_start(&watches, id, client, source),
+            node,
+            latest: None,
+            is_cut_off: false,
+        })
     }
 
     pub(super) async fn next(&mut self) -> Result<(Arc<Envelope>, Node), CallError> {
         let is_first = self.latest.is_none();
-        let cause = self.feed.demand.next_outage();
+        let cause = self.shared.demand.next_outage();
         let failure = async {
             sleep(START_TIMEOUT).await;
             cause.await
@@ -141,7 +146,7 @@ impl Watcher {
     }
 
     pub(super) async fn next_event(&mut self) -> Result<WatchEvent<(Arc<Envelope>, Node)>, CallError> {
-        let cause = self.feed.demand.next_outage();
+        let cause = self.shared.demand.next_outage();
         let was_cut_off = std::mem::take(&mut self.is_cut_off);
         tokio::select! {
             biased;
@@ -157,7 +162,7 @@ impl Watcher {
     async fn next_result(&mut self) -> Result<(Arc<Envelope>, Node), CallError> {
         let latest = match &mut self.latest {
             Some(latest) => latest,
-            None => self.latest.insert(self.feed.demand.join().await?),
+            None => self.latest.insert(self.shared.demand.join().await?),
         };
         latest.changed().await.map_err(|_| SHUTDOWN)?;
         let result = latest.borrow_and_update().clone()?;
