@@ -125,6 +125,30 @@ impl Envelope {
         self.body.len()
     }
 
+    /// Returns the encoded message without the envelope.
+    pub fn body(&self) -> &Bytes {
+        &self.body
+    }
+
+    /// Replaces the body, so that many messages can share one header. Their shapes are then compared only once.
+    ///
+    /// Two envelopes have the same header if they are equal with empty bodies. A type has a second header if some of its
+    /// values are [named bodies](Message#serde-types). The body is not checked.
+    ///
+    /// ```
+    /// use distribute::Bytes;
+    /// use distribute::message::Envelope;
+    ///
+    /// let header = Envelope::with_shape(&7u64)?.with_body(Bytes::new());
+    /// let body = Envelope::with_shape(&8u64)?.body().clone();
+    /// assert_eq!(header.with_body(body).decode::<u64>()?, 8);
+    /// # Ok::<(), distribute::error::CodecError>(())
+    /// ```
+    #[must_use]
+    pub fn with_body(self, body: Bytes) -> Self {
+        Self { body, ..self }
+    }
+
     /// Returns the envelope in a stable binary format:
     ///
     /// | bytes | content |
