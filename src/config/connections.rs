@@ -281,6 +281,7 @@ pub struct QuicConfig {
     /// The setting does not apply between nodes on one machine.
     pub max_mtu: u16,
     /// Congestion control between hosts. Default [`CongestionControl::LossTolerant`].
+    /// With [`CongestionControl::Cubic`], short paths also keep the standard rate of acknowledgements, even within a host.
     pub congestion_control: CongestionControl,
 }
 

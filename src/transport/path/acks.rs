@@ -17,15 +17,16 @@ pub(crate) const MIN_STALL: Duration = MAX_ACK_DELAY.saturating_mul(MISSED_ACKS)
 /// Longest round trip of a path with [`AckRate::Sparse`].
 pub(crate) const SHORT_PATH: Duration = Duration::from_millis(2);
 
-/// Maximum size of the packets that the peer acknowledges together with [`AckRate::Sparse`], in bytes: 32 on Ethernet.
-pub(super) const SPARSE_ACK_SIZE: u32 = 47_500;
+/// Number of packets that the peer acknowledges together with [`AckRate::Sparse`]. The congestion window must hold them, so
+/// a higher number overflows short queues.
+pub(super) const SPARSE_ACK_PACKETS: u32 = 16;
 
 /// Frequency of the packets that carry only an acknowledgement. quinn needs it before the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AckRate {
     /// After two packets, as in RFC 9000.
     Standard,
-    /// After [`SPARSE_ACK_SIZE`], so that most acknowledgements travel with a response. A long path with loss would
+    /// After [`SPARSE_ACK_PACKETS`], so that most acknowledgements travel with a response. A long path with loss would
     /// lose goodput.
     Sparse,
 }

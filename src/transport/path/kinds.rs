@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quinn::{AckFrequencyConfig, TransportConfig, VarInt};
 
-use super::acks::{AckRate, SPARSE_ACK_SIZE};
+use super::acks::{AckRate, SPARSE_ACK_PACKETS};
 use super::congestion::{Algorithm, Congestion};
 use super::mtu::MtuSearch;
 use crate::config::{Config, CongestionControl};
@@ -51,9 +51,11 @@ impl PathKind {
             Self::Local => Algorithm::Local,
             _ => Algorithm::Remote(config.quic.congestion_control),
         };
-        // Sparse acknowledgements need a larger minimum window than plain CUBIC has.
-        let is_sparse = acks == AckRate::Sparse && config.quic.congestion_control != CongestionControl::Cubic;
-        let packets_per_ack = is_sparse.then(|| (SPARSE_ACK_SIZE / u32::from(search.max_mtu)).max(2));
+        // Sparse acknowledgements need a larger minimum window than plain CUBIC has, and a send buffer beyond that.
+        let is_sparse = acks == AckRate::Sparse
+            && config.quic.congestion_control != CongestionControl::Cubic
+            && config.quic.send_window >= 2 * SPARSE_ACK_PACKETS * u32::from(search.max_mtu);
+        let packets_per_ack = is_sparse.then_some(SPARSE_ACK_PACKETS);
         let congestion = Congestion::new(algorithm, packets_per_ack, search.recorder);
         let idle = VarInt::try_from(config.quic_idle_timeout().as_millis() as u64).unwrap_or(VarInt::MAX);
         let mut transport = TransportConfig::default();
@@ -96,5 +98,30 @@ impl PathKind {
                 .keep_alive_interval(Some(config.connection.keep_alive_interval)),
         };
         (transport, congestion)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quinn::congestion::ControllerFactory;
+
+    use super::*;
+
+    #[test]
+    fn acknowledgements_are_sparse_only_if_the_settings_leave_space_for_them() {
+        for (acks, send_window, control, is_sparse) in [
+            (AckRate::Sparse, 32 * 1400, CongestionControl::LossTolerant, true),
+            (AckRate::Sparse, 32 * 1400 - 1, CongestionControl::LossTolerant, false),
+            (AckRate::Sparse, 32 * 1400, CongestionControl::Cubic, false),
+            (AckRate::Standard, 32 * 1400, CongestionControl::LossTolerant, false),
+        ] {
+            let mut config = Config::default();
+            config.quic.send_window = send_window;
+            config.quic.congestion_control = control;
+            let (transport, congestion) =
+                PathKind::Direct.settings(&config, MtuSearch::ethernet(1400, Some(1400)), None, acks);
+            assert_eq!(format!("{transport:?}").contains("ack_eliciting_threshold"), is_sparse);
+            assert_eq!(congestion.build(crate::util::clock::now(), 1400).window() > 16 * 1400, is_sparse);
+        }
     }
 }
