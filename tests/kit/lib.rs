@@ -11,6 +11,7 @@ pub mod log;
 mod messages;
 pub mod ports;
 pub mod process;
+pub mod recorder;
 mod sessions;
 pub mod test_env;
 pub mod transfer;

@@ -1,8 +1,6 @@
 //! Calls, limits and settings.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use distribute::error::{CallError, RegistryError, SendError};
@@ -404,29 +402,7 @@ async fn survivor_of_two_hosts_is_not_isolated() {
 
 #[tokio::test(start_paused = true)]
 async fn statistics_reach_other_nodes_and_the_recorder() {
-    type Values = Arc<Mutex<BTreeMap<String, Arc<std::sync::atomic::AtomicU64>>>>;
-    struct Recorder(Values);
-    impl Recorder {
-        fn value(&self, key: &metrics::Key) -> Arc<std::sync::atomic::AtomicU64> {
-            let labels: Vec<_> = key.labels().map(metrics::Label::value).collect();
-            self.0.lock().unwrap().entry(format!("{} {}", key.name(), labels.join(" "))).or_default().clone()
-        }
-    }
-    impl metrics::Recorder for Recorder {
-        fn describe_counter(&self, _: metrics::KeyName, _: Option<metrics::Unit>, _: metrics::SharedString) {}
-        fn describe_gauge(&self, _: metrics::KeyName, _: Option<metrics::Unit>, _: metrics::SharedString) {}
-        fn describe_histogram(&self, _: metrics::KeyName, _: Option<metrics::Unit>, _: metrics::SharedString) {}
-        fn register_counter(&self, key: &metrics::Key, _: &metrics::Metadata<'_>) -> metrics::Counter {
-            metrics::Counter::from_arc(self.value(key))
-        }
-        fn register_gauge(&self, key: &metrics::Key, _: &metrics::Metadata<'_>) -> metrics::Gauge {
-            metrics::Gauge::from_arc(self.value(key))
-        }
-        fn register_histogram(&self, _: &metrics::Key, _: &metrics::Metadata<'_>) -> metrics::Histogram {
-            metrics::Histogram::noop()
-        }
-    }
-    let recorder = Recorder(Values::default());
+    let recorder = kit::recorder::Recorder::default();
     let _installed = metrics::set_default_local_recorder(&recorder);
     let cluster = Cluster::new().await;
     let hosts = cluster.hosts(2).await;
@@ -436,10 +412,10 @@ async fn statistics_reach_other_nodes_and_the_recorder() {
     let stats = cluster.seed.call(hosts[0].node.name(), HostStats::method(KIND).unwrap(), ()).await.unwrap();
     assert_eq!((stats.shards, stats.unowned_shards, stats.counters.saves), (512, 0, 1));
     assert!(stats.hosts.len() == 2 && stats.hosts.iter().all(|host| host.shards == 512 && host.is_renewing));
-    let values = recorder.0.lock().unwrap();
+    let values = recorder.values();
     let value = |name| {
         let key = format!("distribute_entities_{name} n1@10.0.0.1:4370 test.log");
-        values[&key].load(Ordering::Relaxed)
+        values[&key]
     };
     assert_eq!(
         (value("saves_total"), value("shards_released_total"), f64::from_bits(value("shards"))),
