@@ -84,7 +84,6 @@ typed_name!(Topic<T>, MAX_TOPIC_LEN);
 /// [`Membership::set_metadata`]: crate::membership::Membership::set_metadata
 #[derive(Clone, Debug)]
 #[doc(alias = "broadcast")]
-#[doc(alias = "pubsub")]
 pub struct Gossip {
     shared: Arc<Shared>,
 }

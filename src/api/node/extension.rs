@@ -9,6 +9,7 @@ use crate::config::Config;
 use crate::id::NodeId;
 use crate::util::clock::{Clock, now};
 use crate::util::sync::lock;
+use crate::wire::Purpose;
 
 impl Node {
     /// Returns the settings with which the node was started.
@@ -81,6 +82,18 @@ pub fn remember_warning(node: &Node, message: &str, subject: &str, detail: &str)
 #[doc(hidden)]
 pub fn set_type_names(node: &Node, method: &str, names: [&'static str; 2]) {
     node.shared().methods.set_type_names(method, names);
+}
+
+/// Returns whether a node is hidden, so that it has no groups of others.
+#[doc(hidden)]
+pub fn is_hidden(node: &Node) -> bool {
+    node.shared().purpose == Purpose::Hidden
+}
+
+/// Returns the runtime in which a node was started.
+#[doc(hidden)]
+pub fn runtime(node: &Node) -> &tokio::runtime::Handle {
+    &node.shared().runtime
 }
 
 /// Returns the size in bytes that both nodes accept, or `None` without a session.
