@@ -1,0 +1,175 @@
+//! The handler that sends the pages of one publisher to one node.
+
+use std::error::Error;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use distribute::rpc::{RequestStream, StreamSender};
+use distribute::{CallContext, NodeId};
+use tokio::sync::oneshot;
+use tokio::task::yield_now;
+use tokio::time::sleep;
+
+use crate::TARGET;
+use crate::pager::Pager;
+use crate::protocol::{Open, Page, Request, Response};
+use crate::source::Source;
+
+/// Maximum memory of the patterns of one call, and of all calls to a node, in bytes.
+const MAX_PATTERNS_PER_CALL: usize = 16 << 20;
+const MAX_PATTERNS: usize = 64 << 20;
+
+/// Maximum size of a response without its records, in bytes.
+const PAGE_OVERHEAD: u64 = 128;
+
+/// Time in which a call may send its last pages.
+const LAST_PAGES: Duration = Duration::from_millis(100);
+
+type Outcome = Result<(), Box<dyn Error + Send + Sync>>;
+
+struct Call<'a> {
+    source: &'a Source,
+    caller: NodeId,
+    /// Whether flushes wait for the caller.
+    is_awaited: bool,
+    pager: Pager,
+    responses: &'a mut StreamSender<Response>,
+    /// Maximum size of the records in one response, in bytes.
+    max_part: usize,
+    /// Memory of the patterns of all calls, and the part of this one, in bytes.
+    all_patterns: &'a AtomicUsize,
+    own_patterns: usize,
+    progress: u64,
+}
+
+pub(super) async fn serve(
+    source: &Source,
+    all_patterns: &AtomicUsize,
+    open: Open,
+    requests: RequestStream<Request>,
+    mut responses: StreamSender<Response>,
+) {
+    if open.is_untyped && !source.settings.shows_values {
+        return responses.abort("publisher does not show its values");
+    }
+    let caller = CallContext::current().expect("this is a handler").caller().clone();
+    let mut call = Call {
+        source,
+        caller,
+        is_awaited: !open.is_untyped,
+        pager: Pager::new(source.settings.history_size, open.is_untyped.then_some(source.untype)),
+        responses: &mut responses,
+        max_part: open.max_message_size.saturating_sub(PAGE_OVERHEAD).max(PAGE_OVERHEAD) as usize,
+        all_patterns,
+        own_patterns: 0,
+        progress: 0,
+    };
+    let replaced = call.register();
+    let mut has_ended = source.has_ended.subscribe();
+    let overdue = async {
+        let _ = has_ended.wait_for(|has_ended| *has_ended).await;
+        sleep(LAST_PAGES).await;
+    };
+    let outcome = tokio::select! {
+        biased;
+        _ = replaced => Err("a later call of the node has replaced this one".into()),
+        outcome = call.run(requests) => outcome,
+        () = overdue => Ok(()),
+    };
+    drop(call);
+    if let Err(error) = outcome {
+        responses.abort(error);
+    }
+}
+
+impl Call<'_> {
+    /// Replaces the earlier call of the node. The receiver resolves when this one is replaced.
+    fn register(&self) -> oneshot::Receiver<()> {
+        let (call, replaced) = oneshot::channel();
+        self.source.readers.send_modify(|readers| {
+            let reader = readers.entry(self.caller.clone()).or_default();
+            reader.call = Some(call);
+            if !self.is_awaited {
+                reader.progress = u64::MAX;
+            }
+        });
+        replaced
+    }
+
+    /// Sends own pages and shared pages in turn.
+    async fn run(&mut self, mut requests: RequestStream<Request>) -> Outcome {
+        let source = self.source;
+        loop {
+            let changed = source.changed.notified();
+            let has_ended = *source.has_ended.borrow();
+            if let Some(page) = self.pager.shared_page(source.flushed(), has_ended, source) {
+                let is_last = page.is_last;
+                self.send(page).await?;
+                if is_last {
+                    return Ok(());
+                }
+            }
+            self.report_progress();
+            let has_more = self.pager.has_reads() || self.pager.is_before(source.newest());
+            // Requests go first, because they may cancel a read.
+            tokio::select! {
+                biased;
+                request = requests.next(), if self.pager.takes_requests() => {
+                    self.pager.on_request(request.ok_or("the requests have ended")??, source)?;
+                    self.report_progress();
+                }
+                () = yield_now(), if has_more => {
+                    if let Some(page) = self.pager.own_page(source) {
+                        self.send(page).await?;
+                    }
+                }
+                () = changed, if !has_more => {}
+            }
+            self.limit_patterns();
+        }
+    }
+
+    async fn send(&mut self, mut page: Page) -> Outcome {
+        while page.records.len() > self.max_part {
+            self.responses.send(Response::Part(page.records.split_to(self.max_part))).await?;
+        }
+        Ok(self.responses.send(Response::Page(page)).await?)
+    }
+
+    fn report_progress(&mut self) {
+        let progress = self.pager.progress();
+        if std::mem::replace(&mut self.progress, progress) != progress && self.is_awaited {
+            self.source
+                .readers
+                .send_modify(|readers| readers.entry(self.caller.clone()).or_default().progress = progress);
+        }
+    }
+
+    fn limit_patterns(&mut self) {
+        if self.pager.patterns_size() == self.own_patterns {
+            return;
+        }
+        let has_grown = self.pager.patterns_size() > self.own_patterns;
+        let total = self.count_patterns();
+        if has_grown && (self.own_patterns > MAX_PATTERNS_PER_CALL || total > MAX_PATTERNS) {
+            tracing::info!(target: TARGET, feed = self.source.feed, subscriber = %self.caller, "subscriber has too many patterns, and gets all keys");
+            self.pager.stop_filtering();
+            self.count_patterns();
+        }
+    }
+
+    /// Returns the memory of the patterns of all calls.
+    fn count_patterns(&mut self) -> usize {
+        self.all_patterns.fetch_sub(self.own_patterns, Ordering::Relaxed);
+        self.own_patterns = self.pager.patterns_size();
+        self.all_patterns.fetch_add(self.own_patterns, Ordering::Relaxed) + self.own_patterns
+    }
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        self.all_patterns.fetch_sub(self.own_patterns, Ordering::Relaxed);
+        // A flush may wait for this call.
+        self.source.readers.send_modify(|_| ());
+    }
+}

@@ -1,0 +1,192 @@
+//! The state of a publisher that its handles and its calls share.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use distribute::{Group, MailboxId, Node, NodeId};
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+
+use crate::error::FeedError;
+use crate::lock;
+use crate::log::{Log, Settings};
+use crate::pager::{Access, Untype};
+use crate::protocol::{SUBSCRIBERS_PREFIX, group};
+use crate::stats::{PublisherStats, SubscriberStats};
+
+pub(crate) struct Source {
+    pub(crate) id: MailboxId,
+    pub(crate) feed: String,
+    pub(crate) settings: Settings,
+    pub(crate) untype: Untype,
+    log: Mutex<Log>,
+    /// Whether publications are refused. It changes under the lock of `log`.
+    is_closed: AtomicBool,
+    /// Highest number for which a flush has waited.
+    flush: AtomicU64,
+    /// Notified when the calls may have a page to send.
+    pub(crate) changed: Notify,
+    /// Whether the calls must end. Each of them has a receiver.
+    pub(crate) has_ended: watch::Sender<bool>,
+    pub(crate) readers: watch::Sender<BTreeMap<NodeId, Reader>>,
+}
+
+/// A node that has called the publisher.
+#[derive(Default)]
+pub(crate) struct Reader {
+    /// Dropping it ends the call, so that a node has only one.
+    pub(crate) call: Option<tokio::sync::oneshot::Sender<()>>,
+    pub(crate) progress: u64,
+}
+
+impl Reader {
+    fn is_connected(&self) -> bool {
+        self.call.as_ref().is_some_and(|call| !call.is_closed())
+    }
+}
+
+impl Access for Source {
+    fn get(&self) -> impl Deref<Target = Log> {
+        lock(&self.log)
+    }
+}
+
+impl Source {
+    pub(crate) fn new(id: MailboxId, feed: &str, settings: Settings, untype: Untype) -> Self {
+        Self {
+            id,
+            feed: feed.to_owned(),
+            settings,
+            untype,
+            log: Mutex::new(Log::new(settings)),
+            is_closed: AtomicBool::new(false),
+            flush: AtomicU64::new(0),
+            changed: Notify::new(),
+            has_ended: watch::Sender::new(false),
+            readers: watch::Sender::default(),
+        }
+    }
+
+    /// Adds a publication, unless the publisher is closed.
+    pub(crate) fn write(&self, change: impl FnOnce(&mut Log) -> Result<(), FeedError>) -> Result<(), FeedError> {
+        let mut log = lock(&self.log);
+        if self.is_closed.load(Ordering::Relaxed) {
+            return Err(FeedError::Shutdown);
+        }
+        change(&mut log)?;
+        drop(log);
+        self.changed.notify_waiters();
+        Ok(())
+    }
+
+    /// Refuses further publications.
+    pub(crate) fn close(&self) {
+        let _log = lock(&self.log);
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+
+    /// Lets the calls send their last pages.
+    pub(crate) fn end(&self) {
+        self.close();
+        self.has_ended.send_replace(true);
+        self.changed.notify_waiters();
+    }
+
+    pub(crate) fn newest(&self) -> u64 {
+        lock(&self.log).newest()
+    }
+
+    pub(crate) fn flushed(&self) -> u64 {
+        self.flush.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn subscribers(&self) -> Group<()> {
+        group(SUBSCRIBERS_PREFIX, &self.feed)
+    }
+
+    /// Returns the subscribing nodes, in ascending order.
+    fn subscribing_nodes(&self, node: &Node) -> Vec<NodeId> {
+        let mut nodes: Vec<_> =
+            node.groups().entries(self.subscribers()).iter().map(|it| it.mailbox.node().clone()).collect();
+        nodes.dedup();
+        nodes
+    }
+
+    /// Waits until all subscribing nodes have the publications up to a number.
+    pub(crate) async fn flush(&self, node: &Node, number: u64, limit: Duration) -> Result<(), FeedError> {
+        self.flush.fetch_max(number, Ordering::Release);
+        self.changed.notify_waiters();
+        let mut behind = Vec::new();
+        let flushed = timeout(limit, self.wait_for_subscribers(node, number, &mut behind)).await;
+        flushed.unwrap_or(Err(FeedError::Timeout { timeout: limit, behind }))
+    }
+
+    async fn wait_for_subscribers(&self, node: &Node, number: u64, behind: &mut Vec<NodeId>) -> Result<(), FeedError> {
+        if number == 0 && !node.is_ready() {
+            return Ok(());
+        }
+        node.ready().await.map_err(FeedError::of_registry)?;
+        let mut members = node.groups().subscribe(self.subscribers());
+        let mut readers = self.readers.subscribe();
+        loop {
+            *behind = self.nodes_behind(node, number);
+            if *self.has_ended.borrow() {
+                return Err(FeedError::Shutdown);
+            }
+            if behind.is_empty() {
+                return Ok(());
+            }
+            tokio::select! {
+                biased;
+                event = members.next() => drop(event.ok_or(FeedError::Shutdown)?),
+                _ = readers.changed() => {}
+            }
+        }
+    }
+
+    fn nodes_behind(&self, node: &Node, number: u64) -> Vec<NodeId> {
+        let mut nodes = self.subscribing_nodes(node);
+        let readers = self.readers.borrow();
+        // A call may arrive before the news that its node has joined the group.
+        nodes.extend(readers.iter().filter(|(_, reader)| reader.is_connected()).map(|(id, _)| id.clone()));
+        nodes.retain(|id| readers.get(id).is_none_or(|reader| reader.progress < number));
+        nodes.sort();
+        nodes.dedup();
+        nodes
+    }
+
+    /// Removes the readers that neither have a call nor subscribe.
+    pub(crate) fn forget_departed(&self, node: &Node) {
+        let nodes = self.subscribing_nodes(node);
+        self.readers
+            .send_modify(|readers| readers.retain(|id, it| it.is_connected() || nodes.binary_search(id).is_ok()));
+    }
+
+    pub(crate) fn stats(&self, node: &Node) -> PublisherStats {
+        let log = lock(&self.log);
+        let mut stats = PublisherStats {
+            id: self.id.clone(),
+            published: log.newest(),
+            history: log.newest() - log.before_history(),
+            keys: log.keys() as u64,
+            latest_size: log.latest_size() as u64,
+            shows_values: self.settings.shows_values,
+            subscribers: Vec::new(),
+        };
+        drop(log);
+        for node in self.subscribing_nodes(node) {
+            let readers = self.readers.borrow();
+            let reader = readers.get(&node);
+            let lag = stats.published.saturating_sub(reader.map_or(0, |reader| reader.progress));
+            stats.subscribers.push(SubscriberStats {
+                is_connected: reader.is_some_and(Reader::is_connected),
+                lag,
+                node,
+            });
+        }
+        stats
+    }
+}
