@@ -1,0 +1,409 @@
+//! The place of each subscription of a node at one publisher.
+//!
+//! An *attached* subscription gets its publications from the shared pages. A new or full one is *detached*: it asks for own
+//! pages while it has room. The own page that reaches the shared ones attaches it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::task::Waker;
+
+use distribute::MailboxId;
+
+use super::page::CheckedPage;
+use crate::key::matches;
+use crate::protocol::{Cursor, OwnPage, Position, Progress, Request, SubscriptionId, Then, Violation};
+use crate::queue::{Content, Item, Queues};
+
+const FROM_START: Position = Position::At(Cursor { after: 0, snapshot: 0 });
+
+pub(crate) struct Link {
+    publisher: MailboxId,
+    places: BTreeMap<SubscriptionId, Place>,
+    /// The detached subscriptions that have a cursor, by its number.
+    detached: BTreeSet<(u64, SubscriptionId)>,
+    /// Number up to which the shared pages have arrived.
+    shared: u64,
+    /// Whether an attached subscription may wait for [`Content::Current`].
+    has_stragglers: bool,
+    /// Whether the last call has failed, and no page has arrived since.
+    is_interrupted: bool,
+    /// Whether the group has the publisher. New subscriptions learn nothing about a dead one, unless it returns.
+    pub(crate) is_listed: bool,
+    call: Option<Call>,
+}
+
+#[derive(Default)]
+struct Call {
+    requests: VecDeque<Request>,
+    /// The progress that the publisher knows.
+    reported: Progress,
+    /// Whether the writer has a timer for the next report.
+    is_report_delayed: bool,
+    /// Number at which a flush waits.
+    flush: u64,
+    /// Task that sends the requests.
+    writer: Option<Waker>,
+}
+
+#[derive(Clone, Copy)]
+struct Place {
+    mode: Mode,
+    /// The last event of the publisher that the subscription has got.
+    told: Told,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    /// It has passed this number, and also [`Link::shared`].
+    Attached { after: u64 },
+    Detached {
+        from: Position,
+        /// Remaining room of its open read, in bytes.
+        read: Option<usize>,
+    },
+}
+
+impl Mode {
+    fn promised(self) -> usize {
+        if let Self::Detached { read: Some(room), .. } = self { room } else { 0 }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Told {
+    /// Nothing, and the publisher was dead when the subscription started.
+    NothingOfDead,
+    /// Nothing, and the publisher has appeared after the subscription.
+    Nothing,
+    /// It has not caught up.
+    Behind,
+    Overrun,
+    /// It has caught up, and may have got publications since.
+    Current,
+    Interrupted,
+}
+
+/// The next work for the task that sends the requests.
+pub(crate) enum Next {
+    Send(Request),
+    /// There is progress, but nothing waits for its report.
+    ReportLater,
+    Wait,
+}
+
+impl Link {
+    pub(super) fn new(publisher: MailboxId, queues: &Queues) -> Self {
+        let place = Place { mode: Mode::Attached { after: 0 }, told: Told::Nothing };
+        Self {
+            publisher,
+            places: queues.by_id.keys().map(|id| (*id, place)).collect(),
+            detached: BTreeSet::new(),
+            shared: 0,
+            has_stragglers: true,
+            is_interrupted: false,
+            is_listed: true,
+            call: None,
+        }
+    }
+
+    fn ids(&self) -> Vec<SubscriptionId> {
+        self.places.keys().copied().collect()
+    }
+
+    fn place(&mut self, id: SubscriptionId) -> &mut Place {
+        self.places.get_mut(&id).expect("each subscription has a place")
+    }
+
+    /// Adds a subscription. Returns whether it waits for its first page.
+    pub(super) fn add(&mut self, id: SubscriptionId, from: Position, queues: &mut Queues) -> bool {
+        let is_dead = self.is_interrupted && !self.is_listed;
+        let told = if is_dead { Told::NothingOfDead } else { Told::Behind };
+        self.places.insert(id, Place { mode: Mode::Attached { after: 0 }, told });
+        self.detach(id, if self.is_interrupted { FROM_START } else { from }, queues);
+        if self.is_interrupted {
+            self.tell_interrupted(id, queues);
+        }
+        !self.is_interrupted
+    }
+
+    pub(super) fn remove(&mut self, id: SubscriptionId, queues: &mut Queues) {
+        self.set_mode(id, Mode::Attached { after: 0 }, queues);
+        self.places.remove(&id);
+        self.request(Request::Detach { id }, queues);
+    }
+
+    /// Changes a mode, and the counts that depend on it.
+    fn set_mode(&mut self, id: SubscriptionId, mode: Mode, queues: &mut Queues) {
+        let old = std::mem::replace(&mut self.place(id).mode, mode);
+        queues.get(id).promised += mode.promised();
+        queues.get(id).promised -= old.promised();
+        match old {
+            Mode::Attached { .. } => {}
+            Mode::Detached { from: Position::At(cursor), .. } => _ = self.detached.remove(&(cursor.after, id)),
+            Mode::Detached { .. } => {
+                queues.get(id).unstarted -= 1;
+                queues.wake(id);
+            }
+        }
+        match mode {
+            Mode::Attached { .. } => {}
+            Mode::Detached { from: Position::At(cursor), .. } => _ = self.detached.insert((cursor.after, id)),
+            Mode::Detached { .. } => queues.get(id).unstarted += 1,
+        }
+    }
+
+    fn detach(&mut self, id: SubscriptionId, from: Position, queues: &mut Queues) {
+        self.set_mode(id, Mode::Detached { from, read: None }, queues);
+        self.read_if_detached(id, queues);
+    }
+
+    pub(super) fn read_if_detached(&mut self, id: SubscriptionId, queues: &mut Queues) {
+        let Mode::Detached { from, read: None } = self.place(id).mode else { return };
+        // Nothing reads the buffer before each publisher has sent its first page.
+        let is_first = !matches!(from, Position::At(_));
+        if self.call.is_some() && (is_first || queues.get(id).has_room_for_page()) {
+            let room = queues.get(id).room();
+            let pattern = queues.get(id).pattern.clone();
+            self.set_mode(id, Mode::Detached { from, read: Some(room) }, queues);
+            self.request(Request::Read { id, pattern, from, room: room as u64 }, queues);
+        }
+    }
+
+    fn request(&mut self, request: Request, queues: &mut Queues) {
+        let Some(call) = &mut self.call else { return };
+        call.requests.push_back(request);
+        call.reported.are_all_attached = false;
+        queues.woken.extend(call.writer.take());
+    }
+
+    fn progress(&self) -> Progress {
+        let slowest = self.detached.first().map(|(after, _)| *after);
+        Progress { number: slowest.unwrap_or(u64::MAX).min(self.shared), are_all_attached: slowest.is_none() }
+    }
+
+    /// `is_report_due` says that progress has waited long enough. The waker is woken when the result may change.
+    pub(crate) fn next_request(&mut self, is_report_due: bool, waker: &Waker) -> Next {
+        let progress = self.progress();
+        let Some(call) = &mut self.call else { return Next::Wait };
+        if let Some(request) = call.requests.pop_front() {
+            return Next::Send(request);
+        }
+        call.writer = Some(waker.clone());
+        call.is_report_delayed = false;
+        if call.reported == progress {
+            return Next::Wait;
+        }
+        if !is_report_due && call.reported.number >= call.flush {
+            call.is_report_delayed = true;
+            return Next::ReportLater;
+        }
+        call.reported = progress;
+        Next::Send(Request::Progress(progress))
+    }
+
+    pub(crate) fn on_call_started(&mut self, queues: &mut Queues) {
+        self.call = Some(Call::default());
+        for id in self.ids() {
+            if let Mode::Attached { .. } = self.place(id).mode {
+                self.request(Request::Attach { id, pattern: queues.get(id).pattern.clone() }, queues);
+            }
+        }
+        self.request(Request::Start { after: self.shared }, queues);
+        self.ids().into_iter().for_each(|id| self.read_if_detached(id, queues));
+    }
+
+    /// Returns whether this starts an interruption.
+    pub(crate) fn on_call_failed(&mut self, queues: &mut Queues) -> bool {
+        self.call = None;
+        self.has_stragglers = true;
+        for id in self.ids() {
+            match self.place(id).mode {
+                Mode::Attached { .. } => {}
+                Mode::Detached { from: from @ Position::At(_), .. } => self.detach(id, from, queues),
+                Mode::Detached { .. } => self.detach(id, FROM_START, queues),
+            }
+            self.tell_interrupted(id, queues);
+        }
+        !std::mem::replace(&mut self.is_interrupted, true)
+    }
+
+    pub(crate) fn on_page(
+        &mut self,
+        CheckedPage { page, items }: CheckedPage,
+        queues: &mut Queues,
+    ) -> Result<(), Violation> {
+        self.is_interrupted = false;
+        match page.own {
+            Some(own) => self.on_own_page(own, page.is_reset, page.newest, items, queues)?,
+            None if page.is_reset => self.detach_all(queues),
+            None => self.on_shared_items(items, queues),
+        }
+        self.shared = self.shared.max(page.shared);
+        if page.own.is_none() && page.shared == page.newest && std::mem::take(&mut self.has_stragglers) {
+            for id in self.ids() {
+                if self.place(id).told != Told::Current && self.stays_attached(id, self.shared, queues) {
+                    self.tell(id, Content::Current, queues);
+                }
+            }
+        }
+        if let Some(call) = &mut self.call {
+            call.flush = page.flush;
+            if !call.is_report_delayed || call.reported.number < call.flush {
+                queues.woken.extend(call.writer.take());
+            }
+        }
+        Ok(())
+    }
+
+    fn on_own_page(
+        &mut self,
+        own: OwnPage,
+        is_reset: bool,
+        newest: u64,
+        items: Vec<(u64, Arc<Item>)>,
+        queues: &mut Queues,
+    ) -> Result<(), Violation> {
+        let OwnPage { id, next, then } = own;
+        let Some(&Place { mode: Mode::Detached { read: Some(room), .. }, .. }) = self.places.get(&id) else {
+            return Ok(());
+        };
+        // The publisher counts at least this size.
+        let read =
+            room.checked_sub(items.iter().filter(|(_, item)| item.key().is_some()).map(|(_, item)| item.size()).sum());
+        if then == Then::NextPage && (read.is_none() || is_reset) {
+            return Err(Violation);
+        }
+        if is_reset {
+            self.tell(id, Content::Overrun, queues);
+            self.tell(id, Content::Reset, queues);
+        }
+        for (_, item) in items {
+            if item.key().is_none_or(|key| matches(queues.get(id).pattern.as_bytes(), key.as_bytes())) {
+                self.push(id, item, queues);
+            }
+        }
+        if next.after == newest {
+            self.tell(id, Content::Current, queues);
+        }
+        match then {
+            Then::NextPage => self.set_mode(id, Mode::Detached { from: Position::At(next), read }, queues),
+            Then::NextRead => self.detach(id, Position::At(next), queues),
+            Then::SharedPages => {
+                self.has_stragglers |= self.place(id).told != Told::Current;
+                self.set_mode(id, Mode::Attached { after: next.after }, queues);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the number that an attached subscription has passed.
+    fn passed(&self, id: SubscriptionId) -> Option<u64> {
+        let Mode::Attached { after } = self.places.get(&id)?.mode else { return None };
+        Some(after.max(self.shared))
+    }
+
+    fn detach_all(&mut self, queues: &mut Queues) {
+        for id in self.ids() {
+            if let Some(after) = self.passed(id) {
+                self.detach(id, Position::At(Cursor::after(after)), queues);
+            }
+        }
+    }
+
+    /// Detaches a full subscription, which lacks nothing up to a number. Returns whether it is attached.
+    fn stays_attached(&mut self, id: SubscriptionId, number: u64, queues: &mut Queues) -> bool {
+        let Some(after) = self.passed(id) else { return false };
+        let is_full = queues.get(id).is_full();
+        if is_full {
+            self.request(Request::Detach { id }, queues);
+            self.detach(id, Position::At(Cursor::after(after.max(number))), queues);
+        }
+        !is_full
+    }
+
+    /// A hole concerns all subscriptions. Each learns of it before its next publication, or at the end of the page.
+    fn on_shared_items(&mut self, items: Vec<(u64, Arc<Item>)>, queues: &mut Queues) {
+        let mut hole = None;
+        let mut ids = Vec::new();
+        for (number, item) in items {
+            let Some(key) = item.key() else {
+                hole = Some((number, item));
+                continue;
+            };
+            queues.find(key, &mut ids);
+            for id in ids.drain(..) {
+                if let Some((end, overrun)) = &hole {
+                    self.offer(id, *end, overrun, queues);
+                }
+                self.offer(id, number, &item, queues);
+            }
+        }
+        if let Some((end, overrun)) = hole {
+            self.has_stragglers = true;
+            self.ids().into_iter().for_each(|id| self.offer(id, end, &overrun, queues));
+        }
+    }
+
+    /// Gives an item of a shared page to a subscription, if that is attached, lacks it and has room.
+    fn offer(&mut self, id: SubscriptionId, number: u64, item: &Arc<Item>, queues: &mut Queues) {
+        if self.passed(id).is_some_and(|after| after < number) && self.stays_attached(id, number - 1, queues) {
+            self.place(id).mode = Mode::Attached { after: number };
+            self.push(id, item.clone(), queues);
+        }
+    }
+
+    /// Returns whether a subscription without room has never seen the publisher. Any number of those may come and go.
+    fn is_unseen(&mut self, id: SubscriptionId, queues: &mut Queues) -> bool {
+        self.place(id).told == Told::Nothing && queues.get(id).is_full()
+    }
+
+    fn tell_interrupted(&mut self, id: SubscriptionId, queues: &mut Queues) {
+        if self.place(id).told != Told::NothingOfDead && !self.is_unseen(id, queues) {
+            self.tell(id, Content::Interrupted, queues);
+        }
+    }
+
+    pub(super) fn end(mut self, last: Option<u64>, queues: &mut Queues) {
+        for id in self.ids() {
+            let Place { mode, told } = *self.place(id);
+            let is_complete = match mode {
+                Mode::Attached { .. } => last.is_some(),
+                Mode::Detached { from: Position::At(cursor), .. } => last.is_some_and(|last| cursor.after >= last),
+                // The publisher has ended before the subscription has started.
+                Mode::Detached { .. } => true,
+            };
+            self.set_mode(id, Mode::Attached { after: 0 }, queues);
+            if told == Told::NothingOfDead && self.is_interrupted {
+                continue;
+            }
+            if self.is_unseen(id, queues)
+                && (is_complete || std::mem::replace(&mut queues.get(id).has_lost_unseen, true))
+            {
+                continue;
+            }
+            if !is_complete {
+                self.tell(id, Content::Lost, queues);
+            }
+            self.tell(id, Content::Ended, queues);
+        }
+    }
+
+    fn tell(&mut self, id: SubscriptionId, content: Content, queues: &mut Queues) {
+        self.push(id, Arc::new(Item { publisher: self.publisher.clone(), content }), queues);
+    }
+
+    /// Adds an item to a buffer, unless it only repeats the state of the publisher.
+    fn push(&mut self, id: SubscriptionId, item: Arc<Item>, queues: &mut Queues) {
+        let told = &mut self.place(id).told;
+        *told = match (&item.content, *told) {
+            (Content::Overrun, Told::Overrun)
+            | (Content::Current, Told::Current)
+            | (Content::Interrupted, Told::Interrupted) => return,
+            (Content::Overrun, _) => Told::Overrun,
+            (Content::Interrupted, _) => Told::Interrupted,
+            (Content::Current, _) | (_, Told::Current) => Told::Current,
+            _ => Told::Behind,
+        };
+        queues.push(id, item);
+    }
+}

@@ -1,0 +1,83 @@
+//! Checks the responses of one call, and turns them into items.
+
+use std::sync::Arc;
+
+use distribute::message::Envelope;
+use distribute::{Bytes, MailboxId};
+
+use crate::key::check_key;
+use crate::protocol::{MAX_HEADERS, MAX_PAGE_SIZE, Page, Record, Response, Violation, read_records};
+use crate::queue::{Content, Item};
+
+/// A page whose items have increasing numbers up to its end. A hole is an item with [`Content::Overrun`].
+pub(crate) struct CheckedPage {
+    pub(crate) page: Page,
+    pub(crate) items: Vec<(u64, Arc<Item>)>,
+}
+
+pub(crate) struct PageReader {
+    publisher: MailboxId,
+    headers: Vec<Arc<Envelope>>,
+    parts: Vec<u8>,
+}
+
+impl PageReader {
+    pub(crate) fn new(publisher: MailboxId) -> Self {
+        Self { publisher, headers: Vec::new(), parts: Vec::new() }
+    }
+
+    pub(crate) fn read(&mut self, response: Response) -> Result<Option<CheckedPage>, Violation> {
+        let (Response::Part(records) | Response::Page(Page { records, .. })) = &response;
+        if self.parts.len() + records.len() > MAX_PAGE_SIZE {
+            return Err(Violation);
+        }
+        if !self.parts.is_empty() || matches!(response, Response::Part(_)) {
+            self.parts.extend_from_slice(records);
+        }
+        let Response::Page(page) = response else { return Ok(None) };
+        let parts = std::mem::take(&mut self.parts);
+        let end = page.own.map_or(page.shared, |own| own.next.after);
+        let items = self.items(if parts.is_empty() { &page.records } else { &parts }, end)?;
+        Ok(Some(CheckedPage { page, items }))
+    }
+
+    /// Each item gets a copy of its bytes, because it would otherwise keep the whole page in memory.
+    fn items(&mut self, records: &[u8], end: u64) -> Result<Vec<(u64, Arc<Item>)>, Violation> {
+        let records = read_records(records)?;
+        let mut items = Vec::with_capacity(records.len());
+        let mut last = 0;
+        for (number, record) in records {
+            let content = match record {
+                Record::Header(bytes) => {
+                    self.add_header(bytes)?;
+                    continue;
+                }
+                _ if number <= last || number > end => return Err(Violation),
+                Record::Hole => Content::Overrun,
+                Record::Removed { key } => Content::Removed { key: checked_key(key)? },
+                Record::Value { key, header, body } => {
+                    let header = self.headers.get(usize::from(header)).ok_or(Violation)?.clone();
+                    Content::Value { key: checked_key(key)?, header, body: Bytes::copy_from_slice(body) }
+                }
+            };
+            last = number;
+            items.push((number, Arc::new(Item { publisher: self.publisher.clone(), content })));
+        }
+        Ok(items)
+    }
+
+    fn add_header(&mut self, bytes: &[u8]) -> Result<(), Violation> {
+        let header = Envelope::from_bytes(Bytes::copy_from_slice(bytes)).map_err(|_| Violation)?;
+        if self.headers.len() == MAX_HEADERS {
+            return Err(Violation);
+        }
+        self.headers.push(Arc::new(header.with_body(Bytes::new())));
+        Ok(())
+    }
+}
+
+fn checked_key(bytes: &[u8]) -> Result<String, Violation> {
+    let key = str::from_utf8(bytes).map_err(|_| Violation)?;
+    check_key(key).map_err(|_| Violation)?;
+    Ok(key.to_owned())
+}

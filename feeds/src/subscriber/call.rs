@@ -1,0 +1,155 @@
+//! The task that calls one publisher, again and again until it has ended.
+
+use std::convert::Infallible;
+use std::future::{pending, poll_fn};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use distribute::MailboxId;
+use distribute::error::{CallError, SendError};
+use distribute::membership::MemberState;
+use distribute::rpc::{RequestSender, ResponseStream};
+use tokio::sync::watch;
+use tokio::time::{Instant, Sleep, sleep, timeout};
+
+use super::state::State;
+use crate::TARGET;
+use crate::protocol::{FOLLOW, Open, Request, Response, Violation};
+use crate::router::link::{Link, Next};
+use crate::router::page::PageReader;
+
+/// Range of the pause after a failed call. It doubles while calls fail at once.
+const MIN_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+/// Time limit for the start of a call. The limits of dials and sessions usually end it sooner.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Time for which the report of progress waits for more, unless a flush needs it.
+const REPORT_DELAY: Duration = Duration::from_millis(100);
+
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Violation(#[from] Violation),
+}
+
+/// Number of the last publication of an ended publisher, if it is known.
+type Last = Option<u64>;
+
+pub(super) async fn follow(state: Arc<State>, publisher: MailboxId, mut is_listed: watch::Receiver<bool>) {
+    let mut pause = MIN_PAUSE;
+    let last = loop {
+        let started = Instant::now();
+        let error = match call(&state, &publisher).await {
+            Ok(last) => break last,
+            // A drained node has no publishers.
+            Err(Failure::Call(CallError::ShuttingDown)) => break None,
+            Err(Failure::Call(CallError::NotSent(SendError::Shutdown))) => return state.stop(),
+            Err(error) => error,
+        };
+        if state.with_link(&publisher, Link::on_call_failed) == Some(true) {
+            tracing::info!(target: TARGET, feed = state.feed, %publisher, %error, "feed interrupted");
+        }
+        pause = if started.elapsed() > MAX_PAUSE { MIN_PAUSE } else { MAX_PAUSE.min(2 * pause) };
+        sleep(pause).await;
+        if !may_return(&state, &publisher, &mut is_listed).await {
+            break None;
+        }
+    };
+    state.with_router(|router| router.remove_publisher(&publisher, last));
+}
+
+/// Waits while the node of a publisher is dead. Returns false if that node has left, is superseded or is forgotten.
+async fn may_return(state: &State, publisher: &MailboxId, is_listed: &mut watch::Receiver<bool>) -> bool {
+    let node = publisher.node();
+    while !state.has_stopped() {
+        if *is_listed.borrow_and_update() {
+            return true;
+        }
+        match state.node.membership().member(node.name()).filter(|member| member.id == *node).map(|member| member.state)
+        {
+            None | Some(MemberState::Left) => return false,
+            Some(MemberState::Dead) => _ = timeout(MAX_PAUSE, is_listed.changed()).await,
+            Some(_) => return true,
+        }
+    }
+    false
+}
+
+async fn call(state: &State, publisher: &MailboxId) -> Result<Last, Failure> {
+    let open = Open {
+        feed: state.feed.clone(),
+        publisher: publisher.serial(),
+        is_untyped: state.is_untyped,
+        max_message_size: state.node.config().max_message_size as u64,
+    };
+    let (requests, responses) =
+        state.node.call_bidi_stream(publisher.node(), FOLLOW, open).start_timeout(START_TIMEOUT).await?;
+    state.with_link(publisher, Link::on_call_started);
+    // The publisher reads no requests while it waits for this node to read, so neither half may wait for the other.
+    tokio::select! {
+        biased;
+        failed = write(state, publisher, requests) => failed.map(|never| match never {}),
+        ended = read(state, publisher, responses) => ended,
+    }
+}
+
+async fn read(state: &State, publisher: &MailboxId, mut responses: ResponseStream<Response>) -> Result<Last, Failure> {
+    let mut reader = PageReader::new(publisher.clone());
+    while let Some(response) = responses.next().await {
+        let Some(checked) = reader.read(response?)? else { continue };
+        let last = checked.page.is_last.then_some(checked.page.newest);
+        let is_large = checked.items.len() > 1;
+        state.with_link(publisher, |link, queues| link.on_page(checked, queues)).transpose()?;
+        if last.is_some() {
+            return Ok(last);
+        }
+        if is_large {
+            // The subscriptions may need this thread to make room.
+            tokio::task::yield_now().await;
+        }
+    }
+    Ok(None)
+}
+
+async fn write(
+    state: &State,
+    publisher: &MailboxId,
+    mut requests: RequestSender<Request>,
+) -> Result<Infallible, Failure> {
+    let mut report = None;
+    loop {
+        let request = poll_fn(|context| poll_request(state, publisher, &mut report, context)).await;
+        match requests.send(request).await {
+            Ok(()) => {}
+            // The responses have the reason.
+            Err(SendError::StreamClosed) => pending().await,
+            Err(error) => return Err(CallError::from(error).into()),
+        }
+    }
+}
+
+/// `report` ends when the next report of progress is due.
+fn poll_request(
+    state: &State,
+    publisher: &MailboxId,
+    report: &mut Option<Pin<Box<Sleep>>>,
+    context: &mut Context<'_>,
+) -> Poll<Request> {
+    loop {
+        let is_due = report.as_mut().is_some_and(|delay| delay.as_mut().poll(context).is_ready());
+        match state.with_link(publisher, |link, _| link.next_request(is_due, context.waker())) {
+            Some(Next::Send(request)) => {
+                report.take_if(|_| matches!(request, Request::Progress(_)));
+                return Poll::Ready(request);
+            }
+            Some(Next::ReportLater) if report.is_none() => *report = Some(Box::pin(sleep(REPORT_DELAY))),
+            _ => return Poll::Pending,
+        }
+    }
+}

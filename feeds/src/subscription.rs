@@ -1,0 +1,279 @@
+//! The handles of a subscription.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::future::poll_fn;
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use distribute::__private::is_hidden;
+use distribute::error::CodecError;
+use distribute::message::Envelope;
+use distribute::{Bytes, MailboxId, Message, Node};
+use futures_core::Stream;
+use tokio::task::coop;
+
+use crate::error::FeedError;
+use crate::event::{Change, FeedEvent, Gap};
+use crate::key::check_pattern;
+use crate::protocol::{Position, SubscriptionId};
+use crate::queue::{Content, Item};
+use crate::subscriber::Subscriber;
+use crate::{BoxFuture, TARGET};
+
+/// The start of a subscription, created by [`Feed::subscribe`](crate::Feed::subscribe). Await it.
+///
+/// It waits until the node is [ready](Node::ready), and then until each known publisher has responded or is found unreachable.
+/// It has no timeout. The subscription gets the latest values, and each publication after that wait. It reads an
+/// unreachable or later publisher from its first publication.
+///
+/// # Errors
+/// [`FeedError::InvalidPattern`], [`FeedError::HiddenNode`], [`FeedError::Registry`] or [`FeedError::Shutdown`].
+///
+/// # Cancel safety
+/// Dropping the future ends the subscription.
+#[must_use = "a subscription starts when it is awaited"]
+pub struct Subscribe<T> {
+    options: Options,
+    value: PhantomData<fn() -> T>,
+}
+
+#[derive(Debug)]
+struct Options {
+    node: Node,
+    feed: String,
+    pattern: String,
+    from: Position,
+    is_untyped: bool,
+}
+
+/// Lets a subscription to a feed of any type receive named bodies. A body is empty if the publisher cannot write it.
+pub fn untyped(mut subscribe: Subscribe<Bytes>) -> Subscribe<Bytes> {
+    subscribe.options.is_untyped = true;
+    subscribe
+}
+
+impl<T> Subscribe<T> {
+    pub(crate) fn new(node: &Node, feed: &str, pattern: &str) -> Self {
+        let node = node.clone();
+        let options = Options {
+            node,
+            feed: feed.to_owned(),
+            pattern: pattern.to_owned(),
+            from: Position::Latest,
+            is_untyped: false,
+        };
+        Self { options, value: PhantomData }
+    }
+
+    /// Also delivers the earlier publications that the [history](crate::Feed::history_size) of each publisher still has.
+    pub fn replay(mut self) -> Self {
+        self.options.from = Position::History;
+        self
+    }
+
+    /// Also returns the publishers that were known and not interrupted.
+    pub(crate) async fn start(self) -> Result<(Subscription<T>, Vec<MailboxId>), FeedError> {
+        let (raw, publishers) = RawSubscription::start(self.options).await?;
+        Ok((Subscription { raw, value: PhantomData }, publishers))
+    }
+}
+
+impl<T: Message> IntoFuture for Subscribe<T> {
+    type Output = Result<Subscription<T>, FeedError>;
+    type IntoFuture = BoxFuture<Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async { Ok(self.start().await?.0) })
+    }
+}
+
+impl<T> fmt::Debug for Subscribe<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Subscribe").field(&self.options).finish()
+    }
+}
+
+struct RawSubscription {
+    subscriber: Arc<Subscriber>,
+    id: SubscriptionId,
+    batch: VecDeque<Arc<Item>>,
+    /// The last header, and a copy of it that takes one body after the other.
+    envelope: Option<(Arc<Envelope>, Envelope)>,
+    has_logged_undecodable: bool,
+}
+
+impl RawSubscription {
+    async fn start(options: Options) -> Result<(Self, Vec<MailboxId>), FeedError> {
+        let Options { node, feed, pattern, from, is_untyped } = options;
+        check_pattern(&pattern)?;
+        if is_hidden(&node) {
+            return Err(FeedError::HiddenNode);
+        }
+        node.ready().await.map_err(FeedError::of_registry)?;
+        let subscriber = Subscriber::find_or_start(&node, &feed, is_untyped)?;
+        subscriber.update_publishers();
+        let (id, publishers) = subscriber.state.with_router(|router| router.subscribe(pattern, from));
+        let subscription =
+            Self { subscriber, id, batch: VecDeque::new(), envelope: None, has_logged_undecodable: false };
+        poll_fn(|context| subscription.poll_started(context)).await?;
+        Ok((subscription, publishers))
+    }
+
+    fn poll_started(&self, context: &Context<'_>) -> Poll<Result<(), FeedError>> {
+        let state = &self.subscriber.state;
+        state.with_router(|router| match router.queues.get(self.id) {
+            _ if state.has_stopped() => Poll::Ready(Err(FeedError::Shutdown)),
+            queue if queue.unstarted == 0 => Poll::Ready(Ok(())),
+            queue => {
+                queue.waker = Some(context.waker().clone());
+                Poll::Pending
+            }
+        })
+    }
+
+    fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Option<Item>> {
+        let budget = ready!(coop::poll_proceed(context));
+        if self.batch.is_empty() {
+            ready!(self.poll_batch(context));
+        }
+        budget.made_progress();
+        Poll::Ready(self.batch.pop_front().map(Arc::unwrap_or_clone))
+    }
+
+    fn poll_batch(&mut self, context: &Context<'_>) -> Poll<()> {
+        let state = &self.subscriber.state;
+        state.with_router(|router| {
+            router.take(self.id, &mut self.batch);
+            if !self.batch.is_empty() || state.has_stopped() {
+                return Poll::Ready(());
+            }
+            router.queues.get(self.id).waker = Some(context.waker().clone());
+            Poll::Pending
+        })
+    }
+
+    fn decode<T: Message>(&mut self, header: Arc<Envelope>, body: Bytes) -> Result<T, CodecError> {
+        let envelope = match self.envelope.take() {
+            Some((last, copy)) if Arc::ptr_eq(&last, &header) => copy.with_body(body),
+            _ => Envelope::clone(&header).with_body(body),
+        };
+        let value = envelope.decode_on(&self.subscriber.state.node);
+        self.envelope = Some((header, envelope.with_body(Bytes::new())));
+        value
+    }
+
+    /// The log has no key and no cause, because both may contain data of users.
+    fn record(&mut self, publisher: &MailboxId, gap: &Gap) {
+        #[cfg(feature = "metrics")]
+        self.subscriber.gaps.count(gap);
+        if matches!(gap, Gap::Undecodable { .. }) && !std::mem::replace(&mut self.has_logged_undecodable, true) {
+            tracing::warn!(target: TARGET, feed = self.subscriber.state.feed, %publisher, "cannot decode a value of a feed");
+        }
+    }
+}
+
+impl Drop for RawSubscription {
+    fn drop(&mut self) {
+        self.subscriber.state.with_router(|router| router.unsubscribe(self.id));
+    }
+}
+
+/// The events of all publishers of a feed for one pattern. Also a [`Stream`]. Dropping it unsubscribes.
+///
+/// It receives the matching publications of each publisher once and in order, or a [`Change::Gap`] before the next one. Only
+/// [`Change::Cleared`] starts that order again. Publishers have no common order.
+///
+/// It buffers 4 MiB, plus at most one page for each publisher. A slower reader continues from the histories of the
+/// publishers, and delays neither them nor other subscriptions. While the buffer is full, one [`Gap::PublisherLost`] stands for
+/// all publishers that start and end. Like a [`Node`], a subscription keeps its node running.
+#[must_use = "dropping a subscription ends it"]
+pub struct Subscription<T> {
+    raw: RawSubscription,
+    value: PhantomData<fn() -> T>,
+}
+
+impl<T: Message> Subscription<T> {
+    /// Waits for the next event. Returns `None` only after the node has stopped.
+    ///
+    /// # Cancel safety
+    /// No event is lost if the future is dropped.
+    pub async fn next(&mut self) -> Option<FeedEvent<T>> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+
+    /// Keeps only the values and the gaps.
+    pub fn values(self) -> Values<T> {
+        Values(self)
+    }
+
+    /// Also returns whether the publisher has ended.
+    pub(crate) fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<Option<(FeedEvent<T>, bool)>> {
+        let Some(Item { publisher, content }) = ready!(self.raw.poll_item(context)) else { return Poll::Ready(None) };
+        let has_ended = matches!(content, Content::Ended);
+        let change = match content {
+            Content::Value { key, header, body } => match self.raw.decode(header, body) {
+                Ok(value) => Change::Value { key, value },
+                Err(error) => Change::Gap(Gap::Undecodable { key, error }),
+            },
+            Content::Removed { key } => Change::Removed { key },
+            Content::Overrun => Change::Gap(Gap::Overrun),
+            Content::Lost => Change::Gap(Gap::PublisherLost),
+            Content::Interrupted => Change::Interrupted,
+            Content::Current => Change::Current,
+            Content::Reset | Content::Ended => Change::Cleared,
+        };
+        if let Change::Gap(gap) = &change {
+            self.raw.record(&publisher, gap);
+        }
+        Poll::Ready(Some((FeedEvent { publisher, change }, has_ended)))
+    }
+}
+
+impl<T: Message> Stream for Subscription<T> {
+    type Item = FeedEvent<T>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<FeedEvent<T>>> {
+        self.poll_event(context).map(|polled| polled.map(|(event, _)| event))
+    }
+}
+
+impl<T> fmt::Debug for Subscription<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscription").field("feed", &self.raw.subscriber.state.feed).finish_non_exhaustive()
+    }
+}
+
+/// The keys and values of a subscription, with the gaps between them. Created by [`Subscription::values`]. Also a [`Stream`].
+///
+/// The values continue after a gap. Only then can earlier values arrive again: see [`Change::Cleared`].
+#[derive(Debug)]
+#[must_use = "dropping a subscription ends it"]
+pub struct Values<T>(Subscription<T>);
+
+impl<T: Message> Values<T> {
+    /// Waits for the next value or gap. Returns `None` only after the node has stopped.
+    ///
+    /// # Cancel safety
+    /// Nothing is lost if the future is dropped.
+    pub async fn next(&mut self) -> Option<Result<(String, T), Gap>> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+}
+
+impl<T: Message> Stream for Values<T> {
+    type Item = Result<(String, T), Gap>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        while let Some((event, _)) = ready!(self.0.poll_event(context)) {
+            match event.change {
+                Change::Value { key, value } => return Poll::Ready(Some(Ok((key, value)))),
+                Change::Gap(gap) => return Poll::Ready(Some(Err(gap))),
+                _ => {}
+            }
+        }
+        Poll::Ready(None)
+    }
+}
