@@ -1,0 +1,135 @@
+//! A map of latest values, and the task that keeps it current.
+
+mod table;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker, ready};
+
+use distribute::{Message, Node};
+use futures_core::Stream;
+use tokio::task::coop;
+
+use self::table::Table;
+use crate::error::FeedError;
+use crate::event::{Change, Gap};
+use crate::lock;
+use crate::subscriber::Task;
+use crate::subscription::{Subscribe, Subscription};
+
+/// The latest value of each key that matches a pattern, created by [`Feed::latest`](crate::Feed::latest).
+///
+/// A task keeps the map current until it is dropped, so it need not be polled. Put it into an `Arc` to share it. It is also a
+/// [`Stream`] of its [changes](Self::next).
+///
+/// The map has a key while any publisher has it. Among several values, it prefers the one that it has received last from a
+/// current publisher. The values of an unreachable publisher stay as [outdated](Self::is_outdated), until that publisher
+/// returns or is known to have ended. A value that this build cannot decode counts as removed.
+#[must_use = "dropping the map ends its subscription"]
+pub struct Latest<T> {
+    shared: Arc<Mutex<Shared<T>>>,
+    _task: Task,
+}
+
+struct Shared<T> {
+    table: Table<T>,
+    reader: Option<Waker>,
+    has_stopped: bool,
+}
+
+/// The task's handle. Dropping it ends the changes, also after a panic of a decoder.
+struct Writer<T>(Arc<Mutex<Shared<T>>>);
+
+impl<T> Writer<T> {
+    fn change(&self, change: impl FnOnce(&mut Shared<T>)) {
+        let mut shared = lock(&self.0);
+        change(&mut shared);
+        let reader = shared.reader.take();
+        drop(shared);
+        reader.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl<T> Drop for Writer<T> {
+    fn drop(&mut self) {
+        self.change(|shared| shared.has_stopped = true);
+    }
+}
+
+impl<T: Message> Latest<T> {
+    pub(crate) async fn start(node: &Node, subscribe: Subscribe<T>) -> Result<Self, FeedError> {
+        let (mut events, publishers) = subscribe.start().await?;
+        let mut awaited = BTreeSet::from_iter(publishers);
+        let mut table = Table::default();
+        while !awaited.is_empty() {
+            let (event, has_ended) = poll_fn(|context| events.poll_event(context)).await.ok_or(FeedError::Shutdown)?;
+            // After an overrun, the publisher may stay faster than the path.
+            if let Change::Current | Change::Interrupted | Change::Cleared | Change::Gap(Gap::Overrun) = event.change {
+                awaited.remove(&event.publisher);
+            }
+            table.apply(event, has_ended);
+        }
+        let shared = Arc::new(Mutex::new(Shared { table, reader: None, has_stopped: false }));
+        Ok(Self { _task: Task::spawn(node, keep_current(events, Writer(shared.clone()))), shared })
+    }
+}
+
+async fn keep_current<T: Message>(mut events: Subscription<T>, writer: Writer<T>) {
+    while let Some((event, has_ended)) = poll_fn(|context| events.poll_event(context)).await {
+        writer.change(|shared| shared.table.apply(event, has_ended));
+    }
+}
+
+impl<T: Clone> Latest<T> {
+    /// Returns the value of a key.
+    pub fn get(&self, key: &str) -> Option<T> {
+        lock(&self.shared).table.get(key).cloned()
+    }
+
+    /// Returns a copy of all keys and values.
+    pub fn to_map(&self) -> BTreeMap<String, T> {
+        lock(&self.shared).table.iter().map(|(key, value)| (key.to_owned(), value.clone())).collect()
+    }
+
+    /// Returns whether the map has a key, but all publishers of it are interrupted, or this node has stopped.
+    pub fn is_outdated(&self, key: &str) -> bool {
+        let shared = lock(&self.shared);
+        shared.table.is_outdated(key) || shared.has_stopped && shared.table.get(key).is_some()
+    }
+
+    /// Waits for a key that has changed since it was last returned, and returns it with its value, or with `None` if it is
+    /// removed. Returns `None` only after the node has stopped.
+    ///
+    /// At first, all keys count as changed. A key also changes when it becomes outdated or current again. A slow reader skips
+    /// the values in between, and gets the keys in turn.
+    ///
+    /// # Cancel safety
+    /// No change is lost if the future is dropped.
+    pub async fn next(&mut self) -> Option<(String, Option<T>)> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+}
+
+impl<T: Clone> Stream for Latest<T> {
+    type Item = (String, Option<T>);
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let budget = ready!(coop::poll_proceed(context));
+        let mut shared = lock(&self.shared);
+        let Some(key) = shared.table.take_change() else {
+            shared.reader = Some(context.waker().clone());
+            return if shared.has_stopped { Poll::Ready(None) } else { Poll::Pending };
+        };
+        budget.made_progress();
+        Poll::Ready(Some((key.to_string(), shared.table.get(&key).cloned())))
+    }
+}
+
+impl<T> fmt::Debug for Latest<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Latest").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,92 @@
+//! Publish and subscribe for clusters of [`distribute`], with wildcards, latest values and recovery.
+//!
+//! A [`Feed`] carries values of one type under keys such as `eu/tea`. It needs no broker: each [`Publisher`] keeps its recent
+//! values in memory, and the subscribing nodes read them from there.
+//!
+//! ```
+//! use distribute::{Cookie, Node};
+//! use distribute_feeds::Feed;
+//!
+//! const PRICES: Feed<u64> = Feed::new("shop.prices").keep_latest();
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), distribute::Error> {
+//! let node = Node::builder("shop@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+//! let prices = PRICES.publisher(&node)?;
+//! prices.publish("eu/tea", &499)?;
+//!
+//! let mut values = PRICES.subscribe(&node, "eu/*").await?.values(); // on any node
+//! assert_eq!(values.next().await, Some(Ok(("eu/tea".to_owned(), 499))));
+//! # node.shutdown().await;
+//! # Ok(()) }
+//! ```
+//!
+//! | to read | use |
+//! |---|---|
+//! | each value, and the gaps between them | [`Subscription::values`] |
+//! | a map of the latest values | [`Feed::latest`] |
+//! | also removals, and the state of each publisher | [`Subscription`] |
+//!
+//! The manual is `docs/guide/feeds.md` in the package `distribute`. The feature `metrics` exports gaps and lag.
+
+// Handles of the user.
+mod feed;
+mod latest;
+mod publisher;
+mod subscription;
+
+// Tasks.
+mod serve;
+mod subscriber;
+
+// State that handles and tasks share.
+#[cfg(feature = "metrics")]
+mod metrics;
+mod source;
+
+// State machines without I/O.
+mod log;
+mod pager;
+mod queue;
+mod router;
+
+// Values.
+mod error;
+mod event;
+mod key;
+mod protocol;
+pub mod stats;
+mod tree;
+
+use std::pin::Pin;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub use crate::error::FeedError;
+pub use crate::event::{Change, FeedEvent, Gap};
+pub use crate::feed::{Feed, FeedShapes};
+pub use crate::latest::Latest;
+pub use crate::publisher::{Flush, Publisher};
+pub use crate::subscription::{Subscribe, Subscription, Values};
+
+/// For the command-line tool. Not part of the public API.
+#[doc(hidden)]
+pub mod __private {
+    pub use crate::key::check_pattern;
+    pub use crate::protocol::{PUBLISHERS_PREFIX, STATS, SUBSCRIBERS_PREFIX};
+    pub use crate::subscription::untyped;
+}
+
+type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// Target of the log events.
+const TARGET: &str = "distribute::feeds";
+
+/// Locks a mutex. No code of the user that could leave its value half changed runs under these locks.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The programs in the guide compile and run.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/guide/feeds.md")]
+struct Guide;
