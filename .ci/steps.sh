@@ -1,7 +1,7 @@
 # Runs the steps of `.ci/run` and `.ci/long`. The step NAME is the function `step_NAME`.
 
 # The libraries. The last two packages enable their features.
-documented=(--package={distribute,distribute-entities,distribute-macros,distribute-tests,rooms})
+documented=(--package={distribute,distribute-entities,distribute-feeds,distribute-macros,distribute-tests,rooms})
 
 work=$(mktemp -d)
 declare -A background=()

@@ -33,7 +33,8 @@ fn guide_names_public_modules_and_node_methods() {
 #[test]
 fn every_chapter_is_listed_and_compiled() {
     let read = |path| fs::read_to_string(root().join(path)).unwrap();
-    let (summary, lib) = (read("docs/guide/SUMMARY.md"), read("src/lib.rs") + &read("entities/src/lib.rs"));
+    let (summary, lib) =
+        (read("docs/guide/SUMMARY.md"), read("src/lib.rs") + &read("entities/src/lib.rs") + &read("feeds/src/lib.rs"));
     let files = fs::read_dir(root().join("docs/guide")).unwrap();
     let files = files.map(|file| file.unwrap().file_name().into_string().unwrap());
     for chapter in files.filter(|file| file.ends_with(".md") && file != "SUMMARY.md") {

@@ -130,10 +130,17 @@ fn imports_of_entities_form_no_cycle() {
 }
 
 #[test]
+fn imports_of_feeds_form_no_cycle() {
+    let mut imports = Sources::read_directory("feeds/src").imports();
+    imports.retain(|import| import.to != "lib.rs");
+    assert_eq!(cycles(&imports), [""; 0]);
+}
+
+#[test]
 fn only_listed_files_have_hidden_state() {
     let root = repository();
     let mut violations = Vec::new();
-    for file in ["src", "entities/src"].iter().flat_map(|directory| files_below(&root.join(directory))) {
+    for file in ["src", "entities/src", "feeds/src"].iter().flat_map(|directory| files_below(&root.join(directory))) {
         let code = strip_comments_and_strings(&fs::read_to_string(&file).unwrap());
         let has_state = code.contains("thread_local!") || code.contains("task_local!");
         if has_state != HIDDEN_STATE.iter().any(|listed| root.join(listed) == file) {

@@ -11,6 +11,7 @@ use distribute::sim::{Conditions, Nat};
 use distribute::{Bytes, Config, Group, Message, Method, Name, Node, ReplyTo, Topic};
 use distribute_entities::store::Store;
 use distribute_entities::{Entities, HostError, MemoryStore, RemoteStore};
+use distribute_feeds::Feed;
 use kit::{World, ip, millis, secs, start_cluster};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -226,6 +227,27 @@ impl Chain {
         Ok(())
     }
 
+    async fn feeds_to_and_from_the_shop(&self) -> Outcome {
+        for (name, from, to) in [("prices", &self.servers[1], &self.shop), ("sales", &self.shop, &self.servers[1])] {
+            let feed = Feed::new(name).keep_latest();
+            let publisher = feed.publisher(from)?;
+            publisher.publish("first", &Bytes::from(vec![0; 30_000]))?;
+            let mut values = feed.subscribe(to, "*").await?.values();
+            assert_eq!(values.next().await.unwrap()?.0, "first");
+            publisher.publish("second", &Bytes::new())?;
+            publisher.flush().timeout(GENEROUS).await?;
+            assert_eq!(values.next().await.unwrap()?.0, "second");
+            let mut latest = feed.latest(to, "*").await?;
+            assert_eq!(latest.to_map().len(), 2);
+            drop(publisher);
+            while !latest.to_map().is_empty() {
+                latest.next().await;
+            }
+            assert!(timeout(secs(1), values.next()).await.is_err(), "the end is no gap");
+        }
+        Ok(())
+    }
+
     async fn watches(&self) -> Outcome {
         let mut watch = Entities::<Log>::new(&self.shop).get("watched").numbers().timeout(GENEROUS).watch();
         assert_eq!(watch.next().await.transpose()?, Some(vec![]));
@@ -340,6 +362,7 @@ async fn check(link: Link) {
         membership_and_topics,
         entities,
         watches,
+        feeds_to_and_from_the_shop,
         served_store,
         streams_in_both_directions,
         casts_and_multicalls,

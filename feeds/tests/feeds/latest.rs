@@ -1,0 +1,69 @@
+//! The map of latest values.
+
+use distribute_feeds::Latest;
+use futures_util::FutureExt;
+use kit::{World, ip, secs, within};
+use tokio::time::sleep;
+
+use crate::PRICES;
+
+async fn next(map: &mut Latest<u64>) -> (Option<u64>, bool) {
+    let (key, value) = within(secs(60), map.next()).await.unwrap();
+    (value, map.is_outdated(&key))
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_of_two_publishers_has_the_last_value_of_a_current_one() {
+    let world = World::new(1);
+    let nodes = world.cluster(3).await;
+    let [first, second] = [1, 2].map(|at| PRICES.publisher(&nodes[at]).unwrap());
+    let mut map = PRICES.latest(&nodes[0], "*").await.unwrap();
+    first.publish("k", &1).unwrap();
+    assert_eq!(next(&mut map).await, (Some(1), false));
+    second.publish("k", &2).unwrap();
+    assert_eq!(next(&mut map).await, (Some(2), false));
+    world.network.partition(&[ip(3)], &[ip(1), ip(2)]);
+    assert_eq!(next(&mut map).await, (Some(1), false));
+    first.remove("k").unwrap();
+    assert_eq!(next(&mut map).await, (Some(2), true));
+    world.network.heal_all();
+    assert_eq!(next(&mut map).await, (Some(2), false));
+    drop(second);
+    assert_eq!(next(&mut map).await, (None, false));
+    nodes[0].shutdown().await;
+    assert_eq!(map.next().await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn map_starts_complete_and_loses_only_removed_keys_in_a_long_outage() {
+    let world = World::new(1);
+    let nodes = world.cluster(2).await;
+    let publisher = PRICES.history_size(1000).publisher(&nodes[0]).unwrap();
+    (0..10_000).for_each(|key| publisher.publish(key.to_string(), &key).unwrap());
+    sleep(secs(1)).await;
+    let mut map = PRICES.latest(&nodes[1], "*").await.unwrap();
+    assert_eq!(map.to_map().len(), 10_000);
+    world.network.cut(ip(1), ip(2));
+    sleep(secs(30)).await;
+    (0..100).for_each(|key| publisher.remove(key.to_string()).unwrap());
+    world.network.heal_all();
+    while map.get("0").is_some() {
+        within(secs(60), map.next()).await;
+        assert_eq!(map.get("9999"), Some(9999));
+    }
+    assert!(map.to_map().len() == 9900 && !map.is_outdated("100"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_reader_gets_each_changed_key_once() {
+    let node = World::new(1).node("a", 1).await;
+    let publisher = PRICES.publisher(&node).unwrap();
+    let mut map = PRICES.latest(&node, "*").await.unwrap();
+    for (key, price) in [("b", 1), ("gone", 2), ("a", 3), ("b", 4)] {
+        publisher.publish(key, &price).unwrap();
+    }
+    publisher.remove("gone").unwrap();
+    sleep(secs(1)).await;
+    let changes = Vec::from_iter(std::iter::from_fn(|| map.next().now_or_never()?));
+    assert_eq!(changes, [("b".to_owned(), Some(4)), ("a".to_owned(), Some(3))]);
+}
