@@ -9,7 +9,7 @@ use distribute::error::CallError;
 use distribute::{Effect, NodeName};
 use distribute_entities::__private::Rejection;
 use futures_util::{StreamExt, stream};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::access::Access;
 use crate::cluster::{CONNECT_TIME, Cluster};
@@ -81,14 +81,10 @@ pub(crate) async fn run(
     let json = json.await.expect("the thread sends its result").map_err(|error| Failure::Failed(USAGE, error))?;
     let mut done = Caller { cluster, options, json: json.as_ref(), output, is_member: false }.run().await;
     if matches!(done, Err(Stop::NeedsRelay)) {
-        let node = access.join(&cluster.node, &cluster.contact()).await?;
-        let cluster = &*joined.insert(Cluster::new(node, cluster.contact(), cluster.timeout));
-        if !matches!(timeout(cluster.timeout + CONNECT_TIME, cluster.node.ready()).await, Ok(Ok(()))) {
-            return Err(failed(
-                "cannot join the cluster, which a call to an outbound-only node needs",
-                Effect::NotDone,
-            ));
-        }
+        let cluster = cluster.join(access, joined).await.map_err(|failure| match failure {
+            Failure::Failed(FAILED, reason) => failed(&reason, Effect::NotDone),
+            other => other,
+        })?;
         done = Caller { cluster, options, json: json.as_ref(), output, is_member: true }.run().await;
     }
     done.map_err(|stop| match stop {

@@ -193,6 +193,18 @@ impl Cluster {
         drained.ok_or_else(|| Failure::Failed(NOT_CONNECTED, failures.join("\n       ")))
     }
 
+    /// Replaces the hidden node by a member, which is kept in `joined` for its shutdown.
+    pub(crate) async fn join<'a>(&self, access: &Access, joined: &'a mut Option<Self>) -> Result<&'a Self, Failure> {
+        let node = access.join(&self.node, &self.contact()).await?;
+        let cluster = joined.insert(Self::new(node, self.contact(), self.timeout));
+        match tokio::time::timeout(self.timeout + CONNECT_TIME, cluster.node.ready()).await {
+            Ok(Ok(())) => Ok(cluster),
+            _ => {
+                Err(Failure::Failed(FAILED, "cannot join the cluster as a client, which this command needs".to_owned()))
+            }
+        }
+    }
+
     /// Returns whether the contact accepts connections, but no queries.
     pub(crate) async fn is_contact_draining(&self) -> bool {
         matches!(self.ask(&self.contact(), InspectionClient::ACTIVITY, ()).await, Err(Unanswered::Draining))

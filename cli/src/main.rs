@@ -10,12 +10,14 @@ mod contact;
 mod describe;
 mod doctor;
 mod entities;
+mod feeds;
 mod json;
 mod keys;
 mod output;
 mod remove;
 mod services;
 mod show;
+mod subscribe;
 mod top;
 
 use std::process::ExitCode;
@@ -38,6 +40,8 @@ Examples:
   distribute describe Shop              methods with their types
   distribute call Shop.stock 7          calls a method with JSON
   distribute entities                   hosts of entities, their shards and leases
+  distribute feeds                      publishers, subscribers and their lag
+  distribute subscribe prices 'eu/*'    values of a feed as they are published
   distribute events --follow            events of all members as they happen
   distribute top                        live view of the cluster
   distribute doctor                     looks for faults and explains them
@@ -117,6 +121,14 @@ enum Command {
         #[arg(value_name = "KEY")]
         entity: String,
     },
+    /// Lists the publishers of feeds, with their subscribers and the lag of each.
+    Feeds {
+        /// Lists only the feeds that begin with this text.
+        #[arg(default_value = "", hide_default_value = true)]
+        prefix: String,
+    },
+    /// Prints the events of a feed as lines of JSON, until the tool is interrupted. Needs `show_values` on the publishers.
+    Subscribe(subscribe::Options),
     /// Prints the counters and gauges of nodes.
     Stats {
         /// The nodes. The default is the node to which the tool connects.
@@ -214,7 +226,7 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
     }
     let cluster = Cluster::connect(&access).await?;
     let mut joined = None;
-    let is_endless = matches!(command, Command::Top(_) | Command::Events { follow: true, .. });
+    let is_endless = matches!(command, Command::Top(_) | Command::Subscribe(_) | Command::Events { follow: true, .. });
     let work = async {
         match command {
             Command::Members { all } => show::members(&cluster, all, output).await,
@@ -229,6 +241,8 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
             Command::Entities { prefix } => entities::run(&cluster, &prefix, output).await,
             Command::Keys { kind, prefix } => keys::list(&cluster, &kind, prefix, output).await,
             Command::Entity { kind, entity } => keys::show(&cluster, &kind, &entity, output).await,
+            Command::Feeds { prefix } => feeds::run(&access, &cluster, &mut joined, &prefix, output).await,
+            Command::Subscribe(options) => subscribe::run(&access, &cluster, &mut joined, &options, output).await,
             Command::Stats { nodes, filter } => show::stats(&cluster, &nodes, &filter, output).await,
             Command::Events { nodes, follow, warnings } => {
                 show::events(&cluster, &nodes, follow, warnings, output).await

@@ -22,6 +22,7 @@ use crate::terminal::Terminal;
 mod addresses;
 mod calls;
 mod entities;
+mod feeds;
 mod firewall;
 mod maintenance;
 mod terminal;
