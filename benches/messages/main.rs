@@ -1,8 +1,9 @@
-//! Messages, broadcasts and requests of an ordinary program, compared with NATS. Needs Linux and `nats-server`.
+//! Messages, broadcasts, feeds and requests of an ordinary program, compared with NATS. Needs Linux and `nats-server`.
 //!
 //! ```text
-//! cargo bench --bench messages              all workloads, about three minutes
+//! cargo bench --bench messages              all workloads, about five minutes
 //! cargo bench --bench messages -- --check   fails if the instructions of a workload have risen; needs only `valgrind`
+//! cargo bench --bench messages -- feeds     only feeds
 //! cargo bench --bench messages -- send_all  the workloads whose names contain this text
 //!   --rounds N     rounds of about 0.4 s in which the libraries take turns; default 11
 //!   --loopback     without the two network namespaces, which need `unshare`, `nsenter` and `ip`
@@ -21,6 +22,7 @@ mod callgrind;
 mod child;
 #[path = "../measure/counts.rs"]
 mod counts;
+mod feeds;
 #[path = "../traffic/hosts.rs"]
 mod hosts;
 mod limits;
@@ -28,6 +30,8 @@ mod load;
 #[allow(dead_code, reason = "only a part is used")]
 #[path = "../traffic/machine.rs"]
 mod machine;
+#[path = "../measure/mod.rs"]
+mod measure;
 mod nats;
 mod ours;
 #[path = "../measure/ratios.rs"]
@@ -84,6 +88,7 @@ fn main() -> ExitCode {
     if has(child::CHILD) {
         match has(limits::CHECK) {
             true => limits::run_child(),
+            false if has(feeds::FEEDS) => feeds::run_child(),
             false => team::run_child(),
         }
         return ExitCode::SUCCESS;
@@ -104,7 +109,7 @@ fn main() -> ExitCode {
         hosts::enter(MTU).expect("cannot run `unshare`; try --loopback");
     }
     let server = nats::Server::start(program);
-    let workloads = Workload::all().filter(|workload| workload.to_string().contains(&options.filter));
+    let mut workloads = Workload::all().filter(|workload| workload.to_string().contains(&options.filter)).peekable();
     if options.is_counting {
         println!("{}", counts::HEADER);
         for workload in workloads {
@@ -113,12 +118,19 @@ fn main() -> ExitCode {
         }
         return ExitCode::SUCCESS;
     }
-    let own = std::env::current_exe().unwrap();
-    let mut teams = [Team::start(None, &own), Team::start(Some(&server), &own)];
-
     let network = if options.is_loopback { "loopback".to_owned() } else { format!("MTU {MTU}") };
     let conditions = format!("{}, {network}, {version}, {} rounds", machine::describe(), options.rounds);
-    println!("{conditions}\n\n{HEADER}");
+    println!("{conditions}\n");
+    if feeds::FEEDS.contains(&options.filter) {
+        feeds::run(&server, options.rounds);
+        println!();
+    }
+    if workloads.peek().is_none() {
+        return ExitCode::SUCCESS;
+    }
+    let own = std::env::current_exe().unwrap();
+    let mut teams = [Team::start(None, &own), Team::start(Some(&server), &own)];
+    println!("{HEADER}");
     let mut chart: Vec<Bars> = Vec::new();
     for workload in workloads {
         let ratios = print_row(workload, &measure(&mut teams, workload, options.rounds));

@@ -57,6 +57,7 @@ impl Server {
             .arg(&certificate)
             .arg("--tlskey")
             .arg(key);
+        command.args(["--jetstream", "--store_dir"]).arg(files.path());
         let mut process = command.stderr(Stdio::piped()).spawn().unwrap();
         let mut log = BufReader::new(process.stderr.take().unwrap()).lines().map_while(Result::ok);
         let address = log.find_map(|line| Some(line.split_once("client connections on ")?.1.to_owned()));

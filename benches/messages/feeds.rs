@@ -1,0 +1,116 @@
+//! Feeds, compared with subjects of NATS and with a watch of its key-value store.
+
+mod peer;
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use distribute::Cookie;
+
+pub(crate) use self::peer::run_child;
+use self::peer::{Request, Setup};
+use crate::child::Process;
+use crate::ratios::quartiles;
+use crate::{hosts, nats};
+
+/// The argument of this mode.
+pub(crate) const FEEDS: &str = "feeds";
+
+const KEYS: u64 = 100_000;
+
+/// Numbers of values in a round at full speed, for all subscribers together, and in a round with pauses.
+const BURST: u64 = 300_000;
+const PACED: u64 = 150;
+
+struct Team {
+    /// They end first, because the end of the publisher would be a gap.
+    subscribers: Vec<Process>,
+    publisher: Process,
+}
+
+impl Team {
+    fn start(server: Option<&nats::Server>, subscribers: usize) -> Self {
+        let program = std::env::current_exe().unwrap();
+        let mut setup =
+            Setup { nats: server.map(|it| it.access.clone()), cookie: Cookie::generate().reveal(), seed: None };
+        let mut start = |mut command: Command| {
+            command.arg(FEEDS);
+            let mut process = Process::start(command);
+            let name = process.ask(&setup);
+            setup.seed.get_or_insert(name);
+            process
+        };
+        let publisher = start(Command::new(&program));
+        Self { publisher, subscribers: (0..subscribers).map(|_| start(hosts::far_command(&program))).collect() }
+    }
+
+    fn subscribe(&mut self, patterns: u64) {
+        self.subscribers.iter_mut().for_each(|it| it.ask(&Request::Subscribe { patterns }));
+    }
+
+    /// Returns the values per second for each subscriber, and the median latency in microseconds.
+    fn publish(&mut self, count: u64, keys: u64, patterns: u64) -> [f64; 2] {
+        let start = Instant::now();
+        self.publisher.ask::<()>(&Request::Publish { count, keys, patterns, is_paced: count == PACED });
+        let latencies = quartiles(self.subscribers.iter_mut().map(|it| it.ask(&Request::Collect { count })));
+        [count as f64 / start.elapsed().as_secs_f64(), latencies[1]]
+    }
+
+    /// Returns the CPU time of the publisher, and its resident memory in KiB.
+    fn usage(&mut self) -> (Duration, f64) {
+        self.publisher.ask(&Request::Usage)
+    }
+}
+
+pub(crate) fn run(server: &nats::Server, rounds: usize) {
+    println!("| figure | feed | NATS | ratio (quartiles) |\n|---|---:|---:|---:|");
+    for nodes in [1, 10] {
+        let mut teams = [None, Some(server)].map(|server| Team::start(server, nodes));
+        teams.iter_mut().for_each(|team| team.subscribe(1));
+        let rate = |team: &mut Team| team.publish(BURST / nodes as u64, 100, 1)[0];
+        compare(&format!("values per second, to {nodes}"), &mut teams, rounds, rate);
+        compare(&format!("latency in µs, to {nodes}"), &mut teams, rounds, |team| team.publish(PACED, 100, 1)[1]);
+    }
+    let mut teams = [None, Some(server)].map(|server| Team::start(server, 1));
+    teams.iter_mut().for_each(|team| team.publisher.ask(&Request::Fill { keys: KEYS }));
+    compare("first read, values per second", &mut teams, rounds, |team| {
+        KEYS as f64 / team.subscribers[0].ask::<Duration>(&Request::FirstRead { keys: KEYS }).as_secs_f64()
+    });
+    drop(teams);
+    measure_growth(rounds);
+}
+
+fn compare(name: &str, teams: &mut [Team; 2], rounds: usize, measure: impl Fn(&mut Team) -> f64) {
+    // The first round warms up.
+    let samples: Vec<_> = (0..=rounds).map(|_| teams.each_mut().map(&measure)).collect();
+    let [ours, nats] = [0, 1].map(|at| quartiles(samples[1..].iter().map(|sample| sample[at]))[1]);
+    let [low, ratio, high] = quartiles(samples[1..].iter().map(|[ours, nats]| ours / nats));
+    println!("| {name} | {ours:.0} | {nats:.0} | {ratio:.2} ({low:.2} to {high:.2}) |");
+}
+
+/// Each value has one match. The figures are those of the publisher's process.
+fn measure_growth(rounds: usize) {
+    println!(
+        "\n| keys | patterns | bytes per key | bytes per pattern | CPU time per value, ns |\n|---:|---:|---:|---:|---:|"
+    );
+    let mut cases = [(10_000, 1000), (100_000, 1000), (10_000, 10_000), (100_000, 10_000)].map(|(keys, patterns)| {
+        let mut team = Team::start(None, 1);
+        let empty = team.usage().1;
+        team.subscribe(patterns);
+        let with_patterns = team.usage().1;
+        team.publisher.ask::<()>(&Request::Fill { keys });
+        let per_key = (team.usage().1 - with_patterns) * 1024.0 / keys as f64;
+        let per_pattern = (with_patterns - empty) * 1024.0 / patterns as f64;
+        (team, keys, patterns, format!("{per_key:.0} | {per_pattern:.0}"), Vec::new())
+    });
+    for _ in 0..=rounds {
+        for (team, keys, patterns, _, times) in &mut cases {
+            let before = team.usage().0;
+            team.publish(KEYS, *keys, *patterns);
+            times.push((team.usage().0 - before).as_secs_f64() * 1e9 / KEYS as f64);
+        }
+    }
+    for (_, keys, patterns, memory, times) in cases {
+        println!("| {keys} | {patterns} | {memory} | {:.0} |", quartiles(times.into_iter().skip(1))[1]);
+    }
+}
