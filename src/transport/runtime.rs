@@ -1,6 +1,5 @@
 //! The tasks of quinn.
 
-mod timer;
 mod twice;
 
 use std::io;
@@ -13,7 +12,6 @@ use quinn::AsyncUdpSocket;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use self::timer::LazyTimer;
 use self::twice::Twice;
 use super::OpenSocket;
 use super::socket::batches::Batching;
@@ -61,7 +59,7 @@ impl Runtime {
 
 impl quinn::Runtime for Runtime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn quinn::AsyncTimer>> {
-        Box::pin(LazyTimer::new(at.into()))
+        quinn::TokioRuntime.new_timer(at)
     }
 
     fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
