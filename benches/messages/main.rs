@@ -134,6 +134,10 @@ fn main() -> ExitCode {
     let mut chart: Vec<Bars> = Vec::new();
     for workload in workloads {
         let ratios = print_row(workload, &measure(&mut teams, workload, options.rounds));
+        if let Pattern::GroupCall { callers } = workload.pattern {
+            let service = Workload { pattern: Pattern::Service { callers }, ..workload };
+            compare_with_service(&mut teams[0], [workload, service], options.rounds);
+        }
         let (label, variant) = workload.names();
         match chart.last_mut() {
             _ if matches!(workload.pattern, Pattern::SendEach | Pattern::Broadcast { .. }) => {}
@@ -183,6 +187,14 @@ fn measure(teams: &mut [Team; 2], workload: Workload, rounds: usize) -> [Vec<Sam
         }
     }
     samples
+}
+
+/// Lets calls to mailboxes and calls to services take turns.
+fn compare_with_service(team: &mut Team, workloads: [Workload; 2], rounds: usize) {
+    let loads = workloads.map(|workload| (workload, warm_up(team, workload)));
+    let rates = (0..rounds).map(|_| loads.map(|(workload, count)| team.run(workload, count).rate()));
+    let [low, ratio, high] = quartiles(rates.map(|[mailbox, service]| mailbox / service));
+    println!("| the same, as a ratio to a service | | | {ratio:.2} ({low:.2} to {high:.2}) | |");
 }
 
 /// Returns the quartiles of the ratio.
