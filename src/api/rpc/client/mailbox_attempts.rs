@@ -143,7 +143,8 @@ impl MailboxAttempts {
             true => {
                 // A decoded `ReplyTo` is watched for one attempt, so the next attempt decodes the message again.
                 let encoded = message.encoded();
-                let outcome = self.exchange_locally(to, message, call, send_by, outcome).await;
+                // Boxed, because the future of each remote call would have its size.
+                let outcome = Box::pin(self.exchange_locally(to, message, call, send_by, outcome)).await;
                 if let Some(body) = encoded {
                     message.set_encoded(body);
                 }
