@@ -2,9 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-/// Size up to which the task of the endpoint also runs the connection of a single datagram, or of one batch of them, in
-/// bytes. More work is worth the wake-up of another thread.
-#[cfg(any(target_os = "linux", feature = "tunnel"))]
+/// Size up to which the task of the endpoint also runs the connection of a single datagram from a tunnel, in bytes.
+#[cfg(feature = "tunnel")]
 pub(super) const MAX_DIRECT_DATAGRAM: usize = 8 * 1024;
 
 /// Returns whether a QUIC packet has a short header. A handshake takes no detour, because it tests the direct path.

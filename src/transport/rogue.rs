@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{AsyncUdpSocket, VarInt};
 
+use super::path::acks::AckRate;
 use super::path::congestion::{Algorithm, Congestion};
 use super::tls::{self, Tls};
 use super::{Connection, Endpoint};
@@ -29,7 +30,7 @@ impl Endpoint {
             Connection::new(
                 connection,
                 tls::tests::unrelated_credentials(),
-                Congestion::new(Algorithm::Local, None, None),
+                Congestion::new(Algorithm::Local, AckRate::Standard, None),
             )
         })
     }

@@ -119,7 +119,7 @@ impl<T> Table<T> {
                 self.remove_doubtful(&id, &mut publisher);
                 self.set_standing(&id, &mut publisher, Standing::Current);
             }
-            // The keys stay until the publisher is current, so that those that it still has do not vanish in between.
+            // The keys stay until the publisher is current, because it may still have them.
             Change::Cleared => {
                 if publisher.doubtful.len() > MAX_DOUBTFUL {
                     self.remove_doubtful(&id, &mut publisher);

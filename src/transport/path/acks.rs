@@ -17,9 +17,12 @@ pub(crate) const MIN_STALL: Duration = MAX_ACK_DELAY.saturating_mul(MISSED_ACKS)
 /// Longest round trip of a path with [`AckRate::Sparse`].
 pub(crate) const SHORT_PATH: Duration = Duration::from_millis(2);
 
-/// Number of packets that the peer acknowledges together with [`AckRate::Sparse`]. The congestion window must hold them, so
-/// a higher number overflows short queues.
-pub(super) const SPARSE_ACK_PACKETS: u32 = 16;
+/// Number of packets that the peer acknowledges together with [`AckRate::Sparse`].
+pub(super) const SPARSE_ACK_PACKETS: u32 = 11;
+
+/// Minimum congestion window with [`AckRate::Sparse`], in packets. With fewer, a sender often waits for the timer of the peer
+/// after a loss. More would overflow short queues.
+pub(super) const SPARSE_WINDOW_PACKETS: u32 = 17;
 
 /// Frequency of the packets that carry only an acknowledgement. quinn needs it before the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use quinn_proto::RttEstimator;
 
 use self::drain::{Drain, Sample};
 use self::floor::{Floor, RoundEnd};
-use super::acks::{Ack, Acks};
+use super::acks::{Ack, AckRate, Acks, SPARSE_WINDOW_PACKETS};
 use super::mtu::{ETHERNET_MTU, MAX_MTU, MtuRecorder};
 use crate::config::CongestionControl;
 use crate::util::budget::MemoryShare;
@@ -49,8 +49,7 @@ const SMALL_WINDOW_PACKETS: u64 = 512;
 /// (<https://github.com/quinn-rs/quinn/issues/2785>).
 const MIN_LARGE_PACKETS: u64 = 4;
 
-/// Round trip up to which the window has space for the packets of one sparse acknowledgement. A smaller window waits for the
-/// timer of the peer in each round. On a slower path, that minimum would only fill a queue.
+/// Round trip up to which [`SPARSE_WINDOW_PACKETS`] applies. On a slower path, that minimum would only fill a queue.
 const MAX_SPARSE_RTT: Duration = Duration::from_millis(10);
 
 /// Size of QUIC's send buffer, in windows. Data stays there until all earlier data of its stream is acknowledged,
@@ -74,8 +73,7 @@ pub(crate) enum Algorithm {
 #[derive(Debug)]
 pub(crate) struct Congestion {
     algorithm: Algorithm,
-    /// `None` unless acknowledgements are sparse.
-    packets_per_ack: Option<u32>,
+    ack_rate: AckRate,
     mtus: Option<MtuRecorder>,
     pub(crate) acks: Mutex<Acks>,
     buffer_size: AtomicU64,
@@ -84,9 +82,9 @@ pub(crate) struct Congestion {
 }
 
 impl Congestion {
-    pub(crate) fn new(algorithm: Algorithm, packets_per_ack: Option<u32>, mtus: Option<MtuRecorder>) -> Arc<Self> {
+    pub(crate) fn new(algorithm: Algorithm, ack_rate: AckRate, mtus: Option<MtuRecorder>) -> Arc<Self> {
         let (acks, buffer_size, buffer_memory) = Default::default();
-        Arc::new(Self { algorithm, packets_per_ack, mtus, acks, buffer_size, buffer_memory })
+        Arc::new(Self { algorithm, ack_rate, mtus, acks, buffer_size, buffer_memory })
     }
 
     /// Returns the size of the send buffer that keeps the path full, in bytes.
@@ -154,9 +152,8 @@ impl Cubic {
     }
 
     fn min_packets(&self) -> u64 {
-        match self.shared.packets_per_ack {
-            // quinn leaves the last packet of the window unused.
-            Some(packets) if self.rtt <= MAX_SPARSE_RTT => u64::from(packets) + 1,
+        match self.shared.ack_rate {
+            AckRate::Sparse if self.rtt <= MAX_SPARSE_RTT => SPARSE_WINDOW_PACKETS.into(),
             _ if self.mtu > ETHERNET_MTU => MIN_LARGE_PACKETS,
             _ => 0,
         }

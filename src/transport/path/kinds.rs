@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quinn::{AckFrequencyConfig, TransportConfig, VarInt};
 
-use super::acks::{AckRate, SPARSE_ACK_PACKETS};
+use super::acks::{AckRate, SPARSE_ACK_PACKETS, SPARSE_WINDOW_PACKETS};
 use super::congestion::{Algorithm, Congestion};
 use super::mtu::MtuSearch;
 use crate::config::{Config, CongestionControl};
@@ -54,9 +54,9 @@ impl PathKind {
         // Sparse acknowledgements need a larger minimum window than plain CUBIC has, and a send buffer beyond that.
         let is_sparse = acks == AckRate::Sparse
             && config.quic.congestion_control != CongestionControl::Cubic
-            && config.quic.send_window >= 2 * SPARSE_ACK_PACKETS * u32::from(search.max_mtu);
-        let packets_per_ack = is_sparse.then_some(SPARSE_ACK_PACKETS);
-        let congestion = Congestion::new(algorithm, packets_per_ack, search.recorder);
+            && config.quic.send_window >= 2 * SPARSE_WINDOW_PACKETS * u32::from(search.max_mtu);
+        let acks = if is_sparse { AckRate::Sparse } else { AckRate::Standard };
+        let congestion = Congestion::new(algorithm, acks, search.recorder);
         let idle = VarInt::try_from(config.quic_idle_timeout().as_millis() as u64).unwrap_or(VarInt::MAX);
         let mut transport = TransportConfig::default();
         transport
@@ -77,9 +77,11 @@ impl PathKind {
         if let Some(rtt) = rtt {
             transport.initial_rtt(rtt);
         }
-        if let Some(packets) = packets_per_ack {
+        if is_sparse {
             let mut frequency = AckFrequencyConfig::default();
-            frequency.ack_eliciting_threshold((packets - 1).into()).reordering_threshold(VarInt::from_u32(1));
+            frequency
+                .ack_eliciting_threshold((SPARSE_ACK_PACKETS - 1).into())
+                .reordering_threshold(VarInt::from_u32(1));
             transport.ack_frequency_config(Some(frequency));
         }
         if self != Self::Local {
@@ -110,10 +112,10 @@ mod tests {
     #[test]
     fn acknowledgements_are_sparse_only_if_the_settings_leave_space_for_them() {
         for (acks, send_window, control, is_sparse) in [
-            (AckRate::Sparse, 32 * 1400, CongestionControl::LossTolerant, true),
-            (AckRate::Sparse, 32 * 1400 - 1, CongestionControl::LossTolerant, false),
-            (AckRate::Sparse, 32 * 1400, CongestionControl::Cubic, false),
-            (AckRate::Standard, 32 * 1400, CongestionControl::LossTolerant, false),
+            (AckRate::Sparse, 34 * 1400, CongestionControl::LossTolerant, true),
+            (AckRate::Sparse, 34 * 1400 - 1, CongestionControl::LossTolerant, false),
+            (AckRate::Sparse, 34 * 1400, CongestionControl::Cubic, false),
+            (AckRate::Standard, 34 * 1400, CongestionControl::LossTolerant, false),
         ] {
             let mut config = Config::default();
             config.quic.send_window = send_window;

@@ -16,12 +16,15 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::ports::Reports;
-use crate::transport::packets::MAX_DIRECT_DATAGRAM;
 use crate::util::handoff;
 use crate::util::sync::lock;
 
 /// Maximum number of attempts to send a datagram. An ICMP message about any earlier datagram fails one attempt.
 const SEND_ATTEMPTS: usize = 4;
+
+/// Size of a read up to which the task of the endpoint also runs the connections, in bytes. More work is worth the wake-up of
+/// another thread.
+const MAX_DIRECT_READ: usize = 32 * 1024;
 
 #[derive(Debug)]
 pub(crate) struct Socket {
@@ -144,7 +147,8 @@ impl quinn::AsyncUdpSocket for Socket {
             if received < buffers.len().min(BATCH_SIZE) {
                 readiness.clear_ready();
             }
-            handoff::set_direct(matches!(&meta[..received], [only] if only.len <= MAX_DIRECT_DATAGRAM));
+            let size: usize = meta[..received].iter().map(|datagram| datagram.len).sum();
+            handoff::set_direct(size <= MAX_DIRECT_READ);
             return Poll::Ready(Ok(received));
         }
     }

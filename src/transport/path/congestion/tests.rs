@@ -52,7 +52,7 @@ impl Controller for Fixed {
 
 fn wrap(inner: Fixed, algorithm: Algorithm) -> (Cubic, Instant) {
     let now = Instant::now();
-    let mut controller = Cubic::new(Box::new(inner), Congestion::new(algorithm, None, None), now, MTU);
+    let mut controller = Cubic::new(Box::new(inner), Congestion::new(algorithm, AckRate::Standard, None), now, MTU);
     controller.update_limit(RTT);
     (controller, now)
 }
@@ -80,7 +80,7 @@ fn calls_reach_the_inner_controller() {
 
 #[test]
 fn first_local_window_holds_a_probe_and_a_close_but_does_not_flood_a_slow_tunnel() {
-    let window = Congestion::new(Algorithm::Local, None, None).build(Instant::now(), MTU).window();
+    let window = Congestion::new(Algorithm::Local, AckRate::Standard, None).build(Instant::now(), MTU).window();
     assert!(window > 2 * u64::from(MAX_MTU));
     let time_at_one_mbit = Duration::from_micros(8 * window);
     assert!(time_at_one_mbit < crate::config::Config::lan().membership.probe_timeout / 2);
@@ -132,10 +132,10 @@ fn window_holds_several_large_packets() {
 
 #[test]
 fn window_holds_the_packets_of_a_sparse_ack_while_the_path_is_fast() {
-    let congestion = Congestion::new(Algorithm::Local, Some(32), None);
+    let congestion = Congestion::new(Algorithm::Local, AckRate::Sparse, None);
     let mut controller = Cubic::new(Box::new(Fixed(3000, Arc::default())), congestion, Instant::now(), MTU);
     controller.rtt = MAX_SPARSE_RTT;
-    assert!(controller.window() > 32 * u64::from(MTU));
+    assert!(controller.window() > 16 * u64::from(MTU));
     controller.rtt += Duration::from_micros(1);
     assert_eq!(controller.window(), 3000);
 }
