@@ -129,9 +129,11 @@ async fn length_of_the_first_connection_id_marks_relay_connections() {
 
 #[tokio::test(start_paused = true)]
 async fn probe_tells_short_paths_from_long_and_broken_ones() {
-    for (micros, loss, is_short) in [(0, 0.0, true), (1000, 0.0, true), (1100, 0.0, false), (0, 1.0, false)] {
+    for (micros, loss, is_short) in [(0, 0.0, true), (1000, 0.0, true), (2100, 0.0, false), (0, 1.0, false)] {
         let pair = Pair::new();
-        pair.network.set_conditions(Conditions::default().latency(Duration::from_micros(micros)).loss(loss));
+        pair.network.set_conditions(Conditions::default().latency(Duration::ZERO));
+        let outwards = Conditions::default().latency(Duration::from_micros(micros)).loss(loss);
+        pair.network.set_conditions_between(address(0).ip(), address(1).ip(), outwards);
         let start = tokio::time::Instant::now();
         let probe = pair.endpoints[0].notices.listen([7; 8]);
         assert_eq!(probe.echoes_within(address(1), SHORT_PATH).await, is_short, "{micros} µs, loss of {loss}");
