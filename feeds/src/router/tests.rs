@@ -322,3 +322,19 @@ fn full_buffer_takes_no_events_of_failing_calls_and_passing_publishers() {
     // Four values, `Current`, `Interrupted`, and twice the end of a publisher after its gap.
     assert_eq!(batch.len(), 10);
 }
+
+#[test]
+fn requests_wait_while_1024_reads_are_open() {
+    let source = Source::new(1000, false);
+    let mut pager = Pager::new(1000, None);
+    pager.on_request(Request::Start { after: 0 }, &source).unwrap();
+    for id in 0..1024 {
+        assert!(pager.takes_requests());
+        let from = Position::At(Cursor { after: 0, snapshot: 0 });
+        let read = Request::Read { id: SubscriptionId(id), pattern: "a".to_owned(), from, room: 0 };
+        pager.on_request(read, &source).unwrap();
+    }
+    assert!(!pager.takes_requests());
+    pager.own_page(&source).unwrap();
+    assert!(pager.takes_requests());
+}
