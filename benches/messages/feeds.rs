@@ -88,7 +88,7 @@ fn compare(name: &str, teams: &mut [Team; 2], rounds: usize, measure: impl Fn(&m
     println!("| {name} | {ours:.0} | {nats:.0} | {ratio:.2} ({low:.2} to {high:.2}) |");
 }
 
-/// Each value has one match. The figures are those of the publisher's process.
+/// Each value has one match. Only the publisher's process is measured.
 fn measure_growth(rounds: usize) {
     println!(
         "\n| keys | patterns | bytes per key | bytes per pattern | CPU time per value, ns |\n|---:|---:|---:|---:|---:|"

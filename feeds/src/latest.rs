@@ -25,7 +25,7 @@ use crate::subscription::{Subscribe, Subscription};
 /// A task keeps the map current until it is dropped, so it need not be polled. Put it into an `Arc` to share it. It is also a
 /// [`Stream`] of its [changes](Self::next).
 ///
-/// The map has a key while any publisher has it. Among several values, it prefers the one that it has received last from a
+/// The map has a key while any publisher has it. Among several values, it prefers the value received last from a
 /// current publisher. The values of an unreachable publisher stay as [outdated](Self::is_outdated), until that publisher
 /// returns or is known to have ended. A value that this build cannot decode counts as removed.
 #[must_use = "dropping the map ends its subscription"]

@@ -42,7 +42,7 @@ pub(crate) fn group(prefix: &str, feed: &str) -> Group<()> {
     Group::parse(format!("{prefix}{feed}")).expect("the name of a feed is valid and short")
 }
 
-/// Number of a subscription among those of its node and feed.
+/// Identifies a subscription within its node and feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct SubscriptionId(pub(crate) u64);
 

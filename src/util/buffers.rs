@@ -53,7 +53,7 @@ pub(crate) fn take(capacity: usize) -> Vec<u8> {
     unused.unwrap_or_else(|| Vec::with_capacity(capacity))
 }
 
-/// Lets glibc reuse the buffers that no pool can: those of quinn, and those of decoded values.
+/// Lets glibc reuse the buffers of quinn and of decoded values, which no pool can reach.
 ///
 /// glibc keeps up to twice the size of the largest block that the process has freed, unless the user has set a limit
 /// (`M_MMAP_THRESHOLD` in mallopt(3)). This block is never written, so it takes no memory.

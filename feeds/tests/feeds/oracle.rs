@@ -78,7 +78,7 @@ impl View {
         self.has_gap || before.is_none_or(|before| *before <= self.owed_after.max(*last))
     }
 
-    /// Returns the numbers before which the latest values were those of the map.
+    /// Returns the numbers before which the latest values equalled the map.
     fn times_of_map(&self, truth: &Truth) -> Vec<usize> {
         let (mut map, mut times) = (BTreeMap::new(), Vec::new());
         for &number in &self.matching {
