@@ -67,7 +67,9 @@ pub(crate) fn exit_code(outcome: Result<()>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: {}", explain(&*error));
+            // One write, because other threads may print to the same file.
+            let line = format!("error: {}\n", explain(&*error));
+            eprint!("{line}");
             ExitCode::FAILURE
         }
     }

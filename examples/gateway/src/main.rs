@@ -43,7 +43,9 @@ use crate::prices::{PRICES, PriceList, PricesServer};
 #[tokio::main]
 async fn main() -> ExitCode {
     let Err(error) = run().await else { return ExitCode::SUCCESS };
-    eprintln!("error: {}", settings::explain(&*error));
+    // One write, because the stopping node logs from another thread, often to the same file.
+    let line = format!("error: {}\n", settings::explain(&*error));
+    eprint!("{line}");
     ExitCode::FAILURE
 }
 
