@@ -333,6 +333,22 @@ async fn cast_to_unreachable_member_goes_to_another_one() {
 
 /// A request that an overloaded member rejects is sent to the others, until all have rejected it.
 #[tokio::test(start_paused = true)]
+async fn sequential_calls_with_large_responses_need_one_handler() {
+    const READ: Method<u32, Vec<u8>> = Method::new("read");
+    let world = World::new(7);
+    let mut config = distribute::Config::default();
+    config.max_handlers = 1;
+    config.rpc.max_handlers_per_peer = 1;
+    let server = world.builder("server", 1).config(config).start().await.unwrap();
+    server.handle(READ, async |size| vec![0; size as usize]).unwrap();
+    let client = world.builder("client", 2).start().await.unwrap();
+    for size in (60_000..300_000).step_by(11_000) {
+        let response = client.call(server.name(), READ, size).await;
+        assert_eq!(response.map(|bytes| bytes.len()), Ok(size as usize));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn overloaded_group_rejects_call_before_its_deadline() {
     const WORK: Method<(), ()> = Method::new("work");
     let world = World::new(7);

@@ -46,13 +46,18 @@ impl Calls<'_> {
         true
     }
 
-    /// Sends a response. Waits for buffer space, and until a large response has been passed to QUIC.
-    pub(crate) async fn respond(self, served: ServedId, value: EncodedValue) {
-        if let Some(room) = self.state.buffers.reserve(value.body.len()).await
-            && let Some(written) = self.push_response(room, served, &value)
-        {
+    /// Sends a response, and waits for buffer space. For a large response, it calls `on_accepted` when QUIC has accepted
+    /// that, and waits for its acknowledgement.
+    pub(crate) async fn respond(self, served: ServedId, value: EncodedValue, on_accepted: impl FnOnce()) {
+        if let Some(mut room) = self.state.buffers.reserve(value.body.len()).await {
+            let accepted = room.member.as_mut().map(|member| member.dropped());
+            let written = self.push_response(room, served, &value);
             drop(value);
-            let _ = written.await;
+            if let Some((accepted, written)) = accepted.zip(written) {
+                let _ = accepted.await;
+                on_accepted();
+                let _ = written.await;
+            }
         }
         self.finish(served);
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::proto::flow::SizeClass;
 use crate::util::sync::lock;
@@ -32,6 +32,7 @@ pub(crate) struct Member {
     has_rivals: bool,
     has_spare: bool,
     is_flow: bool,
+    on_drop: Option<oneshot::Sender<()>>,
 }
 
 impl Classes {
@@ -44,7 +45,7 @@ impl Classes {
         let class = classes.entry(SizeClass::of(body as u64)).or_insert_with(new).clone();
         class.flows.fetch_add(1, Ordering::Relaxed);
         let cost = body.min(spare_size) as u32;
-        Box::new(Member { class, cost, has_rivals: classes.len() > 1, has_spare: false, is_flow: true })
+        Box::new(Member { class, cost, has_rivals: classes.len() > 1, has_spare: false, is_flow: true, on_drop: None })
     }
 
     /// Returns the number of calls that have a frame in a class.
@@ -66,6 +67,13 @@ impl Member {
         }
         self.class.spare.acquire_many(self.cost).await.expect("it is never closed").forget();
         self.has_spare = true;
+    }
+
+    /// Returns a receiver that closes when QUIC has accepted the frame, or when the frame is discarded.
+    pub(super) fn dropped(&mut self) -> oneshot::Receiver<()> {
+        let (on_drop, dropped) = oneshot::channel();
+        self.on_drop = Some(on_drop);
+        dropped
     }
 
     /// Stops counting this frame as a flow.

@@ -33,6 +33,8 @@ pub(crate) struct Responder {
     class: Class,
     /// Memory of the request in bytes.
     bytes: usize,
+    /// Whether the reservation has moved to [`Class::Responded`].
+    has_responded: AtomicBool,
     is_over: AtomicBool,
     counters: Arc<MethodCounters>,
     arrived: Instant,
@@ -149,7 +151,7 @@ impl Responder {
         }
         match &self.to {
             ResponseTarget::Peer { session, call, .. } => {
-                session.calls().respond(*call, content).await;
+                session.calls().respond(*call, content, || self.on_responded(session)).await;
                 self.is_over.store(true, Ordering::Relaxed);
             }
             ResponseTarget::Local(done) => {
@@ -165,6 +167,12 @@ impl Responder {
             }
             ResponseTarget::Cast { .. } => self.end(CallStatus::Ok),
         }
+    }
+
+    fn on_responded(&self, session: &Arc<Session>) {
+        self.has_responded.store(true, Ordering::Relaxed);
+        session.calls().handlers().on_responded(self.class, self.bytes);
+        self.shared.methods.load.on_responded(self.class, self.bytes);
     }
 
     /// Sends a streamed response. Waits for credit and buffer space. Returns false if the call has ended.
@@ -267,6 +275,10 @@ impl Responder {
 impl Drop for Responder {
     fn drop(&mut self) {
         self.end(if std::thread::panicking() { CallStatus::Panicked } else { CallStatus::Cancelled });
+        if *self.has_responded.get_mut() {
+            self.class = Class::Responded;
+            self.bytes = 0;
+        }
         if let Some(session) = self.to.peer() {
             session.calls().handlers().give(self.class, self.bytes);
         } else {
@@ -303,6 +315,7 @@ pub(super) fn admit(
         to,
         class,
         bytes,
+        has_responded: AtomicBool::new(false),
         is_over: AtomicBool::new(is_stopping),
         counters,
         arrived,
