@@ -22,3 +22,8 @@ CREATE TABLE distribute_entities_timers (
 );
 CREATE INDEX distribute_entities_timers_by_time ON distribute_entities_timers (due, key);
 CREATE INDEX distribute_entities_timers_by_kind ON distribute_entities_timers ((kind || ''), (due + 0), key);
+
+CREATE TABLE distribute_entities_records (
+    kind text COLLATE "C", name text COLLATE "C", shard integer NOT NULL, value bytea NOT NULL,
+    PRIMARY KEY (kind, name)
+);

@@ -34,7 +34,9 @@ pub enum StoreError {
         supported: u64,
     },
     /// The store lacks this optional method of [`Store`](crate::store::Store). Effect: `NotDone`.
-    #[error("store lacks `{0}`; a wrapper must forward it, and a serving node needs version 0.1.2")]
+    #[error(
+        "store lacks `{0}`; a wrapper must forward it, and a serving node needs version 0.1.2, or 0.1.3 for records"
+    )]
     Unsupported(String),
 }
 
@@ -106,6 +108,9 @@ pub enum TransferError {
     /// The store of an import already has keys or hosts of the kind, or another import has started.
     #[error("an import needs an unused kind, but {0}")]
     InUse(&'static str),
+    /// The kind of an export has records, and a host has run meanwhile. States and records might not belong together.
+    #[error("kind {0:?} has messages of queues, so its hosts must stop for an export")]
+    HostsRunning(String),
 }
 
 impl TransferError {
@@ -119,7 +124,7 @@ impl TransferError {
         match self {
             Self::Store(error) => error.is_permanent(),
             Self::Io(_) => false,
-            Self::InvalidExport(_) | Self::UnknownKind(_) | Self::InUse(_) => true,
+            Self::InvalidExport(_) | Self::UnknownKind(_) | Self::InUse(_) | Self::HostsRunning(_) => true,
         }
     }
 }

@@ -12,6 +12,9 @@ use crate::key::{Key, MAX_KEY_LEN};
 /// Start of the name of the group in which the hosts of a kind are. The kind follows it.
 pub const GROUP_PREFIX: &str = "distribute.entities/";
 
+/// Kind of the sections of all queues.
+pub(crate) const QUEUE_KIND: &str = "distribute.queues";
+
 /// Returns the group of the hosts of a kind.
 pub(crate) fn group(kind: &str) -> Group<()> {
     Group::parse(format!("{GROUP_PREFIX}{kind}")).expect("kinds are checked at compile time")

@@ -15,6 +15,7 @@ mod keys;
 mod memory;
 #[cfg(feature = "postgres")]
 mod postgres;
+mod records;
 mod remote;
 mod scans;
 #[cfg(feature = "sqlite")]
@@ -33,6 +34,7 @@ pub use self::keys::{Keys, keys};
 pub use self::memory::{Fault, MemoryStore, StoreOperation};
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresStore;
+pub use self::records::{Record, RecordRemoval, RecordScan, RecordWrite};
 pub use self::remote::RemoteStore;
 pub use self::scans::{KeyScan, TimedState, TimerChange, TimerScan};
 #[cfg(feature = "sqlite")]
@@ -48,14 +50,15 @@ pub const BATCH_SIZE: usize = 4 << 20;
 
 /// Storage for the entities of any number of kinds.
 ///
-/// A kind has *rows*, which describe its hosts and shards, and *states* by key. Each operation must be linearizable, and
-/// its changes durable when it returns. An operation that is dropped, or that fails with
+/// A kind has *rows*, which describe its hosts and shards, *states* by key, and *records*. Each operation must be
+/// linearizable, and its changes durable when it returns. An operation that is dropped, or that fails with
 /// [`Unavailable`](StoreError::Unavailable), may still take effect later, but only once. After other errors it has no
 /// effect.
 ///
 /// Values are [`distribute::Bytes`].
 ///
-/// The methods with a default are optional. Timers need `save_checked`, `load_timed` and `scan_timers`.
+/// The methods with a default are optional. Timers need `save_checked`, `load_timed` and `scan_timers`. Queues, and
+/// entities that send to them, need `scan_keys` and the three methods for records.
 ///
 /// A process can be paused at any time, so an operation should not hold a lock between two steps of the client.
 pub trait Store: Send + Sync + 'static {
@@ -128,6 +131,41 @@ pub trait Store: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Option<Key>, StoreError>> + Send {
         let _ = (kind, scan);
         ready(Err(unsupported("remove_tombstones")))
+    }
+
+    /// Like [`save_checked`](Self::save_checked), and adds the records of each saved write atomically with its state. A write
+    /// without a state is saved unless it is fenced. An existing record stays as it is.
+    ///
+    /// A write that [repeats](RecordWrite::repeats) the stored one is saved, but **adds no records**, because they may have
+    /// been removed since.
+    fn save_with_records(
+        &self,
+        kind: &str,
+        writes: &[RecordWrite],
+    ) -> impl Future<Output = Result<Vec<SaveOutcome>, StoreError>> + Send {
+        let _ = (kind, writes);
+        ready(Err(unsupported("save_with_records")))
+    }
+
+    /// Returns the first records of a page, from one snapshot. Only an empty result ends a scan.
+    fn scan_records(
+        &self,
+        kind: &str,
+        scan: &RecordScan,
+    ) -> impl Future<Output = Result<Vec<Record>, StoreError>> + Send {
+        let _ = (kind, scan);
+        ready(Err(unsupported("scan_records")))
+    }
+
+    /// Makes each removal whose epoch is the version of its shard row, atomically with that check. Returns for each removal
+    /// whether the check has passed, also if the record is missing.
+    fn remove_records(
+        &self,
+        kind: &str,
+        removals: &[RecordRemoval],
+    ) -> impl Future<Output = Result<Vec<bool>, StoreError>> + Send {
+        let _ = (kind, removals);
+        ready(Err(unsupported("remove_records")))
     }
 
     /// Returns the maximum size of the keys and states in one save, in bytes. The default is unlimited. Hosts refuse a change
@@ -218,6 +256,9 @@ macro_rules! impl_store {
             impl_store!($store, $future, scan_timers = read_timers(TimerScan) -> Vec<(u64, Key)>);
             impl_store!($store, $future, scan_keys = read_keys(KeyScan) -> Vec<Key>);
             impl_store!($store, $future, remove_tombstones = delete_tombstones(KeyScan) -> Option<Key>);
+            impl_store!($store, $future, save_with_records = add_records([RecordWrite]) -> Vec<SaveOutcome>);
+            impl_store!($store, $future, scan_records = read_records(RecordScan) -> Vec<Record>);
+            impl_store!($store, $future, remove_records = delete_records([RecordRemoval]) -> Vec<bool>);
         }
     };
     ($store:ty, $future:ident, $name:ident = $method:ident($input:ty) -> $output:ty) => {
@@ -274,6 +315,21 @@ forward! {
     dyn_scan_timers = scan_timers(TimerScan) -> Vec<(u64, Key)>;
     dyn_scan_keys = scan_keys(KeyScan) -> Vec<Key>;
     dyn_remove_tombstones = remove_tombstones(KeyScan) -> Option<Key>;
+    dyn_save_with_records = save_with_records([RecordWrite]) -> Vec<SaveOutcome>;
+    dyn_scan_records = scan_records(RecordScan) -> Vec<Record>;
+    dyn_remove_records = remove_records([RecordRemoval]) -> Vec<bool>;
+}
+
+/// Divides items into parts of up to `max_size` bytes. A larger item is a part of its own.
+pub(crate) fn parts<T>(mut items: &[T], max_size: usize, size_of: fn(&T) -> usize) -> impl Iterator<Item = &[T]> {
+    std::iter::from_fn(move || {
+        let mut size = 0;
+        let fitting = items.iter().take_while(|item| {
+            size += size_of(item);
+            size <= max_size
+        });
+        items.split_off(..fitting.count().max(1))
+    })
 }
 
 /// Loads the states of keys one by one, until they fill a batch.

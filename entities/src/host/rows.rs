@@ -116,6 +116,11 @@ pub(crate) async fn listed_hosts(store: &dyn DynStore, kind: &str) -> Result<Vec
     Ok(rows.into_iter().filter_map(|row| stored_host(row.value)).map(|host| (host.node, host.status)).collect())
 }
 
+/// Returns the duration of the lease, if the row is a readable row of a host.
+pub(crate) fn lease_duration(row: &Row) -> Option<Duration> {
+    stored_host(row.value.clone()).map(|host| Duration::from_millis(host.lease_ms.into()))
+}
+
 fn stored_host(value: Bytes) -> Option<StoredHost> {
     Envelope::from_bytes(value).ok()?.decode().ok()
 }

@@ -11,6 +11,7 @@
 //! # }
 //! ```
 
+mod records;
 mod scans;
 
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use std::sync::Arc;
 use distribute::Bytes;
 use tokio::task::JoinSet;
 
+pub use self::records::check_records;
 pub use self::scans::{check_keys, check_timers};
 use super::{BATCH_SIZE, Change, CheckedWrite, Row, SaveOutcome, Store, TimerChange, Write, digest, shard_row};
 use crate::key::{Key, SHARDS};

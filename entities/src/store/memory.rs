@@ -12,8 +12,8 @@ use tokio::time::sleep;
 
 use super::checked::without_checks;
 use super::{
-    Change, CheckedWrite, KeyScan, Row, SaveOutcome, Store, SyncFuture, TimedState, TimerChange, TimerScan, Write,
-    impl_store, load_batch,
+    Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store, SyncFuture,
+    TimedState, TimerChange, TimerScan, Write, impl_store, load_batch,
 };
 use crate::error::StoreError;
 use crate::key::Key;
@@ -54,6 +54,12 @@ pub enum StoreOperation<'a> {
     Save(&'a [Write]),
     /// [`Store::scan_timers`], [`Store::scan_keys`] or [`Store::remove_tombstones`].
     Scan,
+    /// [`Store::save_with_records`].
+    SaveRecords(&'a [RecordWrite]),
+    /// [`Store::scan_records`].
+    ScanRecords(&'a RecordScan),
+    /// [`Store::remove_records`].
+    RemoveRecords(&'a [RecordRemoval]),
 }
 
 /// A fault of one operation of a [`MemoryStore`]. Times follow tokio's clock.
@@ -80,6 +86,7 @@ struct Content {
     states: BTreeMap<Key, Write>,
     due: HashMap<Key, u64>,
     timers: BTreeSet<(u64, Key)>,
+    records: BTreeMap<String, Record>,
 }
 
 impl MemoryStore {
@@ -175,6 +182,38 @@ impl Content {
         self.change_timer(&checked.write.key, checked.timer);
         self.states.insert(checked.write.key.clone(), checked.write);
         SaveOutcome::Saved
+    }
+
+    fn add_records(&mut self, write: RecordWrite) -> SaveOutcome {
+        if self.version(&write.shard_row()) != Some(write.epoch) {
+            return SaveOutcome::Fenced;
+        }
+        let stored = write.state.as_ref().and_then(|state| self.states.get(&state.write.key));
+        if stored.is_some_and(|stored| write.repeats(stored)) {
+            return SaveOutcome::Saved;
+        }
+        let outcome = write.state.map_or(SaveOutcome::Saved, |state| self.replace(state));
+        if outcome == SaveOutcome::Saved {
+            for record in write.records {
+                self.records.entry(record.name.clone()).or_insert(record);
+            }
+        }
+        outcome
+    }
+
+    fn scan_records(&self, scan: &RecordScan) -> Vec<Record> {
+        let later = self.records.range(scan.start.clone()..).map(|(_, record)| record);
+        let records = later.take_while(|record| record.name < scan.end).filter(|record| scan.has_shard(record.shard));
+        let Ok(page) = scan.page(records.cloned().map(Ok::<_, Infallible>));
+        page
+    }
+
+    fn remove_record(&mut self, removal: &RecordRemoval) -> bool {
+        let is_owner = self.version(&removal.shard_row()) == Some(removal.epoch);
+        if is_owner {
+            self.records.remove(&removal.name);
+        }
+        is_owner
     }
 
     fn change_timer(&mut self, key: &Key, change: TimerChange) {
@@ -278,6 +317,23 @@ impl MemoryStore {
         let owned = writes.to_vec();
         let save = |content: &mut Content| owned.into_iter().map(|write| content.replace(write)).collect();
         self.run(kind, StoreOperation::Save(&without_checks(writes)), save).await
+    }
+
+    async fn add_records(&self, kind: &str, writes: &[RecordWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+        let owned = writes.to_vec();
+        let save = |content: &mut Content| owned.into_iter().map(|write| content.add_records(write)).collect();
+        self.run(kind, StoreOperation::SaveRecords(writes), save).await
+    }
+
+    async fn read_records(&self, kind: &str, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
+        let owned = scan.clone();
+        self.run(kind, StoreOperation::ScanRecords(scan), move |content| content.scan_records(&owned)).await
+    }
+
+    async fn delete_records(&self, kind: &str, removals: &[RecordRemoval]) -> Result<Vec<bool>, StoreError> {
+        let owned = removals.to_vec();
+        let remove = move |content: &mut Content| owned.iter().map(|removal| content.remove_record(removal)).collect();
+        self.run(kind, StoreOperation::RemoveRecords(removals), remove).await
     }
 }
 

@@ -3,6 +3,7 @@
 mod connection;
 mod connector;
 mod pool;
+mod records;
 mod reloading;
 mod scans;
 mod sql;
@@ -27,8 +28,8 @@ use self::pool::Pool;
 use self::transaction::Argument;
 use super::checked::has_timers;
 use super::{
-    BATCH_SIZE, Change, CheckedWrite, KeyScan, Row, SaveOutcome, Store, TimedState, TimerScan, Write, check_format,
-    impl_store,
+    BATCH_SIZE, Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store,
+    TimedState, TimerScan, Write, check_format, impl_store,
 };
 use crate::BoxFuture;
 use crate::error::{StoreError, explain};
@@ -210,8 +211,7 @@ impl PostgresStore {
     async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
         let _turn = self.0.turn_of_states().await;
         let rows = self.0.run(sql::SAVE, write_arguments(kind, writes.iter())).await?;
-        let passed: HashSet<i64> = column(&rows)?.into_iter().collect();
-        Ok((1..).take(writes.len()).map(|at| passed.contains(&at)).collect())
+        listed_positions(&rows, writes.len())
     }
 
     async fn replace_states(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
@@ -219,21 +219,34 @@ impl PostgresStore {
         let mut arguments = write_arguments(kind, writes.iter().map(|checked| &checked.write));
         arguments.push(array(writes.iter().map(|checked| checked.expected.map(Vec::from)), Type::BYTEA_ARRAY));
         let rows = if has_timers(writes) {
-            self.save_with_timers(writes, arguments).await?
+            self.create_timer_table().await?;
+            arguments.push(scans::times(writes.iter().map(|checked| checked.timer)));
+            self.0.run(sql::SAVE_TIMED, arguments).await?
         } else {
             self.0.run(sql::SAVE_CHECKED, arguments).await?
         };
-        let row = rows.first().ok_or_else(|| StoreError::Unavailable("the save has no result".to_owned()))?;
-        let mut outcomes = vec![SaveOutcome::Fenced; writes.len()];
-        for (column, outcome) in [SaveOutcome::Conflict, SaveOutcome::Saved].into_iter().enumerate() {
-            for at in value::<Vec<i64>>(row, column)? {
-                if let Some(listed) = outcomes.get_mut((at as usize).wrapping_sub(1)) {
-                    *listed = outcome;
-                }
+        outcomes(&rows, writes.len())
+    }
+}
+
+/// Reads the result of `len` checked writes.
+fn outcomes(rows: &[tokio_postgres::Row], len: usize) -> Result<Vec<SaveOutcome>, StoreError> {
+    let row = rows.first().ok_or_else(|| StoreError::Unavailable("the save has no result".to_owned()))?;
+    let mut outcomes = vec![SaveOutcome::Fenced; len];
+    for (column, outcome) in [SaveOutcome::Conflict, SaveOutcome::Saved].into_iter().enumerate() {
+        for at in value::<Vec<i64>>(row, column)? {
+            if let Some(listed) = outcomes.get_mut((at as usize).wrapping_sub(1)) {
+                *listed = outcome;
             }
         }
-        Ok(outcomes)
     }
+    Ok(outcomes)
+}
+
+/// Returns for each of `len` positions whether a row has it.
+fn listed_positions(rows: &[tokio_postgres::Row], len: usize) -> Result<Vec<bool>, StoreError> {
+    let listed: HashSet<i64> = column(rows)?.into_iter().collect();
+    Ok((1..).take(len).map(|at| listed.contains(&at)).collect())
 }
 
 fn text(text: &str) -> Argument {

@@ -16,8 +16,8 @@ use distribute::{Bytes, Node, NodeId, NodeName};
 use self::users::Users;
 use super::checked::{WRITE_OVERHEAD, has_timers, outcomes, without_checks};
 use super::{
-    Change, CheckedWrite, DynStore, KeyScan, Row, SaveOutcome, Store, TimedState, TimerScan, Write, impl_store,
-    unsupported,
+    Change, CheckedWrite, DynStore, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store,
+    TimedState, TimerScan, Write, impl_store, unsupported,
 };
 use crate::entity::MAX_KIND_LEN;
 use crate::error::{StoreError, explain};
@@ -41,6 +41,9 @@ trait Served {
     async fn scan_timers(&self, kind: String, scan: TimerScan) -> Result<Vec<(u64, Key)>, StoreError>;
     async fn scan_keys(&self, kind: String, scan: KeyScan) -> Result<Vec<Key>, StoreError>;
     async fn remove_tombstones(&self, kind: String, scan: KeyScan) -> Result<Option<Key>, StoreError>;
+    async fn save_with_records(&self, kind: String, writes: Vec<RecordWrite>) -> Result<Vec<SaveOutcome>, StoreError>;
+    async fn scan_records(&self, kind: String, scan: RecordScan) -> Result<Vec<Record>, StoreError>;
+    async fn remove_records(&self, kind: String, removals: Vec<RecordRemoval>) -> Result<Vec<bool>, StoreError>;
 }
 
 struct Server {
@@ -84,6 +87,18 @@ impl Served for Server {
 
     async fn remove_tombstones(&self, kind: String, scan: KeyScan) -> Result<Option<Key>, StoreError> {
         self.store.dyn_remove_tombstones(&kind, &scan).await
+    }
+
+    async fn save_with_records(&self, kind: String, writes: Vec<RecordWrite>) -> Result<Vec<SaveOutcome>, StoreError> {
+        self.store.dyn_save_with_records(&kind, &writes).await
+    }
+
+    async fn scan_records(&self, kind: String, scan: RecordScan) -> Result<Vec<Record>, StoreError> {
+        self.store.dyn_scan_records(&kind, &scan).await
+    }
+
+    async fn remove_records(&self, kind: String, removals: Vec<RecordRemoval>) -> Result<Vec<bool>, StoreError> {
+        self.store.dyn_remove_records(&kind, &removals).await
     }
 }
 
@@ -229,6 +244,19 @@ impl RemoteStore {
 
     async fn delete_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
         self.call_for_some(kind, 1, |_| self.client.remove_tombstones(kind.to_owned(), scan.clone())).await
+    }
+
+    async fn add_records(&self, kind: &str, writes: &[RecordWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+        self.call_for_some(kind, 1, |_| self.client.save_with_records(kind.to_owned(), writes.to_vec())).await
+    }
+
+    async fn read_records(&self, kind: &str, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
+        let call = |len| self.client.scan_records(kind.to_owned(), RecordScan { limit: len as u16, ..scan.clone() });
+        self.call_for_some(kind, scan.limit.into(), call).await
+    }
+
+    async fn delete_records(&self, kind: &str, removals: &[RecordRemoval]) -> Result<Vec<bool>, StoreError> {
+        self.call_for_some(kind, 1, |_| self.client.remove_records(kind.to_owned(), removals.to_vec())).await
     }
 
     async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {

@@ -2,6 +2,7 @@
 
 mod files;
 mod keys;
+mod records;
 mod timers;
 mod write_lock;
 
@@ -19,8 +20,8 @@ use self::files::Files;
 use self::write_lock::WriteLock;
 use super::checked::has_timers;
 use super::{
-    Change, CheckedWrite, KeyScan, Row, SaveOutcome, Store, SyncFuture, TimedState, TimerScan, Write, check_format,
-    impl_store, load_batch,
+    Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store, SyncFuture,
+    TimedState, TimerScan, Write, check_format, impl_store, load_batch,
 };
 use crate::TARGET;
 use crate::error::StoreError;
@@ -388,7 +389,7 @@ impl<'a> States<'a> {
     }
 
     fn save(&mut self, write: &Write) -> rusqlite::Result<bool> {
-        let is_owner = self.is_owner(write)?;
+        let is_owner = self.is_owner(&write.shard_row(), write.epoch)?;
         if is_owner {
             self.put(write)?;
         }
@@ -396,7 +397,7 @@ impl<'a> States<'a> {
     }
 
     fn replace(&mut self, checked: &CheckedWrite) -> rusqlite::Result<SaveOutcome> {
-        if !self.is_owner(&checked.write)? {
+        if !self.is_owner(&checked.write.shard_row(), checked.write.epoch)? {
             return Ok(SaveOutcome::Fenced);
         }
         if !checked.may_replace(self.last_write(&checked.write.key)?.as_ref()) {
@@ -406,8 +407,8 @@ impl<'a> States<'a> {
         Ok(SaveOutcome::Saved)
     }
 
-    fn is_owner(&mut self, write: &Write) -> rusqlite::Result<bool> {
-        self.is_owner.exists(params![self.kind, write.shard_row(), write.epoch.cast_signed()])
+    fn is_owner(&mut self, shard_row: &str, epoch: u64) -> rusqlite::Result<bool> {
+        self.is_owner.exists(params![self.kind, shard_row, epoch.cast_signed()])
     }
 
     fn last_write(&mut self, key: &Key) -> rusqlite::Result<Option<Write>> {

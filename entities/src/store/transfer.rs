@@ -4,25 +4,30 @@ mod file;
 mod importer;
 
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::{Instant, sleep_until};
 
 use self::file::{Reader, Writer};
 use self::importer::Importer;
 use super::keys::next_page;
-use super::{DynStore, IMPORT_ROW, KeyScan, SHARD_PREFIX, Store, TimedState};
+use super::{DynStore, IMPORT_ROW, KeyScan, Record, RecordScan, Row, SHARD_PREFIX, Store, TimedState};
 use crate::BoxFuture;
 use crate::error::{StoreError, TransferError};
+use crate::host::rows::lease_duration;
 use crate::key::Key;
+use crate::protocol::QUEUE_KIND;
 
 type Progress<'a> = &'a mut (dyn FnMut(u64) + Send);
 type Transfer<'a> = BoxFuture<'a, Result<u64, TransferError>>;
 
-/// Writes the keys, states, timers and epochs of a kind, and returns the number of keys. `progress` receives that number
-/// after each page of up to 1,000 keys. The output is flushed, and all later versions can [`import`] it.
+/// Writes the keys, states, timers, records and epochs of a kind, and returns the number of keys. `progress` receives that number
+/// after each page of up to 1,000 keys or records. The output is flushed, and all later versions can [`import`] it.
 ///
-/// While hosts run, each key is from another moment. Stop them first to move an application.
+/// While hosts run, each key is from another moment. Stop them first to move an application. A kind with records, which
+/// are messages of queues, needs stopped hosts. If the store lists a crashed one, its export takes at least that host's lease.
 ///
 /// # Errors
-/// [`TransferError`] if the store or the writer fails, or if the store has never had the kind.
+/// [`TransferError`] if the store or the writer fails, if the store has never had the kind, or if a kind with records
+/// has a running host.
 ///
 /// # Cancel safety
 /// If the future is dropped, the output is incomplete, and an import rejects it.
@@ -46,7 +51,19 @@ fn export_boxed<'a>(
         if rows.is_empty() || rows.iter().any(|row| row.name == IMPORT_ROW) {
             return Err(TransferError::UnknownKind(kind.to_owned()));
         }
-        file.start(kind).await?;
+        let started = Instant::now();
+        let has_records = has_records(store, kind).await?;
+        file.start(kind, has_records).await?;
+        if has_records {
+            let mut scan = RecordScan::all();
+            while let Some(records) = next_records(store, kind, &mut scan).await? {
+                for record in &records {
+                    file.record(record).await?;
+                }
+                progress(file.count());
+            }
+            file.end_records().await?;
+        }
         let mut scan = KeyScan::new("");
         while let Some(mut keys) = next_page(store, kind, &mut scan).await? {
             while !keys.is_empty() {
@@ -58,9 +75,43 @@ fn export_boxed<'a>(
             }
             progress(file.count());
         }
+        if has_records && have_hosts_run(store, kind, &rows, started).await? {
+            return Err(TransferError::HostsRunning(kind.to_owned()));
+        }
         // Last, so that no state is from a later epoch.
         file.finish(&store.dyn_rows(kind, SHARD_PREFIX).await?).await
     })
+}
+
+/// A store without the methods for records has none, unless it hides the records of queues.
+async fn has_records(store: &dyn DynStore, kind: &str) -> Result<bool, StoreError> {
+    match store.dyn_scan_records(kind, &RecordScan { limit: 1, ..RecordScan::all() }).await {
+        Err(StoreError::Unsupported(_)) if kind != QUEUE_KIND => Ok(false),
+        records => Ok(!records?.is_empty()),
+    }
+}
+
+async fn next_records(
+    store: &dyn DynStore,
+    kind: &str,
+    scan: &mut RecordScan,
+) -> Result<Option<Vec<Record>>, StoreError> {
+    let records = store.dyn_scan_records(kind, scan).await?;
+    let Some(last) = records.last() else { return Ok(None) };
+    scan.continue_after(last);
+    Ok(Some(records))
+}
+
+/// Returns whether the rows have changed since their read at `started`. A running host changes its row within its lease.
+async fn have_hosts_run(
+    store: &dyn DynStore,
+    kind: &str,
+    before: &[Row],
+    started: Instant,
+) -> Result<bool, StoreError> {
+    sleep_until(started + before.iter().filter_map(lease_duration).max().unwrap_or_default()).await;
+    let after = store.dyn_rows(kind, "").await?;
+    Ok(after.len() != before.len() || after.iter().any(|row| !before.contains(row)))
 }
 
 /// Loads and removes the first keys.
@@ -76,7 +127,7 @@ async fn load_some(
     Ok(keys.drain(..states.len()).zip(states).collect())
 }
 
-/// Reads an [`export`] into a store that has no keys and no hosts of the kind, and returns the number of keys. `progress`
+/// Reads an [`export`] into a store that has no keys, records or hosts of the kind, and returns the number of keys. `progress`
 /// receives that number after each batch of up to 1,000 keys. No [epoch](crate::EntityContext::epoch) decreases.
 ///
 /// # Errors
@@ -108,6 +159,12 @@ fn import_boxed<'a>(
             return Err(error);
         }
         let mut importer = Importer::start(store, kind).await?;
+        while let Some(record) = file.record().await? {
+            if importer.add_record(record) {
+                importer.flush().await?;
+                progress(file.count());
+            }
+        }
         while let Some((key, state)) = file.entity().await? {
             if importer.add(key, state) {
                 importer.flush().await?;
@@ -121,7 +178,7 @@ fn import_boxed<'a>(
     })
 }
 
-/// Deletes the keys of an unfinished [`import`], so that hosts start with an empty kind. Returns false, and changes nothing,
+/// Deletes the keys and records of an unfinished [`import`], so that hosts start with an empty kind. Returns false, and changes nothing,
 /// if the kind has no such import.
 ///
 /// # Errors

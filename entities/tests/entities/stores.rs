@@ -32,6 +32,7 @@ pub(crate) async fn conforms<S: Store + Clone>(store: S, other: S) {
     conformance::check_conflicts(store.clone(), other.clone()).await;
     conformance::check_keys(store.clone()).await;
     conformance::check_timers(store.clone()).await;
+    conformance::check_records(store.clone(), other.clone()).await;
     let large = write("a", claim(&store, "batch", "a").await, 1, Some(vec![7; BATCH_SIZE / 2]));
     assert_eq!(store.save("batch", &[large]).await, Ok(vec![true]));
     assert_eq!(store.load("batch", &["missing", "a", "missing", "a", "a"].map(Into::into)).await.unwrap().len(), 4);

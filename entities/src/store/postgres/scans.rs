@@ -12,11 +12,12 @@ use super::transaction::Argument;
 use super::{PostgresStore, array, column, load_arguments, sql, store_error, text, value};
 use crate::error::StoreError;
 use crate::key::Key;
-use crate::store::{CheckedWrite, KeyScan, TimedState, TimerChange, TimerScan};
+use crate::store::{KeyScan, TimedState, TimerChange, TimerScan};
 
 /// Optional parts of the database that are known to exist.
 #[derive(Default)]
 pub(super) struct Tables {
+    pub(super) has_records: AtomicBool,
     has_timers: AtomicBool,
     has_kind_index: AtomicBool,
     has_tried_index: AtomicBool,
@@ -24,9 +25,12 @@ pub(super) struct Tables {
 
 impl PostgresStore {
     async fn has_timer_table(&self) -> Result<bool, StoreError> {
-        let is_known = &self.0.tables.has_timers;
+        self.has_table(&self.0.tables.has_timers, sql::HAS_TIMER_TABLE).await
+    }
+
+    pub(super) async fn has_table(&self, is_known: &AtomicBool, query: &'static str) -> Result<bool, StoreError> {
         if !is_known.load(Ordering::Relaxed) {
-            let rows = self.0.read(sql::HAS_TIMER_TABLE, Vec::new).await?;
+            let rows = self.0.read(query, Vec::new).await?;
             is_known.fetch_or(column::<bool>(&rows)? == [true], Ordering::Relaxed);
         }
         Ok(is_known.load(Ordering::Relaxed))
@@ -47,21 +51,11 @@ impl PostgresStore {
         Ok(has_kind_index.load(Ordering::Relaxed))
     }
 
-    pub(super) async fn save_with_timers(
-        &self,
-        writes: &[CheckedWrite],
-        mut arguments: Vec<Argument>,
-    ) -> Result<Vec<Row>, StoreError> {
+    pub(super) async fn create_timer_table(&self) -> Result<(), StoreError> {
         if !self.has_timer_table().await? {
             self.0.run(sql::TIMER_TABLE, Vec::new()).await?;
         }
-        let times = writes.iter().map(|checked| match checked.timer {
-            TimerChange::Keep => -1,
-            TimerChange::Remove => 0,
-            TimerChange::Set(due) => due.cast_signed(),
-        });
-        arguments.push(array(times, Type::INT8_ARRAY));
-        self.0.run(sql::SAVE_TIMED, arguments).await
+        Ok(())
     }
 
     pub(super) async fn load_timed_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
@@ -104,6 +98,15 @@ impl PostgresStore {
     }
 }
 
+pub(super) fn times(changes: impl Iterator<Item = TimerChange>) -> Argument {
+    let times = changes.map(|change| match change {
+        TimerChange::Keep => -1,
+        TimerChange::Remove => 0,
+        TimerChange::Set(due) => due.cast_signed(),
+    });
+    array(times, Type::INT8_ARRAY)
+}
+
 async fn create_kind_index(connector: Arc<Connector>) {
     let creating = async { connector.plain().await?.client.batch_execute(sql::KIND_INDEX).await.map_err(store_error) };
     if let Err(error) = creating.await {
@@ -123,7 +126,7 @@ fn bytes(bytes: &[u8]) -> Argument {
     (Box::new(bytes.to_vec()), Type::BYTEA)
 }
 
-fn number(number: impl Into<u64>) -> Argument {
+pub(super) fn number(number: impl Into<u64>) -> Argument {
     (Box::new(number.into().cast_signed()), Type::INT8)
 }
 

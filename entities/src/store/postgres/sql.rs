@@ -83,9 +83,9 @@ pub(super) const SAVE: &str = "
 
 /// Like [`SAVE`], with the rule of `CheckedWrite::may_replace`. The kind is a column of `passed`, because the
 /// planner would read all keys of a constant kind that its statistics lack. Returns the positions of the writes that are
-/// not fenced, and of the saved ones.
+/// not fenced, and of the saved ones. A write without a key only needs its epoch.
 macro_rules! save_checked {
-    ($further_changes:literal) => {
+    (saves_repetitions = $saves_repetitions:literal $(, $further_changes:expr)*) => {
         concat!("
     WITH owned AS MATERIALIZED (
         SELECT name, version AS epoch FROM distribute_entities_rows WHERE kind = $1 AND name = ANY ($2)
@@ -97,27 +97,29 @@ macro_rules! save_checked {
     ), replaced AS (
         UPDATE distribute_entities_states s SET epoch = p.epoch, sequence = p.sequence, state = p.state FROM passed p
         WHERE s.kind = p.kind AND s.key = p.key AND p.expected IS NOT NULL
-            AND CASE WHEN s.epoch = p.epoch AND s.sequence >= p.sequence THEN s.sequence = p.sequence
+            AND CASE WHEN s.epoch = p.epoch AND s.sequence >= p.sequence THEN s.sequence = p.sequence AND ", $saves_repetitions, "
                      ELSE substr(sha256(s.state), 1, 16) = p.expected END
         RETURNING p.at
     ), created AS (
         INSERT INTO distribute_entities_states AS s
-        SELECT kind, key, shard, epoch, sequence, state FROM passed WHERE expected IS NULL
+        SELECT kind, key, shard, epoch, sequence, state FROM passed WHERE expected IS NULL AND key IS NOT NULL
         ON CONFLICT (kind, key) DO UPDATE SET epoch = excluded.epoch, sequence = excluded.sequence, state = excluded.state
-        WHERE CASE WHEN s.epoch = excluded.epoch AND s.sequence >= excluded.sequence THEN s.sequence = excluded.sequence
+        WHERE CASE WHEN s.epoch = excluded.epoch AND s.sequence >= excluded.sequence
+                   THEN s.sequence = excluded.sequence AND ", $saves_repetitions, "
                    ELSE s.state IS NULL END
         RETURNING key
     ), saved AS (
-        TABLE replaced UNION ALL SELECT at FROM passed WHERE expected IS NULL AND (key IN (TABLE created)) IS TRUE
-    )", $further_changes, " SELECT ARRAY (SELECT at FROM passed), ARRAY (TABLE saved)")
+        TABLE replaced UNION ALL SELECT at FROM passed WHERE expected IS NULL AND (key IS NULL OR key IN (TABLE created))
+    )", $($further_changes,)* " SELECT ARRAY (SELECT at FROM passed), ARRAY (TABLE saved)")
     };
 }
 
-pub(super) const SAVE_CHECKED: &str = save_checked!("");
+pub(super) const SAVE_CHECKED: &str = save_checked!(saves_repetitions = true);
 
 /// `$9` has the time of each write. 0 removes it, and -1 keeps it.
-pub(super) const SAVE_TIMED: &str = save_checked!(
-    ", timers AS MATERIALIZED (
+macro_rules! change_timers {
+    () => {
+        ", timers AS MATERIALIZED (
         SELECT kind, key, shard, ($9)[at] AS due FROM passed WHERE (at IN (TABLE saved)) IS TRUE
     ), scheduled AS (
         INSERT INTO distribute_entities_timers AS t SELECT * FROM timers WHERE due > 0
@@ -125,7 +127,69 @@ pub(super) const SAVE_TIMED: &str = save_checked!(
     ), removed AS (
         DELETE FROM distribute_entities_timers WHERE kind = $1 AND key = ANY (ARRAY (SELECT key FROM timers WHERE due = 0))
     )"
-);
+    };
+}
+
+pub(super) const SAVE_TIMED: &str = save_checked!(saves_repetitions = true, change_timers!());
+
+/// `$10` has the position of the write of each record.
+macro_rules! add_records {
+    () => {
+        ", added AS (
+        INSERT INTO distribute_entities_records
+        SELECT $1, name, shard, value FROM unnest($10, $11, $12, $13) AS r (at, name, shard, value)
+        WHERE (at IN (TABLE saved)) IS TRUE ON CONFLICT DO NOTHING
+    )"
+    };
+}
+
+/// A repetition must add no records, so it is a conflict here. [`REPETITIONS`] then recognizes it.
+pub(super) const SAVE_RECORDS: &str = save_checked!(saves_repetitions = false, add_records!());
+
+pub(super) const SAVE_TIMED_RECORDS: &str = save_checked!(saves_repetitions = false, change_timers!(), add_records!());
+
+/// Returns the positions of the writes that are stored. It writes, so that its commit waits for the standby.
+pub(super) const REPETITIONS: &str = "
+    WITH writes AS MATERIALIZED (
+        SELECT $1 AS kind, * FROM unnest($2, $3, $4) WITH ORDINALITY AS w (key, epoch, sequence, at) ORDER BY key
+    )
+    UPDATE distribute_entities_states s SET sequence = w.sequence FROM writes w
+    WHERE s.kind = w.kind AND s.key = w.key AND s.epoch = w.epoch AND s.sequence = w.sequence RETURNING w.at";
+
+pub(super) const RECORD_TABLE: &str = r#"DO $$ BEGIN
+    PERFORM pg_advisory_xact_lock(7235442280523134005);
+    PERFORM set_config('search_path', relnamespace::regnamespace::text, true)
+        FROM pg_class WHERE oid = 'distribute_entities_format'::regclass;
+    CREATE TABLE IF NOT EXISTS distribute_entities_records (
+        kind text COLLATE "C", name text COLLATE "C", shard integer NOT NULL, value bytea NOT NULL,
+        PRIMARY KEY (kind, name)
+    );
+    END $$"#;
+
+pub(super) const HAS_RECORD_TABLE: &str = "SELECT to_regclass('distribute_entities_records') IS NOT NULL";
+
+pub(super) const RECORDS: &str = "
+    SELECT shard, name, value FROM (
+        SELECT *, sum(octet_length(value)) OVER (ORDER BY name) - octet_length(value) AS earlier FROM (
+            SELECT * FROM distribute_entities_records
+            WHERE kind = $1 AND name >= $2 AND name < $3 AND (shard = ANY ($4)) IS TRUE ORDER BY name LIMIT $5
+        ) page
+    ) sized WHERE earlier < $6 ORDER BY name";
+
+/// Returns the positions of the removals that are not fenced. The subquery makes the planner look up each name.
+pub(super) const REMOVE_RECORDS: &str = "
+    WITH owned AS MATERIALIZED (
+        SELECT name, version AS epoch FROM distribute_entities_rows WHERE kind = $1 AND name = ANY ($2)
+        ORDER BY name FOR SHARE
+    ), passed AS MATERIALIZED (
+        SELECT * FROM unnest($2, $3, $4) WITH ORDINALITY AS r (shard_row, epoch, name, at)
+        WHERE ((shard_row, epoch) IN (TABLE owned)) IS TRUE
+    ), removed AS (
+        DELETE FROM distribute_entities_records WHERE ctid = ANY (ARRAY (
+            SELECT (SELECT ctid FROM distribute_entities_records r WHERE r.kind = $1 AND r.name = p.name) FROM passed p
+        ))
+    )
+    SELECT at FROM passed";
 
 /// Each statement has only one cheap plan, even without statistics: the index by kind has expressions that only
 /// [`TIMERS_OF_KIND`] uses. Hosts of version 0.1.2 need the index by time.

@@ -1,10 +1,11 @@
-//! Format 1 of an export. All later versions must read it.
+//! The formats of an export. All later versions must read them. Only an export with records has format 2.
 //!
 //! Numbers have 8 bytes, big-endian. A field is its length and its bytes.
 //!
 //! | part | content |
 //! |---|---|
 //! | start | [`MAGIC`], the format, the field of the kind |
+//! | format 2: each record | 1, its shard, the fields of name and value; 0 follows the last one |
 //! | each entity, by ascending key | 1, the fields of key and state, the time of its timer or 0 |
 //! | end | 0, the number of entities, the number of shards |
 //! | each shard | the fields of name and value, the epoch |
@@ -18,12 +19,15 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, B
 use crate::entity::MAX_KIND_LEN;
 use crate::error::TransferError;
 use crate::key::{Key, MAX_KEY_LEN, SHARDS};
-use crate::store::{Row, TimedState};
+use crate::store::records::MAX_NAME_LEN;
+use crate::store::{Record, Row, TimedState};
 
 const MAGIC: &[u8] = b"distribute-entities export\n";
 const FORMAT: u64 = 1;
+const FORMAT_WITH_RECORDS: u64 = 2;
 const END: u64 = 0;
 const ENTITY: u64 = 1;
+const RECORD: u64 = 1;
 
 /// Sizes in bytes. The limits are far above the values that a host writes.
 const BUFFER_SIZE: usize = 256 << 10;
@@ -54,10 +58,21 @@ impl<'a> Writer<'a> {
         self.count
     }
 
-    pub(super) async fn start(&mut self, kind: &str) -> Result<()> {
+    pub(super) async fn start(&mut self, kind: &str, has_records: bool) -> Result<()> {
         self.bytes(MAGIC).await?;
-        self.number(FORMAT).await?;
+        self.number(if has_records { FORMAT_WITH_RECORDS } else { FORMAT }).await?;
         self.field(kind.as_bytes()).await
+    }
+
+    pub(super) async fn record(&mut self, record: &Record) -> Result<()> {
+        self.number(RECORD).await?;
+        self.number(record.shard.into()).await?;
+        self.field(record.name.as_bytes()).await?;
+        self.field(&record.value).await
+    }
+
+    pub(super) async fn end_records(&mut self) -> Result<()> {
+        self.number(END).await
     }
 
     pub(super) async fn entity(&mut self, key: &Key, state: &[u8], due: Option<u64>) -> Result<()> {
@@ -103,11 +118,18 @@ pub(super) struct Reader<'a> {
     hash: Sha256,
     count: u64,
     last_key: Option<Key>,
+    has_records: bool,
 }
 
 impl<'a> Reader<'a> {
     pub(super) fn new(input: &'a mut (dyn AsyncRead + Send + Unpin)) -> Self {
-        Self { input: BufReader::with_capacity(BUFFER_SIZE, input), hash: Sha256::new(), count: 0, last_key: None }
+        Self {
+            input: BufReader::with_capacity(BUFFER_SIZE, input),
+            hash: Sha256::new(),
+            count: 0,
+            last_key: None,
+            has_records: false,
+        }
     }
 
     pub(super) fn count(&self) -> u64 {
@@ -122,14 +144,27 @@ impl<'a> Reader<'a> {
             return invalid("it is another kind of file, or was converted as text".to_owned());
         }
         let format = self.number(u64::MAX).await?;
-        if format != FORMAT {
-            return invalid(format!("it has format {format}, but this version reads only format {FORMAT}"));
+        self.has_records = format == FORMAT_WITH_RECORDS;
+        if format != FORMAT && !self.has_records {
+            return invalid(format!("it has format {format}, but this version reads only formats 1 and 2"));
         }
         let found = self.text(MAX_KIND_LEN).await?;
         if found != kind {
             return invalid(format!("it has the kind {found:?} instead of {kind:?}"));
         }
         Ok(())
+    }
+
+    pub(super) async fn record(&mut self) -> Result<Option<Record>> {
+        if !self.has_records || self.number(RECORD).await? == END {
+            return Ok(None);
+        }
+        let shard = self.number((SHARDS - 1).into()).await? as u16;
+        let name = self.text(MAX_NAME_LEN).await?;
+        if !name.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
+            return Err(self.damaged());
+        }
+        Ok(Some(Record { shard, name, value: self.field(MAX_STATE_SIZE).await?.into() }))
     }
 
     pub(super) async fn entity(&mut self) -> Result<Option<(Key, TimedState)>> {

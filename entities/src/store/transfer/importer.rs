@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use distribute::Bytes;
 
-use super::load_some;
+use super::{has_records, load_some, next_records};
 use crate::error::TransferError;
 use crate::key::{Key, SHARDS};
 use crate::store::keys::next_page;
 use crate::store::scans::PAGE_LEN;
 use crate::store::{
-    Change, CheckedWrite, DynStore, HOST_PREFIX, IMPORT_ROW, KeyScan, Row, SaveOutcome, TimedState, TimerChange, Write,
-    digest, shard_row,
+    Change, CheckedWrite, DynStore, HOST_PREFIX, IMPORT_ROW, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite,
+    Row, SaveOutcome, TimedState, TimerChange, Write, digest, parts, shard_row,
 };
 
 /// Values of the row of an import. Only after the check are all keys certainly its own.
@@ -34,6 +34,7 @@ pub(super) struct Importer<'a> {
     /// Versions of the rows, by name.
     versions: BTreeMap<String, u64>,
     batch: Vec<CheckedWrite>,
+    records: Vec<RecordWrite>,
     batch_size: usize,
 }
 
@@ -43,7 +44,7 @@ impl<'a> Importer<'a> {
         let rows = store.dyn_rows(kind, "").await?;
         let has_written = rows.iter().any(|row| row.name == IMPORT_ROW && row.value == WRITING);
         let versions = rows.into_iter().map(|row| (row.name, row.version)).collect();
-        Ok((Self { store, kind, versions, batch: Vec::new(), batch_size: 0 }, has_written))
+        Ok((Self { store, kind, versions, batch: Vec::new(), records: Vec::new(), batch_size: 0 }, has_written))
     }
 
     pub(super) async fn start(store: &'a dyn DynStore, kind: &'a str) -> Result<Self> {
@@ -81,7 +82,9 @@ impl<'a> Importer<'a> {
     async fn take_over(&mut self) -> Result<()> {
         self.mark(Some(WRITING)).await?;
         self.swap((0..SHARDS).map(|shard| (shard_row(shard), Some(UNOWNED))).collect()).await?;
-
+        if has_records(self.store, self.kind).await? {
+            self.clear_records().await?;
+        }
         self.clear().await
     }
 
@@ -112,6 +115,9 @@ impl<'a> Importer<'a> {
         if !self.store.dyn_scan_keys(self.kind, &KeyScan::new("")).await?.is_empty() {
             return Err(TransferError::InUse("it has keys"));
         }
+        if has_records(self.store, self.kind).await? {
+            return Err(TransferError::InUse("it has messages for queues"));
+        }
         if hosts.iter().any(|row| row.name != IMPORT_ROW) {
             return Err(TransferError::InUse("it has a host; if that has crashed, start one and shut it down"));
         }
@@ -124,7 +130,7 @@ impl<'a> Importer<'a> {
         while let Some(mut keys) = next_page(self.store, self.kind, &mut scan).await? {
             while !keys.is_empty() {
                 for (key, TimedState { state, due }) in load_some(self.store, self.kind, &mut keys).await? {
-                    let write = Write { epoch: self.epoch(&key), key, sequence: 0, state: None };
+                    let write = Write { epoch: self.epoch(key.shard()), key, sequence: 0, state: None };
                     let timer = if due.is_some() { TimerChange::Remove } else { TimerChange::Keep };
                     self.batch.push(CheckedWrite { write, expected: state.as_deref().map(digest), timer });
                 }
@@ -134,30 +140,48 @@ impl<'a> Importer<'a> {
         Ok(())
     }
 
+    async fn clear_records(&self) -> Result<()> {
+        let mut scan = RecordScan::all();
+        while let Some(records) = next_records(self.store, self.kind, &mut scan).await? {
+            let removal = |Record { shard, name, .. }| RecordRemoval { shard, epoch: self.epoch(shard), name };
+            let removals: Vec<_> = records.into_iter().map(removal).collect();
+            if self.store.dyn_remove_records(self.kind, &removals).await?.contains(&false) {
+                return Err(DISPLACED);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a record to the batch, and returns whether that is full.
+    pub(super) fn add_record(&mut self, record: Record) -> bool {
+        let shard = record.shard;
+        self.batch_size += record.encoded_size();
+        self.records.push(RecordWrite { shard, epoch: self.epoch(shard), state: None, records: vec![record] });
+        self.records.len() >= PAGE_LEN.into() || self.batch_size >= FULL_BATCH_SIZE
+    }
+
     /// Adds an entity to the batch, and returns whether that is full.
     pub(super) fn add(&mut self, key: Key, TimedState { state, due }: TimedState) -> bool {
         self.batch_size += key.len() + state.as_ref().map_or(0, Bytes::len);
-        let write = Write { epoch: self.epoch(&key), key, sequence: 1, state };
+        let write = Write { epoch: self.epoch(key.shard()), key, sequence: 1, state };
         self.batch.push(CheckedWrite { write, expected: None, timer: due.map_or(TimerChange::Keep, TimerChange::Set) });
         self.batch.len() >= PAGE_LEN.into() || self.batch_size >= FULL_BATCH_SIZE
     }
 
     pub(super) async fn flush(&mut self) -> Result<()> {
         let batch = std::mem::take(&mut self.batch);
+        let records = std::mem::take(&mut self.records);
         self.batch_size = 0;
         let max_size = self.store.dyn_max_write_size();
-        let mut rest = &batch[..];
-        while !rest.is_empty() {
-            let mut size = 0;
-            let fitting = rest.iter().take_while(|write| {
-                size += write.encoded_size();
-                size <= max_size
-            });
-            let (writes, later) = rest.split_at(fitting.count().max(1));
+        for writes in parts(&records, max_size, RecordWrite::encoded_size) {
+            if self.store.dyn_save_with_records(self.kind, writes).await? != vec![SaveOutcome::Saved; writes.len()] {
+                return Err(DISPLACED);
+            }
+        }
+        for writes in parts(&batch, max_size, CheckedWrite::encoded_size) {
             if self.store.dyn_save_checked(self.kind, writes).await? != vec![SaveOutcome::Saved; writes.len()] {
                 return Err(DISPLACED);
             }
-            rest = later;
         }
         Ok(())
     }
@@ -179,8 +203,8 @@ impl<'a> Importer<'a> {
         removed
     }
 
-    fn epoch(&self, key: &Key) -> u64 {
-        self.versions[&shard_row(key.shard())]
+    fn epoch(&self, shard: u16) -> u64 {
+        self.versions[&shard_row(shard)]
     }
 
     async fn mark(&mut self, value: Option<Bytes>) -> Result<()> {
