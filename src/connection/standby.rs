@@ -39,21 +39,22 @@ enum State {
 }
 
 impl Standby {
-    /// Polls a handler, and moves it to a task if it must wait.
-    pub(super) fn run(&mut self, mut handler: HandlerFuture) {
+    /// Polls a handler, and moves it to a task if it must wait. Returns whether it waits.
+    pub(super) fn run(&mut self, mut handler: HandlerFuture) -> bool {
         let has_tasks = Arc::weak_count(&self.offered) > 0;
         if self.next.is_none() && has_tasks {
             self.next = lock(&self.offered).pop();
         }
         let waker = self.next.as_ref().map_or(Waker::noop(), |task| &task.waker);
         if handler.as_mut().poll(&mut Context::from_waker(waker)).is_ready() {
-            return;
+            return false;
         }
         match self.next.take() {
             Some(task) => task.assign(handler),
             // The new task polls the handler again, and registers its own waker.
             None => drop(tokio::spawn(work(handler, Arc::downgrade(&self.offered)))),
         }
+        true
     }
 }
 
