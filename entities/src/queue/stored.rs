@@ -1,0 +1,244 @@
+//! The states and records of queues. All later versions must read these formats.
+//!
+//! | name | content |
+//! |---|---|
+//! | the key of a section, such as `shop.orders/a` | [`State`] |
+//! | that key, ` messages ` and the last position | [`Chunk`] |
+//! | that key, ` ids ` and a number | [`IdPage`] |
+//! | that key, ` dead `, the id of the consumer, a space and the position | [`Dead`] |
+//! | in the kind of the sender: `outbox `, that key, and epoch, sequence, index and shard, each after a space | [`Item`] |
+//!
+//! Numbers in names are hexadecimal. A value is an `Envelope` without a shape, followed by the first 16 bytes of the SHA-256 of
+//! its name and that envelope. Fields are read by position, so each edit needs a new version of its type.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use distribute::__private::as_stored;
+use distribute::message::Envelope;
+use distribute::{Bytes, Message};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use super::item::{Item, Items, MessageId};
+use super::name::SectionKey;
+use crate::error::{StoreError, explain};
+use crate::store::{Digest, Record, RecordScan};
+
+/// Number of a message within its section, from 1.
+pub(super) type Position = u64;
+
+/// Milliseconds. Times count from 1970, by the clock of the section.
+pub(super) type Millis = u64;
+
+#[derive(Clone, Debug, Serialize, Deserialize, Message)]
+#[message(tag = "section")]
+pub(super) struct State {
+    /// Makes each state differ from all earlier ones, so that a save notices a late write.
+    pub(super) saves: u64,
+    /// Time of the save. The clock of the next host starts no earlier.
+    pub(super) time: Millis,
+    /// Limit of the whole queue, in bytes.
+    pub(super) max_size: u64,
+    pub(super) retention: Millis,
+    pub(super) log: Log,
+    pub(super) consumers: BTreeMap<String, Progress>,
+    pub(super) next_consumer: ConsumerId,
+    pub(super) ids: IdState,
+    /// Names of records that may still exist, and are never read again.
+    pub(super) obsolete: Vec<String>,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self {
+            saves: 0,
+            time: 0,
+            max_size: 256 << 20,
+            retention: 24 * 3600 * 1000,
+            log: Log { positions: 1..1, since: 0, common: Amount::default(), pinned: Vec::new(), size: 0 },
+            consumers: BTreeMap::new(),
+            next_consumer: ConsumerId(0),
+            ids: IdState::default(),
+            obsolete: Vec::new(),
+        }
+    }
+}
+
+/// The chunks that exist.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Log {
+    /// The part without gaps. Its end is the position of the next message.
+    pub(super) positions: Range<Position>,
+    /// No chunk of that part is older.
+    pub(super) since: Millis,
+    /// The messages of that part that a new consumer receives.
+    pub(super) common: Amount,
+    /// Earlier chunks, which have unfinished messages.
+    pub(super) pinned: Vec<Pinned>,
+    /// Size of all chunks, in bytes.
+    pub(super) size: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Pinned {
+    pub(super) positions: Range<Position>,
+    pub(super) size: u64,
+}
+
+/// A number of messages, and their size in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Amount {
+    pub(super) len: u64,
+    pub(super) size: u64,
+}
+
+impl Amount {
+    pub(super) fn add(&mut self, size: usize) {
+        self.len += 1;
+        self.size += size as u64;
+    }
+
+    pub(super) fn remove(&mut self, size: usize) {
+        self.len = self.len.checked_sub(1).expect("a message is removed once");
+        self.size = self.size.checked_sub(size as u64).expect("a message keeps its size");
+    }
+}
+
+/// Distinguishes a consumer from a removed one of the same name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ConsumerId(pub(super) u64);
+
+/// A consumer in one section.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Progress {
+    pub(super) id: ConsumerId,
+    /// Start of a chunk, or end of the log. No message from here on is finished.
+    pub(super) cursor: Position,
+    /// The unfinished messages below the cursor, in ascending order.
+    pub(super) unfinished: Vec<Range<Position>>,
+    pub(super) notes: BTreeMap<Position, Note>,
+    /// All unfinished messages.
+    pub(super) backlog: Amount,
+    pub(super) dead: Amount,
+}
+
+/// The history of an unfinished message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Note {
+    pub(super) attempts: u32,
+    /// Runs in a row that have lost their worker or host.
+    pub(super) crashes: u8,
+    /// Whether it runs, so that the next host counts a crash.
+    pub(super) is_marked: bool,
+    pub(super) retry_at: Millis,
+    pub(super) undecodable_since: Option<Millis>,
+}
+
+/// The ids by which a section recognizes repeated messages.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct IdState {
+    /// Number of the next [`IdPage`].
+    pub(super) pages: u64,
+    /// The first ids of that page.
+    pub(super) newest: Vec<MessageId>,
+    pub(super) holds: Vec<Hold>,
+}
+
+/// Pages with ids of messages that an outbox may still have.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Hold {
+    pub(super) id: HoldId,
+    pub(super) pages: Range<u64>,
+    pub(super) since: Millis,
+}
+
+/// A random name, with which an outbox releases its holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct HoldId(pub(super) MessageId);
+
+#[derive(Debug, Serialize, Deserialize, Message)]
+#[message(tag = "ids")]
+pub(super) struct IdPage {
+    pub(super) number: u64,
+    pub(super) ids: Vec<MessageId>,
+}
+
+/// Messages with consecutive positions, from one save.
+#[derive(Clone, Debug, Serialize, Deserialize, Message)]
+#[message(tag = "chunk")]
+pub(super) struct Chunk {
+    pub(super) first: Position,
+    pub(super) time: Millis,
+    /// Present for retried dead letters.
+    pub(super) only_for: Option<ConsumerId>,
+    pub(super) items: Items,
+}
+
+impl Chunk {
+    pub(super) fn positions(&self) -> Range<Position> {
+        self.first..self.first + self.items.0.len() as u64
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, Message)]
+#[message(tag = "dead")]
+pub(super) struct Dead {
+    pub(super) item: Item,
+    pub(super) position: Position,
+    /// Time at which the queue has stored the message.
+    pub(super) time: Millis,
+    pub(super) attempts: u32,
+    pub(super) error: String,
+}
+
+impl Dead {
+    pub(super) fn size(&self) -> usize {
+        self.item.size() + self.error.len()
+    }
+}
+
+/// The records of a section whose names differ only in a number.
+#[derive(Clone, Copy)]
+pub(super) enum Series {
+    Chunks,
+    Ids,
+    Dead(ConsumerId),
+}
+
+impl Series {
+    pub(super) fn name(self, section: &SectionKey, number: u64) -> String {
+        match self {
+            Self::Chunks => format!("{section} messages {number:016x}"),
+            Self::Ids => format!("{section} ids {number:016x}"),
+            Self::Dead(ConsumerId(consumer)) => format!("{section} dead {consumer:x} {number:016x}"),
+        }
+    }
+
+    pub(super) fn record(self, section: &SectionKey, number: u64, value: &impl Message) -> Record {
+        let name = self.name(section, number);
+        Record { shard: section.key().shard(), value: seal(&name, value), name }
+    }
+
+    pub(super) fn scan(self, section: &SectionKey, numbers: Range<u64>) -> RecordScan {
+        let start = self.name(section, numbers.start);
+        RecordScan { end: self.name(section, numbers.end), ..RecordScan::new(vec![section.key().shard()], &start) }
+    }
+}
+
+fn checksum(name: &str, envelope: &[u8]) -> Digest {
+    *Sha256::new().chain_update(name).chain_update(envelope).finalize().first_chunk().expect("SHA-256 has 32 bytes")
+}
+
+/// Encodes a value with its checksum.
+pub(super) fn seal(name: &str, value: &impl Message) -> Bytes {
+    let envelope = as_stored(|| Envelope::new(value)).expect("its fields are plain values").to_bytes();
+    [&envelope[..], &checksum(name, &envelope)].concat().into()
+}
+
+pub(super) fn unseal<T: Message>(name: &str, value: &Bytes) -> Result<T, StoreError> {
+    let intact = value.split_last_chunk().filter(|(envelope, sum)| checksum(name, envelope) == **sum);
+    let (envelope, _) = intact.ok_or_else(|| StoreError::InvalidContent(format!("{name:?} has a wrong checksum")))?;
+    let decoded = as_stored(|| Envelope::from_bytes(value.slice_ref(envelope))?.decode());
+    decoded.map_err(|error| StoreError::InvalidContent(format!("{name:?} needs a later version: {}", explain(&error))))
+}
