@@ -1,0 +1,125 @@
+//! The limit of a section's size, and the removal of finished messages.
+//!
+//! A *sweep* reads the oldest chunks, so the section needs no index of them. It *pins* a chunk with an unfinished message,
+//! and continues behind it.
+
+use std::ops::Range;
+
+use super::draft::{Draft, MAX_OBSOLETE};
+use crate::queue::name::SECTIONS;
+use crate::queue::protocol::Source;
+use crate::queue::stored::{Chunk, Millis, Pinned, Position, Progress, Series, State};
+
+/// Number of pinned chunks at which a section is full. It bounds the state.
+const MAX_PINNED: usize = 16_384;
+
+/// Time for which an expired chunk waits for others.
+const SWEEP_DELAY: Millis = 1000;
+
+impl Progress {
+    pub(super) fn size(&self) -> u64 {
+        self.backlog.size + self.dead.size
+    }
+
+    fn needs(&self, positions: &Range<Position>) -> bool {
+        let at = self.unfinished.partition_point(|range| range.end <= positions.start);
+        self.unfinished.get(at).is_some_and(|range| range.start < positions.end)
+    }
+}
+
+impl State {
+    fn limit(&self) -> u64 {
+        self.max_size.div_ceil(SECTIONS.into())
+    }
+
+    /// A queue without consumers keeps all messages for the first one.
+    fn largest_backlog(&self) -> u64 {
+        self.consumers.values().map(|progress| progress.backlog.size).max().unwrap_or(self.log.size)
+    }
+
+    /// Returns the size that counts towards the limit.
+    pub(super) fn used(&self) -> u64 {
+        let pinned = self.log.pinned.iter().map(|chunk| chunk.size).sum();
+        let dead: u64 = self.consumers.values().map(|progress| progress.dead.size).sum();
+        self.largest_backlog().max(pinned) + dead
+    }
+
+    pub(super) fn is_full_for(&self, source: Source) -> bool {
+        let factor = if matches!(source, Source::Handler) { 2 } else { 1 };
+        self.used() / factor >= self.limit() || self.log.pinned.len() >= MAX_PINNED * factor as usize
+    }
+
+    pub(super) fn slowest_consumer(&self) -> Option<String> {
+        self.consumers.iter().max_by_key(|(_, progress)| progress.size()).map(|(name, _)| name.clone())
+    }
+
+    fn needs(&self, positions: &Range<Position>) -> bool {
+        self.consumers.values().any(|progress| progress.needs(positions))
+    }
+
+    /// Returns an upper bound for the size of the messages that all consumers have finished.
+    fn finished(&self) -> u64 {
+        self.log.size - self.largest_backlog()
+    }
+
+    fn can_sweep(&self) -> bool {
+        let is_passed = self.consumers.values().all(|progress| progress.cursor > self.log.positions.start);
+        is_passed && self.finished() > 0 && self.log.pinned.len() < MAX_PINNED && self.obsolete.len() < MAX_OBSOLETE
+    }
+
+    /// Returns the time of the next sweep. `store_full_at` is the last time at which the store had no space.
+    pub(in crate::queue) fn sweep_time(&self, store_full_at: Option<Millis>) -> Option<Millis> {
+        if !self.can_sweep() {
+            return None;
+        }
+        let is_too_large = self.log.size > self.limit() && self.finished() > self.limit() / 8;
+        if is_too_large || Some(self.log.since) <= store_full_at {
+            return Some(0);
+        }
+        Some(self.log.since.saturating_add(self.retention).saturating_add(SWEEP_DELAY))
+    }
+
+    pub(in crate::queue) fn can_unpin(&self) -> bool {
+        self.obsolete.len() < MAX_OBSOLETE && self.log.pinned.iter().any(|chunk| !self.needs(&chunk.positions))
+    }
+}
+
+impl Draft {
+    /// Examines the first chunks of the log.
+    pub(in crate::queue) fn sweep(&mut self, chunks: &[Chunk], store_full_at: Option<Millis>) {
+        for chunk in chunks {
+            let state = &mut self.state;
+            assert_eq!(chunk.first, state.log.positions.start, "a sweep skips no chunk");
+            state.log.since = chunk.time;
+            // Below the thresholds that start a sweep, so that each one removes several chunks.
+            let is_too_large = state.log.size > state.limit() / 8 * 7 && state.finished() > state.limit() / 16;
+            let has_expired =
+                chunk.time.saturating_add(state.retention) <= state.time || Some(chunk.time) <= store_full_at;
+            if !state.can_sweep() || !is_too_large && !has_expired {
+                return;
+            }
+            state.log.positions.start = chunk.positions().end;
+            if chunk.only_for.is_none() {
+                chunk.items.0.iter().for_each(|item| state.log.common.remove(item.size()));
+            }
+            self.needs_save = true;
+            self.pin_or_discard(Pinned { positions: chunk.positions(), size: chunk.items.size() as u64 });
+        }
+    }
+
+    /// Discards the pinned chunks whose messages are finished.
+    pub(super) fn unpin(&mut self) {
+        for chunk in std::mem::take(&mut self.state.log.pinned) {
+            self.pin_or_discard(chunk);
+        }
+    }
+
+    fn pin_or_discard(&mut self, chunk: Pinned) {
+        if self.state.needs(&chunk.positions) || self.state.obsolete.len() >= MAX_OBSOLETE {
+            return self.state.log.pinned.push(chunk);
+        }
+        self.state.log.size -= chunk.size;
+        self.state.obsolete.push(Series::Chunks.name(&self.key, chunk.positions.end - 1));
+        self.needs_save = true;
+    }
+}
