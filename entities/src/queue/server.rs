@@ -1,0 +1,190 @@
+//! A node as a host of queues. The sections are the keys of one kind, so they have its leases, moves and shared saves.
+//!
+//! | file | work |
+//! |---|---|
+//! | this one | starts the task of each section, and passes requests to it |
+//! | `task` | loads a section, and runs its saves, reads and removals, one at a time |
+//! | `commands` | adds requests to the next save |
+//! | `worker_call` | exchanges jobs and outcomes with one worker, also during a save |
+
+mod commands;
+mod hosting;
+#[cfg(feature = "metrics")]
+mod metrics;
+mod reads;
+mod shared;
+mod task;
+mod worker_call;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use distribute::Node;
+use distribute::error::RegistryError;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::sleep;
+
+pub use self::hosting::QueueHosting;
+use self::shared::Shared;
+use self::task::{Input, Task};
+use super::item::PAGE_LEN;
+use super::name::{SectionKey, check_name};
+use super::protocol::{
+    Command, DEAD_LETTERS, Failure, LetterRequest, QUEUE_STATS, REQUEST, Reply, Request, SectionStats, WORK,
+};
+use crate::error::StoreError;
+use crate::host::Host;
+use crate::lock;
+use crate::protocol::Rejection;
+use crate::store::{BATCH_SIZE, KeyScan};
+
+/// Maximum number of sections on one host.
+const MAX_SECTIONS: usize = 65_536;
+
+/// Number of requests in the channel of a section. Further ones wait, within the node's limit of handlers.
+const MAX_INPUTS: usize = 4096;
+
+/// Time after a failure of the store.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(super) struct Server {
+    host: Arc<Mutex<Option<Arc<Host>>>>,
+    served: OnceLock<Result<(), RegistryError>>,
+    sections: Mutex<BTreeMap<SectionKey, Handle>>,
+    /// Tells all sections that the store has no space.
+    store_full: watch::Sender<()>,
+}
+
+#[derive(Clone)]
+struct Handle {
+    epoch: u64,
+    inputs: mpsc::Sender<Input>,
+    shared: Arc<Shared>,
+}
+
+impl Server {
+    /// The methods reject all calls until the node is a host.
+    fn serve(self: &Arc<Self>, node: &Node) -> Result<(), RegistryError> {
+        let server = self.clone();
+        node.handle(REQUEST, move |Request { section, command }| {
+            let server = server.clone();
+            async move { server.section(&section)?.ask(command.0).await }
+        })?;
+        let server = self.clone();
+        node.handle_bidi_stream(WORK, move |open, requests, responses| {
+            worker_call::serve(server.clone(), open, requests, responses)
+        })?;
+        if node.config().inspection {
+            let server = self.clone();
+            node.handle(QUEUE_STATS, move |()| std::future::ready(server.stats()))?;
+        }
+        Ok(())
+    }
+
+    fn serve_dead_letters(self: Arc<Self>, node: &Node) -> Result<(), RegistryError> {
+        let handler = move |LetterRequest { section, consumer, positions, action }| {
+            let section = self.section(&section);
+            let command = Arc::new(Command::Letters { consumer, positions, action });
+            async move {
+                match async { section?.ask(command).await }.await {
+                    Ok(Reply::Letters(page, _)) => Ok(page),
+                    Ok(_) => unreachable!("the command returns a page"),
+                    Err(Failure::Store(error)) => Err(error.to_string()),
+                    Err(Failure::Rejected(Rejection::Unavailable(reason) | Rejection::Refused { reason, .. })) => {
+                        Err(reason)
+                    }
+                    Err(_) => Err("a part of the queue is moving to another host".to_owned()),
+                }
+            }
+        };
+        node.handle(DEAD_LETTERS, handler).map(drop)
+    }
+
+    /// Returns a section of this host, and starts its task if necessary. A closing section still accepts messages.
+    fn section(self: &Arc<Self>, key: &str) -> Result<Handle, Failure> {
+        let key = SectionKey::parse(key).ok_or_else(|| Failure::invalid("queue"))?;
+        let host = lock(&self.host).clone().ok_or(Failure::MOVED)?;
+        let mut sections = lock(&self.sections);
+        let owned = host.own(key.key());
+        let is_current = |running: &&Handle| owned.as_ref().is_none_or(|owned| owned.epoch() == running.epoch);
+        if let Some(running) = sections.get(&key).filter(is_current) {
+            return Ok(running.clone());
+        }
+        let owned = owned.ok_or(Failure::MOVED)?;
+        if sections.len() >= MAX_SECTIONS {
+            return Err(Failure::Rejected(Rejection::Overloaded));
+        }
+        let (inputs, receiver) = mpsc::channel(MAX_INPUTS);
+        let handle = Handle { epoch: owned.epoch(), inputs, shared: Arc::new(Shared::new(key.clone(), host)) };
+        sections.insert(key, handle.clone());
+        drop(sections);
+        tokio::spawn(Task::new(self.clone(), handle.shared.clone(), owned, receiver).run());
+        Ok(handle)
+    }
+
+    fn on_task_ended(&self, shared: &Arc<Shared>) {
+        let mut sections = lock(&self.sections);
+        if sections.get(&shared.key).is_some_and(|listed| Arc::ptr_eq(&listed.shared, shared)) {
+            sections.remove(&shared.key);
+        }
+    }
+
+    fn stats(&self) -> Vec<SectionStats> {
+        let sections: Vec<_> = lock(&self.sections).values().map(|handle| handle.shared.clone()).collect();
+        let stats =
+            |shared: &Arc<Shared>| Some(SectionStats { section: shared.key.key().clone(), stats: shared.stats()? });
+        sections.iter().filter_map(stats).collect()
+    }
+
+    /// Starts the sections of each gained shard, so that they show their backlogs and remove finished messages.
+    async fn follow_shards(self: &Arc<Self>, host: &Host) {
+        let mut epochs = host.epochs();
+        loop {
+            epochs.mark_unchanged();
+            if self.start_stored_sections(host).await.is_err() {
+                sleep(RETRY_DELAY).await;
+            } else if epochs.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn start_stored_sections(self: &Arc<Self>, host: &Host) -> Result<(), StoreError> {
+        let mut scan = KeyScan::new("");
+        loop {
+            let keys = host.scan_keys(&scan).await?;
+            let Some(last) = keys.last() else { return Ok(()) };
+            scan.continue_after(last);
+            // It fails for the sections of other hosts.
+            keys.iter().for_each(|key| drop(self.section(key)));
+        }
+    }
+}
+
+impl Handle {
+    /// The task skips the command if this future is dropped, and does not keep its memory.
+    async fn ask(&self, command: Arc<Command>) -> Result<Reply, Failure> {
+        check_command(&self.shared.key, &command)?;
+        self.shared.host.check_lease().map_err(Failure::Rejected)?;
+        let (reply, response) = oneshot::channel();
+        self.inputs.send(Input { command: Arc::downgrade(&command), reply }).await.map_err(|_| Failure::MOVED)?;
+        let interrupted =
+            |_| Rejection::Interrupted("the queue has moved to another host, or was loaded again".to_owned());
+        response.await.map_err(interrupted).map_err(Failure::Rejected)?
+    }
+}
+
+fn check_command(section: &SectionKey, command: &Command) -> Result<(), Failure> {
+    match command {
+        Command::Append { items, .. } => {
+            let is_small = items.0.len() <= PAGE_LEN && items.size() <= BATCH_SIZE / 2;
+            let are_valid =
+                items.0.iter().all(|item| item.is_valid() && SectionKey::of(section.queue(), &item.key) == *section);
+            if is_small && are_valid { Ok(()) } else { Err(Failure::invalid("message")) }
+        }
+        Command::CreateConsumer(name) => check_name(name).map_err(|_| Failure::invalid("consumer")),
+        _ => Ok(()),
+    }
+}

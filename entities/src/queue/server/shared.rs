@@ -1,0 +1,96 @@
+//! The part of a section that its task shares with the calls of its workers.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use crate::error::StoreError;
+use crate::host::Host;
+use crate::lock;
+use crate::queue::name::SectionKey;
+use crate::queue::section::{Ids, Section, WorkerId};
+use crate::queue::stored::{Millis, State};
+use crate::queue::{QueueStats, TARGET};
+
+pub(super) struct Shared {
+    pub(super) key: SectionKey,
+    pub(super) host: Arc<Host>,
+    loaded: Mutex<Option<Loaded>>,
+    /// Reason why the section cannot read its state or a record, and therefore refuses messages.
+    damage: Mutex<Option<StoreError>>,
+    last_worker: AtomicU64,
+    /// Wakes the task.
+    pub(super) has_work: Notify,
+    /// Wakes the calls of the workers.
+    pub(super) changed: watch::Sender<()>,
+}
+
+/// The clock of a section is set when it is loaded. It then follows tokio's, so it never jumps, and works in virtual time.
+struct Loaded {
+    section: Section,
+    start: Millis,
+    started: Instant,
+}
+
+impl Shared {
+    pub(super) fn new(key: SectionKey, host: Arc<Host>) -> Self {
+        Self {
+            key,
+            host,
+            loaded: Mutex::default(),
+            damage: Mutex::default(),
+            last_worker: AtomicU64::new(0),
+            has_work: Notify::new(),
+            changed: watch::Sender::default(),
+        }
+    }
+
+    pub(super) fn load(&self, state: State, ids: Ids) {
+        let start = state.time.max(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as Millis);
+        let section = Section::new(self.key.clone(), state, ids, start);
+        *lock(&self.loaded) = Some(Loaded { section, start, started: Instant::now() });
+    }
+
+    /// Also ends the calls of the workers.
+    pub(super) fn unload(&self) {
+        *lock(&self.loaded) = None;
+        self.changed.send_replace(());
+    }
+
+    /// Passes the section and its time to a function, if it is loaded.
+    pub(super) fn with<T>(&self, run: impl FnOnce(&mut Section, Millis) -> T) -> Option<T> {
+        let mut loaded = lock(&self.loaded);
+        let Loaded { section, start, started } = loaded.as_mut()?;
+        Some(run(section, *start + started.elapsed().as_millis() as Millis))
+    }
+
+    pub(super) fn next_worker(&self) -> WorkerId {
+        WorkerId(self.last_worker.fetch_add(1, Ordering::Relaxed) + 1)
+    }
+
+    pub(super) fn damage(&self) -> Option<StoreError> {
+        lock(&self.damage).clone()
+    }
+
+    pub(super) fn on_read(&self, result: &Result<(), StoreError>) {
+        // Without a lease, another host may have changed the records.
+        let damage = result.clone().err().filter(|error| error.is_permanent() && self.host.has_lease());
+        let before = std::mem::replace(&mut *lock(&self.damage), damage.clone());
+        if let (None, Some(error)) = (before, damage) {
+            tracing::error!(target: TARGET, section = %self.key, %error, "section of a queue stopped");
+            self.host.remember("section of a queue stopped", Some(self.key.key()), error);
+        }
+    }
+
+    /// Returns `None` while the section is loading.
+    pub(super) fn stats(&self) -> Option<QueueStats> {
+        let error = self.damage().map(|error| error.to_string());
+        let unloaded =
+            || error.as_ref().map(|_| QueueStats { name: self.key.queue().to_owned(), ..QueueStats::default() });
+        let stats = self.with(|section, now| section.stats(now)).or_else(unloaded)?;
+        Some(QueueStats { error, ..stats })
+    }
+}
