@@ -1,0 +1,198 @@
+//! Consumers, and the jobs of their workers.
+
+use std::error::Error;
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribute::Message;
+use distribute::message::Envelope;
+
+use super::item::{MessageId, decode};
+use super::name::{SectionKey, check_name};
+use super::protocol::{Command, LetterAction};
+use super::worker::{self, Handler, Settings};
+use super::{ConsumerStats, DeadLetter, DeadLetters, QueueError, Queues};
+use crate::key::Key;
+use crate::{BoxFuture, LONGEST};
+
+/// One run of a message, which a worker passes to its handler.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Job<T> {
+    /// The message.
+    pub value: T,
+    /// Its key.
+    pub key: Key,
+    /// Is the same in each run of the message, also after the retry of a dead letter. Use it to ignore repetitions.
+    pub id: MessageId,
+    /// Is at least 1, and is higher for each later message of the key in this queue. A receiver that stores the last one can
+    /// ignore repeated and late runs. A retried dead letter has a new position.
+    pub position: u64,
+    /// Number of this [attempt](Consumer::attempts), from 1. A run with the number 1 may also be a repetition.
+    pub attempt: u32,
+}
+
+impl<T> Job<T> {
+    /// Returns a job for a unit test of a handler. It has a random id, and its position and attempt are 1.
+    pub fn for_test(key: impl fmt::Display, value: T) -> Self {
+        Self { value, key: Key::format(&key), id: MessageId::random(), position: 1, attempt: 1 }
+    }
+}
+
+/// A named receiver of all messages of a queue, with the settings for a worker of it. See [`Queues::consumer`].
+///
+/// A new consumer starts at the oldest message that the queue [retains](Queues::set_retention). From then on, the queue keeps
+/// each message for it, even while it has no worker.
+pub struct Consumer<T> {
+    untyped: Untyped,
+    settings: Settings,
+    message: PhantomData<fn() -> T>,
+}
+
+#[derive(Clone)]
+pub(super) struct Untyped {
+    pub(super) queues: Queues,
+    pub(super) queue: String,
+    pub(super) name: String,
+}
+
+impl<T: Message> Consumer<T> {
+    pub(super) fn new(queues: &Queues, queue: &str, name: String) -> Self {
+        let untyped = Untyped { queues: queues.clone(), queue: queue.to_owned(), name };
+        Self { untyped, settings: Settings::default(), message: PhantomData }
+    }
+
+    /// Sets the number of messages that this worker handles at once, from 1 to 65,536. The default is 16.
+    #[must_use]
+    pub fn concurrency(mut self, jobs: usize) -> Self {
+        self.settings.concurrency = jobs;
+        self
+    }
+
+    /// Sets the number of attempts after which a message becomes a [`DeadLetter`], and the next one of its key starts. The
+    /// default is 20, which take an hour. With `None`, no message dies, so the order is strict. The setting of the newest worker
+    /// applies to all.
+    ///
+    /// An error, a panic or a timeout ends an attempt, and the next one follows after 1 s, 2 s and so on, up to 5 min. A message
+    /// that has lost its worker twice runs alone, and each further loss is an attempt. A message also dies if no worker can
+    /// decode it for 24 hours.
+    #[must_use]
+    pub fn attempts(mut self, attempts: impl Into<Option<u32>>) -> Self {
+        self.settings.max_attempts = attempts.into();
+        self
+    }
+
+    /// Sets the time after which a handler is dropped, and its attempt fails. The default is 5 min, and the maximum one year.
+    #[must_use]
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.settings.timeout = timeout.min(LONGEST);
+        self
+    }
+
+    /// Runs a worker until its node drains or stops, and creates the consumer if it is new. It waits through outages.
+    ///
+    /// Each job runs a clone of the handler in a task of its own, within the trace of its sender. `Ok` acknowledges the message.
+    /// A drain waits for the running handlers, for four fifths of [`shutdown_timeout`](distribute::Config::shutdown_timeout).
+    /// A handler is also dropped if the connection to its host ends, or if its message [moves](super::QueueHosting::move_timeout)
+    /// to another host. The message then runs again.
+    ///
+    /// # Errors
+    /// [`QueueError`] if the name or a setting is invalid, or if the queue has too many consumers.
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops the running handlers, and returns their messages to the queue.
+    pub fn run<H, F, E>(&self, handler: H) -> impl Future<Output = Result<(), QueueError>> + Send + use<T, H, F, E>
+    where
+        H: FnOnce(Job<T>) -> F + Clone + Send + Sync + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<Box<dyn Error + Send + Sync>>,
+    {
+        let handler: Handler = Arc::new(move |job: Job<Envelope>, node| {
+            let Job { value, key, id, position, attempt } = job;
+            let work = handler.clone()(Job { value: decode(&value, node)?, key, id, position, attempt });
+            Ok(Box::pin(async move { work.await.map_err(Into::into) }))
+        });
+        worker::run(self.untyped.clone(), self.settings, handler)
+    }
+
+    /// Creates the consumer if it is new, so that the queue keeps its messages before its first worker starts.
+    ///
+    /// # Errors
+    /// [`QueueError`] if the name is invalid, if the queue has too many consumers, or if a host cannot store it.
+    pub async fn create(&self) -> Result<(), QueueError> {
+        self.untyped.queues.change(&self.untyped.queue, Command::CreateConsumer(self.untyped.checked_name()?)).await
+    }
+
+    /// Removes the consumer if it exists. **This discards its backlog and its dead letters.**
+    ///
+    /// # Errors
+    /// [`QueueError::HasWorkers`], or the error of a host.
+    pub async fn remove(&self) -> Result<(), QueueError> {
+        // A worker may be connected to only some sections, whose others would lose their backlog.
+        if self.stats().await?.is_some_and(|stats| stats.workers > 0) {
+            return Err(QueueError::HasWorkers);
+        }
+        self.untyped.queues.change(&self.untyped.queue, Command::RemoveConsumer(self.untyped.checked_name()?)).await
+    }
+
+    /// Returns the state of the consumer, or `None` if it does not exist.
+    ///
+    /// # Errors
+    /// The errors of [`Queues::stats`].
+    pub async fn stats(&self) -> Result<Option<ConsumerStats>, QueueError> {
+        Ok(self.untyped.queues.stats_of(&self.untyped.queue).await?.consumers.remove(&self.untyped.name))
+    }
+
+    /// Lists the dead letters. Those of one key are in their order.
+    pub fn dead_letters(&self) -> DeadLetters<T> {
+        DeadLetters::new(self.untyped.clone())
+    }
+
+    /// Returns a dead letter to the end of this consumer's backlog, with its id and new attempts. Does nothing if it was
+    /// already retried or deleted.
+    ///
+    /// # Errors
+    /// [`QueueError`] if its host cannot store the change.
+    pub fn retry(&self, letter: &DeadLetter<T>) -> impl Future<Output = Result<(), QueueError>> + Send {
+        self.untyped.resolve(&letter.key, letter.position, LetterAction::Retry)
+    }
+
+    /// Deletes a dead letter. Does nothing if it was already retried or deleted.
+    ///
+    /// # Errors
+    /// [`QueueError`] if its host cannot store the change.
+    pub fn delete(&self, letter: &DeadLetter<T>) -> impl Future<Output = Result<(), QueueError>> + Send {
+        self.untyped.resolve(&letter.key, letter.position, LetterAction::Delete)
+    }
+}
+
+impl Untyped {
+    pub(super) fn checked_name(&self) -> Result<String, QueueError> {
+        check_name(&self.name).map(|()| self.name.clone()).map_err(QueueError::InvalidConsumer)
+    }
+
+    fn resolve(&self, key: &Key, position: u64, action: LetterAction) -> BoxFuture<'_, Result<(), QueueError>> {
+        let section = SectionKey::of(&self.queue, key);
+        let positions = position..position.saturating_add(1);
+        let requests = &self.queues.requests;
+        Box::pin(async move {
+            let command = Command::Letters { consumer: self.checked_name()?, positions, action };
+            requests.ask(&section, command, requests.default_timeout()).await.map(drop)
+        })
+    }
+}
+
+impl<T> Clone for Consumer<T> {
+    fn clone(&self) -> Self {
+        Self { untyped: self.untyped.clone(), ..*self }
+    }
+}
+
+impl<T> fmt::Debug for Consumer<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Untyped { queue, name, .. } = &self.untyped;
+        f.debug_struct("Consumer").field("queue", queue).field("name", name).field("settings", &self.settings).finish()
+    }
+}

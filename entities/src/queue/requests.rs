@@ -1,0 +1,156 @@
+//! Calls to the host of a section.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use distribute::error::CallError;
+use distribute::node::WeakNode;
+use distribute::rpc::{RequestSender, ResponseStream};
+use distribute::{Effect, Node, NodeId};
+
+use super::name::SectionKey;
+use super::protocol::{Command, Failure, FromWorker, Open, REQUEST, Reply, Request, ToWorker, WORK};
+use super::{KIND, QueueError};
+use crate::client::{Client, RawCall, Sending};
+use crate::key::Key;
+use crate::lock;
+use crate::protocol::{Kept, Rejection};
+use crate::router::Router;
+
+/// Least default of the time for a request. It includes the replacement of a failed host.
+const MIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Names the calls in errors.
+const NAME: &str = "queue";
+
+pub(super) type Streams = (RequestSender<FromWorker>, ResponseStream<ToWorker>);
+
+/// Finds the sections for one node.
+#[derive(Clone)]
+pub(super) struct Requests(Arc<Router>);
+
+impl Requests {
+    pub(super) fn of(node: &Node) -> Self {
+        Self::clone(&node.extension(|| Self(Arc::new(Router::new(node, KIND)))))
+    }
+
+    pub(super) fn node(&self) -> &WeakNode {
+        &self.0.node
+    }
+
+    pub(super) fn default_timeout(&self) -> Duration {
+        self.0.call_timeout.max(MIN_TIMEOUT)
+    }
+
+    pub(super) async fn ask(
+        &self,
+        section: &SectionKey,
+        command: Command,
+        timeout: Duration,
+    ) -> Result<Reply, QueueError> {
+        let command = Arc::new(command);
+        let send = |node: &Node, host: &NodeId, timeout| {
+            let request = Request { section: section.key().clone(), command: Kept(command.clone()) };
+            node.call(host, REQUEST, request).timeout(timeout).into_future()
+        };
+        self.run(section, timeout, send).await
+    }
+
+    /// Runs a command on all sections of a queue, until each has finished it.
+    pub(super) async fn ask_all(&self, queue: &str, command: Command) -> Result<Vec<Reply>, QueueError> {
+        let command = &command;
+        let ask = |section| async move {
+            loop {
+                match self.ask(&section, command.clone(), self.default_timeout()).await {
+                    Ok(Reply::Unfinished) => {}
+                    result => return result,
+                }
+            }
+        };
+        let sections: Vec<_> = SectionKey::all(queue).map(ask).collect();
+        futures_util::future::join_all(sections).await.into_iter().collect()
+    }
+
+    /// Attaches a worker.
+    pub(super) async fn open(
+        &self,
+        section: &SectionKey,
+        open: &Open,
+        timeout: Duration,
+    ) -> Result<Streams, QueueError> {
+        let send = |node: &Node, host: &NodeId, timeout| {
+            let call = node.call_bidi_stream(host, WORK, open.clone()).start_timeout(timeout);
+            async move {
+                let (requests, mut responses) = call.await?;
+                let first = tokio::time::timeout(timeout, responses.next()).await;
+                match first.map_err(|_| CallError::Timeout(timeout))?.transpose()? {
+                    Some(ToWorker::Opened(opened)) => Ok(opened.map(|()| (requests, responses))),
+                    _ => Err(unexpected_response()),
+                }
+            }
+        };
+        self.run(section, timeout, send).await
+    }
+
+    async fn run<R, F>(
+        &self,
+        section: &SectionKey,
+        timeout: Duration,
+        send: impl Fn(&Node, &NodeId, Duration) -> F + Sync,
+    ) -> Result<R, QueueError>
+    where
+        R: Send,
+        F: Future<Output = Result<Result<R, Failure>, CallError>> + Send + 'static,
+    {
+        let call = SectionCall { queue: section.queue(), send, result: Mutex::new(None) };
+        let client = Client { router: self.0.clone(), key: section.key().clone() };
+        let routed = client.run_idempotent(NAME, &call, timeout).await;
+        let result = lock(&call.result).take();
+        match (routed, result) {
+            // A refusal does not undo an earlier attempt.
+            (Err(error), _) if error.effect() != Effect::NotDone => Err(error.into()),
+            (_, Some(result)) => result,
+            (routed, None) => Err(routed.expect_err("a successful call has a result").into()),
+        }
+    }
+}
+
+pub(super) fn unexpected_response() -> CallError {
+    CallError::Aborted { method: NAME.to_owned(), reason: "the host has sent an unexpected response".to_owned() }
+}
+
+struct SectionCall<'a, S, R> {
+    queue: &'a str,
+    send: S,
+    /// The response that ends the attempts.
+    result: Mutex<Option<Result<R, QueueError>>>,
+}
+
+impl<S, R> SectionCall<'_, S, R> {
+    fn on_response(&self, response: Result<R, Failure>) -> Result<(), Rejection> {
+        let result = match response {
+            Ok(reply) => Ok(reply),
+            Err(Failure::Rejected(rejection)) => return Err(rejection),
+            Err(Failure::Full { slowest }) => Err(QueueError::Full { queue: self.queue.to_owned(), slowest }),
+            Err(Failure::TooManyConsumers(max)) => Err(QueueError::TooManyConsumers(max)),
+            Err(Failure::HasWorkers) => Err(QueueError::HasWorkers),
+            Err(Failure::Store(error)) => Err(error.into()),
+        };
+        match lock(&self.result).insert(result) {
+            Ok(_) => Ok(()),
+            Err(error) => Err(Rejection::Refused { reason: error.to_string(), is_permanent: error.is_permanent() }),
+        }
+    }
+}
+
+impl<S, R, F> RawCall for SectionCall<'_, S, R>
+where
+    S: Fn(&Node, &NodeId, Duration) -> F + Sync,
+    R: Send,
+    F: Future<Output = Result<Result<R, Failure>, CallError>> + Send + 'static,
+{
+    fn send(&self, node: &Node, host: &NodeId, _: Key, timeout: Duration) -> Sending<'_> {
+        let response = (self.send)(node, host, timeout);
+        Box::pin(async move { Ok(self.on_response(response.await?)) })
+    }
+}

@@ -1,0 +1,85 @@
+//! One run of a handler.
+
+use std::sync::Arc;
+
+use distribute::error::CodecError;
+use distribute::message::Envelope;
+use distribute::trace::TraceId;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tracing::Instrument;
+
+use super::{Handler, Worker};
+use crate::error::explain;
+use crate::queue::consumer::Untyped;
+use crate::queue::item::Item;
+use crate::queue::protocol::{Outcome, Run};
+use crate::queue::stored::Position;
+use crate::queue::{Job, TARGET};
+
+tokio::task_local! {
+    static IN_HANDLER: ();
+}
+
+pub(in crate::queue) fn is_in_handler() -> bool {
+    IN_HANDLER.try_with(|()| ()).is_ok()
+}
+
+/// Runs a handler in its own task, so that the timeout also applies if it blocks its thread. Dropping the future cancels it.
+pub(super) async fn supervise(
+    worker: &Worker,
+    Run { position, attempt }: Run,
+    item: Item,
+    header: Result<Envelope, CodecError>,
+    room: Option<OwnedSemaphorePermit>,
+) -> (Position, Outcome) {
+    let trace = item.trace();
+    let Item { id, key, body, .. } = item;
+    let job = header.map(|header| Job { value: header.with_body(body), key: key.clone(), id, position, attempt });
+    let work = IN_HANDLER.scope((), handle(worker.consumer.clone(), worker.handler.clone(), job));
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        let _room = room;
+        match trace {
+            Some(trace) => trace.scope(work).await,
+            None => work.await,
+        }
+    });
+    let limit = worker.settings.timeout;
+    let outcome = match timeout(limit, task.join_next()).await.map(|joined| joined.expect("it has one task")) {
+        Ok(Ok(Ok(outcome))) => outcome,
+        Ok(Ok(Err(error))) => Outcome::Undecodable(format!("cannot decode the message: {}", explain(&error))),
+        Ok(Err(panic)) => Outcome::Failed(panic.to_string()),
+        Err(_) => Outcome::Failed(format!("the handler has not ended within {limit:?}")),
+    };
+    let outcome = outcome.shortened();
+    if let Outcome::Failed(error) | Outcome::Undecodable(error) = &outcome
+        && worker.may_warn()
+    {
+        let Untyped { queue, name, .. } = &*worker.consumer;
+        tracing::warn!(target: TARGET, queue, consumer = name, ?key, %id, attempt, error, "job failed");
+    }
+    (position, outcome)
+}
+
+async fn handle(
+    consumer: Arc<Untyped>,
+    handler: Handler,
+    job: Result<Job<Envelope>, CodecError>,
+) -> Result<Outcome, CodecError> {
+    let job = job?;
+    let span = tracing::info_span!(
+        target: "distribute::call",
+        "job",
+        queue = consumer.queue,
+        consumer = consumer.name,
+        key = &*job.key,
+        trace_id = TraceId::current().map(tracing::field::display),
+    );
+    let work = span.in_scope(|| handler(job, consumer.queues.requests.node().upgrade().as_ref()))?;
+    Ok(match work.instrument(span).await {
+        Ok(()) => Outcome::Done,
+        Err(error) => Outcome::Failed(explain(&*error)),
+    })
+}
