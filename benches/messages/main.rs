@@ -33,6 +33,8 @@ mod machine;
 #[path = "../measure/mod.rs"]
 mod measure;
 mod nats;
+#[path = "../measure/nats_server.rs"]
+mod nats_server;
 mod ours;
 #[path = "../measure/ratios.rs"]
 mod ratios;
@@ -108,7 +110,7 @@ fn main() -> ExitCode {
     if !options.is_loopback {
         hosts::enter(MTU).expect("cannot run `unshare`; try --loopback");
     }
-    let server = nats::Server::start(program);
+    let server = nats::Server::start(program, "");
     let mut workloads = Workload::all().filter(|workload| workload.to_string().contains(&options.filter)).peekable();
     if options.is_counting {
         println!("{}", counts::HEADER);

@@ -68,6 +68,16 @@ impl Client {
         })
     }
 
+    /// Makes a call that is no method of an entity, again and again until the owner of the key has responded.
+    pub(crate) async fn run_idempotent(
+        &self,
+        method: &'static str,
+        call: &dyn RawCall,
+        timeout: Duration,
+    ) -> Result<(), CallError> {
+        self.run(method, call, Options { timeout, retry: None, is_idempotent: true, is_refresh: false }).await
+    }
+
     /// Boxed, so that it is compiled once and not for each method.
     fn run_with_retries<'a>(
         &'a self,
@@ -127,12 +137,12 @@ fn with_method_name(mut error: CallError, method: &str) -> CallError {
 }
 
 /// The part of a call that depends on its method.
-trait RawCall: Sync {
+pub(crate) trait RawCall: Sync {
     /// Sends the call to a host, and stores its output.
     fn send(&self, node: &Node, host: &NodeId, key: Key, timeout: Duration) -> Sending<'_>;
 }
 
-type Sending<'a> = BoxFuture<'a, Result<Result<(), Rejection>, CallError>>;
+pub(crate) type Sending<'a> = BoxFuture<'a, Result<Result<(), Rejection>, CallError>>;
 
 struct TypedCall<O: Operation> {
     arguments: Arc<O>,

@@ -6,12 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use distribute::Node;
+use distribute::{Message, Node};
 use tokio::sync::watch;
 
 use crate::key::Key;
 use crate::lock;
 use crate::phase::Phase;
+use crate::queue::Queue;
+use crate::queue::outbox::Outgoing;
 
 /// Values that all entities of a host share.
 #[derive(Clone)]
@@ -38,13 +40,22 @@ pub struct EntityContext {
     environment: Arc<Environment>,
     is_deleted: AtomicBool,
     after_save: Mutex<Vec<AfterSave>>,
+    outgoing: Mutex<Outgoing>,
 }
 
 pub(crate) type AfterSave = Box<dyn FnOnce() + Send>;
 
 impl EntityContext {
     pub(crate) fn new(key: Key, node: Option<Node>, epoch: u64, environment: Arc<Environment>) -> Self {
-        Self { key, node, epoch, environment, is_deleted: AtomicBool::new(false), after_save: Mutex::default() }
+        Self {
+            key,
+            node,
+            epoch,
+            environment,
+            is_deleted: AtomicBool::new(false),
+            after_save: Mutex::default(),
+            outgoing: Mutex::default(),
+        }
     }
 
     /// Returns a context for a unit test that calls methods directly. It has the epoch 1, no node, and never saves.
@@ -108,11 +119,40 @@ impl EntityContext {
     }
 
     /// Runs a function once the state after this method is saved, also with [`save_every`](crate::Hosting::save_every). It is
-    /// dropped if the method or the save fails. A crash can lose it, so use a timer for an effect that must happen.
+    /// dropped if the method or the save fails. A crash can lose it, so use a timer or [`send`](Self::send) for an effect
+    /// that must happen.
     ///
     /// The functions of an entity run in their order. They must not block, and may spawn tasks.
     pub fn after_save(&self, effect: impl FnOnce() + Send + 'static) {
         lock(&self.after_save).push(Box::new(effect));
+    }
+
+    /// Sends a message to a [queue](crate::queue). It is stored together with the state after this method, or not at all.
+    /// Like the state, it is also stored if the method returns an `Err`.
+    ///
+    /// The response waits for that save, also with [`save_every`](crate::Hosting::save_every). The host then forwards the
+    /// message, and keeps it while the queue is full or unreachable. The messages of one entity to one key keep their order.
+    ///
+    /// If the message cannot be accepted, **the call fails with `Aborted` and its change is discarded**. That happens if:
+    /// - the key has more than 255 bytes, or the message cannot be encoded or has more than 1 MiB
+    /// - the messages of this method have more than 4 MiB, or more than half of the node's `max_message_size`
+    /// - this kind has 64 MiB of messages for the queue on this host
+    /// - the store lacks [records](crate::store::Store::save_with_records)
+    pub fn send<T: Message>(&self, queue: Queue<T>, key: impl fmt::Display, message: &T) {
+        let outgoing = Outgoing::encode(&queue, &key, message, self.node.as_ref());
+        lock(&self.outgoing).append(outgoing);
+    }
+
+    /// Returns the keys and messages that were [sent](Self::send) to a queue with this context, for a test.
+    ///
+    /// # Panics
+    /// Panics if a message was invalid, or had another type.
+    pub fn sent<T: Message>(&self, queue: Queue<T>) -> Vec<(String, T)> {
+        lock(&self.outgoing).decode(&queue).expect("the sent messages are valid")
+    }
+
+    pub(crate) fn take_outgoing(&self) -> Outgoing {
+        std::mem::take(&mut lock(&self.outgoing))
     }
 
     pub(crate) fn take_after_save(&self) -> Vec<AfterSave> {

@@ -7,6 +7,7 @@
 //! | loads, saves | `batcher` | combine the operations of many runners |
 //! | driver | `driver` | runs the state machine of ownership, and opens and closes the shards in `activations` |
 //! | timers | `timers` | reads the index of timers, and queues a job for each key that is due |
+//! | outbox | `queue::outbox` | forwards the saved messages of entities to their queues |
 //! | on the owner of shard 0 | `tombstones` | removes the rows of deleted keys |
 //! | for each shard that moves away | `closing` | waits for its methods and saves |
 
@@ -19,6 +20,7 @@ mod hosting;
 pub(crate) mod inspection;
 mod kind;
 mod other_stores;
+mod owned_key;
 pub(crate) mod rows;
 mod runner;
 mod timers;
@@ -43,6 +45,7 @@ use self::closing::WaitingMethods;
 pub use self::hosting::Hosting;
 use self::hosting::Settings;
 use self::kind::{Kind, State, Value};
+pub(crate) use self::owned_key::{OwnedKey, SaveFailure};
 use self::timers::Timers;
 use crate::context::Environment;
 use crate::entity::Operation;
@@ -50,8 +53,9 @@ use crate::error::StoreError;
 use crate::key::{Key, MAX_KEY_LEN};
 use crate::phase::Phase;
 use crate::protocol::{Rejection, Request, Table, TableRequest};
+use crate::queue::outbox::{Epochs, Outbox};
 use crate::stats::{HostCounters, HostStats};
-use crate::store::{CheckedWrite, DynStore, SaveOutcome, TimedState};
+use crate::store::{CheckedWrite, DynStore, RecordWrite, SaveOutcome, TimedState};
 use crate::{LONGEST, TARGET, lock};
 
 /// Minimum time between two warnings of one subject.
@@ -80,6 +84,10 @@ pub(crate) struct Host {
     batch_size: usize,
     loads: Batcher<Key, TimedState>,
     saves: Batcher<CheckedWrite, SaveOutcome>,
+    saves_with_records: Batcher<RecordWrite, SaveOutcome>,
+    /// The open shards.
+    epochs: watch::Sender<Epochs>,
+    outbox: Arc<Outbox>,
     /// Asks the entities with deferred saves to save, so that they can be passivated.
     needs_room: Notify,
     /// Saves are deferred only under a lease that ends after this time. Each deferred save has a receiver.
@@ -189,12 +197,23 @@ impl Host {
         (self.environment.clock)()
     }
 
-    fn has_lease(&self) -> bool {
+    pub(crate) fn has_lease(&self) -> bool {
         self.has_lease_at(self.clock.now())
     }
 
     fn has_lease_at(&self, now: Duration) -> bool {
         now.as_nanos() < u128::from(self.lease_end.load(Ordering::Acquire))
+    }
+
+    /// Waits until the host has no lease.
+    pub(crate) async fn lease_ended(&self) {
+        while self.has_lease() {
+            tokio::time::sleep(self.lease()).await;
+        }
+    }
+
+    pub(crate) async fn stopped(&self) {
+        let _ = self.has_stopped.subscribe().wait_for(|has_stopped| *has_stopped).await;
     }
 
     /// Returns the remaining time of the lease.
@@ -251,7 +270,7 @@ impl Host {
     }
 
     /// Adds a logged warning to the events of the node.
-    fn remember(&self, message: &str, key: Option<&str>, detail: impl Display) {
+    pub(crate) fn remember(&self, message: &str, key: Option<&str>, detail: impl Display) {
         let Some(node) = self.node.upgrade() else { return };
         let kind = self.kind.name;
         let subject = key.map_or_else(|| kind.to_owned(), |key| format!("{kind} {key:?}"));
@@ -288,6 +307,7 @@ impl Host {
         let report = lock(&self.report);
         HostStats {
             timers,
+            outbox: Some(self.outbox.stats()),
             lease: self.lease(),
             shards: shards as u64,
             active: active as u64,

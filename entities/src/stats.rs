@@ -10,6 +10,7 @@ use distribute::{Message, Method, NodeId};
 use serde::{Deserialize, Serialize};
 
 pub use crate::protocol::GROUP_PREFIX;
+use crate::queue::OutboxStats;
 
 /// State and counters of one host for one kind of entity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Message)]
@@ -52,6 +53,8 @@ pub struct HostStats {
     pub other_stores: Option<Vec<NodeId>>,
     /// Present if the kind has timers.
     pub timers: Option<TimerStats>,
+    /// Messages of the entities that are not in their queues yet. Hosts before version 0.1.3 report `None`.
+    pub outbox: Option<OutboxStats>,
 }
 
 /// The timers of one host.

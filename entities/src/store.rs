@@ -34,6 +34,7 @@ pub use self::keys::{Keys, keys};
 pub use self::memory::{Fault, MemoryStore, StoreOperation};
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresStore;
+pub(crate) use self::records::try_records;
 pub use self::records::{Record, RecordRemoval, RecordScan, RecordWrite};
 pub use self::remote::RemoteStore;
 pub use self::scans::{KeyScan, TimedState, TimerChange, TimerScan};

@@ -13,6 +13,7 @@ use serde_json::json;
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::child::{answer, read};
+use crate::nats_server::ask_jetstream;
 use crate::{hosts, machine, measure, nats};
 
 const READINGS: Feed<Reading> = Feed::new("readings").keep_latest();
@@ -84,12 +85,6 @@ enum Peer {
     Publisher(Publisher<Reading>),
     Subscriber(Node),
     Nats(Client),
-}
-
-async fn ask_jetstream(client: &Client, operation: &str, request: serde_json::Value) {
-    let response = client.request(format!("$JS.API.{operation}"), request.to_string().into()).await.unwrap();
-    let response: serde_json::Value = serde_json::from_slice(&response.payload).unwrap();
-    assert!(response["error"].is_null(), "{response}");
 }
 
 impl Peer {

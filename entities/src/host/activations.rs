@@ -212,6 +212,12 @@ impl Activations {
         self.shards[usize::from(shard)] = Some(opened);
     }
 
+    /// Returns the epoch of an open shard, and a receiver that keeps the shard busy.
+    pub(super) fn enter(&self, shard: u16) -> Option<(u64, watch::Receiver<Phase>)> {
+        let open = self.shards[usize::from(shard)].as_ref().filter(|_| self.is_open(shard))?;
+        Some((open.epoch, open.phase.subscribe()))
+    }
+
     pub(super) fn count_deletion(&mut self, shard: u16) {
         if let Some(shard) = &mut self.shards[usize::from(shard)] {
             shard.deletions += 1;

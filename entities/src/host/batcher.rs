@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use distribute::Effect;
 use tokio::sync::oneshot;
@@ -14,7 +15,7 @@ use super::Host;
 use crate::error::StoreError;
 use crate::key::Key;
 use crate::lock;
-use crate::store::{CheckedWrite, SaveOutcome, StoreFuture, TimedState};
+use crate::store::{CheckedWrite, RecordWrite, SaveOutcome, StoreFuture, TimedState};
 
 const CONCURRENT_BATCHES: usize = 4;
 const MAX_BATCH_LEN: usize = 256;
@@ -24,6 +25,17 @@ const MIN_SPLIT_LEN: usize = 128;
 
 /// Divisions in a row whose halves both fail, after which the whole store counts as unavailable.
 const MAX_FUTILE_DIVISIONS: usize = 6;
+
+/// Bounds of the time between two attempts to save.
+pub(super) const MIN_SAVE_DELAY: Duration = Duration::from_millis(20);
+pub(super) const MAX_SAVE_DELAY: Duration = Duration::from_millis(500);
+
+impl Host {
+    /// Returns the maximum size of several items in one operation, in bytes.
+    pub(crate) fn max_batch_size(&self) -> usize {
+        self.batch_size.min(self.store.dyn_max_write_size())
+    }
+}
 
 /// The key of a load, or a write.
 pub(super) trait Item: Send + Sync + Sized + 'static {
@@ -71,17 +83,37 @@ impl Item for CheckedWrite {
     }
 
     fn run<'a>(host: &'a Host, writes: &'a [Self]) -> StoreFuture<'a, Self::Output> {
-        Box::pin(async move {
-            let results = host.store.dyn_save_checked(host.kind.name, writes).await?;
-            let saved = results.iter().filter(|outcome| **outcome == SaveOutcome::Saved).count();
-            host.count(|counters| {
-                counters.saves += saved as u64;
-                counters.fenced_saves += (results.len() - saved) as u64;
-                counters.save_batches += 1;
-            });
-            Ok(results)
-        })
+        counted(host, host.store.dyn_save_checked(host.kind.name, writes))
     }
+}
+
+impl Item for RecordWrite {
+    type Output = SaveOutcome;
+
+    fn batcher(host: &Host) -> &Batcher<Self, Self::Output> {
+        &host.saves_with_records
+    }
+
+    fn size(&self) -> usize {
+        self.encoded_size()
+    }
+
+    fn run<'a>(host: &'a Host, writes: &'a [Self]) -> StoreFuture<'a, Self::Output> {
+        counted(host, host.store.dyn_save_with_records(host.kind.name, writes))
+    }
+}
+
+fn counted<'a>(host: &'a Host, save: StoreFuture<'a, SaveOutcome>) -> StoreFuture<'a, SaveOutcome> {
+    Box::pin(async move {
+        let results = save.await?;
+        let saved = results.iter().filter(|outcome| **outcome == SaveOutcome::Saved).count();
+        host.count(|counters| {
+            counters.saves += saved as u64;
+            counters.fenced_saves += (results.len() - saved) as u64;
+            counters.save_batches += 1;
+        });
+        Ok(results)
+    })
 }
 
 type Done<O> = oneshot::Sender<Result<O, StoreError>>;
@@ -137,7 +169,7 @@ struct Batch<I: Item> {
 
 /// Returns the next batch, or ends a worker.
 fn next_batch<I: Item>(host: &Host) -> Option<Batch<I>> {
-    let max_size = host.batch_size.min(host.store.dyn_max_write_size());
+    let max_size = host.max_batch_size();
     let mut queue = lock(&I::batcher(host).0);
     let mut batch = Batch { items: Vec::new(), waiting: Vec::new() };
     let mut size = 0;

@@ -50,9 +50,7 @@ impl Host {
     /// Ends the streams whenever the lease expires, because another host may then change the keys.
     pub(super) async fn end_streams_without_lease(&self) {
         loop {
-            while self.has_lease() {
-                sleep(self.lease()).await;
-            }
+            self.lease_ended().await;
             lock(&self.watched.0).clear();
             sleep(self.settings.lease_duration / 5).await;
         }

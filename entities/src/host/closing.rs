@@ -69,6 +69,7 @@ impl Closing {
         let admissions = Admissions { calls: Vec::new(), open_until: deadline, deadline };
         let (jobs, phase) = lock(&host.activations).close(shard, admissions).expect("only an open shard is closed");
         host.watched.end(shard);
+        host.epochs.send_modify(|epochs| _ = epochs.remove(&shard));
         drop_all(jobs.into_iter().map(|job| {
             let _ = job.reply.send(Err(Rejection::Moved));
             job.run
@@ -113,6 +114,7 @@ pub(super) fn discard(host: &Host, shard: u16) {
     let slots = lock(&host.activations).stop(shard, Phase::Ended);
     clear(slots);
     host.watched.end(shard);
+    host.epochs.send_modify(|epochs| _ = epochs.remove(&shard));
     host.forget_unreadable(shard);
 }
 

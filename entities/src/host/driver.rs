@@ -90,6 +90,8 @@ impl Driver {
             // In tasks of their own, because a backlog must not delay the renewals.
             let mut tasks = JoinSet::new();
             tasks.spawn(tombstones::remove(host.clone()));
+            tasks.spawn(host.outbox.clone().forward());
+            tasks.spawn(host.outbox.clone().scan_gained_shards());
             if host.kind.has_timers {
                 tasks.spawn(timers::run(host.clone()));
             }
@@ -252,6 +254,7 @@ impl Driver {
                 Output::Open { shard, epoch } => {
                     tracing::debug!(target: TARGET, kind, shard, epoch, "shard opened");
                     lock(&host.activations).open(shard, epoch);
+                    host.epochs.send_modify(|epochs| _ = epochs.insert(shard, epoch));
                     host.timers.read_again();
                     host.count(|counters| counters.shards_gained += 1);
                 }

@@ -13,6 +13,7 @@ use distribute::error::RegistryError;
 use distribute::node::WeakNode;
 use distribute::rpc::ServiceHandle;
 use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::{Instant, sleep};
 
 use super::activations::Activations;
 use super::batcher::Batcher;
@@ -22,10 +23,11 @@ use super::inspection::{KeyRequest, KeysRequest};
 use super::kind::Kind;
 use super::other_stores::check_store;
 use super::timers::{self, Timers};
-use super::{Host, Report};
+use super::{Host, Report, owned_key};
 use crate::context::Environment;
 use crate::entity::{Entity, Operation, Visitor};
-use crate::error::HostError;
+use crate::error::{HostError, StoreError};
+use crate::queue::outbox::Outbox;
 use crate::stats::{HostCounters, HostStats, HostStatus};
 use crate::store::{BATCH_SIZE, DynStore};
 use crate::{LONGEST, lock, protocol};
@@ -258,12 +260,17 @@ impl Hosting {
             });
         }
         check_store(&host, &node).await?;
-        timers::check_support(&host).await?;
+        if host.kind.has_timers {
+            check_support(&host, || timers::try_each_method(&host)).await?;
+        }
+        if host.kind.name == protocol::QUEUE_KIND {
+            check_support(&host, || owned_key::try_each_method(&host)).await?;
+        }
         let draining = Arc::downgrade(&host);
         let hook = node.before_drain(async move |_| {
             if let Some(host) = draining.upgrade() {
                 host.drain.notify_one();
-                let _ = host.has_stopped.subscribe().wait_for(|has_stopped| *has_stopped).await;
+                host.stopped().await;
             }
         });
         hook.map_err(HostError::Node)?;
@@ -271,6 +278,21 @@ impl Hosting {
         served.has_started = true;
         *lock(&slot) = Some(host.clone());
         Ok(())
+    }
+}
+
+/// Fails if the store lacks an optional method that the kind needs.
+async fn check_support<F>(host: &Host, try_each_method: impl Fn() -> F) -> Result<(), StoreError>
+where
+    F: Future<Output = Result<(), StoreError>>,
+{
+    let lease = host.settings.lease_duration;
+    let deadline = Instant::now() + lease;
+    loop {
+        match host.ask_store(lease, try_each_method()).await {
+            Err(StoreError::Unavailable(_)) if Instant::now() < deadline => sleep(lease / 25).await,
+            result => return result,
+        }
     }
 }
 
@@ -291,12 +313,15 @@ impl Host {
             activation_error: None,
             unreadable: None,
             timers: None,
+            outbox: None,
             hosts: Vec::new(),
             unowned_shards: 0,
             other_stores: Some(Vec::new()),
         };
         // Any start would do within an epoch. This one also works if the shard rows were deleted, and epochs repeat.
         let sequence = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64 % (1 << 62);
+        let epochs = watch::Sender::default();
+        let outbox = Outbox::new(node, store.clone(), kind.name, epochs.subscribe());
         Self {
             kind,
             settings,
@@ -315,6 +340,9 @@ impl Host {
             batch_size: BATCH_SIZE.min(node.config().max_message_size / 2),
             loads: Batcher::default(),
             saves: Batcher::default(),
+            saves_with_records: Batcher::default(),
+            epochs,
+            outbox,
             needs_room: Notify::new(),
             defers_from: watch::Sender::default(),
             hint: Notify::new(),

@@ -18,11 +18,12 @@ use tracing::{Instrument, Span};
 
 use self::saving::{Deferral, Snapshot, Unsaved, not_saved};
 use super::activations::{Access, Activation, Job, Loaded, Reply, Rest, reject};
-use super::kind::catch_panic;
+use super::kind::{State, catch_panic};
 use super::{Host, Warning};
 use crate::context::{EntityContext, RUNNING, Running};
 use crate::phase::Phase;
 use crate::protocol::Rejection;
+use crate::queue::outbox::Outgoing;
 use crate::store::Digest;
 use crate::{BoxFuture, TARGET, lock};
 
@@ -195,22 +196,23 @@ impl Runner<'_> {
                 Poll::Pending => Box::pin(self.save_beside(method, unsaved, stored)).await,
             }
         };
-        let outcome = match (outcome, earlier) {
-            (Err(Stop::Panic(_)), _) => Err(Rejection::Panicked),
-            (Err(Stop::Timeout(reason)), _) => Err(Rejection::Aborted(format!("the method {reason}"))),
-            (Err(Stop::Lost(rejection)), _) => Err(rejection),
-            (Ok(_), Err(Invalid)) => Err(Rejection::Aborted("the change of an earlier call was not saved".to_owned())),
-            (Ok(value), Ok(())) if context.is_deleted() => Ok((value, Some(Snapshot::default()))),
-            (Ok(value), Ok(())) if access.is_mutable() => match self.snapshot(state, &context) {
-                Ok(snapshot) => Ok((value, Some(snapshot))),
-                Err(reason) => Err(not_saved(&reason)),
-            },
-            (Ok(value), Ok(())) => Ok((value, None)),
-        };
-        let (value, change) = match outcome {
+        let outcome = outcome.map_err(|stop| match stop {
+            Stop::Panic(_) => Rejection::Panicked,
+            Stop::Timeout(reason) => Rejection::Aborted(format!("the method {reason}")),
+            Stop::Lost(rejection) => rejection,
+        });
+        let with_change =
+            |value| Ok((value, self.change(access, state, &context).map_err(|reason| not_saved(&reason))?));
+        let (value, (change, outgoing)) = match outcome.and_then(with_change) {
             Ok(done) => done,
             Err(rejection) => return self.abort([reply], &rejection),
         };
+        if earlier.is_err()
+            || !outgoing.is_empty() && Box::pin(self.make_room(&outgoing, unsaved, stored)).await.is_err()
+        {
+            return self.abort([reply], &Rejection::Aborted("the change of an earlier call was not saved".to_owned()));
+        }
+        unsaved.outgoing.append(outgoing);
         let is_changed = change.is_some();
         if let Some(snapshot) = &change {
             unsaved.changes_timers |= access == Access::Timer || times.as_ref() != Ok(&snapshot.times);
@@ -218,7 +220,10 @@ impl Runner<'_> {
                 self.host.timers.on_call(&self.activation.key, before, &snapshot.times);
             }
         }
-        let may_defer = !context.is_deleted() && !unsaved.changes_timers && unsaved.replies.is_empty();
+        let may_defer = !context.is_deleted()
+            && !unsaved.changes_timers
+            && unsaved.replies.is_empty()
+            && unsaved.outgoing.is_empty();
         let deferral = self.defer().filter(|_| may_defer);
         if deferral.is_none() && (is_changed || unsaved.snapshot.is_some()) {
             unsaved.replies.push((reply, value));
@@ -238,6 +243,24 @@ impl Runner<'_> {
             None => self.run_effects(context.take_after_save()),
         }
         if context.is_deleted() { Err(Invalid) } else { Ok(()) }
+    }
+
+    /// Returns the state that a method leaves, unless it needs no save, and the messages that it has sent.
+    fn change(
+        self,
+        access: Access,
+        state: &State,
+        context: &EntityContext,
+    ) -> Result<(Option<Snapshot>, Outgoing), String> {
+        let outgoing = self.take_outgoing(context)?;
+        let snapshot = if context.is_deleted() {
+            Some(Snapshot::default())
+        } else if access.is_mutable() || !outgoing.is_empty() {
+            Some(self.snapshot(state, context)?)
+        } else {
+            None
+        };
+        Ok((snapshot, outgoing))
     }
 
     /// Awaits a method, and saves the earlier change meanwhile if that cannot wait.
@@ -266,17 +289,12 @@ impl Runner<'_> {
         let mut limits: Option<BoxFuture<'_, Stop>> = None;
         let watch_limits = async move || {
             let _waiting = host.methods.enter();
-            let expiry = async {
-                while host.has_lease() {
-                    sleep(host.lease()).await;
-                }
-            };
             tokio::select! {
                 biased;
                 () = sleep(timeout) => Stop::Timeout(format!("has not ended within {timeout:?}")),
                 () = self.activation.reached(Phase::Stopped) => Stop::Lost(host.moved_away()),
                 never = host.timers.report_slow(&self.activation.key), if host.kind.has_timers => match never {},
-                () = expiry => Stop::Lost(Rejection::Interrupted(host.no_lease_reason())),
+                () = host.lease_ended() => Stop::Lost(Rejection::Interrupted(host.no_lease_reason())),
             }
         };
         // They are polled after the method, which may use up the budget of the task.

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use distribute::message::Envelope;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
@@ -147,22 +147,8 @@ impl Timers {
     }
 }
 
-/// Fails if the kind has timers, and the store cannot keep them.
-pub(super) async fn check_support(host: &Host) -> Result<(), StoreError> {
-    if !host.kind.has_timers {
-        return Ok(());
-    }
-    let lease = host.settings.lease_duration;
-    let deadline = Instant::now() + lease;
-    loop {
-        match host.ask_store(lease, try_each_method(host)).await {
-            Err(StoreError::Unavailable(_)) if Instant::now() < deadline => sleep(lease / 25).await,
-            result => return result,
-        }
-    }
-}
-
-async fn try_each_method(host: &Host) -> Result<(), StoreError> {
+/// Fails if the store cannot keep timers.
+pub(super) async fn try_each_method(host: &Host) -> Result<(), StoreError> {
     let kind = host.kind.name;
     host.store.dyn_scan_timers(kind, &TimerScan::new(Vec::new(), 0)).await?;
     host.store.dyn_load_timed(kind, &["".into()]).await?;

@@ -22,6 +22,12 @@ impl HostStats {
             ),
             ("active", Unit::Count, "Entities in memory", self.active as f64),
             ("unreadable", Unit::Count, "Keys whose stored state is unreadable", self.unreadable.unwrap_or(0) as f64),
+            (
+                "outbox_bytes",
+                Unit::Bytes,
+                "Messages that are not in their queues yet",
+                self.outbox.as_ref().map_or(0, |outbox| outbox.size) as f64,
+            ),
             ("waiting_calls", Unit::Count, "Calls that wait for their entity", self.waiting as f64),
         ];
         for (name, unit, help, value) in gauges {

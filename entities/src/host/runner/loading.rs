@@ -15,6 +15,7 @@ use crate::host::kind::{State, catch_panic};
 use crate::host::{Warning, batcher};
 use crate::phase::Phase;
 use crate::protocol::Rejection;
+use crate::queue::outbox::Outgoing;
 use crate::store::{TimedState, digest};
 use crate::{TARGET, lock};
 
@@ -43,7 +44,7 @@ impl Runner<'_> {
             && let Some(later) = self.host.timers.postpone(&self.activation.key, due, self.host.now())
         {
             // The same bytes with a later time, so that failing keys do not fill the first pages of the index.
-            let _ = self.write(TimedState { due: Some(later), ..stored }, digest, false).await;
+            let _ = self.write(TimedState { due: Some(later), ..stored }, Outgoing::default(), digest, false).await;
         }
         Ok(Loaded { state: state?, stored: digest })
     }
@@ -105,7 +106,8 @@ impl Runner<'_> {
         // A forced timer must stay due in the store until it has run.
         unsaved.changes_timers = !is_forced && (has_new_times || self.host.timers.due(key, &times) != stored.due);
         unsaved.after_save = context.take_after_save();
-        if unsaved.changes_timers || !unsaved.after_save.is_empty() {
+        unsaved.outgoing = self.take_outgoing(&context).map_err(failed)?;
+        if unsaved.changes_timers || !unsaved.after_save.is_empty() || !unsaved.outgoing.is_empty() {
             unsaved.snapshot = Some(self.snapshot(&state, &context).map_err(failed)?);
         }
         Ok(state)

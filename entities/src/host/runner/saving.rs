@@ -13,16 +13,13 @@ use crate::context::{AfterSave, EntityContext};
 use crate::entity::Times;
 use crate::error::explain;
 use crate::host::activations::Reply;
-use crate::host::batcher;
+use crate::host::batcher::{self, MAX_SAVE_DELAY, MIN_SAVE_DELAY};
 use crate::host::kind::{State, Value, catch_panic};
 use crate::phase::Phase;
 use crate::protocol::Rejection;
-use crate::store::{CheckedWrite, Digest, SaveOutcome, TimedState, TimerChange, Write, digest};
+use crate::queue::outbox::Outgoing;
+use crate::store::{CheckedWrite, Digest, RecordWrite, SaveOutcome, TimedState, TimerChange, Write, digest};
 use crate::{TARGET, lock};
-
-/// Bounds of the time between two attempts to save.
-const MIN_SAVE_DELAY: Duration = Duration::from_millis(20);
-const MAX_SAVE_DELAY: Duration = Duration::from_millis(500);
 
 /// Upper bound for the tag and the shape of a state, in bytes.
 const MAX_HEADER_SIZE: usize = 32 << 10;
@@ -38,6 +35,8 @@ pub(super) struct Unsaved {
     /// Responses that depend on it.
     pub(super) replies: Vec<(Reply, Value)>,
     pub(super) after_save: Vec<AfterSave>,
+    /// Messages for queues, which are saved together with it.
+    pub(super) outgoing: Outgoing,
     /// Present if calls have already been answered.
     pub(super) deferral: Option<Deferral>,
 }
@@ -119,7 +118,7 @@ impl Runner<'_> {
 
     /// Saves a change, and responds to the calls that depend on it.
     pub(super) async fn save(self, unsaved: Unsaved, stored: &mut Option<Digest>) -> Result<(), Invalid> {
-        let Unsaved { snapshot, changes_timers, replies, after_save, deferral, .. } = unsaved;
+        let Unsaved { snapshot, changes_timers, replies, after_save, outgoing, deferral, .. } = unsaved;
         let Some(Snapshot { mut state, times }) = snapshot else { return Ok(()) };
         let due = self.host.timers.due(&self.activation.key, &times);
         if stored.is_none() && due.is_none() && state == self.fresh_default() {
@@ -128,12 +127,14 @@ impl Runner<'_> {
         let bytes = state.as_ref().map(Envelope::to_bytes);
         let new = bytes.as_deref().map(digest);
         let is_unchanged = new == *stored;
-        let saved = if is_unchanged && !changes_timers {
+        let saved = if is_unchanged && !changes_timers && outgoing.is_empty() {
             self.host.check_ownership(self.activation, self.host.clock.now())
         } else if let Err(reason) = state.map_or(Ok(()), |state| self.check_readable(&state)) {
             Err(not_saved(&reason))
         } else {
-            self.write(TimedState { state: bytes, due }, *stored, deferral.is_some()).await.map(|()| *stored = new)
+            self.write(TimedState { state: bytes, due }, outgoing, *stored, deferral.is_some())
+                .await
+                .map(|()| *stored = new)
         };
         // A watcher may have read a deferred change that is lost or undone. After a conflict, the store has another state.
         if !is_unchanged || deferral.is_some() {
@@ -179,6 +180,7 @@ impl Runner<'_> {
     pub(super) async fn write(
         self,
         new: TimedState,
+        outgoing: Outgoing,
         expected: Option<Digest>,
         is_answered: bool,
     ) -> Result<(), Rejection> {
@@ -194,6 +196,13 @@ impl Runner<'_> {
             sequence: self.host.sequence.fetch_add(1, Ordering::Relaxed),
             state,
         };
+        let write = CheckedWrite { write, expected, timer };
+        let save = async {
+            if outgoing.is_empty() {
+                return self.repeat(write, is_answered).await;
+            }
+            Box::pin(self.write_with_messages(write, outgoing)).await
+        };
         let watch_queue = async {
             loop {
                 self.watch_queue().await;
@@ -201,14 +210,49 @@ impl Runner<'_> {
         };
         tokio::select! {
             biased;
-            saved = self.repeat(CheckedWrite { write, expected, timer }, is_answered) => saved,
+            saved = save => saved,
             () = self.activation.reached(Phase::Ended) => Err(self.host.moved_away()),
             never = watch_queue => never,
         }
     }
 
+    async fn write_with_messages(self, state: CheckedWrite, outgoing: Outgoing) -> Result<(), Rejection> {
+        let records = outgoing.into_records(state.write.key.shard(), state.write.epoch, state.write.sequence);
+        self.repeat(RecordWrite::with_state(state, records.clone()), false).await?;
+        self.host.outbox.on_added(&records);
+        Ok(())
+    }
+
+    /// Takes the messages that a method or the hook has sent. Fails if its change must be discarded with them.
+    pub(super) fn take_outgoing(self, context: &EntityContext) -> Result<Outgoing, String> {
+        let outgoing = context.take_outgoing();
+        if !outgoing.is_empty() {
+            let checked = self.host.outbox.check(&outgoing, self.host.max_batch_size());
+            checked.map_err(|error| format!("cannot send to a queue: {}", explain(&error)))?;
+        }
+        Ok(outgoing)
+    }
+
+    /// Saves the earlier changes if these messages cannot share their save. A store may refuse the messages, which must not
+    /// affect calls that are already answered.
+    pub(super) async fn make_room(
+        self,
+        outgoing: &Outgoing,
+        unsaved: &mut Unsaved,
+        stored: &mut Option<Digest>,
+    ) -> Result<(), Invalid> {
+        if unsaved.deferral.is_none() && unsaved.outgoing.size() + outgoing.size() <= self.host.max_batch_size() {
+            return Ok(());
+        }
+        self.save(std::mem::take(unsaved), stored).await
+    }
+
     /// Repeats one write until the store has decided on it. A write of answered calls is also repeated after a refusal.
-    async fn repeat(self, write: CheckedWrite, is_answered: bool) -> Result<(), Rejection> {
+    async fn repeat(
+        self,
+        write: impl batcher::Item<Output = SaveOutcome> + Clone,
+        is_answered: bool,
+    ) -> Result<(), Rejection> {
         let mut delay = MIN_SAVE_DELAY;
         let mut is_first_attempt = true;
         loop {

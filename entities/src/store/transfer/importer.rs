@@ -145,8 +145,10 @@ impl<'a> Importer<'a> {
         while let Some(records) = next_records(self.store, self.kind, &mut scan).await? {
             let removal = |Record { shard, name, .. }| RecordRemoval { shard, epoch: self.epoch(shard), name };
             let removals: Vec<_> = records.into_iter().map(removal).collect();
-            if self.store.dyn_remove_records(self.kind, &removals).await?.contains(&false) {
-                return Err(DISPLACED);
+            for part in parts(&removals, self.store.dyn_max_write_size(), RecordRemoval::encoded_size) {
+                if self.store.dyn_remove_records(self.kind, part).await?.contains(&false) {
+                    return Err(DISPLACED);
+                }
             }
         }
         Ok(())

@@ -1,0 +1,147 @@
+//! An outbox in a store of the sender's own.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use distribute::{Bytes, Message, Node};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::item::Item;
+use super::name::SectionKey;
+use super::outbox::{Outbox, Outgoing, within};
+use super::requests::Requests;
+use super::sending::Destination;
+use super::{OutboxStats, Queue, QueueError, Sending};
+use crate::BoxFuture;
+use crate::error::StoreError;
+use crate::store::{Change, DynStore, RecordWrite, SaveOutcome, Store, shard_row, try_records};
+
+const KIND: &str = "distribute.outbox";
+
+/// The only shard. Each `open` starts an epoch of it, which orders the records of all runs.
+const SHARD: u16 = 0;
+
+/// Stores messages on the sending machine, and forwards them whenever their queues are reachable. Cheap to clone.
+///
+/// It forwards until its last clone is dropped, and continues when the store is opened again. Each sender needs its own store,
+/// usually a file of `SqliteStore`. The messages to one key keep the order in which their sends have ended.
+///
+/// Ids are random, so a new or restored file suppresses no message. A restored file sends its old messages again, which a queue
+/// ignores only while it [remembers their ids](Sending::id).
+#[derive(Clone)]
+pub struct LocalOutbox(Arc<Opened>);
+
+struct Opened {
+    store: Arc<dyn DynStore>,
+    outbox: Arc<Outbox>,
+    requests: Requests,
+    epoch: u64,
+    sequence: AtomicU64,
+    /// Is closed when the node has stopped.
+    is_forwarding: watch::Sender<()>,
+    _task: JoinSet<()>,
+}
+
+impl LocalOutbox {
+    /// Opens the outbox in a store. The node need not be connected. The sends of an earlier outbox of that store then fail with
+    /// [`QueueError::Displaced`].
+    ///
+    /// # Errors
+    /// [`QueueError::Store`] if the store fails or lacks records, and `Displaced` if another outbox opens it at the same time.
+    pub async fn open(node: &Node, store: impl Store) -> Result<Self, QueueError> {
+        Self::open_boxed(node, Arc::new(store)).await
+    }
+
+    fn open_boxed(node: &Node, store: Arc<dyn DynStore>) -> BoxFuture<'_, Result<Self, QueueError>> {
+        Box::pin(async move {
+            try_records(&*store, KIND).await?;
+            let epoch = start_epoch(&*store).await?;
+            let (_, epochs) = watch::channel([(SHARD, epoch)].into());
+            let outbox = Outbox::new(node, store.clone(), KIND, epochs);
+            outbox.scan(vec![SHARD]).await?;
+
+            let (is_forwarding, guard) = watch::channel(());
+            let forward = outbox.clone().forward();
+            let mut until_stop = node.mailbox::<()>();
+            let mut _task = JoinSet::new();
+            _task.spawn(async move {
+                let _guard = guard;
+                tokio::select! {
+                    biased;
+                    None = until_stop.recv() => {}
+                    () = forward => {}
+                }
+            });
+            let requests = Requests::of(node);
+            Ok(Self(Arc::new(Opened {
+                store,
+                outbox,
+                requests,
+                epoch,
+                sequence: AtomicU64::new(0),
+                is_forwarding,
+                _task,
+            })))
+        })
+    }
+
+    /// Like [`Queues::send`](super::Queues::send), but ends when the message is in the local store. It fails with
+    /// [`QueueError::OutboxFull`] if 64 MiB wait for the queue.
+    pub fn send<T: Message>(&self, queue: Queue<T>, key: impl fmt::Display, message: &T) -> Sending {
+        Sending::encode(&self.0.requests, Destination::Outbox(self.clone()), &queue, &key, message)
+    }
+
+    /// Waits until the outbox is empty, without a time limit. [`stats`](Self::stats) names the reason for a delay.
+    ///
+    /// # Errors
+    /// [`QueueError::Call`] if the node stops first. The messages stay in the store.
+    ///
+    /// # Cancel safety
+    /// Dropping the future has no effect.
+    pub async fn flush(&self) -> Result<(), QueueError> {
+        tokio::select! {
+            biased;
+            () = self.0.outbox.emptied() => Ok(()),
+            () = self.0.is_forwarding.closed() => Err(QueueError::shutdown()),
+        }
+    }
+
+    /// Returns the size of the waiting messages, and the reason why they wait.
+    pub fn stats(&self) -> OutboxStats {
+        self.0.outbox.stats()
+    }
+
+    pub(super) async fn store(self, section: SectionKey, item: Item, timeout: Duration) -> Result<(), QueueError> {
+        let Self(opened) = self;
+        let outgoing = Outgoing::one(section, item);
+        opened.outbox.check(&outgoing, opened.store.dyn_max_write_size())?;
+        let records = outgoing.into_records(SHARD, opened.epoch, opened.sequence.fetch_add(1, Ordering::Relaxed));
+        let writes = [RecordWrite { shard: SHARD, epoch: opened.epoch, state: None, records }];
+        // In a task of its own, so that the message is also forwarded if the caller stops waiting.
+        let saving = tokio::spawn(async move {
+            let outcomes = opened.store.dyn_save_with_records(KIND, &writes).await;
+            if matches!(outcomes.as_deref(), Ok([SaveOutcome::Saved]) | Err(StoreError::Unavailable(_))) {
+                opened.outbox.on_added(&writes[0].records);
+            }
+            outcomes
+        });
+        let saved = async { saving.await.map_err(|error| StoreError::Unavailable(error.to_string()))? };
+        if within(timeout, saved).await? == [SaveOutcome::Saved] { Ok(()) } else { Err(QueueError::Displaced) }
+    }
+}
+
+async fn start_epoch(store: &dyn DynStore) -> Result<u64, QueueError> {
+    let name = shard_row(SHARD);
+    let version = store.dyn_rows(KIND, &name).await?.first().map_or(0, |row| row.version);
+    let swapped = store.dyn_swap(KIND, &[Change { name, version, value: Some(Bytes::from_static(&[0; 12])) }]).await?;
+    if swapped == [true] { Ok(version + 1) } else { Err(QueueError::Displaced) }
+}
+
+impl fmt::Debug for LocalOutbox {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("LocalOutbox").field(&self.stats()).finish()
+    }
+}

@@ -1,0 +1,205 @@
+//! Messages that are stored beside their sender, until their queues have them.
+//!
+//! Each message is a record. The records for one section are a *lane*, which has a task while it is not empty. Saves commit
+//! out of order, so that task keeps no cursor: it reads the first records, sends them, and removes exactly these.
+
+mod forwarder;
+mod outgoing;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribute::Node;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use self::forwarder::Forwarder;
+pub(crate) use self::outgoing::Outgoing;
+use super::name::SectionKey;
+use super::requests::Requests;
+use super::{OutboxStats, QueueError, TARGET};
+use crate::error::{StoreError, explain};
+use crate::store::{DynStore, Record, RecordScan};
+
+/// Start of the names of all records.
+const PREFIX: &str = "outbox ";
+
+/// Size of the records for one queue from which no more are accepted, in bytes.
+const MAX_SIZE: u64 = 64 << 20;
+
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time after a failed scan of gained shards. A store that lacks records may get them with an update of its server.
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
+const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(30);
+
+/// The shards that a sender owns, with their epochs.
+pub(crate) type Epochs = BTreeMap<u16, u64>;
+
+pub(crate) struct Outbox {
+    store: Arc<dyn DynStore>,
+    kind: &'static str,
+    epochs: watch::Receiver<Epochs>,
+    requests: Requests,
+    max_message_size: usize,
+    /// Receivers learn when a lane ends.
+    lanes: watch::Sender<BTreeMap<SectionKey, Lane>>,
+    has_new_lanes: Notify,
+}
+
+#[derive(Default)]
+struct Lane {
+    /// Size of the records by shard, and its sum. It can drift, but ends with the lane.
+    sizes: BTreeMap<u16, u64>,
+    size: u64,
+    /// Whether records were added since the start of the last read.
+    has_additions: bool,
+    has_task: bool,
+    error: Option<QueueError>,
+}
+
+impl Lane {
+    fn remove(&mut self, shard: u16, size: u64) {
+        let of_shard = self.sizes.entry(shard).or_default();
+        let size = size.min(*of_shard);
+        *of_shard -= size;
+        self.size -= size;
+    }
+}
+
+impl Outbox {
+    pub(crate) fn new(
+        node: &Node,
+        store: Arc<dyn DynStore>,
+        kind: &'static str,
+        epochs: watch::Receiver<Epochs>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            kind,
+            epochs,
+            requests: Requests::of(node),
+            max_message_size: node.config().max_message_size,
+            lanes: watch::Sender::default(),
+            has_new_lanes: Notify::new(),
+        })
+    }
+
+    /// Checks that the messages are valid, and that a save of `max_size` bytes and the outbox have room for them.
+    pub(crate) fn check(&self, outgoing: &Outgoing, max_size: usize) -> Result<(), QueueError> {
+        let queues = outgoing.queues()?;
+        if outgoing.size() > max_size {
+            return Err(QueueError::TooLarge { size: outgoing.size(), max: max_size });
+        }
+        let lanes = self.lanes.borrow();
+        for queue in queues {
+            let of_queue = lanes.iter().filter(|(section, _)| section.queue() == queue);
+            if of_queue.map(|(_, lane)| lane.size).sum::<u64>() >= MAX_SIZE {
+                return Err(QueueError::OutboxFull(queue.to_owned()));
+            }
+        }
+        Ok(())
+    }
+
+    fn change(&self, change: impl FnOnce(&mut BTreeMap<SectionKey, Lane>)) {
+        self.lanes.send_if_modified(|lanes| {
+            let before = lanes.len();
+            change(lanes);
+            lanes.len() < before
+        });
+    }
+
+    /// Starts to forward records that the store has, or may have.
+    pub(crate) fn on_added(&self, records: &[Record]) {
+        self.change(|lanes| {
+            for record in records {
+                let Some(section) = record.name.split(' ').nth(1).and_then(SectionKey::parse) else { continue };
+                let lane = lanes.entry(section).or_default();
+                *lane.sizes.entry(record.shard).or_default() += record.value.len() as u64;
+                lane.size += record.value.len() as u64;
+                lane.has_additions = true;
+                if !lane.has_task {
+                    self.has_new_lanes.notify_one();
+                }
+            }
+        });
+    }
+
+    pub(crate) fn stats(&self) -> OutboxStats {
+        let lanes = self.lanes.borrow();
+        let error = lanes.values().find_map(|lane| lane.error.as_ref()).map(|error| explain(error));
+        OutboxStats { size: lanes.values().map(|lane| lane.size).sum(), error }
+    }
+
+    pub(super) async fn emptied(&self) {
+        let _ = self.lanes.subscribe().wait_for(BTreeMap::is_empty).await;
+    }
+
+    /// Runs the tasks of the lanes.
+    pub(crate) async fn forward(self: Arc<Self>) {
+        let mut tasks = JoinSet::new();
+        loop {
+            self.has_new_lanes.notified().await;
+            while tasks.try_join_next().is_some() {}
+            self.change(|lanes| {
+                for (section, lane) in lanes.iter_mut().filter(|(_, lane)| !lane.has_task) {
+                    lane.has_task = true;
+                    tasks.spawn(Forwarder::new(self.clone(), section.clone()).run());
+                }
+            });
+        }
+    }
+
+    /// Finds the records that earlier owners of the shards have left.
+    pub(crate) async fn scan_gained_shards(self: Arc<Self>) {
+        let mut changes = self.epochs.clone();
+        let mut scanned = Epochs::new();
+        loop {
+            let epochs = changes.borrow_and_update().clone();
+            scanned.retain(|shard, epoch| epochs.get(shard) == Some(epoch));
+            self.change(|lanes| {
+                for lane in lanes.values_mut() {
+                    lane.sizes.retain(|shard, _| scanned.contains_key(shard));
+                    lane.size = lane.sizes.values().sum();
+                }
+            });
+            match self.scan(epochs.keys().copied().filter(|shard| !scanned.contains_key(shard)).collect()).await {
+                Ok(()) if changes.changed().await.is_err() => return,
+                Ok(()) => scanned = epochs,
+                Err(StoreError::Unsupported(_)) => sleep(PAUSE_AFTER_REFUSAL).await,
+                Err(error) if error.is_permanent() => {
+                    tracing::warn!(target: TARGET, kind = self.kind, %error, "cannot read the outbox");
+                    sleep(PAUSE_AFTER_REFUSAL).await;
+                }
+                Err(_) => sleep(PAUSE_AFTER_FAILURE).await,
+            }
+        }
+    }
+
+    pub(super) async fn scan(&self, shards: Vec<u16>) -> Result<(), StoreError> {
+        let mut scan = RecordScan::new(shards, PREFIX);
+        loop {
+            let records = self.read(&scan).await?;
+            let Some(last) = records.last() else { return Ok(()) };
+            scan.continue_after(last);
+            self.on_added(&records);
+        }
+    }
+
+    async fn read(&self, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
+        if scan.shards.is_empty() {
+            return Ok(Vec::new());
+        }
+        within(STORE_TIMEOUT, self.store.dyn_scan_records(self.kind, scan)).await
+    }
+}
+
+/// Runs an operation of a store with a time limit.
+pub(super) async fn within<T>(
+    limit: Duration,
+    operation: impl Future<Output = Result<T, StoreError>>,
+) -> Result<T, StoreError> {
+    timeout(limit, operation).await.map_err(|_| StoreError::Unavailable(format!("no response within {limit:?}")))?
+}
