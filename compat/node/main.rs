@@ -15,6 +15,8 @@ mod names;
 #[cfg(feature = "since-0-1-1")]
 mod own_store;
 mod pauses;
+#[cfg(feature = "since-0-1-3")]
+mod queues;
 #[cfg(feature = "since-0-1-1")]
 mod request_streams;
 #[cfg(feature = "since-0-1-1")]
@@ -175,6 +177,8 @@ impl Program {
             ["shapes", ref words @ ..] => return shapes::run(node, words).await,
             #[cfg(feature = "since-0-1-2")]
             ["timers", ref words @ ..] => return timers::run(node, words).await,
+            #[cfg(feature = "since-0-1-3")]
+            ["queues", ref words @ ..] => return queues::run(node, words).await,
             #[cfg(feature = "since-0-1-2")]
             ["named", ref words @ ..] => return named::run(node, words).await,
             #[cfg(feature = "since-0-1-2")]

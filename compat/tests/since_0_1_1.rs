@@ -1,6 +1,7 @@
 //! Shapes, streamed requests, reports about calls to mailboxes, and entities.
 
 mod before_0_1_2;
+mod before_0_1_3;
 pub(crate) mod entities;
 
 use serde_json::{Value, json};

@@ -13,6 +13,7 @@ mod poor_links;
 mod postgres;
 #[cfg(unix)]
 mod processes;
+mod queues;
 mod random;
 mod saves;
 mod scenarios;

@@ -10,7 +10,7 @@ use distribute::rpc::{RequestStream, StreamSender};
 use distribute::sim::{Conditions, Nat};
 use distribute::{Bytes, Config, Group, Message, Method, Name, Node, ReplyTo, Topic};
 use distribute_entities::store::Store;
-use distribute_entities::{Entities, HostError, MemoryStore, RemoteStore};
+use distribute_entities::{Entities, HostError, LocalOutbox, MemoryStore, Queue, Queues, RemoteStore};
 use distribute_feeds::Feed;
 use kit::{World, ip, millis, secs, start_cluster};
 use serde::{Deserialize, Serialize};
@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::{KIND, eager};
 use crate::log::Log;
+use crate::queues::Inbox;
 
 const GENEROUS: Duration = secs(60);
 
@@ -90,6 +91,7 @@ async fn start_servers(world: &World) -> Vec<Node> {
     for server in &servers {
         server.serve(TillServer::new(Server)).in_group(TILLS).await.unwrap();
         eager(Entities::<Log>::new(server).host(store.connect())).await.unwrap();
+        Queues::new(server).host(store.connect()).balance_delay(Duration::ZERO).max_moves(1024).await.unwrap();
         let mut desk = server.mailbox();
         server.groups().join(DESKS, &desk).unwrap();
         tokio::spawn(async move {
@@ -248,6 +250,43 @@ impl Chain {
         Ok(())
     }
 
+    async fn queues_to_and_from_the_shop(&self) -> Outcome {
+        for (name, from, to) in [("prints", &self.servers[1], &self.shop), ("orders", &self.shop, &self.servers[1])] {
+            let mut inbox = Inbox::<Bytes>::of(&Queues::new(to).consumer(Queue::new(name), "a"));
+            for size in [30_000, 1, 2] {
+                Queues::new(from).send(Queue::new(name), size, &Bytes::from(vec![0; size])).timeout(GENEROUS).await?;
+                assert_eq!(inbox.next().await.value.len(), size);
+            }
+        }
+        Ok(())
+    }
+
+    async fn dead_letters(&self) -> Outcome {
+        const FAULTY: Queue<u8> = Queue::new("faulty");
+        let queues = Queues::new(&self.shop);
+        queues.set_retention(FAULTY, GENEROUS).await?;
+        queues.send(FAULTY, "k", &1).await?;
+        let consumer = queues.consumer(FAULTY, "a").attempts(1);
+        tokio::select! {
+            ended = consumer.run(async |_| Err("planned")) => ended?,
+            () = crate::queues::drained(&consumer) => {}
+        }
+        let letter = consumer.dead_letters().next().await.ok_or("no dead letter")??;
+        consumer.delete(&letter).await?;
+        Ok(consumer.remove().await?)
+    }
+
+    async fn local_outbox(&self) -> Outcome {
+        const SALES: Queue<Bytes> = Queue::new("sales");
+        let outbox = LocalOutbox::open(&self.shop, MemoryStore::new()).await?;
+        for key in 0..100 {
+            outbox.send(SALES, key, &vec![0; if key == 0 { 300_000 } else { 5000 }].into()).await?;
+        }
+        outbox.flush().await?;
+        assert_eq!(Queues::new(&self.shop).stats(SALES).await?.retained, 100);
+        Ok(())
+    }
+
     async fn watches(&self) -> Outcome {
         let mut watch = Entities::<Log>::new(&self.shop).get("watched").numbers().timeout(GENEROUS).watch();
         assert_eq!(watch.next().await.transpose()?, Some(vec![]));
@@ -363,6 +402,9 @@ async fn check(link: Link) {
         entities,
         watches,
         feeds_to_and_from_the_shop,
+        queues_to_and_from_the_shop,
+        dead_letters,
+        local_outbox,
         served_store,
         streams_in_both_directions,
         casts_and_multicalls,

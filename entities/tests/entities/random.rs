@@ -19,7 +19,7 @@ use crate::cluster::{Cluster, SEED};
 use crate::history::Load;
 
 /// Lets a share of the operations have a random fault.
-fn inject(store: &MemoryStore, share: f64, seed: u64) {
+pub(crate) fn inject(store: &MemoryStore, share: f64, seed: u64) {
     let mut random = Rng::with_seed(seed);
     store.set_faults(move |operation| {
         let delay = millis(if random.bool() { random.u64(..300) } else { random.u64(..12_000) });
@@ -28,7 +28,9 @@ fn inject(store: &MemoryStore, share: f64, seed: u64) {
             1 => Fault::DelayResponse(delay),
             2 => Fault::LoseResponse,
             3 => Fault::Hang,
-            4 if matches!(operation, StoreOperation::Save(_)) => Fault::Fail(StoreError::Full("injected".to_owned())),
+            4 if matches!(operation, StoreOperation::Save(_) | StoreOperation::SaveRecords(_)) => {
+                Fault::Fail(StoreError::Full("injected".to_owned()))
+            }
             4 => Fault::Fail(StoreError::Unavailable("injected".to_owned())),
             _ => Fault::Late(delay),
         })

@@ -37,6 +37,7 @@ pub(crate) async fn conforms<S: Store + Clone>(store: S, other: S) {
     assert_eq!(store.save("batch", &[large]).await, Ok(vec![true]));
     assert_eq!(store.load("batch", &["missing", "a", "missing", "a", "a"].map(Into::into)).await.unwrap().len(), 4);
     crate::timers::timer_survives_a_restart(store.clone()).await;
+    crate::queues::stored::opens_first_format(store.clone()).await;
     crate::types::any_state_survives_edits(store, other).await;
 }
 

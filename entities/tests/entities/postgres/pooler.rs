@@ -85,3 +85,15 @@ async fn full_pooler_in_session_mode_fails_no_operation() {
     let reads = std::iter::repeat_n(store, 100).map(|store| async move { store.rows("kind", "").await });
     assert_eq!(reads.collect::<tokio::task::JoinSet<_>>().join_all().await, vec![Ok(Vec::new()); 100]);
 }
+
+#[cfg(unix)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn each_transfer_through_a_queue_takes_effect_once() {
+    let mut bank = crate::queues::money::Bank::start(database("bank").await.1).await;
+    bank.freeze_and_kill(|| ()).await;
+    control("fail-over-bank").await;
+    bank.progress().await;
+    bank.check().await;
+    control("add-standby").await;
+}

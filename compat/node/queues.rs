@@ -1,0 +1,61 @@
+//! Hosts, senders and workers of a queue.
+
+use distribute::{Message, Node};
+use distribute_entities::{Entities, EntityContext, Queue, Queues, entity};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::stores::with_store;
+use crate::{LONG, Result};
+
+const LINES: Queue<String> = Queue::new("compat.lines");
+
+/// The journal of a later build, which also sends.
+#[derive(Default, Serialize, Deserialize, Message)]
+#[message(tag = "compat.journal")]
+struct Journal {
+    lines: Vec<String>,
+}
+
+#[entity]
+impl Journal {
+    #[idempotent]
+    fn announce(&mut self, context: &EntityContext, line: String) {
+        if !self.lines.contains(&line) {
+            context.send(LINES, "key", &line);
+            self.lines.push(line);
+        }
+    }
+}
+
+/// Returns the text of the error for the commands that a store can refuse.
+pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
+    let queues = Queues::new(node);
+    let journals = Entities::<Journal>::new(node);
+    match *words {
+        ["host", ref store @ ..] => {
+            let hosted = with_store!(node, store, |store| queues.host(store)).await;
+            return Ok(json!(hosted.err().map(|error| error.to_string())));
+        }
+        ["host-journals", ref store @ ..] => with_store!(node, store, |store| journals.host(store)).await?,
+        ["send", line] => queues.send(LINES, "key", &line.to_owned()).timeout(LONG).await?,
+        ["announce", line] => {
+            let announced = journals.get(0).announce(line.to_owned()).timeout(LONG).await;
+            return Ok(json!(announced.err().map(|error| error.to_string())));
+        }
+        // Returns the lines up to this one.
+        ["receive", last] => {
+            let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
+            let worker = tokio::spawn(queues.consumer(LINES, "reader").run(async move |job| sender.send(job)));
+            let mut jobs = std::collections::BTreeMap::new();
+            while jobs.values().all(|line| line != last) {
+                let job = received.recv().await.ok_or("the worker has ended")?;
+                jobs.insert(job.position, job.value);
+            }
+            worker.abort();
+            return Ok(jobs.into_values().collect());
+        }
+        _ => panic!("unknown command {words:?}"),
+    }
+    Ok(Value::Null)
+}
