@@ -4,6 +4,7 @@ mod capabilities;
 mod entities;
 mod finding;
 mod outsiders;
+mod queues;
 mod unreachable;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -101,6 +102,9 @@ async fn examine(
     let inspected: Vec<_> = reports.keys().collect();
     findings.extend(capabilities::findings(cluster, &reachable, &inspected).await);
     findings.extend(entities::findings(cluster, &selected).await);
+    if selected.is_empty() {
+        findings.extend(queues::findings(cluster).await);
+    }
     // A tunnel leads only to members.
     if selected.is_empty() && !access.has_tunnel() {
         let connected = reports.values().flat_map(|report| &report.sessions).filter_map(|session| session.address);

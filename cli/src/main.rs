@@ -7,6 +7,7 @@ mod call;
 mod change;
 mod cluster;
 mod contact;
+mod dead_letters;
 mod describe;
 mod doctor;
 mod entities;
@@ -14,6 +15,7 @@ mod feeds;
 mod json;
 mod keys;
 mod output;
+mod queues;
 mod remove;
 mod services;
 mod show;
@@ -40,6 +42,7 @@ Examples:
   distribute describe Shop              methods with their types
   distribute call Shop.stock 7          calls a method with JSON
   distribute entities                   hosts of entities, their shards and leases
+  distribute queues                     backlog and workers of each consumer
   distribute feeds                      publishers, subscribers and their lag
   distribute subscribe prices 'eu/*'    values of a feed as they are published
   distribute events --follow            events of all members as they happen
@@ -121,6 +124,14 @@ enum Command {
         #[arg(value_name = "KEY")]
         entity: String,
     },
+    /// Lists queues, with the backlog, its oldest age and the workers of each consumer.
+    Queues {
+        /// Lists only the queues that begin with this text.
+        #[arg(default_value = "", hide_default_value = true)]
+        prefix: String,
+    },
+    /// Lists the dead letters of a consumer with their errors, or retries or deletes them. Needs `manage_dead_letters` on the hosts.
+    DeadLetters(dead_letters::Options),
     /// Lists the publishers of feeds, with their subscribers and the lag of each.
     Feeds {
         /// Lists only the feeds that begin with this text.
@@ -241,6 +252,8 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
             Command::Entities { prefix } => entities::run(&cluster, &prefix, output).await,
             Command::Keys { kind, prefix } => keys::list(&cluster, &kind, prefix, output).await,
             Command::Entity { kind, entity } => keys::show(&cluster, &kind, &entity, output).await,
+            Command::Queues { prefix } => queues::run(&cluster, &prefix, output).await,
+            Command::DeadLetters(options) => dead_letters::run(&cluster, &options, output).await,
             Command::Feeds { prefix } => feeds::run(&access, &cluster, &mut joined, &prefix, output).await,
             Command::Subscribe(options) => subscribe::run(&access, &cluster, &mut joined, &options, output).await,
             Command::Stats { nodes, filter } => show::stats(&cluster, &nodes, &filter, output).await,

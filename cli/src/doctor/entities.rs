@@ -95,6 +95,18 @@ fn of_host(host: &HostStats, all: &[HostStats]) -> Vec<Finding> {
             "A timer must change its time. Look for `timer failed` and `call aborted` in the log, or add hosts.";
         add(Warning, "entities-timer-overdue", own, text, advice);
     }
+    if let Some(outbox) = &host.outbox
+        && let Some(error) = &outbox.error
+    {
+        let text = format!("{} bytes of messages wait for their queues: {error}", outbox.size);
+        add(
+            Warning,
+            "entities-outbox-waits",
+            own,
+            text,
+            "They are stored. At 64 MiB for one queue, methods that send to it fail.",
+        );
+    }
     if counters.overloaded_calls > 0 {
         let text =
             format!("it has rejected calls because of a limit ({} times since its start)", counters.overloaded_calls);
@@ -169,6 +181,7 @@ mod tests {
         assert_eq!(found(|host| host.store_error = Some("store is full".into())), on_a("store-errors"));
         assert_eq!(found(|host| host.hosts[1].is_renewing = false), on_b("host-failed"));
         assert_eq!(found(|host| host.hosts[1].is_member = false), on_b("foreign-host"));
+        assert_eq!(found(|host| host.outbox.get_or_insert_default().error = Some("full".into())), on_a("outbox-waits"));
         assert_eq!(found(|host| host.unowned_shards = 1), on_a("unowned-shards"));
         assert_eq!(found(|host| host.counters.overloaded_calls = 1), on_a("overloaded"));
         assert_eq!(found(|host| host.hosts[1].state_version = 2), on_a("older-version"));

@@ -25,6 +25,7 @@ mod entities;
 mod feeds;
 mod firewall;
 mod maintenance;
+mod queues;
 mod terminal;
 mod tunnel;
 mod views;

@@ -1,0 +1,89 @@
+//! Queues with their consumers.
+
+use std::collections::BTreeMap;
+
+use distribute::NodeName;
+use distribute_entities::__private::{QUEUE_STATS, SectionStats};
+use distribute_entities::queue::{ConsumerStats, KIND, QueueStats};
+use distribute_entities::stats::{GROUP_PREFIX, HostStats};
+
+use crate::cluster::{Cluster, Unanswered, each};
+use crate::output::{FAILED, Failure, Output, duration, warn};
+use crate::show::answers;
+
+/// The sections that one host has, and the number of its shards.
+pub(crate) struct Share {
+    pub(crate) sections: Vec<SectionStats>,
+    shards: u64,
+}
+
+pub(crate) async fn ask_hosts(cluster: &Cluster) -> Result<Vec<(NodeName, Result<Share, Unanswered>)>, Failure> {
+    let method = HostStats::method(KIND).expect("the kind is valid");
+    let ask = async |host: &NodeName| {
+        let shards = cluster.ask(host, method.clone(), ()).await?.shards;
+        Ok(Share { shards, sections: cluster.ask(host, QUEUE_STATS, ()).await? })
+    };
+    Ok(each(cluster.group(&format!("{GROUP_PREFIX}{KIND}")).await?, ask).await)
+}
+
+/// Returns the shares of the hosts that answer. The result is an error unless they are complete.
+pub(crate) async fn shares(cluster: &Cluster) -> Result<(Vec<(NodeName, Share)>, Result<(), Failure>), Failure> {
+    cluster.members().await?;
+    let (shares, done) = answers(ask_hosts(cluster).await?, false);
+    let shards = shares.iter().fold(0, |sum: u64, (_, share)| sum.saturating_add(share.shards));
+    if done.is_ok() && !shares.is_empty() && shards != u64::from(distribute_entities::limits::SHARDS) {
+        let reason = "the result is incomplete, because parts of the queues are moving or have no host; try again";
+        return Ok((shares, Err(Failure::Failed(FAILED, reason.to_owned()))));
+    }
+    Ok((shares, done))
+}
+
+pub(crate) fn merge(shares: impl IntoIterator<Item = Share>) -> Vec<QueueStats> {
+    let mut queues = BTreeMap::<_, QueueStats>::new();
+    for SectionStats { stats, .. } in shares.into_iter().flat_map(|share| share.sections) {
+        queues.entry(stats.name.clone()).or_default().merge(stats);
+    }
+    queues.into_values().collect()
+}
+
+pub(crate) async fn run(cluster: &Cluster, prefix: &str, output: &Output) -> Result<(), Failure> {
+    const HEADINGS: [&str; 8] = ["QUEUE", "USED", "CONSUMER", "BACKLOG", "OLDEST", "WORKERS", "RUNNING", "DEAD"];
+    let (shares, done) = shares(cluster).await?;
+    if shares.is_empty() && done.is_ok() {
+        warn("warning: no member hosts queues");
+    }
+    let mut queues = merge(shares.into_iter().map(|(_, share)| share));
+    queues.retain(|queue| queue.name.starts_with(prefix));
+    let mut rows = Vec::new();
+    for queue in &queues {
+        if let Some(error) = &queue.error {
+            warn(format_args!("warning: a part of {} has stopped: {error}", queue.name));
+        }
+        if queue.consumers.is_empty() {
+            let mut unconsumed = ConsumerStats::default();
+            unconsumed.backlog = queue.retained;
+            rows.push(row(queue, "-", &unconsumed));
+        }
+        rows.extend(queue.consumers.iter().map(|(name, consumer)| row(queue, name, consumer)));
+    }
+    if output.json {
+        output.list(&queues, [], |_| [])?;
+    } else {
+        output.list(&rows, HEADINGS, Clone::clone)?;
+    }
+    done
+}
+
+fn row(queue: &QueueStats, name: &str, consumer: &ConsumerStats) -> [String; 8] {
+    let percent = queue.size.saturating_mul(100) / queue.max_size.max(1);
+    [
+        queue.name.clone(),
+        format!("{percent} %{}", if queue.is_full { ", full" } else { "" }),
+        name.to_owned(),
+        consumer.backlog.to_string(),
+        consumer.oldest_age.map_or_else(|| "-".to_owned(), duration),
+        consumer.workers.to_string(),
+        consumer.running.to_string(),
+        consumer.dead_letters.to_string(),
+    ]
+}

@@ -1,0 +1,71 @@
+//! `distribute queues` and `distribute dead-letters`.
+
+use distribute::Node;
+use distribute_entities::{MemoryStore, Queue, Queues};
+
+use crate::Cluster;
+
+const ORDERS: Queue<u32> = Queue::new("shop.orders");
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backlog_without_workers_is_listed_and_is_a_problem() {
+    let mut cluster = Cluster::new();
+    cluster.add("a@127.0.0.1:0", "");
+    assert!(cluster.json("queues").is_empty());
+    let node = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let queues = Queues::new(&node);
+    queues.host(MemoryStore::new()).await.unwrap();
+    for number in 0..5 {
+        queues.send(ORDERS, number, &number).await.unwrap();
+    }
+    cluster.until("queues shop.", |rows| rows.len() == 1 && rows[0]["retained"] == 5);
+    assert!(cluster.json("queues other").is_empty());
+    assert!(cluster.run("doctor").1.contains("warning: queue-no-consumer"));
+
+    queues.consumer(ORDERS, "billing").create().await.unwrap();
+    queues.set_max_size(ORDERS, 16).await.unwrap();
+    let billing = &cluster.json("queues")[0]["consumers"]["billing"];
+    assert!(billing["backlog"] == 5 && billing["workers"] == 0 && !billing["oldest_age"].is_null(), "{billing}");
+    let (status, out, _) = cluster.run("queues");
+    assert!(status == 0 && out.starts_with("QUEUE ") && out.contains(", full  billing"), "{out}");
+    let (status, out, _) = cluster.run("doctor");
+    assert!(status == 1 && out.contains("problem: queue-no-workers\n  billing of shop.orders"), "{out}");
+    assert!(out.contains("the slowest consumer is billing"), "{out}");
+    let (status, _, error) = cluster.run("dead-letters shop.orders billing");
+    assert!(status == 1 && error.contains("manage_dead_letters"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_are_listed_retried_and_deleted() {
+    let mut cluster = Cluster::new();
+    cluster.add("a@127.0.0.1:0", "");
+    let node = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let queues = Queues::new(&node);
+    queues.host(MemoryStore::new()).manage_dead_letters().await.unwrap();
+    for number in 0..4 {
+        queues.send(ORDERS, number / 2, &number).await.unwrap();
+    }
+    let billing = queues.consumer(ORDERS, "billing").attempts(1);
+    let worker = tokio::spawn(billing.run(async |_| Err("card\u{1b}[2J declined")));
+    cluster.until("queues", |rows| rows.len() == 1 && rows[0]["consumers"]["billing"]["dead_letters"] == 4);
+    worker.abort();
+    cluster.until("queues", |rows| rows[0]["consumers"]["billing"]["workers"] == 0);
+    assert!(cluster.run("doctor").1.contains("warning: queue-dead-letters"));
+
+    let run = |options: &str| cluster.run(format!("dead-letters shop.orders billing {options}").trim());
+    let (status, out, _) = run("");
+    assert!(status == 0 && out.matches("attempts 1: card\u{fffd}[2J declined\n").count() == 4, "{out}");
+    let ids: Vec<_> = out.lines().map(|line| &line[..32]).collect();
+    let steps = [
+        ("delete", ids[0], 0, 0, 3),
+        ("retry", ids[0], 1, 0, 3),
+        ("retry", ids[1], 0, 1, 2),
+        ("retry", "all", 0, 3, 0),
+    ];
+    for (action, id, status, backlog, dead_letters) in steps {
+        assert_eq!(run(&format!("--{action} {id}")).0, status);
+        let stats = billing.stats().await.unwrap().unwrap();
+        assert_eq!((stats.backlog, stats.dead_letters), (backlog, dead_letters));
+    }
+    assert_eq!(cluster.run("dead-letters shop.orders unknown").0, 1);
+}
