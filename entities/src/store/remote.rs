@@ -166,7 +166,11 @@ impl RemoteStore {
         Q: Send + 'static,
         T: Send + 'static,
     {
-        let response = call.timeout(TIMEOUT).await.map_err(|error| self.store_error(error))?;
+        self.on_result(call.timeout(TIMEOUT).await)
+    }
+
+    fn on_result<T>(&self, result: Result<Result<T, StoreError>, CallError>) -> Result<T, StoreError> {
+        let response = result.map_err(|error| self.store_error(error))?;
         if let Some(size) = self.node.upgrade().and_then(|node| max_message_size(&node, &self.server)) {
             self.max_message_size.store(size, Ordering::Relaxed);
         }
@@ -195,7 +199,7 @@ impl RemoteStore {
                     self.save_states(kind, &[]).await?;
                     has_started = true;
                 }
-                result => return result.map_err(|error| self.store_error(error))?,
+                result => return self.on_result(result),
             }
         }
     }
