@@ -8,6 +8,7 @@ use std::time::Duration;
 use distribute::{Bytes, Message, Node};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 
 use super::item::Item;
 use super::name::SectionKey;
@@ -16,13 +17,16 @@ use super::requests::Requests;
 use super::sending::Destination;
 use super::{OutboxStats, Queue, QueueError, Sending};
 use crate::BoxFuture;
-use crate::error::StoreError;
+use crate::error::{StoreError, explain};
 use crate::store::{Change, DynStore, RecordWrite, SaveOutcome, Store, shard_row, try_records};
 
 const KIND: &str = "distribute.outbox";
 
 /// The only shard. Each `open` starts an epoch of it, which orders the records of all runs.
 const SHARD: u16 = 0;
+
+/// Time after a save with an unknown effect.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Stores messages on the sending machine, and forwards them whenever their queues are reachable. Cheap to clone.
 ///
@@ -40,8 +44,10 @@ struct Opened {
     requests: Requests,
     epoch: u64,
     sequence: AtomicU64,
-    /// Is closed when the node has stopped.
-    is_forwarding: watch::Sender<()>,
+    /// Each running save has a receiver.
+    saves: watch::Sender<()>,
+    /// Reason why it no longer forwards.
+    end: watch::Receiver<Option<QueueError>>,
     _task: JoinSet<()>,
 }
 
@@ -63,17 +69,18 @@ impl LocalOutbox {
             let outbox = Outbox::new(node, store.clone(), KIND, epochs);
             outbox.scan(vec![SHARD]).await?;
 
-            let (is_forwarding, guard) = watch::channel(());
-            let forward = outbox.clone().forward();
+            let (ended, end) = watch::channel(None);
+            let forwarding = outbox.clone();
             let mut until_stop = node.mailbox::<()>();
             let mut _task = JoinSet::new();
             _task.spawn(async move {
-                let _guard = guard;
-                tokio::select! {
+                let reason = tokio::select! {
                     biased;
-                    None = until_stop.recv() => {}
-                    () = forward => {}
-                }
+                    None = until_stop.recv() => QueueError::shutdown(),
+                    () = forwarding.fenced.notified() => QueueError::Displaced,
+                    () = forwarding.clone().forward() => return,
+                };
+                ended.send_replace(Some(reason));
             });
             let requests = Requests::of(node);
             Ok(Self(Arc::new(Opened {
@@ -82,7 +89,8 @@ impl LocalOutbox {
                 requests,
                 epoch,
                 sequence: AtomicU64::new(0),
-                is_forwarding,
+                saves: watch::Sender::default(),
+                end,
                 _task,
             })))
         })
@@ -97,21 +105,28 @@ impl LocalOutbox {
     /// Waits until the outbox is empty, without a time limit. [`stats`](Self::stats) names the reason for a delay.
     ///
     /// # Errors
-    /// [`QueueError::Call`] if the node stops first. The messages stay in the store.
+    /// [`QueueError::Call`] if the node stops first, and [`QueueError::Displaced`]. The messages stay in the store.
     ///
     /// # Cancel safety
     /// Dropping the future has no effect.
     pub async fn flush(&self) -> Result<(), QueueError> {
+        let emptied = async {
+            self.0.saves.closed().await;
+            self.0.outbox.emptied().await;
+        };
+        let mut end = self.0.end.clone();
         tokio::select! {
             biased;
-            () = self.0.outbox.emptied() => Ok(()),
-            () = self.0.is_forwarding.closed() => Err(QueueError::shutdown()),
+            () = emptied => Ok(()),
+            _ = end.changed() => Err(end.borrow().clone().unwrap_or_else(QueueError::shutdown)),
         }
     }
 
     /// Returns the size of the waiting messages, and the reason why they wait.
     pub fn stats(&self) -> OutboxStats {
-        self.0.outbox.stats()
+        let stats = self.0.outbox.stats();
+        let end = self.0.end.borrow().as_ref().map(|error| explain(error));
+        OutboxStats { error: end.or(stats.error), ..stats }
     }
 
     pub(super) async fn store(self, section: SectionKey, item: Item, timeout: Duration) -> Result<(), QueueError> {
@@ -120,9 +135,11 @@ impl LocalOutbox {
         opened.outbox.check(&outgoing, opened.store.dyn_max_write_size())?;
         let records = outgoing.into_records(SHARD, opened.epoch, opened.sequence.fetch_add(1, Ordering::Relaxed));
         let writes = [RecordWrite { shard: SHARD, epoch: opened.epoch, state: None, records }];
+        let running = opened.saves.subscribe();
         // In a task of its own, so that the message is also forwarded if the caller stops waiting.
         let saving = tokio::spawn(async move {
-            let outcomes = opened.store.dyn_save_with_records(KIND, &writes).await;
+            let _running = running;
+            let outcomes = save(&*opened.store, &writes, timeout).await;
             if matches!(outcomes.as_deref(), Ok([SaveOutcome::Saved]) | Err(StoreError::Unavailable(_))) {
                 opened.outbox.on_added(&writes[0].records);
             }
@@ -131,6 +148,22 @@ impl LocalOutbox {
         let saved = async { saving.await.map_err(|error| StoreError::Unavailable(error.to_string()))? };
         if within(timeout, saved).await? == [SaveOutcome::Saved] { Ok(()) } else { Err(QueueError::Displaced) }
     }
+}
+
+/// Repeats a write until its effect is known. The forwarder would not notice one that commits after its error.
+async fn save(store: &dyn DynStore, writes: &[RecordWrite], timeout: Duration) -> Result<Vec<SaveOutcome>, StoreError> {
+    let started = Instant::now();
+    let first = store.dyn_save_with_records(KIND, writes).await;
+    while matches!(first, Err(StoreError::Unavailable(_))) && started.elapsed() + 2 * RETRY_DELAY < timeout {
+        sleep(RETRY_DELAY).await;
+        match store.dyn_save_with_records(KIND, writes).await {
+            Ok(outcomes) if outcomes == [SaveOutcome::Saved] => return Ok(outcomes),
+            Err(StoreError::Unavailable(_)) => {}
+            // A refusal does not undo the first attempt.
+            _ => break,
+        }
+    }
+    first
 }
 
 async fn start_epoch(store: &dyn DynStore) -> Result<u64, QueueError> {

@@ -47,6 +47,8 @@ pub(crate) struct Outbox {
     /// Receivers learn when a lane ends.
     lanes: watch::Sender<BTreeMap<SectionKey, Lane>>,
     has_new_lanes: Notify,
+    /// Reports that the store has refused an epoch.
+    pub(super) fenced: Notify,
 }
 
 #[derive(Default)]
@@ -84,6 +86,7 @@ impl Outbox {
             max_message_size: node.config().max_message_size,
             lanes: watch::Sender::default(),
             has_new_lanes: Notify::new(),
+            fenced: Notify::new(),
         })
     }
 

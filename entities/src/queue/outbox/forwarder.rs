@@ -149,7 +149,7 @@ impl Forwarder {
         // One message suffices to find out whether the obstacle remains.
         self.batch_size = 1;
         match error {
-            QueueError::Displaced => return,
+            QueueError::Displaced => return self.outbox.fenced.notify_one(),
             QueueError::Call(CallError::Timeout(_)) => self.timeout = MAX_TIMEOUT.min(self.timeout.saturating_mul(2)),
             _ => {}
         }

@@ -21,6 +21,7 @@ pub(super) struct Sender {
 }
 
 #[entity]
+#[allow(clippy::needless_pass_by_ref_mut, reason = "methods that may change the state take another path")]
 impl Sender {
     fn activated(&mut self, context: &EntityContext) {
         if context.key() == "greeter" {
@@ -196,4 +197,34 @@ async fn full_outbox_refuses_also_after_a_restart() {
     }
     let outbox = LocalOutbox::open(&cluster.seed, disk).await.unwrap();
     assert_eq!(outbox.send(FILES, 0, &Bytes::new()).await, Err(QueueError::OutboxFull("files".to_owned())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn displaced_outbox_says_so() {
+    let cluster = Cluster::new().await;
+    let disk = MemoryStore::new();
+    let first = LocalOutbox::open(&cluster.seed, disk.clone()).await.unwrap();
+    first.send(NUMBERS, "k", &1).await.unwrap();
+    drop(LocalOutbox::open(&cluster.seed, disk).await.unwrap());
+    let _host = Member::host(&cluster, 1).await;
+    for _ in 0..2 {
+        assert_eq!(within(secs(30), first.flush()).await, Err(QueueError::Displaced));
+    }
+    assert_eq!(first.stats().error, Some(QueueError::Displaced.to_string()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn flush_includes_late_saves() {
+    for (fault, is_confirmed) in [(Fault::Late(secs(1)), true), (Fault::Delay(secs(20)), false)] {
+        let (cluster, _host, queues) = start().await;
+        let disk = MemoryStore::new();
+        let outbox = LocalOutbox::open(&cluster.seed, disk.clone()).await.unwrap();
+        fail_saves(&disk, [Some(fault), None]);
+        assert_eq!(outbox.send(NUMBERS, "k", &1).await.is_ok(), is_confirmed);
+        outbox.flush().await.unwrap();
+        assert_eq!(queues.stats(NUMBERS).await.unwrap().retained, 1);
+        sleep(secs(2)).await;
+        outbox.send(NUMBERS, "k", &2).await.unwrap();
+        assert_eq!(Inbox::of(&queues.consumer(NUMBERS, "a")).rest().await, [1, 2]);
+    }
 }
