@@ -44,6 +44,8 @@ pub(super) struct State {
     pub(super) log: Log,
     pub(super) consumers: BTreeMap<String, Progress>,
     pub(super) next_consumer: ConsumerId,
+    /// Applies only while there is no consumer.
+    pub(super) unclaimed: Unclaimed,
     pub(super) ids: IdState,
     /// Names of records that may still exist, and are never read again.
     pub(super) obsolete: Vec<String>,
@@ -59,6 +61,7 @@ impl Default for State {
             log: Log { positions: 1..1, since: 0, common: Amount::default(), pinned: Vec::new(), size: 0 },
             consumers: BTreeMap::new(),
             next_consumer: ConsumerId(0),
+            unclaimed: Unclaimed { first: 1, size: 0 },
             ids: IdState::default(),
             obsolete: Vec::new(),
         }
@@ -83,6 +86,13 @@ pub(super) struct Log {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Pinned {
     pub(super) positions: Range<Position>,
+    pub(super) size: u64,
+}
+
+/// The messages that have arrived since the last consumer was removed. They wait for the next one.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Unclaimed {
+    pub(super) first: Position,
     pub(super) size: u64,
 }
 

@@ -6,7 +6,7 @@ use super::window::Checkpoint;
 use crate::queue::item::{Item, Items, MessageId, PAGE_LEN};
 use crate::queue::name::SectionKey;
 use crate::queue::protocol::Failure;
-use crate::queue::stored::{Amount, Chunk, ConsumerId, Dead, IdPage, Millis, Progress, Series, State};
+use crate::queue::stored::{Amount, Chunk, ConsumerId, Dead, IdPage, Millis, Progress, Series, State, Unclaimed};
 use crate::store::Record;
 
 /// Maximum number of consumers of a queue.
@@ -16,7 +16,7 @@ const MAX_CONSUMERS: usize = 16;
 const CONSUMER_SIZE: usize = 1 << 20;
 
 /// Maximum size of a chunk with several messages, in bytes. One unfinished message keeps all of it.
-const CHUNK_SIZE: usize = 64 << 10;
+const CHUNK_SIZE: usize = 16 << 10;
 
 /// Number of obsolete records from which no more are added until their removal.
 pub(super) const MAX_OBSOLETE: usize = 1000;
@@ -57,7 +57,7 @@ impl Draft {
     }
 
     pub(super) fn add_message(&mut self, item: Item, only_for: Option<ConsumerId>) {
-        let State { log, consumers, time, .. } = &mut self.state;
+        let State { log, consumers, unclaimed, time, .. } = &mut self.state;
         let size = item.size();
         let is_open = |chunk: &Chunk| chunk.only_for == only_for && chunk.items.0.len() < PAGE_LEN;
         if self.last_chunk_size + size > CHUNK_SIZE || !self.chunks.last().is_some_and(is_open) {
@@ -74,6 +74,9 @@ impl Draft {
         log.size += size as u64;
         if only_for.is_none() {
             log.common.add(size);
+        }
+        if consumers.is_empty() {
+            unclaimed.size += size as u64;
         }
         for progress in consumers.values_mut().filter(|progress| only_for.is_none_or(|id| id == progress.id)) {
             progress.backlog.add(size);
@@ -141,7 +144,14 @@ impl Draft {
 
     /// The caller has deleted its dead letters.
     pub(in crate::queue) fn remove_consumer(&mut self, name: &str) {
-        self.needs_save |= self.state.consumers.remove(name).is_some();
+        if self.state.consumers.remove(name).is_none() {
+            return;
+        }
+        self.needs_save = true;
         self.checkpoints.remove(name);
+        self.state.unclaimed = Unclaimed {
+            first: self.chunks.first().map_or(self.state.log.positions.end, |chunk| chunk.first),
+            size: self.chunks.iter().map(|chunk| chunk.items.size() as u64).sum(),
+        };
     }
 }

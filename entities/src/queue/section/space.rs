@@ -10,7 +10,7 @@ use crate::queue::name::SECTIONS;
 use crate::queue::protocol::Source;
 use crate::queue::stored::{Chunk, Millis, Pinned, Position, Progress, Series, State};
 
-/// Number of pinned chunks at which a section is full. It bounds the state.
+/// Number of pinned chunks at which a section is full. It bounds the state, and the finished messages in these chunks.
 const MAX_PINNED: usize = 16_384;
 
 /// Time for which an expired chunk waits for others.
@@ -32,16 +32,14 @@ impl State {
         self.max_size.div_ceil(SECTIONS.into())
     }
 
-    /// A queue without consumers keeps all messages for the first one.
     fn largest_backlog(&self) -> u64 {
-        self.consumers.values().map(|progress| progress.backlog.size).max().unwrap_or(self.log.size)
+        self.consumers.values().map(|progress| progress.backlog.size).max().unwrap_or(self.unclaimed.size)
     }
 
     /// Returns the size that counts towards the limit.
     pub(super) fn used(&self) -> u64 {
-        let pinned = self.log.pinned.iter().map(|chunk| chunk.size).sum();
         let dead: u64 = self.consumers.values().map(|progress| progress.dead.size).sum();
-        self.largest_backlog().max(pinned) + dead
+        self.largest_backlog() + dead
     }
 
     pub(super) fn is_full_for(&self, source: Source) -> bool {
@@ -63,7 +61,8 @@ impl State {
     }
 
     fn can_sweep(&self) -> bool {
-        let is_passed = self.consumers.values().all(|progress| progress.cursor > self.log.positions.start);
+        let cursor = self.consumers.values().map(|progress| progress.cursor).min().unwrap_or(self.unclaimed.first);
+        let is_passed = cursor > self.log.positions.start;
         is_passed && self.finished() > 0 && self.log.pinned.len() < MAX_PINNED && self.obsolete.len() < MAX_OBSOLETE
     }
 
