@@ -265,6 +265,7 @@ impl Hosting {
         }
         if host.kind.name == protocol::QUEUE_KIND {
             check_support(&host, || owned_key::try_each_method(&host)).await?;
+            owned_key::check_size(node.config().max_message_size.min(host.max_write_size()))?;
         }
         let draining = Arc::downgrade(&host);
         let hook = node.before_drain(async move |_| {

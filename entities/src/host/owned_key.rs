@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::Host;
 use super::batcher::{self, MAX_SAVE_DELAY, MIN_SAVE_DELAY};
-use crate::error::StoreError;
+use crate::error::{HostError, StoreError};
 use crate::key::Key;
 use crate::lock;
 use crate::phase::Phase;
@@ -123,5 +123,15 @@ impl OwnedKey {
 pub(super) async fn try_each_method(host: &Host) -> Result<(), StoreError> {
     crate::store::try_records(&*host.store, host.kind.name).await?;
     host.store.dyn_scan_keys(host.kind.name, &KeyScan { limit: 1, ..KeyScan::new("") }).await?;
+    Ok(())
+}
+
+/// Outboxes accept messages without asking a host, so each host must be able to receive and to save the largest one.
+pub(super) fn check_size(max_message_size: usize) -> Result<(), HostError> {
+    if max_message_size < 4_000_000 {
+        return Err(HostError::InvalidSetting(
+            "hosts of queues and their store need a `max_message_size` of at least 4 MB",
+        ));
+    }
     Ok(())
 }

@@ -72,8 +72,8 @@ impl<T: Message> Consumer<T> {
     }
 
     /// Sets the number of attempts after which a message becomes a [`DeadLetter`], and the next one of its key starts. The
-    /// default is 20, which take an hour. With `None`, no message dies, so the order is strict. The setting of the newest worker
-    /// applies to all.
+    /// default is 20, which take an hour. With `None`, no message dies, so the order is strict. The setting of the newest
+    /// connected worker applies to all.
     ///
     /// An error, a panic or a timeout ends an attempt, and the next one follows after 1 s, 2 s and so on, up to 5 min. A message
     /// that has lost its worker twice runs alone, and each further loss is an attempt. A message also dies if no worker can
@@ -122,10 +122,10 @@ impl<T: Message> Consumer<T> {
     /// # Errors
     /// [`QueueError`] if the name is invalid, if the queue has too many consumers, or if a host cannot store it.
     pub async fn create(&self) -> Result<(), QueueError> {
-        self.untyped.queues.change(&self.untyped.queue, Command::CreateConsumer(self.untyped.checked_name()?)).await
+        self.untyped.create().await
     }
 
-    /// Removes the consumer if it exists. **This discards its backlog and its dead letters.**
+    /// Removes the consumer if it exists. **This discards its dead letters, and its backlog counts as finished.**
     ///
     /// # Errors
     /// [`QueueError::HasWorkers`], or the error of a host.
@@ -173,12 +173,24 @@ impl Untyped {
         check_name(&self.name).map(|()| self.name.clone()).map_err(QueueError::InvalidConsumer)
     }
 
+    fn create(&self) -> BoxFuture<'_, Result<(), QueueError>> {
+        Box::pin(async move {
+            let command = self.queues.requests.admit_consumer(&self.queue, self.checked_name()?).await?;
+            self.queues.change(&self.queue, command).await
+        })
+    }
+
     fn resolve(&self, key: &Key, position: u64, action: LetterAction) -> BoxFuture<'_, Result<(), QueueError>> {
         let section = SectionKey::of(&self.queue, key);
         let positions = position..position.saturating_add(1);
         let requests = &self.queues.requests;
         Box::pin(async move {
-            let command = Command::Letters { consumer: self.checked_name()?, positions, action };
+            let command = Command::Letters {
+                consumer: self.checked_name()?,
+                positions,
+                action,
+                max_message_size: requests.max_message_size(),
+            };
             requests.ask(&section, command, requests.default_timeout()).await.map(drop)
         })
     }

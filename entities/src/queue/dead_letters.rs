@@ -15,9 +15,9 @@ use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 
 use super::QueueError;
 use super::consumer::Untyped;
-use super::item::{Item, MessageId, decode};
+use super::item::{MessageId, decode};
 use super::name::SectionKey;
-use super::protocol::{Command, LetterAction, LetterInfo, Reply};
+use super::protocol::{Command, LetterAction, LetterInfo, Listed, Reply};
 use super::requests::unexpected_response;
 use super::stored::Position;
 use crate::key::Key;
@@ -27,7 +27,7 @@ use crate::key::Key;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeadLetter<T> {
-    /// The message, if this build can decode it.
+    /// The message, if this build can decode it, and if it fits into the `max_message_size` of this node.
     pub value: Result<T, CodecError>,
     /// Its key.
     pub key: Key,
@@ -46,7 +46,7 @@ pub struct DeadLetter<T> {
 /// The [dead letters](super::Consumer::dead_letters) of a consumer. Also a [`Stream`].
 #[must_use = "dead letters are read when the stream is polled"]
 pub struct DeadLetters<T> {
-    letters: BoxStream<'static, Result<(LetterInfo, Item), QueueError>>,
+    letters: BoxStream<'static, Result<(LetterInfo, Listed), QueueError>>,
     node: WeakNode,
     message: PhantomData<fn() -> T>,
 }
@@ -70,8 +70,14 @@ impl<T: Message> Stream for DeadLetters<T> {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.letters.poll_next_unpin(context).map_ok(
-            |(LetterInfo { id, key, position, age, attempts, error }, item)| {
-                let value = item.envelope().and_then(|envelope| decode(&envelope, self.node.upgrade().as_ref()));
+            |(LetterInfo { id, key, position, age, attempts, error }, listed)| {
+                let envelope = match listed {
+                    Listed::Item(item) => item.envelope(),
+                    Listed::TooLarge { size, max } => {
+                        Err(CodecError::TooLarge { body: size as usize, max: max as usize })
+                    }
+                };
+                let value = envelope.and_then(|envelope| decode(&envelope, self.node.upgrade().as_ref()));
                 DeadLetter { value, key, id, position, age, attempts, error }
             },
         )
@@ -84,13 +90,18 @@ impl<T> fmt::Debug for DeadLetters<T> {
     }
 }
 
-fn list(consumer: Untyped) -> BoxStream<'static, Result<(LetterInfo, Item), QueueError>> {
+fn list(consumer: Untyped) -> BoxStream<'static, Result<(LetterInfo, Listed), QueueError>> {
     let unread: Vec<(_, Range<Position>)> =
         SectionKey::all(&consumer.queue).map(|section| (section, 0..Position::MAX)).collect();
     let pages = stream::try_unfold((consumer, unread), |(consumer, mut unread)| async move {
         let Some((section, positions)) = unread.pop() else { return Ok(None) };
         let requests = &consumer.queues.requests;
-        let command = Command::Letters { consumer: consumer.checked_name()?, positions, action: LetterAction::List };
+        let command = Command::Letters {
+            consumer: consumer.checked_name()?,
+            positions,
+            action: LetterAction::List,
+            max_message_size: requests.max_message_size(),
+        };
         let Reply::Letters(page, items) = requests.ask(&section, command, requests.default_timeout()).await? else {
             return Err(QueueError::from(unexpected_response()));
         };

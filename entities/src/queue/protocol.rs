@@ -58,6 +58,8 @@ pub(super) enum Command {
         consumer: String,
         positions: Range<Position>,
         action: LetterAction,
+        /// The limit of the caller, in bytes.
+        max_message_size: u64,
     },
 }
 
@@ -88,7 +90,17 @@ pub(super) enum Reply {
     Unfinished,
     Stats(QueueStats),
     /// Only a listing has the items.
-    Letters(LetterPage, Vec<Item>),
+    Letters(LetterPage, Vec<Listed>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Listed {
+    Item(Item),
+    /// The caller cannot receive the item. Sizes are in bytes.
+    TooLarge {
+        size: u32,
+        max: u32,
+    },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, Message)]
@@ -135,7 +147,9 @@ pub(super) struct Open {
 pub(super) enum ToWorker {
     /// The first response.
     Opened(Result<(), Failure>),
-    /// Messages are ready. The worker responds with [`FromWorker::Take`] when it has room.
+    /// The only response if the section lacks the consumer.
+    NoConsumer,
+    /// Messages are ready. The worker responds with [`FromWorker::Take`] when it has room. One offer of each sort may be open.
     Offer(Offer),
     /// The response to that. It is empty if other workers were faster.
     Jobs(Vec<Run>, Items),
@@ -160,7 +174,8 @@ pub(super) struct Run {
 #[derive(Debug, Serialize, Deserialize, Message)]
 #[message(tag = "distribute.queues.from-worker")]
 pub(super) enum FromWorker {
-    Take(u32),
+    /// Accepts an offer, or a part of it.
+    Take(Offer),
     Outcomes(Vec<(Position, Outcome)>),
 }
 

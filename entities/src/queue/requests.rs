@@ -12,6 +12,7 @@ use super::name::SectionKey;
 use super::protocol::{Command, Failure, FromWorker, Open, REQUEST, Reply, Request, ToWorker, WORK};
 use super::{KIND, QueueError};
 use crate::client::{Client, RawCall, Sending};
+use crate::error::StoreError;
 use crate::key::Key;
 use crate::lock;
 use crate::protocol::{Kept, Rejection};
@@ -36,6 +37,10 @@ impl Requests {
 
     pub(super) fn node(&self) -> &WeakNode {
         &self.0.node
+    }
+
+    pub(super) fn max_message_size(&self) -> u64 {
+        self.node().upgrade().map_or(0, |node| node.config().max_message_size as u64)
     }
 
     pub(super) fn default_timeout(&self) -> Duration {
@@ -71,20 +76,47 @@ impl Requests {
         futures_util::future::join_all(sections).await.into_iter().collect()
     }
 
-    /// Attaches a worker.
+    /// Creates a consumer in the first section, which thus decides for all who gets the last place. Returns the command for the
+    /// other sections.
+    pub(super) async fn admit_consumer(&self, queue: &str, name: String) -> Result<Command, QueueError> {
+        let first = SectionKey::all(queue).next().expect("a queue has sections");
+        let command = Command::CreateConsumer(name);
+        match self.ask(&first, command.clone(), self.default_timeout()).await {
+            // Damage to one section must not stop the others.
+            Ok(_) | Err(QueueError::Store(StoreError::InvalidContent(_))) => Ok(command),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Attaches a worker, and creates its consumer if necessary.
     pub(super) async fn open(
         &self,
         section: &SectionKey,
         open: &Open,
         timeout: Duration,
     ) -> Result<Streams, QueueError> {
+        if let Some(streams) = self.attach(section, open, timeout).await? {
+            return Ok(streams);
+        }
+        let create = self.admit_consumer(section.queue(), open.consumer.clone()).await?;
+        self.ask(section, create, timeout).await?;
+        self.attach(section, open, timeout).await?.ok_or_else(|| unexpected_response().into())
+    }
+
+    async fn attach(
+        &self,
+        section: &SectionKey,
+        open: &Open,
+        timeout: Duration,
+    ) -> Result<Option<Streams>, QueueError> {
         let send = |node: &Node, host: &NodeId, timeout| {
             let call = node.call_bidi_stream(host, WORK, open.clone()).start_timeout(timeout);
             async move {
                 let (requests, mut responses) = call.await?;
                 let first = tokio::time::timeout(timeout, responses.next()).await;
                 match first.map_err(|_| CallError::Timeout(timeout))?.transpose()? {
-                    Some(ToWorker::Opened(opened)) => Ok(opened.map(|()| (requests, responses))),
+                    Some(ToWorker::Opened(opened)) => Ok(opened.map(|()| Some((requests, responses)))),
+                    Some(ToWorker::NoConsumer) => Ok(Ok(None)),
                     _ => Err(unexpected_response()),
                 }
             }

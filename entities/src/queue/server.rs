@@ -86,7 +86,7 @@ impl Server {
     fn serve_dead_letters(self: Arc<Self>, node: &Node) -> Result<(), RegistryError> {
         let handler = move |LetterRequest { section, consumer, positions, action }| {
             let section = self.section(&section);
-            let command = Arc::new(Command::Letters { consumer, positions, action });
+            let command = Arc::new(Command::Letters { consumer, positions, action, max_message_size: u64::MAX });
             async move {
                 match async { section?.ask(command).await }.await {
                     Ok(Reply::Letters(page, _)) => Ok(page),

@@ -7,7 +7,7 @@ use distribute::Bytes;
 use super::*;
 use crate::queue::Queue;
 use crate::queue::item::MessageId;
-use crate::queue::protocol::{Outcome, ToWorker};
+use crate::queue::protocol::{Offer, Outcome, ToWorker};
 use crate::queue::stored::{Chunk, HoldId, Position, unseal};
 
 const WORKER: WorkerId = WorkerId(1);
@@ -85,7 +85,7 @@ impl Rig {
             self.section.windows.get_mut("a").unwrap().load(&chunks, self.now);
         }
         self.window().poll_response(WORKER);
-        self.window().on_take(WORKER, u32::MAX);
+        self.window().on_take(WORKER, Offer::UpTo(u32::MAX));
         let Some(ToWorker::Jobs(runs, _)) = self.window().poll_response(WORKER) else { return Vec::new() };
         runs.iter().map(|run| run.position).collect()
     }

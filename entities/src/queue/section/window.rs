@@ -57,11 +57,13 @@ pub(in crate::queue) struct Window {
     delayed: BTreeSet<(Millis, Position)>,
     /// Messages that lack a suitable worker, by the time of their death.
     parked: BTreeSet<(Millis, Position)>,
+    /// Times from which all suitable workers may take a reserved message.
+    reservations: BTreeSet<(Millis, Position)>,
     acknowledged: Vec<Position>,
     dying: Vec<Position>,
 
     workers: BTreeMap<WorkerId, Worker>,
-    /// The setting of the newest worker.
+    /// The setting of the newest worker, or of the last one that has left.
     max_attempts: Option<u32>,
     is_closing: bool,
     /// Number of the changes that need a save, and of the saved ones.
@@ -110,9 +112,13 @@ impl Note {
         self.crashes >= CRASHES_UNTIL_ALONE
     }
 
+    /// Returns the delay after the next attempt.
+    fn backoff(&self) -> Millis {
+        MIN_BACKOFF.saturating_mul(2u64.saturating_pow(self.attempts)).min(MAX_BACKOFF)
+    }
+
     fn count_attempt(&mut self, now: Millis) {
-        let backoff = MIN_BACKOFF.saturating_mul(2u64.saturating_pow(self.attempts));
-        self.retry_at = now + backoff.min(MAX_BACKOFF);
+        self.retry_at = now + self.backoff();
         self.attempts = self.attempts.saturating_add(1);
     }
 
@@ -140,6 +146,7 @@ impl Window {
             ready: BTreeSet::new(),
             delayed: BTreeSet::new(),
             parked: BTreeSet::new(),
+            reservations: BTreeSet::new(),
             acknowledged: Vec::new(),
             dying: Vec::new(),
             workers: BTreeMap::new(),
@@ -236,19 +243,26 @@ impl Window {
             self.delayed.insert((note.retry_at, position));
         } else if note.attempts == 0 && !note.is_alone() && note.undecodable_since.is_none() {
             self.ready.insert(position);
-        } else if !self.reserve(position) {
+        } else if !self.reserve(position, now) {
             let since = note.undecodable_since.filter(|_| self.has_workers() && self.max_attempts.is_some());
             self.parked.insert((since.map_or(Millis::MAX, |since| since + MAX_UNDECODABLE_TIME), position));
         }
     }
 
     pub(in crate::queue) fn poll_timeout(&self) -> Option<Millis> {
-        [self.delayed.first(), self.parked.first()].into_iter().flatten().map(|(time, _)| *time).min()
+        [self.delayed.first(), self.parked.first(), self.reservations.first()]
+            .into_iter()
+            .flatten()
+            .map(|(time, _)| *time)
+            .min()
     }
 
     pub(super) fn handle_timeout(&mut self, now: Millis) {
         while let Some(position) = pop_due(&mut self.delayed, now) {
             self.place(position, now);
+        }
+        while let Some(position) = pop_due(&mut self.reservations, now) {
+            self.share_reservation(position);
         }
         while let Some(position) = pop_due(&mut self.parked, now) {
             self.dying.push(position);

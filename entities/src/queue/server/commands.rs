@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use super::task::Task;
 use crate::protocol::Rejection;
-use crate::queue::item::Item;
-use crate::queue::protocol::{Command, Failure, LetterAction, LetterInfo, LetterPage, Reply};
+use crate::queue::protocol::{Command, Failure, LetterAction, LetterInfo, LetterPage, Listed, Reply};
 use crate::queue::section::{Draft, Window};
 use crate::queue::stored::Position;
+
+/// Upper bound for the numbers of a dead letter and of its page in a reply, in bytes.
+const LETTER_OVERHEAD: usize = 128;
 
 /// A reply, and the time at which it is true.
 pub(super) enum Applied {
@@ -40,15 +42,15 @@ impl Task {
                 draft.state.retention = *retention;
                 draft.needs_save = true;
             }
-            // Its workers must also connect while the store refuses saves with messages.
             Command::CreateConsumer(name) if draft.keeps_consumer(name) => return Ok(Applied::Now(Reply::Done)),
             Command::CreateConsumer(name) => draft.create_consumer(name, self.shared.host.max_write_size())?,
             Command::RemoveConsumer(name) => return self.remove_consumer(name, draft).await.map(Applied::AfterSave),
             Command::Stats => {
                 return Ok(Applied::Now(Reply::Stats(self.shared.stats().expect("the section is loaded"))));
             }
-            Command::Letters { consumer, positions, action } => {
-                let (page, items) = self.apply_to_letters(consumer, positions, *action, draft).await?;
+            Command::Letters { consumer, positions, action, max_message_size } => {
+                let (page, items) =
+                    self.apply_to_letters(consumer, positions, *action, *max_message_size, draft).await?;
                 let reply = Reply::Letters(page, items);
                 return Ok(if *action == LetterAction::List { Applied::Now(reply) } else { Applied::AfterSave(reply) });
             }
@@ -65,7 +67,7 @@ impl Task {
             if draft.new_dead_letters() > 0 {
                 return Ok(Reply::Unfinished);
             }
-            let (page, _) = self.apply_to_letters(name, &positions, LetterAction::Delete, draft).await?;
+            let (page, _) = self.apply_to_letters(name, &positions, LetterAction::Delete, u64::MAX, draft).await?;
             if !page.letters.is_empty() {
                 return Ok(Reply::Unfinished);
             }
@@ -80,8 +82,9 @@ impl Task {
         consumer: &str,
         positions: &Range<Position>,
         action: LetterAction,
+        max_message_size: u64,
         draft: &mut Draft,
-    ) -> Result<(LetterPage, Vec<Item>), Failure> {
+    ) -> Result<(LetterPage, Vec<Listed>), Failure> {
         // The store may have dead letters that the state does not count.
         if self.is_unsure {
             return Err(Failure::Rejected(Rejection::Unavailable("the last save has an unknown effect".to_owned())));
@@ -94,7 +97,14 @@ impl Task {
         let (letters, rest) =
             self.read_dead_letters(&draft.state, progress.id, positions).await.map_err(Failure::of_store)?;
         page.rest = rest;
+        let mut size = 0;
         for letter in letters {
+            size += (letter.size() + letter.item.key.len() + LETTER_OVERHEAD) as u64;
+            let fits = size <= max_message_size;
+            if !fits && !page.letters.is_empty() {
+                page.rest.start = letter.position;
+                break;
+            }
             page.letters.push(LetterInfo {
                 id: letter.item.id,
                 key: letter.item.key.clone(),
@@ -104,7 +114,8 @@ impl Task {
                 error: letter.error.clone(),
             });
             match action {
-                LetterAction::List => items.push(letter.item),
+                LetterAction::List if fits => items.push(Listed::Item(letter.item)),
+                LetterAction::List => items.push(Listed::TooLarge { size: size as u32, max: max_message_size as u32 }),
                 LetterAction::Retry => draft.retry_dead_letter(consumer, letter),
                 LetterAction::Delete => draft.delete_dead_letter(consumer, &letter),
             }

@@ -23,7 +23,7 @@ use crate::{EntityContext, HostError, Hosting, lock};
 ///
 /// # Errors
 /// [`HostError`] as for `Hosting`, and with [`StoreError::Unsupported`](crate::StoreError::Unsupported) if the store lacks
-/// records.
+/// records. `InvalidSetting` if the node or its `RemoteStore` cannot receive 4 MB in one message.
 ///
 /// # Cancel safety
 /// If the future is dropped, the node is no host.

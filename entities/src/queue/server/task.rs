@@ -160,7 +160,8 @@ impl Task {
     async fn round(&mut self, round: Round) -> Result<bool, Outdated> {
         let may_read = round != Round::Last && self.now() >= self.times.reads_from;
         let filled = if may_read { self.fill_windows().await } else { Ok(()) };
-        let room = self.shared.host.max_batch_size().div_ceil(2);
+        // The rest is for the state and the last addition.
+        let room = self.shared.host.max_batch_size().div_ceil(4);
         let mut draft = self.with(|section, now| section.draft(now, room, now >= self.times.dead_letters_from));
         self.shared.changed.send_replace(());
         draft.needs_save |= self.is_unsure || round == Round::Last && self.is_stored();
@@ -274,10 +275,12 @@ impl Task {
         if self.removal_time().is_none_or(|time| time > self.now()) {
             return;
         }
+        let started = self.now();
         if self.owned.remove(self.with(|section, _| section.state().obsolete.clone())).await {
             self.with(|section, _| section.on_obsolete_removed());
         } else {
-            self.times.removals_from = self.now() + RETRY_MILLIS;
+            // Senders wait during a removal, so those that time out get only a tenth of the time.
+            self.times.removals_from = started + 10 * (self.now() - started) + RETRY_MILLIS;
         }
     }
 

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use super::Server;
 use super::shared::Shared;
 use crate::queue::item::{Items, PAGE_SIZE};
-use crate::queue::protocol::{Command, Failure, FromWorker, Open, Outcome, ToWorker};
+use crate::queue::protocol::{Command, Failure, FromWorker, Offer, Open, Outcome, Reply, ToWorker};
 use crate::queue::section::{Departure, Window, WorkerId};
 use crate::queue::stored::{Millis, Position};
 
@@ -20,8 +20,12 @@ pub(super) async fn serve(
     mut responses: StreamSender<ToWorker>,
 ) {
     let attached = Attached::new(&server, open).await;
-    let opened = responses.send(ToWorker::Opened(attached.as_ref().map(drop).map_err(Failure::clone))).await;
-    let (Ok(worker), Ok(())) = (attached, opened) else { return };
+    let first = match &attached {
+        Ok(Some(_)) => ToWorker::Opened(Ok(())),
+        Ok(None) => ToWorker::NoConsumer,
+        Err(failure) => ToWorker::Opened(Err(failure.clone())),
+    };
+    let (Ok(Some(worker)), Ok(())) = (attached, responses.send(first).await) else { return };
     // The worker reads no responses while it waits for this node to read, so neither half may wait for the other.
     tokio::select! {
         biased;
@@ -45,10 +49,14 @@ struct Attached {
 }
 
 impl Attached {
-    async fn new(server: &Arc<Server>, open: Open) -> Result<Self, Failure> {
+    /// Returns `None` if the section lacks the consumer.
+    async fn new(server: &Arc<Server>, open: Open) -> Result<Option<Self>, Failure> {
         let Open { section, consumer, max_attempts, max_message_size } = open;
         let section = server.section(&section)?;
-        section.ask(Arc::new(Command::CreateConsumer(consumer.clone()))).await?;
+        let loaded = section.ask(Arc::new(Command::Stats)).await?;
+        if !matches!(loaded, Reply::Stats(stats) if stats.consumers.contains_key(&consumer)) {
+            return Ok(None);
+        }
         let shared = section.shared;
         let page_size = (max_message_size / 2).min(PAGE_SIZE.min(shared.host.max_batch_size()) as u64) as usize;
         let worker = Self { id: shared.next_worker(), shared, consumer, has_taken: Notify::new() };
@@ -56,7 +64,7 @@ impl Attached {
             .with_window(|window, now| window.attach(worker.id, max_attempts, page_size, now))
             .ok_or(Failure::MOVED)?;
         worker.shared.has_work.notify_one();
-        Ok(worker)
+        Ok(Some(worker))
     }
 
     fn with_window<T>(&self, run: impl FnOnce(&mut Window, Millis) -> T) -> Option<T> {
@@ -76,7 +84,7 @@ impl Attached {
     async fn read(&self, requests: &mut RequestStream<FromWorker>) -> Departure {
         loop {
             match requests.next().await {
-                Some(Ok(FromWorker::Take(count))) => self.on_take(count),
+                Some(Ok(FromWorker::Take(accepted))) => self.on_take(accepted),
                 Some(Ok(FromWorker::Outcomes(outcomes))) => self.on_outcomes(outcomes),
                 Some(Err(_)) => return Departure::Lost,
                 None => return Departure::Orderly,
@@ -84,8 +92,8 @@ impl Attached {
         }
     }
 
-    fn on_take(&self, count: u32) {
-        self.with(|window, _| window.on_take(self.id, count));
+    fn on_take(&self, accepted: Offer) {
+        self.with(|window, _| window.on_take(self.id, accepted));
         self.has_taken.notify_one();
         let has_work = self.shared.with(|section, _| {
             let end = section.state().log.positions.end;
@@ -135,6 +143,10 @@ impl Attached {
                 self.on_outcomes(
                     runs.iter().map(|run| (run.position, Outcome::Undecodable(error.to_string()))).collect(),
                 );
+                // Exactly one response frees the room of the worker.
+                if self.with(|window, _| window.is_settling(self.id)) == Some(true) {
+                    return Ok(());
+                }
                 responses.send(ToWorker::Jobs(Vec::new(), Items::default())).await
             }
             sent => sent,

@@ -1,6 +1,5 @@
 //! The call of a worker to one section.
 
-use std::future::pending;
 use std::pin::pin;
 
 use distribute::Bytes;
@@ -23,8 +22,8 @@ pub(super) struct Call<'a> {
     worker: &'a Worker,
     requests: RequestSender<FromWorker>,
     responses: ResponseStream<ToWorker>,
-    /// Waits for room after an offer. It keeps its place among the other calls of the worker.
-    waiting: Option<BoxFuture<'a, Room>>,
+    /// The open offers, which wait for room. They keep their place among the other calls of the worker.
+    waiting: FuturesUnordered<BoxFuture<'a, Room>>,
     /// The room of the jobs that are requested, or of the one that runs alone.
     room: Option<Room>,
     jobs: FuturesUnordered<BoxFuture<'a, (Position, Outcome)>>,
@@ -42,7 +41,15 @@ struct Ended;
 
 impl<'a> Call<'a> {
     pub(super) fn new(worker: &'a Worker, (requests, responses): Streams) -> Self {
-        Self { worker, requests, responses, waiting: None, room: None, jobs: FuturesUnordered::new(), header: None }
+        Self {
+            worker,
+            requests,
+            responses,
+            waiting: FuturesUnordered::new(),
+            room: None,
+            jobs: FuturesUnordered::new(),
+            header: None,
+        }
     }
 
     pub(super) async fn run(mut self) {
@@ -62,18 +69,12 @@ impl<'a> Call<'a> {
         let mut drains = pin!(self.worker.drains());
         let mut is_dropped = pin!(self.worker.fatal_errors.closed());
         loop {
-            let room = async {
-                match &mut self.waiting {
-                    Some(waiting) => waiting.await,
-                    None => pending().await,
-                }
-            };
             tokio::select! {
                 biased;
                 () = &mut drains => return Ok(()),
                 () = &mut is_dropped => return Ok(()),
                 Some(first) = self.jobs.next() => self.report(first).await?,
-                room = room => self.take(room).await?,
+                Some(room) = self.waiting.next() => self.take(room).await?,
                 response = self.responses.next() => self.on_response(response.and_then(Result::ok).ok_or(Ended)?)?,
             }
         }
@@ -81,7 +82,7 @@ impl<'a> Call<'a> {
 
     /// Waits for the running jobs, unless the worker is dropped.
     async fn drain(&mut self) -> Result<(), Ended> {
-        self.waiting = None;
+        self.waiting.clear();
         let mut deadline = pin!(sleep(self.worker.drain_time));
         while !self.jobs.is_empty() {
             tokio::select! {
@@ -97,19 +98,20 @@ impl<'a> Call<'a> {
 
     fn on_response(&mut self, response: ToWorker) -> Result<(), Ended> {
         match response {
-            ToWorker::Offer(offer) => self.waiting = Some(Box::pin(wait_for_room(self.worker, offer))),
+            ToWorker::Offer(offer) if self.waiting.len() < 2 => {
+                self.waiting.push(Box::pin(wait_for_room(self.worker, offer)))
+            }
             ToWorker::Jobs(runs, items) => self.start(runs, items)?,
             ToWorker::Settled => self.room = None,
-            ToWorker::Opened(_) => return Err(Ended),
+            ToWorker::Offer(_) | ToWorker::Opened(_) | ToWorker::NoConsumer => return Err(Ended),
         }
         Ok(())
     }
 
     async fn take(&mut self, room: Room) -> Result<(), Ended> {
-        let take = FromWorker::Take(room.permits.num_permits() as u32);
-        self.waiting = None;
+        let accepted = if room.alone.is_some() { Offer::Alone } else { Offer::UpTo(room.permits.num_permits() as u32) };
         self.room = Some(room);
-        self.requests.send(take).await.map_err(|_| Ended)
+        self.requests.send(FromWorker::Take(accepted)).await.map_err(|_| Ended)
     }
 
     fn start(&mut self, runs: Vec<Run>, Items(items): Items) -> Result<(), Ended> {

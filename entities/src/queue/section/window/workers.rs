@@ -24,16 +24,29 @@ pub(super) struct Worker {
     turn: Turn,
     /// Maximum size of several jobs in one response, in bytes.
     page_size: usize,
-    /// Messages that only this worker may take.
-    reserved: BTreeSet<Position>,
+    max_attempts: Option<u32>,
+    ordinary: Reserved,
+    alone: Reserved,
     running: BTreeSet<Position>,
+}
+
+/// Messages that not every worker may take. Each of the two sorts has its own offer, so that they do not wait for each other.
+#[derive(Default)]
+struct Reserved {
+    positions: BTreeSet<Position>,
+    is_offered: bool,
+}
+
+impl Worker {
+    fn reserved(&mut self, is_alone: bool) -> &mut Reserved {
+        if is_alone { &mut self.alone } else { &mut self.ordinary }
+    }
 }
 
 #[derive(Default)]
 enum Turn {
     #[default]
     Idle,
-    Offered(Offer),
     /// The worker has taken these messages. They are sent once this many changes are saved.
     Taken(Vec<Position>, u64),
     Alone(Position),
@@ -48,6 +61,10 @@ impl Window {
 
     pub(in crate::queue) fn has_worker(&self, id: WorkerId) -> bool {
         self.workers.contains_key(&id)
+    }
+
+    pub(in crate::queue) fn is_settling(&self, id: WorkerId) -> bool {
+        matches!(self.workers[&id].turn, Turn::Settling(_))
     }
 
     pub(in crate::queue) fn running(&self) -> usize {
@@ -69,14 +86,20 @@ impl Window {
 
     pub(in crate::queue) fn attach(&mut self, id: WorkerId, max_attempts: Option<u32>, page_size: usize, now: Millis) {
         self.max_attempts = max_attempts;
-        self.workers.insert(id, Worker { page_size, ..Worker::default() });
-        self.place_parked(now);
+        self.workers.insert(id, Worker { page_size, max_attempts, ..Worker::default() });
+        for position in self.take_waiting() {
+            self.place(position, now);
+        }
     }
 
     pub(in crate::queue) fn detach(&mut self, id: WorkerId, departure: Departure, now: Millis) {
-        let Some(Worker { turn, reserved, running, .. }) = self.workers.remove(&id) else { return };
+        let waiting = self.take_waiting();
+        let Worker { turn, running, .. } = self.workers.remove(&id).unwrap_or_default();
+        if let Some(newest) = self.workers.values().next_back() {
+            self.max_attempts = newest.max_attempts;
+        }
         let unsent = if let Turn::Taken(positions, _) = turn { positions } else { Vec::new() };
-        for position in reserved.into_iter().chain(unsent).chain(running.iter().copied()) {
+        for position in waiting.into_iter().chain(unsent).chain(running.iter().copied()) {
             let mut note = Note { is_marked: false, ..self.note(position) };
             if departure == Departure::Lost && running.contains(&position) {
                 if note.is_alone() {
@@ -87,7 +110,6 @@ impl Window {
             self.set_note(position, note);
             self.place(position, now);
         }
-        self.place_parked(now);
     }
 
     pub(in crate::queue) fn detach_all(&mut self, now: Millis) {
@@ -96,20 +118,40 @@ impl Window {
         }
     }
 
-    fn place_parked(&mut self, now: Millis) {
-        for (_, position) in std::mem::take(&mut self.parked) {
-            self.place(position, now);
+    /// Removes the messages whose place depends on the workers.
+    fn take_waiting(&mut self) -> BTreeSet<Position> {
+        let mut waiting: BTreeSet<_> =
+            std::mem::take(&mut self.parked).into_iter().map(|(_, position)| position).collect();
+        for worker in self.workers.values_mut() {
+            waiting.append(&mut worker.ordinary.positions);
+            waiting.append(&mut worker.alone.positions);
         }
+        self.reservations.clear();
+        waiting
     }
 
-    /// Reserves a message for the next suitable worker in turn, because a broken worker is often the fastest one. Returns
-    /// false if there is none.
-    pub(super) fn reserve(&mut self, position: Position) -> bool {
+    /// Reserves a message for the next suitable worker in turn, because a broken worker is often the fastest one. The
+    /// reservation gets longer with each attempt, until it suffices for a busy worker. Returns false if there is no worker.
+    pub(super) fn reserve(&mut self, position: Position, now: Millis) -> bool {
+        let note = self.note(position);
         let entry = self.entries.get_mut(&position).expect("only entries have a place");
         entry.unsuitable.retain(|id| self.workers.contains_key(id));
         let suitable = self.workers.iter_mut().filter(|(id, _)| !entry.unsuitable.contains(id));
-        let next = suitable.min_by_key(|(id, _)| **id <= entry.last_worker);
-        next.map(|(_, worker)| worker.reserved.insert(position)).is_some()
+        let Some((_, next)) = suitable.min_by_key(|(id, _)| **id <= entry.last_worker) else { return false };
+        next.reserved(note.is_alone()).positions.insert(position);
+        self.reservations.insert((now + note.backoff(), position));
+        true
+    }
+
+    pub(super) fn share_reservation(&mut self, position: Position) {
+        let is_alone = self.note(position).is_alone();
+        if !self.workers.values_mut().any(|worker| worker.reserved(is_alone).positions.contains(&position)) {
+            return;
+        }
+        let unsuitable = &self.entries[&position].unsuitable;
+        for (_, worker) in self.workers.iter_mut().filter(|(id, _)| !unsuitable.contains(id)) {
+            worker.reserved(is_alone).positions.insert(position);
+        }
     }
 
     fn worker(&mut self, id: WorkerId) -> &mut Worker {
@@ -118,7 +160,7 @@ impl Window {
 
     pub(in crate::queue) fn poll_response(&mut self, id: WorkerId) -> Option<ToWorker> {
         let (turn, response) = match &self.workers[&id].turn {
-            Turn::Idle => self.offer(id).map(|offer| (Turn::Offered(offer), ToWorker::Offer(offer)))?,
+            Turn::Idle => (Turn::Idle, ToWorker::Offer(self.offer(id)?)),
             Turn::Taken(positions, changes) if self.has_saved(*changes) => self.start(id, positions.clone()),
             Turn::Settling(changes) if self.has_saved(*changes) => (Turn::Idle, ToWorker::Settled),
             _ => return None,
@@ -127,41 +169,52 @@ impl Window {
         Some(response)
     }
 
-    fn next_for(&self, id: WorkerId) -> Option<Position> {
-        self.workers[&id]
-            .reserved
-            .first()
-            .into_iter()
-            .chain(self.ready.first())
-            .min()
-            .copied()
-            .filter(|_| !self.is_closing)
+    fn next_for(&self, id: WorkerId, is_alone: bool) -> Option<Position> {
+        let Worker { ordinary, alone, .. } = &self.workers[&id];
+        let next = if is_alone {
+            alone.positions.first()
+        } else {
+            ordinary.positions.first().into_iter().chain(self.ready.first()).min()
+        };
+        next.copied().filter(|_| !self.is_closing)
     }
 
-    fn offer(&self, id: WorkerId) -> Option<Offer> {
-        if self.note(self.next_for(id)?).is_alone() {
-            return Some(Offer::Alone);
+    fn offer(&mut self, id: WorkerId) -> Option<Offer> {
+        let count = MAX_OFFER.min(self.workers[&id].ordinary.positions.len() + self.ready.len());
+        for (is_alone, offer) in [(true, Offer::Alone), (false, Offer::UpTo(count as u32))] {
+            if self.next_for(id, is_alone).is_some() && !self.worker(id).reserved(is_alone).is_offered {
+                self.worker(id).reserved(is_alone).is_offered = true;
+                return Some(offer);
+            }
         }
-        Some(Offer::UpTo(MAX_OFFER.min(self.workers[&id].reserved.len() + self.ready.len()) as u32))
+        None
     }
 
-    pub(in crate::queue) fn on_take(&mut self, id: WorkerId, count: u32) {
-        let Worker { turn: Turn::Offered(offer), page_size, .. } = self.workers[&id] else { return };
-        let is_alone = offer == Offer::Alone;
-        let count = if is_alone { 1 } else { MAX_OFFER.min(count as usize) };
+    pub(in crate::queue) fn on_take(&mut self, id: WorkerId, accepted: Offer) {
+        let Worker { turn: Turn::Idle, page_size, .. } = self.workers[&id] else { return };
+        let (is_alone, count) = match accepted {
+            Offer::Alone => (true, 1),
+            Offer::UpTo(count) => (false, MAX_OFFER.min(count as usize)),
+        };
+        if !std::mem::take(&mut self.worker(id).reserved(is_alone).is_offered) {
+            return;
+        }
         let mut taken = Vec::new();
         let mut size = 0;
         let mut awaited_changes = 0;
         while taken.len() < count
-            && let Some(position) = self.next_for(id)
+            && let Some(position) = self.next_for(id, is_alone)
         {
             let note = self.note(position);
             size += self.entries[&position].item.size();
-            if note.is_alone() != is_alone || size > page_size && !taken.is_empty() {
+            if size > page_size && !taken.is_empty() {
                 break;
             }
-            self.ready.remove(&position);
-            self.worker(id).reserved.remove(&position);
+            if !self.ready.remove(&position) {
+                for worker in self.workers.values_mut() {
+                    worker.reserved(is_alone).positions.remove(&position);
+                }
+            }
             if self.inherited.take_mark(position) || note.crashes > 0 {
                 self.set_note(position, Note { is_marked: true, ..note });
                 awaited_changes = self.changes;
