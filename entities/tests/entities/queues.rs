@@ -1,6 +1,7 @@
 //! Queues and outboxes.
 
 mod delivery;
+mod limits;
 #[cfg(unix)]
 pub(crate) mod money;
 mod oracle;
@@ -8,15 +9,16 @@ mod outboxes;
 mod random;
 mod space;
 pub(crate) mod stored;
+mod workers;
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use distribute::{Bytes, Message, Node};
+use distribute::{Bytes, Config, Message, Node};
 use distribute_entities::queue::{Consumer, DeadLetter, KIND};
 use distribute_entities::store::{Fault, Record, RecordScan, Store, StoreOperation};
-use distribute_entities::{Job, MemoryStore, Queue, Queues};
+use distribute_entities::{Job, Key, MemoryStore, Queue, Queues};
 use futures_util::TryStreamExt;
 use kit::{ip, millis, secs, within};
 use tokio::sync::mpsc;
@@ -60,6 +62,21 @@ async fn start() -> (Cluster, Member, Queues) {
     let host = Member::host(&cluster, 1).await;
     let queues = Queues::new(&cluster.seed);
     (cluster, host, queues)
+}
+
+async fn node_with_limit(cluster: &Cluster, number: u8, max_message_size: usize) -> Node {
+    let mut config = Config::default();
+    config.max_message_size = max_message_size;
+    let builder = Node::builder(format!("small@{}", ip(number))).cookie(cluster.cookie.clone()).config(config);
+    let node = builder.network(&cluster.network.host(ip(number))).join(cluster.seed.name()).start().await.unwrap();
+    node.ready().await.unwrap();
+    node
+}
+
+/// Returns other keys of the same section.
+fn neighbours(key: &str) -> impl Iterator<Item = String> {
+    let section = |key: &str| Key::from(key).shard() % 16;
+    (0..).map(|number| format!("{number}")).filter(move |other| section(other) == section(key))
 }
 
 /// A worker that acknowledges each job, and passes it on.

@@ -115,6 +115,30 @@ async fn sqlite_names_a_full_disk_and_changes_nothing() {
     node.shutdown().await;
 }
 
+#[tokio::test]
+#[ignore = "needs a file system of a few megabytes in SMALL_DISK, which .ci/entities mounts"]
+async fn queue_on_a_full_disk_refuses_senders_and_loses_nothing() {
+    use distribute_entities::{Queue, QueueError, Queues};
+
+    const NUMBERS: Queue<u64> = Queue::new("numbers");
+    let directory = tempfile::tempdir_in(std::env::var("SMALL_DISK").unwrap()).unwrap();
+    let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+    let queues = Queues::new(&node);
+    queues.host(SqliteStore::open(directory.path().join("store.db")).await.unwrap()).await.unwrap();
+    queues.send(NUMBERS, "k", &1).await.unwrap();
+
+    let ballast = directory.path().join("ballast");
+    assert!(fs::write(&ballast, vec![1; 16 << 20]).is_err(), "the disk is too large");
+    let refused = queues.send(NUMBERS, "k", &2).await;
+    assert!(matches!(refused, Err(QueueError::Store(StoreError::Full(_)))), "{refused:?}");
+
+    fs::remove_file(ballast).unwrap();
+    queues.send(NUMBERS, "k", &3).await.unwrap();
+    let mut inbox = crate::queues::Inbox::of(&queues.consumer(NUMBERS, "a"));
+    assert_eq!([inbox.next().await.value, inbox.next().await.value], [1, 3]);
+    node.shutdown().await;
+}
+
 #[cfg(unix)]
 #[tokio::test]
 async fn sqlite_confirms_no_write_into_a_file_that_is_gone() {

@@ -8,6 +8,7 @@ use tokio::time::sleep;
 
 use super::{COLUMNS, schema, standby_port, text, with_ports};
 use crate::alarm::Alarm;
+use crate::queues::stored::opens_first_format;
 use crate::timers::timer_survives_a_restart;
 
 const INDEXES: &str = "
@@ -16,11 +17,12 @@ const INDEXES: &str = "
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL, which .ci/entities starts"]
-async fn timers_join_the_other_tables_in_a_later_schema() {
+async fn timers_and_records_join_the_other_tables_in_a_later_schema() {
     let (first, of_first) = schema("first").await;
     let (second, of_second) = schema("second").await;
     PostgresStore::connect(&second).await.unwrap();
     timer_survives_a_restart(PostgresStore::connect(&format!("{first},test_second")).await.unwrap()).await;
+    opens_first_format(PostgresStore::connect(&format!("{first},test_second")).await.unwrap()).await;
     assert_eq!(text(&of_first, COLUMNS).await, None);
     assert!(text(&of_second, COLUMNS).await.unwrap().contains("distribute_entities_timers"));
 }
@@ -30,6 +32,7 @@ async fn timers_join_the_other_tables_in_a_later_schema() {
 async fn published_tables_and_grants_suffice_with_and_without_the_index_by_kind() {
     let (own, of_own) = schema("own").await;
     timer_survives_a_restart(PostgresStore::connect(&own).await.unwrap()).await;
+    opens_first_format(PostgresStore::connect(&own).await.unwrap()).await;
     let (url, client) = schema("published").await;
     client.batch_execute(include_str!("../../../postgres.sql")).await.unwrap();
     for query in [COLUMNS, INDEXES] {
@@ -45,6 +48,7 @@ async fn published_tables_and_grants_suffice_with_and_without_the_index_by_kind(
     client.batch_execute(roles).await.unwrap();
     let as_role = |role| format!("{url}&user={role}&password=x");
     timer_survives_a_restart(PostgresStore::connect(&as_role("hosting")).await.unwrap()).await;
+    opens_first_format(PostgresStore::connect(&as_role("hosting")).await.unwrap()).await;
 
     let reader = PostgresStore::connect(&as_role("reading")).await.unwrap();
     assert_eq!(export(&reader, Alarm::TAG, Vec::new(), drop).await, Ok(1));

@@ -2,17 +2,17 @@
 
 use std::future::pending;
 
+use distribute::Message;
 use distribute::trace::TraceId;
-use distribute::{Bytes, Config, Effect, Message, Node};
 use distribute_entities::store::{Fault, StoreOperation};
-use distribute_entities::{Job, Queue, QueueError, Queues};
+use distribute_entities::{Job, Queue, Queues};
 use futures_util::future::try_join_all;
 use kit::{ip, millis, secs, until, within};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use super::{DONE, Events, FILES, Inbox, Member, NUMBERS, dead_letters, drained, fail_saves, start};
+use super::{DONE, Events, Inbox, Member, NUMBERS, dead_letters, drained, fail_saves, start};
 use crate::cluster::{Cluster, RECOVERY};
 
 /// Sends each number under its own key.
@@ -250,53 +250,6 @@ async fn newer_message_waits_for_a_newer_worker() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn message_above_the_limit_of_one_worker_goes_to_another() {
-    let (cluster, _host, queues) = start().await;
-    let mut config = Config::default();
-    config.max_message_size = 100_000;
-    let small = Node::builder(format!("small@{}", ip(9))).cookie(cluster.cookie.clone()).config(config);
-    let small = small.network(&cluster.network.host(ip(9))).join(cluster.seed.name()).start().await.unwrap();
-    for key in 0..40 {
-        queues.send(FILES, key, &vec![0; if key == 0 { 200_000 } else { 45_000 }].into()).await.unwrap();
-    }
-    let mut inbox = Inbox::of(&Queues::new(&small).consumer(FILES, "a").attempts(1));
-    assert_eq!(inbox.rest().await.len(), 39);
-    assert_eq!(Inbox::of(&queues.consumer(FILES, "a")).next().await.value.len(), 200_000);
-}
-
-#[tokio::test(start_paused = true)]
-async fn invalid_input_has_typed_errors() {
-    let (_cluster, host, queues) = start().await;
-    let largest = Bytes::from(vec![7; 1 << 20]);
-    let longest = Queue::<Bytes>::parse("/".repeat(128)).unwrap();
-    queues.send(longest.clone(), "\0".repeat(255), &largest).await.unwrap();
-    assert_eq!(Inbox::of(&queues.consumer(longest, "c".repeat(128))).next().await.value, largest);
-    assert!(["", "a b", "ä", &"q".repeat(129)].iter().all(|name| Queue::<()>::parse(*name).is_err()));
-    assert!(matches!(queues.send(NUMBERS, "k".repeat(256), &1).await, Err(QueueError::InvalidKey(_))));
-    let too_large = queues.send(FILES, "", &vec![0; (1 << 20) + 1].into()).await;
-    assert_eq!(too_large, Err(QueueError::TooLarge { size: (1 << 20) + 1, max: 1 << 20 }));
-
-    let consumer = |name: &str| queues.consumer(NUMBERS, name);
-    assert!(matches!(consumer("").run(async |_| DONE).await, Err(QueueError::InvalidConsumer(_))));
-    for invalid in [
-        consumer("a").concurrency(0),
-        consumer("a").concurrency(65_537),
-        consumer("a").attempts(0),
-        consumer("a").timeout(secs(0)),
-    ] {
-        assert!(matches!(invalid.run(async |_| DONE).await, Err(QueueError::InvalidSetting(_))));
-    }
-    for name in 0..16 {
-        consumer(&name.to_string()).create().await.unwrap();
-    }
-    assert_eq!(consumer("a").run(async |_| DONE).await, Err(QueueError::TooManyConsumers(16)));
-
-    host.node.shutdown().await;
-    let error = queues.send(NUMBERS, "k", &1).await.unwrap_err();
-    assert!(error.effect() == Effect::NotDone && error.to_string().contains("no live member hosts"), "{error}");
-}
-
-#[tokio::test(start_paused = true)]
 async fn handler_runs_in_the_trace_of_its_sender() {
     let (_cluster, _host, queues) = start().await;
     let trace = TraceId::generate();
@@ -311,4 +264,24 @@ async fn handler_runs_in_the_trace_of_its_sender() {
     }));
     until("all have run", || traces.all().len() == 3).await;
     assert_eq!(traces.all(), [Some(trace), Some(trace), None]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn metrics_show_the_backlog_until_the_host_stops() {
+    let recorder = kit::recorder::Recorder::default();
+    let _installed = metrics::set_default_local_recorder(&recorder);
+    let (_cluster, host, queues) = start().await;
+    send_numbers(&queues, 20).await;
+    tokio::spawn(queues.consumer(NUMBERS, "a").concurrency(3).run(|_| pending::<Result<(), String>>()));
+    sleep(secs(6)).await;
+    let value =
+        |name| f64::from_bits(recorder.values()[&format!("distribute_queues_{name} n1@10.0.0.1:4370 numbers a")]);
+    let names = ["backlog", "running", "workers", "dead_letters", "oldest_age_seconds"];
+    assert_eq!(names.map(value).map(f64::round), [20.0, 3.0, 1.0, 0.0, 5.0]);
+    let guide = include_str!("../../../../docs/guide/queues.md");
+    for name in recorder.values().keys().filter_map(|key| key.strip_prefix("distribute_queues_")?.split(' ').next()) {
+        assert!(guide.contains(&format!("`{name}`")), "the guide lacks the metric {name}");
+    }
+    host.node.shutdown().await;
+    until("the gauges are reset", || names.map(value) == [0.0; 5]).await;
 }

@@ -46,6 +46,7 @@ impl Counter {
         self.0
     }
 
+    #[allow(clippy::needless_pass_by_ref_mut, reason = "methods that may change the state take another path")]
     fn pass_on(&mut self, context: &EntityContext, message: Sent) {
         context.send(QUEUE, message.key(), &message);
     }

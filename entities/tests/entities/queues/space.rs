@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use distribute::{Bytes, Effect};
 use distribute_entities::queue::KIND;
-use distribute_entities::store::Fault;
-use distribute_entities::{Key, QueueError, Queues, StoreError};
+use distribute_entities::store::{Fault, StoreOperation};
+use distribute_entities::{QueueError, Queues, StoreError};
 use futures_util::future::try_join_all;
 use kit::{millis, secs};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
-    DONE, Events, FILES, Inbox, Member, NUMBERS, dead_letters, drained, fail_saves, records, start, stored_chunks,
+    DONE, Events, FILES, Inbox, Member, NUMBERS, dead_letters, drained, fail_saves, neighbours, records, start,
+    stored_chunks,
 };
 
 /// Sends 10 kB at a time to one key. Returns the number of accepted messages, and the refusal.
@@ -92,8 +93,7 @@ async fn finished_messages_stay_for_the_retention() {
 async fn stuck_message_keeps_no_finished_ones() {
     let (cluster, host, queues) = start().await;
     queues.set_max_size(FILES, 16 * 100_000).await.unwrap();
-    let section = |key: &str| Key::from(key).shard() % 16;
-    let neighbour = (0..).find(|key| section(&format!("{key}")) == section("stuck")).unwrap();
+    let neighbour = &neighbours("stuck").next().unwrap();
     let consumer = queues.consumer(FILES, "a").attempts(None);
     let worker = tokio::spawn(consumer.run(async |job| if &*job.key == "stuck" { Err("stuck") } else { Ok(()) }));
     queues.send(FILES, "stuck", &"first".into()).await.unwrap();
@@ -132,7 +132,7 @@ async fn refusal_after_an_unknown_effect_stays_unknown() {
     let (_cluster, host, queues) = start().await;
     let mut faults = [Some(Fault::Late(secs(1)))].into_iter();
     host.store.set_faults(move |operation| {
-        let is_save = matches!(operation, distribute_entities::store::StoreOperation::SaveRecords(_));
+        let is_save = matches!(operation, StoreOperation::SaveRecords(_));
         if is_save { faults.next().unwrap_or_else(no_space) } else { None }
     });
     let error = queues.send(NUMBERS, "k", &1).await.unwrap_err();
@@ -161,4 +161,49 @@ async fn removed_consumer_frees_its_dead_letters() {
     assert_eq!((consumer.remove().await, consumer.stats().await), (Ok(()), Ok(None)));
     sleep(secs(2)).await;
     assert_eq!(records(&cluster.store, KIND, " dead ").await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn finished_neighbours_of_stuck_messages_do_not_fill_the_queue() {
+    let (_cluster, _host, queues) = start().await;
+    queues.set_max_size(FILES, 16 * 30_000).await.unwrap();
+    let consumer = queues.consumer(FILES, "a").attempts(None);
+    tokio::spawn(consumer.run(async |job| if job.value.is_empty() { Err("stuck") } else { Ok(()) }));
+    let neighbour = &neighbours("k").next().unwrap();
+    let file = Bytes::from(vec![0; 500]);
+    for _ in 0..100 {
+        tokio::try_join!(queues.send(FILES, "k", &Bytes::new()), queues.send(FILES, neighbour, &file)).unwrap();
+        sleep(millis(20)).await;
+    }
+    let stats = queues.stats(FILES).await.unwrap();
+    assert_eq!((stats.consumers["a"].backlog, stats.consumers["a"].size), (100, stats.size));
+}
+
+#[tokio::test(start_paused = true)]
+async fn removal_of_the_last_consumer_frees_its_backlog() {
+    let (cluster, _host, queues) = start().await;
+    queues.set_max_size(FILES, 16 * 50_000).await.unwrap();
+    queues.set_retention(FILES, Duration::ZERO).await.unwrap();
+    let consumer = queues.consumer(FILES, "a");
+    consumer.create().await.unwrap();
+    assert_eq!(fill(&queues).await, (5, full(Some("a"))));
+    consumer.remove().await.unwrap();
+    assert_eq!(fill(&queues).await, (5, full(None)));
+    consumer.remove().await.unwrap();
+    sleep(secs(5)).await;
+    assert_eq!((stored_chunks(&cluster).await, Inbox::of(&consumer).next().await.position), (5, 6));
+}
+
+#[tokio::test(start_paused = true)]
+async fn hanging_removals_rarely_delay_senders() {
+    let (_cluster, host, queues) = start().await;
+    queues.set_retention(NUMBERS, Duration::ZERO).await.unwrap();
+    let _inbox = Inbox::of(&queues.consumer(NUMBERS, "a"));
+    host.store.set_faults(|operation| matches!(operation, StoreOperation::RemoveRecords(_)).then_some(Fault::Hang));
+    let started = Instant::now();
+    for number in 0..30 {
+        queues.send(NUMBERS, "k", &number).await.unwrap();
+        sleep(secs(1)).await;
+    }
+    assert!(started.elapsed() < secs(41), "{:?}", started.elapsed());
 }

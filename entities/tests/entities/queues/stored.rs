@@ -14,7 +14,7 @@ use serde_json::{from_value, json};
 use tokio::time::sleep;
 
 use super::outboxes::Sender;
-use super::{Inbox, Member, NUMBERS, dead_letters, drained, records, start};
+use super::{Inbox, Member, NUMBERS, dead_letters, drained, neighbours, records, start};
 use crate::cluster::Cluster;
 
 const KINDS: [&str; 3] = [KIND, Sender::TAG, "distribute.outbox"];
@@ -34,8 +34,7 @@ async fn export_backlog() -> Vec<Vec<u8>> {
     }
     drained(&consumer).await;
     TraceId::generate().scope(queues.send(NUMBERS, "k", &8).into_future()).await.unwrap();
-    let neighbour = (0..).find(|key| Key::from(format!("{key}")).shard() % 16 == Key::from("k").shard() % 16);
-    queues.send(NUMBERS, neighbour.unwrap(), &2000).await.unwrap();
+    queues.send(NUMBERS, neighbours("k").next().unwrap(), &2000).await.unwrap();
     sleep(millis(1500)).await;
     host.node.shutdown().await;
 
