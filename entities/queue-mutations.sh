@@ -20,7 +20,9 @@ disable "a repeated id is ignored" queue/section.rs '!self.ids.contains(item.id)
 disable "a key has one running message" queue/section/window.rs 'self.last_of_key.insert(item.key.clone(), position)' None
 disable "a confirmation follows its save" queue/server/commands.rs 'Applied::AfterSave(Reply::Done)' 'Applied::Now(Reply::Done)'
 disable "the next host resumes unfinished messages" queue/section/window.rs 'progress.unfinished.clone()' 'Vec::new()'
-disable "an unfinished message keeps its chunk" queue/section/space.rs 'self.consumers.values().any(|progress| progress.needs(positions))' false
+disable "an unfinished message keeps its chunk" queue/section/space.rs 'self.pin_or_discard(Pinned { positions: chunk.positions(), size: chunk.items.size() as u64 })' \
+    'self.state.obsolete.push(Series::Chunks.name(&self.key, chunk.positions().end - 1));
+     self.pin_or_discard(Pinned { positions: chunk.positions(), size: chunk.items.size() as u64 })'
 disable "a move waits for running jobs" queue/server/task.rs 'window.running() == 0' true
 disable "a refusal after an unknown effect is unknown" queue/requests.rs 'error.effect() != Effect::NotDone' false
 disable "a message forces a save" host/runner/saving.rs '!changes_timers && outgoing.is_empty()' '!changes_timers'

@@ -104,18 +104,20 @@ impl OwnedKey {
         host.ask_store(2 * host.settings.lease_duration, host.store.dyn_scan_records(host.kind.name, scan)).await
     }
 
-    /// Returns whether all records are removed.
-    pub(crate) async fn remove(&self, names: Vec<String>) -> bool {
-        let host = &self.host;
+    /// Returns the number of the records, if all are removed.
+    pub(crate) fn remove(&self, names: Vec<String>) -> impl Future<Output = Option<usize>> + use<> {
+        let host = self.host.clone();
         let shard = self.key.shard();
         let removals: Vec<_> = names.into_iter().map(|name| RecordRemoval { shard, epoch: self.epoch, name }).collect();
-        for part in parts(&removals, host.max_batch_size(), RecordRemoval::encoded_size) {
-            let removal = host.store.dyn_remove_records(host.kind.name, part);
-            if host.ask_store(2 * host.settings.lease_duration, removal).await != Ok(vec![true; part.len()]) {
-                return false;
+        async move {
+            for part in parts(&removals, host.max_batch_size(), RecordRemoval::encoded_size) {
+                let removal = host.store.dyn_remove_records(host.kind.name, part);
+                if host.ask_store(2 * host.settings.lease_duration, removal).await != Ok(vec![true; part.len()]) {
+                    return None;
+                }
             }
+            Some(removals.len())
         }
-        true
     }
 }
 

@@ -43,8 +43,9 @@ impl Section {
         &self.state
     }
 
-    pub(super) fn on_obsolete_removed(&mut self) {
-        self.state.obsolete.clear();
+    /// Forgets the first obsolete records. No draft may exist.
+    pub(super) fn on_obsolete_removed(&mut self, count: usize) {
+        self.state.obsolete.drain(..count);
     }
 
     /// Starts the next save with the outcomes so far. It takes records until they have `room` bytes.

@@ -3,7 +3,7 @@
 //! | file | work |
 //! |---|---|
 //! | this one | starts the task of each section, and passes requests to it |
-//! | `task` | loads a section, and runs its saves, reads and removals, one at a time |
+//! | `task` | loads a section, and runs its saves and reads one at a time |
 //! | `commands` | adds requests to the next save |
 //! | `worker_call` | exchanges jobs and outcomes with one worker, also during a save |
 

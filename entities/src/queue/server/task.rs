@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use distribute::Effect;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use super::commands::Applied;
@@ -48,6 +49,8 @@ pub(super) struct Task {
     store_full: watch::Receiver<()>,
     /// Whether a write may still take effect. The next save decides that.
     pub(super) is_unsure: bool,
+    /// At most one. It runs beside the rounds, so that senders do not wait for it.
+    removal: JoinSet<Option<usize>>,
     times: Times,
 }
 
@@ -81,7 +84,17 @@ impl Task {
         inputs: mpsc::Receiver<Input>,
     ) -> Self {
         let store_full = server.store_full.subscribe();
-        Self { server, shared, owned, inputs, first_input: None, store_full, is_unsure: false, times: Times::default() }
+        Self {
+            server,
+            shared,
+            owned,
+            inputs,
+            first_input: None,
+            store_full,
+            is_unsure: false,
+            removal: JoinSet::new(),
+            times: Times::default(),
+        }
     }
 
     pub(super) async fn run(mut self) {
@@ -112,6 +125,7 @@ impl Task {
                 Err(error) => Failure::of_store(error),
             };
             self.shared.unload();
+            self.removal = JoinSet::new();
             let reject = async {
                 while let Some(input) = self.inputs.recv().await {
                     let _ = input.reply.send(Err(failure.clone()));
@@ -127,7 +141,7 @@ impl Task {
             if !self.round(Round::Ordinary).await? && !self.round(Round::OnlyState).await? {
                 self.times.saves_from = self.now() + RETRY_MILLIS;
             }
-            self.remove_obsolete().await;
+            self.remove_obsolete();
             if !self.is_stored() && !self.is_unsure && self.inputs.is_empty() {
                 return Ok(());
             }
@@ -265,22 +279,30 @@ impl Task {
     }
 
     fn removal_time(&mut self) -> Option<Millis> {
+        if !self.removal.is_empty() {
+            return None;
+        }
         let (count, now) = self.with(|section, now| (section.state().obsolete.len(), now));
         self.times.obsolete_since = self.times.obsolete_since.or(Some(now)).filter(|_| count > 0);
         let delay = if count < MANY_OBSOLETE { REMOVAL_DELAY } else { 0 };
         Some(self.times.removals_from.max(self.times.obsolete_since? + delay))
     }
 
-    async fn remove_obsolete(&mut self) {
-        if self.removal_time().is_none_or(|time| time > self.now()) {
-            return;
+    fn remove_obsolete(&mut self) {
+        if let Some(removed) = self.removal.try_join_next() {
+            self.on_removal(removed);
         }
-        let started = self.now();
-        if self.owned.remove(self.with(|section, _| section.state().obsolete.clone())).await {
-            self.with(|section, _| section.on_obsolete_removed());
-        } else {
-            // Senders wait during a removal, so those that time out get only a tenth of the time.
-            self.times.removals_from = started + 10 * (self.now() - started) + RETRY_MILLIS;
+        if self.removal_time().is_some_and(|time| time <= self.now()) {
+            let names = self.with(|section, _| section.state().obsolete.clone());
+            self.times.obsolete_since = None;
+            self.removal.spawn(self.owned.remove(names));
+        }
+    }
+
+    fn on_removal(&mut self, removed: Result<Option<usize>, JoinError>) {
+        match removed {
+            Ok(Some(count)) => self.with(|section, _| section.on_obsolete_removed(count)),
+            _ => self.times.removals_from = self.now() + RETRY_MILLIS,
         }
     }
 
@@ -311,6 +333,7 @@ impl Task {
             biased;
             Ok(()) = self.store_full.changed() => self.times.store_full_at = Some(self.now()),
             Some(input) = self.inputs.recv() => self.first_input = Some(input),
+            Some(removed) = self.removal.join_next() => self.on_removal(removed),
             () = self.shared.has_work.notified() => {}
             Ok(()) = self.owned.phase.changed() => {}
             () = sleep(Duration::from_millis(next - now).min(LONGEST)) => {}

@@ -195,7 +195,7 @@ async fn removal_of_the_last_consumer_frees_its_backlog() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hanging_removals_rarely_delay_senders() {
+async fn hanging_removals_delay_no_sender() {
     let (_cluster, host, queues) = start().await;
     queues.set_retention(NUMBERS, Duration::ZERO).await.unwrap();
     let _inbox = Inbox::of(&queues.consumer(NUMBERS, "a"));
@@ -205,5 +205,5 @@ async fn hanging_removals_rarely_delay_senders() {
         queues.send(NUMBERS, "k", &number).await.unwrap();
         sleep(secs(1)).await;
     }
-    assert!(started.elapsed() < secs(41), "{:?}", started.elapsed());
+    assert!(started.elapsed() < secs(31), "{:?}", started.elapsed());
 }
