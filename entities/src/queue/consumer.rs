@@ -145,7 +145,7 @@ impl<T: Message> Consumer<T> {
         Ok(self.untyped.queues.stats_of(&self.untyped.queue).await?.consumers.remove(&self.untyped.name))
     }
 
-    /// Lists the dead letters. Those of one key are in their order.
+    /// Lists the dead letters, in order within each key.
     pub fn dead_letters(&self) -> DeadLetters<T> {
         DeadLetters::new(self.untyped.clone())
     }

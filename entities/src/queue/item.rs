@@ -44,7 +44,7 @@ impl MessageId {
         Self::from_bytes(bytes)
     }
 
-    /// Derives the id from the one that a sender has chosen. Stored ids depend on this function.
+    /// Derives the id from the sender's own id. Stored ids depend on this function.
     pub(super) fn chosen(queue: &str, key: &Key, id: &dyn fmt::Display) -> Self {
         Self::from_bytes(digest(format!("{queue} {} {key}{id}", key.len()).as_bytes()))
     }

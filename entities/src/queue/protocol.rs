@@ -217,7 +217,7 @@ pub struct LetterRequest {
 #[message(tag = "distribute.queues.letter-page")]
 pub struct LetterPage {
     pub letters: Vec<LetterInfo>,
-    /// The positions for the next request, without those of later messages. It is empty after the last page.
+    /// The positions for the next request, without later messages. It is empty after the last page.
     pub rest: Range<u64>,
 }
 

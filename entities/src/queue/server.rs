@@ -53,7 +53,7 @@ pub(super) struct Server {
     host: Arc<Mutex<Option<Arc<Host>>>>,
     served: OnceLock<Result<(), RegistryError>>,
     sections: Mutex<BTreeMap<SectionKey, Handle>>,
-    /// Tells all sections that the store has no space.
+    /// Notifies all sections that the store has no space.
     store_full: watch::Sender<()>,
 }
 

@@ -1,4 +1,4 @@
-//! The ids by which a section recognizes repeated messages: its newest ones, and those that outboxes hold.
+//! The ids by which a section recognizes repeated messages: the newest ids, and the ids that outboxes hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -24,7 +24,7 @@ pub(super) struct Call<'a> {
     responses: ResponseStream<ToWorker>,
     /// The open offers, which wait for room. They keep their place among the other calls of the worker.
     waiting: FuturesUnordered<BoxFuture<'a, Room>>,
-    /// The room of the jobs that are requested, or of the one that runs alone.
+    /// The room of the jobs that are requested, or of the job that runs alone.
     room: Option<Room>,
     jobs: FuturesUnordered<BoxFuture<'a, (Position, Outcome)>>,
     /// The last header. Its shape is compared with the type only once.

@@ -36,7 +36,7 @@ impl PostgresStore {
         let (conflicts, states): (Vec<_>, Vec<_>) =
             conflicts.filter_map(|(outcome, write)| Some((outcome, &write.state.as_ref()?.write))).unzip();
         if !conflicts.is_empty() {
-            // The other writes have taken effect, whatever the error is.
+            // The other writes have taken effect, regardless of the error.
             let are_stored =
                 self.are_stored(kind, &states).await.map_err(|error| StoreError::Unavailable(error.to_string()))?;
             for (outcome, _) in conflicts.into_iter().zip(are_stored).filter(|(_, is_stored)| *is_stored) {
