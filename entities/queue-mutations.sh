@@ -36,9 +36,13 @@ cp "$(cargo test "${options[@]}" | sed -n 's|.*"executable":"\([^"]*/entities-[0
 restore
 
 search() { DISABLED=$1 SEEDS=$2 "$work/tests" queues::random:: >"$work/log" 2>&1; }
-search none 3 || { cat "$work/log"; exit 1; }
+# Few seeds have this sequence of faults.
+scenario() { DISABLED=$1 "$work/tests" refusal_after_an_unknown_effect >"$work/log" 2>&1; }
+search none 3 && scenario none || { cat "$work/log"; exit 1; }
 for rule in "${rules[@]}"; do
-    if search "$rule" 20 || ! grep -q 'oracle: ' "$work/log"; then
+    run=search
+    [[ $rule != "a refusal "* ]] || run=scenario
+    if $run "$rule" 20 || ! grep -q 'oracle: ' "$work/log"; then
         cat "$work/log"
         echo "FAILED: the oracle does not need the rule: $rule"
         status=1

@@ -251,7 +251,7 @@ async fn search(seed: u64, counts: &mut BTreeMap<&'static str, usize>) {
     senders.is_over.store(true, Ordering::Relaxed);
     // Late operations of the store take effect before the checks. Dead letters may have filled a section.
     sleep(secs(25)).await;
-    queues.set_max_size(QUEUE, 1 << 30).await.unwrap();
+    queues.set_max_size(QUEUE, 1 << 30).await.expect("oracle: all sections respond after the faults");
     tasks.join_all().await;
     let mut sends: BTreeMap<_, _> = senders.sends.all().into_iter().collect();
     run.add_counted(&mut sends).await;
