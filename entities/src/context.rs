@@ -175,4 +175,6 @@ pub(crate) struct Running {
 
 tokio::task_local! {
     pub(crate) static RUNNING: Running;
+    /// Is set in the handler of a queue's message.
+    pub(crate) static IN_JOB: ();
 }

@@ -4,8 +4,6 @@ use distribute::error::{OtherError, Retryable};
 use distribute::{Effect, Message, NodeName};
 use serde::{Deserialize, Serialize};
 
-use crate::queue::QueueError;
-
 /// A store cannot be opened, or an operation of it has failed. Each text names the cause.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Message, thiserror::Error)]
 #[message(tag = "distribute.entities.store-error")]
@@ -151,7 +149,9 @@ macro_rules! conversions {
     )*};
 }
 
-conversions!(StoreError HostError TransferError QueueError);
+pub(crate) use conversions;
+
+conversions!(StoreError HostError TransferError);
 
 /// Returns the text of an error with its causes.
 pub(crate) fn explain(error: &dyn std::error::Error) -> String {

@@ -21,7 +21,7 @@ pub(crate) mod inspection;
 mod kind;
 mod other_stores;
 mod owned_key;
-pub(crate) mod rows;
+mod rows;
 mod runner;
 mod timers;
 mod tombstones;

@@ -11,6 +11,7 @@
 
 mod checked;
 pub mod conformance;
+pub(crate) mod host_row;
 mod keys;
 mod memory;
 #[cfg(feature = "postgres")]

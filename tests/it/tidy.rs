@@ -121,8 +121,6 @@ fn imports_of_entities_form_no_cycle() {
         // The traits of generated code name the client, which is generic over them.
         ("entity.rs", "client.rs"),
         ("entity.rs", "client/view.rs"),
-        // A served store reads the rows of its hosts.
-        ("store/remote/users.rs", "host/rows.rs"),
     ];
     imports.retain(|import| !exceptions.contains(&(import.from.as_str(), import.to.as_str())));
     let cycles = cycles(&imports);

@@ -9,11 +9,11 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::Host;
-use super::rows::listed_hosts;
 use crate::error::HostError;
 use crate::protocol::{self, TableRequest};
 use crate::router::{STEP_ROUND_TRIPS, is_client};
 use crate::store::SHARD_PREFIX;
+use crate::store::host_row::listed_hosts;
 use crate::{TARGET, lock};
 
 /// A host that leaves deletes its row, and ends its lease within this time.

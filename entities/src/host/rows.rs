@@ -12,24 +12,14 @@ use std::time::Duration;
 
 use distribute::membership::{MemberState, Membership};
 use distribute::message::Envelope;
-use distribute::{Bytes, Message, NodeId};
-use serde::{Deserialize, Serialize};
+use distribute::{Bytes, NodeId};
 
 use crate::error::StoreError;
 use crate::key::SHARDS;
 use crate::ownership::{HostId, HostRow, ListedHost, Request, Response, ShardRow, Status};
 use crate::stats::HostStatus;
+use crate::store::host_row::{StoredHost, stored_host};
 use crate::store::{Change, DynStore, HOST_PREFIX, IMPORT_ROW, Row, SHARD_PREFIX, shard_row};
-
-#[derive(Serialize, Deserialize, Message)]
-#[message(tag = "distribute.entities.host")]
-struct StoredHost {
-    node: NodeId,
-    status: HostStatus,
-    lease_ms: u32,
-    state_version: u32,
-    epochs: u64,
-}
 
 /// The nodes of the hosts.
 pub(super) type Nodes = BTreeMap<HostId, NodeId>;
@@ -108,21 +98,6 @@ impl Rows<'_> {
         }
         Ok((Response::Rows { hosts, shards }, nodes))
     }
-}
-
-/// Returns the hosts of a kind that have a readable row.
-pub(crate) async fn listed_hosts(store: &dyn DynStore, kind: &str) -> Result<Vec<(NodeId, HostStatus)>, StoreError> {
-    let rows = store.dyn_rows(kind, HOST_PREFIX).await?;
-    Ok(rows.into_iter().filter_map(|row| stored_host(row.value)).map(|host| (host.node, host.status)).collect())
-}
-
-/// Returns the duration of the lease, if the row is a readable row of a host.
-pub(crate) fn lease_duration(row: &Row) -> Option<Duration> {
-    stored_host(row.value.clone()).map(|host| Duration::from_millis(host.lease_ms.into()))
-}
-
-fn stored_host(value: Bytes) -> Option<StoredHost> {
-    Envelope::from_bytes(value).ok()?.decode().ok()
 }
 
 fn shard_value(value: &[u8]) -> Option<ShardRow> {

@@ -1,4 +1,4 @@
-//! Consumers, and the jobs of their workers.
+//! The handle of a consumer.
 
 use std::error::Error;
 use std::fmt;
@@ -9,41 +9,18 @@ use std::time::Duration;
 use distribute::Message;
 use distribute::message::Envelope;
 
-use super::item::{MessageId, decode};
-use super::name::{SectionKey, check_name};
+use super::item::decode;
 use super::protocol::{Command, LetterAction};
+use super::requests::Requests;
+use super::untyped::Untyped;
 use super::worker::{self, Handler, Settings};
-use super::{ConsumerStats, DeadLetter, DeadLetters, QueueError, Queues};
-use crate::key::Key;
-use crate::{BoxFuture, LONGEST};
+use super::{ConsumerStats, DeadLetter, DeadLetters, Job, QueueError};
+use crate::LONGEST;
 
-/// One run of a message, which a worker passes to its handler.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Job<T> {
-    /// The message.
-    pub value: T,
-    /// Its key.
-    pub key: Key,
-    /// Is the same in each run of the message, also after the retry of a dead letter. Use it to ignore repetitions.
-    pub id: MessageId,
-    /// Is at least 1, and is higher for each later message of the key in this queue. A receiver that stores the last one can
-    /// ignore repeated and late runs. A retried dead letter has a new position.
-    pub position: u64,
-    /// Number of this [attempt](Consumer::attempts), from 1. A run with the number 1 may also be a repetition.
-    pub attempt: u32,
-}
-
-impl<T> Job<T> {
-    /// Returns a job for a unit test of a handler. It has a random id, and its position and attempt are 1.
-    pub fn for_test(key: impl fmt::Display, value: T) -> Self {
-        Self { value, key: Key::format(&key), id: MessageId::random(), position: 1, attempt: 1 }
-    }
-}
-
-/// A named receiver of all messages of a queue, with the settings for a worker of it. See [`Queues::consumer`].
+/// A named receiver of all messages of a queue, with the settings for a worker of it.
+/// See [`Queues::consumer`](super::Queues::consumer).
 ///
-/// A new consumer starts at the oldest message that the queue [retains](Queues::set_retention). From then on, the queue keeps
+/// A new consumer starts at the oldest message that the queue [retains](super::Queues::set_retention). From then on, the queue keeps
 /// each message for it, even while it has no worker.
 pub struct Consumer<T> {
     untyped: Untyped,
@@ -51,16 +28,9 @@ pub struct Consumer<T> {
     message: PhantomData<fn() -> T>,
 }
 
-#[derive(Clone)]
-pub(super) struct Untyped {
-    pub(super) queues: Queues,
-    pub(super) queue: String,
-    pub(super) name: String,
-}
-
 impl<T: Message> Consumer<T> {
-    pub(super) fn new(queues: &Queues, queue: &str, name: String) -> Self {
-        let untyped = Untyped { queues: queues.clone(), queue: queue.to_owned(), name };
+    pub(super) fn new(requests: &Requests, queue: &str, name: String) -> Self {
+        let untyped = Untyped { requests: requests.clone(), queue: queue.to_owned(), name };
         Self { untyped, settings: Settings::default(), message: PhantomData }
     }
 
@@ -134,15 +104,15 @@ impl<T: Message> Consumer<T> {
         if self.stats().await?.is_some_and(|stats| stats.workers > 0) {
             return Err(QueueError::HasWorkers);
         }
-        self.untyped.queues.change(&self.untyped.queue, Command::RemoveConsumer(self.untyped.checked_name()?)).await
+        self.untyped.requests.change(&self.untyped.queue, Command::RemoveConsumer(self.untyped.checked_name()?)).await
     }
 
     /// Returns the state of the consumer, or `None` if it does not exist.
     ///
     /// # Errors
-    /// The errors of [`Queues::stats`].
+    /// The errors of [`Queues::stats`](super::Queues::stats).
     pub async fn stats(&self) -> Result<Option<ConsumerStats>, QueueError> {
-        Ok(self.untyped.queues.stats_of(&self.untyped.queue).await?.consumers.remove(&self.untyped.name))
+        Ok(self.untyped.requests.stats(&self.untyped.queue).await?.consumers.remove(&self.untyped.name))
     }
 
     /// Lists the dead letters, in order within each key.
@@ -165,34 +135,6 @@ impl<T: Message> Consumer<T> {
     /// [`QueueError`] if its host cannot store the change.
     pub fn delete(&self, letter: &DeadLetter<T>) -> impl Future<Output = Result<(), QueueError>> + Send {
         self.untyped.resolve(&letter.key, letter.position, LetterAction::Delete)
-    }
-}
-
-impl Untyped {
-    pub(super) fn checked_name(&self) -> Result<String, QueueError> {
-        check_name(&self.name).map(|()| self.name.clone()).map_err(QueueError::InvalidConsumer)
-    }
-
-    fn create(&self) -> BoxFuture<'_, Result<(), QueueError>> {
-        Box::pin(async move {
-            let command = self.queues.requests.admit_consumer(&self.queue, self.checked_name()?).await?;
-            self.queues.change(&self.queue, command).await
-        })
-    }
-
-    fn resolve(&self, key: &Key, position: u64, action: LetterAction) -> BoxFuture<'_, Result<(), QueueError>> {
-        let section = SectionKey::of(&self.queue, key);
-        let positions = position..position.saturating_add(1);
-        let requests = &self.queues.requests;
-        Box::pin(async move {
-            let command = Command::Letters {
-                consumer: self.checked_name()?,
-                positions,
-                action,
-                max_message_size: requests.max_message_size(),
-            };
-            requests.ask(&section, command, requests.default_timeout()).await.map(drop)
-        })
     }
 }
 

@@ -14,12 +14,12 @@ use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 
 use super::QueueError;
-use super::consumer::Untyped;
 use super::item::{MessageId, decode};
 use super::name::SectionKey;
 use super::protocol::{Command, LetterAction, LetterInfo, Listed, Reply};
 use super::requests::unexpected_response;
 use super::stored::Position;
+use super::untyped::Untyped;
 use crate::key::Key;
 
 /// A message whose [attempts](super::Consumer::attempts) have all failed. It stays until it is
@@ -53,7 +53,7 @@ pub struct DeadLetters<T> {
 
 impl<T: Message> DeadLetters<T> {
     pub(super) fn new(consumer: Untyped) -> Self {
-        Self { node: consumer.queues.requests.node().clone(), letters: list(consumer), message: PhantomData }
+        Self { node: consumer.requests.node().clone(), letters: list(consumer), message: PhantomData }
     }
 
     /// Returns the next dead letter. Returns `None` at the end, and after an error.
@@ -95,7 +95,7 @@ fn list(consumer: Untyped) -> BoxStream<'static, Result<(LetterInfo, Listed), Qu
         SectionKey::all(&consumer.queue).map(|section| (section, 0..Position::MAX)).collect();
     let pages = stream::try_unfold((consumer, unread), |(consumer, mut unread)| async move {
         let Some((section, positions)) = unread.pop() else { return Ok(None) };
-        let requests = &consumer.queues.requests;
+        let requests = &consumer.requests;
         let command = Command::Letters {
             consumer: consumer.checked_name()?,
             positions,

@@ -1,9 +1,9 @@
 //! The error of all operations on queues.
 
 use distribute::Effect;
-use distribute::error::{CallError, CodecError, ParseError};
+use distribute::error::{CallError, CodecError, OtherError, ParseError, Retryable};
 
-use crate::error::StoreError;
+use crate::error::{StoreError, conversions};
 
 /// An operation on a queue has failed. It had no effect, unless a variant states otherwise.
 ///
@@ -90,3 +90,5 @@ impl QueueError {
         Self::Call(distribute::error::SendError::Shutdown.into())
     }
 }
+
+conversions!(QueueError);

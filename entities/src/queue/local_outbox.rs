@@ -99,7 +99,11 @@ impl LocalOutbox {
     /// Like [`Queues::send`](super::Queues::send), but ends when the message is in the local store. It fails with
     /// [`QueueError::OutboxFull`] if 64 MiB wait for the queue.
     pub fn send<T: Message>(&self, queue: Queue<T>, key: impl fmt::Display, message: &T) -> Sending {
-        Sending::encode(&self.0.requests, Destination::Outbox(self.clone()), &queue, &key, message)
+        Sending::encode(&self.0.requests, self.clone().into_destination(), &queue, &key, message)
+    }
+
+    fn into_destination(self) -> Destination {
+        Destination::Outbox(Box::new(|section, item, timeout| Box::pin(self.store(section, item, timeout))))
     }
 
     /// Waits until the outbox is empty, without a time limit. [`stats`](Self::stats) names the reason for a delay.
@@ -129,7 +133,7 @@ impl LocalOutbox {
         OutboxStats { error: end.or(stats.error), ..stats }
     }
 
-    pub(super) async fn store(self, section: SectionKey, item: Item, timeout: Duration) -> Result<(), QueueError> {
+    async fn store(self, section: SectionKey, item: Item, timeout: Duration) -> Result<(), QueueError> {
         let Self(opened) = self;
         let outgoing = Outgoing::one(section, item);
         opened.outbox.check(&outgoing, opened.store.dyn_max_write_size())?;

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use distribute::{Message, Node};
 
-use super::protocol::{Command, Reply};
-use super::requests::{Requests, unexpected_response};
+use super::protocol::Command;
+use super::requests::Requests;
 use super::sending::Destination;
 use super::server::Server;
 use super::{Consumer, Queue, QueueError, QueueHosting, QueueStats, Sending};
-use crate::BoxFuture;
 use crate::store::Store;
 
 /// The queues of a cluster, as one node sees them. Cheap to create and to clone. It does not keep the node running.
@@ -20,7 +19,7 @@ use crate::store::Store;
 /// longer. If its future is dropped, it may still take effect.
 #[derive(Clone)]
 pub struct Queues {
-    pub(super) requests: Requests,
+    requests: Requests,
     server: Arc<Server>,
 }
 
@@ -47,7 +46,7 @@ impl Queues {
 
     /// Returns the handle of a consumer, whose name has 1 to 128 visible ASCII characters. A queue has up to 16.
     pub fn consumer<T: Message>(&self, queue: Queue<T>, name: impl Into<String>) -> Consumer<T> {
-        Consumer::new(self, queue.name(), name.into())
+        Consumer::new(&self.requests, queue.name(), name.into())
     }
 
     /// Returns the state of a queue and of its consumers.
@@ -55,7 +54,7 @@ impl Queues {
     /// # Errors
     /// [`QueueError`] if a host does not respond, or cannot read its part of the queue.
     pub async fn stats<T>(&self, queue: Queue<T>) -> Result<QueueStats, QueueError> {
-        self.stats_of(queue.name()).await
+        self.requests.stats(queue.name()).await
     }
 
     /// Stores the limit for the largest backlog and all dead letters of a queue, in bytes. The default is 256 MiB.
@@ -66,7 +65,7 @@ impl Queues {
     /// # Errors
     /// [`QueueError`] if a host cannot store the setting.
     pub async fn set_max_size<T>(&self, queue: Queue<T>, bytes: u64) -> Result<(), QueueError> {
-        self.change(queue.name(), Command::SetMaxSize(bytes)).await
+        self.requests.change(queue.name(), Command::SetMaxSize(bytes)).await
     }
 
     /// Stores the age up to which a queue keeps finished messages for new consumers. The default is 24 hours. They are removed
@@ -75,23 +74,9 @@ impl Queues {
     /// # Errors
     /// [`QueueError`] if a host cannot store the setting.
     pub async fn set_retention<T>(&self, queue: Queue<T>, retention: Duration) -> Result<(), QueueError> {
-        self.change(queue.name(), Command::SetRetention(retention.as_millis().try_into().unwrap_or(u64::MAX))).await
-    }
-
-    // These two are boxed, so that they are compiled once and not for each type.
-    pub(super) fn change<'a>(&'a self, queue: &'a str, command: Command) -> BoxFuture<'a, Result<(), QueueError>> {
-        Box::pin(async move { self.requests.ask_all(queue, command).await.map(drop) })
-    }
-
-    pub(super) fn stats_of<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats, QueueError>> {
-        Box::pin(async move {
-            let mut sum = QueueStats::default();
-            for reply in self.requests.ask_all(queue, Command::Stats).await? {
-                let Reply::Stats(stats) = reply else { return Err(unexpected_response().into()) };
-                sum.merge(stats);
-            }
-            Ok(sum)
-        })
+        self.requests
+            .change(queue.name(), Command::SetRetention(retention.as_millis().try_into().unwrap_or(u64::MAX)))
+            .await
     }
 }
 

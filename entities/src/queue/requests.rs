@@ -10,13 +10,13 @@ use distribute::{Effect, Node, NodeId};
 
 use super::name::SectionKey;
 use super::protocol::{Command, Failure, FromWorker, Open, REQUEST, Reply, Request, ToWorker, WORK};
-use super::{KIND, QueueError};
+use super::{KIND, QueueError, QueueStats};
 use crate::client::{Client, RawCall, Sending};
 use crate::error::StoreError;
 use crate::key::Key;
-use crate::lock;
 use crate::protocol::{Kept, Rejection};
 use crate::router::Router;
+use crate::{BoxFuture, lock};
 
 /// Least default of the time for a request. It includes the replacement of a failed host.
 const MIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -61,8 +61,24 @@ impl Requests {
         self.run(section, timeout, send).await
     }
 
+    // These two are boxed, so that they are compiled once and not for each type.
+    pub(super) fn change<'a>(&'a self, queue: &'a str, command: Command) -> BoxFuture<'a, Result<(), QueueError>> {
+        Box::pin(async move { self.ask_all(queue, command).await.map(drop) })
+    }
+
+    pub(super) fn stats<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<QueueStats, QueueError>> {
+        Box::pin(async move {
+            let mut sum = QueueStats::default();
+            for reply in self.ask_all(queue, Command::Stats).await? {
+                let Reply::Stats(stats) = reply else { return Err(unexpected_response().into()) };
+                sum.merge(stats);
+            }
+            Ok(sum)
+        })
+    }
+
     /// Runs a command on all sections of a queue, until each has finished it.
-    pub(super) async fn ask_all(&self, queue: &str, command: Command) -> Result<Vec<Reply>, QueueError> {
+    async fn ask_all(&self, queue: &str, command: Command) -> Result<Vec<Reply>, QueueError> {
         let command = &command;
         let ask = |section| async move {
             loop {

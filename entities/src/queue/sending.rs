@@ -10,12 +10,16 @@ use super::item::{Item, Items, MessageId};
 use super::name::SectionKey;
 use super::protocol::{Command, Source};
 use super::requests::Requests;
-use super::worker::is_in_handler;
-use super::{LocalOutbox, Queue, QueueError};
+use super::{Queue, QueueError};
+use crate::BoxFuture;
+use crate::context::IN_JOB;
+
+/// Stores an item within a timeout.
+type Save = dyn FnOnce(SectionKey, Item, Duration) -> BoxFuture<'static, Result<(), QueueError>> + Send + Sync;
 
 pub(super) enum Destination {
     Queue,
-    Outbox(LocalOutbox),
+    Outbox(Box<Save>),
 }
 
 /// A message for a queue. It is sent when this is awaited, which returns when the message is stored.
@@ -69,10 +73,10 @@ impl Sending {
     async fn send(self) -> Result<(), QueueError> {
         let (section, item) = self.message?;
         let item = item.in_current_trace();
-        if let Destination::Outbox(outbox) = self.destination {
-            return outbox.store(section, item, self.timeout).await;
+        if let Destination::Outbox(save) = self.destination {
+            return save(section, item, self.timeout).await;
         }
-        let source = if is_in_handler() { Source::Handler } else { Source::Sender };
+        let source = if IN_JOB.try_with(|()| ()).is_ok() { Source::Handler } else { Source::Sender };
         self.requests.ask(&section, Command::Append { items: Items(vec![item]), source }, self.timeout).await.map(drop)
     }
 }

@@ -14,10 +14,9 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use self::call::Call;
-pub(super) use self::job::is_in_handler;
-use super::consumer::Untyped;
 use super::name::SectionKey;
 use super::protocol::Open;
+use super::untyped::Untyped;
 use super::{Job, QueueError, TARGET};
 use crate::error::explain;
 use crate::{BoxFuture, lock};
@@ -112,7 +111,7 @@ pub(super) fn run(
 }
 
 fn start(consumer: Untyped, settings: Settings, handler: Handler, fatal_errors: mpsc::UnboundedSender<QueueError>) {
-    let Some(node) = consumer.queues.requests.node().upgrade() else { return };
+    let Some(node) = consumer.requests.node().upgrade() else { return };
     let workers = node.extension(Workers::default);
     if !workers.add_hook(&node) {
         return;
@@ -141,7 +140,7 @@ fn start(consumer: Untyped, settings: Settings, handler: Handler, fatal_errors: 
 
 impl Worker {
     async fn call_again_and_again(self: Arc<Self>, section: SectionKey, open: Open) {
-        let requests = &self.consumer.queues.requests;
+        let requests = &self.consumer.requests;
         let mut pause = Duration::ZERO;
         loop {
             let opening = async {

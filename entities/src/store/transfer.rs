@@ -12,9 +12,9 @@ use super::keys::next_page;
 use super::{DynStore, IMPORT_ROW, KeyScan, Record, RecordScan, Row, SHARD_PREFIX, Store, TimedState};
 use crate::BoxFuture;
 use crate::error::{StoreError, TransferError};
-use crate::host::rows::lease_duration;
 use crate::key::Key;
 use crate::protocol::QUEUE_KIND;
+use crate::store::host_row::lease_duration;
 
 type Progress<'a> = &'a mut (dyn FnMut(u64) + Send);
 type Transfer<'a> = BoxFuture<'a, Result<u64, TransferError>>;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::task::Task;
+use super::task::{Applied, Task};
 use crate::protocol::Rejection;
 use crate::queue::protocol::{Command, Failure, LetterAction, LetterInfo, LetterPage, Listed, Reply};
 use crate::queue::section::{Draft, Window};
@@ -11,12 +11,6 @@ use crate::queue::stored::Position;
 
 /// Upper bound for the numbers of a dead letter and of its page in a reply, in bytes.
 const LETTER_OVERHEAD: usize = 128;
-
-/// A reply, and the time at which it is true.
-pub(super) enum Applied {
-    Now(Reply),
-    AfterSave(Reply),
-}
 
 impl Task {
     /// Leaves the draft unchanged if it fails.

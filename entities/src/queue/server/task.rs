@@ -8,7 +8,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use super::commands::Applied;
 use super::shared::Shared;
 use super::{RETRY_DELAY, Server};
 use crate::LONGEST;
@@ -37,6 +36,12 @@ pub(super) struct Input {
     pub(super) command: Weak<Command>,
     /// Dropping it reports an unknown effect.
     pub(super) reply: ReplySender,
+}
+
+/// A reply, and the time at which it is true.
+pub(super) enum Applied {
+    Now(Reply),
+    AfterSave(Reply),
 }
 
 pub(super) struct Task {

@@ -11,20 +11,13 @@ use tokio::time::timeout;
 use tracing::Instrument;
 
 use super::{Handler, Worker};
+use crate::context::IN_JOB;
 use crate::error::explain;
-use crate::queue::consumer::Untyped;
 use crate::queue::item::Item;
 use crate::queue::protocol::{Outcome, Run};
 use crate::queue::stored::Position;
+use crate::queue::untyped::Untyped;
 use crate::queue::{Job, TARGET};
-
-tokio::task_local! {
-    static IN_HANDLER: ();
-}
-
-pub(in crate::queue) fn is_in_handler() -> bool {
-    IN_HANDLER.try_with(|()| ()).is_ok()
-}
 
 /// Runs a handler in its own task, so that the timeout also applies if it blocks its thread. Dropping the future cancels it.
 pub(super) async fn supervise(
@@ -37,7 +30,7 @@ pub(super) async fn supervise(
     let trace = item.trace();
     let Item { id, key, body, .. } = item;
     let job = header.map(|header| Job { value: header.with_body(body), key: key.clone(), id, position, attempt });
-    let work = IN_HANDLER.scope((), handle(worker.consumer.clone(), worker.handler.clone(), job));
+    let work = IN_JOB.scope((), handle(worker.consumer.clone(), worker.handler.clone(), job));
     let mut task = JoinSet::new();
     task.spawn(async move {
         let _room = room;
@@ -77,7 +70,7 @@ async fn handle(
         key = &*job.key,
         trace_id = TraceId::current().map(tracing::field::display),
     );
-    let work = span.in_scope(|| handler(job, consumer.queues.requests.node().upgrade().as_ref()))?;
+    let work = span.in_scope(|| handler(job, consumer.requests.node().upgrade().as_ref()))?;
     Ok(match work.instrument(span).await {
         Ok(()) => Outcome::Done,
         Err(error) => Outcome::Failed(explain(&*error)),

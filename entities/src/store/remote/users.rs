@@ -9,9 +9,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::entity::MAX_KIND_LEN;
-use crate::host::rows::listed_hosts;
 use crate::stats::HostStatus;
 use crate::store::DynStore;
+use crate::store::host_row::listed_hosts;
 use crate::{lock, protocol};
 
 const MAX_KINDS: usize = 4096;
