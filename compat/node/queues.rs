@@ -15,6 +15,7 @@ const LINES: Queue<String> = Queue::new("compat.lines");
 #[message(tag = "compat.journal")]
 struct Journal {
     lines: Vec<String>,
+    details: Vec<Value>,
 }
 
 #[entity]
