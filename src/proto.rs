@@ -21,5 +21,6 @@ pub(crate) mod registry;
 pub(crate) mod relay;
 pub(crate) mod rendezvous;
 pub(crate) mod replication;
+pub(crate) mod restarts;
 pub(crate) mod sessions;
 pub(crate) mod streams;

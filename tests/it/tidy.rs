@@ -15,7 +15,7 @@ const LAYERS: &[&[&str]] = &[
     &["id names config identity trace error util"],
     &["codec"],
     &["wire"],
-    &["proto/deadlines", "proto/peer", "proto/rendezvous"],
+    &["proto/deadlines", "proto/peer", "proto/rendezvous", "proto/restarts"],
     &[
         "proto/hello",
         "proto/sessions",

@@ -1,12 +1,12 @@
 //! Restart policies of actors.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::exit::Ended;
 use crate::config::LONGEST;
+use crate::proto::restarts::{Limits, RestartCounter};
 
 /// Maximum number of restarts that a [`Restart`] policy counts in its time window.
 pub const MAX_RESTARTS: u32 = 10_000;
@@ -47,10 +47,7 @@ pub const MAX_RESTARTS: u32 = 10_000;
 #[must_use = "a policy does nothing by itself"]
 pub struct Restart {
     when: When,
-    limit: u32,
-    within: Duration,
-    first: Duration,
-    longest: Duration,
+    pub(super) limits: Limits,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,13 +60,7 @@ enum When {
 
 impl Restart {
     const fn when(when: When) -> Self {
-        Self {
-            when,
-            limit: 5,
-            within: Duration::from_secs(60),
-            first: Duration::from_millis(100),
-            longest: Duration::from_secs(10),
-        }
+        Self { when, limits: Limits::DEFAULT }
     }
 
     /// Never restarts the actor.
@@ -101,16 +92,16 @@ impl Restart {
     /// restarts within 60 s. The limits are [`MAX_RESTARTS`] and one year.
     #[doc(alias = "intensity")]
     pub fn limit(mut self, restarts: u32, within: Duration) -> Self {
-        self.limit = restarts.min(MAX_RESTARTS);
-        self.within = within.min(LONGEST);
+        self.limits.limit = restarts.min(MAX_RESTARTS);
+        self.limits.within = within.min(LONGEST);
         self
     }
 
     /// Sets the first and the longest delay. The defaults are 100 ms and 10 s. The longest delay is at least the first
     /// one, and at most one year.
     pub fn backoff(mut self, first: Duration, longest: Duration) -> Self {
-        self.first = first.min(LONGEST);
-        self.longest = longest.clamp(self.first, LONGEST);
+        self.limits.first = first.min(LONGEST);
+        self.limits.longest = longest.clamp(self.limits.first, LONGEST);
         self
     }
 }
@@ -118,14 +109,13 @@ impl Restart {
 /// Restarts of one actor.
 #[derive(Debug)]
 pub(super) struct Restarts {
-    policy: Restart,
-    /// Restarts within the time window, oldest first.
-    recent: VecDeque<Instant>,
+    when: When,
+    counter: RestartCounter,
 }
 
 impl Restarts {
     pub(super) fn new(policy: Restart) -> Self {
-        Self { policy, recent: VecDeque::new() }
+        Self { when: policy.when, counter: RestartCounter::new(policy.limits) }
     }
 
     /// Returns whether the policy restarts an actor that ended this way, regardless of the number of restarts.
@@ -136,24 +126,12 @@ impl Restarts {
             Ended::Failed(_) => When::OnFailure,
             Ended::Stopped => When::Always,
         };
-        self.policy.when >= least
+        self.when >= least
     }
 
-    /// Counts a restart and returns the delay before it, or `None` if the limit is reached. `random` is a random number
-    /// from 0 to 1.
+    /// See [`RestartCounter::next`].
     pub(super) fn next(&mut self, now: Instant, random: f64) -> Option<Duration> {
-        let Restart { limit, within, first, longest, .. } = self.policy;
-        while self.recent.front().is_some_and(|restart| now.saturating_duration_since(*restart) >= within) {
-            self.recent.pop_front();
-        }
-        if self.recent.len() >= limit as usize {
-            return None;
-        }
-        // 2^32 times a duration above a nanosecond exceeds the longest delay.
-        let doubled = 1u32.checked_shl(self.recent.len().try_into().unwrap_or(u32::MAX)).unwrap_or(u32::MAX);
-        let delay = first.saturating_mul(doubled).min(longest);
-        self.recent.push_back(now);
-        Some(delay.mul_f64(1.0 - random.clamp(0.0, 1.0) / 2.0))
+        self.counter.next(now.into_std(), random)
     }
 }
 
