@@ -308,6 +308,7 @@ impl Drop for NodeTask {
         shared.monitors.close();
         shared.leaders.close();
         shared.mailboxes.close_all();
+        shared.begin_stop_of_trees();
         shared.events.close();
         shared.members.close();
         shared.publications.close();

@@ -544,6 +544,16 @@ impl EventLog {
         self.remember(true, "actor restarting", actor, &format_args!("after {delay:?}"));
     }
 
+    pub(crate) fn actor_cancelled(&self, actor: &MailboxId) {
+        tracing::warn!(target: target::ACTOR, %actor, "actor cancelled at stop timeout");
+        self.remember(true, "actor cancelled at stop timeout", actor, &"");
+    }
+
+    pub(crate) fn supervisor_failed(&self, supervisor: u64) {
+        tracing::warn!(target: target::ACTOR, supervisor, "supervisor reached restart limit");
+        self.remember(true, "supervisor reached restart limit", &supervisor, &"");
+    }
+
     /// The reason belongs to the application and is not logged.
     pub(crate) fn actor_ended(&self, actor: &MailboxId, exit: &str, is_clean: bool) {
         if is_clean {

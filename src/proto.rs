@@ -24,3 +24,4 @@ pub(crate) mod replication;
 pub(crate) mod restarts;
 pub(crate) mod sessions;
 pub(crate) mod streams;
+pub(crate) mod supervisor;

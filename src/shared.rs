@@ -17,6 +17,7 @@ pub(crate) mod pending_replies;
 pub(crate) mod resolvers;
 pub(crate) mod sessions;
 mod standing;
+pub(crate) mod supervisors;
 #[cfg(feature = "tunnel")]
 pub(crate) mod tunnels;
 
@@ -51,6 +52,7 @@ use crate::shared::node_queue::NodeQueue;
 use crate::shared::pending_replies::PendingReplies;
 use crate::shared::resolvers::Resolvers;
 use crate::shared::sessions::SessionTable;
+use crate::shared::supervisors::Supervisors;
 use crate::transport::Endpoint;
 use crate::transport::tls::Tls;
 use crate::util::random::Choices;
@@ -79,6 +81,7 @@ pub(crate) struct Shared {
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) started: Instant,
     pub(crate) lifecycle: Lifecycle,
+    pub(crate) supervisors: Supervisors,
     pub(crate) choices: Choices,
     /// The runtime of the node.
     pub(crate) runtime: Handle,

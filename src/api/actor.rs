@@ -1,5 +1,6 @@
 //! Actors: state with a mailbox that handles one message at a time.
 
+mod child;
 mod context;
 mod exit;
 mod overload;
@@ -8,6 +9,7 @@ mod resource;
 mod restart;
 mod run;
 mod spawn;
+mod supervisor;
 mod timers;
 
 use std::fmt;
@@ -20,6 +22,7 @@ pub use self::pool::{ActorPool, SpawnPool};
 pub use self::resource::Resource;
 pub use self::restart::{MAX_RESTARTS, Restart};
 pub use self::spawn::Spawn;
+pub use self::supervisor::Supervisor;
 pub use self::timers::Due;
 #[cfg(doc)]
 use crate::api::message::mailbox::Address;
@@ -79,8 +82,8 @@ pub trait Actor: Send + Sized + 'static {
     }
 
     /// Called when the actor ends without a panic: by [`ActorContext::stop`], [`ActorContext::fail`],
-    /// [`ActorContext::stop_after`], [`ActorRef::stop`], [`ActorRef::drain`] or a shutdown of the node. Also called
-    /// before a restart. Does nothing by default.
+    /// [`ActorContext::stop_after`], [`ActorRef::stop`], [`ActorRef::drain`], its [`Supervisor`] or a shutdown of the
+    /// node. Also called before a restart. Does nothing by default.
     ///
     /// It is not called after a panic, after [`ActorRef::kill`] or when the runtime shuts down. Use a [`Resource`] for
     /// cleanup that must always run.

@@ -10,7 +10,7 @@
 //!    [`CallError::ShuttingDown`](crate::error::CallError::ShuttingDown). Messages are still accepted.
 //! 5. The node waits until the deadline: for running handlers, and then for actors to handle the messages that have
 //!    arrived. They may call other nodes. The deadline moves if steps 1 and 2 have left them too little time. A shutdown
-//!    then waits for the dials of accepted broadcasts.
+//!    then stops the supervision trees by the same deadline, and waits for the dials of accepted broadcasts.
 //! 6. The node notifies the other members that it leaves, so that they do not declare it dead.
 //! 7. Unread calls to mailboxes are rejected. Connections close gracefully: accepted messages are written, until the
 //!    deadline.
@@ -122,6 +122,9 @@ impl Shared {
         let running = self.methods.load().0 + if is_drained { 0 } else { self.busy_actors() };
         if running > 0 {
             tracing::warn!(target: target::NODE, handlers = running, "handlers still running at shutdown timeout");
+        }
+        if is_shutdown {
+            let _ = self.in_runtime(|| timeout_at(deadline.into(), self.stop_trees())).await;
         }
         running
     }

@@ -39,6 +39,7 @@ use crate::shared::monitors::PendingMonitors;
 use crate::shared::node_queue::arrivals;
 use crate::shared::pending_replies::PendingReplies;
 use crate::shared::sessions::SessionTable;
+use crate::shared::supervisors::Supervisors;
 use crate::shared::{Shared, raise_decoded};
 use crate::transport::Endpoint;
 use crate::transport::tls::Tls;
@@ -166,6 +167,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         addresses_of_peers: KnownAddresses::default(),
         commands,
         lifecycle: Lifecycle::default(),
+        supervisors: Supervisors::default(),
         choices,
         runtime: Handle::current(),
         #[cfg(test)]

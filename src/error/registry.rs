@@ -95,6 +95,9 @@ pub enum RegistryError {
     /// The node is shutting down or has stopped.
     #[error("node is shutting down or has stopped")]
     Shutdown,
+    /// The supervisor of a new actor ends or has ended.
+    #[error("supervisor is stopping or has ended")]
+    SupervisorEnded,
 }
 
 retryable!(RegistryError {
@@ -111,4 +114,5 @@ retryable!(RegistryError {
         | Self::Aborted
         | Self::NotInScope(_)
         | Self::Shutdown
+        | Self::SupervisorEnded
 });

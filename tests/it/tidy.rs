@@ -33,6 +33,7 @@ const LAYERS: &[&[&str]] = &[
         "proto/replication",
         "proto/bootstrap",
         "proto/election",
+        "proto/supervisor",
         "transport",
     ],
     &["proto/node"],

@@ -14,7 +14,9 @@ use crate::api::message::types::Message;
 use crate::api::monitor::MonitorTarget;
 use crate::api::registry::Registration;
 use crate::id::MailboxId;
+use crate::proto::supervisor::EndCause;
 use crate::shared::Shared;
+use crate::shared::supervisors::Signals;
 
 /// How an actor ended. Each variant lists the [`DownReason`](crate::monitor::DownReason) that monitors of its mailbox
 /// receive.
@@ -32,19 +34,28 @@ pub enum Exit {
     /// The actor panicked with this message. Monitors receive
     /// [`DownReason::Panicked`](crate::monitor::DownReason::Panicked).
     Panicked(String),
-    /// The actor reached the limit of its [`Restart`](super::Restart) policy. Contains the reason of the last failure.
+    /// The actor reached the limit of its [`Restart`](super::Restart) policy, or the root of its supervision tree
+    /// failed. Contains the reason of the last failure.
     /// Monitors receive [`DownReason::Failed`](crate::monitor::DownReason::Failed) without that reason.
     TooManyRestarts(String),
-    /// The actor was killed, or its runtime shut down. Monitors receive
+    /// The actor was killed, exceeded the stop timeout of its supervisor, or its runtime shut down. Monitors receive
     /// [`DownReason::Failed`](crate::monitor::DownReason::Failed).
     Killed,
     /// The actor is still running. [`ActorRef::wait`], [`ActorRef::stop`] and [`ActorRef::drain`] return this only to
     /// the actor's own handler, because the actor cannot end before the handler returns. While the actor awaits a drain
     /// or shutdown of its node, they also return it to the hooks and handlers of methods for which the node waits.
+    /// A [`Supervisor`](super::Supervisor) returns it to the actors below it.
     Running,
 }
 
 impl Exit {
+    pub(super) fn of_tree(cause: &EndCause) -> Self {
+        match cause {
+            EndCause::Stop | EndCause::Shutdown => Self::Stopped,
+            EndCause::TooManyRestarts(reason) => Self::TooManyRestarts(reason.clone()),
+        }
+    }
+
     /// Returns a short description without text of the application.
     pub(super) fn kind(&self) -> &'static str {
         match self {
@@ -85,6 +96,30 @@ pub(super) enum Ended {
     Requested,
     /// The mailbox is closed and empty.
     Closed,
+    /// The supervisor stopped the actor.
+    Interrupted,
+    /// The actor exceeded the stop timeout of its supervisor.
+    Cancelled,
+}
+
+impl Ended {
+    /// Returns the exit of an actor that does not restart.
+    pub(super) fn into_exit(self) -> Exit {
+        match self {
+            Self::Stopped | Self::Requested | Self::Closed | Self::Interrupted => Exit::Stopped,
+            Self::Failed(reason) => Exit::Failed(reason),
+            Self::Panicked(text) => Exit::Panicked(text),
+            Self::Cancelled => Exit::Killed,
+        }
+    }
+
+    /// Returns the text for [`Exit::TooManyRestarts`].
+    pub(super) fn into_reason(self) -> String {
+        match self.into_exit() {
+            Exit::Failed(reason) => reason,
+            exit => exit.to_string(),
+        }
+    }
 }
 
 /// State that an actor shares with its references.
@@ -92,8 +127,14 @@ pub(super) enum Ended {
 pub(super) struct Status {
     pub(super) restarts: AtomicU64,
     pub(super) panics: AtomicU64,
-    pub(super) stop: watch::Sender<bool>,
+    pub(super) signals: watch::Sender<Signals>,
     pub(super) exit: watch::Sender<Option<Exit>>,
+}
+
+impl Status {
+    pub(super) fn request_stop(&self) {
+        self.signals.send_modify(|signals| signals.is_stop_requested = true);
+    }
 }
 
 /// Reference to a spawned actor. Cheap to clone. The actor continues when all references are dropped.
@@ -201,7 +242,7 @@ impl<M: Message> ActorRef<M> {
         let status = self.status.clone();
         let ended = self.wait();
         async move {
-            status.stop.send_replace(true);
+            status.request_stop();
             ended.await
         }
     }

@@ -10,7 +10,7 @@ use tokio::task::coop::cooperative;
 use super::restart::Restart;
 use super::run::Factory;
 use super::spawn::Prepared;
-use super::{Actor, ActorRef, Exit};
+use super::{Actor, ActorRef, Exit, Supervisor};
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
 use crate::error::RegistryError;
@@ -51,7 +51,6 @@ impl Node {
     /// # node.shutdown().await;
     /// # Ok(()) }
     /// ```
-    #[doc(alias = "supervisor")]
     pub fn spawn_pool<A: Actor>(
         &self,
         group: Group<A::Message>,
@@ -62,7 +61,7 @@ impl Node {
         let node = self.clone();
         let make = Arc::new(make);
         let policy = Restart::never();
-        SpawnPool { node, group, size, make, policy, names: None }
+        SpawnPool { node, group, size, make, policy, names: None, supervisor: None }
     }
 }
 
@@ -84,6 +83,7 @@ pub struct SpawnPool<A: Actor> {
     make: Arc<dyn Fn(usize) -> A + Send + Sync>,
     policy: Restart,
     names: Option<NameFamily<A::Message>>,
+    supervisor: Option<Supervisor>,
 }
 
 impl<A: Actor> SpawnPool<A> {
@@ -100,14 +100,29 @@ impl<A: Actor> SpawnPool<A> {
         self
     }
 
+    /// Adds each member as a child of a supervisor, in the order of the indices. The restarts of all members count towards
+    /// [`Supervisor::limit`]. See [`Spawn::under`](super::Spawn::under).
+    ///
+    /// The spawn fails with [`RegistryError::SupervisorEnded`] if the supervisor ends or has ended, and with
+    /// [`RegistryError::NotLocal`] if it belongs to another node.
+    pub fn under(mut self, supervisor: &Supervisor) -> Self {
+        self.supervisor = Some(supervisor.clone());
+        self
+    }
+
     async fn run(self) -> Result<ActorPool<A::Message>, RegistryError> {
-        let Self { node, group, size, make, policy, names } = self;
+        let Self { node, group, size, make, policy, names, supervisor } = self;
         let mut prepared = Vec::new();
         for index in 0..size {
             let name = names.as_ref().map(|family| family.name(index)).transpose()?;
             let mailbox = node.mailbox();
             let register = name.map(|name| node.registry().register(name, &mailbox));
             prepared.push(Prepared::<A>::new(&node, mailbox, register, std::slice::from_ref(&group)).await?);
+        }
+        if let Some(supervisor) = &supervisor {
+            for member in &mut prepared {
+                member.add_to(supervisor, &policy)?;
+            }
         }
         let members = prepared.into_iter().enumerate().map(|(index, prepared)| {
             let make = make.clone();
@@ -191,7 +206,7 @@ impl<M: Message> ActorPool<M> {
         let ended = self.wait();
         async move {
             for member in &*members {
-                member.status.stop.send_replace(true);
+                member.status.request_stop();
             }
             ended.await
         }

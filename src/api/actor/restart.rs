@@ -43,7 +43,6 @@ pub const MAX_RESTARTS: u32 = 10_000;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[doc(alias = "supervisor")]
 #[must_use = "a policy does nothing by itself"]
 pub struct Restart {
     when: When,
@@ -90,6 +89,8 @@ impl Restart {
 
     /// Sets the maximum number of restarts within a time window. With 0, the actor never restarts. The default is 5
     /// restarts within 60 s. The limits are [`MAX_RESTARTS`] and one year.
+    ///
+    /// At this limit, an actor with a [`Supervisor`](super::Supervisor) makes that supervisor fail.
     #[doc(alias = "intensity")]
     pub fn limit(mut self, restarts: u32, within: Duration) -> Self {
         self.limits.limit = restarts.min(MAX_RESTARTS);
@@ -122,7 +123,7 @@ impl Restarts {
     pub(super) fn applies_to(&self, ended: &Ended) -> bool {
         let least = match ended {
             Ended::Requested | Ended::Closed => return false,
-            Ended::Panicked(_) => When::OnPanic,
+            Ended::Panicked(_) | Ended::Interrupted | Ended::Cancelled => When::OnPanic,
             Ended::Failed(_) => When::OnFailure,
             Ended::Stopped => When::Always,
         };

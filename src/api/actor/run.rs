@@ -1,8 +1,10 @@
 //! Task of an actor.
 
 use std::any::Any;
+use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::mem::{Discriminant, discriminant};
+use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,6 +16,7 @@ use tokio::sync::watch;
 use tokio::task::coop::consume_budget;
 use tokio::time::Instant;
 
+use super::child::{Child, is_interrupted};
 use super::exit::{Ended, Status};
 use super::overload::{Admission, Overload, has_waited};
 use super::restart::Restarts;
@@ -27,6 +30,7 @@ use crate::shared::Shared;
 use crate::shared::current::within_actor_call;
 use crate::shared::mailboxes::actors::ActorProgress;
 use crate::shared::mailboxes::{CloseCause, Mailboxes, UndecodableMessage};
+use crate::shared::supervisors::Signals;
 use crate::util::clock::sleep_until;
 use crate::wire::ReplyFailure;
 use crate::wire::directory::monitor::reason;
@@ -44,6 +48,8 @@ pub(super) struct Run<A: Actor> {
     pub(super) mailbox: Mailbox<A::Message>,
     pub(super) running: Running,
     pub(super) exit_guard: ExitGuard,
+    /// Dropped last, so that the supervisor continues only after the exit is published.
+    pub(super) child: Option<Box<Child>>,
 }
 
 /// Lets a drain of the node wait for the actor, until it is dropped.
@@ -83,7 +89,7 @@ impl Drop for ExitGuard {
 impl<A: Actor> Run<A> {
     /// Runs the actor until it ends without a restart. Then all fields are dropped.
     pub(super) async fn run(mut self) {
-        let exit = self.run_with_restarts().await;
+        let ControlFlow::Break(exit) = self.run_with_restarts().await;
         self.context.shared().event_log.actor_ended(self.context.id(), exit.kind(), exit.is_clean());
         self.mailbox.set_ending(match &exit {
             Exit::Stopped => CloseCause::Closed,
@@ -95,31 +101,28 @@ impl<A: Actor> Run<A> {
         self.exit_guard.exit = Some(exit);
     }
 
-    async fn run_with_restarts(&mut self) -> Exit {
+    async fn run_with_restarts(&mut self) -> ControlFlow<Exit, Infallible> {
+        if let Some(child) = &self.child {
+            child.wait_for_turn(None).await?;
+        }
         loop {
             let mut is_final = false;
             let ended = self.run_once(&mut is_final).await;
             self.drop_state();
-            if is_final || !self.restarts.applies_to(&ended) {
-                return match ended {
-                    Ended::Stopped | Ended::Requested | Ended::Closed => Exit::Stopped,
-                    Ended::Failed(reason) => Exit::Failed(reason),
-                    Ended::Panicked(text) => Exit::Panicked(text),
-                };
-            }
-            let last = match ended {
-                Ended::Panicked(text) => format!("panicked: {text}"),
-                Ended::Failed(reason) => reason,
-                Ended::Stopped | Ended::Requested | Ended::Closed => "stopped".into(),
+            let stop_at = self.context.stop_at();
+            let delay = match &self.child {
+                Some(child) => {
+                    child.on_ended(ended, is_final, &self.restarts)?;
+                    self.running.progress.between_messages();
+                    child.wait_for_turn(stop_at).await?
+                }
+                None => {
+                    let delay = restart_delay(ended, is_final, &mut self.restarts, &self.running.shared)?;
+                    self.running.progress.between_messages();
+                    wait_for_restart(delay, stop_at, &self.exit_guard.status, &self.running.shared).await?;
+                    delay
+                }
             };
-            let jitter = self.running.shared.choices.fork().f64();
-            let Some(delay) = self.restarts.next(Instant::now(), jitter) else {
-                return Exit::TooManyRestarts(last);
-            };
-            self.running.progress.between_messages();
-            if !wait_for_restart(delay, &self.exit_guard.status, &self.context).await {
-                return Exit::Stopped;
-            }
             self.exit_guard.status.restarts.fetch_add(1, Ordering::Relaxed);
             self.context.shared().event_log.actor_restarting(self.context.id(), delay);
         }
@@ -128,21 +131,29 @@ impl<A: Actor> Run<A> {
     /// Handles messages until the actor ends or panics. Sets `is_final` if the actor must not restart, because it was
     /// stopped or its mailbox has closed, even if `stopping` panics afterwards.
     async fn run_once(&mut self, is_final: &mut bool) -> Ended {
-        let Self { actor, make, context, mailbox, running, exit_guard, .. } = self;
+        let Self { actor, make, context, mailbox, running, exit_guard, child, .. } = self;
+        let child = child.as_deref();
         let shared = mailbox.shared().clone();
         let serial = mailbox.id().serial();
         let run = async {
-            let actor = match (&mut *actor, make) {
-                (Some(actor), _) => actor,
-                (none, Some(make)) => none.insert(make()),
-                // The policy cannot restart an actor without a factory.
-                (None, None) => return Ended::Stopped,
-            };
-            let ended =
-                handle_messages(actor, context, mailbox, &running.progress, exit_guard.status.stop.subscribe()).await;
-            *is_final = matches!(ended, Ended::Requested | Ended::Closed);
-            actor.stopping(context).await;
-            ended
+            let work = pin!(async {
+                let actor = match (&mut *actor, make) {
+                    (Some(actor), _) => actor,
+                    (none, Some(make)) => none.insert(make()),
+                    // The policy cannot restart an actor without a factory.
+                    (None, None) => return Ended::Stopped,
+                };
+                let signals = exit_guard.status.signals.subscribe();
+                let ended = handle_messages(actor, context, mailbox, &running.progress, signals, child).await;
+                *is_final = matches!(ended, Ended::Requested | Ended::Closed);
+                actor.stopping(context).await;
+                ended
+            });
+            // Cancelled work is dropped within this block, where a panic is still caught.
+            match child {
+                Some(child) => child.supervise(work, &running.progress).await,
+                None => work.await,
+            }
         };
         let ended = catch_panic(run, &shared.mailboxes, serial).await.unwrap_or_else(Ended::Panicked);
         if matches!(ended, Ended::Panicked(_)) {
@@ -161,15 +172,37 @@ impl<A: Actor> Run<A> {
     }
 }
 
-/// Waits for the delay before a restart. Returns false if the actor must stop instead.
-async fn wait_for_restart<M: Message>(delay: Duration, status: &Status, context: &ActorContext<M>) -> bool {
-    let mut stop = status.stop.subscribe();
+/// Counts the restart of an actor without a supervisor, and returns its delay. Breaks if the actor does not restart.
+fn restart_delay(
+    ended: Ended,
+    is_final: bool,
+    restarts: &mut Restarts,
+    shared: &Shared,
+) -> ControlFlow<Exit, Duration> {
+    if is_final || !restarts.applies_to(&ended) {
+        return ControlFlow::Break(ended.into_exit());
+    }
+    let jitter = shared.choices.fork().f64();
+    match restarts.next(Instant::now(), jitter) {
+        Some(delay) => ControlFlow::Continue(delay),
+        None => ControlFlow::Break(Exit::TooManyRestarts(ended.into_reason())),
+    }
+}
+
+/// Waits for the delay before a restart. Breaks if the actor must stop instead.
+async fn wait_for_restart(
+    delay: Duration,
+    stop_at: Option<Instant>,
+    status: &Status,
+    shared: &Shared,
+) -> ControlFlow<Exit> {
+    let mut signals = status.signals.subscribe();
     tokio::select! {
         biased;
-        () = stop_requested(&mut stop) => false,
-        () = context.shared().stopped() => false,
-        () = sleep_until(context.stop_at()) => false,
-        () = tokio::time::sleep(delay) => true,
+        _ = stop_requested(&mut signals) => ControlFlow::Break(Exit::Stopped),
+        () = shared.stopped() => ControlFlow::Break(Exit::Stopped),
+        () = sleep_until(stop_at) => ControlFlow::Break(Exit::Stopped),
+        () = tokio::time::sleep(delay) => ControlFlow::Continue(()),
     }
 }
 
@@ -179,11 +212,18 @@ async fn handle_messages<A: Actor>(
     context: &mut ActorContext<A::Message>,
     mailbox: &mut Mailbox<A::Message>,
     progress: &ActorProgress,
-    mut stop: watch::Receiver<bool>,
+    mut signals: watch::Receiver<Signals>,
+    child: Option<&Child>,
 ) -> Ended {
     // Discards a request to end from the previous run, which panicked after it.
     context.take_end();
     actor.started(context).await;
+    if let Some(ended) = context.take_end() {
+        return ended;
+    }
+    if let Some(child) = child {
+        child.on_started();
+    }
     let mut overload = Overload::new();
     let mut timers = A::__HAS_TIMERS.then(Timers::new);
     loop {
@@ -206,7 +246,7 @@ async fn handle_messages<A: Actor>(
         consume_budget().await;
         let received = tokio::select! {
             biased;
-            () = stop_requested(&mut stop) => return Ended::Requested,
+            ended = stop_requested(&mut signals) => return ended,
             () = sleep_until(context.stop_at()) => return Ended::Requested,
             received = next_message(mailbox, progress) => received,
             () = Timers::wait(&mut timers), if A::__HAS_TIMERS => continue,
@@ -307,9 +347,13 @@ async fn catch_panic<F: Future>(future: F, mailboxes: &Mailboxes, serial: u64) -
     .await
 }
 
-async fn stop_requested(stop: &mut watch::Receiver<bool>) {
+/// Waits until the application or the supervisor stops the actor.
+async fn stop_requested(signals: &mut watch::Receiver<Signals>) -> Ended {
     // The task itself holds the sender, so `wait_for` cannot fail.
-    let _ = stop.wait_for(|stop| *stop).await;
+    match signals.wait_for(|signals| signals.is_stop_requested || is_interrupted(signals)).await {
+        Ok(signals) if !signals.is_stop_requested => Ended::Interrupted,
+        _ => Ended::Requested,
+    }
 }
 
 /// Returns the text of a panic.

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use tokio::task::coop::cooperative;
 
+use super::child::Child;
 use super::exit::Status;
 use super::restart::{Restart, Restarts};
 use super::run::{ExitGuard, Factory, Run, Running};
-use super::{Actor, ActorContext, ActorRef, Exit};
+use super::{Actor, ActorContext, ActorRef, Exit, Supervisor};
 use crate::api::message::mailbox::Mailbox;
 use crate::api::node::handle::Node;
 use crate::api::registry::{Register, Registration};
@@ -56,7 +57,7 @@ impl Node {
     pub fn spawn<A: Actor>(&self, actor: A) -> Spawn<A> {
         let node = self.clone();
         let policy = Restart::never();
-        Spawn { node, actor, policy, make: None, register: None, groups: Vec::new() }
+        Spawn { node, actor, policy, make: None, register: None, groups: Vec::new(), supervisor: None }
     }
 }
 
@@ -104,6 +105,7 @@ pub struct Spawn<A: Actor> {
     make: Option<Factory<A>>,
     register: Option<Claim<A>>,
     groups: Vec<Group<A::Message>>,
+    supervisor: Option<Supervisor>,
 }
 
 type Claim<A> = Box<dyn FnOnce(&Node, &Mailbox<<A as Actor>::Message>) -> Register<<A as Actor>::Message> + Send>;
@@ -161,11 +163,26 @@ impl<A: Actor> Spawn<A> {
         self
     }
 
+    /// Adds the actor as the last child of a supervisor. Set a policy with [`restart`](Self::restart) too, because the
+    /// default is [`Restart::never`].
+    ///
+    /// The actor starts after the earlier children. The spawn does not wait for that, and messages wait in the mailbox.
+    ///
+    /// The spawn fails with [`RegistryError::SupervisorEnded`] if the supervisor ends or has ended, and with
+    /// [`RegistryError::NotLocal`] if it belongs to another node.
+    pub fn under(mut self, supervisor: &Supervisor) -> Self {
+        self.supervisor = Some(supervisor.clone());
+        self
+    }
+
     async fn run(self) -> Result<ActorRef<A::Message>, RegistryError> {
-        let Self { node, actor, policy, make, register, groups } = self;
+        let Self { node, actor, policy, make, register, groups, supervisor } = self;
         let mailbox = node.mailbox();
         let register = register.map(|register| register(&node, &mailbox));
-        let prepared = Prepared::new(&node, mailbox, register, &groups).await?;
+        let mut prepared = Prepared::new(&node, mailbox, register, &groups).await?;
+        if let Some(supervisor) = &supervisor {
+            prepared.add_to(supervisor, &policy)?;
+        }
         Ok(prepared.spawn(&node, Some(actor), policy, make))
     }
 }
@@ -194,6 +211,8 @@ impl<A: Actor> fmt::Debug for Spawn<A> {
 pub(super) struct Prepared<A: Actor> {
     mailbox: Mailbox<A::Message>,
     registration: Option<Registration<A::Message>>,
+    status: Arc<Status>,
+    child: Option<Box<Child>>,
 }
 
 impl<A: Actor> Prepared<A> {
@@ -213,7 +232,12 @@ impl<A: Actor> Prepared<A> {
         for group in groups {
             node.groups().join(group.clone(), &mailbox)?;
         }
-        Ok(Self { mailbox, registration })
+        Ok(Self { mailbox, registration, status: Arc::default(), child: None })
+    }
+
+    pub(super) fn add_to(&mut self, supervisor: &Supervisor, policy: &Restart) -> Result<(), RegistryError> {
+        self.child = Some(Child::new(supervisor, self.mailbox.shared(), self.mailbox.id(), policy, &self.status)?);
+        Ok(())
     }
 
     pub(super) fn spawn(
@@ -223,17 +247,16 @@ impl<A: Actor> Prepared<A> {
         policy: Restart,
         make: Option<Factory<A>>,
     ) -> ActorRef<A::Message> {
-        let Self { mut mailbox, registration } = self;
+        let Self { mut mailbox, registration, status, child } = self;
         // Set here, because a task that is killed before its first poll runs no code.
         mailbox.set_ending(CloseCause::Failed(reason(Exit::Killed.kind())));
         let address = mailbox.address();
         let shared = mailbox.shared().clone();
         shared.mailboxes.set_actor(mailbox.id().serial(), std::any::type_name::<A>());
         let context = ActorContext::new(node.downgrade(), &mailbox);
-        let status = Arc::new(Status::default());
         let exit_guard = ExitGuard { status: status.clone(), exit: None };
         let running = Running::new(&mailbox);
-        let run = Run { actor, make, restarts: Restarts::new(policy), context, mailbox, running, exit_guard };
+        let run = Run { actor, make, restarts: Restarts::new(policy), context, mailbox, running, exit_guard, child };
         let task = shared.in_runtime(|| tokio::spawn(run.run())).abort_handle();
         ActorRef { address, shared, registration, status, task }
     }

@@ -134,7 +134,7 @@ impl Node {
     /// 4. Reject new calls to methods, and calls of other nodes to actors, with
     ///    [`ShuttingDown`](crate::error::CallError::ShuttingDown).
     /// 5. Wait for running handlers. Then wait until each actor has handled the messages that have arrived, and has
-    ///    replied to the calls of other nodes.
+    ///    replied to the calls of other nodes. Then stop the children of each [`Supervisor`](crate::actor::Supervisor).
     /// 6. Leave the cluster, like [`Membership::leave`](crate::membership::Membership::leave). Calls of other nodes that
     ///    a mailbox has not read fail with `ShuttingDown`, and the mailbox skips them.
     /// 7. Give peers time to read accepted messages. Messages without a connection are dropped.
