@@ -65,6 +65,7 @@ mod sinks;
 mod stats;
 mod stream_ends;
 mod streams;
+mod supervisors;
 mod tidy;
 mod trust;
 mod tunnel;
