@@ -1,6 +1,8 @@
 //! Supervision trees.
 
 mod children;
+#[cfg(feature = "slow")]
+mod erlang;
 mod escalation;
 mod fixture;
 mod random;
