@@ -6,6 +6,8 @@ pub(crate) mod discovery;
 pub(crate) mod election;
 pub(crate) mod gossip;
 pub(crate) mod groups;
+#[cfg(feature = "guests")]
+pub(crate) mod guest;
 #[cfg(feature = "macros")]
 pub(crate) mod inspect;
 #[cfg(feature = "macros")]

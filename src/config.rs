@@ -14,6 +14,7 @@ mod check;
 mod cluster;
 mod connections;
 mod duration;
+mod role;
 #[cfg(test)]
 mod tests;
 mod traffic;
@@ -26,6 +27,7 @@ pub(crate) use self::check::LONGEST;
 use self::check::{check, check_count, check_time};
 pub use self::cluster::{ElectionConfig, MembershipConfig, RegistryConfig};
 pub use self::connections::{AdmissionConfig, CongestionControl, ConnectionConfig, QuicConfig, RelayConfig};
+pub(crate) use self::role::Role;
 pub use self::traffic::{FlowControlConfig, RpcConfig};
 use crate::error::ConfigError;
 
@@ -122,6 +124,9 @@ pub struct Config {
     /// Set by the builder.
     #[serde(skip)]
     pub(crate) has_tunnel: bool,
+    /// Set by the builder.
+    #[serde(skip)]
+    pub(crate) role: Role,
     /// Serves the [inspection](crate::inspect) of this node to the other nodes, for tools and dashboards. Default true.
     /// While it is not used, it only costs the memory of the latest 512 events.
     pub inspection: bool,
@@ -165,6 +170,7 @@ impl Default for Config {
             encode_local: false,
             strict_names: false,
             has_tunnel: false,
+            role: Role::Member,
             inspection: true,
             management: false,
             connection: ConnectionConfig::default(),

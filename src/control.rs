@@ -10,6 +10,8 @@ mod conflicts;
 mod connections;
 pub(crate) mod directory;
 mod elections;
+#[cfg(feature = "guests")]
+mod guests;
 mod membership;
 mod nat;
 mod ports;

@@ -165,6 +165,8 @@ pub(crate) struct EventLog {
     requests: RateLimit,
     responses: RateLimit,
     casts: RateLimit,
+    #[cfg(feature = "guests")]
+    guests: RateLimit,
 }
 
 /// Rate limit for warnings.
@@ -299,6 +301,11 @@ impl EventLog {
             packets_dropped_in: count(&packets.dropped_in),
             packets_dropped_out: count(&packets.dropped_out),
         }
+    }
+
+    #[cfg(feature = "guests")]
+    pub(crate) fn guest_refused(&self, guest: &dyn Display, cause: &str, reason: &str) {
+        warn_limited!(self.guests, target: target::TRUST, %guest, cause, reason, "guest refused");
     }
 
     // Sessions.

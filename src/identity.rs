@@ -13,6 +13,8 @@
 
 mod allowed;
 mod cookie;
+#[cfg(feature = "guests")]
+pub(crate) mod guest;
 mod keys;
 mod pem;
 
@@ -21,6 +23,8 @@ use std::path::Path;
 
 pub use self::allowed::{AllowList, KeyFingerprint, MAX_ALLOW_LIST_LEN};
 pub use self::cookie::{Cookie, MAX_COOKIE_LEN, MIN_PASSPHRASE_LEN};
+#[cfg(feature = "guests")]
+pub(crate) use self::keys::guest_seed;
 pub(crate) use self::keys::{ClusterKeys, HandshakeRole, HelloKey, ProofInput, ResetKey, certificate_name};
 pub use self::pem::CertificateNames;
 pub(crate) use self::pem::{CertificateFault, MAX_CERTIFICATES, Pem, PemText};

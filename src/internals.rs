@@ -140,3 +140,10 @@ pub fn set_name(node: &Node, name: &str, mailbox: Option<u64>) {
     let reason = if named.is_some() { NameChangeReason::Registered } else { NameChangeReason::Unregistered };
     node.shared().names.apply("", name.into(), named, reason);
 }
+
+/// Lets a member present the certificate of a guest, with the protocol of members.
+#[cfg(feature = "guests")]
+pub fn present_to_members(node: &Node, credential: &crate::api::guest::credential::GuestCredential) {
+    crate::transport::tls::guest::present_to_members(&node.shared().tls, &credential.0)
+        .expect("the change has no errors");
+}

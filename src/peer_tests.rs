@@ -18,6 +18,8 @@ mod fake;
 mod flood;
 mod generations;
 mod groups;
+#[cfg(feature = "guests")]
+mod guests;
 mod hello;
 mod hosts;
 mod log;

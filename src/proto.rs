@@ -9,6 +9,8 @@ pub(crate) mod connection;
 pub(crate) mod deadlines;
 pub(crate) mod election;
 pub(crate) mod flow;
+#[cfg(feature = "guests")]
+pub(crate) mod guest;
 pub(crate) mod hello;
 pub(crate) mod membership;
 #[cfg(any(test, feature = "internals"))]

@@ -40,7 +40,11 @@ use crate::codec::NAMED;
 use crate::config::Config;
 use crate::error::{CodecError, DisconnectReason};
 use crate::id::{NodeId, NodeName, Source};
+#[cfg(feature = "guests")]
+use crate::identity::guest::Grant;
 use crate::proto::flow::{NoticeRequest, SizeClass};
+#[cfg(feature = "guests")]
+use crate::proto::guest::MAX_DECLARED;
 use crate::proto::monitor::{DownReason, MonitorId};
 use crate::proto::peer::VerifiedPeer;
 use crate::proto::sessions::{ConnectionId, SessionId};
@@ -133,6 +137,9 @@ pub(crate) struct Session {
     pub(crate) peer_flags: NodeFlags,
     /// Whether the peer or this node is hidden.
     pub(crate) is_hidden: bool,
+    /// The permissions of the guest, in a session between a guest and a gate.
+    #[cfg(feature = "guests")]
+    pub(crate) grant: Option<Arc<Grant>>,
     /// Largest body that both sides accept, in bytes.
     pub(crate) max_message: usize,
     /// Messages from this node that the peer could not decode.
@@ -221,6 +228,8 @@ impl Session {
             peer: peer.id.clone(),
             peer_flags: peer.flags,
             is_hidden: peer.purpose == Purpose::Hidden,
+            #[cfg(feature = "guests")]
+            grant: peer.grant.clone(),
             max_message: config.max_message_size.min(peer.max_message as usize),
             refusals: UndecodableCounts::default(),
             unreadable: AtomicU64::new(0),
@@ -606,6 +615,10 @@ impl Session {
     pub(crate) fn reserve_for_schema(&self, schema: &Schema, more: usize) -> Result<(), CloseCode> {
         let share = self.budgets.schemas.try_take(self.source, schema.heap_size() + more + DECLARATION_COST);
         lock(&self.declared).push(share.ok_or(CloseCode::LIMIT_REACHED)?);
+        #[cfg(feature = "guests")]
+        if self.grant.is_some() && lock(&self.declared).iter().map(MemoryShare::bytes).sum::<usize>() > MAX_DECLARED {
+            return Err(CloseCode::LIMIT_REACHED);
+        }
         if let Some(shape) = &schema.shape {
             shape.charge_to(&self.budgets.schemas, self.source);
         }

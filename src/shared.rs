@@ -6,6 +6,8 @@ pub(crate) mod current;
 mod decoding;
 pub(crate) mod dials;
 pub(crate) mod elections;
+#[cfg(feature = "guests")]
+pub(crate) mod guests;
 pub(crate) mod latencies;
 pub(crate) mod lifecycle;
 pub(crate) mod mailboxes;
@@ -29,7 +31,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
-pub(crate) use self::decoding::{decoding_node, raise_decoded, with_decoding_node};
+pub(crate) use self::decoding::{decoding_node, raise_decoded, sending_node, with_decoding_node};
 use crate::config::Config;
 use crate::event_log::{EventLog, PacketCounters};
 use crate::id::{ClusterName, MailboxId, NodeId};
@@ -104,6 +106,8 @@ pub(crate) struct Shared {
     pub(crate) relay: Mutex<Relay<Arc<Notify>>>,
     #[cfg(feature = "tunnel")]
     pub(crate) tunnels: tunnels::Tunnels,
+    #[cfg(feature = "guests")]
+    pub(crate) guests: guests::RoleState,
 
     // Messages and calls.
     pub(crate) mailboxes: Mailboxes,

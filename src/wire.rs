@@ -121,6 +121,8 @@ impl CloseCode {
     pub(crate) const LIVENESS_TIMEOUT: Self = Self(0x1f);
     /// The peer is not on the allow list.
     pub(crate) const NOT_ALLOWED: Self = Self(0x20);
+    /// A gate refuses a guest. The close reason has the cause as one byte.
+    pub(crate) const GUEST_REFUSED: Self = Self(0x21);
 
     /// Returns `true` for a graceful close after which the session continues.
     pub(crate) fn keeps_session(self) -> bool {

@@ -1,5 +1,7 @@
 //! Discovery of cluster members.
 
+#[cfg(feature = "guests")]
+mod gates;
 mod identify;
 pub(crate) mod naming;
 mod report;
@@ -278,6 +280,10 @@ struct Search {
 
 impl Search {
     async fn run(&mut self) {
+        #[cfg(feature = "guests")]
+        if let Some(uplink) = self.shared.clone().uplink() {
+            return Box::pin(self.keep_gate(uplink)).await;
+        }
         let mut delay = FIRST_DELAY;
         while !self.shared.is_stopping() && !self.shared.members.is_closed() {
             let start = tokio::time::Instant::now();

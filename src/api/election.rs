@@ -230,6 +230,9 @@ pub struct Election {
 
 impl Election {
     pub(crate) async fn open(shared: &Arc<Shared>, name: String, voters: Voters) -> Result<Self, ElectionError> {
+        if shared.config.role.is_restricted() {
+            return Err(ElectionError::InvalidVoters("a gate or guest reaches no voters".to_owned()));
+        }
         let label = Label::parse(name.clone()).map_err(|source| ElectionError::InvalidName { name, source })?;
         let name = label.to_text();
         let (voters, priority_delay) = shared.with_id(|id| voters.checked(id.name(), &shared.config))?;

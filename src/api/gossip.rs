@@ -116,6 +116,9 @@ impl Gossip {
         let body = published(value, shared.config.strict_names);
         async move {
             tokio::task::consume_budget().await;
+            if shared.config.role.is_restricted() {
+                return Err(SendError::OnlyCalls);
+            }
             let body = body?;
             SendError::check_size(body.envelope.len(), MAX_PUBLICATION_SIZE)?;
             if shared.is_stopping() || shared.members.is_closed() {

@@ -14,15 +14,20 @@ use self::page::{Page, PageRequest, Selection};
 use self::types::{Activity, ElectionInfo, GroupInfo, LimitUsage, MailboxInfo, NameInfo, NodeInfo, SessionInfo};
 use self::untyped::Signature;
 use crate::api::membership::health::health;
+use crate::api::message::coder::Coder;
 use crate::api::message::envelope::Envelope;
+use crate::api::message::types::Message;
 use crate::api::node::handle::{Node, WeakNode};
+use crate::api::rpc::client::forward;
 use crate::api::rpc::{Call, Method};
 use crate::api::stats::{self, NodeStats};
 use crate::error::CallError;
 use crate::event_log::RecentEvent;
 use crate::id::{MailboxId, NodeId, NodeName};
+use crate::names::Label;
 use crate::proto::membership::Member;
 use crate::session::Session;
+use crate::session::calls::EncodedValue;
 use crate::session::handlers::Class;
 use crate::shared::Shared;
 use crate::shared::method_stats::MethodStats;
@@ -111,8 +116,8 @@ pub trait Inspection {
     /// Lets the node call a method of this service on a member, and returns the response or the text of the error. This
     /// is how a hidden node inspects an outbound-only member, which it cannot dial.
     ///
-    /// `method` is the name of a method such as [`InspectionClient::SESSIONS`]. `forward` itself, methods of other
-    /// services, and nodes that are no members are rejected.
+    /// `method` is the name of a method such as [`InspectionClient::SESSIONS`], or of the statistics of guests, entities,
+    /// feeds or queues. `forward` itself, all other methods, and nodes that are no members are rejected.
     async fn forward(&self, member: NodeName, method: String, request: Envelope) -> Result<Envelope, String>;
 }
 
@@ -138,14 +143,14 @@ impl InspectionClient {
     }
 }
 
-/// Serves the inspection of a node.
-pub(crate) async fn serve(node: &Node) {
+/// Serves the inspection of a member, on the member itself or on its gate.
+pub(crate) async fn serve(member: &Node, node: &Node) {
+    let is_on_gate = node.config().role.is_restricted();
     let inspector = Arc::new(Inspector {
-        node: node.downgrade(),
-        shared: Arc::downgrade(node.shared()),
-        handled: AtomicU64::new(0),
-        forwarded: AtomicU64::new(0),
-        failed: AtomicU64::new(0),
+        node: member.downgrade(),
+        shared: Arc::downgrade(member.shared()),
+        member_of_gate: is_on_gate.then(|| member.shared().clone()),
+        calls: member.extension(OwnCalls::default),
     });
     // Fails only if the methods are already served, and a new node serves none.
     let _ = node.serve(InspectionServer::from_arc(inspector.clone())).await;
@@ -160,7 +165,14 @@ pub(crate) async fn serve(node: &Node) {
 struct Inspector {
     node: WeakNode,
     shared: Weak<Shared>,
-    /// Calls that this service has handled and made. [`Activity`] excludes them.
+    /// Keeps the state of the member while the handlers of another node read it.
+    member_of_gate: Option<Arc<Shared>>,
+    calls: Arc<OwnCalls>,
+}
+
+/// Calls that a member has handled and made for its inspection. [`Activity`] excludes them.
+#[derive(Default)]
+struct OwnCalls {
     handled: AtomicU64,
     forwarded: AtomicU64,
     /// Forwarded calls that have failed.
@@ -170,8 +182,15 @@ struct Inspector {
 impl Inspector {
     /// Counts a call, and returns the state of the node. Each method calls this once.
     fn begin_call(&self) -> Arc<Shared> {
-        self.handled.fetch_add(1, Ordering::Relaxed);
+        self.calls.handled.fetch_add(self.member_of_gate.is_none().into(), Ordering::Relaxed);
         self.shared.upgrade().expect("a running handler keeps the state of its node")
+    }
+
+    async fn count_forwarded<R>(&self, call: impl IntoFuture<Output = Result<R, CallError>>) -> Result<R, String> {
+        self.calls.forwarded.fetch_add(1, Ordering::Relaxed);
+        let response = call.await;
+        self.calls.failed.fetch_add(response.is_err().into(), Ordering::Relaxed);
+        response.map_err(describe)
     }
 
     fn signatures(&self, request: &PageRequest) -> Page<Signature> {
@@ -220,14 +239,14 @@ impl Inspection for Inspector {
 
     async fn activity(&self) -> Activity {
         let NodeStats { traffic, calls, events, unread_messages, peers, .. } = stats::node_stats(&self.begin_call());
-        let failed_calls =
-            (calls.failed + calls.timed_out).saturating_sub(self.failed.load(Ordering::Relaxed)) + calls.overloaded;
+        let failed_calls = (calls.failed + calls.timed_out).saturating_sub(self.calls.failed.load(Ordering::Relaxed))
+            + calls.overloaded;
         let dropped_messages = events.undecodable_messages + traffic.undeliverable;
         Activity {
             messages_sent: traffic.sent.messages + traffic.sent.broadcasts,
             messages_received: traffic.received.messages + traffic.received.broadcasts,
-            calls_made: calls.made.saturating_sub(self.forwarded.load(Ordering::Relaxed)),
-            calls_handled: calls.handled.saturating_sub(self.handled.load(Ordering::Relaxed)),
+            calls_made: calls.made.saturating_sub(self.calls.forwarded.load(Ordering::Relaxed)),
+            calls_handled: calls.handled.saturating_sub(self.calls.handled.load(Ordering::Relaxed)),
             errors: failed_calls
                 + dropped_messages
                 + events.handler_panics
@@ -365,16 +384,30 @@ impl Inspection for Inspector {
             ($($name:ident),*) => {$(
                 if method == InspectionClient::$name.name() {
                     let request = request.decode().map_err(|error| error.to_string())?;
-                    self.forwarded.fetch_add(1, Ordering::Relaxed);
-                    let response = node.call(&member, InspectionClient::$name, request).timeout(FORWARD_TIMEOUT).await;
-                    self.failed.fetch_add(response.is_err().into(), Ordering::Relaxed);
-                    return Envelope::new(&response.map_err(describe)?).map_err(|error| error.to_string());
+                    let call = node.call(&member, InspectionClient::$name, request).timeout(FORWARD_TIMEOUT);
+                    return Envelope::new(&self.count_forwarded(call).await?).map_err(|error| error.to_string());
                 }
             )*};
         }
         forward!(NODE, METRICS, ACTIVITY, MEMBERS, SESSIONS, NAMES, GROUPS, MAILBOXES, ELECTIONS, EVENTS, PING);
         forward!(METHODS, SCOPES, SIGNATURES);
-        Err("method cannot be forwarded".to_owned())
+        let request = request_for_statistics(&method, &request)?;
+        let method = Label::parse(method).map_err(|error| error.to_string())?;
+        self.count_forwarded(forward::call(node.shared(), &member, method, request, FORWARD_TIMEOUT)).await
+    }
+}
+
+/// Encodes the request of a method that returns statistics and no values. This node may lack the type of its response.
+fn request_for_statistics(method: &str, request: &Envelope) -> Result<EncodedValue, String> {
+    fn convert<Q: Message>(request: &Envelope) -> Result<EncodedValue, String> {
+        request.decode::<Q>().and_then(|request| Coder::of().encode(request)).map_err(|error| error.to_string())
+    }
+    match method {
+        "distribute.inspection.gates" | "distribute.queues.stats" => convert::<()>(request),
+        "distribute.inspection.guests" => convert::<PageRequest>(request),
+        "distribute.feeds.stats" => convert::<String>(request),
+        _ if method.starts_with("distribute.entities/") && method.ends_with("/stats") => convert::<()>(request),
+        _ => Err("method cannot be forwarded".to_owned()),
     }
 }
 

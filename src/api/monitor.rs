@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::api::message::mailbox::{Address, Mailbox};
 use crate::api::message::types::Message;
+use crate::error::SendError;
 use crate::id::{MailboxId, NodeId, NodeName};
 use crate::names::Name;
 use crate::proto::monitor::{DownReason, MonitorId, Target};
@@ -44,6 +45,15 @@ pub enum MonitorTarget {
 impl MonitorTarget {
     /// Resolves names. Returns the target, or the reason why there is none.
     fn resolve(self, shared: &Shared) -> (Self, Result<Target, DownReason>) {
+        let node = match &self {
+            Self::Mailbox(mailbox_id) => Some(mailbox_id.node().name()),
+            Self::Node(node) => Some(node.name()),
+            Self::NodeName(name) => Some(name),
+            Self::Name { .. } => None,
+        };
+        if shared.config.role.is_restricted() && node.is_some_and(|node| node != shared.id().name()) {
+            return (self, Err(DownReason::Failed(SendError::OnlyCalls.to_string().into())));
+        }
         match self {
             Self::Mailbox(mailbox_id) => (Self::Mailbox(mailbox_id.clone()), Ok(Target::Mailbox(mailbox_id))),
             Self::Node(node) => (Self::Node(node.clone()), Ok(Target::Node(node))),

@@ -39,6 +39,7 @@ pub(crate) use self::plan::Plan;
 pub(crate) use self::planner::Pairing;
 pub(crate) use self::reader::{Decode, locate, read, replace};
 pub use self::trace::Trace;
+pub(crate) use self::trace::is_tracing;
 pub(super) use self::view::View;
 use super::path;
 use super::token::Scalar;

@@ -524,6 +524,8 @@ impl HelloExchange<'_> {
 
     /// Requests the decision about the peer.
     async fn judge(&self, peer: Box<VerifiedPeer>) -> Result<SessionCounters, Rejection> {
+        #[cfg(feature = "guests")]
+        let peer = super::guests::admit(self.shared, &self.connection, peer)?;
         let connection = match (self.judge, peer.purpose == Purpose::Tunnel) {
             (Judge::NodeTask(connection), false) => connection,
             (Judge::Tunnel(admit), true) => {
@@ -532,9 +534,16 @@ impl HelloExchange<'_> {
             }
             _ => return Err(CloseCode::PROTOCOL_VIOLATION.into()),
         };
+        #[cfg(feature = "guests")]
+        let name = peer.id.name().clone();
         let (decision, answer) = oneshot::channel();
         self.shared.command(ConnectionCommand::DecideHello { connection, role: self.role, peer, decision });
-        answer.await.unwrap_or_else(|_| Err(CloseCode::SHUTDOWN.into()))
+        let answer = answer.await;
+        #[cfg(feature = "guests")]
+        if let Ok(Err(Rejection { code: CloseCode::NAME_IN_USE, .. })) = answer {
+            self.shared.refuse_guest(&name, "name_in_use", "it is connected already; its credential may be copied");
+        }
+        answer.unwrap_or_else(|_| Err(CloseCode::SHUTDOWN.into()))
     }
 
     /// Returns the dialler's control stream after its HELLO_ACK, or `None` if another frame comes first.
@@ -598,6 +607,9 @@ pub(crate) async fn identify_address(
     address: SocketAddr,
     accepted: Accepted,
 ) -> Result<NodeName, ConnectError> {
+    if shared.config.role.is_restricted() {
+        return Err(ConnectError::NoSession);
+    }
     let broken = |_| ConnectError::ConnectionLost;
     let asking = async {
         let endpoint = shared.endpoint().ok_or(ConnectError::Shutdown)?;

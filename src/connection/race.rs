@@ -31,6 +31,10 @@ pub(super) async fn race_addresses(
     name: &NodeName,
     purpose: Purpose,
 ) -> Result<Connection, ConnectError> {
+    #[cfg(feature = "guests")]
+    if shared.config.role.is_restricted() {
+        return super::guests::take_dialled(shared, name);
+    }
     #[cfg(feature = "tunnel")]
     if shared.config.has_tunnel && name != shared.id().name() && shared.tls.may_admit(name) {
         let dial = |done| crate::shared::tunnels::TunnelCommand::Dial { member: name.clone(), purpose, done };
@@ -40,7 +44,7 @@ pub(super) async fn race_addresses(
 }
 
 /// Like [`race_addresses`], without the tunnel of this node.
-pub(super) async fn race_udp(shared: &Shared, name: &NodeName, purpose: Purpose) -> Result<Connection, ConnectError> {
+pub(crate) async fn race_udp(shared: &Shared, name: &NodeName, purpose: Purpose) -> Result<Connection, ConnectError> {
     let Some(endpoint) = shared.endpoint() else { return Err(ConnectError::Shutdown) };
     if !shared.tls.may_admit(name) {
         return Err(ConnectError::Auth(AuthError::NotAllowed));

@@ -17,6 +17,8 @@ use crate::config::LONGEST;
 use crate::connection::delivery::DeliveryPass;
 use crate::connection::frame_memory::{FrameMemory, MAX_SMALL_FRAME, Unread};
 use crate::event_log::target;
+#[cfg(feature = "guests")]
+use crate::proto::guest;
 use crate::session::calls::readers::{Holder, ReaderSlot};
 use crate::session::outbox::Outbox;
 use crate::transport::connection::{Receiver, StreamError};
@@ -168,6 +170,10 @@ async fn read_new(
     };
     let Some((kind, rest)) = first.split_first() else { return };
     match StreamKind::from_byte(*kind) {
+        #[cfg(feature = "guests")]
+        Some(kind) if driver.role.is_restricted() && !guest::allows_stream(kind) => {
+            driver.close(CloseCode::PROTOCOL_VIOLATION)
+        }
         Some(kind) if is_valid(kind) => {
             let max = match kind {
                 StreamKind::Membership => MAX_CONTROL,

@@ -7,6 +7,8 @@ use std::time::Duration;
 use super::{ConnectionDriver, USER_PINGS};
 use crate::id::is_virtual;
 use crate::proto::flow::{CreditLimit, CreditScarcity, Fullness};
+#[cfg(feature = "guests")]
+use crate::proto::guest::{self, Handling};
 use crate::proto::streams::{LargeItem, Notice};
 use crate::session::Session;
 use crate::session::calls::items::CallEnd;
@@ -53,6 +55,10 @@ pub(super) fn receive_call(
     CallFrame { head, body }: CallFrame,
     completed: &mut Vec<Completed>,
 ) -> Result<(), CloseCode> {
+    #[cfg(feature = "guests")]
+    if shared.config.role.is_restricted() && guest::on_call_frame(&head)? == Handling::Skip {
+        return Ok(());
+    }
     let calls = session.calls();
     let direction =
         if matches!(head, CallHeader::RequestItem { .. }) { Direction::Request } else { Direction::Response };
@@ -172,6 +178,10 @@ impl ConnectionDriver {
 
     pub(super) fn handle_control(&self, frame: ControlFrame) -> Result<(), CloseCode> {
         let session = &self.session;
+        #[cfg(feature = "guests")]
+        if self.role.is_restricted() && guest::on_control_frame(&frame)? == Handling::Skip {
+            return Ok(());
+        }
         if !frame.suits(session.capabilities.has(Capability::SharedCredit)) {
             return Err(CloseCode::PROTOCOL_VIOLATION);
         }

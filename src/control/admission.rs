@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 
 use super::{ConnectionEntry, NodeTask};
-use crate::config::Config;
+use crate::config::{Config, Role};
 use crate::connection::establish;
 use crate::error::ConnectError;
 use crate::event_log::{self, connection_span};
@@ -107,6 +107,9 @@ fn possible_addresses(members: Vec<Member>, seen: &mut BTreeMap<NodeName, IpAddr
 impl NodeTask {
     /// Handles an incoming connection.
     pub(crate) fn on_incoming(&mut self, incoming: Incoming) {
+        if self.shared.config.role == Role::Guest {
+            return incoming.ignore();
+        }
         if self.leaving.has_started() {
             return incoming.refuse();
         }

@@ -43,6 +43,8 @@ impl NodeTask {
             ConnectionCommand::SetupFailed { connection, failure } => self.setup_failed(connection, failure),
             ConnectionCommand::Stopping { connection } => self.connection_stopping(connection),
             ConnectionCommand::Closed { connection, end } => self.connection_closed(connection, &end),
+            // The check needs a dial.
+            ConnectionCommand::Unrecognized { .. } if self.shared.config.role.is_restricted() => {}
             ConnectionCommand::Unrecognized { addresses } => self.check_restarts(&addresses),
             ConnectionCommand::Checked { check, alive } => {
                 // Another peer may have replaced the session that was reported before the check.
@@ -160,6 +162,8 @@ impl NodeTask {
             self.admission.on_failure(admitted, &failure);
         }
         let SetupFailure { error, code, live_generation } = failure;
+        #[cfg(feature = "guests")]
+        self.count_unknown_guest(&error);
         if let Some(entry) = self.entries.get_mut(&connection) {
             entry.error = Some(error);
         }

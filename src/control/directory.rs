@@ -40,6 +40,8 @@ pub(crate) struct RegistryOptions {
 
 /// Creates the settings of the state machines from the configuration.
 pub(crate) fn setup(config: &Config, directory: &RegistryOptions, flags: NodeFlags) -> DirectorySetup {
+    // The names of a guest are local, so it is their arbiter.
+    let flags = if config.role.is_restricted() { NodeFlags::default() } else { flags };
     DirectorySetup {
         scopes: directory.scopes.clone(),
         plan: directory.plan.clone(),

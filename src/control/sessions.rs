@@ -230,6 +230,8 @@ impl NodeTask {
             endpoint.round_trips().forget(&ended.peer);
         }
         self.shared.end_session(&ended, reason);
+        #[cfg(feature = "guests")]
+        self.end_casts_of_guest(&ended);
         self.shared.pending_replies.session_ended(&ended.peer, session);
         self.shared.events.publish(SessionChange::Down { node: self.shared.members.raise(peer.clone()), reason });
         // Callers that requested a connection while this session was closing need the next session.
@@ -242,6 +244,10 @@ impl NodeTask {
     pub(super) fn session_idle(&mut self, session: SessionId, peer: NodeName) {
         self.handle_nat(nat::Input::Disconnected { peer: peer.clone() });
         let Some(session) = self.sessions.get(&session) else { return };
+        if self.shared.config.role.is_restricted() {
+            // Only a connection shows that the credential of a guest is still valid.
+            return self.handle_session(sessions::Input::Disconnect { peer });
+        }
         let gap = session.gap();
         if gap == Gap::Stays {
             self.shared.event_log.forced_disconnect(&peer, DisconnectCause::Gap);

@@ -69,6 +69,8 @@ pub(crate) struct NodeParts {
     pub(crate) directory: RegistryOptions,
     pub(crate) clock: Clock,
     pub(crate) votes: Option<VoteDir>,
+    #[cfg(feature = "guests")]
+    pub(crate) guests: crate::shared::guests::RoleState,
     #[cfg(feature = "tunnel")]
     pub(crate) tunnel_role: crate::connection::tunnel::TunnelRole,
 }
@@ -89,6 +91,8 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         directory,
         clock,
         votes,
+        #[cfg(feature = "guests")]
+        guests,
         #[cfg(feature = "tunnel")]
         tunnel_role,
     } = start;
@@ -155,6 +159,8 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         relay: Mutex::new(Relay::new((&config.relay).into(), now())),
         #[cfg(feature = "tunnel")]
         tunnels,
+        #[cfg(feature = "guests")]
+        guests,
         config,
         cluster,
         endpoint: Mutex::new(Some(endpoint)),

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::guest::GuestRefusal;
 use crate::error::AuthError;
 use crate::id::{NodeId, NodeName};
 
@@ -100,6 +101,12 @@ pub enum ConnectError {
         /// The URL or the server, and the cause. It has no credentials of a proxy, and no query of the URL.
         reason: Arc<str>,
     },
+    /// A guest and a gate do not accept each other.
+    #[error(transparent)]
+    Guest(GuestRefusal),
+    /// This node is a gate or a guest, and has no session with the other node. Neither of them dials on demand.
+    #[error("a gate reaches only its connected guests, and a guest only its present gate")]
+    NoSession,
 }
 
 impl ConnectError {

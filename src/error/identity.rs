@@ -100,6 +100,22 @@ pub enum IdentityError {
     /// The node is shutting down or has stopped.
     #[error("node is shutting down or has stopped")]
     Shutdown,
+    /// A credential for a guest cannot be issued, renewed or used.
+    #[error("{reason}")]
+    #[non_exhaustive]
+    InvalidGuest {
+        /// The cause.
+        reason: String,
+    },
+    /// A list of revoked guests is damaged.
+    #[error("{place}: {reason}")]
+    #[non_exhaustive]
+    InvalidRevocations {
+        /// The file.
+        place: String,
+        /// The damage.
+        reason: String,
+    },
 }
 
 retryable!(IdentityError { permanent: _ });

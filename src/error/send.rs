@@ -78,6 +78,18 @@ pub enum SendError {
     /// This node has left the cluster, or is shutting down.
     #[error("node is shutting down or has stopped")]
     Shutdown,
+    /// This node is a guest, and no gate has accepted it in time.
+    #[error("not connected to a gate")]
+    NoGate {
+        /// Error of the last attempt to connect, if one has failed.
+        source: Option<ConnectError>,
+    },
+    /// This node is a gate or a guest, and the operation is no call to a method.
+    #[error("only calls to methods pass between a guest and its gate")]
+    OnlyCalls,
+    /// The credential of the guest does not list the method of a cast.
+    #[error("credential of the guest does not list method {0:?}")]
+    PermissionDenied(String),
 }
 
 retryable!(SendError {
@@ -86,6 +98,8 @@ retryable!(SendError {
         | Self::TypeMismatch { .. }
         | Self::StreamClosed
         | Self::Unbound
+        | Self::OnlyCalls
+        | Self::PermissionDenied(_)
         | Self::Deadlock(_)
         | Self::Shutdown
 });

@@ -6,7 +6,7 @@ use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use argon2::{Algorithm, Argon2, Params, Version};
@@ -514,25 +514,38 @@ fn stretch(passphrase: &str, cluster: &ClusterName) -> SecretKey {
 
 /// Writes the cookie next to its final place and links it there, which fails if another file took the place.
 fn publish(path: &Path, cookie: &Cookie) -> io::Result<()> {
+    let temp = temporary_path(path)?;
+    let text = Zeroizing::new(cookie.reveal());
+    let linked = write_private(&temp, text.as_bytes()).and_then(|()| fs::hard_link(&temp, path));
+    let removed = fs::remove_file(&temp);
+    linked.and(removed)?;
+    sync_directory_of(path);
+    Ok(())
+}
+
+/// Returns a random, hidden name beside a file.
+pub(super) fn temporary_path(path: &Path) -> io::Result<PathBuf> {
     let file_name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
     let mut suffix = [0; 8];
     fill_random(&mut suffix);
     let mut temp_name = OsString::from(".");
     temp_name.push(file_name);
     temp_name.push(format!(".{}", HEXLOWER.encode(&suffix)));
-    let temp = path.with_file_name(temp_name);
+    Ok(path.with_file_name(temp_name))
+}
 
-    let text = Zeroizing::new(cookie.reveal());
-    let linked = write_private(&temp, text.as_bytes()).and_then(|()| fs::hard_link(&temp, path));
-    let removed = fs::remove_file(&temp);
-    linked.and(removed)?;
-    #[cfg(unix)]
-    if let Some(directory) = path.parent() {
-        // So that a power cut does not take the name back. Not every file system can do this, and none has to.
+/// Lets the name of a new file survive a power cut, if the file system can.
+pub(super) fn sync_directory_of(path: &Path) {
+    if let Some(directory) = path.parent().filter(|_| cfg!(unix)) {
         let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
         let _ = File::open(directory).and_then(|directory| directory.sync_all());
     }
-    Ok(())
+}
+
+/// Decodes a file in UTF-8, or in UTF-16 with a byte order mark.
+#[cfg(feature = "guests")]
+pub(super) fn decode_text(bytes: &[u8]) -> Option<Zeroizing<String>> {
+    text::decode(bytes).ok()
 }
 
 fn write_private(path: &Path, text: &[u8]) -> io::Result<()> {

@@ -31,16 +31,28 @@ impl ClusterKeys {
     /// Derives the keys with HKDF-SHA256 (RFC 5869). This is slow if [`Cookie::needs_stretching`].
     pub(crate) fn derive(cookie: &Cookie, cluster: &ClusterName) -> Self {
         with_clean_stack(|| {
-            let hkdf = Hkdf::<Sha256>::new(Some(b"distribute/v1"), &cookie.key_material(cluster)[..]);
-            let expand = |label: &[u8]| {
-                let mut key = SecretKey::default();
-                hkdf.expand_multi_info(&[label, b"\0", cluster.as_str().as_bytes()], &mut key[..])
-                    .expect("HKDF-SHA256 gives up to 8160 bytes");
-                key
-            };
-            Self { ca_seed: expand(b"ca-ed25519-seed"), hello: HelloKey(Arc::new(expand(b"hello-proof"))) }
+            let hkdf = extract(cookie, cluster);
+            let hello = HelloKey(Arc::new(expand(&hkdf, b"hello-proof", cluster)));
+            Self { ca_seed: expand(&hkdf, b"ca-ed25519-seed", cluster), hello }
         })
     }
+}
+
+/// Derives the seed of the authority that signs guests and gates.
+#[cfg(feature = "guests")]
+pub(crate) fn guest_seed(cookie: &Cookie, cluster: &ClusterName) -> SecretKey {
+    expand(&extract(cookie, cluster), b"guest-ca-ed25519-seed", cluster)
+}
+
+fn extract(cookie: &Cookie, cluster: &ClusterName) -> Hkdf<Sha256> {
+    Hkdf::new(Some(b"distribute/v1"), &cookie.key_material(cluster)[..])
+}
+
+fn expand(hkdf: &Hkdf<Sha256>, label: &[u8], cluster: &ClusterName) -> SecretKey {
+    let mut key = SecretKey::default();
+    hkdf.expand_multi_info(&[label, b"\0", cluster.as_str().as_bytes()], &mut key[..])
+        .expect("HKDF-SHA256 gives up to 8160 bytes");
+    key
 }
 
 impl fmt::Debug for ClusterKeys {

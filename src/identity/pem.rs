@@ -18,7 +18,7 @@ pub(crate) const MAX_CERTIFICATES: usize = 4;
 const MAX_PEM: u64 = 1 << 20;
 
 /// Maximum size of a revocation list, in bytes.
-const MAX_REVOCATIONS: u64 = 16 << 20;
+pub(super) const MAX_REVOCATIONS: u64 = 16 << 20;
 
 /// How a PKI certificate names its node. Both ends of each connection check this.
 ///
@@ -134,11 +134,11 @@ impl fmt::Debug for Pem {
 }
 
 impl PemText {
-    pub(super) fn given(what: &'static str, bytes: &[u8]) -> Self {
+    pub(crate) fn given(what: &'static str, bytes: &[u8]) -> Self {
         Self { origin: Origin::Given(what), bytes: Arc::new(Zeroizing::new(bytes.to_vec())) }
     }
 
-    pub(super) fn read_revocations(path: &Path) -> Result<Self, IdentityError> {
+    pub(crate) fn read_revocations(path: &Path) -> Result<Self, IdentityError> {
         Self::read(path, MAX_REVOCATIONS)
     }
 
@@ -147,7 +147,7 @@ impl PemText {
         Self::take(path, file, max)
     }
 
-    fn read_key(path: &Path, is_shared: bool) -> Result<Self, IdentityError> {
+    pub(crate) fn read_key(path: &Path, is_shared: bool) -> Result<Self, IdentityError> {
         let failed = |source| IdentityError::Read { path: path.into(), source };
         let file = File::open(path).map_err(failed)?;
         // Check the mode of the open file, because the path may lead to another file by now.

@@ -3,6 +3,8 @@
 //! In each module, `check` panics if an input violates a property, and `seeds` returns valid inputs to start from.
 
 pub mod frames;
+#[cfg(feature = "guests")]
+pub mod guests;
 pub mod hello;
 pub mod names;
 pub mod shapes;

@@ -96,6 +96,10 @@ impl Fake {
 
     /// Computes the proof for the content of the HELLO.
     pub(crate) fn prove(&self, connection: &Connection, hello: &mut Hello) {
+        if self.tls.mode() == Mode::Pki {
+            hello.mode = Mode::Pki;
+            return;
+        }
         let peer = connection.peer(&self.tls).unwrap();
         let role =
             if hello.role == HandshakeRole::Dialler as u8 { HandshakeRole::Dialler } else { HandshakeRole::Responder };

@@ -35,6 +35,8 @@ fn is_child() -> bool {
 
 fn peer(n: u64) -> VerifiedPeer {
     VerifiedPeer {
+        #[cfg(feature = "guests")]
+        grant: None,
         id: NodeId::new(NodeName::parse(&format!("n{n}@10.0.0.1")).unwrap(), 1),
         fingerprint: [0; 32],
         certificate: [0; 32],

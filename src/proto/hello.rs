@@ -296,6 +296,8 @@ impl Handshake {
             return Err(CloseCode::PROTOCOL_VIOLATION);
         }
         Ok(VerifiedPeer {
+            #[cfg(feature = "guests")]
+            grant: None,
             frame_budget: hello.frame_budget(),
             id: NodeId::new(hello.name, hello.generation),
             fingerprint: self.tls.peer_id,

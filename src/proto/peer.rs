@@ -32,6 +32,9 @@ pub(crate) struct VerifiedPeer {
     /// Address of this node as seen by the peer.
     pub(crate) observed_address: Option<SocketAddr>,
     pub(crate) purpose: Purpose,
+    /// The permissions of the guest, on both ends of its connection.
+    #[cfg(feature = "guests")]
+    pub(crate) grant: Option<std::sync::Arc<crate::identity::guest::Grant>>,
 }
 
 /// Counters of one side about its sessions with the peer.

@@ -16,6 +16,8 @@ use std::cell::{Cell, RefCell};
 use std::sync::{Arc, Weak};
 
 use super::Shared;
+use crate::codec::shape::is_tracing;
+use crate::config::Role;
 use crate::id::NodeId;
 
 thread_local! {
@@ -55,6 +57,17 @@ pub(crate) fn with_decoding_node<T>(shared: &Arc<Shared>, decode: impl FnOnce() 
 /// Returns the node in which a value is being decoded, if any.
 pub(crate) fn decoding_node() -> Option<Arc<Shared>> {
     IS_DECODING.get().then(|| LAST_NODE.with_borrow(Weak::upgrade))?
+}
+
+/// Returns the node through which a decoded address sends. Fails on a gate, or a guest could aim a member at any mailbox.
+#[inline]
+pub(crate) fn sending_node() -> Result<Option<Arc<Shared>>, &'static str> {
+    match decoding_node() {
+        Some(node) if node.config.role == Role::Gate && !is_tracing() => {
+            Err("a guest cannot send an `Address` or a `ReplyTo`")
+        }
+        node => Ok(node),
+    }
 }
 
 /// Raises an id as far as the node knows in which it is being decoded. See [`RAISE_DECODED`](crate::id::RAISE_DECODED).

@@ -203,6 +203,13 @@ impl Methods {
         casts.into_values().for_each(|cast| cast.call.end());
     }
 
+    /// Returns the running casts of a caller.
+    #[cfg(feature = "guests")]
+    pub(crate) fn casts_of(&self, caller: &crate::id::NodeId) -> Vec<Arc<CallState>> {
+        let casts = lock(&self.casts);
+        casts.running.values().filter(|cast| cast.call.caller == *caller).map(|cast| cast.call.clone()).collect()
+    }
+
     /// Returns the number of this node's calls to itself, and of the streams among them.
     pub(crate) fn local_calls(&self) -> (usize, usize) {
         (self.local_calls.load(Ordering::Relaxed), self.local_streams.load(Ordering::Relaxed))

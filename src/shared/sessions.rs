@@ -103,7 +103,7 @@ impl Shared {
 
     /// Requests a connection to the peer, because data is queued for it.
     pub(crate) fn request_connection(&self, peer: &NodeName) {
-        if !lock(&self.sessions.requested).insert(peer.clone()) {
+        if self.config.role.is_restricted() || !lock(&self.sessions.requested).insert(peer.clone()) {
             return;
         }
         self.command(SessionCommand::Connect { peer: peer.clone(), urgent: false, done: None });
@@ -128,6 +128,9 @@ impl Shared {
         }
         if self.id().name() == peer {
             return Err(ConnectError::ToSelf);
+        }
+        if self.config.role.is_restricted() {
+            return self.session(peer).filter(|session| session.is_connected()).ok_or(ConnectError::NoSession);
         }
         let (done, connected) = oneshot::channel();
         self.command(SessionCommand::Connect { peer: peer.clone(), urgent, done: Some(done) });

@@ -17,7 +17,7 @@ use super::tls::{self, Credentials, PeerCertificate, Tls};
 use super::window::receive::{Growth, Limits, MIN_WINDOW, ReceiveWindow};
 pub(crate) use super::window::schedule::{MAX_LIGHT_WRITE, Share};
 use crate::config::QuicConfig;
-use crate::error::{AuthError, ConnectError};
+use crate::error::{AuthError, ConnectError, GuestRefusal};
 use crate::id::{ClusterName, NodeName, is_relayed};
 use crate::identity::HelloKey;
 use crate::proto::peer::Rejection;
@@ -464,6 +464,9 @@ pub(crate) fn rejection_error(code: CloseCode, reason: &[u8], by_peer: bool) -> 
         CloseCode::LIMIT_REACHED => ConnectError::Overloaded,
         CloseCode::MODE_MISMATCH => ConnectError::Auth(AuthError::ModeMismatch),
         CloseCode::NOT_ALLOWED => ConnectError::Auth(AuthError::NotAllowed),
+        CloseCode::GUEST_REFUSED => {
+            GuestRefusal::from_reason(reason).map_or(ConnectError::ConnectionLost, ConnectError::Guest)
+        }
         CloseCode::TRUST_CHANGED => ConnectError::Auth(AuthError::TrustChanged),
         CloseCode::SHUTDOWN if by_peer => ConnectError::PeerShuttingDown,
         CloseCode::SHUTDOWN => ConnectError::Shutdown,

@@ -60,7 +60,7 @@ fn system() -> Duration {
 /// Returns the current time in microseconds since 1970, as the generation of a new node. If the clock was set back,
 /// peers correct the generation.
 pub(crate) fn generation_now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |elapsed| elapsed.as_micros() as u64)
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |elapsed| elapsed.as_micros() as u64).max(1)
 }
 
 /// Returns the CPU time of this thread. Unlike the real time, it does not depend on other threads and processes.

@@ -18,6 +18,7 @@ const LAYERS: &[&[&str]] = &[
     &["proto/deadlines", "proto/peer", "proto/rendezvous", "proto/restarts"],
     &[
         "proto/hello",
+        "proto/guest",
         "proto/sessions",
         "proto/connection",
         "proto/admission",
@@ -87,6 +88,7 @@ const HIDDEN_STATE: &[&str] = &[
     "src/api/message/reply_guard.rs",
     "src/codec.rs",
     "src/codec/budget.rs",
+    "src/codec/shape/trace.rs",
     "src/codec/stop.rs",
     // Work that is collected during one poll.
     "src/connection/calls.rs",

@@ -33,7 +33,7 @@ pub struct PageRequest {
 }
 
 impl PageRequest {
-    pub(super) fn limit(&self) -> usize {
+    pub(crate) fn limit(&self) -> usize {
         match self.limit as usize {
             0 => MAX_PAGE_LEN,
             limit => limit.min(MAX_PAGE_LEN),
@@ -73,7 +73,7 @@ impl<T: Message> Message for Page<T> {
 }
 
 /// Collects the items of a page from a list in any order. Its memory is bounded by the size of the page.
-pub(super) struct Selection<K, T> {
+pub(crate) struct Selection<K, T> {
     after: Option<K>,
     limit: usize,
     items: BTreeMap<K, T>,
@@ -81,17 +81,17 @@ pub(super) struct Selection<K, T> {
 }
 
 impl<K: Ord, T> Selection<K, T> {
-    pub(super) fn new(request: &PageRequest, after: Option<K>) -> Self {
+    pub(crate) fn new(request: &PageRequest, after: Option<K>) -> Self {
         Self { after, limit: request.limit(), items: BTreeMap::new(), has_more: false }
     }
 
     /// Returns whether the page is full and others follow it.
-    pub(super) fn has_more(&self) -> bool {
+    pub(crate) fn has_more(&self) -> bool {
         self.has_more
     }
 
     /// Adds an item, unless it belongs to another page.
-    pub(super) fn add<Q: Ord + ToOwned<Owned = K> + ?Sized>(&mut self, key: &Q, item: impl FnOnce() -> T)
+    pub(crate) fn add<Q: Ord + ToOwned<Owned = K> + ?Sized>(&mut self, key: &Q, item: impl FnOnce() -> T)
     where
         K: Borrow<Q>,
     {
@@ -109,7 +109,7 @@ impl<K: Ord, T> Selection<K, T> {
     }
 
     /// Returns the page. `position` converts the key of an item into a position.
-    pub(super) fn into_page(self, position: impl FnOnce(&K) -> String) -> Page<T> {
+    pub(crate) fn into_page(self, position: impl FnOnce(&K) -> String) -> Page<T> {
         let last = self.items.last_key_value().filter(|_| self.has_more);
         let next = last.map(|(key, _)| position(key));
         Page { items: self.items.into_values().collect(), next }

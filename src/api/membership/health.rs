@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use crate::control::trust::expires_soon;
+use crate::error::ConnectError;
 use crate::id::NodeId;
 use crate::proto::membership::MemberState;
 use crate::shared::Shared;
@@ -98,6 +99,18 @@ pub enum HealthIssue {
         /// Description of its failure.
         reason: &'static str,
     },
+    /// This node is a guest without a session.
+    #[non_exhaustive]
+    NoGate {
+        /// Error of the last attempt to connect, if one has failed.
+        error: Option<ConnectError>,
+    },
+    /// This node is a gate whose list of revocations is missing or may be outdated.
+    #[non_exhaustive]
+    Revocations {
+        /// The cause.
+        reason: String,
+    },
 }
 
 impl fmt::Display for HealthIssue {
@@ -105,6 +118,9 @@ impl fmt::Display for HealthIssue {
         let names = |nodes: &[NodeId]| nodes.iter().map(|node| node.name().as_str()).collect::<Vec<_>>().join(", ");
         match self {
             Self::Alone => f.write_str("no other member is alive"),
+            Self::NoGate { error: None } => f.write_str("not connected to a gate"),
+            Self::NoGate { error: Some(error) } => write!(f, "not connected to a gate: {}", error.with_cause()),
+            Self::Revocations { reason } => write!(f, "no current list of revocations: {reason}"),
             Self::Left => f.write_str("the node has left the cluster"),
             Self::Suspected(nodes) => write!(f, "suspected members: {}", names(nodes)),
             Self::Died(nodes) => write!(f, "members declared dead within the last minute: {}", names(nodes)),
@@ -133,6 +149,18 @@ const DEATH_REPORT_TIME: Duration = Duration::from_secs(60);
 
 /// Returns the health of a node. Reads local state and does not wait.
 pub(crate) fn health(shared: &Shared) -> Health {
+    #[cfg(feature = "guests")]
+    if let Some(uplink) = shared.uplink() {
+        let status = uplink.status.borrow();
+        let issue = HealthIssue::NoGate { error: status.error.clone() };
+        return if status.open_session().is_some() { Health::Healthy } else { Health::Isolated(vec![issue]) };
+    }
+    #[cfg(feature = "guests")]
+    if let Some(gate) = shared.gate().filter(|_| !shared.is_closing()) {
+        return gate
+            .list_fault()
+            .map_or(Health::Healthy, |reason| Health::Degraded(vec![HealthIssue::Revocations { reason }]));
+    }
     let is_dead = |peer: &&NodeId| {
         let member = shared.members.member(peer.name());
         member.is_some_and(|member| member.id == **peer && member.state == MemberState::Dead)

@@ -82,6 +82,11 @@ impl Envelope {
         (self.schema, self.body)
     }
 
+    #[cfg(feature = "macros")]
+    pub(crate) fn from_parts(schema: Schema, body: Bytes) -> Self {
+        Self { schema, body }
+    }
+
     /// Decodes the message. As in a mailbox, the type must have the same tag and be able to read the version.
     ///
     /// An [`Address`](crate::Address) in the message is unbound: see [`decode_on`](Self::decode_on).

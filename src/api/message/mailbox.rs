@@ -35,7 +35,7 @@ use crate::id::{MailboxId, NodeId};
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::shared::mailboxes::senders::Place;
 use crate::shared::mailboxes::{CloseCause, LocalDelivery, MailboxSink, Queue, QueuedEntry, UndecodableMessage};
-use crate::shared::{Shared, decoding_node};
+use crate::shared::{Shared, sending_node};
 use crate::trace::TraceContext;
 use crate::wire::ReplyFailure;
 use crate::wire::directory::monitor;
@@ -546,6 +546,6 @@ impl<M: Message> Serialize for Address<M> {
 impl<'de, M: Message> Deserialize<'de> for Address<M> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let id = MailboxId::deserialize(deserializer)?;
-        Ok(Self::of(RawAddress::new(id, decoding_node(), type_info::<M>)))
+        Ok(Self::of(RawAddress::new(id, sending_node().map_err(serde::de::Error::custom)?, type_info::<M>)))
     }
 }

@@ -17,7 +17,7 @@ use crate::session::Session;
 use crate::session::calls::EncodedValue;
 use crate::session::schemas::Usage;
 use crate::shared::pending_replies::ReplyTicket;
-use crate::shared::{Shared, decoding_node};
+use crate::shared::{Shared, sending_node};
 use crate::wire::{Cause, Explanation, ReplyFailure};
 
 /// Reply address of a call to a mailbox. It is part of the message, and created by
@@ -212,6 +212,9 @@ impl RawReplyTo {
             }
             return Ok(None);
         }
+        if shared.config.role.is_restricted() {
+            return Err(SendError::OnlyCalls);
+        }
         if shared.id().name() == self.node.name() {
             return Err(SendError::other_generation(&self.node, &shared.id()));
         }
@@ -268,7 +271,7 @@ impl<'de, R> Deserialize<'de> for ReplyTo<R> {
         if serial >= 1 << 62 {
             return Err(serde::de::Error::custom("invalid serial of a call"));
         }
-        let shared = decoding_node();
+        let shared = sending_node().map_err(serde::de::Error::custom)?;
         let guard = shared.as_ref().and_then(|_| ReplyGuard::for_decoded(&node, serial));
         Ok(Self::new(node, ReplyTicket { serial, secret }, shared, guard))
     }

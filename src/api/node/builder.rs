@@ -1,5 +1,8 @@
 //! The builder of a node.
 
+mod credentials;
+#[cfg(feature = "guests")]
+mod roles;
 mod start;
 
 use std::fmt;
@@ -8,6 +11,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use self::credentials::NodeCredentials;
 use crate::api::discovery::{Discovery, Seed, SeedSource};
 use crate::api::node::handle::Node;
 use crate::api::registry::{ConflictPolicy, NameFilter};
@@ -74,7 +78,7 @@ impl Node {
 #[must_use = "a node is started by `start`"]
 pub struct NodeBuilder {
     name: Result<NodeName, StartError>,
-    identity: Option<Identity>,
+    identity: Option<NodeCredentials>,
     allow_list: Option<AllowList>,
     cluster: Result<ClusterName, StartError>,
     seeds: Vec<Result<Seed, StartError>>,
@@ -130,7 +134,7 @@ impl NodeBuilder {
 
     /// Sets the credentials of the node: a cookie, certificates of your own PKI, or both. Replaces earlier credentials.
     pub fn identity(mut self, identity: impl Into<Identity>) -> Self {
-        self.identity = Some(identity.into());
+        self.identity = Some(NodeCredentials::Member(identity.into()));
         self
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::node::handle::Node;
-use crate::config::Config;
+use crate::config::{Config, Role};
 use crate::id::NodeId;
 use crate::util::clock::{Clock, now};
 use crate::util::sync::lock;
@@ -116,4 +116,10 @@ pub fn silence(node: &Node, peer: &NodeId) -> Option<Duration> {
     }
     let session = node.shared().session(peer.name()).filter(|session| session.peer == *peer)?;
     Some(now().saturating_duration_since(session.connection()?.transport().last_ack()?))
+}
+
+/// Returns whether a node is a guest.
+#[doc(hidden)]
+pub fn is_guest(node: &Node) -> bool {
+    node.config().role == Role::Guest
 }

@@ -90,7 +90,7 @@ impl Node {
     /// fail with [`NotReady`](crate::error::RegistryError::NotReady). A node without seeds is ready at once. A node
     /// that joins a cluster is ready when it has received all names and groups from a ready member. If all nodes start
     /// at once, [`NodeBuilder::bootstrap_expect`](crate::node::NodeBuilder::bootstrap_expect) determines which of them
-    /// bootstraps the cluster. A ready node stays ready.
+    /// bootstraps the cluster. A ready member stays ready. A guest is ready only while it is connected to a gate.
     ///
     /// This function has no timeout. A node that finds no other member waits forever. After a minute it logs a warning
     /// with the cause, and repeats it at doubling intervals of up to six hours.
@@ -115,7 +115,7 @@ impl Node {
     /// Dropping the future has no effect on the node.
     pub fn ready(&self) -> impl Future<Output = Result<(), RegistryError>> + Send + 'static {
         let shared = self.guard.shared.clone();
-        outline(cooperative(async move { shared.names.wait_ready().await }))
+        outline(cooperative(async move { shared.ready().await }))
     }
 
     /// Returns whether this node is ready: see [`ready`](Self::ready).
@@ -123,7 +123,7 @@ impl Node {
     /// If this is used as a readiness probe in Kubernetes, the headless service needs `publishNotReadyAddresses`: see
     /// [`Dns`](crate::discovery::Dns).
     pub fn is_ready(&self) -> bool {
-        self.guard.shared.names.is_ready()
+        self.guard.shared.is_ready()
     }
 
     /// Shuts the node down gracefully, in this order:

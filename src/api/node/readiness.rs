@@ -1,4 +1,4 @@
-//! Warnings of a node that is not ready.
+//! Readiness of a node, and its warnings until then.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use backon::{BackoffBuilder, ExponentialBuilder};
 use tokio::time::{Instant, timeout};
 
 use crate::api::discovery::{JoinReport, JoinResult, Joins, Seed};
-use crate::error::ConnectError;
+use crate::error::{ConnectError, RegistryError};
 use crate::event_log::target;
 use crate::proto::bootstrap::Obstacle;
 use crate::shared::Shared;
@@ -17,6 +17,29 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Longest time between two warnings. Until it is reached, the time doubles.
 const MAX_WARNING_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
+
+impl Shared {
+    pub(super) async fn ready(&self) -> Result<(), RegistryError> {
+        #[cfg(feature = "guests")]
+        if let Some(uplink) = self.uplink() {
+            let mut status = uplink.status.subscribe();
+            return tokio::select! {
+                biased;
+                () = self.closing() => Err(RegistryError::Shutdown),
+                _ = status.wait_for(|status| status.open_session().is_some()) => Ok(()),
+            };
+        }
+        self.names.wait_ready().await
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        #[cfg(feature = "guests")]
+        if let Some(uplink) = self.uplink() {
+            return uplink.status.borrow().open_session().is_some();
+        }
+        self.names.is_ready()
+    }
+}
 
 /// Warns until the node is ready or has stopped: less and less often, and at once after a change of the obstacle.
 pub(super) async fn warn_until_ready(shared: Arc<Shared>, joins: Arc<Joins>) {

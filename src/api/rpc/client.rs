@@ -12,6 +12,8 @@ pub(crate) mod actor_client;
 mod attempts;
 pub(super) mod call;
 mod callees;
+#[cfg(feature = "macros")]
+pub(crate) mod forward;
 mod letter;
 mod mailbox_attempts;
 pub(super) mod mailbox_call;

@@ -14,7 +14,7 @@ use crate::shared::Shared;
 use crate::shared::method_stats::MethodStats;
 
 /// Interval between publications.
-const PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Histogram of the round-trip time of each connection, recorded at each publication.
 const RTT: &str = "distribute_rtt_seconds";

@@ -4,6 +4,7 @@
 //! gives access to an element only after the earlier ones, and a struct reports a missing field only if it has the earlier
 //! required ones. These values are invented from samples.
 
+use std::cell::Cell;
 use std::hash::{DefaultHasher, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -55,6 +56,15 @@ const TRUSTED: [&str; 13] = [
     "url",
     "uuid",
 ];
+
+thread_local! {
+    static IS_TRACING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Returns whether the running decoder reads invented values. A shape must not depend on the node that first needs it.
+pub(crate) fn is_tracing() -> bool {
+    IS_TRACING.get()
+}
 
 /// Runs the decoder of one type.
 #[derive(Clone, Copy, Debug)]
@@ -197,7 +207,9 @@ impl<'a> Tracer<'a> {
         let arena = Arena::default();
         let budget = Budget::for_body(usize::MAX);
         let cold = Cold::new(self, &arena, &budget).without_max_depth();
+        let was_tracing = IS_TRACING.replace(true);
         let result = catch_unwind(AssertUnwindSafe(|| cold.run(&mut read)));
+        IS_TRACING.set(was_tracing);
         if self.open.last().is_some_and(|open| open.is_offer) {
             self.probe.answer = match result {
                 Ok(Err(Fault::MissingField(name))) => Some(Answer::Missing(name)),

@@ -12,6 +12,7 @@ use tracing::Instrument;
 
 use super::control::{self, ControlReader, linger, while_open};
 use super::member::{MemberPath, Way};
+use crate::config::LONGEST;
 use crate::connection::establish::dial_tunnel;
 use crate::error::{ConnectError, TunnelStep};
 use crate::id::{NodeId, NodeName};
@@ -96,6 +97,11 @@ async fn respond<T>(mut done: oneshot::Sender<T>, operation: impl Future<Output 
 }
 
 impl Client {
+    /// Returns whether the tunnel opens only on request. A guest prefers UDP, and has its own delays.
+    fn is_on_demand(&self) -> bool {
+        self.shared.config.role.is_restricted()
+    }
+
     fn on_command(self: &Arc<Self>, command: TunnelCommand, tasks: &mut JoinSet<()>) {
         match command {
             TunnelCommand::Dial { member, purpose, done } => {
@@ -131,7 +137,11 @@ impl Client {
         if let Some(Ok(server)) = &*status.borrow_and_update() {
             return Ok(server.clone());
         }
-        self.retry.notify_waiters();
+        if self.is_on_demand() {
+            self.retry.notify_one();
+        } else {
+            self.retry.notify_waiters();
+        }
         let limit = self.shared.config.connect_timeout;
         let _ = timeout(limit, status.changed()).await;
         status.borrow().clone().unwrap_or(Err(ConnectError::Timeout(limit)))
@@ -143,6 +153,9 @@ impl Client {
         // Each error of an outage is logged once.
         let mut errors = Vec::new();
         let mut failures = 0;
+        if self.is_on_demand() {
+            self.retry.notified().await;
+        }
         for number in 0.. {
             let earliest_retry = sleep(MIN_RETRY_DELAY);
             // In a race, a near server that rejects this node would always beat a distant one.
@@ -165,7 +178,8 @@ impl Client {
                     if matches!(error, ConnectError::Tunnel { .. }) || failures >= self.dialler.url_count() {
                         self.set_down(Some(error));
                         let delay = (outage_start.elapsed() / 8).min(MAX_RETRY_DELAY);
-                        let _ = timeout(delay.mul_f64(1.0 - rng.f64() / 2.0), self.retry.notified()).await;
+                        let delay = if self.is_on_demand() { LONGEST } else { delay.mul_f64(1.0 - rng.f64() / 2.0) };
+                        let _ = timeout(delay, self.retry.notified()).await;
                     }
                 }
             }
@@ -188,7 +202,7 @@ impl Client {
         let (url, socket) = self.dialler.dial(turn).await?;
         let route = routes.add(routes.new_ip(), &self.channels, CONTROL_CHANNEL);
         self.channels.set_open(CONTROL_CHANNEL, true);
-        let mut carrier = socket.start(self.channels.clone(), routes.clone());
+        let mut carrier = socket.start(self.channels.clone(), routes.clone(), self.shared.config.role);
         let handshake = while_open(&mut carrier, dial_tunnel(&self.shared, route.address())).await;
         let established = match handshake.map_err(|reason| failure(url, TunnelStep::WebSocket, reason))? {
             Ok(established) => established,
@@ -247,7 +261,8 @@ impl Client {
             path.request_channel();
         }
         self.status.send_replace(Some(Ok(server.clone())));
-        if self.shared.members.member(server).is_none_or(|member| member.state != MemberState::Alive) {
+        let is_alive = self.shared.members.member(server).is_some_and(|member| member.state == MemberState::Alive);
+        if !is_alive && !self.is_on_demand() {
             // The search for seeds may be in a long delay.
             self.shared.command(SessionCommand::Connect { peer: server.clone(), urgent: true, done: None });
         }

@@ -167,7 +167,7 @@ impl Server {
         let channels = routes.new_channels();
         let _control_route = routes.add(ip, &channels, CONTROL_CHANNEL);
         channels.set_open(CONTROL_CHANNEL, true);
-        let mut carrier = socket.start(channels.clone(), routes.clone());
+        let mut carrier = socket.start(channels.clone(), routes.clone(), shared.config.role);
         let authenticating = async {
             let incoming = incoming.await.map_err(|_| ConnectError::Overloaded)?;
             let admit = |peer: &VerifiedPeer| self.admit(ip, peer);

@@ -387,6 +387,8 @@ impl Side {
 
     fn hello(&mut self, connection: ConnectionId, peer_name: &str, generation: u64) -> Vec<Output> {
         let peer = Box::new(VerifiedPeer {
+            #[cfg(feature = "guests")]
+            grant: None,
             id: id(peer_name, generation),
             fingerprint: [generation as u8; 32],
             certificate: [1; 32],

@@ -1050,6 +1050,8 @@ fn peer_from(host: u8, peer_name: &str) -> Box<VerifiedPeer> {
 
 fn peer(id: &NodeId, key: u8, counters: SessionCounters) -> Box<VerifiedPeer> {
     Box::new(VerifiedPeer {
+        #[cfg(feature = "guests")]
+        grant: None,
         id: id.clone(),
         fingerprint: [key; 32],
         certificate: [1; 32],

@@ -13,6 +13,8 @@ const COST: u64 = 1024;
 
 fn outbox(capabilities: u64) -> Outbox {
     let peer = VerifiedPeer {
+        #[cfg(feature = "guests")]
+        grant: None,
         id: NodeId::new(NodeName::parse("peer@10.0.0.1").unwrap(), 1),
         fingerprint: [0; 32],
         certificate: [0; 32],

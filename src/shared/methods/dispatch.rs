@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::responder::{ResponseTarget, admit};
-use super::{Handler, HandlerRequest, Methods};
+use super::{Found, Handler, HandlerRequest, Methods};
 use crate::config::LONGEST;
 use crate::session::Session;
 use crate::session::calls::items::{CallEnd, CallKind, CalleeItems, CallerItems};
@@ -53,7 +53,7 @@ pub(crate) fn serve(
     let call_schema = schemas.read(call_schema)?;
     let deadline = arrived + Duration::from_millis(timeout_ms).min(LONGEST);
     let methods = &shared.methods;
-    let handler = methods.find(shared, &call_schema.method, kind);
+    let handler = find_for(shared, session, &call_schema.method, kind);
     let call = CallState::new(shared.members.raise(session.peer.clone()), false, deadline, trace);
     let request = HandlerRequest { call: call.clone(), call_schema, body, items };
     let start = |to| admit(shared, handler, request, to, arrived, run);
@@ -66,6 +66,18 @@ pub(crate) fn serve(
     session
         .calls()
         .serve(id, call, items, |call| start(ResponseTarget::Peer { session: session.clone(), call, streams }))
+}
+
+/// Checks the permission first, so that a guest cannot find out which methods exist.
+#[inline(always)]
+#[cfg_attr(not(feature = "guests"), expect(unused_variables))]
+fn find_for(shared: &Shared, session: &Session, method: &str, kind: Option<CallKind>) -> Result<Found, CallStatus> {
+    #[cfg(feature = "guests")]
+    if !shared.may_serve(session, method) {
+        shared.refuse_guest(session.peer.name(), "permission", &format!("the credential does not list {method:?}"));
+        return Err(CallStatus::PermissionDenied);
+    }
+    shared.methods.find(shared, method, kind)
 }
 
 impl Methods {

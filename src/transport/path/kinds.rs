@@ -74,6 +74,9 @@ impl PathKind {
             .allow_spin(false)
             .congestion_controller_factory(congestion.clone())
             .mtu_discovery_config(Some(search.discovery));
+        if config.role.is_restricted() {
+            transport.datagram_receive_buffer_size(None);
+        }
         if let Some(rtt) = rtt {
             transport.initial_rtt(rtt);
         }

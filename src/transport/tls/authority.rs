@@ -6,7 +6,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ED25519, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm,
 };
-use rustls::pki_types::{PrivatePkcs8KeyDer, TrustAnchor};
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, TrustAnchor};
 use rustls::sign::CertifiedKey;
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
@@ -28,10 +28,7 @@ const ED25519_SPKI: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 
 
 impl Authority {
     pub(super) fn from_seed(seed: &[u8; 32]) -> Result<Self, IdentityError> {
-        // The seed in PKCS#8, version 1 (RFC 8410, section 7).
-        let mut der = Zeroizing::new([0; 48]);
-        der[..16].copy_from_slice(&[0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20]);
-        der[16..].copy_from_slice(seed);
+        let der = private_key(seed);
         let key = KeyPair::try_from(&PrivatePkcs8KeyDer::from(&der[..])).map_err(generation_error)?;
         let key = Zeroizing::new(key);
 
@@ -79,14 +76,30 @@ impl Authority {
         node: &NodeName,
     ) -> Result<Leaf, IdentityError> {
         let spki = leaf.key.key.public_key().ok_or_else(|| IdentityError::Tls("the key has no public part".into()))?;
+        let certificate = self.certify(&spki, &leaf_params(certificate_name(cluster, node)))?;
+        let key = CertifiedKey::new(vec![certificate], leaf.key.key.clone());
+        Ok(Leaf { spki: leaf.spki, key: Arc::new(key), validity: Vec::new() })
+    }
+
+    /// Creates a certificate for a public key.
+    pub(super) fn certify(
+        &self,
+        spki: &[u8],
+        params: &CertificateParams,
+    ) -> Result<CertificateDer<'static>, IdentityError> {
         let raw = spki.strip_prefix(&ED25519_SPKI[..]).unwrap_or_default();
         let raw = raw.try_into().map_err(|_| IdentityError::Tls("the key is not an Ed25519 key".into()))?;
         let issuer = Issuer::from_params(&self.params, &*self.key);
-        let params = leaf_params(certificate_name(cluster, node));
-        let certificate = params.signed_by(&Ed25519Public(raw), &issuer).map_err(generation_error)?;
-        let key = CertifiedKey::new(vec![certificate.der().clone()], leaf.key.key.clone());
-        Ok(Leaf { spki: leaf.spki, key: Arc::new(key), validity: Vec::new() })
+        Ok(params.signed_by(&Ed25519Public(raw), &issuer).map_err(generation_error)?.into())
     }
+}
+
+/// Returns the seed of an Ed25519 key in PKCS#8, version 1 (RFC 8410, section 7).
+pub(super) fn private_key(seed: &[u8; 32]) -> Zeroizing<[u8; 48]> {
+    let mut der = Zeroizing::new([0; 48]);
+    der[..16].copy_from_slice(&[0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20]);
+    der[16..].copy_from_slice(seed);
+    der
 }
 
 /// An Ed25519 public key without its private key.
@@ -130,6 +143,6 @@ fn valid_forever(params: &mut CertificateParams) {
 }
 
 /// Converts an error of a certificate that contains no user input.
-fn generation_error(error: impl std::fmt::Display) -> IdentityError {
+pub(super) fn generation_error(error: impl std::fmt::Display) -> IdentityError {
     IdentityError::Tls(error.to_string())
 }

@@ -1,6 +1,6 @@
 //! Certificates of a user's PKI: parses the PEM files, and verifies the certificates of this node and of its peers.
 
-mod blocks;
+pub(super) mod blocks;
 mod revocations;
 mod x509;
 

@@ -3,15 +3,16 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::slice;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use rustls::SignatureScheme;
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use sha2::{Digest, Sha256};
-use webpki::EndEntityCert;
+use webpki::{EndEntityCert, KeyUsage};
 
-use super::crypto;
 use super::pki::{Pki, Usages, error_for};
+use super::{ALPN, GUEST_ALPN, crypto};
 use crate::error::AuthError;
 use crate::id::{ClusterName, NodeName};
 use crate::identity::{AllowList, CertificateNames, HelloKey, KeyFingerprint, certificate_name};
@@ -38,6 +39,30 @@ pub(super) enum Roots {
     Cookies(Vec<TrustedCookie>),
     /// Authorities of a PKI, and the keys of the cookies that are required in addition.
     Pki { pki: Arc<Pki>, proofs: Vec<HelloKey> },
+    /// The authority of guests and gates. Members never have it.
+    #[cfg_attr(not(feature = "guests"), allow(dead_code))]
+    Guests { anchor: TrustAnchor<'static>, peers: Side },
+}
+
+/// One end of a connection between a guest and a gate.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(not(feature = "guests"), allow(dead_code))]
+pub(super) enum Side {
+    Gate,
+    Guest,
+}
+
+impl Side {
+    /// Checks that the authority has signed a certificate for this side. Its dates have no meaning.
+    pub(super) fn verify(self, leaf: &EndEntityCert<'_>, anchor: &TrustAnchor<'_>) -> Result<(), AuthError> {
+        let usage = if self == Self::Gate { KeyUsage::server_auth() } else { KeyUsage::client_auth() };
+        let time = UnixTime::since_unix_epoch(Duration::ZERO);
+        match leaf.verify_for_usage(ed25519().all, slice::from_ref(anchor), &[], time, usage, None, None) {
+            Ok(_) => Ok(()),
+            Err(webpki::Error::InvalidSignatureForPublicKey) => Err(AuthError::WrongCookie),
+            Err(error) => Err(error_for(&error)),
+        }
+    }
 }
 
 /// Authority and proof key of one cookie.
@@ -63,6 +88,7 @@ impl TrustPolicy {
                 assert!((1..=MAX_EPOCHS).contains(&epochs.len()), "a node trusts one to four epochs");
                 ed25519()
             }
+            Roots::Guests { .. } => ed25519(),
             Roots::Pki { .. } => crypto().signature_verification_algorithms,
         };
         Self { roots, algorithms, allowed, blocked, accepted: Mutex::default() }
@@ -100,11 +126,16 @@ impl TrustPolicy {
         &self.algorithms
     }
 
+    pub(super) fn alpn(&self) -> &'static [u8] {
+        if matches!(self.roots, Roots::Guests { .. }) { GUEST_ALPN } else { ALPN }
+    }
+
     /// Returns the proof keys of the accepted cookies.
     pub(super) fn proofs(&self) -> Box<dyn Iterator<Item = &HelloKey> + '_> {
         match &self.roots {
             Roots::Cookies(epochs) => Box::new(epochs.iter().map(|epoch| &epoch.hello)),
             Roots::Pki { proofs, .. } => Box::new(proofs.iter()),
+            Roots::Guests { .. } => Box::new(std::iter::empty()),
         }
     }
 
@@ -135,7 +166,7 @@ impl TrustPolicy {
         }
         let at = self.epoch_of(chain, now)?;
         // PKI certificates expire, so they are checked each time.
-        if matches!(self.roots, Roots::Cookies(_)) {
+        if !matches!(self.roots, Roots::Pki { .. }) {
             let mut accepted = self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
             accepted.truncate(MAX_ACCEPTED - 1);
             accepted.push_front((hash, at, now));
@@ -153,6 +184,10 @@ impl TrustPolicy {
                 pki.verify_chain(&leaf, rest, now)?;
                 0
             }
+            Roots::Guests { anchor, peers } => {
+                peers.verify(&leaf, anchor)?;
+                0
+            }
         };
         let key = KeyFingerprint::from_bytes(Sha256::digest(leaf.subject_public_key_info()).into());
         if self.blocked.contains(&key) {
@@ -167,7 +202,7 @@ impl TrustPolicy {
     fn check_size(&self, chain: &[CertificateDer<'_>]) -> Result<(), AuthError> {
         let (count, size) = match &self.roots {
             // The authority signs nodes directly, so a longer chain is never valid.
-            Roots::Cookies(_) => (1, usize::MAX),
+            Roots::Cookies(_) | Roots::Guests { .. } => (1, usize::MAX),
             Roots::Pki { .. } => (crate::identity::MAX_CERTIFICATES, super::pki::MAX_CERTIFICATE),
         };
         let fits = chain.len() <= count && chain.iter().all(|certificate| certificate.len() <= size);
@@ -197,6 +232,7 @@ impl TrustPolicy {
         match &self.roots {
             Roots::Cookies(epochs) => epochs.get(at).map(|epoch| epoch.hello.clone()).into_iter().collect(),
             Roots::Pki { proofs, .. } => proofs.clone(),
+            Roots::Guests { .. } => Vec::new(),
         }
     }
 
@@ -215,8 +251,12 @@ impl TrustPolicy {
         node: &NodeName,
     ) -> Result<(), AuthError> {
         let is_named = match &self.roots {
-            Roots::Cookies(_) => only_dns_name(leaf) == Some(&*certificate_name(cluster, node)),
+            Roots::Cookies(_) | Roots::Guests { peers: Side::Gate, .. } => {
+                only_dns_name(leaf) == Some(&*certificate_name(cluster, node))
+            }
             Roots::Pki { pki, .. } => pki.is_for(leaf, cluster, node),
+            // The gate checks the name together with the rest of the grant.
+            Roots::Guests { peers: Side::Guest, .. } => true,
         };
         if !is_named {
             return Err(AuthError::NameMismatch);

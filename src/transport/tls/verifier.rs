@@ -54,7 +54,7 @@ impl Verifier {
         match self.trust.roots() {
             Roots::Cookies(_) => verified,
             // By default, a bad signature causes the alert for a wrong cookie, which does not apply to a PKI.
-            Roots::Pki { .. } => verified.map_err(|_| rejection(AuthError::InvalidCertificate)),
+            Roots::Pki { .. } | Roots::Guests { .. } => verified.map_err(|_| rejection(AuthError::InvalidCertificate)),
         }
     }
 }

@@ -19,14 +19,22 @@ use super::delay::Delays;
 use super::exit;
 use super::routes::Routes;
 use super::tcp::{Meter, Stream};
+use crate::config::Role;
 use crate::util::handoff::Handoff;
 use crate::wire::tunnel::{MAX_MESSAGE, Packets};
 
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval of the heartbeats, and the numbers of intervals without a received or written byte after which a WebSocket ends.
+struct Heartbeats {
+    interval: Duration,
+    max_silent: u32,
+    max_blocked: u32,
+}
 
-/// Numbers of heartbeat intervals without a received or written byte after which a WebSocket ends: 3 s and 30 s.
-const MAX_SILENT_INTERVALS: u32 = 12;
-const MAX_BLOCKED_INTERVALS: u32 = 120;
+/// Members must notice a failure before they are suspected.
+const OF_MEMBERS: Heartbeats = Heartbeats { interval: Duration::from_millis(250), max_silent: 12, max_blocked: 120 };
+
+/// Guests may pay for each byte.
+const OF_GUESTS: Heartbeats = Heartbeats { interval: Duration::from_secs(12), max_silent: 3, max_blocked: 3 };
 
 /// Returns the limits of a WebSocket. The defaults allow messages of 64 MiB, and any number of unsent bytes.
 pub(super) fn config() -> WebSocketConfig {
@@ -43,8 +51,8 @@ pub(super) fn config() -> WebSocketConfig {
 pub(crate) enum End {
     #[error("the WebSocket was closed")]
     Closed,
-    #[error("the WebSocket received nothing for {:?}", HEARTBEAT_INTERVAL * MAX_SILENT_INTERVALS)]
-    Silent,
+    #[error("the WebSocket received nothing for {0:?}")]
+    Silent(Duration),
     #[error("the peer does not read the WebSocket")]
     Blocked,
     #[error("the WebSocket received a malformed message")]
@@ -61,7 +69,8 @@ pub(crate) struct WebSocket {
 
 impl WebSocket {
     /// Starts to carry the messages of the channels.
-    pub(crate) fn start(self, channels: Arc<Channels>, routes: Arc<Routes>) -> Carrier {
+    pub(crate) fn start(self, channels: Arc<Channels>, routes: Arc<Routes>, role: Role) -> Carrier {
+        let heartbeats = if role.is_restricted() { OF_GUESTS } else { OF_MEMBERS };
         let meter = self.meter.clone();
         let (ended, end) = tokio::sync::oneshot::channel();
         let mut task = JoinSet::new();
@@ -71,7 +80,7 @@ impl WebSocket {
                 biased;
                 end = write(sink, &channels) => end,
                 end = read(stream, &channels, &routes, &self.meter) => end,
-                end = supervise(&self.meter, &channels) => end,
+                end = supervise(&self.meter, &channels, heartbeats) => end,
             };
             let _ = ended.send(end);
         }));
@@ -143,17 +152,18 @@ async fn read(
 
 /// Sends heartbeats, and fails if a direction makes no progress. It counts intervals, so that a pause of this process is
 /// no silence of the peer.
-async fn supervise(meter: &Meter, channels: &Channels) -> Result<Infallible, End> {
+async fn supervise(meter: &Meter, channels: &Channels, heartbeats: Heartbeats) -> Result<Infallible, End> {
+    let Heartbeats { interval, max_silent, max_blocked } = heartbeats;
     let mut reads = Progress::default();
     let mut writes = Progress::default();
     loop {
-        sleep(HEARTBEAT_INTERVAL).await;
-        if reads.idle_intervals(&meter.read) >= MAX_SILENT_INTERVALS {
-            return Err(End::Silent);
+        sleep(interval).await;
+        if reads.idle_intervals(&meter.read) >= max_silent {
+            return Err(End::Silent(interval * max_silent));
         }
         match writes.idle_intervals(&meter.written) {
             0 => {}
-            MAX_BLOCKED_INTERVALS.. => return Err(End::Blocked),
+            idle if idle >= max_blocked => return Err(End::Blocked),
             _ => channels.push_heartbeat(),
         }
     }
@@ -195,7 +205,7 @@ mod tests {
         let meter = Arc::<Meter>::default();
         let stream: Stream = Box::new(Metered { stream: Box::new(near), meter: meter.clone() });
         let stream = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config())).await;
-        let mut carrier = WebSocket { stream, meter }.start(channels.clone(), routes.clone());
+        let mut carrier = WebSocket { stream, meter }.start(channels.clone(), routes.clone(), super::Role::Member);
         for _ in 0..4000 {
             channels.push(CONTROL_CHANNEL, 1000, &[0; 1000]);
             tokio::task::yield_now().await;
@@ -208,7 +218,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silent_peer_ends_the_websocket() {
-        assert!(matches!(run_against(async |_| ()).await, (End::Silent, 3)));
+        assert!(matches!(run_against(async |_| ()).await, (End::Silent(_), 3)));
     }
 
     /// Its single message takes longer than the test, which is no silence.

@@ -195,6 +195,9 @@ impl RawAddress {
         if shared.id().name() == self.node().name() {
             return Err(SendError::other_generation(self.node(), &shared.id()));
         }
+        if shared.config.role.is_restricted() {
+            return Err(SendError::OnlyCalls);
+        }
         match shared.open_session(self.node().name()) {
             Some(session) => self.offer_first(session, offer),
             None if shared.is_closing() => Err(SendError::Shutdown),

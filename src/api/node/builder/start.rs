@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::credentials::{Identify, NodeCredentials};
 use super::{MAX_ADVERTISED_ADDRESSES, MAX_SCOPES, NodeBuilder, invalid_name};
 use crate::api::discovery::{self, Joins, Seed, Seeds};
 use crate::api::node::handle::Node;
@@ -16,15 +17,15 @@ use crate::api::registry::{self, ConflictPolicy, NameFilter};
 use crate::api::stats;
 #[cfg(feature = "macros")]
 use crate::api::{inspect, manage};
-use crate::config::Config;
+use crate::config::{Config, Role};
 #[cfg(feature = "tunnel")]
 use crate::connection::tunnel::TunnelRole;
 use crate::control;
 use crate::control::directory::RegistryOptions;
-use crate::error::StartError;
+use crate::error::{IdentityError, StartError};
 use crate::event_log::target;
 use crate::id::{ClusterName, DEFAULT_PORT, HostName, NodeId, NodeName, is_dialable};
-use crate::identity::{AllowList, Identity, MAX_ALLOW_LIST_LEN};
+use crate::identity::{AllowList, MAX_ALLOW_LIST_LEN};
 use crate::names::Label;
 use crate::proto::bootstrap::BootstrapPlan;
 use crate::shared::commands::DirectoryCommand;
@@ -41,7 +42,7 @@ use crate::wire::{NodeFlags, Purpose};
 struct BindOptions {
     name: NodeName,
     address: Option<SocketAddr>,
-    identity: Identity,
+    identity: NodeCredentials,
     allow_list: Option<AllowList>,
     vote_dir: Option<(PathBuf, bool)>,
     #[cfg(feature = "tunnel")]
@@ -63,6 +64,8 @@ struct RunOptions {
     purpose: Purpose,
     on_undecodable: Option<UndecodableHook>,
     generation: Option<u64>,
+    #[cfg(feature = "guests")]
+    guests: crate::shared::guests::RoleState,
     config: Config,
 }
 
@@ -85,7 +88,7 @@ pub(super) async fn run(builder: NodeBuilder) -> Result<Node, StartError> {
     let node = spawn(resources, run_options);
     #[cfg(feature = "macros")]
     if node.shared().config.inspection {
-        inspect::serve(&node).await;
+        inspect::serve(&node, &node).await;
     }
     #[cfg(feature = "macros")]
     if node.shared().config.management {
@@ -103,14 +106,24 @@ fn check(builder: NodeBuilder) -> Result<(BindOptions, RunOptions), StartError> 
     if scopes.len() > MAX_SCOPES {
         return Err(StartError::LimitReached { what: "scopes", max: MAX_SCOPES });
     }
+    let has_seeds = !builder.seeds.is_empty() || !builder.discoveries.is_empty();
     let seeds = Seeds::new(builder.seeds.into_iter().collect::<Result<_, _>>()?, builder.discoveries);
     builder.config.validate()?;
     if let Some(address) = known_addresses(&name, &seeds, &builder.advertise).find(|address| !is_dialable(*address)) {
         return Err(StartError::InvalidAddress(address));
     }
     let identity = builder.identity.ok_or(StartError::NoIdentity)?;
+    if identity.role() == Role::Guest && !has_seeds {
+        let reason = "a guest needs the address of a gate; call `join`, `discover` or `tunnel`".to_owned();
+        return Err(IdentityError::InvalidGuest { reason }.into());
+    }
     if builder.allow_list.as_ref().is_some_and(|list| list.len() > MAX_ALLOW_LIST_LEN) {
         return Err(StartError::LimitReached { what: "allowed nodes", max: MAX_ALLOW_LIST_LEN });
+    }
+    let mut config = Config { role: identity.role(), ..builder.config.with_scaled_budgets() };
+    if config.role.is_restricted() {
+        config.inspection = false;
+        config.management = false;
     }
     let bind_options = BindOptions {
         name,
@@ -135,7 +148,9 @@ fn check(builder: NodeBuilder) -> Result<(BindOptions, RunOptions), StartError> 
         purpose: builder.purpose,
         on_undecodable: builder.on_undecodable,
         generation: builder.generation,
-        config: builder.config.with_scaled_budgets(),
+        #[cfg(feature = "guests")]
+        guests: bind_options.identity.state(),
+        config,
     };
     Ok((bind_options, run_options))
 }
@@ -145,18 +160,13 @@ async fn bind(options: BindOptions, run_options: &RunOptions) -> Result<Resource
     let RunOptions { cluster, network, config, .. } = run_options;
     let name = options.name;
     let reset_key = options.identity.reset_key(cluster, &name);
-    let Identity { cookie, pem } = options.identity;
-    let keys = match cookie {
-        Some(cookie) => Some(control::trust::derive(&cookie, cluster, network.allows_blocking()).await?),
-        None => None,
-    };
-    let identify = |name: &NodeName| Tls::new(cluster, name, keys, pem, options.allow_list);
+    let identify = options.identity.prepare(cluster, network, options.allow_list).await?;
     // With port 0 the full name, which certificates contain, is not known yet. Otherwise certificates are checked
     // before the socket is bound.
     let tls = if name.port() == 0 { TlsSetup::Deferred(identify) } else { TlsSetup::Done(identify(&name)?) };
     #[cfg(feature = "tunnel")]
     let tunnel_role = options.tunnels.into_role(network, run_options.flags)?;
-    let address = options.address.unwrap_or_else(|| default_bind(&name, network));
+    let address = options.address.unwrap_or_else(|| default_bind(&name, network, config.role));
     let bind_error = |source| StartError::Bind { address, source };
     let endpoint = Endpoint::bind(network.clone(), address, reset_key, config).map_err(bind_error)?;
     let complete = || {
@@ -193,10 +203,9 @@ async fn bind(options: BindOptions, run_options: &RunOptions) -> Result<Resource
     })
 }
 
-enum TlsSetup<F> {
+enum TlsSetup<'a> {
     Done(Tls),
-    /// A function of the full name.
-    Deferred(F),
+    Deferred(Identify<'a>),
 }
 
 /// Starts the node task, and the tasks that look for seeds and publish metrics.
@@ -208,7 +217,9 @@ fn spawn(resources: Resources, options: RunOptions) -> Node {
     let (rule, default) = options.conflict_policy.into_parts();
     let (rules, by_name) = registry::by_name(options.name_policies);
     let scopes = options.scopes.iter().map(Label::to_text).collect();
-    let plan = plan(&name, &seeds, options.bootstrap_expect);
+    // The names of a gate or guest are local.
+    let plan =
+        if config.role.is_restricted() { BootstrapPlan::Found } else { plan(&name, &seeds, options.bootstrap_expect) };
     let needs_seed_names = matches!(plan, BootstrapPlan::Unnamed(_));
     let is_relay = !flags.not_dialable && !flags.client && config.relay.max_rate > 0;
     let shared = control::start(control::NodeParts {
@@ -225,6 +236,8 @@ fn spawn(resources: Resources, options: RunOptions) -> Node {
         directory: RegistryOptions { scopes, plan, rule, rules, resolvers: Resolvers { default, by_name } },
         clock: if network.allows_blocking() { Clock::System } else { Clock::tokio() },
         votes: resources.votes,
+        #[cfg(feature = "guests")]
+        guests: options.guests,
         #[cfg(feature = "tunnel")]
         tunnel_role: resources.tunnel_role,
     });
@@ -279,7 +292,10 @@ fn plan(own: &NodeName, seeds: &Seeds, expect: Option<usize>) -> BootstrapPlan {
     }
 }
 
-fn default_bind(name: &NodeName, network: &Network) -> SocketAddr {
+fn default_bind(name: &NodeName, network: &Network, role: Role) -> SocketAddr {
+    if role == Role::Guest {
+        return (network.all_addresses(), 0).into();
+    }
     let ip = match name.host_name() {
         HostName::Ip(ip) => ip,
         HostName::Dns(host) if host == "localhost" => Ipv4Addr::LOCALHOST.into(),

@@ -3,6 +3,9 @@
 //! An attempt first *reaches* its callee, and then sends the request. Nothing is executed in the first step, so any call
 //! may try to reach several callees at once. Only an idempotent call has several requests on their way.
 
+#[cfg(feature = "guests")]
+mod gate;
+
 use std::future::{Future, pending, poll_fn};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -67,6 +70,8 @@ pub(super) async fn run_route<T, F: Work<T>>(
             let result = Box::pin(call(target.clone(), attempts.start_by)).await;
             result.map(|(response, _)| response).map_err(Failure::into_error)
         }
+        #[cfg(feature = "guests")]
+        _ if shared.uplink().is_some() => Box::pin(gate::run(shared, plan, attempts.start_by, call)).await,
         _ => attempts.run(|node, send_by| call(Target::Id(node), send_by)).await,
     }
 }

@@ -134,6 +134,7 @@ impl Failure {
 pub(super) fn cast_error(error: CallError) -> SendError {
     match error {
         CallError::NotSent(error) => error,
+        CallError::PermissionDenied(method) => SendError::PermissionDenied(method),
         other => SendError::Codec(CodecError::encode(other)),
     }
 }

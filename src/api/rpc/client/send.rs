@@ -177,6 +177,11 @@ fn check(
         return Err(other_generation(target, &session.peer));
     }
     checked_name(method)?;
+    // The gate refuses and counts the calls of a guest, but it could not report the refusal of a cast.
+    #[cfg(feature = "guests")]
+    if !shared.may_call(session, method) && (shared.gate().is_some() || request.response.is_none()) {
+        return Err(CallError::PermissionDenied(method.to_owned()));
+    }
     session.check_codec(&request.kind.schema)?;
     let size = request.body.len();
     SendError::check_size(size, shared.config.max_message_size)?;

@@ -17,11 +17,11 @@ const DASHES: &str = "-----";
 
 /// Contents of a file, in DER and in their order.
 #[derive(Default)]
-pub(super) struct Blocks {
-    pub(super) certificates: Vec<CertificateDer<'static>>,
-    pub(super) revocations: Vec<Vec<u8>>,
-    pub(super) keys: Vec<Zeroizing<Vec<u8>>>,
-    pub(super) has_encrypted_key: bool,
+pub(in crate::transport::tls) struct Blocks {
+    pub(in crate::transport::tls) certificates: Vec<CertificateDer<'static>>,
+    pub(in crate::transport::tls) revocations: Vec<Vec<u8>>,
+    pub(in crate::transport::tls) keys: Vec<Zeroizing<Vec<u8>>>,
+    pub(in crate::transport::tls) has_encrypted_key: bool,
 }
 
 /// A PEM block whose END line has not been read yet.
@@ -32,7 +32,7 @@ struct OpenBlock<'a> {
 }
 
 impl Blocks {
-    pub(super) fn read(source: &PemText) -> Result<Self, IdentityError> {
+    pub(in crate::transport::tls) fn read(source: &PemText) -> Result<Self, IdentityError> {
         let mut blocks = Self::default();
         let bytes = source.bytes();
         // A DER sequence starts with the character `0`, but soon has a tag that is no character of a text.

@@ -1,0 +1,13 @@
+//! Permissions and revocations of guests. Both are stored formats, which `docs/protocol.md` describes.
+
+pub(crate) mod files;
+mod grant;
+mod name;
+mod revocations;
+mod time;
+
+pub(crate) use self::grant::{Grant, Permission};
+pub(crate) use self::name::AllowedKeys;
+pub use self::name::GuestName;
+pub use self::revocations::Revocations;
+pub(crate) use self::time::Timestamp;
