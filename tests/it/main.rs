@@ -26,6 +26,7 @@ mod failover;
 mod faults;
 mod forming;
 mod groups;
+mod guests;
 mod guide;
 #[cfg(feature = "slow")]
 mod handovers;
