@@ -27,7 +27,8 @@ use crate::subscription::{Subscribe, Subscription};
 ///
 /// The map has a key while any publisher has it. Among several values, it prefers the value received last from a
 /// current publisher. The values of an unreachable publisher stay as [outdated](Self::is_outdated), until that publisher
-/// returns or is known to have ended. A value that this build cannot decode counts as removed.
+/// returns or is known to have ended, or until another one removes a newer value.
+/// A value that this build cannot decode counts as removed.
 #[must_use = "dropping the map ends its subscription"]
 pub struct Latest<T> {
     shared: Arc<Mutex<Shared<T>>>,

@@ -31,6 +31,8 @@ struct Publisher {
 /// The best one is last.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Standing {
+    /// Interrupted, and another publisher has removed a newer value. The value stays hidden until its publisher returns.
+    Superseded,
     Interrupted,
     #[default]
     Starting,
@@ -54,7 +56,8 @@ struct Candidate<T> {
 
 impl<T> Row<T> {
     fn best(&self) -> Option<&Candidate<T>> {
-        self.candidates.iter().max_by_key(|candidate| (candidate.standing, candidate.received_at))
+        let visible = self.candidates.iter().filter(|candidate| candidate.standing != Standing::Superseded);
+        visible.max_by_key(|candidate| (candidate.standing, candidate.received_at))
     }
 
     /// Returns the identity of the visible value, and whether it is outdated.
@@ -109,6 +112,7 @@ impl<T> Table<T> {
             }
             Change::Removed { key } | Change::Gap(Gap::Undecodable { key, .. }) => {
                 let key = Arc::from(key);
+                self.hide_older(&key, &id);
                 self.replace(&key, &id, None);
                 publisher.doubtful.remove(&key);
                 publisher.keys.remove(&key);
@@ -131,6 +135,17 @@ impl<T> Table<T> {
             true => self.remove_doubtful(&id, &mut publisher),
             false => _ = self.publishers.insert(id, publisher),
         }
+    }
+
+    /// Keeps an old value from returning after its key has moved to another publisher, as the keys of a guest do.
+    fn hide_older(&mut self, key: &Arc<str>, remover: &MailboxId) {
+        self.change(key, |candidates| {
+            let removed_at = candidates.iter().find(|it| it.publisher == *remover).map_or(0, |it| it.received_at);
+            let older = candidates.iter_mut().filter(|it| it.received_at < removed_at);
+            for candidate in older.filter(|it| it.standing == Standing::Interrupted) {
+                candidate.standing = Standing::Superseded;
+            }
+        });
     }
 
     fn remove_doubtful(&mut self, id: &MailboxId, publisher: &mut Publisher) {
