@@ -27,7 +27,8 @@
 //! | a map of the latest values | [`Feed::latest`] |
 //! | also removals, and the state of each publisher | [`Subscription`] |
 //!
-//! The manual is `docs/guide/feeds.md` in the package `distribute`. The feature `metrics` exports gaps and lag.
+//! The manual is `docs/guide/feeds.md` in the package `distribute`. The feature `metrics` exports gaps and lag, and the feature
+//! `guests` opens feeds to guests.
 
 // Handles of the user.
 mod feed;
@@ -36,6 +37,8 @@ mod publisher;
 mod subscription;
 
 // Tasks.
+#[cfg(feature = "guests")]
+mod guests;
 mod serve;
 mod subscriber;
 

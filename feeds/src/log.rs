@@ -130,6 +130,18 @@ impl Log {
         self.append(Entry { record: Record::Removed { key }.encode(), is_latest: false });
     }
 
+    /// Adds a record in place of publications that a guest has discarded.
+    #[cfg(feature = "guests")]
+    pub(crate) fn add_hole(&mut self) {
+        self.append(Entry { record: Record::Hole.encode(), is_latest: false });
+    }
+
+    /// Returns whether a value that a read has returned is no longer the latest one of its key.
+    #[cfg(feature = "guests")]
+    pub(crate) fn is_replaced(&self, number: u64) -> bool {
+        self.place_in_history(number).is_some_and(|at| !self.history[at].is_latest)
+    }
+
     fn number_of(&mut self, header: Envelope) -> u8 {
         let at = self.headers.iter().position(|known| *known == header).unwrap_or(self.headers.len());
         if at == self.headers.len() {

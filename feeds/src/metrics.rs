@@ -23,10 +23,10 @@ pub(crate) fn record_publishers(node: &Node, feed: &str, publishers: &[Publisher
     record("distribute_feeds_latest_bytes", Unit::Bytes, "Memory of the latest values", |it| it.latest_size);
 }
 
-const REASONS: [&str; 3] = ["overrun", "undecodable", "publisher_lost"];
+const REASONS: [&str; 4] = ["overrun", "undecodable", "publisher_lost", "reconnected"];
 
 /// The counters of gaps. They exist before the first gap, so that it shows as an increase.
-pub(crate) struct Gaps([metrics::Counter; 3]);
+pub(crate) struct Gaps([metrics::Counter; REASONS.len()]);
 
 impl Gaps {
     pub(crate) fn new(node: &Node, feed: &str) -> Self {
@@ -40,11 +40,12 @@ impl Gaps {
     }
 
     pub(crate) fn count(&self, gap: &Gap) {
-        let [overrun, undecodable, publisher_lost] = &self.0;
+        let [overrun, undecodable, publisher_lost, reconnected] = &self.0;
         match gap {
             Gap::Overrun => overrun.increment(1),
             Gap::Undecodable { .. } => undecodable.increment(1),
             Gap::PublisherLost => publisher_lost.increment(1),
+            Gap::Reconnected => reconnected.increment(1),
         }
     }
 }

@@ -319,12 +319,14 @@ impl Draft {
         headers: &mut Headers,
         log: &impl Access,
     ) -> bool {
-        let is_match = filter.accepts(record.key());
+        let is_match = !record.is_hole() && filter.accepts(record.key());
         let is_full = self.len == PAGE_LEN || self.len > 0 && self.records.bytes.len() + record.len() > PAGE_SIZE;
         if is_match && is_full {
             return false;
         }
-        if number > self.cursor.complete_after() + 1 {
+        if record.is_hole() {
+            self.hole = Some(number);
+        } else if number > self.cursor.complete_after() + 1 {
             self.hole = Some(number - 1);
         }
         if is_match {

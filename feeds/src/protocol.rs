@@ -221,6 +221,10 @@ impl Encoded {
         Record::decode(&self.0).expect("it was encoded here")
     }
 
+    pub(crate) fn is_hole(&self) -> bool {
+        self.0[0] == HOLE
+    }
+
     pub(crate) fn key(&self) -> &[u8] {
         &self.0[2..][..self.0[1].into()]
     }

@@ -25,13 +25,13 @@ use crate::{BoxFuture, serve};
 /// subscribers find it. Like a [`Node`], it keeps its node running.
 #[must_use = "the values of a publisher end when it is dropped"]
 pub struct Publisher<T> {
-    raw: Arc<RawPublisher>,
+    pub(crate) raw: Arc<RawPublisher>,
     value: PhantomData<fn(&T)>,
 }
 
-struct RawPublisher {
+pub(crate) struct RawPublisher {
     node: Node,
-    source: Arc<Source>,
+    pub(crate) source: Arc<Source>,
     _keeps_running: oneshot::Sender<()>,
 }
 
@@ -87,7 +87,7 @@ fn untype<T: Message>(envelope: &Envelope) -> Bytes {
 }
 
 impl RawPublisher {
-    fn publish(&self, key: &str, envelope: Envelope) -> Result<(), FeedError> {
+    pub(crate) fn publish(&self, key: &str, envelope: Envelope) -> Result<(), FeedError> {
         check_key(key)?;
         let body = envelope.body().clone();
         if body.len() > MAX_VALUE_SIZE {
@@ -97,7 +97,7 @@ impl RawPublisher {
         self.source.write(|log| log.publish(key.as_bytes(), header, &body))
     }
 
-    fn remove(&self, key: &str) -> Result<(), FeedError> {
+    pub(crate) fn remove(&self, key: &str) -> Result<(), FeedError> {
         check_key(key)?;
         self.source.write(|log| {
             log.remove(key.as_bytes());
@@ -122,9 +122,11 @@ impl<T> fmt::Debug for Publisher<T> {
 ///
 /// It ends when the buffer of each subscription has the publications, or a gap in their place. The subscriptions need not
 /// have read them. It does not wait for dead nodes, or for nodes whose first subscription is not known here yet.
+/// It never waits for guests. On a guest, it ends when the gate has the publications.
 ///
 /// # Errors
-/// [`FeedError::Timeout`] names the nodes that are behind. [`FeedError::Shutdown`] if the publisher has ended.
+/// [`FeedError::Timeout`] names the nodes that are behind. [`FeedError::Shutdown`] if the publisher has ended. On a guest,
+/// [`FeedError::Refused`] reports the first publication that the gate has refused since the last flush.
 ///
 /// # Cancel safety
 /// Dropping the future has no effect on the publications.

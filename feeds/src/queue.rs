@@ -35,6 +35,8 @@ pub(crate) enum Content {
     },
     Overrun,
     Lost,
+    #[cfg(feature = "guests")]
+    Reconnected,
     Interrupted,
     Current,
     /// The publisher sends its latest values again.
@@ -59,6 +61,8 @@ impl Item {
 #[derive(Default)]
 pub(crate) struct Queue {
     pub(crate) pattern: String,
+    /// Whether a guest reads it. Such a buffer is smaller, and publishers do not wait for it.
+    pub(crate) is_for_guest: bool,
     items: VecDeque<Arc<Item>>,
     size: usize,
     /// Room that open reads may fill, in bytes.
@@ -71,17 +75,21 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
+    fn capacity(&self) -> usize {
+        if self.is_for_guest { CAPACITY / 4 } else { CAPACITY }
+    }
+
     pub(crate) fn is_full(&self) -> bool {
-        self.size >= CAPACITY
+        self.size >= self.capacity()
     }
 
     /// Returns the room for another read, in bytes.
     pub(crate) fn room(&self) -> usize {
-        CAPACITY.saturating_sub(self.size + self.promised)
+        self.capacity().saturating_sub(self.size + self.promised)
     }
 
     pub(crate) fn has_room_for_page(&self) -> bool {
-        self.size < CAPACITY / 2
+        self.size < self.capacity() / 2
     }
 
     /// Moves the next items to `batch`.

@@ -22,8 +22,14 @@ pub(crate) struct Router {
 
 impl Router {
     /// Adds a subscription with a valid pattern. Also returns the publishers that it waits for.
-    pub(crate) fn subscribe(&mut self, pattern: String, from: Position) -> (SubscriptionId, Vec<MailboxId>) {
+    pub(crate) fn subscribe(
+        &mut self,
+        pattern: String,
+        from: Position,
+        is_for_guest: bool,
+    ) -> (SubscriptionId, Vec<MailboxId>) {
         let id = self.queues.add(pattern);
+        self.queues.get(id).is_for_guest = is_for_guest;
         let mut awaited = Vec::new();
         for (publisher, link) in &mut self.links {
             if link.add(id, from, &mut self.queues) {

@@ -7,13 +7,13 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use distribute::__private::{is_hidden, runtime};
+use distribute::__private::runtime;
 use distribute::error::RegistryError;
 use distribute::{Mailbox, Node};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::error::FeedError;
+use crate::error::{FeedError, check_node};
 use crate::log::Settings;
 use crate::pager::Untype;
 use crate::protocol::{FOLLOW, Open, PUBLISHERS_PREFIX, STATS, group};
@@ -50,9 +50,7 @@ pub(crate) fn start(
     settings: Settings,
     untype: Untype,
 ) -> Result<(Arc<Source>, oneshot::Sender<()>), FeedError> {
-    if is_hidden(node) {
-        return Err(FeedError::HiddenNode);
-    }
+    check_node(node)?;
     let publishers = node.extension(Publishers::default);
     publishers.served.get_or_init(|| publishers.serve(node)).clone().map_err(FeedError::of_registry)?;
     let is_draining = publishers.is_draining.subscribe();
@@ -64,7 +62,7 @@ pub(crate) fn start(
     // Listed first, because a call that does not find the publisher takes it for ended.
     lock(&publishers.sources).insert((feed.to_owned(), source.id.serial()), source.clone());
     let running = Running { node: node.clone(), publishers, source: source.clone(), mailbox, is_draining };
-    node.groups().join(group(PUBLISHERS_PREFIX, feed), &running.mailbox).map_err(FeedError::of_registry)?;
+    running.announce()?;
     let (handle, dropped) = oneshot::channel();
     runtime(node).spawn(running.run(dropped));
     Ok((source, handle))
@@ -129,6 +127,17 @@ struct Running {
 }
 
 impl Running {
+    /// Lets subscribers find the publications.
+    fn announce(&self) -> Result<(), FeedError> {
+        let Self { node, source, mailbox, .. } = self;
+        #[cfg(feature = "guests")]
+        if distribute::__private::is_guest(node) {
+            runtime(node).spawn(crate::guests::forwarder::run(node.clone(), source.clone()));
+            return Ok(());
+        }
+        node.groups().join(group(PUBLISHERS_PREFIX, &source.feed), mailbox).map_err(FeedError::of_registry)
+    }
+
     async fn run(mut self, mut dropped: oneshot::Receiver<()>) {
         let started = Instant::now();
         loop {

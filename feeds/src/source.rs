@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use distribute::__private::is_guest;
 use distribute::{Group, MailboxId, Node, NodeId};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
@@ -32,6 +33,18 @@ pub(crate) struct Source {
     /// Whether the calls must end. Each of them has a receiver.
     pub(crate) has_ended: watch::Sender<bool>,
     pub(crate) readers: watch::Sender<BTreeMap<NodeId, Reader>>,
+    pub(crate) forwarded: watch::Sender<Forwarded>,
+}
+
+/// Progress of a publisher on a guest.
+#[derive(Default)]
+pub(crate) struct Forwarded {
+    /// The newest publication that a gate has accepted or refused.
+    pub(crate) number: u64,
+    /// Reason for the first refusal that no flush has reported.
+    pub(crate) refusal: Option<String>,
+    /// Reason why the gate takes no publications at all.
+    pub(crate) obstacle: Option<String>,
 }
 
 /// A node that has called the publisher.
@@ -67,6 +80,7 @@ impl Source {
             changed: Notify::new(),
             has_ended: watch::Sender::new(false),
             readers: watch::Sender::default(),
+            forwarded: watch::Sender::default(),
         }
     }
 
@@ -117,11 +131,28 @@ impl Source {
 
     /// Waits until all subscribing nodes have the publications up to a number.
     pub(crate) async fn flush(&self, node: &Node, number: u64, limit: Duration) -> Result<(), FeedError> {
+        if is_guest(node) {
+            let flushed = timeout(limit, self.wait_for_gate(number)).await;
+            return flushed.unwrap_or_else(|_| Err(FeedError::of_guest_timeout(node, limit)));
+        }
         self.flush.fetch_max(number, Ordering::Release);
         self.changed.notify_waiters();
         let mut behind = Vec::new();
         let flushed = timeout(limit, self.wait_for_subscribers(node, number, &mut behind)).await;
         flushed.unwrap_or(Err(FeedError::Timeout { timeout: limit, behind }))
+    }
+
+    async fn wait_for_gate(&self, number: u64) -> Result<(), FeedError> {
+        let mut forwarded = self.forwarded.subscribe();
+        let mut has_ended = self.has_ended.subscribe();
+        tokio::select! {
+            biased;
+            _ = has_ended.wait_for(|has_ended| *has_ended) => return Err(FeedError::Shutdown),
+            _ = forwarded.wait_for(|it| it.number >= number || it.obstacle.is_some()) => {}
+        }
+        let mut reason = None;
+        self.forwarded.send_modify(|it| reason = it.refusal.take().or_else(|| it.obstacle.clone()));
+        reason.map_or(Ok(()), |reason| Err(FeedError::Refused(reason)))
     }
 
     async fn wait_for_subscribers(&self, node: &Node, number: u64, behind: &mut Vec<NodeId>) -> Result<(), FeedError> {

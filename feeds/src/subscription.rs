@@ -8,15 +8,16 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use distribute::__private::is_hidden;
 use distribute::error::CodecError;
 use distribute::message::Envelope;
 use distribute::{Bytes, MailboxId, Message, Node};
 use futures_core::Stream;
 use tokio::task::coop;
 
-use crate::error::FeedError;
+use crate::error::{FeedError, check_node};
 use crate::event::{Change, FeedEvent, Gap};
+#[cfg(feature = "guests")]
+use crate::guests::subscriber::GateEvents;
 use crate::key::check_pattern;
 use crate::protocol::{Position, SubscriptionId};
 use crate::queue::{Content, Item};
@@ -30,7 +31,8 @@ use crate::{BoxFuture, TARGET};
 /// unreachable or later publisher from its first publication.
 ///
 /// # Errors
-/// [`FeedError::InvalidPattern`], [`FeedError::HiddenNode`], [`FeedError::Registry`] or [`FeedError::Shutdown`].
+/// [`FeedError::InvalidPattern`], [`FeedError::HiddenNode`], [`FeedError::Registry`] or [`FeedError::Shutdown`]. On a guest also
+/// [`FeedError::Refused`].
 ///
 /// # Cancel safety
 /// Dropping the future ends the subscription.
@@ -41,12 +43,13 @@ pub struct Subscribe<T> {
 }
 
 #[derive(Debug)]
-struct Options {
-    node: Node,
-    feed: String,
-    pattern: String,
-    from: Position,
-    is_untyped: bool,
+pub(crate) struct Options {
+    pub(crate) node: Node,
+    pub(crate) feed: String,
+    pub(crate) pattern: String,
+    pub(crate) from: Position,
+    pub(crate) is_untyped: bool,
+    pub(crate) is_for_guest: bool,
 }
 
 /// Lets a subscription to a feed of any type receive named bodies. A body is empty if the publisher cannot write it.
@@ -64,6 +67,7 @@ impl<T> Subscribe<T> {
             pattern: pattern.to_owned(),
             from: Position::Latest,
             is_untyped: false,
+            is_for_guest: false,
         };
         Self { options, value: PhantomData }
     }
@@ -96,28 +100,44 @@ impl<T> fmt::Debug for Subscribe<T> {
     }
 }
 
-struct RawSubscription {
+pub(crate) struct RawSubscription {
     subscriber: Arc<Subscriber>,
     id: SubscriptionId,
     batch: VecDeque<Arc<Item>>,
     /// The last header, and a copy of it that takes one body after the other.
     envelope: Option<(Arc<Envelope>, Envelope)>,
     has_logged_undecodable: bool,
+    /// On a guest, whose router finds no publishers.
+    #[cfg(feature = "guests")]
+    from_gate: Option<GateEvents>,
 }
 
 impl RawSubscription {
-    async fn start(options: Options) -> Result<(Self, Vec<MailboxId>), FeedError> {
-        let Options { node, feed, pattern, from, is_untyped } = options;
+    pub(crate) async fn start(options: Options) -> Result<(Self, Vec<MailboxId>), FeedError> {
+        let Options { node, feed, pattern, from, is_untyped, is_for_guest } = options;
         check_pattern(&pattern)?;
-        if is_hidden(&node) {
-            return Err(FeedError::HiddenNode);
-        }
+        check_node(&node)?;
         node.ready().await.map_err(FeedError::of_registry)?;
         let subscriber = Subscriber::find_or_start(&node, &feed, is_untyped)?;
         subscriber.update_publishers();
-        let (id, publishers) = subscriber.state.with_router(|router| router.subscribe(pattern, from));
-        let subscription =
-            Self { subscriber, id, batch: VecDeque::new(), envelope: None, has_logged_undecodable: false };
+        let (id, publishers) =
+            subscriber.state.with_router(|router| router.subscribe(pattern.clone(), from, is_for_guest));
+        let subscription = Self {
+            subscriber,
+            id,
+            batch: VecDeque::new(),
+            envelope: None,
+            has_logged_undecodable: false,
+            #[cfg(feature = "guests")]
+            from_gate: None,
+        };
+        #[cfg(feature = "guests")]
+        if distribute::__private::is_guest(&node) {
+            let mut subscription = subscription;
+            let (events, publishers) = GateEvents::start(node, feed, pattern, from == Position::History).await?;
+            subscription.from_gate = Some(events);
+            return Ok((subscription, publishers));
+        }
         poll_fn(|context| subscription.poll_started(context)).await?;
         Ok((subscription, publishers))
     }
@@ -134,7 +154,7 @@ impl RawSubscription {
         })
     }
 
-    fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Option<Item>> {
+    pub(crate) fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Option<Item>> {
         let budget = ready!(coop::poll_proceed(context));
         if self.batch.is_empty() {
             ready!(self.poll_batch(context));
@@ -143,7 +163,12 @@ impl RawSubscription {
         Poll::Ready(self.batch.pop_front().map(Arc::unwrap_or_clone))
     }
 
-    fn poll_batch(&mut self, context: &Context<'_>) -> Poll<()> {
+    #[cfg_attr(not(feature = "guests"), allow(clippy::needless_pass_by_ref_mut))]
+    fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        #[cfg(feature = "guests")]
+        if let Some(events) = &mut self.from_gate {
+            return events.poll_batch(context, &mut self.batch);
+        }
         let state = &self.subscriber.state;
         state.with_router(|router| {
             router.take(self.id, &mut self.batch);
@@ -221,6 +246,8 @@ impl<T: Message> Subscription<T> {
             Content::Removed { key } => Change::Removed { key },
             Content::Overrun => Change::Gap(Gap::Overrun),
             Content::Lost => Change::Gap(Gap::PublisherLost),
+            #[cfg(feature = "guests")]
+            Content::Reconnected => Change::Gap(Gap::Reconnected),
             Content::Interrupted => Change::Interrupted,
             Content::Current => Change::Current,
             Content::Reset | Content::Ended => Change::Cleared,

@@ -147,6 +147,7 @@ impl Link {
         }
         match mode {
             Mode::Attached { .. } => {}
+            Mode::Detached { from: Position::At(_), .. } if queues.get(id).is_for_guest => {}
             Mode::Detached { from: Position::At(cursor), .. } => _ = self.detached.insert((cursor.after, id)),
             Mode::Detached { .. } => queues.get(id).unstarted += 1,
         }

@@ -92,7 +92,7 @@ impl Pair {
     }
 
     fn subscribe(&mut self, pattern: &'static str, from: Position) -> SubscriptionId {
-        let (id, awaited) = self.router.subscribe(pattern.to_owned(), from);
+        let (id, awaited) = self.router.subscribe(pattern.to_owned(), from, false);
         let owes_all = awaited.is_empty() || from == Position::History && self.source.truth.borrow().keeps_all;
         self.views.insert(id, View::new(pattern, if owes_all { 0 } else { usize::MAX }));
         id
@@ -146,6 +146,7 @@ impl Pair {
         let mut batch = VecDeque::new();
         self.router.take(id, &mut batch);
         let convert = |item: Arc<Item>| match item.content.clone() {
+            Content::Reconnected => unreachable!("only guests reconnect"),
             Content::Value { key, body, .. } => {
                 Change::Value { key, value: usize::from_le_bytes(*body.first_chunk().unwrap()) }
             }

@@ -1,5 +1,6 @@
 //! Tests of feeds with whole nodes.
 
+mod guests;
 mod input;
 mod latest;
 mod mosquitto;

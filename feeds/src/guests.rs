@@ -1,0 +1,46 @@
+//! Feeds for guests. Each publisher and subscription of a guest is one call to its gate, whose member uses the feed.
+
+// On the gate.
+mod ledger;
+mod publishing;
+mod subscribing;
+
+// On the guest.
+pub(crate) mod forwarder;
+mod retry;
+pub(crate) mod subscriber;
+
+mod protocol;
+
+use std::time::Duration;
+
+use distribute::__private::GuestCall;
+use distribute::guest::Gate;
+use tokio::sync::watch;
+
+use crate::error::FeedError;
+
+/// Ends handlers when their gate drains, which would otherwise wait for them.
+#[derive(Clone)]
+struct Drain(watch::Receiver<()>);
+
+impl Drain {
+    fn of(gate: &Gate) -> Result<Self, FeedError> {
+        let (sender, receiver) = watch::channel(());
+        gate.node().before_drain(async move |_| drop(sender)).map_err(FeedError::of_registry)?;
+        Ok(Self(receiver))
+    }
+
+    async fn limit(mut self, handler: impl Future<Output = Option<()>>) {
+        tokio::select! {
+            biased;
+            _ = self.0.changed() => {}
+            _ = handler => {}
+        }
+    }
+}
+
+/// Waits until the rate of a guest allows messages.
+async fn pace(guest: &GuestCall, messages: usize, bytes: usize) {
+    guest.pace(messages, bytes, Duration::MAX).await;
+}

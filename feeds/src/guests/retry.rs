@@ -1,0 +1,77 @@
+//! The pauses between the calls of a guest.
+
+use std::time::Duration;
+
+use distribute::error::CallError;
+use distribute::{Event, Node};
+use tokio::time::{Instant, timeout};
+
+use crate::TARGET;
+
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+const MIN_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(10);
+
+/// Pause from which a missing method or a limit counts as a refusal. A gate opens its feeds soon after its start.
+const LASTING: Duration = Duration::from_secs(1);
+
+/// Reason for the end of a call.
+pub(super) enum Failure {
+    Call(CallError),
+    Refused(String),
+    /// Without an error, for example because the gate drains.
+    Ended,
+}
+
+impl From<CallError> for Failure {
+    fn from(error: CallError) -> Self {
+        Self::Call(error)
+    }
+}
+
+pub(super) struct Retry {
+    pause: Duration,
+    last_start: Instant,
+    logged: Option<String>,
+}
+
+impl Retry {
+    pub(super) fn new() -> Self {
+        Self { pause: MIN_PAUSE, last_start: Instant::now(), logged: None }
+    }
+
+    /// Returns the reason if the gate will refuse the next call too, and logs it once.
+    pub(super) fn on_failure(&mut self, feed: &str, failure: Failure) -> Option<String> {
+        if self.last_start.elapsed() > MAX_PAUSE {
+            self.pause = MIN_PAUSE;
+        }
+        let reason = match failure {
+            Failure::Refused(reason) => Some(reason),
+            Failure::Call(CallError::PermissionDenied(method)) => {
+                Some(format!("the credential does not list {method:?}"))
+            }
+            Failure::Call(CallError::NoSuchMethod(method)) if self.pause >= LASTING => {
+                Some(format!("it does not serve {method:?}; see `Feed::allow_publishing` and `allow_subscribing`"))
+            }
+            Failure::Call(CallError::Overloaded) if self.pause >= LASTING => {
+                Some("this guest or the gate has too many open streams".to_owned())
+            }
+            Failure::Call(_) | Failure::Ended => None,
+        };
+        if reason.is_some() && reason != self.logged {
+            tracing::warn!(target: TARGET, feed, reason, "gate refuses a feed");
+        }
+        self.logged.clone_from(&reason);
+        reason
+    }
+
+    /// Ends early if the session changes, because the next one may have another gate or credential.
+    pub(super) async fn pause(&mut self, node: &Node) {
+        let mut sessions = node.subscribe();
+        let changed = async { while let Some(Event::Snapshot(_)) = sessions.next().await {} };
+        let _ = timeout(self.pause, changed).await;
+        self.pause = MAX_PAUSE.min(2 * self.pause);
+        self.last_start = Instant::now();
+    }
+}
