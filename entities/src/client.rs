@@ -189,6 +189,11 @@ impl<'a> Attempts<'a> {
     fn new(client: &'a Client, method: &'static str, options: Options) -> Result<Self, CallError> {
         let refused = |reason| CallError::Refused { method: method.to_owned(), reason, is_permanent: true };
         client.key.check().map_err(refused)?;
+        if client.router.is_of_guest {
+            let reason =
+                "a guest can only call its gate, and send to queues with the feature `guests` of distribute-entities";
+            return Err(refused(reason.to_owned()));
+        }
         if RUNNING.try_with(|caller| caller.kind == client.router.kind && caller.key == client.key) == Ok(true) {
             return Err(refused("an entity cannot call itself, because it runs one method at a time".to_owned()));
         }

@@ -19,6 +19,10 @@
 mod consumer;
 mod dead_letters;
 mod error;
+#[cfg(feature = "guests")]
+mod gate;
+#[cfg(feature = "guests")]
+mod guest;
 mod item;
 mod job;
 mod local_outbox;

@@ -90,6 +90,7 @@ pub(crate) struct Router {
     pub(crate) kind: &'static str,
     pub(crate) node: WeakNode,
     pub(crate) call_timeout: Duration,
+    pub(crate) is_of_guest: bool,
     /// Time limit for a fetch, and for connecting to a host, on a short path. A dial continues after it.
     short_step_timeout: Duration,
     membership: Membership,
@@ -107,6 +108,7 @@ impl Router {
             kind,
             node: node.downgrade(),
             call_timeout: node.config().call_timeout,
+            is_of_guest: distribute::__private::is_guest(node),
             short_step_timeout: node.config().connect_timeout / 5,
             membership: node.membership(),
             group: protocol::group(kind),

@@ -32,6 +32,9 @@ pub(super) const PAGE_SIZE: usize = 256 << 10;
 /// Maximum number of items in a record or a request.
 pub(super) const PAGE_LEN: usize = 1000;
 
+/// Maximum number of messages in one request of a guest, whose rate is limited.
+pub(super) const GUEST_PAGE_LEN: usize = 100;
+
 /// Identifies a message among all queues. It is the same in each repetition, and is printed as 32 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Message)]
 #[message(tag = "distribute.queues.id")]
@@ -47,6 +50,22 @@ impl MessageId {
     /// Derives the id from the sender's own id. Stored ids depend on this function.
     pub(super) fn chosen(queue: &str, key: &Key, id: &dyn fmt::Display) -> Self {
         Self::from_bytes(digest(format!("{queue} {} {key}{id}", key.len()).as_bytes()))
+    }
+
+    /// Returns the id as which the gate passes this one on. No other sender can choose it, because no queue has an empty name.
+    #[cfg(feature = "guests")]
+    pub(super) fn of_guest(self, guest: &distribute::NodeName) -> Self {
+        Self::from_bytes(digest(format!(" {guest} {self}").as_bytes()))
+    }
+
+    /// Like [`of_guest`](Self::of_guest), but all results for one guest have the same [`family`](Self::family).
+    #[cfg(feature = "guests")]
+    pub(super) fn in_family_of(self, guest: &distribute::NodeName) -> Self {
+        Self(Self(0, 0).of_guest(guest).0, self.of_guest(guest).1)
+    }
+
+    pub(super) fn family(self) -> u64 {
+        self.0
     }
 
     fn from_bytes(bytes: [u8; 16]) -> Self {
@@ -77,7 +96,7 @@ pub(super) struct Item {
     pub(super) header: Bytes,
     pub(super) body: Bytes,
     /// Trace id, parent and flags.
-    trace: Option<([u8; 16], [u8; 8], u8)>,
+    pub(super) trace: Option<([u8; 16], [u8; 8], u8)>,
 }
 
 pub(super) fn decode<T: Message>(envelope: &Envelope, node: Option<&Node>) -> Result<T, CodecError> {

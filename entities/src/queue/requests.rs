@@ -39,6 +39,10 @@ impl Requests {
         &self.0.node
     }
 
+    pub(super) fn is_of_guest(&self) -> bool {
+        self.0.is_of_guest
+    }
+
     pub(super) fn max_message_size(&self) -> u64 {
         self.node().upgrade().map_or(0, |node| node.config().max_message_size as u64)
     }
@@ -53,6 +57,10 @@ impl Requests {
         command: Command,
         timeout: Duration,
     ) -> Result<Reply, QueueError> {
+        #[cfg(feature = "guests")]
+        if self.is_of_guest() && matches!(command, Command::Append { .. } | Command::Release(_)) {
+            return Box::pin(super::guest::send(self.node(), section, command, timeout)).await.map(|()| Reply::Done);
+        }
         let command = Arc::new(command);
         let send = |node: &Node, host: &NodeId, timeout| {
             let request = Request { section: section.key().clone(), command: Kept(command.clone()) };

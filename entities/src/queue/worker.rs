@@ -158,6 +158,7 @@ impl Worker {
                 Ok(streams) => Call::new(&self, streams).run().await,
                 Err(error) if error == QueueError::shutdown() => return,
                 Err(error @ QueueError::TooManyConsumers(_)) => _ = self.fatal_errors.send(error),
+                Err(error) if requests.is_of_guest() => _ = self.fatal_errors.send(error),
                 Err(error) if self.may_warn() => {
                     let Untyped { queue, name, .. } = &*self.consumer;
                     tracing::warn!(target: TARGET, queue, consumer = name, error = explain(&error), "worker cannot reach its queue");

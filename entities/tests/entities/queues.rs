@@ -1,6 +1,7 @@
 //! Queues and outboxes.
 
 mod delivery;
+mod guests;
 mod limits;
 #[cfg(unix)]
 pub(crate) mod money;

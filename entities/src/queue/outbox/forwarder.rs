@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::{Epochs, Lane, Outbox, PREFIX, STORE_TIMEOUT, within};
 use crate::error::explain;
-use crate::queue::item::{Items, MessageId, PAGE_LEN, PAGE_SIZE};
+use crate::queue::item::{GUEST_PAGE_LEN, Items, MessageId, PAGE_LEN, PAGE_SIZE};
 use crate::queue::name::SectionKey;
 use crate::queue::protocol::{Command, Source};
 use crate::queue::stored::{HoldId, unseal};
@@ -19,6 +19,9 @@ use crate::store::{Record, RecordRemoval, RecordScan};
 /// Bounds of the pause after a failure.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
+
+/// Longest pause after a gate has refused a message for a lasting reason.
+const MAX_REFUSED_PAUSE: Duration = Duration::from_secs(30);
 
 /// Limit for the time of one request, which doubles after each timeout.
 const MAX_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -64,9 +67,11 @@ impl Forwarder {
                 Ok(false) if self.try_end().await => return,
                 Ok(false) => {}
                 Err(error) => {
+                    let is_refused = self.outbox.requests.is_of_guest() && error.is_permanent();
+                    pause = pause.min(if is_refused { MAX_REFUSED_PAUSE } else { MAX_PAUSE });
                     self.on_failure(error);
                     sleep(pause).await;
-                    pause = MAX_PAUSE.min(2 * pause);
+                    pause *= 2;
                 }
             }
         }
@@ -108,11 +113,12 @@ impl Forwarder {
     async fn read(&mut self, epochs: &Epochs) -> Result<Vec<Record>, QueueError> {
         let max_message_size = self.outbox.max_message_size.min(self.outbox.store.dyn_max_write_size());
         let size = self.batch_size.min(max_message_size.div_ceil(4));
+        let limit = if self.outbox.requests.is_of_guest() { GUEST_PAGE_LEN } else { PAGE_LEN };
         loop {
             let shards = epochs.keys().copied().filter(|shard| !self.served.contains(shard)).collect();
             let scan = RecordScan::new(shards, &format!("{PREFIX}{} ", self.section));
-            let records = self.outbox.read(&RecordScan { size: size as u32, limit: PAGE_LEN as u16, ..scan }).await?;
-            if records.len() == PAGE_LEN || records.iter().map(|record| record.value.len()).sum::<usize>() >= size {
+            let records = self.outbox.read(&RecordScan { size: size as u32, limit: limit as u16, ..scan }).await?;
+            if records.len() == limit || records.iter().map(|record| record.value.len()).sum::<usize>() >= size {
                 self.served.extend(records.iter().map(|record| record.shard));
                 return Ok(records);
             }

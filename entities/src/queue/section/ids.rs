@@ -1,6 +1,7 @@
 //! The ids by which a section recognizes repeated messages: the newest ids, and the ids that outboxes hold.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::queue::item::MessageId;
 use crate::queue::stored::{Hold, HoldId, IdPage, IdState, Millis};
@@ -69,9 +70,18 @@ impl IdState {
     /// Keeps the pages from `first_page` to the newest one.
     pub(super) fn hold(&mut self, id: HoldId, first_page: u64, now: Millis) {
         if self.holds.len() == MAX_HOLDS {
-            self.holds.remove(0);
+            self.holds.remove(self.expendable_hold());
         }
         self.holds.push(Hold { id, pages: first_page..self.next_page() + 1, since: now });
+    }
+
+    /// Returns the oldest hold of the sender that has the most, so that a guest cannot push out the holds of others.
+    fn expendable_hold(&self) -> usize {
+        let mut counts = HashMap::<_, usize>::new();
+        for hold in &self.holds {
+            *counts.entry(hold.id.0.family()).or_default() += 1;
+        }
+        (0..self.holds.len()).min_by_key(|at| Reverse(counts[&self.holds[*at].id.0.family()])).unwrap_or(0)
     }
 
     pub(in crate::queue) fn release(&mut self, id: HoldId) {
@@ -86,5 +96,25 @@ impl IdState {
         self.newest.drain(..pages.len() * IDS_PER_PAGE);
         self.pages += pages.len() as u64;
         pages
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn guest_pushes_out_only_its_own_holds() {
+        let guest = "till@shop".parse().unwrap();
+        let others = [(); 2].map(|()| HoldId(MessageId::random()));
+        let mut state = IdState::default();
+        for other in others {
+            state.hold(other, 0, 0);
+            for _ in 0..MAX_HOLDS {
+                state.hold(HoldId(MessageId::random().in_family_of(&guest)), 0, 0);
+            }
+        }
+        assert_eq!(state.holds.len(), MAX_HOLDS);
+        assert_eq!([state.holds[0].id, state.holds[1].id], others);
     }
 }

@@ -1,0 +1,149 @@
+//! The handler that sends to a queue for a guest.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribute::__private::{GuestCall, GuestRule};
+use distribute::error::RegistryError;
+use distribute::guest::{Gate, GuestName};
+use distribute::message::Envelope;
+use distribute::{Bytes, CallContext, Effect, Message, Node};
+use tokio::time::Instant;
+
+use super::TARGET;
+use super::error::QueueError;
+use super::guest::{Refusal, Submission, method};
+use super::item::{GUEST_PAGE_LEN, Item, Items, PAGE_SIZE};
+use super::name::{Queue, SectionKey};
+use super::protocol::{Command, Source};
+use super::requests::Requests;
+use super::stored::HoldId;
+use crate::error::explain;
+use crate::key::Key;
+
+/// Size of a request after the gate has encoded its messages again, in bytes: a page and the largest message.
+const MAX_SIZE: usize = 6 * PAGE_SIZE;
+
+/// Time that messages may wait for the rate of their guest.
+const MAX_DELAY: Duration = Duration::from_secs(5);
+
+impl<T: Message> Queue<T> {
+    /// Lets the guests of a gate send to this queue, if they may call `queue.NAME.send`. Needs the feature `guests`.
+    ///
+    /// `keys` returns the patterns of the keys that a guest may use, as in `|guest| [format!("{guest}/**")]`. Segments have a `/`
+    /// between them. A `*` matches one segment, and a final `**` any number of them, including none.
+    ///
+    /// The gate decodes each message, and limits the [rate](distribute::guest::GateBuilder::max_rate) of each guest. The ids of
+    /// one guest are apart from all others. A refused message stays in a [`LocalOutbox`](super::LocalOutbox), whose `stats` have
+    /// the reason.
+    ///
+    /// # Errors
+    /// [`RegistryError::MethodTaken`] if it was called before.
+    pub fn allow_sending<K>(
+        &self,
+        gate: &Gate,
+        keys: impl Fn(&GuestName) -> K + Send + Sync + 'static,
+    ) -> Result<(), RegistryError>
+    where
+        K: IntoIterator<Item: Into<String>>,
+    {
+        let queue = self.clone();
+        let recode = move |guest: &GuestCall, gate: &Node, key: &Key, envelope: &Envelope| {
+            let message: T = guest.decode(gate, envelope)?;
+            Item::encode(&queue, key, &message, Some(gate)).map_err(|error| guest.refuse("value", &explain(&error)))
+        };
+        serve(gate, self.name(), GuestRule::new(gate.node(), method(self.name()).name(), keys), Box::new(recode))
+    }
+}
+
+/// Returns a message as the gate's own type writes it, so that no unchecked part of it reaches the workers.
+type Recode = dyn Fn(&GuestCall, &Node, &Key, &Envelope) -> Result<(SectionKey, Item), String> + Send + Sync;
+
+struct Handler {
+    queue: String,
+    rule: GuestRule,
+    recode: Box<Recode>,
+    requests: Requests,
+}
+
+fn serve(gate: &Gate, queue: &str, rule: GuestRule, recode: Box<Recode>) -> Result<(), RegistryError> {
+    let handler = Arc::new(Handler { queue: queue.to_owned(), rule, recode, requests: Requests::of(gate.member()) });
+    gate.node().handle(method(queue), move |submission| handler.clone().handle(submission)).map(drop)
+}
+
+async fn pace(guest: &GuestCall, messages: usize, bytes: usize) -> Result<(), Refusal> {
+    match guest.pace(messages, bytes, MAX_DELAY).await {
+        true => Ok(()),
+        false => Err(Refusal::Later(guest.refuse("rate", &"this guest exceeds the `max_rate` of the gate"))),
+    }
+}
+
+fn malformed(guest: &GuestCall) -> String {
+    guest.refuse("value", &"the request is malformed or too large")
+}
+
+impl Handler {
+    async fn handle(self: Arc<Self>, Submission { section, items, hold, released }: Submission) -> Result<(), Refusal> {
+        let guest = self.rule.caller();
+        let section = SectionKey::parse(&section)
+            .filter(|section| section.queue() == self.queue && items.0.len() <= GUEST_PAGE_LEN);
+        let section = section.ok_or_else(|| Refusal::Invalid(malformed(&guest)))?;
+        let paid = items.size();
+        pace(&guest, items.0.len(), paid).await?;
+        let gate = guest.gate().ok_or_else(|| Refusal::Later("the gate is stopping".to_owned()))?;
+        let items = self.check(&guest, &gate, &section, items).map_err(Refusal::Invalid)?;
+        if items.size() > paid {
+            pace(&guest, 0, items.size() - paid).await?;
+        }
+        let [hold, released] = [hold, released].map(|hold| Some(HoldId(hold?.0.in_family_of(&guest.name))));
+        let command = match (hold, released) {
+            (None, Some(released)) if items.0.is_empty() => Command::Release(released),
+            (None, _) => Command::Append { items, source: Source::Sender },
+            (Some(hold), released) => Command::Append { items, source: Source::Outbox { hold, released } },
+        };
+        self.submit(&guest, &section, command).await
+    }
+
+    fn check(&self, guest: &GuestCall, gate: &Node, section: &SectionKey, items: Items) -> Result<Items, String> {
+        let mut checked = Items::default();
+        let mut size = 0;
+        // Each header is read once, because the plan for its shape takes time.
+        for run in items.0.chunk_by(|one, next| one.header == next.header) {
+            let header = run[0].envelope().map_err(|_| malformed(guest))?.with_body(Bytes::new());
+            for item in run {
+                if !item.is_valid() {
+                    return Err(malformed(guest));
+                }
+                guest.check_keys(&item.key)?;
+                let (of_key, recoded) =
+                    (self.recode)(guest, gate, &item.key, &header.clone().with_body(item.body.clone()))?;
+                size += recoded.size();
+                if of_key != *section || size > MAX_SIZE {
+                    return Err(malformed(guest));
+                }
+                checked.0.push(Item { id: item.id.of_guest(&guest.name), trace: item.trace, ..recoded });
+            }
+        }
+        Ok(checked)
+    }
+
+    async fn submit(&self, guest: &GuestCall, section: &SectionKey, command: Command) -> Result<(), Refusal> {
+        // The guest must get the cause before its own deadline.
+        let left =
+            CallContext::current().expect("this is a handler").deadline().saturating_duration_since(Instant::now());
+        let timeout = self.requests.default_timeout().min(left * 3 / 4);
+        match self.requests.ask(section, command, timeout).await {
+            Ok(_) => Ok(()),
+            Err(error @ QueueError::Full { .. }) => {
+                guest.refuse("unavailable", &error);
+                Err(Refusal::Full)
+            }
+            // The error may name hosts and databases.
+            Err(error) => {
+                tracing::debug!(target: TARGET, queue = self.queue, error = explain(&error), "cannot send for a guest");
+                let reason = guest.refuse("unavailable", &"the queue has no host, or its store has failed");
+                Err(if error.effect() == Effect::NotDone { Refusal::Later(reason) } else { Refusal::Unconfirmed })
+            }
+        }
+    }
+}
