@@ -4,8 +4,10 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, ValueEnum};
 use distribute::error::{AuthError, ConnectError, ParseError};
+use distribute::guest::GuestCredential;
 use distribute::node::NodeBuilder;
 use distribute::trust::{AllowList, CertificateNames};
 use distribute::{Config, Cookie, Identity, Node, NodeName};
@@ -24,12 +26,17 @@ pub(crate) struct Access {
     #[arg(long = "node", short = 'n', global = true, env = "DISTRIBUTE_NODE", value_delimiter = ',')]
     #[arg(value_name = "NODE", value_parser = contact, hide_env_values = true)]
     pub(crate) contacts: Vec<Contact>,
-    /// File with the cookie of the cluster.
+    /// File with the cookie of the cluster; for `guest new`, with the cookie of the gates.
     ///
     /// The variable `DISTRIBUTE_COOKIE` may contain the cookie itself instead.
     /// Without certificates, the default is `cluster.cookie`.
     #[arg(long, short, global = true, env = "DISTRIBUTE_COOKIE_FILE")]
     cookie_file: Option<PathBuf>,
+    #[arg(skip)]
+    pub(crate) has_cookie_option: bool,
+    /// File with the credential of a guest that may inspect. It replaces the cookie, and --node is then a gate.
+    #[arg(long, global = true, env = "DISTRIBUTE_GUEST", value_name = "FILE")]
+    pub(crate) guest: Option<PathBuf>,
     /// Name of the cluster.
     #[arg(long, global = true, env = "DISTRIBUTE_CLUSTER", default_value = "default")]
     pub(crate) cluster: String,
@@ -77,7 +84,7 @@ fn trimmed(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '"' | '\''))
 }
 
-fn node_name(text: &str) -> Result<NodeName, ParseError> {
+pub(crate) fn node_name(text: &str) -> Result<NodeName, ParseError> {
     trimmed(text).parse()
 }
 
@@ -92,7 +99,7 @@ pub(crate) fn seconds(text: &str) -> Result<Duration, &'static str> {
     seconds.map(Duration::from_secs_f64).ok_or("expected a number of seconds above 0, up to 86400")
 }
 
-fn invalid(error: impl std::error::Error) -> Failure {
+pub(crate) fn invalid(error: impl std::error::Error) -> Failure {
     Failure::Failed(USAGE, explain(&error))
 }
 
@@ -100,6 +107,15 @@ fn invalid(error: impl std::error::Error) -> Failure {
 const COOKIE: &str = "DISTRIBUTE_COOKIE";
 
 impl Access {
+    /// Lets the option `--cookie-file` override the variable `DISTRIBUTE_GUEST`.
+    pub(crate) fn prefer_options(&mut self, matches: &ArgMatches) {
+        let is_option = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+        self.has_cookie_option = is_option("cookie_file");
+        if self.has_cookie_option && !is_option("guest") {
+            self.guest = None;
+        }
+    }
+
     /// Loads the cookie of the cluster.
     pub(crate) fn cookie(&self) -> Result<Cookie, Failure> {
         let cookie = match &self.cookie_file {
@@ -146,6 +162,22 @@ impl Access {
     /// Starts a node that is no member.
     pub(crate) async fn start_node(&self, cluster: &str) -> Result<Node, Failure> {
         self.builder(cluster)?.hidden().start().await.map_err(invalid)
+    }
+
+    /// Starts a guest, which looks for a gate among the contacts.
+    pub(crate) async fn start_guest(&self, file: &Path) -> Result<Node, Failure> {
+        let credential = GuestCredential::load(file).map_err(invalid)?;
+        if !credential.may_inspect() {
+            return Err(Failure::Failed(USAGE, format!("{} was issued without --inspect", file.display())));
+        }
+        let mut builder = Node::guest(credential);
+        for contact in self.contacts()? {
+            builder = match contact {
+                Contact::Tunnel(url) => builder.tunnel(url),
+                contact => builder.join(contact.to_string()),
+            };
+        }
+        builder.start().await.map_err(invalid)
     }
 
     /// Replaces the hidden node by a client, because relays connect only members.

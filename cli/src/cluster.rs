@@ -1,5 +1,7 @@
 //! Connection to a cluster, and questions to its members.
 
+mod gate;
+
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,6 +9,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use distribute::error::{AuthError, CallError, ConnectError, IdentityError, SendError};
+use distribute::guest::GATE;
 use distribute::inspect::{InspectionClient, Page, PageRequest};
 use distribute::membership::{Member, MemberState};
 use distribute::message::Envelope;
@@ -25,7 +28,7 @@ pub(crate) fn unreachable(node: &Contact, error: &ConnectError) -> String {
             "; `distribute cookie show-fingerprint` compares cookies, and --cluster sets the name of the cluster"
         }
         ConnectError::Auth(AuthError::UnknownIssuer | AuthError::UnsupportedProtocol) => {
-            "; a cluster with a PKI needs --ca, --cert, --key and --name"
+            "; a cluster with a PKI needs --ca, --cert, --key and --name, and a gate needs --guest"
         }
         ConnectError::Auth(AuthError::NameMismatch) if matches!(node, Contact::Address(..)) => {
             "; with `--cert-names host`, give the host as it is in the name of the node"
@@ -151,6 +154,14 @@ impl Cluster {
 
     /// Connects to the first node that responds.
     pub(crate) async fn connect(access: &Access) -> Result<Self, Failure> {
+        if let Some(file) = &access.guest {
+            let node = access.start_guest(file).await?;
+            let member = gate::member(&node, access.timeout).await;
+            if member.is_err() {
+                node.shutdown().await;
+            }
+            return Ok(Self::new(node, member?, access.timeout));
+        }
         let node = access.start_node(&access.cluster).await?;
         Self::connect_with(node, access).await
     }
@@ -215,9 +226,15 @@ impl Cluster {
         self.contacts.borrow()[0].clone()
     }
 
+    /// Returns whether the tool is a guest. Its gate then forwards each query, as the contact.
+    pub(crate) fn is_guest(&self) -> bool {
+        distribute::__private::is_guest(&self.node)
+    }
+
     /// Returns the member through which the tool reaches a node, if it cannot dial the node.
     pub(crate) fn forwarder(&self, node: &NodeName) -> Option<NodeName> {
-        Some(self.contact()).filter(|contact| contact != node && self.outbound_only.borrow().contains(node))
+        Some(self.contact())
+            .filter(|contact| self.is_guest() || contact != node && self.outbound_only.borrow().contains(node))
     }
 
     /// Calls a method of the inspection service.
@@ -254,7 +271,11 @@ impl Cluster {
         request: Q,
     ) -> Result<R, Unanswered> {
         let request = Envelope::new(&request).map_err(CallError::from)?;
-        let call = InspectionClient::new(&self.node, &contact).forward(node.clone(), method.name().to_owned(), request);
+        let client = match self.is_guest() {
+            true => InspectionClient::new(&self.node, GATE),
+            false => InspectionClient::new(&self.node, &contact),
+        };
+        let call = client.forward(node.clone(), method.name().to_owned(), request);
         match call.timeout(timeout).await {
             Ok(Ok(response)) => response.decode().map_err(|_| Unanswered::Incompatible),
             Ok(Err(error)) => Err(Unanswered::forwarded(contact, error)),

@@ -3,6 +3,7 @@
 mod capabilities;
 mod entities;
 mod finding;
+mod guests;
 mod outsiders;
 mod queues;
 mod unreachable;
@@ -24,16 +25,8 @@ use crate::cluster::{CONNECT_TIME, Cluster, Unanswered, each};
 use crate::output::{Failure, Output, duration, some_of};
 
 pub(crate) async fn run(access: &Access, nodes: &[String], output: &Output) -> Result<(), Failure> {
-    let node = access.start_node(&access.cluster).await?;
     let mut findings = BTreeSet::new();
-    let mut cluster: Option<Cluster> = None;
-    for contact in access.contacts()? {
-        match (access.connect(&node, contact).await, &cluster) {
-            (Ok(_), Some(first)) if !first.is_contact_draining().await => {}
-            (Ok(name), _) => cluster = Some(Cluster::new(node.clone(), name, access.timeout)),
-            (Err(error), _) => drop(findings.insert(unreachable(access, contact, &error).await)),
-        }
-    }
+    let cluster = connect(access, &mut findings).await?;
     let mut checked = 0;
     if let Some(cluster) = cluster {
         let examined = examine(&cluster, access, nodes, &mut findings).await;
@@ -48,6 +41,24 @@ pub(crate) async fn run(access: &Access, nodes: &[String], output: &Output) -> R
         output.text(&summary(&findings, checked))?;
     }
     if findings.iter().any(|finding| finding.severity == Problem) { Err(Failure::Reported) } else { Ok(()) }
+}
+
+/// Tries all contacts, and adds their faults.
+async fn connect(access: &Access, findings: &mut BTreeSet<Finding>) -> Result<Option<Cluster>, Failure> {
+    if access.guest.is_some() {
+        findings.extend(guests::omitted());
+        return Cluster::connect(access).await.map(Some);
+    }
+    let node = access.start_node(&access.cluster).await?;
+    let mut cluster: Option<Cluster> = None;
+    for contact in access.contacts()? {
+        match (access.connect(&node, contact).await, &cluster) {
+            (Ok(_), Some(first)) if !first.is_contact_draining().await => {}
+            (Ok(name), _) => cluster = Some(Cluster::new(node.clone(), name, access.timeout)),
+            (Err(error), _) => drop(findings.insert(unreachable(access, contact, &error).await)),
+        }
+    }
+    Ok(cluster)
 }
 
 /// Answers of one member.
@@ -101,12 +112,13 @@ async fn examine(
     findings.extend(differences(&reports));
     let inspected: Vec<_> = reports.keys().collect();
     findings.extend(capabilities::findings(cluster, &reachable, &inspected).await);
+    findings.extend(guests::findings(cluster, &inspected).await);
     findings.extend(entities::findings(cluster, &selected).await);
     if selected.is_empty() {
         findings.extend(queues::findings(cluster).await);
     }
     // A tunnel leads only to members.
-    if selected.is_empty() && !access.has_tunnel() {
+    if selected.is_empty() && !access.has_tunnel() && !cluster.is_guest() {
         let connected = reports.values().flat_map(|report| &report.sessions).filter_map(|session| session.address);
         let rejections = reports.values().map(|report| &report.rejections);
         let (former, rejected) = tokio::join!(

@@ -79,7 +79,7 @@ pub(crate) async fn run(
     let publishers = nodes_by_feed(hidden, PUBLISHERS_PREFIX, prefix).await?;
     let subscribers = nodes_by_feed(hidden, SUBSCRIBERS_PREFIX, prefix).await?;
     let needs_relay = publishers.values().flatten().any(|node| hidden.forwarder(node).is_some());
-    let cluster = if needs_relay { hidden.join(access, joined).await? } else { hidden };
+    let cluster = if needs_relay && !hidden.is_guest() { hidden.join(access, joined).await? } else { hidden };
     let mut rows = Vec::new();
     let ask = async |node: &NodeName| {
         let mut by_feed = BTreeMap::new();
@@ -123,6 +123,9 @@ pub(crate) async fn run(
 
 /// Asks a node for its publishers of a feed.
 pub(crate) async fn stats(cluster: &Cluster, node: &NodeName, feed: &str) -> Result<Vec<PublisherStats>, Unanswered> {
+    if cluster.is_guest() {
+        return cluster.ask(node, STATS, feed.to_owned()).await;
+    }
     if cluster.node.membership().member(node).is_some_and(|member| member.outbound_only) {
         // The node refuses a new member until it has heard of it. The call reports a failure.
         let _ = cluster.node.connect(node).timeout(CONNECT_TIME).await;

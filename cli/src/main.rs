@@ -7,11 +7,13 @@ mod call;
 mod change;
 mod cluster;
 mod contact;
+mod credentials;
 mod dead_letters;
 mod describe;
 mod doctor;
 mod entities;
 mod feeds;
+mod guests;
 mod json;
 mod keys;
 mod output;
@@ -24,11 +26,11 @@ mod top;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::access::Access;
 use crate::cluster::Cluster;
-use crate::output::{Failure, INTERRUPTED, Output};
+use crate::output::{Failure, INTERRUPTED, Output, USAGE};
 
 #[derive(Parser)]
 #[command(name = "distribute", version, about = "Shows and changes clusters of the Rust library distribute.")]
@@ -45,6 +47,7 @@ Examples:
   distribute queues                     backlog and workers of each consumer
   distribute feeds                      publishers, subscribers and their lag
   distribute subscribe prices 'eu/*'    values of a feed as they are published
+  distribute guests                     connected guests and their expiry
   distribute events --follow            events of all members as they happen
   distribute top                        live view of the cluster
   distribute doctor                     looks for faults and explains them
@@ -140,6 +143,15 @@ enum Command {
     },
     /// Prints the events of a feed as lines of JSON, until the tool is interrupted. Needs `show_values` on the publishers.
     Subscribe(subscribe::Options),
+    /// Lists the connected guests, with their gates and their expiry.
+    Guests {
+        /// Lists only the guests that begin with this text.
+        #[arg(default_value = "", hide_default_value = true)]
+        prefix: String,
+    },
+    /// Issues, shows and revokes the credentials of guests. Needs no cluster.
+    #[command(subcommand)]
+    Guest(credentials::GuestCommand),
     /// Prints the counters and gauges of nodes.
     Stats {
         /// The nodes. The default is the node to which the tool connects.
@@ -211,9 +223,29 @@ enum Command {
     },
 }
 
+impl Command {
+    /// Returns whether the command changes the cluster or reads values, which a guest cannot.
+    fn needs_member(&self) -> bool {
+        matches!(
+            self,
+            Self::Call(_)
+                | Self::Keys { .. }
+                | Self::Entity { .. }
+                | Self::DeadLetters(_)
+                | Self::Subscribe(_)
+                | Self::Trust { .. }
+                | Self::Drain { .. }
+                | Self::ForceLeave { .. }
+        )
+    }
+}
+
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let Arguments { access, json, command } = Arguments::parse();
+    let matches = Arguments::command().get_matches();
+    let Arguments { mut access, json, command } =
+        Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    access.prefer_options(&matches);
     let output = Output { json };
     match run(access, command, &output).await {
         Ok(()) => ExitCode::SUCCESS,
@@ -222,7 +254,12 @@ async fn main() -> ExitCode {
 }
 
 async fn run(access: Access, command: Command, output: &Output) -> Result<(), Failure> {
+    if access.guest.is_some() && command.needs_member() {
+        let reason = "this command changes the cluster or reads its values, so it needs the cookie instead of --guest";
+        return Err(Failure::Failed(USAGE, reason.to_owned()));
+    }
     match command {
+        Command::Guest(command) => return credentials::run(command, &access, output),
         Command::Cookie(command) => return change::cookie(&command, &access, output),
         Command::Completions { shell } => {
             let mut script = Vec::new();
@@ -256,6 +293,7 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
             Command::DeadLetters(options) => dead_letters::run(&cluster, &options, output).await,
             Command::Feeds { prefix } => feeds::run(&access, &cluster, &mut joined, &prefix, output).await,
             Command::Subscribe(options) => subscribe::run(&access, &cluster, &mut joined, &options, output).await,
+            Command::Guests { prefix } => guests::run(&cluster, &prefix, output).await,
             Command::Stats { nodes, filter } => show::stats(&cluster, &nodes, &filter, output).await,
             Command::Events { nodes, follow, warnings } => {
                 show::events(&cluster, &nodes, follow, warnings, output).await
@@ -264,7 +302,11 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
             Command::Ping { nodes } => show::ping(&cluster, &nodes, output).await,
             Command::Drain { node, wait } => change::drain(&cluster, &node, wait, output).await,
             Command::ForceLeave { nodes } => remove::force_leave(&cluster, &nodes, output).await,
-            Command::Trust { .. } | Command::Doctor { .. } | Command::Cookie(_) | Command::Completions { .. } => {
+            Command::Trust { .. }
+            | Command::Doctor { .. }
+            | Command::Cookie(_)
+            | Command::Guest(_)
+            | Command::Completions { .. } => {
                 unreachable!("handled above")
             }
         }

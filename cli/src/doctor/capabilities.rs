@@ -16,7 +16,8 @@ pub(super) async fn findings(cluster: &Cluster, reachable: &[NodeName], inspecte
 
     // The tool has no handshake with an outbound-only member. Exactly the nodes that read by name serve and forward
     // the query for scopes.
-    let has_inspection = |name: &&NodeName| inspected.contains(name) || **name == cluster.contact();
+    let has_inspection =
+        |name: &&NodeName| cluster.is_guest() || inspected.contains(name) || **name == cluster.contact();
     let forwarder = by_name.iter().map(|peer| peer.id.name()).find(has_inspection);
     let outbound_only = inspected.iter().copied().filter(|name| cluster.forwarder(name).is_some());
     let answers = each(outbound_only.cloned(), async |name| {

@@ -24,6 +24,7 @@ mod calls;
 mod entities;
 mod feeds;
 mod firewall;
+mod guests;
 mod maintenance;
 mod queues;
 mod terminal;
@@ -185,7 +186,7 @@ impl Cluster {
         let mut command = Command::new(env!("CARGO_BIN_EXE_distribute"));
         let contact = self.nodes.first().map_or("a@127.0.0.1:1", |first| first.name.as_str());
         command.current_dir(&self.directory).env("DISTRIBUTE_NODE", contact);
-        if !arguments.contains("--ca") {
+        if !arguments.contains("--ca ") {
             command.env("DISTRIBUTE_COOKIE_FILE", "cookie");
         }
         command.args(arguments.split_whitespace()).stdin(Stdio::null());
