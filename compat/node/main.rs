@@ -188,6 +188,10 @@ impl Program {
             ["pauses", ref words @ ..] => return self.pauses.run(words).await,
             ["stored", ref words @ ..] => return stored::run(words),
             ["election", ref words @ ..] => return self.run_election(words).await,
+            ["reach", group] => {
+                const REACH: distribute::Method<(), Option<NodeName>> = distribute::Method::new("reach");
+                return Ok(json!(self.node.call(distribute::Group::parse(group.to_string())?, REACH, ()).await.ok()));
+            }
             ["ready"] => node.ready().await?,
             ["connect", peer] => drop(node.connect(&peer.parse()?).await?),
             ["shutdown"] => node.shutdown().await,

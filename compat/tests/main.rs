@@ -33,6 +33,7 @@ mod before_0_1_2;
 mod broadcasts;
 mod cluster;
 mod files;
+mod guests;
 mod harness;
 mod large;
 mod rolling;

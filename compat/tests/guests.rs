@@ -1,0 +1,109 @@
+//! Released members beside guests and gates, which run in the process of the test.
+
+use std::time::Duration;
+
+use distribute::error::{AuthError, ConnectError, GuestRefusal};
+use distribute::guest::{self, GuestCredential, Revocations};
+use distribute::node::NodeBuilder;
+use distribute::trust::CertificateNames;
+use distribute::{CallContext, Cookie, Identity, Method, Node, NodeName};
+use kit::ca::Ca;
+use kit::ports::reserve_name;
+
+use crate::harness::Build::Released;
+use crate::harness::{Cluster, released, until};
+
+async fn failure(node: Node) -> ConnectError {
+    let report = node.join_report().timeout(Duration::from_secs(60)).await;
+    node.shutdown().await;
+    report.failed().next().unwrap_or_else(|| panic!("{report:?}")).1.clone()
+}
+
+#[tokio::test]
+#[ignore = "run compat/check.sh"]
+async fn released_member_rejects_a_guest() {
+    let cluster = Cluster::new();
+    let cookie = Cookie::load(cluster.path().join("cookie")).unwrap();
+    let credential = GuestCredential::builder("pump@site", None).issue(&cookie).unwrap();
+    let file = credential.reveal();
+    let ca = Ca::root("authority");
+    cluster.write("ca.pem", &(ca.root_pem() + &file[file.rfind("-----BEGIN").unwrap()..]));
+    let name = reserve_name("pki");
+    let signed = ca.sign(&[], &[&format!("distribute://default/{name}"), "distribute://default/pump@site:4370"]);
+    cluster.write("pki.pem", &signed.chain_pem());
+    cluster.write("pki.key", &signed.key_pem());
+    let pki = Identity::from_pem_bytes(ca.root_pem(), signed.chain_pem(), signed.key_pem())
+        .certificate_names(CertificateNames::Uri);
+
+    let has_tunnels = released() >= [0, 1, 2];
+    for (name, options, identity) in [("plain", "", cookie.into()), (&name, "pki=pki", pki)] {
+        let listener = if has_tunnels { "listen-for-tunnels=127.0.0.1:0" } else { "" };
+        let member = cluster.start(Released, name, &format!("{options} {listener}"));
+        let url = has_tunnels.then(|| format!("ws://{}", member.run("tunnel-address").as_str().unwrap()));
+        for seed in url.iter().chain([&member.name]) {
+            let start = async |builder: NodeBuilder| {
+                let builder = if seed.starts_with("ws:") { builder.tunnel(seed) } else { builder.join(seed) };
+                builder.bind(([127, 0, 0, 1], 0).into()).start().await.unwrap()
+            };
+            assert_eq!(
+                failure(start(Node::guest(credential.clone())).await).await,
+                ConnectError::Guest(GuestRefusal::NotAGate)
+            );
+            // With the protocol of members. No task of the node has run yet.
+            let impostor = start(Node::builder("pump@site").hidden().identity(Identity::clone(&identity))).await;
+            distribute::internals::present_to_members(&impostor, &credential);
+            assert_eq!(failure(impostor).await, ConnectError::Auth(AuthError::InvalidCertificate), "{seed}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "run compat/check.sh"]
+async fn released_member_reaches_a_guest_that_moves_and_restarts_in_1970() {
+    /// Returns the name of the gate that has called the guest.
+    const REACH: Method<(), Option<NodeName>> = Method::new("reach");
+
+    let cluster = Cluster::new();
+    let caller = cluster.start(Released, "caller", "");
+    let cookie = Cookie::load(cluster.path().join("cookie")).unwrap();
+    let credential = GuestCredential::builder("pump@site", None).serve("reach").issue(&cookie).unwrap();
+    let mut gates = Vec::new();
+    for _ in 0..2 {
+        let member =
+            Node::builder("member@127.0.0.1:0").cookie(cookie.clone()).join(&caller.name).start().await.unwrap();
+        let gate = member.gate("gate@127.0.0.1:0", cookie.clone()).start().await.unwrap();
+        gate.set_revocations(Revocations::default());
+        let node = gate.node().clone();
+        let pump = credential.name().clone();
+        let reach = move |()| {
+            let call = node.call(&pump, REACH, ());
+            async { call.await.ok().flatten() }
+        };
+        member.handle(REACH, reach).unwrap();
+        gates.push(gate);
+    }
+    let start = async |generation| {
+        let builder =
+            gates.iter().fold(Node::guest(credential.clone()), |builder, gate| builder.join(gate.node().name()));
+        let pump = builder.generation(generation).start().await.unwrap();
+        pump.handle(REACH, async |()| Some(CallContext::current()?.caller().name().clone())).unwrap();
+        pump
+    };
+    let reached_gate = || {
+        let mut found = None;
+        until("the released member reaches the guest", || {
+            let name = caller.run(format!("reach {}", guest::group(credential.name()).name()));
+            found = gates.iter().find(|gate| name == gate.node().name().as_str());
+            found.is_some()
+        });
+        found.unwrap().node()
+    };
+    let pump = start(1_800_000_000_000_000).await;
+    let first = reached_gate();
+    first.shutdown().await;
+    assert_ne!(reached_gate().name(), first.name());
+    pump.shutdown().await;
+    let pump = start(1).await;
+    assert_eq!(reached_gate().sessions(), [pump.id()]);
+    caller.stop();
+}
