@@ -1,0 +1,5 @@
+#![cfg_attr(fuzzing, no_main)]
+
+use distribute::internals::fuzz::guests::{check, seeds};
+
+distribute_fuzz::target!(check, seeds);
