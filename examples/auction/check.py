@@ -5,35 +5,14 @@
     examples/auction/check.py PROGRAM browser [PICTURE]   bids in headless Chromium; exits with 77 without `chromedriver`
 """
 
-import base64, concurrent.futures, contextlib, http.client, itertools, json, os, pathlib, random, shutil, signal
-import subprocess, sys, tempfile, threading, time, urllib.request, uuid
+import concurrent.futures, contextlib, http.client, itertools, json, pathlib, random, signal, sys, tempfile, threading
+import time, uuid
 
-TIMEOUT = 90
+sys.dont_write_bytecode = True
+sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "common"))
+from web import TIMEOUT, Browser, cleanup, request, start, start_driver, until, without_proxy
+
 DISCONNECTED = (OSError, http.client.HTTPException)
-
-without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-cleanup = contextlib.ExitStack()
-
-
-def request(method, url, body=None):
-    data = None if body is None else json.dumps(body).encode()
-    sent = urllib.request.Request(url, data, {"content-type": "application/json"}, method=method)
-    with without_proxy.open(sent, timeout=TIMEOUT) as response:
-        return json.loads(response.read() or "null")
-
-
-def until(what, condition):
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, f"not in time: {what}"
-        time.sleep(0.05)
-
-
-def start(*command):
-    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-    cleanup.callback(process.wait)
-    cleanup.callback(process.kill)
-    return process
 
 
 class Host:
@@ -124,40 +103,8 @@ def check_load(site):
     print(f"{len(stored)} auctions have closed, with all {len(load.acknowledged)} acknowledged and {len(load.seen)} seen bids")
 
 
-class Browser:
-    def __init__(self, driver, url):
-        flags = ["--headless", "--disable-gpu", "--disable-background-networking", "--disable-component-update"]
-        flags += ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
-        flags += ["--disable-dev-shm-usage", "--window-size=940,600", *["--no-sandbox"] * (os.geteuid() == 0)]
-        wanted = {"goog:chromeOptions": {"args": flags}, "timeouts": {"implicit": 1000 * TIMEOUT}}
-        session = request("POST", f"{driver}/session", {"capabilities": {"alwaysMatch": wanted}})
-        self.session = f"{driver}/session/{session['value']['sessionId']}"
-        cleanup.callback(request, "DELETE", self.session)
-        request("POST", f"{self.session}/url", {"url": url})
-
-    def find(self, selector):
-        [found] = request("POST", f"{self.session}/element", {"using": "css selector", "value": selector})["value"].values()
-        return f"{self.session}/element/{found}"
-
-    def click(self, selector):
-        request("POST", f"{self.find(selector)}/click", {})
-
-    def submit(self, form, **fields):
-        for name, text in fields.items():
-            field = self.find(f"{form} [name={name}]")
-            request("POST", f"{field}/clear", {})
-            request("POST", f"{field}/value", {"text": text})
-        self.click(f"{form} button")
-
-    def shows(self, selector, text):
-        until(f"{selector} shows {text}", lambda: request("GET", f"{self.find(selector)}/text")["value"] == text)
-
-
 def check_browser(site, picture=None):
-    if not shutil.which("chromedriver"):
-        sys.exit(77)
-    started = next(line for line in start("chromedriver", "--port=0").stdout if "started successfully" in line)
-    driver = f"http://127.0.0.1:{started.split()[-1].rstrip('.')}"
+    driver = start_driver()
     launcher = start(*site)
     urls = [launcher.stdout.readline().split()[2] for _ in range(3)]
 
@@ -180,7 +127,7 @@ def check_browser(site, picture=None):
         seller.shows("#best", "No bids")
         seller.submit("#bid", bidder="bidder 7", amount="140.50")
         seller.shows("#best", "140.50 by bidder 7")
-        pathlib.Path(picture).write_bytes(base64.b64decode(request("GET", f"{seller.session}/screenshot")["value"]))
+        seller.save_picture(picture)
     launcher.terminate()
     assert launcher.wait(TIMEOUT) == 0
     print("a bid on one node appears on another, and markup stays text")

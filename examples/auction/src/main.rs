@@ -3,6 +3,8 @@
 
 mod auction;
 mod http;
+#[path = "../../common/stop.rs"]
+mod stop;
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -73,7 +75,8 @@ async fn serve(name: &str, options: &Options) -> Result<(), BoxError> {
     let auctions = Entities::new(&node);
     auctions.host(store.clone()).show_state().await?;
 
-    let stop = futures_util::future::select(stop_signal()?.boxed(), end_of_input().boxed()).map(drop).boxed().shared();
+    let stop =
+        futures_util::future::select(stop::signal()?.boxed(), stop::end_of_input().boxed()).map(drop).boxed().shared();
     println!("{} serves http://{}", node.name(), listener.local_addr()?);
     let router = http::router(http::Site { auctions, store, stop: stop.clone() });
     axum::serve(listener, router).with_graceful_shutdown(stop).await?;
@@ -82,7 +85,7 @@ async fn serve(name: &str, options: &Options) -> Result<(), BoxError> {
 }
 
 async fn start_three(options: &Options) -> Result<(), BoxError> {
-    let stop = stop_signal()?;
+    let stop = stop::signal()?;
     let mut join = Vec::new();
     let mut children = Vec::new();
     for (name, number) in ["a", "b", "c"].into_iter().zip(0..) {
@@ -102,24 +105,4 @@ async fn start_three(options: &Options) -> Result<(), BoxError> {
         child.wait().await?; // also ends its input
     }
     Ok(())
-}
-
-fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
-    #[cfg(unix)]
-    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
-    #[cfg(not(unix))]
-    let mut terminate = tokio::signal::windows::ctrl_close()?;
-    Ok(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = tokio::signal::ctrl_c() => {}
-        }
-    })
-}
-
-/// Reads in a thread, because the runtime would wait for a read of its own.
-async fn end_of_input() {
-    let (report, ended) = tokio::sync::oneshot::channel();
-    std::thread::spawn(|| report.send(std::io::copy(&mut std::io::stdin(), &mut std::io::sink())));
-    let _ = ended.await;
 }
