@@ -1,0 +1,96 @@
+#!/usr/bin/env python3
+"""Checks the chain of shops with real processes on loopback. Needs Unix.
+
+    examples/shops/check.py PROGRAM apart               starts backends and a till one by one, each with its own files
+    examples/shops/check.py PROGRAM browser [PICTURE]   uses the page in headless Chromium; exits with 77 without `chromedriver`
+"""
+
+import json, os, pathlib, shutil, signal, subprocess, sys, tempfile, time
+
+sys.dont_write_bytecode = True
+sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "common"))
+from web import TIMEOUT, Browser, cleanup, request, start, start_driver, without_proxy
+
+
+def await_update(url, condition):
+    deadline = time.monotonic() + TIMEOUT
+    with without_proxy.open(f"{url}/events/**", timeout=TIMEOUT) as lines:
+        for line in lines:
+            assert time.monotonic() < deadline, "no such update in time"
+            if line.startswith(b"data:") and condition(update := json.loads(line[5:])):
+                return update
+    raise AssertionError("the events have ended")
+
+
+def check_apart(program, data):
+    def start_backend(name, *options):
+        names = ["--name", f"{name}@127.0.0.1:0", "--gate", "gate@127.0.0.1:0"]
+        process = start(program, "backend", *names, "--port", "0", "--data", data / name, *options)
+        return process, *process.stdout.readline().split()[::2]
+
+    first, name, _, url = start_backend("a")
+    (data / "b").mkdir()
+    for cookie in (data / "a").glob("*.cookie"):
+        shutil.copy(cookie, data / "b")
+    second, _, gate, _ = start_backend("b", "--join", name, "--store", name)
+    subprocess.run([program, "issue", "west/cork", "--data", data / "a"], check=True)
+    shutil.move(data / "a/west/cork", data / "till")
+    till = start(program, "till", "--data", data / "till", "--join", gate.split("@")[1])
+
+    receipt = await_update(url, lambda update: update.get("receipt"))["receipt"]
+    assert without_proxy.open(f"{url}/receipts/{receipt}", timeout=TIMEOUT).read().startswith(b"west/cork\n")
+    assert not (data / "b/shops.db").exists()
+    for process in till, second, first:
+        process.terminate()
+        assert process.wait(TIMEOUT) == 0
+    print("a sale at one backend has its receipt at another")
+
+
+def check_browser(program, data, picture=None):
+    driver = start_driver()
+    launcher = start(program, "--data", data, "--port", "0")
+    lines = [launcher.stdout.readline().split() for _ in range(9)]
+    processes = {line[0].split("@")[0]: int(line[-1]) for line in lines[:8]}
+    cell = lambda shop, name: f"[data-shop='{shop}'] .{name}"
+
+    page = Browser(driver, lines[8][1], height=680)
+    page.shows_all(".status", ["online"] * 5)
+    page.find(f"{cell('south/naples', 'receipt')}:not([hidden])")
+    os.kill(processes["south/naples"], signal.SIGKILL)
+    os.kill(processes["b"], signal.SIGKILL)
+    page.submit("#price", amount="3.55")
+    page.shows("#prices", "Bread 3.55, Coffee 4.50, Tea 2.80")
+    page.click(cell("north/oslo", "region"))
+    page.shows_all(".name", ["bergen", "oslo", "tromso"])
+    page.shows_all(".prices", ["2"] * 3)
+
+    markup = "<b>Closing</b> & <img src=x>"
+    page.click(cell("north/oslo", "name"))
+    page.shows_all(".status", ["online"])
+    page.submit("#print", line=markup)
+    page.find("#paper:not(:empty)")
+    assert page.texts("#paper")[0].endswith(markup)
+    page.click("#withdraw")
+    request("POST", f"{page.session}/alert/accept", {})
+    page.shows_all(".status", ["withdrawn"])
+
+    request("POST", f"{page.session}/url", {"url": lines[2][4]})
+    page.shows_all(".status", ["online", "withdrawn", "online", "cut off", "online"])
+    page.find(f"{cell('north/oslo', 'freezer')}:not(:empty)")
+    if picture:
+        page.save_picture(picture)
+    launcher.terminate()
+    assert launcher.wait(TIMEOUT) == 0
+    print("the page follows the shops through a lost backend, a lost till and a withdrawal, and markup stays text")
+
+
+def main():
+    checks = {"apart": check_apart, "browser": check_browser}
+    if len(sys.argv) < 3 or sys.argv[2] not in checks:
+        sys.exit(__doc__)
+    with tempfile.TemporaryDirectory() as data, cleanup:
+        checks[sys.argv[2]](sys.argv[1], pathlib.Path(data), *sys.argv[3:])
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,9 @@
+//! The nodes of a chain of shops. `main.rs` runs them as processes, and `tests/chain.rs` in virtual time.
+#![allow(missing_docs, missing_debug_implementations, reason = "only the example uses this library")]
+
+pub mod backend;
+pub mod protocol;
+pub mod state;
+pub mod till;
+
+pub type Error = Box<dyn std::error::Error + Send + Sync>;

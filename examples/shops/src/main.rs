@@ -1,0 +1,123 @@
+//! A chain of shops. `cargo run -p shops` starts three backends and five tills, and prints the address of a page.
+//! `docs/guide/shops.md` explains the code.
+
+mod http;
+mod launcher;
+mod options;
+#[path = "../../common/stop.rs"]
+mod stop;
+
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use distribute::guest::GuestCredential;
+use distribute::node::NodeBuilder;
+use distribute::{Cookie, Node};
+use distribute_entities::{RemoteStore, SqliteStore};
+use shops::protocol::{Item, ShopId};
+use shops::till::RegisterClient;
+use shops::{Error, backend, till};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tracing_subscriber::filter::LevelFilter;
+
+use crate::options::{BackendOptions, HELP, Options, Role};
+
+const CREDENTIAL: &str = "till.guest";
+const GUEST_COOKIE: &str = "guests.cookie";
+
+#[tokio::main]
+async fn main() -> ExitCode {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
+    let Err(error) = run().await else { return ExitCode::SUCCESS };
+    eprintln!("error: {error}");
+    ExitCode::FAILURE
+}
+
+async fn run() -> Result<(), Error> {
+    let Some(options) = Options::parse()? else {
+        println!("{HELP}");
+        return Ok(());
+    };
+    std::fs::create_dir_all(&options.data)?;
+    match &options.role {
+        Role::All => launcher::run(&options).await,
+        Role::Backend(backend) => run_backend(backend, &options).await,
+        Role::Till => run_till(&options).await,
+        Role::Issue(shop) => issue(shop, &options.data).map(|file| println!("wrote {}", file.display())),
+    }
+}
+
+fn issue(shop: &ShopId, data: &Path) -> Result<PathBuf, Error> {
+    let credential = backend::issue(shop, &Cookie::load_or_generate(data.join(GUEST_COOKIE))?)?;
+    let directory = data.join(shop.to_string());
+    std::fs::create_dir_all(&directory)?;
+    let file = directory.join(CREDENTIAL);
+    credential.save(&file)?;
+    Ok(file)
+}
+
+async fn run_backend(BackendOptions { name, gate, store }: &BackendOptions, options: &Options) -> Result<(), Error> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, options.port)).await;
+    let listener = listener.map_err(|error| format!("cannot listen on port {}: {error}", options.port))?;
+    // A later backend needs copies of the first one's cookies.
+    let cookie = if options.join.is_empty() { Cookie::load_or_generate } else { Cookie::load };
+    let node = start_node(Node::builder(name).cookie(cookie(options.data.join("cluster.cookie"))?), options).await?;
+    let gate = node.gate(gate, cookie(options.data.join(GUEST_COOKIE))?).inspection().start().await?;
+    let mut tasks = match store {
+        Some(server) => backend::start(gate.clone(), RemoteStore::new(&node, server)).await?,
+        None => {
+            let store = SqliteStore::open(options.data.join("shops.db")).await?;
+            RemoteStore::serve(&node, store.clone()).await?;
+            backend::start(gate.clone(), store).await?
+        }
+    };
+    let started = format!("{} with {} serves http://{}", node.name(), gate.node().name(), listener.local_addr()?);
+    let server = axum::serve(listener, http::router(node.clone()));
+    tasks.spawn(async { Ok(server.await?) });
+    run_until_stop(node, tasks, &started, options).await
+}
+
+async fn run_till(options: &Options) -> Result<(), Error> {
+    let node = start_node(Node::guest(GuestCredential::load(options.data.join(CREDENTIAL))?), options).await?;
+    let store = SqliteStore::open(options.data.join("outbox.db")).await?;
+    let mut till = till::start(&node, store, options.data.join("prices.json")).await?;
+    till.tasks.spawn(simulate_customers(till.register));
+    let started = format!("{} sells", ShopId { till: node.name().clone() });
+    run_until_stop(node, till.tasks, &started, options).await
+}
+
+async fn simulate_customers(register: RegisterClient) -> Result<(), Error> {
+    loop {
+        tokio::time::sleep(Duration::from_millis(fastrand::u64(1000..4000))).await;
+        let item = Item::ALL[fastrand::usize(..Item::ALL.len())];
+        match register.sell(item, fastrand::u16(1..4)).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(reason)) => eprintln!("cannot sell: {reason}"),
+            Err(error) => eprintln!("the register has not responded: {error}"),
+        }
+    }
+}
+
+async fn start_node(builder: NodeBuilder, options: &Options) -> Result<Node, Error> {
+    Ok(options.join.iter().fold(builder, NodeBuilder::join).strict_names().start().await?)
+}
+
+async fn run_until_stop(
+    node: Node,
+    mut tasks: JoinSet<Result<(), Error>>,
+    started: &str,
+    options: &Options,
+) -> Result<(), Error> {
+    let signal = stop::signal()?;
+    println!("{started}");
+    let result = tokio::select! {
+        () = signal => Ok(()),
+        () = stop::end_of_input(), if options.is_child => Ok(()),
+        Some(result) = tasks.join_next() => result?,
+    };
+    node.shutdown().await;
+    result
+}

@@ -1,0 +1,95 @@
+//! The types that backends and tills share.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use distribute::guest::GuestName;
+use distribute::{Message, NodeName};
+use distribute_entities::Queue;
+use distribute_feeds::Feed;
+use serde::{Deserialize, Serialize};
+
+/// The key of a sale or a reading is its [`ShopId`].
+pub const SALES: Queue<Sale> = Queue::new("sales");
+pub const READINGS: Feed<Reading> = Feed::new("readings").keep_latest();
+pub const PRICES: Feed<PriceList> = Feed::new("prices").keep_latest();
+
+/// The key of the values and entities that exist once for the whole chain.
+pub const CHAIN: &str = "chain";
+
+/// Served by each till.
+#[distribute::service]
+pub trait Counter {
+    /// Prints a line, and returns the end of the paper.
+    async fn print(&self, line: String) -> Result<Vec<String>, String>;
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Item {
+    Bread,
+    Coffee,
+    Tea,
+}
+
+impl Item {
+    pub const ALL: [Self; 3] = [Self::Bread, Self::Coffee, Self::Tea];
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, Message)]
+#[message(tag = "shops.sale")]
+pub struct Sale {
+    pub item: Item,
+    pub pieces: u16,
+    /// Price of one piece.
+    pub cents: u32,
+}
+
+impl fmt::Display for Sale {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let total = u64::from(self.pieces) * u64::from(self.cents);
+        write!(f, "{} x {:?}: {}.{:02}", self.pieces, self.item, total / 100, total % 100)
+    }
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize, Message)]
+#[message(tag = "shops.price-list")]
+pub struct PriceList {
+    pub version: u64,
+    pub cents: BTreeMap<Item, u32>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, Message)]
+#[message(tag = "shops.reading")]
+pub struct Reading {
+    pub freezer_celsius: f32,
+    /// Version of the price list that the till uses.
+    pub prices: u64,
+}
+
+/// A region and a shop, such as `north/oslo`. Its till is the guest `oslo@north`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ShopId {
+    pub till: NodeName,
+}
+
+pub fn key_of(till: &GuestName) -> String {
+    format!("{}/{}", till.host(), till.local())
+}
+
+impl fmt::Display for ShopId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&key_of(&GuestName::from(&self.till)))
+    }
+}
+
+impl FromStr for ShopId {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let is_word = |part: &str| part.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'));
+        let parts = text.split_once('/').filter(|(region, shop)| is_word(region) && is_word(shop));
+        let till = parts.and_then(|(region, shop)| format!("{shop}@{region}").parse().ok());
+        till.map(|till| Self { till }).ok_or_else(|| format!("{text:?} is no shop; expected a name like north/oslo"))
+    }
+}
