@@ -26,7 +26,7 @@ thread_local! {
     static HAS_SHAPES: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A row of the exceptions in `docs/guide/types.md`.
+/// A row of the exceptions in `docs/reference/types.md`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Exception {
     CompactForm,
