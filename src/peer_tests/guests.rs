@@ -77,7 +77,10 @@ fn frame(stream: u8, kind: u8) -> Vec<u8> {
         let error = if stream == 1 { ControlFrame::decode(frame).err() } else { CallFrame::decode(frame).err() };
         matches!(error, None | Some(WireError::UnknownFrame(_)))
     };
-    let mut bodies = [0, 1, 4].into_iter().flat_map(|byte| (0..64).map(move |len| vec![byte; len]));
+    let uniform = [0, 1, 4].into_iter().flat_map(|byte| (0..64).map(move |len| vec![byte; len]));
+    let mut rng = fastrand::Rng::with_seed(1);
+    let random = (0..1_000_000).map(|_| (0..rng.u8(..16)).map(|_| [0, 1, 2, b'a'][rng.usize(..4)]).collect());
+    let mut bodies = uniform.chain(random);
     let body = bodies.find(is_usable).unwrap_or_else(|| panic!("no sample of the frame {kind:#x} on stream {stream}"));
     [vec![kind, body.len() as u8], body].concat()
 }
@@ -108,6 +111,7 @@ async fn check_table(inputs: impl Iterator<Item = (u8, u8)>) {
     let reference = reference.start().await.unwrap();
     let trusted = Fake::new(&scene.network, &scene.cookie, "default", "tool@10.0.0.8");
     let mailboxes = [scene.gate.node(), scene.gate.member()].map(Node::mailbox::<u64>);
+    let mut differences = Vec::new();
     for (stream, kind) in inputs {
         let expected = match (stream, kind) {
             (1, 0x06..=0x09 | 0x3c | 0x4f) | (3 | 5 | 8, 0x20..=0x26 | 0x28 | 0x2c | 0x2e..=0x38) => {
@@ -119,12 +123,12 @@ async fn check_table(inputs: impl Iterator<Item = (u8, u8)>) {
             _ if stream & SKIPPABLE != 0 => None,
             _ => VIOLATION,
         };
-        assert_eq!(
-            send(&scene.guest, scene.gate.node(), stream, kind).await,
-            expected,
-            "stream {stream}, frame {kind:#x}"
-        );
+        let actual = send(&scene.guest, scene.gate.node(), stream, kind).await;
+        if actual != expected {
+            differences.push(format!("stream {stream}, frame {kind:#x}: {actual:?} in place of {expected:?}"));
+        }
     }
+    assert!(differences.is_empty(), "{differences:#?}");
     sleep(SECOND).await;
     for node in [scene.gate.node(), scene.gate.member()] {
         assert_eq!((node.sessions().len(), node.membership().members().len()), (0, 1));
