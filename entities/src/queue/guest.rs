@@ -107,6 +107,7 @@ pub(super) async fn send(
             Err(CallError::NoSuchMethod(_)) => {
                 Refusal::Later("the gate has not called `Queue::allow_sending`".to_owned()).into_error(section.queue())
             }
+            Err(CallError::Timeout(_)) => CallError::Timeout(timeout).into(),
             Err(error) => error.into(),
         };
         // A refusal does not undo an earlier attempt.
