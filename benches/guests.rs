@@ -43,27 +43,30 @@ struct Report {
     leadership: Option<String>,
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() {
-    if std::env::args().any(|argument| argument == CHILD) {
-        return member().await;
-    }
+fn main() {
+    if std::env::args().any(|argument| argument == CHILD) { member() } else { guests() }
+}
+
+fn cpu_seconds() -> f64 {
+    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap().as_secs_f64()
+}
+
+#[tokio::main]
+async fn guests() {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
     let count = std::env::args().find_map(|argument| argument.parse().ok()).unwrap_or(10_000);
-    let hidden = kib_per_hidden_node(count / 10).await;
-    println!("{} hidden nodes without calls: {hidden:.0} KiB each\n", count / 10);
-
     let mut cluster = Cluster::start();
     let empty = cluster.sum(|report| report.kib);
     let mut guests = Vec::new();
-    println!("| guests | KiB per guest | ratio to a hidden node | one value to all |\n|---:|---:|---:|---:|");
+    let mut kib = 0.0;
+    println!("| guests | KiB per guest | one value to all |\n|---:|---:|---:|");
     for count in [count / 10, 3 * count / 10, count] {
         let started = stream::iter(guests.len()..count).map(|number| cluster.guest(number)).buffer_unordered(16);
         guests.extend(started.collect::<Vec<_>>().await);
         let spread = cluster.publish(count as u64, &mut guests).await;
-        let kib = (cluster.sum(|report| report.kib) - empty) / count as f64;
-        println!("| {count} | {kib:.0} | {:.2} | {spread:.2?} |", kib / hidden);
+        kib = (cluster.sum(|report| report.kib) - empty) / count as f64;
+        println!("| {count} | {kib:.0} | {spread:.2?} |");
     }
 
     let cpu = cluster.sum(|report| report.cpu);
@@ -77,11 +80,20 @@ async fn main() {
     let mut victim = cluster.members.pop().unwrap();
     let displaced = report(&mut victim).guests;
     kill_process(Pid::from_raw(victim.id() as i32).unwrap(), Signal::KILL).unwrap();
+    let cpu = cpu_seconds();
     let returned = cluster.publish(0, &mut guests).await;
+    let load = (cpu_seconds() - cpu) / returned.as_secs_f64();
     let has_stayed = leadership.is_some() && report(&mut cluster.members[0]).leadership == leadership;
     println!(
         "a gate with {displaced} guests is killed: all have the next value after {returned:.1?}; the leader stays: {has_stayed}"
     );
+    println!("meanwhile, the guests take {load:.2} cores");
+    drop(guests);
+    drop(cluster);
+
+    // Last, because glibc touches the large receive buffers of new nodes once it has freed one.
+    let hidden = kib_per_hidden_node(count / 10).await;
+    println!("a hidden node without calls takes {hidden:.0} KiB; a guest takes {:.2} times that", kib / hidden);
 }
 
 async fn kib_per_hidden_node(count: usize) -> f64 {
@@ -147,6 +159,7 @@ impl Cluster {
 }
 
 /// Publishes each price of its input, and answers each line with a report. The first member leads.
+#[tokio::main(flavor = "current_thread")]
 async fn member() {
     let Setup { cookie, members, own } = read(std::io::stdin().lock()).unwrap();
     let cookie = Cookie::from_text(cookie).unwrap();
@@ -170,7 +183,7 @@ async fn member() {
         }
         answer(Report {
             kib: measure::resident_kib(),
-            cpu: Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap().as_secs_f64(),
+            cpu: cpu_seconds(),
             guests: gate.stats().guests,
             leadership: election.leader().map(|leader| leader.token.to_string()),
         });
