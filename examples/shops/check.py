@@ -39,6 +39,7 @@ def check_apart(program, data):
 
     receipt = await_update(url, lambda update: update.get("receipt"))["receipt"]
     assert without_proxy.open(f"{url}/receipts/{receipt}", timeout=TIMEOUT).read().startswith(b"west/cork\n")
+    assert start(program, "till", "--data", data / "till", "--join", gate).wait(TIMEOUT) == 1
     assert not (data / "b/shops.db").exists()
     for process in till, second, first:
         process.terminate()

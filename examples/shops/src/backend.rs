@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use distribute::error::{CallError, SendError};
 use distribute::guest::{self, Gate, GuestCredential};
 use distribute::{Cookie, Node};
 use distribute_entities::store::Store;
@@ -64,7 +65,7 @@ async fn render_receipts(node: Node) -> Result<(), Error> {
         receipts.get(job.id).write(format!("{}\n{}", job.key, job.value)).await?;
         shops.get(job.key).set_receipt(job.id.to_string()).await
     };
-    Ok(Queues::new(&node).consumer(SALES, "receipts").run(render).await?)
+    Ok(Queues::new(&node).consumer(SALES, "receipts").attempts(None).run(render).await?)
 }
 
 async fn publish_prices(node: Node) -> Result<(), Error> {
@@ -110,7 +111,10 @@ async fn store_reading(node: &Node, shop: &str, reading: Reading) -> Result<(), 
 
 /// Prints a line in a shop, from any backend. Returns the end of the paper.
 pub async fn print(node: &Node, shop: ShopId, line: String) -> Result<Vec<String>, Error> {
-    Ok(FleetClient::new(node, guest::group(&shop.till)).print(shop, line).await??)
+    match FleetClient::new(node, guest::group(&shop.till)).print(shop, line).await {
+        Err(CallError::NotSent(SendError::NotFound { .. })) => Err("The till is not connected.".into()),
+        result => Ok(result??),
+    }
 }
 
 #[distribute::service]

@@ -1,6 +1,6 @@
 //! The page of the operator. Each backend serves all shops.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::http::StatusCode;
@@ -10,14 +10,14 @@ use axum::routing::{get, post, put};
 use axum::{Json, Router};
 use distribute::error::CallError;
 use distribute::{Node, guest};
-use distribute_entities::Entities;
+use distribute_entities::{Entities, WatchEvent};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
-use shops::Error;
 use shops::backend::{self, TIMEOUT};
 use shops::protocol::{CHAIN, Item, READINGS, ShopId};
 use shops::state::{Directory, FIRST_STOCK, Prices, Receipt, Shop};
+use shops::{Error, explain};
 
 /// Maximum size of a request, in bytes.
 const MAX_BODY_SIZE: usize = 1024;
@@ -40,10 +40,14 @@ pub(crate) fn router(node: Node) -> Router {
 async fn events(State(node): State<Node>, Path(pattern): Path<String>) -> Result<impl IntoResponse, Failure> {
     let readings = READINGS.latest(&node, &pattern).await?;
     let readings = readings.map(|(shop, reading)| Ok(json!({ "shop": shop, "reading": reading })));
-    let prices = Entities::<Prices>::new(&node).get(CHAIN).list().watch();
-    let prices = prices.map_ok(|list| json!({ "prices": list }));
+    let prices = Entities::<Prices>::new(&node).get(CHAIN).list().watch_events();
+    let prices = prices.map_ok(|event| match event {
+        WatchEvent::Current(list) => json!({ "prices": list }),
+        WatchEvent::CutOff(cause) => json!({ "outage": cause.to_string() }),
+    });
     let withdrawn = Entities::<Directory>::new(&node).get(CHAIN).revocations().watch().map_ok(|list| {
-        let shops: Vec<_> = list.iter().map(|(till, _)| ShopId { till: till.clone() }.to_string()).collect();
+        let shops: BTreeMap<_, _> =
+            list.iter().map(|(till, time)| (ShopId { till: till.clone() }.to_string(), time)).collect();
         json!({ "withdrawn": shops })
     });
     let shops = follow_shops(node, pattern.trim_end_matches('*').to_owned());
@@ -112,7 +116,7 @@ struct Failure(StatusCode, String);
 
 impl<E: Into<Error>> From<E> for Failure {
     fn from(error: E) -> Self {
-        Self(StatusCode::SERVICE_UNAVAILABLE, error.into().to_string())
+        Self(StatusCode::SERVICE_UNAVAILABLE, explain(&*error.into()))
     }
 }
 

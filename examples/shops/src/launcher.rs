@@ -8,11 +8,12 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 use crate::options::Options;
-use crate::{CREDENTIAL, issue, stop};
+use crate::{CREDENTIAL, issue, lock, stop};
 
 const SHOPS: [&str; 5] = ["north/bergen", "north/oslo", "north/tromso", "south/naples", "south/rome"];
 
 pub(crate) async fn run(options: &Options) -> Result<(), Error> {
+    let _lock = lock(&options.data)?;
     let signal = stop::signal()?;
     let mut children = Vec::new();
     let mut backends = String::new();

@@ -7,3 +7,8 @@ pub mod state;
 pub mod till;
 
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// Returns the text of an error with all its causes.
+pub fn explain(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {}", explain(cause)))
+}

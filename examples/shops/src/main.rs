@@ -7,6 +7,7 @@ mod options;
 #[path = "../../common/stop.rs"]
 mod stop;
 
+use std::fs::File;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -18,7 +19,7 @@ use distribute::{Cookie, Node};
 use distribute_entities::{RemoteStore, SqliteStore};
 use shops::protocol::{Item, ShopId};
 use shops::till::RegisterClient;
-use shops::{Error, backend, till};
+use shops::{Error, backend, explain, till};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tracing_subscriber::filter::LevelFilter;
@@ -32,7 +33,7 @@ const GUEST_COOKIE: &str = "guests.cookie";
 async fn main() -> ExitCode {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
     let Err(error) = run().await else { return ExitCode::SUCCESS };
-    eprintln!("error: {error}");
+    eprintln!("error: {}", explain(&*error));
     ExitCode::FAILURE
 }
 
@@ -48,6 +49,13 @@ async fn run() -> Result<(), Error> {
         Role::Till => run_till(&options).await,
         Role::Issue(shop) => issue(shop, &options.data).map(|file| println!("wrote {}", file.display())),
     }
+}
+
+/// Reserves a directory until the file is dropped. A second till would take over the outbox of the first.
+fn lock(data: &Path) -> Result<File, Error> {
+    let file = File::create(data.join("lock"))?;
+    file.try_lock().map_err(|error| format!("another process may use {}: {error}", data.display()))?;
+    Ok(file)
 }
 
 fn issue(shop: &ShopId, data: &Path) -> Result<PathBuf, Error> {
@@ -66,6 +74,9 @@ async fn run_backend(BackendOptions { name, gate, store }: &BackendOptions, opti
     let cookie = if options.join.is_empty() { Cookie::load_or_generate } else { Cookie::load };
     let node = start_node(Node::builder(name).cookie(cookie(options.data.join("cluster.cookie"))?), options).await?;
     let gate = node.gate(gate, cookie(options.data.join(GUEST_COOKIE))?).inspection().start().await?;
+    if !options.join.is_empty() && !options.is_child {
+        eprintln!("joining {}", options.join.join(", "));
+    }
     let mut tasks = match store {
         Some(server) => backend::start(gate.clone(), RemoteStore::new(&node, server)).await?,
         None => {
@@ -81,9 +92,11 @@ async fn run_backend(BackendOptions { name, gate, store }: &BackendOptions, opti
 }
 
 async fn run_till(options: &Options) -> Result<(), Error> {
-    let node = start_node(Node::guest(GuestCredential::load(options.data.join(CREDENTIAL))?), options).await?;
+    let credential = GuestCredential::load(options.data.join(CREDENTIAL))?;
+    let _lock = lock(&options.data)?;
+    let node = start_node(Node::guest(credential.clone()), options).await?;
     let store = SqliteStore::open(options.data.join("outbox.db")).await?;
-    let mut till = till::start(&node, store, options.data.join("prices.json")).await?;
+    let mut till = till::start(&node, store, options.data.join("prices.json"), credential.issued()).await?;
     till.tasks.spawn(simulate_customers(till.register));
     let started = format!("{} sells", ShopId { till: node.name().clone() });
     run_until_stop(node, till.tasks, &started, options).await

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
+use std::time::SystemTime;
 
 use distribute::guest::GuestName;
 use distribute::{Message, NodeName};
@@ -56,7 +57,15 @@ impl fmt::Display for Sale {
 #[message(tag = "shops.price-list")]
 pub struct PriceList {
     pub version: u64,
+    /// Orders the lists also if a restored backup repeats a version.
+    pub changed: Option<SystemTime>,
     pub cents: BTreeMap<Item, u32>,
+}
+
+impl PriceList {
+    pub fn is_newer_than(&self, other: &Self) -> bool {
+        (self.changed, self.version) > (other.changed, other.version)
+    }
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, Message)]
@@ -65,6 +74,8 @@ pub struct Reading {
     pub freezer_celsius: f32,
     /// Version of the price list that the till uses.
     pub prices: u64,
+    /// Time of its credential, by which the page recognizes a till that was admitted again.
+    pub issued: SystemTime,
 }
 
 /// A region and a shop, such as `north/oslo`. Its till is the guest `oslo@north`.

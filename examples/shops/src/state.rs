@@ -46,17 +46,19 @@ pub struct Prices(PriceList);
 
 impl Default for Prices {
     fn default() -> Self {
-        Self(PriceList { version: 1, cents: [(Item::Bread, 320), (Item::Coffee, 450), (Item::Tea, 280)].into() })
+        let cents = [(Item::Bread, 320), (Item::Coffee, 450), (Item::Tea, 280)].into();
+        Self(PriceList { version: 1, changed: None, cents })
     }
 }
 
 #[entity]
 impl Prices {
     #[idempotent]
-    pub fn set(&mut self, item: Item, cents: u32) {
+    pub fn set(&mut self, context: &EntityContext, item: Item, cents: u32) {
         let before = self.0.cents.insert(item, cents);
         if before != Some(cents) {
             self.0.version += 1;
+            self.0.changed = self.0.changed.max(Some(context.now()));
         }
     }
 

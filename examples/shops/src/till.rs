@@ -1,9 +1,9 @@
-//! The guest in a shop. It starts and sells without a connection.
+//! The guest in a shop. Once it has a price list, it starts and sells without a connection.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use distribute::actor::Strategy;
 use distribute::{ActorContext, Node, Restart};
@@ -18,6 +18,10 @@ use crate::protocol::{CHAIN, Counter, CounterServer, Item, PRICES, PriceList, RE
 /// Lines on a roll of paper. The simulated printer fails at its end.
 pub const ROLL_LEN: usize = 40;
 
+/// Restarts in a minute after which the till gives up.
+const MAX_RESTARTS: u32 = 100;
+const MINUTE: Duration = Duration::from_secs(60);
+
 const READING_INTERVAL: Duration = Duration::from_secs(5);
 
 pub struct Till {
@@ -28,23 +32,24 @@ pub struct Till {
     pub tasks: JoinSet<Result<(), Error>>,
 }
 
-pub async fn start(node: &Node, store: impl Store, price_file: PathBuf) -> Result<Till, Error> {
+pub async fn start(node: &Node, store: impl Store, price_file: PathBuf, issued: SystemTime) -> Result<Till, Error> {
     let shop = ShopId { till: node.name().clone() };
     let outbox = LocalOutbox::open(node, store).await?;
     let saved = load_prices(&price_file).map_err(|error| format!("cannot read {}: {error}", price_file.display()))?;
     let (new_prices, prices) = watch::channel(saved);
 
-    let root = node.supervisor(Strategy::OneForAll);
-    let printer = node.spawn(Printer::default()).restart(Restart::always(), Printer::default).under(&root).await?;
+    let policy = || Restart::always().limit(MAX_RESTARTS, MINUTE);
+    let root = node.supervisor(Strategy::OneForAll).limit(MAX_RESTARTS, MINUTE);
+    let printer = node.spawn(Printer::default()).restart(policy(), Printer::default).under(&root).await?;
     let printer = PrinterClient::new(node, printer);
     node.serve(CounterServer::new(printer.clone())).await?;
     let register = Register { shop: shop.clone(), printer, prices: prices.clone(), outbox: outbox.clone() };
-    let register = node.spawn(register.clone()).restart(Restart::always(), move || register.clone());
+    let register = node.spawn(register.clone()).restart(policy(), move || register.clone());
     let register = RegisterClient::new(node, register.under(&root).await?);
 
     let mut tasks = JoinSet::new();
     tasks.spawn(follow_prices(node.clone(), price_file, new_prices));
-    tasks.spawn(publish_readings(node.clone(), shop, prices.clone()));
+    tasks.spawn(publish_readings(node.clone(), shop, issued, prices.clone()));
     tasks.spawn(async move { Err(format!("the actors have ended: {:?}", root.wait().await).into()) });
     Ok(Till { register, prices, outbox, tasks })
 }
@@ -105,7 +110,7 @@ async fn follow_prices(node: Node, file: PathBuf, prices: watch::Sender<PriceLis
     while let Some(list) = lists.next().await {
         // The latest list follows each gap. All backends publish it, and one of them may be behind.
         if let Ok((_, list)) = list
-            && list.version > prices.borrow().version
+            && list.is_newer_than(&prices.borrow())
         {
             save_prices(&file, &list).map_err(|error| format!("cannot write {}: {error}", file.display()))?;
             prices.send_replace(list);
@@ -130,7 +135,12 @@ fn save_prices(path: &Path, list: &PriceList) -> Result<(), Error> {
     Ok(std::fs::rename(draft, path)?)
 }
 
-async fn publish_readings(node: Node, shop: ShopId, mut prices: watch::Receiver<PriceList>) -> Result<(), Error> {
+async fn publish_readings(
+    node: Node,
+    shop: ShopId,
+    issued: SystemTime,
+    mut prices: watch::Receiver<PriceList>,
+) -> Result<(), Error> {
     let publisher = READINGS.publisher(&node)?;
     let mut thermometer = tokio::time::interval(READING_INTERVAL);
     loop {
@@ -139,7 +149,8 @@ async fn publish_readings(node: Node, shop: ShopId, mut prices: watch::Receiver<
             _ = thermometer.tick() => {}
             Ok(()) = prices.changed() => {}
         }
-        let reading = Reading { freezer_celsius: -19.0 + 2.0 * fastrand::f32(), prices: prices.borrow().version };
+        let reading =
+            Reading { freezer_celsius: -19.0 + 2.0 * fastrand::f32(), prices: prices.borrow().version, issued };
         publisher.publish(shop.to_string(), &reading)?;
     }
 }

@@ -55,7 +55,9 @@ impl Premises {
         let builder = BACKENDS.iter().fold(builder, |builder, host| builder.join(format!("{}:4371", ip(*host))));
         let node = builder.start().await.unwrap();
         let store = self.disk.connect();
-        let till = till::start(&node, store.clone(), self.files.path().join("prices.json")).await.unwrap();
+        let till = till::start(&node, store.clone(), self.files.path().join("prices.json"), self.credential.issued())
+            .await
+            .unwrap();
         Running { node, store, till }
     }
 }
