@@ -55,6 +55,11 @@ async fn call(node: &Node, source: &Source) -> Result<Infallible, Failure> {
         }
         let read = reader.next(&source.get()).ok_or(Failure::Ended)?;
         let refusal = match read {
+            // Skipping takes no round trips, or a fast publisher would stay ahead of it.
+            Ok(batch) if batch.publications.is_empty() && reader.has_gap => {
+                tokio::task::coop::consume_budget().await;
+                continue;
+            }
             Ok(batch) if batch.publications.is_empty() && batch.gaps.is_empty() => None,
             Ok(batch) => {
                 batches.send(batch).await.map_err(|_| Failure::Ended)?;
@@ -141,7 +146,9 @@ impl Reader {
             batch.publications.push(publication);
         }
         // The receipt also confirms the skipped numbers, so a later call would not report their gap.
-        self.report_gap(&mut batch);
+        if !batch.publications.is_empty() || read.end == read.newest {
+            self.report_gap(&mut batch);
+        }
         self.cursor.after = read.end;
         Some(Ok(batch))
     }

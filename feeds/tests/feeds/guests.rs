@@ -289,3 +289,16 @@ async fn reconnect_is_a_gap_also_without_publishers() {
     site.world.network.heal_all();
     assert_eq!(within(secs(60), values.next()).await, Some(Err(Gap::Reconnected)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn latest_value_of_a_very_fast_guest_arrives_over_a_long_path() {
+    let site = site(1, 1).await;
+    site.world.network.set_conditions(distribute::sim::Conditions::default().latency(millis(300)));
+    let prices = PRICES.latest(&site.members[0], "**").await.unwrap();
+    let publisher = PRICES.publisher(&till(&site, "a@shop").await).unwrap();
+    for second in 0..10 {
+        (0..5000).for_each(|_| publisher.publish("a@shop", &second).unwrap());
+        sleep(secs(1)).await;
+    }
+    assert!(prices.get("a@shop") >= Some(8), "{:?}", prices.to_map());
+}
