@@ -13,7 +13,7 @@ pub enum GuestRefusal {
     /// The credential was issued more than five minutes after the time of the gate.
     #[error("the credential was issued in the future; check the clocks of the gate and the issuer")]
     NotYetValid = 3,
-    /// The gate admits nobody until it has a list of revocations.
+    /// The gate refuses all guests until it has a list of revocations.
     #[error("the gate is waiting for its list of revocations")]
     NoRevocations = 4,
     /// The name connects more than once per second, or has 16 connections already.

@@ -42,7 +42,7 @@ impl Gate {
     /// Replaces the list of the previous call, and ends the sessions of revoked guests. The entries of a
     /// [file](crate::guest::GateBuilder::revocation_file) apply in addition.
     ///
-    /// Without a file, the gate admits nobody before the first call. With a file it does not wait, so put each
+    /// Without a file, the gate refuses all guests before the first call. With a file it does not wait, so put each
     /// revocation into the file that must apply right after a restart. The gate does not store the list.
     pub fn set_revocations(&self, revocations: Revocations) {
         self.state().set_list(ListSource::Application, revocations);
