@@ -35,7 +35,8 @@ impl Proxy {
         let destination: Uri = format!("http://{server}").parse().map_err(|_| "the host of the tunnel is invalid")?;
         let exceptions = plain_exceptions(&variable("NO_PROXY").unwrap_or_default(), server.port);
         // A matcher ignores an invalid proxy, so the exceptions are checked with a valid one.
-        let is_exception = Matcher::builder().all("proxy").no(&exceptions).build().intercept(&destination).is_none();
+        let matcher = Matcher::builder().all("proxy").no(&exceptions).build_lossy();
+        let is_exception = matcher.intercept(&destination).is_none();
         if server.is_loopback() || is_exception || exceptions == "*" {
             return Ok(None);
         }
