@@ -58,7 +58,10 @@ pub enum CallError {
     )]
     BadRequest,
     /// The callee denies the method to this caller. Effect: `NotDone`.
-    #[error("callee denies method {0:?} to this node")]
+    ///
+    /// The cause is a middleware of the callee, or the credential of a guest. That must list the method under `call` if
+    /// the guest is the caller, and under `serve` if it is the callee.
+    #[error("callee denies method {0:?} to this node; check its middleware, or the credential if either is a guest")]
     PermissionDenied(String),
     /// The request was sent, but no response arrived in time. A handler is cancelled, a mailbox may still receive the
     /// request, and a late response is dropped. Effect: `Unknown`.

@@ -323,6 +323,9 @@ impl Cookie {
         if text.is_empty() {
             return Err(CookieFault::Empty);
         }
+        if text.contains("-----BEGIN ") && text.contains('\n') {
+            return Err(CookieFault::Pem);
+        }
         if text.len() > MAX_COOKIE_LEN {
             return Err(CookieFault::TooLong);
         }
@@ -372,6 +375,8 @@ enum CookieFault {
     NotUtf8,
     #[error("the cookie contains a control character; it must be a single line")]
     Control,
+    #[error("this is a certificate, a key or the credential of a guest, not a cookie")]
+    Pem,
     #[error("the cookie starts or ends with white space")]
     Space,
     #[error("the generated cookie is incomplete or altered; copy it again, whole")]
@@ -680,6 +685,15 @@ mod tests {
             check(Cookie::from_passphrase(bad), Err(CookieFault::Space));
         }
         check(Cookie::from_passphrase("abcd efgh 1234 5678"), Ok(()));
+    }
+
+    #[test]
+    fn pem_is_rejected_unless_it_is_a_valid_passphrase() {
+        for lines in [1, 1000] {
+            let pem = format!("-----BEGIN CERTIFICATE-----\n{}-----END CERTIFICATE-----\n", "AAAA\n".repeat(lines));
+            check(Cookie::from_text(pem), Err(CookieFault::Pem));
+        }
+        check(Cookie::from_passphrase("-----BEGIN CERTIFICATE-----"), Ok(()));
     }
 
     #[test]
