@@ -5,7 +5,7 @@
     examples/shops/check.py PROGRAM browser [PICTURE]   uses the page in headless Chromium; exits with 77 without `chromedriver`
 """
 
-import json, os, pathlib, shutil, signal, subprocess, sys, tempfile, time
+import json, os, pathlib, shutil, signal, subprocess, sys, tempfile, time, urllib.error
 
 sys.dont_write_bytecode = True
 sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "common"))
@@ -20,6 +20,13 @@ def await_update(url, condition):
             if line.startswith(b"data:") and condition(update := json.loads(line[5:])):
                 return update
     raise AssertionError("the events have ended")
+
+
+def status_of_failure(method, url):
+    try:
+        request(method, url)
+    except urllib.error.HTTPError as error:
+        return error.code
 
 
 def check_apart(program, data):
@@ -41,6 +48,9 @@ def check_apart(program, data):
     assert without_proxy.open(f"{url}/receipts/{receipt}", timeout=TIMEOUT).read().startswith(b"west/cork\n")
     assert start(program, "till", "--data", data / "till", "--join", gate).wait(TIMEOUT) == 1
     assert not (data / "b/shops.db").exists()
+    assert status_of_failure("GET", f"{url}/events/**/cork") == 400
+    assert status_of_failure("DELETE", f"{url}/tills/west/kork") == 404
+    await_update(url, lambda update: "west/kork" in update.get("withdrawn", {}))
     for process in till, second, first:
         process.terminate()
         assert process.wait(TIMEOUT) == 0
@@ -80,6 +90,16 @@ def check_browser(program, data, picture=None):
     page.find(f"{cell('north/oslo', 'freezer')}:not(:empty)")
     if picture:
         page.save_picture(picture)
+
+    subprocess.run([program, "issue", "north/oslo", "--data", data], check=True)
+    (data / "new").mkdir()
+    shutil.copy(data / "north/oslo/till.guest", data / "new")
+    readmitted = start(program, "till", "--data", data / "new", "--join", lines[0][2])
+    page.shows(cell("north/oslo", "status"), "online")
+    page.submit("#price", amount="3.60")
+    await_update(lines[2][4], lambda update: update.get("shop") == "north/oslo" and update.get("lastReading", {}).get("prices") == 3)
+    readmitted.terminate()
+    page.shows(cell("north/oslo", "status"), "cut off")
     launcher.terminate()
     assert launcher.wait(TIMEOUT) == 0
     print("the page follows the shops through a lost backend, a lost till and a withdrawal, and markup stays text")

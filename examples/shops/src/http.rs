@@ -11,6 +11,7 @@ use axum::{Json, Router};
 use distribute::error::CallError;
 use distribute::{Node, guest};
 use distribute_entities::{Entities, WatchEvent};
+use distribute_feeds::FeedError;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
@@ -38,7 +39,10 @@ pub(crate) fn router(node: Node) -> Router {
 
 /// The pattern is `**`, `north/**` or `north/oslo/**`.
 async fn events(State(node): State<Node>, Path(pattern): Path<String>) -> Result<impl IntoResponse, Failure> {
-    let readings = READINGS.latest(&node, &pattern).await?;
+    let readings = READINGS.latest(&node, &pattern).await.map_err(|error| match error {
+        FeedError::InvalidPattern(_) => Failure(StatusCode::BAD_REQUEST, error.to_string()),
+        _ => error.into(),
+    })?;
     let readings = readings.map(|(shop, reading)| Ok(json!({ "shop": shop, "reading": reading })));
     let prices = Entities::<Prices>::new(&node).get(CHAIN).list().watch_events();
     let prices = prices.map_ok(|event| match event {
@@ -99,8 +103,16 @@ async fn print(
     Ok(backend::print(&node, parse(&shop)?, line).await?.join("\n"))
 }
 
+/// A till can be stolen before its first report, so an unknown name is also revoked. The error reveals a mistyped one.
 async fn withdraw(State(node): State<Node>, Path(shop): Path<String>) -> Result<(), Failure> {
-    Ok(Entities::<Directory>::new(&node).get(CHAIN).withdraw(parse(&shop)?).timeout(TIMEOUT).await?)
+    let shop = parse(&shop)?;
+    let directory = Entities::<Directory>::new(&node).get(CHAIN);
+    directory.withdraw(shop.clone()).timeout(TIMEOUT).await?;
+    if !directory.shops().timeout(TIMEOUT).await?.contains(&shop) {
+        let text = format!("No till of {shop} has ever reported. It is withdrawn, but check the name.");
+        return Err(Failure(StatusCode::NOT_FOUND, text));
+    }
+    Ok(())
 }
 
 async fn receipt(State(node): State<Node>, Path(key): Path<String>) -> Result<String, Failure> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::SystemTime;
 
 use distribute::guest::{self, GuestCredential};
 use distribute::sim::{Conditions, Host, Nat};
@@ -11,7 +12,7 @@ use distribute_entities::{Entities, MemoryStore, Queues};
 use fastrand::Rng;
 use futures_util::future::join_all;
 use kit::{World, ip, millis, secs, until, within};
-use shops::protocol::{CHAIN, Item, SALES, Sale, ShopId};
+use shops::protocol::{CHAIN, Item, PriceList, SALES, Sale, ShopId};
 use shops::state::{Directory, FIRST_STOCK, Prices, Receipt, Shop};
 use shops::till::{self, ROLL_LEN, Till};
 use shops::{Error, backend};
@@ -230,6 +231,20 @@ async fn register_restarts_with_its_printer() {
     }
     running.till.register.sell(Item::Tea, 2).await.unwrap().unwrap();
     assert_eq!(print("new roll").await, ["Journal of region1/shop1", "2 x Tea: 5.60", "new roll"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn till_takes_a_new_price_after_a_restored_backup() {
+    let chain = Chain::start(1).await;
+    let shop = chain.build_shop(1, &Conditions::default());
+    let lost = PriceList { version: 9, changed: Some(SystemTime::UNIX_EPOCH), cents: [(Item::Tea, 999)].into() };
+    std::fs::write(shop.files.path().join("prices.json"), serde_json::to_vec(&lost).unwrap()).unwrap();
+    let mut running = shop.power_on().await;
+    assert_eq!(running.till.prices.borrow().version, 9);
+
+    Entities::<Prices>::new(chain.office()).get(CHAIN).set(Item::Tea, 300).await.unwrap();
+    within(secs(30), running.till.prices.wait_for(|list| list.version == 2)).await.unwrap();
+    assert_eq!(running.till.register.sell(Item::Tea, 1).await.unwrap().unwrap().cents, 300);
 }
 
 #[tokio::test(start_paused = true)]
