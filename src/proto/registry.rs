@@ -374,8 +374,8 @@ pub(crate) struct Registry {
     scopes: BTreeMap<Text, ScopeState>,
     /// Lamport time (1978): at least the highest accepted timestamp.
     clock: u64,
-    /// Time of the first input, which is about when this node started.
-    started: Option<Instant>,
+    /// Start of this node, whose time of day is in its id.
+    started: Instant,
     /// Difference between the fastest known clock and the clock of this node, in microseconds.
     clock_offset: u64,
     is_ready: bool,
@@ -581,7 +581,7 @@ const MAX_RELEASES: usize = 4096;
 const MAX_TRANSFERS: usize = 4096;
 
 impl Registry {
-    pub(crate) fn new(id: NodeId, scopes: &[Text], params: Params, seed: u64) -> Self {
+    pub(crate) fn new(id: NodeId, scopes: &[Text], params: Params, seed: u64, now: Instant) -> Self {
         Self {
             id,
             delays: Delays::new(params.arbiter_timeout, params.grant_timeout),
@@ -589,7 +589,7 @@ impl Registry {
             rng: fastrand::Rng::with_seed(seed),
             scopes: scopes.iter().map(|scope| (scope.clone(), ScopeState::default())).collect(),
             clock: 0,
-            started: None,
+            started: now,
             clock_offset: 0,
             is_ready: false,
             is_founder: false,
@@ -646,7 +646,6 @@ impl Registry {
     }
 
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
-        self.started.get_or_insert(now);
         match input {
             Input::Changed { scope, name, owner, version, state, cause } => {
                 self.on_change(&scope, &name, owner, version, state, cause, now);
@@ -1003,7 +1002,7 @@ impl Registry {
 
     /// Time of day by the clock of this node: its start time plus the elapsed time, in microseconds.
     fn time_of_day(&self, now: Instant) -> u64 {
-        let elapsed = self.started.map_or(Duration::ZERO, |started| now.saturating_duration_since(started));
+        let elapsed = now.saturating_duration_since(self.started);
         self.id.born().saturating_add(elapsed.as_micros() as u64)
     }
 

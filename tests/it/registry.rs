@@ -1019,6 +1019,27 @@ async fn older_claims_win_after_partition() {
     assert_eq!((lost, nodes[0].registry().count()), (conflicts, NAMES));
 }
 
+#[tokio::test(start_paused = true)]
+async fn waiting_for_seeds_does_not_make_claims_older() {
+    let world = World::new(745);
+    world.network.partition(&[ip(1)], &[ip(2)]);
+    let first = world.builder("n", 1).join(format!("n@{}", ip(2))).start().await.unwrap();
+    let second = world.builder("n", 2).join(first.name()).start().await.unwrap();
+    tokio::time::sleep(secs(60)).await;
+
+    let separate = world.node("n", 3).await;
+    let older = separate.mailbox();
+    let _older_claim = register(&separate, SERVICE, &older).await.unwrap();
+    tokio::time::sleep(secs(1)).await;
+    world.network.heal_all();
+    within(HEAL_TIMEOUT, second.ready()).await.unwrap();
+    let newer = second.mailbox();
+    let newer_claim = register(&second, SERVICE, &newer).await.unwrap();
+
+    second.connect(separate.name()).await.unwrap();
+    assert_eq!(within(HEAL_TIMEOUT, newer_claim.lost()).await, Some(older.id()));
+}
+
 /// A lookup never waits for the network. On a node that is cut off from all others, it returns the last known owner
 /// until the owner's node is declared dead.
 #[tokio::test(start_paused = true)]

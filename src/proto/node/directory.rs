@@ -270,7 +270,8 @@ impl Directory {
             fallback_arbiters: BTreeMap::new(),
             roles: Roles::default(),
             replication: Replication::new(id.clone(), &scopes, replication, rng.u64(..), now),
-            registry: Registry::new(id.clone(), &scopes, registry, rng.u64(..)).with_outbound_only(is_outbound_only),
+            registry: Registry::new(id.clone(), &scopes, registry, rng.u64(..), now)
+                .with_outbound_only(is_outbound_only),
             monitors: Monitors::new(id.clone(), max_monitors),
             bootstrap: Bootstrap::new(id.clone(), plan, settle, now).with_max_small_cluster(max_small_cluster),
             id,

@@ -65,10 +65,11 @@ impl Harness {
             is_client: false,
             counts: Default::default(),
         };
-        let registry = Registry::new(node("a"), &["".into()], params, 1);
+        let now = Instant::now();
+        let registry = Registry::new(node("a"), &["".into()], params, 1, now);
         let mut harness = Self {
             registry,
-            now: Instant::now(),
+            now,
             version: 0,
             number: 0,
             done: Vec::new(),
