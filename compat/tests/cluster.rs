@@ -144,10 +144,11 @@ fn arbiters_vote_together(one: Build, other: Build) {
 
 fn older_owner_keeps_name_when_clusters_merge(one: Build, other: Build) {
     let cluster = Cluster::new();
-    let (older, newer) = (cluster.start(one, "older", ""), cluster.start(other, "newer", ""));
-    for node in [&older, &newer] {
-        assert_eq!(node.run("name cron register"), node.name);
-    }
+    let older = cluster.start(one, "older", "");
+    assert_eq!(older.run("name cron register"), older.name);
+    // A pause during the start of a node sets its clock back, but never to a time before that start.
+    let newer = cluster.start(other, "newer", "");
+    assert_eq!(newer.run("name cron register"), newer.name);
     newer.run(format!("connect {older}"));
     newer.run("name cron wait-lost");
     for node in [&older, &newer] {
