@@ -1,20 +1,28 @@
 //! Memory for partially received frames, and for the data that QUIC buffers.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
 use super::ConnectionDriver;
 use super::pauses::pause;
+use crate::config::Config;
 use crate::transport::connection::Receiver;
 use crate::util::budget::MemoryShare;
-use crate::wire::{Capability, CloseCode};
+use crate::wire::{Capability, CloseCode, StreamKind};
 
-/// Largest frame that uses the budget for small frames, in bytes. It waits while many hosts fill that budget. If the host
-/// of the peer has used up its own part, the connection is closed.
+/// Largest frame that uses the budget for small frames, in bytes. While many hosts fill that budget, it takes
+/// [`SpareMemory`] or waits. If the host of the peer has used up its own part, the connection is closed.
 pub(crate) const MAX_SMALL_FRAME: usize = 64 * 1024;
+
+/// Bytes by which a frame on a shared stream may exceed that limit, for its header or the recipients of a broadcast.
+const HEADER_SPACE: usize = 64 * 1024;
+
+/// Size of [`SpareMemory`], in bodies. A peer has up to 28 shared streams.
+const SPARE_BODIES: usize = 32;
 
 /// Interval at which a waiting stream checks whether it blocks the other streams.
 const WIDEN_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,42 +44,81 @@ pub(super) enum Unread {
 pub(super) struct FrameMemory {
     pub(super) bytes: usize,
     _permit: Option<OwnedSemaphorePermit>,
-    _share: MemoryShare,
+    _share: Option<MemoryShare>,
 }
 
-/// Waits for memory for a frame, in the budgets of the peer and of the node. `received` is the size of the part that
-/// has already arrived.
+/// Memory of one connection beyond the budgets, for frames on the streams that its flows share.
+///
+/// The peer cannot pause those streams. If one of them waited, it would take the credit that the others need to end their
+/// frames, and no memory would become free.
+#[derive(Debug)]
+pub(super) struct SpareMemory {
+    /// In bytes.
+    max_frame: usize,
+    /// Has a permit for each free byte.
+    free: Arc<Semaphore>,
+}
+
+impl SpareMemory {
+    pub(super) fn new(config: &Config) -> Self {
+        let max_body = config.flow_control.large_message_size.min(config.max_message_size).max(MAX_SMALL_FRAME);
+        let size = max_body.saturating_mul(SPARE_BODIES).min(Semaphore::MAX_PERMITS);
+        Self { max_frame: max_body + HEADER_SPACE, free: Arc::new(Semaphore::new(size)) }
+    }
+
+    fn try_take(&self, bytes: usize) -> Option<FrameMemory> {
+        if bytes > self.max_frame {
+            return None;
+        }
+        let permit = self.free.clone().try_acquire_many_owned(bytes.try_into().ok()?).ok()?;
+        Some(FrameMemory { bytes, _permit: Some(permit), _share: None })
+    }
+}
+
+/// Waits for memory for a frame of `bytes`, in the budgets of the peer and of the node. `missing` is the size of the part
+/// that has not arrived yet.
 ///
 /// # Errors
 /// The code to close the connection with, if there is no memory for a small frame, or for the received bytes of a large
 /// one.
 pub(super) async fn reserve(
     driver: &ConnectionDriver,
-    (stream, unread): (&mut Receiver, Unread),
+    (stream, kind): (&mut Receiver, StreamKind),
     bytes: usize,
-    received: usize,
+    missing: usize,
 ) -> Result<Option<FrameMemory>, CloseCode> {
+    let received = bytes.saturating_sub(missing);
+    let has_one_frame = matches!(kind, StreamKind::LargeMessage | StreamKind::LargeCall);
+    let unread = if has_one_frame { Unread::Frame(missing as u64) } else { Unread::AtLeast(missing as u64) };
+    let is_shared = !has_one_frame && kind != StreamKind::Items;
+    let max_small = if is_shared { MAX_SMALL_FRAME + HEADER_SPACE } else { MAX_SMALL_FRAME };
     let session = &driver.session;
     let budgets = &session.budgets;
     let source = session.source;
     let small = |bytes| budgets.small_frames.try_take(source, bytes).ok_or(CloseCode::LIMIT_REACHED);
-    if bytes <= MAX_SMALL_FRAME {
+    if bytes <= max_small {
         if !budgets.small_frames.has_reserve() {
+            if is_shared && let Some(memory) = driver.spare_memory.try_take(bytes) {
+                return Ok(Some(memory));
+            }
             let _received = small(received)?;
             without_reading(driver, (stream, unread), budgets.small_frames.until_reserve()).await;
         }
-        return Ok(Some(FrameMemory { bytes, _permit: None, _share: small(bytes)? }));
+        return Ok(Some(FrameMemory { bytes, _permit: None, _share: Some(small(bytes)?) }));
     }
     let Ok(permits) = u32::try_from(bytes) else { return Ok(None) };
     if let Ok(permit) = session.assembly.clone().try_acquire_many_owned(permits)
         && let Some(share) = budgets.large_frames.try_take(source, bytes)
     {
-        return Ok(Some(FrameMemory { bytes, _permit: Some(permit), _share: share }));
+        return Ok(Some(FrameMemory { bytes, _permit: Some(permit), _share: Some(share) }));
+    }
+    if is_shared && let Some(memory) = driver.spare_memory.try_take(bytes) {
+        return Ok(Some(memory));
     }
     let _received = small(received)?;
     let waiting = async {
         let permit = session.assembly.clone().acquire_many_owned(permits).await.ok();
-        FrameMemory { bytes, _permit: permit, _share: budgets.large_frames.take(source, bytes).await }
+        FrameMemory { bytes, _permit: permit, _share: Some(budgets.large_frames.take(source, bytes).await) }
     };
     Ok(Some(without_reading(driver, (stream, unread), waiting).await))
 }
@@ -124,4 +171,23 @@ async fn make_room(driver: &ConnectionDriver, pausable: Option<u64>, first: u64,
         sleep(WIDEN_INTERVAL).await;
     }
     std::future::pending().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spare_memory_is_bounded_and_returns() {
+        const KIB: usize = 1024;
+        for (setting, body) in [(1, 64 * KIB), (64 * KIB, 64 * KIB), (256 * KIB, 256 * KIB), (usize::MAX, 16 << 20)] {
+            let spare = SpareMemory::new(&Config::with(|config| config.flow_control.large_message_size = setting));
+            let frames: Vec<_> = std::iter::from_fn(|| spare.try_take(body)).collect();
+            assert_eq!(frames.len(), SPARE_BODIES);
+            assert!(spare.try_take(1).is_none());
+            drop(frames);
+            assert!(spare.try_take(body + HEADER_SPACE).is_some());
+            assert!(spare.try_take(body + HEADER_SPACE + 1).is_none());
+        }
+    }
 }

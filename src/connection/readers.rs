@@ -352,12 +352,8 @@ impl Reader {
         } else if bytes > reserved {
             // Release the memory of the previous frame first, so that no reader waits while it holds memory.
             self.memory = None;
-            let received = bytes.saturating_sub(self.frames.missing());
-            let unread = match kind {
-                StreamKind::LargeMessage | StreamKind::LargeCall => Unread::Frame(self.frames.missing() as u64),
-                _ => Unread::AtLeast(self.frames.missing() as u64),
-            };
-            let memory = frame_memory::reserve(&self.driver, (&mut self.stream, unread), bytes, received).await;
+            let memory =
+                frame_memory::reserve(&self.driver, (&mut self.stream, kind), bytes, self.frames.missing()).await;
             self.memory = memory.map_err(StreamFailure::Undecodable)?;
             self.frames.reserve_missing();
         }

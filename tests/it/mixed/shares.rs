@@ -154,13 +154,36 @@ async fn many_peers_share_the_memory_for_incomplete_frames() {
             &[Kind::Message, Kind::Request, Kind::Upload, Kind::Download].map(|kind| (2, kind, 250 * KIB)),
         )
         .await;
-        send_from_many_peers(&[(7, Kind::Message, 60 * KIB), (1, Kind::Request, 60 * KIB)]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn frames_on_shared_streams_end_while_many_peers_exhaust_their_budget() {
+    let batches = |size| [(7, Kind::Message, size), (1, Kind::Request, size)];
+    send_from_many_peers(&batches(60 * KIB)).await;
+    if !is_long() {
+        return;
+    }
+    let beside = [(3, Kind::Request, 200 * KIB), (2, Kind::Upload, 70 * KIB), (2, Kind::Broadcast, 60 * KIB)];
+    send_from_many_peers(&[&batches(60 * KIB)[..], &beside].concat()).await;
+    // With their headers, these frames exceed 64 KiB.
+    let mut config = Config::default();
+    config.quic.message_streams = 16;
+    send_from_many_peers_with(config, &[(15, Kind::Message, 64 * KIB - 1), (1, Kind::Request, 64 * KIB - 1)]).await;
+    for (large_from, size) in [(8 * KIB, 60 * KIB), (256 * KIB, 200 * KIB)] {
+        let mut config = Config::default();
+        config.flow_control.large_message_size = large_from;
+        send_from_many_peers_with(config, &batches(size)).await;
     }
 }
 
 async fn send_from_many_peers(batches: &[(usize, Kind, usize)]) {
+    send_from_many_peers_with(Config::default(), batches).await;
+}
+
+async fn send_from_many_peers_with(config: Config, batches: &[(usize, Kind, usize)]) {
     let peers = 30;
-    let mut configs = vec![Config::default(); 1 + peers];
+    let mut configs = vec![config; 1 + peers];
     configs[0].max_message_size = 256 * KIB;
     configs[0].flow_control.large_message_budget = 4096 * KIB;
     configs[0].flow_control.large_message_budget_per_peer = 512 * KIB;
