@@ -32,6 +32,15 @@ const MIN_BYTES_PER_DROP: usize = 32 * 1024;
 const LONG_QUEUE: i32 = 200;
 const LONG_QUEUE_HASTE: u32 = 4;
 
+/// While TCP does not stall, a queue is long from this multiple of the target. That ends the slow start of a transfer early.
+const LONG_QUEUE_TARGETS: i32 = 4;
+
+/// A stall is a pause of this multiple of the target while messages wait. TCP needs that long to repeat a lost segment.
+const STALL_TARGETS: i32 = 2;
+
+/// Time after a stall in which delays may come from further losses.
+const STALL_MEMORY: u32 = 1000;
+
 /// Maximum number of channels whose queues are watched at once.
 const MAX_QUEUES: usize = 1024;
 
@@ -40,6 +49,7 @@ const MAX_QUEUES: usize = 1024;
 pub(crate) struct Delays {
     minimum: Option<Minimum>,
     last_arrival: u32,
+    last_stall: Option<u32>,
     queues: BTreeMap<ChannelId, Queue>,
 }
 
@@ -64,12 +74,16 @@ fn difference(a: u32, b: u32) -> i32 {
 impl Delays {
     /// Records a message, and returns whether one of its packets must be dropped.
     pub(crate) fn on_message(&mut self, message: &Packets, rtt: u32, now: u32) -> bool {
-        let target = (rtt / 2).clamp(MIN_TARGET, MAX_TARGET);
+        let target = (rtt / 2).clamp(MIN_TARGET, MAX_TARGET).cast_signed();
         let interval = rtt.saturating_mul(INTERVAL_ROUND_TRIPS).clamp(MIN_INTERVAL, MAX_INTERVAL);
         // The time since the last message is the transmission of this one. On a slow path, it alone exceeds the target.
         let transmission = difference(now, std::mem::replace(&mut self.last_arrival, now)).max(0);
-        let queue_time = self.queue_time(now.wrapping_sub(message.time), now).saturating_sub(transmission);
-        if queue_time < target.cast_signed() {
+        let delay = self.queue_time(now.wrapping_sub(message.time), now);
+        if transmission.min(delay) >= STALL_TARGETS * target {
+            self.last_stall = Some(now);
+        }
+        let queue_time = delay.saturating_sub(transmission);
+        if queue_time < target {
             self.queues.remove(&message.channel);
             return false;
         }
@@ -78,7 +92,9 @@ impl Delays {
         }
         let queue = self.queues.entry(message.channel).or_insert(Queue { since: now, bytes: 0 });
         queue.bytes = queue.bytes.saturating_add(message.bytes.len());
-        let haste = if queue_time >= LONG_QUEUE { LONG_QUEUE_HASTE } else { 1 };
+        let has_stalled = self.last_stall.is_some_and(|stall| now.wrapping_sub(stall) < STALL_MEMORY);
+        let long_queue = if has_stalled { LONG_QUEUE } else { LONG_QUEUE_TARGETS * target };
+        let haste = if queue_time >= long_queue { LONG_QUEUE_HASTE } else { 1 };
         let has_lasted = now.wrapping_sub(queue.since) >= interval / haste;
         let is_standing = has_lasted && queue.bytes >= MIN_BYTES_PER_DROP / haste as usize;
         let must_drop = is_standing && message.size >= MIN_DROPPED_SIZE;
@@ -111,6 +127,10 @@ mod tests {
 
     /// Returns the times of the drops, with one message per millisecond. The clock of the sender wraps after 100 ms.
     fn drops(size: u16, duration: u32, delay_at: impl Fn(u32) -> u32) -> Vec<u32> {
+        drops_among(0..duration, size, delay_at)
+    }
+
+    fn drops_among(arrivals: impl Iterator<Item = u32>, size: u16, delay_at: impl Fn(u32) -> u32) -> Vec<u32> {
         let mut delays = Delays::default();
         let is_dropped = |now: &u32| {
             let time = now.wrapping_sub(100 + delay_at(*now));
@@ -120,7 +140,7 @@ mod tests {
                 *now,
             )
         };
-        (0..duration).filter(is_dropped).collect()
+        arrivals.filter(is_dropped).collect()
     }
 
     fn step(delay: i32) -> impl Fn(u32) -> u32 {
@@ -155,7 +175,25 @@ mod tests {
 
     #[test]
     fn burst_loses_nothing() {
-        assert!(drops(1200, 5000, |now| if now % INTERVAL == 0 { 0 } else { 199 }).is_empty());
+        assert!(drops(1200, 5000, |now| if now % INTERVAL == 0 { 0 } else { 2 * RTT }).is_empty());
+        let with_stalls = (0..5000).filter(|now| !(1..RTT).contains(&(now % INTERVAL)));
+        assert!(drops_among(with_stalls, 1200, |now| if now % INTERVAL == 0 { 0 } else { 199 }).is_empty());
+    }
+
+    #[test]
+    fn long_queue_loses_a_packet_early() {
+        let first_drop = |delay| drops(1200, 1000, step(delay))[0];
+        assert_eq!(first_drop(LONG_QUEUE_TARGETS * TARGET), 10 + INTERVAL);
+        assert_eq!(first_drop(LONG_QUEUE_TARGETS * TARGET + 1), 10 + INTERVAL / LONG_QUEUE_HASTE);
+    }
+
+    #[test]
+    fn stall_postpones_the_early_drops() {
+        let after_pause = |pause| drops_among((0..1).chain(pause..1100), 1200, step(199));
+        assert_eq!(after_pause(RTT), [360, 680, 1000, 1080]);
+        assert_eq!(after_pause(RTT - 1)[..2], [119, 199]);
+        // No message has waited during the pause of an idle tunnel.
+        assert_eq!(drops_among((0..1).chain(100..200), 1200, |now| if now <= 100 { 0 } else { 199 }), [181]);
     }
 
     #[test]

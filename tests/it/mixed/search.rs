@@ -245,6 +245,12 @@ async fn small_traffic_stays_fast_in_a_tunnel_that_is_full_in_both_directions() 
     run(124, true).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn small_traffic_stays_fast_in_a_tunnel_while_transfers_start() {
+    // This seed draws short transfers on three new connections, on a path with 10 Mbit/s and 20 ms.
+    run(835, true).await;
+}
+
 /// Runs each seed in a runtime of its own, with a paused clock.
 pub(super) fn for_each_seed<F: Future<Output = ()>>(default: Range<u64>, run: fn(u64) -> F) {
     let mut failed = Vec::new();
