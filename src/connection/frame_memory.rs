@@ -9,7 +9,6 @@ use tokio::time::sleep;
 
 use super::ConnectionDriver;
 use super::pauses::pause;
-use crate::config::Config;
 use crate::transport::connection::Receiver;
 use crate::util::budget::MemoryShare;
 use crate::wire::{Capability, CloseCode, StreamKind};
@@ -18,11 +17,11 @@ use crate::wire::{Capability, CloseCode, StreamKind};
 /// [`SpareMemory`] or waits. If the host of the peer has used up its own part, the connection is closed.
 pub(crate) const MAX_SMALL_FRAME: usize = 64 * 1024;
 
-/// Bytes by which a frame on a shared stream may exceed that limit, for its header or the recipients of a broadcast.
-const HEADER_SPACE: usize = 64 * 1024;
+/// The same limit on a stream that flows share. It has space for the header of a small body, or the recipients of a broadcast.
+pub(super) const MAX_SHARED_FRAME: usize = 2 * MAX_SMALL_FRAME;
 
-/// Size of [`SpareMemory`], in bodies. A peer has up to 28 shared streams.
-const SPARE_BODIES: usize = 32;
+/// Size of [`SpareMemory`], in bytes. A peer has up to 28 shared streams.
+const SPARE_SIZE: usize = 32 * MAX_SMALL_FRAME;
 
 /// Interval at which a waiting stream checks whether it blocks the other streams.
 const WIDEN_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,30 +46,20 @@ pub(super) struct FrameMemory {
     _share: Option<MemoryShare>,
 }
 
-/// Memory of one connection beyond the budgets, for frames on the streams that its flows share.
+/// Memory of one connection beyond the budgets, for small frames on the streams that its flows share.
 ///
-/// The peer cannot pause those streams. If one of them waited, it would take the credit that the others need to end their
-/// frames, and no memory would become free.
+/// The peer does not pause those frames. If one of them waited, its stream would take the credit that the others need to end
+/// their frames, and no memory would become free.
 #[derive(Debug)]
-pub(super) struct SpareMemory {
-    /// In bytes.
-    max_frame: usize,
-    /// Has a permit for each free byte.
-    free: Arc<Semaphore>,
-}
+pub(super) struct SpareMemory(Arc<Semaphore>);
 
 impl SpareMemory {
-    pub(super) fn new(config: &Config) -> Self {
-        let max_body = config.flow_control.large_message_size.min(config.max_message_size).max(MAX_SMALL_FRAME);
-        let size = max_body.saturating_mul(SPARE_BODIES).min(Semaphore::MAX_PERMITS);
-        Self { max_frame: max_body + HEADER_SPACE, free: Arc::new(Semaphore::new(size)) }
+    pub(super) fn new() -> Self {
+        Self(Arc::new(Semaphore::new(SPARE_SIZE)))
     }
 
     fn try_take(&self, bytes: usize) -> Option<FrameMemory> {
-        if bytes > self.max_frame {
-            return None;
-        }
-        let permit = self.free.clone().try_acquire_many_owned(bytes.try_into().ok()?).ok()?;
+        let permit = self.0.clone().try_acquire_many_owned(bytes.try_into().ok()?).ok()?;
         Some(FrameMemory { bytes, _permit: Some(permit), _share: None })
     }
 }
@@ -91,7 +80,7 @@ pub(super) async fn reserve(
     let has_one_frame = matches!(kind, StreamKind::LargeMessage | StreamKind::LargeCall);
     let unread = if has_one_frame { Unread::Frame(missing as u64) } else { Unread::AtLeast(missing as u64) };
     let is_shared = !has_one_frame && kind != StreamKind::Items;
-    let max_small = if is_shared { MAX_SMALL_FRAME + HEADER_SPACE } else { MAX_SMALL_FRAME };
+    let max_small = if is_shared { MAX_SHARED_FRAME } else { MAX_SMALL_FRAME };
     let session = &driver.session;
     let budgets = &session.budgets;
     let source = session.source;
@@ -111,9 +100,6 @@ pub(super) async fn reserve(
         && let Some(share) = budgets.large_frames.try_take(source, bytes)
     {
         return Ok(Some(FrameMemory { bytes, _permit: Some(permit), _share: Some(share) }));
-    }
-    if is_shared && let Some(memory) = driver.spare_memory.try_take(bytes) {
-        return Ok(Some(memory));
     }
     let _received = small(received)?;
     let waiting = async {
@@ -179,15 +165,10 @@ mod tests {
 
     #[test]
     fn spare_memory_is_bounded_and_returns() {
-        const KIB: usize = 1024;
-        for (setting, body) in [(1, 64 * KIB), (64 * KIB, 64 * KIB), (256 * KIB, 256 * KIB), (usize::MAX, 16 << 20)] {
-            let spare = SpareMemory::new(&Config::with(|config| config.flow_control.large_message_size = setting));
-            let frames: Vec<_> = std::iter::from_fn(|| spare.try_take(body)).collect();
-            assert_eq!(frames.len(), SPARE_BODIES);
-            assert!(spare.try_take(1).is_none());
-            drop(frames);
-            assert!(spare.try_take(body + HEADER_SPACE).is_some());
-            assert!(spare.try_take(body + HEADER_SPACE + 1).is_none());
-        }
+        let spare = SpareMemory::new();
+        let all = spare.try_take(SPARE_SIZE).unwrap();
+        assert!(spare.try_take(1).is_none());
+        drop(all);
+        assert!(spare.try_take(SPARE_SIZE).is_some());
     }
 }

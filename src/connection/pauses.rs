@@ -35,15 +35,29 @@ impl PausedStreams {
     }
 
     /// Writes a large frame while its stream is not paused. It starts only while no stream is.
-    pub(super) async fn write(&self, stream: &mut Sender, mut chunks: [Bytes; 2]) -> Result<(), StreamError> {
+    pub(super) async fn write(&self, stream: &mut Sender, chunks: [Bytes; 2]) -> Result<(), StreamError> {
+        self.write_frames(stream, chunks, true).await
+    }
+
+    /// Writes small frames while their stream is not paused.
+    pub(super) async fn write_small(&self, stream: &mut Sender, frames: Bytes) -> Result<(), StreamError> {
+        self.write_frames(stream, [frames, Bytes::new()], false).await
+    }
+
+    async fn write_frames(
+        &self,
+        stream: &mut Sender,
+        mut chunks: [Bytes; 2],
+        is_large: bool,
+    ) -> Result<(), StreamError> {
         let unwritten = |chunks: &[Bytes; 2]| chunks[0].len() + chunks[1].len();
         let size = unwritten(&chunks);
         let id = stream.id();
         let mut paused = self.0.subscribe();
         loop {
-            let has_started = unwritten(&chunks) < size;
+            let needs_memory = is_large && unwritten(&chunks) == size;
             let must_wait =
-                |paused: &BTreeSet<u64>| if has_started { paused.contains(&id) } else { !paused.is_empty() };
+                |paused: &BTreeSet<u64>| if needs_memory { !paused.is_empty() } else { paused.contains(&id) };
             let _ = paused.wait_for(|paused| !must_wait(paused)).await;
             tokio::select! {
                 biased;

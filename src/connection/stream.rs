@@ -2,7 +2,10 @@
 
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
+
 use super::ConnectionDriver;
+use super::frame_memory::MAX_SHARED_FRAME;
 use super::lanes::stream_kind;
 use crate::event_log::target;
 use crate::session::Session;
@@ -10,7 +13,7 @@ use crate::session::lane::{BUFFER_KEPT, Lane, Take};
 use crate::session::outbox::FULL_BUFFER;
 use crate::transport::connection::{Sender, StreamError};
 use crate::util::buffers;
-use crate::wire::StreamKind;
+use crate::wire::{FrameReader, StreamKind};
 
 /// Maximum number of bytes of small frames that are passed to QUIC at once. QUIC copies them, and large copies would be
 /// mapped and unmapped by the allocator each time.
@@ -56,6 +59,11 @@ impl LaneStream {
                         Some(sender) => sender,
                         none => none.insert(connection.open(self.lane).await?),
                     };
+                    if is_pausable(connection, self.lane) {
+                        write_with_pauses(connection, sender, Bytes::copy_from_slice(&self.bytes)).await?;
+                        self.finish_write(session, cost);
+                        continue;
+                    }
                     let rest = self.bytes.len() - self.written;
                     if kind == StreamKind::Messages && self.written == 0 && rest >= FULL_BUFFER {
                         // QUIC keeps the buffer instead of a copy. It is shrunk, because QUIC limits only its length.
@@ -84,6 +92,9 @@ impl LaneStream {
     /// Writes the queued frames without waiting. Returns false if a part of them remains.
     pub(super) fn try_write(&mut self, connection: &ConnectionDriver) -> bool {
         if self.sender.is_none() || self.cost.is_some() || connection.connection.is_closed() {
+            return false;
+        }
+        if is_pausable(connection, self.lane) {
             return false;
         }
         let cost = match self.take(connection) {
@@ -127,4 +138,24 @@ impl LaneStream {
         self.cost = None;
         session.written(self.lane, cost);
     }
+}
+
+/// Returns whether a lane can have frames for which the peer pauses its stream.
+fn is_pausable(connection: &ConnectionDriver, lane: Lane) -> bool {
+    let long_calls = Lane::Calls(connection.call_streams.len() - 1);
+    connection.shares_large_frames && (matches!(lane, Lane::Messages(_)) || lane == long_calls)
+}
+
+/// Writes frames to a shared stream. The large ones follow the same rules as on a stream of their own.
+async fn write_with_pauses(
+    connection: &ConnectionDriver,
+    sender: &mut Sender,
+    mut frames: Bytes,
+) -> Result<(), StreamError> {
+    while let Some(large) = FrameReader::find_larger(&frames, MAX_SHARED_FRAME) {
+        connection.paused.write_small(sender, frames.split_to(large.start)).await?;
+        let _pass = connection.large_frames.enter(large.len()).await;
+        connection.paused.write(sender, [frames.split_to(large.len()), Bytes::new()]).await?;
+    }
+    connection.paused.write_small(sender, frames).await
 }

@@ -1,5 +1,7 @@
 //! Division of a stream into frames.
 
+use std::ops::Range;
+
 use bytes::{Buf, Bytes};
 
 use super::primitives::peek_varint;
@@ -22,6 +24,20 @@ impl FrameReader {
     /// Creates a splitter that rejects bodies of more than `max` bytes.
     pub(crate) fn new(max: usize) -> Self {
         Self { partial: Vec::new(), chunk: Bytes::new(), max }
+    }
+
+    /// Returns the position of the first frame whose body exceeds `max` bytes, among complete frames of this node.
+    pub(crate) fn find_larger(frames: &[u8], max: usize) -> Option<Range<usize>> {
+        let mut start = 0;
+        loop {
+            let (len, used) = peek_varint(frames.get(start + 1..)?)?;
+            let end = start + 1 + used + len as usize;
+            debug_assert!(end <= frames.len());
+            if len as usize > max {
+                return Some(start..end);
+            }
+            start = end;
+        }
     }
 
     /// Adds a received chunk. Take all complete frames before adding the next one.

@@ -1068,3 +1068,12 @@ pub(super) fn to_hex(bytes: &[u8]) -> String {
 pub(super) fn from_hex(hex: &str) -> Vec<u8> {
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex")).collect()
 }
+
+#[test]
+fn first_larger_frame_is_found() {
+    let frames = [9, 0, 9, 2, 7, 7, 9, 3, 7, 7, 7];
+    assert_eq!(FrameReader::find_larger(&frames, 1), Some(2..6));
+    assert_eq!(FrameReader::find_larger(&frames, 2), Some(6..11));
+    assert_eq!(FrameReader::find_larger(&frames, 3), None);
+    assert_eq!(FrameReader::find_larger(&[], 0), None);
+}

@@ -170,11 +170,29 @@ async fn frames_on_shared_streams_end_while_many_peers_exhaust_their_budget() {
     let mut config = Config::default();
     config.quic.message_streams = 16;
     send_from_many_peers_with(config, &[(15, Kind::Message, 64 * KIB - 1), (1, Kind::Request, 64 * KIB - 1)]).await;
-    for (large_from, size) in [(8 * KIB, 60 * KIB), (256 * KIB, 200 * KIB)] {
+    for (large_from, size) in
+        [(8 * KIB, 60 * KIB), (256 * KIB, 127 * KIB), (256 * KIB, 129 * KIB), (256 * KIB, 200 * KIB)]
+    {
         let mut config = Config::default();
         config.flow_control.large_message_size = large_from;
         send_from_many_peers_with(config, &batches(size)).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_frames_on_shared_streams_pause_between_small_ones() {
+    let mut config = Config::default();
+    config.quic.message_streams = 4;
+    config.flow_control.large_message_size = 200 * KIB;
+    let batches = [
+        (3, Kind::Message, 140 * KIB),
+        (1, Kind::Request, 140 * KIB),
+        (2, Kind::Request, 220 * KIB),
+        (4, Kind::Message, 20 * KIB),
+        (2, Kind::Response, 150 * KIB),
+        (1, Kind::Upload, 150 * KIB),
+    ];
+    send_from_many_peers_with(config, &batches).await;
 }
 
 async fn send_from_many_peers(batches: &[(usize, Kind, usize)]) {
@@ -184,6 +202,7 @@ async fn send_from_many_peers(batches: &[(usize, Kind, usize)]) {
 async fn send_from_many_peers_with(config: Config, batches: &[(usize, Kind, usize)]) {
     let peers = 30;
     let mut configs = vec![config; 1 + peers];
+    configs[0] = Config::default();
     configs[0].max_message_size = 256 * KIB;
     configs[0].flow_control.large_message_budget = 4096 * KIB;
     configs[0].flow_control.large_message_budget_per_peer = 512 * KIB;
