@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::credential::Renewal;
 use super::stats::{self, GateStats, GuestInfo};
-use crate::api::node::handle::Node;
+use crate::api::node::handle::{Node, WeakNode};
 use crate::api::rpc::{Serve, Service};
 use crate::error::IdentityError;
 use crate::id::NodeId;
@@ -14,7 +14,8 @@ use crate::shared::guests::{GateState, ListSource};
 /// A second node beside a member, which accepts guests. Created by [`Node::gate`]. Cheap to clone.
 ///
 /// It has its own port, methods and limits. It stops when its member drains or shuts down, when its [`node`](Self::node) is shut
-/// down, or when all handles to it are dropped. Its guests then move to other gates.
+/// down, or when all handles to it are dropped. Its guests then move to other gates. A handler that stores a
+/// `Gate` keeps it running, so store a [`WeakGate`].
 #[derive(Clone, Debug)]
 #[must_use = "a gate stops when it is dropped"]
 pub struct Gate {
@@ -31,6 +32,11 @@ impl Gate {
     /// Returns the member, through which the handlers of the gate use the cluster.
     pub fn member(&self) -> &Node {
         &self.member
+    }
+
+    /// Returns a handle that keeps neither the gate nor its member running. Use it in their handlers.
+    pub fn downgrade(&self) -> WeakGate {
+        WeakGate { node: self.node.downgrade(), member: self.member.downgrade() }
     }
 
     /// Serves a service for the guests whose credentials list it. In its handlers,
@@ -81,5 +87,19 @@ impl Gate {
 
     fn state(&self) -> &GateState {
         self.node.shared().gate().expect("this node is a gate")
+    }
+}
+
+/// Handle that does not keep its gate running. Created by [`Gate::downgrade`].
+#[derive(Clone, Debug)]
+pub struct WeakGate {
+    node: WeakNode,
+    member: WeakNode,
+}
+
+impl WeakGate {
+    /// Returns the gate, or `None` after all handles to it or to its member were dropped.
+    pub fn upgrade(&self) -> Option<Gate> {
+        Some(Gate { node: self.node.upgrade()?, member: self.member.upgrade()? })
     }
 }
