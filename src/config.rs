@@ -67,7 +67,8 @@ pub struct Config {
     #[serde(with = "duration")]
     pub call_timeout: Duration,
     /// Maximum time that `shutdown` waits for running handlers and for accepted messages to be flushed. Default 5 s.
-    /// [Drain hooks](crate::Node::before_drain) get the same time before that.
+    /// [Drain hooks](crate::Node::before_drain) and jobs get the same time before that. The time of the
+    /// [later phases](crate::Node::shutdown) grows with it.
     #[serde(with = "duration")]
     pub shutdown_timeout: Duration,
     /// Idle connections are closed after this time. Default 60 s. The session stays open, and the next message

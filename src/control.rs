@@ -12,6 +12,7 @@ pub(crate) mod directory;
 mod elections;
 #[cfg(feature = "guests")]
 mod guests;
+mod leave;
 mod membership;
 mod nat;
 mod ports;
@@ -32,11 +33,11 @@ use tokio::task::{AbortHandle, JoinSet};
 use self::admission::{AdmissionControl, Admitted};
 use self::connections::accept;
 use self::elections::Elections;
+use self::leave::LeaveProgress;
 use self::ports::PortChecks;
 use self::reachability::Reachability;
 use self::relay::RelayConnections;
 use self::sessions::PendingConnects;
-use self::shutdown::LeaveProgress;
 pub(crate) use self::start::{NodeParts, start};
 use self::trust::TrustState;
 use crate::connection::ConnectionDriver;
@@ -106,8 +107,8 @@ impl ConnectionEntry {
     }
 }
 
-/// Time limit for the acknowledgement of the last packets of a stopped node.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time limit for the tasks of a stopped node to release its socket.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl NodeTask {
     async fn run(
@@ -126,34 +127,35 @@ impl NodeTask {
             let timeout = timeouts.into_iter().flatten().min();
             // No branch waits, so the loop always reacts to the next event.
             tokio::select! {
-                biased;
-                () = sleep_until(timeout) => {
-                    // Read the packets that have already arrived first: a member that is about to time out may have
-                    // responded.
-                    self.drain_packets(&mut packets);
-                    self.handle_timeout();
-                    if deadline.is_some_and(|deadline| now() >= deadline) {
-                        break;
-                    }
-                }
-                Some(command) = commands.recv() => {
-                    if let Command::Stop { by } = &command
-                        && stop_by.is_none()
-                    {
-                        tracing::info!(target: target::NODE, "node stopping");
-                        stop_by = Some(*by);
-                        accepting.abort();
-                    }
-                    if matches!(command, Command::Connection(ConnectionCommand::Closed { .. })) {
-                        // The packets of a connection arrived before it ended.
-                        self.drain_packets(&mut packets);
-                    }
-                    self.handle(command);
-                }
-                Some(packet) = packets.recv() => self.on_packet(packet),
-                Some(events) = self.ports.next() => events.into_iter().for_each(|event| self.on_port_event(event)),
-                Some(_) = self.tasks.join_next() => {}
-            }
+                            biased;
+                            () = sleep_until(timeout) => {
+                                // Read the packets that have already arrived first: a member that is about to time out may have
+                                // responded.
+                                self.drain_packets(&mut packets);
+                                self.handle_timeout();
+                                if deadline.is_some_and(|deadline| now() >= deadline) {
+                                    break;
+                                }
+                            }
+                            Some(command) = commands.recv() => {
+                                if let Command::Stop { by, step_timeout } = &command
+                                    && stop_by.is_none()
+                                {
+                                    tracing::info!(target: target::NODE, "node stopping");
+                                    stop_by = Some(*by);
+            self.leaving.step_timeout = *step_timeout;
+                                    accepting.abort();
+                                }
+                                if matches!(command, Command::Connection(ConnectionCommand::Closed { .. })) {
+                                    // The packets of a connection arrived before it ended.
+                                    self.drain_packets(&mut packets);
+                                }
+                                self.handle(command);
+                            }
+                            Some(packet) = packets.recv() => self.on_packet(packet),
+                            Some(events) = self.ports.next() => events.into_iter().for_each(|event| self.on_port_event(event)),
+                            Some(_) = self.tasks.join_next() => {}
+                        }
             self.drain_outputs();
             self.finish_leave_if_settled();
             self.notify_replaced();
@@ -174,7 +176,7 @@ impl NodeTask {
             #[cfg(test)]
             self.count_resources();
             if deadline.is_none() && self.leaving.is_announced() {
-                deadline = stop_by.map(Self::connections_deadline);
+                deadline = stop_by.map(|by| self.connections_deadline(by));
             }
             if deadline.is_some() && self.entries.is_empty() {
                 break;
@@ -221,8 +223,7 @@ impl NodeTask {
             Command::Directory(command) => self.on_directory_command(*command),
             Command::Election(command) => self.on_election_command(command),
             Command::Stop { .. } => {
-                self.shared.begin_stop();
-                self.shared.lifecycle.enter(Phase::Closing);
+                self.shared.lifecycle.enter(Phase::Closing, now());
                 self.send_leave();
             }
         }
@@ -287,9 +288,9 @@ impl NodeTask {
         self.relays = RelayConnections::default();
         let endpoint = lock(&self.shared.endpoint).take();
         if let Some(endpoint) = endpoint {
-            endpoint.close_connections(CLOSE_TIMEOUT).await;
+            endpoint.close_connections(self.leaving.step_timeout).await;
             self.tunnel_task.shutdown().await;
-            endpoint.release(CLOSE_TIMEOUT).await;
+            endpoint.release(RELEASE_TIMEOUT).await;
         }
     }
 }
@@ -299,8 +300,7 @@ impl NodeTask {
 impl Drop for NodeTask {
     fn drop(&mut self) {
         let shared = &self.shared;
-        shared.begin_stop();
-        shared.lifecycle.enter(Phase::Closing);
+        shared.lifecycle.enter(Phase::Closing, now());
         if let Some(endpoint) = lock(&shared.endpoint).take() {
             endpoint.abort();
         }
@@ -316,7 +316,8 @@ impl Drop for NodeTask {
         shared.publications.close();
         shared.names.close();
         shared.groups.close();
+        shared.release_callbacks();
         tracing::info!(target: target::NODE, "node stopped");
-        shared.lifecycle.enter(Phase::Stopped);
+        shared.lifecycle.enter(Phase::Stopped, now());
     }
 }

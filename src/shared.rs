@@ -24,8 +24,9 @@ pub(crate) mod supervisors;
 pub(crate) mod tunnels;
 
 use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -60,7 +61,7 @@ use crate::transport::tls::Tls;
 use crate::util::random::Choices;
 use crate::util::sync::lock;
 use crate::views::elections::ElectionView;
-use crate::views::groups::GroupView;
+use crate::views::groups::{GroupSnapshot, GroupView};
 use crate::views::members::MemberView;
 use crate::views::names::NameView;
 use crate::views::publications::PublicationView;
@@ -82,7 +83,7 @@ pub(crate) struct Shared {
     /// Addresses that this node advertises in addition to its name.
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) started: Instant,
-    pub(crate) lifecycle: Lifecycle,
+    pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) supervisors: Supervisors,
     pub(crate) choices: Choices,
     /// The runtime of the node.
@@ -113,7 +114,7 @@ pub(crate) struct Shared {
     pub(crate) mailboxes: Mailboxes,
     /// Each broadcast that waits for space has a clone.
     pub(crate) waiting_broadcasts: Arc<()>,
-    pub(crate) on_undecodable: Option<UndecodableHook>,
+    pub(crate) on_undecodable: Mutex<Option<UndecodableHook>>,
     pub(crate) monitors: PendingMonitors,
     pub(crate) methods: Methods,
     pub(crate) pending_replies: PendingReplies,
@@ -122,7 +123,7 @@ pub(crate) struct Shared {
     /// Load of the mailboxes to which this node makes calls through groups.
     pub(crate) mailbox_balancer: Mutex<Balancer<MailboxId>>,
     pub(crate) retry_budget: Mutex<RetryBudget>,
-    pub(crate) resolvers: Resolvers,
+    pub(crate) resolvers: Mutex<Resolvers>,
 
     // Views of the cluster, which the node task updates and handles read.
     pub(crate) events: SessionView,
@@ -134,6 +135,8 @@ pub(crate) struct Shared {
 
     // Logs and statistics.
     pub(crate) event_log: EventLog,
+    /// Subjects and reasons of the health issues that other crates report.
+    pub(crate) stalls: Mutex<Vec<Weak<(String, String)>>>,
     pub(crate) counters: CallCounters,
     pub(crate) packets: PacketCounters,
     /// Statistics of the node task, updated after each of its steps.
@@ -233,6 +236,23 @@ impl Shared {
     pub(crate) fn owner_of(&self, scope: &str, name: &str) -> Option<MailboxId> {
         let owner = self.names.table(scope)?.with_owner(name, |named| named.mailbox_id.clone())?;
         (!self.is_known_closed(&owner)).then_some(owner)
+    }
+
+    /// Returns the members of a group among which a call selects. See [`is_finishing_work`](Self::is_finishing_work).
+    pub(crate) fn callees_in(&self, scope: &str, group: &str) -> Option<Arc<GroupSnapshot>> {
+        match self.groups.view(scope, group) {
+            None if self.is_finishing_work() => self.groups.withdrawn(scope, group),
+            view => view,
+        }
+    }
+
+    /// Drops the functions of the application when the node has stopped. They may own handles of this node.
+    pub(crate) fn release_callbacks(&self) {
+        let handlers = self.methods.take_handlers();
+        let on_undecodable = lock(&self.on_undecodable).take();
+        let resolvers = std::mem::take(&mut *lock(&self.resolvers));
+        // The node must reach its last phase even if a destructor panics.
+        let _ = catch_unwind(AssertUnwindSafe(|| drop((handlers, on_undecodable, resolvers))));
     }
 
     /// Closes a mailbox that its user still holds. The user can still read the messages that have arrived.

@@ -3,6 +3,7 @@
 mod child;
 mod context;
 mod exit;
+mod hooks;
 mod overload;
 mod pool;
 mod resource;
@@ -83,13 +84,14 @@ pub trait Actor: Send + Sized + 'static {
 
     /// Called when the actor ends without a panic: by [`ActorContext::stop`], [`ActorContext::fail`],
     /// [`ActorContext::stop_after`], [`ActorRef::stop`], [`ActorRef::drain`], its [`Supervisor`] or a shutdown of the
-    /// node. Also called before a restart. Does nothing by default.
+    /// node. Also called before a restart. Does nothing by default. At a [shutdown](crate::Node::shutdown), it can still use
+    /// entities, queues, feeds and other nodes.
     ///
     /// It is not called after a panic, after [`ActorRef::kill`] or when the runtime shuts down. Use a [`Resource`] for
     /// cleanup that must always run.
     fn stopping(&mut self, context: &ActorContext<Self::Message>) -> impl Future<Output = ()> + Send {
         let _ = context;
-        std::future::ready(())
+        hooks::NoHook
     }
 
     /// Returns the name of the span of a message.

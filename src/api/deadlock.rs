@@ -1,7 +1,7 @@
-//! Waits for an actor whose handler awaits a drain or shutdown of its node.
+//! Waits for a local actor that would last until a timeout.
 //!
-//! The drain waits for hooks, handlers and actors. If one of them waits for that actor, both would wait until a
-//! timeout.
+//! - The handler of the actor awaits a drain or shutdown of its node, which waits for hooks, handlers and actors.
+//! - The actor waits for its restart, and its supervisor first waits for the end of the caller.
 
 use std::future::pending;
 
@@ -21,6 +21,20 @@ pub(crate) async fn drain_deadlock(shared: &Shared, serial: u64) {
         let Some(own) = own.clone() else { return };
         let _exempt = AwaitingDrain::new(own);
         actor.until_awaits_drain(false).await;
+    }
+}
+
+/// Resolves if the caller is an actor that must stop before the actor of a local mailbox can start.
+pub(crate) async fn restart_deadlock(shared: &Shared, serial: u64) {
+    let Some(own) = shared.mailboxes.own_actor() else { return pending().await };
+    let Some(actor) = shared.mailboxes.actors.get(serial) else { return pending().await };
+    loop {
+        actor.until_down().await;
+        let changed = shared.trees_changed();
+        if shared.start_awaits_stop(serial, own.serial) {
+            return;
+        }
+        changed.await;
     }
 }
 

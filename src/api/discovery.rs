@@ -285,7 +285,7 @@ impl Search {
             return Box::pin(self.keep_gate(uplink)).await;
         }
         let mut delay = FIRST_DELAY;
-        while !self.shared.is_stopping() && !self.shared.members.is_closed() {
+        while !self.shared.is_drained() && !self.shared.members.is_closed() {
             let start = tokio::time::Instant::now();
             let seeds = self.unknown_seeds().await;
             self.known.retain(|address, _| seeds.contains(&Seed::Address(*address)));

@@ -121,7 +121,7 @@ impl Gossip {
             }
             let body = body?;
             SendError::check_size(body.envelope.len(), MAX_PUBLICATION_SIZE)?;
-            if shared.is_stopping() || shared.members.is_closed() {
+            if shared.is_drained() || shared.members.is_closed() {
                 return Err(SendError::Shutdown);
             }
             match shared.query(|done| MemberCommand::Publish { topic, body, done }).await {

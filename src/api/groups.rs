@@ -232,7 +232,7 @@ impl Groups {
         method: Option<(MethodKey, Kind)>,
         excluded: &[MailboxId],
     ) -> Option<(MailboxId, usize)> {
-        let view = self.view(group)?;
+        let view = self.shared.callees_in(&self.scope, group)?;
         let now = crate::util::clock::now();
         let mut rng = self.shared.choices.fork();
         let local = self.shared.groups.in_own_zone(&view);
@@ -275,7 +275,7 @@ impl Groups {
     }
 
     fn has_left(&self) -> bool {
-        self.shared.is_stopping() || self.shared.members.is_closed()
+        self.shared.is_drained() || self.shared.members.is_closed()
     }
 }
 

@@ -149,7 +149,7 @@ impl Membership {
     pub fn set_metadata(&self, metadata: impl Into<Bytes>) -> Result<(), SendError> {
         let metadata = metadata.into();
         SendError::check_size(metadata.len(), MAX_MEMBER_METADATA_SIZE)?;
-        if self.shared.is_stopping() || self.shared.members.is_closed() {
+        if self.shared.is_drained() || self.shared.members.is_closed() {
             return Err(SendError::Shutdown);
         }
         self.shared.command(MemberCommand::SetMetadata { metadata });

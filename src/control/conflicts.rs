@@ -5,6 +5,7 @@ use crate::proto::node::directory::Input;
 use crate::proto::registry::{self, ConflictId, ConflictRequest};
 use crate::shared::commands::DirectoryCommand;
 use crate::shared::resolvers::{Conflict, resolve};
+use crate::util::sync::lock;
 use crate::views::names::NameEntry;
 
 impl NodeTask {
@@ -15,7 +16,8 @@ impl NodeTask {
             let [older, newer] = [older, newer].map(|owner| NameEntry::new(name.clone(), &owner));
             let conflict = Conflict { scope, name, older, newer };
             let timeout = shared.config.registry.resolver_timeout;
-            let resolution = resolve(&shared.resolvers, &shared.names, timeout, conflict).await;
+            let resolvers = lock(&shared.resolvers).clone();
+            let resolution = resolve(&resolvers, &shared.names, timeout, conflict).await;
             shared.command(DirectoryCommand::Input(Input::Registry(registry::Input::Resolved { id, resolution })));
         });
     }

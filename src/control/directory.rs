@@ -120,8 +120,8 @@ impl NodeTask {
                     self.handle_directory(directory::Input::CancelRequest { id });
                 }
             }
-            DirectoryCommand::Withdraw { done } => {
-                self.withdraw();
+            DirectoryCommand::Withdraw { withdrawal, done } => {
+                self.withdraw(withdrawal);
                 self.drain_outputs();
                 let _ = done.send(());
             }

@@ -9,7 +9,7 @@ use crate::id::NodeId;
 use crate::proto::membership::{self, MemberChange};
 use crate::proto::node::{self, Input, nat};
 use crate::proto::sessions;
-use crate::shared::commands::{Command, MemberCommand};
+use crate::shared::commands::MemberCommand;
 use crate::shared::node_queue::{Content, IncomingPacket};
 use crate::util::clock::now;
 use crate::views::sessions::SessionChange;
@@ -120,9 +120,7 @@ impl NodeTask {
             }
             tracing::error!(target: target::NODE, %by, "superseded by a newer generation; node stops");
             shared.events.publish(SessionChange::Superseded(by));
-            let by = shared.shutdown_deadline();
-            shared.drain(async {}, by).await;
-            shared.command(Command::Stop { by });
+            shared.stop_superseded().await;
         });
     }
 }

@@ -14,11 +14,11 @@ use super::NodeTask;
 use super::admission::AdmissionControl;
 use super::directory::RegistryOptions;
 use super::elections::Elections;
+use super::leave::LeaveProgress;
 use super::ports::PortChecks;
 use super::reachability::Reachability;
 use super::relay::RelayConnections;
 use super::sessions::PendingConnects;
-use super::shutdown::LeaveProgress;
 use super::trust::TrustState;
 use crate::config::Config;
 use crate::control::directory;
@@ -32,7 +32,6 @@ use crate::proto::sessions::Limits;
 use crate::session::traffic::CallCounters;
 use crate::shared::addresses::KnownAddresses;
 use crate::shared::dials::DialQueues;
-use crate::shared::lifecycle::Lifecycle;
 use crate::shared::mailboxes::{Mailboxes, UndecodableHook};
 use crate::shared::methods::Methods;
 use crate::shared::monitors::PendingMonitors;
@@ -146,7 +145,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         events: SessionView::new(config.event_capacity),
         members: MemberView::new(config.event_capacity, own),
         publications: PublicationView::new(config.event_capacity),
-        resolvers: directory.resolvers,
+        resolvers: Mutex::new(directory.resolvers),
         names: NameView::new(config.event_capacity, directory.scopes),
         groups: GroupView::new(id.clone(), config.event_capacity, config.registry.max_group_memberships),
         monitors: PendingMonitors::default(),
@@ -165,14 +164,15 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         cluster,
         endpoint: Mutex::new(Some(endpoint)),
         tls,
-        on_undecodable,
+        on_undecodable: Mutex::new(on_undecodable),
         addresses,
         flags,
         purpose,
         id: RwLock::new(id),
         addresses_of_peers: KnownAddresses::default(),
         commands,
-        lifecycle: Lifecycle::default(),
+        lifecycle: Arc::default(),
+        stalls: Mutex::default(),
         supervisors: Supervisors::default(),
         choices,
         runtime: Handle::current(),

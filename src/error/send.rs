@@ -90,6 +90,9 @@ pub enum SendError {
     /// The credential of the guest does not list the method of a cast.
     #[error("credential of the guest does not list method {0:?}")]
     PermissionDenied(String),
+    /// A supervised actor waited for this actor, which cannot restart before the supervisor has stopped the caller.
+    #[error("actor {0} waits for its restart, before which the caller must stop")]
+    Restarting(MailboxId),
 }
 
 retryable!(SendError {
@@ -101,6 +104,7 @@ retryable!(SendError {
         | Self::OnlyCalls
         | Self::PermissionDenied(_)
         | Self::Deadlock(_)
+        | Self::Restarting(_)
         | Self::Shutdown
 });
 

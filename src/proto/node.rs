@@ -335,7 +335,7 @@ impl Node {
             }
             Input::Leave => {
                 // Withdraw first, so that no node waits for the vote of this one.
-                self.directory.handle(directory::Input::Withdraw, now);
+                self.directory.handle(directory::Input::Withdraw(directory::Withdrawal::All), now);
                 self.settle(now);
                 self.membership.handle(membership::Input::Leave, now);
             }

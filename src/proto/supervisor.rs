@@ -2,7 +2,7 @@
 //!
 //! A failure begins a *round*: it adds the children that the strategy selects to the set `to_stop` of their supervisor.
 //! [`Trees::advance`] stops them one at a time, moves them to `to_start`, and then starts them. A failure during a round
-//! only extends `to_stop`, so rounds never overlap.
+//! only extends `to_stop`, so rounds never overlap. A concurrent supervisor gives the orders of each set at once.
 //!
 //! The state machine has no timers. Each order contains its delay or deadline, and the actor waits for it.
 
@@ -53,6 +53,10 @@ pub(crate) struct Failure {
 pub(crate) enum Input {
     /// The actor has started.
     Started,
+    /// The actor has failed, and runs its hook `stopping`.
+    Failing,
+    /// The actor has used its part of the time of a shutdown.
+    Overdue,
     /// The actor has dropped its state and waits for an order. Without a failure, it has obeyed [`Order::Stop`].
     Stopped(Option<Failure>),
     /// The actor has ended, and cannot restart.
@@ -63,6 +67,7 @@ pub(crate) enum Input {
     Released,
     SetLimit(u32, Duration),
     SetStopTimeout(Duration),
+    SetConcurrent,
 }
 
 /// Order of a supervisor to an actor. It replaces the previous order.
@@ -84,6 +89,8 @@ pub(crate) enum Output {
     Order(Order),
     /// The next stop of the entry is final.
     Ending(EndCause),
+    /// The actor and all others that restart with it have stopped.
+    RoundStopped,
     /// The supervisor has reached a limit of restarts.
     Failed,
     Removed,
@@ -125,6 +132,15 @@ impl Trees {
                 self.outputs.push_back((id, Output::Order(Order::Wait)));
                 self.on_stopped(id, failure, now);
             }
+            Input::Failing => {
+                let parent = entry.parent.expect("an actor has a supervisor");
+                self.supervisor(parent).failing.insert(id);
+            }
+            Input::Overdue => self.on_overdue(id),
+            Input::SetConcurrent => {
+                self.supervisor(id).is_concurrent = true;
+                self.changed.push(id);
+            }
             Input::Exited => self.remove(id),
             Input::End(cause) => self.end(id, &cause, now),
             Input::Released => {
@@ -159,6 +175,16 @@ impl Trees {
     /// Returns an entry and the supervisors above it.
     pub(crate) fn path_to_root(&self, id: EntryId) -> impl Iterator<Item = EntryId> {
         successors(Some(id), |id| self.entries.get(id)?.parent)
+    }
+
+    /// Returns whether one actor cannot start before another one has stopped.
+    pub(crate) fn start_awaits_stop(&self, starting: EntryId, stopping: EntryId) -> bool {
+        let delays_start = |branch: EntryId| {
+            let Some(parent) = self.entries[&branch].parent else { return false };
+            let must_stop = self.entries[&parent].supervisor.as_ref().is_some_and(|it| it.to_stop.contains(&branch));
+            must_stop && self.path_to_root(starting).any(|above| above == parent)
+        };
+        self.entries[&starting].state == State::Idle && self.path_to_root(stopping).any(delays_start)
     }
 
     fn add(&mut self, entry: Entry, now: Instant) -> Option<EntryId> {
@@ -206,12 +232,21 @@ impl Trees {
         }
     }
 
+    fn on_overdue(&mut self, id: EntryId) {
+        let entry = self.entry(id);
+        debug_assert!(entry.end.is_some(), "a shutdown ends all entries");
+        entry.state = State::Overdue;
+        let parent = entry.parent;
+        self.changed.extend(parent);
+    }
+
     fn on_stopped(&mut self, id: EntryId, failure: Option<Failure>, now: Instant) {
         let entry = self.entry(id);
         entry.state = State::Idle;
         let is_ending = entry.end.is_some();
         let Some(parent) = entry.parent else { return };
         self.changed.push(parent);
+        self.supervisor(parent).failing.remove(&id);
         // A child that had to stop anyway begins no further round.
         if is_ending || self.supervisor(parent).to_stop.contains(&id) {
             return;
@@ -225,7 +260,9 @@ impl Trees {
 
     /// Returns the delay of the round, or `None` at the limit of the supervisor or of the failed actor.
     fn count_round(&mut self, id: EntryId, failed: EntryId, jitter: f64, now: Instant) -> Option<Duration> {
-        let default_delay = self.entry(id).restarts.next(now, jitter)?;
+        // A child may notice the failure of an earlier one before the supervisor does.
+        let extends_round = self.supervisor(id).round_from.is_some_and(|first| failed < first);
+        let default_delay = if extends_round { Duration::ZERO } else { self.entry(id).restarts.next(now, jitter)? };
         let failed = self.entry(failed);
         match failed.supervisor {
             Some(_) => Some(default_delay),
@@ -239,16 +276,35 @@ impl Trees {
             Strategy::OneForOne => {
                 // The child bypasses `to_start`, so that its backoff does not delay its independent siblings.
                 self.entry(failed).not_before = not_before;
+                self.report_round_stopped(vec![failed]);
                 self.start(failed, now);
                 return;
             }
             Strategy::OneForAll => 0,
             Strategy::RestForOne => failed,
         };
+        let supervisor = self.supervisor(id);
+        supervisor.has_new_stops = true;
+        supervisor.round_from = Some(supervisor.round_from.map_or(first, |earlier| earlier.min(first)));
         for child in self.children_from(id, first) {
             self.supervisor(id).to_stop.insert(child);
             let child = self.entry(child);
             child.not_before = child.not_before.max(not_before);
+        }
+    }
+
+    /// Notifies the stopped actors among these entries and below them.
+    fn report_round_stopped(&mut self, mut pending: Vec<EntryId>) {
+        while let Some(id) = pending.pop() {
+            let entry = self.entry(id);
+            match &mut entry.supervisor {
+                _ if entry.state != State::Idle => {}
+                Some(supervisor) => {
+                    supervisor.has_stopped_children = false;
+                    pending.extend(&supervisor.children);
+                }
+                None => self.outputs.push_back((id, Output::RoundStopped)),
+            }
         }
     }
 
@@ -300,6 +356,8 @@ impl Trees {
         entry.state = State::Stopping;
         if let Some(supervisor) = &mut entry.supervisor {
             supervisor.to_stop = supervisor.children.clone();
+            supervisor.has_new_stops = true;
+            supervisor.round_from = None;
             self.changed.push(id);
         } else if let Some(parent) = entry.parent {
             let deadline = now + self.supervisor(parent).stop_timeout;
@@ -313,6 +371,7 @@ impl Trees {
             supervisor.children.remove(&id);
             supervisor.to_stop.remove(&id);
             supervisor.to_start.remove(&id);
+            supervisor.failing.remove(&id);
             self.changed.push(parent);
         }
         self.entries.remove(&id);
@@ -329,6 +388,7 @@ impl Trees {
 
     /// Takes the next step of a supervisor, unless it waits for a child.
     fn advance(&mut self, id: EntryId, now: Instant) {
+        self.stop_concurrent_children(id, now);
         self.stop_next_child(id, now);
         let state = self.entry(id).state;
         let is_ending = self.entry(id).end.is_some();
@@ -341,11 +401,29 @@ impl Trees {
             return;
         }
         match state {
-            State::Idle => {}
+            State::Idle | State::Overdue => {}
+            State::Stopping if is_ending && self.are_children_overdue(id) => self.on_overdue(id),
             State::Starting | State::Running => self.start_next_child(id, now),
             State::Stopping => {
-                let failure = supervisor.failure.take();
+                let failure = self.supervisor(id).failure.take();
                 self.on_stopped(id, failure, now);
+            }
+        }
+    }
+
+    fn are_children_overdue(&self, id: EntryId) -> bool {
+        let mut children = self.entries[&id].supervisor.iter().flat_map(|supervisor| &supervisor.children);
+        children.all(|child| self.entries[child].state == State::Overdue)
+    }
+
+    fn stop_concurrent_children(&mut self, id: EntryId, now: Instant) {
+        let supervisor = self.supervisor(id);
+        if !supervisor.is_concurrent || !std::mem::take(&mut supervisor.has_new_stops) {
+            return;
+        }
+        for child in supervisor.to_stop.clone() {
+            if matches!(self.entry(child).state, State::Starting | State::Running) {
+                self.stop(child, now);
             }
         }
     }
@@ -355,9 +433,11 @@ impl Trees {
             let child = self.entry(last);
             match child.state {
                 State::Stopping => return,
+                State::Overdue => _ = self.supervisor(id).to_stop.remove(&last),
                 State::Idle if child.end.is_none() => {
                     self.supervisor(id).to_stop.remove(&last);
                     self.supervisor(id).to_start.insert(last);
+                    self.supervisor(id).has_stopped_children = true;
                 }
                 State::Idle | State::Starting | State::Running => self.stop(last, now),
             }
@@ -365,10 +445,29 @@ impl Trees {
     }
 
     fn start_next_child(&mut self, id: EntryId, now: Instant) {
+        let supervisor = self.supervisor(id);
+        if supervisor.to_start.is_empty() && supervisor.failing.is_empty() {
+            supervisor.round_from = None;
+        }
+        if std::mem::take(&mut supervisor.has_stopped_children) {
+            let stopped = supervisor.to_start.iter().copied().collect();
+            self.report_round_stopped(stopped);
+        }
+        self.start_concurrent_children(id, now);
         match self.supervisor(id).to_start.first().copied() {
             Some(first) if self.entry(first).state == State::Idle => self.start(first, now),
             Some(_) => {}
             None => self.on_started(id),
+        }
+    }
+
+    fn start_concurrent_children(&mut self, id: EntryId, now: Instant) {
+        let Some(supervisor) = self.entries[&id].supervisor.as_ref().filter(|it| it.is_concurrent) else { return };
+        // New children and the children of a round are the last ones, so a step need not visit a whole pool.
+        let from_last = supervisor.to_start.iter().rev().copied();
+        let idle: Vec<_> = from_last.take_while(|child| self.entries[child].state == State::Idle).collect();
+        for child in idle.into_iter().rev() {
+            self.start(child, now);
         }
     }
 

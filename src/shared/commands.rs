@@ -1,7 +1,7 @@
 //! Commands for the node task.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
@@ -35,9 +35,11 @@ pub(crate) enum Command {
     Member(MemberCommand),
     Directory(Box<DirectoryCommand>),
     Election(ElectionCommand),
-    /// Stops the node. Handlers and connections may run until `by`.
+    /// Stops the node. Connections may write until `by`, or for one step if that ends later.
     Stop {
         by: Instant,
+        /// Time for each of the three steps of `control::leave`.
+        step_timeout: Duration,
     },
 }
 
@@ -208,8 +210,9 @@ pub(crate) enum DirectoryCommand {
     CancelRequest {
         id: RequestId,
     },
-    /// Releases all names and group memberships.
+    /// Releases names and group memberships.
     Withdraw {
+        withdrawal: directory::Withdrawal,
         done: oneshot::Sender<()>,
     },
 }

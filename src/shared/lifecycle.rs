@@ -1,16 +1,32 @@
-//! Phases of a node from its start to the end of its task.
+//! Phases of a node from its start to the end of its task, and the work for which each phase waits.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::time::Instant;
 
 use tokio::sync::watch;
 
-use super::Shared;
+use super::{Shared, current};
+use crate::util::clock::now;
 
-/// Phase of a node's shutdown.
+/// Phase of a node. Each phase can use the parts that stop in later ones. A node may skip phases, but never returns to one.
+#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Phase {
+pub enum Phase {
     Running,
-    /// The connections are about to be closed.
+    /// Hooks run, and workers finish their jobs. The node works as usual.
+    Prepare,
+    /// Names and groups are withdrawn, and new calls are rejected. Handlers finish, and gates stop.
+    Finish,
+    StopActors,
+    /// Outboxes forward their messages, and hosts of entities leave.
+    HandOver,
+    /// Publishers, hosts of queues and served stores end.
+    Flush,
+    /// The node serves no method.
+    Drained,
+    /// The connections are about to be closed, and stores complete their files.
     Closing,
     /// The node task has ended.
     Stopped,
@@ -19,56 +35,138 @@ pub(crate) enum Phase {
 /// How far the shutdown of a node has come.
 #[derive(Debug)]
 pub(crate) struct Lifecycle {
-    is_stopping: AtomicBool,
-    phase: watch::Sender<Phase>,
+    /// The present phase with its deadline.
+    phase: watch::Sender<(Phase, Instant)>,
+    /// A copy of the phase, which each call reads.
+    number: AtomicU8,
+    /// Subjects of the unfinished duties.
+    duties: watch::Sender<BTreeMap<DutyId, String>>,
+    next_duty: AtomicU64,
 }
+
+type DutyId = (Phase, u64);
 
 impl Default for Lifecycle {
     fn default() -> Self {
-        Self { is_stopping: AtomicBool::new(false), phase: watch::Sender::new(Phase::Running) }
+        Self {
+            phase: watch::Sender::new((Phase::Running, now())),
+            number: AtomicU8::new(Phase::Running as u8),
+            duties: watch::Sender::default(),
+            next_duty: AtomicU64::new(0),
+        }
     }
 }
 
 impl Lifecycle {
-    pub(crate) fn enter(&self, phase: Phase) {
-        self.phase.send_replace(phase);
+    /// Begins a phase, unless it has begun.
+    pub(crate) fn enter(&self, phase: Phase, deadline: Instant) {
+        self.number.fetch_max(phase as u8, Ordering::SeqCst);
+        self.phase.send_if_modified(|present| {
+            let is_later = phase > present.0;
+            if is_later {
+                *present = (phase, deadline);
+            }
+            is_later
+        });
+    }
+
+    pub(crate) fn has_reached(&self, phase: Phase) -> bool {
+        // Sequentially consistent with the handler counts, see `methods::Responder`.
+        self.number.load(Ordering::SeqCst) >= phase as u8
+    }
+
+    /// Waits for this phase or a later one, and returns its deadline.
+    async fn reached(&self, least: Phase) -> Instant {
+        let mut phase = self.phase.subscribe();
+        phase.wait_for(|(phase, _)| *phase >= least).await.expect("the lifecycle has the sender").1
+    }
+
+    pub(crate) async fn duties_ended(&self, phase: Phase) {
+        let mut duties = self.duties.subscribe();
+        let _ = duties.wait_for(|duties| duties.range((phase, 0)..=(phase, u64::MAX)).next().is_none()).await;
+    }
+
+    /// Removes the duties of a phase, so that no further drain waits for them. Returns their subjects.
+    pub(crate) fn abandon_duties(&self, phase: Phase) -> Vec<String> {
+        let mut subjects = Vec::new();
+        self.duties.send_modify(|duties| {
+            subjects.extend(duties.range((phase, 0)..=(phase, u64::MAX)).map(|(_, subject)| subject.clone()));
+            duties.retain(|id, _| id.0 != phase);
+        });
+        subjects
+    }
+}
+
+/// Work that belongs to one phase of the shutdown. The phase lasts until its duties are dropped, or until its deadline.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Duty {
+    lifecycle: Arc<Lifecycle>,
+    id: DutyId,
+}
+
+impl Duty {
+    /// Waits for the phase of the duty, and returns its deadline.
+    pub async fn due(&self) -> tokio::time::Instant {
+        self.lifecycle.reached(self.id.0).await.into()
+    }
+
+    /// Waits until the node is in this phase or in a later one.
+    pub async fn reached(&self, phase: Phase) {
+        self.lifecycle.reached(phase).await;
+    }
+}
+
+impl Drop for Duty {
+    fn drop(&mut self) {
+        self.lifecycle.duties.send_modify(|duties| _ = duties.remove(&self.id));
     }
 }
 
 impl Shared {
-    /// Starts the shutdown: new calls are rejected from now on.
-    pub(crate) fn begin_stop(&self) {
-        self.lifecycle.is_stopping.store(true, Ordering::SeqCst);
+    /// Adds a duty, unless its phase has begun. The log names the subject if the duty exceeds the deadline.
+    pub(crate) fn add_duty(&self, phase: Phase, subject: String) -> Option<Duty> {
+        let lifecycle = self.lifecycle.clone();
+        let id = (phase, lifecycle.next_duty.fetch_add(1, Ordering::Relaxed));
+        // Listed before the check, so that a phase which begins now cannot miss it.
+        lifecycle.duties.send_modify(|duties| _ = duties.insert(id, subject));
+        let duty = Duty { lifecycle, id };
+        (!self.lifecycle.has_reached(phase)).then_some(duty)
     }
 
     /// Returns whether new work is rejected.
     pub(crate) fn is_stopping(&self) -> bool {
-        // Sequentially consistent with the handler counts, see `methods::Responder`.
-        self.lifecycle.is_stopping.load(Ordering::SeqCst)
+        self.lifecycle.has_reached(Phase::Finish)
+    }
+
+    /// Returns whether the time for accepted work has ended.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.lifecycle.has_reached(Phase::Drained)
+    }
+
+    /// Returns whether the caller is a handler or an actor that finishes its work on a stopping node. It still reaches the
+    /// methods of that node, also through their withdrawn names and groups.
+    pub(crate) fn is_finishing_work(&self) -> bool {
+        self.is_stopping() && !self.is_drained() && (current::call().is_some() || current::actor().is_some())
     }
 
     /// Returns whether the connections are about to be closed, or already are.
     pub(crate) fn is_closing(&self) -> bool {
-        *self.lifecycle.phase.borrow() >= Phase::Closing
+        self.lifecycle.has_reached(Phase::Closing)
     }
 
     /// Returns whether the node task has ended.
     pub(crate) fn has_stopped(&self) -> bool {
-        *self.lifecycle.phase.borrow() == Phase::Stopped
+        self.lifecycle.has_reached(Phase::Stopped)
     }
 
     /// Waits until the connections are about to be closed.
     pub(crate) async fn closing(&self) {
-        self.reached(Phase::Closing).await;
+        self.lifecycle.reached(Phase::Closing).await;
     }
 
     /// Waits until the node task has ended.
     pub(crate) async fn stopped(&self) {
-        self.reached(Phase::Stopped).await;
-    }
-
-    async fn reached(&self, least: Phase) {
-        let mut phase = self.lifecycle.phase.subscribe();
-        let _ = phase.wait_for(|phase| *phase >= least).await;
+        self.lifecycle.reached(Phase::Stopped).await;
     }
 }

@@ -176,6 +176,13 @@ impl Mailboxes {
         self.own_actor().map(AwaitingDrain::new)
     }
 
+    /// Hides the end of a mailbox from the directory, so that its monitors report the end of the node.
+    pub(crate) fn untrack(&self, serial: u64) {
+        if let Some(open) = self.open.write().unwrap_or_else(PoisonError::into_inner).get_mut(&serial) {
+            open.is_tracked = false;
+        }
+    }
+
     pub(crate) fn inbox(&self, serial: u64) -> Option<Arc<dyn MailboxSink>> {
         self.open.read().unwrap_or_else(PoisonError::into_inner).get(&serial).map(|open| open.inbox.clone())
     }

@@ -8,7 +8,7 @@ mod supervise;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
@@ -24,7 +24,7 @@ use crate::session::handlers::{CallState, HandlerLimits};
 use crate::session::schemas::TypeInfo;
 use crate::shared::Shared;
 use crate::shared::method_stats::{MethodCounters, MethodStats, StoppedMethods};
-use crate::util::sync::lock;
+use crate::util::sync::{LazyNotify, lock};
 use crate::wire::{CallSchema, CallStatus};
 
 /// Request as its handler receives it.
@@ -75,11 +75,37 @@ impl Handler {
     }
 }
 
+/// Classes of handlers, for which a shutdown waits at different times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Work {
+    Call,
+    Stream,
+    /// Handlers of hosts, publishers and served stores, which the other handlers may need.
+    Library,
+}
+
+impl Work {
+    /// Returns whether a new handler is rejected because the node stops.
+    #[inline]
+    fn is_rejected(self, shared: &Shared, is_local: bool) -> bool {
+        if !shared.is_stopping() {
+            return false;
+        }
+        match self {
+            Self::Library => shared.is_drained(),
+            Self::Call | Self::Stream => !(is_local && shared.is_finishing_work()),
+        }
+    }
+}
+
 /// Method that a node serves.
 struct Served {
     /// Number that distinguishes it from earlier methods with its name.
     id: u64,
-    handler: Arc<dyn MethodHandler>,
+    /// `None` once the node has stopped. The statistics stay.
+    handler: Option<Arc<dyn MethodHandler>>,
+    kind: CallKind,
+    work: Work,
     /// Types of the request and of the response.
     types: [TypeInfo; 2],
     /// Replace their tags in the statistics.
@@ -88,7 +114,7 @@ struct Served {
 }
 
 /// Handler for one request, with the counters of its method.
-type Found = (Arc<dyn MethodHandler>, Arc<MethodCounters>);
+type Found = (Arc<dyn MethodHandler>, Arc<MethodCounters>, Work);
 
 /// Methods of a node, by name.
 pub(crate) struct Methods {
@@ -96,6 +122,11 @@ pub(crate) struct Methods {
     stopped: Mutex<StoppedMethods>,
     next: AtomicU64,
     pub(crate) load: HandlerLimits,
+    /// Number of running handlers, indexed by [`Work`].
+    running: [AtomicUsize; 3],
+    idle: LazyNotify,
+    /// Whether the handlers were dropped. It changes under the lock of `served`.
+    is_released: AtomicBool,
     /// Running handlers whose caller is this node.
     local_calls: AtomicUsize,
     /// Streaming calls among them.
@@ -119,6 +150,9 @@ impl Methods {
             stopped: Mutex::default(),
             next: AtomicU64::new(0),
             load: HandlerLimits::of_node(config),
+            running: Default::default(),
+            idle: LazyNotify::default(),
+            is_released: AtomicBool::new(false),
             local_calls: AtomicUsize::new(0),
             local_streams: AtomicUsize::new(0),
             casts: Mutex::default(),
@@ -133,10 +167,11 @@ impl Methods {
             return None;
         }
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        served.insert(
-            name.to_owned(),
-            Served { id, handler, types, type_names: None, counters: lock(&self.stopped).take(name) },
-        );
+        let kind = handler.kind();
+        let work = if kind == CallKind::Unary { Work::Call } else { Work::Stream };
+        let handler = (!self.is_released.load(Ordering::Relaxed)).then(|| handler.clone());
+        let counters = lock(&self.stopped).take(name);
+        served.insert(name.to_owned(), Served { id, handler, kind, work, types, type_names: None, counters });
         Some(id)
     }
 
@@ -144,12 +179,18 @@ impl Methods {
     #[cfg(feature = "macros")]
     pub(crate) fn signatures(&self) -> Vec<(String, CallKind, [TypeInfo; 2])> {
         let served = self.served.read().unwrap_or_else(PoisonError::into_inner);
-        served.iter().map(|(name, method)| (name.clone(), method.handler.kind(), method.types)).collect()
+        served.iter().map(|(name, method)| (name.clone(), method.kind, method.types)).collect()
     }
 
     pub(crate) fn set_type_names(&self, method: &str, names: [&'static str; 2]) {
         if let Some(served) = self.served.write().unwrap_or_else(PoisonError::into_inner).get_mut(method) {
             served.type_names = Some(names);
+        }
+    }
+
+    pub(crate) fn set_work(&self, method: &str, work: Work) {
+        if let Some(served) = self.served.write().unwrap_or_else(PoisonError::into_inner).get_mut(method) {
+            served.work = work;
         }
     }
 
@@ -160,22 +201,24 @@ impl Methods {
             && let Some((name, method)) = served.remove_entry(name)
         {
             lock(&self.stopped).keep(name, method.counters);
+            // The destructor of the handler may use this table.
+            drop(served);
         }
     }
 
     /// Returns the handler for a request, or the reason why there is none. A cast has no kind.
     fn find(&self, shared: &Shared, name: &str, kind: Option<CallKind>) -> Result<Found, CallStatus> {
-        if shared.is_stopping() {
-            return Err(CallStatus::ShuttingDown);
-        }
         let served = self.served.read().unwrap_or_else(PoisonError::into_inner);
-        let Served { handler, counters, .. } = served.get(name).ok_or(CallStatus::NoSuchMethod)?;
+        let Some(method) = served.get(name) else {
+            return Err(if shared.is_stopping() { CallStatus::ShuttingDown } else { CallStatus::NoSuchMethod });
+        };
+        let handler = method.handler.as_ref().ok_or(CallStatus::ShuttingDown)?;
         // Streamed responses to a cast are discarded.
-        if kind.map_or_else(|| handler.kind().streams_requests(), |kind| kind != handler.kind()) {
-            counters.count_rejected();
+        if kind.map_or_else(|| method.kind.streams_requests(), |kind| kind != method.kind) {
+            method.counters.count_rejected();
             return Err(CallStatus::StreamMismatch);
         }
-        Ok((handler.clone(), counters.clone()))
+        Ok((handler.clone(), method.counters.clone(), method.work))
     }
 
     /// Returns the statistics of the served methods, ordered by name.
@@ -185,15 +228,43 @@ impl Methods {
             method.counters.stats(
                 name,
                 method.type_names.unwrap_or_else(|| method.types.map(|info| &*info.schema.tag)).map(str::to_owned),
-                method.handler.kind().streams_responses(),
+                method.kind.streams_responses(),
             )
         };
         served.iter().map(stats).collect()
     }
 
-    /// Waits until no handler runs, here or for a half-closed call. The application cannot wait for the latter.
+    /// Returns the methods of the application that have running handlers. Each of these has a reference to the counters.
+    pub(crate) fn busy_methods(&self) -> Vec<String> {
+        let served = self.served.read().unwrap_or_else(PoisonError::into_inner);
+        let is_busy = |method: &Served| method.work != Work::Library && Arc::strong_count(&method.counters) > 1;
+        served.iter().filter(|(_, method)| is_busy(method)).map(|(name, _)| name.clone()).collect()
+    }
+
+    fn count_running(&self, classes: &[Work]) -> usize {
+        classes.iter().map(|work| self.running[*work as usize].load(Ordering::SeqCst)).sum()
+    }
+
+    pub(crate) fn running_for_application(&self) -> usize {
+        self.count_running(&[Work::Call, Work::Stream])
+    }
+
+    /// Waits until no handler of these classes runs.
+    pub(crate) async fn ended(&self, classes: &[Work]) {
+        self.idle.wait_until(|| self.count_running(classes) == 0).await;
+    }
+
+    /// Removes the handlers of a stopped node.
+    pub(super) fn take_handlers(&self) -> Vec<Arc<dyn MethodHandler>> {
+        let mut served = self.served.write().unwrap_or_else(PoisonError::into_inner);
+        self.is_released.store(true, Ordering::Relaxed);
+        served.values_mut().filter_map(|method| method.handler.take()).collect()
+    }
+
+    /// Waits until no handler of the application runs, here or for a half-closed call. The application cannot wait for the
+    /// latter.
     pub(crate) async fn drained(&self) {
-        self.load.idle().await;
+        self.ended(&[Work::Call, Work::Stream]).await;
         self.half_closed.closed().await;
     }
 

@@ -2,8 +2,9 @@
 //! covers the delivery of its orders.
 
 use std::sync::{Mutex, MutexGuard};
+use std::time::Instant;
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::{Shared, current};
 use crate::id::BySerial;
@@ -21,6 +22,8 @@ pub(crate) struct Signals {
     pub(crate) order: Order,
     /// Set if the next stop is final.
     pub(crate) end: Option<EndCause>,
+    /// Number of messages that had arrived when the last round had stopped all its children.
+    pub(crate) stale: u64,
     /// Whether the entry has left its tree.
     pub(crate) is_removed: bool,
 }
@@ -32,7 +35,12 @@ pub(crate) async fn signalled(signals: &watch::Sender<Signals>, condition: fn(&S
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Supervisors(Mutex<State>);
+pub(crate) struct Supervisors {
+    state: Mutex<State>,
+    changed: Notify,
+    /// Time until which a shutdown stops children in their order.
+    order_until: watch::Sender<Option<Instant>>,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -40,6 +48,8 @@ struct State {
     signals: BySerial<watch::Sender<Signals>>,
     /// Supervised actors by the serial of their mailbox.
     actors: BySerial<EntryId>,
+    /// The reverse of `actors`.
+    mailboxes: BySerial<u64>,
 }
 
 impl Shared {
@@ -50,7 +60,7 @@ impl Shared {
         strategy: Strategy,
         signals: watch::Sender<Signals>,
     ) -> Option<EntryId> {
-        let mut state = lock(&self.supervisors.0);
+        let mut state = lock(&self.supervisors.state);
         let id = state.trees.add_supervisor(parent, strategy, now())?;
         state.signals.insert(id, signals);
         self.deliver_orders(state);
@@ -65,23 +75,24 @@ impl Shared {
         limits: Limits,
         signals: watch::Sender<Signals>,
     ) -> Option<EntryId> {
-        let mut state = lock(&self.supervisors.0);
+        let mut state = lock(&self.supervisors.state);
         let id = state.trees.add_actor(parent, limits, now())?;
         state.signals.insert(id, signals);
         state.actors.insert(serial, id);
+        state.mailboxes.insert(id, serial);
         self.deliver_orders(state);
         Some(id)
     }
 
     pub(crate) fn remove_supervised_actor(&self, serial: u64) {
-        let removed = lock(&self.supervisors.0).actors.remove(&serial);
+        let removed = lock(&self.supervisors.state).actors.remove(&serial);
         if let Some(id) = removed {
             self.notify_tree(id, Input::Exited);
         }
     }
 
     pub(crate) fn notify_tree(&self, id: EntryId, input: Input) {
-        let mut state = lock(&self.supervisors.0);
+        let mut state = lock(&self.supervisors.state);
         state.trees.handle(id, input, now());
         self.deliver_orders(state);
     }
@@ -90,14 +101,14 @@ impl Shared {
     pub(crate) fn is_own_supervisor(&self, supervisor: EntryId) -> bool {
         let own_actor = current::actor().filter(|actor| self.mailboxes.is_own_actor(actor.serial));
         let Some(actor) = own_actor else { return false };
-        let state = lock(&self.supervisors.0);
+        let state = lock(&self.supervisors.state);
         let Some(id) = state.actors.get(&actor.serial) else { return false };
         state.trees.path_to_root(*id).any(|above| above == supervisor)
     }
 
     /// Begins the final stop of all trees. Returns the signals of their roots.
     pub(crate) fn begin_stop_of_trees(&self) -> Vec<watch::Sender<Signals>> {
-        let mut state = lock(&self.supervisors.0);
+        let mut state = lock(&self.supervisors.state);
         let roots = state.trees.shut_down(now());
         let signals = roots.iter().map(|root| state.signals[root].clone()).collect();
         self.deliver_orders(state);
@@ -105,10 +116,31 @@ impl Shared {
     }
 
     /// Stops all trees, and waits for their end.
-    pub(crate) async fn stop_trees(&self) {
-        for root in self.begin_stop_of_trees() {
+    pub(crate) async fn stop_trees(&self, order_until: Instant) {
+        let roots = self.begin_stop_of_trees();
+        self.supervisors.order_until.send_replace(Some(order_until));
+        for root in roots {
             signalled(&root, |root| root.is_removed).await;
         }
+    }
+
+    /// Waits until a shutdown stops the trees, and returns the time from which it no longer keeps their order.
+    pub(crate) async fn order_until(&self) -> Instant {
+        let mut time = self.supervisors.order_until.subscribe();
+        let time = *time.wait_for(Option::is_some).await.expect("the node has the sender");
+        time.expect("the condition requires a time")
+    }
+
+    /// Returns whether one actor cannot start before another one has stopped. Both are the serials of their mailboxes.
+    pub(crate) fn start_awaits_stop(&self, starting: u64, stopping: u64) -> bool {
+        let state = lock(&self.supervisors.state);
+        let ids = state.actors.get(&starting).zip(state.actors.get(&stopping));
+        ids.is_some_and(|(starting, stopping)| state.trees.start_awaits_stop(*starting, *stopping))
+    }
+
+    /// Resolves at the next change of a tree after this call.
+    pub(crate) fn trees_changed(&self) -> impl Future<Output = ()> {
+        self.supervisors.changed.notified()
     }
 
     fn deliver_orders(&self, mut state: MutexGuard<'_, State>) {
@@ -121,8 +153,15 @@ impl Shared {
                 Output::Removed => {
                     signals.send_modify(|signals| signals.is_removed = true);
                     state.signals.remove(&id);
+                    state.mailboxes.remove(&id);
+                }
+                Output::RoundStopped => {
+                    if let Some(inbox) = self.mailboxes.inbox(state.mailboxes[&id]) {
+                        signals.send_modify(|signals| signals.stale = inbox.arrived());
+                    }
                 }
             }
         }
+        self.supervisors.changed.notify_waiters();
     }
 }

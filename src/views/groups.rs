@@ -14,7 +14,7 @@ use std::time::Instant;
 
 use self::zones::{LocalMembers, Zones};
 use crate::id::{BySerial, MailboxId, NodeId};
-use crate::proto::node::directory::Input;
+use crate::proto::node::directory::{Input, Withdrawal};
 use crate::proto::replication::ChangeCause;
 use crate::views::subscription::{Event, Queue, Subscribers};
 use crate::wire::directory::Text;
@@ -130,8 +130,10 @@ struct State {
     zones: Zones,
     /// Groups in which this node's own mailboxes are members.
     joined: BySerial<BTreeSet<(Text, Text)>>,
-    /// This node is leaving, so none of its mailboxes is a member any more.
-    is_withdrawn: bool,
+    /// Set if this node is leaving.
+    withdrawal: Option<Withdrawal>,
+    /// The withdrawn members of this node, by scope and group.
+    withdrawn: BTreeMap<(Text, Text), GroupEntry>,
     is_closed: bool,
 }
 
@@ -152,6 +154,12 @@ struct GroupEntry {
     snapshot: OnceLock<Arc<GroupSnapshot>>,
 }
 
+impl GroupEntry {
+    fn snapshot(&self) -> Arc<GroupSnapshot> {
+        self.snapshot.get_or_init(|| Arc::new(GroupSnapshot::new(&self.members))).clone()
+    }
+}
+
 #[derive(Clone, Debug)]
 struct Joined {
     tag: Text,
@@ -163,7 +171,15 @@ impl GroupView {
     pub(crate) fn new(own: NodeId, event_capacity: usize, max_memberships: usize) -> Self {
         let scopes = BTreeMap::new();
         let joined = BySerial::default();
-        let state = State { own, scopes, zones: Zones::default(), joined, is_withdrawn: false, is_closed: false };
+        let state = State {
+            own,
+            scopes,
+            zones: Zones::default(),
+            joined,
+            withdrawal: None,
+            withdrawn: BTreeMap::new(),
+            is_closed: false,
+        };
         Self {
             event_capacity,
             max_memberships,
@@ -211,7 +227,13 @@ impl GroupView {
     pub(crate) fn view(&self, scope: &str, group: &str) -> Option<Arc<GroupSnapshot>> {
         let state = self.read();
         let group = state.scopes.get(scope)?.groups.get(group)?;
-        Some(group.snapshot.get_or_init(|| Arc::new(GroupSnapshot::new(&group.members))).clone())
+        Some(group.snapshot())
+    }
+
+    /// Returns the members that this node has withdrawn from a group.
+    #[cold]
+    pub(crate) fn withdrawn(&self, scope: &str, group: &str) -> Option<Arc<GroupSnapshot>> {
+        self.read().withdrawn.get(&(scope.into(), group.into())).map(GroupEntry::snapshot)
     }
 
     /// Returns the number of members of a group.
@@ -260,6 +282,7 @@ impl GroupView {
         let mut state = self.write();
         state.is_closed = true;
         state.joined.clear();
+        state.withdrawn.clear();
         self.memberships.store(0, Ordering::Relaxed);
         for mut scope in std::mem::take(&mut state.scopes).into_values() {
             scope.scope_subscribers.close();
@@ -281,7 +304,7 @@ impl GroupView {
         send: impl FnOnce(Input),
     ) -> Result<(), NotJoined> {
         let mut state = self.write();
-        if state.is_closed || state.is_withdrawn {
+        if state.is_closed || state.withdrawal.is_some_and(|withdrawal| withdrawal.covers(group)) {
             return Err(NotJoined::Closed);
         }
         let own = MailboxId::new(state.own.clone(), serial);
@@ -330,20 +353,24 @@ impl GroupView {
         }
     }
 
-    /// Removes this node's mailboxes from all groups because the node is leaving. The node task notifies the other
+    /// Removes this node's mailboxes from their groups because the node is leaving. The node task notifies the other
     /// nodes.
-    pub(crate) fn withdraw(&self) {
+    pub(crate) fn withdraw(&self, withdrawal: Withdrawal) {
         let mut state = self.write();
-        state.is_withdrawn = true;
-        let own = state.own.clone();
-        let joined: Vec<_> = std::mem::take(&mut state.joined).into_iter().collect();
-        self.memberships.store(0, Ordering::Relaxed);
-        for (serial, joined) in joined {
-            let mailbox_id = MailboxId::new(own.clone(), serial);
-            for (scope, group) in joined {
-                let Some(Joined { tag, .. }) = state.joined(&scope, &group, &mailbox_id).cloned() else { continue };
-                let gone = GroupMember { group, mailbox: mailbox_id.clone(), tag, count: 0 };
+        state.withdrawal = state.withdrawal.max(Some(withdrawal));
+        for (serial, groups) in std::mem::take(&mut state.joined) {
+            let mailbox = MailboxId::new(state.own.clone(), serial);
+            for (scope, group) in groups {
+                if !withdrawal.covers(&group) {
+                    state.joined.entry(serial).or_default().insert((scope, group));
+                    continue;
+                }
+                self.memberships.fetch_sub(1, Ordering::Relaxed);
+                let Some(joined) = state.joined(&scope, &group, &mailbox).cloned() else { continue };
+                let gone =
+                    GroupMember { group: group.clone(), mailbox: mailbox.clone(), tag: joined.tag.clone(), count: 0 };
                 state.set(self.event_capacity, &scope, gone, LeaveReason::NodeLeft);
+                state.withdrawn.entry((scope, group)).or_default().members.insert(mailbox.clone(), joined);
             }
         }
     }

@@ -15,7 +15,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::error::RegistryError;
 use crate::event_log::target;
-use crate::id::MailboxId;
+use crate::id::{MailboxId, NodeId};
 use crate::names::SEPARATOR;
 use crate::proto::node::directory::RegistryStats;
 use crate::proto::node::directory::RegistryStatus;
@@ -116,6 +116,20 @@ impl NameView {
     #[cfg(feature = "macros")]
     pub(crate) fn scopes(&self) -> Vec<String> {
         self.tables.keys().map(ToString::to_string).collect()
+    }
+
+    /// Keeps a copy of the names of this node, which is about to withdraw them.
+    pub(crate) fn remember_own(&self, own: &NodeId) {
+        for table in self.tables.values() {
+            let mut withdrawn = lock(&table.withdrawn);
+            for shard in 0..SHARDS {
+                table.visit(shard, |name, owner| {
+                    if owner.mailbox_id.node() == own {
+                        withdrawn.insert(name.into(), owner.clone());
+                    }
+                });
+            }
+        }
     }
 
     pub(crate) fn resolver_failed(&self) {
@@ -245,6 +259,8 @@ pub(crate) struct NameTable {
     subscribers: Mutex<NameSubscribers>,
     /// Registrations of this node, by mailbox and name.
     registrations: Mutex<BTreeMap<(u64, Text), Arc<LocalRegistration>>>,
+    /// The names that this node has had when it began to stop.
+    withdrawn: Mutex<BTreeMap<Text, NameOwner>>,
 }
 
 impl NameTable {
@@ -259,6 +275,7 @@ impl NameTable {
             len: AtomicUsize::new(0),
             subscribers: Mutex::default(),
             registrations: Mutex::default(),
+            withdrawn: Mutex::default(),
         }
     }
 
@@ -274,6 +291,19 @@ impl NameTable {
     /// Calls `read` with the owner of a name, if it has one.
     pub(crate) fn with_owner<T>(&self, name: &str, read: impl FnOnce(&NameOwner) -> T) -> Option<T> {
         self.shard(name).read().unwrap_or_else(PoisonError::into_inner).get(name).map(read)
+    }
+
+    /// Like [`with_owner`](Self::with_owner). If `accepts_withdrawn`, a free name leads to its former owner on this node.
+    pub(crate) fn with_callee<T>(
+        &self,
+        name: &str,
+        accepts_withdrawn: bool,
+        read: impl Fn(&NameOwner) -> T,
+    ) -> Option<T> {
+        match self.with_owner(name, &read) {
+            None if accepts_withdrawn => lock(&self.withdrawn).get(name).map(read),
+            found => found,
+        }
     }
 
     /// Returns all names that have an owner, sorted by name.

@@ -1,11 +1,13 @@
 //! Supervision trees.
 
 mod children;
+mod concurrent;
 #[cfg(feature = "slow")]
 mod erlang;
 mod escalation;
 mod fixture;
 mod random;
+mod recovery;
 mod shutdown;
 mod stops;
 mod strategies;

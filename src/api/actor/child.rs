@@ -1,5 +1,6 @@
 //! The side of an actor in a supervision tree: it reports to its supervisor, and obeys the orders.
 
+use std::convert::Infallible;
 use std::future::{Future, pending};
 use std::ops::ControlFlow;
 use std::pin::Pin;
@@ -51,6 +52,13 @@ impl Child {
         self.shared.notify_tree(self.id, Input::Started);
     }
 
+    /// Reports a failure before the hook `stopping`, during which siblings may fail for the same cause.
+    pub(super) fn on_stopping(&self, ended: &Ended) {
+        if matches!(ended, Ended::Failed(_) | Ended::Stopped) {
+            self.shared.notify_tree(self.id, Input::Failing);
+        }
+    }
+
     /// Reports the end of a run, after the state was dropped. Breaks if the actor does not restart.
     pub(super) fn on_ended(&self, ended: Ended, is_final: bool, restarts: &Restarts) -> ControlFlow<Exit> {
         let Signals { is_stop_requested, end, .. } = self.status.signals.borrow().clone();
@@ -69,16 +77,35 @@ impl Child {
     }
 
     /// Waits until the actor may start, and returns the delay of its order. Breaks if the actor must end instead.
-    pub(super) fn wait_for_turn(&self, stop_at: Option<Instant>) -> Boxed<'_, ControlFlow<Exit, Duration>> {
+    ///
+    /// `discard` receives each new value of [`Signals::stale`].
+    pub(super) fn wait_for_turn<'a>(
+        &'a self,
+        stop_at: Option<Instant>,
+        discard: &'a mut (dyn FnMut(u64) + Send),
+    ) -> Boxed<'a, ControlFlow<Exit, Duration>> {
         Box::pin(async move {
-            tokio::select! {
+            let turn = tokio::select! {
                 biased;
                 _ = self.until(|signals| signals.is_stop_requested) => ControlFlow::Break(Exit::Stopped),
                 () = self.shared.stopped() => ControlFlow::Break(Exit::Stopped),
                 () = sleep_until(stop_at) => ControlFlow::Break(Exit::Stopped),
                 turn = self.obey_while_idle() => turn,
-            }
+                never = self.follow_stale(discard) => match never {},
+            };
+            let stale = self.status.signals.borrow().stale;
+            discard(stale);
+            turn
         })
+    }
+
+    async fn follow_stale(&self, discard: &mut (dyn FnMut(u64) + Send)) -> Infallible {
+        let mut signals = self.status.signals.subscribe();
+        loop {
+            let stale = signals.borrow_and_update().stale;
+            discard(stale);
+            signals.changed().await.expect("the status has the sender");
+        }
     }
 
     async fn obey_while_idle(&self) -> ControlFlow<Exit, Duration> {
@@ -129,7 +156,18 @@ impl Child {
             biased;
             () = self.prepare_final_stop(progress) => pending().await,
             () = timeout => {}
+            never = self.limit_turn() => match never {},
         }
+    }
+
+    /// Lets the earlier children stop before the shutdown has no more time for them. This actor continues.
+    async fn limit_turn(&self) -> Infallible {
+        let remaining = self.shared.order_until().await.saturating_duration_since(now());
+        if !remaining.is_zero() {
+            sleep(remaining * 2 / 3).await;
+        }
+        self.shared.notify_tree(self.id, Input::Overdue);
+        pending().await
     }
 
     /// Closes the mailbox for a shutdown. Resolves only if the actor has left its tree, and must not be cancelled.

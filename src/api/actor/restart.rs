@@ -47,6 +47,7 @@ pub const MAX_RESTARTS: u32 = 10_000;
 pub struct Restart {
     when: When,
     pub(super) limits: Limits,
+    discards_unread: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +60,7 @@ enum When {
 
 impl Restart {
     const fn when(when: When) -> Self {
-        Self { when, limits: Limits::DEFAULT }
+        Self { when, limits: Limits::DEFAULT, discards_unread: false }
     }
 
     /// Never restarts the actor.
@@ -98,6 +99,17 @@ impl Restart {
         self
     }
 
+    /// Discards the unread messages at each restart, as Erlang does. Use it if messages refer to the state of the actor, so
+    /// that they would make the new state fail too. By default, they stay in the mailbox.
+    ///
+    /// It covers the messages and down notifications that arrive until the actor has stopped, and with it the siblings that
+    /// its [`Supervisor`](super::Supervisor) restarts. Later ones wait for the restart. Discarded calls fail with
+    /// [`SendError::MailboxClosed`](crate::error::SendError::MailboxClosed), whose effect is `NotDone`. The address stays valid.
+    pub const fn discard_unread(mut self) -> Self {
+        self.discards_unread = true;
+        self
+    }
+
     /// Sets the first and the longest delay. The defaults are 100 ms and 10 s. The longest delay is at least the first
     /// one, and at most one year.
     pub fn backoff(mut self, first: Duration, longest: Duration) -> Self {
@@ -112,11 +124,12 @@ impl Restart {
 pub(super) struct Restarts {
     when: When,
     counter: RestartCounter,
+    pub(super) discards_unread: bool,
 }
 
 impl Restarts {
     pub(super) fn new(policy: Restart) -> Self {
-        Self { when: policy.when, counter: RestartCounter::new(policy.limits) }
+        Self { when: policy.when, counter: RestartCounter::new(policy.limits), discards_unread: policy.discards_unread }
     }
 
     /// Returns whether the policy restarts an actor that ended this way, regardless of the number of restarts.

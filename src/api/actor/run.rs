@@ -1,6 +1,6 @@
 //! Task of an actor.
 
-use std::any::Any;
+use std::any::{Any, type_name};
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::mem::{Discriminant, discriminant};
@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::child::{Child, is_interrupted};
 use super::exit::{Ended, Status};
+use super::hooks::has_stopping_hook;
 use super::overload::{Admission, Overload, has_waited};
 use super::restart::Restarts;
 use super::timers::Timers;
@@ -25,11 +26,12 @@ use super::{Actor, ActorContext, Exit};
 use crate::api::message::mailbox::{Mailbox, Received};
 use crate::api::message::types::Message;
 use crate::event_log::target;
+use crate::id::MailboxId;
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::shared::Shared;
 use crate::shared::current::within_actor_call;
 use crate::shared::mailboxes::actors::ActorProgress;
-use crate::shared::mailboxes::{CloseCause, Mailboxes, UndecodableMessage};
+use crate::shared::mailboxes::{CloseCause, MailboxSink, Mailboxes, UndecodableMessage};
 use crate::shared::supervisors::Signals;
 use crate::util::clock::sleep_until;
 use crate::wire::ReplyFailure;
@@ -60,11 +62,27 @@ pub(super) struct Running {
 }
 
 impl Running {
-    pub(super) fn new<M: Message>(mailbox: &Mailbox<M>) -> Self {
+    pub(super) fn new<A: Actor>(mailbox: &Mailbox<A::Message>, is_supervised: bool) -> Self {
         let shared = mailbox.shared().clone();
         let serial = mailbox.id().serial();
-        let progress = shared.mailboxes.actors.insert(serial, mailbox.queue().clone());
+        let stops_before_node = is_supervised || has_stopping_hook::<A>();
+        let progress =
+            shared.mailboxes.actors.insert(serial, mailbox.queue().clone(), type_name::<A>(), stops_before_node);
+        progress.set_down(is_supervised);
         Self { shared, serial, progress }
+    }
+
+    fn on_down(&self) {
+        self.progress.between_messages();
+        self.progress.set_down(true);
+    }
+
+    fn on_discarded(&self, messages: u64) {
+        self.progress.between_messages();
+        if messages > 0 {
+            let actor = MailboxId::new(self.shared.id(), self.serial);
+            tracing::info!(target: target::ACTOR, %actor, messages, "unread messages discarded");
+        }
     }
 }
 
@@ -103,22 +121,31 @@ impl<A: Actor> Run<A> {
 
     async fn run_with_restarts(&mut self) -> ControlFlow<Exit, Infallible> {
         if let Some(child) = &self.child {
-            child.wait_for_turn(None).await?;
+            child.wait_for_turn(None, &mut |_| {}).await?;
         }
         loop {
             let mut is_final = false;
+            self.running.progress.set_down(false);
             let ended = self.run_once(&mut is_final).await;
             self.drop_state();
+            let arrived = self.mailbox.queue().arrived();
+            let discards_unread = self.restarts.discards_unread;
+            let mut discard = |arrived| {
+                if discards_unread {
+                    self.running.on_discarded(self.mailbox.discard(arrived));
+                }
+            };
             let stop_at = self.context.stop_at();
             let delay = match &self.child {
                 Some(child) => {
                     child.on_ended(ended, is_final, &self.restarts)?;
-                    self.running.progress.between_messages();
-                    child.wait_for_turn(stop_at).await?
+                    self.running.on_down();
+                    child.wait_for_turn(stop_at, &mut discard).await?
                 }
                 None => {
                     let delay = restart_delay(ended, is_final, &mut self.restarts, &self.running.shared)?;
-                    self.running.progress.between_messages();
+                    self.running.on_down();
+                    discard(arrived);
                     wait_for_restart(delay, stop_at, &self.exit_guard.status, &self.running.shared).await?;
                     delay
                 }
@@ -146,6 +173,9 @@ impl<A: Actor> Run<A> {
                 let signals = exit_guard.status.signals.subscribe();
                 let ended = handle_messages(actor, context, mailbox, &running.progress, signals, child).await;
                 *is_final = matches!(ended, Ended::Requested | Ended::Closed);
+                if let Some(child) = child {
+                    child.on_stopping(&ended);
+                }
                 actor.stopping(context).await;
                 ended
             });
@@ -319,7 +349,7 @@ async fn handle<A: Actor>(
 }
 
 #[cfg(feature = "opentelemetry")]
-fn span(method: &str, actor: &crate::id::MailboxId, parent: crate::trace::TraceContext) -> tracing::Span {
+fn span(method: &str, actor: &MailboxId, parent: crate::trace::TraceContext) -> tracing::Span {
     let span = tracing::info_span!(
         target: target::CALL,
         parent: None,

@@ -92,8 +92,8 @@ impl Node {
 /// ```
 ///
 /// # Errors
-/// Returns a [`RegistryError`] if the actor could not register its name or join a group, or if the node is shutting
-/// down. In that case, the handler never runs and the mailbox is closed.
+/// Returns a [`RegistryError`] if the actor could not register its name or join a group, or if the node has
+/// drained. In that case, the handler never runs and the mailbox is closed.
 ///
 /// # Cancel safety
 /// If the future is dropped before it completes, no actor is spawned and no name remains registered.
@@ -222,7 +222,7 @@ impl<A: Actor> Prepared<A> {
         register: Option<Register<A::Message>>,
         groups: &[Group<A::Message>],
     ) -> Result<Self, RegistryError> {
-        if node.shared().is_stopping() {
+        if node.shared().is_drained() {
             return Err(RegistryError::Shutdown);
         }
         let registration = match register {
@@ -255,7 +255,7 @@ impl<A: Actor> Prepared<A> {
         shared.mailboxes.set_actor(mailbox.id().serial(), std::any::type_name::<A>());
         let context = ActorContext::new(node.downgrade(), &mailbox);
         let exit_guard = ExitGuard { status: status.clone(), exit: None };
-        let running = Running::new(&mailbox);
+        let running = Running::new::<A>(&mailbox, child.is_some());
         let run = Run { actor, make, restarts: Restarts::new(policy), context, mailbox, running, exit_guard, child };
         let task = shared.in_runtime(|| tokio::spawn(run.run())).abort_handle();
         ActorRef { address, shared, registration, status, task }

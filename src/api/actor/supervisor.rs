@@ -55,7 +55,8 @@ impl Node {
 /// # Restarts
 /// The [`Restart`](super::Restart) policy of a child decides whether its end causes a restart, and after which delay.
 /// The [`Strategy`] selects the siblings that restart with it. All of them keep their mailboxes, names, groups and unread
-/// messages. A selected sibling with [`Restart::never`](super::Restart::never) ends.
+/// messages. A selected sibling with [`Restart::never`](super::Restart::never) ends. If a selected sibling waits for a
+/// stopped child, its call or send fails with [`SendError::Restarting`](crate::error::SendError::Restarting).
 ///
 /// A child that ends without a restart leaves the supervisor, and does not affect its siblings. This includes
 /// [`ActorRef::stop`](super::ActorRef::stop) and [`ActorRef::kill`](super::ActorRef::kill).
@@ -67,8 +68,8 @@ impl Node {
 ///
 /// # Shutdown
 /// [`Node::shutdown`] stops all trees concurrently, before the node leaves the cluster. In its turn, each running actor
-/// [drains](super::ActorRef::drain) its mailbox. The order is not kept after the timeout of the shutdown, or if the node
-/// is dropped. A tree that ends does not wait for an actor that awaits a drain or shutdown of the node.
+/// [drains](super::ActorRef::drain) its mailbox. If it uses two thirds of the time that remains for the order, the next child
+/// stops beside it. A dropped node keeps no order. A tree that ends does not wait for an actor that awaits a drain or shutdown of the node.
 #[derive(Clone)]
 pub struct Supervisor(Arc<Handle>);
 
@@ -113,6 +114,14 @@ impl Supervisor {
     #[doc(alias = "brutal_kill")]
     pub fn stop_timeout(self, timeout: Duration) -> Self {
         self.0.notify(Input::SetStopTimeout(timeout.min(LONGEST)));
+        self
+    }
+
+    /// Starts and stops the children concurrently, including the members of pools. Use it with [`Strategy::OneForOne`] for
+    /// independent children, so that a slow child delays no other. By default, they start and stop [in order](Self#order).
+    /// Nested supervisors have their own setting.
+    pub fn concurrent(self) -> Self {
+        self.0.notify(Input::SetConcurrent);
         self
     }
 

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use tokio::time::{Instant, timeout};
+
 use super::gate::Gate;
 use super::list_file::ListFile;
 use super::{presence, stats};
@@ -17,6 +19,8 @@ use crate::id::IntoNodeName;
 use crate::identity::Cookie;
 use crate::proto::guest::quotas::Rate;
 use crate::shared::guests::GateState;
+use crate::shared::lifecycle::Phase;
+use crate::shared::methods::Work;
 
 impl Node {
     /// Returns a builder for a [`Gate`] of this member. Needs the feature `guests`.
@@ -133,13 +137,26 @@ impl GateBuilder {
     }
 }
 
-/// The handlers of the gate need the member, so the gate stops first.
+/// The gate stops after the calls of the member, which may lead to guests, and before the actors and hosts of the member.
 fn stop_with_member(gate: &Node, member: &Node) -> Result<(), IdentityError> {
+    let member = member.shared().clone();
+    let duty = member.add_duty(Phase::Finish, format!("gate {}", gate.name())).ok_or(IdentityError::Shutdown)?;
+    let shared = gate.shared().clone();
     let gate = gate.downgrade();
-    let added = member.before_drain(async move |member| {
+    tokio::spawn(async move {
+        let time = tokio::select! {
+            biased;
+            () = shared.stopped() => return,
+            deadline = duty.due() => deadline.saturating_duration_since(Instant::now()),
+        };
+        let calls_ended = async {
+            member.methods.ended(&[Work::Call]).await;
+            member.actors_drained().await;
+        };
+        let _ = timeout(time * 2 / 3, calls_ended).await;
         if let Some(gate) = gate.upgrade() {
-            gate.shutdown().timeout(member.config().shutdown_timeout / 4).await;
+            gate.shutdown().timeout(time.min(member.config.shutdown_timeout) / 4).await;
         }
     });
-    added.map_err(|_| IdentityError::Shutdown)
+    Ok(())
 }

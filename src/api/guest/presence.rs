@@ -13,7 +13,6 @@ use crate::event_log::target;
 use crate::id::NodeName;
 use crate::names::{Group, MAX_NAME_LEN};
 use crate::shared::Shared;
-use crate::shared::commands::Command;
 use crate::views::groups::{GroupChange, GroupEvent};
 use crate::views::sessions::{SessionChange, SessionEvent};
 use crate::views::subscription::Event;
@@ -65,7 +64,7 @@ pub(super) async fn run(gate: Arc<Shared>, groups: Groups, mailbox: Mailbox<()>)
             Some(event) = joins.next() => presence.on_group_event(event),
             message = presence.mailbox.recv() => if message.is_none() {
                 // The member has stopped without a drain.
-                return presence.gate.command(Command::Stop { by: presence.gate.shutdown_deadline() });
+                return presence.gate.stop_now();
             },
         }
     }

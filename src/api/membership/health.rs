@@ -1,6 +1,7 @@
 //! Health of a node and its view of the cluster.
 
 use std::fmt;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use crate::control::trust::expires_soon;
@@ -8,6 +9,7 @@ use crate::error::ConnectError;
 use crate::id::NodeId;
 use crate::proto::membership::MemberState;
 use crate::shared::Shared;
+use crate::util::sync::lock;
 use crate::views::members::{HealthCheck, Unreachable};
 
 /// Health of a node, judged by its view of the cluster. Returned by [`Node::health`](crate::Node::health).
@@ -111,6 +113,14 @@ pub enum HealthIssue {
         /// The cause.
         reason: String,
     },
+    /// A part of this node cannot work and keeps trying, such as a host of entities that waits for its store.
+    #[non_exhaustive]
+    Stalled {
+        /// The part.
+        subject: String,
+        /// The cause.
+        reason: String,
+    },
 }
 
 impl fmt::Display for HealthIssue {
@@ -121,6 +131,7 @@ impl fmt::Display for HealthIssue {
             Self::NoGate { error: None } => f.write_str("not connected to a gate"),
             Self::NoGate { error: Some(error) } => write!(f, "not connected to a gate: {}", error.with_cause()),
             Self::Revocations { reason } => write!(f, "no current list of revocations: {reason}"),
+            Self::Stalled { subject, reason } => write!(f, "{subject} is waiting: {reason}"),
             Self::Left => f.write_str("the node has left the cluster"),
             Self::Suspected(nodes) => write!(f, "suspected members: {}", names(nodes)),
             Self::Died(nodes) => write!(f, "members declared dead within the last minute: {}", names(nodes)),
@@ -181,8 +192,14 @@ pub(crate) fn health(shared: &Shared) -> Health {
         connected_but_dead,
         shared.members.score(),
         config.max_health_score,
-        other_issues.into_iter().flatten(),
+        other_issues.into_iter().flatten().chain(stalls(shared)),
     )
+}
+
+fn stalls(shared: &Shared) -> Vec<HealthIssue> {
+    let stalls = lock(&shared.stalls);
+    let texts = stalls.iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone);
+    texts.map(|(subject, reason)| HealthIssue::Stalled { subject, reason }).collect()
 }
 
 fn assess(

@@ -217,6 +217,41 @@ impl<M: Message> Mailbox<M> {
         self.reader.calls.last.take()
     }
 
+    /// Drops the unread ones among the first `arrived` messages, and returns their number. Their calls fail.
+    #[cold]
+    pub(crate) fn discard(&mut self, arrived: u64) -> u64 {
+        let core = self.queue.core();
+        let before = self.queue.read();
+        while self.queue.read() < arrived {
+            if self.reader.next_body(core, self.taken.is_empty()).is_some() {
+                continue;
+            }
+            if self.taken.is_empty() {
+                self.queue.try_take(&mut self.taken);
+            }
+            let place = match self.taken.pop_front() {
+                None => break,
+                Some(QueuedEntry::Remote(batch)) => {
+                    if let Some(call) = &batch.call {
+                        call.fail(ReplyFailure::NotRead);
+                    }
+                    self.reader.start_batch(batch, core, self.taken.is_empty());
+                    continue;
+                }
+                Some(QueuedEntry::Local(message, LocalDelivery { place, call, .. })) => {
+                    if let Some(call) = call {
+                        call.reject(ReplyFailure::NotRead, Box::new(message));
+                    }
+                    place
+                }
+                Some(QueuedEntry::Notification(_)) => Place::default(),
+            };
+            self.reader.start_local(place, None, core, self.taken.is_empty());
+        }
+        self.reader.drop_read_batch();
+        self.queue.read() - before
+    }
+
     #[inline(never)]
     pub(super) fn poll_read<T>(
         &mut self,

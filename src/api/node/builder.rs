@@ -198,7 +198,8 @@ impl NodeBuilder {
 
     /// Sets the number of nodes, including this one, that bootstrap a new cluster. When that many nodes see each other
     /// and none of them is ready, the node with the lowest name bootstraps the cluster, and the others join it. Pass
-    /// the same number to all nodes.
+    /// the same number to all nodes. Use a majority, such as 2 of 3, so that the cluster returns from a power cut while a
+    /// node is missing.
     ///
     /// With a DNS name that lists only ready nodes, the nodes never see each other: see [`Dns`](crate::discovery::Dns)
     /// for Kubernetes.

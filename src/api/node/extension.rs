@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::api::node::handle::Node;
 use crate::config::{Config, Role};
 use crate::id::NodeId;
+use crate::shared::lifecycle::{Duty, Phase};
 use crate::util::clock::{Clock, now};
 use crate::util::sync::lock;
 use crate::wire::Purpose;
@@ -70,6 +71,29 @@ impl LeaseClock {
     pub fn now(&self) -> Duration {
         self.0.now()
     }
+}
+
+/// Lets a phase of the shutdown wait for work of another crate. Returns `None` if the phase has begun.
+#[doc(hidden)]
+pub fn add_duty(node: &Node, phase: Phase, subject: &str) -> Option<Duty> {
+    node.shared().add_duty(phase, subject.to_owned())
+}
+
+/// An issue in the health of a node, until it is dropped.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Stall {
+    _texts: Arc<(String, String)>,
+}
+
+/// Adds [`HealthIssue::Stalled`](crate::membership::HealthIssue::Stalled) to the health.
+#[doc(hidden)]
+pub fn report_stall(node: &Node, subject: &str, reason: &str) -> Stall {
+    let texts = Arc::new((subject.to_owned(), reason.to_owned()));
+    let mut stalls = lock(&node.shared().stalls);
+    stalls.retain(|stall| stall.strong_count() > 0);
+    stalls.push(Arc::downgrade(&texts));
+    Stall { _texts: texts }
 }
 
 /// Adds a warning of another crate to the events that inspection shows.

@@ -14,7 +14,6 @@ use crate::api::outline::outline;
 use crate::error::RegistryError;
 use crate::id::{NodeId, NodeName};
 use crate::shared::Shared;
-use crate::shared::commands::Command;
 use crate::util::clock::now;
 
 /// A running node of a cluster, with its own QUIC endpoint. Cheap to clone.
@@ -56,8 +55,7 @@ type Extension = Arc<dyn Any + Send + Sync>;
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        self.shared.begin_stop();
-        self.shared.command(Command::Stop { by: self.shared.shutdown_deadline() });
+        self.shared.stop_now();
     }
 }
 
@@ -126,25 +124,25 @@ impl Node {
         self.guard.shared.is_ready()
     }
 
-    /// Shuts the node down gracefully, in this order:
-    /// 1. Run the hooks of [`before_drain`](Self::before_drain).
-    /// 2. Resign leaderships, when the holders of their [`Leadership`](crate::election::Leadership)s have dropped them,
-    ///    or after [`ElectionConfig::lease_duration`](crate::config::ElectionConfig::lease_duration).
-    /// 3. Withdraw the names and group memberships of all mailboxes.
-    /// 4. Reject new calls to methods, and calls of other nodes to actors, with
-    ///    [`ShuttingDown`](crate::error::CallError::ShuttingDown).
-    /// 5. Wait for running handlers. Then wait until each actor has handled the messages that have arrived, and has
-    ///    replied to the calls of other nodes. Then stop the children of each [`Supervisor`](crate::actor::Supervisor).
+    /// Shuts the node down gracefully. Each phase can use the parts of the node that stop in a later one:
+    /// 1. Run the hooks of [`before_drain`](Self::before_drain), and let workers finish their jobs. Then resign
+    ///    leaderships, when the holders of their [`Leadership`](crate::election::Leadership)s have dropped them, or after
+    ///    [`ElectionConfig::lease_duration`](crate::config::ElectionConfig::lease_duration).
+    /// 2. Withdraw the names and group memberships of all mailboxes. Reject new calls to methods, and calls of other nodes
+    ///    to actors, with [`ShuttingDown`](crate::error::CallError::ShuttingDown). Wait for running handlers, and until
+    ///    each actor has handled the messages that have arrived. Stop the gates.
+    /// 3. Stop the children of each [`Supervisor`](crate::actor::Supervisor), and then the other actors that implement
+    ///    [`stopping`](crate::Actor::stopping).
+    /// 4. Flush the outboxes, and end the hosts of entities.
+    /// 5. Flush the publishers, and end the host of queues and the served store.
     /// 6. Leave the cluster, like [`Membership::leave`](crate::membership::Membership::leave). Calls of other nodes that
-    ///    a mailbox has not read fail with `ShuttingDown`, and the mailbox skips them.
-    /// 7. Give peers time to read accepted messages. Messages without a connection are dropped.
-    /// 8. Close the connections and the socket.
+    ///    a mailbox has not read fail with `ShuttingDown`. Give peers time to read accepted messages, and drop the
+    ///    messages without a connection. Close the socket, and drop the handlers of all methods.
     ///
-    /// Hooks, handlers and connections share the timeout, by default
-    /// [`Config::shutdown_timeout`](crate::Config::shutdown_timeout). The node accepts calls until step 4, so step 5
-    /// always gets `shutdown_timeout`, or the whole timeout if that is shorter. With the defaults, a hook and a handler
-    /// that both hang take 10 s. Three steps can add up to one second each:
-    /// closing connections if the handlers used all the time, leaving the cluster, and sending the last packets.
+    /// The first two phases share the timeout, by default [`Config::shutdown_timeout`](crate::Config::shutdown_timeout).
+    /// The node accepts calls until phase 2, so that phase always gets `shutdown_timeout`, or the whole timeout if that is
+    /// shorter. Each later phase has time of its own, even if earlier ones hang. With the defaults, a shutdown takes at most
+    /// 13 s, and one lease more if a leader hangs. The log names the work that has not ended in time.
     ///
     /// An actor can await this method. The node then waits neither for that actor, nor for other actors that wait for
     /// it. Hooks and handlers of methods stop waiting for it: their calls fail, as do their sends to its full mailbox.
@@ -153,7 +151,8 @@ impl Node {
     /// [`NameChangeReason::NodeLeft`](crate::registry::NameChangeReason::NodeLeft) and
     /// [`LeaveReason::NodeLeft`](crate::groups::LeaveReason::NodeLeft). A name is free as soon as it is withdrawn, so a
     /// successor may own it while handlers still run here. Until the node leaves the cluster, it accepts messages, and
-    /// handlers can send, call and connect.
+    /// handlers can send, call and connect. Handlers and actors also reach the methods of this node, and its withdrawn
+    /// names and groups unless another node has them.
     ///
     /// Afterwards sends and calls fail, mailboxes end once they are read, and the port is free. A second call waits for
     /// the first one. If the runtime of the node has ended, the node has stopped too, and this function returns at
@@ -172,8 +171,7 @@ impl Node {
     /// ```
     ///
     /// # Cancel safety
-    /// If the operation is dropped after the first poll, the shutdown continues without waiting for hooks, handlers
-    /// and actors.
+    /// If the operation is dropped after the first poll, the shutdown continues with phase 4.
     pub fn shutdown(&self) -> Operation<()> {
         let node = self.clone();
         Operation::new(self.guard.shared.config.shutdown_timeout, move |timeout| async move {
@@ -184,8 +182,9 @@ impl Node {
         })
     }
 
-    /// Runs the first part of a [`shutdown`](Self::shutdown): runs the hooks, resigns leaderships, withdraws names and
-    /// group memberships, rejects registrations and new calls to methods, and waits for running handlers and for actors.
+    /// Runs the phases 1, 2, 4 and 5 of a [`shutdown`](Self::shutdown): runs the hooks, resigns leaderships, withdraws names
+    /// and group memberships, rejects registrations and new calls to methods, waits for running work, and hands over.
+    ///
     /// Returns the number of handlers and actors that are still busy, which is 0 if all ended in time. The default
     /// timeout is [`Config::shutdown_timeout`](crate::Config::shutdown_timeout). It applies as in `shutdown`.
     ///
@@ -211,7 +210,7 @@ impl Node {
     ///
     /// # Cancel safety
     /// If the operation is dropped, it no longer waits for handlers. Running hooks continue, withdrawn names and
-    /// memberships stay withdrawn, and new calls may be rejected.
+    /// memberships stay withdrawn, and new calls may be rejected. The next drain or shutdown completes the phases.
     pub fn drain(&self) -> Operation<usize> {
         let node = self.clone();
         Operation::new(self.guard.shared.config.shutdown_timeout, move |timeout| async move {

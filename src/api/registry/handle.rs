@@ -129,7 +129,11 @@ impl Registry {
     }
 
     pub(super) fn find<M: Message>(&self, name: &str) -> Result<Address<M>, RegistryError> {
-        let found = self.table.with_owner(name, |named| {
+        self.find_callee(name, self.shared.is_finishing_work())
+    }
+
+    fn find_callee<M: Message>(&self, name: &str, accepts_withdrawn: bool) -> Result<Address<M>, RegistryError> {
+        let found = self.table.with_callee(name, accepts_withdrawn, |named| {
             if has_tag::<M>(&named.tag) { Ok(named.mailbox_id.clone()) } else { Err(named.tag.clone()) }
         });
         match found.ok_or(RegistryError::NotFound)? {
@@ -181,7 +185,8 @@ impl Registry {
         Operation::wait(&self.shared, Err(RegistryError::NotFound), async move {
             let mut changes = registry.subscribe(name.clone());
             loop {
-                match registry.find(name.name()) {
+                // The caller may wait for the successor of this node.
+                match registry.find_callee(name.name(), false) {
                     Err(RegistryError::NotFound) => {}
                     found => return found,
                 }

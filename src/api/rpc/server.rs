@@ -1,7 +1,7 @@
 //! The serving side: handlers, services and their middleware.
 
 pub(super) mod context;
-pub(super) mod handler;
+pub(crate) mod handler;
 pub(super) mod request_stream;
 pub(crate) mod service;
 mod stream_handler;

@@ -112,10 +112,24 @@ pub(crate) enum Input {
         /// Error with which the mailbox failed, if it did.
         reason: Option<Text>,
     },
-    /// Releases all names and memberships, because the node leaves. Idempotent.
-    Withdraw,
+    /// Releases names and memberships, because the node leaves. Idempotent.
+    Withdraw(Withdrawal),
     /// Replaces the rule that selects the founder of the cluster.
     Plan(BootstrapPlan),
+}
+
+/// The entries that a leaving node releases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Withdrawal {
+    /// All but the groups of this library, through which running work reaches hosts, publishers and gates.
+    Application,
+    All,
+}
+
+impl Withdrawal {
+    pub(crate) fn covers(self, group: &str) -> bool {
+        self == Self::All || !group.starts_with("distribute.")
+    }
 }
 
 /// Counters of names and groups since the start of the node.
@@ -215,7 +229,7 @@ pub(crate) enum Output {
 pub(crate) struct Directory {
     id: NodeId,
     is_client: bool,
-    is_withdrawn: bool,
+    withdrawal: Option<Withdrawal>,
     /// Live members that cannot be dialled, and clients.
     outbound_only: BTreeSet<NodeId>,
     fallback_arbiters: BTreeMap<Text, FallbackArbiters>,
@@ -265,7 +279,7 @@ impl Directory {
         let max_small_cluster = registry.counts.small_cluster;
         let mut this = Self {
             is_client,
-            is_withdrawn: false,
+            withdrawal: None,
             outbound_only: is_outbound_only.then(|| id.clone()).into_iter().collect(),
             fallback_arbiters: BTreeMap::new(),
             roles: Roles::default(),
@@ -404,7 +418,7 @@ impl Directory {
                 self.settle(now);
                 self.monitors.handle(monitor::Input::Closed { serial, gone, reason }, now);
             }
-            Input::Withdraw => self.withdraw(now),
+            Input::Withdraw(withdrawal) => self.withdraw(withdrawal, now),
             Input::Plan(plan) => self.bootstrap.handle(bootstrap::Input::Plan(plan), now),
         }
         self.settle(now);
@@ -451,7 +465,7 @@ impl Directory {
         if matches!(frame, ReplicationFrame::Entries(_)) {
             self.roles.on_entries(&from);
         }
-        let may_start_log = self.is_withdrawn && self.replication.shares_scope(&from, "").is_none();
+        let may_start_log = self.is_withdrawn() && self.replication.shares_scope(&from, "").is_none();
         self.replication.handle(replication::Input::Frame { from: from.clone(), frame }, now);
         if may_start_log && self.replication.shares_scope(&from, "") == Some(true) {
             // The `Ready` frame of this session has declared this node an arbiter. The earlier tombstones do not revoke
@@ -533,7 +547,7 @@ impl Directory {
     }
 
     fn join(&mut self, scope: &Text, group: Text, serial: u64, tag: Text, count: u32) {
-        if !self.scopes.contains(scope) || self.is_withdrawn {
+        if !self.scopes.contains(scope) || self.withdrawal.is_some_and(|withdrawal| withdrawal.covers(&group)) {
             return;
         }
         let key = EntryKey::Member { group, serial };
@@ -545,19 +559,28 @@ impl Directory {
         self.replication.write(scope, key, state);
     }
 
-    /// Releases all names and memberships of this node, which leaves and decides on no more claims.
-    fn withdraw(&mut self, now: Instant) {
-        if std::mem::replace(&mut self.is_withdrawn, true) {
-            return;
+    fn is_withdrawn(&self) -> bool {
+        self.withdrawal.is_some()
+    }
+
+    /// Releases the names and memberships of this node, which leaves and decides on no more claims.
+    fn withdraw(&mut self, withdrawal: Withdrawal, now: Instant) {
+        let is_first = self.withdrawal.is_none();
+        self.withdrawal = self.withdrawal.max(Some(withdrawal));
+        if is_first {
+            self.registry.handle(registry::Input::Withdraw, now);
+            self.settle(now);
         }
-        self.registry.handle(registry::Input::Withdraw, now);
-        self.settle(now);
         for scope in self.scopes.clone() {
             for member in self.replication.own_members(&scope) {
-                self.replication.write(&scope, member, EntryState::Gone(EndReason::Left));
+                if matches!(&member, EntryKey::Member { group, .. } if withdrawal.covers(group)) {
+                    self.replication.write(&scope, member, EntryState::Gone(EndReason::Left));
+                }
             }
         }
-        self.resign_as_arbiter();
+        if is_first {
+            self.resign_as_arbiter();
+        }
     }
 
     /// Revokes the declaration that the `Ready` frames of this node imply. A withdrawn node still sends these frames,
@@ -683,7 +706,7 @@ impl Directory {
             bootstrap::Output::Ready { is_founder } => {
                 tracing::debug!(target: "distribute::registry", is_founder, "node ready");
                 self.registry.handle(registry::Input::Ready { is_founder }, now);
-                if self.is_withdrawn {
+                if self.is_withdrawn() {
                     // Send the `Ready` frames first.
                     self.settle(now);
                     self.resign_as_arbiter();

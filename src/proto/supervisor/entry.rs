@@ -15,6 +15,8 @@ pub(super) enum State {
     Starting,
     Running,
     Stopping,
+    /// Still stops, but the earlier siblings no longer wait for that.
+    Overdue,
 }
 
 /// An actor or a supervisor.
@@ -44,6 +46,11 @@ impl Entry {
             children: BTreeSet::new(),
             to_stop: BTreeSet::new(),
             to_start: BTreeSet::new(),
+            is_concurrent: false,
+            has_new_stops: false,
+            has_stopped_children: false,
+            round_from: None,
+            failing: BTreeSet::new(),
             failure: None,
             has_handle: true,
         };
@@ -70,6 +77,15 @@ pub(super) struct Supervisor {
     pub(super) to_stop: BTreeSet<EntryId>,
     /// Children that must start afterwards, in order. Each stays here until it runs.
     pub(super) to_start: BTreeSet<EntryId>,
+    pub(super) is_concurrent: bool,
+    /// Whether `to_stop` has grown since the last step.
+    pub(super) has_new_stops: bool,
+    /// Whether children have moved from `to_stop` to `to_start`, and lack [`Output::RoundStopped`](super::Output).
+    pub(super) has_stopped_children: bool,
+    /// First child of the present round. A round lasts until its children run, and no child is `failing`.
+    pub(super) round_from: Option<EntryId>,
+    /// Children that have failed, and have not stopped yet.
+    pub(super) failing: BTreeSet<EntryId>,
     /// Failure that the parent receives when all children have stopped.
     pub(super) failure: Option<Failure>,
     /// Whether the application can still add children.

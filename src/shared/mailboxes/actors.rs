@@ -16,10 +16,25 @@ pub(crate) struct Actors {
 }
 
 impl Actors {
-    pub(crate) fn insert(&self, serial: u64, mailbox: Arc<dyn MailboxSink>) -> Arc<ActorProgress> {
-        let (handled, current_call, changed, awaited_drains, drains_changed) = Default::default();
-        let progress =
-            Arc::new(ActorProgress { mailbox, handled, current_call, changed, awaited_drains, drains_changed });
+    pub(crate) fn insert(
+        &self,
+        serial: u64,
+        mailbox: Arc<dyn MailboxSink>,
+        type_name: &'static str,
+        stops_before_node: bool,
+    ) -> Arc<ActorProgress> {
+        let progress = Arc::new(ActorProgress {
+            serial,
+            mailbox,
+            type_name,
+            stops_before_node,
+            handled: AtomicU64::new(0),
+            current_call: AtomicUsize::new(0),
+            changed: LazyNotify::default(),
+            awaited_drains: AtomicUsize::new(0),
+            is_down: AtomicBool::new(false),
+            waits_changed: LazyNotify::default(),
+        });
         lock(&self.running).insert(serial, progress.clone());
         progress
     }
@@ -55,7 +70,11 @@ impl Actors {
 
 /// Progress of one actor through its mailbox.
 pub(crate) struct ActorProgress {
+    pub(crate) serial: u64,
     mailbox: Arc<dyn MailboxSink>,
+    pub(crate) type_name: &'static str,
+    /// Whether the actor has a supervisor or a hook `stopping`. Other actors handle messages until the node has stopped.
+    pub(crate) stops_before_node: bool,
     /// Number of messages that were handled or skipped.
     handled: AtomicU64,
     /// Address of the call of the last message that the actor has read, or 0.
@@ -63,7 +82,10 @@ pub(crate) struct ActorProgress {
     changed: LazyNotify,
     /// Number of [`AwaitingDrain`]s.
     awaited_drains: AtomicUsize,
-    drains_changed: LazyNotify,
+    /// Whether the actor waits for its start or restart.
+    is_down: AtomicBool,
+    /// Reports changes of the last two fields.
+    waits_changed: LazyNotify,
 }
 
 /// Exists while the handler of an actor waits for a drain of the node, directly or through another actor. The drain
@@ -74,7 +96,7 @@ impl AwaitingDrain {
     pub(crate) fn new(actor: Arc<ActorProgress>) -> Self {
         actor.awaited_drains.fetch_add(1, Ordering::SeqCst);
         actor.changed.notify();
-        actor.drains_changed.notify();
+        actor.waits_changed.notify();
         Self(actor)
     }
 }
@@ -83,7 +105,7 @@ impl Drop for AwaitingDrain {
     fn drop(&mut self) {
         let before = self.0.awaited_drains.fetch_sub(1, Ordering::SeqCst);
         debug_assert!(before > 0, "each guard was counted");
-        self.0.drains_changed.notify();
+        self.0.waits_changed.notify();
     }
 }
 
@@ -112,7 +134,25 @@ impl ActorProgress {
 
     /// Waits until [`awaits_drain`](Self::awaits_drain) has this value.
     pub(crate) async fn until_awaits_drain(&self, value: bool) {
-        self.drains_changed.wait_until(|| self.awaits_drain() == value).await;
+        self.waits_changed.wait_until(|| self.awaits_drain() == value).await;
+    }
+
+    pub(crate) fn set_down(&self, is_down: bool) {
+        self.is_down.store(is_down, Ordering::SeqCst);
+        self.waits_changed.notify();
+    }
+
+    pub(crate) fn is_down(&self) -> bool {
+        self.is_down.load(Ordering::SeqCst)
+    }
+
+    pub(crate) async fn until_down(&self) {
+        self.waits_changed.wait_until(|| self.is_down()).await;
+    }
+
+    /// Waits until the actor has ended, or awaits a drain.
+    pub(crate) async fn ended(&self) {
+        self.caught_up(u64::MAX).await;
     }
 
     /// Returns whether a drain must wait for the actor to handle its first `messages` messages.

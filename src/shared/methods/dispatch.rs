@@ -113,8 +113,24 @@ impl Methods {
         to: ResponseTarget,
     ) -> Result<(), CallStatus> {
         let handler = self.find(shared, &request.call_schema.method, kind);
-        shared.in_runtime(|| admit(shared, handler, request, to, Instant::now(), Handler::spawn))
+        let run = |handler: Handler| match kind {
+            None | Some(CallKind::Unary) => handler.spawn(),
+            Some(_) => spawn_until_stop(shared.clone(), handler),
+        };
+        shared.in_runtime(|| admit(shared, handler, request, to, Instant::now(), run))
     }
+}
+
+/// Runs the handler of a local stream, which neither a deadline nor the end of a session would stop.
+fn spawn_until_stop(shared: Arc<Shared>, handler: Handler) {
+    let Some(work) = handler.start() else { return };
+    tokio::spawn(async move {
+        tokio::select! {
+            biased;
+            () = shared.closing() => {}
+            () = work => {}
+        }
+    });
 }
 
 /// Stops a handler on this node when its caller no longer waits.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{Found, Handler, HandlerRequest};
+use super::{Found, Handler, HandlerRequest, Work};
 use crate::codec::WantsNames;
 use crate::error::CodecError;
 use crate::id::NodeId;
@@ -31,6 +31,7 @@ pub(crate) struct Responder {
     shared: Arc<Shared>,
     to: ResponseTarget,
     class: Class,
+    work: Work,
     /// Memory of the request in bytes.
     bytes: usize,
     /// Whether the reservation has moved to [`Class::Responded`].
@@ -285,7 +286,11 @@ impl Drop for Responder {
             self.shared.methods.local_calls.fetch_sub(1, Ordering::Relaxed);
             self.shared.methods.local_streams.fetch_sub(self.to.streams().is_some().into(), Ordering::Relaxed);
         }
-        self.shared.methods.load.give(self.class, self.bytes);
+        let methods = &self.shared.methods;
+        methods.load.give(self.class, self.bytes);
+        if methods.running[self.work as usize].fetch_sub(1, Ordering::SeqCst) == 1 {
+            methods.idle.notify();
+        }
     }
 }
 
@@ -301,19 +306,24 @@ pub(super) fn admit(
 ) -> Result<(), CallStatus> {
     let is_cast = matches!(to, ResponseTarget::Cast { .. });
     let reject = |status| record_rejection(shared, &request.call.caller, &request.call_schema.method, is_cast, status);
-    let (method, counters) = handler.map_err(reject)?;
+    let (method, counters, work) = handler.map_err(reject)?;
+    if work.is_rejected(shared, request.call.is_local) {
+        return Err(reject(CallStatus::ShuttingDown));
+    }
     let bytes = request.body.len();
     let class = Class::of(&request.call_schema.method, to.streams().is_some());
     if !Responder::reserve(shared, &to, class, bytes) {
         counters.count_rejected();
         return Err(reject(CallStatus::Overloaded));
     }
+    shared.methods.running[work as usize].fetch_add(1, Ordering::SeqCst);
     // Checked again after the reservation: once the node is stopping and has no running handlers, none may start.
-    let is_stopping = shared.is_stopping();
+    let is_stopping = work.is_rejected(shared, request.call.is_local);
     let reply = Responder {
         shared: shared.clone(),
         to,
         class,
+        work,
         bytes,
         has_responded: AtomicBool::new(false),
         is_over: AtomicBool::new(is_stopping),

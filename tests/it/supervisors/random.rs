@@ -12,11 +12,13 @@ use super::fixture::{Command, Fixture, Hook, Ref};
 #[tokio::test(start_paused = true)]
 async fn tree_recovers_or_stops_after_overlapping_failures() {
     for seed in seeds(0..10) {
-        run(seed).await;
+        run(seed, false).await;
+        run(seed, true).await;
     }
 }
 
-async fn run(seed: u64) {
+/// With `is_concurrent`, half of the nested supervisors are, and a short shutdown ends the tree.
+async fn run(seed: u64, is_concurrent: bool) {
     let test = Fixture::new().await;
     let mut rng = Rng::with_seed(seed);
     let root = test.node.supervisor(strategy(&mut rng)).limit(1000, secs(1));
@@ -31,7 +33,10 @@ async fn run(seed: u64) {
                 actors.push(spawn.under(parent).await.unwrap());
             }
             4 | 5 => {
-                let nested = parent.supervisor(strategy(&mut rng));
+                let mut nested = parent.supervisor(strategy(&mut rng));
+                if is_concurrent && rng.bool() {
+                    nested = nested.concurrent();
+                }
                 supervisors.push(nested.limit(rng.u32(..3), secs(60)).stop_timeout(millis(300)));
             }
             6 => {
@@ -50,6 +55,9 @@ async fn run(seed: u64) {
             let reply = actor.address().call(Command::Ping).timeout(secs(60)).await;
             assert_eq!(reply.is_err(), killed.contains(&index), "seed {seed}, actor {index}: {events}");
         }
+    }
+    if is_concurrent {
+        test.node.shutdown().timeout(millis(200)).await;
     }
     assert_eq!(timeout(secs(60), root.stop()).await, Ok(Exit::Stopped), "seed {seed}");
     assert!(actors.iter().all(|actor| actor.exit().is_some()), "seed {seed}");

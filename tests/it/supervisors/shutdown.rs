@@ -2,8 +2,9 @@
 
 use std::future::pending;
 
-use distribute::Method;
 use distribute::actor::{Exit, Strategy};
+use distribute::sim::Conditions;
+use distribute::{Group, Method, Restart};
 use kit::{millis, secs, within};
 
 use super::fixture::{Command, Fixture, Hook, send};
@@ -92,4 +93,56 @@ async fn supervisor_of_a_stopped_node_ends_at_once() {
     test.node.shutdown().await;
     let root = test.node.supervisor(Strategy::OneForOne);
     assert_eq!(within(millis(10), root.wait()).await, Exit::Stopped);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_child_keeps_the_order_for_4_seconds() {
+    for (time, events) in [(3900, "-c -b -a done"), (4100, "-b -a -c done"), (60_000, "-b -a done")] {
+        let test = Fixture::new().await;
+        let root = test.node.supervisor(Strategy::OneForOne);
+        test.children(&root, ["a"]).await;
+        test.children(&root.supervisor(Strategy::OneForOne), ["b", "c"]).await;
+        test.delay_once("c", Hook::Stopping, millis(time));
+        test.node.shutdown().await;
+        test.journal.record("done");
+        test.expect_only(events).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_child_stops_in_time_behind_many_that_hang() {
+    let test = Fixture::new().await;
+    let root = test.node.supervisor(Strategy::OneForOne);
+    test.children(&root, ["a"]).await;
+    test.delay_once("a", Hook::Stopping, secs(1));
+    for name in (0..50).map(|number| number.to_string()) {
+        test.children(&root, [&name]).await;
+        test.once(&name, Hook::Stopping, pending());
+    }
+    test.node.shutdown().await;
+    test.journal.record("done");
+    test.expect_only("-a done").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn child_handles_the_messages_that_cross_the_withdrawal_of_its_group() {
+    const CHILDREN: Group<Command> = Group::new("children");
+    let test = Fixture::new().await;
+    test.world.network.set_conditions(Conditions::default().latency(millis(20)));
+    let root = test.node.supervisor(Strategy::OneForOne);
+    test.spawn("a", Restart::always()).in_group(CHILDREN).under(&root).await.unwrap();
+    let peer = test.world.builder("peer", 2).join(test.node.name()).start().await.unwrap();
+    peer.ready().await.unwrap();
+    let sending = async {
+        let mut sent = 0;
+        while let Some(child) = peer.groups().members(CHILDREN).pop() {
+            child.send(Command::Note(0)).await.unwrap();
+            sent += 1;
+            tokio::time::sleep(millis(1)).await;
+        }
+        sent
+    };
+    let (sent, ()) = tokio::join!(sending, test.node.shutdown());
+    assert!(sent >= 10);
+    assert_eq!(test.events_until_quiet().await.matches("a:0").count(), sent);
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::address::{RawAddress, until};
 use super::unsent::AnyUnsent;
-use crate::api::deadlock::drain_deadlock;
+use crate::api::deadlock::{drain_deadlock, restart_deadlock};
 use crate::api::message::reply_guard::ReplyGuard;
 use crate::error::SendError;
 use crate::session::mailbox_calls::ReceivedCall;
@@ -56,6 +56,7 @@ impl RawAddress {
                 tokio::select! {
                     biased;
                     () = turn => self.closed(shared),
+                    () = restart_deadlock(shared, self.id.serial()) => SendError::Restarting(self.id.clone()),
                     () = drain_deadlock(shared, self.id.serial()) => SendError::Deadlock(self.id.clone()),
                 }
             };

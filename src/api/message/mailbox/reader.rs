@@ -17,6 +17,7 @@ use crate::shared::mailboxes::senders::Place;
 use crate::shared::mailboxes::{CloseCause, MailboxSink, QueueCore, UndecodableHook, UndecodableMessage};
 use crate::shared::{Shared, with_decoding_node};
 use crate::trace::TraceContext;
+use crate::util::sync::lock;
 use crate::wire::{Cause, DecodeFailure, Explanation, ReplyFailure, Schema};
 
 /// Capacity is returned to senders in batches: to senders on this node after this fraction of the capacity was read,
@@ -282,7 +283,8 @@ impl Reader {
             version: schema.version,
             error,
         };
-        for hook in self.on_undecodable.iter().chain(&self.shared.on_undecodable) {
+        let of_node = lock(&self.shared.on_undecodable).clone();
+        for hook in self.on_undecodable.iter().chain(&of_node) {
             hook.call(&refused);
         }
         Box::new(refused)

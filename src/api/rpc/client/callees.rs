@@ -59,11 +59,13 @@ impl Callees for Route {
         match self {
             Self::Node(_) => None,
             Self::Owner(name) => {
-                let owner = shared.names.table("")?.with_owner(name, |named| named.mailbox_id.node().clone())?;
+                let table = shared.names.table("")?;
+                let owner =
+                    table.with_callee(name, shared.is_finishing_work(), |named| named.mailbox_id.node().clone())?;
                 (!tried.contains(&owner)).then_some((owner, 1))
             }
             Self::Group(group) => {
-                let group = shared.groups.view("", group)?;
+                let group = shared.callees_in("", group)?;
                 let now = now.into_std();
                 let mut rng = shared.choices.fork();
                 let local = shared.groups.in_own_zone(&group);

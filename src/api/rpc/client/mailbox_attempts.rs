@@ -15,7 +15,7 @@ use super::letter::{Letter, Via};
 use super::outcome::{CallTally, Decoder, Failure, RawFuture, cast_error, explained, type_mismatch, unsent};
 use super::send::StartedCall;
 use super::span::ClientSpan;
-use crate::api::deadlock::{drain_deadlock, is_drain_deadlock};
+use crate::api::deadlock::{drain_deadlock, is_drain_deadlock, restart_deadlock};
 use crate::api::groups::Groups;
 use crate::api::message::mailbox::address::until;
 use crate::api::message::mailbox::sessions::RemoteCall;
@@ -205,6 +205,12 @@ impl MailboxAttempts {
             }
             Ok(ReplyOutcome::Failed(ReplyFailure::Dropped))
         };
+        let blocks_restart = async {
+            restart_deadlock(shared, received.mailbox).await;
+            if !received.withdraw() {
+                pending::<()>().await;
+            }
+        };
         let ended = async {
             tokio::select! {
                 biased;
@@ -219,6 +225,7 @@ impl MailboxAttempts {
                     LocalFailure::Explained(explanation) => ReplyOutcome::Explained(explanation),
                 }),
                 stuck = stuck => stuck,
+                () = blocks_restart => Err(SendError::Restarting(to.clone())),
             }
         };
         until(shared, Some(call.deadline), ended).await.transpose()

@@ -24,7 +24,7 @@ use crate::session::handlers::CallState;
 use crate::session::schemas::TypeInfo;
 use crate::shared::current::CallScope;
 use crate::shared::method_stats::Verdict;
-use crate::shared::methods::{HandlerFuture, HandlerRequest, MethodHandler, Responder, catch_panic, supervise};
+use crate::shared::methods::{HandlerFuture, HandlerRequest, MethodHandler, Responder, Work, catch_panic, supervise};
 use crate::shared::{Shared, with_decoding_node};
 #[cfg(feature = "opentelemetry")]
 use crate::trace::otel;
@@ -56,6 +56,14 @@ impl ServiceHandle {
         for (name, id) in &self.methods {
             self.shared.methods.remove(name, *id);
         }
+    }
+}
+
+/// Serves the methods of a host, publisher or store until the node is drained, because running work may need them.
+#[doc(hidden)]
+pub fn serve_until_drained(handle: &ServiceHandle) {
+    for (name, _) in &handle.methods {
+        handle.shared.methods.set_work(name, Work::Library);
     }
 }
 

@@ -87,11 +87,11 @@ impl Roles {
 impl Directory {
     /// Returns whether this node chooses its role. The peers of an outbound-only node decide whether they count it.
     fn has_choice(&self) -> bool {
-        self.bootstrap.is_ready() && !self.is_client && !self.is_withdrawn && !self.outbound_only.contains(&self.id)
+        self.bootstrap.is_ready() && !self.is_client && !self.is_withdrawn() && !self.outbound_only.contains(&self.id)
     }
 
     pub(super) fn declares(&self, scope: &Text) -> bool {
-        self.bootstrap.is_ready() && !self.is_client && !self.is_withdrawn && !self.roles.standby.contains_key(scope)
+        self.bootstrap.is_ready() && !self.is_client && !self.is_withdrawn() && !self.roles.standby.contains_key(scope)
     }
 
     /// Takes the first roles of a node that has become ready.
@@ -130,7 +130,7 @@ impl Directory {
         for peer in &due {
             self.roles.uninformed.remove(peer);
             self.send_ready(peer.clone());
-            if self.is_withdrawn {
+            if self.is_withdrawn() {
                 self.resign_as_arbiter();
             }
         }
@@ -189,7 +189,7 @@ impl Directory {
                     self.send_role(&peer, &scope);
                 }
             }
-        } else if !(self.roles.standby.is_empty() || self.is_withdrawn && self.roles.is_waiting(&peer)) {
+        } else if !(self.roles.standby.is_empty() || self.is_withdrawn() && self.roles.is_waiting(&peer)) {
             self.roles.uninformed.insert(peer);
             return;
         } else if self.has_choice() {

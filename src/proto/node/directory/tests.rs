@@ -1115,7 +1115,7 @@ fn node_that_withdraws_during_a_handover_requests_no_more_votes() {
     let mut node = Single::with_arbiters(&["a", "b"]);
     node.handle(Input::Gone { node: node_id("a"), how: MemberRemoval::Died });
     assert!(node.start_session("c", false).iter().any(is_request));
-    node.handle(Input::Withdraw);
+    node.handle(Input::Withdraw(Withdrawal::All));
     assert!(!node.start_session("d", false).iter().any(is_request));
 }
 
@@ -1135,7 +1135,7 @@ fn node_that_withdraws_before_it_is_ready_is_no_arbiter() {
     for seed in seeds(SEEDS) {
         let mut world = World::cluster(seed, 2);
         let node = world.add();
-        world.handle(node, Input::Withdraw);
+        world.handle(node, Input::Withdraw(Withdrawal::All));
         assert_arbiters_without(&mut world, node);
     }
 }
@@ -1144,7 +1144,7 @@ fn node_that_withdraws_before_it_is_ready_is_no_arbiter() {
 fn node_that_joins_through_a_withdrawn_node_does_not_count_it_as_arbiter() {
     for seed in seeds(SEEDS) {
         let mut world = World::cluster(seed, 1 + seed as usize % 3);
-        world.handle(0, Input::Withdraw);
+        world.handle(0, Input::Withdraw(Withdrawal::All));
         world.add();
         assert_arbiters_without(&mut world, 0);
     }
@@ -1166,7 +1166,7 @@ fn claims_have_one_winner_while_outbound_only_nodes_become_arbiters() {
         for n in 0..10 {
             match (n, seed % 2) {
                 (5, 0) => world.crash(0),
-                (5, _) => world.handle(0, Input::Withdraw),
+                (5, _) => world.handle(0, Input::Withdraw(Withdrawal::All)),
                 _ => {}
             }
             claims.push([1, 2, 3, 4].map(|node| {

@@ -332,7 +332,7 @@ impl World {
 
     /// Makes the node leave and stop.
     pub(super) fn stop(&mut self, node: usize) {
-        self.handle(node, Input::Withdraw);
+        self.handle(node, Input::Withdraw(Withdrawal::All));
         // Time for its last frames to arrive.
         self.run_for(Duration::from_millis(20));
         let Some(process) = self.nodes[node].take() else { return };
