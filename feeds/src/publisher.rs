@@ -20,9 +20,9 @@ use crate::{BoxFuture, serve};
 
 /// Publishes values to a feed, created by [`Feed::publisher`](crate::Feed::publisher). Clones are the same publisher.
 ///
-/// The publisher ends when its last clone is dropped, or when its node starts to drain or shut down. It then waits up to 2 s
-/// for its subscribers, and **its values end with it**. A dropped publisher stays until it is 1 s old, so that recent
-/// subscribers find it. Like a [`Node`], it keeps its node running.
+/// The publisher ends when its last clone is dropped, or when its node has finished its work in a drain or shutdown. It then
+/// waits up to 2 s and 40 round trips for its subscribers, and **its values end with it**. A dropped publisher stays until it is
+/// 1 s old, so that recent subscribers find it. Like a [`Node`], it keeps its node running.
 #[must_use = "the values of a publisher end when it is dropped"]
 pub struct Publisher<T> {
     pub(crate) raw: Arc<RawPublisher>,

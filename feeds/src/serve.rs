@@ -1,33 +1,26 @@
 //! The publishers of a node: their start, their end, and the methods that serve them.
 
 mod call;
+mod ending;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use distribute::__private::runtime;
+use distribute::__private::{Duty, Phase, add_duty, runtime, serve_until_drained};
 use distribute::error::RegistryError;
 use distribute::{Mailbox, Node};
-use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
 
 use crate::error::{FeedError, check_node};
+use crate::lock;
 use crate::log::Settings;
 use crate::pager::Untype;
 use crate::protocol::{FOLLOW, Open, PUBLISHERS_PREFIX, STATS, group};
 use crate::source::Source;
 use crate::stats::PublisherStats;
-use crate::{TARGET, lock};
-
-/// Time for which an ending publisher waits for its subscribers.
-const LAST_FLUSH: Duration = Duration::from_secs(2);
-
-/// Least lifetime of a publisher, and the same if its node drains. A node may have subscribed just before its start, and
-/// the two must learn of each other.
-const MIN_LIFETIME: Duration = Duration::from_secs(1);
-const MIN_LIFETIME_AT_DRAIN: Duration = Duration::from_millis(100);
 
 /// Time between two exports of the metrics, and two searches for departed subscribers.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,8 +30,6 @@ struct Publishers {
     /// By feed, and by the serial of the mailbox.
     sources: Mutex<BTreeMap<(String, u64), Arc<Source>>>,
     served: OnceLock<Result<(), RegistryError>>,
-    /// Each publisher has a receiver until it has ended.
-    is_draining: watch::Sender<bool>,
     /// Memory of the patterns of all calls, in bytes.
     patterns_size: AtomicUsize,
 }
@@ -53,15 +44,12 @@ pub(crate) fn start(
     check_node(node)?;
     let publishers = node.extension(Publishers::default);
     publishers.served.get_or_init(|| publishers.serve(node)).clone().map_err(FeedError::of_registry)?;
-    let is_draining = publishers.is_draining.subscribe();
-    if *is_draining.borrow() {
-        return Err(FeedError::Shutdown);
-    }
+    let duty = add_duty(node, Phase::Flush, &format!("publisher of {feed}")).ok_or(FeedError::Shutdown)?;
     let mailbox = node.mailbox();
     let source = Arc::new(Source::new(mailbox.id(), feed, settings, untype));
     // Listed first, because a call that does not find the publisher takes it for ended.
     lock(&publishers.sources).insert((feed.to_owned(), source.id.serial()), source.clone());
-    let running = Running { node: node.clone(), publishers, source: source.clone(), mailbox, is_draining };
+    let running = Running { node: node.clone(), publishers, source: source.clone(), mailbox, duty };
     running.announce()?;
     let (handle, dropped) = oneshot::channel();
     runtime(node).spawn(running.run(dropped));
@@ -70,14 +58,9 @@ pub(crate) fn start(
 
 impl Publishers {
     fn serve(self: &Arc<Self>, node: &Node) -> Result<(), RegistryError> {
-        let is_draining = self.is_draining.clone();
-        node.before_drain(async move |_| {
-            is_draining.send_replace(true);
-            is_draining.closed().await;
-        })?;
         let publishers = self.clone();
         let max_message_size = node.config().max_message_size as u64;
-        node.handle_bidi_stream(FOLLOW, move |mut open: Open, requests, responses| {
+        let follow = node.handle_bidi_stream(FOLLOW, move |mut open: Open, requests, responses| {
             let publishers = publishers.clone();
             open.max_message_size = open.max_message_size.min(max_message_size);
             async move {
@@ -87,6 +70,7 @@ impl Publishers {
                 }
             }
         })?;
+        serve_until_drained(&follow);
         if node.config().inspection {
             let publishers = self.clone();
             let weak = node.downgrade();
@@ -123,7 +107,7 @@ struct Running {
     source: Arc<Source>,
     /// Member of the group of publishers.
     mailbox: Mailbox<()>,
-    is_draining: watch::Receiver<bool>,
+    duty: Duty,
 }
 
 impl Running {
@@ -144,7 +128,7 @@ impl Running {
             tokio::select! {
                 biased;
                 _ = &mut dropped => break,
-                _ = self.is_draining.changed() => break,
+                _ = self.duty.due() => break,
                 message = self.mailbox.recv() => if message.is_none() {
                     return;
                 },
@@ -155,16 +139,7 @@ impl Running {
                 }
             }
         }
-        self.source.close();
-        let _ = timeout_at(started + MIN_LIFETIME, self.is_draining.wait_for(|is_draining| *is_draining)).await;
-        sleep_until(started + MIN_LIFETIME_AT_DRAIN).await;
-        let Self { node, source, .. } = &self;
-        let limit = LAST_FLUSH.min(node.config().shutdown_timeout / 2);
-        if let Err(error) = source.flush(node, source.newest(), limit).await {
-            tracing::warn!(target: TARGET, feed = source.feed, %error, "publisher ends before its subscribers have caught up");
-        }
-        source.end();
-        source.has_ended.closed().await;
+        ending::run(&self.node, &self.source, &self.duty, started).await;
     }
 }
 

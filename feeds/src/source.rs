@@ -129,6 +129,14 @@ impl Source {
         nodes
     }
 
+    /// Returns the subscribing nodes that have no call to this publisher.
+    pub(crate) fn unconnected_subscribers(&self, node: &Node) -> Vec<NodeId> {
+        let mut nodes = self.subscribing_nodes(node);
+        let readers = self.readers.borrow();
+        nodes.retain(|id| !readers.get(id).is_some_and(Reader::is_connected));
+        nodes
+    }
+
     /// Waits until all subscribing nodes have the publications up to a number.
     pub(crate) async fn flush(&self, node: &Node, number: u64, limit: Duration) -> Result<(), FeedError> {
         if is_guest(node) {

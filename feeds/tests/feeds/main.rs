@@ -8,6 +8,7 @@ mod operations;
 mod oracle;
 mod random;
 mod scenarios;
+mod short_programs;
 
 use distribute::Message;
 use distribute_feeds::{Change, Feed, Gap, Subscription};
