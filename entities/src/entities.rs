@@ -2,15 +2,14 @@
 
 use std::fmt;
 use std::marker::PhantomData;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use distribute::Node;
 
 use crate::client::Client;
 use crate::entity::Entity;
-use crate::host::{Host, Hosting};
+use crate::host::{HostSlot, Hosting};
 use crate::key::Key;
-use crate::lock;
 use crate::router::Router;
 use crate::stats::HostStats;
 use crate::store::Store;
@@ -21,7 +20,7 @@ pub struct Entities<E>(Arc<OfNode<E>>);
 /// State that all handles of a node share.
 struct OfNode<E> {
     router: Arc<Router>,
-    host: Arc<Mutex<Option<Arc<Host>>>>,
+    host: Arc<HostSlot>,
     entity: PhantomData<fn() -> E>,
 }
 
@@ -49,7 +48,7 @@ impl<E: Entity> Entities<E> {
 
     /// Returns the statistics of this node as a host, or `None` if it has never been one.
     pub fn stats(&self) -> Option<HostStats> {
-        lock(&self.0.host).clone().map(|host| host.stats())
+        self.0.host.stats()
     }
 }
 

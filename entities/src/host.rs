@@ -15,6 +15,7 @@ mod activations;
 mod batcher;
 mod changes;
 mod closing;
+mod departure;
 mod driver;
 mod hosting;
 pub(crate) mod inspection;
@@ -23,6 +24,7 @@ mod other_stores;
 mod owned_key;
 mod rows;
 mod runner;
+mod slot;
 mod timers;
 mod tombstones;
 
@@ -42,10 +44,12 @@ use self::activations::{Access, Activation, Activations, Job, Loaded, Rest, Run}
 use self::batcher::Batcher;
 use self::changes::Watched;
 use self::closing::WaitingMethods;
+pub(crate) use self::departure::Phases;
 pub use self::hosting::Hosting;
 use self::hosting::Settings;
 use self::kind::{Kind, State, Value};
 pub(crate) use self::owned_key::{OwnedKey, SaveFailure};
+pub(crate) use self::slot::HostSlot;
 use self::timers::Timers;
 use crate::context::Environment;
 use crate::entity::Operation;
@@ -96,6 +100,8 @@ pub(crate) struct Host {
     hint: Notify,
     /// Asks the driver to give all shards away.
     drain: Notify,
+    /// Time at which a shutdown needs the methods to end.
+    methods_until: Mutex<Option<tokio::time::Instant>>,
     has_stopped: watch::Sender<bool>,
     report: Mutex<Report>,
 }
@@ -321,7 +327,8 @@ impl Host {
     /// Saves the deferred changes, because the store stops within a time. No save is deferred until a later renewal has
     /// shown that the store works again.
     async fn flush(self: Arc<Self>, stops_within: Duration) {
-        self.defers_from.send_replace(self.clock.now() + stops_within.min(LONGEST) + self.settings.lease_duration);
+        let until = self.clock.now() + stops_within.min(LONGEST) + self.settings.lease_duration;
+        self.defers_from.send_modify(|from| *from = until.max(*from));
         self.defers_from.closed().await;
     }
 

@@ -129,6 +129,17 @@ pub(crate) enum Input {
     /// Whether methods on this node may still call entities. If so, a draining host stays, and takes the shards that
     /// no other host can take. It closes them at once, so that they accept only these calls.
     Linger(bool),
+    /// The node has begun to stop. The host gets no shards from others, but stays for the running work until `Drain`.
+    Retire(Keep),
+}
+
+/// The shards that a draining host serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Keep {
+    Nothing,
+    /// The shards that no other host can take.
+    WithoutSuccessor,
+    All,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -199,6 +210,7 @@ pub(crate) struct Ownership {
     id: HostId,
     phase: Phase,
     is_draining: bool,
+    keep: Keep,
     is_lingering: bool,
     is_stranger: bool,
     isolated_since: Option<Time>,
@@ -241,6 +253,7 @@ impl Ownership {
             id,
             phase: Phase::New,
             is_draining: false,
+            keep: Keep::All,
             is_lingering: false,
             is_stranger: false,
             isolated_since: None,
@@ -297,8 +310,21 @@ impl Ownership {
         !self.is_draining || self.candidates.iter().any(|id| *id != self.id)
     }
 
+    /// Returns whether work on this node may still need a draining host.
+    fn stays(&self) -> bool {
+        self.is_lingering || self.keep != Keep::Nothing
+    }
+
+    fn keeps_shards(&self) -> bool {
+        match self.keep {
+            Keep::Nothing => false,
+            Keep::WithoutSuccessor => !self.has_successor(),
+            Keep::All => true,
+        }
+    }
+
     fn is_last_resort(&self) -> bool {
-        self.is_lingering && self.own_row().is_some() && !self.is_stranger && !self.has_successor()
+        self.stays() && self.own_row().is_some() && !self.is_stranger && !self.has_successor()
     }
 
     pub(crate) fn has_left(&self) -> bool {
@@ -349,13 +375,21 @@ impl Ownership {
                 }
             }
             Input::Linger(is_lingering) => self.is_lingering = is_lingering,
-            Input::Drain => {
-                self.is_draining = true;
-                self.renew_at = now;
-                self.needs_plan = true;
-                self.close(usize::MAX);
-            }
+            Input::Retire(keep) => self.retire(keep, now),
+            Input::Drain => self.retire(Keep::Nothing, now),
         }
+        if !self.keeps_shards() {
+            self.close(usize::MAX);
+        }
+    }
+
+    fn retire(&mut self, keep: Keep, now: Time) {
+        if !self.is_draining {
+            self.renew_at = now;
+        }
+        self.is_draining = true;
+        self.keep = self.keep.min(keep);
+        self.needs_plan = true;
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
@@ -457,7 +491,7 @@ impl Ownership {
 
     fn departure(&self) -> Option<Request> {
         let is_done =
-            self.is_draining && !self.is_lingering && self.held.values().all(|(_, tenure)| *tenure == Tenure::Closed);
+            self.is_draining && !self.stays() && self.held.values().all(|(_, tenure)| *tenure == Tenure::Closed);
         self.own_row().filter(|_| is_done).map(|own| Request::Delete(vec![(own.id, own.version)]))
     }
 
@@ -590,7 +624,7 @@ impl Ownership {
     }
 
     fn on_shards(&mut self, shards: Vec<Option<Versioned<ShardRow>>>, now: Time) {
-        let opens = !self.is_draining || self.is_last_resort();
+        let opens = self.keeps_shards() || self.is_last_resort();
         for (shard, row) in (0..).zip(&shards) {
             let epoch = row.filter(|(_, row)| row.owner == self.id).map(|(epoch, _)| epoch);
             if self.held.get(&shard).map(|(epoch, _)| *epoch) == epoch {
@@ -603,9 +637,6 @@ impl Ownership {
                 self.held.insert(shard, (epoch, if opens { Tenure::Open } else { Tenure::Closed }));
                 self.outputs.extend(opens.then_some(Output::Open { shard, epoch }));
             }
-        }
-        if self.is_draining {
-            self.close(usize::MAX);
         }
         self.epochs = shards.iter().flatten().fold(0, |sum, (epoch, _)| sum.wrapping_add(*epoch));
         self.shards = shards;

@@ -10,6 +10,7 @@
 //! Implement [`Store`] for another database, and test it with [`conformance`].
 
 mod checked;
+mod checkpoint;
 pub mod conformance;
 pub(crate) mod host_row;
 mod keys;
@@ -31,6 +32,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::checked::{CheckedWrite, SaveOutcome};
 pub(crate) use self::checked::{Digest, digest};
+pub(crate) use self::checkpoint::Checkpoint;
 pub use self::keys::{Keys, keys};
 pub use self::memory::{Fault, MemoryStore, StoreOperation};
 #[cfg(feature = "postgres")]
@@ -175,6 +177,12 @@ pub trait Store: Send + Sync + 'static {
     fn max_write_size(&self) -> usize {
         usize::MAX
     }
+
+    /// Moves the changes so far from a log into the main file of the store, which stays usable. Hosts, outboxes and served
+    /// stores call it when they end, so a store that wraps another one should forward it. The default does nothing.
+    fn checkpoint(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
+        ready(Ok(()))
+    }
 }
 
 fn unsupported(method: &str) -> StoreError {
@@ -286,6 +294,10 @@ macro_rules! forward {
             fn max_write_size(&self) -> usize {
                 S::max_write_size(self)
             }
+
+            fn checkpoint(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
+                S::checkpoint(self)
+            }
         }
 
         /// A [`Store`] behind a pointer.
@@ -293,6 +305,8 @@ macro_rules! forward {
             $(fn $boxed<'a>(&'a self, kind: &'a str, input: &'a $input) -> BoxFuture<'a, Result<$output, StoreError>>;)*
 
             fn dyn_max_write_size(&self) -> usize;
+
+            fn dyn_checkpoint(&self) -> BoxFuture<'_, Result<(), StoreError>>;
         }
 
         impl<S: Store> DynStore for S {
@@ -302,6 +316,10 @@ macro_rules! forward {
 
             fn dyn_max_write_size(&self) -> usize {
                 self.max_write_size()
+            }
+
+            fn dyn_checkpoint(&self) -> BoxFuture<'_, Result<(), StoreError>> {
+                Box::pin(self.checkpoint())
             }
         }
     };

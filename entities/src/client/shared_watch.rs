@@ -19,10 +19,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{CallFuture, Client, MIN_DELAY};
 use crate::key::Key;
 use crate::router::Obstacle;
-use crate::{lock, protocol};
+use crate::{LONGEST, lock, protocol};
 
-/// Time after which a watcher without a result gets the error of a call. It exceeds the recovery from a crash.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Least time after which a watcher without a result gets the error of a call. It exceeds the recovery from a crash.
+const MIN_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Longest time between two attempts, and the time between two checks of the owner.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -134,8 +134,9 @@ impl Watcher {
     pub(super) async fn next(&mut self) -> Result<(Arc<Envelope>, Node), CallError> {
         let is_first = self.latest.is_none();
         let cause = self.shared.demand.next_outage();
+        let start_timeout = self.shared.id.timeout.clamp(MIN_START_TIMEOUT, LONGEST);
         let failure = async {
-            sleep(START_TIMEOUT).await;
+            sleep(start_timeout).await;
             cause.await
         };
         tokio::select! {

@@ -134,7 +134,8 @@ impl<R> Watch<R> {
     ///
     /// # Errors
     /// The error of the [call](EntityCall#errors) if it is permanent, if the method panics, if the node has stopped, or if
-    /// [`watch`](EntityCall::watch) has no first result within 30 s. `Refused` for a method with `&mut self`, which does not run.
+    /// [`watch`](EntityCall::watch) has no first result within its timeout, or within 30 s if that is longer.
+    /// `Refused` for a method with `&mut self`, which does not run.
     ///
     /// # Cancel safety
     /// No result is lost if the future is dropped.

@@ -49,7 +49,7 @@ impl Host {
             return false;
         }
         if !call.delays_a_move {
-            admissions.deadline = now + self.settings.move_timeout;
+            admissions.deadline = now + self.move_timeout();
         }
         admissions.calls.push((call.key, context.caller().clone()));
         true
@@ -65,7 +65,7 @@ pub(super) struct Closing {
 
 impl Closing {
     pub(super) fn start(host: &Arc<Host>, shard: u16) -> Self {
-        let deadline = host.clock.now() + host.settings.move_timeout;
+        let deadline = host.clock.now() + host.move_timeout();
         let admissions = Admissions { calls: Vec::new(), open_until: deadline, deadline };
         let (jobs, phase) = lock(&host.activations).close(shard, admissions).expect("only an open shard is closed");
         host.watched.end(shard);
@@ -81,7 +81,7 @@ impl Closing {
     pub(super) async fn finish(self, has_successor: bool) {
         let Self { host, phase, .. } = &self;
         if !has_successor {
-            host.methods.ended_within(host.settings.move_timeout).await;
+            host.methods.ended_within(host.move_timeout()).await;
         }
         while let Some(remaining) = self.try_stop() {
             let _ = timeout(remaining, phase.closed()).await;

@@ -13,15 +13,17 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::closing::{Closing, discard};
+use super::departure::Departure;
 use super::kind::drop_all;
 use super::other_stores::watch_stores;
 use super::rows::{Nodes, Rows};
-use super::{Host, timers, tombstones};
+use super::{Host, HostSlot, timers, tombstones};
 use crate::error::{HostError, StoreError};
 use crate::key::SHARDS;
 use crate::ownership::{HostId, Input, Observed, Output, Ownership, Params, Response, Status};
 use crate::protocol::{self, NO_OWNER, Table, TableHost};
 use crate::stats::ListedHost;
+use crate::store::Checkpoint;
 use crate::{BoxFuture, TARGET, lock};
 
 /// Number of entities that are passivated without letting other tasks run.
@@ -37,6 +39,7 @@ type Outcome = Result<(Response, Option<Nodes>), StoreError>;
 
 pub(super) struct Driver {
     host: Arc<Host>,
+    slot: Arc<HostSlot>,
     machine: Ownership,
     nodes: Nodes,
     /// Represents the host in its group, and ends with the node.
@@ -48,13 +51,20 @@ pub(super) struct Driver {
     had_lease: bool,
     /// Hosts that were logged as those of another cluster.
     foreign: BTreeSet<HostId>,
-    /// Receives the shards that have become idle, and the end of the methods of a draining node.
+    /// Receives the shards that have become idle, and the progress of a draining node.
     idle: (mpsc::UnboundedSender<Input>, mpsc::UnboundedReceiver<Input>),
 }
 
 impl Driver {
     /// Starts the tasks of a host. The result arrives when it has joined, and the dead owners are evicted.
-    pub(super) fn spawn(host: &Arc<Host>, node: &Node) -> oneshot::Receiver<Result<(), HostError>> {
+    /// Returns `None` if the node is draining.
+    pub(super) fn spawn(
+        host: &Arc<Host>,
+        node: &Node,
+        slot: Arc<HostSlot>,
+    ) -> Option<oneshot::Receiver<Result<(), HostError>>> {
+        let departure = Departure::new(host, node)?;
+        let checkpoint = Checkpoint::new(node)?;
         let settings = &host.settings;
         let now = host.clock.now();
         let lease = settings.lease_duration;
@@ -74,6 +84,7 @@ impl Driver {
         let (started, result) = oneshot::channel();
         let driver = Self {
             host: host.clone(),
+            slot,
             machine: Ownership::new(params, id, now),
             nodes: Nodes::new(),
             mailbox: node.mailbox(),
@@ -84,6 +95,7 @@ impl Driver {
             idle: mpsc::unbounded_channel(),
         };
         let host = host.clone();
+        let inputs = driver.idle.0.clone();
         let id = node.id();
         let membership = node.membership();
         tokio::spawn(async move {
@@ -97,14 +109,19 @@ impl Driver {
             }
             tokio::select! {
                 biased;
+                never = departure.run(&host, inputs) => match never {},
                 () = driver.run(&id, &membership) => {}
                 () = passivate(&host) => {}
                 () = host.end_streams_without_lease() => {}
                 () = watch_stores(&host) => {}
                 () = publish_metrics(&host) => {}
             }
+            tasks.shutdown().await;
+            let store = host.store.clone();
+            drop(host);
+            checkpoint.run(store).await;
         });
-        result
+        Some(result)
     }
 
     async fn run(mut self, node: &NodeId, membership: &Membership) {
@@ -164,7 +181,7 @@ impl Driver {
             let host = self.host.clone();
             let inputs = self.idle.0.clone();
             tokio::spawn(async move {
-                host.methods.ended_within(host.settings.move_timeout).await;
+                host.methods.ended_within(host.move_timeout()).await;
                 let _ = inputs.send(Input::Linger(false));
             });
         }
@@ -346,6 +363,7 @@ impl Drop for Driver {
     fn drop(&mut self) {
         (0..SHARDS).for_each(|shard| discard(&self.host, shard));
         self.host.lease_end.store(0, Ordering::Release);
+        self.slot.on_stopped(&self.host);
         self.host.has_stopped.send_replace(true);
         #[cfg(feature = "metrics")]
         self.host.stats().record();

@@ -7,13 +7,13 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use distribute::__private::set_type_names;
+use distribute::__private::{Phase, add_duty, report_stall, serve_until_drained, set_type_names};
 use distribute::Node;
 use distribute::error::RegistryError;
 use distribute::node::WeakNode;
 use distribute::rpc::ServiceHandle;
 use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::activations::Activations;
 use super::batcher::Batcher;
@@ -23,14 +23,20 @@ use super::inspection::{KeyRequest, KeysRequest};
 use super::kind::Kind;
 use super::other_stores::check_store;
 use super::timers::{self, Timers};
-use super::{Host, Report, owned_key};
+use super::{Host, HostSlot, Phases, Report, owned_key};
 use crate::context::Environment;
 use crate::entity::{Entity, Operation, Visitor};
 use crate::error::{HostError, StoreError};
 use crate::queue::outbox::Outbox;
 use crate::stats::{HostCounters, HostStats, HostStatus};
-use crate::store::{BATCH_SIZE, DynStore};
-use crate::{LONGEST, lock, protocol};
+use crate::store::{BATCH_SIZE, DynStore, HOST_PREFIX};
+use crate::{LONGEST, TARGET, protocol};
+
+const SHUTDOWN: HostError = HostError::Node(RegistryError::Shutdown);
+
+/// Time between two attempts of a host that waits for its store, and between two of its warnings.
+const WAIT_INTERVAL: Duration = Duration::from_millis(500);
+const WAIT_WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Settings {
@@ -47,6 +53,8 @@ pub(super) struct Settings {
     pub(super) lease_duration: Duration,
     pub(super) balance_delay: Duration,
     pub(super) max_moves: usize,
+    pub(super) phases: Phases,
+    waits_for_store: bool,
 }
 
 impl Default for Settings {
@@ -65,6 +73,8 @@ impl Default for Settings {
             lease_duration: Duration::from_secs(5),
             balance_delay: Duration::from_secs(10),
             max_moves: 16,
+            phases: Phases::OF_ENTITIES,
+            waits_for_store: false,
         }
     }
 }
@@ -95,7 +105,8 @@ impl Settings {
 ///
 /// # Errors
 /// [`HostError`] if a setting is invalid, if the node already hosts the kind or is draining, if a running host has
-/// another store, or if the store fails or lacks the timers of the kind. An unavailable store is tried for the duration of a lease.
+/// another store, or if the store fails or lacks the timers of the kind. An unavailable store is tried for the duration of a lease, unless
+/// [`wait_for_store`](Self::wait_for_store) is set.
 ///
 /// # Cancel safety
 /// If the future is dropped, the node gives back the shards that it has taken, and is no host.
@@ -108,15 +119,11 @@ pub struct Hosting {
     settings: Settings,
     environment: Environment,
     /// Receives the host.
-    slot: Arc<Mutex<Option<Arc<Host>>>>,
+    slot: Arc<HostSlot>,
 }
 
 impl Hosting {
-    pub(crate) fn new<E: Entity>(
-        node: WeakNode,
-        store: Arc<dyn DynStore>,
-        slot: Arc<Mutex<Option<Arc<Host>>>>,
-    ) -> Self {
+    pub(crate) fn new<E: Entity>(node: WeakNode, store: Arc<dyn DynStore>, slot: Arc<HostSlot>) -> Self {
         let kind = Kind::of::<E>();
         let settings = Settings::default();
         Self {
@@ -242,17 +249,67 @@ impl Hosting {
         self
     }
 
+    /// Waits without a time limit while the store is unavailable or full, so that nodes and their store can start in any
+    /// order. The log and [`Node::health`] name the cause meanwhile. A permanent error or a drain of the node ends the wait.
+    pub fn wait_for_store(mut self) -> Self {
+        self.settings.waits_for_store = true;
+        self
+    }
+
+    pub(crate) fn phases(mut self, phases: Phases) -> Self {
+        self.settings.phases = phases;
+        self
+    }
+
+    fn node(&self) -> Result<Node, HostError> {
+        self.node.upgrade().ok_or(SHUTDOWN)
+    }
+
     async fn start(self) -> Result<(), HostError> {
-        let Self { node, store, kind, serve_methods, settings, environment, slot } = self;
-        settings.validate()?;
-        let stopped = || HostError::Node(RegistryError::Shutdown);
-        let node = node.upgrade().ok_or_else(stopped)?;
-        let host = Arc::new(Host::new(&node, store, kind, settings, environment));
+        self.settings.validate()?;
+        let subject = format!("host of {}", self.kind.name);
+        let drain = add_duty(&self.node()?, Phase::Prepare, &subject).ok_or(SHUTDOWN)?;
+        tokio::select! {
+            biased;
+            _ = drain.due() => Err(SHUTDOWN),
+            started = self.start_when_available(&subject), if self.settings.waits_for_store => started,
+            started = self.start_once(), if !self.settings.waits_for_store => started,
+        }
+    }
+
+    async fn start_when_available(&self, subject: &str) -> Result<(), HostError> {
+        // Longer than a dial, whose error names the cause.
+        let limit = 2 * self.node()?.config().connect_timeout.max(self.settings.lease_duration);
+        let mut _stall;
+        let mut next_warning = Instant::now();
+        loop {
+            // A read finds the cause sooner than a start, and leaves no row.
+            let started = match timeout(limit, self.store.dyn_rows(self.kind.name, HOST_PREFIX)).await {
+                Ok(Ok(_)) => self.start_once().await,
+                Ok(Err(error)) => Err(error.into()),
+                Err(_) => Err(StoreError::Unavailable(format!("no response within {limit:?}")).into()),
+            };
+            let error = match started {
+                Err(HostError::Store(error)) if !error.is_permanent() => error,
+                started => return started,
+            };
+            _stall = report_stall(&self.node()?, subject, &error.to_string());
+            if Instant::now() >= next_warning {
+                next_warning = Instant::now() + WAIT_WARNING_INTERVAL;
+                tracing::warn!(target: TARGET, kind = self.kind.name, %error, "waiting for the store");
+            }
+            sleep(WAIT_INTERVAL).await;
+        }
+    }
+
+    async fn start_once(&self) -> Result<(), HostError> {
+        let node = self.node()?;
+        let host = Arc::new(Host::new(&node, self.store.clone(), self.kind, self.settings, self.environment.clone()));
 
         // Callers may arrive as soon as the host has a row.
         let mut served = Served { node: &node, host: &host, handles: Vec::new(), error: None, has_started: false };
         served.add_own_methods();
-        serve_methods(&mut served);
+        (self.serve_methods)(&mut served);
         if let Some(error) = served.error.take() {
             return Err(match error {
                 RegistryError::MethodTaken(method) => HostError::MethodTaken(method),
@@ -267,17 +324,10 @@ impl Hosting {
             check_support(&host, || owned_key::try_each_method(&host)).await?;
             owned_key::check_size(node.config().max_message_size.min(host.max_write_size()))?;
         }
-        let draining = Arc::downgrade(&host);
-        let hook = node.before_drain(async move |_| {
-            if let Some(host) = draining.upgrade() {
-                host.drain.notify_one();
-                host.stopped().await;
-            }
-        });
-        hook.map_err(HostError::Node)?;
-        Driver::spawn(&host, &node).await.map_err(|_| stopped())??;
+        let started = Driver::spawn(&host, &node, self.slot.clone()).ok_or(SHUTDOWN)?;
+        started.await.map_err(|_| SHUTDOWN)??;
         served.has_started = true;
-        *lock(&slot) = Some(host.clone());
+        self.slot.on_started(&host);
         Ok(())
     }
 }
@@ -348,6 +398,7 @@ impl Host {
             defers_from: watch::Sender::default(),
             hint: Notify::new(),
             drain: Notify::new(),
+            methods_until: Mutex::default(),
             has_stopped: watch::Sender::new(false),
             report: Mutex::new(Report {
                 table: Arc::default(),
@@ -373,7 +424,10 @@ struct Served<'a> {
 impl Served<'_> {
     fn add(&mut self, served: Result<ServiceHandle, RegistryError>) {
         match served {
-            Ok(handle) => self.handles.push(handle),
+            Ok(handle) => {
+                serve_until_drained(&handle);
+                self.handles.push(handle);
+            }
             Err(error) => _ = self.error.get_or_insert(error),
         }
     }

@@ -20,6 +20,7 @@ pub(super) type Value = Box<dyn Any + Send>;
 
 type Hook<'a> = BoxFuture<'a, Result<(), String>>;
 
+#[derive(Clone, Copy)]
 pub(super) struct Kind {
     pub(super) name: &'static str,
     pub(super) version: u32,

@@ -64,7 +64,7 @@ impl<T: Message> Consumer<T> {
     /// Runs a worker until its node drains or stops, and creates the consumer if it is new. It waits through outages.
     ///
     /// Each job runs a clone of the handler in a task of its own, within the trace of its sender. `Ok` acknowledges the message.
-    /// A drain waits for the running handlers, for four fifths of [`shutdown_timeout`](distribute::Config::shutdown_timeout).
+    /// A drain waits for the running handlers, until a fifth of its [timeout](distribute::Node::shutdown) or at most 2 s remain.
     /// A handler is also dropped if the connection to its host ends, or if its message [moves](super::QueueHosting::move_timeout)
     /// to another host. The message then runs again.
     ///

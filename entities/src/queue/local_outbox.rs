@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use distribute::__private::{Duty, Phase, add_duty};
 use distribute::{Bytes, Message, Node};
-use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 use super::item::Item;
@@ -18,7 +18,7 @@ use super::sending::Destination;
 use super::{OutboxStats, Queue, QueueError, Sending};
 use crate::BoxFuture;
 use crate::error::{StoreError, explain};
-use crate::store::{Change, DynStore, RecordWrite, SaveOutcome, Store, shard_row, try_records};
+use crate::store::{Change, Checkpoint, DynStore, RecordWrite, SaveOutcome, Store, shard_row, try_records};
 
 const KIND: &str = "distribute.outbox";
 
@@ -32,6 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 ///
 /// It forwards until its last clone is dropped, and continues when the store is opened again. Each sender needs its own store,
 /// usually a file of `SqliteStore`. The messages to one key keep the order in which their sends have ended.
+/// A shutdown of the node waits for the messages whose queues it reaches.
 ///
 /// Ids are random, so a new or restored file suppresses no message. A restored file sends its old messages again, which a queue
 /// ignores only while it [remembers their ids](Sending::id).
@@ -48,7 +49,48 @@ struct Opened {
     saves: watch::Sender<()>,
     /// Reason why it no longer forwards.
     end: watch::Receiver<Option<QueueError>>,
-    _task: JoinSet<()>,
+    /// Dropping it ends the task.
+    _is_open: oneshot::Sender<()>,
+}
+
+/// Forwards the messages, and follows the shutdown of the node.
+struct Task {
+    store: Arc<dyn DynStore>,
+    outbox: Arc<Outbox>,
+    saves: watch::Sender<()>,
+    checkpoint: Checkpoint,
+    ended: watch::Sender<Option<QueueError>>,
+}
+
+impl Task {
+    /// A drained node has no duty, and still forwards.
+    async fn run(self, duty: Option<Duty>, mut dropped: oneshot::Receiver<()>) {
+        let Self { store, outbox, saves, checkpoint, ended } = self;
+        // A shutdown drops the jobs and actors that own the outbox, and must still flush their messages.
+        let unneeded = async {
+            if let Some(duty) = duty {
+                tokio::select! {
+                    biased;
+                    () = duty.reached(Phase::Prepare) => {}
+                    _ = &mut dropped => return,
+                }
+                duty.due().await;
+                saves.closed().await;
+                outbox.flushed().await;
+            }
+            let _ = dropped.await;
+        };
+        let reason = tokio::select! {
+            biased;
+            () = unneeded => None,
+            () = checkpoint.node_closes() => Some(QueueError::shutdown()),
+            () = outbox.fenced.notified() => Some(QueueError::Displaced),
+            () = outbox.clone().forward() => None,
+        };
+        ended.send_replace(reason);
+        drop(outbox);
+        checkpoint.run(store).await;
+    }
 }
 
 impl LocalOutbox {
@@ -70,18 +112,15 @@ impl LocalOutbox {
             outbox.scan(vec![SHARD]).await?;
 
             let (ended, end) = watch::channel(None);
-            let forwarding = outbox.clone();
-            let mut until_stop = node.mailbox::<()>();
-            let mut _task = JoinSet::new();
-            _task.spawn(async move {
-                let reason = tokio::select! {
-                    biased;
-                    None = until_stop.recv() => QueueError::shutdown(),
-                    () = forwarding.fenced.notified() => QueueError::Displaced,
-                    () = forwarding.clone().forward() => return,
-                };
-                ended.send_replace(Some(reason));
-            });
+            let (_is_open, dropped) = oneshot::channel();
+            let saves = watch::Sender::default();
+            if let Some(checkpoint) = Checkpoint::new(node) {
+                let task =
+                    Task { store: store.clone(), outbox: outbox.clone(), saves: saves.clone(), checkpoint, ended };
+                tokio::spawn(task.run(add_duty(node, Phase::HandOver, "local outbox"), dropped));
+            } else {
+                ended.send_replace(Some(QueueError::shutdown()));
+            }
             let requests = Requests::of(node);
             Ok(Self(Arc::new(Opened {
                 store,
@@ -89,9 +128,9 @@ impl LocalOutbox {
                 requests,
                 epoch,
                 sequence: AtomicU64::new(0),
-                saves: watch::Sender::default(),
+                saves,
                 end,
-                _task,
+                _is_open,
             })))
         })
     }

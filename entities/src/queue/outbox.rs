@@ -44,7 +44,7 @@ pub(crate) struct Outbox {
     epochs: watch::Receiver<Epochs>,
     requests: Requests,
     max_message_size: usize,
-    /// Receivers learn when a lane ends.
+    /// Receivers learn when a lane ends or fails.
     lanes: watch::Sender<BTreeMap<SectionKey, Lane>>,
     has_new_lanes: Notify,
     /// Reports that the store has refused an epoch.
@@ -138,6 +138,14 @@ impl Outbox {
 
     pub(super) async fn emptied(&self) {
         let _ = self.lanes.subscribe().wait_for(BTreeMap::is_empty).await;
+    }
+
+    /// Waits until each lane is empty or has failed. Does not wait on a node that is offline, because the store keeps the
+    /// messages.
+    pub(crate) async fn flushed(&self) {
+        if self.requests.is_online() {
+            let _ = self.lanes.subscribe().wait_for(|lanes| lanes.values().all(|lane| lane.error.is_some())).await;
+        }
     }
 
     /// Runs the tasks of the lanes.

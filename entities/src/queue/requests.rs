@@ -14,7 +14,7 @@ use super::{KIND, QueueError, QueueStats};
 use crate::client::{Client, RawCall, Sending};
 use crate::error::StoreError;
 use crate::key::Key;
-use crate::protocol::{Kept, Rejection};
+use crate::protocol::{Kept, Rejection, group};
 use crate::router::Router;
 use crate::{BoxFuture, lock};
 
@@ -41,6 +41,12 @@ impl Requests {
 
     pub(super) fn is_of_guest(&self) -> bool {
         self.0.is_of_guest
+    }
+
+    /// Returns whether the node has a gate, or knows a host.
+    pub(super) fn is_online(&self) -> bool {
+        let Some(node) = self.node().upgrade() else { return false };
+        if self.is_of_guest() { node.is_ready() } else { node.groups().count(group(KIND)) > 0 }
     }
 
     pub(super) fn max_message_size(&self) -> u64 {

@@ -20,6 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use distribute::__private::serve_until_drained;
 use distribute::Node;
 use distribute::error::RegistryError;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -34,7 +35,7 @@ use super::protocol::{
     Command, DEAD_LETTERS, Failure, LetterRequest, QUEUE_STATS, REQUEST, Reply, Request, SectionStats, WORK,
 };
 use crate::error::StoreError;
-use crate::host::Host;
+use crate::host::{Host, HostSlot};
 use crate::lock;
 use crate::protocol::Rejection;
 use crate::store::{BATCH_SIZE, KeyScan};
@@ -50,7 +51,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(super) struct Server {
-    host: Arc<Mutex<Option<Arc<Host>>>>,
+    host: Arc<HostSlot>,
     served: OnceLock<Result<(), RegistryError>>,
     sections: Mutex<BTreeMap<SectionKey, Handle>>,
     /// Notifies all sections that the store has no space.
@@ -68,14 +69,16 @@ impl Server {
     /// The methods reject all calls until the node is a host.
     fn serve(self: &Arc<Self>, node: &Node) -> Result<(), RegistryError> {
         let server = self.clone();
-        node.handle(REQUEST, move |Request { section, command }| {
+        let requests = node.handle(REQUEST, move |Request { section, command }| {
             let server = server.clone();
             async move { server.section(&section)?.ask(command.0).await }
         })?;
         let server = self.clone();
-        node.handle_bidi_stream(WORK, move |open, requests, responses| {
+        let work = node.handle_bidi_stream(WORK, move |open, requests, responses| {
             worker_call::serve(server.clone(), open, requests, responses)
         })?;
+        serve_until_drained(&requests);
+        serve_until_drained(&work);
         if node.config().inspection {
             let server = self.clone();
             node.handle(QUEUE_STATS, move |()| std::future::ready(server.stats()))?;
@@ -105,7 +108,7 @@ impl Server {
     /// Returns a section of this host, and starts its task if necessary. A closing section still accepts messages.
     fn section(self: &Arc<Self>, key: &str) -> Result<Handle, Failure> {
         let key = SectionKey::parse(key).ok_or_else(|| Failure::invalid("queue"))?;
-        let host = lock(&self.host).clone().ok_or(Failure::MOVED)?;
+        let host = self.host.get().ok_or(Failure::MOVED)?;
         let mut sections = lock(&self.sections);
         let owned = host.own(key.key());
         let is_current = |running: &&Handle| owned.as_ref().is_none_or(|owned| owned.epoch() == running.epoch);

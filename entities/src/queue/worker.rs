@@ -4,13 +4,14 @@ mod call;
 mod job;
 
 use std::error::Error;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use distribute::__private::{Duty, Phase, add_duty};
 use distribute::Node;
 use distribute::error::CodecError;
 use distribute::message::Envelope;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 
 use self::call::Call;
@@ -26,6 +27,9 @@ const MAX_CONCURRENCY: usize = 65_536;
 /// Time after a call has ended or was refused.
 const PAUSE_AFTER_END: Duration = Duration::from_millis(10);
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
+
+/// Longest part of a drain that is not for the handlers.
+const MAX_RETURN_TIME: Duration = Duration::from_secs(2);
 
 /// Minimum time between two warnings of a worker.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,23 +66,8 @@ impl Settings {
 /// The workers of a node.
 #[derive(Default)]
 struct Workers {
-    has_hook: OnceLock<bool>,
-    /// Each worker has a receiver until its calls have ended.
-    is_draining: watch::Sender<bool>,
     /// Is locked while a message runs alone, so that one crash counts against only one message.
     alone: Arc<tokio::sync::Mutex<()>>,
-}
-
-impl Workers {
-    /// Lets a drain wait for the workers. Returns false if it has already begun.
-    fn add_hook(&self, node: &Node) -> bool {
-        let is_draining = self.is_draining.clone();
-        let hook = async move |_| {
-            is_draining.send_replace(true);
-            is_draining.closed().await;
-        };
-        *self.has_hook.get_or_init(|| node.before_drain(hook).is_ok())
-    }
 }
 
 struct Worker {
@@ -88,8 +77,10 @@ struct Worker {
     /// Has a permit for each further job.
     room: Arc<Semaphore>,
     alone: Arc<tokio::sync::Mutex<()>>,
-    is_draining: watch::Receiver<bool>,
-    drain_time: Duration,
+    /// Lets a drain wait until the calls have ended.
+    duty: Duty,
+    /// Time in which a host must confirm the last outcomes.
+    report_timeout: Duration,
     /// Is closed when the future of the user is dropped.
     fatal_errors: mpsc::UnboundedSender<QueueError>,
     next_warning: Mutex<Instant>,
@@ -113,17 +104,16 @@ pub(super) fn run(
 fn start(consumer: Untyped, settings: Settings, handler: Handler, fatal_errors: mpsc::UnboundedSender<QueueError>) {
     let Some(node) = consumer.requests.node().upgrade() else { return };
     let workers = node.extension(Workers::default);
-    if !workers.add_hook(&node) {
-        return;
-    }
+    let subject = format!("worker of {} for {}", consumer.queue, consumer.name);
+    let Some(duty) = add_duty(&node, Phase::Prepare, &subject) else { return };
     let worker = Arc::new(Worker {
         consumer: Arc::new(consumer),
         settings,
         handler,
         room: Arc::new(Semaphore::new(settings.concurrency)),
         alone: workers.alone.clone(),
-        is_draining: workers.is_draining.subscribe(),
-        drain_time: node.config().shutdown_timeout / 5 * 4,
+        duty,
+        report_timeout: node.config().shutdown_timeout,
         fatal_errors,
         next_warning: Mutex::new(Instant::now()),
     });
@@ -170,7 +160,13 @@ impl Worker {
 
     /// Also ends when the node is dropped.
     async fn drains(&self) {
-        let _ = self.is_draining.clone().wait_for(|is_draining| *is_draining).await;
+        self.duty.due().await;
+    }
+
+    /// Waits until a drain has no more time for jobs. The rest of its phase is for their return to the hosts.
+    async fn drain_timed_out(&self) {
+        let time = self.duty.due().await.saturating_duration_since(Instant::now());
+        sleep(time - MAX_RETURN_TIME.min(time / 5)).await;
     }
 
     fn may_warn(&self) -> bool {

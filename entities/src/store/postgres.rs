@@ -76,6 +76,16 @@ impl PostgresStore {
         Self::open(connector, size).await
     }
 
+    /// Like [`connect`](Self::connect), but connects and creates the tables at the first use. With
+    /// [`Hosting::wait_for_store`](crate::Hosting::wait_for_store), a node can thus start before its database.
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidLocation`] if the URL or its files are invalid. Operations return the other errors of `connect`.
+    pub fn connect_lazy(url: &str) -> Result<Self, StoreError> {
+        let (connector, size) = Self::read_url(url)?;
+        Ok(Self(Arc::new(Pool::new(Arc::new(connector), size))))
+    }
+
     /// Connects for [`keys`](super::keys()) and [`export`](super::export), with the URL of [`connect`](Self::connect). The server
     /// may be a replica, whose content can be outdated. All writes fail with [`StoreError::Denied`].
     ///
@@ -106,7 +116,9 @@ impl PostgresStore {
     /// refuses more, and closes those that it has not needed for 4 s.
     #[must_use]
     pub fn max_connections(self, connections: usize) -> Self {
-        Self(Arc::new(Pool::new(self.0.connector().clone(), connections)))
+        let mut pool = Pool::new(self.0.connector().clone(), connections);
+        pool.tables.prepared = self.0.tables.prepared.clone();
+        Self(Arc::new(pool))
     }
 
     fn read_url(url: &str) -> Result<(Connector, usize), StoreError> {
@@ -120,23 +132,31 @@ impl PostgresStore {
     fn open(connector: Connector, size: usize) -> BoxFuture<'static, Result<Self, StoreError>> {
         Box::pin(async move {
             let pool = Arc::new(Pool::new(Arc::new(connector), size));
-            let opening = async {
-                if column::<bool>(&pool.query(sql::HAS_TABLES, Vec::new()).await?)? != [true] {
-                    if pool.connector().is_read_only {
-                        return Err(StoreError::InvalidLocation("the search path has no tables of a store".to_owned()));
-                    }
-                    pool.run(sql::TABLES, Vec::new()).await?;
-                }
-                if let [schema] = column::<&str>(&pool.query(sql::LATER_SCHEMA, Vec::new()).await?)?[..] {
-                    tracing::warn!(target: crate::TARGET, schema, "store is not in the first schema of the search path");
-                }
-                check_format(&column(&pool.query(sql::FORMAT, Vec::new()).await?)?)
-            };
             let limit = pool.connector().timeout().saturating_mul(4);
             let late = |_| StoreError::Unavailable(format!("no response of PostgreSQL within {limit:?}"));
-            tokio::time::timeout(limit, opening).await.map_err(late)??;
+            tokio::time::timeout(limit, pool.prepare()).await.map_err(late)??;
             Ok(Self(pool))
         })
+    }
+}
+
+impl Pool {
+    /// Creates the tables and checks their format, unless that has succeeded before.
+    async fn prepare(self: &Arc<Self>) -> Result<(), StoreError> {
+        self.tables.prepared.get_or_try_init(|| Box::pin(self.check_tables())).await.copied()
+    }
+
+    async fn check_tables(self: &Arc<Self>) -> Result<(), StoreError> {
+        if column::<bool>(&self.query(sql::HAS_TABLES, Vec::new()).await?)? != [true] {
+            if self.connector().is_read_only {
+                return Err(StoreError::InvalidLocation("the search path has no tables of a store".to_owned()));
+            }
+            self.query(sql::TABLES, Vec::new()).await?;
+        }
+        if let [schema] = column::<&str>(&self.query(sql::LATER_SCHEMA, Vec::new()).await?)?[..] {
+            tracing::warn!(target: crate::TARGET, schema, "store is not in the first schema of the search path");
+        }
+        check_format(&column(&self.query(sql::FORMAT, Vec::new()).await?)?)
     }
 }
 

@@ -2,22 +2,24 @@
 
 mod users;
 
+use std::future::pending;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use distribute::__private::max_message_size;
+use distribute::__private::{Phase, add_duty, max_message_size, runtime, serve_until_drained};
 use distribute::error::{CallError, RegistryError, SendError};
 use distribute::membership::Membership;
 use distribute::node::WeakNode;
 use distribute::rpc::{Call, ServiceHandle};
 use distribute::{Bytes, Node, NodeId, NodeName};
+use tokio::sync::oneshot;
 
 use self::users::Users;
 use super::checked::{WRITE_OVERHEAD, has_timers, outcomes, without_checks};
 use super::{
-    Change, CheckedWrite, DynStore, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store,
-    TimedState, TimerScan, Write, impl_store, unsupported,
+    Change, CheckedWrite, Checkpoint, DynStore, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row,
+    SaveOutcome, Store, TimedState, TimerScan, Write, impl_store, unsupported,
 };
 use crate::entity::MAX_KIND_LEN;
 use crate::error::{StoreError, explain};
@@ -49,6 +51,7 @@ trait Served {
 struct Server {
     store: Arc<dyn DynStore>,
     users: Arc<Users>,
+    _is_served: oneshot::Sender<()>,
 }
 
 impl Served for Server {
@@ -121,28 +124,42 @@ pub struct RemoteStore {
 impl RemoteStore {
     /// Serves a store to the other nodes, until the node drains. The node may also be a host with that store.
     ///
-    /// The drain first lets all hosts save their [deferred changes](crate::Hosting::save_every), and waits for the hosts
-    /// that stop too. That takes half a second if hosts remain, and at most
-    /// [`shutdown_timeout`](distribute::Config::shutdown_timeout).
+    /// The last phase of the drain lets all hosts save their [deferred changes](crate::Hosting::save_every), and waits for the hosts
+    /// that stop too. That takes half a second if hosts remain.
     ///
     /// # Errors
-    /// [`RegistryError::MethodTaken`] if the node already serves a store, and [`RegistryError::Shutdown`] if it drains.
+    /// [`RegistryError::MethodTaken`] if the node already serves a store, and [`RegistryError::Shutdown`] if it has drained.
     pub async fn serve(node: &Node, store: impl Store) -> Result<ServiceHandle, RegistryError> {
         Self::serve_boxed(node, Arc::new(store)).await
     }
 
     fn serve_boxed(node: &Node, store: Arc<dyn DynStore>) -> BoxFuture<'_, Result<ServiceHandle, RegistryError>> {
         Box::pin(async move {
-            // The hook does not keep a store that is no longer served.
-            let server = Server { store, users: Arc::default() };
-            let store = Arc::downgrade(&server.store);
-            let users = server.users.clone();
+            let duty = add_duty(node, Phase::Flush, "served store").ok_or(RegistryError::Shutdown)?;
+            let checkpoint = Checkpoint::new(node).ok_or(RegistryError::Shutdown)?;
+            let (_is_served, unserved) = oneshot::channel();
+            let users = Arc::<Users>::default();
+            let server = Server { store: store.clone(), users: users.clone(), _is_served };
             let handle = node.serve(ServedServer::new(server)).await?;
-            node.before_drain(async move |node| {
-                if let Some(store) = store.upgrade() {
-                    users.release(&node, &store).await;
+            serve_until_drained(&handle);
+            let weak = node.downgrade();
+            runtime(node).spawn(async move {
+                let drained = async {
+                    duty.due().await;
+                    if let Some(node) = weak.upgrade() {
+                        users.release(&node, &store).await;
+                    }
+                    drop(duty);
+                    pending().await
+                };
+                tokio::select! {
+                    biased;
+                    _ = unserved => {}
+                    () = checkpoint.node_closes() => {}
+                    () = drained => {}
                 }
-            })?;
+                checkpoint.run(store).await;
+            });
             Ok(handle)
         })
     }

@@ -23,9 +23,9 @@ use super::{
     Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store, SyncFuture,
     TimedState, TimerScan, Write, check_format, impl_store, load_batch,
 };
-use crate::TARGET;
 use crate::error::StoreError;
 use crate::key::Key;
+use crate::{BoxFuture, TARGET};
 
 const TABLES: &str = "
     CREATE TABLE distribute_entities_format (version INTEGER NOT NULL) STRICT;
@@ -64,7 +64,8 @@ const MIN_FILE_SIZE: u64 = 512;
 ///
 /// Each change is on the disk before it is confirmed. The file must not be on a network file system. SQLite keeps two
 /// more files beside it, whose names end in `-wal` and `-shm`. If one of the three is deleted or replaced, all operations
-/// fail. A plain copy of the file lacks recent changes, so use [`backup`](Self::backup).
+/// fail. A plain copy of the file is complete only after a graceful shutdown of all nodes that use it. While they run,
+/// use [`backup`](Self::backup).
 ///
 /// One process writes at a time. If it is suspended during a write, for example by SIGSTOP or a debugger, the others
 /// cannot write until it continues or ends. Hosts that use the file through a [`RemoteStore`](super::RemoteStore) do not
@@ -268,9 +269,27 @@ fn store_error(path: &Path, error: &rusqlite::Error) -> StoreError {
     }
 }
 
-impl_store!(SqliteStore, SyncFuture);
+impl_store!(SqliteStore, SyncFuture; fn checkpoint(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
+    self.copy_log()
+});
 
 impl SqliteStore {
+    /// Waits for no other process. Their reads can keep a part of the log from being copied.
+    fn copy_log(&self) -> BoxFuture<'_, Result<(), StoreError>> {
+        Box::pin(async move {
+            let writer = self.writer.clone().lock_owned().await;
+            let _reader = self.reader.lock().await;
+            let done = spawn_blocking(move || {
+                let Handle { connection, lock, files } = &*writer;
+                files.check().map_err(StoreError::InvalidLocation)?;
+                let _held = lock.as_ref().map(WriteLock::take).transpose()?;
+                let copied = column::<i64>(connection, "PRAGMA wal_checkpoint(PASSIVE)");
+                copied.map(drop).map_err(|error| store_error(&files.path, &error))
+            });
+            done.await.map_err(stopped)?
+        })
+    }
+
     async fn read_rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
         let arguments = [kind.to_owned(), prefix.to_owned()];
         let row = |row: &rusqlite::Row<'_>| {

@@ -166,6 +166,7 @@ impl Forwarder {
             tracing::warn!(target: TARGET, kind = self.outbox.kind, queue, error = explain(&error), "outbox cannot forward messages");
         }
         self.change_lane(|lane| lane.error = Some(error));
+        self.outbox.lanes.send_modify(|_| ());
     }
 
     /// Removes the lane, unless it has new records.

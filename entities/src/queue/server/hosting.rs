@@ -13,9 +13,10 @@ use serde::{Deserialize, Serialize};
 use super::Server;
 use crate::client::Client;
 use crate::entity::{Entity, Visitor};
+use crate::host::Phases;
 use crate::queue::KIND;
 use crate::store::DynStore;
-use crate::{EntityContext, HostError, Hosting, lock};
+use crate::{EntityContext, HostError, Hosting};
 
 /// Future returned by [`Queues::host`](crate::Queues::host). It ends when the node is a host.
 ///
@@ -37,7 +38,7 @@ pub struct QueueHosting {
 
 impl QueueHosting {
     pub(in crate::queue) fn new(node: &WeakNode, store: Arc<dyn DynStore>, server: Arc<Server>) -> Self {
-        let hosting = Hosting::new::<Sections>(node.clone(), store, server.host.clone());
+        let hosting = Hosting::new::<Sections>(node.clone(), store, server.host.clone()).phases(Phases::OF_QUEUES);
         Self { hosting, node: node.clone(), server, manages_dead_letters: false }
     }
 
@@ -48,7 +49,8 @@ impl QueueHosting {
     }
 
     /// Sets the time that running jobs get when their messages move to another host. The default is 2 s. Keep it below
-    /// [`Config::shutdown_timeout`](distribute::Config::shutdown_timeout). Longer jobs are dropped, and run again.
+    /// [`Config::shutdown_timeout`](distribute::Config::shutdown_timeout). Longer jobs are dropped, and run again. A host that
+    /// drains first waits for the jobs of its own node.
     pub fn move_timeout(self, timeout: Duration) -> Self {
         Self { hosting: self.hosting.move_timeout(timeout), ..self }
     }
@@ -68,15 +70,20 @@ impl QueueHosting {
         Self { hosting: self.hosting.max_moves(shards), ..self }
     }
 
+    /// Like [`Hosting::wait_for_store`].
+    pub fn wait_for_store(self) -> Self {
+        Self { hosting: self.hosting.wait_for_store(), ..self }
+    }
+
     async fn start(self) -> Result<(), HostError> {
         let Self { hosting, node, server, manages_dead_letters } = self;
-        let node = node.upgrade().ok_or(HostError::Node(RegistryError::Shutdown))?;
-        server.served.get_or_init(|| server.serve(&node)).clone().map_err(HostError::Node)?;
+        let serve = || server.serve(&node.upgrade().ok_or(RegistryError::Shutdown)?);
+        server.served.get_or_init(serve).clone().map_err(HostError::Node)?;
         hosting.await?;
+        let (node, host) = node.upgrade().zip(server.host.get()).ok_or(HostError::Node(RegistryError::Shutdown))?;
         if manages_dead_letters {
             server.clone().serve_dead_letters(&node).map_err(HostError::Node)?;
         }
-        let host = lock(&server.host).clone().expect("it has started");
         #[cfg(feature = "metrics")]
         tokio::spawn(super::metrics::publish(server.clone(), host.clone(), node.name().clone()));
         tokio::spawn(async move {

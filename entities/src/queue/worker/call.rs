@@ -9,14 +9,16 @@ use distribute::rpc::{RequestSender, ResponseStream};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::{Worker, job};
 use crate::BoxFuture;
+use crate::queue::TARGET;
 use crate::queue::item::Items;
 use crate::queue::protocol::{FromWorker, MAX_OFFER, Offer, Outcome, Run, ToWorker};
 use crate::queue::requests::Streams;
 use crate::queue::stored::Position;
+use crate::queue::untyped::Untyped;
 
 pub(super) struct Call<'a> {
     worker: &'a Worker,
@@ -60,7 +62,7 @@ impl<'a> Call<'a> {
         if self.requests.finish().is_ok() {
             // The host ends the call when it has saved the outcomes.
             let end = async { while let Some(Ok(_)) = self.responses.next().await {} };
-            let _ = timeout(self.worker.drain_time, end).await;
+            let _ = timeout(self.worker.report_timeout, end).await;
         }
     }
 
@@ -83,13 +85,18 @@ impl<'a> Call<'a> {
     /// Waits for the running jobs, unless the worker is dropped.
     async fn drain(&mut self) -> Result<(), Ended> {
         self.waiting.clear();
-        let mut deadline = pin!(sleep(self.worker.drain_time));
+        let mut deadline = pin!(self.worker.drain_timed_out());
         while !self.jobs.is_empty() {
             tokio::select! {
                 biased;
                 Some(first) = self.jobs.next() => self.report(first).await?,
                 () = self.worker.fatal_errors.closed() => break,
-                () = &mut deadline => break,
+                () = &mut deadline => {
+                    let Untyped { queue, name, .. } = &*self.worker.consumer;
+                    let jobs = self.jobs.len();
+                    tracing::warn!(target: TARGET, queue, consumer = name, jobs, "jobs dropped at shutdown timeout");
+                    break;
+                }
                 response = self.responses.next() => drop(response.and_then(Result::ok).ok_or(Ended)?),
             }
         }

@@ -165,6 +165,7 @@ impl Pool {
         if self.connector().is_read_only {
             return Err(StoreError::Denied("the store is read-only".to_owned()));
         }
+        self.prepare().await?;
         self.query(statement, arguments).await
     }
 
@@ -183,6 +184,7 @@ impl Pool {
         statement: &'static str,
         arguments: impl Fn() -> Vec<Argument>,
     ) -> Result<Vec<Row>, StoreError> {
+        self.prepare().await?;
         let read = self.commit(Transaction { statement, arguments: arguments(), needs_proof: false }).await?;
         if self.connector().is_read_only || lock(&self.primary).is(&read.server) {
             return Ok(read.rows);

@@ -14,9 +14,11 @@ use crate::error::StoreError;
 use crate::key::Key;
 use crate::store::{KeyScan, TimedState, TimerChange, TimerScan};
 
-/// Optional parts of the database that are known to exist.
+/// Parts of the database that are known to exist.
 #[derive(Default)]
 pub(super) struct Tables {
+    /// Set when the main tables have a known format.
+    pub(super) prepared: tokio::sync::OnceCell<()>,
     pub(super) has_records: AtomicBool,
     has_timers: AtomicBool,
     has_kind_index: AtomicBool,

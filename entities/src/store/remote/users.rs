@@ -48,22 +48,29 @@ async fn release(node: Node, store: Arc<dyn DynStore>, kind: String) {
         |id: &NodeId| node.membership().member(id.name()).is_some_and(|it| it.id == *id && it.state.is_live());
     let started = Instant::now();
     let mut asked = BTreeSet::new();
+    let mut asked_at = started;
     let mut flushes = JoinSet::new();
     loop {
-        match listed_hosts(&*store, &kind).await {
+        let Ok(listed) = tokio::time::timeout(timeout, listed_hosts(&*store, &kind)).await else { return };
+        match listed {
             Ok(mut hosts) => {
                 hosts.retain(|(id, _)| is_live(id));
+                let has_draining_host = hosts.iter().any(|(_, status)| *status == HostStatus::Draining);
+                // The hosts that stay defer their saves again after the announced time.
+                if has_draining_host && asked_at.elapsed() >= timeout {
+                    asked.clear();
+                    asked_at = Instant::now();
+                }
                 for (id, _) in hosts.iter().filter(|(id, _)| asked.insert(id.clone())) {
-                    // The node serves the store during its hooks, and while it resigns its leaderships.
                     flushes.spawn(node.call(id, flush.clone(), 2 * timeout).timeout(timeout).into_future());
                 }
                 while flushes.try_join_next().is_some() {}
-                let is_needed = !flushes.is_empty() || hosts.iter().any(|(_, status)| *status == HostStatus::Draining);
+                let is_needed = !flushes.is_empty() || has_draining_host;
                 if hosts.is_empty() || !is_needed && started.elapsed() >= STOP_SPREAD {
                     return;
                 }
             }
-            Err(error) if error.is_permanent() => return,
+            Err(error) if error.is_permanent() || started.elapsed() >= timeout => return,
             Err(_) => {}
         }
         sleep(READ_INTERVAL).await;
