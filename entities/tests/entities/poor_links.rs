@@ -23,12 +23,12 @@ use crate::queues::Inbox;
 const GENEROUS: Duration = secs(60);
 
 /// Hosts of the servers, and of the clients.
-const SERVERS: [u8; 3] = [1, 2, 3];
-const SHOP: u8 = 100;
-const NEIGHBOUR: u8 = 101;
+pub(crate) const SERVERS: [u8; 3] = [1, 2, 3];
+pub(crate) const SHOP: u8 = 100;
+pub(crate) const NEIGHBOUR: u8 = 101;
 const TWIN: u8 = 102;
 
-const TILLS: Group<()> = Group::new("tills");
+pub(crate) const TILLS: Group<()> = Group::new("tills");
 const DESKS: Group<Question> = Group::new("desks");
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
@@ -64,7 +64,7 @@ impl Till for Server {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Link {
+pub(crate) enum Link {
     LongRoundTrip,
     /// Also between the servers.
     LongRoundTrips,
@@ -104,7 +104,7 @@ async fn start_servers(world: &World) -> Vec<Node> {
 }
 
 /// Connects a host by a link, and returns the builder of its node.
-fn client(world: &World, link: Link, name: &str, host: u8) -> NodeBuilder {
+pub(crate) fn client(world: &World, link: Link, name: &str, host: u8) -> NodeBuilder {
     let network = &world.network;
     let path = match link {
         Link::LongRoundTrip | Link::LongRoundTrips | Link::LongTunnel => Conditions::default().latency(millis(600)),

@@ -92,6 +92,26 @@ async fn store_conforms() {
     conforms(stores.remove(0), stores.remove(0)).await;
 }
 
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn host_waits_for_a_late_server_but_not_for_a_missing_database() {
+    let (url, _) = schema("late").await;
+    let closed = TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let proxy = proxy::Proxy::start(closed.local_addr().unwrap().port()).await;
+    let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+    let logs = Entities::<Log>::new(&node);
+    let host = |url: &str| logs.host(PostgresStore::connect_lazy(url).unwrap()).wait_for_store().into_future();
+    assert!(host(&format!("{}_missing", server())).await.unwrap_err().is_permanent());
+
+    let hosting = tokio::spawn(host(&with_ports(&url, &[proxy.port])));
+    kit::until("the health names the store", || format!("{:?}", node.health()).contains("store is unavailable")).await;
+    proxy.redirect(primary_port());
+    hosting.await.unwrap().unwrap();
+    assert_eq!(logs.get("k").append(1).await, Ok(1));
+    node.shutdown().await;
+}
+
 /// Another transaction delays the save after its check of the epoch.
 #[tokio::test]
 #[ignore = "needs PostgreSQL, which .ci/entities starts"]

@@ -129,7 +129,7 @@ async fn dead_letters<T: Message>(consumer: &Consumer<T>) -> Vec<DeadLetter<T>> 
 }
 
 /// Returns the first records of a kind whose names contain a word.
-async fn records(store: &impl Store, kind: &str, word: &str) -> Vec<Record> {
+pub(crate) async fn records(store: &impl Store, kind: &str, word: &str) -> Vec<Record> {
     let scan = serde_json::json!({ "shards": Vec::from_iter(0..1024), "start": "", "end": "~", "limit": 60_000, "size": u32::MAX });
     let scan: RecordScan = serde_json::from_value(scan).unwrap();
     let mut records = store.scan_records(kind, &scan).await.unwrap();

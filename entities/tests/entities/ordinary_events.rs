@@ -1,0 +1,155 @@
+//! One application in use, through the events of ordinary operation. Each *cell* is one kind of work during one event.
+//!
+//! `application` has the programs, `site` their machines, `events` the events, and `oracle` the rules.
+
+mod application;
+mod events;
+mod ledger;
+mod oracle;
+mod site;
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use kit::{millis, secs};
+use tokio::time::{Instant, sleep};
+
+use self::events::{Expected, Step};
+use self::ledger::Row::{self, Broadcasts, Feeds, LongJobs, Outboxes, ShortJobs, Streams};
+use self::oracle::{RECOVERY, Run, STEADY_TIME};
+use self::site::{Layout, Site};
+
+/// The cells that still fail. A test also fails if one of its listed cells passes.
+const FAILING: &[(&str, &[Row])] = &[
+    // A job starts again when its section moves, or when its host loses the lease.
+    ("deployment_of_one_server_after_the_other", &[LongJobs]),
+    ("deployment_of_all_nodes_together", &[LongJobs]),
+    ("deployment_of_one_more_server", &[LongJobs]),
+    ("power_cut_then_store_seed_others", &[LongJobs]),
+    ("power_cut_then_seed_store_others", &[LongJobs]),
+    ("store_pauses_for_more_than_a_lease", &[LongJobs]),
+    ("address_changes_between_two_runs", &[LongJobs]),
+    ("operator_removes_a_server", &[LongJobs]),
+    ("operator_restores_a_backup", &[LongJobs]),
+    // Retries run before newer messages.
+    ("neighbour_jobs_fail", &[ShortJobs]),
+    // The streams of idle workers use up the limit of the application.
+    ("memory_budget_is_small", &[Streams]),
+    // Members use no relay for a failed path, and a node insists on the address in its name.
+    ("pair_is_cut_both_ways", &[ShortJobs, LongJobs, Outboxes]),
+    ("pair_is_cut_one_way", &[ShortJobs, LongJobs, Outboxes]),
+    ("address_in_the_name_of_the_worker_changes", &[ShortJobs, LongJobs, Outboxes]),
+    // A member that was declared dead gets no report of its gap. A forgotten publisher repeats its history.
+    ("shop_is_offline_for_20_seconds", &[Broadcasts]),
+    ("shop_is_offline_for_15_minutes", &[Broadcasts, Feeds]),
+    // The same gap. A guest also stays at a gate that cannot serve it.
+    ("member_of_the_gate_is_cut_off", &[Broadcasts, Outboxes]),
+];
+
+/// Runs the application with an event, or without one.
+fn run(seed: u64, layout: Layout, event: impl AsyncFnOnce(&mut Site) -> Expected) -> Run {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    runtime.block_on(async {
+        let mut site = Site::start(seed, layout).await;
+        sleep(millis(10_300)).await;
+        let expected = event(&mut site).await;
+        let ended = Instant::now();
+        sleep(RECOVERY + STEADY_TIME).await;
+        site.ledger.set_open(false);
+        sleep(application::LONG_JOB + secs(5)).await;
+        let idle = site.measure_idle().await;
+        let rows = site.ledger.take();
+        site.shut_down().await;
+        Run { expected, ended, rows, idle }
+    })
+}
+
+fn check(name: &str, layout: Layout, event: impl AsyncFn(&mut Site) -> Expected) {
+    static WITHOUT_EVENT: Mutex<BTreeMap<(u64, Layout), Run>> = Mutex::new(BTreeMap::new());
+    let listed = FAILING.iter().find(|(event, _)| *event == name).map_or(&[][..], |(_, rows)| rows);
+    let mut passing = listed.to_vec();
+    let mut faults = Vec::new();
+    for seed in kit::test_env::seeds(1..2) {
+        let with_event = run(seed, layout, &event);
+        let mut usual = WITHOUT_EVENT.lock().unwrap();
+        let usual = usual.entry((seed, layout)).or_insert_with(|| run(seed, layout, events::nothing));
+        for row in Row::ALL {
+            match with_event.check_row(row, usual) {
+                Ok(()) => {}
+                Err(fault) if listed.contains(&row) => {
+                    println!("listed: {name}, seed {seed}, {row:?}: {fault}");
+                    passing.retain(|other| *other != row);
+                }
+                Err(fault) => faults.push(format!("seed {seed}, {row:?}: {fault}")),
+            }
+        }
+        if let Err(fault) = with_event.check_idle(usual) {
+            faults.push(format!("seed {seed}: {fault}"));
+        }
+    }
+    faults.extend(passing.iter().map(|row| format!("{row:?} passes; remove it from FAILING")));
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+macro_rules! columns {
+    ($($name:ident: $layout:ident, $event:ident($($argument:expr),*);)*) => {
+        $(#[test]
+        fn $name() {
+            check(stringify!($name), Layout::$layout, async |site| events::$event(site, $($argument),*).await);
+        })*
+
+        #[test]
+        fn list_names_only_existing_events() {
+            for (event, _) in FAILING {
+                assert!([$(stringify!($name)),*].contains(event), "{event}");
+            }
+        }
+    };
+}
+
+columns! {
+    deployment_of_one_server_after_the_other: Apart, rolling_restart();
+    deployment_of_all_nodes_together: Apart, restart_together();
+    deployment_of_one_more_server: Apart, one_more_server();
+    deployment_of_all_roles_on_one_node: OneNode, restart_together();
+
+    power_cut_then_store_seed_others: Apart, power_cut([Step::Store, Step::Seed, Step::Others], secs(10));
+    power_cut_then_store_others_seed: Apart, power_cut([Step::Store, Step::Others, Step::Seed], secs(10));
+    power_cut_then_seed_store_others: Apart, power_cut([Step::Seed, Step::Store, Step::Others], secs(10));
+    power_cut_then_others_store_seed: Apart, power_cut([Step::Others, Step::Store, Step::Seed], secs(120));
+    power_cut_then_seed_others_store: Apart, power_cut([Step::Seed, Step::Others, Step::Store], secs(120));
+    power_cut_then_others_seed_store: Apart, power_cut([Step::Others, Step::Seed, Step::Store], secs(10));
+    power_cut_with_a_late_network: Apart, late_network();
+
+    store_pauses_for_less_than_a_lease: Apart, store_pauses(secs(2));
+    store_pauses_for_more_than_a_lease: Apart, store_pauses(secs(8));
+
+    shop_is_offline_for_5_seconds: Apart, shop_is_offline(secs(5));
+    shop_is_offline_for_20_seconds: Apart, shop_is_offline(secs(20));
+    shop_is_offline_for_15_minutes: Apart, shop_is_offline(secs(900));
+    worker_is_offline_for_20_seconds: Apart, worker_is_offline(secs(20));
+
+    pair_is_cut_both_ways: Apart, pair_is_cut(true);
+    pair_is_cut_one_way: Apart, pair_is_cut(false);
+    member_of_the_gate_is_cut_off: Apart, member_of_the_gate_is_cut_off();
+
+    address_changes_while_running: Apart, nats_change_their_ports();
+    address_changes_between_two_runs: Apart, server_moves();
+    address_in_the_name_of_the_worker_changes: Apart, worker_moves();
+
+    neighbour_key_is_stuck: Apart, stuck_key();
+    neighbour_key_is_busy: Apart, busy_key();
+    neighbour_jobs_fail: Apart, failing_jobs();
+    neighbour_reader_is_stuck: Apart, stuck_reader();
+    neighbour_child_fails: Apart, failing_child();
+    neighbour_device_floods: Apart, flooding_device();
+
+    disk_is_full: Apart, full_disk();
+    memory_budget_is_small: SmallMemory, many_idle_queues();
+    path_is_below_the_offered_rate: Apart, slow_path();
+
+    operator_restores_a_backup: Apart, restore();
+    operator_removes_a_server: Apart, server_is_drained();
+    operator_revokes_another_device: Apart, revocation();
+    operator_mistypes_the_store: Apart, mistyped_store();
+}

@@ -1,0 +1,304 @@
+//! Work that runs during a shutdown can use all features of its node.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribute::actor::{Strategy, from_fn};
+use distribute::guest::Revocations;
+use distribute::rpc::StreamSender;
+use distribute::{ActorContext, Config, Cookie, Error, Group, Message, Method, Name, Node, ReplyTo};
+use distribute_entities::store::Fault;
+use distribute_entities::{Entities, EntityContext, LocalOutbox, MemoryStore, Queue, Queues, RemoteStore, entity};
+use distribute_feeds::Feed;
+use kit::{ip, millis, secs, within};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::Cluster;
+use crate::log::Log;
+use crate::queues::Inbox;
+
+const JOBS: Queue<u64> = Queue::new("jobs");
+const RESULTS: Queue<u64> = Queue::new("results");
+const PROGRESS: Feed<u64> = Feed::new("progress");
+const ECHO: Method<u64, u64> = Method::new("echo");
+const WORK: Method<(), ()> = Method::new("work");
+const DESK: Name<ReplyTo<u8>> = Name::new("desk");
+const DESKS: Group<ReplyTo<u8>> = Group::new("desks");
+
+/// Starts a node that is the only host, and has the only service and actor.
+async fn all_in_one(cluster: &Cluster, shutdown_timeout: Duration) -> Node {
+    let mut config = Config::default();
+    config.shutdown_timeout = shutdown_timeout;
+    let builder = Node::builder(format!("all@{}", ip(1))).cookie(cluster.cookie.clone()).config(config);
+    let node = builder.network(&cluster.network.host(ip(1))).join(cluster.seed.name()).start().await.unwrap();
+    node.ready().await.unwrap();
+    RemoteStore::serve(&node, cluster.store.clone()).await.unwrap();
+    Entities::<Log>::new(&node).host(RemoteStore::new(&node, node.name())).save_every(secs(600)).await.unwrap();
+    Queues::new(&node).host(RemoteStore::new(&node, node.name())).await.unwrap();
+    node.handle_inline(ECHO, |number| number).unwrap();
+    let desk = from_fn((), async |(): &mut (), to: ReplyTo<u8>, _: &ActorContext<_>| to.reply(7).await.unwrap());
+    node.spawn(desk).named(DESK).in_group(DESKS).await.unwrap();
+    node
+}
+
+async fn use_each_feature(node: Node) -> Result<(), Error> {
+    let mut own_values = PROGRESS.subscribe(&node, "*").await?.values();
+    PROGRESS.publisher(&node)?.publish("k", &1)?;
+    own_values.next().await.unwrap().unwrap();
+    Entities::<Log>::new(&node).get("k").append(1).await?;
+    Entities::<Log>::new(&node).get("k").numbers().watch().next().await.unwrap()?;
+    Queues::new(&node).send(RESULTS, "k", &1).await?;
+    node.call(node.name(), ECHO, 1).await?;
+    node.registry().lookup(DESK)?.call(|to| to).await?;
+    node.groups().call(DESKS, |to| to).await?;
+    node.gossip().publish(distribute::Topic::new("news"), &1).await?;
+    node.spawn(from_fn((), async |(): &mut (), (): (), _: &ActorContext<()>| {})).await?;
+    Ok(())
+}
+
+#[derive(Clone)]
+struct User {
+    node: Node,
+    outbox: LocalOutbox,
+    delay: Duration,
+    started: Arc<Notify>,
+    results: mpsc::UnboundedSender<Result<(), Error>>,
+}
+
+impl User {
+    async fn new(node: &Node, delay: Duration) -> (Self, mpsc::UnboundedReceiver<Result<(), Error>>) {
+        let (results, received) = mpsc::unbounded_channel();
+        let outbox = LocalOutbox::open(node, MemoryStore::new()).await.unwrap();
+        (Self { node: node.clone(), outbox, delay, started: Arc::default(), results }, received)
+    }
+
+    async fn work(self) {
+        self.started.notify_one();
+        sleep(self.delay).await;
+        let result = use_each_feature(self.node).await;
+        self.outbox.send(RESULTS, "k", &2).await.unwrap();
+        self.results.send(result).unwrap();
+    }
+
+    /// Returns when the job runs.
+    async fn start_job(&self) {
+        let queues = Queues::new(&self.node);
+        let user = self.clone();
+        tokio::spawn(queues.consumer(JOBS, "a").attempts(1).run(async move |_| {
+            user.work().await;
+            Ok::<_, Error>(())
+        }));
+        queues.send(JOBS, "k", &1).await.unwrap();
+        self.started.notified().await;
+    }
+}
+
+impl distribute::Actor for User {
+    type Message = ();
+
+    async fn handle(&mut self, (): (), _: &ActorContext<()>) {}
+
+    async fn stopping(&mut self, _: &ActorContext<()>) {
+        self.clone().work().await;
+    }
+}
+
+/// Checks with a new host that the store has the results of [`User::work`], and no job.
+async fn assert_stored(cluster: &Cluster, case: &str) {
+    assert_eq!(cluster.stored("k").await, Some(vec![1]), "{case}");
+    let queues = Queues::new(&cluster.seed);
+    within(secs(1), queues.host(cluster.store.clone())).await.unwrap();
+    let mut results = Inbox::of(&queues.consumer(RESULTS, "a"));
+    assert_eq!([results.next().await.value, results.next().await.value], [1, 2], "{case}");
+    let jobs = queues.consumer(JOBS, "a").stats().await.unwrap().unwrap_or_default();
+    assert_eq!((jobs.backlog, jobs.dead_letters), (0, 0), "{case}");
+}
+
+async fn open_stream(from: &Node, to: &Node) -> impl Sized + use<> {
+    const ENDLESS: Method<(), ()> = Method::new("endless");
+    let handler = async |(), mut items: StreamSender<()>| {
+        items.send(()).await.unwrap();
+        pending().await
+    };
+    to.handle_stream(ENDLESS, handler).unwrap();
+    let mut items = from.call_stream(to.name(), ENDLESS, ()).idle_timeout(None).await.unwrap();
+    items.next().await.unwrap().unwrap();
+    items
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_handler_and_hook_uses_each_feature() {
+    for case in ["job", "hook", "handler", "child", "actor"] {
+        let cluster = Cluster::new().await;
+        let node = all_in_one(&cluster, secs(5)).await;
+        let mut progress = PROGRESS.subscribe(&cluster.seed, "*").await.unwrap().values();
+        let (user, mut results) = User::new(&node, secs(3)).await;
+        match case {
+            "job" => user.start_job().await,
+            "hook" => node.before_drain(|_| user.work()).unwrap(),
+            "handler" => {
+                let started = user.started.clone();
+                node.handle(WORK, move |()| user.clone().work()).unwrap();
+                tokio::spawn(cluster.seed.call(node.name(), WORK, ()).into_future());
+                started.notified().await;
+            }
+            "child" => _ = node.spawn(user).under(&node.supervisor(Strategy::OneForOne)).await.unwrap(),
+            _ => _ = node.spawn(user).await.unwrap(),
+        }
+        within(secs(4), node.shutdown()).await;
+        results.try_recv().expect(case).expect(case);
+        assert_eq!(within(secs(1), progress.next()).await.unwrap().unwrap().1, 1, "{case}");
+        assert_stored(&cluster, case).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_on_a_host_gets_the_time_of_the_shutdown() {
+    // The setting, the timeout of the operation, and the time for jobs, in seconds.
+    for (setting, operation, limit) in [(5, 5, 4), (60, 60, 58), (5, 60, 58)] {
+        for time in [secs(limit) - millis(300), secs(limit) + millis(300)] {
+            let (log, _guard) = kit::log::Log::capture(tracing::Level::WARN);
+            let cluster = Cluster::new().await;
+            let node = all_in_one(&cluster, secs(setting)).await;
+            Queues::new(&cluster.seed).host(cluster.store.clone()).await.unwrap();
+            let (user, mut results) = User::new(&node, time).await;
+            user.start_job().await;
+            node.shutdown().timeout(secs(operation)).await;
+            let is_dropped = time > secs(limit);
+            assert_eq!(results.try_recv().is_err(), is_dropped, "{time:?}");
+            assert_eq!(log.with_message("jobs dropped at shutdown timeout").len(), usize::from(is_dropped));
+            let jobs = Queues::new(&cluster.seed).consumer(JOBS, "a").stats().await.unwrap().unwrap();
+            assert_eq!((jobs.backlog, jobs.dead_letters), (is_dropped.into(), 0), "{time:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn child_saves_although_a_hook_a_stream_and_a_sibling_hang() {
+    let (log, _guard) = kit::log::Log::capture(tracing::Level::WARN);
+    let cluster = Cluster::new().await;
+    let node = all_in_one(&cluster, secs(5)).await;
+    node.before_drain(|_| pending()).unwrap();
+    let _stream = open_stream(&cluster.seed, &node).await;
+    let root = node.supervisor(Strategy::OneForOne);
+    let (user, mut results) = User::new(&node, millis(300)).await;
+    node.spawn(user.clone()).under(&root).await.unwrap();
+    node.spawn(User { delay: secs(3600), ..user }).under(&root).await.unwrap();
+    within(secs(13), node.shutdown()).await;
+    results.try_recv().unwrap().unwrap();
+    assert_stored(&cluster, "").await;
+    assert!(log.only("handlers still running at shutdown timeout").field("methods").contains("endless"));
+    assert!(log.only("actors still running at shutdown timeout").field("types").contains("User"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_takes_13_seconds_if_everything_hangs() {
+    let (log, _guard) = kit::log::Log::capture(tracing::Level::WARN);
+    let cluster = Cluster::new().await;
+    let node = all_in_one(&cluster, secs(5)).await;
+    node.before_drain(|_| pending()).unwrap();
+    let _stream = open_stream(&node, &node).await;
+    let (user, _results) = User::new(&node, secs(3600)).await;
+    user.start_job().await;
+    node.spawn(user).await.unwrap();
+    cluster.store.set_faults(|_| Some(Fault::Hang));
+    let began = Instant::now();
+    let cut = async {
+        sleep(secs(11)).await;
+        cluster.network.cut(ip(1), cluster.seed.local_addr().ip());
+    };
+    tokio::join!(node.shutdown(), cut);
+    assert!(began.elapsed() <= millis(13_020), "{:?}", began.elapsed());
+    assert_eq!(log.with_message("host cannot hand its shards over").len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropped_shutdown_still_hands_over() {
+    let cluster = Cluster::new().await;
+    let node = all_in_one(&cluster, secs(5)).await;
+    let _stream = open_stream(&cluster.seed, &node).await;
+    let (user, _results) = User::new(&node, Duration::ZERO).await;
+    user.clone().work().await;
+    timeout(secs(1), node.shutdown()).await.unwrap_err();
+    within(secs(2), node.mailbox::<()>().recv()).await;
+    assert_stored(&cluster, "").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn served_store_waits_for_the_work_of_a_host_that_stops_with_it() {
+    let cluster = Cluster::new().await.with_served_store().await;
+    let hosts = cluster.hosts(2).await;
+    let key = cluster.key_on(hosts[1].node.name()).await;
+    let log = hosts[0].logs.get(&key);
+    let hook = async move |_| {
+        sleep(secs(4)).await;
+        log.append(1).await.unwrap();
+    };
+    hosts[0].node.before_drain(hook).unwrap();
+    tokio::join!(cluster.seed.shutdown(), hosts[0].node.shutdown(), hosts[1].node.shutdown());
+    assert_eq!(cluster.stored(&key).await, Some(vec![1]));
+}
+
+#[derive(Default, Serialize, Deserialize, Message)]
+#[message(tag = "test.visitor")]
+struct Visitor;
+
+#[entity]
+impl Visitor {
+    async fn visit(&self, context: &EntityContext) {
+        context.shared::<User>().unwrap().clone().work().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn method_of_an_entity_uses_each_feature() {
+    let cluster = Cluster::new().await;
+    let node = all_in_one(&cluster, secs(5)).await;
+    let (user, mut results) = User::new(&node, secs(1)).await;
+    Entities::<Visitor>::new(&node).host(cluster.store.clone()).shared(user.clone()).await.unwrap();
+    let call = tokio::spawn(Entities::<Visitor>::new(&cluster.seed).get("k").visit().into_future());
+    user.started.notified().await;
+    node.shutdown().await;
+    call.await.unwrap().unwrap();
+    results.try_recv().unwrap().unwrap();
+    assert_stored(&cluster, "").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn handler_of_a_member_calls_a_guest_during_the_shutdown() {
+    let cluster = Cluster::new().await;
+    let node = cluster.node(1).await;
+    let cookie = Cookie::generate();
+    let gate = node.gate(format!("gate@{}:4371", ip(1)), cookie.clone()).start().await.unwrap();
+    gate.set_revocations(Revocations::default());
+    let credential = kit::gates::credential("pump@site").serve("echo").issue(&cookie).unwrap();
+    let guest = Node::guest(credential).network(&cluster.network.host(ip(2))).join(gate.node().name());
+    let guest = kit::gates::connected(guest).await;
+    guest.handle_inline(ECHO, |number| number).unwrap();
+    let (started, mut has_started) = mpsc::unbounded_channel();
+    let forward = move |number| {
+        started.send(()).unwrap();
+        let call = gate.node().call(guest.name(), ECHO, number);
+        async move {
+            sleep(secs(2)).await;
+            call.await.unwrap()
+        }
+    };
+    node.handle(ECHO, forward).unwrap();
+    let call = tokio::spawn(cluster.seed.call(node.name(), ECHO, 7).into_future());
+    has_started.recv().await;
+    node.shutdown().await;
+    assert_eq!(call.await.unwrap(), Ok(7));
+}
+
+#[tokio::test(start_paused = true)]
+async fn outbox_without_a_host_does_not_delay_the_shutdown() {
+    let cluster = Cluster::new().await;
+    let outbox = LocalOutbox::open(&cluster.seed, MemoryStore::new()).await.unwrap();
+    outbox.send(RESULTS, "k", &1).await.unwrap();
+    within(millis(100), cluster.seed.shutdown()).await;
+    assert_ne!(outbox.stats().size, 0);
+}
