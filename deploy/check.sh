@@ -47,12 +47,18 @@ else
     skip "kubernetes.yaml and grafana.json: $(tail -n 1 "$work/output")"
 fi
 
-if docker compose version >/dev/null 2>&1; then
+# has_compose COMMAND..: earlier versions reject the key `name`.
+has_compose() {
+    local version
+    version=$("$@" version --short 2>/dev/null) || return 1
+    printf '%s\n' 2.3.3 "${version#v}" | sort --check=quiet --version-sort
+}
+if has_compose docker compose; then
     check compose.yaml docker compose --file compose.yaml config --quiet
-elif command -v docker-compose >/dev/null; then
+elif has_compose docker-compose; then
     check compose.yaml docker-compose --file compose.yaml config --quiet
 else
-    skip "compose.yaml: docker compose is not installed"
+    skip "compose.yaml: Compose 2.3.3 or later is not installed"
 fi
 
 if command -v systemd-analyze >/dev/null; then

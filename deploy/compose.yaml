@@ -1,4 +1,4 @@
-# Three nodes on one machine. Start them from the root of the repository, and ask any of them:
+# Three nodes on one machine, for Compose 2.3.3 or later. Start them from the root of the repository, and ask any of them:
 #
 #   docker compose --file deploy/compose.yaml up --build
 #   curl http://localhost:8081/prices/tea
@@ -14,7 +14,8 @@ x-node: &node
 
 x-environment: &environment
   SEEDS: node1,node2,node3
-  NODES: "3"
+  # A majority, so that two nodes become ready without the third.
+  NODES: "2"
   VOTERS: shop@node1,shop@node2,shop@node3
   VOTE_DIR: /var/lib/gateway
   # Remove this line after the first start. A node that has lost its volume then does not start.

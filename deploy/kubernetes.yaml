@@ -99,8 +99,9 @@ spec:
               value: shop@$(POD_NAME).$(DOMAIN)
             - name: SEEDS
               value: gateway-nodes
+            # A majority of the replicas, so that they become ready while one is missing.
             - name: NODES
-              value: "3"
+              value: "2"
             - name: VOTERS
               value: shop@gateway-0.$(DOMAIN),shop@gateway-1.$(DOMAIN),shop@gateway-2.$(DOMAIN)
             - name: VOTERS_VERSION

@@ -155,7 +155,12 @@ say "$pod does not start without its volume."
 
 # Only the volumes remember the term.
 for pod in "${!pid[@]}"; do delete_pod "$pod" KILL; done
-for pod in "${pods[@]}"; do create_pod "$pod"; done
+for pod in "${pods[@]:1}"; do create_pod "$pod"; done
 update_dns
 wait_for_cluster $((term + 1))
-say "After a restart of all pods at new addresses, $leader leads in term $term."
+say "After a power cut, two of three pods are ready at new addresses, and $leader leads in term $term."
+
+create_pod "${pods[0]}"
+update_dns
+wait_for_cluster "$term"
+say "The third pod has joined them."

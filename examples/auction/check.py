@@ -10,7 +10,7 @@ import time, uuid
 
 sys.dont_write_bytecode = True
 sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "common"))
-from web import TIMEOUT, Browser, cleanup, request, start, start_driver, until, without_proxy
+from web import GRACE_PERIOD, TIMEOUT, Browser, cleanup, request, send_half_a_request, start, start_driver, until, without_proxy
 
 DISCONNECTED = (OSError, http.client.HTTPException)
 
@@ -83,9 +83,10 @@ def check_load(site):
     threads = concurrent.futures.ThreadPoolExecutor(12)
     runs = [threads.submit(load.run_auctions) for _ in range(12)]
     for at, stop in zip(itertools.cycle(range(3)), [signal.SIGTERM] * 3 + [signal.SIGKILL] * 2):
+        send_half_a_request(hosts[at].url)
         load.progress()
         hosts[at].process.send_signal(stop)
-        assert hosts[at].process.wait(TIMEOUT) == (0 if stop == signal.SIGTERM else -stop)
+        assert hosts[at].process.wait(GRACE_PERIOD) == (0 if stop == signal.SIGTERM else -stop)
         hosts[at] = Host(site, hosts[:at] + hosts[at + 1:])
         print(f"replaced a host after {stop.name}", flush=True)
     load.progress()

@@ -1,8 +1,9 @@
 """Processes, requests and headless Chromium, for the checks of the examples with a page."""
 
-import base64, contextlib, json, os, pathlib, shutil, subprocess, sys, time, urllib.request
+import base64, contextlib, json, os, pathlib, shutil, socket, subprocess, sys, time, urllib.parse, urllib.request
 
 TIMEOUT = 90
+GRACE_PERIOD = 20
 
 without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 cleanup = contextlib.ExitStack()
@@ -13,6 +14,13 @@ def request(method, url, body=None):
     sent = urllib.request.Request(url, data, {"content-type": "application/json"}, method=method)
     with without_proxy.open(sent, timeout=TIMEOUT) as response:
         return json.loads(response.read() or "null")
+
+
+def send_half_a_request(url):
+    """Keeps the connection open until the check ends."""
+    address = urllib.parse.urlsplit(url)
+    connection = cleanup.enter_context(socket.create_connection((address.hostname, address.port)))
+    connection.sendall(b"GET / HTTP/1.1\r\nHost: ")
 
 
 def until(what, condition):

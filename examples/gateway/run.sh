@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Three gateways with the settings of deploy/, but as processes on one machine, and requests to them: probes, prices, a
-# trace, metrics, a frozen node, and a shutdown. Needs curl, Python, and Linux, where all addresses in 127.0.0.0/8 are
+# trace, metrics, a frozen node, a shutdown, a crash. Needs curl, Python, and Linux, where all addresses in 127.0.0.0/8 are
 # local.
 #
 #   examples/gateway/run.sh
@@ -25,7 +25,7 @@ export OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:$(head -n 1 "$work/collector
 # gateway WORD HOST SETTING...: starts a gateway.
 gateway() {
     : >"$work/$1.log"
-    (cd "$work" && exec env NODE_NAME="shop@$2" SEEDS=127.0.1.1,127.0.1.2,127.0.1.3 NODES=3 HTTP_ADDRESS="$2:8080" \
+    (cd "$work" && exec env NODE_NAME="shop@$2" SEEDS=127.0.1.1,127.0.1.2,127.0.1.3 NODES=2 HTTP_ADDRESS="$2:8080" \
         "${@:3}" "$program") >"$work/$1.log" 2>&1 &
     pid[$1]=$!
     host[$1]=$2
@@ -50,7 +50,7 @@ is_healthy a || fail "a does not pass the health check"
 say "All three are ready."
 
 # Values as an editor may leave them in a file of variables.
-gateway d 127.0.1.4 NODE_NAME=$'\xef\xbb\xbf"shop@127.0.1.4"\r' SEEDS=$'shop@127.0.1.1, 127.0.1.2\r' NODES="'3' " \
+gateway d 127.0.1.4 NODE_NAME=$'\xef\xbb\xbf"shop@127.0.1.4"\r' SEEDS=$'shop@127.0.1.1, 127.0.1.2\r' NODES="'2' " \
     COOKIE_FILE="\"$work/cluster.cookie\""
 within 20 "d is ready" responds d "$readiness" 200
 said d 'node=shop@127.0.1.4:4370' || fail "d has another name"
@@ -95,11 +95,12 @@ for metric in $(grep -o 'distribute_[a-z_]*' deploy/grafana.json); do
 done
 say "a exports the metrics of the dashboard."
 
+# The deadline ends before a repeats the call on another node.
 # If a notices the silence of b before it has chosen b for a request, it avoids b. Then b resumes, for another attempt.
 times_out() {
     kill -STOP "${pid[b]}"
     for _ in {1..5}; do
-        [[ "$(get a /prices/tea --header 'x-envoy-expected-rq-timeout-ms: 200')" == *" 504" ]] && return
+        [[ "$(get a /prices/tea --header 'x-envoy-expected-rq-timeout-ms: 20')" == *" 504" ]] && return
     done
     kill -CONT "${pid[b]}"
     return 1
@@ -108,10 +109,20 @@ within 60 "a request to the frozen b ends at its deadline" times_out
 kill -CONT "${pid[b]}"
 say "b was frozen, and a request to it ended with 504 at its deadline."
 
+exec 3<>"/dev/tcp/${host[c]}/8080"
+printf 'GET /prices/tea HTTP/1.1\r\nHost: ' >&3
+responds c "$liveness" 200 || fail "c does not respond beside half a request"
 kill -TERM "${pid[c]}"
+within 20 "c stops its node beside half a request" said c "node stopped"
+exec 3>&-
 wait "${pid[c]}" || fail "c ended with $?"
 unset "pid[c]"
 within 20 "the last spans of c arrive" has_spans "${trace[c]}"
 within 20 "a and b serve without c" served_by a
 for _ in {1..20}; do responds a /prices/tea 200 || fail "a request failed after c had left"; done
 say "c left after SIGTERM and exported its last spans, and no request failed."
+
+within 60 "b serves again" served_by b
+crash b
+for _ in {1..20}; do responds a /prices/tea 200 || fail "a request failed after b was killed"; done
+say "b was killed, and no request failed."

@@ -109,9 +109,9 @@ async fn play(node: &Node, role: &Role) -> Result<()> {
     node.ready().await?;
     let rooms = Entities::<Room>::new(node);
     match role {
-        Role::Postgres(url) => rooms.host(PostgresStore::connect(url).await?).await?,
+        Role::Postgres(url) => rooms.host(PostgresStore::connect_lazy(url)?).wait_for_store().await?,
         Role::Sqlite(file) => rooms.host(SqliteStore::open(file).await?).await?,
-        Role::Remote(server) => rooms.host(RemoteStore::new(node, server)).await?,
+        Role::Remote(server) => rooms.host(RemoteStore::new(node, server)).wait_for_store().await?,
         Role::Serve(file) => drop(RemoteStore::serve(node, SqliteStore::open(file).await?).await?),
         Role::Post(seconds) => {
             let posters = Posters::start(node);

@@ -9,7 +9,7 @@ import json, os, pathlib, shutil, signal, subprocess, sys, tempfile, time, urlli
 
 sys.dont_write_bytecode = True
 sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "common"))
-from web import TIMEOUT, Browser, cleanup, request, start, start_driver, without_proxy
+from web import GRACE_PERIOD, TIMEOUT, Browser, cleanup, request, send_half_a_request, start, start_driver, without_proxy
 
 
 def await_update(url, condition):
@@ -44,6 +44,7 @@ def check_apart(program, data):
     shutil.move(data / "a/west/cork", data / "till")
     till = start(program, "till", "--data", data / "till", "--join", gate.split("@")[1])
 
+    send_half_a_request(url)
     receipt = await_update(url, lambda update: update.get("receipt"))["receipt"]
     assert without_proxy.open(f"{url}/receipts/{receipt}", timeout=TIMEOUT).read().startswith(b"west/cork\n")
     assert start(program, "till", "--data", data / "till", "--join", gate).wait(TIMEOUT) == 1
@@ -53,7 +54,7 @@ def check_apart(program, data):
     await_update(url, lambda update: "west/kork" in update.get("withdrawn", {}))
     for process in till, second, first:
         process.terminate()
-        assert process.wait(TIMEOUT) == 0
+        assert process.wait(GRACE_PERIOD) == 0
     print("a sale at one backend has its receipt at another")
 
 

@@ -104,9 +104,11 @@ enum Work {
 #[distribute::service]
 trait WordCount {
     /// Waits until the given number of words has been counted.
+    #[idempotent]
     async fn wait_for(&self, total: u64);
 
     /// Returns the next page of counts, starting after the given word.
+    #[idempotent]
     async fn page(&self, after: String) -> Vec<(String, u64)>;
 
     /// Returns the next number. This is a minimal call, for measuring latency.

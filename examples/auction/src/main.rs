@@ -9,6 +9,7 @@ mod stop;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
+use std::time::Duration;
 
 use axum::BoxError;
 use distribute::{Cookie, Node};
@@ -79,7 +80,9 @@ async fn serve(name: &str, options: &Options) -> Result<(), BoxError> {
         futures_util::future::select(stop::signal()?.boxed(), stop::end_of_input().boxed()).map(drop).boxed().shared();
     println!("{} serves http://{}", node.name(), listener.local_addr()?);
     let router = http::router(http::Site { auctions, store, stop: stop.clone() });
-    axum::serve(listener, router).with_graceful_shutdown(stop).await?;
+    let server = tokio::spawn(axum::serve(listener, router).with_graceful_shutdown(stop.clone()).into_future());
+    stop.await;
+    let _ = tokio::time::timeout(Duration::from_secs(3), server).await; // a client may never complete its request
     node.shutdown().await; // moves the auctions to the other hosts
     Ok(())
 }

@@ -15,7 +15,7 @@
 //! - `HTTP_ADDRESS`: address of the HTTP server. The default is `127.0.0.1:8080`.
 //! - `COOKIE_FILE`: file with the cookie. By default, `cluster.cookie` is created in the working directory.
 //! - `SEEDS`: addresses, DNS names or node names, separated by commas. Without it, the node starts a cluster.
-//! - `NODES`: number of nodes that start a new cluster together
+//! - `NODES`: number of nodes that start a new cluster together. Use a majority, such as 2 of 3.
 //! - `MEMORY_BUDGET_MIB`: memory that other nodes can fill, at least 137. Without it, the defaults of the library apply.
 //! - `VOTERS`: names of the nodes that elect a leader, separated by commas. Without it, there is no election.
 //! - `VOTERS_VERSION`: increase it with each change of `VOTERS`. The default is 1.
@@ -37,8 +37,13 @@ use distribute::election::{Election, Lease, Voters};
 use distribute::{Config, Cookie, Node, NodeName};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::net::TcpListener;
+use tokio::sync::oneshot;
 
 use crate::prices::{PRICES, PriceList, PricesServer};
+
+/// Time for the running requests at a stop. With 13 s for the node and 2 s for the spans, it fits a grace period of 20 s.
+const HTTP_STOP_TIMEOUT: Duration = Duration::from_secs(3);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -74,18 +79,22 @@ async fn run() -> Result<(), Box<dyn Error>> {
         }
     });
 
+    let (stop_server, server_must_stop) = oneshot::channel::<()>();
+    let server = axum::serve(listener, http::router(node.clone(), election, metrics));
+    let server = tokio::spawn(server.with_graceful_shutdown(async { _ = server_must_stop.await }).into_future());
     let mut sessions = node.subscribe();
-    let stop = async move {
-        tokio::select! {
-            () = signal => {}
-            // The events end if the node stops by itself, because another process has started under its name.
-            () = async { while sessions.next().await.is_some() {} } => {}
-        }
-    };
-    // Finishes the running requests, and then leaves the cluster.
-    axum::serve(listener, http::router(node.clone(), election, metrics)).with_graceful_shutdown(stop).await?;
+    tokio::select! {
+        () = signal => {}
+        // The events end if the node stops by itself, because another process has started under its name.
+        () = async { while sessions.next().await.is_some() {} } => {}
+    }
+    drop(stop_server);
+    // Without a limit, the server would wait for a client that never completes its request.
+    if tokio::time::timeout(HTTP_STOP_TIMEOUT, server).await.is_err() {
+        tracing::warn!("HTTP requests still open at shutdown");
+    }
     node.shutdown().await;
-    if let Err(error) = tokio::task::spawn_blocking(move || tracer.shutdown()).await? {
+    if let Err(error) = tokio::task::spawn_blocking(move || tracer.shutdown_with_timeout(EXPORT_TIMEOUT)).await? {
         tracing::warn!(%error, "last spans not exported");
     }
     Ok(())

@@ -8,7 +8,8 @@ pub(crate) const PRICES: Group<()> = Group::new("prices");
 
 #[distribute::service]
 pub(crate) trait Prices {
-    /// Returns the price of an item, if there is such an item.
+    /// Returns the price of an item, if there is such an item. It only reads, so another node repeats it after a crash.
+    #[idempotent]
     async fn price(&self, item: String) -> Option<Price>;
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distribute::error::{CallError, SendError};
-use distribute::guest::{self, Gate, GuestCredential};
+use distribute::guest::{self, Gate, GuestCredential, WeakGate};
 use distribute::{Cookie, Node};
 use distribute_entities::store::Store;
 use distribute_entities::{Entities, Job, Queues, WatchEvent};
@@ -31,16 +31,16 @@ pub fn issue(shop: &ShopId, guest_cookie: &Cookie) -> Result<GuestCredential, Er
 pub async fn start(gate: Gate, store: impl Store + Clone) -> Result<JoinSet<Result<(), Error>>, Error> {
     let node = gate.member().clone();
     node.ready().await?;
-    Entities::<Directory>::new(&node).host(store.clone()).await?;
-    Entities::<Prices>::new(&node).host(store.clone()).await?;
-    Entities::<Shop>::new(&node).host(store.clone()).await?;
-    Entities::<Receipt>::new(&node).host(store.clone()).await?;
-    Queues::new(&node).host(store).await?;
+    Entities::<Directory>::new(&node).host(store.clone()).wait_for_store().await?;
+    Entities::<Prices>::new(&node).host(store.clone()).wait_for_store().await?;
+    Entities::<Shop>::new(&node).host(store.clone()).wait_for_store().await?;
+    Entities::<Receipt>::new(&node).host(store.clone()).wait_for_store().await?;
+    Queues::new(&node).host(store).wait_for_store().await?;
 
     SALES.allow_sending(&gate, |till| [key_of(till)])?;
     READINGS.allow_publishing(&gate, |till| [key_of(till)])?;
     PRICES.allow_subscribing(&gate, |_| [CHAIN])?;
-    node.serve(FleetServer::new(Forwarder(gate.clone()))).await?;
+    node.serve(FleetServer::new(Forwarder(gate.downgrade()))).await?;
 
     let mut tasks = JoinSet::new();
     tasks.spawn(lower_stock(node.clone()));
@@ -122,10 +122,11 @@ trait Fleet {
     async fn print(&self, shop: ShopId, line: String) -> Result<Vec<String>, String>;
 }
 
-struct Forwarder(Gate);
+struct Forwarder(WeakGate);
 
 impl Fleet for Forwarder {
     async fn print(&self, shop: ShopId, line: String) -> Result<Vec<String>, String> {
-        CounterClient::new(self.0.node(), &shop.till).print(line).await.map_err(|error| error.to_string())?
+        let gate = self.0.upgrade().ok_or("the gate has stopped")?;
+        CounterClient::new(gate.node(), &shop.till).print(line).await.map_err(|error| error.to_string())?
     }
 }

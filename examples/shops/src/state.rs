@@ -31,10 +31,12 @@ impl Directory {
         self.revocations.revoke(&shop.till, context.now());
     }
 
+    #[idempotent]
     pub fn shops(&self) -> BTreeSet<ShopId> {
         self.shops.clone()
     }
 
+    #[idempotent]
     pub fn revocations(&self) -> Revocations {
         self.revocations.clone()
     }
@@ -62,6 +64,7 @@ impl Prices {
         }
     }
 
+    #[idempotent]
     pub fn list(&self) -> PriceList {
         self.0.clone()
     }
@@ -98,6 +101,7 @@ impl Shop {
     }
 
     #[allow(clippy::use_self, reason = "the client has the same signature")]
+    #[idempotent]
     pub fn state(&self) -> Shop {
         self.clone()
     }
