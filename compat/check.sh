@@ -44,8 +44,8 @@ edit() {
     mv "$1.new" "$1"
 }
 
-# use_library WORKSPACE LIBRARY MEMBER..: lets the members and the tests of an extracted workspace use the library and the
-# entities in another directory. Cargo identifies the packages inside a workspace by their relative paths, so it would
+# use_library WORKSPACE LIBRARY MEMBER..: lets the members and the tests of an extracted workspace use the
+# libraries in another directory. Cargo identifies the packages inside a workspace by their relative paths, so it would
 # confuse two libraries at the roots of two workspaces.
 use_library() {
     local workspace=$1 library=$2 member members
@@ -53,16 +53,18 @@ use_library() {
     members=$(printf '"%s", ' "$@")
     rm -rf "$workspace/macros"
     echo '//! Empty.' >"$workspace/src/lib.rs"
-    [ ! -e "$workspace/entities" ] || echo '//! Empty.' >"$workspace/entities/src/lib.rs"
+    for member in entities feeds; do
+        [ ! -e "$workspace/$member" ] || echo '//! Empty.' >"$workspace/$member/src/lib.rs"
+    done
     edit "$workspace/Cargo.toml" -e "s|^members = .*|members = [$members]|" -e '/^default-members = /d'
     for member in "$@"; do
         edit "$workspace/$member/Cargo.toml" -e '/^\[workspace\]/d'
     done
     for member in . "$@"; do
         edit "$workspace/$member/Cargo.toml" -e '/^\[profile\./,/^$/d' \
-            -e '/^\[package\]/,/^version/s|^name = "(distribute(-entities)?)"|name = "released-\1"|' \
+            -e '/^\[package\]/,/^version/s#^name = "(distribute(-entities|-feeds)?)"#name = "released-\1"#' \
             -e '/^distribute(-macros)? = /s|version = "=[^"]*", ||' \
-            -e "s#^(distribute-?(macros|entities)? = .*path = )\"[^\"]*\"#\1\"$library/\2\"#"
+            -e "s#^(distribute-?(macros|entities|feeds)? = .*path = )\"[^\"]*\"#\1\"$library/\2\"#"
     done
     cp Cargo.lock "$workspace"
 }
@@ -85,7 +87,7 @@ programs() {
     require_features "$work/programs/Cargo.toml" distribute
     # Earlier releases already depend on themselves.
     ! is_since 0.1.2 || edit "$work/programs/Cargo.toml" -e 's|^\[dev-dependencies\]|&\ndistribute = { path = "." }|'
-    for member in $(cd "$work/programs" && echo cli entities examples examples/* tests tests/{slow,srv,telemetry}); do
+    for member in $(cd "$work/programs" && echo cli entities examples examples/* feeds tests tests/{slow,srv,telemetry}); do
         [ ! -e "$work/programs/$member/Cargo.toml" ] || members+=("$member")
     done
     if is_since 0.1.1; then
@@ -93,6 +95,7 @@ programs() {
         # Its tests use its optional dependencies directly.
         edit "$work/programs/entities/Cargo.toml" -e 's|^\[features\]|&\ndefault = ["metrics", "postgres", "sqlite"]|'
     fi
+    ! is_since 0.1.3 || require_features "$work/programs/feeds/Cargo.toml" distribute-feeds
     use_library "$work/programs" "$root" "${members[@]}"
     # Deprecations are allowed.
     (cd "$work/programs" && cargo check --workspace --bins --examples --tests)
@@ -106,6 +109,7 @@ build() {
     rm -rf "$work/processes/compat"
     cp -pR compat "$work/processes"
     edit "$manifest" -e "s|^default = .*|default = [\"since-${version//./-}\"]|" -e '/^distribute-tests = /d'
+    is_since 0.1.3 || edit "$manifest" -e '/^distribute-feeds = /d' -e 's|"guests", ||'
     is_since 0.1.2 || edit "$manifest" -e 's|, features = \["tunnel"\]||'
     is_since 0.1.1 || edit "$manifest" -e '/^distribute-entities = /d'
     edit "$work/processes/cli/Cargo.toml" -e '/^distribute-tests = /d'
@@ -135,7 +139,7 @@ save_files() {
     build
     rm -rf "$work/files"
     COMPAT_SAVE_FILES=$work/files run new_files_of_the_release
-    rm -f "$work"/files/{cookie,*.log,*-shm}
+    rm -f "$work"/files/{cookie,*.lock,*.log,*-shm}
     mv "$work/files" "$files"
 }
 

@@ -25,8 +25,6 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
         with:
           components: clippy, rustfmt
-      - name: Install the tools of the checks
-        run: sudo apt-get update && sudo apt-get install --yes iproute2 nftables prometheus
       # Ubuntu gives users no rights in their own namespaces, and does not let them load the modules for bridges and NATs.
       - name: Allow network namespaces
         run: |
@@ -39,7 +37,7 @@ jobs:
   long:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
-    timeout-minutes: 180
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v4
         with:
@@ -80,13 +78,15 @@ jobs:
       - name: Compare the API with each release
         run: |
           for commit in $(cut -d ' ' -f 2 compat/releases); do
-            for features in aws-lc-rs,macros,metrics,sim,srv,tower,tunnel aws-lc-rs,macros ring; do
+            for features in aws-lc-rs,guests,macros,metrics,sim,srv,tower,tunnel aws-lc-rs,macros ring; do
               cargo semver-checks --package distribute --baseline-rev "$commit" --release-type minor \
                 --only-explicit-features --features "$features"
             done
           done
           cargo semver-checks --package distribute-entities --baseline-rev "$commit" --release-type minor \
-            --default-features --features metrics,postgres
+            --default-features --features guests,metrics,postgres
+          cargo semver-checks --package distribute-feeds --baseline-rev "$commit" --release-type minor \
+            --default-features --features guests,metrics
 
   ring:
     runs-on: ubuntu-latest

@@ -8,6 +8,10 @@ mod actors;
 mod casts;
 #[cfg(feature = "since-0-1-1")]
 mod entities;
+#[cfg(feature = "since-0-1-3")]
+mod feeds;
+#[cfg(feature = "since-0-1-3")]
+mod guests;
 mod load;
 #[cfg(feature = "since-0-1-2")]
 mod named;
@@ -25,6 +29,8 @@ mod stored;
 #[cfg(feature = "since-0-1-1")]
 mod stores;
 mod streams;
+#[cfg(feature = "since-0-1-3")]
+mod supervisors;
 #[cfg(feature = "since-0-1-2")]
 mod timers;
 mod traffic;
@@ -141,6 +147,10 @@ struct Program {
     names: names::Names,
     load: load::Load,
     pauses: pauses::Pauses,
+    #[cfg(feature = "since-0-1-3")]
+    feeds: feeds::Feeds,
+    #[cfg(feature = "since-0-1-3")]
+    guests: guests::Guests,
     monitors: HashMap<String, Monitor>,
     election: Option<Election>,
     leadership: Option<Leadership>,
@@ -153,6 +163,10 @@ impl Program {
             names: names::Names::new(&node),
             load: load::Load::new(&node),
             pauses: pauses::Pauses::new(&node),
+            #[cfg(feature = "since-0-1-3")]
+            feeds: feeds::Feeds::default(),
+            #[cfg(feature = "since-0-1-3")]
+            guests: guests::Guests::default(),
             monitors: HashMap::new(),
             election: None,
             leadership: None,
@@ -183,6 +197,12 @@ impl Program {
             ["named", ref words @ ..] => return named::run(node, words).await,
             #[cfg(feature = "since-0-1-2")]
             ["tunnel-address"] => return Ok(json!(node.tunnel_addr())),
+            #[cfg(feature = "since-0-1-3")]
+            ["feeds", ref words @ ..] => return self.feeds.run(node, words).await,
+            #[cfg(feature = "since-0-1-3")]
+            ["guests", ref words @ ..] => return self.guests.run(node, words).await,
+            #[cfg(feature = "since-0-1-3")]
+            ["supervisors", ref words @ ..] => return supervisors::run(node, words).await,
             ["name", ref words @ ..] => return self.names.run(words).await,
             ["load", ref words @ ..] => return self.load.run(words).await,
             ["pauses", ref words @ ..] => return self.pauses.run(words).await,

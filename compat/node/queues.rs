@@ -1,14 +1,14 @@
 //! Hosts, senders and workers of a queue.
 
 use distribute::{Message, Node};
-use distribute_entities::{Entities, EntityContext, Queue, Queues, entity};
+use distribute_entities::{Entities, EntityContext, LocalOutbox, Queue, Queues, SqliteStore, entity};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::stores::with_store;
 use crate::{LONG, Result};
 
-const LINES: Queue<String> = Queue::new("compat.lines");
+pub(crate) const LINES: Queue<String> = Queue::new("compat.lines");
 
 /// The journal of a later build, which also sends.
 #[derive(Default, Serialize, Deserialize, Message)]
@@ -29,10 +29,32 @@ impl Journal {
     }
 }
 
+/// A kind that no other command uses.
+#[derive(Default, Serialize, Deserialize, Message)]
+#[message(tag = "compat.sender")]
+struct Sender {
+    has_posted: bool,
+}
+
+#[entity]
+impl Sender {
+    #[idempotent]
+    fn post(&mut self, context: &EntityContext, line: String) {
+        if !std::mem::replace(&mut self.has_posted, true) {
+            context.send(LINES, "key", &line);
+        }
+    }
+}
+
+async fn outbox(node: &Node) -> Result<LocalOutbox> {
+    Ok(LocalOutbox::open(node, SqliteStore::open("outbox.db").await?).await?)
+}
+
 /// Returns the text of the error for the commands that a store can refuse.
 pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
     let queues = Queues::new(node);
     let journals = Entities::<Journal>::new(node);
+    let senders = Entities::<Sender>::new(node);
     match *words {
         ["host", ref store @ ..] => {
             let hosted = with_store!(node, store, |store| queues.host(store)).await;
@@ -43,6 +65,22 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
         ["announce", line] => {
             let announced = journals.get(0).announce(line.to_owned()).timeout(LONG).await;
             return Ok(json!(announced.err().map(|error| error.to_string())));
+        }
+        ["host-senders", ref store @ ..] => with_store!(node, store, |store| senders.host(store)).await?,
+        ["post", line] => senders.get(0).post(line.to_owned()).timeout(LONG).await?,
+        ["store-locally", line] => outbox(node).await?.send(LINES, "key", &line.to_owned()).timeout(LONG).await?,
+        ["flush"] => outbox(node).await?.flush().await?,
+        // Lets the next message become a dead letter.
+        ["fail"] => {
+            let consumer = queues.consumer(LINES, "failing").attempts(1);
+            queues.consumer(LINES, "reader").create().await?;
+            let worker = tokio::spawn(consumer.run(async |_| Err("planned")));
+            while consumer.stats().await?.is_none_or(|stats| stats.dead_letters == 0) {}
+            worker.abort();
+        }
+        ["dead-letter"] => {
+            let letter = queues.consumer(LINES, "failing").dead_letters().next().await.ok_or("no dead letter")??;
+            return Ok(json!(letter.error));
         }
         // Returns the lines up to this one.
         ["receive", last] => {

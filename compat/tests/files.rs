@@ -9,12 +9,15 @@ use serde_json::{Value, json};
 use crate::harness::{Build, Cluster, Process, Version, lead, new_database, output_of, parse_version, released};
 use crate::since_0_1_1::edited_ticket;
 use crate::since_0_1_2::{expect_timer_and_named_state, save_timer_and_named_state, transfer};
+use crate::since_0_1_3::{expect_messages, store_messages, use_files_of_guests, write_files_of_guests};
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/files");
 
 /// A vote file contains the name of its node. The node binds another port, and has no peer.
 const VOTER: &str = "voter@127.0.0.1:4370";
 const VOTER_OPTIONS: &str = "votes=votes bind=127.0.0.1:0";
+
+const KINDS_WITH_MESSAGES: [&str; 2] = ["distribute.queues", "compat.sender"];
 
 #[test]
 #[ignore = "run compat/check.sh"]
@@ -61,6 +64,12 @@ fn write(cluster: &Cluster, version: Version) {
         node.run("stored write-config");
         transfer(&node, "export", "sqlite");
     }
+    if version >= [0, 1, 3] {
+        write_files_of_guests(cluster, Build::Released);
+        for kind in KINDS_WITH_MESSAGES {
+            node.run(format!("entities export {kind} sqlite"));
+        }
+    }
 }
 
 fn read(cluster: &Cluster, version: Version) {
@@ -87,6 +96,14 @@ fn read(cluster: &Cluster, version: Version) {
         transfer(&node, "import", "complete");
         check_store(cluster, version, "complete");
     }
+    if version >= [0, 1, 3] {
+        use_files_of_guests(cluster, Build::Current, Build::Current);
+        let store = format!("postgres {}", new_database());
+        for kind in KINDS_WITH_MESSAGES {
+            node.run(format!("entities import {kind} {store}"));
+        }
+        expect_messages(cluster, Build::Current, &store);
+    }
 }
 
 fn cookies(node: &Process) -> Value {
@@ -101,6 +118,9 @@ fn fill_store(cluster: &Cluster, version: Version, store: &str) {
         save_timer_and_named_state(&host, store);
     }
     host.stop();
+    if version >= [0, 1, 3] {
+        store_messages(cluster, Build::Released, store);
+    }
 }
 
 fn check_store(cluster: &Cluster, version: Version, store: &str) {
@@ -112,6 +132,10 @@ fn check_store(cluster: &Cluster, version: Version, store: &str) {
         expect_timer_and_named_state(&host, store);
     }
     host.stop();
+    // The user's own store has no records.
+    if version >= [0, 1, 3] && store != "complete" {
+        expect_messages(cluster, Build::Current, store);
+    }
 }
 
 /// Returns a database as SQL, without the lines that depend on the version of PostgreSQL.

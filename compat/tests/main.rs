@@ -39,5 +39,6 @@ mod large;
 mod rolling;
 mod since_0_1_1;
 mod since_0_1_2;
+mod since_0_1_3;
 mod stored;
 mod tool;
