@@ -7,6 +7,7 @@ pub(crate) mod gate;
 mod list_file;
 pub(crate) mod presence;
 pub(crate) mod stats;
+mod stop;
 
 use self::credential::GuestCredential;
 use crate::api::node::builder::NodeBuilder;

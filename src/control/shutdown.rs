@@ -59,13 +59,17 @@ impl Shared {
         self.prepare(hooks, deadline).await;
         self.stop_taking_work().await;
         let running = self.finish_work(schedule.begin_finish(now())).await;
-        self.hand_over(schedule).await;
+        // A concurrent shutdown hands over after it has stopped the actors.
+        if !self.lifecycle.is_shutting_down() {
+            self.hand_over(schedule).await;
+        }
         running
     }
 
     /// Runs the whole shutdown. If this future is dropped, the shutdown continues with [`Phase::HandOver`].
     pub(crate) async fn shut_down(self: &Arc<Self>, hooks: impl Future<Output = ()>, deadline: Instant) {
         let schedule = Schedule::new(now(), deadline, self.config.shutdown_timeout);
+        self.lifecycle.on_shutdown();
         let mut last = LastPhases { shared: Some(self.clone()), schedule };
         self.prepare(hooks, deadline).await;
         self.stop_taking_work().await;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Instant;
 
 use tokio::sync::watch;
@@ -42,6 +42,7 @@ pub(crate) struct Lifecycle {
     /// Subjects of the unfinished duties.
     duties: watch::Sender<BTreeMap<DutyId, String>>,
     next_duty: AtomicU64,
+    is_shutting_down: AtomicBool,
 }
 
 type DutyId = (Phase, u64);
@@ -53,11 +54,21 @@ impl Default for Lifecycle {
             number: AtomicU8::new(Phase::Running as u8),
             duties: watch::Sender::default(),
             next_duty: AtomicU64::new(0),
+            is_shutting_down: AtomicBool::new(false),
         }
     }
 }
 
 impl Lifecycle {
+    pub(crate) fn on_shutdown(&self) {
+        self.is_shutting_down.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether a shutdown has begun, and not only a drain.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.is_shutting_down.load(Ordering::Relaxed)
+    }
+
     /// Begins a phase, unless it has begun.
     pub(crate) fn enter(&self, phase: Phase, deadline: Instant) {
         self.number.fetch_max(phase as u8, Ordering::SeqCst);
@@ -76,7 +87,7 @@ impl Lifecycle {
     }
 
     /// Waits for this phase or a later one, and returns its deadline.
-    async fn reached(&self, least: Phase) -> Instant {
+    pub(crate) async fn reached(&self, least: Phase) -> Instant {
         let mut phase = self.phase.subscribe();
         phase.wait_for(|(phase, _)| *phase >= least).await.expect("the lifecycle has the sender").1
     }

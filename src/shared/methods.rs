@@ -22,8 +22,8 @@ use crate::config::Config;
 use crate::session::calls::items::CallKind;
 use crate::session::handlers::{CallState, HandlerLimits};
 use crate::session::schemas::TypeInfo;
-use crate::shared::Shared;
 use crate::shared::method_stats::{MethodCounters, MethodStats, StoppedMethods};
+use crate::shared::{Shared, current};
 use crate::util::sync::{LazyNotify, lock};
 use crate::wire::{CallSchema, CallStatus};
 
@@ -82,18 +82,24 @@ pub(crate) enum Work {
     Stream,
     /// Handlers of hosts, publishers and served stores, which the other handlers may need.
     Library,
+    /// Calls of a stopping node to itself. The shutdown waits only for their callers, because an actor may never stop calling.
+    Nested,
 }
 
 impl Work {
-    /// Returns whether a new handler is rejected because the node stops.
+    /// Returns the class of a new handler of a method, or `None` if the node rejects it because it stops.
     #[inline]
-    fn is_rejected(self, shared: &Shared, is_local: bool) -> bool {
+    fn admit(self, shared: &Shared, is_local: bool, is_cast: bool) -> Option<Self> {
         if !shared.is_stopping() {
-            return false;
+            return Some(self);
         }
         match self {
-            Self::Library => shared.is_drained(),
-            Self::Call | Self::Stream => !(is_local && shared.is_finishing_work()),
+            Self::Library => (!shared.is_drained()).then_some(self),
+            _ if !is_local || !shared.is_finishing_work() => None,
+            _ if !is_cast => Some(Self::Nested),
+            // The sender does not wait for a cast, so the shutdown does: with the handlers, or after the actors.
+            _ if current::call().is_some() => Some(self),
+            _ => Some(Self::Library),
         }
     }
 }
@@ -123,7 +129,7 @@ pub(crate) struct Methods {
     next: AtomicU64,
     pub(crate) load: HandlerLimits,
     /// Number of running handlers, indexed by [`Work`].
-    running: [AtomicUsize; 3],
+    running: [AtomicUsize; 4],
     idle: LazyNotify,
     /// Whether the handlers were dropped. It changes under the lock of `served`.
     is_released: AtomicBool,

@@ -1,16 +1,18 @@
 //! Supervision trees of a node. They have no task: actors and handles drive the state machine under a lock, which also
 //! covers the delivery of its orders.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
 use tokio::sync::{Notify, watch};
 
 use super::{Shared, current};
-use crate::id::BySerial;
+use crate::event_log::target;
+use crate::id::{BySerial, MailboxId};
 use crate::proto::restarts::Limits;
 use crate::proto::supervisor::{EndCause, EntryId, Input, Order, Output, Strategy, Trees};
-use crate::util::clock::now;
+use crate::util::clock::{now, sleep_until};
 use crate::util::sync::lock;
 
 /// Requests to an actor, or the progress of a supervisor. An actor has one channel for all requests, because it checks
@@ -34,12 +36,31 @@ pub(crate) async fn signalled(signals: &watch::Sender<Signals>, condition: fn(&S
     receiver.wait_for(condition).await.expect("the caller holds a sender").clone()
 }
 
+/// Division of the time of a shutdown among children that stop one after the other.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Turns {
+    /// Until this time, each child waits for the later ones.
+    pub(crate) ordered_until: Instant,
+    /// From this time on, no child waits.
+    pub(crate) unordered_from: Instant,
+    pub(crate) deadline: Instant,
+}
+
+impl Turns {
+    /// Between the two times, a turn has half of the remaining time.
+    fn end_of_turn(self, now: Instant) -> Instant {
+        let half = now + self.deadline.saturating_duration_since(now) / 2;
+        half.max(self.ordered_until).min(self.unordered_from)
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Supervisors {
     state: Mutex<State>,
     changed: Notify,
-    /// Time until which a shutdown stops children in their order.
-    order_until: watch::Sender<Option<Instant>>,
+    /// Set when a shutdown stops the trees.
+    turns: watch::Sender<Option<Turns>>,
+    has_lost_order: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -116,19 +137,27 @@ impl Shared {
     }
 
     /// Stops all trees, and waits for their end.
-    pub(crate) async fn stop_trees(&self, order_until: Instant) {
+    pub(crate) async fn stop_trees(&self, turns: Turns) {
         let roots = self.begin_stop_of_trees();
-        self.supervisors.order_until.send_replace(Some(order_until));
+        self.supervisors.turns.send_replace(Some(turns));
         for root in roots {
             signalled(&root, |root| root.is_removed).await;
         }
     }
 
-    /// Waits until a shutdown stops the trees, and returns the time from which it no longer keeps their order.
-    pub(crate) async fn order_until(&self) -> Instant {
-        let mut time = self.supervisors.order_until.subscribe();
-        let time = *time.wait_for(Option::is_some).await.expect("the node has the sender");
-        time.expect("the condition requires a time")
+    /// Runs beside the stop of a child. In a shutdown, it lets the earlier children stop while there is still time for them.
+    pub(crate) async fn limit_turn(&self, id: EntryId, actor: &MailboxId) {
+        let mut turns = self.supervisors.turns.subscribe();
+        let turns = *turns.wait_for(Option::is_some).await.expect("the node has the sender");
+        let end = turns.expect("the condition requires them").end_of_turn(now());
+        // A timer would add a millisecond for each member of a pool.
+        if end > now() {
+            sleep_until(Some(end)).await;
+        }
+        if !self.supervisors.has_lost_order.swap(true, Ordering::Relaxed) {
+            tracing::warn!(target: target::ACTOR, %actor, "actor stops too slowly; its siblings no longer wait");
+        }
+        self.notify_tree(id, Input::Overdue);
     }
 
     /// Returns whether one actor cannot start before another one has stopped. Both are the serials of their mailboxes.

@@ -160,13 +160,8 @@ impl Child {
         }
     }
 
-    /// Lets the earlier children stop before the shutdown has no more time for them. This actor continues.
     async fn limit_turn(&self) -> Infallible {
-        let remaining = self.shared.order_until().await.saturating_duration_since(now());
-        if !remaining.is_zero() {
-            sleep(remaining * 2 / 3).await;
-        }
-        self.shared.notify_tree(self.id, Input::Overdue);
+        self.shared.limit_turn(self.id, &self.mailbox).await;
         pending().await
     }
 

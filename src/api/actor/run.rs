@@ -88,6 +88,11 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
+        let messages = self.progress.unread();
+        if messages > 0 && self.shared.lifecycle.is_shutting_down() {
+            let actor = MailboxId::new(self.shared.id(), self.serial);
+            tracing::warn!(target: target::ACTOR, %actor, messages, "unread messages discarded");
+        }
         self.shared.mailboxes.actors.remove(self.serial);
     }
 }

@@ -5,10 +5,9 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use tokio::time::{Instant, timeout};
-
 use super::gate::Gate;
 use super::list_file::ListFile;
+use super::stop::stop_with_member;
 use super::{presence, stats};
 use crate::api::inspect;
 use crate::api::node::builder::NodeBuilder;
@@ -19,8 +18,6 @@ use crate::id::IntoNodeName;
 use crate::identity::Cookie;
 use crate::proto::guest::quotas::Rate;
 use crate::shared::guests::GateState;
-use crate::shared::lifecycle::Phase;
-use crate::shared::methods::Work;
 
 impl Node {
     /// Returns a builder for a [`Gate`] of this member. Needs the feature `guests`.
@@ -135,28 +132,4 @@ impl GateBuilder {
         }
         Ok(Gate { node, member })
     }
-}
-
-/// The gate stops after the calls of the member, which may lead to guests, and before the actors and hosts of the member.
-fn stop_with_member(gate: &Node, member: &Node) -> Result<(), IdentityError> {
-    let member = member.shared().clone();
-    let duty = member.add_duty(Phase::Finish, format!("gate {}", gate.name())).ok_or(IdentityError::Shutdown)?;
-    let shared = gate.shared().clone();
-    let gate = gate.downgrade();
-    tokio::spawn(async move {
-        let time = tokio::select! {
-            biased;
-            () = shared.stopped() => return,
-            deadline = duty.due() => deadline.saturating_duration_since(Instant::now()),
-        };
-        let calls_ended = async {
-            member.methods.ended(&[Work::Call]).await;
-            member.actors_drained().await;
-        };
-        let _ = timeout(time * 2 / 3, calls_ended).await;
-        if let Some(gate) = gate.upgrade() {
-            gate.shutdown().timeout(time.min(member.config.shutdown_timeout) / 4).await;
-        }
-    });
-    Ok(())
 }

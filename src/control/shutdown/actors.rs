@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::time::{sleep, timeout_at};
 
@@ -11,7 +11,7 @@ use crate::session::mailbox_calls::ReceivedCall;
 use crate::shared::Shared;
 use crate::shared::lifecycle::Phase;
 use crate::shared::mailboxes::actors::ActorProgress;
-use crate::util::clock::now;
+use crate::shared::supervisors::Turns;
 
 /// Time in which a peer applies the withdrawal of names and groups, in addition to two round trips.
 const WITHDRAWAL_DELAY: Duration = Duration::from_millis(10);
@@ -61,10 +61,10 @@ impl Shared {
     }
 
     /// Stops the supervision trees, and then the other actors that have a hook `stopping`.
-    pub(super) async fn stop_actors(&self, deadline: Instant) {
+    pub(super) async fn stop_actors(&self, turns: Turns) {
+        let deadline = turns.deadline;
         self.lifecycle.enter(Phase::StopActors, deadline);
-        let order_until = deadline - deadline.saturating_duration_since(now()) / 4;
-        self.wait_until(order_until, self.stop_trees(order_until)).await;
+        self.wait_until(turns.unordered_from, self.stop_trees(turns)).await;
         let remaining = self.actors_to_stop();
         for (mailbox, _) in &remaining {
             self.mailboxes.untrack(*mailbox);

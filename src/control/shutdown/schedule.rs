@@ -5,6 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::shared::supervisors::Turns;
+
 /// Time for each of the three steps that leave the cluster and close the connections.
 pub(crate) const CLOSING_STEP: Duration = Duration::from_secs(1);
 
@@ -35,8 +37,9 @@ impl Schedule {
         deadline
     }
 
-    pub(super) fn stop_actors(&self, now: Instant) -> Instant {
-        self.deadline.max(now + self.share(now))
+    pub(super) fn stop_actors(&self, now: Instant) -> Turns {
+        let deadline = self.deadline.max(now + self.share(now));
+        Turns { ordered_until: self.deadline, unordered_from: deadline - (deadline - now) / 8, deadline }
     }
 
     pub(super) fn hand_over(&self, now: Instant) -> Instant {
@@ -72,7 +75,7 @@ mod tests {
         let phases: [fn(&mut Schedule, Instant) -> Instant; 6] = [
             |schedule, _| schedule.deadline(),
             Schedule::begin_finish,
-            |schedule, now| schedule.stop_actors(now),
+            |schedule, now| schedule.stop_actors(now).deadline,
             |schedule, now| schedule.hand_over(now),
             |schedule, _| schedule.flush(),
             |schedule, now| schedule.closing(now),

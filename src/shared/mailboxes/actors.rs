@@ -137,6 +137,10 @@ impl ActorProgress {
         self.waits_changed.wait_until(|| self.awaits_drain() == value).await;
     }
 
+    pub(crate) fn unread(&self) -> u64 {
+        self.mailbox.counts().0
+    }
+
     pub(crate) fn set_down(&self, is_down: bool) {
         self.is_down.store(is_down, Ordering::SeqCst);
         self.waits_changed.notify();

@@ -307,9 +307,8 @@ pub(super) fn admit(
     let is_cast = matches!(to, ResponseTarget::Cast { .. });
     let reject = |status| record_rejection(shared, &request.call.caller, &request.call_schema.method, is_cast, status);
     let (method, counters, work) = handler.map_err(reject)?;
-    if work.is_rejected(shared, request.call.is_local) {
-        return Err(reject(CallStatus::ShuttingDown));
-    }
+    let admitted = || work.admit(shared, request.call.is_local, is_cast);
+    let work = admitted().ok_or_else(|| reject(CallStatus::ShuttingDown))?;
     let bytes = request.body.len();
     let class = Class::of(&request.call_schema.method, to.streams().is_some());
     if !Responder::reserve(shared, &to, class, bytes) {
@@ -318,7 +317,7 @@ pub(super) fn admit(
     }
     shared.methods.running[work as usize].fetch_add(1, Ordering::SeqCst);
     // Checked again after the reservation: once the node is stopping and has no running handlers, none may start.
-    let is_stopping = work.is_rejected(shared, request.call.is_local);
+    let is_stopping = admitted().is_none();
     let reply = Responder {
         shared: shared.clone(),
         to,

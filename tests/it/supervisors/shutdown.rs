@@ -96,12 +96,12 @@ async fn supervisor_of_a_stopped_node_ends_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_child_keeps_the_order_for_4_seconds() {
-    for (time, events) in [(3900, "-c -b -a done"), (4100, "-b -a -c done"), (60_000, "-b -a done")] {
+async fn slow_child_keeps_the_order_for_5_seconds() {
+    for (time, events) in [(4900, "-c -b -a done"), (5100, "-b -a -c done"), (60_000, "-b -a done")] {
         let test = Fixture::new().await;
         let root = test.node.supervisor(Strategy::OneForOne);
         test.children(&root, ["a"]).await;
-        test.children(&root.supervisor(Strategy::OneForOne), ["b", "c"]).await;
+        test.children(&root.supervisor(Strategy::OneForOne).stop_timeout(secs(6)), ["b", "c"]).await;
         test.delay_once("c", Hook::Stopping, millis(time));
         test.node.shutdown().await;
         test.journal.record("done");
@@ -114,7 +114,7 @@ async fn first_child_stops_in_time_behind_many_that_hang() {
     let test = Fixture::new().await;
     let root = test.node.supervisor(Strategy::OneForOne);
     test.children(&root, ["a"]).await;
-    test.delay_once("a", Hook::Stopping, secs(1));
+    test.delay_once("a", Hook::Stopping, millis(900));
     for name in (0..50).map(|number| number.to_string()) {
         test.children(&root, [&name]).await;
         test.once(&name, Hook::Stopping, pending());
