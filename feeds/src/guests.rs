@@ -17,6 +17,7 @@ use std::time::Duration;
 use distribute::__private::GuestCall;
 use distribute::guest::Gate;
 use tokio::sync::watch;
+use tokio::time::sleep;
 
 use crate::error::FeedError;
 
@@ -31,10 +32,16 @@ impl Drain {
         Ok(Self(receiver))
     }
 
-    async fn limit(mut self, handler: impl Future<Output = Option<()>>) {
+    /// Waits for the drain, and then for a time.
+    async fn passed(&mut self, time: Duration) {
+        let _ = self.0.changed().await;
+        sleep(time).await;
+    }
+
+    async fn limit(mut self, time: Duration, handler: impl Future<Output = Option<()>>) {
         tokio::select! {
             biased;
-            _ = self.0.changed() => {}
+            () = self.passed(time) => {}
             _ = handler => {}
         }
     }

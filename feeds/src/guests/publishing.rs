@@ -1,6 +1,7 @@
 //! The handler that publishes for a guest.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use distribute::__private::{GuestCall, GuestRule};
 use distribute::guest::{Gate, GuestName};
@@ -64,7 +65,8 @@ fn serve(gate: &Gate, shared: Shared) -> Result<(), FeedError> {
     let drain = Drain::of(gate)?;
     let method = protocol::publish(&shared.publisher.source.feed);
     let shared = Arc::new(shared);
-    let handler = move |(), requests, responses| drain.clone().limit(handle(shared.clone(), requests, responses));
+    let handler =
+        move |(), requests, responses| drain.clone().limit(Duration::ZERO, handle(shared.clone(), requests, responses));
     gate.node().handle_bidi_stream(method, handler).map(drop).map_err(FeedError::of_registry)
 }
 

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use distribute::__private::{GuestRule, max_message_size};
 use distribute::guest::{Gate, GuestName};
@@ -22,6 +23,10 @@ use crate::subscription::{Options, RawSubscription};
 
 /// Number of messages as which the start of a subscription counts, because it causes work on each publisher.
 const START_COST: usize = 10;
+
+/// A draining gate sends its buffered events, until none has arrived for the first time, and at most for the second.
+const QUIET_TIME: Duration = Duration::from_millis(20);
+const LAST_EVENTS_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl<T> Feed<T> {
     /// Lets the guests of a gate subscribe to this feed, if they may call `feed.NAME.subscribe`. Needs the feature `guests`.
@@ -53,12 +58,15 @@ fn serve(gate: &Gate, feed: &str, rule: GuestRule) -> Result<(), FeedError> {
     check_node(gate.member())?;
     let drain = Drain::of(gate)?;
     let shared = Arc::new(Shared { rule, member: gate.member().clone(), feed: feed.to_owned() });
-    let handler = move |interest, updates| drain.clone().limit(Box::pin(handle(shared.clone(), interest, updates)));
+    let handler = move |interest, updates| {
+        drain.clone().limit(LAST_EVENTS_TIMEOUT, Box::pin(handle(shared.clone(), drain.clone(), interest, updates)))
+    };
     gate.node().handle_stream(protocol::subscribe(feed), handler).map(drop).map_err(FeedError::of_registry)
 }
 
 async fn handle(
     shared: Arc<Shared>,
+    mut drain: Drain,
     Interest { pattern, replays }: Interest,
     mut updates: StreamSender<Update>,
 ) -> Option<()> {
@@ -81,7 +89,11 @@ async fn handle(
     updates.send(Update::Started(publishers)).await.ok()?;
     let mut writer = Writer { subscription, max_size, publisher: None, header: None, unsent: VecDeque::new() };
     loop {
-        let events = poll_fn(|context| writer.poll_events(context)).await?;
+        let events = tokio::select! {
+            biased;
+            events = poll_fn(|context| writer.poll_events(context)) => events?,
+            () = drain.passed(QUIET_TIME) => return None,
+        };
         updates.send(Update::Events(events)).await.ok()?;
     }
 }

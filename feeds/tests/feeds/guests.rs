@@ -302,3 +302,18 @@ async fn latest_value_of_a_very_fast_guest_arrives_over_a_long_path() {
     }
     assert!(prices.get("a@shop") >= Some(8), "{:?}", prices.to_map());
 }
+
+#[tokio::test(start_paused = true)]
+async fn stopping_gate_sends_its_last_values() {
+    let site = site(1, 1).await;
+    site.world.network.set_conditions(distribute::sim::Conditions::default().latency(millis(20)));
+    let publisher = TICKS.publisher(&site.members[0]).unwrap();
+    let mut values = TICKS.subscribe(&till(&site, "a@shop").await, "all/*").await.unwrap().values();
+    (0..500).for_each(|tick| publisher.publish("all/k", &tick).unwrap());
+    let read = async {
+        for tick in 0..500 {
+            assert_eq!(values.next().await.unwrap().unwrap().1, tick);
+        }
+    };
+    tokio::join!(site.members[0].shutdown(), within(secs(2), read));
+}
