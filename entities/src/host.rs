@@ -100,6 +100,8 @@ pub(crate) struct Host {
     hint: Notify,
     /// Asks the driver to give all shards away.
     drain: Notify,
+    /// Whether the host starts timers, deliveries of jobs, and the methods of other nodes.
+    takes_work: watch::Sender<bool>,
     /// Time at which a shutdown needs the methods to end.
     methods_until: Mutex<Option<tokio::time::Instant>>,
     has_stopped: watch::Sender<bool>,
@@ -169,6 +171,9 @@ impl Host {
         let now = self.clock.now();
         if !self.has_lease_at(now) {
             return Err(if lock(&self.activations).is_open(shard) { self.no_lease() } else { Rejection::Moved });
+        }
+        if !self.takes_work() && self.is_new_work(shard, job.call.as_ref()) {
+            return Err(Rejection::Unavailable("the last host of the kind is shutting down".to_owned()));
         }
         let queued = lock(&self.activations).enqueue(shard, key, job, now);
         match queued {

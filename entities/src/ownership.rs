@@ -533,6 +533,11 @@ impl Ownership {
                     self.renew_at = started + renew_interval;
                 }
             }
+            // No read confirms the departure, because a served store may stop as soon as the row is gone.
+            (Request::Delete(rows), Response::Swapped(done)) if rows[0].0 == self.id && done == [true] => {
+                self.hosts.remove(&self.id);
+                self.start_again(true, now);
+            }
             (Request::Delete(rows), Response::Swapped(done)) => {
                 let evicted = rows.into_iter().zip(done).filter(|((id, _), done)| *done && *id != self.id);
                 self.outputs.extend(evicted.map(|((id, _), _)| Output::Evicted(id)));

@@ -1,14 +1,15 @@
 //! A host in the phases of its node's shutdown.
 //!
 //! The host announces its departure at once, so that it gets no more shards and a served store waits for it. If another host
-//! stays, the shards move before the actors stop, which their methods may call. Otherwise this host serves them to the end.
+//! stays, the shards move before the actors stop, which their methods may call. Otherwise this host serves them for the
+//! running work.
 
 use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
 use distribute::__private::{Duty, Phase, add_duty};
-use distribute::Node;
+use distribute::{CallContext, Node};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
@@ -16,7 +17,7 @@ use super::Host;
 use crate::ownership::{Input, Keep};
 use crate::{TARGET, lock};
 
-/// The phases in which a host gives its shards to others, and in which it leaves.
+/// The phases in which a host gives its shards to others at the latest, and in which it leaves.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Phases {
     moves: Phase,
@@ -31,7 +32,9 @@ impl Phases {
 }
 
 pub(super) struct Departure {
-    methods: Duty,
+    first_methods: Duty,
+    /// For the methods that the last host has started during the first phase.
+    last_methods: Duty,
     leave: Duty,
     shutdown_timeout: Duration,
 }
@@ -41,7 +44,8 @@ impl Departure {
     pub(super) fn new(host: &Host, node: &Node) -> Option<Self> {
         let subject = format!("host of {}", host.kind.name);
         Some(Self {
-            methods: add_duty(node, Phase::Prepare, &subject)?,
+            first_methods: add_duty(node, Phase::Prepare, &subject)?,
+            last_methods: add_duty(node, Phase::Finish, &subject)?,
             leave: add_duty(node, host.settings.phases.leaves, &subject)?,
             shutdown_timeout: node.config().shutdown_timeout,
         })
@@ -49,7 +53,7 @@ impl Departure {
 
     /// The driver drops this future when the host has left.
     pub(super) async fn run(self, host: &Host, inputs: mpsc::UnboundedSender<Input>) -> Infallible {
-        let Self { methods, leave, shutdown_timeout } = self;
+        let Self { first_methods, last_methods, leave, shutdown_timeout } = self;
         leave.reached(Phase::Prepare).await;
         let began = Instant::now();
         // The process may be killed before the later phases.
@@ -57,16 +61,19 @@ impl Departure {
         let _ = inputs.send(Input::Retire(Keep::All));
 
         let move_shards = async {
-            leave.reached(host.settings.phases.moves).await;
+            let mut takes_work = host.takes_work.subscribe();
+            tokio::select! {
+                biased;
+                () = leave.reached(host.settings.phases.moves) => {}
+                _ = takes_work.wait_for(|takes_work| !takes_work) => {}
+            }
             let _ = inputs.send(Input::Retire(Keep::WithoutSuccessor));
         };
-        let finish_methods = async {
-            let _ = timeout_at(methods.due().await, host.methods.ended_within(host.settings.move_timeout)).await;
-            drop(methods);
-        };
-        tokio::join!(biased; move_shards, finish_methods);
+        tokio::join!(biased; move_shards, host.await_methods(first_methods));
+
         leave.reached(Phase::Finish).await;
-        host.timers.stop();
+        host.stop_taking_work();
+        host.await_methods(last_methods).await;
 
         let time = leave.due().await.saturating_duration_since(Instant::now());
         // The rest of the phase is for the last saves, and for the rows.
@@ -83,8 +90,28 @@ impl Departure {
 }
 
 impl Host {
+    pub(crate) fn stop_taking_work(&self) {
+        self.takes_work.send_replace(false);
+    }
+
+    pub(crate) fn takes_work(&self) -> bool {
+        *self.takes_work.borrow()
+    }
+
+    /// Returns whether a call is neither from this node nor from a host that stops too. A closing shard has its admissions.
+    #[cold]
+    pub(super) fn is_new_work(&self, shard: u16, call: Option<&CallContext>) -> bool {
+        let is_open = lock(&self.activations).is_open(shard);
+        let hosts = &lock(&self.report).stats.hosts;
+        is_open && call.is_some_and(|call| hosts.iter().all(|host| host.node != *call.caller()))
+    }
+
+    async fn await_methods(&self, duty: Duty) {
+        let _ = timeout_at(duty.due().await, self.methods.ended_within(self.settings.move_timeout)).await;
+    }
+
     /// Returns the time that running methods get if their shard closes now.
-    pub(super) fn move_timeout(&self) -> Duration {
+    pub(crate) fn move_timeout(&self) -> Duration {
         let remaining = lock(&self.methods_until).map(|until| until.saturating_duration_since(Instant::now()));
         self.settings.move_timeout.min(remaining.unwrap_or(Duration::MAX))
     }

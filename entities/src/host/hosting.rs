@@ -398,6 +398,7 @@ impl Host {
             defers_from: watch::Sender::default(),
             hint: Notify::new(),
             drain: Notify::new(),
+            takes_work: watch::Sender::new(true),
             methods_until: Mutex::default(),
             has_stopped: watch::Sender::new(false),
             report: Mutex::new(Report {

@@ -5,7 +5,7 @@ mod backoffs;
 mod schedule;
 
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime};
 
@@ -47,7 +47,6 @@ pub(super) struct Timers {
     schedule: Mutex<Schedule>,
     backoffs: Mutex<Backoffs>,
     changed: Notify,
-    is_stopped: AtomicBool,
     runs: AtomicU64,
     failures: AtomicU64,
 }
@@ -94,11 +93,6 @@ impl Timers {
             }
         }
         has_any
-    }
-
-    /// Leaves further timers to the next host.
-    pub(super) fn stop(&self) {
-        self.is_stopped.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn read_again(&self) {
@@ -170,7 +164,7 @@ pub(super) async fn run(host: Arc<Host>) {
     let mut running = JoinSet::new();
     loop {
         let mut delay = MAX_SLEEP;
-        if host.has_lease() && !host.timers.is_stopped.load(Ordering::Relaxed) {
+        if host.has_lease() && host.takes_work() {
             let now = millis(host.now());
             let mut schedule = lock(&host.timers.schedule);
             while let Some(key) = schedule.poll_start(now) {

@@ -20,11 +20,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use distribute::__private::serve_until_drained;
+use distribute::__private::{Duty, serve_until_drained};
 use distribute::Node;
 use distribute::error::RegistryError;
+use futures_util::future::join_all;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
 pub use self::hosting::QueueHosting;
 use self::shared::Shared;
@@ -34,6 +35,7 @@ use super::name::{SectionKey, check_name};
 use super::protocol::{
     Command, DEAD_LETTERS, Failure, LetterRequest, QUEUE_STATS, REQUEST, Reply, Request, SectionStats, WORK,
 };
+use super::worker::Workers;
 use crate::error::StoreError;
 use crate::host::{Host, HostSlot};
 use crate::lock;
@@ -139,6 +141,20 @@ impl Server {
         let stats =
             |shared: &Arc<Shared>| Some(SectionStats { section: shared.key.key().clone(), stats: shared.stats()? });
         sections.iter().filter_map(stats).collect()
+    }
+
+    /// Ends the deliveries after the jobs of this node, which a move would drop. The jobs of other nodes may call this one, so
+    /// they finish before it rejects calls.
+    async fn finish_jobs(&self, host: &Host, workers: &Workers, duty: Duty) {
+        let deadline = duty.due().await;
+        let _ = timeout_at(deadline, workers.ended()).await;
+        host.stop_taking_work();
+        let sections: Vec<_> = lock(&self.sections).values().map(|handle| handle.shared.clone()).collect();
+        let finished = sections.iter().map(|section| async {
+            let mut changed = section.changed.subscribe();
+            while section.end_deliveries() > 0 && changed.changed().await.is_ok() {}
+        });
+        let _ = timeout_at(deadline.min(Instant::now() + host.move_timeout()), join_all(finished)).await;
     }
 
     /// Starts the sections of each gained shard, so that they show their backlogs and remove finished messages.

@@ -11,7 +11,7 @@ use distribute::__private::{Duty, Phase, add_duty};
 use distribute::Node;
 use distribute::error::CodecError;
 use distribute::message::Envelope;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use self::call::Call;
@@ -65,9 +65,17 @@ impl Settings {
 
 /// The workers of a node.
 #[derive(Default)]
-struct Workers {
+pub(super) struct Workers {
+    /// Each worker has a receiver until its calls have ended.
+    running: watch::Sender<()>,
     /// Is locked while a message runs alone, so that one crash counts against only one message.
     alone: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Workers {
+    pub(super) async fn ended(&self) {
+        self.running.closed().await;
+    }
 }
 
 struct Worker {
@@ -79,6 +87,7 @@ struct Worker {
     alone: Arc<tokio::sync::Mutex<()>>,
     /// Lets a drain wait until the calls have ended.
     duty: Duty,
+    _running: watch::Receiver<()>,
     /// Time in which a host must confirm the last outcomes.
     report_timeout: Duration,
     /// Is closed when the future of the user is dropped.
@@ -113,6 +122,7 @@ fn start(consumer: Untyped, settings: Settings, handler: Handler, fatal_errors: 
         room: Arc::new(Semaphore::new(settings.concurrency)),
         alone: workers.alone.clone(),
         duty,
+        _running: workers.running.subscribe(),
         report_timeout: node.config().shutdown_timeout,
         fatal_errors,
         next_warning: Mutex::new(Instant::now()),

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribute::actor::{Strategy, from_fn};
-use distribute::guest::Revocations;
+use distribute::guest::{GATE, Revocations};
 use distribute::rpc::StreamSender;
-use distribute::{ActorContext, Config, Cookie, Error, Group, Message, Method, Name, Node, ReplyTo};
+use distribute::sim::Conditions;
+use distribute::{ActorContext, Address, Config, Cookie, Error, Group, Message, Method, Name, Node, ReplyTo};
 use distribute_entities::store::Fault;
 use distribute_entities::{Entities, EntityContext, LocalOutbox, MemoryStore, Queue, Queues, RemoteStore, entity};
 use distribute_feeds::Feed;
+use futures_util::future::join_all;
 use kit::{ip, millis, secs, within};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, mpsc};
@@ -232,13 +234,16 @@ async fn served_store_waits_for_the_work_of_a_host_that_stops_with_it() {
     let cluster = Cluster::new().await.with_served_store().await;
     let hosts = cluster.hosts(2).await;
     let key = cluster.key_on(hosts[1].node.name()).await;
+    cluster.network.set_conditions(Conditions::default().latency(millis(20)));
     let log = hosts[0].logs.get(&key);
     let hook = async move |_| {
         sleep(secs(4)).await;
         log.append(1).await.unwrap();
     };
     hosts[0].node.before_drain(hook).unwrap();
-    tokio::join!(cluster.seed.shutdown(), hosts[0].node.shutdown(), hosts[1].node.shutdown());
+    let nodes = [&cluster.seed, &hosts[0].node, &hosts[1].node];
+    within(secs(7), join_all(nodes.map(|node| node.shutdown().into_future()))).await;
+    assert_eq!(hosts[0].stats().counters.store_errors, 0);
     assert_eq!(cluster.stored(&key).await, Some(vec![1]));
 }
 
@@ -248,6 +253,11 @@ struct Visitor;
 
 #[entity]
 impl Visitor {
+    async fn knock(&self, context: &EntityContext) -> bool {
+        sleep(millis(100)).await;
+        context.shared::<Address<()>>().unwrap().send(()).await.is_ok()
+    }
+
     async fn visit(&self, context: &EntityContext) {
         context.shared::<User>().unwrap().clone().work().await;
     }
@@ -268,22 +278,24 @@ async fn method_of_an_entity_uses_each_feature() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handler_of_a_member_calls_a_guest_during_the_shutdown() {
+async fn calls_to_and_from_a_guest_finish_during_the_shutdown() {
     let cluster = Cluster::new().await;
     let node = cluster.node(1).await;
     let cookie = Cookie::generate();
     let gate = node.gate(format!("gate@{}:4371", ip(1)), cookie.clone()).start().await.unwrap();
     gate.set_revocations(Revocations::default());
-    let credential = kit::gates::credential("pump@site").serve("echo").issue(&cookie).unwrap();
+    let credential = kit::gates::credential("pump@site").serve("echo").call("work").issue(&cookie).unwrap();
     let guest = Node::guest(credential).network(&cluster.network.host(ip(2))).join(gate.node().name());
     let guest = kit::gates::connected(guest).await;
     guest.handle_inline(ECHO, |number| number).unwrap();
+    gate.node().handle(WORK, |()| sleep(millis(4900))).unwrap();
+    let from_guest = tokio::spawn(guest.call(GATE, WORK, ()).into_future());
     let (started, mut has_started) = mpsc::unbounded_channel();
     let forward = move |number| {
         started.send(()).unwrap();
         let call = gate.node().call(guest.name(), ECHO, number);
         async move {
-            sleep(secs(2)).await;
+            sleep(millis(3500)).await;
             call.await.unwrap()
         }
     };
@@ -292,6 +304,7 @@ async fn handler_of_a_member_calls_a_guest_during_the_shutdown() {
     has_started.recv().await;
     node.shutdown().await;
     assert_eq!(call.await.unwrap(), Ok(7));
+    assert_eq!(from_guest.await.unwrap(), Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -301,4 +314,74 @@ async fn outbox_without_a_host_does_not_delay_the_shutdown() {
     outbox.send(RESULTS, "k", &1).await.unwrap();
     within(millis(100), cluster.seed.shutdown()).await;
     assert_ne!(outbox.stats().size, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_host_starts_no_job_or_method_that_would_miss_its_services_and_actors() {
+    let cluster = Cluster::new().await;
+    let node = all_in_one(&cluster, secs(5)).await;
+    let _stream = open_stream(&cluster.seed, &node).await;
+    let (user, _results) = User::new(&node, secs(1)).await;
+    let actor = node.spawn(user).await.unwrap();
+    Entities::<Visitor>::new(&node).host(cluster.store.clone()).shared(actor.address().clone()).await.unwrap();
+    let queues = Queues::new(&cluster.seed);
+    for key in 0..200 {
+        queues.send(JOBS, key, &key).await.unwrap();
+    }
+    let consumer = queues.consumer(JOBS, "a").attempts(1);
+    let caller = cluster.seed.clone();
+    let callee = node.id();
+    let worker = consumer.run(async move |_| {
+        sleep(millis(700)).await;
+        caller.call(callee, ECHO, 1).await.map(drop)
+    });
+    let knocks = async {
+        loop {
+            match Entities::<Visitor>::new(&cluster.seed).get("k").knock().await {
+                Ok(has_reached_the_actor) => assert!(has_reached_the_actor),
+                Err(error) => assert_eq!(error.effect(), distribute::Effect::NotDone),
+            }
+        }
+    };
+    let shutdown = async {
+        sleep(secs(1)).await;
+        node.shutdown().await;
+    };
+    tokio::select! {
+        biased;
+        () = shutdown => {}
+        _ = worker => unreachable!(),
+        () = knocks => unreachable!(),
+    }
+    queues.host(cluster.store.clone()).await.unwrap();
+    let stats = consumer.stats().await.unwrap().unwrap();
+    assert_eq!((stats.backlog, stats.dead_letters), (200 - 32, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_drain_leaves_the_features_to_the_actors() {
+    let cluster = Cluster::new().await;
+    let node = all_in_one(&cluster, secs(5)).await;
+    let (user, mut results) = User::new(&node, secs(1)).await;
+    node.spawn(user).await.unwrap();
+    tokio::join!(biased; node.drain(), node.shutdown());
+    results.try_recv().unwrap().unwrap();
+    assert_stored(&cluster, "").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn actors_that_keep_calling_their_node_do_not_delay_its_shutdown() {
+    let node = Cluster::new().await.seed;
+    node.handle(WORK, |()| sleep(millis(100))).unwrap();
+    let poll = async |(): &mut (), (): (), context: &ActorContext<()>| {
+        let Some(node) = context.node() else { return };
+        if node.call(node.name(), WORK, ()).await.is_ok() {
+            let _ = context.address().try_send(());
+        }
+    };
+    for _ in 0..2 {
+        node.spawn(from_fn((), poll)).await.unwrap().address().send(()).await.unwrap();
+        sleep(millis(50)).await;
+    }
+    within(millis(500), node.shutdown()).await;
 }

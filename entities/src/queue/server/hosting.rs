@@ -5,9 +5,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use distribute::__private::{Phase, add_duty};
 use distribute::Message;
 use distribute::error::RegistryError;
 use distribute::node::WeakNode;
+use futures_util::future::join;
 use serde::{Deserialize, Serialize};
 
 use super::Server;
@@ -15,6 +17,7 @@ use crate::client::Client;
 use crate::entity::{Entity, Visitor};
 use crate::host::Phases;
 use crate::queue::KIND;
+use crate::queue::worker::Workers;
 use crate::store::DynStore;
 use crate::{EntityContext, HostError, Hosting};
 
@@ -86,11 +89,14 @@ impl QueueHosting {
         }
         #[cfg(feature = "metrics")]
         tokio::spawn(super::metrics::publish(server.clone(), host.clone(), node.name().clone()));
+        let duty =
+            add_duty(&node, Phase::Prepare, "jobs of other nodes").ok_or(HostError::Node(RegistryError::Shutdown))?;
+        let workers = node.extension(Workers::default);
         tokio::spawn(async move {
             tokio::select! {
                 biased;
                 () = host.stopped() => {}
-                () = server.follow_shards(&host) => {}
+                _ = join(server.finish_jobs(&host, &workers, duty), server.follow_shards(&host)) => {}
             }
         });
         Ok(())

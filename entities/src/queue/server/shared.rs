@@ -11,7 +11,7 @@ use crate::error::StoreError;
 use crate::host::Host;
 use crate::lock;
 use crate::queue::name::SectionKey;
-use crate::queue::section::{Ids, Section, WorkerId};
+use crate::queue::section::{Ids, Section, Window, WorkerId};
 use crate::queue::stored::{Millis, State};
 use crate::queue::{QueueStats, TARGET};
 
@@ -65,6 +65,15 @@ impl Shared {
         let mut loaded = lock(&self.loaded);
         let Loaded { section, start, started } = loaded.as_mut()?;
         Some(run(section, *start + started.elapsed().as_millis() as Millis))
+    }
+
+    /// Offers no more jobs, and returns the number of the running ones.
+    pub(super) fn end_deliveries(&self) -> usize {
+        let running = self.with(|section, _| {
+            section.windows.values_mut().for_each(Window::close);
+            section.windows.values().map(Window::running).sum()
+        });
+        running.unwrap_or(0)
     }
 
     pub(super) fn next_worker(&self) -> WorkerId {

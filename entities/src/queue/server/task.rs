@@ -163,6 +163,9 @@ impl Task {
     fn close_if_due(&mut self) -> bool {
         let phase = *self.owned.phase.borrow_and_update();
         if phase == Phase::Open {
+            if !self.shared.host.takes_work() {
+                self.shared.end_deliveries();
+            }
             return false;
         }
         self.with(|section, now| {

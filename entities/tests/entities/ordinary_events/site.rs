@@ -90,7 +90,8 @@ impl Site {
             epoch: Instant::now(),
         };
         site.boot(&site.centre()).await;
-        let mut shop = Process::new(client(&site.world, Link::HardNat, "shop", SHOP).start().await.unwrap());
+        let shop = client(&site.world, Link::HardNat, "shop", SHOP).config(site.config());
+        let mut shop = Process::new(shop.start().await.unwrap());
         shop.sources.spawn(application::shop(shop.node.clone(), site.ledger.clone()));
         let mut device = Process::new(site.guest(DEVICE).await);
         device.sources.spawn(application::device(device.node.clone(), site.ledger.clone()));
@@ -143,10 +144,14 @@ impl Site {
         }
     }
 
-    async fn process(&self, host: u8) -> Process {
+    fn config(&self) -> Config {
         let mut config = Config::default();
         config.memory_budget = (self.layout == Layout::SmallMemory).then_some(137 << 20);
-        let mut builder = self.world.builder("server", host).config(config);
+        config
+    }
+
+    async fn process(&self, host: u8) -> Process {
+        let mut builder = self.world.builder("server", host).config(self.config());
         if host != SEED {
             builder = builder.join(format!("server@{}", ip(SEED)));
         }
