@@ -23,7 +23,7 @@ const METHOD: Method<(), ()> = Method::new("method");
 
 /// A value of the user.
 #[derive(Clone)]
-struct Token(Arc<&'static str>);
+struct Token(Arc<str>);
 
 impl Token {
     fn touch(&self) {}
@@ -40,7 +40,7 @@ struct Tokens(Vec<Token>);
 
 impl Tokens {
     fn add(&mut self, name: &'static str) -> Token {
-        let token = Token(Arc::new(name));
+        let token = Token(name.into());
         self.0.push(token.clone());
         token
     }
@@ -55,13 +55,13 @@ impl Tokens {
         store
     }
 
-    fn keys(&mut self, name: &'static str) -> impl Fn(&distribute::guest::GuestName) -> [&'static str; 1] + use<> {
+    fn keys(&mut self, name: &'static str) -> impl Fn(&distribute::guest::GuestName) -> [String; 1] + use<> {
         let token = self.add(name);
-        move |_| [*token.0]
+        move |_| [token.0.to_string()]
     }
 
-    fn held(&self) -> Vec<&'static str> {
-        self.0.iter().filter(|token| Arc::strong_count(&token.0) > 1).map(|token| *token.0).collect()
+    fn held(&self) -> Vec<&str> {
+        self.0.iter().filter(|token| Arc::strong_count(&token.0) > 1).map(|token| &*token.0).collect()
     }
 }
 
@@ -101,7 +101,7 @@ async fn each_feature_drops_the_values_of_the_user() {
         let queues = Queues::new(&node);
         queues.host(tokens.store("queues")).manage_dead_letters().await.unwrap();
         let token = tokens.add("worker");
-        tokio::spawn(queues.consumer(JOBS, "a").run(async move |_| Err(*token.0)));
+        tokio::spawn(queues.consumer(JOBS, "a").run(async move |_| Err(token.0.to_string())));
         let outbox = LocalOutbox::open(&node, tokens.store("outbox")).await.unwrap();
         outbox.send(JOBS, "k", &1).await.unwrap();
         outbox.flush().await.unwrap();

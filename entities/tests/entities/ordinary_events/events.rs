@@ -97,7 +97,7 @@ async fn take_offline(site: &Site, hosts: &[u8], time: Duration) {
     hosts.iter().for_each(|host| site.world.network.block_udp(ip(*host), false));
 }
 
-pub(super) async fn store_pauses(site: &mut Site, time: Duration) -> Expected {
+pub(super) async fn store_pauses(site: &Site, time: Duration) -> Expected {
     let end = tokio::time::Instant::now() + time;
     site.store.set_faults(move |_| Some(Fault::Delay(end - tokio::time::Instant::now())));
     sleep(time).await;
@@ -108,18 +108,18 @@ pub(super) async fn store_pauses(site: &mut Site, time: Duration) -> Expected {
     }
 }
 
-pub(super) async fn shop_is_offline(site: &mut Site, time: Duration) -> Expected {
+pub(super) async fn shop_is_offline(site: &Site, time: Duration) -> Expected {
     take_offline(site, &[SHOP, DEVICE], time).await;
     OUTAGE
 }
 
-pub(super) async fn worker_is_offline(site: &mut Site, time: Duration) -> Expected {
+pub(super) async fn worker_is_offline(site: &Site, time: Duration) -> Expected {
     take_offline(site, &[WORKER], time).await;
     Expected { disturbed: JOBS, repeated: JOBS, ..UNDISTURBED }
 }
 
 /// The worker still reaches the server through the others.
-pub(super) async fn pair_is_cut(site: &mut Site, is_both_ways: bool) -> Expected {
+pub(super) async fn pair_is_cut(site: &Site, is_both_ways: bool) -> Expected {
     let network = &site.world.network;
     network.cut_one_way(ip(WORKER), ip(SERVERS[1]));
     if is_both_ways {
@@ -131,7 +131,7 @@ pub(super) async fn pair_is_cut(site: &mut Site, is_both_ways: bool) -> Expected
 }
 
 /// The device still reaches the other gates.
-pub(super) async fn member_of_the_gate_is_cut_off(site: &mut Site) -> Expected {
+pub(super) async fn member_of_the_gate_is_cut_off(site: &Site) -> Expected {
     let gate: std::net::IpAddr = site.node(DEVICE).sessions()[0].name().host().to_string().parse().unwrap();
     let others: Vec<_> = site.centre().into_iter().chain([SHOP]).map(ip).filter(|host| *host != gate).collect();
     site.world.network.partition(&[gate], &others);
@@ -144,8 +144,9 @@ pub(super) async fn member_of_the_gate_is_cut_off(site: &mut Site) -> Expected {
     Expected { disturbed: OF_SHOP, delay: secs(70), ..CRASH }
 }
 
-pub(super) async fn nats_change_their_ports(site: &mut Site) -> Expected {
+pub(super) async fn nats_change_their_ports(site: &Site) -> Expected {
     site.world.network.rebind(ip(SHOP));
+    sleep(secs(1)).await;
     site.world.network.rebind(ip(DEVICE));
     Expected { delay: secs(3), ..UNDISTURBED }
 }
@@ -161,7 +162,7 @@ pub(super) async fn worker_moves(site: &mut Site) -> Expected {
     Expected { disturbed: JOBS, repeated: &[LongJobs], ..UNDISTURBED }
 }
 
-pub(super) async fn stuck_key(site: &mut Site) -> Expected {
+pub(super) async fn stuck_key(site: &Site) -> Expected {
     let account = Entities::<Account>::new(site.node(WORKER)).get("stuck");
     let calls = (0..1000).map(|_| account.charge(FOREIGN, secs(3600)).timeout(secs(20)).into_future());
     assert!(join_all(calls).await.iter().all(Result::is_err));
@@ -169,7 +170,7 @@ pub(super) async fn stuck_key(site: &mut Site) -> Expected {
 }
 
 /// Each other key has one call in 10 s.
-pub(super) async fn busy_key(site: &mut Site) -> Expected {
+pub(super) async fn busy_key(site: &Site) -> Expected {
     let account = Entities::<Account>::new(site.node(WORKER)).get("busy");
     for _ in 0..20 {
         let calls = (0..100).map(|_| account.charge(FOREIGN, millis(10)).into_future());
@@ -179,7 +180,7 @@ pub(super) async fn busy_key(site: &mut Site) -> Expected {
 }
 
 /// The first attempts take all places of the worker for 40 s.
-pub(super) async fn failing_jobs(site: &mut Site) -> Expected {
+pub(super) async fn failing_jobs(site: &Site) -> Expected {
     let queues = Queues::new(site.node(WORKER));
     for key in 0..64 {
         queues.send(SHORT_JOBS, format!("faulty {key}"), &FAULTY).await.unwrap();
@@ -190,7 +191,7 @@ pub(super) async fn failing_jobs(site: &mut Site) -> Expected {
     Expected { delay: secs(60), ..UNDISTURBED }
 }
 
-pub(super) async fn stuck_reader(site: &mut Site) -> Expected {
+pub(super) async fn stuck_reader(site: &Site) -> Expected {
     let node = site.node(WORKER);
     let screen = node.mailbox();
     for server in SERVERS {
@@ -203,7 +204,7 @@ pub(super) async fn stuck_reader(site: &mut Site) -> Expected {
     UNDISTURBED
 }
 
-pub(super) async fn failing_child(site: &mut Site) -> Expected {
+pub(super) async fn failing_child(site: &Site) -> Expected {
     let trainees = ClerkClient::new(site.node(WORKER), TRAINEES);
     for _ in 0..200 {
         trainees.stumble().cast().await.unwrap();
@@ -212,7 +213,7 @@ pub(super) async fn failing_child(site: &mut Site) -> Expected {
     UNDISTURBED
 }
 
-pub(super) async fn flooding_device(site: &mut Site) -> Expected {
+pub(super) async fn flooding_device(site: &Site) -> Expected {
     let neighbour = site.guest(NEIGHBOUR).await;
     neighbour.ready().await.unwrap();
     while neighbour.sessions() != site.node(DEVICE).sessions() {
@@ -229,7 +230,7 @@ pub(super) async fn flooding_device(site: &mut Site) -> Expected {
     UNDISTURBED
 }
 
-pub(super) async fn full_disk(site: &mut Site) -> Expected {
+pub(super) async fn full_disk(site: &Site) -> Expected {
     site.store.set_faults(|operation| {
         let needs_space = matches!(operation, StoreOperation::Save(_) | StoreOperation::SaveRecords(_));
         needs_space.then(|| Fault::Fail(StoreError::Full("planned".to_owned())))
@@ -239,14 +240,14 @@ pub(super) async fn full_disk(site: &mut Site) -> Expected {
     Expected { disturbed: STORED, repeated: &[Timers], ..UNDISTURBED }
 }
 
-pub(super) async fn many_idle_queues(site: &mut Site) -> Expected {
+pub(super) async fn many_idle_queues(site: &Site) -> Expected {
     let _workers: JoinSet<_> = site.idle_consumers().map(|it| it.run(async |_| Err("it has no messages"))).collect();
     sleep(secs(20)).await;
     UNDISTURBED
 }
 
 /// Downloads fill 256 kbit/s from each server.
-pub(super) async fn slow_path(site: &mut Site) -> Expected {
+pub(super) async fn slow_path(site: &Site) -> Expected {
     let usual = Conditions::default().latency(millis(40));
     let mut downloads = JoinSet::new();
     for server in SERVERS {
@@ -295,7 +296,7 @@ pub(super) async fn server_is_drained(site: &mut Site) -> Expected {
     MOVE
 }
 
-pub(super) async fn revocation(site: &mut Site) -> Expected {
+pub(super) async fn revocation(site: &Site) -> Expected {
     let neighbour = site.guest(NEIGHBOUR).await;
     neighbour.call(GATE, REPORT, FOREIGN).await.unwrap();
     let mut list = Revocations::default();
