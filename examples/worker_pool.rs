@@ -32,7 +32,6 @@ struct Worker;
 
 #[distribute::actor]
 impl Worker {
-    #[idempotent]
     async fn count_primes(&self, below: u32) -> usize {
         say!("starts job {below}");
         tokio::task::spawn_blocking(move || primes_below(below)).await.expect("no panic")
