@@ -356,7 +356,10 @@ impl Ownership {
 
     pub(crate) fn handle(&mut self, input: Input, now: Time) {
         match input {
-            Input::Response(response) => self.on_response(response, now),
+            Input::Response(response) => {
+                self.on_response(response, now);
+                self.close_unless_kept();
+            }
             Input::Idle { shard, epoch } => {
                 if let Some(held) = self.held.get_mut(&shard).filter(|held| **held == (epoch, Tenure::Closing)) {
                     held.1 = Tenure::Closed;
@@ -378,9 +381,6 @@ impl Ownership {
             Input::Retire(keep) => self.retire(keep, now),
             Input::Drain => self.retire(Keep::Nothing, now),
         }
-        if !self.keeps_shards() {
-            self.close(usize::MAX);
-        }
     }
 
     fn retire(&mut self, keep: Keep, now: Time) {
@@ -390,6 +390,13 @@ impl Ownership {
         self.is_draining = true;
         self.keep = self.keep.min(keep);
         self.needs_plan = true;
+        self.close_unless_kept();
+    }
+
+    fn close_unless_kept(&mut self) {
+        if !self.keeps_shards() {
+            self.close(usize::MAX);
+        }
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
