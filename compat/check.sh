@@ -95,7 +95,10 @@ programs() {
         # Its tests use its optional dependencies directly.
         edit "$work/programs/entities/Cargo.toml" -e 's|^\[features\]|&\ndefault = ["metrics", "postgres", "sqlite"]|'
     fi
-    ! is_since 0.1.3 || require_features "$work/programs/feeds/Cargo.toml" distribute-feeds
+    if is_since 0.1.3; then
+        require_features "$work/programs/feeds/Cargo.toml" distribute-feeds
+        edit "$work/programs/feeds/Cargo.toml" -e 's|^\[features\]|&\ndefault = ["metrics"]|'
+    fi
     use_library "$work/programs" "$root" "${members[@]}"
     # Deprecations are allowed.
     (cd "$work/programs" && cargo check --workspace --bins --examples --tests)
