@@ -127,35 +127,35 @@ impl NodeTask {
             let timeout = timeouts.into_iter().flatten().min();
             // No branch waits, so the loop always reacts to the next event.
             tokio::select! {
-                            biased;
-                            () = sleep_until(timeout) => {
-                                // Read the packets that have already arrived first: a member that is about to time out may have
-                                // responded.
-                                self.drain_packets(&mut packets);
-                                self.handle_timeout();
-                                if deadline.is_some_and(|deadline| now() >= deadline) {
-                                    break;
-                                }
-                            }
-                            Some(command) = commands.recv() => {
-                                if let Command::Stop { by, step_timeout } = &command
-                                    && stop_by.is_none()
-                                {
-                                    tracing::info!(target: target::NODE, "node stopping");
-                                    stop_by = Some(*by);
-            self.leaving.step_timeout = *step_timeout;
-                                    accepting.abort();
-                                }
-                                if matches!(command, Command::Connection(ConnectionCommand::Closed { .. })) {
-                                    // The packets of a connection arrived before it ended.
-                                    self.drain_packets(&mut packets);
-                                }
-                                self.handle(command);
-                            }
-                            Some(packet) = packets.recv() => self.on_packet(packet),
-                            Some(events) = self.ports.next() => events.into_iter().for_each(|event| self.on_port_event(event)),
-                            Some(_) = self.tasks.join_next() => {}
-                        }
+                biased;
+                () = sleep_until(timeout) => {
+                    // Read the packets that have already arrived first: a member that is about to time out may have
+                    // responded.
+                    self.drain_packets(&mut packets);
+                    self.handle_timeout();
+                    if deadline.is_some_and(|deadline| now() >= deadline) {
+                        break;
+                    }
+                }
+                Some(command) = commands.recv() => {
+                    if let Command::Stop { by, step_timeout } = &command
+                        && stop_by.is_none()
+                    {
+                        tracing::info!(target: target::NODE, "node stopping");
+                        stop_by = Some(*by);
+                        self.leaving.step_timeout = *step_timeout;
+                        accepting.abort();
+                    }
+                    if matches!(command, Command::Connection(ConnectionCommand::Closed { .. })) {
+                        // The packets of a connection arrived before it ended.
+                        self.drain_packets(&mut packets);
+                    }
+                    self.handle(command);
+                }
+                Some(packet) = packets.recv() => self.on_packet(packet),
+                Some(events) = self.ports.next() => events.into_iter().for_each(|event| self.on_port_event(event)),
+                Some(_) = self.tasks.join_next() => {}
+            }
             self.drain_outputs();
             self.finish_leave_if_settled();
             self.notify_replaced();

@@ -105,8 +105,8 @@ impl Settings {
 ///
 /// # Errors
 /// [`HostError`] if a setting is invalid, if the node already hosts the kind or is draining, if a running host has
-/// another store, or if the store fails or lacks the timers of the kind. An unavailable store is tried for the duration of a lease, unless
-/// [`wait_for_store`](Self::wait_for_store) is set.
+/// another store, or if the store fails or lacks the timers of the kind. An unavailable store is tried for the duration of a
+/// lease, unless [`wait_for_store`](Self::wait_for_store) is set.
 ///
 /// # Cancel safety
 /// If the future is dropped, the node gives back the shards that it has taken, and is no host.

@@ -69,7 +69,8 @@ impl Node {
 /// # Shutdown
 /// [`Node::shutdown`] stops all trees concurrently, before the node leaves the cluster. In its turn, each running actor
 /// [drains](super::ActorRef::drain) its mailbox. After the timeout of the shutdown, the next child waits for at most half
-/// of the remaining time. A dropped node keeps no order. A tree that ends does not wait for an actor that awaits a drain or shutdown of the node.
+/// of the remaining time. A dropped node keeps no order. A tree that ends does not wait for an actor that awaits a drain
+/// or shutdown of the node.
 #[derive(Clone)]
 pub struct Supervisor(Arc<Handle>);
 
