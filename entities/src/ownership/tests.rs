@@ -1,8 +1,9 @@
 //! Model check of the state machine: up to three hosts with two shards, without a limit of time.
 //!
-//! Hosts start at any time, act in any order, and one may drain. A *fault* loses a request or its response, applies a failed request at any
-//! later time, or pauses a host for any time: between two requests, before the store has its request, or before the
-//! response. A host that never resumes has crashed. `LONG_TESTS` adds a fault.
+//! Hosts start at any time, act in any order, and one may drain, at once or in the phases of a shutdown.
+//! A *fault* loses a request or its response, applies a failed request at any later time, or pauses a host for any time:
+//! between two requests, before the store has its request, or before the response. A host that never resumes has crashed.
+//! `LONG_TESTS` adds a fault.
 //!
 //! - Safety, in every state: a host with a lease serves only shards whose row has its id and its epoch.
 //! - Recovery, after every tick: without further faults, running hosts serve all shards within [`RECOVERY`] ticks.
@@ -73,6 +74,7 @@ enum Step {
     PauseBeforeResponse,
     Resume,
     Idle,
+    Retire(Keep),
     Drain,
 }
 
@@ -173,6 +175,7 @@ impl World {
                 host.pause = Some(Pause::BetweenRequests);
                 return true;
             }
+            Step::Retire(keep) => Input::Retire(keep),
             Step::Drain => Input::Drain,
             Step::Idle => {
                 let closing = (0..).zip(&mut host.serving).find(|(_, it)| matches!(it, Some((_, true))));
@@ -295,7 +298,9 @@ impl World {
             match action {
                 Action::Host(at, step) if !next.step(at, step, bounds.flaw) => return false,
                 Action::Host(_, Step::Request | Step::Resume | Step::Idle) => {}
-                Action::Host(_, Step::Drain) => next.drains += 1,
+                Action::Host(at, Step::Retire(_) | Step::Drain) => {
+                    next.drains += u8::from(!self.hosts[at].machine.is_draining)
+                }
                 Action::Host(..) => next.faults += 1,
                 Action::Start => {
                     let machine = Ownership::new(PARAMS, 100 * next.hosts.len() as u64, NOW);
@@ -334,7 +339,9 @@ impl World {
             for fault in faults.iter().filter(|fault| has_request || **fault == Step::Pause) {
                 step(*fault);
             }
-            if self.drains < bounds.drains {
+            if host.machine.is_draining || self.drains < bounds.drains {
+                step(Step::Retire(Keep::All));
+                step(Step::Retire(Keep::WithoutSuccessor));
                 step(Step::Drain);
             }
         }
@@ -361,7 +368,8 @@ impl World {
             if (0..200).all(|_| work()) {
                 return false;
             }
-            let hosts = running.iter().map(|at| &self.hosts[*at]).filter(|host| !host.machine.is_draining);
+            let hosts = running.iter().map(|at| &self.hosts[*at]);
+            let hosts = hosts.filter(|host| host.machine.keeps_shards() && !host.machine.has_left());
             let is_served = |shard: usize| {
                 hosts.clone().any(|host| NOW < host.machine.lease_end() && host.serving[shard].is_some())
             };
