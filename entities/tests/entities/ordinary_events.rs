@@ -40,6 +40,7 @@ const FAILING: &[(&str, &[Row])] = &[
     ("pair_is_cut_one_way", &[ShortJobs, LongJobs, Outboxes]),
     ("address_in_the_name_of_the_worker_changes", &[ShortJobs, LongJobs, Outboxes]),
     // A member that was declared dead gets no report of its gap. A forgotten publisher repeats its history.
+    ("shop_is_offline_for_5_seconds", &[Broadcasts]),
     ("shop_is_offline_for_20_seconds", &[Broadcasts]),
     ("shop_is_offline_for_15_minutes", &[Broadcasts, Feeds]),
     // The same gap. A guest also stays at a gate that cannot serve it.
@@ -69,7 +70,8 @@ fn check(name: &str, layout: Layout, event: impl AsyncFn(&mut Site) -> Expected)
     let listed = FAILING.iter().find(|(event, _)| *event == name).map_or(&[][..], |(_, rows)| rows);
     let mut passing = listed.to_vec();
     let mut faults = Vec::new();
-    for seed in kit::test_env::seeds(1..2) {
+    // With this seed, already the outage of 5 s lets the shop be declared dead.
+    for seed in kit::test_env::seeds(2..3) {
         let with_event = run(seed, layout, &event);
         let mut usual = WITHOUT_EVENT.lock().unwrap();
         let usual = usual.entry((seed, layout)).or_insert_with(|| run(seed, layout, events::nothing));
