@@ -314,7 +314,6 @@ impl NameTable {
     }
 
     /// Calls `visit` with each name of a shard and its owner, in any order.
-    #[cfg(feature = "macros")]
     pub(crate) fn visit(&self, shard: usize, mut visit: impl FnMut(&str, &NameOwner)) {
         let shard = self.shards[shard].read().unwrap_or_else(PoisonError::into_inner);
         for (name, owner) in shard.iter() {
