@@ -228,7 +228,7 @@ impl Cluster {
 
     /// Returns whether the tool is a guest. Its gate then forwards each query, as the contact.
     pub(crate) fn is_guest(&self) -> bool {
-        distribute::__private::is_guest(&self.node)
+        distribute::__companion::is_guest(&self.node)
     }
 
     /// Returns the member through which the tool reaches a node, if it cannot dial the node.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use distribute::__private::{Field, Form, Signature};
+use distribute::__companion::{Field, Form, Signature};
 use distribute::NodeName;
 use distribute::inspect::PageRequest;
 use serde::Serialize;

@@ -1,6 +1,6 @@
 //! The keys of entities, with their hosts and states.
 
-use distribute::__private::read_named;
+use distribute::__companion::read_named;
 use distribute::error::ParseError;
 use distribute::{Message, Method, NodeName};
 use distribute_entities::__private::{KeyRequest, KeysRequest};

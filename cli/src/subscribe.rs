@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use distribute::__private::read_named;
+use distribute::__companion::read_named;
 use distribute::{Bytes, MailboxId};
 use distribute_feeds::__private::{PUBLISHERS_PREFIX, check_pattern, untyped};
 use distribute_feeds::stats::PublisherStats;

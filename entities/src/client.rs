@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use distribute::__private::{retry_call, trace_failure};
+use distribute::__companion::{retry_call, trace_failure};
 use distribute::error::{CallError, CodecError, SendError};
 use distribute::{CallContext, Effect, Node, NodeId, Retry};
 use tokio::time::Instant;

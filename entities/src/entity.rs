@@ -4,7 +4,7 @@
 use std::fmt::Display;
 use std::time::SystemTime;
 
-use distribute::__private::{Coder, Sendable};
+use distribute::__companion::{Coder, Sendable};
 use distribute::message::Shapes;
 use distribute::{Message, Method};
 

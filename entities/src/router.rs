@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use distribute::__private::{round_trip, silence};
+use distribute::__companion::{round_trip, silence};
 use distribute::error::{CallError, ConnectError, SendError};
 use distribute::membership::Membership;
 use distribute::node::WeakNode;
@@ -108,7 +108,7 @@ impl Router {
             kind,
             node: node.downgrade(),
             call_timeout: node.config().call_timeout,
-            is_of_guest: distribute::__private::is_guest(node),
+            is_of_guest: distribute::__companion::is_guest(node),
             short_step_timeout: node.config().connect_timeout / 5,
             membership: node.membership(),
             group: protocol::group(kind),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distribute::__private::{is_guest, is_hidden};
+use distribute::__companion::{is_guest, is_hidden};
 use distribute::error::{CodecError, ConnectError, OtherError, ParseError, RegistryError, Retryable};
 use distribute::membership::HealthIssue;
 use distribute::{Effect, Node, NodeId};

@@ -14,7 +14,7 @@ mod protocol;
 
 use std::time::Duration;
 
-use distribute::__private::GuestCall;
+use distribute::__companion::GuestCall;
 use distribute::guest::Gate;
 use tokio::sync::watch;
 use tokio::time::sleep;

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribute::__private::write_named;
+use distribute::__companion::write_named;
 use distribute::message::Envelope;
 use distribute::{Bytes, MailboxId, Message, Node};
 use tokio::sync::oneshot;

@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use distribute::__private::{Duty, Phase, add_duty, runtime, serve_until_drained};
+use distribute::__companion::{Duty, Phase, add_duty, runtime, serve_until_drained};
 use distribute::error::RegistryError;
 use distribute::{Mailbox, Node};
 use tokio::sync::oneshot;
@@ -115,7 +115,7 @@ impl Running {
     fn announce(&self) -> Result<(), FeedError> {
         let Self { node, source, mailbox, .. } = self;
         #[cfg(feature = "guests")]
-        if distribute::__private::is_guest(node) {
+        if distribute::__companion::is_guest(node) {
             runtime(node).spawn(crate::guests::forwarder::run(node.clone(), source.clone()));
             return Ok(());
         }

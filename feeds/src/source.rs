@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use distribute::__private::is_guest;
+use distribute::__companion::is_guest;
 use distribute::{Group, MailboxId, Node, NodeId};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;

@@ -7,7 +7,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 
-use distribute::__private::runtime;
+use distribute::__companion::runtime;
 use distribute::{Mailbox, MailboxId, Node, NodeId};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;

@@ -132,7 +132,7 @@ impl RawSubscription {
             from_gate: None,
         };
         #[cfg(feature = "guests")]
-        if distribute::__private::is_guest(&node) {
+        if distribute::__companion::is_guest(&node) {
             let mut subscription = subscription;
             let (events, publishers) = GateEvents::start(node, feed, pattern, from == Position::History).await?;
             subscription.from_gate = Some(events);

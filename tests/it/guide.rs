@@ -13,6 +13,7 @@ const TYPES: [&str; 2] = ["Node", "NodeBuilder"];
 
 /// Public items that the guide does not name, with the reasons.
 const EXCEPTIONS: &[(&str, &str)] = &[
+    ("distribute::__companion", "hidden; only entities, feeds and the tool use it"),
     ("distribute::__private", "hidden; only generated code uses it"),
     ("distribute::internals", "hidden; only the benchmarks use it"),
 ];

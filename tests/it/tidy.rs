@@ -263,7 +263,8 @@ fn architecture_names_every_unit() {
 #[test]
 fn each_public_item_has_one_path() {
     let lib = &Sources::of_crate().files[&Vec::new()];
-    let is_public = |path: &&SourcePath| path.is_use && path.module.first().is_none_or(|module| module != "__private");
+    let is_public =
+        |path: &&SourcePath| path.is_use && path.module.first().is_none_or(|module| !module.starts_with("__"));
     let exports: Vec<_> = lib.paths.iter().filter(is_public).collect();
     let root: BTreeSet<_> =
         exports.iter().filter(|path| path.module.is_empty()).filter_map(|path| path.segments.last()).collect();

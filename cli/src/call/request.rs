@@ -2,7 +2,7 @@
 
 use std::io::{Read, stdin};
 
-use distribute::__private::{Field, Form, ServedType};
+use distribute::__companion::{Field, Form, ServedType};
 
 use crate::describe::{Arguments, Described};
 use crate::json::{Json, Object};

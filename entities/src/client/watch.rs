@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use distribute::__private::Sendable;
+use distribute::__companion::Sendable;
 use distribute::error::{CallError, SendError};
 use distribute::message::Envelope;
 use distribute::{Message, Node};

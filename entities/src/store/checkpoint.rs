@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use distribute::__private::{Duty, Phase, add_duty};
+use distribute::__companion::{Duty, Phase, add_duty};
 use distribute::Node;
 
 use super::DynStore;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use distribute::__private::{Phase, add_duty, max_message_size, runtime, serve_until_drained};
+use distribute::__companion::{Phase, add_duty, max_message_size, runtime, serve_until_drained};
 use distribute::error::{CallError, RegistryError, SendError};
 use distribute::membership::Membership;
 use distribute::node::WeakNode;

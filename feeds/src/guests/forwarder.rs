@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use distribute::__private::max_message_size;
+use distribute::__companion::max_message_size;
 use distribute::guest::GATE;
 use distribute::{Bytes, Node};
 

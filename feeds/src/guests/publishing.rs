@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use distribute::__private::{GuestCall, GuestRule};
+use distribute::__companion::{GuestCall, GuestRule};
 use distribute::guest::{Gate, GuestName};
 use distribute::message::Envelope;
 use distribute::rpc::{RequestStream, StreamSender};

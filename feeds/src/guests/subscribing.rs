@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use distribute::__private::{GuestRule, max_message_size};
+use distribute::__companion::{GuestRule, max_message_size};
 use distribute::guest::{Gate, GuestName};
 use distribute::message::Envelope;
 use distribute::rpc::StreamSender;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distribute::__private::{Duty, round_trip};
+use distribute::__companion::{Duty, round_trip};
 use distribute::Node;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};

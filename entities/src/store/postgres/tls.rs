@@ -44,7 +44,7 @@ impl Tls {
             "require" | "verify-ca" | "verify-full" => (SslMode::Require, None),
             _ => return Err(format!("invalid value for option `sslmode`; use {MODES}")),
         };
-        let provider = distribute::__private::crypto();
+        let provider = distribute::__companion::crypto();
         let paths = Paths::of(extras);
         let revocations = match paths.revocations.as_deref().map(Revocations::read) {
             Some(Err(reason)) if extras.revocation_file.is_some() => return Err(reason),
@@ -84,7 +84,7 @@ fn read_identity(paths: &Paths) -> Result<CertifiedKey, String> {
     let key = PrivateKeyDer::from_pem_slice(&read_pem(path)?);
     let path = path.display();
     let key = key.map_err(|_| format!("{path}: no unencrypted private key in PEM format"))?;
-    let key = distribute::__private::crypto().key_provider.load_private_key(key);
+    let key = distribute::__companion::crypto().key_provider.load_private_key(key);
     Ok(CertifiedKey::new(read_certificates(chain)?, key.map_err(|error| format!("{path}: {error}"))?))
 }
 
