@@ -1,6 +1,7 @@
 //! State shared by the node task, its connections and all handles.
 
 pub(crate) mod addresses;
+pub(crate) mod backoff;
 pub(crate) mod commands;
 pub(crate) mod current;
 mod decoding;

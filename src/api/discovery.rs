@@ -26,6 +26,7 @@ use crate::event_log::target;
 use crate::id::{HostName, NO_PORT, NodeName};
 use crate::proto::membership::Member;
 use crate::shared::Shared;
+use crate::shared::backoff::{Backoff, BackoffPolicy};
 
 /// A source of seeds, such as a file, a cloud API or a service registry.
 ///
@@ -252,6 +253,14 @@ const MAX_CONCURRENT_DIALS: usize = 4;
 /// First delay between rounds while no member is found. It doubles up to `reconnect_interval`.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 
+fn search_policy(shared: &Shared) -> BackoffPolicy {
+    BackoffPolicy {
+        operation: "search for members",
+        first: FIRST_DELAY,
+        longest: shared.config.membership.reconnect_interval,
+    }
+}
+
 /// Looks for other members until the node stops. While the node is alone, each round tries all seeds. Later rounds try
 /// one seed, to merge clusters that formed separately.
 pub(crate) async fn search(shared: Arc<Shared>, seeds: Seeds, seed: u64, joins: Arc<Joins>) {
@@ -284,7 +293,7 @@ impl Search {
         if let Some(uplink) = self.shared.clone().uplink() {
             return Box::pin(self.keep_gate(uplink)).await;
         }
-        let mut delay = FIRST_DELAY;
+        let mut backoff = Backoff::with_seed(self.rng.get_seed(), search_policy(&self.shared));
         while !self.shared.is_drained() && !self.shared.members.is_closed() {
             let start = tokio::time::Instant::now();
             let seeds = self.unknown_seeds().await;
@@ -295,13 +304,10 @@ impl Search {
                 self.try_all(seeds.into_iter().take(1).collect()).await;
             }
             if self.is_alone() {
-                let longest = self.shared.config.membership.reconnect_interval;
-                let next = self.jittered(delay.min(longest));
-                delay = (delay * 2).min(longest);
                 // A dial that timed out has sent nothing for seconds, so its time counts.
-                tokio::time::sleep_until(start + next).await;
+                tokio::time::sleep_until(start + backoff.next_delay()).await;
             } else {
-                delay = FIRST_DELAY;
+                backoff.reset();
                 let next = self.jittered(self.shared.config.membership.sync_interval);
                 let alone = self.shared.members.wait_for(|members| members.is_alone().then_some(()));
                 let _ = tokio::time::timeout(next, alone).await;

@@ -1,13 +1,14 @@
 //! The task that equal watches of one node share.
 //!
 //! It subscribes to the changes of a key, and calls the method after each one. Calls are linearizable, so their results are
-//! saved and in order, also across hosts. Without a subscription, such as on a host of version 0.1.1, it calls each second.
+//! saved and in order, also across hosts. Without a subscription, such as on a host of version 0.1.1, it polls.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use distribute::__companion::{Backoff, BackoffPolicy};
 use distribute::error::{CallError, SendError};
 use distribute::message::Envelope;
 use distribute::node::WeakNode;
@@ -26,6 +27,8 @@ const MIN_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Longest time between two attempts, and the time between two checks of the owner.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+const ATTEMPTS: BackoffPolicy = BackoffPolicy { operation: "watch", first: MIN_DELAY, longest: INTERVAL };
 
 /// Time without a packet after which a host may have failed. A quiet connection is pinged sooner, and a lease lasts longer.
 const MAX_SILENCE: Duration = Duration::from_millis(4500);
@@ -201,7 +204,7 @@ impl Task {
         let latest = watch::Sender::<Latest>::new(Err(SHUTDOWN));
         let mut joiners = Vec::new();
         let mut timeout = self.timeout;
-        let mut delay = MIN_DELAY;
+        let mut backoff = Backoff::of_weak(&self.client.router.node, ATTEMPTS);
         loop {
             self.demand.needs_call.notified().await;
             joiners.append(&mut lock(&self.demand.joiners));
@@ -222,8 +225,7 @@ impl Task {
             match result {
                 Err(error) if !is_final(&error) => {
                     joiners.retain(|joiner| !joiner.is_closed());
-                    sleep(delay).await;
-                    delay = INTERVAL.min(2 * delay);
+                    backoff.wait(&error).await;
                     self.demand.needs_call.notify_one();
                 }
                 result => {
@@ -234,7 +236,7 @@ impl Task {
                     for joiner in joiners.drain(..) {
                         let _ = joiner.send(latest.subscribe());
                     }
-                    delay = MIN_DELAY;
+                    backoff.reset();
                 }
             }
         }
@@ -249,23 +251,30 @@ impl Task {
 
     /// Asks for a call after each change, and after each time without a subscription.
     async fn follow_changes(&self) {
-        let mut delay = MIN_DELAY;
+        let mut backoff = Backoff::of_weak(&self.client.router.node, ATTEMPTS);
         loop {
-            if let Ok(host) = self.owner() {
-                let mut on_change = || {
-                    self.demand.needs_call.notify_one();
-                    delay = MIN_DELAY;
-                };
-                let kind = self.client.router.kind;
-                let end = self.follow(&host, protocol::follow_method(kind), MAX_SILENCE, &mut on_change).await;
-                if matches!(end, Err(CallError::NoSuchMethod(_))) {
-                    let _ = self.follow(&host, protocol::changes_method(kind), Duration::ZERO, &mut on_change).await;
-                }
-            }
+            let end = self.follow_owner(&mut backoff).await;
             // The call also finds the new owner.
             self.demand.needs_call.notify_one();
-            sleep(delay).await;
-            delay = INTERVAL.min(2 * delay);
+            match end {
+                Ok(()) => backoff.wait(&"the key has another host, or none").await,
+                Err(error) => backoff.wait(&error).await,
+            }
+        }
+    }
+
+    async fn follow_owner(&self, backoff: &mut Backoff) -> Result<(), CallError> {
+        let Ok(host) = self.owner() else { return Ok(()) };
+        let mut on_change = || {
+            self.demand.needs_call.notify_one();
+            backoff.reset();
+        };
+        let kind = self.client.router.kind;
+        match self.follow(&host, protocol::follow_method(kind), MAX_SILENCE, &mut on_change).await {
+            Err(CallError::NoSuchMethod(_)) => {
+                self.follow(&host, protocol::changes_method(kind), Duration::ZERO, &mut on_change).await
+            }
+            end => end,
         }
     }
 

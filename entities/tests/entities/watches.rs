@@ -1,6 +1,6 @@
 //! Live views, and effects after a save.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use distribute::error::{CallError, SendError};
 use distribute::trace::TraceId;
@@ -13,6 +13,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, RECOVERY};
+use crate::log::Log;
 
 fn fail_saves(store: &MemoryStore, fault: Fault) {
     store.set_faults(move |operation| matches!(operation, StoreOperation::Save(_)).then(|| fault.clone()));
@@ -108,6 +109,29 @@ async fn watches_of_many_keys_count_as_streams() {
     sleep(secs(5)).await;
     assert!(host.node.stats().calls.handlers >= watches.len());
     assert_eq!(host.node.stats().calls.overloaded, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn watching_nodes_retry_at_different_times_after_an_outage() {
+    let cluster = Cluster::new().await;
+    let host = cluster.host(1).await;
+    let mut watchers = Vec::new();
+    for number in 100..200 {
+        let node = cluster.node(number).await;
+        let mut watch = Entities::<Log>::new(&node).get("a").numbers().watch();
+        assert_eq!(watch.next().await, Some(Ok(vec![])));
+        watchers.push((node, watch));
+    }
+    host.node.shutdown().await;
+    sleep(secs(5)).await;
+    let (log, _guard) = kit::log::Log::capture_target("distribute::node", tracing::Level::DEBUG);
+    let mut retries = Vec::new();
+    for _ in 0..50 {
+        sleep(millis(20)).await;
+        retries.push(log.with_message("waiting to retry").len());
+    }
+    assert!(retries[49] >= watchers.len());
+    assert!(BTreeSet::from_iter(&retries).len() >= 40, "most intervals have a retry: {retries:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -22,7 +22,7 @@ const MAX_BACKLOG: u64 = 1000;
 pub(crate) async fn run(node: Node, source: Arc<Source>) {
     let mut has_ended = source.has_ended.subscribe();
     let forwarding = async {
-        let mut retry = Retry::new();
+        let mut retry = Retry::new(&node);
         while node.ready().await.is_ok() {
             let Err(failure) = call(&node, &source).await;
             let obstacle = retry.on_failure(&source.feed, failure);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use distribute::__companion::{Backoff, BackoffPolicy};
 use distribute::error::CallError;
 use distribute::{Event, Node};
 use tokio::time::{Instant, timeout};
@@ -10,11 +11,11 @@ use crate::TARGET;
 
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-const MIN_PAUSE: Duration = Duration::from_millis(50);
-const MAX_PAUSE: Duration = Duration::from_secs(10);
+const CALLS: BackoffPolicy =
+    BackoffPolicy { operation: "feed of a guest", first: Duration::from_millis(50), longest: Duration::from_secs(10) };
 
-/// Pause from which a missing method or a limit counts as a refusal. A gate opens its feeds soon after its start.
-const LASTING: Duration = Duration::from_secs(1);
+/// Time from which a missing method or a limit counts as a refusal. A gate opens its feeds soon after its start.
+const LASTING: Duration = Duration::from_millis(1500);
 
 /// Reason for the end of a call.
 pub(super) enum Failure {
@@ -31,30 +32,37 @@ impl From<CallError> for Failure {
 }
 
 pub(super) struct Retry {
-    pause: Duration,
+    backoff: Backoff,
+    /// Time since which each call has met a missing method or a limit.
+    rejected_since: Option<Instant>,
     last_start: Instant,
     logged: Option<String>,
 }
 
 impl Retry {
-    pub(super) fn new() -> Self {
-        Self { pause: MIN_PAUSE, last_start: Instant::now(), logged: None }
+    pub(super) fn new(node: &Node) -> Self {
+        Self { backoff: Backoff::new(node, CALLS), rejected_since: None, last_start: Instant::now(), logged: None }
     }
 
     /// Returns the reason if the gate will refuse the next call too, and logs it once.
     pub(super) fn on_failure(&mut self, feed: &str, failure: Failure) -> Option<String> {
-        if self.last_start.elapsed() > MAX_PAUSE {
-            self.pause = MIN_PAUSE;
+        if self.last_start.elapsed() > CALLS.longest {
+            self.backoff.reset();
+            self.rejected_since = None;
         }
+        let is_rejected = matches!(failure, Failure::Call(CallError::NoSuchMethod(_) | CallError::Overloaded));
+        let since = self.rejected_since.unwrap_or_else(Instant::now);
+        self.rejected_since = is_rejected.then_some(since);
+        let is_lasting = since.elapsed() >= LASTING;
         let reason = match failure {
             Failure::Refused(reason) => Some(reason),
             Failure::Call(CallError::PermissionDenied(method)) => {
                 Some(format!("the credential does not list {method:?}"))
             }
-            Failure::Call(CallError::NoSuchMethod(method)) if self.pause >= LASTING => {
+            Failure::Call(CallError::NoSuchMethod(method)) if is_lasting => {
                 Some(format!("it does not serve {method:?}; see `Feed::allow_publishing` and `allow_subscribing`"))
             }
-            Failure::Call(CallError::Overloaded) if self.pause >= LASTING => {
+            Failure::Call(CallError::Overloaded) if is_lasting => {
                 Some("this guest or the gate has too many open streams".to_owned())
             }
             Failure::Call(_) | Failure::Ended => None,
@@ -70,8 +78,7 @@ impl Retry {
     pub(super) async fn pause(&mut self, node: &Node) {
         let mut sessions = node.subscribe();
         let changed = async { while let Some(Event::Snapshot(_)) = sessions.next().await {} };
-        let _ = timeout(self.pause, changed).await;
-        self.pause = MAX_PAUSE.min(2 * self.pause);
+        let _ = timeout(self.backoff.next_delay(), changed).await;
         self.last_start = Instant::now();
     }
 }

@@ -32,7 +32,7 @@ impl GateEvents {
         replays: bool,
     ) -> Result<(Self, Vec<MailboxId>), FeedError> {
         let mut caller =
-            Caller { node: node.clone(), feed, interest: Interest { pattern, replays }, retry: Retry::new() };
+            Caller { node: node.clone(), feed, interest: Interest { pattern, replays }, retry: Retry::new(&node) };
         let (updates, publishers) = caller.open().await?;
         caller.interest.replays = false;
         let (sender, batches) = mpsc::channel(1);

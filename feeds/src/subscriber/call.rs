@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use distribute::__companion::{Backoff, BackoffPolicy};
 use distribute::MailboxId;
 use distribute::error::{CallError, SendError};
 use distribute::membership::MemberState;
@@ -20,9 +21,12 @@ use crate::protocol::{FOLLOW, Open, Request, Response, Violation};
 use crate::router::link::{Link, Next};
 use crate::router::page::PageReader;
 
-/// Range of the pause after a failed call. It doubles while calls fail at once.
-const MIN_PAUSE: Duration = Duration::from_millis(50);
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// The pause grows while calls fail at once.
+const CALLS: BackoffPolicy = BackoffPolicy {
+    operation: "subscription to a feed",
+    first: Duration::from_millis(50),
+    longest: Duration::from_secs(1),
+};
 
 /// Time limit for the start of a call. The limits of dials and sessions usually end it sooner.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -42,7 +46,7 @@ enum Failure {
 type Last = Option<u64>;
 
 pub(super) async fn follow(state: Arc<State>, publisher: MailboxId, mut is_listed: watch::Receiver<bool>) {
-    let mut pause = MIN_PAUSE;
+    let mut backoff = Backoff::new(&state.node, CALLS);
     let last = loop {
         let started = Instant::now();
         let error = match call(&state, &publisher).await {
@@ -55,8 +59,10 @@ pub(super) async fn follow(state: Arc<State>, publisher: MailboxId, mut is_liste
         if state.with_link(&publisher, Link::on_call_failed) == Some(true) {
             tracing::info!(target: TARGET, feed = state.feed, %publisher, %error, "feed interrupted");
         }
-        pause = if started.elapsed() > MAX_PAUSE { MIN_PAUSE } else { MAX_PAUSE.min(2 * pause) };
-        sleep(pause).await;
+        if started.elapsed() > CALLS.longest {
+            backoff.reset();
+        }
+        backoff.wait(&error).await;
         if !may_return(&state, &publisher, &mut is_listed).await {
             break None;
         }
@@ -74,7 +80,7 @@ async fn may_return(state: &State, publisher: &MailboxId, is_listed: &mut watch:
         match state.node.membership().member(node.name()).filter(|member| member.id == *node).map(|member| member.state)
         {
             None | Some(MemberState::Left) => return false,
-            Some(MemberState::Dead) => _ = timeout(MAX_PAUSE, is_listed.changed()).await,
+            Some(MemberState::Dead) => _ = timeout(CALLS.longest, is_listed.changed()).await,
             Some(_) => return true,
         }
     }

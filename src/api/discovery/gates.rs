@@ -12,15 +12,18 @@ use crate::error::{AuthError, ConnectError, GuestRefusal};
 use crate::event_log::target;
 use crate::session::Session;
 use crate::shared::Shared;
+use crate::shared::backoff::{Backoff, BackoffPolicy};
 use crate::shared::commands::SessionCommand;
 use crate::shared::guests::{Uplink, UplinkStatus};
 use crate::transport::Connection;
 use crate::util::sync::lock;
 use crate::wire::Purpose;
 
-/// Bounds of the pause between two searches.
-const MIN_PAUSE: Duration = Duration::from_millis(500);
-const MAX_PAUSE: Duration = Duration::from_secs(15);
+const SEARCHES: BackoffPolicy = BackoffPolicy {
+    operation: "search for a gate",
+    first: Duration::from_millis(500),
+    longest: Duration::from_secs(15),
+};
 
 /// Pause after a refusal that will be repeated.
 const REFUSED_PAUSE: Duration = Duration::from_secs(60);
@@ -30,7 +33,7 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(1500);
 
 impl Search {
     pub(super) async fn keep_gate(&mut self, uplink: &Uplink) {
-        let mut pause = MIN_PAUSE;
+        let mut backoff = Backoff::with_seed(self.rng.get_seed(), SEARCHES);
         let mut last = None;
         loop {
             let version = self.shared.tls.version();
@@ -41,19 +44,19 @@ impl Search {
                     self.use_session(uplink, session, version).await;
                     self.joins.set_result(&seed, JoinResult::Failed(ConnectError::ConnectionLost));
                     last = Some(seed);
-                    if started.elapsed() > MAX_PAUSE {
-                        pause = MIN_PAUSE;
+                    if started.elapsed() > SEARCHES.longest {
+                        backoff.reset();
                     }
                 }
                 Err(_) if self.shared.tls.version() != version => {}
                 Err(error) => self.on_no_gate(uplink, error),
             }
             let is_refused = uplink.status.borrow().is_refused();
-            let delay = if is_refused { REFUSED_PAUSE + self.jittered(MAX_PAUSE) } else { self.jittered(pause) };
-            pause = match timeout(delay, self.until_new_credential(uplink, version)).await {
-                Ok(()) => MIN_PAUSE,
-                Err(_) => MAX_PAUSE.min(2 * pause),
-            };
+            let pause = backoff.next_delay();
+            let delay = if is_refused { REFUSED_PAUSE + self.jittered(SEARCHES.longest) } else { pause };
+            if timeout(delay, self.until_new_credential(uplink, version)).await.is_ok() {
+                backoff.reset();
+            }
         }
     }
 

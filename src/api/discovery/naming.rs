@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{FIRST_DELAY, Joins, Seed, Seeds};
+use super::{FIRST_DELAY, Joins, Seed, Seeds, search_policy};
 use crate::connection::establish::{Accepted, identify_address};
 use crate::connection::race::ATTEMPT_DELAY;
 use crate::error::{AuthError, ConnectError};
@@ -16,6 +16,7 @@ use crate::proto::bootstrap::BootstrapPlan;
 use crate::proto::node::directory::Input;
 use crate::shared::Shared;
 use crate::shared::addresses::MAX_ADDRESSES;
+use crate::shared::backoff::Backoff;
 use crate::shared::commands::DirectoryCommand;
 
 /// Time for which a seed is dialled that may be a load balancer, and the time between two dials.
@@ -83,7 +84,7 @@ pub(super) async fn explain_mismatch(shared: &Arc<Shared>, expected: &NodeName) 
 pub(crate) async fn name_seeds(shared: Arc<Shared>, seeds: Seeds, joins: Arc<Joins>) {
     let naming = async {
         joins.wait_tried().await;
-        let mut delay = FIRST_DELAY;
+        let mut backoff = Backoff::with_seed(shared.choices.seed(), search_policy(&shared));
         while !shared.members.is_closed() {
             // A node that has found a ready member usually needs no further dial.
             sleep(FIRST_DELAY).await;
@@ -91,8 +92,7 @@ pub(crate) async fn name_seeds(shared: Arc<Shared>, seeds: Seeds, joins: Arc<Joi
             let plan = current_plan(&shared, &seeds).await;
             shared.command(DirectoryCommand::Input(Input::Plan(plan)));
             let changed = shared.members.wait_for(|members| (members.live_count() != live).then_some(()));
-            let _ = tokio::time::timeout(delay, changed).await;
-            delay = (delay * 2).min(shared.config.membership.reconnect_interval);
+            let _ = tokio::time::timeout(backoff.next_delay(), changed).await;
         }
     };
     tokio::select! {

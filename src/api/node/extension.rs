@@ -4,9 +4,10 @@ use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::node::handle::Node;
+use crate::api::node::handle::{Node, WeakNode};
 use crate::config::{Config, Role};
 use crate::id::NodeId;
+use crate::shared::backoff::{Backoff, BackoffPolicy};
 use crate::shared::lifecycle::{Duty, Phase};
 use crate::util::clock::{Clock, now};
 use crate::util::sync::lock;
@@ -70,6 +71,18 @@ impl LeaseClock {
     /// Returns the time since an arbitrary start. Only differences between the values of one node have a meaning.
     pub fn now(&self) -> Duration {
         self.0.now()
+    }
+}
+
+impl Backoff {
+    /// Creates a backoff with a seed from the node, so that a simulation repeats its delays.
+    pub fn new(node: &Node, policy: BackoffPolicy) -> Self {
+        Self::with_seed(node.shared().choices.seed(), policy)
+    }
+
+    /// Like [`new`](Self::new). The seed is fixed if the node was dropped.
+    pub fn of_weak(node: &WeakNode, policy: BackoffPolicy) -> Self {
+        node.upgrade().map_or_else(|| Self::with_seed(0, policy), |node| Self::new(&node, policy))
     }
 }
 

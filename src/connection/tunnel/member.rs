@@ -16,6 +16,7 @@ use crate::error::ConnectError;
 use crate::event_log::target;
 use crate::id::NodeName;
 use crate::shared::Shared;
+use crate::shared::backoff::{Backoff, BackoffPolicy};
 use crate::transport::Connection;
 use crate::transport::connection::Progress;
 use crate::transport::tunnel::channels::Channels;
@@ -32,9 +33,11 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Duration from which a handshake on UDP counts as a stall. It allows for one lost packet.
 const HANDSHAKE_STALL: Duration = Duration::from_millis(1500);
 
-/// Range of the delay between two tests of UDP, which doubles after each failure.
+/// Delay between the first two tests of UDP.
 const MIN_TEST_DELAY: Duration = Duration::from_secs(5);
-const MAX_TEST_DELAY: Duration = Duration::from_secs(60);
+
+const LATER_TESTS: BackoffPolicy =
+    BackoffPolicy { operation: "test of UDP", first: Duration::from_secs(10), longest: Duration::from_secs(60) };
 
 /// Delay between two tests of UDP while the channel does not work either.
 const URGENT_TEST_DELAY: Duration = Duration::from_millis(500);
@@ -235,6 +238,7 @@ impl MemberPath {
     }
 
     async fn prefer_udp(&self) -> Infallible {
+        let mut backoff = Backoff::with_seed(self.shared.choices.seed(), LATER_TESTS);
         let mut delay = MIN_TEST_DELAY;
         loop {
             match self.test_udp().await {
@@ -242,7 +246,8 @@ impl MemberPath {
                     let start = Instant::now();
                     self.use_udp(address).await;
                     // Some firewalls pass a handshake, and then drop the packets of its connection.
-                    if start.elapsed() >= MAX_TEST_DELAY {
+                    if start.elapsed() >= LATER_TESTS.longest {
+                        backoff.reset();
                         delay = MIN_TEST_DELAY;
                     }
                 }
@@ -251,7 +256,7 @@ impl MemberPath {
             sleep(URGENT_TEST_DELAY).await;
             let mut ways = self.ways.subscribe();
             if timeout(delay - URGENT_TEST_DELAY, ways.wait_for(|ways| ways.channel != Way::Works)).await.is_err() {
-                delay = (2 * delay).min(MAX_TEST_DELAY);
+                delay = backoff.next_delay();
             }
         }
     }
