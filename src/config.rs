@@ -31,6 +31,9 @@ pub(crate) use self::role::Role;
 pub use self::traffic::{FlowControlConfig, RpcConfig};
 use crate::error::ConfigError;
 
+const DEFAULT_MAX_STREAMS: usize = 32 * 1024;
+const DEFAULT_MAX_STREAMS_PER_PEER: usize = 16 * 1024;
+
 /// Configuration of a node.
 ///
 /// Every setting has a default. The settings that programs change most often are plain fields. All others are in
@@ -87,7 +90,7 @@ pub struct Config {
     ///
     /// It is no limit for the process. Initial credit, send buffers and the requests of running handlers have their own
     /// settings. With 128 MiB and messages of up to 4 MiB, one host can send on about 1,200 streams, and have
-    /// 2.5 MB in flight.
+    /// 2.5 MB in flight. The streams of queues, feeds and watches have memory outside of the sum.
     pub memory_budget: Option<usize>,
     /// Maximum number of sessions. Default 16384, the same as
     /// [`membership.max_members`](MembershipConfig::max_members).
@@ -324,14 +327,24 @@ impl Config {
     /// Returns the effective value of [`RpcConfig::max_streams`].
     pub(crate) fn max_streams(&self) -> usize {
         let changed = Some(self.max_handlers).filter(|max| *max != Self::default().max_handlers);
-        self.rpc.max_streams.or(changed).unwrap_or(32 * 1024)
+        self.rpc.max_streams.or(changed).unwrap_or(DEFAULT_MAX_STREAMS)
     }
 
     /// Returns the effective value of [`RpcConfig::max_streams_per_peer`].
     pub(crate) fn max_streams_per_peer(&self) -> usize {
         let default = RpcConfig::default().max_handlers_per_peer;
         let changed = Some(self.rpc.max_handlers_per_peer).filter(|max| *max != default);
-        self.rpc.max_streams_per_peer.or(changed).unwrap_or(16 * 1024)
+        self.rpc.max_streams_per_peer.or(changed).unwrap_or(DEFAULT_MAX_STREAMS_PER_PEER)
+    }
+
+    /// Returns the maximum number of handlers for the streams of queues, feeds and watches.
+    pub(crate) fn max_library_streams(&self) -> usize {
+        self.max_streams().max(DEFAULT_MAX_STREAMS)
+    }
+
+    /// Returns the same limit for one peer.
+    pub(crate) fn max_library_streams_per_peer(&self) -> usize {
+        self.max_streams_per_peer().max(DEFAULT_MAX_STREAMS_PER_PEER)
     }
 
     /// Returns the effective number of peers whose session counters are remembered: at least one for each session.

@@ -245,7 +245,10 @@ impl Session {
             capabilities: peer.capabilities,
             accepts_named: peer.accepts_named,
             frame_budget: peer.frame_budget,
-            readers: Readers::new(budgets.readers.empty_share(peer.source)),
+            readers: Readers::new(
+                budgets.readers.empty_share(peer.source),
+                budgets.library_readers.empty_share(peer.source),
+            ),
             mailbox_calls: MailboxCalls::default(),
             blocked_meter,
             is_drained: AtomicBool::new(false),

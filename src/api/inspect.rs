@@ -452,6 +452,7 @@ fn limits(shared: &Shared, stats: &NodeStats) -> Vec<LimitUsage> {
     let names = shared.names.table("").map_or(0, |table| table.len());
     let (handlers, bytes) = shared.methods.load.load_of(Class::Unary);
     let (streams, bytes_of_streams) = shared.methods.load.load_of(Class::Streaming);
+    let (library_streams, _) = shared.methods.load.load_of(Class::LibraryStreaming);
     vec![
         limit("max_sessions", stats.peers.len(), config.max_sessions, 0),
         limit("max_handlers", handlers, config.max_handlers, stats.calls.overloaded),
@@ -472,5 +473,6 @@ fn limits(shared: &Shared, stats: &NodeStats) -> Vec<LimitUsage> {
         ),
         limit("registry.max_entries", names, config.registry.max_entries, stats.registry.entries_dropped),
         limit("election.max_elections", lock(&shared.leaders.elections).len(), config.election.max_elections, 0),
+        limit("rpc.max_streams (library)", library_streams, config.max_library_streams(), 0),
     ]
 }

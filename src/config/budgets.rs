@@ -158,6 +158,12 @@ impl Config {
         self.pool_size(Pool::SentData).max(64 * MIB)
     }
 
+    /// Returns the memory for the readers of the streams of queues, feeds and watches, in bytes. One address gets half of it.
+    /// It is no part of [`Config::memory_budget`], whose smallest value has no space for hundreds of queues.
+    pub(crate) fn library_reader_memory(&self) -> usize {
+        self.max_library_streams().saturating_mul(2 * READER_COST).max(self.pool_size(Pool::StreamReaders))
+    }
+
     /// Returns whether another broadcast without a waiting sender may wait for a dial, behind these numbers of bytes.
     pub(crate) fn may_queue_for_dial(&self, of_peer: usize, of_node: usize) -> bool {
         let flow = &self.flow_control;

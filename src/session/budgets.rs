@@ -28,6 +28,9 @@ pub(crate) struct NodeBudgets {
     pub(crate) large_stream_windows: Arc<MemoryBudget>,
     pub(crate) large_requests: Arc<MemoryBudget>,
     pub(crate) readers: Arc<MemoryBudget>,
+    /// The last two budgets again, for the streams of queues, feeds and watches.
+    pub(crate) library_requests: Arc<MemoryBudget>,
+    pub(crate) library_readers: Arc<MemoryBudget>,
     pub(crate) large_frames: Arc<MemoryBudget>,
     pub(crate) small_frames: Arc<MemoryBudget>,
     pub(crate) unread: Arc<MemoryBudget>,
@@ -53,6 +56,8 @@ impl NodeBudgets {
             large_stream_windows: budget(Pool::LargeStreamWindows, 0),
             large_requests: budget(Pool::LargeRequests, config.max_message_size),
             readers: budget(Pool::StreamReaders, 0),
+            library_requests: budget(Pool::LargeRequests, config.max_message_size),
+            library_readers: MemoryBudget::new(config.library_reader_memory(), 0),
             large_frames: budget(Pool::LargeFrames, max_frame),
             small_frames: budget(Pool::SmallFrames, BUDGET_STEP),
             unread: budget(Pool::WaitingData, max_frame.min(config.quic.stream_window as usize)),

@@ -23,6 +23,7 @@ mod shutdown;
 mod sqlite;
 mod start_order;
 mod stores;
+mod stream_limits;
 mod timers;
 mod transfers;
 mod types;

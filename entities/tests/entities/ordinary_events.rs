@@ -15,7 +15,7 @@ use kit::{millis, secs};
 use tokio::time::{Instant, sleep};
 
 use self::events::{Expected, Step};
-use self::ledger::Row::{self, Broadcasts, Feeds, LongJobs, Outboxes, ShortJobs, Streams};
+use self::ledger::Row::{self, Broadcasts, Feeds, LongJobs, Outboxes, ShortJobs};
 use self::oracle::{RECOVERY, Run, STEADY_TIME};
 use self::site::{Layout, Site};
 
@@ -33,8 +33,6 @@ const FAILING: &[(&str, &[Row])] = &[
     ("operator_restores_a_backup", &[LongJobs]),
     // Retries run before newer messages.
     ("neighbour_jobs_fail", &[ShortJobs]),
-    // The streams of idle workers use up the limit of the application.
-    ("memory_budget_is_small", &[Streams]),
     // Members use no relay for a failed path, and a node insists on the address in its name.
     ("pair_is_cut_both_ways", &[ShortJobs, LongJobs, Outboxes]),
     ("pair_is_cut_one_way", &[ShortJobs, LongJobs, Outboxes]),

@@ -77,7 +77,7 @@ impl Calls<'_> {
         if items.kind.streams_requests() && !self.session.capabilities.has(Capability::Streams) {
             return Err(RequestError::Unsupported);
         }
-        if items.kind.streams_responses() && !items.responses.try_reserve(&self.session.readers) {
+        if items.kind.streams_responses() && !items.responses.try_reserve(&self.session.readers, items.account) {
             return Err(RequestError::Overloaded);
         }
         let mode = match items.kind.streams_responses() {
@@ -100,7 +100,8 @@ impl Calls<'_> {
         request: OutgoingRequest<'_>,
         mode: ResponseMode,
     ) -> Result<(u64, Written), RequestError> {
-        let is_exempt = Class::of(request.method, false) == Class::System;
+        let class = Class::of(request.method, matches!(call, PendingCall::Items(_)));
+        let is_exempt = matches!(class, Class::System | Class::LibraryStreaming);
         let max_calls = if is_exempt { usize::MAX } else { self.state.max_calls };
         let mut outgoing = lock(&self.state.outgoing);
         // Counted under the lock, so that the call cannot end first.

@@ -8,6 +8,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
 
 use crate::proto::streams::{ItemReceiver, ItemSender, LargeItem, NextItem, Notice, Unused, Violation, WindowTuner};
 use crate::session::calls::readers::{Holder, ReaderSlot, Readers};
+use crate::session::handlers::Account;
 use crate::session::outbox::Body;
 use crate::util::budget::MemoryShare;
 use crate::util::buffers;
@@ -129,9 +130,9 @@ impl ReceivedItems {
     }
 
     /// Reserves the memory for the reader of the QUIC stream. Returns false if the budget is exhausted.
-    pub(super) fn try_reserve(&self, readers: &Arc<Readers>) -> bool {
+    pub(super) fn try_reserve(&self, readers: &Arc<Readers>, account: Account) -> bool {
         let mut state = lock(&self.0);
-        state.slot = readers.try_reserve(Holder::Call);
+        state.slot = readers.try_reserve(Holder::Call(account));
         state.slot.is_some()
     }
 
@@ -526,6 +527,7 @@ pub(crate) struct NewStream {
 #[derive(Clone, Debug)]
 pub(crate) struct CallerItems {
     pub(super) kind: CallKind,
+    pub(super) account: Account,
     /// A single response is its only item.
     pub(super) responses: Arc<ReceivedItems>,
     pub(super) requests: Option<Arc<SentItems>>,

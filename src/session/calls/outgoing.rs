@@ -62,38 +62,48 @@ impl PendingCall {
 pub(super) struct OutgoingCalls {
     last: u64,
     pub(super) waiting: BySerial<PendingCall>,
-    /// Number of the streaming calls among them.
-    pub(super) streams: usize,
+    /// Number of the streaming calls among them, for each account.
+    streams: [usize; 2],
     has_ended: bool,
 }
 
 impl OutgoingCalls {
+    pub(super) fn streams(&self) -> usize {
+        self.streams.iter().sum()
+    }
+
     /// Returns the id of a new call.
     pub(super) fn next_id(&mut self) -> u64 {
         self.last += 1;
         self.last
     }
 
-    /// Adds a call, and returns its id. `max` limits the unary calls, and separately the streaming ones.
+    /// Adds a call, and returns its id. `max` limits the unary calls, and separately the streams of each account.
     pub(super) fn start(&mut self, call: PendingCall, max: usize) -> Result<u64, RequestError> {
         if self.has_ended {
             return Err(RequestError::SessionEnded);
         }
-        let is_streaming = matches!(call, PendingCall::Items(_));
-        let pending = if is_streaming { self.streams } else { self.waiting.len() - self.streams };
+        let pending = match &call {
+            PendingCall::Items(items) => self.streams[items.account as usize],
+            PendingCall::Unary(_) => self.waiting.len() - self.streams(),
+        };
         if pending >= max {
             return Err(RequestError::Overloaded);
         }
         let id = self.next_id();
+        if let PendingCall::Items(items) = &call {
+            self.streams[items.account as usize] += 1;
+        }
         self.waiting.insert(id, call);
-        self.streams += usize::from(is_streaming);
         Ok(id)
     }
 
     pub(super) fn remove(&mut self, id: u64) -> Option<PendingCall> {
         let call = self.waiting.remove(&id)?;
-        self.streams -= usize::from(matches!(call, PendingCall::Items(_)));
-        debug_assert!(self.streams <= self.waiting.len(), "each counted stream is a waiting call");
+        if let PendingCall::Items(items) = &call {
+            self.streams[items.account as usize] -= 1;
+        }
+        debug_assert!(self.streams() <= self.waiting.len(), "each counted stream is a waiting call");
         Some(call)
     }
 
@@ -115,7 +125,7 @@ impl OutgoingCalls {
     /// Ends all calls, and returns them.
     pub(super) fn end(&mut self) -> BySerial<PendingCall> {
         self.has_ended = true;
-        self.streams = 0;
+        self.streams = [0; 2];
         std::mem::take(&mut self.waiting)
     }
 }
@@ -124,13 +134,14 @@ impl OutgoingCalls {
 mod tests {
     use super::*;
     use crate::session::calls::items::CallKind;
+    use crate::session::handlers::Account;
 
     fn unary() -> PendingCall {
         PendingCall::Unary(oneshot::channel().0)
     }
 
     fn streaming() -> PendingCall {
-        PendingCall::Items(CallerItems::new(CallKind::ServerStream, 1024, None))
+        PendingCall::Items(CallerItems::new(CallKind::ServerStream, Account::Application, 1024, None))
     }
 
     #[test]

@@ -14,6 +14,7 @@ use crate::session::calls::EncodedValue;
 use crate::session::calls::items::{
     CallEnd, CallKind, CalleeItems, CallerItems, Growth, Item, NewStream, Pushed, ReceivedItems, SentItems,
 };
+use crate::session::handlers::Account;
 use crate::session::lane::Direction;
 use crate::session::outbox::Body;
 use crate::session::schemas::{TypeInfo, Usage};
@@ -45,6 +46,7 @@ pub(crate) struct ItemWriter {
 pub(crate) struct ItemReader {
     items: Arc<ReceivedItems>,
     writer: Far<Arc<SentItems>>,
+    account: Account,
 }
 
 /// Streams of one side of a call.
@@ -57,7 +59,7 @@ pub(crate) struct Streams {
 impl CallerItems {
     /// Creates the items of a call whose responses have this initial window. `session` is absent for a call to this
     /// node.
-    pub(crate) fn new(kind: CallKind, window: u64, session: Option<&Session>) -> Self {
+    pub(crate) fn new(kind: CallKind, account: Account, window: u64, session: Option<&Session>) -> Self {
         let growth = session
             .filter(|session| session.capabilities.has(Capability::Streams))
             .map(|session| growth(session, window, window));
@@ -67,6 +69,7 @@ impl CallerItems {
         });
         Self {
             kind,
+            account,
             responses: ReceivedItems::new(ItemReceiver::new(window), growth),
             requests: requests.map(SentItems::new),
         }
@@ -76,13 +79,15 @@ impl CallerItems {
     pub(crate) fn to_peer(&self, session: &Arc<Session>, id: u64) -> (Option<ItemWriter>, ItemReader) {
         let writer =
             self.requests.clone().map(|items| ItemWriter::new(items, Far::peer(session, id, Direction::Request)));
-        (writer, ItemReader { items: self.responses.clone(), writer: Far::peer(session, id, Direction::Response) })
+        let handler = Far::peer(session, id, Direction::Response);
+        (writer, ItemReader { items: self.responses.clone(), writer: handler, account: self.account })
     }
 
     /// Returns the streams of the caller and of the handler of a call to this node.
     pub(crate) fn to_own_node(&self, window: u64) -> ((Option<ItemWriter>, ItemReader), Streams) {
         let connect = |sent: Arc<SentItems>, received: Arc<ReceivedItems>| {
-            let reader = ItemReader { items: received.clone(), writer: Far::Local(sent.clone()) };
+            let reader =
+                ItemReader { items: received.clone(), writer: Far::Local(sent.clone()), account: self.account };
             (ItemWriter::new(sent, Far::Local(received)), reader)
         };
         let (writer, responses) = connect(SentItems::new(ItemSender::new(window)), self.responses.clone());
@@ -106,12 +111,16 @@ impl CalleeItems {
     }
 
     /// Returns the streams of the handler.
-    pub(crate) fn streams(&self, session: &Arc<Session>, id: u64) -> Streams {
+    pub(crate) fn streams(&self, session: &Arc<Session>, id: u64, account: Account) -> Streams {
         let responses = self.responses.clone();
         let requests = self.requests.clone();
         Streams {
             writer: responses.map(|items| ItemWriter::new(items, Far::peer(session, id, Direction::Response))),
-            reader: requests.map(|items| ItemReader { items, writer: Far::peer(session, id, Direction::Request) }),
+            reader: requests.map(|items| ItemReader {
+                items,
+                writer: Far::peer(session, id, Direction::Request),
+                account,
+            }),
         }
     }
 }
@@ -250,7 +259,7 @@ impl ItemReader {
     pub(crate) fn try_reserve(&self) -> bool {
         match &self.writer {
             Far::Local(_) => true,
-            Far::Peer { session, .. } => self.items.try_reserve(&session.readers),
+            Far::Peer { session, .. } => self.items.try_reserve(&session.readers, self.account),
         }
     }
 
@@ -278,8 +287,12 @@ impl ItemReader {
     pub(crate) async fn permit(self, item: LargeItem) {
         let Far::Peer { session, .. } = &self.writer else { return };
         let bytes = item.size.min(session.max_message as u64) as usize;
-        let _turn = session.calls.large_requests.enter(bytes).await;
-        let memory = session.budgets.large_requests.take(session.source, bytes).await;
+        let budget = match self.account {
+            Account::Application => &session.budgets.large_requests,
+            Account::Library => &session.budgets.library_requests,
+        };
+        let _turn = session.calls.large_requests[self.account as usize].enter(bytes).await;
+        let memory = budget.take(session.source, bytes).await;
         if let Some(notice) = self.items.permit(item, memory) {
             self.notify(notice);
         }

@@ -14,7 +14,7 @@ use crate::session::Session;
 use crate::session::calls::items::{CallEnd, CallKind, CalleeItems, CallerItems};
 use crate::session::calls::outgoing::CallOutcome;
 use crate::session::calls::streams::Streams;
-use crate::session::handlers::CallState;
+use crate::session::handlers::{Account, CallState};
 use crate::session::lane::Direction;
 use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
@@ -55,6 +55,7 @@ pub(crate) fn serve(
     let methods = &shared.methods;
     let handler = find_for(shared, session, &call_schema.method, kind);
     let call = CallState::new(shared.members.raise(session.peer.clone()), false, deadline, trace);
+    let account = Account::of(&call_schema.method);
     let request = HandlerRequest { call: call.clone(), call_schema, body, items };
     let start = |to| admit(shared, handler, request, to, arrived, run);
     let Some(kind) = kind else {
@@ -62,7 +63,7 @@ pub(crate) fn serve(
         return Ok(());
     };
     let items = CalleeItems::new(kind, limit, shared.config.rpc.stream_window as u64, session);
-    let streams = (kind != CallKind::Unary).then(|| Box::new(items.streams(session, id)));
+    let streams = (kind != CallKind::Unary).then(|| Box::new(items.streams(session, id, account)));
     session
         .calls()
         .serve(id, call, items, |call| start(ResponseTarget::Peer { session: session.clone(), call, streams }))

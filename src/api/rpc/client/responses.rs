@@ -23,7 +23,7 @@ use crate::session::Session;
 use crate::session::calls::items::{CallEnd, CallKind, CallerItems, Item};
 use crate::session::calls::streams::{ItemReader, ItemWriter};
 use crate::session::calls::{EncodedValue, OutgoingRequest};
-use crate::session::handlers::CallState;
+use crate::session::handlers::{Account, CallState};
 use crate::session::schemas::{TypeInfo, Usage};
 use crate::shared::Shared;
 use crate::shared::method_stats::Verdict;
@@ -130,10 +130,11 @@ impl Opening {
         let Self { ref shared, ref method, kind, .. } = *self;
         let StartedCall { timeout: total_timeout, deadline, trace, .. } = self.started;
         let window = shared.config.rpc.stream_window as u64;
+        let account = Account::of(method);
         let sent = request.send(target, by, |session, room| {
             let timeout_ms = millis_until(deadline);
             let outgoing = OutgoingRequest { method, request: &request.value, timeout_ms, trace, items: self.items };
-            let items = CallerItems::new(kind, window, Some(session));
+            let items = CallerItems::new(kind, account, window, Some(session));
             let (id, _wanted) = session.calls().request_items(room, outgoing, &items)?;
             let source = Source { callee: RunningHandler::Peer { session: session.clone(), id }, _wanted };
             Ok((source, session.peer.clone(), items.to_peer(session, id)))
@@ -144,7 +145,7 @@ impl Opening {
                 let call = CallState::new(node.clone(), true, deadline, trace);
                 let schema = self.items.map(|kind| Arc::new(kind.call_schema(Usage::Response)));
                 let request = HandlerRequest { items: schema, ..request.to_local(call.clone()) };
-                let items = CallerItems::new(kind, window, None);
+                let items = CallerItems::new(kind, account, window, None);
                 let (streams, of_handler) = items.to_own_node(window);
                 stream_local(shared, request, kind, &items, of_handler);
                 (Source { callee: RunningHandler::Local(call), _wanted: None }, node, streams)
