@@ -63,7 +63,7 @@ use_library() {
     for member in . "$@"; do
         edit "$workspace/$member/Cargo.toml" -e '/^\[profile\./,/^$/d' \
             -e '/^\[package\]/,/^version/s#^name = "(distribute(-entities|-feeds)?)"#name = "released-\1"#' \
-            -e '/^distribute(-macros)? = /s|version = "=[^"]*", ||' \
+            -e '/^distribute(-macros|-entities|-feeds)? = /s|version = "=[^"]*", ||' \
             -e "s#^(distribute-?(macros|entities|feeds)? = .*path = )\"[^\"]*\"#\1\"$library/\2\"#"
     done
     cp Cargo.lock "$workspace"
