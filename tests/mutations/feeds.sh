@@ -1,0 +1,15 @@
+# The rules of feeds, which their oracle must need. `run` describes the format.
+package=feeds
+targets=(--lib --test feeds)
+evidence='oracle: '
+
+filters='random quiet_pattern'
+disable "a hole is a gap" pager.rs 'number > self.cursor.complete_after() + 1' false
+disable "a lost removal clears" log.rs 'self.lost_removal > cursor.complete_after()' false
+disable "a replay starts at the history" log.rs 'Cursor { after: 0, snapshot: self.before_history() }' 'Cursor { after: 0, snapshot: self.newest }'
+disable "only a page that reaches the shared ones attaches" pager.rs 'next.after >= shared.max(next.snapshot)' true
+disable "a quiet pattern gets empty pages" pager.rs 'self.passed_size > self.history_size / 4' false
+disable "a passed publication is not repeated" router/link.rs 'after < number' true
+disable "a full buffer reads its publication again" router/link.rs 'number - 1' number
+disable "a lost publisher is a gap" router/link.rs '!is_complete' false
+disable "a dead publisher may return" subscriber/call.rs '!may_return(&state, &publisher, &mut is_listed).await' true
