@@ -27,5 +27,6 @@ mod stream_limits;
 mod timers;
 mod transfers;
 mod types;
+mod uncertain_saves;
 mod versions;
 mod watches;
