@@ -10,10 +10,8 @@ use distribute::{Message, Method};
 
 use crate::client::{Client, View};
 use crate::context::EntityContext;
+use crate::key::MAX_KIND_LEN;
 use crate::protocol::{Rejection, Request};
-
-/// Maximum length of the tag of an entity, in bytes.
-pub const MAX_KIND_LEN: usize = 128;
 
 /// State with a key and with methods. Implemented by [`entity`](macro@crate::entity).
 #[diagnostic::on_unimplemented(note = "put `#[distribute_entities::entity]` on the `impl` block with its methods")]

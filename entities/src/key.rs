@@ -13,6 +13,9 @@ pub const SHARDS: u16 = 1024;
 /// Maximum length of a key, in bytes.
 pub const MAX_KEY_LEN: usize = 255;
 
+/// Maximum length of the tag of an entity, in bytes.
+pub const MAX_KIND_LEN: usize = 128;
+
 /// Key of an entity: any text of up to [`MAX_KEY_LEN`] bytes. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(SmolStr);

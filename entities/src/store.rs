@@ -19,6 +19,7 @@ mod memory;
 mod postgres;
 mod records;
 mod remote;
+mod repeat;
 mod scans;
 #[cfg(feature = "sqlite")]
 mod sqlite;
@@ -40,6 +41,7 @@ pub use self::postgres::PostgresStore;
 pub(crate) use self::records::try_records;
 pub use self::records::{Record, RecordRemoval, RecordScan, RecordWrite};
 pub use self::remote::RemoteStore;
+pub(crate) use self::repeat::{Cause, WriteFailure, repeat_write};
 pub use self::scans::{KeyScan, TimedState, TimerChange, TimerScan};
 #[cfg(feature = "sqlite")]
 pub use self::sqlite::SqliteStore;

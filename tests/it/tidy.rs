@@ -10,8 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 /// Layers from the bottom up. Each string is a unit: a file with its folder, or several of them. A file imports only
-/// from its own unit and from lower layers.
-const LAYERS: &[&[&str]] = &[
+/// from its own unit and from lower layers. It belongs to the unit with the longest matching path.
+type Layers = &'static [&'static [&'static str]];
+
+const LAYERS: Layers = &[
     &["id names config identity trace error util"],
     &["codec"],
     &["wire"],
@@ -46,6 +48,21 @@ const LAYERS: &[&[&str]] = &[
     &["control"],
     &["api"],
     &["lib peer_tests internals"],
+];
+
+/// Layers of `entities/src`.
+const LAYERS_OF_ENTITIES: Layers = &[
+    &["error key phase protocol stats queue/stats"],
+    &["store", "ownership", "router"],
+    &["shards"],
+    // Values and formats of queues.
+    &["queue/error queue/item queue/name queue/protocol queue/stored queue/outbox/outgoing"],
+    &["context"],
+    &["client entity"],
+    &["queue/guest queue/requests queue/outbox"],
+    &["host", "queue"],
+    &["entities"],
+    &["lib"],
 ];
 
 /// Items that only one module may use.
@@ -103,8 +120,17 @@ const HIDDEN_STATE: &[&str] = &[
 #[test]
 fn imports_obey_layers() {
     let imports = Sources::of_crate().imports();
-    let violations: Vec<_> = imports.iter().filter_map(layer_violation).collect();
+    let violations: Vec<_> = imports.iter().filter_map(|import| layer_violation(LAYERS, import)).collect();
     assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
+}
+
+#[test]
+fn imports_of_entities_obey_layers() {
+    let mut imports = Sources::read_directory("entities/src").imports();
+    // A module may use the items that the modules around it define.
+    imports.retain(|import| import.to != "lib.rs" && !import.from.starts_with(&import.to.replace(".rs", "/")));
+    let violations: Vec<_> = imports.iter().filter_map(|import| layer_violation(LAYERS_OF_ENTITIES, import)).collect();
+    assert!(violations.is_empty(), "in entities:\n{}\n", violations.join("\n"));
 }
 
 /// The imports of files form no cycle. A module may import from the modules that contain it, even if they use it. Unit
@@ -162,7 +188,7 @@ fn confined_items_stay_in_their_place() {
 #[test]
 fn layer_check_reports_violations() {
     let violations = |files: &[(&str, &str)]| -> Vec<String> {
-        Sources::read(files).imports().iter().filter_map(layer_violation).collect()
+        Sources::read(files).imports().iter().filter_map(|import| layer_violation(LAYERS, import)).collect()
     };
     let none: [&str; 0] = [];
     let lib = ("lib.rs", "mod api;\npub use crate::api::node::{Builder, Node};\npub mod sim { }");
@@ -448,21 +474,22 @@ impl Sources {
 }
 
 /// Returns the layer of a file and its unit.
-fn unit(file: &str) -> Option<(usize, &'static str)> {
+fn unit(layers: Layers, file: &str) -> Option<(usize, &'static str)> {
     let contains = |unit: &str| {
         let rest = file.strip_prefix(unit);
         rest.is_some_and(|rest| rest.starts_with('/') || rest == ".rs")
     };
-    let units = LAYERS.iter().enumerate().flat_map(|(layer, units)| units.iter().map(move |unit| (layer, *unit)));
-    units.into_iter().find(|(_, unit)| unit.split(' ').any(contains))
+    let units = layers.iter().enumerate().flat_map(|(layer, units)| units.iter().map(move |unit| (layer, *unit)));
+    let matching_len = |unit: &str| unit.split(' ').filter(|path| contains(path)).map(str::len).max();
+    units.filter(|(_, unit)| matching_len(unit).is_some()).max_by_key(|(_, unit)| matching_len(unit))
 }
 
-fn layer_violation(import: &Import) -> Option<String> {
+fn layer_violation(layers: Layers, import: &Import) -> Option<String> {
     let Import { from, to, line, path, .. } = import;
     let violation = |rule: String| Some(format!("src/{from}:{line}: {path}: {rule}"));
     let unplaced = |file| violation(format!("`{file}` is in no layer: add it to LAYERS in tests/it/tidy.rs"));
-    let Some((from_layer, from_unit)) = unit(from) else { return unplaced(from) };
-    let Some((to_layer, to_unit)) = unit(to) else { return unplaced(to) };
+    let Some((from_layer, from_unit)) = unit(layers, from) else { return unplaced(from) };
+    let Some((to_layer, to_unit)) = unit(layers, to) else { return unplaced(to) };
     if from_unit == to_unit || to_layer < from_layer {
         return None;
     }

@@ -82,7 +82,7 @@ impl Admissions {
 pub(super) struct Activation {
     pub(super) key: Key,
     pub(super) epoch: u64,
-    /// Position of the entry. It is valid until the shard is stopped, which happens only under the lock of the entries.
+    /// Position of the entry. It is valid if the shard is not stopped after the lock of the entries was taken.
     entry: u32,
     pub(super) phase: watch::Receiver<Phase>,
 }
@@ -166,8 +166,6 @@ struct Shard {
     entries: Option<HashTable<u32>>,
     /// Present while the shard is closing.
     admissions: Option<Box<Admissions>>,
-    /// Tombstones that this epoch has written.
-    deletions: u64,
 }
 
 pub(super) struct Activations {
@@ -188,9 +186,8 @@ impl Activations {
         Self { shards, entries, hasher, oldest: NONE, newest: NONE, max_active, max_queue_len }
     }
 
-    /// Returns the numbers of open shards and of entities.
-    pub(super) fn counts(&self) -> (usize, usize) {
-        (self.open_shards().count(), self.entries.len())
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
     }
 
     pub(super) fn open_shards(&self) -> impl Iterator<Item = u16> {
@@ -201,37 +198,13 @@ impl Activations {
         self.shards[usize::from(shard)].as_ref().is_some_and(|it| it.entries.is_some() && it.admissions.is_none())
     }
 
-    pub(super) fn open(&mut self, shard: u16, epoch: u64) {
-        let opened = Shard {
-            epoch,
-            phase: watch::Sender::new(Phase::Open),
-            entries: Some(HashTable::new()),
-            admissions: None,
-            deletions: 0,
-        };
+    pub(super) fn open(&mut self, shard: u16, epoch: u64, phase: watch::Sender<Phase>) {
+        let opened = Shard { epoch, phase, entries: Some(HashTable::new()), admissions: None };
         self.shards[usize::from(shard)] = Some(opened);
     }
 
-    /// Returns the epoch of an open shard, and a receiver that keeps the shard busy.
-    pub(super) fn enter(&self, shard: u16) -> Option<(u64, watch::Receiver<Phase>)> {
-        let open = self.shards[usize::from(shard)].as_ref().filter(|_| self.is_open(shard))?;
-        Some((open.epoch, open.phase.subscribe()))
-    }
-
-    pub(super) fn count_deletion(&mut self, shard: u16) {
-        if let Some(shard) = &mut self.shards[usize::from(shard)] {
-            shard.deletions += 1;
-        }
-    }
-
-    /// Returns an open shard with at least this many deletions, and without a busy entity.
-    pub(super) fn idle_shard_with(&self, deletions: u64) -> Option<u16> {
-        let fits = |shard: &Shard| shard.deletions >= deletions && shard.phase.receiver_count() == 0;
-        self.open_shards().find(|shard| self.shards[usize::from(*shard)].as_ref().is_some_and(fits))
-    }
-
-    /// Lets an open shard accept only admitted calls. Returns its queued calls, and the sender of its phase.
-    pub(super) fn close(&mut self, shard: u16, admissions: Admissions) -> Option<(Vec<Job>, watch::Sender<Phase>)> {
+    /// Lets an open shard accept only admitted calls. Returns its queued calls.
+    pub(super) fn close(&mut self, shard: u16, admissions: Admissions) -> Option<Vec<Job>> {
         let closed = self.shards[usize::from(shard)].as_mut()?;
         let mut jobs = Vec::new();
         for entry in closed.entries.as_ref()? {
@@ -240,19 +213,17 @@ impl Activations {
             }
         }
         closed.admissions = Some(Box::new(admissions));
-        closed.phase.send_replace(Phase::Closing);
-        Some((jobs, closed.phase.clone()))
+        Some(jobs)
     }
 
     pub(super) fn admissions(&mut self, shard: u16) -> Option<&mut Admissions> {
         self.shards[usize::from(shard)].as_mut()?.admissions.as_deref_mut()
     }
 
-    /// Lets a shard reach one of the last two phases, and returns its entities.
-    pub(super) fn stop(&mut self, shard: u16, phase: Phase) -> Vec<Slot> {
-        assert!(phase >= Phase::Stopped);
+    /// Returns the entities of a shard that has reached one of the last two phases.
+    pub(super) fn stop(&mut self, shard: u16) -> Vec<Slot> {
         let Some(stopped) = &mut self.shards[usize::from(shard)] else { return Vec::new() };
-        stopped.phase.send_modify(|present| *present = phase.max(*present));
+        assert!(*stopped.phase.borrow() >= Phase::Stopped, "activations must not use the removed entries");
         stopped.admissions = None;
         stopped.entries.take().into_iter().flatten().map(|entry| self.remove(entry)).collect()
     }

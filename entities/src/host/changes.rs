@@ -48,11 +48,11 @@ impl Drop for Cleanup<'_> {
 
 impl Host {
     /// Ends the streams whenever the lease expires, because another host may then change the keys.
-    pub(super) async fn end_streams_without_lease(&self) {
+    pub(super) async fn end_streams_without_lease(self: Arc<Self>) {
         loop {
-            self.lease_ended().await;
+            self.shards.lease_ended().await;
             lock(&self.watched.0).clear();
-            sleep(self.settings.lease_duration / 5).await;
+            sleep(self.shards.lease_duration() / 5).await;
         }
     }
 
@@ -63,7 +63,7 @@ impl Host {
         let _cleanup = Cleanup(&self.watched, &key);
         let mut changes = self.watched.subscribe(&key);
         // After the subscription, so that the shard cannot close unnoticed.
-        if !lock(&self.activations).is_open(key.shard()) || !self.has_lease() {
+        if !lock(&self.activations).is_open(key.shard()) || !self.shards.has_lease() {
             return;
         }
         while stream.send(()).await.is_ok() && changes.changed().await.is_ok() {}

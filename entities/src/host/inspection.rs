@@ -1,80 +1,28 @@
-//! Queries of the command-line tool about keys. They read the store, and activate nothing.
-#![allow(missing_docs, reason = "the items are hidden")]
+//! The stored state of a key, for the command-line tool. The query activates nothing.
 
 use std::sync::Arc;
 
 use distribute::__private::write_named;
-use distribute::error::ParseError;
+use distribute::Bytes;
 use distribute::message::Envelope;
-use distribute::{Bytes, Message, Method, NodeId};
-use serde::{Deserialize, Serialize};
 
 use super::Host;
 use crate::error::explain;
 use crate::key::Key;
-use crate::lock;
-use crate::protocol::GROUP_PREFIX;
-use crate::store::KeyScan;
-
-#[derive(Clone, Debug, Serialize, Deserialize, Message)]
-#[message(tag = "distribute.entities.keys-request")]
-pub struct KeysRequest {
-    pub prefix: String,
-    pub after: Option<String>,
-}
-
-/// The next keys. Only an empty page is the last one.
-type KeysResponse = Result<Vec<String>, String>;
-
-impl KeysRequest {
-    pub fn method(kind: &str) -> Result<Method<Self, KeysResponse>, ParseError> {
-        Method::parse(format!("{GROUP_PREFIX}{kind}/keys"))
-    }
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize, Message)]
-#[message(tag = "distribute.entities.key-request")]
-pub struct KeyRequest {
-    pub key: Key,
-    pub with_state: bool,
-}
-
-impl KeyRequest {
-    pub fn method(kind: &str) -> Result<Method<Self, KeyInfo>, ParseError> {
-        Method::parse(format!("{GROUP_PREFIX}{kind}/key"))
-    }
-}
-
-#[derive(Debug, Serialize, Deserialize, Message)]
-#[message(tag = "distribute.entities.key-info")]
-pub struct KeyInfo {
-    pub host: Option<NodeId>,
-    /// `None` if it was not requested, or if the host does not show it. The bytes are a named body.
-    pub state: Option<Result<Option<Bytes>, String>>,
-}
+use crate::shards::inspection::{KeyInfo, KeyRequest};
 
 impl Host {
-    pub(super) async fn list_keys(self: Arc<Self>, request: KeysRequest) -> KeysResponse {
-        let mut scan = KeyScan::new(&request.prefix);
-        if let Some(after) = request.after.filter(|after| after.starts_with(&request.prefix)) {
-            scan.continue_after(&after.into());
-        }
-        let keys = self.store.dyn_scan_keys(self.kind.name, &scan).await.map_err(|error| error.to_string())?;
-        Ok(keys.iter().map(Key::to_string).collect())
-    }
-
     pub(super) async fn inspect_key(self: Arc<Self>, KeyRequest { key, with_state }: KeyRequest) -> KeyInfo {
-        let table = lock(&self.report).table.clone();
-        let owner = table.owners.get(usize::from(key.shard())).and_then(|owner| table.hosts.get(usize::from(*owner)));
+        let host = self.shards.owner(&key);
         let state = if with_state && self.settings.shows_state { Some(self.stored_state(key).await) } else { None };
-        KeyInfo { host: owner.map(|owner| owner.node.clone()), state }
+        KeyInfo { host, state }
     }
 
     async fn stored_state(&self, key: Key) -> Result<Option<Bytes>, String> {
         key.check()?;
-        let mut states = self.store.dyn_load(self.kind.name, &[key]).await.map_err(|error| error.to_string())?;
+        let mut states = self.shards.store.dyn_load(self.kind.name, &[key]).await.map_err(|error| error.to_string())?;
         let Some(stored) = states.pop().flatten() else { return Ok(None) };
-        let node = self.node.upgrade().ok_or("the node has stopped")?;
+        let node = self.shards.node.upgrade().ok_or("the node has stopped")?;
         let state = Envelope::from_bytes(stored).and_then(|envelope| (self.kind.decode)(&envelope, &node));
         let named = state.and_then(|state| write_named(|| (self.kind.encode)(&state, &node)));
         named.map(Some).map_err(|error| explain(&error))

@@ -40,7 +40,7 @@ pub(super) fn spawn(host: Arc<Host>, activation: Activation, state: Option<Loade
     impl Drop for Release {
         fn drop(&mut self) {
             let Some(activation) = self.1.take() else { return };
-            self.0.release(activation, std::mem::replace(&mut self.2, Rest::Unloaded), self.0.clock.now());
+            self.0.release(activation, std::mem::replace(&mut self.2, Rest::Unloaded), self.0.shards.clock.now());
         }
     }
     tokio::spawn(async move {
@@ -144,9 +144,9 @@ impl Runner<'_> {
 
     /// Returns whether the host has a lease. Otherwise rejects the queued calls.
     fn check_lease(self) -> bool {
-        let has_lease = self.host.has_lease();
+        let has_lease = self.host.shards.has_lease();
         if !has_lease {
-            self.reject_queue(&self.host.no_lease());
+            self.reject_queue(&self.host.shards.no_lease());
         }
         has_lease
     }
@@ -169,7 +169,7 @@ impl Runner<'_> {
 
     fn context(self) -> Option<EntityContext> {
         let Activation { key, epoch, .. } = self.activation;
-        let node = self.host.node.upgrade()?;
+        let node = self.host.shards.node.upgrade()?;
         Some(EntityContext::new(key.clone(), Some(node), *epoch, self.host.environment.clone()))
     }
 
@@ -227,7 +227,7 @@ impl Runner<'_> {
         let deferral = self.defer().filter(|_| may_defer);
         if deferral.is_none() && (is_changed || unsaved.snapshot.is_some()) {
             unsaved.replies.push((reply, value));
-        } else if let Err(rejection) = self.host.check_ownership(self.activation, self.host.clock.now()) {
+        } else if let Err(rejection) = self.host.check_ownership(self.activation, self.host.shards.clock.now()) {
             return self.abort([reply], &rejection);
         } else {
             let _ = reply.send(Ok(value));
@@ -288,20 +288,20 @@ impl Runner<'_> {
         // Only a method that waits needs timers.
         let mut limits: Option<BoxFuture<'_, Stop>> = None;
         let watch_limits = async move || {
-            let _waiting = host.methods.enter();
+            let _waiting = host.shards.methods.enter();
             tokio::select! {
                 biased;
                 () = sleep(timeout) => Stop::Timeout(format!("has not ended within {timeout:?}")),
                 () = self.activation.reached(Phase::Stopped) => Stop::Lost(host.moved_away()),
                 never = host.timers.report_slow(&self.activation.key), if host.kind.has_timers => match never {},
-                () = host.lease_ended() => Stop::Lost(Rejection::Interrupted(host.no_lease_reason())),
+                () = host.shards.lease_ended() => Stop::Lost(Rejection::Interrupted(host.shards.no_lease_reason())),
             }
         };
         // They are polled after the method, which may use up the budget of the task.
         let mut watch_limits = Some(unconstrained(watch_limits()));
         let supervised = poll_fn(move |task| {
             // After a pause of the process, the method may be woken before the timer of the lease.
-            host.check_ownership(self.activation, host.clock.now()).map_err(Stop::Lost)?;
+            host.check_ownership(self.activation, host.shards.clock.now()).map_err(Stop::Lost)?;
             if let Poll::Ready(output) = catch_panic(|| future.as_mut().poll(task)).map_err(Stop::Panic)? {
                 return Poll::Ready(Ok(output));
             }
@@ -318,7 +318,7 @@ impl Runner<'_> {
         let host = self.host;
         let key = &self.activation.key;
         for reply in replies {
-            host.count(|counters| match rejection {
+            host.shards.count(|counters| match rejection {
                 Rejection::Panicked => counters.panics += 1,
                 _ => counters.aborted_calls += 1,
             });
@@ -326,7 +326,7 @@ impl Runner<'_> {
         }
         if host.may_warn(Warning::Abort) {
             tracing::warn!(target: TARGET, kind = host.kind.name, ?key, reason = ?rejection, "call aborted");
-            host.remember("call aborted", Some(key), format_args!("{rejection:?}"));
+            host.shards.remember("call aborted", Some(key), format_args!("{rejection:?}"));
         }
         Err(Invalid)
     }

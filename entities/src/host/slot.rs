@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use super::Host;
 use crate::lock;
+use crate::shards::ShardUser;
 use crate::stats::HostStats;
 
 #[derive(Default)]
@@ -17,13 +18,13 @@ impl HostSlot {
         *lock(&self.host) = Arc::downgrade(host);
     }
 
-    pub(super) fn on_stopped(&self, host: &Arc<Host>) {
-        if self.get().is_some_and(|started| Arc::ptr_eq(&started, host)) {
+    pub(super) fn on_stopped(&self, host: &Host) {
+        if self.get().is_some_and(|started| std::ptr::eq(&*started, host)) {
             *lock(&self.last_stats) = Some(host.stats());
         }
     }
 
-    pub(crate) fn get(&self) -> Option<Arc<Host>> {
+    fn get(&self) -> Option<Arc<Host>> {
         lock(&self.host).upgrade()
     }
 

@@ -150,11 +150,14 @@ impl Timers {
 /// Fails if the store cannot keep timers.
 pub(super) async fn try_each_method(host: &Host) -> Result<(), StoreError> {
     let kind = host.kind.name;
-    host.store.dyn_scan_timers(kind, &TimerScan::new(Vec::new(), 0)).await?;
-    host.store.dyn_load_timed(kind, &["".into()]).await?;
+    host.shards.store.dyn_scan_timers(kind, &TimerScan::new(Vec::new(), 0)).await?;
+    host.shards.store.dyn_load_timed(kind, &["".into()]).await?;
     // No shard has this epoch, so the write is fenced.
     let write = Write { key: "".into(), epoch: 0, sequence: 0, state: None };
-    host.store.dyn_save_checked(kind, &[CheckedWrite { write, expected: None, timer: TimerChange::Remove }]).await?;
+    host.shards
+        .store
+        .dyn_save_checked(kind, &[CheckedWrite { write, expected: None, timer: TimerChange::Remove }])
+        .await?;
     Ok(())
 }
 
@@ -164,7 +167,7 @@ pub(super) async fn run(host: Arc<Host>) {
     let mut running = JoinSet::new();
     loop {
         let mut delay = MAX_SLEEP;
-        if host.has_lease() && host.takes_work() {
+        if host.shards.has_lease() && host.shards.takes_work() {
             let now = millis(host.now());
             let mut schedule = lock(&host.timers.schedule);
             while let Some(key) = schedule.poll_start(now) {
@@ -207,7 +210,11 @@ async fn read_page(host: Arc<Host>, after: (Millis, Key), until: Millis) {
         host.timers.set(key, Some(indexed(now)));
     }
     let scan = TimerScan { after, ..TimerScan::new(shards, until) };
-    match host.ask_store(host.settings.lease_duration, host.store.dyn_scan_timers(host.kind.name, &scan)).await {
+    match host
+        .shards
+        .ask_store(host.shards.lease_duration(), host.shards.store.dyn_scan_timers(host.kind.name, &scan))
+        .await
+    {
         Ok(page) => lock(&host.timers.schedule).on_page(page),
         Err(_) => sleep(RETRY_DELAY).await,
     }
@@ -292,7 +299,7 @@ async fn run_next(host: &Host, started: &Started, state: &mut State, context: &E
     if (result.is_err() || outcome == Outcome::Failed) && host.may_warn(Warning::Timer) {
         let reason = result.err().unwrap_or_else(|| "it has not changed its time".to_owned());
         tracing::warn!(target: TARGET, kind = host.kind.name, key = context.key(), timer, reason, "timer failed");
-        host.remember("timer failed", Some(context.key()), format_args!("{timer}: {reason}"));
+        host.shards.remember("timer failed", Some(context.key()), format_args!("{timer}: {reason}"));
     }
     outcome
 }

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use distribute::__private::{Duty, Phase, add_duty};
-use distribute::{Bytes, Message, Node};
+use distribute::{Bytes, Effect, Message, Node};
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::item::Item;
 use super::name::SectionKey;
@@ -18,15 +18,18 @@ use super::sending::Destination;
 use super::{OutboxStats, Queue, QueueError, Sending};
 use crate::BoxFuture;
 use crate::error::{StoreError, explain};
-use crate::store::{Change, Checkpoint, DynStore, RecordWrite, SaveOutcome, Store, shard_row, try_records};
+use crate::store::{
+    Cause, Change, Checkpoint, DynStore, RecordWrite, SaveOutcome, Store, WriteFailure, repeat_write, shard_row,
+    try_records,
+};
 
 const KIND: &str = "distribute.outbox";
 
 /// The only shard. Each `open` starts an epoch of it, which orders the records of all runs.
 const SHARD: u16 = 0;
 
-/// Time after a save with an unknown effect.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Remaining time that a send needs to repeat its save.
+const RETRY_TIME: Duration = Duration::from_millis(500);
 
 /// Stores messages on the sending machine, and forwards them whenever their queues are reachable. Cheap to clone.
 ///
@@ -196,17 +199,18 @@ impl LocalOutbox {
 /// Repeats a write until its effect is known. The forwarder would not notice one that commits after its error.
 async fn save(store: &dyn DynStore, writes: &[RecordWrite], timeout: Duration) -> Result<Vec<SaveOutcome>, StoreError> {
     let started = Instant::now();
-    let first = store.dyn_save_with_records(KIND, writes).await;
-    while matches!(first, Err(StoreError::Unavailable(_))) && started.elapsed() + 2 * RETRY_DELAY < timeout {
-        sleep(RETRY_DELAY).await;
-        match store.dyn_save_with_records(KIND, writes).await {
-            Ok(outcomes) if outcomes == [SaveOutcome::Saved] => return Ok(outcomes),
-            Err(StoreError::Unavailable(_)) => {}
-            // A refusal does not undo the first attempt.
-            _ => break,
-        }
+    let attempt = || async {
+        let outcomes = store.dyn_save_with_records(KIND, writes).await?;
+        outcomes.into_iter().next().ok_or_else(|| StoreError::Unavailable("no result for a write".to_owned()))
+    };
+    let is_late = || started.elapsed() + RETRY_TIME >= timeout;
+    let saved = repeat_write(attempt, |error, _| error.effect() == Effect::NotDone || is_late()).await;
+    let Err(WriteFailure { cause, effect }) = saved else { return Ok(vec![SaveOutcome::Saved]) };
+    match cause {
+        Cause::Store(error) if error.effect() == effect => Err(error),
+        _ if effect == Effect::NotDone => Ok(vec![SaveOutcome::Fenced]),
+        _ => Err(StoreError::Unavailable(format!("a write got no response, and its repetition has failed: {cause}"))),
     }
-    first
 }
 
 async fn start_epoch(store: &dyn DynStore) -> Result<u64, QueueError> {

@@ -21,6 +21,7 @@ use super::name::SectionKey;
 use super::requests::Requests;
 use super::{OutboxStats, QueueError, TARGET};
 use crate::error::{StoreError, explain};
+use crate::shards::Epochs;
 use crate::store::{DynStore, Record, RecordScan};
 
 /// Start of the names of all records.
@@ -34,9 +35,6 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after a failed scan of gained shards. A store that lacks records may get them with an update of its server.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(30);
-
-/// The shards that a sender owns, with their epochs.
-pub(crate) type Epochs = BTreeMap<u16, u64>;
 
 pub(crate) struct Outbox {
     store: Arc<dyn DynStore>,

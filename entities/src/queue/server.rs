@@ -37,9 +37,9 @@ use super::protocol::{
 };
 use super::worker::Workers;
 use crate::error::StoreError;
-use crate::host::{Host, HostSlot};
 use crate::lock;
 use crate::protocol::Rejection;
+use crate::shards::{Shards, ShardsSlot};
 use crate::store::{BATCH_SIZE, KeyScan};
 
 /// Maximum number of sections on one host.
@@ -53,7 +53,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(super) struct Server {
-    host: Arc<HostSlot>,
+    host: ShardsSlot,
     served: OnceLock<Result<(), RegistryError>>,
     sections: Mutex<BTreeMap<SectionKey, Handle>>,
     /// Notifies all sections that the store has no space.
@@ -145,7 +145,7 @@ impl Server {
 
     /// Ends the deliveries after the jobs of this node, which a move would drop. The jobs of other nodes may call this one, so
     /// they finish before it rejects calls.
-    async fn finish_jobs(&self, host: &Host, workers: &Workers, duty: Duty) {
+    async fn finish_jobs(&self, host: &Shards, workers: &Workers, duty: Duty) {
         let deadline = duty.due().await;
         let _ = timeout_at(deadline, workers.ended()).await;
         host.stop_taking_work();
@@ -158,7 +158,7 @@ impl Server {
     }
 
     /// Starts the sections of each gained shard, so that they show their backlogs and remove finished messages.
-    async fn follow_shards(self: &Arc<Self>, host: &Host) {
+    async fn follow_shards(self: &Arc<Self>, host: &Shards) {
         let mut epochs = host.epochs();
         loop {
             epochs.mark_unchanged();
@@ -170,7 +170,7 @@ impl Server {
         }
     }
 
-    async fn start_stored_sections(self: &Arc<Self>, host: &Host) -> Result<(), StoreError> {
+    async fn start_stored_sections(self: &Arc<Self>, host: &Shards) -> Result<(), StoreError> {
         let mut scan = KeyScan::new("");
         loop {
             let keys = host.scan_keys(&scan).await?;

@@ -21,9 +21,8 @@ use super::{
     Change, CheckedWrite, Checkpoint, DynStore, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row,
     SaveOutcome, Store, TimedState, TimerScan, Write, impl_store, unsupported,
 };
-use crate::entity::MAX_KIND_LEN;
 use crate::error::{StoreError, explain};
-use crate::key::Key;
+use crate::key::{Key, MAX_KIND_LEN};
 use crate::{BoxFuture, lock};
 
 /// Time limit for one operation. Hosts have shorter ones.

@@ -10,9 +10,9 @@ use super::saving::Unsaved;
 use super::{Runner, Stop};
 use crate::context::EntityContext;
 use crate::error::{StoreError, explain};
+use crate::host::Warning;
 use crate::host::activations::{Access, Failure, Loaded, Rest};
 use crate::host::kind::{State, catch_panic};
-use crate::host::{Warning, batcher};
 use crate::phase::Phase;
 use crate::protocol::Rejection;
 use crate::queue::outbox::Outgoing;
@@ -61,7 +61,7 @@ impl Runner<'_> {
         let stored = tokio::select! {
             biased;
             () = self.activation.reached(Phase::Stopped) => return Err(Rest::Unloaded),
-            stored = batcher::submit(self.host, self.activation.key.clone()) => stored,
+            stored = self.host.shards.load(self.activation.key.clone()) => stored,
             () = async { while self.watch_queue().await {} } => return Err(Rest::Unloaded),
         };
         if let Err(StoreError::InvalidContent(_)) = stored {
@@ -90,10 +90,10 @@ impl Runner<'_> {
             Ok(Ok(())) => {}
             Ok(Err(reason)) => return Err(failed(format!("`activated` has failed: {reason}"))),
             Err(Stop::Panic(reason) | Stop::Timeout(reason)) => return Err(failed(format!("`activated` {reason}"))),
-            Err(Stop::Lost(_)) => return Err(self.unavailable(self.host.no_lease())),
+            Err(Stop::Lost(_)) => return Err(self.unavailable(self.host.shards.no_lease())),
         }
         let times = self.times(&state).map_err(failed)?;
-        self.host.count(|counters| counters.activations += 1);
+        self.host.shards.count(|counters| counters.activations += 1);
         let has_new_times = before.as_ref() != Ok(&times);
         let is_forced = match (self.cause(), &before) {
             (Some(Access::Refresh), _) if has_new_times || stored.state.is_none() => {
@@ -136,14 +136,14 @@ impl Runner<'_> {
     fn failed(self, reason: String, is_permanent: bool, backoff: Duration) -> Rest {
         let host = self.host;
         let key = &self.activation.key;
-        host.count(|counters| counters.failed_activations += 1);
-        lock(&host.report).stats.activation_error = Some(format!("{key:?}: {reason}"));
+        host.shards.count(|counters| counters.failed_activations += 1);
+        *lock(&host.activation_error) = Some(format!("{key:?}: {reason}"));
         if host.may_warn(Warning::Activation) {
             tracing::warn!(target: TARGET, kind = host.kind.name, ?key, reason, "activation failed");
-            host.remember("activation failed", Some(key), &reason);
+            host.shards.remember("activation failed", Some(key), &reason);
         }
         let rejection = Rejection::Refused { reason, is_permanent };
         let backoff = (2 * backoff).clamp(MIN_BACKOFF, MAX_BACKOFF);
-        Rest::Failed(Box::new(Failure { rejection, backoff, retry_at: host.clock.now() + backoff }))
+        Rest::Failed(Box::new(Failure { rejection, backoff, retry_at: host.shards.clock.now() + backoff }))
     }
 }

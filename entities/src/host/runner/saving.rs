@@ -1,25 +1,24 @@
 //! Encoding and saving of the state of a busy entity.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use distribute::Effect;
 use distribute::message::Envelope;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::{Invalid, Runner};
+use crate::TARGET;
 use crate::context::{AfterSave, EntityContext};
 use crate::entity::Times;
 use crate::error::explain;
 use crate::host::activations::Reply;
-use crate::host::batcher::{self, MAX_SAVE_DELAY, MIN_SAVE_DELAY};
 use crate::host::kind::{State, Value, catch_panic};
 use crate::phase::Phase;
 use crate::protocol::Rejection;
 use crate::queue::outbox::Outgoing;
-use crate::store::{CheckedWrite, Digest, RecordWrite, SaveOutcome, TimedState, TimerChange, Write, digest};
-use crate::{TARGET, lock};
+use crate::shards::batcher;
+use crate::store::{Cause, CheckedWrite, Digest, RecordWrite, SaveOutcome, TimedState, TimerChange, Write, digest};
 
 /// Upper bound for the tag and the shape of a state, in bytes.
 const MAX_HEADER_SIZE: usize = 32 << 10;
@@ -69,7 +68,7 @@ impl Runner<'_> {
     pub(super) fn defer(self) -> Option<Deferral> {
         let interval = self.host.settings.save_interval?;
         let mut defers_from = self.host.defers_from.subscribe();
-        let is_allowed = self.host.has_lease_at(*defers_from.borrow_and_update());
+        let is_allowed = self.host.shards.has_lease_at(*defers_from.borrow_and_update());
         is_allowed.then(|| Deferral { due: Instant::now() + interval, defers_from })
     }
 
@@ -98,7 +97,7 @@ impl Runner<'_> {
     }
 
     fn check_write_size(self, state: &Envelope) -> Result<(), String> {
-        let max = self.host.store.dyn_max_write_size().saturating_sub(self.activation.key.len());
+        let max = self.host.shards.store.dyn_max_write_size().saturating_sub(self.activation.key.len());
         if state.body_len() + MAX_HEADER_SIZE <= max {
             return Ok(());
         }
@@ -110,7 +109,7 @@ impl Runner<'_> {
 
     /// The type may reject a value that it has written. Such a state would be lost at its next load.
     fn check_readable(self, state: &Envelope) -> Result<(), String> {
-        let Some(node) = self.host.node.upgrade() else { return Ok(()) };
+        let Some(node) = self.host.shards.node.upgrade() else { return Ok(()) };
         let decode = || (self.host.kind.decode)(state, &node).map(drop).map_err(|error| explain(&error));
         (catch_panic(decode).and_then(|decoded| decoded))
             .map_err(|reason| format!("the state could not be read again: {reason}"))
@@ -128,7 +127,7 @@ impl Runner<'_> {
         let new = bytes.as_deref().map(digest);
         let is_unchanged = new == *stored;
         let saved = if is_unchanged && !changes_timers && outgoing.is_empty() {
-            self.host.check_ownership(self.activation, self.host.clock.now())
+            self.host.check_ownership(self.activation, self.host.shards.clock.now())
         } else if let Err(reason) = state.map_or(Ok(()), |state| self.check_readable(&state)) {
             Err(not_saved(&reason))
         } else {
@@ -145,12 +144,12 @@ impl Runner<'_> {
                 let kind = self.host.kind.name;
                 let key = &self.activation.key;
                 tracing::error!(target: TARGET, kind, ?key, reason = ?rejection, "deferred changes lost");
-                self.host.remember("deferred changes lost", Some(key), format_args!("{rejection:?}"));
+                self.host.shards.remember("deferred changes lost", Some(key), format_args!("{rejection:?}"));
             }
             return self.abort(replies.into_iter().map(|(reply, _)| reply), &rejection);
         }
         if new.is_none() && !is_unchanged {
-            lock(&self.host.activations).count_deletion(self.activation.key.shard());
+            self.host.shards.count_deletion(self.activation.key.shard());
         }
         if self.host.kind.has_timers {
             self.host.timers.on_saved(&self.activation.key, &times, self.host.now());
@@ -165,14 +164,14 @@ impl Runner<'_> {
     pub(super) fn run_effects(self, effects: Vec<AfterSave>) {
         for effect in effects {
             if catch_panic(effect).is_err() {
-                self.host.count(|counters| counters.panics += 1);
+                self.host.shards.count(|counters| counters.panics += 1);
             }
         }
     }
 
     /// Encodes a new `Default`. If that is random, it differs from the one with which the entity has started.
     fn fresh_default(self) -> Option<Envelope> {
-        let node = self.host.node.upgrade()?;
+        let node = self.host.shards.node.upgrade()?;
         let kind = &self.host.kind;
         catch_panic(|| (kind.encode)(&(kind.create)(), &node)).ok()?.ok()
     }
@@ -193,7 +192,7 @@ impl Runner<'_> {
         let write = Write {
             key: self.activation.key.clone(),
             epoch: self.activation.epoch,
-            sequence: self.host.sequence.fetch_add(1, Ordering::Relaxed),
+            sequence: self.host.shards.next_sequence(),
             state,
         };
         let write = CheckedWrite { write, expected, timer };
@@ -227,7 +226,7 @@ impl Runner<'_> {
     pub(super) fn take_outgoing(self, context: &EntityContext) -> Result<Outgoing, String> {
         let outgoing = context.take_outgoing();
         if !outgoing.is_empty() {
-            let checked = self.host.outbox.check(&outgoing, self.host.max_batch_size());
+            let checked = self.host.outbox.check(&outgoing, self.host.shards.max_batch_size());
             checked.map_err(|error| format!("cannot send to a queue: {}", explain(&error)))?;
         }
         Ok(outgoing)
@@ -241,7 +240,8 @@ impl Runner<'_> {
         unsaved: &mut Unsaved,
         stored: &mut Option<Digest>,
     ) -> Result<(), Invalid> {
-        if unsaved.deferral.is_none() && unsaved.outgoing.size() + outgoing.size() <= self.host.max_batch_size() {
+        if unsaved.deferral.is_none() && unsaved.outgoing.size() + outgoing.size() <= self.host.shards.max_batch_size()
+        {
             return Ok(());
         }
         self.save(std::mem::take(unsaved), stored).await
@@ -253,29 +253,12 @@ impl Runner<'_> {
         write: impl batcher::Item<Output = SaveOutcome> + Clone,
         is_answered: bool,
     ) -> Result<(), Rejection> {
-        let mut delay = MIN_SAVE_DELAY;
-        let mut is_first_attempt = true;
-        loop {
-            match batcher::submit(self.host, write.clone()).await {
-                Ok(SaveOutcome::Saved) => return Ok(()),
-                Ok(SaveOutcome::Fenced) => {
-                    self.host.hint.notify_one();
-                    return Err(self.host.moved_away());
-                }
-                Ok(SaveOutcome::Conflict) => {
-                    let reason = "the change was not saved: the stored state has changed since it was loaded";
-                    return Err(Rejection::Interrupted(reason.to_owned()));
-                }
-                Err(error) if error.effect() == Effect::NotDone && !is_answered && is_first_attempt => {
-                    return Err(not_saved(&error.to_string()));
-                }
-                // Even after a refusal, an earlier attempt may still take effect.
-                Err(_) => {}
-            }
-            is_first_attempt = false;
-            sleep(delay).await;
-            delay = MAX_SAVE_DELAY.min(2 * delay);
-        }
+        let saved = self.host.shards.save(write, |_, effect| effect == Effect::NotDone && !is_answered).await;
+        saved.map_err(|failure| match failure.cause {
+            Cause::Fenced => self.host.moved_away(),
+            Cause::Conflict => Rejection::Interrupted(format!("the change was not saved: {}", failure.cause)),
+            Cause::Store(error) => not_saved(&error.to_string()),
+        })
     }
 }
 

@@ -6,24 +6,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribute::__private::{Phase, add_duty};
-use distribute::Message;
 use distribute::error::RegistryError;
 use distribute::node::WeakNode;
 use futures_util::future::join;
-use serde::{Deserialize, Serialize};
 
 use super::Server;
-use crate::client::Client;
-use crate::entity::{Entity, Visitor};
-use crate::host::Phases;
-use crate::queue::KIND;
+use crate::error::{HostError, StoreError};
 use crate::queue::worker::Workers;
-use crate::store::DynStore;
-use crate::{EntityContext, HostError, Hosting};
+use crate::queue::{KIND, OutboxStats};
+use crate::shards::inspection::{KeyInfo, KeyRequest};
+use crate::shards::{Phases, Served, ShardUser, Shards, Startup, StoredKind};
+use crate::stats::HostStats;
+use crate::store::{DynStore, KeyScan, try_records};
+use crate::{BoxFuture, LONGEST, protocol};
+
+/// A host of queues has no entities. It reports their default limit, which tools compare with their number.
+const REPORTED_MAX_ACTIVE: u64 = 100_000;
 
 /// Future returned by [`Queues::host`](crate::Queues::host). It ends when the node is a host.
 ///
-/// Queues move between their hosts like entities: see [`Hosting`].
+/// Queues move between their hosts like entities: see [`Hosting`](crate::Hosting).
 ///
 /// # Errors
 /// [`HostError`] as for `Hosting`, and with [`StoreError::Unsupported`](crate::StoreError::Unsupported) if the store lacks
@@ -33,16 +35,16 @@ use crate::{EntityContext, HostError, Hosting};
 /// If the future is dropped, the node is no host.
 #[must_use = "the node becomes a host when this is awaited"]
 pub struct QueueHosting {
-    hosting: Hosting,
-    node: WeakNode,
+    startup: Startup,
     server: Arc<Server>,
     manages_dead_letters: bool,
 }
 
 impl QueueHosting {
     pub(in crate::queue) fn new(node: &WeakNode, store: Arc<dyn DynStore>, server: Arc<Server>) -> Self {
-        let hosting = Hosting::new::<Sections>(node.clone(), store, server.host.clone()).phases(Phases::OF_QUEUES);
-        Self { hosting, node: node.clone(), server, manages_dead_letters: false }
+        let kind = StoredKind { name: KIND, version: 1, has_timers: false };
+        let startup = Startup::new(node.clone(), store, kind, Phases::OF_QUEUES);
+        Self { startup, server, manages_dead_letters: false }
     }
 
     /// Lets `distribute dead-letters` list, retry and delete dead letters. It shows their keys and errors. By default it
@@ -54,36 +56,42 @@ impl QueueHosting {
     /// Sets the time that running jobs get when their messages move to another host. The default is 2 s. Keep it below
     /// [`Config::shutdown_timeout`](distribute::Config::shutdown_timeout). Longer jobs are dropped, and run again. A host that
     /// drains first waits for the jobs of its own node.
-    pub fn move_timeout(self, timeout: Duration) -> Self {
-        Self { hosting: self.hosting.move_timeout(timeout), ..self }
+    pub fn move_timeout(mut self, timeout: Duration) -> Self {
+        self.startup.settings.move_timeout = timeout.min(LONGEST);
+        self
     }
 
-    /// Like [`Hosting::lease_duration`].
-    pub fn lease_duration(self, duration: Duration) -> Self {
-        Self { hosting: self.hosting.lease_duration(duration), ..self }
+    /// Like [`Hosting::lease_duration`](crate::Hosting::lease_duration).
+    pub fn lease_duration(mut self, duration: Duration) -> Self {
+        self.startup.settings.lease_duration = duration;
+        self
     }
 
-    /// Like [`Hosting::balance_delay`].
-    pub fn balance_delay(self, delay: Duration) -> Self {
-        Self { hosting: self.hosting.balance_delay(delay), ..self }
+    /// Like [`Hosting::balance_delay`](crate::Hosting::balance_delay).
+    pub fn balance_delay(mut self, delay: Duration) -> Self {
+        self.startup.settings.balance_delay = delay.min(LONGEST);
+        self
     }
 
-    /// Like [`Hosting::max_moves`].
-    pub fn max_moves(self, shards: usize) -> Self {
-        Self { hosting: self.hosting.max_moves(shards), ..self }
+    /// Like [`Hosting::max_moves`](crate::Hosting::max_moves).
+    pub fn max_moves(mut self, shards: usize) -> Self {
+        self.startup.settings.max_moves = shards;
+        self
     }
 
-    /// Like [`Hosting::wait_for_store`].
-    pub fn wait_for_store(self) -> Self {
-        Self { hosting: self.hosting.wait_for_store(), ..self }
+    /// Like [`Hosting::wait_for_store`](crate::Hosting::wait_for_store).
+    pub fn wait_for_store(mut self) -> Self {
+        self.startup.settings.waits_for_store = true;
+        self
     }
 
     async fn start(self) -> Result<(), HostError> {
-        let Self { hosting, node, server, manages_dead_letters } = self;
-        let serve = || server.serve(&node.upgrade().ok_or(RegistryError::Shutdown)?);
+        let Self { startup, server, manages_dead_letters } = self;
+        let serve = || server.serve(&startup.node().map_err(|_| RegistryError::Shutdown)?);
         server.served.get_or_init(serve).clone().map_err(HostError::Node)?;
-        hosting.await?;
-        let (node, host) = node.upgrade().zip(server.host.get()).ok_or(HostError::Node(RegistryError::Shutdown))?;
+        let host = startup.run(Sections::serve).await?.shards.clone();
+        server.host.set(&host);
+        let node = startup.node()?;
         if manages_dead_letters {
             server.clone().serve_dead_letters(&node).map_err(HostError::Node)?;
         }
@@ -114,27 +122,59 @@ impl IntoFuture for QueueHosting {
 
 impl fmt::Debug for QueueHosting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("QueueHosting").field(&self.hosting).finish()
+        f.debug_tuple("QueueHosting").field(&self.startup.settings).finish()
     }
 }
 
-/// Gives the kind its name and version. It has no methods, so no runner touches its keys.
-#[derive(Default, Serialize, Deserialize)]
-struct Sections;
-
-impl Message for Sections {
-    const TAG: &'static str = KIND;
-    const VERSION: u32 = 1;
+/// The sections as the user of their shards. Each one is an owned key.
+struct Sections {
+    shards: Arc<Shards>,
+    max_message_size: usize,
 }
 
-impl Entity for Sections {
-    type Client = ();
-
-    fn __client(_: Client) {}
-
-    fn __visit(_: &mut impl Visitor) {}
-
-    async fn __activate(_: &mut Self, _: &EntityContext) -> Result<(), String> {
-        Ok(())
+impl Sections {
+    /// Serves the methods that callers, served stores and the tool expect of each kind.
+    fn serve(served: &mut Served<'_>) -> Arc<Self> {
+        let node = served.node;
+        // A closing section accepts messages without an admission, and no section defers a save.
+        served.add(node.handle_inline(protocol::admit_method(KIND), |_| false));
+        served.add(node.handle_inline(protocol::flush_method(KIND).expect("the kind is valid"), |_| ()));
+        if node.config().inspection {
+            let shards = served.shards.clone();
+            let inspect = move |request: KeyRequest| KeyInfo { host: shards.owner(&request.key), state: None };
+            served.add(node.handle_inline(KeyRequest::method(KIND).expect("the kind is valid"), inspect));
+        }
+        Arc::new(Self { shards: served.shards.clone(), max_message_size: node.config().max_message_size })
     }
+}
+
+impl ShardUser for Sections {
+    fn check_support(&self) -> BoxFuture<'_, Result<(), HostError>> {
+        Box::pin(async move {
+            self.shards.check_methods(|| try_each_method(&*self.shards.store)).await?;
+            check_size(self.max_message_size.min(self.shards.max_write_size()))
+        })
+    }
+
+    fn stats(&self) -> HostStats {
+        let outbox = Some(OutboxStats::default());
+        HostStats { max_active: REPORTED_MAX_ACTIVE, unreadable: Some(0), outbox, ..self.shards.stats() }
+    }
+}
+
+/// Fails if the store cannot keep sections.
+async fn try_each_method(store: &dyn DynStore) -> Result<(), StoreError> {
+    try_records(store, KIND).await?;
+    store.dyn_scan_keys(KIND, &KeyScan { limit: 1, ..KeyScan::new("") }).await?;
+    Ok(())
+}
+
+/// Outboxes accept messages without asking a host, so each host must be able to receive and to save the largest one.
+fn check_size(max_message_size: usize) -> Result<(), HostError> {
+    if max_message_size < 4_000_000 {
+        return Err(HostError::InvalidSetting(
+            "hosts of queues and their store need a `max_message_size` of at least 4 MB",
+        ));
+    }
+    Ok(())
 }

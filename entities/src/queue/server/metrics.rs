@@ -9,12 +9,12 @@ use metrics::{Label, Unit};
 use tokio::time::timeout;
 
 use super::Server;
-use crate::host::Host;
 use crate::queue::{ConsumerStats, QueueStats};
+use crate::shards::Shards;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) async fn publish(server: Arc<Server>, host: Arc<Host>, node: NodeName) {
+pub(super) async fn publish(server: Arc<Server>, host: Arc<Shards>, node: NodeName) {
     let mut reported = Vec::<QueueStats>::new();
     let mut has_stopped = false;
     while !has_stopped {

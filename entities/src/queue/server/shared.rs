@@ -8,16 +8,16 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::error::StoreError;
-use crate::host::Host;
 use crate::lock;
 use crate::queue::name::SectionKey;
 use crate::queue::section::{Ids, Section, Window, WorkerId};
 use crate::queue::stored::{Millis, State};
 use crate::queue::{QueueStats, TARGET};
+use crate::shards::Shards;
 
 pub(super) struct Shared {
     pub(super) key: SectionKey,
-    pub(super) host: Arc<Host>,
+    pub(super) host: Arc<Shards>,
     loaded: Mutex<Option<Loaded>>,
     /// Reason why the section cannot read its state or a record, and therefore refuses messages.
     damage: Mutex<Option<StoreError>>,
@@ -36,7 +36,7 @@ struct Loaded {
 }
 
 impl Shared {
-    pub(super) fn new(key: SectionKey, host: Arc<Host>) -> Self {
+    pub(super) fn new(key: SectionKey, host: Arc<Shards>) -> Self {
         Self {
             key,
             host,

@@ -12,13 +12,13 @@ use super::shared::Shared;
 use super::{RETRY_DELAY, Server};
 use crate::LONGEST;
 use crate::error::StoreError;
-use crate::host::{OwnedKey, SaveFailure};
 use crate::phase::Phase;
 use crate::protocol::Rejection;
 use crate::queue::TARGET;
 use crate::queue::protocol::{Command, Failure, Reply};
 use crate::queue::section::{Draft, Section, Window};
 use crate::queue::stored::Millis;
+use crate::shards::{OwnedKey, SaveFailure};
 
 const RETRY_MILLIS: Millis = RETRY_DELAY.as_millis() as Millis;
 
@@ -258,7 +258,7 @@ impl Task {
         let dead_letters = draft.new_dead_letters();
         if draft.needs_save {
             let (state, records) = self.with(|section, _| section.seal(&mut draft));
-            match self.owned.save(state, records).await {
+            match self.owned.save(Some(state), records).await {
                 Ok(()) => self.is_unsure = false,
                 Err(SaveFailure::Refused(error, effect)) => return Ok(Err(self.on_refusal(error, effect))),
                 Err(SaveFailure::Outdated) => return Err(Outdated),

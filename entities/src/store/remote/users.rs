@@ -8,7 +8,7 @@ use distribute::{Node, NodeId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::entity::MAX_KIND_LEN;
+use crate::key::MAX_KIND_LEN;
 use crate::stats::HostStatus;
 use crate::store::DynStore;
 use crate::store::host_row::listed_hosts;

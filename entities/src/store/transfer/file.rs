@@ -16,8 +16,8 @@ use std::io;
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter};
 
-use crate::entity::MAX_KIND_LEN;
 use crate::error::TransferError;
+use crate::key::MAX_KIND_LEN;
 use crate::key::{Key, MAX_KEY_LEN, SHARDS};
 use crate::store::records::MAX_NAME_LEN;
 use crate::store::{Record, Row, TimedState};

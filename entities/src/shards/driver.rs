@@ -1,4 +1,4 @@
-//! The task that connects the state machine of ownership with the store and with the activations.
+//! The task that connects the state machine of ownership with the store and with the user of the shards.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
@@ -12,22 +12,19 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::closing::{Closing, discard};
+use super::closing::Closing;
 use super::departure::Departure;
-use super::kind::drop_all;
 use super::other_stores::watch_stores;
 use super::rows::{Nodes, Rows};
-use super::{Host, HostSlot, timers, tombstones};
+use super::{ShardUser, Shards, tombstones};
 use crate::error::{HostError, StoreError};
 use crate::key::SHARDS;
 use crate::ownership::{HostId, Input, Observed, Output, Ownership, Params, Response, Status};
+use crate::phase::Phase;
 use crate::protocol::{self, NO_OWNER, Table, TableHost};
 use crate::stats::ListedHost;
 use crate::store::Checkpoint;
 use crate::{BoxFuture, TARGET, lock};
-
-/// Number of entities that are passivated without letting other tasks run.
-const PASSIVATIONS_AT_ONCE: usize = 256;
 
 /// Time between the reads of a starting host, whose node may still be learning of the members.
 const START_INTERVAL: Duration = Duration::from_millis(100);
@@ -38,8 +35,8 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 type Outcome = Result<(Response, Option<Nodes>), StoreError>;
 
 pub(super) struct Driver {
-    host: Arc<Host>,
-    slot: Arc<HostSlot>,
+    shards: Arc<Shards>,
+    user: Arc<dyn ShardUser>,
     machine: Ownership,
     nodes: Nodes,
     /// Represents the host in its group, and ends with the node.
@@ -59,18 +56,18 @@ impl Driver {
     /// Starts the tasks of a host. The result arrives when it has joined, and the dead owners are evicted.
     /// Returns `None` if the node is draining.
     pub(super) fn spawn(
-        host: &Arc<Host>,
+        shards: &Arc<Shards>,
         node: &Node,
-        slot: Arc<HostSlot>,
+        user: Arc<dyn ShardUser>,
     ) -> Option<oneshot::Receiver<Result<(), HostError>>> {
-        let departure = Departure::new(host, node)?;
+        let departure = Departure::new(shards, node)?;
         let checkpoint = Checkpoint::new(node)?;
-        let settings = &host.settings;
-        let now = host.clock.now();
+        let settings = &shards.settings;
+        let now = shards.clock.now();
         let lease = settings.lease_duration;
         let params = Params {
             shards: SHARDS,
-            state_version: host.kind.version,
+            state_version: shards.kind.version,
             lease_duration: lease,
             max_clock_drift_ppm: node.config().election.max_clock_drift_ppm,
             renew_interval: lease / 5,
@@ -83,8 +80,8 @@ impl Driver {
         let id = new_host_id(&node.id());
         let (started, result) = oneshot::channel();
         let driver = Self {
-            host: host.clone(),
-            slot,
+            shards: shards.clone(),
+            user: user.clone(),
             machine: Ownership::new(params, id, now),
             nodes: Nodes::new(),
             mailbox: node.mailbox(),
@@ -94,44 +91,39 @@ impl Driver {
             foreign: BTreeSet::new(),
             idle: mpsc::unbounded_channel(),
         };
-        let host = host.clone();
+        let shards = shards.clone();
         let inputs = driver.idle.0.clone();
         let id = node.id();
         let membership = node.membership();
         tokio::spawn(async move {
             // In tasks of their own, because a backlog must not delay the renewals.
             let mut tasks = JoinSet::new();
-            tasks.spawn(tombstones::remove(host.clone()));
-            tasks.spawn(host.outbox.clone().forward());
-            tasks.spawn(host.outbox.clone().scan_gained_shards());
-            if host.kind.has_timers {
-                tasks.spawn(timers::run(host.clone()));
-            }
+            tasks.spawn(tombstones::remove(shards.clone()));
+            user.clone().spawn_tasks(&mut tasks);
             tokio::select! {
                 biased;
-                never = departure.run(&host, inputs) => match never {},
+                never = departure.run(&shards, &*user, inputs) => match never {},
                 () = driver.run(&id, &membership) => {}
-                () = passivate(&host) => {}
-                () = host.end_streams_without_lease() => {}
-                () = watch_stores(&host) => {}
-                () = publish_metrics(&host) => {}
+                () = watch_stores(&shards) => {}
+                () = publish_metrics(&*user) => {}
             }
             tasks.shutdown().await;
-            let store = host.store.clone();
-            drop(host);
+            let store = shards.store.clone();
+            drop(user);
+            drop(shards);
             checkpoint.run(store).await;
         });
         Some(result)
     }
 
     async fn run(mut self, node: &NodeId, membership: &Membership) {
-        let host = self.host.clone();
-        let rows = Rows { store: &*host.store, kind: host.kind.name, node, membership };
+        let shards = self.shards.clone();
+        let rows = Rows { store: &*shards.store, kind: shards.kind.name, node, membership };
         let mut pending: Option<BoxFuture<'_, Outcome>> = None;
         loop {
-            let now = host.clock.now();
+            let now = shards.clock.now();
             if let Some(request) = self.machine.poll_request(now) {
-                pending = Some(Box::pin(host.ask_store(host.settings.lease_duration / 2, rows.execute(request))));
+                pending = Some(Box::pin(shards.ask_store(shards.settings.lease_duration / 2, rows.execute(request))));
             }
             if self.machine.has_left() || !self.check_start(now) {
                 return;
@@ -142,28 +134,28 @@ impl Driver {
             let input = tokio::select! {
                 biased;
                 None = self.mailbox.recv() => return,
-                () = host.drain.notified() => self.on_drain(),
+                () = shards.drain.notified() => self.on_drain(),
                 outcome = async { pending.as_mut().expect("the branch is enabled").await }, if is_pending => {
                     pending = None;
                     self.on_outcome(outcome)
                 }
                 Some(idle) = self.idle.1.recv() => idle,
-                () = host.hint.notified() => Input::Hint,
+                () = shards.hint.notified() => Input::Hint,
                 () = sleep(delay), if !is_pending => continue,
                 () = sleep(START_INTERVAL), if self.started.is_some() => Input::Hint,
             };
-            let now = host.clock.now();
+            let now = shards.clock.now();
             let is_read = matches!(input, Input::Response(Response::Rows { .. }));
             let before = self.machine.own_row().copied();
             self.machine.handle(input, now);
             if before.zip(self.machine.own_row()).is_some_and(|(before, after)| after.version < before.version) {
-                tracing::warn!(target: TARGET, kind = host.kind.name, "store has an earlier content; loading again");
+                tracing::warn!(target: TARGET, kind = shards.kind.name, "store has an earlier content; loading again");
                 self.machine.handle(Input::Restored, now);
             }
             while let Ok(idle) = self.idle.1.try_recv() {
                 self.machine.handle(idle, now);
             }
-            if is_read && let Some(shard) = tombstones::shard_to_renew(&host) {
+            if is_read && let Some(shard) = tombstones::shard_to_renew(&shards) {
                 self.machine.handle(Input::EndEpoch { shard }, now);
             }
             self.apply_outputs();
@@ -176,12 +168,12 @@ impl Driver {
     }
 
     fn on_drain(&mut self) -> Input {
-        if self.host.methods.are_waiting() {
-            self.machine.handle(Input::Linger(true), self.host.clock.now());
-            let host = self.host.clone();
+        if self.shards.methods.are_waiting() {
+            self.machine.handle(Input::Linger(true), self.shards.clock.now());
+            let shards = self.shards.clone();
             let inputs = self.idle.0.clone();
             tokio::spawn(async move {
-                host.methods.ended_within(host.move_timeout()).await;
+                shards.methods.ended_within(shards.move_timeout()).await;
                 let _ = inputs.send(Input::Linger(false));
             });
         }
@@ -207,8 +199,8 @@ impl Driver {
     fn check_start(&mut self, now: Duration) -> bool {
         let Some(deadline) = self.start_deadline else { return true };
         if self.started.is_some() && self.machine.has_joined() {
-            let node = self.host.node.upgrade();
-            let kind = self.host.kind.name;
+            let node = self.shards.node.upgrade();
+            let kind = self.shards.kind.name;
             match node.map(|node| node.groups().join(protocol::group(kind), &self.mailbox)) {
                 Some(Err(error)) => self.fail_start(HostError::Node(error)),
                 _ => {
@@ -220,8 +212,8 @@ impl Driver {
                     return true;
                 }
             }
-        } else if self.started.is_some() && now + self.host.settings.lease_duration >= deadline {
-            let error = lock(&self.host.report).store_error.clone().map(|(_, error)| error);
+        } else if self.started.is_some() && now + self.shards.settings.lease_duration >= deadline {
+            let error = lock(&self.shards.report).store_error.clone().map(|(_, error)| error);
             let slow = || StoreError::Unavailable("it is too slow for the lease".to_owned());
             if error.is_some() || now >= deadline {
                 self.fail_start(error.unwrap_or_else(slow).into());
@@ -237,8 +229,8 @@ impl Driver {
         }
         if self.machine.has_joined() && !self.machine.has_silent_owner() {
             let _ = self.started.take().map(|started| started.send(Ok(())));
-        } else if !self.host.has_lease() {
-            let error = self.host.store_error(&lock(&self.host.report)).cloned();
+        } else if !self.shards.has_lease() {
+            let error = self.shards.store_error(&lock(&self.shards.report)).cloned();
             if let Some(error) = error {
                 self.fail_start(error.into());
             }
@@ -246,7 +238,7 @@ impl Driver {
     }
 
     fn log_foreign_hosts(&mut self) {
-        let kind = self.host.kind.name;
+        let kind = self.shards.kind.name;
         let foreign = self.machine.hosts().iter().filter(|(_, host)| host.is_foreign()).map(|(id, _)| *id).collect();
         let logged = std::mem::replace(&mut self.foreign, foreign);
         for host in self.foreign.difference(&logged).map(|id| &self.nodes[id]) {
@@ -264,60 +256,67 @@ impl Driver {
     }
 
     fn apply_outputs(&mut self) {
-        let host = &self.host;
-        let kind = self.host.kind.name;
+        let shards = &self.shards;
+        let kind = self.shards.kind.name;
         while let Some(output) = self.machine.poll_output() {
             match output {
                 Output::Open { shard, epoch } => {
                     tracing::debug!(target: TARGET, kind, shard, epoch, "shard opened");
-                    lock(&host.activations).open(shard, epoch);
-                    host.epochs.send_modify(|epochs| _ = epochs.insert(shard, epoch));
-                    host.timers.read_again();
-                    host.count(|counters| counters.shards_gained += 1);
+                    let phase = shards.open(shard, epoch);
+                    self.user.on_opened(shard, epoch, phase);
+                    shards.count(|counters| counters.shards_gained += 1);
                 }
                 Output::Close { shard, epoch } => {
                     tracing::debug!(target: TARGET, kind, shard, epoch, "shard closing");
-                    let closing = Closing::start(host, shard);
+                    let closing = Closing::start(shards, shard);
+                    self.user.on_closing(&closing);
+                    let user = self.user.clone();
                     let has_successor = self.machine.has_successor();
                     let idle = self.idle.0.clone();
                     tokio::spawn(async move {
-                        closing.finish(has_successor).await;
+                        closing.finish(has_successor, |closing| user.try_stop(closing)).await;
                         let _ = idle.send(Input::Idle { shard, epoch });
                     });
                 }
                 Output::Discard { shard } => {
                     tracing::debug!(target: TARGET, kind, shard, "shard discarded");
-                    discard(host, shard);
+                    self.discard(shard);
                 }
                 Output::Evicted(id) => {
-                    host.count(|counters| counters.evictions += 1);
+                    shards.count(|counters| counters.evictions += 1);
                     let evicted = self.nodes.get(&id).map(tracing::field::display);
                     tracing::warn!(target: TARGET, kind, host = evicted, "host evicted");
-                    host.remember("host evicted", None, self.nodes.get(&id).map_or("", |node| node.name().as_str()));
+                    shards.remember("host evicted", None, self.nodes.get(&id).map_or("", |node| node.name().as_str()));
                 }
                 Output::WasEvicted => tracing::warn!(target: TARGET, kind, "evicted by another host; joining again"),
             }
         }
     }
 
+    /// Ends all work on a shard at once.
+    fn discard(&self, shard: u16) {
+        self.shards.close(shard, Phase::Ended);
+        self.user.on_discarded(shard);
+    }
+
     fn publish_lease(&mut self) {
-        let host = &self.host;
-        let lacked_lease = !host.has_lease();
+        let shards = &self.shards;
+        let lacked_lease = !shards.has_lease();
         let has_expired = self.had_lease && lacked_lease;
-        host.lease_end.store(self.machine.lease_end().as_nanos() as u64, Ordering::Release);
-        self.had_lease = host.has_lease();
+        shards.lease_end.store(self.machine.lease_end().as_nanos() as u64, Ordering::Release);
+        self.had_lease = shards.has_lease();
         if lacked_lease && self.had_lease {
-            host.timers.read_again();
+            self.user.on_lease_gained();
         }
         if has_expired {
-            host.count(|counters| counters.expired_leases += 1);
-            tracing::warn!(target: TARGET, kind = host.kind.name, "lease expired");
-            host.remember("lease expired", None, "");
+            shards.count(|counters| counters.expired_leases += 1);
+            tracing::warn!(target: TARGET, kind = shards.kind.name, "lease expired");
+            shards.remember("lease expired", None, "");
         }
         let status = self.machine.status();
-        let earlier = std::mem::replace(&mut lock(&host.report).stats.status, status.into());
+        let earlier = std::mem::replace(&mut lock(&shards.report).stats.status, status.into());
         if status == Status::Isolated && earlier != status.into() {
-            tracing::warn!(target: TARGET, kind = host.kind.name, "isolated from the other hosts");
+            tracing::warn!(target: TARGET, kind = shards.kind.name, "isolated from the other hosts");
         }
     }
 
@@ -332,7 +331,7 @@ impl Driver {
             (host.listed.id, host.is_renewing).hash(&mut hasher);
         }
         let digest = hasher.finish();
-        let mut table = lock(&self.host.report).table.clone();
+        let mut table = lock(&self.shards.report).table.clone();
         let node = |id: HostId| self.nodes[&id].clone();
         if table.digest != digest {
             let hosts = observed.iter().map(|it| TableHost { node: node(it.listed.id), is_renewing: it.is_renewing });
@@ -351,7 +350,7 @@ impl Driver {
             is_renewing: host.is_renewing,
             is_member: host.listed.is_member,
         });
-        let mut report = lock(&self.host.report);
+        let mut report = lock(&self.shards.report);
         report.is_stranger = self.machine.is_stranger();
         report.stats.hosts = listed.collect();
         report.stats.unowned_shards = shards[ids.len()];
@@ -361,46 +360,25 @@ impl Driver {
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        (0..SHARDS).for_each(|shard| discard(&self.host, shard));
-        self.host.lease_end.store(0, Ordering::Release);
-        self.slot.on_stopped(&self.host);
-        self.host.has_stopped.send_replace(true);
+        (0..SHARDS).for_each(|shard| self.discard(shard));
+        self.shards.lease_end.store(0, Ordering::Release);
+        self.user.on_stopped();
+        self.shards.has_stopped.send_replace(true);
         #[cfg(feature = "metrics")]
-        self.host.stats().record();
-    }
-}
-
-/// Removes the entities that have been idle for the timeout.
-async fn passivate(host: &Host) {
-    let idle_timeout = host.settings.idle_timeout;
-    loop {
-        sleep((idle_timeout / 8).clamp(Duration::from_millis(10), Duration::from_secs(1))).await;
-        let Some(since) = host.clock.now().checked_sub(idle_timeout) else { continue };
-        loop {
-            let idle: Vec<_> = {
-                let mut activations = lock(&host.activations);
-                std::iter::from_fn(|| activations.passivate_idle(since)).take(PASSIVATIONS_AT_ONCE).collect()
-            };
-            if idle.is_empty() {
-                break;
-            }
-            host.count(|counters| counters.passivations += idle.len() as u64);
-            drop_all(idle);
-            tokio::task::yield_now().await;
-        }
+        self.user.stats().record();
     }
 }
 
 #[cfg(feature = "metrics")]
-async fn publish_metrics(host: &Host) {
+async fn publish_metrics(user: &dyn ShardUser) {
     loop {
         sleep(METRICS_INTERVAL).await;
-        host.stats().record();
+        user.stats().record();
     }
 }
 
 #[cfg(not(feature = "metrics"))]
-fn publish_metrics(_: &Host) -> std::future::Pending<()> {
+fn publish_metrics(_: &dyn ShardUser) -> std::future::Pending<()> {
     std::future::pending()
 }
 

@@ -13,7 +13,7 @@ use distribute::{CallContext, Node};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::Host;
+use super::{ShardUser, Shards};
 use crate::ownership::{Input, Keep};
 use crate::{TARGET, lock};
 
@@ -25,7 +25,7 @@ pub(crate) struct Phases {
 }
 
 impl Phases {
-    pub(super) const OF_ENTITIES: Self = Self { moves: Phase::Prepare, leaves: Phase::HandOver };
+    pub(crate) const OF_ENTITIES: Self = Self { moves: Phase::Prepare, leaves: Phase::HandOver };
 
     /// Queues stay for the jobs of their node, and for the messages of its entities and outboxes.
     pub(crate) const OF_QUEUES: Self = Self { moves: Phase::Finish, leaves: Phase::Flush };
@@ -41,55 +41,59 @@ pub(super) struct Departure {
 
 impl Departure {
     /// Returns `None` if the node is draining.
-    pub(super) fn new(host: &Host, node: &Node) -> Option<Self> {
-        let subject = format!("host of {}", host.kind.name);
+    pub(super) fn new(shards: &Shards, node: &Node) -> Option<Self> {
+        let subject = format!("host of {}", shards.kind.name);
         Some(Self {
             first_methods: add_duty(node, Phase::Prepare, &subject)?,
             last_methods: add_duty(node, Phase::Finish, &subject)?,
-            leave: add_duty(node, host.settings.phases.leaves, &subject)?,
+            leave: add_duty(node, shards.settings.phases.leaves, &subject)?,
             shutdown_timeout: node.config().shutdown_timeout,
         })
     }
 
     /// The driver drops this future when the host has left.
-    pub(super) async fn run(self, host: &Host, inputs: mpsc::UnboundedSender<Input>) -> Infallible {
+    pub(super) async fn run(
+        self,
+        shards: &Shards,
+        user: &dyn ShardUser,
+        inputs: mpsc::UnboundedSender<Input>,
+    ) -> Infallible {
         let Self { first_methods, last_methods, leave, shutdown_timeout } = self;
         leave.reached(Phase::Prepare).await;
         let began = Instant::now();
-        // The process may be killed before the later phases.
-        host.defers_from.send_replace(Duration::MAX);
+        user.on_departure();
         let _ = inputs.send(Input::Retire(Keep::All));
 
         let move_shards = async {
-            let mut takes_work = host.takes_work.subscribe();
+            let mut takes_work = shards.takes_work.subscribe();
             tokio::select! {
                 biased;
-                () = leave.reached(host.settings.phases.moves) => {}
+                () = leave.reached(shards.settings.phases.moves) => {}
                 _ = takes_work.wait_for(|takes_work| !takes_work) => {}
             }
             let _ = inputs.send(Input::Retire(Keep::WithoutSuccessor));
         };
-        tokio::join!(biased; move_shards, host.await_methods(first_methods));
+        tokio::join!(biased; move_shards, shards.await_methods(first_methods));
 
         leave.reached(Phase::Finish).await;
-        host.stop_taking_work();
-        host.await_methods(last_methods).await;
+        shards.stop_taking_work();
+        shards.await_methods(last_methods).await;
 
         let time = leave.due().await.saturating_duration_since(Instant::now());
         // The rest of the phase is for the last saves, and for the rows.
-        *lock(&host.methods_until) = Some(Instant::now() + time * 4 / 5);
-        let _ = timeout(time / 4, host.outbox.flushed()).await;
-        host.drain.notify_one();
+        *lock(&shards.methods_until) = Some(Instant::now() + time * 4 / 5);
+        let _ = timeout(time / 4, user.flushed()).await;
+        shards.drain.notify_one();
 
         sleep_until(began + shutdown_timeout).await;
-        host.lease_ended().await;
-        tracing::warn!(target: TARGET, kind = host.kind.name, error = host.no_lease_reason(), "host cannot hand its shards over");
+        shards.lease_ended().await;
+        tracing::warn!(target: TARGET, kind = shards.kind.name, error = shards.no_lease_reason(), "host cannot hand its shards over");
         drop(leave);
         pending().await
     }
 }
 
-impl Host {
+impl Shards {
     pub(crate) fn stop_taking_work(&self) {
         self.takes_work.send_replace(false);
     }
@@ -100,8 +104,8 @@ impl Host {
 
     /// Returns whether a call is neither from this node nor from a host that stops too. A closing shard has its admissions.
     #[cold]
-    pub(super) fn is_new_work(&self, shard: u16, call: Option<&CallContext>) -> bool {
-        let is_open = lock(&self.activations).is_open(shard);
+    pub(crate) fn is_new_work(&self, shard: u16, call: Option<&CallContext>) -> bool {
+        let is_open = self.is_open(shard);
         let hosts = &lock(&self.report).stats.hosts;
         is_open && call.is_some_and(|call| hosts.iter().all(|host| host.node != *call.caller()))
     }

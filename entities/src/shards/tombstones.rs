@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Host;
+use super::Shards;
 use crate::error::StoreError;
 use crate::store::KeyScan;
 use crate::{TARGET, lock};
@@ -20,32 +20,33 @@ const PASS_INTERVAL: Duration = Duration::from_secs(60);
 const PAUSE_FACTOR: u32 = 20;
 
 /// Only an idle shard qualifies, because a move drops the methods that take long.
-pub(super) fn shard_to_renew(host: &Host) -> Option<u16> {
-    lock(&host.activations).idle_shard_with(DELETIONS_PER_EPOCH)
+pub(super) fn shard_to_renew(shards: &Shards) -> Option<u16> {
+    shards.idle_shard_with(DELETIONS_PER_EPOCH)
 }
 
 /// Goes through all keys whenever epochs have changed. One host does this for the kind.
-pub(super) async fn remove(host: Arc<Host>) {
+pub(super) async fn remove(shards: Arc<Shards>) {
     let mut epochs_of_last_pass = 0;
     loop {
         sleep(PASS_INTERVAL).await;
-        let epochs = lock(&host.report).table.epochs;
+        let epochs = lock(&shards.report).table.epochs;
         if std::mem::replace(&mut epochs_of_last_pass, epochs) == epochs {
             continue;
         }
-        match pass(&host).await {
+        match pass(&shards).await {
             Ok(()) => {}
             Err(StoreError::Unsupported(_)) => {}
-            Err(error) => tracing::warn!(target: TARGET, kind = host.kind.name, %error, "cannot remove deleted keys"),
+            Err(error) => tracing::warn!(target: TARGET, kind = shards.kind.name, %error, "cannot remove deleted keys"),
         }
     }
 }
 
-async fn pass(host: &Host) -> Result<(), StoreError> {
+async fn pass(shards: &Shards) -> Result<(), StoreError> {
     let mut scan = KeyScan::new("");
-    while lock(&host.activations).is_open(0) {
+    while shards.is_open(0) {
         let started = Instant::now();
-        match timeout(host.settings.lease_duration, host.store.dyn_remove_tombstones(host.kind.name, &scan)).await {
+        match timeout(shards.settings.lease_duration, shards.store.dyn_remove_tombstones(shards.kind.name, &scan)).await
+        {
             Ok(Ok(None)) => break,
             Ok(Ok(Some(last))) => {
                 scan.continue_after(&last);

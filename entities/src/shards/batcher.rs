@@ -1,21 +1,23 @@
-//! Combination of the loads, and of the saves, of many entities into few operations of the store.
+//! Combination of the loads, and of the saves, of many keys into few operations of the store.
 //!
 //! A batch starts as soon as fewer than [`CONCURRENT_BATCHES`] are running, so batches grow only with the load. A batch
 //! that fails is divided, so that one damaged row fails only its own key.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use distribute::Effect;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::Host;
+use super::Shards;
 use crate::error::StoreError;
 use crate::key::Key;
 use crate::lock;
-use crate::store::{CheckedWrite, RecordWrite, SaveOutcome, StoreFuture, TimedState};
+use crate::store::{
+    Cause, CheckedWrite, RecordWrite, SaveOutcome, StoreFuture, TimedState, WriteFailure, repeat_write,
+};
 
 const CONCURRENT_BATCHES: usize = 4;
 const MAX_BATCH_LEN: usize = 256;
@@ -26,11 +28,28 @@ const MIN_SPLIT_LEN: usize = 128;
 /// Divisions in a row whose halves both fail, after which the whole store counts as unavailable.
 const MAX_FUTILE_DIVISIONS: usize = 6;
 
-/// Bounds of the time between two attempts to save.
-pub(super) const MIN_SAVE_DELAY: Duration = Duration::from_millis(20);
-pub(super) const MAX_SAVE_DELAY: Duration = Duration::from_millis(500);
+impl Shards {
+    pub(crate) async fn load(self: &Arc<Self>, key: Key) -> Result<TimedState, StoreError> {
+        submit(self, key).await
+    }
 
-impl Host {
+    pub(crate) fn next_sequence(&self) -> u64 {
+        self.sequence.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Like [`repeat_write`], with each attempt in a batch.
+    pub(crate) async fn save(
+        self: &Arc<Self>,
+        write: impl Item<Output = SaveOutcome> + Clone,
+        gives_up: impl Fn(&StoreError, Effect) -> bool,
+    ) -> Result<(), WriteFailure> {
+        let saved = repeat_write(|| submit(self, write.clone()), gives_up).await;
+        if let Err(WriteFailure { cause: Cause::Fenced | Cause::Conflict, .. }) = saved {
+            self.hint.notify_one();
+        }
+        saved
+    }
+
     /// Returns the maximum size of several items in one operation, in bytes.
     pub(crate) fn max_batch_size(&self) -> usize {
         self.batch_size.min(self.store.dyn_max_write_size())
@@ -38,34 +57,34 @@ impl Host {
 }
 
 /// The key of a load, or a write.
-pub(super) trait Item: Send + Sync + Sized + 'static {
+pub(crate) trait Item: Send + Sync + Sized + 'static {
     type Output: Send + 'static;
 
-    fn batcher(host: &Host) -> &Batcher<Self, Self::Output>;
+    fn batcher(shards: &Shards) -> &Batcher<Self, Self::Output>;
 
     fn size(&self) -> usize;
 
     /// Returns the results of the first items.
-    fn run<'a>(host: &'a Host, items: &'a [Self]) -> StoreFuture<'a, Self::Output>;
+    fn run<'a>(shards: &'a Shards, items: &'a [Self]) -> StoreFuture<'a, Self::Output>;
 }
 
 impl Item for Key {
     type Output = TimedState;
 
-    fn batcher(host: &Host) -> &Batcher<Self, Self::Output> {
-        &host.loads
+    fn batcher(shards: &Shards) -> &Batcher<Self, Self::Output> {
+        &shards.loads
     }
 
     fn size(&self) -> usize {
         self.len()
     }
 
-    fn run<'a>(host: &'a Host, keys: &'a [Self]) -> StoreFuture<'a, Self::Output> {
-        if host.kind.has_timers {
-            return host.store.dyn_load_timed(host.kind.name, keys);
+    fn run<'a>(shards: &'a Shards, keys: &'a [Self]) -> StoreFuture<'a, Self::Output> {
+        if shards.kind.has_timers {
+            return shards.store.dyn_load_timed(shards.kind.name, keys);
         }
         Box::pin(async move {
-            let states = host.store.dyn_load(host.kind.name, keys).await?;
+            let states = shards.store.dyn_load(shards.kind.name, keys).await?;
             Ok(states.into_iter().map(TimedState::without_timer).collect())
         })
     }
@@ -74,40 +93,40 @@ impl Item for Key {
 impl Item for CheckedWrite {
     type Output = SaveOutcome;
 
-    fn batcher(host: &Host) -> &Batcher<Self, Self::Output> {
-        &host.saves
+    fn batcher(shards: &Shards) -> &Batcher<Self, Self::Output> {
+        &shards.saves
     }
 
     fn size(&self) -> usize {
         self.encoded_size()
     }
 
-    fn run<'a>(host: &'a Host, writes: &'a [Self]) -> StoreFuture<'a, Self::Output> {
-        counted(host, host.store.dyn_save_checked(host.kind.name, writes))
+    fn run<'a>(shards: &'a Shards, writes: &'a [Self]) -> StoreFuture<'a, Self::Output> {
+        counted(shards, shards.store.dyn_save_checked(shards.kind.name, writes))
     }
 }
 
 impl Item for RecordWrite {
     type Output = SaveOutcome;
 
-    fn batcher(host: &Host) -> &Batcher<Self, Self::Output> {
-        &host.saves_with_records
+    fn batcher(shards: &Shards) -> &Batcher<Self, Self::Output> {
+        &shards.saves_with_records
     }
 
     fn size(&self) -> usize {
         self.encoded_size()
     }
 
-    fn run<'a>(host: &'a Host, writes: &'a [Self]) -> StoreFuture<'a, Self::Output> {
-        counted(host, host.store.dyn_save_with_records(host.kind.name, writes))
+    fn run<'a>(shards: &'a Shards, writes: &'a [Self]) -> StoreFuture<'a, Self::Output> {
+        counted(shards, shards.store.dyn_save_with_records(shards.kind.name, writes))
     }
 }
 
-fn counted<'a>(host: &'a Host, save: StoreFuture<'a, SaveOutcome>) -> StoreFuture<'a, SaveOutcome> {
+fn counted<'a>(shards: &'a Shards, save: StoreFuture<'a, SaveOutcome>) -> StoreFuture<'a, SaveOutcome> {
     Box::pin(async move {
         let results = save.await?;
         let saved = results.iter().filter(|outcome| **outcome == SaveOutcome::Saved).count();
-        host.count(|counters| {
+        shards.count(|counters| {
             counters.saves += saved as u64;
             counters.fenced_saves += (results.len() - saved) as u64;
             counters.save_batches += 1;
@@ -118,7 +137,7 @@ fn counted<'a>(host: &'a Host, save: StoreFuture<'a, SaveOutcome>) -> StoreFutur
 
 type Done<O> = oneshot::Sender<Result<O, StoreError>>;
 
-pub(super) struct Batcher<I, O>(Mutex<Queue<I, O>>);
+pub(crate) struct Batcher<I, O>(Mutex<Queue<I, O>>);
 
 struct Queue<I, O> {
     items: VecDeque<(I, Done<O>)>,
@@ -134,31 +153,31 @@ impl<I, O> Default for Batcher<I, O> {
 }
 
 /// Makes one attempt to load or save. If the future is dropped before its batch starts, the item is skipped.
-pub(super) async fn submit<I: Item>(host: &Arc<Host>, item: I) -> Result<I::Output, StoreError> {
+async fn submit<I: Item>(shards: &Arc<Shards>, item: I) -> Result<I::Output, StoreError> {
     let (done, result) = oneshot::channel();
-    lock(&I::batcher(host).0).items.push_back((item, done));
-    add_worker::<I>(host);
+    lock(&I::batcher(shards).0).items.push_back((item, done));
+    add_worker::<I>(shards);
     result.await.unwrap_or_else(|_| Err(StoreError::Unavailable("the operation has panicked".to_owned())))
 }
 
-fn add_worker<I: Item>(host: &Arc<Host>) {
-    let mut queue = lock(&I::batcher(host).0);
+fn add_worker<I: Item>(shards: &Arc<Shards>) {
+    let mut queue = lock(&I::batcher(shards).0);
     if !queue.is_starting && queue.workers < CONCURRENT_BATCHES && !queue.items.is_empty() {
         queue.workers += 1;
         queue.is_starting = true;
         drop(queue);
-        tokio::spawn(work::<I>(host.clone()));
+        tokio::spawn(work::<I>(shards.clone()));
     }
 }
 
-async fn work<I: Item>(host: Arc<Host>) {
+async fn work<I: Item>(shards: Arc<Shards>) {
     // Lets the other tasks that are ready add their items.
     tokio::task::yield_now().await;
-    lock(&I::batcher(&host).0).is_starting = false;
-    while let Some(batch) = next_batch::<I>(&host) {
-        add_worker::<I>(&host);
+    lock(&I::batcher(&shards).0).is_starting = false;
+    while let Some(batch) = next_batch::<I>(&shards) {
+        add_worker::<I>(&shards);
         // In a task of its own, so that this worker survives a panic of the store.
-        let _ = tokio::spawn(run_batch(host.clone(), batch)).await;
+        let _ = tokio::spawn(run_batch(shards.clone(), batch)).await;
     }
 }
 
@@ -168,9 +187,9 @@ struct Batch<I: Item> {
 }
 
 /// Returns the next batch, or ends a worker.
-fn next_batch<I: Item>(host: &Host) -> Option<Batch<I>> {
-    let max_size = host.max_batch_size();
-    let mut queue = lock(&I::batcher(host).0);
+fn next_batch<I: Item>(shards: &Shards) -> Option<Batch<I>> {
+    let max_size = shards.max_batch_size();
+    let mut queue = lock(&I::batcher(shards).0);
     let mut batch = Batch { items: Vec::new(), waiting: Vec::new() };
     let mut size = 0;
     // A share is left to the workers that can still start, so that the store and the entities work at the same time.
@@ -189,9 +208,9 @@ fn next_batch<I: Item>(host: &Host) -> Option<Batch<I>> {
     Some(batch).filter(|batch| !batch.items.is_empty())
 }
 
-async fn run_batch<I: Item>(host: Arc<Host>, batch: Batch<I>) {
-    let deadline = Instant::now() + 2 * host.settings.lease_duration;
-    let mut failures = Vec::from_iter(batch.attempt(&host).await.err());
+async fn run_batch<I: Item>(shards: Arc<Shards>, batch: Batch<I>) {
+    let deadline = Instant::now() + 2 * shards.settings.lease_duration;
+    let mut failures = Vec::from_iter(batch.attempt(&shards).await.err());
     let mut futile_divisions = 0;
     while let Some(failure) = failures.pop() {
         let is_outage = futile_divisions >= MAX_FUTILE_DIVISIONS && failure.error.effect() == Effect::Unknown;
@@ -199,7 +218,7 @@ async fn run_batch<I: Item>(host: Arc<Host>, batch: Batch<I>) {
             failure.report();
             continue;
         }
-        let halves = failure.attempt_halves(&host).await;
+        let halves = failure.attempt_halves(&shards).await;
         futile_divisions = if halves.len() == 2 { futile_divisions + 1 } else { 0 };
         failures.extend(halves);
     }
@@ -207,21 +226,21 @@ async fn run_batch<I: Item>(host: Arc<Host>, batch: Batch<I>) {
 
 impl<I: Item> Batch<I> {
     /// Runs one operation. Items beyond its results return to the queue.
-    async fn attempt(self, host: &Host) -> Result<(), Failure<I>> {
+    async fn attempt(self, shards: &Shards) -> Result<(), Failure<I>> {
         let len = self.items.len();
         let operation = async {
-            match I::run(host, &self.items).await? {
+            match I::run(shards, &self.items).await? {
                 results if (1..=len).contains(&results.len()) => Ok(results),
                 results => Err(StoreError::Unavailable(format!("{} results for {len} keys", results.len()))),
             }
         };
-        let results = match host.ask_store(2 * host.settings.lease_duration, operation).await {
+        let results = match shards.ask_store(2 * shards.settings.lease_duration, operation).await {
             Ok(results) => results,
             Err(error) => return Err(Failure { batch: self, error }),
         };
         let mut batch = self.items.into_iter().zip(self.waiting);
         results.into_iter().zip(&mut batch).for_each(|(result, (_, done))| drop(done.send(Ok(result))));
-        let mut queue = lock(&I::batcher(host).0);
+        let mut queue = lock(&I::batcher(shards).0);
         batch.rev().for_each(|remaining| queue.items.push_front(remaining));
         Ok(())
     }
@@ -234,13 +253,13 @@ struct Failure<I: Item> {
 
 impl<I: Item> Failure<I> {
     /// Returns the halves that fail again.
-    async fn attempt_halves(self, host: &Host) -> Vec<Self> {
+    async fn attempt_halves(self, shards: &Shards) -> Vec<Self> {
         let Self { batch: mut first, error } = self;
         let middle = first.items.len() / 2;
         let second = Batch { items: first.items.split_off(middle), waiting: first.waiting.split_off(middle) };
         let mut failures = Vec::new();
         for half in [first, second] {
-            if let Err(mut failure) = half.attempt(host).await {
+            if let Err(mut failure) = half.attempt(shards).await {
                 // The whole batch may still take effect.
                 if error.effect() == Effect::Unknown {
                     failure.error = error.clone();

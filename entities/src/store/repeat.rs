@@ -1,0 +1,61 @@
+//! Repetition of a write whose effect is unknown.
+
+use std::time::Duration;
+
+use distribute::Effect;
+use tokio::time::sleep;
+
+use super::SaveOutcome;
+use crate::TARGET;
+use crate::error::StoreError;
+
+/// Bounds of the time between two attempts.
+const MIN_DELAY: Duration = Duration::from_millis(20);
+const MAX_DELAY: Duration = Duration::from_millis(500);
+
+/// A write that the store has not confirmed.
+pub(crate) struct WriteFailure {
+    pub(crate) cause: Cause,
+    /// The effect of all attempts together. A refusal does not undo an earlier attempt, which may even commit later.
+    pub(crate) effect: Effect,
+}
+
+/// The result of the last attempt.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Cause {
+    #[error("the shard has another owner")]
+    Fenced,
+    #[error("the stored state has changed since it was loaded")]
+    Conflict,
+    #[error(transparent)]
+    Store(StoreError),
+}
+
+/// Repeats one write until the store has decided on it. `gives_up` gets each error, and the effect of all attempts so far.
+pub(crate) async fn repeat_write<F>(
+    attempt: impl Fn() -> F,
+    gives_up: impl Fn(&StoreError, Effect) -> bool,
+) -> Result<(), WriteFailure>
+where
+    F: Future<Output = Result<SaveOutcome, StoreError>>,
+{
+    let mut delay = MIN_DELAY;
+    let mut effect = Effect::NotDone;
+    loop {
+        let error = match attempt().await {
+            Ok(SaveOutcome::Saved) => return Ok(()),
+            Ok(SaveOutcome::Fenced) => return Err(WriteFailure { cause: Cause::Fenced, effect }),
+            Ok(SaveOutcome::Conflict) => return Err(WriteFailure { cause: Cause::Conflict, effect }),
+            Err(error) => error,
+        };
+        if error.effect() != Effect::NotDone {
+            effect = Effect::Unknown;
+        }
+        if gives_up(&error, effect) {
+            return Err(WriteFailure { cause: Cause::Store(error), effect });
+        }
+        tracing::debug!(target: TARGET, %error, ?delay, "repeating a write");
+        sleep(delay).await;
+        delay = MAX_DELAY.min(2 * delay);
+    }
+}
