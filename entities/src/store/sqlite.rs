@@ -3,6 +3,8 @@
 mod files;
 mod keys;
 mod records;
+mod reserve;
+mod room;
 mod timers;
 mod write_lock;
 
@@ -17,6 +19,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use self::files::Files;
+use self::room::{Purpose, Room};
 use self::write_lock::WriteLock;
 use super::checked::has_timers;
 use super::{
@@ -67,6 +70,9 @@ const MIN_FILE_SIZE: u64 = 512;
 /// fail. A plain copy of the file is complete only after a graceful shutdown of all nodes that use it. While they run,
 /// use [`backup`](Self::backup).
 ///
+/// A file whose name ends in `-reserve` has no data. It keeps the space with which the store still opens, acknowledges and
+/// deletes on a full disk.
+///
 /// One process writes at a time. If it is suspended during a write, for example by SIGSTOP or a debugger, the others
 /// cannot write until it continues or ends. Hosts that use the file through a [`RemoteStore`](super::RemoteStore) do not
 /// block each other.
@@ -82,6 +88,7 @@ struct Handle {
     connection: Connection,
     lock: Option<WriteLock>,
     files: Arc<Files>,
+    room: Arc<Room>,
 }
 
 impl Drop for Handle {
@@ -136,7 +143,8 @@ impl SqliteStore {
     }
 
     fn open_boxed(path: PathBuf, if_missing: IfMissing) -> SyncFuture<'static, Result<Self, StoreError>> {
-        Box::pin(async move { spawn_blocking(move || Self::open_blocking(path, if_missing)).await.map_err(stopped)? })
+        let open = move || room::open(&path, || Self::open_blocking(path.clone(), if_missing));
+        Box::pin(async move { spawn_blocking(open).await.map_err(stopped)? })
     }
 
     fn open_blocking(path: PathBuf, if_missing: IfMissing) -> Result<Self, StoreError> {
@@ -148,7 +156,7 @@ impl SqliteStore {
         if path.metadata().is_ok_and(|file| file.is_file() && (1..MIN_FILE_SIZE).contains(&file.len())) {
             return Err(StoreError::InvalidContent(format!("{}: file is not a database", path.display())));
         }
-        let failed = |error| store_error(&path, &error);
+        let failed = |error| open_error(&path, &error);
         let size = files::size_at_rest(&path).unwrap_or(0);
         let mut writer = connect(&path, if_missing).map_err(failed)?;
         // SQLite would fill the last page with zeros.
@@ -199,32 +207,49 @@ impl SqliteStore {
             let _held = lock.as_ref().map(WriteLock::take).transpose()?;
             writer.execute_batch("PRAGMA user_version = 0").map_err(failed)?;
         }
-        let handle = |connection, lock| Arc::new(Mutex::new(Handle { connection, lock, files: files.clone() }));
+        let room = Arc::new(Room::new(&path, &writer)?);
+        room.prepare(&writer)?;
+        let handle = |connection, lock| {
+            Arc::new(Mutex::new(Handle { connection, lock, files: files.clone(), room: room.clone() }))
+        };
         Ok(Self { reader: handle(reader, None), writer: handle(writer, lock), files })
     }
 
-    /// Runs a transaction on a blocking thread.
-    async fn run<T: Send + 'static>(
+    async fn read<T: Send + 'static>(
         &self,
-        behavior: TransactionBehavior,
         work: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let handle = if matches!(behavior, TransactionBehavior::Deferred) { &self.reader } else { &self.writer };
-        let mut handle = handle.clone().lock_owned().await;
-        let done = spawn_blocking(move || {
-            let Handle { connection, lock, files } = &mut *handle;
-            let failed = |error| store_error(&files.path, &error);
-            files.check().map_err(StoreError::InvalidLocation)?;
-            let _held = lock.as_ref().map(WriteLock::take).transpose()?;
-            let transaction = connection.transaction_with_behavior(behavior).map_err(failed)?;
-            let result = work(&transaction).map_err(failed)?;
-            transaction.commit().map_err(failed)?;
-            // The change has an unknown effect, because the files may have only moved.
-            files.check().map_err(StoreError::Unavailable)?;
-            Ok(result)
-        });
-        done.await.map_err(stopped)?
+        let read = |Handle { connection, files, .. }: &mut Handle| {
+            let result = connection.transaction().and_then(|transaction| work(&transaction));
+            result.map_err(|error| store_error(&files.path, &error))
+        };
+        run(&self.reader, read).await
     }
+
+    async fn write<T: Send + 'static>(
+        &self,
+        purpose: Purpose,
+        work: impl Fn(&Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        run(&self.writer, move |handle| handle.room.write(&mut handle.connection, purpose, work)).await
+    }
+}
+
+/// Runs a transaction on a blocking thread.
+async fn run<T: Send + 'static>(
+    handle: &Arc<Mutex<Handle>>,
+    transaction: impl FnOnce(&mut Handle) -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, StoreError> {
+    let mut handle = handle.clone().lock_owned().await;
+    let done = spawn_blocking(move || {
+        handle.files.check().map_err(StoreError::InvalidLocation)?;
+        let _held = handle.lock.as_ref().map(WriteLock::take).transpose()?;
+        let result = transaction(&mut handle)?;
+        // The change has an unknown effect, because the files may have only moved.
+        handle.files.check().map_err(StoreError::Unavailable)?;
+        Ok(result)
+    });
+    done.await.map_err(stopped)?
 }
 
 /// SQLite gives some relative names a special meaning, such as `:memory:`.
@@ -251,6 +276,14 @@ fn column<T: rusqlite::types::FromSql>(connection: &Connection, query: &str) -> 
 
 fn stopped(error: tokio::task::JoinError) -> StoreError {
     StoreError::Unavailable(error.to_string())
+}
+
+/// SQLite reports an error of I/O if the index of the log has no space. Within a commit, that has an unknown effect.
+fn open_error(path: &Path, error: &rusqlite::Error) -> StoreError {
+    match error.sqlite_error().map(|error| i32::from(error.extended_code)) {
+        Some(rusqlite::ffi::SQLITE_IOERR_SHMSIZE) => StoreError::Full(format!("{}: {error}", path.display())),
+        _ => store_error(path, error),
+    }
 }
 
 fn store_error(path: &Path, error: &rusqlite::Error) -> StoreError {
@@ -280,11 +313,10 @@ impl SqliteStore {
             let writer = self.writer.clone().lock_owned().await;
             let _reader = self.reader.lock().await;
             let done = spawn_blocking(move || {
-                let Handle { connection, lock, files } = &*writer;
+                let Handle { connection, lock, files, room } = &*writer;
                 files.check().map_err(StoreError::InvalidLocation)?;
                 let _held = lock.as_ref().map(WriteLock::take).transpose()?;
-                let copied = column::<i64>(connection, "PRAGMA wal_checkpoint(PASSIVE)");
-                copied.map(drop).map_err(|error| store_error(&files.path, &error))
+                room.checkpoint(connection, "PASSIVE")
             });
             done.await.map_err(stopped)?
         })
@@ -297,7 +329,7 @@ impl SqliteStore {
             Ok(Row { name: row.get(0)?, version: version.cast_unsigned(), value: value.into() })
         };
         let read = move |connection: &Connection| connection.prepare(ROWS)?.query_map(arguments, row)?.collect();
-        self.run(TransactionBehavior::Deferred, read).await
+        self.read(read).await
     }
 
     async fn swap_rows(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
@@ -318,13 +350,13 @@ impl SqliteStore {
             };
             changes.iter().map(swap).collect()
         };
-        self.run(TransactionBehavior::Immediate, swap).await
+        self.write(Purpose::Upkeep, swap).await
     }
 
     async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let kind = kind.to_owned();
         let keys = keys.to_vec();
-        self.run(TransactionBehavior::Deferred, move |connection| load(connection, &kind, &keys)).await
+        self.read(move |connection| load(connection, &kind, &keys)).await
     }
 
     async fn load_timed_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
@@ -334,41 +366,50 @@ impl SqliteStore {
             let states = load(connection, &kind, &keys)?;
             timers::add_to_states(connection, &kind, &keys, states)
         };
-        self.run(TransactionBehavior::Deferred, load).await
+        self.read(load).await
     }
 
     async fn read_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
         let kind = kind.to_owned();
         let scan = scan.clone();
-        self.run(TransactionBehavior::Deferred, move |connection| timers::scan(connection, &kind, &scan)).await
+        self.read(move |connection| timers::scan(connection, &kind, &scan)).await
     }
 
     async fn read_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
         let kind = kind.to_owned();
         let scan = scan.clone();
-        self.run(TransactionBehavior::Deferred, move |connection| keys::scan(connection, &kind, &scan)).await
+        self.read(move |connection| keys::scan(connection, &kind, &scan)).await
     }
 
+    /// Examines fewer keys if the log has no room for their removal.
     async fn delete_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
-        let kind = kind.to_owned();
-        let scan = scan.clone();
-        let remove = move |connection: &Connection| keys::remove_tombstones(connection, &kind, &scan);
-        self.run(TransactionBehavior::Immediate, remove).await
+        let mut limit = scan.limit;
+        loop {
+            let kind = kind.to_owned();
+            let scan = KeyScan { limit, ..scan.clone() };
+            let remove = move |connection: &Connection| keys::remove_tombstones(connection, &kind, &scan);
+            match self.write(Purpose::Upkeep, remove).await {
+                Err(StoreError::Full(_)) if limit > 1 => limit /= 2,
+                result => return result,
+            }
+        }
     }
 
     async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
         let kind = kind.to_owned();
         let writes = writes.to_vec();
+        let purpose = Purpose::of(writes.iter().any(|write| write.state.is_some()));
         let save = move |connection: &Connection| {
             let mut states = States::new(connection, &kind)?;
             writes.iter().map(|write| states.save(write)).collect()
         };
-        self.run(TransactionBehavior::Immediate, save).await
+        self.write(purpose, save).await
     }
 
     async fn replace_states(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
         let kind = kind.to_owned();
         let writes = writes.to_vec();
+        let purpose = Purpose::of(writes.iter().any(|checked| checked.write.state.is_some()));
         let save = move |connection: &Connection| {
             let mut states = States::new(connection, &kind)?;
             let outcomes = writes.iter().map(|write| states.replace(write)).collect::<Result<Vec<_>, _>>()?;
@@ -377,7 +418,7 @@ impl SqliteStore {
             }
             Ok(outcomes)
         };
-        self.run(TransactionBehavior::Immediate, save).await
+        self.write(purpose, save).await
     }
 }
 

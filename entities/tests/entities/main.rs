@@ -6,6 +6,7 @@ mod calls;
 mod clients;
 mod cluster;
 mod format;
+mod full_disk;
 mod history;
 mod lifecycle;
 mod log;

@@ -3,14 +3,12 @@
 use std::fs;
 use std::path::Path;
 
-use distribute::{Cookie, Node};
 use distribute_entities::store::Store;
-use distribute_entities::{Entities, SqliteStore, StoreError};
+use distribute_entities::{SqliteStore, StoreError};
 use rusqlite::Connection;
 use tokio::task::JoinSet;
 
 use crate::format;
-use crate::log::Log;
 use crate::stores::{claim, conforms, state, write};
 
 #[tokio::test]
@@ -93,50 +91,21 @@ async fn sqlite_names_a_lock_that_another_process_keeps() {
 }
 
 #[tokio::test]
-#[ignore = "needs a file system of a few megabytes in SMALL_DISK, which .ci/entities mounts"]
-async fn sqlite_names_a_full_disk_and_changes_nothing() {
-    let directory = tempfile::tempdir_in(std::env::var("SMALL_DISK").unwrap()).unwrap();
+async fn sqlite_restores_a_deleted_reserve_and_shrinks_a_large_one() {
+    let directory = tempfile::tempdir().unwrap();
+    let reserve = directory.path().join("store.db-reserve");
     let store = SqliteStore::open(directory.path().join("store.db")).await.unwrap();
-    let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
-    let logs = Entities::<Log>::new(&node);
-    logs.host(store).await.unwrap();
-    let (log, ballast) = (logs.get("a"), directory.path().join("ballast"));
-    assert_eq!(log.append(1).await, Ok(1));
-
-    assert!(fs::write(&ballast, vec![1; 16 << 20]).is_err(), "the disk is too large");
-    let error = log.append(2).await.unwrap_err();
-    assert!(error.to_string().contains("was not saved: store is full"), "{error}");
-    assert_eq!(log.numbers().await, Ok(vec![1]));
-    let error = SqliteStore::open(directory.path().join("new.db")).await.unwrap_err();
-    assert!(matches!(error, StoreError::Full(_)), "{error}");
-
-    fs::remove_file(ballast).unwrap();
-    assert_eq!((log.append(3).await, log.numbers().await), (Ok(2), Ok(vec![1, 3])));
-    node.shutdown().await;
-}
-
-#[tokio::test]
-#[ignore = "needs a file system of a few megabytes in SMALL_DISK, which .ci/entities mounts"]
-async fn queue_on_a_full_disk_refuses_senders_and_loses_nothing() {
-    use distribute_entities::{Queue, QueueError, Queues};
-
-    const NUMBERS: Queue<u64> = Queue::new("numbers");
-    let directory = tempfile::tempdir_in(std::env::var("SMALL_DISK").unwrap()).unwrap();
-    let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
-    let queues = Queues::new(&node);
-    queues.host(SqliteStore::open(directory.path().join("store.db")).await.unwrap()).await.unwrap();
-    queues.send(NUMBERS, "k", &1).await.unwrap();
-
-    let ballast = directory.path().join("ballast");
-    assert!(fs::write(&ballast, vec![1; 16 << 20]).is_err(), "the disk is too large");
-    let refused = queues.send(NUMBERS, "k", &2).await;
-    assert!(matches!(refused, Err(QueueError::Store(StoreError::Full(_)))), "{refused:?}");
-
-    fs::remove_file(ballast).unwrap();
-    queues.send(NUMBERS, "k", &3).await.unwrap();
-    let mut inbox = crate::queues::Inbox::of(&queues.consumer(NUMBERS, "a"));
-    assert_eq!([inbox.next().await.value, inbox.next().await.value], [1, 3]);
-    node.shutdown().await;
+    let epoch = claim(&store, "kind", "a").await;
+    let mebibytes_after_save = async |sequence| {
+        store.save("kind", &[write("a", epoch, sequence, Some(vec![0; sequence as usize * 9000]))]).await.unwrap();
+        reserve.metadata().unwrap().len() >> 20
+    };
+    fs::remove_file(&reserve).unwrap();
+    assert!(mebibytes_after_save(1).await >= 1);
+    fs::File::create(&reserve).unwrap().set_len(17 << 20).unwrap();
+    assert_eq!(mebibytes_after_save(2).await, 17);
+    fs::File::create(&reserve).unwrap().set_len(19 << 20).unwrap();
+    assert!(mebibytes_after_save(3).await <= 4);
 }
 
 #[cfg(unix)]

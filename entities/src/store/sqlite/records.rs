@@ -1,7 +1,8 @@
 //! Records. Their first write creates their table.
 
-use rusqlite::{Connection, Result, Row, TransactionBehavior, params};
+use rusqlite::{Connection, Result, Row, params};
 
+use super::room::Purpose;
 use super::{SqliteStore, States, timers};
 use crate::error::StoreError;
 use crate::store::checked::has_timers;
@@ -22,19 +23,32 @@ impl SqliteStore {
     pub(super) async fn add_records(&self, kind: &str, writes: &[RecordWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
         let kind = kind.to_owned();
         let writes = writes.to_vec();
-        self.run(TransactionBehavior::Immediate, move |connection| save(connection, &kind, &writes)).await
+        // A section of a queue acknowledges with a state alone.
+        let purpose = Purpose::of(writes.iter().any(|write| !write.records.is_empty()));
+        self.write(purpose, move |connection| save(connection, &kind, &writes)).await
     }
 
     pub(super) async fn read_records(&self, kind: &str, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
         let kind = kind.to_owned();
         let scan = scan.clone();
-        self.run(TransactionBehavior::Deferred, move |connection| read(connection, &kind, &scan)).await
+        self.read(move |connection| read(connection, &kind, &scan)).await
     }
 
+    /// Uses several transactions if the log has no room for one.
     pub(super) async fn delete_records(&self, kind: &str, removals: &[RecordRemoval]) -> Result<Vec<bool>, StoreError> {
-        let kind = kind.to_owned();
-        let removals = removals.to_vec();
-        self.run(TransactionBehavior::Immediate, move |connection| remove(connection, &kind, &removals)).await
+        let mut passed = Vec::new();
+        let mut max_len = removals.len();
+        while passed.len() < removals.len() {
+            let kind = kind.to_owned();
+            let part: Vec<_> = removals[passed.len()..].iter().take(max_len).cloned().collect();
+            match self.write(Purpose::Upkeep, move |connection| remove(connection, &kind, &part)).await {
+                Ok(results) => passed.extend(results),
+                Err(StoreError::Full(_)) if max_len > 1 => max_len /= 2,
+                Err(error) if passed.is_empty() => return Err(error),
+                Err(error) => return Err(StoreError::Unavailable(format!("only some records were removed: {error}"))),
+            }
+        }
+        Ok(passed)
     }
 }
 
