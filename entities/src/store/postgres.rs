@@ -2,6 +2,7 @@
 
 mod connection;
 mod connector;
+mod kind_index;
 mod pool;
 mod records;
 mod reloading;
@@ -170,7 +171,10 @@ fn value<'a, T: FromSql<'a>>(row: &'a tokio_postgres::Row, column: usize) -> Res
 
 fn store_error(error: tokio_postgres::Error) -> StoreError {
     if tls::is_rejected_certificate(&error) {
-        return StoreError::Denied(format!("{}; check `sslrootcert` and the name of the host", explain(&error)));
+        return StoreError::Denied(format!(
+            "{}; check `sslrootcert`, `sslcrl` and the name of the host",
+            explain(&error)
+        ));
     }
     let Some(database) = error.as_db_error() else {
         let reason = explain(&error);

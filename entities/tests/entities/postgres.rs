@@ -4,6 +4,7 @@
 
 mod access;
 mod failures;
+mod index;
 mod pooler;
 mod proxy;
 mod tls;

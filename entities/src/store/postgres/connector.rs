@@ -74,7 +74,7 @@ pub(super) type Attempt<'a, T> = BoxFuture<'a, Result<T, Failure>>;
 /// Uses a new connection. If it fails, the next server is tried.
 type Examine<T> = fn(Connection) -> Attempt<'static, T>;
 
-type Open = Box<dyn Fn(Config) -> BoxFuture<'static, Result<Connection, tokio_postgres::Error>> + Send + Sync>;
+type Open = Arc<dyn Fn(Config) -> BoxFuture<'static, Result<Connection, tokio_postgres::Error>> + Send + Sync>;
 
 #[derive(Clone, Copy)]
 struct Server {
@@ -104,7 +104,7 @@ impl Connector {
         T: MakeTlsConnect<Socket, Stream: Send + 'static, TlsConnect: Send> + Clone + Send + Sync + 'static,
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
     {
-        let open: Open = Box::new(move |config| {
+        let open: Open = Arc::new(move |config| {
             let tls = tls.clone();
             Box::pin(async move { config.connect(tls).await.map(|(client, driver)| Connection::new(client, driver)) })
         });
@@ -115,6 +115,21 @@ impl Connector {
         };
         let preferred = Mutex::new(Server { host, address: None });
         Ok(Self { is_read_only: false, config, hosts, fallback, open, preferred, usual_time: Mutex::new(None) })
+    }
+
+    /// Returns a connector whose sessions start with further options. These override the settings of the role.
+    pub(super) fn with_options(&self, options: &str) -> Arc<Self> {
+        let mut config = self.config.clone();
+        config.options(format!("{} {options}", self.config.get_options().unwrap_or_default()));
+        Arc::new(Self {
+            is_read_only: self.is_read_only,
+            config,
+            hosts: self.hosts.clone(),
+            fallback: self.fallback,
+            open: self.open.clone(),
+            preferred: Mutex::new(*lock(&self.preferred)),
+            usual_time: Mutex::new(None),
+        })
     }
 
     pub(super) fn timeout(&self) -> Duration {

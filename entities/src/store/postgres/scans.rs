@@ -7,9 +7,8 @@ use distribute::Bytes;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::connector::Connector;
 use super::transaction::Argument;
-use super::{PostgresStore, array, column, load_arguments, sql, store_error, text, value};
+use super::{PostgresStore, array, column, load_arguments, sql, text, value};
 use crate::error::StoreError;
 use crate::key::Key;
 use crate::store::{KeyScan, TimedState, TimerChange, TimerScan};
@@ -21,8 +20,8 @@ pub(super) struct Tables {
     pub(super) prepared: tokio::sync::OnceCell<()>,
     pub(super) has_records: AtomicBool,
     has_timers: AtomicBool,
-    has_kind_index: AtomicBool,
-    has_tried_index: AtomicBool,
+    pub(super) has_kind_index: AtomicBool,
+    pub(super) has_tried_index: Arc<AtomicBool>,
 }
 
 impl PostgresStore {
@@ -36,21 +35,6 @@ impl PostgresStore {
             is_known.fetch_or(column::<bool>(&rows)? == [true], Ordering::Relaxed);
         }
         Ok(is_known.load(Ordering::Relaxed))
-    }
-
-    /// Starts to create a missing index, once.
-    async fn has_kind_index(&self) -> Result<bool, StoreError> {
-        let Tables { has_kind_index, has_tried_index, .. } = &self.0.tables;
-        if has_kind_index.load(Ordering::Relaxed) {
-            return Ok(true);
-        }
-        match column::<bool>(&self.0.read(sql::HAS_KIND_INDEX, Vec::new).await?)?[..] {
-            [true] => has_kind_index.store(true, Ordering::Relaxed),
-            _ if self.0.connector().is_read_only || has_tried_index.swap(true, Ordering::Relaxed) => {}
-            [] => drop(tokio::spawn(create_kind_index(self.0.connector().clone()))),
-            _ => warn_of_index("it is incomplete; unless another host is creating it, drop it first"),
-        }
-        Ok(has_kind_index.load(Ordering::Relaxed))
     }
 
     pub(super) async fn create_timer_table(&self) -> Result<(), StoreError> {
@@ -107,17 +91,6 @@ pub(super) fn times(changes: impl Iterator<Item = TimerChange>) -> Argument {
         TimerChange::Set(due) => due.cast_signed(),
     });
     array(times, Type::INT8_ARRAY)
-}
-
-async fn create_kind_index(connector: Arc<Connector>) {
-    let creating = async { connector.plain().await?.client.batch_execute(sql::KIND_INDEX).await.map_err(store_error) };
-    if let Err(error) = creating.await {
-        warn_of_index(&error.to_string());
-    }
-}
-
-fn warn_of_index(reason: &str) {
-    tracing::warn!(target: crate::TARGET, reason, statement = sql::KIND_INDEX, "timers lack their index by kind");
 }
 
 fn scan_arguments(kind: &str, scan: &KeyScan) -> Vec<Argument> {

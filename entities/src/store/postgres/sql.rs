@@ -209,6 +209,14 @@ pub(super) const TIMER_TABLE: &str = r#"DO $$ BEGIN
 pub(super) const KIND_INDEX: &str = "CREATE INDEX CONCURRENTLY IF NOT EXISTS distribute_entities_timers_by_kind \
     ON distribute_entities_timers ((kind || ''), (due + 0), key)";
 
+pub(super) const DROP_KIND_INDEX: &str = "DROP INDEX CONCURRENTLY IF EXISTS distribute_entities_timers_by_kind";
+
+/// A concurrent build holds this lock throughout, like a vacuum. The view of its progress hides the builds of other roles.
+pub(super) const TIMERS_ARE_MAINTAINED: &str = "
+    SELECT count(*) > 0 FROM pg_locks
+    WHERE relation = to_regclass('distribute_entities_timers') AND mode = 'ShareUpdateExclusiveLock'
+        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+
 /// Has no row without the index, and false until it is complete.
 pub(super) const HAS_KIND_INDEX: &str = "
     SELECT indisvalid FROM pg_index

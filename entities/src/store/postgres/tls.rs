@@ -51,7 +51,7 @@ impl Tls {
             read => read.and_then(Result::ok).unwrap_or_default(),
         };
         let verifier = Verifier {
-            roots: Roots::for_mode(name, extras.root_file.as_deref(), paths.root.as_deref())?,
+            roots: Roots::for_mode(name, extras.root_file.as_deref(), paths.root.as_deref(), &revocations)?,
             revocations,
             checks_name: name == "verify-full",
             algorithms: provider.signature_verification_algorithms,
@@ -103,35 +103,43 @@ struct Roots {
 
 impl Roots {
     /// Returns `None` if the mode accepts any certificate.
-    fn for_mode(mode: &str, file: Option<&str>, path: Option<&Path>) -> Result<Option<Self>, String> {
+    fn for_mode(
+        mode: &str,
+        file: Option<&str>,
+        path: Option<&Path>,
+        revocations: &Revocations,
+    ) -> Result<Option<Self>, String> {
         match (mode, file, path) {
-            ("verify-full", Some("system"), _) | ("verify-full", _, None) => Self::of_system().map(Some),
+            ("verify-full", Some("system"), _) | ("verify-full", _, None) => Self::of_system(revocations).map(Some),
             (_, Some("system"), _) => Err("`sslrootcert=system` needs `sslmode=verify-full`".to_owned()),
             ("verify-ca", _, None) => Err("`sslmode=verify-ca` needs the file of the CA in `sslrootcert`".to_owned()),
             ("disable", ..) | (.., None) => Ok(None),
-            (.., Some(path)) => Self::of_file(path).map(Some),
+            (.., Some(path)) => Self::of_file(path, revocations).map(Some),
         }
     }
 
-    fn of_system() -> Result<Self, String> {
-        let mut store = RootCertStore::empty();
-        store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        if store.is_empty() {
+    fn of_system(revocations: &Revocations) -> Result<Self, String> {
+        let certificates = rustls_native_certs::load_native_certs().certs;
+        if certificates.is_empty() {
             return Err(
                 "the system has no certificates of CAs; install them, or name a file in `sslrootcert`".to_owned()
             );
         }
+        let mut store = RootCertStore::empty();
+        store.add_parsable_certificates(without_revoked(certificates, revocations));
         Ok(Self { store, private: Vec::new() })
     }
 
-    fn of_file(path: &Path) -> Result<Self, String> {
-        let certificates = read_certificates(path)?;
+    fn of_file(path: &Path, revocations: &Revocations) -> Result<Self, String> {
+        let certificates = without_revoked(read_certificates(path)?, revocations);
+        // After an error, a running store would keep its former roots.
+        let are_all_revoked = certificates.is_empty();
         let mut private: Vec<_> = certificates.iter().filter_map(|der| parse(der).ok()).collect();
         let mut store = RootCertStore::empty();
         // webpki checks neither the validity of a root, nor that it is a CA.
         let is_usable = |der: &CertificateDer<'_>| parse(der).map_or(true, |root| may_issue(&root, 0, UnixTime::now()));
         store.add_parsable_certificates(certificates.into_iter().filter(is_usable));
-        if store.is_empty() && private.is_empty() {
+        if store.is_empty() && private.is_empty() && !are_all_revoked {
             return Err(format!("{}: the certificates are damaged", path.display()));
         }
         if store.roots.iter().any(|root| root.name_constraints.is_some()) {
@@ -139,6 +147,37 @@ impl Roots {
         }
         Ok(Self { store, private })
     }
+
+    /// Adds the issuers that only the file has to the chain of a server.
+    fn complete(&self, mut chain: Vec<Certificate>) -> Vec<Certificate> {
+        let is_missing = |root: &Certificate, chain: &[Certificate]| {
+            !chain.contains(root)
+                && chain.iter().any(|link| link.tbs_certificate.issuer == root.tbs_certificate.subject)
+        };
+        while let Some(issuer) = self.private.iter().find(|root| is_missing(root, &chain)) {
+            chain.push(issuer.clone());
+        }
+        chain
+    }
+}
+
+/// Removes the roots that are revoked, or whose issuers are. A chain ends at its first root, so no later check sees them.
+fn without_revoked(mut roots: Vec<CertificateDer<'static>>, revocations: &Revocations) -> Vec<CertificateDer<'static>> {
+    if revocations.is_empty() {
+        return roots;
+    }
+    let algorithms = distribute::__private::crypto().signature_verification_algorithms.all;
+    let has_issuer_in = |root: &Certificate, issuers: &[Certificate]| {
+        issuers.iter().any(|issuer| is_signed_by(root, issuer, algorithms))
+    };
+    let parsed = roots.iter().filter_map(|der| parse(der).ok());
+    let (mut revoked, mut valid): (Vec<_>, Vec<_>) = parsed.partition(|root| revocations.contains(root));
+    // An authority may have got a new certificate for the same key.
+    while let Some(at) = valid.iter().position(|root| has_issuer_in(root, &revoked) && !has_issuer_in(root, &valid)) {
+        revoked.push(valid.swap_remove(at));
+    }
+    roots.retain(|der| !parse(der).is_ok_and(|root| revoked.contains(&root)));
+    roots
 }
 
 #[derive(Debug)]
@@ -159,9 +198,7 @@ impl Verifier {
         now: UnixTime,
     ) -> bool {
         let has_issued = |issuer: &Certificate, issued: &Certificate, depth| {
-            let is_signed =
-                |signed: Vec<u8>| has_signed(issuer, self.algorithms.all, &signed, issued.signature.raw_bytes());
-            may_issue(issuer, depth, now) && issued.tbs_certificate.to_der().is_ok_and(is_signed)
+            may_issue(issuer, depth, now) && is_signed_by(issued, issuer, self.algorithms.all)
         };
         let is_from_root =
             |issued: &Certificate, depth| roots.private.iter().any(|root| has_issued(root, issued, depth));
@@ -203,8 +240,8 @@ impl ServerCertVerifier for Verifier {
             let parsed = ParsedCertificate::try_from(der)?;
             verify_server_cert_signed_by_trust_anchor(&parsed, &roots.store, intermediates, now, self.algorithms.all)?;
         }
-        let mut chain = intermediates.iter().chain([der]).filter_map(|der| parse(der).ok());
-        if chain.any(|link| self.revocations.contains(&link)) {
+        let chain: Vec<_> = intermediates.iter().chain([der]).filter_map(|der| parse(der).ok()).collect();
+        if chain.iter().any(|link| self.revocations.contains(link)) {
             return Err(CertificateError::Revoked.into());
         }
         if self.checks_name {
@@ -217,6 +254,7 @@ impl ServerCertVerifier for Verifier {
                 return Err(CertificateError::NotValidForName.into());
             }
         }
+        self.revocations.warn_of_gaps(&roots.complete(chain), now);
         Ok(ServerCertVerified::assertion())
     }
 
@@ -252,6 +290,15 @@ impl ServerCertVerifier for Verifier {
 
 fn parse(der: &[u8]) -> Result<Certificate, CertificateError> {
     Certificate::from_der(der).map_err(|_| CertificateError::BadEncoding)
+}
+
+fn is_signed_by(
+    issued: &Certificate,
+    issuer: &Certificate,
+    algorithms: &[&dyn SignatureVerificationAlgorithm],
+) -> bool {
+    let signed = issued.tbs_certificate.to_der();
+    signed.is_ok_and(|signed| has_signed(issuer, algorithms, &signed, issued.signature.raw_bytes()))
 }
 
 fn has_signed(

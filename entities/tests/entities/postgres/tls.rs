@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use distribute_entities::store::Store;
 use distribute_entities::{PostgresStore, StoreError};
+use kit::log::Log;
 use tokio::process::Command;
 use tokio_postgres::Client;
 
@@ -124,4 +125,37 @@ async fn parameters_replace_the_server_like_in_libpq() {
     ] {
         assert_eq!(compare(&client, &url).await.is_some(), connects, "{url}");
     }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn revoked_root_is_rejected_and_a_gap_in_the_lists_is_logged() {
+    let (url, client) = schema("revoked_roots").await;
+    let with_roots = |roots| format!("{url}&sslmode=verify-ca&sslrootcert={}&sslcrl={}", file(roots), file("all.crl"));
+    let url = with_roots("all.crt");
+    let install = |of_root: Option<&str>| {
+        let lists = of_root.into_iter().chain(["of-ca-TRUE.crl", "of-lower.crl"]);
+        let text: String = lists.map(|list| std::fs::read_to_string(file(list)).unwrap()).collect();
+        std::fs::write(file("all.crl"), text).unwrap();
+    };
+    for certificate in ["only-below-ca-TRUE.crt", "only-below-lower.crt"] {
+        set(&client, "ssl_cert_file", &file(certificate)).await;
+        for (list, reason) in
+            [(None, Some("missing")), (Some("expired.crl"), Some("expired")), (Some("named.crl"), None)]
+        {
+            let (log, _guard) = Log::capture(tracing::Level::WARN);
+            install(list);
+            let store = PostgresStore::connect(&url).await.unwrap();
+            store.max_connections(2).rows("kind", "").await.unwrap();
+            let warnings = log.with_message("no current revocation list");
+            assert_eq!(Vec::from_iter(warnings.iter().map(|line| line.field("reason"))), reason.as_slice());
+        }
+        assert_eq!(compare(&client, &url).await, Some(true));
+        let running = PostgresStore::connect(&with_roots("lower.crt")).await.unwrap();
+        install(Some("ca-TRUE.crl"));
+        assert_eq!(compare(&client, &url).await, None);
+        // None of its roots remains.
+        assert!(matches!(running.max_connections(2).rows("kind", "").await, Err(StoreError::Denied(_))));
+    }
+    set(&client, "ssl_cert_file", &file("named.crt")).await;
 }
