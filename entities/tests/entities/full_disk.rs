@@ -207,12 +207,12 @@ async fn upkeep_continues_while_another_file_takes_all_free_space() {
         claim(&stores[round % 2], &format!("{round:0100}"), "a").await;
     }
     // Each removal changes another page, so they do not fit into one log.
-    for first in 0..2 {
+    for (first, store) in stores.iter().enumerate() {
         disk.fill();
         let removal =
             |name: usize| from_value(json!({ "shard": shard, "epoch": epoch, "name": name.to_string() })).unwrap();
         let removals: Vec<_> = (first..count).step_by(2).map(removal).collect();
-        assert_eq!(stores[first].remove_records("kind", &removals).await, Ok(vec![true; removals.len()]));
+        assert_eq!(store.remove_records("kind", &removals).await, Ok(vec![true; removals.len()]));
     }
     assert!(count > 2000 && records(&stores[0], "kind", "").await.is_empty(), "{count}");
 }
