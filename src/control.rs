@@ -253,6 +253,7 @@ impl NodeTask {
             }
             Output::LeaveSent => self.on_leave_sent(),
             Output::CheckPort(address) => self.ports.check(address),
+            Output::ProcessEnded(member) => self.shared.members.on_process_ended(&member),
             Output::RelaysChanged => self.relays_changed(),
             Output::Nat(output) => self.apply_nat_output(output),
             Output::Directory(output) => self.apply_directory_output(output),

@@ -275,6 +275,8 @@ pub(crate) enum Output {
     RelaysChanged,
     /// Requests a datagram to this address, which draws [`PortEvent::Closed`] if its port is closed.
     CheckPort(SocketAddr),
+    /// The member that has just died had a closed port, so its process has ended.
+    ProcessEnded(NodeId),
 }
 
 /// Membership state machine of one node.

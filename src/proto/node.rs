@@ -136,6 +136,8 @@ pub(crate) enum Output {
     LeaveSent,
     /// Send a datagram that draws a report if this port is closed.
     CheckPort(SocketAddr),
+    /// The process of a dead member has ended.
+    ProcessEnded(NodeId),
     /// The connections to be kept open have changed: see [`Membership::own_relays`].
     RelaysChanged,
     Nat(nat::Output),
@@ -492,6 +494,7 @@ impl Node {
             membership::Output::GenerationRaised { id } => Output::GenerationRaised { id },
             membership::Output::LeaveSent => Output::LeaveSent,
             membership::Output::CheckPort(address) => Output::CheckPort(address),
+            membership::Output::ProcessEnded(member) => Output::ProcessEnded(member),
             membership::Output::RelaysChanged => {
                 self.punching.set_relays(self.membership.own_relays().to_vec());
                 Output::RelaysChanged

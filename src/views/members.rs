@@ -47,6 +47,8 @@ struct State {
     dialable: BTreeSet<NodeName>,
     /// Times at which the dead members were declared dead.
     died: BTreeMap<NodeName, Instant>,
+    /// The dead members whose process has ended.
+    ended: BTreeSet<NodeName>,
     /// Time at which a node last found no room, in this list or in that of a peer.
     overflowed: Option<Instant>,
     unreachable: Option<Unreachable>,
@@ -81,6 +83,7 @@ impl MemberView {
             own: name,
             dialable: BTreeSet::new(),
             died: BTreeMap::new(),
+            ended: BTreeSet::new(),
             overflowed: None,
             unreachable: None,
             subscribers: Subscribers::default(),
@@ -128,6 +131,7 @@ impl MemberView {
         state.live.clear();
         state.dialable.clear();
         state.died.clear();
+        state.ended.clear();
         state.subscribers.close();
         drop(state);
         self.changed.send_replace(());
@@ -217,6 +221,22 @@ impl MemberView {
         lock(&self.state).unreachable = report;
     }
 
+    pub(crate) fn on_process_ended(&self, member: &NodeId) {
+        let mut state = lock(&self.state);
+        if state.died.contains_key(member.name()) {
+            state.ended.insert(member.name().clone());
+        }
+    }
+
+    pub(crate) fn has_ended(&self, node: &NodeId) -> bool {
+        let state = lock(&self.state);
+        let Some(member) = state.members.get(node.name()) else { return false };
+        if member.id != *node {
+            return member.id.is_later_than(node);
+        }
+        member.state == MemberState::Left || state.ended.contains(node.name())
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
         lock(&self.state).is_closed
     }
@@ -269,6 +289,7 @@ impl State {
                     self.live.remove(id.name());
                     self.dialable.remove(id.name());
                     self.died.remove(id.name());
+                    self.ended.remove(id.name());
                 }
                 return true;
             }
@@ -289,7 +310,10 @@ impl State {
         }
         match member.state {
             MemberState::Dead => drop(self.died.entry(name.clone()).or_insert(now)),
-            _ => drop(self.died.remove(name)),
+            _ => {
+                self.died.remove(name);
+                self.ended.remove(name);
+            }
         }
         self.members.insert(name.clone(), member.clone());
         true

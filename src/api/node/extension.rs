@@ -155,6 +155,12 @@ pub fn silence(node: &Node, peer: &NodeId) -> Option<Duration> {
     Some(now().saturating_duration_since(session.connection()?.transport().last_ack()?))
 }
 
+/// Returns whether a member has left, was superseded, or has died with a closed port. Other dead members may still run.
+#[doc(hidden)]
+pub fn has_ended(node: &Node, member: &NodeId) -> bool {
+    node.shared().members.has_ended(member)
+}
+
 /// Returns whether a node is a guest.
 #[doc(hidden)]
 pub fn is_guest(node: &Node) -> bool {

@@ -230,6 +230,7 @@ impl Membership {
         if was_live {
             self.counters.deaths += 1;
             self.emit(slot, |member| MemberChange::Died { member, by });
+            self.report_ended_process(slot, incarnation, now);
             self.on_member_removed(slot, now);
             if self.has_neighbours() {
                 // The report needs several hops, and the suspicion has already taken long.

@@ -197,6 +197,15 @@ impl Membership {
         }
     }
 
+    /// Distinguishes the death of a member with a closed port from that of an unreachable one.
+    pub(super) fn report_ended_process(&mut self, slot: Slot, incarnation: u64, now: Instant) {
+        let Some(record) = self.table.get(slot) else { return };
+        let closed = self.ports.closed.get(&record.identity.short);
+        if closed.is_some_and(|closed| closed.expires > now && closed.incarnation == incarnation) {
+            self.outputs.push_back(Output::ProcessEnded(record.identity.id.clone()));
+        }
+    }
+
     fn flood_fanout(&self) -> usize {
         max_transmissions(self.params.retransmit_multiplier, self.table.live()) as usize
     }
