@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
-use distribute::__private::remember_warning;
+use distribute::__companion::remember_warning;
 use distribute::Node;
 use distribute::node::{LeaseClock, WeakNode};
 use tokio::sync::{Notify, watch};

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use distribute::__private::set_type_names;
+use distribute::__companion::set_type_names;
 use distribute::node::WeakNode;
 use tokio::sync::{Notify, Semaphore, watch};
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use distribute::__private::write_named;
+use distribute::__companion::write_named;
 use distribute::Bytes;
 use distribute::message::Envelope;
 

@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use distribute::__private::{as_stored, holes};
+use distribute::__companion::{as_stored, holes};
 use distribute::Node;
 use distribute::error::CodecError;
 use distribute::message::Envelope;

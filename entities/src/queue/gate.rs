@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribute::__private::{GuestCall, GuestRule};
+use distribute::__companion::{GuestCall, GuestRule};
 use distribute::error::RegistryError;
 use distribute::guest::{Gate, GuestName};
 use distribute::message::Envelope;

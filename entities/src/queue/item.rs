@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use distribute::__private::as_stored;
+use distribute::__companion::as_stored;
 use distribute::error::{CodecError, ParseError};
 use distribute::message::Envelope;
 use distribute::trace::{TraceContext, TraceId};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use distribute::__private::{Duty, Phase, add_duty};
+use distribute::__companion::{Duty, Phase, add_duty};
 use distribute::{Bytes, Effect, Message, Node};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
@@ -185,7 +185,7 @@ impl LocalOutbox {
         // In a task of its own, so that the message is also forwarded if the caller stops waiting.
         let saving = tokio::spawn(async move {
             let _running = running;
-            let outcomes = save(&*opened.store, &writes, timeout).await;
+            let outcomes = save(&opened, &writes, timeout).await;
             if matches!(outcomes.as_deref(), Ok([SaveOutcome::Saved]) | Err(StoreError::Unavailable(_))) {
                 opened.outbox.on_added(&writes[0].records);
             }
@@ -197,14 +197,15 @@ impl LocalOutbox {
 }
 
 /// Repeats a write until its effect is known. The forwarder would not notice one that commits after its error.
-async fn save(store: &dyn DynStore, writes: &[RecordWrite], timeout: Duration) -> Result<Vec<SaveOutcome>, StoreError> {
+async fn save(opened: &Opened, writes: &[RecordWrite], timeout: Duration) -> Result<Vec<SaveOutcome>, StoreError> {
     let started = Instant::now();
     let attempt = || async {
-        let outcomes = store.dyn_save_with_records(KIND, writes).await?;
+        let outcomes = opened.store.dyn_save_with_records(KIND, writes).await?;
         outcomes.into_iter().next().ok_or_else(|| StoreError::Unavailable("no result for a write".to_owned()))
     };
     let is_late = || started.elapsed() + RETRY_TIME >= timeout;
-    let saved = repeat_write(attempt, |error, _| error.effect() == Effect::NotDone || is_late()).await;
+    let saved =
+        repeat_write(opened.requests.node(), attempt, |error, _| error.effect() == Effect::NotDone || is_late()).await;
     let Err(WriteFailure { cause, effect }) = saved else { return Ok(vec![SaveOutcome::Saved]) };
     match cause {
         Cause::Store(error) if error.effect() == effect => Err(error),

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use distribute::__private::{Duty, serve_until_drained};
+use distribute::__companion::{Duty, serve_until_drained};
 use distribute::Node;
 use distribute::error::RegistryError;
 use futures_util::future::join_all;

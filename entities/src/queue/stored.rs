@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use distribute::__private::as_stored;
+use distribute::__companion::as_stored;
 use distribute::message::Envelope;
 use distribute::{Bytes, Message};
 use serde::{Deserialize, Serialize};

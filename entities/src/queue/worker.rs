@@ -7,7 +7,7 @@ use std::error::Error;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use distribute::__private::{Duty, Phase, add_duty};
+use distribute::__companion::{Duty, Phase, add_duty};
 use distribute::Node;
 use distribute::error::CodecError;
 use distribute::message::Envelope;

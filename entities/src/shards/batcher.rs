@@ -43,7 +43,7 @@ impl Shards {
         write: impl Item<Output = SaveOutcome> + Clone,
         gives_up: impl Fn(&StoreError, Effect) -> bool,
     ) -> Result<(), WriteFailure> {
-        let saved = repeat_write(|| submit(self, write.clone()), gives_up).await;
+        let saved = repeat_write(&self.node, || submit(self, write.clone()), gives_up).await;
         if let Err(WriteFailure { cause: Cause::Fenced | Cause::Conflict, .. }) = saved {
             self.hint.notify_one();
         }

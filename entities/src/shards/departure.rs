@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
-use distribute::__private::{Duty, Phase, add_duty};
+use distribute::__companion::{Duty, Phase, add_duty};
 use distribute::{CallContext, Node};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};

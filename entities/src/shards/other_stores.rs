@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribute::__private::round_trip;
+use distribute::__companion::round_trip;
 use distribute::{Node, NodeId};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

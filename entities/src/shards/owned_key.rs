@@ -58,9 +58,10 @@ impl OwnedKey {
         Ok(state)
     }
 
-    /// Repeats one write until the store has responded to it. Without a state, it deletes the key.
-    pub(crate) async fn save(&mut self, state: Option<Bytes>, records: Vec<Record>) -> Result<(), SaveFailure> {
-        let new = state.as_deref().map(digest);
+    /// Repeats one write until the store has responded to it.
+    pub(crate) async fn save(&mut self, state: Bytes, records: Vec<Record>) -> Result<(), SaveFailure> {
+        let new = digest(&state);
+        let state = Some(state);
         let write = Write { key: self.key.clone(), epoch: self.epoch, sequence: self.shards.next_sequence(), state };
         let write =
             RecordWrite::with_state(CheckedWrite { write, expected: self.stored, timer: TimerChange::Keep }, records);
@@ -69,10 +70,7 @@ impl OwnedKey {
             Cause::Fenced | Cause::Conflict => SaveFailure::Outdated,
             Cause::Store(error) => SaveFailure::Refused(error, failure.effect),
         })?;
-        self.stored = new;
-        if new.is_none() {
-            self.shards.count_deletion(self.key.shard());
-        }
+        self.stored = Some(new);
         Ok(())
     }
 

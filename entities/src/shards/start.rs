@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribute::__private::{Phase, add_duty, report_stall, serve_until_drained};
+use distribute::__companion::{Phase, add_duty, report_stall, serve_until_drained};
 use distribute::Node;
 use distribute::error::RegistryError;
 use distribute::node::WeakNode;

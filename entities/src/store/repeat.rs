@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
+use distribute::__companion::{Backoff, BackoffPolicy};
 use distribute::Effect;
-use tokio::time::sleep;
+use distribute::node::WeakNode;
 
 use super::SaveOutcome;
-use crate::TARGET;
 use crate::error::StoreError;
 
-/// Bounds of the time between two attempts.
-const MIN_DELAY: Duration = Duration::from_millis(20);
-const MAX_DELAY: Duration = Duration::from_millis(500);
+const WRITE: BackoffPolicy =
+    BackoffPolicy { operation: "write", first: Duration::from_millis(20), longest: Duration::from_millis(500) };
 
 /// A write that the store has not confirmed.
 pub(crate) struct WriteFailure {
@@ -33,13 +32,14 @@ pub(crate) enum Cause {
 
 /// Repeats one write until the store has decided on it. `gives_up` gets each error, and the effect of all attempts so far.
 pub(crate) async fn repeat_write<F>(
+    node: &WeakNode,
     attempt: impl Fn() -> F,
     gives_up: impl Fn(&StoreError, Effect) -> bool,
 ) -> Result<(), WriteFailure>
 where
     F: Future<Output = Result<SaveOutcome, StoreError>>,
 {
-    let mut delay = MIN_DELAY;
+    let mut backoff = None;
     let mut effect = Effect::NotDone;
     loop {
         let error = match attempt().await {
@@ -54,8 +54,6 @@ where
         if gives_up(&error, effect) {
             return Err(WriteFailure { cause: Cause::Store(error), effect });
         }
-        tracing::debug!(target: TARGET, %error, ?delay, "repeating a write");
-        sleep(delay).await;
-        delay = MAX_DELAY.min(2 * delay);
+        backoff.get_or_insert_with(|| Backoff::of_weak(node, WRITE)).wait(&error).await;
     }
 }

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribute::__private::{Phase, add_duty};
+use distribute::__companion::{Phase, add_duty};
 use distribute::error::RegistryError;
 use distribute::node::WeakNode;
 use futures_util::future::join;

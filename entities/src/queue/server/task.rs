@@ -258,7 +258,7 @@ impl Task {
         let dead_letters = draft.new_dead_letters();
         if draft.needs_save {
             let (state, records) = self.with(|section, _| section.seal(&mut draft));
-            match self.owned.save(Some(state), records).await {
+            match self.owned.save(state, records).await {
                 Ok(()) => self.is_unsure = false,
                 Err(SaveFailure::Refused(error, effect)) => return Ok(Err(self.on_refusal(error, effect))),
                 Err(SaveFailure::Outdated) => return Err(Outdated),
